@@ -125,19 +125,19 @@ _seeds TEST COUNT FIRST:
     SEED={{FIRST}} SEEDS={{COUNT}} cargo test --workspace --test simulations -- --nocapture --exact {{TEST}}
 
 # Simulate federations of three datacenters and a peer: COUNT seeds starting at FIRST.
-federations COUNT="300" FIRST="0": (_seeds "federation::seeded_faults" COUNT FIRST)
+federations COUNT="300" FIRST="0": (_seeds "federation::invariants_hold_under_random_faults" COUNT FIRST)
 
 # Simulate a hub and its sites: COUNT seeds starting at FIRST.
-fleets COUNT="300" FIRST="0": (_seeds "fleet::seeded_faults" COUNT FIRST)
+fleets COUNT="300" FIRST="0": (_seeds "fleet::invariants_hold_under_random_faults" COUNT FIRST)
 
 # Simulate staged rollouts with power cuts: COUNT seeds starting at FIRST.
 rollouts COUNT="300" FIRST="0": (_seeds "rollout::a_rollout_loses_no_progress_and_skips_no_stage_gate_during_power_cuts" COUNT FIRST)
 
 # Simulate the rules for releases, with flawed releases, faults and a hostile hub: COUNT seeds starting at FIRST.
-updates COUNT="300" FIRST="0": (_seeds "update::seeded_faults" COUNT FIRST)
+updates COUNT="300" FIRST="0": (_seeds "update::invariants_hold_under_random_faults" COUNT FIRST)
 
 # Simulate bad revisions, absent nodes, restores, relabeling and windows: COUNT seeds starting at FIRST.
-strandings COUNT="500" FIRST="0": (_seeds "stranding::seeded_faults" COUNT FIRST)
+strandings COUNT="500" FIRST="0": (_seeds "stranding::invariants_hold_under_random_faults" COUNT FIRST)
 
 # Roll out good and bad revisions to SITES real sites, of which 10% are offline.
 real-rollout SITES="100": build
@@ -160,10 +160,10 @@ gossip MEMBERS="1000":
     GOSSIP_MEMBERS={{MEMBERS}} cargo test --release -p sim --test simulations -- --nocapture --test-threads 1 gossip::
 
 # Simulate Raft clusters: COUNT seeds starting at FIRST.
-clusters COUNT="1000" FIRST="0": (_seeds "cluster::seeded_faults" COUNT FIRST)
+clusters COUNT="1000" FIRST="0": (_seeds "cluster::invariants_hold_under_random_faults" COUNT FIRST)
 
 # Simulate a datacenter of complete agents: COUNT seeds starting at FIRST.
-worlds COUNT="1000" FIRST="0": (_seeds "agents::seeded_faults" COUNT FIRST)
+worlds COUNT="1000" FIRST="0": (_seeds "agents::invariants_hold_under_random_faults" COUNT FIRST)
 
 # Compare a client agent's views with direct reads, under faults: COUNT seeds starting at FIRST.
 views COUNT="500" FIRST="0": (_seeds "agents::queries_served_from_cached_views_match_direct_reads" COUNT FIRST)
@@ -172,7 +172,7 @@ views COUNT="500" FIRST="0": (_seeds "agents::queries_served_from_cached_views_m
 meshes COUNT="50" FIRST="0": (_seeds "agents::mesh_traffic_survives_server_outages_and_obeys_intentions" COUNT FIRST)
 
 # Simulate a week at a small site: COUNT seeds starting at FIRST.
-week COUNT="100" FIRST="0": (_seeds "week::seeded_faults" COUNT FIRST)
+week COUNT="100" FIRST="0": (_seeds "week::invariants_hold_under_random_faults" COUNT FIRST)
 
 # Test storage under power cuts and disk damage, with 1 and 3 servers: COUNT seeds starting at FIRST.
 disk-faults COUNT="2000" FIRST="0":

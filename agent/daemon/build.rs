@@ -8,7 +8,7 @@ use flate2::Compression;
 use flate2::write::DeflateEncoder;
 
 #[path = "src/cli/plugin/files.rs"]
-#[allow(dead_code)] // the lists are here for `ALL`
+#[allow(dead_code)] // the lists are here for `ALL_FILE_LISTS`
 mod plugin_files;
 
 fn main() -> io::Result<()> {
@@ -20,10 +20,10 @@ fn main() -> io::Result<()> {
     fs::write(out.join("plugin.deflate"), compressed_plugin_scaffold()?)
 }
 
-/// Returns the files of a new plugin, joined by NUL bytes and compressed.
+/// Returns the contents of the template files that `plugin new` writes, joined by NUL bytes and compressed.
 fn compressed_plugin_scaffold() -> io::Result<Vec<u8>> {
     let mut texts = Vec::new();
-    for (_, source) in plugin_files::ALL.into_iter().flatten() {
+    for (_, source) in plugin_files::ALL_FILE_LISTS.into_iter().flatten() {
         let path = format!("../../{source}");
         println!("cargo::rerun-if-changed={path}");
         texts.push(fs::read_to_string(path)?);

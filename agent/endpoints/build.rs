@@ -8,7 +8,7 @@ use std::{env, fs, io};
 
 use flate2::{Compression, GzBuilder};
 
-/// The extensions of the files to serve.
+/// The extensions of the files to serve. `LICENSE` matches files such as `preact.LICENSE`.
 const SERVED_EXTENSIONS: [&str; 4] = ["js", "css", "svg", "LICENSE"];
 
 fn main() -> io::Result<()> {
@@ -26,7 +26,7 @@ fn generate_asset_table(folder: &Path, out: &Path) -> io::Result<String> {
     for (place, name) in names.iter().enumerate() {
         let mut bytes = fs::read(folder.join(name))?;
         if name.ends_with(".js") && !name.starts_with("vendor/") {
-            bytes = blank_comment_lines(&String::from_utf8(bytes).map_err(io::Error::other)?).into_bytes();
+            bytes = strip_comment_lines(&String::from_utf8(bytes).map_err(io::Error::other)?).into_bytes();
         }
         all.write(name.as_bytes());
         all.write(&bytes);
@@ -49,7 +49,7 @@ fn generate_asset_table(folder: &Path, out: &Path) -> io::Result<String> {
 /// Replaces each comment-only line with an empty line, so that the line numbers in browser errors stay correct.
 ///
 /// This does not parse JavaScript, so no line of a template literal may start with `//` or `/*`.
-fn blank_comment_lines(script: &str) -> String {
+fn strip_comment_lines(script: &str) -> String {
     let (mut code, mut is_in_block) = (String::new(), false);
     for line in script.lines() {
         if is_in_block || line.trim_start().starts_with("/*") {

@@ -1,5 +1,7 @@
-//! An empty binary that exists only for its manifest, which enables the dependency features of the whole workspace.
-//! Cargo derives dependency features from the selected packages, so `cargo test -p agent-dns --lib` alone would compile
-//! most dependencies again. To avoid that, `just unit` adds `-p features`.
+//! An empty binary that exists only for its manifest. The manifest enables every Cargo feature that any crate in the
+//! workspace needs from its dependencies.
+//!
+//! Cargo enables only the features that the selected packages need, so `cargo test -p agent-dns --lib` alone would
+//! recompile most dependencies with different features. To avoid that, `just unit` adds `-p features`.
 
 fn main() {}

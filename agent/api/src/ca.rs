@@ -25,7 +25,7 @@ pub struct CaView {
     pub trusted_until: String,
     /// The nodes whose latest certificate comes from this CA.
     pub nodes: Vec<String>,
-    /// The sites that have been offline since before this CA was replaced.
+    /// The sites that may not know this CA's successor, because they have been offline since before the rotation.
     pub sites: Vec<String>,
     /// The IDs of the usable invitations that pin this former CA.
     pub invitations: Vec<String>,

@@ -18,20 +18,20 @@ use tokio::time::{sleep, timeout};
 
 use crate::{Call, Error, HttpTransport};
 
-/// The agent's limit on the queries of one stream.
+/// The maximum number of queries that the agent accepts on one stream.
 const QUERIES_PER_STREAM_MAX: usize = 64;
 
 /// The maximum length of a stream's query string, in bytes. Reverse proxies commonly accept request lines of 8 KiB.
 const QUERY_BYTES_MAX: usize = 7_000;
 
-/// The limit on concurrent requests for results.
+/// The maximum number of concurrent requests that fetch query results.
 const CONCURRENT_FETCHES_MAX: usize = 8;
 
 /// The delay before a stream is reopened, so that several new queries can be added at once.
 const REOPEN_DELAY: Duration = Duration::from_millis(100);
 
-/// The delay after a stream fails. After this delay, the stream's queries send ordinary requests, which reveal the
-/// cause of the failure.
+/// How long to pause after a stream fails. After the pause, each query of that stream sends an ordinary request. If the
+/// cause of the failure persists, that request returns the error.
 const DELAY_AFTER_STREAM_FAILURE: Duration = Duration::from_secs(1);
 
 /// The idle timeout, after which a stream without events counts as dead. The agent sends a keepalive every 25 seconds.
@@ -42,7 +42,8 @@ pub struct ChangeStreams {
     transport: HttpTransport,
     /// Set once a response shows that the agent does not support `/v1/stream`. Consul agents lack this endpoint.
     is_unsupported: AtomicBool,
-    /// The queries of each stream. A stream ends when its last subscription is dropped.
+    /// The open streams. Each entry holds the queries of one stream. A stream ends when its last `Subscription` is
+    /// dropped.
     streams: Mutex<Vec<Weak<watch::Sender<StreamQueries>>>>,
     next_id: AtomicU64,
     fetches: Semaphore,
@@ -53,7 +54,7 @@ type StreamQueries = BTreeMap<u64, StreamQuery>;
 /// A query in a stream.
 #[derive(Clone)]
 struct StreamQuery {
-    /// The value of the query's `q` parameter.
+    /// The query's path and parameters, as sent in a `q` parameter of `/v1/stream`.
     query: String,
     /// The size of the `q` parameter in the URL, in bytes.
     bytes: usize,
@@ -87,7 +88,10 @@ impl ChangeStreams {
     }
 
     /// Waits up to `wait` for a signal that the result of `call` may have changed since `index`. Returns false at once
-    /// if the call cannot be streamed. `subscription` keeps the query in its stream between calls.
+    /// if `/v1/stream` cannot be used for `call`.
+    ///
+    /// The method stores its stream subscription in `subscription`. Pass the same variable next time to stay
+    /// subscribed.
     pub(crate) async fn wait_for_change(
         self: &Arc<Self>,
         subscription: &mut Option<Subscription>,
@@ -113,8 +117,8 @@ impl ChangeStreams {
         !self.is_unsupported.load(Ordering::Relaxed)
     }
 
-    /// Waits for a permit to fetch a result. The permits limit the number of connections.
-    pub(crate) async fn fetch_permit(&self) -> Option<SemaphorePermit<'_>> {
+    /// Waits for a permit to fetch a result. Each fetch opens a connection, so concurrent fetches are limited.
+    pub(crate) async fn acquire_fetch_permit(&self) -> Option<SemaphorePermit<'_>> {
         self.fetches.acquire().await.ok()
     }
 
@@ -122,7 +126,7 @@ impl ChangeStreams {
         if self.is_unsupported.load(Ordering::Relaxed) {
             return None;
         }
-        let query = encode_stream_query_parameter(&self.transport.with_defaults(call.clone()))?;
+        let query = encode_call_for_stream(&self.transport.with_defaults(call.clone()))?;
         let bytes = encode_query(&[("q".to_owned(), query.clone())]).len() + 1;
         let has_capacity = |members: &StreamQueries| {
             let used: usize = members.values().map(|member| member.bytes).sum();
@@ -160,7 +164,7 @@ impl ChangeStreams {
             };
             let result = tokio::select! {
                 biased;
-                result = self.publish_streamed_indexes(&members) => result,
+                result = self.forward_index_updates(&members) => result,
                 () = outdated => continue,
             };
             match result {
@@ -169,17 +173,19 @@ impl ChangeStreams {
                 }
                 Ok(true) | Err(_) => sleep(DELAY_AFTER_STREAM_FAILURE).await,
             }
-            // Remove the stream's queries. This drops their index senders, which wakes the waiting queries. Each query
-            // subscribes again if its next request succeeds.
+            // The stream has ended. Remove its queries, which closes each query's `index` channel and so wakes the
+            // waiting task. Each query then sends an ordinary request, and subscribes again if that request succeeds.
             if let Some(tx) = tx.upgrade() {
                 tx.send_modify(|current| current.retain(|id, _| !members.contains_key(id)));
             }
         }
     }
 
-    /// Opens a stream and passes each index to its query, until the stream ends. Returns whether the agent responded
-    /// with a stream.
-    async fn publish_streamed_indexes(&self, members: &StreamQueries) -> Result<bool, Error> {
+    /// Opens a stream for the queries in `members`, and reads it until it ends. Each event contains the latest index of
+    /// every query. A changed index is sent on the query's `index` channel, which wakes the waiting task.
+    ///
+    /// Returns false if the agent's response is not an event stream.
+    async fn forward_index_updates(&self, members: &StreamQueries) -> Result<bool, Error> {
         let silent = |_| Error::Transport("timed out waiting for an event".to_owned());
         let call = members.values().fold(Call::get("/v1/stream"), |call, member| call.with("q", &member.query));
         let indexes: Vec<String> = members.values().map(|member| member.index.borrow().to_string()).collect();
@@ -187,7 +193,7 @@ impl ChangeStreams {
         let Some(mut events) = timeout(STREAM_IDLE_TIMEOUT, transport.events(call)).await.map_err(silent)?? else {
             return Ok(false);
         };
-        while let Some(indexes) = timeout(STREAM_IDLE_TIMEOUT, events.next_indexes()).await.map_err(silent)?? {
+        while let Some(indexes) = timeout(STREAM_IDLE_TIMEOUT, events.next_query_indexes()).await.map_err(silent)?? {
             for (member, index) in members.values().zip(indexes) {
                 member.index.send_if_modified(|known| std::mem::replace(known, index) != index);
             }
@@ -198,7 +204,7 @@ impl ChangeStreams {
 
 /// Encodes a call as a `q` parameter. The path in that parameter is not escaped, so the result is `None` for a path
 /// that contains `?` or a control character.
-fn encode_stream_query_parameter(call: &Call) -> Option<String> {
+fn encode_call_for_stream(call: &Call) -> Option<String> {
     let path = unescape_path(&call.path)?;
     let is_plain = !path.contains(|letter: char| letter == '?' || letter.is_control());
     is_plain.then(|| format!("{path}?{}", encode_query(&call.query)))

@@ -1,6 +1,6 @@
 //! The body of `GET /v1/fleet/history`.
 
-use agent_core::fleet::history::{Event, SiteEntry};
+use agent_core::fleet::history::{Event, EventSiteEntry};
 use serde::{Deserialize, Serialize};
 
 use crate::rollout::RevisionId;
@@ -30,22 +30,22 @@ pub struct EventView {
     pub sites: Vec<EventSite>,
 }
 
-/// One site's part in an event.
+/// The time and details of an event at one site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 #[non_exhaustive]
 pub struct EventSite {
     /// The name of the site.
     pub name: String,
-    /// When the event happened to this site.
+    /// When the event happened at this site.
     pub time: String,
-    /// The details, which may quote the site.
+    /// The details of the event. They may include text that the site sent.
     pub text: String,
 }
 
 impl From<Event> for EventView {
     fn from(event: Event) -> EventView {
-        let site = |SiteEntry { name, time_ms, text }| EventSite { name, time: timestamp(time_ms), text };
+        let site = |EventSiteEntry { name, time_ms, text }| EventSite { name, time: timestamp(time_ms), text };
         EventView {
             time: timestamp(event.sites.first().map_or(event.time_ms, |site| site.time_ms)),
             kind: serde_json::json!(event.kind).as_str().unwrap_or_default().to_owned(),

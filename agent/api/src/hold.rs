@@ -14,7 +14,7 @@ pub struct HoldView {
     pub since: String,
     /// The backup's stable revision. If an operator confirms this revision, all sites receive it.
     pub stable: RevisionId,
-    /// The revision whose rollout was active in the backup. The restore canceled that rollout.
+    /// The revision that was being rolled out when the backup was taken. The restore canceled that rollout.
     pub canceled: Option<RevisionId>,
     /// The sites, sorted by name.
     pub sites: Vec<HeldSite>,
@@ -30,11 +30,10 @@ pub struct HeldSite {
     pub status: SiteStatus,
     /// The revision in the site's last report.
     pub applied_revision: Option<RevisionId>,
-    /// How the site is affected if an operator confirms the backup's stable revision: `changes`, `unchanged` or
-    /// `unknown`.
+    /// Whether the site would change if an operator confirmed the backup's stable revision. The JSON value is
+    /// `changes`, `unchanged` or `unknown`.
     pub effect: ConfirmEffect,
-    /// The label changes that the site lost when the hub was restored. Applying them returns the site's labels to their
-    /// state before the restore. An empty value removes a label. The hub learns of these changes when the site
-    /// reconnects.
+    /// Restoring the hub from a backup can undo changes to the site's labels. Apply these label changes to get the lost
+    /// labels back. An empty value removes a label. The hub notices lost labels only when the site reconnects.
     pub lost_label_changes: Labels,
 }

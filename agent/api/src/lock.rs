@@ -46,7 +46,7 @@ pub enum LockError {
     /// The semaphore exists with another limit.
     #[error("semaphore limit conflict (lock: {stored}, local: {requested})")]
     LimitConflict {
-        /// The limit in the key.
+        /// The limit that is stored in the semaphore's shared key.
         stored: usize,
         /// The limit that this contender requested.
         requested: usize,
@@ -69,7 +69,8 @@ enum AcquireOutcome {
     Acquired,
     /// The lock is taken. Another attempt can succeed only after the lock's keys change.
     Contended,
-    /// The lock had no holder, but acquiring it failed. A later attempt may succeed even if the keys do not change.
+    /// The lock was free, but the attempt to acquire it failed, for example because of a lock delay. A lock delay ends
+    /// without any key changing, so the caller should retry after a pause instead of waiting for a change.
     Delayed,
 }
 
@@ -87,7 +88,7 @@ impl Lock {
     /// # Errors
     /// Returns [`LockError::Session`] if the session cannot be created.
     pub async fn open(client: &Client, prefix: &str, limit: usize, name: &str) -> Result<Lock, LockError> {
-        // For a semaphore, the contender's key must be deleted when its session ends.
+        // Each contender for a semaphore creates its own key, which must be deleted when the session ends.
         let behavior = if limit > 1 { Behavior::Delete } else { Behavior::Release };
         let session = NewSession { name: name.to_owned(), ttl: Some(SESSION_TTL), behavior, ..NewSession::default() };
         let session = client.sessions().create(&session).await.map_err(LockError::Session)?;
@@ -119,10 +120,11 @@ impl Lock {
         if self.limit > 1 {
             self.kv_put_request(&self.contender_key(), Vec::new(), Condition::Acquire(&self.session)).await?;
         }
-        let mut query = self.list_prefix_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| ACQUIRE_RETRY_DELAY);
+        let mut query = self.list_entries_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| ACQUIRE_RETRY_DELAY);
         loop {
             let keys = query.next_response().await?.value;
-            let attempt = if self.limit == 1 { self.try_lock(&keys).await } else { self.try_semaphore(&keys).await };
+            let attempt =
+                if self.limit == 1 { self.try_lock(&keys).await } else { self.try_acquire_semaphore(&keys).await };
             match attempt? {
                 AcquireOutcome::Acquired => return Ok(()),
                 AcquireOutcome::Contended => {}
@@ -134,7 +136,7 @@ impl Lock {
     /// Returns when the lock is lost. Tolerates `retries` consecutive failed queries, one second apart.
     pub async fn lost(&self, retries: u32) {
         let mut query =
-            self.list_prefix_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| Duration::from_secs(1));
+            self.list_entries_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| Duration::from_secs(1));
         while query.failures() <= retries {
             if query.next_response().await.is_ok_and(|keys| !self.is_held_by_this_session(&keys.value)) {
                 return;
@@ -147,8 +149,8 @@ impl Lock {
     /// # Errors
     /// A request failed. The session then expires by its TTL.
     pub async fn abandon(&self) -> Result<(), LockError> {
-        // For a semaphore, it is enough to end the session. That deletes this contender's key, and a listed holder is
-        // ignored once its contender key is gone.
+        // For a semaphore, it is enough to end the session. The list of holders may still name this session, but other
+        // contenders ignore that entry: ending the session deletes the key that marks this contender as alive.
         if self.limit == 1 { self.release().await } else { self.end_session().await }
     }
 
@@ -167,8 +169,8 @@ impl Lock {
     /// # Errors
     /// A request failed, or the key is being used for another purpose.
     pub async fn clean_up(&self) -> Result<bool, LockError> {
-        let keys = self.list_prefix_request().await?;
-        let Some(entry) = self.lock_entry(&keys)? else { return Ok(true) };
+        let keys = self.list_entries_request().await?;
+        let Some(entry) = self.find_lock_entry(&keys)? else { return Ok(true) };
         let is_in_use = match self.limit {
             1 => entry.session.is_some(),
             _ => !self.live_holders(&keys)?.holders.is_empty(),
@@ -187,14 +189,14 @@ impl Lock {
     }
 
     async fn try_lock(&self, keys: &[KvEntry]) -> Result<AcquireOutcome, LockError> {
-        if let Some(holder) = self.lock_entry(keys)?.and_then(|entry| entry.session.as_ref()) {
+        if let Some(holder) = self.find_lock_entry(keys)?.and_then(|entry| entry.session.as_ref()) {
             return Ok(if *holder == self.session { AcquireOutcome::Acquired } else { AcquireOutcome::Contended });
         }
         let is_acquired = self.kv_put_request(&self.key(), Vec::new(), Condition::Acquire(&self.session)).await?;
         Ok(if is_acquired { AcquireOutcome::Acquired } else { AcquireOutcome::Delayed })
     }
 
-    async fn try_semaphore(&self, keys: &[KvEntry]) -> Result<AcquireOutcome, LockError> {
+    async fn try_acquire_semaphore(&self, keys: &[KvEntry]) -> Result<AcquireOutcome, LockError> {
         let mut holders = self.live_holders(keys)?;
         if holders.limit != 0 && holders.limit != self.limit {
             return Err(LockError::LimitConflict { stored: holders.limit, requested: self.limit });
@@ -213,7 +215,7 @@ impl Lock {
 
     async fn leave_semaphore(&self) -> Result<(), LockError> {
         loop {
-            let keys = self.list_prefix_request().await?;
+            let keys = self.list_entries_request().await?;
             let mut holders = self.decode_semaphore_holders(&keys)?;
             if holders.holders.remove(&self.session).is_none() || self.write_semaphore_holders(&keys, &holders).await? {
                 break;
@@ -244,14 +246,14 @@ impl Lock {
     }
 
     fn decode_semaphore_holders(&self, keys: &[KvEntry]) -> Result<SemaphoreHolders, LockError> {
-        match self.lock_entry(keys)? {
+        match self.find_lock_entry(keys)? {
             Some(entry) if !entry.value.is_empty() => Ok(serde_json::from_slice(&entry.value)?),
             _ => Ok(SemaphoreHolders::default()),
         }
     }
 
     /// Returns the entry of the key that records the holders. Fails if the key is used for another purpose.
-    fn lock_entry<'k>(&self, keys: &'k [KvEntry]) -> Result<Option<&'k KvEntry>, LockError> {
+    fn find_lock_entry<'k>(&self, keys: &'k [KvEntry]) -> Result<Option<&'k KvEntry>, LockError> {
         match find_entry(keys, &self.key()) {
             Some(entry) if entry.flags != self.kv_flags() => {
                 Err(LockError::KeyConflict(if self.limit == 1 { "lock" } else { "semaphore" }))
@@ -272,7 +274,7 @@ impl Lock {
         self.client.kv().put_with(key, value, self.kv_flags(), condition)
     }
 
-    fn list_prefix_request(&self) -> Request<Vec<KvEntry>> {
+    fn list_entries_request(&self) -> Request<Vec<KvEntry>> {
         self.client.kv().list(&format!("{}/", self.prefix)).consistent()
     }
 }
@@ -296,7 +298,7 @@ mod tests {
         }
     }
 
-    fn offline_lock(limit: usize) -> Lock {
+    fn lock_with_unreachable_agent(limit: usize) -> Lock {
         Lock { client: Client::new(OfflineTransport), prefix: "jobs".to_owned(), limit, session: "ours".to_owned() }
     }
 
@@ -305,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_whose_flags_do_not_match_the_lock_type_is_rejected() {
+    fn a_key_with_the_wrong_flags_cannot_be_used_as_a_lock_or_semaphore() {
         let cases = [
             (1, LOCK_FLAGS, Ok(true)),
             (1, SEMAPHORE_FLAGS, Err("Existing key does not match lock use".to_owned())),
@@ -315,12 +317,12 @@ mod tests {
             (2, 0, Err("Existing key does not match semaphore use".to_owned())),
         ];
         for (limit, flags, expected) in cases {
-            let found = offline_lock(limit)
-                .lock_entry(&[kv_entry_with_flags("jobs/.lock", flags)])
+            let found = lock_with_unreachable_agent(limit)
+                .find_lock_entry(&[kv_entry_with_flags("jobs/.lock", flags)])
                 .map(|entry| entry.is_some());
             assert_eq!(found.map_err(|error| error.to_string()), expected, "limit {limit}, flags {flags:#x}");
         }
-        assert_eq!(offline_lock(1).lock_entry(&[]).unwrap(), None);
+        assert_eq!(lock_with_unreachable_agent(1).find_lock_entry(&[]).unwrap(), None);
     }
 
     #[test]
@@ -330,7 +332,7 @@ mod tests {
             KvEntry { value, ..kv_entry_with_flags("jobs/.lock", SEMAPHORE_FLAGS) },
             KvEntry { session: Some("ours".to_owned()), ..kv_entry_with_flags("jobs/ours", SEMAPHORE_FLAGS) },
         ];
-        let holders = offline_lock(2).live_holders(&found).unwrap();
+        let holders = lock_with_unreachable_agent(2).live_holders(&found).unwrap();
         let live: Vec<String> = holders.holders.into_keys().collect();
         assert_eq!((holders.limit, live), (2, vec!["ours".to_owned()]));
     }
@@ -338,7 +340,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_lock_is_reported_as_lost_after_all_retries_fail() {
         let started = tokio::time::Instant::now();
-        offline_lock(1).lost(3).await;
+        lock_with_unreachable_agent(1).lost(3).await;
         assert_eq!(started.elapsed(), Duration::from_secs(3));
     }
 }

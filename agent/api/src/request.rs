@@ -7,7 +7,8 @@ use agent_runtime::env::BoxFuture;
 
 use crate::{BlockingQuery, Call, ChangeStreams, Client, Error, RawResponse};
 
-/// How long a fetch waits for the server to catch up after a stream has signaled a change.
+/// How long to wait for a lagging server. After a stream signals a change, the query fetches the new result. The server
+/// that answers may not have applied the change yet.
 const SERVER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Decoder<T> = Arc<dyn Fn(RawResponse) -> Result<T, Error> + Send + Sync>;
@@ -100,8 +101,10 @@ impl<T> Request<T> {
             let shared = Arc::clone(&shared);
             Box::pin(async move {
                 let (request, call, streams, subscription) = &*shared;
-                // Take the subscription out of the mutex, so that the subscription is dropped if the request fails. If
-                // a rejected query stayed subscribed, it would end the shared stream for all queries.
+                // If the agent rejects one query, it ends the stream for all queries that share it. A query whose
+                // request fails must therefore leave the stream. To ensure this, move the subscription out of `slot`,
+                // and put it back only on success. An early return drops the subscription, which unsubscribes the
+                // query.
                 let mut slot = subscription.lock().await;
                 let mut subscription = slot.take();
                 let started = tokio::time::Instant::now();
@@ -109,7 +112,7 @@ impl<T> Request<T> {
                     return request.send_blocking(index, wait).await;
                 }
                 let index = if started.elapsed() < wait && subscription.is_some() { index } else { 0 };
-                let _permit = streams.fetch_permit().await;
+                let _permit = streams.acquire_fetch_permit().await;
                 let response = request.send_blocking(index, SERVER_CATCH_UP_TIMEOUT).await?;
                 *slot = subscription;
                 Ok(response)
@@ -135,8 +138,8 @@ impl<T> Request<T> {
     }
 }
 
-/// Sends a call. If `max_stale` permits, tries a stale read first. The future is boxed, so that all response types
-/// share this code.
+/// Sends a call. If `max_stale` permits, tries a stale read first. The future is boxed, so that its code is compiled
+/// once rather than for each response type.
 fn send_raw(client: &Client, call: Call, max_stale: Duration) -> BoxFuture<'_, Result<RawResponse, Error>> {
     Box::pin(async move {
         if !max_stale.is_zero() && call.method == "GET" {

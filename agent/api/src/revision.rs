@@ -17,9 +17,10 @@ pub const UPLOAD_BLOBS_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub struct RevisionRequest {
-    /// The blob with the assignments: see [`Revision::manifest`].
+    /// The blob that contains the revision's list of assignments, as encoded by [`Revision::manifest`].
     pub manifest: BlobRef,
-    /// The stable revision that the caller expects. The request fails if another revision is stable.
+    /// The revision that the caller expects to be the fleet's current stable revision. The request fails if another
+    /// revision is stable.
     pub base: RevisionId,
     /// The user who makes the change.
     #[serde(default)]

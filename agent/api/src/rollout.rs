@@ -90,14 +90,19 @@ pub struct RolloutDetails {
     pub stage: usize,
     /// The stages. Empty if all sites got the revision at once.
     pub stages: Vec<StageDetails>,
-    /// What a running rollout is waiting for: `sites`, `updates`, `wait` or `gate`.
+    /// What a running rollout is waiting for:
+    ///
+    /// - `sites`: sites must become available, or the nodes that the revision changes must be running.
+    /// - `updates`: the rollout's members must apply the revision.
+    /// - `wait`: the stage's wait time must pass.
+    /// - `gate`: every member must confirm its health.
     pub activity: Option<Activity>,
-    /// The reason for the wait if `activity` is `sites`, such as `the maintenance window of shop-1`. The text may quote
-    /// a site's report.
+    /// A description of what the rollout is waiting for, such as `the maintenance window of shop-1`. Present only while
+    /// the rollout waits for sites: see `activity`. The text may quote a site's report.
     pub waiting_for: Option<String>,
     /// When the wait time of the current stage ends.
     pub wait_until: Option<String>,
-    /// The wait time of each stage.
+    /// How long the sites of each stage must run the revision before the stage can pass.
     pub wait: String,
     /// How long a site may take to apply the revision.
     pub timeout: String,
@@ -107,22 +112,23 @@ pub struct RolloutDetails {
     pub on_failure: String,
     /// The first 100 sites that failed.
     pub failed_sites: Vec<FailedSite>,
-    /// The first 100 sites at which the revision failed after the rollout was completed. When a site first reports such
-    /// a failure, blocking queries wake up.
+    /// The sites that failed late, that is, after the rollout was complete. Lists the first 100. A newly reported late
+    /// failure wakes blocking queries.
     pub late_failures: Vec<FailedSite>,
-    /// The total number of sites with a late failure, including those that `late_failures` omits.
+    /// The total number of sites that failed after the rollout was completed, including those that `late_failures`
+    /// omits.
     pub late_failure_count: usize,
-    /// The first 100 sites that still run the new revision after an undo, because they cannot get the previous
-    /// revision.
+    /// The sites that still run the new revision although the rollout was undone. Lists the first 100. Either the site
+    /// has rejected the previous revision, or the hub refuses to send that revision to the site.
     pub undo_failures: Vec<FailedSite>,
     /// The total number of sites at which the undo failed, including those that `undo_failures` omits.
     pub undo_failure_count: usize,
-    /// The number of sites that run the new revision, and whose maintenance windows are closed. An undo does not wait
-    /// for those windows.
+    /// The number of updated sites that are currently outside their maintenance windows. An undo would change these
+    /// sites without waiting for their windows.
     pub updated_outside_window: usize,
     /// Whether the rollout ignores maintenance windows.
     pub emergency: bool,
-    /// The sites that wait for their maintenance windows.
+    /// A summary of the sites that are waiting for their maintenance windows to open.
     pub window_wait: Option<WindowWaitView>,
 }
 
@@ -153,10 +159,10 @@ pub struct FailedSite {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct WindowWaitView {
-    /// The number of sites.
+    /// The number of sites that are waiting for a maintenance window.
     pub sites: u32,
-    /// The number of those sites whose window cannot open, for example because their time zone is unknown.
+    /// The number of waiting sites whose window cannot open, for example because their time zone is unknown.
     pub invalid: u32,
-    /// When the first of the windows opens.
+    /// The earliest time at which the window of a waiting site opens.
     pub next_opening: Option<String>,
 }

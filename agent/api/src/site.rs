@@ -27,7 +27,7 @@ pub fn timestamp(unix_ms: u64) -> String {
 pub struct DeviceView {
     /// The fingerprint of the device's CA.
     pub fingerprint: String,
-    /// The node name of the server that connected.
+    /// The node name of the site's server that connected to the hub.
     pub node: String,
     /// The lictor version of the server that connected.
     pub version: String,
@@ -80,7 +80,7 @@ pub struct SiteDetails {
     pub report: Option<ReportDetails>,
 }
 
-/// The maintenance window of a site. The window is open unless `opens` or `error` is set.
+/// The maintenance window of a site. The window is currently closed if `opens` or `error` is set, and open otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SiteWindowView {
@@ -114,8 +114,9 @@ pub struct ReportDetails {
     /// Whether the site automatically reverts a revision that breaks its connection to the hub. Sites of version 0.7 do
     /// not.
     pub can_revert: bool,
-    /// The revision that the site has reverted automatically. The field stays set until the site applies another
-    /// change. While the site refuses to apply the reverted revision again, `rejected` also names that revision.
+    /// The revision that the site has reverted automatically. Cleared when the site applies a new change from the hub.
+    ///
+    /// While the site refuses to apply the reverted revision again, that revision also appears in `rejected`.
     pub reverted: Option<RevertedRevision>,
     /// The number of critical checks, excluding checks in maintenance mode.
     pub checks_critical: u32,
@@ -148,13 +149,13 @@ pub struct FleetSummary {
     pub warning: usize,
     /// The number of sites, online or offline, that have not applied their desired revision.
     pub behind: usize,
-    /// The number of sites by applied revision.
+    /// For each revision, the number of sites that have applied it.
     pub revisions: BTreeMap<RevisionId, usize>,
     /// The number of sites by lictor version, for the 20 most common versions.
     pub versions: BTreeMap<String, usize>,
     /// The total number of failure causes, including those that `causes` omits.
     pub cause_count: usize,
-    /// The 50 causes that affect the most online sites.
+    /// The top 50 failure causes, ranked by the number of online sites that they affect.
     pub causes: Vec<CauseView>,
 }
 
@@ -165,9 +166,9 @@ pub struct CauseView {
     /// The ID of the cause, such as `service:till`. Pass it as `?cause=` to list the affected sites.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The type of the failing part.
+    /// The type of object that is failing, such as a service, a node or a template.
     pub kind: CauseKind,
-    /// The name of the failing part; empty for the kind `node`.
+    /// The name of the failing object, such as a service name. Empty if `kind` is `node`.
     pub name: String,
     /// A sentence, such as `till is failing at 14 sites since revision 42`.
     pub text: String,
@@ -175,7 +176,7 @@ pub struct CauseView {
     pub site_count: usize,
     /// The first 10 affected sites.
     pub sites: Vec<String>,
-    /// When the first of the sites reported the failure.
+    /// The earliest time at which an affected site reported this failure.
     pub since: String,
     /// The revision that was applied just before the failure began. If that revision differs between sites, the field
     /// holds the most common one. `None` if the failure did not start right after a revision was applied.
@@ -192,13 +193,13 @@ pub struct InvitationRequest {
     pub server: bool,
     /// Invites another datacenter to join the WAN federation.
     pub wan: bool,
-    /// Invites sites.
+    /// Whether the invitation is for sites to join this hub.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub site: bool,
     /// The invitation's lifetime. An empty string selects one hour.
     #[serde(rename = "TTL")]
     pub ttl: String,
-    /// The addresses to dial instead of the servers' own addresses.
+    /// The addresses that the invited party should dial, instead of the servers' own addresses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
     /// The number of sites that may use the invitation.
@@ -244,7 +245,7 @@ pub struct InvitationView {
 #[serde(rename_all = "PascalCase")]
 #[non_exhaustive]
 pub struct InvitationDetails {
-    /// The fields of version 0.7.
+    /// The basic fields of the invitation. In version 0.7, the endpoint returned only these fields.
     #[serde(flatten)]
     pub invitation: InvitationView,
     /// The number of client agents that may use the invitation at each site.
@@ -271,6 +272,6 @@ pub struct SiteClientView {
     pub fingerprint: String,
     /// The ID of the invitation that the device presented.
     pub invitation: String,
-    /// When the device got its status.
+    /// When `status` was set to its current value.
     pub since: String,
 }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use agent_core::doctor::DataFault;
+use agent_core::doctor::TemplateReadFailure;
 use serde::Serialize;
 use tokio::sync::watch;
 
@@ -10,8 +10,8 @@ use tokio::sync::watch;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataError {
     /// The kind of failure.
-    pub fault: DataFault,
-    /// The dependency and the cause, without secrets.
+    pub fault: TemplateReadFailure,
+    /// The error text, in the form `dependency: cause`. Contains no secrets.
     pub message: String,
 }
 
@@ -25,7 +25,7 @@ pub struct TemplateState {
     pub destination: String,
     /// When the template was last rendered; empty before the first rendering.
     pub rendered: String,
-    /// When a rendering last changed the output file.
+    /// When the output file was last changed by rendering the template.
     pub changed: String,
     /// The data that the template needs and does not have yet.
     pub waits_for: Vec<String>,
@@ -57,16 +57,18 @@ impl TemplateState {
         }
     }
 
-    /// Returns the template error that a site reports to its hub. Omits errors caused by an outage, because an outage
-    /// is never the fault of the revision being rolled out. Such an error also persists until the next retry, so
-    /// reporting it could fail a rollout after the outage is over.
+    /// Returns the template error that a site reports to its hub.
+    ///
+    /// Errors caused by an outage are omitted, because they are not the fault of the revision being rolled out. Such an
+    /// error stays set until the next retry. Reporting it could therefore fail a rollout even after the outage has
+    /// ended.
     pub fn site_problem(&self) -> Option<&str> {
-        let denial = self.data_error.as_ref().filter(|data| data.fault == DataFault::Denied);
+        let denial = self.data_error.as_ref().filter(|data| data.fault == TemplateReadFailure::Denied);
         Some(self.error.as_str()).filter(|error| !error.is_empty()).or(denial.map(|data| data.message.as_str()))
     }
 
-    /// Whether the current runner has finished an attempt, so that [`TemplateState::error`] describes the outcome of
-    /// that attempt.
+    /// Whether the current template runner has finished an attempt to write the file and run the template's command. If
+    /// so, [`TemplateState::error`] describes the outcome.
     pub fn is_settled(&self) -> bool {
         self.has_result
     }
@@ -85,8 +87,8 @@ impl TemplateStates {
         self.states.send_replace(states);
     }
 
-    /// Starts a run of the templates with these sources and destinations. Each template keeps its previous error until
-    /// it succeeds, so that a fatal error stays visible when the runner restarts.
+    /// Resets the list of templates to the given `(source, destination)` pairs when a runner starts. Each template
+    /// keeps its previous error until it succeeds, so that a fatal error stays visible across restarts of the runner.
     pub fn begin(&self, templates: impl Iterator<Item = (String, String)>) {
         self.states.send_modify(|states| {
             let state = |(source, destination): (String, String)| {
@@ -97,15 +99,18 @@ impl TemplateStates {
         });
     }
 
-    /// Marks every template as having no result yet. Called before a runner starts with new settings. Clears the data
-    /// errors, but keeps rendering and command errors.
+    /// Marks every template as not yet processed, by clearing `has_result`. Called before a template runner starts with
+    /// new settings. The runner sets the flag again once it has tried to write the template's file and run its command.
+    ///
+    /// Also clears each `data_error`. Earlier rendering and command errors stay visible.
     pub fn unsettle(&self) {
         self.states.send_modify(|states| {
             states.iter_mut().for_each(|state| (state.has_result, state.data_error) = (false, None))
         });
     }
 
-    /// Sets or clears the data errors of the templates at these positions.
+    /// Sets or clears the `data_error` of templates. Each item of `errors` identifies a template by its index in the
+    /// list.
     pub fn set_data_errors<'a>(&self, errors: impl IntoIterator<Item = (usize, Option<&'a DataError>)>) {
         self.states.send_if_modified(|states| {
             let mut is_changed = false;
@@ -118,8 +123,10 @@ impl TemplateStates {
         });
     }
 
-    /// Records why a runner stopped. Each template that has no result yet gets `reason` as its error. If all templates
-    /// have already succeeded, the first template gets the error.
+    /// Records that the template runner stopped. `reason` becomes the error of each template that has no result yet.
+    ///
+    /// If all templates have succeeded, `reason` becomes the error of the first template instead, so that the status
+    /// still shows why the runner stopped.
     pub fn stopped(&self, reason: &str) {
         self.states.send_modify(|states| {
             let is_unexplained = states.iter().all(|state| state.has_result && state.error.is_empty());
@@ -131,7 +138,7 @@ impl TemplateStates {
         });
     }
 
-    /// Stops the runner from changing any more files. The runner's child process keeps running.
+    /// Tells the template runner to stop changing files. The runner's child process keeps running.
     pub fn freeze(&self) {
         self.is_frozen.store(true, Ordering::SeqCst);
     }
@@ -162,10 +169,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_permission_denial_counts_as_a_site_problem_but_an_outage_does_not() {
-        for (fault, expected) in
-            [(DataFault::Denied, Some("cause")), (DataFault::Unavailable, None), (DataFault::Vault, None)]
-        {
+    fn a_site_does_not_report_template_errors_caused_by_an_outage() {
+        for (fault, expected) in [
+            (TemplateReadFailure::Denied, Some("cause")),
+            (TemplateReadFailure::Unavailable, None),
+            (TemplateReadFailure::Vault, None),
+        ] {
             let data_error = Some(DataError { fault, message: "cause".to_owned() });
             let state = TemplateState { data_error, ..TemplateState::default() };
             assert_eq!((state.site_problem(), state.all_errors().as_str()), (expected, "cause"));

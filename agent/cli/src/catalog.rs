@@ -6,7 +6,7 @@ use agent_api::Request;
 use agent_api::catalog::Node;
 use agent_compat::goflag::FlagSpec;
 
-use super::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use super::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use super::options::RequestScope;
 use super::{table, terminal};
 
@@ -20,7 +20,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "List datacenters, nodes and services",
         about: "Lists the datacenters, nodes and services of the catalog.",
         examples: &["catalog nodes -service=web", "catalog services -tags"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "catalog datacenters",
@@ -79,7 +79,7 @@ pub const COMMANDS: &[Command] = &[
 fn list_datacenters(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let client = run.client()?;
-    let answer = client.wait_for(client.api().catalog().datacenters());
+    let answer = client.block_on(client.api().catalog().datacenters());
     let answer = answer.map_err(|error| Failure::new(format!("Error listing datacenters: {error}")))?;
     for name in &answer {
         run.print_line(&terminal::escape_list_item(name));
@@ -97,7 +97,7 @@ fn list_nodes(run: &mut Invocation) -> Result<(), Failure> {
     };
     let filter = crate::acl::load_argument_text(flag("filter"), "-filter")?;
     let request = with_node_meta(run, request).near(flag("near")).filter(filter.trim());
-    let nodes = client.wait_for(request).map_err(|error| Failure::new(format!("Error listing nodes: {error}")))?;
+    let nodes = client.block_on(request).map_err(|error| Failure::new(format!("Error listing nodes: {error}")))?;
     if nodes.is_empty() {
         run.eprint_line("No nodes match the given query - try expanding your search.");
         return Ok(());
@@ -155,11 +155,11 @@ fn tags_by_service(run: &Invocation) -> Result<BTreeMap<String, BTreeSet<String>
     let client = run.client()?;
     let catalog = client.api().catalog();
     let Some(node) = run.flags.last("node").filter(|node| !node.is_empty()) else {
-        let services = client.wait_for(with_node_meta(run, catalog.services()));
+        let services = client.block_on(with_node_meta(run, catalog.services()));
         let services = services.map_err(|error| Failure::new(format!("Error listing services: {error}")))?;
         return Ok(services.into_iter().map(|(name, tags)| (name, BTreeSet::from_iter(tags))).collect());
     };
-    let node = client.wait_for(with_node_meta(run, catalog.node(node)));
+    let node = client.block_on(with_node_meta(run, catalog.node(node)));
     let node = node.map_err(|error| Failure::new(format!("Error listing services for node: {error}")))?;
     let mut services = BTreeMap::<_, BTreeSet<_>>::new();
     for service in node.into_iter().flat_map(|node| node.services.into_values()) {

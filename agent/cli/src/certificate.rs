@@ -9,9 +9,9 @@ use std::path::Path;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_runtime::env::{Clock, SystemClock};
-use agent_tls::issue::{self, CertificateWithKey, IssueError, Names, SigningCa, Validity};
+use agent_tls::issue::{self, CertificateNames, CertificateWithKey, IssuanceError, SigningCa, Validity};
 
-use super::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use super::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use super::options::RequestScope;
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -26,14 +26,14 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Create a CA and TLS certificates",
         about: "Creates a certificate authority (CA) and TLS certificates in the current directory.",
         examples: &["tls ca create", "tls cert create -server", "tls cert create -client"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "tls ca",
         synopsis: "Manage the certificate authority (CA)",
         about: "Creates the CA that signs a cluster's agent certificates.",
         examples: &["tls ca create"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "tls ca create",
@@ -41,7 +41,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Writes a CA certificate and its private key. Configure the certificate as ca_file on every\n\
             agent. Keep the key offline: it can sign certificates that all agents trust.",
         examples: &["tls ca create", "tls ca create -name-constraint -additional-name-constraint=example.com"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         flags: &[
             FlagSpec::value(
                 "additional-name-constraint",
@@ -67,7 +67,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Manage TLS certificates",
         about: "Creates certificates signed by the CA in the current directory.",
         examples: &["tls cert create -server"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "tls cert create",
@@ -75,7 +75,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Writes a certificate and its private key, signed by the CA from `tls ca create`. A server\n\
             certificate lets its holder act as a server, so install it only on servers.",
         examples: &["tls cert create -server -dc=dc1", "tls cert create -client", "tls cert create -cli"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         flags: &[
             FlagSpec::value(
                 "additional-dnsname",
@@ -157,12 +157,13 @@ fn cert_create(run: &mut Invocation) -> Result<(), Failure> {
     let (ca, ca_key) =
         (text("ca", &format!("{domain}-agent-ca.pem")), text("key", &format!("{domain}-agent-ca-key.pem")));
     let read = |what: &str, file: &str| {
-        fs::read(file)
-            .map_err(|error| Failure::new(format!("Error reading {what}: open {file}: {}", go::io_error(&error))))
+        fs::read(file).map_err(|error| {
+            Failure::new(format!("Error reading {what}: open {file}: {}", go::format_io_error(&error)))
+        })
     };
     let authority = SigningCa::read(&read("CA", &ca)?, &read("CA key", &ca_key)?);
-    let names = Names { common_name, dns_names, addresses, uris: Vec::new() };
-    let made = authority.map_err(IssueError::from).and_then(|authority| authority.issue(&names, validity));
+    let names = CertificateNames { common_name, dns_names, addresses, uris: Vec::new() };
+    let made = authority.map_err(IssuanceError::from).and_then(|authority| authority.issue(&names, validity));
     let made = made.map_err(|why| Failure::new(format!("{why} ({ca}, {ca_key})")))?;
     if kind == "server" {
         run.print_line("==> WARNING: A server certificate lets its holder join as a server and read all cluster");
@@ -202,7 +203,7 @@ fn save_certificate_and_key(
     for (file, text, mode) in [(certificate, &made.certificate, 0o644), (key, &made.key, 0o600)] {
         let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);
         let written = opened.and_then(|mut opened| opened.write_all(text.as_bytes()).and_then(|()| opened.sync_all()));
-        written.map_err(|error| Failure::new(format!("could not write {file}: {}", go::io_error(&error))))?;
+        written.map_err(|error| Failure::new(format!("could not write {file}: {}", go::format_io_error(&error))))?;
         run.print_line(&format!("==> Saved {file}"));
     }
     Ok(())

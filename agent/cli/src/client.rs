@@ -9,7 +9,7 @@ pub use agent_api::Call;
 use agent_api::{ChangeStreams, Config, Error, Events, HttpTransport, RawResponse, Transport};
 use agent_compat::go;
 use agent_runtime::env::{BoxFuture, Stream};
-use agent_template::RemoteSource;
+use agent_template::RemoteDataSource;
 use bytes::Bytes;
 use serde_json::Value;
 
@@ -21,25 +21,25 @@ const UPLOAD_CHUNK_BYTES: usize = 256 << 10;
 /// A flag that records whether the command's latest request failed to connect. If the command fails, the flag
 /// determines which hint is printed. Clones share the flag.
 #[derive(Clone, Default)]
-pub struct Reachability(Arc<AtomicBool>);
+pub struct AgentReachability(Arc<AtomicBool>);
 
-impl Reachability {
+impl AgentReachability {
     /// Whether the latest request failed to connect.
     pub fn is_unreachable(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
-    fn record<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+    fn record_result<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         self.0.store(matches!(result, Err(Error::Connect(_))), Ordering::Relaxed);
         result
     }
 }
 
-struct ReachabilityTrackingTransport(HttpTransport, Reachability);
+struct ReachabilityTrackingTransport(HttpTransport, AgentReachability);
 
 impl Transport for ReachabilityTrackingTransport {
     fn send(&self, call: Call) -> BoxFuture<'_, Result<RawResponse, Error>> {
-        Box::pin(async { self.1.record(self.0.send(call).await) })
+        Box::pin(async { self.1.record_result(self.0.send(call).await) })
     }
 }
 
@@ -48,7 +48,7 @@ impl Transport for ReachabilityTrackingTransport {
 pub struct Client {
     api: agent_api::Client,
     http: HttpTransport,
-    reachability: Reachability,
+    reachability: AgentReachability,
     runtime: tokio::runtime::Runtime,
 }
 
@@ -57,7 +57,7 @@ impl Client {
     ///
     /// # Errors
     /// A certificate file is unusable, or the runtime could not be started.
-    pub fn new(config: Config, reachability: &Reachability) -> Result<Self, String> {
+    pub fn new(config: Config, reachability: &AgentReachability) -> Result<Self, String> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -67,18 +67,18 @@ impl Client {
         Ok(Client { api, http, reachability: reachability.clone(), runtime })
     }
 
-    /// The typed client. Pass its requests to [`Client::wait_for`].
+    /// The typed client. Pass its requests to [`Client::block_on`].
     pub fn api(&self) -> &agent_api::Client {
         &self.api
     }
 
     /// Returns a data source through which templates read from the agent.
-    pub fn template_source(&self) -> Arc<RemoteSource> {
-        Arc::new(RemoteSource { client: self.api.clone(), streams: ChangeStreams::new(self.http.clone()) })
+    pub fn template_source(&self) -> Arc<RemoteDataSource> {
+        Arc::new(RemoteDataSource { client: self.api.clone(), streams: ChangeStreams::new(self.http.clone()) })
     }
 
     /// Blocks until a request or any other future completes.
-    pub fn wait_for<T>(&self, future: impl IntoFuture<Output = T>) -> T {
+    pub fn block_on<T>(&self, future: impl IntoFuture<Output = T>) -> T {
         self.runtime.block_on(future.into_future())
     }
 
@@ -87,7 +87,7 @@ impl Client {
     /// # Errors
     /// No complete response arrived.
     pub fn send(&self, call: Call) -> Result<RawResponse, String> {
-        Ok(self.wait_for(self.api.send(call))?)
+        Ok(self.block_on(self.api.send(call))?)
     }
 
     /// Sends a request that must succeed.
@@ -111,10 +111,10 @@ impl Client {
     /// # Errors
     /// Fails in the same cases as [`Client::send_expecting_200`], and also if writing to `file` fails.
     pub fn download(&self, call: Call, mut file: &File, progress: &Progress) -> Result<u64, String> {
-        let mut response = self.reachability.record(self.wait_for(self.http.stream(call)))?;
+        let mut response = self.reachability.record_result(self.block_on(self.http.stream(call)))?;
         progress.start("Downloading", response.remaining().unwrap_or(0));
-        while let Some(chunk) = self.wait_for(response.chunk())? {
-            file.write_all(&chunk).map_err(|error| format!("write: {}", go::io_error(&error)))?;
+        while let Some(chunk) = self.block_on(response.chunk())? {
+            file.write_all(&chunk).map_err(|error| format!("write: {}", go::format_io_error(&error)))?;
             progress.advance(chunk.len());
         }
         Ok(response.index())
@@ -137,8 +137,8 @@ impl Client {
             });
             read.transpose()
         });
-        let response = self.wait_for(self.http.upload(call, futures_util::stream::iter(chunks), length));
-        self.reachability.record(response)?.ok()
+        let response = self.block_on(self.http.upload(call, futures_util::stream::iter(chunks), length));
+        self.reachability.record_result(response)?.ok()
     }
 
     /// Passes each chunk of the response to `each`, until the response ends or the connection closes.
@@ -146,7 +146,7 @@ impl Client {
     /// # Errors
     /// Fails in the same cases as [`Client::send_expecting_200`].
     pub async fn stream_response_chunks(&self, call: Call, mut each: impl FnMut(&[u8])) -> Result<(), String> {
-        let mut response = self.reachability.record(self.http.stream(call).await)?;
+        let mut response = self.reachability.record_result(self.http.stream(call).await)?;
         while let Ok(Some(chunk)) = response.chunk().await {
             each(&chunk);
         }
@@ -155,7 +155,7 @@ impl Client {
 
     /// Switches a connection to another protocol. See [`HttpTransport::upgrade`].
     pub(crate) async fn upgrade(&self, call: Call, protocol: &'static str) -> Result<Box<dyn Stream>, Error> {
-        self.reachability.record(self.http.upgrade(call, protocol).await)
+        self.reachability.record_result(self.http.upgrade(call, protocol).await)
     }
 
     /// Subscribes to a read as server-sent events. See [`HttpTransport::events`].
@@ -163,6 +163,6 @@ impl Client {
     /// # Errors
     /// Fails in the same cases as [`Client::send_expecting_200`], except that status 404 returns `None`.
     pub async fn open_event_stream(&self, call: Call) -> Result<Option<Events>, Error> {
-        self.reachability.record(self.http.events(call).await)
+        self.reachability.record_result(self.http.events(call).await)
     }
 }

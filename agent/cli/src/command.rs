@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use super::client::{Client, Reachability};
+use super::client::{AgentReachability, Client};
 use super::options::{self, RequestScope};
 use super::terminal;
 use agent_compat::goflag::{FlagSpec, ParsedFlags};
@@ -32,7 +32,7 @@ pub struct Command {
     pub run: Option<fn(&mut Invocation) -> Result<(), Failure>>,
 }
 
-/// The defaults for a command row.
+/// The default field values for an entry in the command table.
 pub const COMMAND_DEFAULTS: Command = Command {
     name: "",
     synopsis: "",
@@ -46,9 +46,9 @@ pub const COMMAND_DEFAULTS: Command = Command {
     run: None,
 };
 
-/// The defaults for a row that only groups subcommands.
-pub const GROUP_DEFAULTS: Command =
-    Command { arguments: "<subcommand> [options] [args]", http: RequestScope::No, ..COMMAND_DEFAULTS };
+/// The default field values for a command that only groups subcommands.
+pub const COMMAND_GROUP_DEFAULTS: Command =
+    Command { arguments: "<subcommand> [options] [args]", http: RequestScope::NoRequests, ..COMMAND_DEFAULTS };
 
 impl Command {
     /// Whether this command accepts flags after positional arguments. Consul's commands do not.
@@ -89,8 +89,8 @@ pub struct Invocation<'a> {
     pub variable: &'a dyn Fn(&str) -> Option<String>,
     /// The command's help, for usage errors.
     pub help: &'a str,
-    /// Whether the command's latest request could connect to the agent.
-    pub reachability: &'a Reachability,
+    /// Records whether the command's latest request reached the agent or failed to connect.
+    pub reachability: &'a AgentReachability,
 }
 
 impl Invocation<'_> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use agent_compat::goflag::{FlagArgument, FlagSpec, ParsedFlags};
 use agent_runtime::sockaddr::evaluate_for_this_host;
-use agent_runtime::telemetry::{CommandLog, Level, LogOptions};
+use agent_runtime::telemetry::{CliLogger, Level, LogOptions};
 use agent_template::SystemHost;
 use agent_template::confd::{Confd, Settings, load, run};
 use agent_template::settings::ConsulSettings;
@@ -31,7 +31,7 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Renders the templates in a confd directory with keys from the agent, the environment or\n\
         files. Running lictor through a symlink named confd is the same as `lictor confd`.",
     examples: &["confd -onetime -backend consul -node localhost:8500", "confd -watch -confdir /etc/confd"],
-    http: RequestScope::No,
+    http: RequestScope::NoRequests,
     flags: FLAGS,
     run: Some(confd),
     ..COMMAND_DEFAULTS
@@ -107,7 +107,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
     let client = build_client_config(&consul_settings(&settings), invocation.variable).map_err(Failure::new)?;
     let client = Client::new(client, invocation.reachability).map_err(Failure::new)?;
     let options = LogOptions::console(Level::parse(&settings.log_level).unwrap_or(Level::Error), CONFD_EXECUTABLE_NAME);
-    let log = CommandLog::open(&options).map_err(Failure::new)?;
+    let log = CliLogger::open(&options).map_err(Failure::new)?;
     let confd = Confd {
         settings,
         data: client.template_source(),
@@ -117,7 +117,7 @@ fn confd(invocation: &mut Invocation) -> Result<(), Failure> {
         },
         report: Arc::new(move |level, message: &str| log.write(level, "confd", message)),
     };
-    client.wait_for(async {
+    client.block_on(async {
         let mut signals = Signals::listen()?;
         match signals.run_until_shutdown(run(&confd)).await {
             Ok(true) | Err(_) => Ok(()),

@@ -78,7 +78,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     let began = SystemClock.wall_ms() / 1_000;
     let name = run.flags.last("output").map_or_else(|| format!("{}-debug-{began}", run.program), str::to_owned);
     let client = run.client()?;
-    let mut files = vec![("index.json".to_owned(), encode_capture_index(total, interval, &is_wanted))];
+    let mut files = vec![("index.json".to_owned(), build_index_json(total, interval, &is_wanted))];
     for (part, path) in CAPTURE_TARGETS.into_iter().take(3).filter(|(part, _)| is_wanted(part)) {
         files.push((format!("{part}.json"), fetch_body(&client, path)?));
     }
@@ -86,7 +86,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         "Recording debug data for {}. Press Ctrl-C to stop early.",
         duration::format_ms(total.as_millis() as u64)
     ));
-    let recorded = client.wait_for(record_logs_and_metrics(
+    let recorded = client.block_on(record_logs_and_metrics(
         &client,
         (total, interval),
         (is_wanted("metrics"), is_wanted("logs")),
@@ -97,7 +97,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn encode_capture_index(total: Duration, interval: Duration, is_wanted: &impl Fn(&str) -> bool) -> Vec<u8> {
+fn build_index_json(total: Duration, interval: Duration, is_wanted: &impl Fn(&str) -> bool) -> Vec<u8> {
     let parts: Vec<&str> = CAPTURE_TARGETS.iter().map(|(part, _)| *part).filter(|part| is_wanted(part)).collect();
     let text = |time: Duration| duration::format_ms(time.as_millis() as u64);
     let about = json!({"Version": 1, "AgentVersion": env!("CARGO_PKG_VERSION"), "Interval": text(interval),

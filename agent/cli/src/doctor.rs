@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use agent_api::{Address, Config};
 use agent_compat::goflag::FlagSpec;
-use agent_core::doctor::{Problem, Report, Severity, SkippedCheck, check_names};
+use agent_core::doctor::{Problem, Report, Severity, SkippedCheck, all_check_names};
 
 use super::client::{Call, Client};
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
@@ -21,7 +21,7 @@ const AGENT_TOKEN_FILE: &str = "/etc/lictor.d/agent.token";
 /// The request timeout. It is long enough for the agent to run its probes and for a server to resolve the ACL token.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) const SKIP: FlagSpec = FlagSpec::value(
+pub(crate) const SKIP_CHECK_FLAG: FlagSpec = FlagSpec::value(
     "skip",
     "check",
     "Name of a check to skip. A skipped check is not reported and does not affect the exit code. May be given several \
@@ -29,7 +29,7 @@ pub(crate) const SKIP: FlagSpec = FlagSpec::value(
 )
 .repeated();
 
-/// The rows of the command table.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "doctor",
     synopsis: "Find problems with an agent and its host",
@@ -44,7 +44,10 @@ pub const COMMANDS: &[Command] = &[Command {
         Exits with 0 if there are no problems, 1 if there are only warnings, 2 if a problem is\n\
         critical, and 3 if the checks could not run.",
     examples: &["doctor", "doctor -format=json", "doctor -skip=failure-tolerance"],
-    flags: &[FlagSpec::value("format", "string", "Output format: pretty or json. The default is pretty."), SKIP],
+    flags: &[
+        FlagSpec::value("format", "string", "Output format: pretty or json. The default is pretty."),
+        SKIP_CHECK_FLAG,
+    ],
     flag_error_code: EXIT_UNKNOWN,
     run: Some(run),
     ..COMMAND_DEFAULTS
@@ -68,7 +71,7 @@ pub(crate) fn exit_code<'a>(problems: impl Iterator<Item = &'a Problem>) -> u8 {
 
 /// Returns the names in `-skip`, which must be known checks.
 pub(crate) fn skipped_checks(run: &Invocation) -> Result<Vec<String>, Failure> {
-    let (omitted, known) = (run.flags.all("skip"), check_names());
+    let (omitted, known) = (run.flags.all("skip"), all_check_names());
     match omitted.iter().find(|name| !known.contains(&name.as_str())) {
         Some(name) => {
             Err(Failure::new(format!("unknown check {name:?} in -skip: expected one of {}", known.join(", "))))
@@ -110,7 +113,7 @@ fn client_with_recovery_token(run: &Invocation) -> Option<Client> {
 fn fetch_report(run: &Invocation) -> Result<Report, Failure> {
     let fetch = |client: Client| {
         let request = client.api().json::<Report>(Call::get("/v1/agent/doctor"));
-        client.wait_for(async { tokio::time::timeout(TIMEOUT, request).await })
+        client.block_on(async { tokio::time::timeout(TIMEOUT, request).await })
     };
     let mut response = fetch(run.client()?);
     if matches!(&response, Ok(Err(error)) if error.status() == Some(403))
@@ -160,7 +163,7 @@ mod tests {
 
     #[test]
     fn the_help_text_mentions_every_check() {
-        for name in check_names() {
+        for name in all_check_names() {
             assert!(COMMANDS[0].about.contains(name), "{name}");
         }
     }

@@ -35,11 +35,11 @@ pub const COMMANDS: &[Command] = &[Command {
                  Requires -service.",
         ),
     ],
-    run: Some(event),
+    run: Some(fire_event),
     ..COMMAND_DEFAULTS
 }];
 
-fn event(run: &mut Invocation) -> Result<(), Failure> {
+fn fire_event(run: &mut Invocation) -> Result<(), Failure> {
     let flag = |name: &str| run.flags.last(name).unwrap_or_default().to_owned();
     let name = flag("name");
     let payload = match run.args() {

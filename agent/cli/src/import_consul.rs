@@ -35,7 +35,7 @@ pub const COMMANDS: &[Command] = &[Command {
 fn run(run: &mut Invocation) -> Result<(), Failure> {
     let file = snapshot::file_argument(run)?;
     let (progress, line) = Progress::start_drawing();
-    let saved = read_consul_snapshot(progress.start_file_read_phase("Reading", &snapshot::open(&file)?))
+    let saved = read_consul_snapshot(progress.track_file_read("Reading", &snapshot::open(&file)?))
         .map_err(|reason| Failure::new(format!("Error reading {file}: {reason}")))?;
     let is_dry = run.flags.bool("dry-run");
     let report = match is_dry {

@@ -3,12 +3,14 @@
 use agent_api::site::{InvitationDetails, InvitationRequest, InvitationView};
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
-use agent_core::ca::invitation::{Invitation, PREFIX, ServerEndpoint};
+use agent_core::ca::invitation::{INVITATION_PREFIX, Invitation, ServerEndpoint};
 
 use super::client::Call;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
 use super::table::format_columns;
-use crate::fleet::site::{FORMAT, format_labels, only_positional_argument, parse_label_flag, print, request_json};
+use crate::fleet::site::{
+    FORMAT, format_labels, only_positional_argument, parse_label_flag, print_in_selected_format, request_json,
+};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -132,14 +134,14 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
         let approval = if approve { "manual" } else { "automatic" }.to_owned();
         vec![id, kind, format!("{used}/{uses}"), expires, approval, names, format_labels(&labels), clients]
     };
-    print(run, &invitations, |all| {
+    print_in_selected_format(run, &invitations, |all| {
         format_columns(&[header].into_iter().chain(all.iter().cloned().map(row)).collect::<Vec<_>>())
     })
 }
 
 fn cancel(run: &mut Invocation) -> Result<(), Failure> {
     let mut id = only_positional_argument(run, "invitation ID")?;
-    if id.starts_with(PREFIX) {
+    if id.starts_with(INVITATION_PREFIX) {
         id = format!("{:016x}", Invitation::parse(&id).map_err(Failure::new)?.id);
     }
     let call = Call::new("DELETE", format!("/v1/operator/invitation/{}", escape_path(&id)));

@@ -13,7 +13,7 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Generate a gossip encryption key",
     arguments: "",
     about: "Prints a random 32-byte gossip key in base64, for the `encrypt` setting.",
-    http: RequestScope::No,
+    http: RequestScope::NoRequests,
     run: Some(keygen),
     ..COMMAND_DEFAULTS
 }];

@@ -35,22 +35,22 @@ pub const COMMANDS: &[Command] = &[Command {
 }];
 
 /// The flag, HTTP method and progress message of each action that changes keys.
-const KEY_CHANGE_ACTIONS: [(&str, &str, &str); 3] = [
+const ACTIONS_THAT_CHANGE_KEYS: [(&str, &str, &str); 3] = [
     ("install", "POST", "==> Installing new gossip encryption key..."),
     ("use", "PUT", "==> Changing primary gossip encryption key..."),
     ("remove", "DELETE", "==> Removing gossip encryption key..."),
 ];
 
 /// The flag, response field and progress message of each action that lists keys.
-const KEY_LIST_ACTIONS: [(&str, &str, &str); 2] = [
+const ACTIONS_THAT_LIST_KEYS: [(&str, &str, &str); 2] = [
     ("list", "Keys", "==> Gathering installed encryption keys..."),
     ("list-primary", "PrimaryKeys", "==> Gathering installed primary encryption keys..."),
 ];
 
 fn keyring(run: &mut Invocation) -> Result<(), Failure> {
     let given = |name: &str| run.flags.last(name).is_some_and(|text| !text.is_empty());
-    let changes: Vec<_> = KEY_CHANGE_ACTIONS.into_iter().filter(|(flag, ..)| given(flag)).collect();
-    let lists: Vec<_> = KEY_LIST_ACTIONS.into_iter().filter(|(flag, ..)| run.flags.bool(flag)).collect();
+    let changes: Vec<_> = ACTIONS_THAT_CHANGE_KEYS.into_iter().filter(|(flag, ..)| given(flag)).collect();
+    let lists: Vec<_> = ACTIONS_THAT_LIST_KEYS.into_iter().filter(|(flag, ..)| run.flags.bool(flag)).collect();
     let local_only = run.flags.bool("local-only");
     match (&changes[..], &lists[..]) {
         ([], []) => return Err(Failure::new(run.help)),

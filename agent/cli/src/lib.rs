@@ -9,7 +9,7 @@
 //! the command in process.
 //!
 //! To add a command, put its row in the `COMMANDS` constant of its module. If the module is new, list it in
-//! `MODULE_COMMANDS`. Then run `lictor docs reference docs/reference`.
+//! `COMMANDS_BY_MODULE`. Then run `lictor docs reference docs/reference`.
 
 mod acl;
 mod catalog;
@@ -39,7 +39,7 @@ mod monitor;
 mod notify;
 mod operator;
 pub mod options;
-mod ordered;
+mod ordered_json;
 mod process_tree;
 mod progress;
 mod reload;
@@ -58,7 +58,7 @@ pub use confd::CONFD_EXECUTABLE_NAME as CONFD_NAME;
 pub use template::CONSUL_TEMPLATE_EXECUTABLE_NAME as CONSUL_TEMPLATE_NAME;
 pub use version::version_text;
 
-const MODULE_COMMANDS: &[&[Command]] = &[
+const COMMANDS_BY_MODULE: &[&[Command]] = &[
     catalog::COMMANDS,
     certificate::COMMANDS,
     confd::COMMANDS,
@@ -109,5 +109,5 @@ const MODULE_COMMANDS: &[&[Command]] = &[
 
 /// The commands of this crate, unsorted.
 pub fn commands() -> impl Iterator<Item = &'static Command> {
-    MODULE_COMMANDS.iter().chain(acl::COMMANDS).copied().flatten()
+    COMMANDS_BY_MODULE.iter().chain(acl::COMMANDS).copied().flatten()
 }

@@ -13,7 +13,7 @@ use tokio::process::Child;
 
 use super::client::Client;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
-use super::lock_guard::Guard;
+use super::lock_guard::ChildGuard;
 use super::options::RequestScope;
 use super::process_tree::{self, ProcessTree};
 use super::signals::Signals;
@@ -65,7 +65,7 @@ struct LockOptions {
 }
 
 /// The event that ends the wait for the child.
-enum Event {
+enum WaitOutcome {
     Ended(io::Result<ExitStatus>),
     Asked(Signal),
     Lost,
@@ -74,7 +74,7 @@ enum Event {
 fn lock(run: &mut Invocation) -> Result<(), Failure> {
     let wish = parse_lock_options(run)?;
     let client = run.client()?;
-    let has_failed = client.wait_for(run_child_under_lock(run, &client, &wish))?;
+    let has_failed = client.block_on(run_child_under_lock(run, &client, &wish))?;
     match has_failed && run.flags.bool("child-exit-code") {
         true => Err(Failure { message: String::new(), code: 2 }),
         false => Ok(()),
@@ -182,7 +182,7 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     process_tree::configure_process_group(&mut command);
     // The guard process kills the child if `lock` is killed. On a host without a shell, the guard cannot start. The
     // child then runs unguarded, and survives if `lock` is killed.
-    let mut guard = Guard::start(&mut command).ok();
+    let mut guard = ChildGuard::start(&mut command).ok();
     let mut child = match command.spawn() {
         Ok(child) => child,
         Err(error) => {
@@ -195,22 +195,22 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
     }
     let event = tokio::select! {
         biased;
-        status = child.wait() => Event::Ended(status),
-        signal = signals.next() => Event::Asked(signal),
-        () = keys.lost(wish.retries) => Event::Lost,
-        () = keys.keep_alive() => Event::Lost,
+        status = child.wait() => WaitOutcome::Ended(status),
+        signal = signals.next() => WaitOutcome::Asked(signal),
+        () = keys.lost(wish.retries) => WaitOutcome::Lost,
+        () = keys.keep_alive() => WaitOutcome::Lost,
     };
-    let has_ended = matches!(event, Event::Ended(_));
+    let has_ended = matches!(event, WaitOutcome::Ended(_));
     let status = match event {
-        Event::Ended(status) => {
+        WaitOutcome::Ended(status) => {
             print_verbose(run, wish, "Child terminated, releasing lock");
             status
         }
-        Event::Asked(signal) => {
+        WaitOutcome::Asked(signal) => {
             print_verbose(run, wish, "Shutdown triggered, killing child");
             terminate_child(&mut child, signals, signal).await
         }
-        Event::Lost => {
+        WaitOutcome::Lost => {
             print_verbose(run, wish, "Lock lost, killing child");
             terminate_child(&mut child, signals, Signal::TERM).await
         }

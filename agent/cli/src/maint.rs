@@ -56,7 +56,7 @@ fn set_maintenance_mode(run: &mut Invocation, enable: bool, service: &str, reaso
     let agent = client.api().agent();
     let request = if enable { agent.enable_maintenance(id, &reason) } else { agent.disable_maintenance(id) };
     let verb = if enable { "enabling" } else { "disabling" };
-    let answer = client.wait_for(request);
+    let answer = client.block_on(request);
     answer.map_err(|error| Failure::new(format!("Error {verb} {what} maintenance: {error}")))?;
     let state = if enable { "enabled" } else { "disabled" };
     run.print_line(&match service {
@@ -68,9 +68,9 @@ fn set_maintenance_mode(run: &mut Invocation, enable: bool, service: &str, reaso
 
 fn show_maintenance(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
-    let own = client.wait_for(client.api().agent().info());
+    let own = client.block_on(client.api().agent().info());
     let own = own.map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))?;
-    let checks = client.wait_for(client.api().agent().checks());
+    let checks = client.block_on(client.api().agent().checks());
     let checks = checks.map_err(|error| Failure::new(format!("Error getting checks: {error}")))?;
     let node = own.node_name;
     for (id, check) in checks {

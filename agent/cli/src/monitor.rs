@@ -29,7 +29,7 @@ pub const COMMANDS: &[Command] = &[Command {
 const STREAM_CLOSED_MESSAGE: &str =
     "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.";
 
-/// Streams the log at `path`.
+/// Streams the log from the API endpoint `path`.
 pub(crate) fn monitor(run: &mut Invocation, path: &str) -> Result<(), Failure> {
     let level = run.flags.last("log-level").unwrap_or("INFO");
     let mut call = Call::new("GET", path);
@@ -40,7 +40,7 @@ pub(crate) fn monitor(run: &mut Invocation, path: &str) -> Result<(), Failure> {
         call = call.with("logjson", "true");
     }
     let client = run.client()?;
-    client.wait_for(print_log(run, &client, call))
+    client.block_on(print_log(run, &client, call))
 }
 
 /// Prints the log until a shutdown signal arrives. Fails if the agent closes the stream first.
@@ -52,7 +52,8 @@ async fn print_log(run: &mut Invocation<'_>, client: &Client, call: Call) -> Res
         pending.extend_from_slice(bytes);
         let incomplete = pending.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len());
         let lines: Vec<u8> = pending.drain(..pending.len() - incomplete).collect();
-        // Write errors are ignored. If the pipe's reader has exited, the next signal ends the command.
+        // Ignore write errors. If the pipe's reader has exited, the command keeps running until `SIGINT` or `SIGTERM`
+        // arrives.
         let _ = out
             .write_all(crate::terminal::escape_text(&String::from_utf8_lossy(&lines)).as_bytes())
             .and_then(|()| out.flush());

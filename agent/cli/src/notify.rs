@@ -2,12 +2,14 @@
 
 use agent_compat::go::format_time;
 use agent_compat::goflag::FlagSpec;
-use agent_core::alert::status::{NotifierStatus, TestResult};
+use agent_core::alert::status::{NotifierStatus, TestMessageResult};
 use agent_core::plugin::notification::Severity;
 use serde::de::DeserializeOwned;
 
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, too_many_arguments_error};
+use crate::command::{
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, too_many_arguments_error,
+};
 use crate::options::RequestScope;
 use crate::{table, terminal};
 
@@ -22,7 +24,7 @@ pub const COMMANDS: &[Command] = &[
         about: "A notify block in the servers' configuration sends alerts about failing health checks\n\
             through a plugin. These commands show the status of the notifiers and test them.",
         examples: &["notify status", "notify test"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "notify status",
@@ -110,11 +112,11 @@ fn test(run: &mut Invocation) -> Result<(), Failure> {
         [name] => Call::new("PUT", "/v1/notify/test").with("name", name),
         more => return Err(too_many_arguments_error(1, more.len())),
     };
-    let results: Vec<TestResult> = request_json(run, call, "sending the test message")?;
+    let results: Vec<TestMessageResult> = request_json(run, call, "sending the test message")?;
     if results.is_empty() {
         return Err(Failure::new(NO_NOTIFIERS_MESSAGE));
     }
-    for TestResult { name, server, error } in &results {
+    for TestMessageResult { name, server, error } in &results {
         run.print_line(&terminal::escape_list_item(&match error {
             None => format!("{name}: server {server} delivered the test message"),
             Some(error) => format!("{name}: server {server} could not deliver the test message: {error}"),

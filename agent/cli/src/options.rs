@@ -8,8 +8,8 @@ use agent_compat::goflag::{FlagSpec, ParsedFlags};
 /// The kind of requests that a command sends, which determines its shared flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestScope {
-    /// No requests: a local command.
-    No,
+    /// The command runs locally, and sends no requests.
+    NoRequests,
     /// Requests to the agent only.
     Agent,
     /// Requests to the servers, possibly in another datacenter.
@@ -59,10 +59,10 @@ pub const NAMESPACE_FLAGS: &[FlagSpec] = &[
 ];
 
 impl RequestScope {
-    /// The shared flags of a command of this kind.
+    /// Returns the common HTTP flags that a command with this scope accepts.
     pub fn flags(self) -> Vec<FlagSpec> {
         match self {
-            RequestScope::No => Vec::new(),
+            RequestScope::NoRequests => Vec::new(),
             RequestScope::Agent => AGENT_FLAGS.to_vec(),
             RequestScope::Servers => [AGENT_FLAGS, SERVER_FLAGS].concat(),
         }

@@ -1,16 +1,19 @@
-//! A child process and all its descendants. Signals go to all of them, and a lock is released only after all have
-//! exited.
+//! A child process and all its descendants. Signals go to all of them. The `lock` command releases its lock only after
+//! all have exited.
 //!
-//! The child normally leads its own process group or joins its guard's group. If this process runs in the foreground of
-//! a terminal, the child stays in this process's group, so that the child can read input and is subject to job control.
-//! The child's descendants are then found through `/proc`.
+//! Normally, the child runs in a separate process group, which identifies the descendants. The group is led by the
+//! child, or by the guard process from `lock_guard`.
+//!
+//! In the foreground of a terminal, the child stays in lictor's own group. The child can then read input, and is
+//! subject to job control. Its descendants are found through `/proc` instead.
 
 use std::fs;
 
 use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 
-/// Sets the process group of a child before it is spawned, as [`ProcessTree::of`] expects.
+/// Makes `program` start in its own process group, unless this process is in the foreground of a terminal.
+/// [`ProcessTree::of`] expects this setup.
 pub fn configure_process_group(program: &mut Command) {
     if !is_terminal_foreground_process() {
         program.process_group(0);
@@ -24,7 +27,7 @@ pub fn is_terminal_foreground_process() -> bool {
 
 /// A child process and all its descendants.
 pub enum ProcessTree {
-    /// A process group, identified by its leader: the child or its guard.
+    /// A process group, identified by its leader. The leader is the child, or the guard process from `lock_guard`.
     Group(Pid),
     /// The child and the descendants found so far. A search of `/proc` misses a descendant whose parent has already
     /// exited.
@@ -70,7 +73,7 @@ impl ProcessTree {
     }
 
     /// Returns the child's PID if the child is in the same process group as this process.
-    pub fn child_pid_if_sharing_our_group(&self) -> Option<i32> {
+    pub fn child_pid_if_in_our_group(&self) -> Option<i32> {
         match self {
             ProcessTree::Group(_) => None,
             ProcessTree::Descendants(found) => found.first().map(|program| program.as_raw_nonzero().get()),

@@ -17,10 +17,10 @@ pub struct ProgressLine(Option<(SyncSender<()>, JoinHandle<()>)>);
 
 /// A handle for updating the progress line. Clones update the same line.
 #[derive(Clone, Default)]
-pub struct Progress(Arc<Mutex<Phase>>);
+pub struct Progress(Arc<Mutex<ProgressPhase>>);
 
 #[derive(Default)]
-struct Phase {
+struct ProgressPhase {
     label: &'static str,
     done: u64,
     /// The total units of work; zero if unknown.
@@ -28,7 +28,7 @@ struct Phase {
 }
 
 impl Progress {
-    /// Starts to draw the line.
+    /// Starts to draw the progress line, if standard error is a terminal.
     pub fn start_drawing() -> (Progress, ProgressLine) {
         let progress = Progress::default();
         let drawing = io::stderr().is_terminal().then(|| {
@@ -40,7 +40,7 @@ impl Progress {
 
     /// Starts a phase of `total` units of work. Pass zero if the total is unknown.
     pub fn start(&self, label: &'static str, total: u64) {
-        *self.phase() = Phase { label, done: 0, total };
+        *self.phase() = ProgressPhase { label, done: 0, total };
     }
 
     /// Adds `units` to the amount of finished work. Returns whether the phase is complete.
@@ -51,12 +51,12 @@ impl Progress {
     }
 
     /// Starts a phase that consists of reading `file`.
-    pub fn start_file_read_phase<'a>(&'a self, label: &'static str, file: &'a std::fs::File) -> impl Read + 'a {
+    pub fn track_file_read<'a>(&'a self, label: &'static str, file: &'a std::fs::File) -> impl Read + 'a {
         self.start(label, file.metadata().map_or(0, |metadata| metadata.len()));
         ProgressReader(file, self)
     }
 
-    fn phase(&self) -> MutexGuard<'_, Phase> {
+    fn phase(&self) -> MutexGuard<'_, ProgressPhase> {
         self.0.lock()
     }
 
@@ -76,7 +76,7 @@ impl Progress {
     }
 }
 
-impl Phase {
+impl ProgressPhase {
     fn format_progress_line(&self, elapsed: Duration) -> String {
         let percent = (self.done.min(self.total) * 100).checked_div(self.total);
         let percent = percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
@@ -110,7 +110,7 @@ mod tests {
     fn a_percentage_is_shown_if_the_total_is_known() {
         for (total, expected) in [(0, "Uploading (3s)"), (200, "Uploading 25% (3s)"), (10, "Uploading 100% (3s)")] {
             assert_eq!(
-                Phase { label: "Uploading", done: 50, total }.format_progress_line(Duration::from_secs(3)),
+                ProgressPhase { label: "Uploading", done: 50, total }.format_progress_line(Duration::from_secs(3)),
                 expected
             );
         }

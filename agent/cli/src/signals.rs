@@ -1,4 +1,5 @@
-//! Signal handling for long-running commands: two signals request shutdown, and a few are ignored.
+//! Signal handling for long-running commands. `SIGINT` and `SIGTERM` request shutdown. `SIGALRM`, `SIGIO`, `SIGUSR1`
+//! and `SIGUSR2` are ignored.
 //!
 //! This module also forwards signals to a child process. Signals that are neither handled nor ignored keep their
 //! default action.
@@ -22,7 +23,7 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Installs the signal handlers. Call it inside [`Client::wait_for`](super::client::Client::wait_for).
+    /// Installs the signal handlers. Call it inside [`Client::block_on`](super::client::Client::block_on).
     ///
     /// # Errors
     /// A handler cannot be installed.

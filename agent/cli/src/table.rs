@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn aligns_pairs_and_trims_trailing_whitespace() {
+    fn key_value_rows_are_aligned_and_have_no_trailing_whitespace() {
         let rows = [("CreateIndex".into(), "50".into()), ("Value".into(), String::new())];
         assert_eq!(format_pairs(&rows), "CreateIndex      50\nValue");
     }

@@ -12,9 +12,9 @@ use agent_api::{Address, Config};
 use agent_runtime::notify::ServiceManager;
 use agent_runtime::sockaddr::evaluate_for_this_host;
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
-use agent_runtime::telemetry::{CommandLog, Level};
+use agent_runtime::telemetry::{CliLogger, Level};
 use agent_template::settings::{ConsulSettings, load};
-use agent_template::{Control, Exit, Runner, STOP_SIGNALS, Settings, SystemHost, check_templates};
+use agent_template::{Runner, RunnerControl, RunnerExit, STOP_SIGNALS, Settings, SystemHost, check_templates};
 use rustix::process::Signal;
 use serde_json::{Map, Value};
 use tokio::signal::unix::{SignalKind, signal};
@@ -30,7 +30,7 @@ use flags::{FLAGS, config_from_flags};
 /// The executable name when lictor runs as consul-template.
 pub const CONSUL_TEMPLATE_EXECUTABLE_NAME: &str = "consul-template";
 
-/// Exit codes of consul-template.
+/// This and the following exit codes match those of consul-template.
 const EXIT_INTERRUPTED: u8 = 12;
 const EXIT_INVALID_FLAGS: u8 = 13;
 const EXIT_RUNNER_FAILED: u8 = 14;
@@ -48,7 +48,7 @@ pub const COMMANDS: &[Command] = &[Command {
         "template -config config.hcl",
         "template -template 'nginx.ctmpl:/etc/nginx/nginx.conf:nginx -s reload'",
     ],
-    http: RequestScope::No,
+    http: RequestScope::NoRequests,
     flags: FLAGS,
     flag_error_code: EXIT_INVALID_FLAGS,
     run: Some(template),
@@ -71,7 +71,7 @@ fn template(run: &mut Invocation) -> Result<(), Failure> {
         }
         let _pid_file =
             PidFile::write(settings.pid_file.as_deref()).map_err(|reason| wrong(reason, EXIT_RUNNER_FAILED))?;
-        match run_template_session(run, settings, &sources)? {
+        match run_template_runner(run, settings, &sources)? {
             ActionAfterRun::Reload => run.eprint_line("Reloading configuration..."),
             ActionAfterRun::End => return Ok(()),
         }
@@ -94,8 +94,8 @@ impl ConfigSources {
     }
 }
 
-/// Validates the configuration and the templates. A reload calls this function before it stops the running template
-/// runner.
+/// Validates the configuration and the templates before a reload. If they are invalid, the caller keeps the current
+/// template runner instead of stopping it.
 async fn validate_config_before_reload(run: &Invocation<'_>, sources: &Arc<ConfigSources>) -> Result<(), String> {
     let sources = Arc::clone(sources);
     let loaded =
@@ -104,42 +104,48 @@ async fn validate_config_before_reload(run: &Invocation<'_>, sources: &Arc<Confi
     build_client_config(&settings.consul, run.variable).map(drop)
 }
 
-/// The action to take after a session, which is one run of the template runner.
+/// What to do after the template runner has exited.
 enum ActionAfterRun {
     Reload,
     End,
 }
 
-/// The actions requested by signals during one session.
+/// The actions that signals have requested since the template runner started.
 #[derive(Default)]
-struct SignalRequests {
+struct RequestedActions {
     reload: AtomicBool,
     stop: AtomicBool,
 }
 
-impl SignalRequests {
+impl RequestedActions {
     /// Records a signal, and returns the message for the runner.
-    fn record(&self, signal: Signal, settings: &Settings) -> Control {
+    fn handle_signal(&self, signal: Signal, settings: &Settings) -> RunnerControl {
         if Some(signal) == settings.reload_signal {
             self.reload.store(true, Ordering::SeqCst);
-            return Control::Stop;
+            return RunnerControl::Stop;
         }
         let is_kill = Some(signal) == settings.kill_signal;
-        // A stop signal cancels a pending reload, regardless of how the old child process handles the signal.
+        // The configured kill signal always makes `lictor template` exit.
+        //
+        // The `STOP_SIGNALS` normally just go to the runner, which forwards them to its child process, if there is one.
+        // But if a reload is pending, the runner would be started again afterward. Set `stop` to prevent that.
         if is_kill || self.reload.load(Ordering::SeqCst) && STOP_SIGNALS.contains(&signal) {
             self.stop.store(true, Ordering::SeqCst);
         }
-        if is_kill { Control::Stop } else { Control::Signal(signal) }
+        if is_kill { RunnerControl::Stop } else { RunnerControl::Signal(signal) }
     }
 
-    /// Whether to reload the configuration and start a new session. A stop signal cancels the reload, even if the stop
-    /// signal arrived before the reload signal.
+    /// Whether to reload the configuration and restart the template runner.
+    ///
+    /// True if the reload signal has arrived and no other signal has canceled the reload. The configured kill signal
+    /// cancels it, whichever of the two arrives first. The `STOP_SIGNALS` cancel it only if they arrive after the
+    /// reload signal.
     fn should_reload(&self) -> bool {
         self.reload.load(Ordering::SeqCst) && !self.stop.load(Ordering::SeqCst)
     }
 }
 
-fn run_template_session(
+fn run_template_runner(
     run: &Invocation,
     settings: Settings,
     sources: &Arc<ConfigSources>,
@@ -148,7 +154,7 @@ fn run_template_session(
     let client = build_client_config(&settings.consul, run.variable).map_err(failed)?;
     let variables = agent_environment_variables(&client);
     let client = Client::new(client, run.reachability).map_err(failed)?;
-    let log = CommandLog::open(&settings.log).map_err(|error| failed(format!("could not open the log: {error}")))?;
+    let log = CliLogger::open(&settings.log).map_err(|error| failed(format!("could not open the log: {error}")))?;
     let runner = Runner {
         settings: Arc::new(settings),
         is_dry: run.flags.bool("dry"),
@@ -163,22 +169,24 @@ fn run_template_session(
         states: None,
         manager: Some(ServiceManager::from_environment().map_err(failed)?),
     };
-    let (ended, reloads) = client.wait_for(run_with_signals(run, &runner, sources)).map_err(failed)?;
+    let (ended, reloads) = client.block_on(run_with_signals(run, &runner, sources)).map_err(failed)?;
     match ended {
-        Exit::Done | Exit::ChildExited(0) => Ok(ActionAfterRun::End),
-        Exit::Stopped if reloads => Ok(ActionAfterRun::Reload),
-        Exit::Stopped => Err(Failure { message: "Cleaning up...".to_owned(), code: EXIT_INTERRUPTED }),
-        Exit::ChildExited(code) => Err(Failure { message: format!("child process exited with code {code}"), code }),
-        Exit::Failed(reason) => Err(failed(reason)),
+        RunnerExit::Done | RunnerExit::ChildExited(0) => Ok(ActionAfterRun::End),
+        RunnerExit::Stopped if reloads => Ok(ActionAfterRun::Reload),
+        RunnerExit::Stopped => Err(Failure { message: "Cleaning up...".to_owned(), code: EXIT_INTERRUPTED }),
+        RunnerExit::ChildExited(code) => {
+            Err(Failure { message: format!("child process exited with code {code}"), code })
+        }
+        RunnerExit::Failed(reason) => Err(failed(reason)),
     }
 }
 
-/// Runs one session. Returns why it ended, and whether a reload was requested.
+/// Runs `runner` and passes signals to it. Returns why the runner exited, and whether a reload was requested.
 async fn run_with_signals(
     run: &Invocation<'_>,
     runner: &Runner,
     sources: &Arc<ConfigSources>,
-) -> Result<(Exit, bool), String> {
+) -> Result<(RunnerExit, bool), String> {
     let settings = &runner.settings;
     let (sender, mut received) = mpsc::channel(16);
     let mut listeners = JoinSet::new();
@@ -188,7 +196,7 @@ async fn run_with_signals(
         listeners.spawn_boxed(async move { while heard.recv().await.is_some() && sender.send(known).await.is_ok() {} });
     }
     let (controls, mut ordered) = mpsc::channel(16);
-    let intent = SignalRequests::default();
+    let intent = RequestedActions::default();
     let dispatch = async {
         while let Some(signal) = received.recv().await {
             if Some(signal) == settings.reload_signal
@@ -198,7 +206,7 @@ async fn run_with_signals(
                 continue;
             }
             // The send cannot fail, because the receiver outlives this future.
-            let _ = controls.send(intent.record(signal, settings)).await;
+            let _ = controls.send(intent.handle_signal(signal, settings)).await;
         }
         std::future::pending().await
     };
@@ -207,18 +215,19 @@ async fn run_with_signals(
         ended = runner.run(&mut ordered) => ended,
         ended = dispatch => ended,
     };
-    // Process the signals that have just arrived, because a late stop signal must still cancel a reload.
+    // A stop signal may have arrived while the runner was exiting for a reload. Process the pending signals, so that
+    // such a signal still cancels the reload.
     tokio::task::yield_now().await;
     while let Ok(signal) = received.try_recv() {
         if Some(signal) != settings.reload_signal {
-            intent.record(signal, settings);
+            intent.handle_signal(signal, settings);
         }
     }
     Ok((ended, intent.should_reload()))
 }
 
-/// The signals that are always handled. Without a child process, the runner ignores all of them except the stop
-/// signals.
+/// The signals that are always handled. Without a child process, only the stop signals have an effect: the template
+/// runner ignores the others.
 const HANDLED_SIGNALS: [Signal; 7] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2, Signal::WINCH];
 
@@ -310,7 +319,7 @@ impl PidFile {
         if let Some(path) = path {
             let written = std::fs::write(path, std::process::id().to_string());
             written.map_err(|error| {
-                format!("could not write to pid file {path}: {}", agent_compat::go::io_error(&error))
+                format!("could not write to pid file {path}: {}", agent_compat::go::format_io_error(&error))
             })?;
         }
         Ok(PidFile(path.map(str::to_owned)))

@@ -11,7 +11,7 @@ pub const COMMANDS: &[Command] = &[Command {
     name: "version",
     synopsis: "Print the version",
     about: "Prints the lictor version and the Consul version that lictor is compatible with.",
-    http: RequestScope::No,
+    http: RequestScope::NoRequests,
     flags: &[FlagSpec::value("format", "string", "Output format, pretty or json. (default \"pretty\")")],
     run: Some(version),
     ..COMMAND_DEFAULTS

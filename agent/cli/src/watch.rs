@@ -70,14 +70,14 @@ pub const COMMANDS: &[Command] = &[Command {
     ..COMMAND_DEFAULTS
 }];
 
-/// The flags that are copied unchanged to the plan's fields.
+/// The flags whose values are copied unchanged to the watch definition's fields of the same name.
 const STRING_FLAGS: [&str; 8] = ["type", "key", "prefix", "service", "state", "name", "filter", "token"];
 
 fn watch(run: &mut Invocation) -> Result<(), Failure> {
     let plan = plan_from_flags(run)?;
     let script = Script { args: run.args().to_vec(), shell: run.flags.last("shell") != Some("false") };
     let client = run.client()?;
-    client.wait_for(async {
+    client.block_on(async {
         let mut signals = Signals::listen()?;
         run_watch(run, &client, &plan, &script, &mut signals).await
     })
@@ -128,10 +128,10 @@ async fn run_watch(
     let kind = run.flags.last("type").unwrap_or_default().to_owned();
     let mut progress = WatchState::default();
     // Without a handler, the result is printed only once, so no stream is needed.
-    let mut source = ResultSource::new(client, plan, !script.args.is_empty() && plan.supports_streaming());
+    let mut source = WatchResults::new(client, plan, !script.args.is_empty() && plan.supports_streaming());
     loop {
         let Ok(answer) = signals.run_until_shutdown(source.next(progress.index())).await else { return Ok(()) };
-        if std::mem::take(&mut source.is_unable) {
+        if std::mem::take(&mut source.must_report_fallback) {
             run.eprint_line("This server does not support streaming; using blocking queries instead.");
         }
         match answer {
@@ -163,22 +163,31 @@ async fn check_agent_reachable(client: &Client) -> Result<(), Failure> {
 }
 
 /// The source of results: a stream, or blocking queries if the server does not support streaming.
-struct ResultSource<'a> {
+struct WatchResults<'a> {
     client: &'a Client,
     plan: &'a Plan,
     can_push: bool,
-    /// Set when the server turns out not to support streaming.
-    is_unable: bool,
+    /// Whether the user must be told about a fallback to blocking queries. Set when the server turns out not to support
+    /// streaming.
+    must_report_fallback: bool,
     events: Option<Events>,
     query: BlockingQuery<Value>,
     /// The current entries of a prefix watch, by key. They are stored here because the stream sends only changes.
     entries: BTreeMap<String, Value>,
 }
 
-impl<'a> ResultSource<'a> {
+impl<'a> WatchResults<'a> {
     fn new(client: &'a Client, plan: &'a Plan, can_push: bool) -> Self {
         let query = plan.query(client.api());
-        ResultSource { client, plan, query, can_push, is_unable: false, events: None, entries: BTreeMap::new() }
+        WatchResults {
+            client,
+            plan,
+            query,
+            can_push,
+            must_report_fallback: false,
+            events: None,
+            entries: BTreeMap::new(),
+        }
     }
 
     /// Returns the next result and its index. `seen` is the index of the previous result, or zero if there is none.
@@ -186,7 +195,7 @@ impl<'a> ResultSource<'a> {
         if self.can_push && (seen == 0 || self.events.is_none()) {
             self.events = self.client.open_event_stream(self.plan.call()).await?;
             self.can_push = self.events.is_some();
-            self.is_unable = !self.can_push;
+            self.must_report_fallback = !self.can_push;
         }
         let Some(events) = &mut self.events else {
             let response = self.query.next().await?;

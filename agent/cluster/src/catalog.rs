@@ -18,26 +18,29 @@ pub trait Catalog: Send + Sync {
         vec![given.to_owned()]
     }
 
-    /// Reads the catalog records of the node `name`, and their index. The result is as current as the leader's state.
-    /// Blocks until the index of the records exceeds the index `past`. Returns at once if `past` is greater than the
-    /// servers' current index.
+    /// Reads the catalog records of the node `name`, and returns them with their modify index. The result is as current
+    /// as the leader's state.
+    ///
+    /// This is a blocking query: it waits until the records' index exceeds `past`. It returns at once if `past` is
+    /// greater than the servers' current index.
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>>;
 
     /// The number of known cluster members.
     fn members(&self) -> usize;
 
-    /// Announces this agent to the servers, because newly started servers may not know any members. Only client agents
-    /// need this.
+    /// Announces this agent to the servers through gossip. This is needed because a newly started server may have an
+    /// empty member list. Only client agents use this method.
     fn introduce(&self) {}
 
-    /// Waits for a server that may have missed this agent's writes. A client agent waits for a newly added server, and
-    /// a server waits for the leader of a new term. Resolves immediately if such a server has appeared since the
-    /// previous call. `seen` holds state between calls, and starts at zero.
+    /// Waits until a new server appears. A new server may have missed this agent's earlier writes.
+    ///
+    /// A client agent waits for a server to be added. A server waits for the leader of a new term. The future resolves
+    /// immediately if that has happened since the previous call. `seen` holds state between calls, and starts at zero.
     fn wait_for_new_server<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()>;
 }
 
 /// Converts the outcome of a write to a result for anti-entropy. ACL denials must be handled before this call.
-pub fn sync_result(outcome: Result<Reply, WriteError>) -> SyncResult {
+pub fn to_sync_result(outcome: Result<Reply, WriteError>) -> SyncResult {
     match outcome {
         Ok(Reply::Refused(refusal)) => SyncResult::Failed(refusal.to_string()),
         Ok(Reply::Done | Reply::Bool(_) | Reply::Txn(_) | Reply::TxnRefused(_)) => SyncResult::Done,

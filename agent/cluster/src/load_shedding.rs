@@ -29,25 +29,27 @@ const MEMORY_FREEING_PATHS: [&str; 2] = ["/v1/catalog/deregister", "/v1/session/
 /// The budget for incomplete request bodies is the memory limit divided by this number. The result is 25% of the limit.
 const BODY_BUDGET_DIVISOR: u64 = 4;
 
-/// Memory is measured immediately once the number of received bytes reaches a threshold. The threshold is the memory
-/// limit divided by this number. The result is 6.25% of the limit.
-const MEMORY_CHECK_THRESHOLD_DIVISOR: u64 = 16;
+/// Memory use is normally measured periodically, which can miss a burst of input. It is therefore also measured
+/// whenever the agent has received more than 1/16 (6.25%) of the memory limit.
+const INPUT_BURST_DIVISOR: u64 = 16;
 
-/// The timeout for receiving a request body. The body occupies part of the shared budget while it arrives.
+/// The timeout for receiving a request body. While a body arrives, it occupies part of the memory budget that all
+/// request bodies share.
 pub const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The memory budget for unverified request bodies, in bytes. A body is unverified unless its token is known to have a
-/// write permission.
+/// The total memory that all unverified request bodies may use, in bytes. A body counts as verified once the request's
+/// ACL token is known to have a write permission.
 const UNVERIFIED_BODY_BYTES_MAX: u32 = 8 << 20;
 
-/// How long an unverified request body waits for capacity in its memory budget.
-const BODY_BUDGET_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request waits for free memory in the `UNVERIFIED_BODY_BYTES_MAX` budget. A request needs that budget for
+/// its body unless its ACL token is known to have a write permission.
+const UNVERIFIED_BODY_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The load shedding state, shared by all listeners.
 #[derive(Debug)]
 pub struct LoadShedding {
-    limited: Option<LimitState>,
-    /// One permit per byte of [`UNVERIFIED_BODY_BYTES_MAX`].
+    limited: Option<MemoryLimitState>,
+    /// Limits the total size of unverified request bodies to [`UNVERIFIED_BODY_BYTES_MAX`], with one permit per byte.
     unverified: Semaphore,
 }
 
@@ -58,9 +60,9 @@ impl Default for LoadShedding {
 }
 
 #[derive(Debug)]
-struct LimitState {
+struct MemoryLimitState {
     level: watch::Sender<Level>,
-    /// One permit per byte of the remaining body budget.
+    /// Limits the total size of the request bodies that are being received. Each permit stands for one free byte.
     bodies: Semaphore,
     bodies_bytes_max: u32,
     tunnels: TunnelBudget,
@@ -71,22 +73,23 @@ struct LimitState {
 }
 
 impl LoadShedding {
-    /// The state for an agent with a memory limit.
+    /// Enables load shedding for an agent with a memory limit of `limit_bytes`.
     pub fn with_limit(limit_bytes: u64) -> Self {
         let bodies_bytes_max = u32::try_from(limit_bytes / BODY_BUDGET_DIVISOR).unwrap_or(u32::MAX);
-        let limited = LimitState {
+        let limited = MemoryLimitState {
             level: watch::Sender::new(Level::None),
             bodies: Semaphore::new(bodies_bytes_max as usize),
             bodies_bytes_max,
             tunnels: TunnelBudget::new(limit_bytes),
             unseen_bytes: AtomicU64::new(0),
-            unseen_bytes_max: limit_bytes / MEMORY_CHECK_THRESHOLD_DIVISOR,
+            unseen_bytes_max: limit_bytes / INPUT_BURST_DIVISOR,
             too_much_unseen: Notify::new(),
         };
         LoadShedding { limited: Some(limited), ..LoadShedding::default() }
     }
 
-    /// Counts received bytes. Reaching the threshold triggers an early memory measurement.
+    /// Adds to the count of received bytes. A high count triggers an extra measurement of memory use: see
+    /// `INPUT_BURST_DIVISOR`.
     pub fn record_received_bytes(&self, bytes: u64) {
         let Some(limited) = &self.limited else { return };
         let unseen_bytes = limited.unseen_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
@@ -95,8 +98,8 @@ impl LoadShedding {
         }
     }
 
-    /// Resolves when enough bytes have arrived to justify measuring memory immediately.
-    pub async fn wait_for_memory_check_threshold(&self) {
+    /// Resolves when the agent has received so much data that its memory use should be measured immediately.
+    pub async fn wait_for_input_burst(&self) {
         let Some(limited) = &self.limited else { return std::future::pending().await };
         limited.too_much_unseen.notified().await;
         limited.unseen_bytes.store(0, Ordering::Relaxed);
@@ -110,21 +113,21 @@ impl LoadShedding {
     }
 
     /// Watches the load shedding level; `None` without a memory limit.
-    pub fn subscribe(&self) -> Option<watch::Receiver<Level>> {
+    pub fn subscribe_to_level(&self) -> Option<watch::Receiver<Level>> {
         self.limited.as_ref().map(|limited| limited.level.subscribe())
     }
 
-    /// Rejects a request if the current level requires it.
+    /// Rejects a request if the current load shedding level requires it.
     ///
     /// # Errors
-    /// 503 with the reason and the setting.
+    /// 503, with a message that gives the reason and names `limits.memory`.
     pub fn admit(&self, request: &Request) -> Result<(), ApiError> {
         let Some(limited) = &self.limited else { return Ok(()) };
         let level = *limited.level.borrow();
         if level >= Level::BlockingQueries && is_blocking_query(request) {
             return Err(low_memory_error("blocking queries are refused"));
         }
-        if level >= Level::Requests && !is_essential(request) {
+        if level >= Level::Requests && !is_exempt_from_shedding(request) {
             return Err(low_memory_error("requests are refused"));
         }
         Ok(())
@@ -135,7 +138,7 @@ impl LoadShedding {
     ///
     /// # Errors
     /// 503: other bodies have exhausted the budget.
-    pub fn reserve_body(&self, bytes: u64) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
+    pub fn reserve_body_memory(&self, bytes: u64) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
         let Some(limited) = &self.limited else { return Ok(None) };
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(limited.bodies_bytes_max);
         self.record_received_bytes(bytes.into());
@@ -143,13 +146,14 @@ impl LoadShedding {
         room.map(Some).map_err(|_| low_memory_error("requests with large bodies are refused"))
     }
 
-    /// Reserves memory for a body whose token is not known to have a write permission.
+    /// Reserves memory for an unverified request body. Use this method if the request's ACL token is not known to have
+    /// a write permission.
     ///
     /// # Errors
     /// 429: other unverified bodies have exhausted the budget.
-    pub async fn reserve_body_for_unverified_token(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
+    pub async fn reserve_memory_for_unverified_body(&self, bytes: u64) -> Result<SemaphorePermit<'_>, ApiError> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(UNVERIFIED_BODY_BYTES_MAX);
-        let permit = tokio::time::timeout(BODY_BUDGET_TIMEOUT, self.unverified.acquire_many(bytes)).await;
+        let permit = tokio::time::timeout(UNVERIFIED_BODY_WAIT_MAX, self.unverified.acquire_many(bytes)).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             let why = "the agent is handling too many large requests from unauthenticated clients: retry later";
             ApiError::new(hyper::StatusCode::TOO_MANY_REQUESTS, why)
@@ -161,8 +165,8 @@ impl LoadShedding {
         self.limited.is_some() && is_blocking_query(request)
     }
 
-    /// Runs a blocking query, or returns 503 once memory pressure requires blocking queries to end. The future is
-    /// borrowed so that it is not stored twice.
+    /// Runs the blocking query `answer`, or returns 503 once memory pressure requires blocking queries to end. `answer`
+    /// is borrowed, because passing it by value would store it in both the caller's future and this one.
     pub async fn run_sheddable(&self, answer: Pin<&mut impl Future<Output = Response>>) -> Response {
         let Some(limited) = &self.limited else { return answer.await };
         let mut level = limited.level.subscribe();
@@ -171,7 +175,7 @@ impl LoadShedding {
             response = answer => response,
             // The channel cannot close, because `self` owns the sender.
             _ = level.wait_for(|level| *level >= Level::BlockingQueries) => {
-                low_memory_error("blocking queries are ended early").response_closing_connection()
+                low_memory_error("blocking queries are ended early").response_with_connection_close()
             }
         }
     }
@@ -188,8 +192,9 @@ fn is_blocking_query(request: &Request) -> bool {
     given("index", &["", "0"]) || given("hash", &[""])
 }
 
-/// Whether the request frees memory or concerns the agent itself.
-fn is_essential(request: &Request) -> bool {
+/// Whether the request is exempt from load shedding: it either deletes records, which frees memory, or concerns the
+/// agent itself.
+fn is_exempt_from_shedding(request: &Request) -> bool {
     let is_below = |paths: &[&str]| paths.iter().any(|path| request.path.starts_with(path));
     is_below(&AGENT_STATUS_PATH_PREFIXES) || request.method == Method::DELETE || is_below(&MEMORY_FREEING_PATHS)
 }
@@ -238,29 +243,29 @@ mod tests {
     #[test]
     fn request_bodies_share_a_quarter_of_the_memory_limit() {
         let shedding = LoadShedding::with_limit(4000);
-        let first = shedding.reserve_body(600).unwrap();
-        assert!(shedding.reserve_body(401).is_err());
-        let second = shedding.reserve_body(400).unwrap();
+        let first = shedding.reserve_body_memory(600).unwrap();
+        assert!(shedding.reserve_body_memory(401).is_err());
+        let second = shedding.reserve_body_memory(400).unwrap();
         drop(first);
-        assert!(shedding.reserve_body(5000).is_err(), "one is left");
+        assert!(shedding.reserve_body_memory(5000).is_err(), "one is left");
         drop(second);
-        let all = shedding.reserve_body(5000).unwrap();
-        assert!(shedding.reserve_body(1).is_err());
+        let all = shedding.reserve_body_memory(5000).unwrap();
+        assert!(shedding.reserve_body_memory(1).is_err());
         drop(all);
-        assert!(LoadShedding::default().reserve_body(u64::MAX).unwrap().is_none());
+        assert!(LoadShedding::default().reserve_body_memory(u64::MAX).unwrap().is_none());
     }
 
     #[tokio::test]
-    async fn a_burst_of_input_triggers_a_memory_measurement() {
+    async fn receiving_many_bytes_triggers_an_early_memory_measurement() {
         let shedding = LoadShedding::with_limit(1600);
         let asks = async || {
             tokio::select! {
                 biased;
-                () = shedding.wait_for_memory_check_threshold() => true,
+                () = shedding.wait_for_input_burst() => true,
                 () = std::future::ready(()) => false,
             }
         };
-        drop(shedding.reserve_body(60).unwrap());
+        drop(shedding.reserve_body_memory(60).unwrap());
         assert!(!asks().await);
         shedding.record_received_bytes(41);
         assert!(asks().await);

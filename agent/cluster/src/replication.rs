@@ -15,7 +15,7 @@ use agent_api::Call;
 use agent_compat::go::escape_path;
 use agent_core::backoff::Backoff;
 use agent_core::plugin::signature::PublicKey;
-use agent_core::replication::keys::{KeyChanges, Rule};
+use agent_core::replication::keys::{KeyChanges, KeyReplicationRule};
 use agent_core::replication::records;
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::state::{Command, Refusal, Reply, State};
@@ -37,7 +37,7 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::acl::{AccessControl, TokenUse};
+use crate::acl::{AccessControl, TokenPurpose};
 use crate::leader::levels::FeatureLevels;
 use crate::leader::propose::propose;
 use crate::wan::Wan;
@@ -85,15 +85,16 @@ pub struct Replication {
 
 struct ReplicationTask {
     what: ReplicatedData,
-    progress: Mutex<Progress>,
+    progress: Mutex<ReplicationProgress>,
 }
 
 /// The data that a task replicates.
 enum ReplicatedData {
-    /// Keys.
-    Keys(Rule),
-    /// The plugin files for the versions that the replicated keys specify.
-    Plugins(Rule),
+    /// The KV entries that this rule selects.
+    Keys(KeyReplicationRule),
+    /// The plugin files that go with the keys of this replication rule. A key below `lictor/plugins/` selects the
+    /// version of a plugin. If the rule replicates such a key, the file of that version must be copied too.
+    Plugins(KeyReplicationRule),
     /// The tokens, policies and roles of a datacenter.
     Acl(String),
     /// The config entries and intentions of a datacenter.
@@ -101,20 +102,21 @@ enum ReplicatedData {
 }
 
 #[derive(Clone, Default)]
-struct Progress {
+struct ReplicationProgress {
     /// The source datacenter's index up to which everything is replicated.
     index: u64,
-    /// The node IDs that the source datacenter's servers had when `index` was received.
+    /// The node IDs of the source datacenter's servers at the time that `index` was received.
     servers: BTreeSet<Arc<str>>,
     /// The time when the replica may have started to fall behind; `None` while it is known to be up to date.
     behind_since: Option<Instant>,
-    /// Whether the source's ACLs have filtered any keys out of a response since the last full comparison.
+    /// Whether the source has omitted keys because the replication token cannot read them. Stays set until all data is
+    /// fetched again.
     filtered: bool,
     /// The last error.
     error: String,
     /// The number of consecutive failures.
     failures: u32,
-    /// The times of the last success and the last failure.
+    /// The time of the last success.
     succeeded_ms: Option<UnixMs>,
     failed_ms: Option<UnixMs>,
 }
@@ -133,7 +135,7 @@ pub struct ProgressView {
     pub destination: String,
     /// The source datacenter's index up to which everything is replicated.
     pub index: u64,
-    /// How long the replica may have been behind; zero while it is up to date.
+    /// How long the local copy may have been out of date; zero while it is up to date.
     pub behind_ms: u64,
     /// Whether some keys of the source are not replicated because the replication token cannot read them.
     #[serde(rename = "FilteredByACLs")]
@@ -149,7 +151,7 @@ pub struct ProgressView {
 }
 
 impl ReplicatedData {
-    fn datacenter(&self) -> &str {
+    fn source_datacenter(&self) -> &str {
         match self {
             ReplicatedData::Keys(rule) | ReplicatedData::Plugins(rule) => &rule.datacenter,
             ReplicatedData::Acl(datacenter) | ReplicatedData::Entries(datacenter) => datacenter,
@@ -169,12 +171,12 @@ impl ReplicatedData {
     }
 
     /// Returns the commands that bring the local state up to date.
-    fn plan_update_commands(&self, (news, is_partial): (&[u8], bool), state: &State) -> Result<Vec<Command>, String> {
+    fn changes_to_commands(&self, (news, is_partial): (&[u8], bool), state: &State) -> Result<Vec<Command>, String> {
         match self {
             ReplicatedData::Keys(rule) => {
                 let mut news = serde_json::from_slice::<KeyChanges>(news).map_err(|_| DECODE_ERROR)?;
                 news.is_partial = is_partial;
-                rule.plan(news, state).map_err(|error| error.to_string())
+                rule.plan_writes(news, state).map_err(|error| error.to_string())
             }
             // The commands for plugins depend on downloads, so the `plugins` module creates them.
             ReplicatedData::Plugins(_) => Ok(Vec::new()),
@@ -194,7 +196,7 @@ impl ReplicatedData {
         state: &State,
     ) -> Result<Vec<Command>, String> {
         let news = postcard::from_bytes(news).map_err(|_| DECODE_ERROR)?;
-        let (commands, in_the_way) = records::plan(news, collections, datacenter, state);
+        let (commands, in_the_way) = records::plan_writes(news, collections, datacenter, state);
         for name in in_the_way {
             tracing::warn!(
                 %datacenter,
@@ -209,7 +211,7 @@ impl ReplicatedData {
 impl Replication {
     /// Configures replication. `rules` selects the keys to replicate. `acl_from` names the source datacenter for ACLs,
     /// and `entries_from` names the source datacenter for config entries.
-    pub fn new(rules: Vec<Rule>, acl_from: Option<&str>, entries_from: Option<&str>) -> Replication {
+    pub fn new(rules: Vec<KeyReplicationRule>, acl_from: Option<&str>, entries_from: Option<&str>) -> Replication {
         let acl = acl_from.map(|datacenter| ReplicatedData::Acl(datacenter.to_owned()));
         let entries = entries_from.map(|datacenter| ReplicatedData::Entries(datacenter.to_owned()));
         let plugins: Vec<_> = rules
@@ -224,12 +226,12 @@ impl Replication {
 
     /// The progress of each task, in configuration order.
     pub fn progress(&self) -> Vec<ProgressView> {
-        self.copies.iter().map(ReplicationTask::view).collect()
+        self.copies.iter().map(ReplicationTask::progress_view).collect()
     }
 
     /// The progress of ACL replication, if it is enabled.
     pub fn acl_progress(&self) -> Option<ProgressView> {
-        self.copies.iter().find(|copy| matches!(copy.what, ReplicatedData::Acl(_))).map(ReplicationTask::view)
+        self.copies.iter().find(|copy| matches!(copy.what, ReplicatedData::Acl(_))).map(ReplicationTask::progress_view)
     }
 
     /// The datacenter that config entries are replicated from, if any.
@@ -261,8 +263,9 @@ impl Replication {
 }
 
 impl ReplicationTask {
-    fn view(&self) -> ProgressView {
-        let Progress { index, behind_since, filtered, error, succeeded_ms, failed_ms, .. } = self.progress().clone();
+    fn progress_view(&self) -> ProgressView {
+        let ReplicationProgress { index, behind_since, filtered, error, succeeded_ms, failed_ms, .. } =
+            self.progress().clone();
         let behind = behind_since.map_or(Duration::ZERO, |since| since.elapsed());
         let (kind, source, destination) = match &self.what {
             ReplicatedData::Keys(rule) => ("keys", rule.source.clone(), rule.destination().to_owned()),
@@ -272,7 +275,7 @@ impl ReplicationTask {
         };
         ProgressView {
             kind,
-            datacenter: self.what.datacenter().to_owned(),
+            datacenter: self.what.source_datacenter().to_owned(),
             source,
             destination,
             index,
@@ -284,7 +287,7 @@ impl ReplicationTask {
         }
     }
 
-    fn progress(&self) -> parking_lot::MutexGuard<'_, Progress> {
+    fn progress(&self) -> parking_lot::MutexGuard<'_, ReplicationProgress> {
         self.progress.lock()
     }
 
@@ -293,13 +296,14 @@ impl ReplicationTask {
             // Restart replication after a snapshot restore, because the restore discards everything that was replicated
             // after the snapshot was taken.
             let restored = deps.store.watch(&[Topic::Everything]);
-            *self.progress() = Progress { behind_since: Some(Instant::now()), ..Progress::default() };
+            *self.progress() =
+                ReplicationProgress { behind_since: Some(Instant::now()), ..ReplicationProgress::default() };
             tokio::select! {
                 biased;
                 () = restored => {}
                 // Restart replication when the replication token changes, because the new token may be allowed to read
                 // different keys.
-                () = deps.access.token_changed(TokenUse::Replication) => {}
+                () = deps.access.wait_for_token_change(TokenPurpose::Replication) => {}
                 never = self.replicate_with_backoff(deps) => match never {},
             }
         }
@@ -323,7 +327,7 @@ impl ReplicationTask {
         progress.failures += 1;
         // Do not warn at the first failure. The WAN connection may still be opening, or may be about to reconnect.
         if progress.failures == FAILURES_BEFORE_WARNING {
-            let (datacenter, path) = (self.what.datacenter(), self.what.full_fetch_request().path);
+            let (datacenter, path) = (self.what.source_datacenter(), self.what.full_fetch_request().path);
             tracing::warn!(%datacenter, %path, %error, "replication from another datacenter is failing");
         }
         progress.failed_ms = Some(now_ms);
@@ -333,14 +337,14 @@ impl ReplicationTask {
 
     /// Waits for the next change and replicates it.
     async fn replicate_next_change(&self, deps: &Deps) -> Result<(), String> {
-        let Progress { index: from, servers: known, failures, .. } = self.progress().clone();
+        let ReplicationProgress { index: from, servers: known, failures, .. } = self.progress().clone();
         // After a failure, use a non-blocking query. Otherwise the progress would keep showing the error until the
         // source changes again.
         let (index, news, is_partial) = self.fetch_changes(deps, from, failures == 0).await?;
-        let servers = deps.wan.server_ids(self.what.datacenter());
+        let servers = deps.wan.server_ids(self.what.source_datacenter());
         if from > 0 && !servers.is_subset(&known) {
-            // The source has new servers, which may belong to a new cluster with unrelated indexes. Reset the index, so
-            // that the next query fetches all data for a full comparison.
+            // The source datacenter has new servers, which may belong to a new cluster with unrelated indexes. Reset
+            // the index, so that the next query fetches all data for a full comparison.
             self.progress().index = 0;
             return Ok(());
         }
@@ -348,8 +352,8 @@ impl ReplicationTask {
             self.progress().behind_since.get_or_insert_with(Instant::now);
             // Wait until the writes of earlier leaders are applied, before comparing the local state with the source.
             deps.consensus.barrier(ReadMode::Quorum).await.map_err(|error| error.to_string())?;
-            for command in self.what.plan_update_commands((&news, is_partial), &deps.store.snapshot())? {
-                write(deps, command).await?;
+            for command in self.what.changes_to_commands((&news, is_partial), &deps.store.snapshot())? {
+                write_command(deps, command).await?;
             }
             if let ReplicatedData::Plugins(rule) = &self.what {
                 plugins::replicate_plugins(deps, rule, &news).await?;
@@ -357,17 +361,23 @@ impl ReplicationTask {
         }
         let mut progress = self.progress();
         if progress.failures >= FAILURES_BEFORE_WARNING {
-            tracing::info!(datacenter = %self.what.datacenter(), path = %self.what.full_fetch_request().path, "replication from another datacenter has resumed");
+            tracing::info!(datacenter = %self.what.source_datacenter(), path = %self.what.full_fetch_request().path, "replication from another datacenter has resumed");
         }
         let succeeded_ms = Some(deps.env.clock.wall_ms());
-        let filtered = is_partial || progress.filtered && !KeyChanges::is_reset(&news);
+        let filtered = is_partial || progress.filtered && !KeyChanges::is_full_listing(&news);
         if filtered && !progress.filtered {
-            tracing::warn!(datacenter = %self.what.datacenter(), path = %self.what.full_fetch_request().path, "some keys are not replicated \
+            tracing::warn!(datacenter = %self.what.source_datacenter(), path = %self.what.full_fetch_request().path, "some keys are not replicated \
                 because the replication token (acl.tokens.replication) or the site policy does not grant \
                 read access to them");
         }
-        *progress =
-            Progress { index, filtered, servers, succeeded_ms, failed_ms: progress.failed_ms, ..Progress::default() };
+        *progress = ReplicationProgress {
+            index,
+            filtered,
+            servers,
+            succeeded_ms,
+            failed_ms: progress.failed_ms,
+            ..ReplicationProgress::default()
+        };
         Ok(())
     }
 
@@ -376,7 +386,7 @@ impl ReplicationTask {
     async fn fetch_changes(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
         let call = self.what.full_fetch_request().with("since", from.to_string());
         let call = if blocks { call.blocking(from, BLOCKING_QUERY_WAIT) } else { call };
-        let response = get_from_source(deps, self.what.datacenter(), &call).await?;
+        let response = get_from_source(deps, self.what.source_datacenter(), &call).await?;
         let index = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());
         let is_partial = response.headers.contains_key(&names::RESULTS_FILTERED_BY_ACLS);
         let status = response.status;
@@ -395,14 +405,14 @@ async fn get_from_source(deps: &Deps, datacenter: &str, call: &Call) -> Result<R
     let uri = path.parse().map_err(|_| format!("invalid replication path {path:?}"))?;
     let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None);
     let request = request.map_err(|error| error.to_string())?;
-    let request = Request { authorizer: Authorizer::new(deps.access.token(TokenUse::Replication)), ..request };
+    let request = Request { authorizer: Authorizer::new(deps.access.token(TokenPurpose::Replication)), ..request };
     deps.wan
         .send_remote_http(RemoteTarget::Datacenter(datacenter), &request, false)
         .await
         .map_err(|error| error.to_string())
 }
 
-async fn write(deps: &Deps, command: Command) -> Result<(), String> {
+async fn write_command(deps: &Deps, command: Command) -> Result<(), String> {
     let applied = propose(&deps.consensus, &deps.levels, &deps.metrics, command).await;
     match applied.map_err(|error| error.to_string())?.reply {
         Reply::TxnRefused(failures) => Err(failures.first().map(|failure| failure.what.clone()).unwrap_or_default()),

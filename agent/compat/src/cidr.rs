@@ -37,7 +37,7 @@ impl Cidr {
 
     /// The first address of the range.
     #[must_use]
-    pub fn first(&self) -> IpAddr {
+    pub fn first_address(&self) -> IpAddr {
         self.first
     }
 

@@ -53,7 +53,7 @@ pub fn parse(text: &str) -> Result<i64, DurationError> {
     let mut total: u64 = 0;
     while !rest.is_empty() {
         let (nanoseconds, after) = parse_term(rest, text)?;
-        total = total.checked_add(nanoseconds).filter(|sum| *sum <= MAGNITUDE_MAX).ok_or_else(invalid)?;
+        total = total.checked_add(nanoseconds).filter(|sum| *sum <= ABS_NANOSECONDS_MAX).ok_or_else(invalid)?;
         rest = after;
     }
     match (negative, i64::try_from(total)) {
@@ -66,12 +66,14 @@ pub fn parse(text: &str) -> Result<i64, DurationError> {
 
 /// Infers the unit of a bare number that is used as a duration, and returns the length of that unit in nanoseconds.
 ///
-/// Go clients send nanoseconds. An operator who writes `5` or `500` intends a larger unit, because no agent setting is
-/// below 1 ms. Numbers below 1,000 are read as seconds, as in Consul's lock delays. Numbers from 1,000 up to but
-/// excluding 1,000,000 are read as milliseconds. Consul accepts such small numbers and lengthens any interval that is
-/// too short, so rejecting these numbers would break existing Consul clients. The caller reports the inferred unit.
+/// Numbers below 1,000 are seconds, as in Consul's lock delays. Other numbers below 1,000,000 are milliseconds. The
+/// rest are nanoseconds, which Go clients send. The caller reports the inferred unit.
+///
+/// No agent setting is below 1 ms, so an operator who writes `5` or `500` cannot mean nanoseconds. Returning an error
+/// is not an option either. Consul accepts such a number (it lengthens an interval that is too short), so an error
+/// would break existing clients.
 #[must_use]
-pub fn infer_unit_ns(number: f64) -> i64 {
+pub fn infer_nanoseconds_per_unit(number: f64) -> i64 {
     match number.abs() {
         size if size < 1_000.0 => SECOND,
         size if size < 1_000_000.0 => MILLISECOND,
@@ -124,7 +126,7 @@ pub fn format_ms(milliseconds: u64) -> String {
 }
 
 /// The magnitude of the most negative duration, which exceeds the largest positive duration by 1 ns.
-const MAGNITUDE_MAX: u64 = 1 << 63;
+const ABS_NANOSECONDS_MAX: u64 = 1 << 63;
 
 /// Parses one number and its unit from the start of `rest`. Returns the nanoseconds and the remaining input.
 fn parse_term<'a>(rest: &'a str, whole: &str) -> Result<(u64, &'a str), DurationError> {
@@ -149,7 +151,7 @@ fn parse_term<'a>(rest: &'a str, whole: &str) -> Result<(u64, &'a str), Duration
     let nanoseconds = integer
         .checked_mul(scale)
         .and_then(|value| value.checked_add(fraction_ns(fraction, scale)))
-        .filter(|value| *value <= MAGNITUDE_MAX)
+        .filter(|value| *value <= ABS_NANOSECONDS_MAX)
         .ok_or_else(invalid)?;
     Ok((nanoseconds, after))
 }
@@ -258,7 +260,7 @@ mod tests {
 
     #[test]
     fn the_unit_of_a_bare_number_is_inferred_from_its_magnitude() {
-        let units = [0.5, 5.0, 999.0, 1_000.0, 999_999.0, 1_000_000.0, 1e10, -5.0].map(infer_unit_ns);
+        let units = [0.5, 5.0, 999.0, 1_000.0, 999_999.0, 1_000_000.0, 1e10, -5.0].map(infer_nanoseconds_per_unit);
         assert_eq!(units, [SECOND, SECOND, SECOND, MILLISECOND, MILLISECOND, 1, 1, SECOND]);
     }
 

@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_match_the_reference_vectors() {
+    fn hashes_match_the_reference_vectors() {
         let hashes = ["", "a", "foobar"].map(|text| hash(text.bytes()));
         assert_eq!(hashes, [0xcbf2_9ce4_8422_2325, 0xaf63_dc4c_8601_ec8c, 0x8594_4171_f739_67e8]);
     }

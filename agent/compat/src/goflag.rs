@@ -81,7 +81,7 @@ pub enum FlagError {
     /// A dash without a valid flag name, such as `---x` or `-=x`.
     #[error("bad flag syntax: {0}")]
     BadSyntax(String),
-    /// A name that is not in the table.
+    /// The command has no flag with this name.
     #[error("flag provided but not defined: -{0}")]
     Undefined(String),
     /// The last argument is a flag that expects a value.

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_text_is_not_copied() {
+    fn decoding_utf8_borrows_the_input() {
         assert!(matches!(decode(b"{}\r\n"), Ok(Cow::Borrowed("{}\r\n"))));
         assert!(matches!(decode(b"\xef\xbb\xbf{}"), Ok(Cow::Borrowed("{}"))));
         assert_eq!(decode(b"").as_deref(), Ok(""));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn other_encodings_are_rejected_with_a_position_and_a_remedy() {
+    fn text_that_is_not_valid_utf8_or_utf16_is_rejected_with_a_remedy() {
         let half_a_pair = encode_as_utf16("a\nbc", u16::to_le_bytes).into_iter().chain([0x3c, 0xd8]).collect();
         let cut_short = encode_as_utf16("ab", u16::to_le_bytes).into_iter().chain([b'c']).collect();
         let utf32 = |text: &str| text.chars().flat_map(|letter| u32::from(letter).to_le_bytes()).collect();

@@ -13,7 +13,7 @@ impl Instant {
     /// The instant at which the agent started.
     pub const START: Instant = Instant(Duration::ZERO);
 
-    /// Returns the instant `since_start` after agent startup.
+    /// Creates an instant from the time that has elapsed since agent startup.
     pub const fn from_start(since_start: Duration) -> Self {
         Instant(since_start)
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::local::ExternalSource;
+use crate::local::ExternalServiceSource;
 use crate::secret::{has_credentials, is_credential_name};
 
 /// The length of a short container ID.
@@ -30,7 +30,7 @@ pub struct Container {
     /// The container name, with a leading slash.
     pub name: String,
     /// The run state.
-    pub state: State,
+    pub state: ContainerState,
     /// The configuration.
     pub config: Config,
     /// The addresses and ports.
@@ -40,7 +40,7 @@ pub struct Container {
 /// A container's run state.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct State {
+pub struct ContainerState {
     /// Whether the container is running or about to restart.
     pub running: bool,
     /// Whether the container has exited and is about to restart.
@@ -59,9 +59,9 @@ pub struct Health {
     pub status: String,
 }
 
-impl State {
+impl ContainerState {
     /// Returns the reason why a running container must not receive traffic, or `None` if it may receive traffic.
-    pub fn unavailability(&self) -> Option<&'static str> {
+    pub fn unavailable_reason(&self) -> Option<&'static str> {
         match self.health.as_ref().map(|health| health.status.as_str()) {
             _ if self.paused => Some("The container is paused."),
             Some("starting") => Some(
@@ -107,7 +107,7 @@ pub struct Network {
 pub struct PortBinding {
     /// The address; `0.0.0.0` for all.
     pub host_ip: String,
-    /// The port.
+    /// The port number on the host.
     pub host_port: String,
 }
 
@@ -115,7 +115,7 @@ pub struct PortBinding {
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkAttachment {
-    /// The container's address in that network.
+    /// The container's IP address in this network.
     #[serde(rename = "IPAddress")]
     pub address: String,
 }
@@ -125,7 +125,8 @@ pub struct NetworkAttachment {
 pub struct RegistrationRules {
     /// The host name, which prefixes service IDs.
     pub host: String,
-    /// An address that overrides the published address of every service.
+    /// An address to register for every service, instead of the host address on which the container's port is
+    /// published.
     pub address: String,
     /// Whether to register container-internal addresses and ports, including unpublished ones.
     pub internal: bool,
@@ -207,13 +208,13 @@ impl Container {
         let tags: Vec<String> =
             split_on_unescaped_commas(&tags).into_iter().chain(rules.tags.iter().cloned()).chain(udp).collect();
         let mut service = json!({"ID": id, "Name": name, "Tags": tags, "Address": port.address, "Port": port.port});
-        if let Some(check) = self.check_definition(&said, port) {
+        if let Some(check) = self.build_check_definition(&said, port) {
             service["Check"] = check;
         }
         // Keep the check attributes out of the metadata, because metadata is public and a check's command or path may
         // contain a password.
         said.retain(|name, _| !name.starts_with("check_"));
-        ExternalSource::CONTAINERS.record_owner(&mut said, self.short_id());
+        ExternalServiceSource::CONTAINERS.set_owner_in_meta(&mut said, self.short_id());
         service["Meta"] = said.into_iter().map(|(key, value)| (key, Value::from(value))).collect::<Map<_, _>>().into();
         Some(service)
     }
@@ -225,7 +226,7 @@ impl Container {
         // Skip variables that look like credentials, because an application may have its own `SERVICE_` variables, such
         // as `SERVICE_PASSWORD`.
         let env = env.filter(|(name, value)| {
-            is_registration_setting(name) || !is_credential_name(name) && !has_credentials(value)
+            is_service_setting_variable(name) || !is_credential_name(name) && !has_credentials(value)
         });
         let labels = self.config.labels.iter().flatten().map(|(name, value)| (name.as_str(), value.as_str()));
         let (mut of_all, mut of_port) = (BTreeMap::new(), BTreeMap::new());
@@ -248,7 +249,7 @@ impl Container {
         name.split([':', '@']).next().unwrap_or_default()
     }
 
-    fn check_definition(&self, said: &BTreeMap<String, String>, port: &Port<'_>) -> Option<Value> {
+    fn build_check_definition(&self, said: &BTreeMap<String, String>, port: &Port<'_>) -> Option<Value> {
         let get = |name: &str| said.get(&format!("check_{name}")).map(String::as_str).filter(|value| !value.is_empty());
         let address = if port.address.is_empty() { "127.0.0.1" } else { &port.address };
         let at = if address.contains(':') {
@@ -294,8 +295,9 @@ impl Container {
     }
 }
 
-/// Whether a variable configures the registration, and so does not become metadata.
-fn is_registration_setting(variable: &str) -> bool {
+/// Whether a `SERVICE_*` environment variable is a setting, such as the service's name or a check option, rather than
+/// service metadata.
+fn is_service_setting_variable(variable: &str) -> bool {
     let name = variable.trim_start_matches("SERVICE_").trim_start_matches(|one: char| one.is_ascii_digit());
     let name = name.trim_start_matches('_').to_lowercase();
     ["name", "id", "tags", "ignore"].contains(&name.as_str()) || name.starts_with("check_")
@@ -351,11 +353,11 @@ mod tests {
             json!([{"ID": "box:shop:80", "Name": "web", "Tags": [], "Address": "", "Port": 8080, "Meta": meta}]);
         assert_eq!(Value::from(found), expected);
         let stopped = Container {
-            state: State::default(),
+            state: ContainerState::default(),
             ..running_container(&[], json!({}), json!({"80/tcp": port_bindings("1")}))
         };
         assert_eq!(stopped.services(&default_rules()), Vec::<Value>::new());
-        let failing = State { running: true, restarting: true, ..State::default() };
+        let failing = ContainerState { running: true, restarting: true, ..ContainerState::default() };
         assert_eq!(Container { state: failing, ..stopped }.services(&default_rules()), Vec::<Value>::new());
     }
 
@@ -379,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_and_checks_do_not_become_metadata() {
+    fn credentials_and_check_settings_of_a_container_are_not_copied_to_service_metadata() {
         let env = ["SERVICE_PASSWORD=x", "SERVICE_80_API_KEY=x", "SERVICE_DB=pg://u:x@db", "SERVICE_REGION=eu"];
         let env = [&env[..], &["SERVICE_HEALTH_CHECK_TOKEN=x", "SERVICE_80_TAGS=urlprefix-/ auth=basic"]].concat();
         let labels = json!({"SERVICE_CHECK_CMD": "login -p x", "SERVICE_shard_key": "a"});
@@ -412,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn every_check_type_is_supported() {
+    fn container_labels_can_define_each_type_of_health_check() {
         let check = |label: &str, value: &str| {
             let labels = json!({ format!("SERVICE_CHECK_{label}"): value });
             running_container(&[], labels, json!({"80/tcp": [{"HostIp": "10.0.0.7", "HostPort": "8080"}]}))

@@ -1,4 +1,5 @@
-//! Decides which plugins and templates are disabled at startup, because they were running when the agent crashed.
+//! Decides which plugins and templates are quarantined (disabled) at startup, because they were running when the agent
+//! crashed.
 //!
 //! The agent keeps a [`CrashRecord`] in a file, and erases the record on a clean exit. A record that still exists at
 //! startup therefore indicates a crash, if it was written since the host last booted. A record from an earlier boot
@@ -15,15 +16,17 @@ use crate::digest::Digest;
 /// crash can be a coincidence.
 const CRASHES_BEFORE_QUARANTINE: u32 = 2;
 
-/// The duration of the first quarantine. Each further crash doubles the duration, up to the maximum.
-const QUARANTINE_MIN: Duration = Duration::from_secs(10 * 60);
-const QUARANTINE_MAX: Duration = Duration::from_secs(24 * 3600);
+/// How long a plugin or template is disabled the first time that it is quarantined. Each further crash doubles the
+/// duration, up to `QUARANTINE_DURATION_MAX`.
+const QUARANTINE_DURATION_MIN: Duration = Duration::from_secs(10 * 60);
+const QUARANTINE_DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// How long a crash stays in the record. If the crash caused a quarantine, this period starts when the quarantine ends.
+/// How long a crash is remembered. If the crash got a plugin or template quarantined, this period starts when the
+/// quarantine ends.
 const CRASH_HISTORY_RETENTION: Duration = Duration::from_secs(3600);
 
-/// The maximum number of subjects whose crashes are counted.
-const SUSPECTS_MAX: usize = 32;
+/// The maximum number of plugins and templates whose crashes are counted.
+const CRASH_HISTORIES_MAX: usize = 32;
 
 /// A plugin file or a template. It is identified by its content, so a corrected version is not affected by the
 /// quarantine of the faulty version.
@@ -36,7 +39,7 @@ impl From<Digest> for CrashSuspect {
     }
 }
 
-/// The crashes that a subject was involved in.
+/// The agent crashes that happened while one plugin or template was running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CrashHistory {
     /// The number of crashes.
@@ -46,19 +49,21 @@ pub struct CrashHistory {
 }
 
 impl CrashHistory {
-    /// Returns how long after the last crash the subject must not run.
+    /// Returns how long the plugin or template stays quarantined after the last crash.
     pub fn quarantine_duration(&self) -> Duration {
         let doublings = self.crashes.checked_sub(CRASHES_BEFORE_QUARANTINE);
-        doublings.map_or(Duration::ZERO, |doublings| (QUARANTINE_MIN * (1 << doublings.min(8))).min(QUARANTINE_MAX))
+        doublings.map_or(Duration::ZERO, |doublings| {
+            (QUARANTINE_DURATION_MIN * (1 << doublings.min(8))).min(QUARANTINE_DURATION_MAX)
+        })
     }
 
-    /// When the subject may run again.
-    pub fn quarantine_end(&self) -> Duration {
+    /// When the plugin or template may run again, as a time since the host's boot.
+    pub fn quarantined_until(&self) -> Duration {
         Duration::from_secs(self.last_s).saturating_add(self.quarantine_duration())
     }
 
-    fn expires_at(&self) -> Duration {
-        self.quarantine_end().saturating_add(CRASH_HISTORY_RETENTION)
+    fn remembered_until(&self) -> Duration {
+        self.quarantined_until().saturating_add(CRASH_HISTORY_RETENTION)
     }
 }
 
@@ -67,19 +72,23 @@ impl CrashHistory {
 pub struct CrashRecord {
     /// The kernel's boot ID.
     pub boot: String,
-    /// The subjects that are using a CPU. A subject is listed once for each of its threads.
+    /// The plugins and templates that are executing right now. If one is executing on several threads at once, it
+    /// appears once for each thread.
     pub running: Vec<CrashSuspect>,
-    /// The crash history of each subject that was involved in a recent crash.
+    /// The crash history of each plugin or template that was running during a recent crash.
     pub suspects: BTreeMap<CrashSuspect, CrashHistory>,
 }
 
 impl CrashRecord {
-    /// Counts a crash for each subject that was running, and returns the initial record for the restarted agent.
-    /// Returns `None` if this record's boot ID differs from `boot`, the current boot ID.
-    pub fn count_crash(mut self, boot: &str, now: Duration) -> Option<CrashRecord> {
-        self.suspects.retain(|_, suspicion| now < suspicion.expires_at());
+    /// Turns the record that a crashed agent left behind into the record for the restarted agent. Counts a crash for
+    /// each plugin or template that was running.
+    ///
+    /// `boot` is the current boot ID. Returns `None` if the record is from an earlier boot, because that indicates a
+    /// power cut and not a crash.
+    pub fn update_after_crash(mut self, boot: &str, now: Duration) -> Option<CrashRecord> {
+        self.suspects.retain(|_, suspicion| now < suspicion.remembered_until());
         for subject in BTreeSet::from_iter(std::mem::take(&mut self.running)) {
-            if self.suspects.len() < SUSPECTS_MAX || self.suspects.contains_key(&subject) {
+            if self.suspects.len() < CRASH_HISTORIES_MAX || self.suspects.contains_key(&subject) {
                 let suspicion = self.suspects.entry(subject).or_default();
                 *suspicion = CrashHistory { crashes: suspicion.crashes.saturating_add(1), last_s: now.as_secs() };
             }
@@ -87,15 +96,16 @@ impl CrashRecord {
         (self.boot == boot).then_some(self)
     }
 
-    /// Returns the crash history of a subject that is quarantined at `now`, or `None` if the subject may run.
+    /// Returns the crash history of the plugin or template `subject` if it is quarantined at `now`, or `None` if it may
+    /// run.
     pub fn history_if_quarantined(&self, subject: CrashSuspect, now: Duration) -> Option<CrashHistory> {
-        self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.quarantine_end())
+        self.suspects.get(&subject).copied().filter(|suspicion| now < suspicion.quarantined_until())
     }
 
-    /// Returns the time at which the agent can stop recording which subjects are running. `now` is the time at which
-    /// the agent restarted after a crash.
-    pub fn suspect_tracking_end(&self, now: Duration) -> Duration {
-        self.suspects.values().map(CrashHistory::expires_at).fold(now + CRASH_HISTORY_RETENTION, Duration::max)
+    /// Returns the end time of the probation that follows a crash. Until then, the agent records which plugins and
+    /// templates are running. `now` is the time at which the agent restarted.
+    pub fn probation_end(&self, now: Duration) -> Duration {
+        self.suspects.values().map(CrashHistory::remembered_until).fold(now + CRASH_HISTORY_RETENTION, Duration::max)
     }
 }
 
@@ -106,41 +116,41 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     /// Returns the record after a series of crashes. Each element of `crashes` has the time of a crash, in minutes, and
-    /// the subjects that were running.
-    fn record_after_crashes(crashes: &[(u32, &[u64])]) -> CrashRecord {
+    /// the IDs of the plugins or templates that were running.
+    fn build_crash_record(crashes: &[(u32, &[u64])]) -> CrashRecord {
         crashes.iter().fold(CrashRecord::default(), |record, (minute, running)| {
             let running = running.iter().copied().map(CrashSuspect).collect();
-            CrashRecord { running, ..record }.count_crash("", *minute * MINUTE).expect("the boot is the same")
+            CrashRecord { running, ..record }.update_after_crash("", *minute * MINUTE).expect("the boot is the same")
         })
     }
 
-    fn is_disabled(record: &CrashRecord, subject: u64, minute: u32) -> bool {
+    fn is_quarantined(record: &CrashRecord, subject: u64, minute: u32) -> bool {
         record.history_if_quarantined(CrashSuspect(subject), minute * MINUTE).is_some()
     }
 
     #[test]
     fn a_plugin_or_template_is_quarantined_only_if_it_is_involved_in_repeated_crashes() {
-        let record = record_after_crashes(&[(0, &[1, 2, 2]), (1, &[3]), (2, &[1])]);
-        assert_eq!([1, 2, 3].map(|subject| is_disabled(&record, subject, 2)), [true, false, false]);
-        assert!(!is_disabled(&record_after_crashes(&[(0, &[1]), (60, &[1])]), 1, 60), "the first crash is forgotten");
+        let record = build_crash_record(&[(0, &[1, 2, 2]), (1, &[3]), (2, &[1])]);
+        assert_eq!([1, 2, 3].map(|subject| is_quarantined(&record, subject, 2)), [true, false, false]);
+        assert!(!is_quarantined(&build_crash_record(&[(0, &[1]), (60, &[1])]), 1, 60), "the first crash is forgotten");
     }
 
     #[test]
-    fn unrelated_crashes_do_not_prolong_the_quarantine_of_a_plugin_or_template() {
-        let record = record_after_crashes(&[(0, &[1]), (1, &[1]), (9, &[])]);
-        assert_eq!([10, 11].map(|minute| is_disabled(&record, 1, minute)), [true, false]);
+    fn a_crash_does_not_prolong_the_quarantine_of_a_plugin_that_was_not_running() {
+        let record = build_crash_record(&[(0, &[1]), (1, &[1]), (9, &[])]);
+        assert_eq!([10, 11].map(|minute| is_quarantined(&record, 1, minute)), [true, false]);
     }
 
     #[test]
-    fn each_further_crash_doubles_the_quarantine_up_to_a_day() {
-        let record = |crashes| record_after_crashes(&vec![(0, &[1][..]); crashes]);
+    fn each_further_crash_doubles_the_time_that_a_plugin_is_disabled_up_to_a_day() {
+        let record = |crashes| build_crash_record(&vec![(0, &[1][..]); crashes]);
         let minutes = |crashes| record(crashes).suspects[&CrashSuspect(1)].quarantine_duration().as_secs() / 60;
         assert_eq!([2, 3, 4, 100].map(minutes), [10, 20, 40, 1440]);
-        assert_eq!(record(3).suspect_tracking_end(MINUTE), 80 * MINUTE);
+        assert_eq!(record(3).probation_end(MINUTE), 80 * MINUTE);
     }
 
     #[test]
     fn a_power_cut_does_not_count_as_a_crash() {
-        assert_eq!(record_after_crashes(&[(0, &[1])]).count_crash("another boot", MINUTE), None);
+        assert_eq!(build_crash_record(&[(0, &[1])]).update_after_crash("another boot", MINUTE), None);
     }
 }

@@ -8,7 +8,7 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
 /// The prefix of the text format.
-const PREFIX: &str = "sha256:";
+const TEXT_PREFIX: &str = "sha256:";
 
 /// The SHA-256 of a file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ pub struct Digest([u8; 32]);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{shown:?} is not a digest: expected \"sha256:\" followed by 64 hexadecimal digits")]
 pub struct InvalidDigest {
-    /// The start of the string.
+    /// The first characters of the invalid string, for the error message.
     shown: String,
 }
 
@@ -48,7 +48,7 @@ impl Digest {
     /// The text is not a digest. The message describes the expected format.
     pub fn parse(text: &str) -> Result<Digest, InvalidDigest> {
         let text = text.trim();
-        let digits = text.strip_prefix(PREFIX).unwrap_or(text).as_bytes();
+        let digits = text.strip_prefix(TEXT_PREFIX).unwrap_or(text).as_bytes();
         let mut bytes = [0; 32];
         let well_formed = digits.len() == 2 * bytes.len() && digits.iter().all(u8::is_ascii_hexdigit);
         if !well_formed {
@@ -78,7 +78,7 @@ fn hex_digit_value(digit: u8) -> u8 {
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}", self.hex())
+        write!(f, "{TEXT_PREFIX}{}", self.hex())
     }
 }
 

@@ -4,14 +4,14 @@
 //! that the new snapshot needs, the server could never free any space. The server therefore reserves that space, and
 //! rejects writes whose new data would use it.
 
-use crate::state::growth::Growth;
+use crate::state::growth::StateGrowth;
 
-/// The maximum number of Raft log bytes that the journal holds. Entries in the journal take additional disk space only
-/// when they move to the database.
+/// The maximum number of Raft log bytes that the journal holds. Entries in the journal need no extra disk space until
+/// they move to the database. The server keeps space free for that move.
 const JOURNAL_CAPACITY_BYTES: u64 = 1 << 20;
 
 /// The worst-case ratio of disk space to log entry size: the database rounds an entry up to a power of two.
-const LOG_DISK_OVERHEAD_FACTOR: u64 = 2;
+const DISK_BYTES_PER_LOG_BYTE_MAX: u64 = 2;
 
 /// The space that is reserved for deletions and for updates of existing records.
 const RESERVE_BYTES: u64 = 256 << 10;
@@ -21,7 +21,7 @@ const EARLY_SNAPSHOT_LOG_BYTES_MIN: u64 = 32 << 10;
 
 /// The disk usage figures that decide whether a write is accepted, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct DiskUsage {
     /// The free space of the file system.
     pub free: u64,
     /// The size of the current snapshot.
@@ -30,38 +30,41 @@ pub struct Usage {
     pub log: u64,
 }
 
-impl Usage {
-    /// Returns the minimum log growth between two snapshots when space is short. The minimum is at least 1/16 of the
-    /// snapshot size, so snapshots write at most 16 bytes for each byte of log.
+impl DiskUsage {
+    /// Returns the minimum size of the log before low disk space triggers a snapshot.
+    ///
+    /// Each snapshot rewrites the whole state, so snapshots must not be too frequent. The minimum is at least 1/16 of
+    /// the snapshot size. Snapshots then write at most 16 bytes for each byte that is added to the log.
     fn min_log_bytes_between_snapshots(&self) -> u64 {
         EARLY_SNAPSHOT_LOG_BYTES_MIN.max(self.snapshot / 16)
     }
 
     /// Returns the free space that is required to accept writes with a total size of `bytes`. Returns zero for writes
     /// that do not grow the state, because they are always attempted.
-    pub fn required_free_bytes(&self, growth: Growth, bytes: u64) -> u64 {
-        let reserve = RESERVE_BYTES + (LOG_DISK_OVERHEAD_FACTOR + 1) * self.min_log_bytes_between_snapshots();
+    pub fn required_free_bytes(&self, growth: StateGrowth, bytes: u64) -> u64 {
+        let reserve = RESERVE_BYTES + (DISK_BYTES_PER_LOG_BYTE_MAX + 1) * self.min_log_bytes_between_snapshots();
         let reserve = match growth {
-            Growth::Shrinks | Growth::Steady => return 0,
-            Growth::Control => reserve,
-            Growth::Data => 2 * reserve,
+            StateGrowth::Shrinks | StateGrowth::Steady => return 0,
+            StateGrowth::Control => reserve,
+            StateGrowth::Data => 2 * reserve,
         };
         let next_snapshot = self.snapshot + self.log;
         next_snapshot
-            + LOG_DISK_OVERHEAD_FACTOR * self.log.min(JOURNAL_CAPACITY_BYTES)
-            + (LOG_DISK_OVERHEAD_FACTOR + 1) * bytes
+            + DISK_BYTES_PER_LOG_BYTE_MAX * self.log.min(JOURNAL_CAPACITY_BYTES)
+            + (DISK_BYTES_PER_LOG_BYTE_MAX + 1) * bytes
             + reserve
     }
 
-    /// Whether writes of `bytes` may be added to the log.
-    pub fn admits(&self, growth: Growth, bytes: u64) -> bool {
+    /// Whether the disk has enough free space for writes with a total size of `bytes`. `growth` is their effect on the
+    /// size of the state.
+    pub fn has_space_for(&self, growth: StateGrowth, bytes: u64) -> bool {
         self.free >= self.required_free_bytes(growth, bytes)
     }
 
-    /// Whether the log must be compacted before it reaches its usual size, so that the log does not use up the space
-    /// for new data.
+    /// Whether a snapshot must compact the log before the log reaches the usual size threshold. Otherwise the log would
+    /// use up the disk space that is left for new data.
     pub fn needs_early_snapshot(&self) -> bool {
-        let headroom = self.free.saturating_sub(self.required_free_bytes(Growth::Data, 0));
+        let headroom = self.free.saturating_sub(self.required_free_bytes(StateGrowth::Data, 0));
         self.log > self.min_log_bytes_between_snapshots().max(headroom / 4)
     }
 }
@@ -73,10 +76,11 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn low_disk_space_blocks_new_data_first_and_never_blocks_deletions() {
+    fn low_disk_space_rejects_new_application_data_before_other_writes() {
         let admitted = |free| {
-            let usage = Usage { free, snapshot: 10 * MIB, log: 0 };
-            [Growth::Data, Growth::Control, Growth::Steady, Growth::Shrinks].map(|growth| usage.admits(growth, 100))
+            let usage = DiskUsage { free, snapshot: 10 * MIB, log: 0 };
+            [StateGrowth::Data, StateGrowth::Control, StateGrowth::Steady, StateGrowth::Shrinks]
+                .map(|growth| usage.has_space_for(growth, 100))
         };
         assert_eq!(admitted(15 * MIB), [true; 4]);
         assert_eq!(admitted(13 * MIB), [false, true, true, true]);
@@ -87,13 +91,13 @@ mod tests {
     #[test]
     fn a_write_is_admitted_only_if_it_leaves_disk_space_for_the_next_snapshot() {
         for (total, size) in [(3 * MIB, 100), (3 * MIB, 60_000), (31 * MIB, 20_000), (31 * MIB, 500_000)] {
-            let mut usage = Usage { free: total, snapshot: 0, log: 0 };
-            while usage.admits(Growth::Data, size) {
-                (usage.free, usage.log) = (usage.free - LOG_DISK_OVERHEAD_FACTOR * size, usage.log + size);
+            let mut usage = DiskUsage { free: total, snapshot: 0, log: 0 };
+            while usage.has_space_for(StateGrowth::Data, size) {
+                (usage.free, usage.log) = (usage.free - DISK_BYTES_PER_LOG_BYTE_MAX * size, usage.log + size);
                 let state = usage.snapshot + usage.log;
                 assert!(usage.free >= state + RESERVE_BYTES, "{usage:?}");
                 if usage.needs_early_snapshot() {
-                    usage = Usage { free: total - state, snapshot: state, log: 0 };
+                    usage = DiskUsage { free: total - state, snapshot: state, log: 0 };
                 }
             }
             assert!(usage.snapshot + usage.log > total / 4, "{usage:?} wastes most of {total} bytes");
@@ -101,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_disk_needs_no_early_snapshot() {
-        assert!(!Usage { free: 1000 * MIB, snapshot: 50 * MIB, log: 50 * MIB }.needs_early_snapshot());
+    fn the_log_is_not_compacted_early_if_the_disk_has_plenty_of_space() {
+        assert!(!DiskUsage { free: 1000 * MIB, snapshot: 50 * MIB, log: 50 * MIB }.needs_early_snapshot());
     }
 }

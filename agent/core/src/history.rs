@@ -10,17 +10,17 @@ use imbl::OrdMap;
 use crate::state::tables::{Check, CheckId, NodeName, Status, UnixMs, fold_case};
 
 /// The number of most recent changes retained per check.
-const CHANGES_MAX: usize = 16;
+const STATUS_CHANGES_PER_CHECK_MAX: usize = 16;
 
 /// The maximum number of checks tracked. Exceeding this limit resets the history.
 const CHECKS_MAX: usize = 10_000;
 
 /// A status that a check entered, with the time of the change. The status is `None` if the check did not exist.
-pub type Change = (UnixMs, Option<Status>);
+pub type TimelineEntry = (UnixMs, Option<Status>);
 
 /// The creation, status change or deletion of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Transition {
+pub struct CheckTransition {
     /// The lowercase node name.
     pub node: NodeName,
     /// The check ID.
@@ -33,27 +33,27 @@ pub struct Transition {
 
 /// The recent status changes of checks. Cloning is O(1).
 #[derive(Clone, Debug, Default)]
-pub struct History {
+pub struct CheckHistory {
     since_ms: UnixMs,
     latest_ms: UnixMs,
-    checks: OrdMap<(NodeName, CheckId), Arc<Vec<Change>>>,
+    checks: OrdMap<(NodeName, CheckId), Arc<Vec<TimelineEntry>>>,
 }
 
-impl History {
+impl CheckHistory {
     /// Records the transitions that occurred at `now_ms`.
-    pub fn record(&mut self, now_ms: UnixMs, turns: Vec<Transition>) {
+    pub fn record(&mut self, now_ms: UnixMs, turns: Vec<CheckTransition>) {
         if self.since_ms == 0 {
             self.since_ms = now_ms;
         }
         self.latest_ms = now_ms;
-        for Transition { node, check, before, after } in turns {
+        for CheckTransition { node, check, before, after } in turns {
             let key = (node, check);
             if after.is_none() {
                 self.checks.remove(&key);
                 continue;
             }
             if self.checks.len() >= CHECKS_MAX && !self.checks.contains_key(&key) {
-                *self = History { since_ms: now_ms, latest_ms: now_ms, checks: OrdMap::new() };
+                *self = CheckHistory { since_ms: now_ms, latest_ms: now_ms, checks: OrdMap::new() };
             }
             let changes = Arc::make_mut(self.checks.entry(key).or_default());
             if changes.is_empty() {
@@ -62,7 +62,7 @@ impl History {
             // Proposers' clocks may differ, so keep the timestamps monotonic.
             let at = changes.last().map_or(now_ms, |(last, _)| now_ms.max(*last));
             changes.push((at, after));
-            if changes.len() > CHANGES_MAX {
+            if changes.len() > STATUS_CHANGES_PER_CHECK_MAX {
                 changes.remove(0);
             }
         }
@@ -70,19 +70,19 @@ impl History {
 
     /// Returns the start time of the history; zero if nothing has been recorded.
     #[must_use]
-    pub fn since_ms(&self) -> UnixMs {
+    pub fn start_ms(&self) -> UnixMs {
         self.since_ms
     }
 
     /// Returns the time of the latest update.
     #[must_use]
-    pub fn latest_ms(&self) -> UnixMs {
+    pub fn last_update_ms(&self) -> UnixMs {
         self.latest_ms
     }
 
     /// Returns a check's status changes, oldest first. The last change has the check's current status.
     #[must_use]
-    pub fn timeline_of(&self, check: &Check) -> Vec<Change> {
+    pub fn timeline_of(&self, check: &Check) -> Vec<TimelineEntry> {
         match self.changes(check) {
             Some(changes) => changes.to_vec(),
             None => vec![(self.since_ms, Some(check.status))],
@@ -95,7 +95,7 @@ impl History {
         self.changes(check)?.last().map(|(at, _)| *at)
     }
 
-    fn changes(&self, check: &Check) -> Option<&[Change]> {
+    fn changes(&self, check: &Check) -> Option<&[TimelineEntry]> {
         self.checks.get(&(fold_case(&check.node), check.id.clone())).map(|changes| &***changes)
     }
 }
@@ -105,8 +105,8 @@ mod tests {
     use super::*;
     use Status::{Critical, Passing};
 
-    fn transition(check: &str, before: Option<Status>, after: Option<Status>) -> Vec<Transition> {
-        vec![Transition { node: "n1".to_owned(), check: check.to_owned(), before, after }]
+    fn transition(check: &str, before: Option<Status>, after: Option<Status>) -> Vec<CheckTransition> {
+        vec![CheckTransition { node: "n1".to_owned(), check: check.to_owned(), before, after }]
     }
 
     fn check(id: &str) -> Check {
@@ -114,8 +114,8 @@ mod tests {
     }
 
     #[test]
-    fn the_timeline_of_every_check_begins_at_the_start_of_the_history() {
-        let mut history = History::default();
+    fn the_timeline_of_a_check_starts_when_the_server_began_recording() {
+        let mut history = CheckHistory::default();
         history.record(10, Vec::new());
         history.record(20, transition("a", Some(Passing), Some(Critical)));
         history.record(30, transition("new", None, Some(Passing)));
@@ -126,27 +126,27 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_changes_are_kept_and_timestamps_are_monotonic() {
-        let mut history = History::default();
+    fn only_the_latest_status_changes_of_a_check_are_kept_in_time_order() {
+        let mut history = CheckHistory::default();
         for at in 0..100 {
             let (before, after) = if at % 2 == 0 { (Passing, Critical) } else { (Critical, Passing) };
             history.record(1_000 + at, transition("a", Some(before), Some(after)));
         }
         history.record(5, transition("a", Some(Passing), Some(Critical)));
         let changes = history.timeline_of(&check("a"));
-        assert_eq!(changes.len(), CHANGES_MAX);
+        assert_eq!(changes.len(), STATUS_CHANGES_PER_CHECK_MAX);
         assert!(changes.is_sorted_by_key(|(at, _)| *at), "{changes:?}");
         assert_eq!(changes.last(), Some(&(1_099, Some(Critical))));
     }
 
     #[test]
-    fn the_history_is_reset_when_it_tracks_too_many_checks() {
-        let mut history = History::default();
+    fn the_status_history_is_reset_when_it_tracks_too_many_checks() {
+        let mut history = CheckHistory::default();
         for number in 0..=CHECKS_MAX {
             history.record(number as u64 + 1, transition(&number.to_string(), None, Some(Passing)));
         }
         assert_eq!(history.checks.len(), 1);
-        assert_eq!(history.since_ms(), CHECKS_MAX as u64 + 1);
+        assert_eq!(history.start_ms(), CHECKS_MAX as u64 + 1);
         history.record(20_000, transition(&CHECKS_MAX.to_string(), Some(Passing), None));
         assert_eq!(history.checks.len(), 0);
     }

@@ -49,7 +49,7 @@ pub fn choose_advertise_address(host: &[HostAddress], ipv4: bool) -> AdvertiseAd
 
 /// Whether a host has no externally reachable address, neither IPv4 nor IPv6.
 #[must_use]
-pub fn is_offline(host: &[HostAddress]) -> bool {
+pub fn is_host_offline(host: &[HostAddress]) -> bool {
     choose_advertise_address(host, true).is_fallback && choose_advertise_address(host, false).is_fallback
 }
 
@@ -76,7 +76,8 @@ fn is_global(address: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    /// Parses a list of addresses. The suffix `route` sets `default_route`, and `guests` sets `only_guests`.
+    /// Parses a comma-separated list of addresses. An address may be followed by one word. `route` marks the interface
+    /// of the default route. `guests` marks an interface that reaches only local containers or VMs.
     fn parse_host_addresses(text: &str) -> Vec<HostAddress> {
         text.split_terminator(", ")
             .map(|line| HostAddress {
@@ -123,10 +124,10 @@ mod tests {
     #[test]
     fn a_host_counts_as_offline_if_it_has_no_externally_reachable_address() {
         for text in ["", "127.0.0.1, ::1, fe80::1", "127.0.0.1, 169.254.7.7", "127.0.0.1, 172.17.0.1 guests"] {
-            assert!(is_offline(&parse_host_addresses(text)), "{text}");
+            assert!(is_host_offline(&parse_host_addresses(text)), "{text}");
         }
         for text in ["127.0.0.1, 169.254.7.7, 192.168.1.5 route", "::1, fd00::2", "8.8.4.4"] {
-            assert!(!is_offline(&parse_host_addresses(text)), "{text}");
+            assert!(!is_host_offline(&parse_host_addresses(text)), "{text}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::document::Content;
+use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp};
 use crate::state::{Command, State};
 
@@ -17,45 +17,47 @@ use crate::state::{Command, State};
 pub type Level = u32;
 
 /// The highest level that this version supports.
-pub const HIGHEST_SUPPORTED_LEVEL: Level = SAFE_ROLLOUTS;
+pub const HIGHEST_SUPPORTED_LEVEL: Level = SAFE_ROLLOUTS_LEVEL;
 
-/// The level that adds invitations, and TLS between agents if TLS is configured.
-pub const TLS: Level = 1;
+/// The level that adds invitations. From this level on, agents that have TLS configured also use it between each other.
+pub const TLS_LEVEL: Level = 1;
 
 /// The level that adds ACL tokens, policies and roles.
-pub const ACLS: Level = 2;
+pub const ACLS_LEVEL: Level = 2;
 
 /// The level that adds snapshot restore and prepared queries.
-pub const SNAPSHOTS: Level = 3;
+pub const SNAPSHOTS_LEVEL: Level = 3;
 
 /// The level that adds config entries and the service mesh CA.
-pub const MESH: Level = 4;
+pub const MESH_LEVEL: Level = 4;
 
-/// The level that adds [`Command::Recover`] on servers. Client agents never see that command.
-pub const RECOVERY: Level = 5;
+/// The level that adds the Raft command [`Command::Recover`]. Only servers need to support it, because client agents
+/// never see that command.
+pub const RAFT_RECOVERY_LEVEL: Level = 5;
 
-/// The level that adds the site registry and the enforcement of removals. Both features run on servers and are
-/// invisible to client agents.
-pub const FLEET: Level = 6;
+/// The level that adds the site registry. From this level on, servers also reject the datacenters that an operator has
+/// removed with `lictor site remove`. Both features run on servers and are invisible to client agents.
+pub const FLEET_LEVEL: Level = 6;
 
 /// The level that adds alerts and notifier queues on servers. Client agents never see alerts or queues.
-pub const ALERTS: Level = 7;
+pub const ALERTS_LEVEL: Level = 7;
 
-/// The level that adds the desired state of a fleet on servers. Client agents never see the new commands.
-pub const ROLLOUTS: Level = 8;
+/// The level that adds the commands that store a fleet's desired state. Only servers need to support them, because
+/// client agents never see these commands.
+pub const ROLLOUTS_LEVEL: Level = 8;
 
-/// The level that adds JWT providers and API gateways on servers, and request normalization in the proxies of client
-/// agents.
-pub const GATEWAYS: Level = 9;
+/// The level that adds JWT providers, API gateways and request normalization. Servers need it for the first two. Client
+/// agents need it too, because their proxies normalize requests.
+pub const GATEWAYS_LEVEL: Level = 9;
 
-/// The level that adds the fleet records and the session checks of version 0.8. Older servers would ignore or misread
-/// these additions. Client agents do not need them.
-pub const SAFE_ROLLOUTS: Level = 10;
+/// The level that adds the fleet records of version 0.8, such as maintenance windows. It also adds checks of type
+/// `session`. Older servers would ignore or misread these additions. Client agents do not need them.
+pub const SAFE_ROLLOUTS_LEVEL: Level = 10;
 
 /// The gossip tag that holds an agent's level. Consul has no such tag.
 pub const LEVEL_TAG: &str = "level";
 
-/// The gossip tag that holds the level that an agent requests. Consul has no such tag.
+/// The gossip tag with which an agent asks the leader to raise the datacenter's feature level. Consul has no such tag.
 pub const REQUESTED_LEVEL_TAG: &str = "wants_level";
 
 /// The ID of the document that stores the datacenter's level.
@@ -65,18 +67,18 @@ pub const DOCUMENT_ID: &str = "level";
 pub fn first_release_with_level(level: Level) -> &'static str {
     match level {
         0 => "0.1",
-        TLS => "0.2",
-        ACLS => "0.3",
-        SNAPSHOTS => "0.4",
-        MESH => "0.6",
-        RECOVERY..=GATEWAYS => "0.7",
+        TLS_LEVEL => "0.2",
+        ACLS_LEVEL => "0.3",
+        SNAPSHOTS_LEVEL => "0.4",
+        MESH_LEVEL => "0.6",
+        RAFT_RECOVERY_LEVEL..=GATEWAYS_LEVEL => "0.7",
         _ => "0.8",
     }
 }
 
 /// An agent of the datacenter, as reported by gossip.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Agent {
+pub struct AgentFeatureLevels {
     /// The node ID.
     pub id: String,
     /// The node name.
@@ -85,27 +87,27 @@ pub struct Agent {
     pub is_alive: bool,
     /// The highest level that the agent supports.
     pub level: Level,
-    /// The level that the agent requests; zero for none.
+    /// The feature level to which the agent asks the leader to raise the datacenter. Zero if it makes no request.
     pub wants: Level,
 }
 
-/// The agents that must support a feature level before it is used.
+/// A snapshot of the datacenter's agents, from which the leader determines the feature levels that all of them support.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct View {
+pub struct DatacenterAgents {
     /// The agents in the gossip pool.
-    pub agents: Vec<Agent>,
+    pub agents: Vec<AgentFeatureLevels>,
     /// The IDs and names of the Raft members.
     pub servers: Vec<(String, String)>,
 }
 
-impl View {
-    /// Returns the names of the agents that do not support `level`. Clients count only while they are alive. Servers
-    /// always count, because they must apply the log when they return. A server that gossip has not discovered yet is
-    /// assumed to be old.
+impl DatacenterAgents {
+    /// Returns the names of the agents that do not support `level`. Clients count only while they are alive. Failed
+    /// servers count too, because they must apply the log once they restart. A server that gossip has not discovered
+    /// yet is assumed not to support `level`.
     pub fn agents_below_level(&self, level: Level) -> BTreeSet<&str> {
         let for_clients = match level {
-            RECOVERY | FLEET | ALERTS | ROLLOUTS => MESH,
-            SAFE_ROLLOUTS => GATEWAYS,
+            RAFT_RECOVERY_LEVEL | FLEET_LEVEL | ALERTS_LEVEL | ROLLOUTS_LEVEL => MESH_LEVEL,
+            SAFE_ROLLOUTS_LEVEL => GATEWAYS_LEVEL,
             _ => level,
         };
         let heard = self.agents.iter().filter(|agent| agent.is_alive && agent.level < for_clients);
@@ -114,16 +116,18 @@ impl View {
         heard.map(|agent| agent.name.as_str()).chain(servers.map(|(_, name)| name.as_str())).collect()
     }
 
-    /// Returns the highest level that all agents support, capped at the highest level that a live agent requests.
-    /// Returns `None` if that level is not above the current level, `now`.
-    pub fn next_level(&self, now: Level) -> Option<Level> {
+    /// Returns the feature level to which the datacenter can be raised. `now` is its current level.
+    ///
+    /// Each live agent may ask for a level (`wants`). The result is the highest level that all agents support, up to
+    /// the highest level that was asked for. Returns `None` if that level is not above `now`.
+    pub fn next_feature_level(&self, now: Level) -> Option<Level> {
         let wanted = self.agents.iter().filter(|agent| agent.is_alive).map(|agent| agent.wants).max()?;
         (now + 1..=wanted.min(HIGHEST_SUPPORTED_LEVEL)).rev().find(|level| self.agents_below_level(*level).is_empty())
     }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct LevelSetting {
+struct StoredFeatureLevel {
     level: Level,
 }
 
@@ -131,26 +135,30 @@ impl State {
     /// Returns the datacenter's feature level.
     pub fn level(&self) -> Level {
         let document = self.document(Collection::Setting, DOCUMENT_ID).value;
-        // The document's existence implies at least level 1, whatever its content.
-        document.map_or(0, |document| parse_level_setting(&document).known.level.max(1))
+        // The document is first written when the level rises above 0. If it exists, the level is therefore at least 1,
+        // even if the document cannot be parsed.
+        document.map_or(0, |document| parse_stored_feature_level(&document).known.level.max(1))
     }
 }
 
-/// Returns the command that raises the datacenter's feature level. The command has no effect if the level was written
-/// concurrently. Every other command must wait until the datacenter has reached that command's required level, but this
-/// command may be proposed earlier. The leader proposes the level that [`View::next_level`] returns.
+/// Returns the command that raises the datacenter's feature level to `level`. The leader gets `level` from
+/// [`DatacenterAgents::next_feature_level`]. The command is a check-and-set: it does nothing if the stored level has
+/// been written since `state` was read.
+///
+/// Normally, a command may be proposed only after the datacenter has reached the level that the command requires. That
+/// rule does not apply to this command, or the level could never rise.
 pub fn raise_level_command(state: &State, level: Level) -> Command {
     let before = state.document(Collection::Setting, DOCUMENT_ID).value;
     let cas = before.as_ref().map_or(0, |before| before.modify_index);
-    let mut content = before.as_deref().map(parse_level_setting).unwrap_or_default();
+    let mut content = before.as_deref().map(parse_stored_feature_level).unwrap_or_default();
     content.known.level = level;
     let text = content.to_json().expect("the setting serializes to a JSON object");
     let document = Document::new(Collection::Setting, DOCUMENT_ID, text);
     Command::Documents(vec![DocumentOp::Put { document: Box::new(document), cas: Some(cas) }])
 }
 
-fn parse_level_setting(document: &Document) -> Content<LevelSetting> {
-    Content::parse(&document.text).unwrap_or_default()
+fn parse_stored_feature_level(document: &Document) -> DocumentBody<StoredFeatureLevel> {
+    DocumentBody::parse(&document.text).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -158,23 +166,23 @@ mod tests {
     use super::*;
     use crate::state::{Proposal, Reply, apply};
 
-    fn agent(name: &str, level: Level, wants: Level) -> Agent {
-        Agent { id: format!("id of {name}"), name: name.to_owned(), is_alive: true, level, wants }
+    fn agent(name: &str, level: Level, wants: Level) -> AgentFeatureLevels {
+        AgentFeatureLevels { id: format!("id of {name}"), name: name.to_owned(), is_alive: true, level, wants }
     }
 
-    fn dead_agent(name: &str, level: Level, wants: Level) -> Agent {
-        Agent { is_alive: false, ..agent(name, level, wants) }
+    fn dead_agent(name: &str, level: Level, wants: Level) -> AgentFeatureLevels {
+        AgentFeatureLevels { is_alive: false, ..agent(name, level, wants) }
     }
 
-    /// Builds a view in which the agents whose names start with `s` are servers.
-    fn view(agents: &[Agent]) -> View {
+    /// Builds a datacenter in which the agents whose names start with `s` are servers.
+    fn datacenter_with_agents(agents: &[AgentFeatureLevels]) -> DatacenterAgents {
         let servers = agents.iter().filter(|agent| agent.name.starts_with('s'));
         let servers = servers.map(|agent| (agent.id.clone(), agent.name.clone())).collect();
-        View { agents: agents.to_vec(), servers }
+        DatacenterAgents { agents: agents.to_vec(), servers }
     }
 
     #[test]
-    fn the_level_rises_when_it_is_requested_and_all_agents_support_it() {
+    fn the_feature_level_rises_when_it_is_requested_and_all_agents_support_it() {
         let cases = [
             (vec![agent("s1", 1, 0), agent("c1", 1, 0)], None),
             (vec![agent("s1", 1, 0), agent("c1", 1, 1)], Some(1)),
@@ -190,49 +198,57 @@ mod tests {
             (vec![agent("s1", 1, 0), agent("s2", Level::MAX, Level::MAX)], Some(1)),
         ];
         for (agents, expected) in cases {
-            assert_eq!(view(&agents).next_level(0), expected, "{agents:?}");
-            assert_eq!(view(&agents).next_level(HIGHEST_SUPPORTED_LEVEL), None, "{agents:?}");
+            assert_eq!(datacenter_with_agents(&agents).next_feature_level(0), expected, "{agents:?}");
+            assert_eq!(datacenter_with_agents(&agents).next_feature_level(HIGHEST_SUPPORTED_LEVEL), None, "{agents:?}");
         }
     }
 
     #[test]
-    fn the_recovery_feature_level_requires_upgraded_servers_but_not_upgraded_clients() {
-        let with = |other| view(&[agent("s1", RECOVERY, RECOVERY), other]).next_level(0);
-        assert_eq!(with(agent("c1", MESH, 0)), Some(RECOVERY));
-        assert_eq!(with(agent("s2", MESH, 0)), Some(MESH));
-        assert_eq!(with(agent("c1", SNAPSHOTS, 0)), Some(SNAPSHOTS));
+    fn the_feature_level_for_raft_recovery_requires_only_the_servers_to_be_upgraded() {
+        let with = |other| {
+            datacenter_with_agents(&[agent("s1", RAFT_RECOVERY_LEVEL, RAFT_RECOVERY_LEVEL), other])
+                .next_feature_level(0)
+        };
+        assert_eq!(with(agent("c1", MESH_LEVEL, 0)), Some(RAFT_RECOVERY_LEVEL));
+        assert_eq!(with(agent("s2", MESH_LEVEL, 0)), Some(MESH_LEVEL));
+        assert_eq!(with(agent("c1", SNAPSHOTS_LEVEL, 0)), Some(SNAPSHOTS_LEVEL));
     }
 
     #[test]
     fn the_alerts_feature_level_requires_upgraded_servers_but_not_upgraded_clients() {
-        let with = |other| view(&[agent("s1", ALERTS, ALERTS), other]).next_level(MESH);
-        assert_eq!(with(agent("c1", MESH, 0)), Some(ALERTS));
-        assert_eq!(with(agent("s2", MESH, 0)), None);
+        let with = |other| {
+            datacenter_with_agents(&[agent("s1", ALERTS_LEVEL, ALERTS_LEVEL), other]).next_feature_level(MESH_LEVEL)
+        };
+        assert_eq!(with(agent("c1", MESH_LEVEL, 0)), Some(ALERTS_LEVEL));
+        assert_eq!(with(agent("s2", MESH_LEVEL, 0)), None);
     }
 
     #[test]
-    fn the_safe_rollouts_feature_level_can_be_enabled_while_clients_are_one_level_behind() {
-        let with = |other| view(&[agent("s1", SAFE_ROLLOUTS, SAFE_ROLLOUTS), other]).next_level(ROLLOUTS);
-        assert_eq!(with(agent("c1", GATEWAYS, 0)), Some(SAFE_ROLLOUTS));
-        assert_eq!(with(agent("s2", GATEWAYS, 0)), Some(GATEWAYS));
-        assert_eq!(with(agent("c1", ROLLOUTS, 0)), None);
+    fn feature_level_10_does_not_require_upgraded_clients() {
+        let with = |other| {
+            datacenter_with_agents(&[agent("s1", SAFE_ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL), other])
+                .next_feature_level(ROLLOUTS_LEVEL)
+        };
+        assert_eq!(with(agent("c1", GATEWAYS_LEVEL, 0)), Some(SAFE_ROLLOUTS_LEVEL));
+        assert_eq!(with(agent("s2", GATEWAYS_LEVEL, 0)), Some(GATEWAYS_LEVEL));
+        assert_eq!(with(agent("c1", ROLLOUTS_LEVEL, 0)), None);
     }
 
     #[test]
-    fn a_server_unknown_to_gossip_is_assumed_to_be_old() {
-        let mut view = view(&[agent("s1", 1, 1)]);
+    fn a_server_unknown_to_gossip_prevents_raising_the_feature_level() {
+        let mut view = datacenter_with_agents(&[agent("s1", 1, 1)]);
         view.servers.push(("another id".to_owned(), "s2".to_owned()));
-        assert_eq!((view.next_level(0), view.agents_below_level(1)), (None, BTreeSet::from(["s2"])));
+        assert_eq!((view.next_feature_level(0), view.agents_below_level(1)), (None, BTreeSet::from(["s2"])));
     }
 
     #[test]
     fn the_old_name_of_a_renamed_server_does_not_hold_back_the_feature_level() {
-        let old = Agent { name: "old".to_owned(), ..dead_agent("s1", 0, 0) };
-        assert_eq!(view(&[old, agent("s1", 1, 1)]).next_level(0), Some(1));
+        let old = AgentFeatureLevels { name: "old".to_owned(), ..dead_agent("s1", 0, 0) };
+        assert_eq!(datacenter_with_agents(&[old, agent("s1", 1, 1)]).next_feature_level(0), Some(1));
     }
 
     #[test]
-    fn raising_the_level_preserves_fields_from_later_versions() {
+    fn raising_the_feature_level_preserves_unknown_fields_of_its_stored_document() {
         let mut state = State::default();
         let write = |state: &mut State, command| {
             let index = state.index + 1;

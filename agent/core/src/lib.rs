@@ -35,12 +35,12 @@
 //!
 //! - A query for a missing key reports a stable index, whereas Consul reports the newest index of the whole table.
 //!   Writes to other keys therefore do not wake a blocking query for the missing key.
-//! - When a batch of writes is published, the changed topics are sent directly to the watches, and are not returned to
-//!   the proposer.
+//! - The code that proposes a write does not wake blocking queries, and is not told which ones are affected. The
+//!   store's writer wakes them when it publishes a batch of writes.
 //! - Checks with an interval of at least 1 s are aligned to 100 ms ticks, and so run at most 50 ms off schedule. On an
 //!   idle host, waking the process costs several times as much as a short check.
-//! - Servers compute the web UI's summaries ([`overview`]), because they have the check history. For 300 nodes, each
-//!   update is 49 KB instead of 0.8 MB.
+//! - The web UI's health summaries ([`overview`]) are computed on the servers, which have the check history. This also
+//!   saves traffic: with 300 nodes, each update of the UI shrinks from 0.8 MB to 49 KB.
 //! - LAN gossip has its own SWIM implementation: [`agent_gossip`] gives the reasons.
 
 pub mod acl;

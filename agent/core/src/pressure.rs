@@ -12,7 +12,7 @@ pub enum Level {
     /// Drops cached responses, whether they were cached for speed or for use during a server outage. All such responses
     /// can be recomputed or fetched again.
     Caches,
-    /// Sheds blocking queries, because they keep thousands of idle connections open. Also sheds new requests at
+    /// Rejects blocking queries, which can keep thousands of idle connections open. Also rejects new requests at
     /// gateways. Clients retry the rejected requests.
     BlockingQueries,
     /// Sheds every request that is not about this agent itself, and closes the open connections of gateways. Health
@@ -21,9 +21,10 @@ pub enum Level {
 }
 
 impl Level {
-    /// Whether a leader at this level rejects writes that add data. If the leader accepted such writes, the replicated
-    /// state could grow until the agent reached the higher shedding levels, where reads fail. Rejecting the writes also
-    /// ensures that a restarted server has enough memory to load the state.
+    /// Whether the leader rejects writes that add data at this load shedding level.
+    ///
+    /// If the replicated state kept growing, memory would eventually run so short that reads had to be rejected too. A
+    /// restarted server might also lack the memory to load the state.
     #[must_use]
     pub fn rejects_state_growth(self) -> bool {
         self >= Level::Caches
@@ -42,9 +43,11 @@ impl Level {
     }
 }
 
-/// Returns the limit on connections and on in-flight requests. All ingress and API gateways of an agent share this
-/// limit. It equals the open file limit divided by 8, but is at most 8192. A request to a local service takes 4 file
-/// descriptors, so dividing by 8 leaves at least half of the descriptors for the rest of the agent.
+/// Returns the maximum number of connections, and of in-flight requests, for all ingress and API gateways of an agent
+/// together.
+///
+/// Gateways may use half of the agent's file descriptors, and a request to a local service takes 4. The result is
+/// therefore one eighth of `open_files_max`, but at most 8192.
 #[must_use]
 pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
     (open_files_max.unwrap_or(u64::MAX) / 8).clamp(1, 8192) as usize
@@ -53,7 +56,7 @@ pub fn gateway_clients_max(open_files_max: Option<u64>) -> usize {
 /// Returns the number of open file descriptors at which listeners stop accepting connections. The remaining descriptors
 /// are reserved for checks, files and outbound connections.
 #[must_use]
-pub fn accept_pause_fd_threshold(open_files_max: Option<u64>) -> u64 {
+pub fn listener_fd_limit(open_files_max: Option<u64>) -> u64 {
     let limit = open_files_max.unwrap_or(u64::MAX);
     limit - (limit / 4).min(256)
 }
@@ -61,9 +64,9 @@ pub fn accept_pause_fd_threshold(open_files_max: Option<u64>) -> u64 {
 /// The minimum memory limit. With a lower limit, even an idle agent would shed all load.
 pub const MEMORY_LIMIT_BYTES_MIN: u64 = 16 << 20;
 
-/// The highest default memory limit that is enforced, in bytes. If the computed default is higher, the agent has no
-/// default limit at all, because enforcing a limit reduces throughput.
-const DEFAULT_MEMORY_LIMIT_BYTES_MAX: u64 = 2 << 30;
+/// If no memory limit is configured, the agent derives one from the host's memory. If the result is above this many
+/// bytes, the agent runs without a limit instead, because enforcing one reduces throughput.
+const DERIVED_MEMORY_LIMIT_BYTES_MAX: u64 = 2 << 30;
 
 /// The memory that the kernel lets the agent use, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,7 +108,7 @@ impl HostMemory {
         match configured {
             Some(bytes) if reachable.is_none_or(|reachable| bytes <= reachable) => Some(bytes),
             Some(bytes) => default.map(|default| default.min(bytes)),
-            None => default.filter(|bytes| *bytes <= DEFAULT_MEMORY_LIMIT_BYTES_MAX),
+            None => default.filter(|bytes| *bytes <= DERIVED_MEMORY_LIMIT_BYTES_MAX),
         }
     }
 }
@@ -122,15 +125,17 @@ pub struct ResidentMemory {
 impl ResidentMemory {
     /// Returns the memory use that counts toward `limit_bytes`. Mapped files count for at most a quarter of the limit.
     ///
-    /// The agent needs room for its code. But the kernel also maps code that never runs, depending on the page size and
-    /// the page cache, and evicts it only when the whole host is short of memory. Shedding load cannot free those pages.
+    /// The mapped files are mainly the agent's binary. The code that runs needs memory, so it counts. However, the
+    /// kernel also maps code that never runs, in amounts that depend on the page size and the page cache. Shedding load
+    /// cannot free those pages, so they must not count in full. The kernel evicts them only when the whole host is
+    /// short of memory.
     #[must_use]
-    pub fn used_bytes(self, limit_bytes: u64) -> u64 {
+    pub fn bytes_counted_toward_limit(self, limit_bytes: u64) -> u64 {
         self.total_bytes.saturating_sub(self.file_bytes.saturating_sub(limit_bytes / 4))
     }
 }
 
-/// The threshold of each level, in percent of the limit.
+/// The memory use at which each load shedding level starts, in percent of the memory limit.
 const LEVEL_THRESHOLDS: [(Level, u64); 3] = [(Level::Caches, 75), (Level::BlockingQueries, 85), (Level::Requests, 95)];
 
 /// How far memory use must fall below a level's threshold for that level to end, in percent of the limit.
@@ -138,15 +143,15 @@ const HYSTERESIS_PERCENT: u64 = 5;
 
 /// Tracks the load shedding level for a memory limit.
 #[derive(Clone, Copy, Debug)]
-pub struct Pressure {
+pub struct MemoryPressure {
     limit_bytes: u64,
     level: Level,
 }
 
-impl Pressure {
+impl MemoryPressure {
     /// Creates a tracker for `limit_bytes`, initially shedding nothing.
     pub fn new(limit_bytes: u64) -> Self {
-        Pressure { limit_bytes, level: Level::None }
+        MemoryPressure { limit_bytes, level: Level::None }
     }
 
     /// Returns the current level.
@@ -154,8 +159,9 @@ impl Pressure {
         self.level
     }
 
-    /// Records the memory use (see [`ResidentMemory::used_bytes`]). Returns the new level if the level changed.
-    pub fn step(&mut self, used_bytes: u64) -> Option<Level> {
+    /// Records the memory use (see [`ResidentMemory::bytes_counted_toward_limit`]). Returns the new level if the level
+    /// changed.
+    pub fn record_memory_use(&mut self, used_bytes: u64) -> Option<Level> {
         let share = used_bytes.saturating_mul(100) / self.limit_bytes.max(1);
         let holds = |(level, mark): &(Level, u64)| {
             let relief = if *level <= self.level { HYSTERESIS_PERCENT } else { 0 };
@@ -172,9 +178,10 @@ mod tests {
 
     #[test]
     fn the_pressure_level_rises_with_memory_use_and_falls_with_hysteresis() {
-        let mut pressure = Pressure::new(1000);
-        let told: Vec<Option<Level>> =
-            [100, 749, 750, 710, 860, 955, 905, 899, 860, 799, 702, 699].map(|bytes| pressure.step(bytes)).into();
+        let mut pressure = MemoryPressure::new(1000);
+        let told: Vec<Option<Level>> = [100, 749, 750, 710, 860, 955, 905, 899, 860, 799, 702, 699]
+            .map(|bytes| pressure.record_memory_use(bytes))
+            .into();
         use Level::{BlockingQueries, Caches, None as Nothing, Requests};
         let expected = [
             None,
@@ -195,8 +202,9 @@ mod tests {
     }
 
     #[test]
-    fn mapped_files_count_for_at_most_a_quarter_of_the_limit() {
-        let used = |file_bytes| ResidentMemory { total_bytes: 100 + file_bytes, file_bytes }.used_bytes(1000);
+    fn mapped_files_count_for_at_most_a_quarter_of_the_memory_limit() {
+        let used =
+            |file_bytes| ResidentMemory { total_bytes: 100 + file_bytes, file_bytes }.bytes_counted_toward_limit(1000);
         assert_eq!([0, 249, 250, 251, 5000].map(used), [100, 349, 350, 350, 350]);
     }
 
@@ -223,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_limit_stays_below_the_address_space_and_commit_limits() {
+    fn the_memory_limit_stays_below_the_address_space_limit_and_the_kernel_commit_limit() {
         let large = HostMemory { total: Some(8 << 30), ..HostMemory::default() };
         let limited = HostMemory { address_space: Some(256 << 20), ..large };
         assert_eq!([None, Some(200 << 20)].map(|configured| limited.limit(configured)), [Some(96 << 20); 2]);
@@ -232,7 +240,7 @@ mod tests {
 
     #[test]
     fn extreme_values_do_not_overflow() {
-        assert_eq!(Pressure::new(0).step(u64::MAX), Some(Level::Requests));
-        assert_eq!(Pressure::new(u64::MAX).step(1), None);
+        assert_eq!(MemoryPressure::new(0).record_memory_use(u64::MAX), Some(Level::Requests));
+        assert_eq!(MemoryPressure::new(u64::MAX).record_memory_use(1), None);
     }
 }

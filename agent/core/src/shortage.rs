@@ -21,9 +21,8 @@ pub enum Resource {
     Threads,
 }
 
-/// The prefix of the check names that represent shortages. A version 0.7 hub has no separate problem kind for
-/// shortages, so an edge site reports a shortage to its hub as a check problem, and gives the check a name with this
-/// prefix.
+/// The name prefix of the pseudo-checks that represent shortages. A version 0.7 hub has no problem kind for shortages.
+/// A site therefore reports each shortage to its hub as if it were a check with a problem.
 pub const CHECK_PREFIX: &str = "shortage:";
 
 impl Resource {
@@ -67,7 +66,7 @@ impl Resource {
 /// A current shortage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Shortage {
+pub struct ResourceShortage {
     /// The resource.
     pub resource: Resource,
     /// A description of the shortage's cause and effect.

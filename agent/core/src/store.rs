@@ -24,16 +24,16 @@ use std::task::{Context, Poll, Waker};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
-use crate::history::{History, Transition};
+use crate::history::{CheckHistory, CheckTransition};
 use crate::state::State;
 use crate::state::tables::UnixMs;
-use crate::watch::{Ticket, Topic, Watches};
+use crate::watch::{Topic, WatchRegistry, WatchTicket};
 
 /// Whether a server's state can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Readiness {
-    /// The server has no data, and no leader has contacted it. Reads fail, but the default ACL policy applies, so an
-    /// operator can join the server to a cluster.
+pub enum StateReadiness {
+    /// The server has no data, and no leader has contacted it. Reads of the state fail. Requests are still authorized
+    /// by the default ACL policy, so that an operator can join the server to a cluster.
     Empty,
     /// The server is catching up. Reads fail and no token is valid, because the state may still contain records that
     /// have since been deleted.
@@ -46,7 +46,7 @@ pub enum Readiness {
 pub struct Store {
     state: ArcSwap<State>,
     readiness: AtomicU8,
-    history: Mutex<History>,
+    history: Mutex<CheckHistory>,
     waiting: Arc<Mutex<WaiterTable>>,
 }
 
@@ -55,7 +55,7 @@ impl Store {
     pub fn new(state: State) -> Self {
         Store {
             state: ArcSwap::from_pointee(state),
-            readiness: AtomicU8::new(Readiness::Ready as u8),
+            readiness: AtomicU8::new(StateReadiness::Ready as u8),
             history: Mutex::default(),
             waiting: Arc::default(),
         }
@@ -74,44 +74,46 @@ impl Store {
     }
 
     /// Whether stale reads and DNS may use the state.
-    pub fn is_ready(&self) -> bool {
-        self.readiness.load(Ordering::Acquire) == Readiness::Ready as u8
+    pub fn is_ready_for_stale_reads(&self) -> bool {
+        self.readiness.load(Ordering::Acquire) == StateReadiness::Ready as u8
     }
 
-    /// Whether the state is [`Readiness::Behind`], and so must not be used to resolve a token.
-    pub fn is_behind(&self) -> bool {
-        self.readiness.load(Ordering::Acquire) == Readiness::Behind as u8
+    /// Whether the state is [`StateReadiness::Behind`], and so must not be used to resolve a token.
+    pub fn is_behind_leader(&self) -> bool {
+        self.readiness.load(Ordering::Acquire) == StateReadiness::Behind as u8
     }
 
-    /// Sets the readiness with which a server starts.
-    pub fn reset_readiness(&self, readiness: Readiness) {
+    /// Sets the readiness, even to a lower value. A server calls this at startup.
+    pub fn reset_readiness(&self, readiness: StateReadiness) {
         self.readiness.store(readiness as u8, Ordering::Release);
     }
 
-    /// Marks the state as [`Readiness::Behind`] and wakes all readers. A reader that kept waiting would miss the
-    /// changes that this server has not applied yet.
-    pub fn mark_behind_and_wake_readers(&self) {
-        self.reset_readiness(Readiness::Behind);
-        let due = self.waiting.lock().fire_all();
+    /// Marks the state as [`StateReadiness::Behind`], and wakes all readers so that they notice.
+    ///
+    /// The leader has committed changes that this server has not applied. A blocking query that kept waiting here would
+    /// miss those changes.
+    pub fn mark_behind_leader_and_wake_readers(&self) {
+        self.reset_readiness(StateReadiness::Behind);
+        let due = self.waiting.lock().mark_all_due_and_take_wakers();
         wake(due);
     }
 
     /// Raises the readiness to `readiness`. Never lowers it.
-    pub fn advance_readiness(&self, readiness: Readiness) {
+    pub fn advance_readiness(&self, readiness: StateReadiness) {
         // Every request reads the `readiness` field, so avoid needless writes to it. Once the state is ready, the
         // readiness cannot rise any further.
-        if !self.is_ready() {
+        if !self.is_ready_for_stale_reads() {
             self.readiness.fetch_max(readiness as u8, Ordering::AcqRel);
         }
     }
 
     /// Returns the check transitions that this server has observed.
-    pub fn history(&self) -> History {
+    pub fn health_check_history(&self) -> CheckHistory {
         self.history.lock().clone()
     }
 
     /// Records check transitions. Call this before publishing, so that woken readers see them.
-    pub fn record_transitions(&self, now_ms: UnixMs, turns: Vec<Transition>) {
+    pub fn record_check_transitions(&self, now_ms: UnixMs, turns: Vec<CheckTransition>) {
         self.history.lock().record(now_ms, turns);
     }
 
@@ -120,22 +122,24 @@ impl Store {
         if changes.contains(&Topic::Everything) {
             return self.replace(state);
         }
-        self.store_state_for_readers(state);
-        let due = self.waiting.lock().fire(changes);
+        self.replace_published_state(state);
+        let due = self.waiting.lock().mark_due_and_take_wakers(changes);
         wake(due);
     }
 
     /// Publishes `state` and wakes all watchers. Used when the changes are unknown, as after installing a snapshot.
     pub fn replace(&self, state: State) {
-        *self.history.lock() = History::default();
-        self.store_state_for_readers(state);
-        let due = self.waiting.lock().fire_all();
+        *self.history.lock() = CheckHistory::default();
+        self.replace_published_state(state);
+        let due = self.waiting.lock().mark_all_due_and_take_wakers();
         wake(due);
     }
 
-    /// Stores the state for readers. The chunks of a staged restore are left out, so that the writer can free each
-    /// chunk as it is decoded.
-    fn store_state_for_readers(&self, state: State) {
+    /// Replaces the state that readers see.
+    ///
+    /// The published state omits `restoring`, the chunks of a restore in progress. A restore must free each chunk as
+    /// soon as it is decoded, and could not do so if a reader still held a state that contains the chunk.
+    fn replace_published_state(&self, state: State) {
         self.state.store(Arc::new(State { restoring: None, ..state }));
     }
 
@@ -154,7 +158,7 @@ impl Store {
 pub struct Watch {
     waiting: Arc<Mutex<WaiterTable>>,
     topics: Box<[Topic]>,
-    ticket: Ticket,
+    ticket: WatchTicket,
 }
 
 impl Future for Watch {
@@ -176,11 +180,11 @@ impl Drop for Watch {
 /// The registered watches and their wakers.
 #[derive(Default)]
 struct WaiterTable {
-    watches: Watches,
-    waiters: BTreeMap<Ticket, Waiter>,
+    watches: WatchRegistry,
+    waiters: BTreeMap<WatchTicket, Waiter>,
 }
 
-/// The wake state of one watch.
+/// Records whether a watch has a pending change, and which task to wake when a change arrives.
 #[derive(Default)]
 struct Waiter {
     due: bool,
@@ -188,30 +192,30 @@ struct Waiter {
 }
 
 impl WaiterTable {
-    fn register(&mut self, topics: &[Topic]) -> Ticket {
+    fn register(&mut self, topics: &[Topic]) -> WatchTicket {
         let ticket = self.watches.subscribe(topics);
         self.waiters.insert(ticket, Waiter::default());
         ticket
     }
 
-    fn deregister(&mut self, ticket: Ticket, topics: &[Topic]) -> Option<Waiter> {
+    fn deregister(&mut self, ticket: WatchTicket, topics: &[Topic]) -> Option<Waiter> {
         self.watches.cancel(ticket, topics);
         self.waiters.remove(&ticket)
     }
 
-    fn fire(&mut self, changes: &[Topic]) -> Vec<Waker> {
+    fn mark_due_and_take_wakers(&mut self, changes: &[Topic]) -> Vec<Waker> {
         if self.watches.is_empty() {
             return Vec::new();
         }
-        let due = self.watches.woken_tickets(changes);
+        let due = self.watches.tickets_to_wake(changes);
         due.iter().filter_map(|ticket| self.waiters.get_mut(ticket)?.fire()).collect()
     }
 
-    fn fire_all(&mut self) -> Vec<Waker> {
+    fn mark_all_due_and_take_wakers(&mut self) -> Vec<Waker> {
         self.waiters.values_mut().filter_map(Waiter::fire).collect()
     }
 
-    fn poll(&mut self, ticket: Ticket, waker: &Waker) -> Poll<()> {
+    fn poll(&mut self, ticket: WatchTicket, waker: &Waker) -> Poll<()> {
         let waiter = self.waiters.entry(ticket).or_default();
         if std::mem::take(&mut waiter.due) {
             return Poll::Ready(());

@@ -11,7 +11,8 @@ pub struct Rate {
     pub burst: f64,
 }
 
-/// The recent use of one rate limit. A new bucket allows a full burst.
+/// The state of one rate limit. Each event takes one token from the bucket, and the bucket refills over time. A new
+/// bucket is full, so it allows a full burst.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TokenBucket {
     used: f64,
@@ -31,7 +32,7 @@ impl TokenBucket {
         is_allowed
     }
 
-    /// Takes back one counted event.
+    /// Returns one token to the bucket, which undoes a successful `try_take`.
     pub fn refund(&mut self) {
         self.used = (self.used - 1.0).max(0.0);
     }

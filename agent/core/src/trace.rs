@@ -1,11 +1,13 @@
 //! Macros for logging at the trace level, for crates that depend on `tracing`.
 //!
-//! The published binaries are built without `tracing`'s trace level, because libraries contain about a thousand trace
-//! statements that the log never shows. The agent's own trace statements use the debug level instead, with a suffix on
-//! their target. The log treats a statement with that suffix as a trace statement.
+//! The published binaries are built without `tracing`'s own trace level. Libraries contain about a thousand trace
+//! statements, which the log never shows.
+//!
+//! These macros emulate the trace level. They log at the debug level, with the target `<module path>#trace`. The log
+//! recognizes the suffix `#trace`, and treats the event as a trace event.
 
 /// The suffix that [`trace_target!`](crate::trace_target) appends to the module path.
-pub const TARGET_SUFFIX: &str = "#trace";
+pub const TRACE_TARGET_SUFFIX: &str = "#trace";
 
 /// Expands to a `tracing` target for the calling module. A debug event or span with this target is logged at the trace
 /// level.

@@ -1,7 +1,7 @@
 //! The subscription registry behind blocking queries.
 //!
 //! Only watched topics are tracked, so the cost of a write depends on the watched topics that it touches. The registry
-//! returns the tickets that are due; [`crate::store::Store`] wakes their tasks.
+//! returns the IDs (tickets) of the subscriptions that a write affects; [`crate::store::Store`] wakes their tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -16,7 +16,7 @@ use crate::state::tables::fold_case;
 /// [`Topic::node_services`], [`Topic::service`] and [`Topic::service_instances`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
-    /// The whole state, touched when a snapshot is restored.
+    /// The whole state. Restoring a snapshot changes this topic, which wakes the watchers of all topics.
     Everything,
     /// One key.
     KvKey(String),
@@ -36,11 +36,11 @@ pub enum Topic {
     ServiceInstances(String),
     /// Any check.
     Checks,
-    /// Any record of a table that has no variant of its own, by table name. The table's module defines a constant for
-    /// the topic.
+    /// Any record of the named table. Used for tables that the variants above do not cover. The table's module defines
+    /// a constant for the topic.
     Table(&'static str),
-    /// One record of a table that has no variant of its own, by table name and record name or ID. The table's module
-    /// defines a constructor for the topic.
+    /// One record of a table that has no variant of its own, by table name and record name or ID. Each such table has a
+    /// constructor for this topic, for example `Topic::session`.
     Record(&'static str, String),
 }
 
@@ -80,14 +80,14 @@ impl Topic {
 }
 
 /// A subscription ID. Earlier subscriptions have smaller IDs.
-pub type Ticket = u64;
+pub type WatchTicket = u64;
 
-type Tickets = BTreeSet<Ticket>;
+type Tickets = BTreeSet<WatchTicket>;
 
 /// The watched topics and their subscribers.
 #[derive(Debug, Default)]
-pub struct Watches {
-    next: Ticket,
+pub struct WatchRegistry {
+    next: WatchTicket,
     keys: BTreeMap<String, Tickets>,
     prefixes: BTreeMap<String, Tickets>,
     /// Maps each prefix length, in bytes, to the number of watched prefixes with that length. When a key is touched,
@@ -96,9 +96,9 @@ pub struct Watches {
     others: BTreeMap<Topic, Tickets>,
 }
 
-impl Watches {
-    /// Subscribes to `topics` until [`Watches::cancel`] is called.
-    pub fn subscribe(&mut self, topics: &[Topic]) -> Ticket {
+impl WatchRegistry {
+    /// Subscribes to `topics` until [`WatchRegistry::cancel`] is called.
+    pub fn subscribe(&mut self, topics: &[Topic]) -> WatchTicket {
         let ticket = self.next;
         self.next += 1;
         for topic in topics {
@@ -117,7 +117,7 @@ impl Watches {
     }
 
     /// Cancels a subscription. `topics` must be the topics that it was created with.
-    pub fn cancel(&mut self, ticket: Ticket, topics: &[Topic]) {
+    pub fn cancel(&mut self, ticket: WatchTicket, topics: &[Topic]) {
         for topic in topics {
             match topic {
                 Topic::KvKey(key) => {
@@ -136,18 +136,18 @@ impl Watches {
     }
 
     /// Returns the subscriptions that `changes` wake, deduplicated and in subscription order.
-    pub fn woken_tickets(&self, changes: &[Topic]) -> BTreeSet<Ticket> {
+    pub fn tickets_to_wake(&self, changes: &[Topic]) -> BTreeSet<WatchTicket> {
         let mut due = Tickets::new();
         for change in changes {
             match change {
                 Topic::KvKey(key) => {
                     due.extend(self.keys.get(key).into_iter().flatten());
-                    self.add_tickets_watching_prefixes_of(key, key.len(), &mut due);
+                    self.collect_watchers_of_prefixes(key, key.len(), &mut due);
                 }
                 Topic::KvPrefix(prefix) => {
-                    add_tickets_below_prefix(&self.keys, prefix, &mut due);
-                    add_tickets_below_prefix(&self.prefixes, prefix, &mut due);
-                    self.add_tickets_watching_prefixes_of(prefix, prefix.len(), &mut due);
+                    collect_watchers_below_prefix(&self.keys, prefix, &mut due);
+                    collect_watchers_below_prefix(&self.prefixes, prefix, &mut due);
+                    self.collect_watchers_of_prefixes(prefix, prefix.len(), &mut due);
                 }
                 other => due.extend(self.others.get(other).into_iter().flatten()),
             }
@@ -160,9 +160,9 @@ impl Watches {
         self.keys.is_empty() && self.prefixes.is_empty() && self.others.is_empty()
     }
 
-    /// Finds the subscriptions that watch a prefix of `key`, and adds them to `due`. Prefixes longer than `length_max`
-    /// bytes are skipped.
-    fn add_tickets_watching_prefixes_of(&self, key: &str, length_max: usize, due: &mut Tickets) {
+    /// Finds the subscriptions that watch a prefix of `key`, and adds their IDs to the set `due`. Prefixes longer than
+    /// `length_max` bytes are skipped.
+    fn collect_watchers_of_prefixes(&self, key: &str, length_max: usize, due: &mut Tickets) {
         for length in self.prefix_lengths.range(..=length_max).map(|(length, _)| *length) {
             if let Some(prefix) = key.get(..length) {
                 due.extend(self.prefixes.get(prefix).into_iter().flatten());
@@ -180,7 +180,7 @@ impl Watches {
     }
 }
 
-fn insert<K: Ord + Clone>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: Ticket) {
+fn insert<K: Ord + Clone>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: WatchTicket) {
     match table.get_mut(key) {
         Some(tickets) => {
             tickets.insert(ticket);
@@ -191,9 +191,9 @@ fn insert<K: Ord + Clone>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: Tic
     }
 }
 
-/// Removes a ticket from the entry for `key`. Returns whether that was the entry's last ticket, in which case the entry
-/// is removed too.
-fn remove<K: Ord>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: Ticket) -> bool {
+/// Removes the subscription ID `ticket` from the entry for `key`. Returns whether that was the entry's last
+/// subscription, in which case the entry is removed too.
+fn remove<K: Ord>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: WatchTicket) -> bool {
     let Some(tickets) = table.get_mut(key) else { return false };
     tickets.remove(&ticket);
     let last = tickets.is_empty();
@@ -203,7 +203,7 @@ fn remove<K: Ord>(table: &mut BTreeMap<K, Tickets>, key: &K, ticket: Ticket) -> 
     last
 }
 
-fn add_tickets_below_prefix(table: &BTreeMap<String, Tickets>, prefix: &str, due: &mut Tickets) {
+fn collect_watchers_below_prefix(table: &BTreeMap<String, Tickets>, prefix: &str, due: &mut Tickets) {
     let range: (Bound<&str>, Bound<&str>) = (Bound::Included(prefix), Bound::Unbounded);
     for (_, tickets) in table.range::<str, _>(range).take_while(|(key, _)| key.starts_with(prefix)) {
         due.extend(tickets);

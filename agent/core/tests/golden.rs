@@ -95,11 +95,11 @@ fn commands() -> Vec<(&'static str, Command)> {
         "recover",
         Command::Recover(RestoreChunk { id: 7, size: 5, offset: 0, bytes: b"chunk".as_slice().into() }),
     ));
-    all.push(("apply-bundle", apply_bundle_command()));
+    all.push(("apply-bundle", sample_apply_bundle_command()));
     all
 }
 
-fn apply_bundle_command() -> Command {
+fn sample_apply_bundle_command() -> Command {
     let Command::PluginSet { name, version, .. } = plugin_set_command(b"plugin", Some(signature()), None) else {
         unreachable!()
     };

@@ -14,7 +14,8 @@
 //! - Sockets are bound before the Raft log is opened, so a port conflict fails early.
 //! - A host without a network still starts, on loopback. The advertised address is fixed at startup, so the process
 //!   re-executes itself when the host gets a routable address.
-//! - A reload applies [`config::Reloadable`] and the definitions, and reports every other change as needing a restart.
+//! - A reload applies [`config::ReloadableConfig`] and the definitions, and reports every other change as needing a
+//!   restart.
 //!
 //! To add a setting, list it in `config/schema.rs`, read it into [`config::Config`], and describe it in
 //! `cli/docs/settings.txt`. Tests fail if the setting has no effect, or if its documented default or reloadability is

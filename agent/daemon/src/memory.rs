@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use agent_core::pressure::{Level, Pressure, ResidentMemory};
+use agent_core::pressure::{Level, MemoryPressure, ResidentMemory};
 use agent_core::shortage::Resource;
 use agent_endpoints::Api;
 use tokio::time::{MissedTickBehavior, interval};
@@ -25,22 +25,22 @@ pub async fn enforce_memory_limit(limit_bytes: u64, api: &Api, forget_dns: impl 
             return;
         }
     };
-    let mut pressure = Pressure::new(limit_bytes);
+    let mut pressure = MemoryPressure::new(limit_bytes);
     let mut ticks = interval(MEASUREMENT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            () = api.shedding.wait_for_memory_check_threshold() => {}
+            () = api.shedding.wait_for_input_burst() => {}
         }
         let used_bytes = match resident_memory(&status) {
-            Ok(resident) => resident.used_bytes(limit_bytes),
+            Ok(resident) => resident.bytes_counted_toward_limit(limit_bytes),
             Err(error) => {
                 tracing::error!(%error, "could not measure the agent's memory usage for limits.memory");
                 continue;
             }
         };
-        if let Some(level) = pressure.step(used_bytes) {
+        if let Some(level) = pressure.record_memory_use(used_bytes) {
             api.shedding.set_shedding_level(level);
             report_memory_shortage(api, level, limit_bytes);
             match level {

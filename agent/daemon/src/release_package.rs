@@ -11,12 +11,15 @@ use agent_core::fleet::release::Encoding;
 use lzma_rust2::filter::bcj::BcjWriter;
 use lzma_rust2::{Action, FilterConfig, Lzma2Options, Lzma2Stream, Lzma2Writer, Status};
 
-/// The dictionary sizes are fixed for each encoding, because a raw LZMA2 stream does not store its dictionary size.
-const WHOLE_FILE_DICTIONARY_BYTES: u32 = 4 << 20;
+/// The LZMA2 dictionary size for packages that hold a whole file rather than a delta.
+///
+/// A raw LZMA2 stream does not record its dictionary size, so the decoder has to know it. The size must therefore stay
+/// the same for a given `Encoding`.
+const LZMA2_DICTIONARY_BYTES: u32 = 4 << 20;
 const DELTA_DICTIONARY_BYTES: u32 = 1 << 20;
 
 /// Files above this size are packed with the fastest settings. Only unoptimized builds exceed this size.
-const HIGH_COMPRESSION_INPUT_BYTES_MAX: usize = 48 << 20;
+const FAST_PACKING_THRESHOLD_BYTES: usize = 48 << 20;
 
 /// The length of the chunks that bidiff matches separately. bidiff's running time is quadratic in the length of a run
 /// of equal bytes, and chunking bounds the length of such a run.
@@ -39,8 +42,9 @@ pub(crate) fn unpack(
 ) -> io::Result<()> {
     package.rewind()?;
     base.as_mut().map(File::rewind).transpose()?;
-    // The base is not buffered: a patch seeks after each match, which would discard the buffer.
-    let base = base.as_mut().map(|file| file as &mut dyn BaseFile);
+    // Do not buffer `base`. Applying a delta seeks in that file after each match, and every seek would discard the
+    // buffer.
+    let base = base.as_mut().map(|file| file as &mut dyn DeltaBaseFile);
     decode(&mut BufReader::with_capacity(BUFFER_BYTES, package), encoding, base, bytes_max, out)
 }
 
@@ -52,12 +56,18 @@ pub(crate) fn unpack_bytes(
     bytes_max: u64,
 ) -> io::Result<Vec<u8>> {
     let (mut base, mut content) = (base.map(Cursor::new), Vec::new());
-    decode(&mut package, encoding, base.as_mut().map(|bytes| bytes as &mut dyn BaseFile), bytes_max, &mut content)?;
+    decode(
+        &mut package,
+        encoding,
+        base.as_mut().map(|bytes| bytes as &mut dyn DeltaBaseFile),
+        bytes_max,
+        &mut content,
+    )?;
     Ok(content)
 }
 
 /// Compresses a whole file. An x86-64 or ARM64 executable first passes through the BCJ filter for its architecture.
-pub(crate) fn pack(content: &[u8]) -> io::Result<(Encoding, Vec<u8>)> {
+pub(crate) fn pack_whole_file(content: &[u8]) -> io::Result<(Encoding, Vec<u8>)> {
     let filter = |mut writer: BcjWriter<Vec<u8>>| writer.write_all(content).and_then(|()| writer.finish());
     let (encoding, filtered) = match elf_architecture(content) {
         Some("x86_64") => (Encoding::Lzma2X86, Some(filter(BcjWriter::new_x86(Vec::new(), 0))?)),
@@ -75,7 +85,7 @@ pub(crate) fn pack_delta(base: &[u8], content: &[u8]) -> io::Result<Vec<u8>> {
         patch.write(&bidiff::Control { add: &[], copy: content, seek: 0 })?;
         return compress(&patch.into_inner(), Encoding::Delta);
     }
-    let sort_partitions = if base.len() > HIGH_COMPRESSION_INPUT_BYTES_MAX { 4 } else { 1 };
+    let sort_partitions = if base.len() > FAST_PACKING_THRESHOLD_BYTES { 4 } else { 1 };
     let parameters = bidiff::DiffParams::new(sort_partitions, Some(SCAN_CHUNK_BYTES)).map_err(io::Error::other)?;
     let mut patch = Vec::new();
     bidiff::simple_diff_with_params(base, content, &mut patch, &parameters)?;
@@ -92,11 +102,11 @@ pub(crate) fn elf_architecture(content: &[u8]) -> Option<&'static str> {
 }
 
 fn dictionary_bytes(encoding: Encoding) -> u32 {
-    if encoding == Encoding::Delta { DELTA_DICTIONARY_BYTES } else { WHOLE_FILE_DICTIONARY_BYTES }
+    if encoding == Encoding::Delta { DELTA_DICTIONARY_BYTES } else { LZMA2_DICTIONARY_BYTES }
 }
 
 fn compress(bytes: &[u8], encoding: Encoding) -> io::Result<Vec<u8>> {
-    let mut options = Lzma2Options::with_preset(if bytes.len() > HIGH_COMPRESSION_INPUT_BYTES_MAX { 0 } else { 9 });
+    let mut options = Lzma2Options::with_preset(if bytes.len() > FAST_PACKING_THRESHOLD_BYTES { 0 } else { 9 });
     let lzma = &mut options.lzma_options;
     lzma.dict_size = dictionary_bytes(encoding);
     if encoding == Encoding::Lzma2Arm64 {
@@ -109,14 +119,14 @@ fn compress(bytes: &[u8], encoding: Encoding) -> io::Result<Vec<u8>> {
     writer.finish()
 }
 
-trait BaseFile: Read + Seek {}
+trait DeltaBaseFile: Read + Seek {}
 
-impl<T: Read + Seek> BaseFile for T {}
+impl<T: Read + Seek> DeltaBaseFile for T {}
 
 fn decode(
     package: &mut dyn BufRead,
     encoding: Encoding,
-    base: Option<&mut dyn BaseFile>,
+    base: Option<&mut dyn DeltaBaseFile>,
     bytes_max: u64,
     out: &mut dyn Write,
 ) -> io::Result<()> {
@@ -191,7 +201,7 @@ mod tests {
 
     /// These packages were compressed with the `xz` program. Existing releases must remain decodable.
     #[test]
-    fn existing_packages_remain_decodable_in_every_encoding() {
+    fn the_decoder_still_unpacks_a_fixed_sample_package_of_each_encoding() {
         let code = [&b"lictor\0\0\xe8\x10\0\0\0\0\0\0\x01\0\0\x94\x01\0\0\x94"[..], &b"lictor".repeat(8)].concat();
         for (encoding, package, content) in [
             (Encoding::Lzma2, "4ABHABpdADYaSI6LWGpPk4SerygBsV8pMNZj9r82MAAAAA==", &code[..]),
@@ -210,15 +220,15 @@ mod tests {
     fn packing_selects_the_compression_filter_by_elf_architecture() {
         for (machine, expected) in [(0x3e, Encoding::Lzma2X86), (0xb7, Encoding::Lzma2Arm64), (0xf3, Encoding::Lzma2)] {
             let content = [&b"\x7fELF"[..], &[0; 14], &[machine, 0], &incompressible_bytes(200_001)].concat();
-            let ((encoding, package), mut out) = (pack(&content).unwrap(), Vec::new());
+            let ((encoding, package), mut out) = (pack_whole_file(&content).unwrap(), Vec::new());
             unpack(file_with(&package), encoding, None, content.len() as u64, &mut out).unwrap();
             assert!(encoding == expected && out == content, "{expected:?}");
         }
-        assert_eq!(unpack_bytes(&pack(b"").unwrap().1, Encoding::Lzma2, None, 0).unwrap(), b"");
+        assert_eq!(unpack_bytes(&pack_whole_file(b"").unwrap().1, Encoding::Lzma2, None, 0).unwrap(), b"");
     }
 
     #[test]
-    fn deltas_are_small_and_round_trip_for_edge_cases_such_as_empty_or_identical_files() {
+    fn a_delta_unpacks_to_the_new_content_even_for_empty_or_identical_files() {
         let (old, zeros) = (incompressible_bytes(200_000), vec![0; 300_000]);
         let edited = [&old[100_000..], &b"inserted"[..], &old[..90_000]].concat();
         let (old_run, new_run) = ([&zeros[..], &old[..99]].concat(), [&zeros[5..], &old[..99]].concat());
@@ -246,7 +256,7 @@ mod tests {
         assert!(unpack_bytes(&delta, Encoding::Delta, None, 1100).is_err());
         assert!(unpack_bytes(&delta, Encoding::Delta, Some(&base[..500]), 1100).is_err());
         assert!(unpack_bytes(&delta, Encoding::Unknown, Some(&base), 1100).is_err());
-        for (encoding, package) in [pack(&content).unwrap(), (Encoding::Delta, delta)] {
+        for (encoding, package) in [pack_whole_file(&content).unwrap(), (Encoding::Delta, delta)] {
             for length in [0, 3, package.len() / 2, package.len() - 1] {
                 assert!(
                     unpack_bytes(&package[..length], encoding, Some(&base), 1100).is_err(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, RecursorResponses};
-use agent_core::dns::{DnsConfig, MESSAGE_BYTES_MAX, View};
+use agent_core::dns::{AnswerInputs, DnsConfig, MESSAGE_BYTES_MAX};
 use agent_core::state::State;
 use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
@@ -19,9 +19,9 @@ use super::tests::{TestCatalog, load_dns_config, query_udp, start_mock_recursor}
 use super::*;
 
 /// Mock servers that answer from a catalog.
-struct CatalogBackedServers(DnsResponder);
+struct MockServers(DnsResponder);
 
-impl ServerResolver for CatalogBackedServers {
+impl ServerResolver for MockServers {
     fn ask(&self, DnsQuestion { head, packet }: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         let answer = self.0.answer("", &head, &packet, false).expect("a client's question makes sense");
         Box::pin(async { Some(answer) })
@@ -56,9 +56,9 @@ fn responder_for(world: &TestCatalog) -> DnsResponder {
     )
 }
 
-/// Starts a client agent's DNS server with these servers and this policy.
+/// Starts a client agent's DNS server, which uses `config` and queries the catalog through `servers`.
 async fn start_client_dns(servers: impl ServerResolver + 'static, config: DnsConfig) -> (DnsServer, SocketAddr) {
-    let source = Source::Servers(Arc::new(servers));
+    let source = CatalogSource::Servers(Arc::new(servers));
     let server = start(DnsOptions { source, config, ..TestCatalog::default().options() }).await.expect("a free port");
     let address = server.addresses()[0];
     (server, address)
@@ -83,17 +83,24 @@ async fn query_tcp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
 
 /// A catalog that is queried through a client agent.
 #[derive(Default)]
-struct CatalogViaClient(TestCatalog);
+struct ClientAgentDnsTarget(TestCatalog);
 
-impl cases::dns::DnsTarget for CatalogViaClient {
+impl cases::dns::DnsTarget for ClientAgentDnsTarget {
     fn register(&mut self, json: &str) {
         self.0.register(json);
     }
 
     fn ask(&mut self, packet: &[u8], tcp: bool) -> Vec<u8> {
         let (nothing, resolved, config) = (State::default(), BTreeMap::new(), &self.0.config);
-        let view =
-            View { state: &nothing, config, datacenter: "dc1", unix_s: 7, seed: 1, resolved: &resolved, rights: None };
+        let view = AnswerInputs {
+            state: &nothing,
+            config,
+            datacenter: "dc1",
+            unix_s: 7,
+            seed: 1,
+            resolved: &resolved,
+            rights: None,
+        };
         let mut reply = Vec::new();
         let transport = if tcp { Transport::Tcp } else { Transport::Udp };
         match respond_or_defer_to_servers(view, packet, transport, &mut reply).next {
@@ -113,7 +120,7 @@ fn a_client_agent_returns_the_same_answers_as_those_recorded_from_consul() {
         let config = cases::dns::required_dns_config(&case).map(load_dns_config).unwrap_or_default();
         let answered = cases::dns::replay_and_record_answers(
             &case,
-            &mut CatalogViaClient(TestCatalog { config, ..TestCatalog::default() }),
+            &mut ClientAgentDnsTarget(TestCatalog { config, ..TestCatalog::default() }),
         );
         let differences = cases::dns::differences(&case, &answered);
         assert!(differences.is_empty(), "{}:\n{differences}", file.display());
@@ -121,7 +128,7 @@ fn a_client_agent_returns_the_same_answers_as_those_recorded_from_consul() {
 }
 
 #[tokio::test]
-async fn a_client_applies_its_own_dns_policy_to_catalog_answers() {
+async fn a_client_agents_answers_follow_its_own_dns_config() {
     let mut world = TestCatalog::default();
     world.config.node_ttl_s = 99;
     world.register(
@@ -135,7 +142,7 @@ async fn a_client_applies_its_own_dns_policy_to_catalog_answers() {
         node_meta_txt: false,
         ..DnsConfig::default()
     };
-    let (client, address) = start_client_dns(CatalogBackedServers(responder_for(&world)), theirs.clone()).await;
+    let (client, address) = start_client_dns(MockServers(responder_for(&world)), theirs.clone()).await;
 
     for (question, expected) in [
         ("n1.node.consul A", &["NOERROR aa", "answer n1.node.consul. 30 A 10.1.0.1"][..]),
@@ -174,7 +181,7 @@ async fn answer_size_depends_on_the_transport_of_the_original_query() {
         ));
     }
     let theirs = DnsConfig { udp_answer_limit: 2, enable_truncate: true, ..DnsConfig::default() };
-    let (_client, address) = start_client_dns(CatalogBackedServers(responder_for(&world)), theirs).await;
+    let (_client, address) = start_client_dns(MockServers(responder_for(&world)), theirs).await;
 
     for (question, expected) in [
         ("web.service.consul A count", &["NOERROR aa tc", "2 answer A"][..]),
@@ -192,7 +199,7 @@ async fn external_names_are_resolved_by_the_clients_recursors() {
         r#"{"Node":"n1","Address":"10.1.0.1","Service":{"Service":"db","Port":1,"Address":"db.example.com"}}"#,
     );
     let theirs = DnsConfig { recursors: vec![start_mock_recursor(0).await], ..DnsConfig::default() };
-    let (_client, address) = start_client_dns(CatalogBackedServers(responder_for(&world)), theirs).await;
+    let (_client, address) = start_client_dns(MockServers(responder_for(&world)), theirs).await;
 
     for (question, expected) in [
         ("example.org A", &["NOERROR ra", "answer example.org. 60 A 5.6.7.8"][..]),
@@ -273,14 +280,14 @@ async fn a_client_agent_limits_the_queries_that_wait_for_a_server_and_still_answ
 
 #[tokio::test]
 async fn a_malformed_server_response_yields_servfail() {
-    struct MalformedResponseServers;
-    impl ServerResolver for MalformedResponseServers {
+    struct BrokenServers;
+    impl ServerResolver for BrokenServers {
         fn ask(&self, _: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
             let reply = DnsAnswer { head: DnsReply::Whole, packet: Bytes::from_static(b"short") };
             Box::pin(async { Some(reply) })
         }
     }
-    let (_client, address) = start_client_dns(MalformedResponseServers, DnsConfig::default()).await;
+    let (_client, address) = start_client_dns(BrokenServers, DnsConfig::default()).await;
 
     assert_eq!(ask(address, "n1.node.consul A").await, ["SERVFAIL aa"]);
 }

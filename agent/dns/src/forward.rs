@@ -1,15 +1,16 @@
 //! DNS on a client agent: forwards catalog questions to the servers.
 //!
-//! ```text
-//! packet -> respond::relay -> no catalog needed: answered locally
-//!                          -> Next::QueryServers -> ServerResolver -> the answer
-//!                                                                  -> Recurse: local recursors
-//!                                                                  -> Resolve: local recursors, then a second query
-//!                                                                  -> unreachable: the fallback in the buffer
-//! ```
+//! The agent sends each question through a `ServerResolver`. There are four outcomes:
 //!
-//! Every forwarded question includes the client agent's DNS policy. The agent limits how many questions are pending,
-//! and how long each may take.
+//! - The server returns the complete answer.
+//! - The name is not in the catalog (`DnsReply::Recurse`). The agent queries its own recursors.
+//! - The answer refers to external names (`DnsReply::Resolve`). The agent resolves them with its own recursors, and
+//!   repeats the question with the results.
+//! - No server is reachable. The agent sends a fallback response that it prepared beforehand. For a reverse lookup, it
+//!   tries its recursors first.
+//!
+//! Questions that need no catalog are answered locally. Every forwarded question includes the client agent's DNS
+//! policy. The agent limits how many questions are pending, and how long each may take.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +38,8 @@ pub(super) const IN_FLIGHT_QUESTIONS_MAX: usize = 512;
 /// The total timeout for querying the servers. Resolvers commonly time out after 5 s.
 const SERVER_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The maximum total size, in bytes, of the recursor responses that a client agent attaches to a forwarded question.
+/// The maximum total size, in bytes, of the recursor responses that a client agent sends to a server. The client agent
+/// sends them with its second query, after the server has asked it to resolve external names.
 const RECURSOR_RESPONSES_BYTES_MAX: usize = 16 << 10;
 
 /// Forwards DNS questions to servers.
@@ -46,8 +48,8 @@ pub trait ServerResolver: Send + Sync {
     /// caller drops the future on timeout.
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>>;
 
-    /// Returns a local view that is up to date and contains all records needed to answer the packet. Returns `None` if
-    /// there is no such view.
+    /// Returns an up-to-date local view of the catalog that contains all records needed to answer the packet. Returns
+    /// `None` if there is no such view.
     fn current_view(&self, _packet: &[u8], _config: &DnsConfig) -> Option<Arc<ViewContents>> {
         None
     }
@@ -70,9 +72,10 @@ pub trait RemoteResolver: Send + Sync {
 pub(super) struct Forwarder {
     pub(super) servers: Arc<dyn ServerResolver>,
     places: Arc<Semaphore>,
-    /// The most recent policy and its encoding.
+    /// The most recent DNS configuration, and its encoded form. Every forwarded question includes the encoded form, so
+    /// it is cached here.
     policy: ArcSwap<(Arc<DnsConfig>, Arc<[u8]>)>,
-    /// An empty state that serves as the client agent's catalog.
+    /// An empty state. Building a response requires a `State`, but a client agent has no catalog.
     pub(super) nothing: State,
 }
 
@@ -93,7 +96,7 @@ impl Forwarder {
         Arc::clone(&self.places).try_acquire_owned().ok()
     }
 
-    fn encoded_policy(&self, config: &Arc<DnsConfig>) -> Arc<[u8]> {
+    fn encoded_dns_policy(&self, config: &Arc<DnsConfig>) -> Arc<[u8]> {
         let last = self.policy.load();
         if Arc::ptr_eq(&last.0, config) {
             return Arc::clone(&last.1);
@@ -115,7 +118,8 @@ impl Forwarder {
         reverse: bool,
         reply: &mut Vec<u8>,
     ) {
-        let head = DnsHead { tcp: transport == Transport::Tcp, policy: self.encoded_policy(config), resolved: None };
+        let head =
+            DnsHead { tcp: transport == Transport::Tcp, policy: self.encoded_dns_policy(config), resolved: None };
         let question = DnsQuestion { head, packet: Bytes::copy_from_slice(request) };
         let said = self.ask(question.clone()).await;
         match said.map(|said| (said.head, said.packet)) {
@@ -154,7 +158,7 @@ fn copy_reply(packet: &[u8], request: &[u8], reply: &mut Vec<u8>) {
     reply.extend_from_slice(&packet[2..]);
 }
 
-/// Resolves `names` with the recursors, and returns the responses that fit the size limit.
+/// Resolves `names` with the recursors, and returns as many responses as fit in `RECURSOR_RESPONSES_BYTES_MAX` bytes.
 async fn resolve(
     recursors: &Recursors,
     config: &DnsConfig,

@@ -7,33 +7,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use agent_cluster::acl::{AccessControl, TokenPermissions, TokenUse};
-use agent_cluster::last_known::{LastKnownResults, Slot, digest_of};
+use agent_cluster::acl::{AccessControl, TokenPermissions, TokenPurpose};
+use agent_cluster::last_known::{LastKnownResults, SavedResultHandle, digest_of};
 use agent_cluster::views::Views;
 use agent_core::digest::Digest;
 use agent_core::dns::name::{Question, parse};
-use agent_core::dns::{DnsConfig, View};
-use agent_core::last_known::{Class, ResponseOrder};
+use agent_core::dns::{AnswerInputs, DnsConfig};
+use agent_core::last_known::{ResponseOrder, SavedResultKind};
 use agent_core::local::LocalView;
 use agent_core::mesh::gateway::TERMINATING_SERVICE_KIND;
 use agent_core::state::State;
 use agent_core::state::catalog::{HealthInstance, SERF_HEALTH};
 use agent_core::state::tables::{Check, Node, Service, Status, fold_case};
 use agent_core::subscription::view::View as Instances;
-use agent_core::subscription::{Base, Cursor, InstanceRecords, Subject, Update};
+use agent_core::subscription::{Cursor, InstanceRecords, Subject, Update, UpdateBase};
 use hickory_proto::op::ResponseCode;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::local::{subject_of_question, view_key};
+use super::local::{queried_service, view_key};
 use super::packet::decode;
 use super::respond::{Transport, respond};
 
 /// The maximum number of services that can be queued for saving.
-const UNSAVED_SUBJECTS_MAX: usize = 256;
+const QUEUED_SERVICES_MAX: usize = 256;
 
 /// A function that returns the services that this agent runs.
-type LocalServices = Box<dyn Fn() -> Arc<LocalView> + Send + Sync>;
+type LocalServicesFn = Box<dyn Fn() -> Arc<LocalView> + Send + Sync>;
 
 /// The DNS fallback, which answers from local and saved data while no server can answer.
 pub struct LastKnownDns {
@@ -41,8 +41,8 @@ pub struct LastKnownDns {
     access: Arc<AccessControl>,
     datacenter: String,
     node: Arc<Node>,
-    local: OnceLock<LocalServices>,
-    permissions: Slot,
+    local: OnceLock<LocalServicesFn>,
+    permissions: SavedResultHandle,
     unsaved: Mutex<BTreeSet<Subject>>,
     looked_up: Notify,
     /// Maps a node to the last service lookup that found an instance on that node. The map is needed because an SRV
@@ -53,7 +53,7 @@ pub struct LastKnownDns {
 impl LastKnownDns {
     /// Creates the DNS fallback for the agent that runs on `node`.
     pub fn new(store: Arc<LastKnownResults>, access: Arc<AccessControl>, datacenter: &str, node: Node) -> LastKnownDns {
-        let permissions = store.slot(Class::Restriction, &["DNS permissions"]);
+        let permissions = store.handle_for(SavedResultKind::Restriction, &["DNS permissions"]);
         let (local, unsaved, looked_up, subjects_by_node) = Default::default();
         let (datacenter, node) = (datacenter.to_owned(), Arc::new(node));
         LastKnownDns { store, access, datacenter, node, local, permissions, unsaved, looked_up, subjects_by_node }
@@ -65,22 +65,24 @@ impl LastKnownDns {
         self.local.get_or_init(|| Box::new(view));
     }
 
-    /// Waits for a DNS lookup that may have used data newer than the saved data. Not every lookup ends the wait.
-    pub async fn wait_for_lookup(&self) {
+    /// Waits until a DNS lookup signals that there may be instances or permissions to save. Some lookups send no
+    /// signal, for example if their service is already queued for saving.
+    pub async fn wait_until_save_needed(&self) {
         self.looked_up.notified().await;
     }
 
-    /// Records that this server handled a lookup. A server saves only the DNS token's permissions, not the instances.
-    pub(super) fn note_server_lookup(&self) {
+    /// Requests that the DNS token's permissions be saved, after this server has handled a lookup. Does nothing if ACLs
+    /// are disabled. Unlike a client agent, a server saves no instances.
+    pub(super) fn schedule_token_permissions_save(&self) {
         if self.access.settings.enabled {
             self.looked_up.notify_one();
         }
     }
 
     /// Records that this client agent handled a lookup of `subject`, and queues that service for saving.
-    pub(super) fn note_client_lookup(&self, subject: &Subject) {
+    pub(super) fn queue_service_for_saving(&self, subject: &Subject) {
         let mut unsaved = self.unsaved.lock();
-        if unsaved.len() < UNSAVED_SUBJECTS_MAX && !unsaved.contains(subject) {
+        if unsaved.len() < QUEUED_SERVICES_MAX && !unsaved.contains(subject) {
             unsaved.insert(subject.clone());
             self.looked_up.notify_one();
         }
@@ -92,46 +94,54 @@ impl LastKnownDns {
         let permissions = permissions.as_deref();
         let is_lasting = permissions.is_none_or(|resolved| resolved.expires_ms == 0);
         let value = postcard::to_allocvec(&permissions).ok().filter(|_| is_lasting);
-        self.permissions.set(self.context(token), value, self.latest_order()).await;
+        self.permissions.set(self.acl_context_digest(token), value, self.newest_response_order()).await;
     }
 
     /// Saves the instances of the services that were looked up since the last call.
     pub async fn save_instances(&self, views: &Views) {
-        let (subjects, token) = (std::mem::take(&mut *self.unsaved.lock()), self.access.token(TokenUse::Dns));
+        let (subjects, token) = (std::mem::take(&mut *self.unsaved.lock()), self.access.token(TokenPurpose::Dns));
         for subject in subjects {
             let Some(reading) = views.peek(&view_key(subject.clone(), token.clone())) else { continue };
-            let Some(view) = reading.contents.instances() else { continue };
+            let Some(view) = reading.contents.as_instances_view() else { continue };
             let instances = self.instances_to_save(&view.state, &subject);
             let is_worth_saving = !instances.is_empty() && reading.contents.expires_ms.is_none();
             let value = postcard::to_allocvec(&instances).ok().filter(|_| is_worth_saving);
-            let slot = self.store.slot(Class::DnsInstances, &slot_name(&subject));
-            slot.set(self.context(&token), value, self.latest_order()).await;
+            let slot = self.store.handle_for(SavedResultKind::DnsInstances, &storage_key_parts(&subject));
+            slot.set(self.acl_context_digest(&token), value, self.newest_response_order()).await;
         }
     }
 
     /// Replaces a SERVFAIL response in `out` if the question is about a service with known instances, or about a node
     /// that hosts such an instance. Never answers NXDOMAIN, because the service may have instances that this agent does
     /// not know.
-    pub(super) fn replace_servfail(&self, view: View<'_>, request: &[u8], transport: Transport, out: &mut Vec<u8>) {
+    pub(super) fn replace_servfail_with_fallback(
+        &self,
+        view: AnswerInputs<'_>,
+        request: &[u8],
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) {
         if !has_response_code(out, ResponseCode::ServFail) {
             return;
         }
-        let subject = subject_of_question(request, view.config, &self.datacenter);
-        let Some(subject) = subject.or_else(|| self.subject_of_node_question(request, view.config)) else { return };
-        let context = self.context(&self.access.token(TokenUse::Dns));
+        let subject = queried_service(request, view.config, &self.datacenter);
+        let Some(subject) = subject.or_else(|| self.find_service_on_queried_node(request, view.config)) else { return };
+        let context = self.acl_context_digest(&self.access.token(TokenPurpose::Dns));
         let Some(state) = self.catalog_with_local_instances(&subject, self.saved_instances(&subject, &context)) else {
             return;
         };
         self.subjects_by_node.lock().extend(state.nodes.keys().map(|node| (node.clone(), subject.clone())));
-        self.replace_response(View { state: &state, ..view }, request, transport, out);
+        self.replace_with_fallback_answer(AnswerInputs { state: &state, ..view }, request, transport, out);
     }
 
-    /// Replaces an NXDOMAIN response in `out` with the agent's own instances, if the catalog in `view` lists this
-    /// running agent as failed. The catalog can be wrong in this way because servers without a quorum cannot record
-    /// that a node is alive again.
-    pub(super) fn replace_nxdomain_if_marked_failed(
+    /// Replaces a false NXDOMAIN response in `out` with an answer that lists this agent's own instances.
+    ///
+    /// The NXDOMAIN counts as false if the catalog in `view` marks this agent as failed, because the agent is running.
+    /// The catalog can stay wrong in this way while the servers have no quorum, because they cannot record the
+    /// recovery.
+    pub(super) fn replace_stale_nxdomain(
         &self,
-        view: View<'_>,
+        view: AnswerInputs<'_>,
         request: &[u8],
         transport: Transport,
         out: &mut Vec<u8>,
@@ -139,43 +149,53 @@ impl LastKnownDns {
         let is_failure = |check: &Arc<Check>| check.id == SERF_HEALTH && check.status == Status::Critical;
         if has_response_code(out, ResponseCode::NXDomain)
             && view.state.node_checks(&self.node.name).value.iter().any(is_failure)
-            && let Some(subject) = subject_of_question(request, view.config, &self.datacenter)
+            && let Some(subject) = queried_service(request, view.config, &self.datacenter)
             && let Some(state) = self.catalog_with_local_instances(&subject, Vec::new())
         {
-            self.replace_response(View { state: &state, ..view }, request, transport, out);
+            self.replace_with_fallback_answer(AnswerInputs { state: &state, ..view }, request, transport, out);
         }
     }
 
-    /// Replaces the response in `out` if `view` has an answer that the saved permissions allow.
-    fn replace_response(&self, view: View<'_>, request: &[u8], transport: Transport, out: &mut Vec<u8>) {
-        let context = self.context(&self.access.token(TokenUse::Dns));
+    /// Builds a new response to `request` from `view`. If that response is NOERROR, it replaces the one in `out`.
+    ///
+    /// The answer is filtered by the saved permissions of the DNS token.
+    fn replace_with_fallback_answer(
+        &self,
+        view: AnswerInputs<'_>,
+        request: &[u8],
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) {
+        let context = self.acl_context_digest(&self.access.token(TokenPurpose::Dns));
         let Some(permissions) = self.saved_permissions(&context) else { return };
         // A TTL of zero keeps resolvers from caching the stale answer.
         let config = DnsConfig { node_ttl_s: 0, service_ttl_s: BTreeMap::new(), ..view.config.clone() };
         let rights = permissions.as_ref().map(|resolved| &resolved.rights);
         let mut packet = Vec::new();
-        respond(View { config: &config, rights, ..view }, request, transport, &mut packet);
+        respond(AnswerInputs { config: &config, rights, ..view }, request, transport, &mut packet);
         if has_response_code(&packet, ResponseCode::NoError) {
             *out = packet;
         }
     }
 
-    fn subject_of_node_question(&self, request: &[u8], config: &DnsConfig) -> Option<Subject> {
+    fn find_service_on_queried_node(&self, request: &[u8], config: &DnsConfig) -> Option<Subject> {
         let request = decode(request).ok()?;
         let Question::Node { name, datacenter } = parse(&request.name, request.kind, config) else { return None };
         let is_local = datacenter.is_none_or(|named| named.eq_ignore_ascii_case(&self.datacenter));
         self.subjects_by_node.lock().get(&fold_case(name)).filter(|_| is_local).cloned()
     }
 
-    fn context(&self, token: &str) -> Digest {
+    fn acl_context_digest(&self, token: &str) -> Digest {
         let acl = &self.access.settings;
         digest_of(&[token, &self.datacenter, &format!("{:?}", acl.enabled.then_some(acl.default))])
     }
 
-    /// Returns a `ResponseOrder` that marks a value as the newest. A single task saves all values for the DNS fallback,
-    /// so they cannot arrive out of order.
-    fn latest_order(&self) -> ResponseOrder {
-        ResponseOrder { requested: self.store.revision(), index: 0 }
+    /// Returns a `ResponseOrder` that marks a value as the newest, so that `self.store` never ignores it as outdated.
+    ///
+    /// The store's protection against outdated values is not needed for DNS. A single task saves all service instances
+    /// and token permissions for DNS, so the values cannot arrive out of order.
+    fn newest_response_order(&self) -> ResponseOrder {
+        ResponseOrder { updates_at_request: self.store.current_update_count(), index: 0 }
     }
 
     /// Returns the permissions of the DNS token; `None` if they are unknown.
@@ -188,7 +208,7 @@ impl LastKnownDns {
     }
 
     fn saved_instances(&self, subject: &Subject, context: &Digest) -> Vec<InstanceRecords> {
-        let saved = self.store.peek(&slot_name(subject), context);
+        let saved = self.store.peek(&storage_key_parts(subject), context);
         saved.and_then(|record| postcard::from_bytes(&record.value).ok()).unwrap_or_default()
     }
 
@@ -200,7 +220,7 @@ impl LastKnownDns {
     ) -> Option<Arc<State>> {
         instances.extend(self.local_instances(&self.local.get()?(), subject));
         let cursor = Cursor { publisher: 0, version: 0, state_index: 0, permissions: None, is_filtered: false };
-        let update = Update { cursor, index: 1, pretty: false, base: Base::Empty, instances };
+        let update = Update { cursor, index: 1, pretty: false, base: UpdateBase::Empty, instances };
         Instances::with_update_applied(None, subject, update, usize::MAX).ok().map(|view| view.state)
     }
 
@@ -208,7 +228,9 @@ impl LastKnownDns {
         let is_instance = |service: &&Service| match subject {
             Subject::Service(name) => service.name.eq_ignore_ascii_case(name),
             // Skip terminating gateways, because only the servers know which services such a gateway represents.
-            Subject::Connect(name) => service.kind != TERMINATING_SERVICE_KIND && service.serves_in_mesh(name),
+            Subject::Connect(name) => {
+                service.kind != TERMINATING_SERVICE_KIND && service.accepts_mesh_traffic_for(name)
+            }
         };
         let services = local.services.values().map(|known| &known.service).filter(is_instance);
         let instances = services.filter(|service| !local.blocked.contains(&service.id)).filter_map(|service| {
@@ -241,12 +263,14 @@ fn has_response_code(packet: &[u8], code: ResponseCode) -> bool {
     packet.get(3).is_some_and(|flags| flags & 0x0f == code.low())
 }
 
-fn slot_name(subject: &Subject) -> [&str; 2] {
+fn storage_key_parts(subject: &Subject) -> [&str; 2] {
     [if matches!(subject, Subject::Connect(_)) { "DNS connect" } else { "DNS service" }, subject.name()]
 }
 
-/// Builds the records of an instance, or returns `None` if the instance is critical. Only the worst status of its
-/// checks is kept, because check output changes often and check definitions may contain secrets.
+/// Builds the node, service and check records of a service instance. Returns `None` if the instance is critical.
+///
+/// The result has at most one check, which holds only the worst status. Check output is omitted because it changes
+/// often, and check definitions because they may contain secrets.
 fn healthy_instance(
     node: Arc<Node>,
     service: Arc<Service>,

@@ -24,13 +24,13 @@ mod cache;
 mod client_tests;
 mod encrypted;
 mod forward;
-mod fragment;
 mod last_known;
-mod leader;
+mod leader_resolver;
 mod local;
 pub mod mdns;
 pub mod packet;
 pub mod policy;
+mod record_group;
 mod recursor;
 mod recursor_addresses;
 #[cfg(test)]
@@ -63,11 +63,11 @@ use respond::Responder;
 use socket::Socket;
 use stream::StreamHandler;
 
-pub use encrypted::{EncryptedAddresses, EncryptedDns};
+pub use encrypted::{EncryptedDns, EncryptedDnsAddresses};
 pub use forward::{RemoteResolver, ServerResolver};
 pub use last_known::LastKnownDns;
-pub use leader::LeaderDns;
-pub use local::ClientCatalogResolver;
+pub use leader_resolver::LeaderBackedResolver;
+pub use local::ClientAgentResolver;
 pub use remote::{WanDns, remote_query};
 pub use responder::{DnsResponder, RemoteLookup};
 
@@ -77,15 +77,15 @@ const BIND_ATTEMPTS_MAX: usize = 16;
 
 /// The source of catalog data.
 #[derive(Clone)]
-pub enum Source {
+pub enum CatalogSource {
     /// This server's own state.
     Here {
-        /// The state.
+        /// The store that holds this server's catalog.
         store: Arc<Store>,
         /// The resolver for other datacenters.
         remote: Option<Arc<dyn RemoteResolver>>,
         /// The resolver that forwards to the leader while this server's state is outdated.
-        leader: Option<Arc<LeaderDns>>,
+        leader: Option<Arc<LeaderBackedResolver>>,
     },
     /// The datacenter's servers, which apply this agent's DNS policy to their answers.
     Servers(Arc<dyn ServerResolver>),
@@ -95,12 +95,12 @@ pub enum Source {
 pub struct DnsOptions {
     /// The listen addresses, for UDP and TCP. With port zero, the OS chooses one port for both.
     pub addresses: Vec<SocketAddr>,
-    /// The initial policy.
+    /// The initial DNS configuration.
     pub config: DnsConfig,
     /// The local datacenter.
     pub datacenter: String,
     /// The source of catalog data.
-    pub source: Source,
+    pub source: CatalogSource,
     /// The fallback while `source` cannot answer.
     pub last_known: Option<Arc<LastKnownDns>>,
     /// Wall time and randomness.
@@ -131,11 +131,11 @@ impl DnsServer {
     }
 
     /// The protocols and bound addresses of encrypted DNS.
-    pub fn encrypted_addresses(&self) -> &[(&'static str, SocketAddr)] {
+    pub fn encrypted_dns_addresses(&self) -> &[(&'static str, SocketAddr)] {
         &self.encrypted
     }
 
-    /// Replaces the policy for subsequent questions.
+    /// Replaces the DNS configuration. The new configuration applies to subsequent queries.
     pub fn reconfigure(&self, config: DnsConfig) {
         self.recursors.reconfigure(&config);
         self.config.store(Arc::new(config));
@@ -144,7 +144,8 @@ impl DnsServer {
     /// Returns a function that evicts the answer caches of all sockets.
     pub fn cache_evictor(&self) -> impl Fn() + Send + Sync + use<> {
         let config = Arc::clone(&self.config);
-        // Each cache compares the policy by pointer identity, so replacing the policy with a clone clears the caches.
+        // Each cache detects a new configuration by comparing `Arc` pointers, so replacing the configuration with a
+        // clone clears the caches.
         move || drop(config.rcu(|config| DnsConfig::clone(config)))
     }
 

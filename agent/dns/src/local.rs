@@ -12,7 +12,7 @@ use agent_cluster::client::Servers;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply};
 use agent_cluster::views::{Upstream, ViewContents, ViewKey, ViewSource, Views};
 use agent_core::dns::name::{Question, parse};
-use agent_core::dns::{DnsConfig, Kind, View};
+use agent_core::dns::{AnswerInputs, DnsConfig, QueryType};
 use agent_core::subscription::Subject;
 use agent_core::subscription::view::View as Instances;
 use agent_runtime::env::{BoxFuture, Env};
@@ -23,9 +23,9 @@ use super::remote::cache_key;
 use super::respond::{Transport, respond_with_recursion_flag};
 use super::{LastKnownDns, ServerResolver};
 
-/// Resolves the catalog questions of a client agent.
+/// On a client agent, resolves the DNS questions that need catalog data.
 #[derive(Clone)]
-pub struct ClientCatalogResolver {
+pub struct ClientAgentResolver {
     /// The servers to which questions are forwarded.
     pub servers: Arc<Servers>,
     /// The agent's views.
@@ -34,14 +34,15 @@ pub struct ClientCatalogResolver {
     pub datacenter: Arc<str>,
     /// Wall time and randomness.
     pub env: Env,
-    /// The DNS fallback, which is notified of each service lookup.
+    /// The fallback that answers from saved instances while no server can answer. This resolver reports each service
+    /// lookup to the fallback, so that the service's instances get saved.
     pub last_known: Option<Arc<LastKnownDns>>,
 }
 
-impl ClientCatalogResolver {
+impl ClientAgentResolver {
     /// Returns the key of the view that holds all records for a question; `None` if no view can answer the question.
     fn view_key_for_question(&self, packet: &[u8], config: &DnsConfig) -> Option<ViewKey> {
-        Some(view_key(subject_of_question(packet, config, &self.datacenter)?, self.servers.dns_token()))
+        Some(view_key(queried_service(packet, config, &self.datacenter)?, self.servers.dns_token()))
     }
 
     /// Answers from an outdated view during an outage, if the view is newer than the cached answer. `cached_age` is the
@@ -49,9 +50,9 @@ impl ClientCatalogResolver {
     fn answer_from_outdated_view(&self, question: &DnsQuestion, cached_age: Duration) -> Option<DnsAnswer> {
         let Policy { config, recursion } = policy::decode(&question.head.policy).ok()?;
         let reading = self.views.peek(&self.view_key_for_question(&question.packet, &config)?)?;
-        let instances =
-            usable_instances(&reading.contents).filter(|_| reading.outdated.is_none_or(|age| age <= cached_age))?;
-        let view = View {
+        let instances = instances_if_all_have_ips(&reading.contents)
+            .filter(|_| reading.outdated.is_none_or(|age| age <= cached_age))?;
+        let view = AnswerInputs {
             state: &instances.state,
             config: &config,
             datacenter: &self.datacenter,
@@ -68,8 +69,10 @@ impl ClientCatalogResolver {
 
 /// Returns the service that a question looks up. Returns `None` if the question is not about a single service in the
 /// datacenter `local`.
-pub(super) fn subject_of_question(packet: &[u8], config: &DnsConfig, local: &str) -> Option<Subject> {
-    let request = decode(packet).ok().filter(|request| !matches!(request.kind, Kind::Soa | Kind::Ns | Kind::Axfr))?;
+pub(super) fn queried_service(packet: &[u8], config: &DnsConfig, local: &str) -> Option<Subject> {
+    let request = decode(packet)
+        .ok()
+        .filter(|request| !matches!(request.kind, QueryType::Soa | QueryType::Ns | QueryType::Axfr))?;
     let (subject, datacenter) = match parse(&request.name, request.kind, config) {
         Question::Service { name, datacenter, .. } => (Subject::new(name, false)?, datacenter),
         Question::Connect { name, datacenter } => (Subject::new(name, true)?, datacenter),
@@ -83,11 +86,11 @@ pub(super) fn view_key(subject: Subject, token: String) -> ViewKey {
     ViewKey { datacenter: String::new(), source: ViewSource::Instances(subject), token, local_permissions: None }
 }
 
-fn usable_instances(contents: &ViewContents) -> Option<&Instances> {
-    contents.instances().filter(|instances| instances.has_only_ip_addresses())
+fn instances_if_all_have_ips(contents: &ViewContents) -> Option<&Instances> {
+    contents.as_instances_view().filter(|instances| instances.has_only_ip_addresses())
 }
 
-impl ServerResolver for ClientCatalogResolver {
+impl ServerResolver for ClientAgentResolver {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
         let this = self.clone();
         Box::pin(async move {
@@ -101,13 +104,14 @@ impl ServerResolver for ClientCatalogResolver {
 
     fn current_view(&self, packet: &[u8], config: &DnsConfig) -> Option<Arc<ViewContents>> {
         let upstream = Upstream::Servers(Arc::clone(&self.servers));
-        let subject = subject_of_question(packet, config, &self.datacenter)?;
+        let subject = queried_service(packet, config, &self.datacenter)?;
         if let Some(last_known) = &self.last_known {
-            last_known.note_client_lookup(&subject);
+            last_known.queue_service_for_saving(&subject);
         }
         let subscription = self.views.subscribe(view_key(subject, self.servers.dns_token()), &upstream)?;
-        let contents = subscription.current_contents().filter(|contents| usable_instances(contents).is_some())?;
-        subscription.count_hit();
+        let contents =
+            subscription.current_contents().filter(|contents| instances_if_all_have_ips(contents).is_some())?;
+        subscription.count_view_hit();
         Some(contents)
     }
 }

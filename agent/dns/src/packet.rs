@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 pub use agent_core::dns::HEADER_BYTES;
-use agent_core::dns::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
+use agent_core::dns::{Answer, OwnerName, QueryType, Record, RecordData, ResponseCode};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RecordType;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
@@ -16,13 +16,13 @@ use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 /// The largest offset that a compression pointer can address.
 const COMPRESSION_POINTER_OFFSET_MAX: usize = 0x3fff;
 
-const RESPONSE: u16 = 0x8000;
-const OPCODE: u16 = 0x7800;
-const AUTHORITATIVE: u16 = 0x0400;
-const TRUNCATED: u16 = 0x0200;
-const RECURSION_DESIRED: u16 = 0x0100;
-const RECURSION_AVAILABLE: u16 = 0x0080;
-const CHECKING_DISABLED: u16 = 0x0010;
+const RESPONSE_FLAG: u16 = 0x8000;
+const OPCODE_MASK: u16 = 0x7800;
+const AUTHORITATIVE_FLAG: u16 = 0x0400;
+const TRUNCATED_FLAG: u16 = 0x0200;
+const RECURSION_DESIRED_FLAG: u16 = 0x0100;
+const RECURSION_AVAILABLE_FLAG: u16 = 0x0080;
+const CHECKING_DISABLED_FLAG: u16 = 0x0010;
 const OPCODE_NOTIFY: u16 = 4 << 11;
 
 /// A decoded DNS request.
@@ -31,7 +31,7 @@ pub struct Request {
     /// The lowercase name without the trailing dot. A dot inside a label is replaced with U+FFFD.
     pub name: String,
     /// The query type.
-    pub kind: Kind,
+    pub kind: QueryType,
     /// The request's OPT record, if any.
     pub edns: Option<Edns>,
     /// The offset at which the question ends.
@@ -64,10 +64,10 @@ pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
     let header = bytes.first_chunk::<HEADER_BYTES>().ok_or(PacketError::Drop)?;
     let word = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
     let flags = word(2);
-    if flags & RESPONSE != 0 {
+    if flags & RESPONSE_FLAG != 0 {
         return Err(PacketError::Drop);
     }
-    if flags & OPCODE != 0 && flags & OPCODE != OPCODE_NOTIFY {
+    if flags & OPCODE_MASK != 0 && flags & OPCODE_MASK != OPCODE_NOTIFY {
         return Err(PacketError::Reply(4));
     }
     // Require exactly one question, and at most 1 answer, 1 authority and 2 additional records.
@@ -76,7 +76,7 @@ pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
     }
     let question_end = question_end(bytes).ok_or(PacketError::Reply(1))?;
     if bytes.len() == question_end && [word(6), word(8), word(10)] == [0; 3] {
-        return Ok(decode_bare_question(bytes, flags, question_end));
+        return Ok(decode_question_only_request(bytes, flags, question_end));
     }
     let message = Message::from_vec(bytes).map_err(|_| PacketError::Reply(1))?;
     let query = message.queries.first().ok_or(PacketError::Reply(1))?;
@@ -97,7 +97,7 @@ pub fn decode(bytes: &[u8]) -> Result<Request, PacketError> {
 }
 
 /// Decodes the common case: a question with no other records.
-fn decode_bare_question(bytes: &[u8], flags: u16, question_end: usize) -> Request {
+fn decode_question_only_request(bytes: &[u8], flags: u16, question_end: usize) -> Request {
     let mut rest = &bytes[HEADER_BYTES..question_end - 4];
     let labels = std::iter::from_fn(|| {
         let (length, after) = rest.split_first().filter(|(length, _)| **length > 0)?;
@@ -124,17 +124,17 @@ fn lowercase_name<'l>(labels: impl Iterator<Item = &'l [u8]>) -> String {
     name
 }
 
-fn query_kind_of_record_type(record_type: RecordType) -> Kind {
+fn query_kind_of_record_type(record_type: RecordType) -> QueryType {
     match record_type {
-        RecordType::A => Kind::A,
-        RecordType::AAAA => Kind::Aaaa,
-        RecordType::ANY => Kind::Any,
-        RecordType::SRV => Kind::Srv,
-        RecordType::TXT => Kind::Txt,
-        RecordType::NS => Kind::Ns,
-        RecordType::SOA => Kind::Soa,
-        RecordType::AXFR => Kind::Axfr,
-        _ => Kind::Other,
+        RecordType::A => QueryType::A,
+        RecordType::AAAA => QueryType::Aaaa,
+        RecordType::ANY => QueryType::Any,
+        RecordType::SRV => QueryType::Srv,
+        RecordType::TXT => QueryType::Txt,
+        RecordType::NS => QueryType::Ns,
+        RecordType::SOA => QueryType::Soa,
+        RecordType::AXFR => QueryType::Axfr,
+        _ => QueryType::Other,
     }
 }
 
@@ -165,7 +165,7 @@ pub(crate) fn encode_refusal(request: &[u8], code: u8, out: &mut Vec<u8>) {
 
 /// Options for encoding an answer.
 #[derive(Clone, Copy, Debug)]
-pub struct Encoding {
+pub struct EncodeOptions {
     /// Whether to set the RA (recursion available) flag.
     pub recursion_available: bool,
     /// Whether to use name compression.
@@ -175,14 +175,14 @@ pub struct Encoding {
 }
 
 /// Writes the answer to `request`, whose packet is `bytes`, into `out`.
-pub fn encode(bytes: &[u8], request: &Request, answer: &Answer, encoding: Encoding, out: &mut Vec<u8>) {
+pub fn encode(bytes: &[u8], request: &Request, answer: &Answer, encoding: EncodeOptions, out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(&bytes[..request.question_end]);
-    let mut flags = RESPONSE | (request.flags & (OPCODE | RECURSION_DESIRED | CHECKING_DISABLED));
+    let mut flags = RESPONSE_FLAG | (request.flags & (OPCODE_MASK | RECURSION_DESIRED_FLAG | CHECKING_DISABLED_FLAG));
     for (set, flag) in [
-        (answer.authoritative, AUTHORITATIVE),
-        (answer.truncated, TRUNCATED),
-        (encoding.recursion_available, RECURSION_AVAILABLE),
+        (answer.authoritative, AUTHORITATIVE_FLAG),
+        (answer.truncated, TRUNCATED_FLAG),
+        (encoding.recursion_available, RECURSION_AVAILABLE_FLAG),
     ] {
         flags |= if set { flag } else { 0 };
     }
@@ -257,9 +257,9 @@ impl<'a> Writer<'a, '_> {
         match &record.owner {
             // With compression, point to the question's name, which directly follows the header. Without compression,
             // copy that name.
-            Owner::Question if self.compress => self.out.extend_from_slice(&[0xc0, HEADER_BYTES as u8]),
-            Owner::Question => self.copy_question(),
-            Owner::Name(name) => self.write_name(name, self.compress)?,
+            OwnerName::Question if self.compress => self.out.extend_from_slice(&[0xc0, HEADER_BYTES as u8]),
+            OwnerName::Question => self.copy_question(),
+            OwnerName::Name(name) => self.write_name(name, self.compress)?,
         }
         let record_type: u16 = match record.data {
             RecordData::A(_) => 1,

@@ -10,7 +10,7 @@ use agent_core::dns::DnsConfig;
 use agent_core::dns::config::SoaConfig;
 use serde::{Deserialize, Serialize};
 
-/// The maximum size of an encoded policy, in bytes. This is enough for about 1,000 per-service TTLs.
+/// The maximum size of a client agent's encoded DNS policy, in bytes. This is enough for about 1,000 per-service TTLs.
 pub(crate) const POLICY_BYTES_MAX: usize = 32 << 10;
 
 /// The maximum domain length in bytes, which leaves space for a one-character label in front.
@@ -32,7 +32,7 @@ struct SerializedPolicy {
     recursion: bool,
 }
 
-/// A client agent's policy, as decoded by a server.
+/// The DNS settings that a client agent sent with a question, after the server has decoded them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// The DNS settings, without recursors.
@@ -41,9 +41,10 @@ pub struct Policy {
     pub recursion: bool,
 }
 
-/// Encodes a policy. If the result is too large, the service TTLs are dropped with a warning.
+/// Encodes the settings in `config` that affect answers, to send them to a server. If the result is too large, the
+/// service TTLs are dropped with a warning.
 pub fn encode(config: &DnsConfig) -> Arc<[u8]> {
-    let bytes = encode_wire_policy(config, config.service_ttl_s.clone());
+    let bytes = serialize_dns_settings(config, config.service_ttl_s.clone());
     if bytes.len() <= POLICY_BYTES_MAX {
         return bytes.into();
     }
@@ -51,10 +52,10 @@ pub fn encode(config: &DnsConfig) -> Arc<[u8]> {
         "dns_config.service_ttl is ignored because it exceeds {POLICY_BYTES_MAX} bytes: shorten it \
          with wildcards such as web-*"
     );
-    self::encode_wire_policy(config, BTreeMap::new()).into()
+    self::serialize_dns_settings(config, BTreeMap::new()).into()
 }
 
-fn encode_wire_policy(config: &DnsConfig, service_ttl_s: BTreeMap<String, u32>) -> Vec<u8> {
+fn serialize_dns_settings(config: &DnsConfig, service_ttl_s: BTreeMap<String, u32>) -> Vec<u8> {
     let soa = config.soa;
     let wire = SerializedPolicy {
         domain: config.domain.clone(),
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn encoding_a_policy_omits_the_recursor_settings_and_preserves_the_other_settings() {
+    fn the_forwarded_dns_policy_has_all_settings_except_those_for_recursors() {
         let recursors = vec![([127, 0, 0, 1], 53).into()];
 
         let arrived = decode(&encode(&DnsConfig { recursors, recursor_timeout_ms: 9, ..non_default_config() }));
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_policy_is_encoded_without_service_ttls() {
+    fn an_oversized_dns_policy_is_forwarded_without_service_ttls() {
         let service_ttl_s = (0..5_000).map(|number| (format!("service-{number}"), 1)).collect();
 
         let arrived =

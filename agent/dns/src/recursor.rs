@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::dns::config::RecursorStrategy;
-use agent_core::dns::{DnsConfig, Kind, Owner, Record, RecordData, Recursor};
+use agent_core::dns::{DnsConfig, OwnerName, QueryType, Record, RecordData, Recursor};
 use agent_runtime::dns_exchange::{is_truncated, query_tcp, query_udp};
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::RequestId;
@@ -31,7 +31,7 @@ const CONCURRENT_RECURSIONS_MAX: usize = 512;
 /// The maximum number of records taken from the answer for one name.
 const RECORDS_PER_NAME_MAX: usize = 64;
 
-/// The maximum number of names resolved for one answer.
+/// The maximum number of external host names that are resolved with the recursors to complete one answer.
 pub(super) const RESOLVED_NAMES_PER_ANSWER_MAX: usize = 16;
 
 /// Queries the recursors, with bounded concurrency.
@@ -48,7 +48,7 @@ impl Recursors {
         Recursors { places: Arc::new(Semaphore::new(CONCURRENT_RECURSIONS_MAX)), directory, env }
     }
 
-    /// Updates the recursor list from a new policy.
+    /// Updates the recursor list from a new DNS configuration.
     pub(super) fn reconfigure(&self, config: &DnsConfig) {
         self.directory.set_recursors(&config.recursors);
     }
@@ -62,10 +62,10 @@ impl Recursors {
     async fn ask(&self, config: &DnsConfig, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let asked = packet::decode(request).map(|request| request.name).unwrap_or_default();
         for recursor in self.recursors_in_query_order(config) {
-            // Avoid a deadlock: the system resolver may ask this agent to resolve the recursor's own host name, so such
-            // a question must not wait for that same lookup. If this could be such a question, skip the recursor unless
-            // a reliable address for it is already known.
-            if recursor.may_be_lookup_of_recursor_host(&asked) && !self.directory.has_reliable_address(&recursor) {
+            // A recursor may be configured by host name, and the system resolver may ask this very agent to resolve
+            // that name. Waiting for the recursor's address in order to answer would then deadlock. So skip the
+            // recursor for such a query, unless it can be used without waiting.
+            if recursor.matches_host_name(&asked) && !self.directory.can_query_without_lookup(&recursor) {
                 continue;
             }
             let limit = Duration::from_millis(config.recursor_timeout_ms.max(1));
@@ -148,12 +148,13 @@ impl Recursors {
         self.ask(config, request, transport).await
     }
 
-    /// Resolves a host name that the answer to `request` points to. Returns `None` if no recursor answers.
+    /// Resolves the host name `name`, whose addresses are needed to complete the answer to `request`. Returns `None` if
+    /// no recursor answers.
     pub(super) async fn resolve(&self, config: &DnsConfig, request: &[u8], name: &str) -> Option<Vec<u8>> {
         let asked = Name::from_ascii(format!("{name}.")).ok()?;
         let mut message = Message::query();
         message.metadata.recursion_desired = true;
-        message.add_query(Query::query(asked, address_type(request)));
+        message.add_query(Query::query(asked, address_record_type(request)));
         let question = message.to_vec().ok()?;
         let reply = self.ask(config, &question, Transport::Udp).await?;
         if !is_truncated(&reply) {
@@ -165,27 +166,29 @@ impl Recursors {
 }
 
 /// Returns the address record type that `request` asks for.
-fn address_type(request: &[u8]) -> RecordType {
+fn address_record_type(request: &[u8]) -> RecordType {
     match packet::decode(request).map(|request| request.kind) {
-        Ok(Kind::Aaaa) => RecordType::AAAA,
+        Ok(QueryType::Aaaa) => RecordType::AAAA,
         _ => RecordType::A,
     }
 }
 
-/// Acquires a permit for the step `next`, or returns `None` at the concurrency limit.
-pub(super) fn try_acquire_permit_for_step(
+/// Acquires a permit for one outgoing query. `next` determines whether the query goes to the servers or to the
+/// recursors. Returns `None` at the concurrency limit.
+pub(super) fn try_acquire_query_permit(
     recursors: &Recursors,
     responder: &Responder,
     next: &NextStep,
 ) -> Option<OwnedSemaphorePermit> {
     match next {
-        NextStep::QueryServers { .. } => responder.catalog_forwarder()?.try_acquire_permit(),
+        NextStep::QueryServers { .. } => responder.question_forwarder()?.try_acquire_permit(),
         _ => recursors.try_acquire_recursion_permit(),
     }
 }
 
-/// Runs the step `next`, and leaves the response in `reply`.
-pub(super) async fn complete_response(
+/// Finishes a request that could not be answered at once. `next` says what is still needed, such as a query to the
+/// recursors. Leaves the final response in `reply`.
+pub(super) async fn finish_pending_request(
     recursors: &Recursors,
     responder: &Responder,
     request: &[u8],
@@ -194,13 +197,13 @@ pub(super) async fn complete_response(
     reply: &mut Vec<u8>,
 ) {
     match RequestId::of_packet(request) {
-        Some(id) => id.scope(run_step(recursors, responder, request, transport, next, reply)).await,
-        None => run_step(recursors, responder, request, transport, next, reply).await,
+        Some(id) => id.scope(perform_next_step(recursors, responder, request, transport, next, reply)).await,
+        None => perform_next_step(recursors, responder, request, transport, next, reply).await,
     }
     super::trace::log("DNS query finished", request, reply);
 }
 
-async fn run_step(
+async fn perform_next_step(
     recursors: &Recursors,
     responder: &Responder,
     request: &[u8],
@@ -210,7 +213,7 @@ async fn run_step(
 ) {
     let config = responder.config();
     let next = match next {
-        NextStep::Authorize => Box::pin(responder.authorize(request, transport, reply)).await,
+        NextStep::Authorize => Box::pin(responder.resolve_token_and_respond(request, transport, reply)).await,
         next => next,
     };
     match next {
@@ -229,9 +232,9 @@ async fn run_step(
                 Forwarder::new(servers).forward_to_servers(recursors, &config, request, transport, false, reply).await;
             }
         }
-        NextStep::Failover(query) => responder.fail_over(query, request, transport, reply).await,
+        NextStep::Failover(query) => responder.query_failover_datacenters(query, request, transport, reply).await,
         NextStep::QueryServers { reverse } => {
-            if let Some(asking) = responder.catalog_forwarder() {
+            if let Some(asking) = responder.question_forwarder() {
                 let asked = Instant::now();
                 asking.forward_to_servers(recursors, &config, request, transport, reverse, reply).await;
                 responder.fall_back_to_last_known(request, transport, reply);
@@ -269,5 +272,5 @@ fn convert_hickory_record(found: &hickory_proto::rr::Record) -> Option<Record> {
         RData::CNAME(name) => RecordData::Cname(text(&name.0)),
         _ => return None,
     };
-    Some(Record { owner: Owner::Name(text(&found.name)), ttl_s: found.ttl, data })
+    Some(Record { owner: OwnerName::Name(text(&found.name)), ttl_s: found.ttl, data })
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::dns::Recursor;
-use agent_core::dns::recursor::{KnownAddresses, reaches_listener};
+use agent_core::dns::recursor::{ResolvedAddresses, reaches_listener};
 use agent_runtime::env::Env;
 use agent_runtime::task::{spawn, spawn_blocking};
 use parking_lot::Mutex;
@@ -29,11 +29,11 @@ pub(super) struct RecursorAddresses {
 }
 
 struct RecursorEntry {
-    known: Mutex<KnownAddresses>,
+    known: Mutex<ResolvedAddresses>,
     /// Held while a lookup is in flight.
     lookup: Arc<Semaphore>,
     /// The last problem that was logged.
-    told: Mutex<Option<String>>,
+    last_logged_problem: Mutex<Option<String>>,
 }
 
 impl RecursorAddresses {
@@ -62,14 +62,14 @@ impl RecursorAddresses {
         place.known.lock().addresses().to_vec()
     }
 
-    /// Whether a recursor can be queried without a lookup.
-    pub(super) fn has_reliable_address(&self, recursor: &Recursor) -> bool {
-        self.recursor_entry(recursor).known.lock().is_usable_during_lookup()
+    /// Whether a query can use the recursor's known addresses without waiting for a lookup of its host name.
+    pub(super) fn can_query_without_lookup(&self, recursor: &Recursor) -> bool {
+        self.recursor_entry(recursor).known.lock().is_usable_without_lookup()
     }
 
     /// Records that a recursor responded at `address`.
     pub(super) fn record_response(&self, recursor: &Recursor, address: SocketAddr) {
-        self.recursor_entry(recursor).known.lock().record_response(address);
+        self.recursor_entry(recursor).known.lock().record_response_from(address);
     }
 
     /// Records that a recursor did not respond at any of its addresses.
@@ -82,8 +82,11 @@ impl RecursorAddresses {
         if let Some(place) = places.get(recursor) {
             return Arc::clone(place);
         }
-        let place =
-            RecursorEntry { known: Mutex::default(), lookup: Arc::new(Semaphore::new(1)), told: Mutex::default() };
+        let place = RecursorEntry {
+            known: Mutex::default(),
+            lookup: Arc::new(Semaphore::new(1)),
+            last_logged_problem: Mutex::default(),
+        };
         Arc::clone(places.entry(recursor.clone()).or_insert(Arc::new(place)))
     }
 
@@ -100,7 +103,7 @@ impl RecursorAddresses {
                 Err(error) => (None, Some(format!("could not look up recursor {recursor}: {error}"))),
             };
             place.known.lock().record_lookup(directory.env.now(), found);
-            log_problem_change(&place, &recursor, problem);
+            log_problem_if_changed(&place, &recursor, problem);
             drop(turn);
         });
     }
@@ -134,16 +137,16 @@ impl RecursorAddresses {
 }
 
 /// Logs a problem once when it appears, and once when it clears.
-fn log_problem_change(place: &RecursorEntry, recursor: &Recursor, problem: Option<String>) {
-    let mut told = place.told.lock();
-    if *told == problem {
+fn log_problem_if_changed(place: &RecursorEntry, recursor: &Recursor, problem: Option<String>) {
+    let mut last_logged_problem = place.last_logged_problem.lock();
+    if *last_logged_problem == problem {
         return;
     }
     match &problem {
         Some(problem) => tracing::warn!("{problem}"),
         None => tracing::info!(%recursor, "recursor is available again"),
     }
-    *told = problem;
+    *last_logged_problem = problem;
 }
 
 async fn host_addresses() -> Vec<IpAddr> {

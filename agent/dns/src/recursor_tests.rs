@@ -6,7 +6,7 @@ use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use agent_core::dns::{DnsConfig, Recursor};
-use agent_runtime::env::{BoxFuture, Datagrams, ListenAddress, Listener, Network, Stream};
+use agent_runtime::env::{BoxFuture, DatagramSocket, ListenAddress, Listener, Network, Stream};
 use hickory_proto::op::{Message, MessageType};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -101,20 +101,23 @@ fn build_zone_reply(zone: &[String], request: &[u8]) -> Vec<u8> {
 }
 
 /// The real network, with host names resolved from a table.
-struct HostTableNetwork {
+struct NetworkWithMockDns {
     network: Arc<dyn Network>,
     table: Mutex<BTreeMap<String, Vec<SocketAddr>>>,
-    /// The DNS server to query for names that are not in the table. Its answer is discarded, and the lookup of such a
-    /// name always fails.
+    /// If a name is not in `table`, the mock sends a query for it to this DNS server, as a system resolver would. The
+    /// mock ignores the answer, and the lookup fails.
     name_server: OnceLock<SocketAddr>,
 }
 
-impl HostTableNetwork {
+impl NetworkWithMockDns {
     /// Returns an environment that resolves names from an initially empty table.
-    fn env() -> (Env, Arc<HostTableNetwork>) {
+    fn env() -> (Env, Arc<NetworkWithMockDns>) {
         let real = Env::real();
-        let hosts =
-            Arc::new(HostTableNetwork { network: real.network, table: Mutex::default(), name_server: OnceLock::new() });
+        let hosts = Arc::new(NetworkWithMockDns {
+            network: real.network,
+            table: Mutex::default(),
+            name_server: OnceLock::new(),
+        });
         (Env::new(real.clock, real.random, Arc::clone(&hosts) as Arc<dyn Network>), hosts)
     }
 
@@ -123,7 +126,7 @@ impl HostTableNetwork {
     }
 }
 
-impl Network for HostTableNetwork {
+impl Network for NetworkWithMockDns {
     fn listen<'a>(&'a self, address: &'a ListenAddress) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {
         self.network.listen(address)
     }
@@ -132,7 +135,7 @@ impl Network for HostTableNetwork {
         self.network.connect(to)
     }
 
-    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>> {
+    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
         self.network.datagrams(address)
     }
 
@@ -218,7 +221,7 @@ async fn a_cname_chain_too_large_for_udp_is_fetched_over_tcp() {
 
 #[tokio::test]
 async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
-    let (env, hosts) = HostTableNetwork::env();
+    let (env, hosts) = NetworkWithMockDns::env();
     let first = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     hosts.set("dns.test", &[first.address]);
     let (_server, address) =
@@ -235,7 +238,7 @@ async fn a_recursor_name_is_resolved_again_after_its_address_changes() {
 
 #[tokio::test]
 async fn an_initially_unresolvable_recursor_is_used_once_its_name_resolves() {
-    let (env, hosts) = HostTableNetwork::env();
+    let (env, hosts) = NetworkWithMockDns::env();
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     let (_server, address) =
         start_dns_with_recursors(&TestCatalog::default(), env, vec![recursor_by_name("dns.test")]).await;
@@ -249,7 +252,7 @@ async fn an_initially_unresolvable_recursor_is_used_once_its_name_resolves() {
 
 #[tokio::test]
 async fn recursor_lookup_does_not_deadlock_when_the_agent_is_the_host_resolver() {
-    let (env, hosts) = HostTableNetwork::env();
+    let (env, hosts) = NetworkWithMockDns::env();
     let outside = MockZoneServer::serve(&CNAME_CHAIN_ZONE).await;
     let (_server, address) = start_dns_with_recursors(
         &TestCatalog::default(),
@@ -267,7 +270,7 @@ async fn recursor_lookup_does_not_deadlock_when_the_agent_is_the_host_resolver()
 
 #[tokio::test]
 async fn a_recursor_that_points_to_this_agent_is_ignored() {
-    let (env, hosts) = HostTableNetwork::env();
+    let (env, hosts) = NetworkWithMockDns::env();
     let own: SocketAddr = ([0, 0, 0, 0], 53).into();
     let other: SocketAddr = ([192, 0, 2, 1], 53).into();
     hosts.set("both.test", &[([127, 0, 0, 1], 53).into(), other]);

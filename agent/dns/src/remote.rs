@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use agent_cluster::acl::{AccessControl, TokenUse};
+use agent_cluster::acl::{AccessControl, TokenPurpose};
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply};
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError, RemoteQueryResult, Wan};
 use agent_core::digest::Digest;
@@ -25,28 +25,28 @@ impl RemoteResolver for WanDns {
     }
 
     fn servers(&self, datacenter: String, nxdomain: Bytes) -> Arc<dyn ServerResolver> {
-        Arc::new(DatacenterDns { wan: Arc::clone(&self.0), access: Arc::clone(&self.1), datacenter, nxdomain })
+        Arc::new(DatacenterResolver { wan: Arc::clone(&self.0), access: Arc::clone(&self.1), datacenter, nxdomain })
     }
 
     fn execute(&self, query: Query, token: String) -> BoxFuture<'static, Option<RemoteQueryResult>> {
         let wan = Arc::clone(&self.0);
-        Box::pin(async move { wan.execute_for_dns(&query, &token).await })
+        Box::pin(async move { wan.execute_remote_prepared_query(&query, &token).await })
     }
 }
 
-struct DatacenterDns {
+struct DatacenterResolver {
     wan: Arc<Wan>,
     access: Arc<AccessControl>,
     datacenter: String,
     nxdomain: Bytes,
 }
 
-impl ServerResolver for DatacenterDns {
+impl ServerResolver for DatacenterResolver {
     fn ask(&self, question: DnsQuestion) -> BoxFuture<'static, Option<DnsAnswer>> {
-        let query = remote_query(self.datacenter.clone(), question, self.access.token(TokenUse::Dns), &self.access);
+        let query = remote_query(self.datacenter.clone(), question, self.access.token(TokenPurpose::Dns), &self.access);
         let (wan, nxdomain) = (Arc::clone(&self.wan), self.nxdomain.clone());
         Box::pin(async move {
-            match wan.cached_dns(query).await {
+            match wan.query_dns_with_cache(query).await {
                 Err(RemoteError::NoPath) => Some(DnsAnswer { head: DnsReply::Whole, packet: nxdomain }),
                 result => result.ok(),
             }
@@ -54,7 +54,7 @@ impl ServerResolver for DatacenterDns {
     }
 }
 
-/// Prepares a question for [`Wan::cached_dns`].
+/// Builds the query that [`Wan::query_dns_with_cache`] needs to forward `question` to `datacenter`.
 pub fn remote_query(
     datacenter: String,
     question: DnsQuestion,
@@ -75,8 +75,8 @@ fn fingerprint(packet: &[u8]) -> Digest {
     Digest::of_chunks(flags.into_iter().chain(records.iter().map(Vec::as_slice)))
 }
 
-/// Returns the cache key of a question. The key omits the policy, because an answer under an older policy is better
-/// than no answer.
+/// Returns the cache key of a question. The key omits the DNS settings that are sent with the question
+/// (`DnsHead::policy`). An answer that was built with older settings is better than no answer.
 pub(super) fn cache_key(question: &DnsQuestion) -> Vec<u8> {
     let DnsQuestion { head, packet } = question;
     let mut key = vec![u8::from(head.tcp)];
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fingerprint_ignores_the_id_and_the_order_of_records() {
+    fn an_answer_fingerprint_ignores_the_message_id_and_the_record_order() {
         let of = |id: u8, hosts: [u8; 2]| {
             let mut message = Message::from_vec(&[0, id, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap();
             message.answers =

@@ -7,12 +7,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_cluster::acl::{AccessControl, TokenPermissions, TokenUse};
+use agent_cluster::acl::{AccessControl, TokenPermissions, TokenPurpose};
 use agent_cluster::wan::RemoteQueryResult;
 use agent_core::acl::ResolvedToken;
 use agent_core::dns::name::{Question, parse};
 use agent_core::dns::trim::{self, SizeLimit, trim};
-use agent_core::dns::{self, Answer, Decision, DnsConfig, Kind, MESSAGE_BYTES_MAX, Record, ResponseCode, View};
+use agent_core::dns::{
+    self, Answer, AnswerDecision, AnswerInputs, DnsConfig, MESSAGE_BYTES_MAX, QueryType, Record, ResponseCode,
+};
 use agent_core::query::Query;
 use agent_core::state::State;
 use agent_core::store::Store;
@@ -22,9 +24,9 @@ use arc_swap::ArcSwap;
 
 use super::cache::Cache;
 use super::forward::{Forwarder, RemoteResolver};
-use super::packet::{self, Encoding, PacketError, Request};
+use super::packet::{self, EncodeOptions, PacketError, Request};
 use super::trace;
-use super::{LastKnownDns, LeaderDns, Source};
+use super::{CatalogSource, LastKnownDns, LeaderBackedResolver};
 
 /// The transport that a question arrived on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,25 +44,26 @@ pub enum NextStep {
     Drop,
     /// Send the response in the buffer.
     Send,
-    /// Forward the question to the recursors. The buffer holds the fallback response.
+    /// Forward the question to the recursors. The output buffer holds the response to send if no recursor answers.
     Forward,
-    /// Resolve these names with the recursors, then build the response again from `seed` and the resolved records. The
-    /// buffer holds an answer that lacks the records for these names.
+    /// Resolve `names` with the recursors, then build the response again with the resolved records. The output buffer
+    /// holds an answer that lacks those records.
     Resolve {
         /// The names to resolve.
         names: Vec<String>,
-        /// The shuffle seed, which reproduces the order of instances.
+        /// The random seed that shuffled the instances. Reusing it gives the rebuilt response the same order.
         seed: u64,
     },
-    /// Query another datacenter. The buffer holds the response to send if that datacenter is unknown.
+    /// Query another datacenter. The output buffer holds the response to send if that datacenter is unknown.
     Remote {
         /// The datacenter's name.
         datacenter: String,
     },
-    /// Run a prepared query in its failover datacenters. The buffer holds the response to send if they have no
-    /// instances.
+    /// Run a prepared query in its failover datacenters. The output buffer holds the response to send if those
+    /// datacenters have no instances.
     Failover(Box<Query>),
-    /// Resolve the DNS token at the primary datacenter, then build the response again. The buffer holds SERVFAIL.
+    /// Resolve the DNS token at the primary datacenter, then build the response again. Until then, the output buffer
+    /// holds a SERVFAIL response.
     Authorize,
     /// Forward the question to the servers. The buffer holds the response to send if no server is reachable.
     QueryServers {
@@ -90,14 +93,15 @@ pub struct ResponseOutcome {
 }
 
 /// Writes the response to the packet `bytes` into `out`. Pure and safe for any input; this is the fuzzer's entry point.
-pub fn respond(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
+pub fn respond(view: AnswerInputs<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
     respond_with_recursion_flag(view, !view.config.recursors.is_empty(), bytes, transport, out)
 }
 
-/// Responds to a packet on an agent that has no catalog. Catalog questions are deferred to the servers. `view` has an
-/// empty state.
+/// Responds to a packet on an agent that has no catalog. The `State` in `view` is therefore an empty placeholder.
+///
+/// If the question needs the catalog, returns `NextStep::QueryServers`, and writes a fallback response to `out`.
 pub fn respond_or_defer_to_servers(
-    view: View<'_>,
+    view: AnswerInputs<'_>,
     bytes: &[u8],
     transport: Transport,
     out: &mut Vec<u8>,
@@ -112,10 +116,10 @@ pub fn respond_or_defer_to_servers(
             write_recursion_failure(bytes, &request, out);
             true
         }
-        // For SOA and NS, keep the local answer as the fallback. That answer lists no name servers, which is correct
-        // while no server is reachable.
-        _ if matches!(request.kind, Kind::Soa | Kind::Ns) => false,
-        _ if request.kind == Kind::Axfr => return responded,
+        // SOA and NS questions go to the servers too (with `reverse` set to `false`). If no server is reachable, the
+        // answer that is already in `out` is sent. It lists no name servers, which is appropriate in that case.
+        _ if matches!(request.kind, QueryType::Soa | QueryType::Ns) => false,
+        _ if request.kind == QueryType::Axfr => return responded,
         Question::Address(_) | Question::NoAddress | Question::Unknown => return responded,
         Question::Node { .. }
         | Question::Service { .. }
@@ -124,7 +128,7 @@ pub fn respond_or_defer_to_servers(
         | Question::Query { .. }
         | Question::OfPeer { .. } => {
             let recursion_available = !view.config.recursors.is_empty();
-            let encoding = Encoding { recursion_available, compress: true, edns: true };
+            let encoding = EncodeOptions { recursion_available, compress: true, edns: true };
             packet::encode(bytes, &request, &Answer::empty(ResponseCode::ServFail), encoding, out);
             false
         }
@@ -132,9 +136,14 @@ pub fn respond_or_defer_to_servers(
     ResponseOutcome { next: NextStep::QueryServers { reverse }, ..responded }
 }
 
-/// Responds on a server whose catalog is not usable yet, with SERVFAIL for catalog questions. `view` has an empty
-/// state.
-fn respond_without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> ResponseOutcome {
+/// Responds to a packet while this server's catalog is not usable yet. Questions that need the catalog get SERVFAIL.
+/// The caller passes an empty state in `view`.
+fn respond_without_catalog(
+    view: AnswerInputs<'_>,
+    bytes: &[u8],
+    transport: Transport,
+    out: &mut Vec<u8>,
+) -> ResponseOutcome {
     let responded = respond_or_defer_to_servers(view, bytes, transport, out);
     match responded.next {
         NextStep::QueryServers { reverse: true } if !view.config.recursors.is_empty() => {
@@ -148,10 +157,13 @@ fn respond_without_catalog(view: View<'_>, bytes: &[u8], transport: Transport, o
     }
 }
 
-/// Writes the response to a packet, like [`respond`]. `recursion` says whether the agent has recursors. It is a
-/// separate argument because `view` may omit the recursors.
+/// Writes the response to a packet, like [`respond`]. `recursion` says whether the agent that received the query has
+/// recursors.
+///
+/// This is a separate parameter because a server also answers for client agents. The settings that they send
+/// (`view.config`) omit their recursors.
 pub(super) fn respond_with_recursion_flag(
-    view: View<'_>,
+    view: AnswerInputs<'_>,
     recursion: bool,
     bytes: &[u8],
     transport: Transport,
@@ -166,39 +178,42 @@ pub(super) fn respond_with_recursion_flag(
             return other(NextStep::Send);
         }
     };
-    let View { config, seed, .. } = view;
+    let AnswerInputs { config, seed, .. } = view;
     let alone = !recursion;
     let verdict =
         dns::answer_with_size_limit(&view, &request.name, request.kind, size_limit(&request, config, transport));
     let asked = query_kind(&verdict, &request);
     let next = match verdict {
-        Decision::Answer(mut answer) => {
-            let encoding = Encoding { recursion_available: !alone, compress: !config.disable_compression, edns: true };
+        AnswerDecision::Answer(mut answer) => {
+            let encoding =
+                EncodeOptions { recursion_available: !alone, compress: !config.disable_compression, edns: true };
             let (names, failover) = (std::mem::take(&mut answer.unresolved), answer.failover.take());
-            write(bytes, &request, answer, encoding, config, transport, out);
+            write_answer_within_limit(bytes, &request, answer, encoding, config, transport, out);
             match failover {
                 Some(query) => NextStep::Failover(query),
                 None if alone || names.is_empty() => NextStep::Send,
                 None => NextStep::Resolve { names, seed },
             }
         }
-        Decision::Remote { datacenter, otherwise } => {
-            let encoding = Encoding { recursion_available: !alone, compress: !config.disable_compression, edns: true };
-            write(bytes, &request, otherwise, encoding, config, transport, out);
+        AnswerDecision::Remote { datacenter, otherwise } => {
+            let encoding =
+                EncodeOptions { recursion_available: !alone, compress: !config.disable_compression, edns: true };
+            write_answer_within_limit(bytes, &request, otherwise, encoding, config, transport, out);
             NextStep::Remote { datacenter }
         }
-        Decision::Recurse if alone => {
-            let encoding = Encoding { recursion_available: false, compress: true, edns: false };
+        AnswerDecision::Recurse if alone => {
+            let encoding = EncodeOptions { recursion_available: false, compress: true, edns: false };
             let refused = Answer { authoritative: false, ..Answer::empty(ResponseCode::Refused) };
             packet::encode(bytes, &request, &refused, encoding, out);
             NextStep::Send
         }
-        Decision::RecurseReverse { otherwise } if alone => {
-            let encoding = Encoding { recursion_available: false, compress: !config.disable_compression, edns: true };
-            write(bytes, &request, otherwise, encoding, config, transport, out);
+        AnswerDecision::RecurseReverse { otherwise } if alone => {
+            let encoding =
+                EncodeOptions { recursion_available: false, compress: !config.disable_compression, edns: true };
+            write_answer_within_limit(bytes, &request, otherwise, encoding, config, transport, out);
             NextStep::Send
         }
-        Decision::Recurse | Decision::RecurseReverse { .. } => {
+        AnswerDecision::Recurse | AnswerDecision::RecurseReverse { .. } => {
             write_recursion_failure(bytes, &request, out);
             NextStep::Forward
         }
@@ -209,12 +224,18 @@ pub(super) fn respond_with_recursion_flag(
 /// Writes the response to send if no recursor answers.
 fn write_recursion_failure(bytes: &[u8], request: &Request, out: &mut Vec<u8>) {
     let failed = Answer { authoritative: false, ..Answer::empty(ResponseCode::ServFail) };
-    packet::encode(bytes, request, &failed, Encoding { recursion_available: true, compress: true, edns: true }, out);
+    packet::encode(
+        bytes,
+        request,
+        &failed,
+        EncodeOptions { recursion_available: true, compress: true, edns: true },
+        out,
+    );
 }
 
-/// Responds to a prepared query with the results from another datacenter. `view` is the view of the local datacenter.
+/// Responds to a prepared query with the results from another datacenter. `view` must describe the local datacenter.
 pub(super) fn respond_with_remote_result(
-    view: View<'_>,
+    view: AnswerInputs<'_>,
     recursion: bool,
     bytes: &[u8],
     transport: Transport,
@@ -224,18 +245,18 @@ pub(super) fn respond_with_remote_result(
     let Ok(request) = packet::decode(bytes) else { return };
     let config = DnsConfig { wan_addresses: found.wan_addresses, ..view.config.clone() };
     // The remote datacenter has already applied ACL filtering.
-    let view = View { datacenter: &found.datacenter, config: &config, rights: None, ..view };
+    let view = AnswerInputs { datacenter: &found.datacenter, config: &config, rights: None, ..view };
     let answer = dns::remote_query_answer(&view, query, request.kind, found.instances);
-    let encoding = Encoding { recursion_available: recursion, compress: !config.disable_compression, edns: true };
-    write(bytes, &request, answer, encoding, &config, transport, out);
+    let encoding = EncodeOptions { recursion_available: recursion, compress: !config.disable_compression, edns: true };
+    write_answer_within_limit(bytes, &request, answer, encoding, &config, transport, out);
 }
 
-fn query_kind(verdict: &Decision, request: &Request) -> QueryKind {
+fn query_kind(verdict: &AnswerDecision, request: &Request) -> QueryKind {
     match verdict {
-        Decision::Recurse => QueryKind::Other,
-        Decision::RecurseReverse { .. } => QueryKind::Reverse,
-        Decision::Answer(_) if request.name.ends_with(".arpa") => QueryKind::Reverse,
-        Decision::Answer(_) | Decision::Remote { .. } => QueryKind::Domain,
+        AnswerDecision::Recurse => QueryKind::Other,
+        AnswerDecision::RecurseReverse { .. } => QueryKind::Reverse,
+        AnswerDecision::Answer(_) if request.name.ends_with(".arpa") => QueryKind::Reverse,
+        AnswerDecision::Answer(_) | AnswerDecision::Remote { .. } => QueryKind::Domain,
     }
 }
 
@@ -246,11 +267,11 @@ fn size_limit(request: &Request, config: &DnsConfig, transport: Transport) -> Si
     }
 }
 
-fn write(
+fn write_answer_within_limit(
     bytes: &[u8],
     request: &Request,
     mut answer: Answer,
-    encoding: Encoding,
+    encoding: EncodeOptions,
     config: &DnsConfig,
     transport: Transport,
     out: &mut Vec<u8>,
@@ -272,14 +293,14 @@ fn write(
     }
 }
 
-/// Shrinks an answer that is still too large, for example because of extensive node metadata or one huge record. Drops
-/// the additional section first. If that is not enough, drops all records and sets TC, so that the client retries over
-/// TCP.
+/// Shrinks an answer that is still too large after `trim`, for example because of extensive node metadata or one huge
+/// record. Drops the additional section first. If that is not enough, drops all records and sets the TC flag, so that
+/// the client retries over TCP.
 fn write_truncated_answer(
     bytes: &[u8],
     request: &Request,
     answer: Answer,
-    encoding: Encoding,
+    encoding: EncodeOptions,
     bytes_max: usize,
     out: &mut Vec<u8>,
 ) {
@@ -294,22 +315,22 @@ fn write_truncated_answer(
 /// Writes a SERVFAIL response into `out`.
 pub(super) fn write_servfail(bytes: &[u8], out: &mut Vec<u8>) {
     if let Ok(request) = packet::decode(bytes) {
-        let encoding = Encoding { recursion_available: false, compress: true, edns: true };
+        let encoding = EncodeOptions { recursion_available: false, compress: true, edns: true };
         packet::encode(bytes, &request, &Answer::empty(ResponseCode::ServFail), encoding, out);
     }
 }
 
-enum CatalogLocation {
+enum CatalogBackend {
     Here(Arc<Store>),
     AtServers(Box<Forwarder>),
 }
 
 /// Answers requests using the running agent's state and policy.
 pub(super) struct Responder {
-    catalog: CatalogLocation,
+    catalog: CatalogBackend,
     last_known: Option<Arc<LastKnownDns>>,
     remote: Option<Arc<dyn RemoteResolver>>,
-    leader: Option<(Arc<LeaderDns>, Forwarder)>,
+    leader: Option<(Arc<LeaderBackedResolver>, Forwarder)>,
     config: Arc<ArcSwap<DnsConfig>>,
     datacenter: String,
     env: Env,
@@ -320,7 +341,7 @@ pub(super) struct Responder {
 
 impl Responder {
     pub(super) fn new(
-        source: Source,
+        source: CatalogSource,
         last_known: Option<Arc<LastKnownDns>>,
         config: Arc<ArcSwap<DnsConfig>>,
         datacenter: String,
@@ -329,15 +350,17 @@ impl Responder {
         access: Arc<AccessControl>,
     ) -> Self {
         let (catalog, remote, leader) = match source {
-            Source::Here { store, remote, leader } => (CatalogLocation::Here(store), remote, leader),
-            Source::Servers(servers) => (CatalogLocation::AtServers(Box::new(Forwarder::new(servers))), None, None),
+            CatalogSource::Here { store, remote, leader } => (CatalogBackend::Here(store), remote, leader),
+            CatalogSource::Servers(servers) => {
+                (CatalogBackend::AtServers(Box::new(Forwarder::new(servers))), None, None)
+            }
         };
         let leader = leader.map(|leader| (Arc::clone(&leader), Forwarder::new(leader)));
         let nothing_resolved = BTreeMap::new();
         Responder { catalog, last_known, remote, leader, config, datacenter, env, metrics, access, nothing_resolved }
     }
 
-    /// Returns the current policy.
+    /// Returns the current DNS configuration.
     pub(super) fn config(&self) -> Arc<DnsConfig> {
         self.config.load_full()
     }
@@ -352,37 +375,42 @@ impl Responder {
     ) -> NextStep {
         let needs_catalog =
             |request: Request| parse(&request.name, request.kind, &self.config.load()) != Question::Foreign;
-        if let CatalogLocation::Here(store) = &self.catalog
+        if let CatalogBackend::Here(store) = &self.catalog
             && self.access.settings.enabled
-            && self.access.dns_tokens_need_resolving(store, &self.access.token(TokenUse::Dns))
+            && self.access.must_resolve_dns_tokens(store, &self.access.token(TokenPurpose::Dns))
             && packet::decode(bytes).is_ok_and(needs_catalog)
         {
             write_servfail(bytes, out);
             return NextStep::Authorize;
         }
-        let next = self.respond_after_authorization(bytes, transport, cache, out);
+        let next = self.build_response(bytes, transport, cache, out);
         if matches!(next, NextStep::Send) {
             trace::log("DNS query finished", bytes, out);
         }
         next
     }
 
-    /// Performs the [`NextStep::Authorize`] step.
-    pub(super) async fn authorize(&self, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) -> NextStep {
-        if let CatalogLocation::Here(store) = &self.catalog {
-            self.access.resolve_dns_tokens(store, &self.access.token(TokenUse::Dns)).await;
+    /// Resolves the DNS token, and then builds the response in `out`. This implements [`NextStep::Authorize`].
+    pub(super) async fn resolve_token_and_respond(
+        &self,
+        bytes: &[u8],
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) -> NextStep {
+        if let CatalogBackend::Here(store) = &self.catalog {
+            self.access.resolve_dns_tokens(store, &self.access.token(TokenPurpose::Dns)).await;
         }
-        self.respond_after_authorization(bytes, transport, None, out)
+        self.build_response(bytes, transport, None, out)
     }
 
-    /// Whether the DNS token could not be resolved at the primary datacenter, and the ACL down policy grants no
-    /// permissions. The answer must not be NXDOMAIN in that case.
+    /// Whether the DNS token is unresolved: the primary datacenter could not resolve it, and the ACL down policy grants
+    /// nothing. The answer must not be NXDOMAIN then, because the name may exist.
     fn is_dns_token_unresolved(&self, store: &Store) -> bool {
-        self.access.settings.token_resolution_datacenter().is_some()
-            && self.dns_token_permissions(store).is_some_and(|token| token.is_unresolved())
+        self.access.settings.token_lookup_datacenter().is_some()
+            && self.dns_token_permissions(store).is_some_and(|token| token.is_denied_by_down_policy())
     }
 
-    fn respond_after_authorization(
+    fn build_response(
         &self,
         bytes: &[u8],
         transport: Transport,
@@ -392,34 +420,35 @@ impl Responder {
         let started = tokio::time::Instant::now();
         let seed = self.env.random.u64();
         let responded = match &self.catalog {
-            CatalogLocation::Here(store) if !store.is_ready() || self.is_dns_token_unresolved(store) => {
+            CatalogBackend::Here(store) if !store.is_ready_for_stale_reads() || self.is_dns_token_unresolved(store) => {
                 let has_substitute = self.leader.as_ref().is_some_and(|(leader, _)| (leader.substitute)().is_some());
                 let respond = if has_substitute { respond_or_defer_to_servers } else { respond_without_catalog };
-                let responded = self.with_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
-                    respond(view, bytes, transport, out)
-                });
+                let responded =
+                    self.with_catalog_view(&State::default(), None, seed, &self.nothing_resolved, |view, _| {
+                        respond(view, bytes, transport, out)
+                    });
                 if matches!(responded.next, NextStep::Send) {
                     self.fall_back_to_last_known(bytes, transport, out);
                 }
                 responded
             }
-            CatalogLocation::Here(store) => {
+            CatalogBackend::Here(store) => {
                 if let Some(last_known) = &self.last_known {
-                    last_known.note_server_lookup();
+                    last_known.schedule_token_permissions_save();
                 }
                 let rights = self.dns_token_permissions(store);
                 let rights = rights.as_deref();
-                self.with_view(&store.snapshot(), rights, seed, &self.nothing_resolved, |view, config| {
+                self.with_catalog_view(&store.snapshot(), rights, seed, &self.nothing_resolved, |view, config| {
                     let mark = rights.map(|resolved| resolved.mark);
                     let is_cached = cache.is_some_and(|cache| cache.answer(&view, config, mark, bytes, out));
                     self.finish_response(view, is_cached, bytes, transport, out)
                 })
             }
-            CatalogLocation::AtServers(asking) => {
+            CatalogBackend::AtServers(asking) => {
                 let contents = asking.servers.current_view(bytes, &self.config.load());
-                let local = contents.as_ref().and_then(|contents| contents.instances());
+                let local = contents.as_ref().and_then(|contents| contents.as_instances_view());
                 let state = local.map_or(&asking.nothing, |local| &local.state);
-                self.with_view(state, None, seed, &self.nothing_resolved, |view, config| {
+                self.with_catalog_view(state, None, seed, &self.nothing_resolved, |view, config| {
                     let Some(local) = local else { return respond_or_defer_to_servers(view, bytes, transport, out) };
                     let mark = local.cursor.permissions;
                     let is_cached = cache.is_some_and(|cache| cache.answer(&view, config, mark, bytes, out));
@@ -442,10 +471,14 @@ impl Responder {
         }
     }
 
-    /// Answers from the catalog in `view`, unless `out` already has a cached answer.
+    /// Answers the request from the catalog data in `view`, and writes the response to `out`. If `is_cached` is set,
+    /// `out` already holds that response.
+    ///
+    /// The catalog may wrongly list this agent as failed. A lookup of one of the agent's services would then return
+    /// NXDOMAIN. In that case, this function answers with the agent's own instances instead.
     fn finish_response(
         &self,
-        view: View<'_>,
+        view: AnswerInputs<'_>,
         is_cached: bool,
         bytes: &[u8],
         transport: Transport,
@@ -456,7 +489,7 @@ impl Responder {
             false => respond(view, bytes, transport, out),
         };
         if let (Some(last_known), NextStep::Send) = (&self.last_known, &responded.next) {
-            last_known.replace_nxdomain_if_marked_failed(view, bytes, transport, out);
+            last_known.replace_stale_nxdomain(view, bytes, transport, out);
         }
         responded
     }
@@ -465,9 +498,15 @@ impl Responder {
     /// such an answer.
     pub(super) fn fall_back_to_last_known(&self, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) {
         if let Some(last_known) = &self.last_known {
-            self.with_view(&State::default(), None, self.env.random.u64(), &self.nothing_resolved, |view, _| {
-                last_known.replace_servfail(view, bytes, transport, out);
-            });
+            self.with_catalog_view(
+                &State::default(),
+                None,
+                self.env.random.u64(),
+                &self.nothing_resolved,
+                |view, _| {
+                    last_known.replace_servfail_with_fallback(view, bytes, transport, out);
+                },
+            );
         }
     }
 
@@ -477,12 +516,18 @@ impl Responder {
     }
 
     /// Runs a prepared query in its failover datacenters, and responds with their results, if any.
-    pub(super) async fn fail_over(&self, query: Box<Query>, bytes: &[u8], transport: Transport, out: &mut Vec<u8>) {
-        let (CatalogLocation::Here(store), Some(remote)) = (&self.catalog, &self.remote) else { return };
-        let token = self.access.token(TokenUse::Dns);
+    pub(super) async fn query_failover_datacenters(
+        &self,
+        query: Box<Query>,
+        bytes: &[u8],
+        transport: Transport,
+        out: &mut Vec<u8>,
+    ) {
+        let (CatalogBackend::Here(store), Some(remote)) = (&self.catalog, &self.remote) else { return };
+        let token = self.access.token(TokenPurpose::Dns);
         let Some(found) = remote.execute(Query::clone(&query), token.to_string()).await else { return };
         let seed = self.env.random.u64();
-        self.with_view(&store.snapshot(), None, seed, &self.nothing_resolved, |view, config| {
+        self.with_catalog_view(&store.snapshot(), None, seed, &self.nothing_resolved, |view, config| {
             respond_with_remote_result(view, !config.recursors.is_empty(), bytes, transport, (&query, found), out);
             ResponseOutcome { next: NextStep::Send, asked: QueryKind::Domain }
         });
@@ -499,10 +544,10 @@ impl Responder {
     }
 
     /// Returns the forwarder for catalog questions that cannot be answered locally.
-    pub(super) fn catalog_forwarder(&self) -> Option<&Forwarder> {
+    pub(super) fn question_forwarder(&self) -> Option<&Forwarder> {
         match &self.catalog {
-            CatalogLocation::Here(_) => self.leader.as_ref().map(|(_, forwarder)| forwarder),
-            CatalogLocation::AtServers(asking) => Some(asking),
+            CatalogBackend::Here(_) => self.leader.as_ref().map(|(_, forwarder)| forwarder),
+            CatalogBackend::AtServers(asking) => Some(asking),
         }
     }
 
@@ -516,9 +561,9 @@ impl Responder {
         out: &mut Vec<u8>,
     ) {
         // Recursion runs only once per request, so any remaining names stay unresolved.
-        if let CatalogLocation::Here(store) = &self.catalog {
+        if let CatalogBackend::Here(store) = &self.catalog {
             let rights = self.dns_token_permissions(store);
-            self.with_view(&store.snapshot(), rights.as_deref(), seed, resolved, |view, _| {
+            self.with_catalog_view(&store.snapshot(), rights.as_deref(), seed, resolved, |view, _| {
                 respond(view, bytes, transport, out)
             });
         }
@@ -529,21 +574,21 @@ impl Responder {
         if !self.access.settings.enabled {
             return None;
         }
-        self.access.dns_permissions(store, &self.access.token(TokenUse::Dns))
+        self.access.dns_permissions(store, &self.access.token(TokenPurpose::Dns))
     }
 
-    fn with_view<T>(
+    fn with_catalog_view<T>(
         &self,
         state: &State,
         rights: Option<&ResolvedToken>,
         seed: u64,
         resolved: &BTreeMap<String, Vec<Record>>,
-        act: impl FnOnce(View<'_>, &Arc<DnsConfig>) -> T,
+        act: impl FnOnce(AnswerInputs<'_>, &Arc<DnsConfig>) -> T,
     ) -> T {
         let config = self.config.load();
         let unix_s = u32::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(u32::MAX);
         let datacenter = &self.datacenter;
         let rights = rights.map(|resolved| &resolved.rights);
-        act(View { state, config: &config, datacenter, unix_s, seed, resolved, rights }, &config)
+        act(AnswerInputs { state, config: &config, datacenter, unix_s, seed, resolved, rights }, &config)
     }
 }

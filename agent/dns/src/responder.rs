@@ -1,7 +1,7 @@
 //! Answers the DNS questions that client agents forward to a server.
 //!
-//! The answer follows the client's policy. Questions that need recursion go back to the client, which has its own
-//! recursors.
+//! Each question includes the client agent's DNS settings (its policy), and the answer follows those settings.
+//! Questions that need recursion go back to the client agent, which has its own recursors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use agent_cluster::acl::AccessControl;
 use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsReply};
 use agent_cluster::wan::RemoteQueryResult;
 use agent_core::dns::name::{Question, parse};
-use agent_core::dns::{MESSAGE_BYTES_MAX, View};
+use agent_core::dns::{AnswerInputs, MESSAGE_BYTES_MAX};
 use agent_core::query::Query;
 use agent_core::store::Store;
 use agent_runtime::env::Env;
@@ -25,11 +25,11 @@ use super::trace;
 pub enum RemoteLookup {
     /// Another datacenter.
     Datacenter(String),
-    /// The failover datacenters of a prepared query.
+    /// A prepared query that must run in its failover datacenters.
     Query(Box<Query>),
 }
 
-/// Answers the questions of client agents. Cheap to clone.
+/// Answers the DNS questions that client agents forward to this server. Cheap to clone.
 #[derive(Clone)]
 pub struct DnsResponder {
     store: Arc<Store>,
@@ -44,8 +44,8 @@ impl DnsResponder {
         DnsResponder { store, datacenter: datacenter.into(), env, access }
     }
 
-    /// Returns the remote target of a question, if it has one.
-    pub fn remote_target(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Option<RemoteLookup> {
+    /// Returns the lookup in other datacenters that is needed to answer the question in `packet`, if any.
+    pub fn required_remote_lookup(&self, token: &str, head: &DnsHead, packet: &[u8]) -> Option<RemoteLookup> {
         let Policy { config, .. } = policy::decode(&head.policy).ok()?;
         let request = super::packet::decode(packet).ok()?;
         match parse(&request.name, request.kind, &config) {
@@ -59,7 +59,7 @@ impl DnsResponder {
                 Some(RemoteLookup::Datacenter(named.to_owned()))
             }
             Question::Query { .. } | Question::OfPeer { .. } => {
-                match self.respond_with_client_policy(token, head, packet, false).ok()?.0 {
+                match self.respond_with_client_dns_settings(token, head, packet, false).ok()?.0 {
                     NextStep::Failover(query) => Some(RemoteLookup::Query(query)),
                     _ => None,
                 }
@@ -73,7 +73,7 @@ impl DnsResponder {
     /// # Errors
     /// The request is malformed, or the catalog is not usable yet.
     pub fn answer(&self, token: &str, head: &DnsHead, packet: &[u8], wan_addresses: bool) -> Result<DnsAnswer, String> {
-        let (next, out) = self.respond_with_client_policy(token, head, packet, wan_addresses)?;
+        let (next, out) = self.respond_with_client_dns_settings(token, head, packet, wan_addresses)?;
         let (reply, out) = match next {
             NextStep::Forward => (DnsReply::Recurse, Vec::new()),
             NextStep::Resolve { mut names, seed } if head.resolved.is_none() => {
@@ -81,18 +81,21 @@ impl DnsResponder {
                 (DnsReply::Resolve { names, seed }, out)
             }
             NextStep::Drop => (DnsReply::Whole, Vec::new()),
-            // Recursion runs only once per request, so any remaining names stay unresolved.
+            // The answer is final. This case also covers an answer that still has unresolved external names after the
+            // client agent has queried its recursors. A client agent does that only once per request, so it is not
+            // asked again.
             _ => (DnsReply::Whole, out),
         };
         trace::log("Forwarded DNS query finished", packet, &out);
         Ok(DnsAnswer { head: reply, packet: Bytes::from(out) })
     }
 
-    /// Answers a prepared query with the result from a remote datacenter.
+    /// Builds the DNS answer for a prepared query that has run in another datacenter. `found` is that datacenter's
+    /// result.
     ///
     /// # Errors
-    /// The client agent's policy cannot be decoded.
-    pub fn answer_with_remote_result(
+    /// `head` contains DNS settings that cannot be decoded.
+    pub fn answer_with_failover_result(
         &self,
         head: &DnsHead,
         packet: &[u8],
@@ -101,27 +104,35 @@ impl DnsResponder {
     ) -> Result<DnsAnswer, String> {
         let Policy { config, recursion } = policy::decode(&head.policy)?;
         let (state, resolved) = (self.store.snapshot(), BTreeMap::new());
-        let (seed, unix_s) = (self.env.random.u64(), self.unix_s());
+        let (seed, unix_s) = (self.env.random.u64(), self.now_unix_s());
         let datacenter = &self.datacenter;
-        let view = View { state: &state, config: &config, datacenter, unix_s, seed, resolved: &resolved, rights: None };
+        let view = AnswerInputs {
+            state: &state,
+            config: &config,
+            datacenter,
+            unix_s,
+            seed,
+            resolved: &resolved,
+            rights: None,
+        };
         let mut out = Vec::new();
         respond_with_remote_result(view, recursion, packet, transport(head), (query, found), &mut out);
         trace::log("Forwarded DNS query finished", packet, &out);
         Ok(DnsAnswer { head: DnsReply::Whole, packet: Bytes::from(out) })
     }
 
-    fn unix_s(&self) -> u32 {
+    fn now_unix_s(&self) -> u32 {
         u32::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(u32::MAX)
     }
 
-    fn respond_with_client_policy(
+    fn respond_with_client_dns_settings(
         &self,
         token: &str,
         head: &DnsHead,
         packet: &[u8],
         wan_addresses: bool,
     ) -> Result<(NextStep, Vec<u8>), String> {
-        if !self.store.is_ready() {
+        if !self.store.is_ready_for_stale_reads() {
             return Err("cannot answer DNS queries: this server has not caught up with a leader yet".to_owned());
         }
         if packet.len() > MESSAGE_BYTES_MAX {
@@ -131,7 +142,7 @@ impl DnsResponder {
         config.wan_addresses = wan_addresses;
         let state = self.store.snapshot();
         let rights = self.access.dns_permissions(&self.store, token);
-        if rights.as_ref().is_some_and(|token| token.is_unresolved()) {
+        if rights.as_ref().is_some_and(|token| token.is_denied_by_down_policy()) {
             return Err("the ACL token for DNS queries cannot be resolved while the primary datacenter is unreachable"
                 .to_owned());
         }
@@ -143,8 +154,9 @@ impl DnsResponder {
                 (said.seed, known.map(|(name, reply)| (name.clone(), extract_reply_records(reply))).collect())
             }
         };
-        let (unix_s, datacenter) = (self.unix_s(), &self.datacenter);
-        let view = View { state: &state, config: &config, datacenter, unix_s, seed, resolved: &resolved, rights };
+        let (unix_s, datacenter) = (self.now_unix_s(), &self.datacenter);
+        let view =
+            AnswerInputs { state: &state, config: &config, datacenter, unix_s, seed, resolved: &resolved, rights };
         let mut out = Vec::new();
         let next = respond_with_recursion_flag(view, recursion, packet, transport(head), &mut out).next;
         Ok((next, out))

@@ -57,7 +57,7 @@ impl Socket {
         Ok(Socket { udp: UdpSocket::from_std(std::net::UdpSocket::from(socket))?, on_all_addresses })
     }
 
-    /// Waits until the socket is readable. An error here refers to a datagram that this socket sent earlier.
+    /// Waits until the socket is readable. Fails only if the runtime is shutting down.
     pub(super) async fn readable(&self) -> io::Result<()> {
         self.udp.readable().await
     }
@@ -78,7 +78,7 @@ impl Socket {
             }
             return;
         };
-        let from = asked.to_reply_source();
+        let from = asked.into_reply_source();
         let send = || send(&self.udp, reply, to.client, &from);
         if would_block(&self.udp.try_io(Interest::WRITABLE, send)) {
             let _ = self.udp.async_io(Interest::WRITABLE, send).await;
@@ -127,9 +127,10 @@ fn to_socket_addr(found: &SockaddrStorage) -> Option<SocketAddr> {
 impl QueriedAddress {
     /// Returns the packet info for the reply. The interface index is cleared so that routing selects the outgoing
     /// interface, except for link-local addresses, which require their interface index.
-    fn to_reply_source(self) -> QueriedAddress {
+    fn into_reply_source(self) -> QueriedAddress {
         match self {
-            // If the query was a broadcast, the reply's source is the interface's own address.
+            // Clear the interface index, and keep the rest. The kernel has already put the right source address for the
+            // reply into `info`. Even for a broadcast query, that is the interface's own address.
             QueriedAddress::V4(info) => QueriedAddress::V4(in_pktinfo { ipi_ifindex: 0, ..info }),
             QueriedAddress::V6(info) if packet_info_address(&info).is_unicast_link_local() => QueriedAddress::V6(info),
             QueriedAddress::V6(info) => QueriedAddress::V6(in6_pktinfo { ipi6_ifindex: 0, ..info }),

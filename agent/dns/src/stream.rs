@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent_core::dns::MESSAGE_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::recursor::{Recursors, complete_response, try_acquire_permit_for_step};
+use super::recursor::{Recursors, finish_pending_request, try_acquire_query_permit};
 use super::respond::{NextStep, Responder, Transport};
 
 /// The timeout for an idle connection, and for reading or writing one message.
@@ -30,8 +30,8 @@ impl StreamHandler {
             NextStep::Drop => return false,
             NextStep::Send => {}
             _ => {
-                if let Some(_permit) = try_acquire_permit_for_step(recursors, responder, &next) {
-                    complete_response(recursors, responder, request, Transport::Tcp, next, reply).await;
+                if let Some(_permit) = try_acquire_query_permit(recursors, responder, &next) {
+                    finish_pending_request(recursors, responder, request, Transport::Tcp, next, reply).await;
                 }
             }
         }

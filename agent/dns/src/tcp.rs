@@ -25,7 +25,7 @@ pub(super) async fn serve(listener: TcpListener, answers: StreamHandler) {
     loop {
         let place = Arc::clone(&places).acquire_owned().await.expect("the semaphore is never closed");
         while connections.try_join_next().is_some() {}
-        agent_runtime::exhaustion::wait_for_unreserved_descriptor(&listener).await;
+        agent_runtime::exhaustion::wait_for_spare_descriptor(&listener).await;
         match listener.accept().await {
             Ok((stream, _)) => {
                 let answers = answers.clone();

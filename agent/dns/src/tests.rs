@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_compat::goflag;
-use agent_core::dns::{DnsConfig, Record, Recursor, View};
+use agent_core::dns::{AnswerInputs, DnsConfig, Record, Recursor};
 use agent_core::state::{Proposal, State, apply};
 use agent_endpoints::catalog::body::decode_register;
-use agent_runtime::telemetry::Naming;
+use agent_runtime::telemetry::NamingConfig;
 use real::cases;
 use real::cases::dns::{encode_question, format_reply};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -29,7 +29,7 @@ fn dns_answers_match_those_recorded_from_consul() {
     }
 }
 
-/// These questions are not among the test cases recorded from Consul, because Consul 1.8.7 answers them with SERVFAIL.
+/// The expected answers below were not recorded from Consul. Consul 1.8.7 answers these lookups with SERVFAIL.
 #[test]
 fn a_reverse_lookup_of_an_unknown_address_returns_nxdomain_if_there_are_no_recursors() {
     let mut world = TestCatalog::default();
@@ -147,9 +147,13 @@ fn damaged_packets_are_answered_or_dropped() {
             let view = world.dns_view(&nothing);
             let (mut reply, mut relayed) = (Vec::new(), Vec::new());
             let next = respond(view, &damaged, Transport::Udp, &mut reply).next;
-            let relayed_next =
-                respond_or_defer_to_servers(View { state: &empty, ..view }, &damaged, Transport::Udp, &mut relayed)
-                    .next;
+            let relayed_next = respond_or_defer_to_servers(
+                AnswerInputs { state: &empty, ..view },
+                &damaged,
+                Transport::Udp,
+                &mut relayed,
+            )
+            .next;
             for (next, reply) in [(next, reply), (relayed_next, relayed)] {
                 if !matches!(next, NextStep::Drop) {
                     assert!(reply.len() >= 12 && reply[..2] == damaged[..2] && reply[2] & 0x80 != 0, "{damaged:?}");
@@ -260,7 +264,7 @@ async fn a_query_returns_servfail_if_all_recursors_fail() {
 }
 
 #[tokio::test]
-async fn a_policy_change_applies_immediately() {
+async fn a_dns_config_change_applies_immediately() {
     let mut world = TestCatalog::default();
     world.register(r#"{"Node":"n1","Address":"10.1.0.1"}"#);
     let server = world.start().await;
@@ -270,7 +274,7 @@ async fn a_policy_change_applies_immediately() {
 }
 
 #[test]
-fn container_manifests_publish_dns_over_udp_and_tcp() {
+fn container_manifests_expose_the_dns_port_over_udp_and_tcp() {
     for file in ["compose.yaml", "kubernetes/clients.yaml", "kubernetes/servers.yaml"] {
         let text = std::fs::read_to_string(format!("{}/../../cross/{file}", env!("CARGO_MANIFEST_DIR")));
         let text = text.expect("the file is readable").to_lowercase();
@@ -309,7 +313,7 @@ pub(super) async fn query_udp(address: SocketAddr, question: &[u8]) -> Vec<u8> {
     reply
 }
 
-/// A catalog and a policy.
+/// A catalog and the DNS settings for querying it.
 #[derive(Default)]
 pub(super) struct TestCatalog {
     pub(super) state: State,
@@ -324,12 +328,20 @@ impl TestCatalog {
         apply(&mut self.state, index, &Proposal { id: u128::from(index), now_ms: 0, command });
     }
 
-    pub(super) fn dns_view<'a>(&'a self, resolved: &'a BTreeMap<String, Vec<Record>>) -> View<'a> {
-        View { state: &self.state, config: &self.config, datacenter: "dc1", unix_s: 7, seed: 1, resolved, rights: None }
+    pub(super) fn dns_view<'a>(&'a self, resolved: &'a BTreeMap<String, Vec<Record>>) -> AnswerInputs<'a> {
+        AnswerInputs {
+            state: &self.state,
+            config: &self.config,
+            datacenter: "dc1",
+            unix_s: 7,
+            seed: 1,
+            resolved,
+            rights: None,
+        }
     }
 
     fn ask(&mut self, question: &str) -> Vec<String> {
-        cases::dns::ask(question, self)
+        cases::dns::ask_question(question, self)
     }
 
     pub(super) fn options(&self) -> DnsOptions {
@@ -337,10 +349,10 @@ impl TestCatalog {
             addresses: vec!["127.0.0.1:0".parse().expect("an address")],
             config: self.config.clone(),
             datacenter: "dc1".to_owned(),
-            source: Source::Here { store: Arc::new(Store::new(self.state.clone())), remote: None, leader: None },
+            source: CatalogSource::Here { store: Arc::new(Store::new(self.state.clone())), remote: None, leader: None },
             last_known: None,
             env: Env::real(),
-            metrics: Arc::new(Metrics::new(Env::real().clock, Naming::default(), &[])),
+            metrics: Arc::new(Metrics::new(Env::real().clock, NamingConfig::default(), &[])),
             access: AccessControl::with_acls_disabled(Env::real()),
             sockets_max: 4,
             encrypted: EncryptedDns::default(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 
 use super::cache::Cache;
-use super::recursor::{Recursors, complete_response, try_acquire_permit_for_step};
+use super::recursor::{Recursors, finish_pending_request, try_acquire_query_permit};
 use super::respond::{NextStep, Responder, Transport};
 use super::socket::Socket;
 use agent_core::dns::MESSAGE_BYTES_MAX;
@@ -25,7 +25,8 @@ pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: 
     // The set is dropped with this task, so no pending query keeps the socket open after shutdown.
     let mut waiting = JoinSet::new();
     loop {
-        // UDP socket errors refer to earlier datagrams (port unreachable), so keep receiving.
+        // `readable` fails only if the runtime is shutting down, which also drops this task. Socket errors come from
+        // `try_receive` instead. They refer to earlier datagrams (port unreachable), so keep receiving.
         if socket.readable().await.is_err() {
             continue;
         }
@@ -36,14 +37,21 @@ pub(super) async fn serve(socket: Socket, responder: Arc<Responder>, recursors: 
                 NextStep::Drop => {}
                 NextStep::Send => socket.send(&reply, asker).await,
                 next => {
-                    match try_acquire_permit_for_step(&recursors, &responder, &next) {
+                    match try_acquire_query_permit(&recursors, &responder, &next) {
                         Some(permit) => {
                             while waiting.try_join_next().is_some() {}
                             let (socket, responder, recursors) = (socket.clone(), responder.clone(), recursors.clone());
                             let (bytes, mut reply) = (bytes.to_vec(), reply.clone());
                             waiting.spawn(async move {
-                                complete_response(&recursors, &responder, &bytes, Transport::Udp, next, &mut reply)
-                                    .await;
+                                finish_pending_request(
+                                    &recursors,
+                                    &responder,
+                                    &bytes,
+                                    Transport::Udp,
+                                    next,
+                                    &mut reply,
+                                )
+                                .await;
                                 socket.send(&reply, asker).await;
                                 drop(permit);
                             });

@@ -7,9 +7,12 @@ use hyper::Method;
 use super::AgentApi;
 use super::routes::{Handler, Route};
 
-/// Routes without a rate limit. Operators need the snapshot, status, Raft and autopilot routes during an overload. The
-/// ACL and mesh authorization routes are exempt so that a flood of requests cannot block a revocation. If those routes
-/// were blocked, cached authorization decisions would stay in use after the revocation.
+/// Routes without a rate limit.
+///
+/// Operators need the snapshot, status, Raft and autopilot routes during an overload.
+///
+/// Agents and proxies use the other routes to refresh their cached authorization decisions. If a flood of requests
+/// blocked those routes, revoked access would keep working.
 const RATE_LIMIT_EXEMPT_ROUTES: [&str; 7] = [
     "/v1/snapshot/part",
     "/v1/status/",
@@ -20,14 +23,15 @@ const RATE_LIMIT_EXEMPT_ROUTES: [&str; 7] = [
     "/v1/internal/connect/policy/",
 ];
 
-/// Admits a request that enters the cluster at this agent.
-pub(super) fn admit_direct(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
+/// Checks a request that this agent received directly. Rejects it if it exceeds a rate limit, or if it needs peering
+/// while `peering.enabled` is false.
+pub(super) fn admit_direct_request(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
     charge_rate_limit(api, route, RateLimitKind::Rpc)?;
-    admit_forwarded(api, request, route)
+    admit_forwarded_request(api, request, route)
 }
 
 /// Admits a request that has already passed `limits.rpc_rate` at the agent where it entered the cluster.
-pub(super) fn admit_forwarded(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
+pub(super) fn admit_forwarded_request(api: &AgentApi, request: &Request, route: &Route) -> Result<(), ApiError> {
     super::mesh::settings::reject_if_peering_disabled(api, request)?;
     let budget = if request.method == Method::GET { RateLimitKind::Read } else { RateLimitKind::Write };
     if api.identity.server { charge_rate_limit(api, route, budget) } else { Ok(()) }

@@ -3,7 +3,7 @@
 use agent_api::ca::{CaList, CaView, RevocationView};
 use agent_api::site::timestamp;
 use agent_cluster::ca::rotation::CaOperations;
-use agent_core::ca::rotation::{Dependents, FormerCa};
+use agent_core::ca::rotation::{CaDependents, FormerCa};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
@@ -12,22 +12,22 @@ use super::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/operator/ca" => list)
-        .needs(Access::Read, Resource::Operator)
+        .with_permission(Access::Read, Resource::Operator)
         .with_serving_location(ServingLocation::Ours),
     route!(POST "/v1/operator/ca/rotate" => rotate)
-        .needs(Access::Write, Resource::Operator)
+        .with_permission(Access::Write, Resource::Operator)
         .with_serving_location(ServingLocation::Ours),
     route!(DELETE "/v1/operator/ca/former/" => remove_former_ca)
-        .needs(Access::Write, Resource::Operator)
+        .with_permission(Access::Write, Resource::Operator)
         .with_serving_location(ServingLocation::Ours),
     route!(PUT "/v1/operator/revocation/" => revoke_node)
-        .needs(Access::Write, Resource::Operator)
+        .with_permission(Access::Write, Resource::Operator)
         .with_serving_location(ServingLocation::Ours),
 ];
 
 /// Waits until the local state is up to date, and then returns a [`CaOperations`]. The wait is needed because all CA
 /// operations base their decisions on the local state.
-async fn withdrawals(api: &ServerApi) -> Result<CaOperations<'_>, ApiError> {
+async fn prepare_ca_operations(api: &ServerApi) -> Result<CaOperations<'_>, ApiError> {
     api.server().barrier().await?;
     Ok(CaOperations {
         server: api.server(),
@@ -47,23 +47,23 @@ async fn rotate(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     // Use one certificate lifetime as the grace period, because every certificate of the former CA expires within that
     // time.
     let grace = (!request.has_parameter("compromised")).then_some(api.limits.certificate_lifetime);
-    withdrawals(api).await?.rotate(grace).await?;
+    prepare_ca_operations(api).await?.rotate(grace).await?;
     Ok(Response::json(request, api.limits.pretty, &ca_list(api)))
 }
 
 async fn remove_former_ca(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
     let is_connected = |site: &str| api.fleet.is_connected(site);
-    withdrawals(api).await?.remove_former_ca(request.path_after_pattern(), &is_connected).await?;
+    prepare_ca_operations(api).await?.remove_former_ca(request.path_after_route(), &is_connected).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
 async fn revoke_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let node = request.path_after_pattern();
+    let node = request.path_after_route();
     if node.is_empty() {
         return Err(ApiError::bad_request("Bad request: missing node name"));
     }
-    let withdrawals = withdrawals(api).await?;
+    let withdrawals = prepare_ca_operations(api).await?;
     let is_server = withdrawals.has_ca_key(node);
     if is_server {
         request.require(Access::Write, Resource::Acl)?;
@@ -86,8 +86,8 @@ fn ca_list(api: &ServerApi) -> CaList {
     let (fingerprint, nodes) = (ca.fingerprint(), state.nodes_with_certificate_from(&ca));
     let current = CaView { fingerprint, status: "current".to_owned(), nodes, ..CaView::default() };
     let view = |former: FormerCa| {
-        let Dependents { nodes, sites, invitations } =
-            state.dependents_of(&former, now_ms, &|site| api.fleet.is_connected(site));
+        let CaDependents { nodes, sites, invitations } =
+            state.dependents_of_former_ca(&former, now_ms, &|site| api.fleet.is_connected(site));
         let is_trusted = former.is_trusted(now_ms);
         CaView {
             fingerprint: former.ca().fingerprint(),

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use crate::enrollment;
-use crate::fleet::site::clients::answer_application;
-use agent_cluster::client::REMOTE_DNS_CACHE_FALLBACK_DELAY;
+use crate::fleet::site::clients::handle_join_application;
+use agent_cluster::client::DNS_CACHE_FALLBACK_DELAY;
 use agent_cluster::load_shedding::TunnelSlot;
 use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::peering;
@@ -29,21 +29,21 @@ use bytes::Bytes;
 
 use crate::fleet::site::forward::{at_hub, at_site};
 use crate::fleet::site::{diagnostics, node_status, node_values};
-use crate::{ServerApi, audit, respond_to_agent};
+use crate::{ServerApi, audit, respond_to_forwarded_request};
 
 /// A server's handlers for RPCs from other agents.
-pub struct AgentRequests {
+pub struct ServerRpcHandlers {
     /// The consensus handle.
     pub consensus: Consensus,
     /// The HTTP API.
     pub api: Arc<ServerApi>,
-    /// The catalog, for the records of client agents.
+    /// Reads and writes the catalog on behalf of client agents.
     pub catalog: Arc<RaftCatalog>,
     /// Answers DNS questions.
     pub dns: DnsResponder,
 }
 
-impl AgentRequests {
+impl ServerRpcHandlers {
     /// Serves a forwarded HTTP request. If the request comes from outside this datacenter, the `set_origin` callback
     /// records that in the request.
     fn serve_http(
@@ -55,7 +55,9 @@ impl AgentRequests {
         audit::serve_forwarded_request(&self.api, head, |head| {
             let id = head.request_id().or_else(RequestId::generate);
             match head.into_http_request(body) {
-                Ok(request) => with_request_id(id, respond_to_agent(Arc::clone(&self.api), set_origin(request))),
+                Ok(request) => {
+                    with_request_id(id, respond_to_forwarded_request(Arc::clone(&self.api), set_origin(request)))
+                }
                 Err(error) => Box::pin(std::future::ready(error.response())),
             }
         })
@@ -64,17 +66,18 @@ impl AgentRequests {
     /// Counts a request against `limits.request_limits`.
     fn admit_request(&self, budget: RateLimitKind) -> Result<(), String> {
         let api = &self.api;
-        // Reject the request during a disk fault. The error makes the client agent try another server.
-        if api.consensus.leader_during_disk_fault().is_some() {
+        // Reject the request if this server cannot write to its disk and another server is the leader. The error makes
+        // the client agent try another server.
+        if api.consensus.leader_if_local_disk_is_faulty().is_some() {
             return Err("this server's disk accepts no writes".to_owned());
         }
         api.limits.rates.admit(budget, api.env.now(), &api.metrics).map_err(|error| error.to_string())
     }
 }
 
-impl RpcHandlers for AgentRequests {
+impl RpcHandlers for ServerRpcHandlers {
     fn counted(&self, counter: Counter) {
-        self.api.agent.metrics.count(counter);
+        self.api.agent.metrics.increment(counter);
     }
 
     fn raft(&self, rpc: Rpc, message: Bytes) -> BoxFuture<'static, Result<Vec<u8>, RpcRejection>> {
@@ -111,7 +114,7 @@ impl RpcHandlers for AgentRequests {
         }
         let (catalog, who, token) = (Arc::clone(&self.catalog), who.cloned(), token.to_owned());
         let api = Arc::clone(&self.api);
-        Box::pin(async move { handle_agent_catalog_request(&api, &catalog, who.as_ref(), &token, head, payload).await })
+        Box::pin(async move { handle_catalog_rpc(&api, &catalog, who.as_ref(), &token, head, payload).await })
     }
 
     fn node_tokens(&self, node: Option<&str>, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
@@ -119,7 +122,7 @@ impl RpcHandlers for AgentRequests {
             return Box::pin(std::future::ready(Err(error)));
         }
         let (api, node) = (Arc::clone(&self.api), node.map(str::to_owned));
-        Box::pin(async move { crate::acl::node_tokens::receive(&api, node.as_deref(), &request).await })
+        Box::pin(async move { crate::acl::node_tokens::handle_token_request(&api, node.as_deref(), &request).await })
     }
 
     fn enroll(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
@@ -128,7 +131,7 @@ impl RpcHandlers for AgentRequests {
             let Ok(application) = serde_json::from_slice(&request) else {
                 return enrollment::handle_enroll_request(&api, &request).await.map_err(|error| error.to_string());
             };
-            serde_json::to_vec(&answer_application(&api, application).await).map_err(|error| error.to_string())
+            serde_json::to_vec(&handle_join_application(&api, application).await).map_err(|error| error.to_string())
         })
     }
 
@@ -138,8 +141,8 @@ impl RpcHandlers for AgentRequests {
         head: &DnsHead,
         packet: &Bytes,
     ) -> Option<BoxFuture<'static, Result<DnsAnswer, String>>> {
-        let must_wait = self.api.access.dns_tokens_need_resolving(&self.api.store, token);
-        if !must_wait && remote_target(&self.api, &self.dns, token, head, packet).is_none() {
+        let must_wait = self.api.access.must_resolve_dns_tokens(&self.api.store, token);
+        if !must_wait && remote_dns_target(&self.api, &self.dns, token, head, packet).is_none() {
             return None;
         }
         let (api, dns, token) = (Arc::clone(&self.api), self.dns.clone(), token.to_owned());
@@ -148,7 +151,7 @@ impl RpcHandlers for AgentRequests {
             RequestId::of_packet(packet),
             Box::pin(async move {
                 api.access.resolve_dns_tokens(&api.store, &token).await;
-                let Some(elsewhere) = remote_target(&api, &dns, &token, &question.head, &question.packet) else {
+                let Some(elsewhere) = remote_dns_target(&api, &dns, &token, &question.head, &question.packet) else {
                     return dns.answer(&token, &question.head, &question.packet, false);
                 };
                 match elsewhere {
@@ -156,15 +159,18 @@ impl RpcHandlers for AgentRequests {
                         let query = remote_query(datacenter, question.clone(), token.clone(), &api.access);
                         match api
                             .wan
-                            .cached_dns(RemoteDnsQuery { stale_after: Some(REMOTE_DNS_CACHE_FALLBACK_DELAY), ..query })
+                            .query_dns_with_cache(RemoteDnsQuery {
+                                stale_after: Some(DNS_CACHE_FALLBACK_DELAY),
+                                ..query
+                            })
                             .await
                         {
                             Err(RemoteError::NoPath) => dns.answer(&token, &question.head, &question.packet, false),
                             result => result.map_err(|error| error.to_string()),
                         }
                     }
-                    RemoteLookup::Query(query) => match api.wan.execute_for_dns(&query, &token).await {
-                        Some(found) => dns.answer_with_remote_result(&question.head, &question.packet, &query, found),
+                    RemoteLookup::Query(query) => match api.wan.execute_remote_prepared_query(&query, &token).await {
+                        Some(found) => dns.answer_with_failover_result(&question.head, &question.packet, &query, found),
                         None => dns.answer(&token, &question.head, &question.packet, false),
                     },
                 }
@@ -192,7 +198,7 @@ impl RpcHandlers for AgentRequests {
                 TunnelTarget::Datacenter(name) => RemoteTarget::Datacenter(name),
                 TunnelTarget::Peer(name) => RemoteTarget::Peer(name),
                 TunnelTarget::Forward(order) => {
-                    return Ok(at_hub::serve_client_agent(api, order.clone(), to.token.into_owned()));
+                    return Ok(at_hub::forward_port_for_client_agent(api, order.clone(), to.token.into_owned()));
                 }
             };
             crate::mesh::proxy::open_outbound_tunnel(&api, far, &to).await
@@ -205,13 +211,13 @@ impl RpcHandlers for AgentRequests {
         request: ForwardRequest,
         stream: Box<dyn Stream>,
     ) -> BoxFuture<'static, ()> {
-        Box::pin(at_site::serve_hub(Arc::clone(&self.api), hub.to_owned(), request, stream))
+        Box::pin(at_site::forward_port_for_hub(Arc::clone(&self.api), hub.to_owned(), request, stream))
     }
 
     fn peer(&self, who: PeerHandshake) -> BoxFuture<'static, Result<String, String>> {
         let api = Arc::clone(&self.api);
         Box::pin(async move {
-            peering::admit(api.server(), &who, api.limits.mesh.peering_disabled)
+            peering::accept_peer(api.server(), &who, api.limits.mesh.peering_disabled)
                 .await
                 .map_err(|error| error.to_string())
         })
@@ -251,14 +257,15 @@ fn with_request_id<T: 'static>(id: Option<RequestId>, work: BoxFuture<'static, T
 }
 
 /// Returns the forwarding target of a DNS query that the local catalog cannot answer.
-fn remote_target(
+fn remote_dns_target(
     api: &ServerApi,
     dns: &DnsResponder,
     token: &str,
     head: &DnsHead,
     packet: &[u8],
 ) -> Option<RemoteLookup> {
-    let elsewhere = api.wan.may_have_remotes().then(|| dns.remote_target(token, head, packet))?;
+    let elsewhere =
+        api.wan.may_have_remote_datacenters_or_peers().then(|| dns.required_remote_lookup(token, head, packet))?;
     elsewhere
         .filter(|elsewhere| !matches!(elsewhere, RemoteLookup::Datacenter(datacenter) if !api.wan.datacenter_may_exist(datacenter)))
 }
@@ -267,7 +274,7 @@ fn remote_target(
 ///
 /// # Errors
 /// The request is malformed or not allowed. Nothing was written.
-async fn handle_agent_catalog_request(
+async fn handle_catalog_rpc(
     api: &ServerApi,
     catalog: &RaftCatalog,
     who: Option<&Principal>,
@@ -296,19 +303,20 @@ async fn handle_agent_catalog_request(
             if !who.is_none_or(|who| is_rpc_authorized(who, RpcOperation::Records { node }, &api.identity.datacenter)) {
                 return Err(format!("the calling agent's certificate is not valid for node {node}"));
             }
-            postcard::to_allocvec(&catalog.write_for_agent(command, token, own_node).await)
+            postcard::to_allocvec(&catalog.write_on_behalf_of_agent(command, token, own_node).await)
         }
         CatalogRequestHead::Read { node, past } => {
-            postcard::to_allocvec(&catalog.read_for_agent(&node, past, token, own_node).await)
+            postcard::to_allocvec(&catalog.read_node_filtered_by_acls(&node, past, token, own_node).await)
         }
         CatalogRequestHead::Status { node, is_forwarded } => postcard::to_allocvec(
-            &Box::pin(node_status::receive(api, (who, token), (&node, is_forwarded), payload)).await,
+            &Box::pin(node_status::handle_status_request(api, (who, token), (&node, is_forwarded), payload)).await,
         ),
         CatalogRequestHead::Diagnostics { node, is_forwarded } => postcard::to_allocvec(
-            &Box::pin(diagnostics::node::receive(api, (who, token), (&node, is_forwarded), payload)).await,
+            &Box::pin(diagnostics::node::handle_diagnostics_poll(api, (who, token), (&node, is_forwarded), payload))
+                .await,
         ),
         CatalogRequestHead::Values { node, is_forwarded } => postcard::to_allocvec(
-            &Box::pin(node_values::receive(api, (who, token), (&node, is_forwarded), payload)).await,
+            &Box::pin(node_values::handle_values_request(api, (who, token), (&node, is_forwarded), payload)).await,
         ),
     };
     answer.map_err(|error| error.to_string())

@@ -21,8 +21,8 @@ use agent_cluster::rpc::Pool;
 use agent_cluster::wan::Wan;
 use agent_cluster::wan::fleet::Fleet;
 use agent_core::doctor::ConfigSummary;
-use agent_core::fleet::release::UpdateStatus;
-use agent_core::fleet::report::NodeProgress;
+use agent_core::fleet::release::ReleaseUpdateStatus;
+use agent_core::fleet::report::NodeApplyProgress;
 use agent_core::state::tables::SessionId;
 use agent_core::state::{ApplyResult, Command};
 use agent_core::store::Store;
@@ -39,10 +39,10 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{mpsc, watch};
 
 use super::snapshot::status::BackupStatus;
-use super::stream::shared::PendingEvents;
+use super::stream::shared::InFlightFetches;
 use super::subscription::Subscriptions;
 use super::ui::sessions::Sessions;
-use super::{AuditLog, BodyCache, Limits, ListCache};
+use super::{ApiLimits, AuditLog, BodyCache, ListCache};
 
 /// The names, addresses and role of this agent.
 #[derive(Clone, Debug, Default)]
@@ -93,7 +93,7 @@ pub struct AgentApi {
     /// The names, addresses and role of this agent.
     pub identity: AgentIdentity,
     /// The limits and options of the API.
-    pub limits: Limits,
+    pub limits: ApiLimits,
     /// The reloadable settings.
     pub adjustable: ArcSwap<ReloadableSettings>,
     /// The locally registered services and checks.
@@ -111,15 +111,15 @@ pub struct AgentApi {
     /// The status of the templates from a hub.
     pub hub_templates: Arc<TemplateStates>,
     /// This node's progress in applying the definitions from a hub.
-    pub hub_progress: watch::Sender<NodeProgress>,
+    pub hub_progress: watch::Sender<NodeApplyProgress>,
     /// This node's progress in installing the releases from a hub; `None` if it has no updater.
-    pub update_status: watch::Sender<Option<UpdateStatus>>,
-    /// The downloads of releases.
+    pub update_status: watch::Sender<Option<ReleaseUpdateStatus>>,
+    /// The store for downloaded release files.
     pub release_files: FileStore,
     /// The log stream; `None` in the simulator.
     pub log: Option<LogStream>,
-    /// Tracks the requests in which a hub asks this site's nodes for their logs and findings.
-    pub diagnostics: crate::Diagnostics,
+    /// The state for serving `lictor site logs` and `lictor site doctor` requests from a hub.
+    pub diagnostics: crate::DiagnosticsState,
     /// The audit log, if it is enabled.
     pub audit: Option<Arc<AuditLog>>,
     /// The certificates for TLS between agents.
@@ -134,9 +134,10 @@ pub struct AgentApi {
     pub shortages: agent_runtime::shortages::Shortages,
     /// The login sessions of the web UI.
     pub sessions: Sessions,
-    /// The pending events that streams share.
-    pub next_events: PendingEvents,
-    /// The views of remote data, and the subscriptions of other agents.
+    /// The queries that are fetching the next event for a streaming response. Streams with the same path, token and
+    /// index share one query.
+    pub next_events: InFlightFetches,
+    /// The views that this agent subscribes to, and the data that it publishes to other agents.
     pub subscriptions: Subscriptions,
     /// The outcome of scheduled backups, if they are configured.
     pub backup: ArcSwapOption<BackupStatus>,
@@ -159,7 +160,7 @@ pub struct ServerApi {
     pub consensus: Consensus,
     /// Connections to the other servers.
     pub servers: Pool,
-    /// The cache of encoded changes under key prefixes, which streams use.
+    /// Caches the encoded response bodies that list the KV changes under a prefix. Streams use these responses.
     pub encoded: BodyCache,
     /// The cache of encoded lists.
     pub lists: ListCache,
@@ -187,7 +188,7 @@ pub struct ServerApi {
 
 /// The handler context of a client agent.
 pub struct ClientApi {
-    /// The context that client agents have in common with servers.
+    /// The handler context that every agent has, whether client or server.
     pub agent: AgentApi,
     /// The servers to which requests are forwarded.
     pub servers: Arc<Servers>,

@@ -20,7 +20,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::ServerApi;
-use super::read::{Consistency, INDEX_RESET_RESPONSE_DELAY, ReadOptions, barrier};
+use super::read::{Consistency, INDEX_RESET_DELAY, ReadOptions, barrier};
 use super::routes::{Route, ServingLocation, route};
 use super::view::CoordinateView;
 
@@ -33,8 +33,8 @@ pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/coordinate/update" => update),
 ];
 
-/// The interval at which blocking queries return. Coordinates change with every probe, so the queries return on a fixed
-/// schedule. Consul's servers write coordinates at the same interval.
+/// How often the coordinate index increases, which wakes the blocking queries. The schedule is fixed, because
+/// coordinates change with every probe. Consul's servers write coordinates at the same interval.
 const UPDATE_INTERVAL_MS: u64 = 5_000;
 
 #[derive(Serialize)]
@@ -73,7 +73,9 @@ fn member_coordinates(pool: &Gossip) -> BTreeMap<String, Coordinate> {
     pool.members().filter_map(|member| Some((member.profile.name.to_string(), place(&member.profile.name)?))).collect()
 }
 
-fn coordinate_views<'a>(places: impl IntoIterator<Item = (&'a String, &'a Coordinate)>) -> Vec<NodeCoordinateView<'a>> {
+fn to_coordinate_views<'a>(
+    places: impl IntoIterator<Item = (&'a String, &'a Coordinate)>,
+) -> Vec<NodeCoordinateView<'a>> {
     let view = |(node, place): (&'a String, &Coordinate)| NodeCoordinateView {
         node,
         segment: "",
@@ -87,7 +89,7 @@ async fn list_node_coordinates(api: &ServerApi, request: &Request) -> Result<Res
 }
 
 async fn show_node_coordinate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let wanted = request.path_after_pattern();
+    let wanted = request.path_after_route();
     request.require(Access::Read, Resource::Node(wanted))?;
     answer_coordinate_query(api, request, |name| name.eq_ignore_ascii_case(wanted)).await
 }
@@ -98,16 +100,16 @@ async fn answer_coordinate_query(
     wanted: impl Fn(&str) -> bool,
 ) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let index = || 1 + api.env.steady_ms() / UPDATE_INTERVAL_MS;
-    tokio::time::sleep(time_until_next_index(options.index, api.env.steady_ms()).min(options.wait)).await;
+    let index = || 1 + api.env.monotonic_unix_ms() / UPDATE_INTERVAL_MS;
+    tokio::time::sleep(time_until_index_exceeds(options.index, api.env.monotonic_unix_ms()).min(options.wait)).await;
     barrier(api, options.consistency).await?;
     let in_segment = matches!(request.parameter("segment"), None | Some(""));
     let mut found = node_coordinates(api).await?;
     found.retain(|name, _| in_segment && wanted(name) && request.authorizer.allows(Access::Read, Resource::Node(name)));
-    let is_one = !request.path_after_pattern().is_empty() || request.path.ends_with("/node/");
+    let is_one = !request.path_after_route().is_empty() || request.path.ends_with("/node/");
     let mut response = match found.is_empty() && is_one {
         true => Response::empty(StatusCode::NOT_FOUND),
-        false => Response::json(request, api.limits.pretty, &coordinate_views(&found)),
+        false => Response::json(request, api.limits.pretty, &to_coordinate_views(&found)),
     };
     response.set_static_header(&names::INDEX, index().into());
     response.set_static_header(
@@ -118,13 +120,15 @@ async fn answer_coordinate_query(
     Ok(response)
 }
 
-/// Returns the time until the coordinate index exceeds `known`.
-fn time_until_next_index(known: u64, now_ms: u64) -> Duration {
+/// Returns how long a blocking query waits for the coordinate index to exceed `known`, the client's `?index`. The index
+/// is derived from the time, and grows by 1 every `UPDATE_INTERVAL_MS`.
+fn time_until_index_exceeds(known: u64, now_ms: u64) -> Duration {
     match known.saturating_mul(UPDATE_INTERVAL_MS).saturating_sub(now_ms) {
-        // Allow a wait of up to two intervals, because `known` may come from a server whose clock is slightly ahead. If
-        // `known` is further ahead, a clock has been set back.
+        // `ms` is the time until the index exceeds `known`, normally at most one interval. Allow two, because `known`
+        // may come from a server whose clock is slightly ahead. A longer time means that a clock was set back. In that
+        // case, answer after a short delay instead of waiting.
         ms if ms <= 2 * UPDATE_INTERVAL_MS => Duration::from_millis(ms),
-        _ => INDEX_RESET_RESPONSE_DELAY,
+        _ => INDEX_RESET_DELAY,
     }
 }
 
@@ -147,13 +151,13 @@ async fn list_datacenter_coordinates(api: &ServerApi, request: &Request) -> Resu
     let mut all = vec![DatacenterView {
         datacenter: &api.identity.datacenter,
         area_id: "wan",
-        coordinates: coordinate_views(&found),
+        coordinates: to_coordinate_views(&found),
     }];
     let far = remote_coordinates(api);
     all.extend(far.iter().map(|(datacenter, places)| DatacenterView {
         datacenter,
         area_id: "wan",
-        coordinates: coordinate_views(places),
+        coordinates: to_coordinate_views(places),
     }));
     Ok(Response::json(request, api.limits.pretty, &all))
 }
@@ -183,7 +187,8 @@ async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     barrier(api, Consistency::Default).await?;
     if let Some(node) = api.store.read(|state| state.nodes.get(&fold_case(&name)).cloned()) {
         let name = node.name.clone();
-        // Skip gossip members, because a member's next measurement would replace the stored coordinate.
+        // Store the coordinate only if the node is not a gossip member. A member measures its own coordinate, which
+        // would replace this one.
         if !api.gossip.inspect(move |pool| pool.member(&name).is_some()).await? {
             api.server().update_documents(vec![node.put_coordinate_op(coordinate, api.env.clock.wall_ms())]).await?;
         }
@@ -207,8 +212,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_until_the_next_coordinate_index_is_bounded() {
-        let seconds = [0, 1, 2, 3, 4, 5, 1_000, u64::MAX].map(|known| time_until_next_index(known, 11_000).as_secs());
+    fn a_blocking_coordinate_query_waits_at_most_two_update_intervals() {
+        let seconds =
+            [0, 1, 2, 3, 4, 5, 1_000, u64::MAX].map(|known| time_until_index_exceeds(known, 11_000).as_secs());
         assert_eq!(seconds, [0, 0, 0, 4, 9, 1, 1, 1]);
     }
 }

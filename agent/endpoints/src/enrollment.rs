@@ -12,12 +12,12 @@ use agent_core::ca::eligibility::{
 };
 use agent_core::ca::enrollment::{AgentCa, AlternativeNames, Refusal, store_invitation_op};
 use agent_core::ca::node_keys::{
-    CertificateRejection, EarlierCertificate, Grant, NodeKey, admit_invited_node, certificate_issuance_ops,
+    CertificateRejection, CertificateToRenew, NodeKey, RequestCredential, admit_node_ops, certificate_issuance_ops,
 };
 use agent_core::digest::Digest;
 use agent_core::state::State;
-use agent_core::state::document::Content;
-use agent_tls::issue::{IssueError, Names, ParseError, SigningCa};
+use agent_core::state::document::DocumentBody;
+use agent_tls::issue::{CertificateNames, IssuanceError, ParseError, SigningCa};
 use agent_tls::{SignerError, public_key_digest, verify_and_get_signer_names};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -49,14 +49,14 @@ pub(crate) enum EnrollError {
     #[error(transparent)]
     InvalidCa(#[from] ParseError),
     #[error(transparent)]
-    Issue(#[from] IssueError),
+    Issue(#[from] IssuanceError),
     #[error(transparent)]
     Raft(#[from] ServerError),
     #[error("{0}")]
     Unavailable(String),
 }
 
-fn malformed_error(part: &'static str, cause: impl ToString) -> EnrollError {
+fn malformed_request_error(part: &'static str, cause: impl ToString) -> EnrollError {
     EnrollError::Malformed { part, cause: cause.to_string() }
 }
 
@@ -67,12 +67,12 @@ fn unavailable_error(cause: impl ToString) -> EnrollError {
 /// Answers an [`EnrollRequest`] with an [`EnrollResponse`].
 pub(crate) async fn handle_enroll_request(api: &ServerApi, request: &[u8]) -> Result<Vec<u8>, EnrollError> {
     let request: EnrollRequest =
-        serde_json::from_slice(request).map_err(|error| malformed_error("certificate request", error))?;
+        serde_json::from_slice(request).map_err(|error| malformed_request_error("certificate request", error))?;
     serde_json::to_vec(&enroll(api, request, false).await?).map_err(unavailable_error)
 }
 
 /// Issues a certificate. If `is_admitted_by_hub` is true, the hub has already admitted the client agent, so the agent
-/// needs no credential.
+/// needs no invitation, token or earlier certificate.
 pub(crate) async fn enroll(
     api: &ServerApi,
     request: EnrollRequest,
@@ -80,7 +80,7 @@ pub(crate) async fn enroll(
 ) -> Result<EnrollResponse, EnrollError> {
     let public_key = STANDARD
         .decode(&request.public_key)
-        .map_err(|error| malformed_error("public key in the certificate request", error))?;
+        .map_err(|error| malformed_request_error("public key in the certificate request", error))?;
     let applicant = Applicant {
         node: &request.node,
         is_server: request.server,
@@ -92,33 +92,35 @@ pub(crate) async fn enroll(
     // Catch up with the leader first, because the invitation or token may be so new that this server has not applied it
     // yet.
     barrier(api, Consistency::Default).await.map_err(unavailable_error)?;
-    let grant = if is_admitted_by_hub { Grant::Approval } else { authorize(api, &request, &public_key).await? };
+    let grant =
+        if is_admitted_by_hub { RequestCredential::Approval } else { authorize(api, &request, &public_key).await? };
     issue_certificate(api, &request, &public_key, grant).await
 }
 
-/// Records the key of an authorized request, and issues its certificate.
+/// Records the requesting node's public key, and issues its certificate. The caller must already have authorized
+/// `request`.
 pub(crate) async fn issue_certificate(
     api: &ServerApi,
     request: &EnrollRequest,
     public_key: &[u8],
-    grant: Grant,
+    grant: RequestCredential,
 ) -> Result<EnrollResponse, EnrollError> {
-    let authority = record_key(api, request, Digest::of(public_key), grant).await?;
+    let authority = store_node_key(api, request, Digest::of(public_key), grant).await?;
     let signer = SigningCa::read(authority.certificate.as_bytes(), authority.private_key.as_bytes())?;
     let mut names =
         agent_certificate_names(&request.node, request.server, &api.identity.datacenter, &api.identity.domain);
     let (mut gossip_keys, mut https_chain) = (Vec::new(), None);
     match grant {
-        Grant::Invitation | Grant::Approval | Grant::Renewal(_) => {
+        RequestCredential::Invitation | RequestCredential::Approval | RequestCredential::Renewal(_) => {
             let keys = api.gossip.inspect(|machine| machine.keys().keys().map(encode_key).collect()).await;
             gossip_keys = keys.map_err(unavailable_error)?;
         }
-        Grant::Token => {
+        RequestCredential::Token => {
             names.uris.push(AUTO_ENCRYPT_URI.to_owned());
             if let Some(alternative) = &request.https {
                 // If the mesh CA fails, log the error and continue, because that failure must not cut the client off
                 // from the servers.
-                let signed = sign_for_https(api, &signer, public_key, names.clone(), alternative).await;
+                let signed = sign_https_certificate(api, &signer, public_key, names.clone(), alternative).await;
                 let warn = |error: &EnrollError| tracing::warn!(node = request.node, %error, "could not issue an HTTPS certificate");
                 https_chain = signed.inspect_err(warn).ok();
             }
@@ -133,12 +135,13 @@ pub(crate) async fn issue_certificate(
     Ok(EnrollResponse { certificate, authority: authority.certificate, gossip_keys, https_chain, hub_cas })
 }
 
-/// Records the public key of a certificate request if necessary, and returns the CA that will sign the certificate.
-async fn record_key(
+/// Records the requesting node's public key in the replicated state, and returns the CA that will sign the certificate.
+/// Writes nothing if `certificate_issuance_ops` requires no change.
+async fn store_node_key(
     api: &ServerApi,
     request: &EnrollRequest,
     key: Digest,
-    grant: Grant,
+    grant: RequestCredential,
 ) -> Result<AgentCa, EnrollError> {
     let node = NodeKey { node: &request.node, is_server: request.server, key };
     loop {
@@ -155,7 +158,8 @@ async fn record_key(
     }
 }
 
-/// Returns the CA that the certificate in `renewed` claims as its issuer. A client of version 0.7 accepts no other CA.
+/// Returns the CA that issued the certificate being renewed. This only looks at the certificate chain, and does not
+/// verify the signature. A client of version 0.7 accepts a renewed certificate only from that same CA.
 fn issuer_of(state: &State, renewed: &RenewalCredential) -> Option<AgentCa> {
     let former = state.former_cas().into_iter().find(|former| renewed.certificate.ends_with(&former.certificate));
     former.or_else(|| state.agent_ca())
@@ -171,22 +175,26 @@ fn issuing_policy(api: &ServerApi) -> IssuingPolicy<'_> {
     }
 }
 
-async fn authorize(api: &ServerApi, request: &EnrollRequest, public_key: &[u8]) -> Result<Grant, EnrollError> {
+async fn authorize(
+    api: &ServerApi,
+    request: &EnrollRequest,
+    public_key: &[u8],
+) -> Result<RequestCredential, EnrollError> {
     let current = api.store.read(State::agent_ca).ok_or(EnrollError::NoCa)?;
     if let Some(invited) = &request.invitation {
         let node = NodeKey { node: &request.node, is_server: request.server, key: Digest::of(public_key) };
-        return redeem_invitation(api, invited, node, &current).await.map(|()| Grant::Invitation);
+        return redeem_invitation(api, invited, node, &current).await.map(|()| RequestCredential::Invitation);
     }
     if let Some(renewed) = &request.renewal
         && let Some(earlier) = verify_invited_client(api, renewed, &request.node, public_key)?
     {
-        return Ok(Grant::Renewal(earlier));
+        return Ok(RequestCredential::Renewal(earlier));
     }
-    authorize_auto_encrypt(api, request).await.map(|()| Grant::Token)
+    authorize_auto_encrypt(api, request).await.map(|()| RequestCredential::Token)
 }
 
 async fn authorize_auto_encrypt(api: &ServerApi, request: &EnrollRequest) -> Result<(), EnrollError> {
-    issuing_policy(api).check_auto_encrypt()?;
+    issuing_policy(api).check_auto_encrypt_enabled()?;
     let token = api.access.resolve(&api.store, &request.token).await?;
     Ok(check_auto_encrypt_token(&request.node, token.as_ref().map(|token| &token.rights))?)
 }
@@ -203,43 +211,43 @@ async fn redeem_invitation(
             api.store.read(|state| state.invitation(invited.id)).ok_or(EnrollError::Refused(Refusal::Unknown))?;
         let now_ms = api.env.clock.wall_ms();
         let used = known.content.known.redeem(&invited.secret, (node.node, node.key), node.is_server, now_ms);
-        // If the invitation was used before, return without writing, because only its first use lifts a node's
-        // revocation.
+        // If this node has redeemed the invitation before, `used` is `None`. Stop here in that case. The code below
+        // lifts any revocation of the node, and a revoked node must not get back in by reusing its old invitation.
         let Some(used) = used.map_err(EnrollError::Refused)? else { return Ok(()) };
-        let mut ops = api.store.read(|state| admit_invited_node(state, node, authority));
-        ops.push(store_invitation_op(invited.id, &Content { known: used, ..known.content }, known.index));
+        let mut ops = api.store.read(|state| admit_node_ops(state, node, authority));
+        ops.push(store_invitation_op(invited.id, &DocumentBody { known: used, ..known.content }, known.index));
         if api.server().write_documents(ops).await? {
             return Ok(());
         }
     }
 }
 
-/// Verifies that an earlier certificate belongs to this client. Returns `None` unless the client originally enrolled
-/// with an invitation.
+/// Verifies that the certificate being renewed belongs to this client, and returns its key and issuer. Returns `None`
+/// if the client did not enroll with an invitation, because the certificate then cannot authorize its own renewal.
 fn verify_invited_client(
     api: &ServerApi,
     renewed: &RenewalCredential,
     node: &str,
     public_key: &[u8],
-) -> Result<Option<EarlierCertificate>, EnrollError> {
+) -> Result<Option<CertificateToRenew>, EnrollError> {
     let signature = STANDARD
         .decode(&renewed.signature)
-        .map_err(|error| malformed_error("signature in the renewal request", error))?;
+        .map_err(|error| malformed_request_error("signature in the renewal request", error))?;
     let issuer = api.store.read(|state| issuer_of(state, renewed)).ok_or(EnrollError::NoCa)?;
     let names = verify_and_get_signer_names(&issuer.certificate, &renewed.certificate, public_key, &signature)?;
     let leaf = CertificateDer::from_pem_slice(renewed.certificate.as_bytes()).map_err(SignerError::InvalidPem)?;
     let key = public_key_digest(&leaf).ok_or(SignerError::Malformed)?;
-    let earlier = EarlierCertificate { key, issuer: Digest::of(&issuer.der()) };
-    Ok(issuing_policy(api).authorizes_renewal(node, &names)?.then_some(earlier))
+    let earlier = CertificateToRenew { key, issuer: Digest::of(&issuer.der()) };
+    Ok(issuing_policy(api).can_renew_with_certificate(node, &names)?.then_some(earlier))
 }
 
 /// Signs an HTTPS certificate. Uses the mesh CA if there is a mesh, so that the roots from `/v1/connect/ca/roots`
 /// verify the certificate, as in Consul.
-async fn sign_for_https(
+async fn sign_https_certificate(
     api: &ServerApi,
     agent_ca: &SigningCa,
     public_key: &[u8],
-    mut names: Names,
+    mut names: CertificateNames,
     alternative: &AlternativeNames,
 ) -> Result<String, EnrollError> {
     names.dns_names.extend_from_slice(&alternative.dns_names);
@@ -249,7 +257,8 @@ async fn sign_for_https(
     if api.mesh_authority.is_some() {
         let mesh = api.mesh_ca().get_or_create().await.map_err(unavailable_error)?.content.known;
         let root = mesh.active_root().ok_or(EnrollError::NoMeshRoot)?;
-        // Limit the lifetime to one leaf TTL, because a replaced root stays trusted only for that long.
+        // After a rotation of the mesh CA, the old root stays trusted only for the TTL of a leaf certificate. This
+        // certificate must therefore not be valid for longer than that TTL.
         let lifetime = lifetime.min(std::time::Duration::from_millis(mesh.leaf_ttl_ms()));
         let signer = SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())?;
         return Ok(signer.sign(public_key, &names, validity_from_now(now_ms, lifetime))? + root.cross_signed.as_str());

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use agent_cluster::gossip::ReceivedEvents;
 use agent_compat::go::{self, error_list};
-use agent_gossip::config::EVENT_BYTES_DEFAULT;
-use agent_gossip::user_event::blocking_index_for_event_id;
-use agent_gossip::{BoundedEvent, UserEvent};
+use agent_gossip::config::EVENT_SIZE_LIMIT_BYTES_DEFAULT;
+use agent_gossip::user_event::event_list_index;
+use agent_gossip::{UserEvent, UserEventContent};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
@@ -22,7 +22,7 @@ pub(super) const ROUTES: &[Route] =
     &[route!(member PUT "/v1/event/fire/" => fire), route!(here GET "/v1/event/list" => list)];
 
 /// The event version that Consul's clients expect.
-const VERSION: u8 = 1;
+const EVENT_VERSION: u8 = 1;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -40,8 +40,8 @@ struct EventView<'a> {
 }
 
 impl<'a> EventView<'a> {
-    fn new(fired: &'a BoundedEvent, time: u64) -> Self {
-        let BoundedEvent { id, name, payload, node_filter, service_filter, tag_filter } = fired;
+    fn new(fired: &'a UserEventContent, time: u64) -> Self {
+        let UserEventContent { id, name, payload, node_filter, service_filter, tag_filter } = fired;
         EventView {
             id: uuid::Uuid::from_u128(*id).to_string(),
             name,
@@ -49,22 +49,22 @@ impl<'a> EventView<'a> {
             node_filter,
             service_filter,
             tag_filter,
-            version: VERSION,
+            version: EVENT_VERSION,
             time,
         }
     }
 }
 
-/// Fires an event from this agent. Any member can do so.
+/// Fires an event from this agent. Any gossip member, whether client or server, can fire events.
 async fn fire(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
-    let name = request.path_after_pattern();
+    let name = request.path_after_route();
     if name.is_empty() {
         return Err(ApiError::bad_request("Missing name"));
     }
     request.require(Access::Write, Resource::Event(name))?;
     let filter = |name: &str| request.parameter(name).unwrap_or_default().to_owned();
     let id = (u128::from(api.env.random.u64()) << 64) | u128::from(api.env.random.u64());
-    let fired = BoundedEvent {
+    let fired = UserEventContent {
         // A version 4 (random) UUID.
         id: uuid::Builder::from_random_bytes(id.to_be_bytes()).into_uuid().as_u128(),
         name: name.to_owned(),
@@ -73,15 +73,15 @@ async fn fire(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
         service_filter: filter("service"),
         tag_filter: filter("tag"),
     };
-    check_filters(&fired)?;
-    let fired = fired.check_size_limit(EVENT_BYTES_DEFAULT).map_err(|error| {
+    validate_event_filters(&fired)?;
+    let fired = fired.check_size_limit(EVENT_SIZE_LIMIT_BYTES_DEFAULT).map_err(|error| {
         ApiError::internal(error_list(&[format!("error broadcasting event to segment \"\": {error}")]))
     })?;
     api.gossip.fire_user_event(fired.clone()).await?;
     Ok(Response::json(request, api.limits.pretty, &EventView::new(&fired, 0)))
 }
 
-fn check_filters(fired: &BoundedEvent) -> Result<(), ApiError> {
+fn validate_event_filters(fired: &UserEventContent) -> Result<(), ApiError> {
     if !fired.tag_filter.is_empty() && fired.service_filter.is_empty() {
         return Err(ApiError::internal("Cannot provide tag filter without service filter"));
     }
@@ -103,15 +103,16 @@ async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
         events.retain(|event| request.authorizer.allows(Access::Read, Resource::Event(&event.fired.name)));
         events
     };
-    let index = |events: &[Arc<UserEvent>]| events.last().map_or(1, |last| blocking_index_for_event_id(last.fired.id));
+    let index = |events: &[Arc<UserEvent>]| events.last().map_or(1, |last| event_list_index(last.fired.id));
     let mut heard = api.gossip.received_events();
     let mut events = visible(&heard);
     let deadline = tokio::time::Instant::now() + wait;
-    // The index is not monotonic, so any different value counts as a change.
+    // The index is derived from the last event's ID, so it is not monotonic. Any value other than `known` counts as a
+    // change.
     while known > 0 && index(&events) == known {
         tokio::select! {
             biased;
-            more = api.gossip.events_changed(heard.version) => heard = more,
+            more = api.gossip.wait_for_new_events(heard.version) => heard = more,
             () = tokio::time::sleep_until(deadline) => break,
         }
         events = visible(&heard);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use agent_cluster::wan::LinkView;
 use agent_cluster::wan::fleet::Fleet;
-use agent_core::fleet::report::SiteState;
+use agent_core::fleet::report::SiteOverview;
 use agent_core::leader::autopilot::Report;
 use agent_core::state::State;
 use agent_core::state::tables::UnixMs;
@@ -127,8 +127,8 @@ pub(crate) fn fleet_gauges(fleet: &Fleet, is_hub: bool, now_ms: UnixMs) -> Vec<G
         labels: vec![(label.into(), name.to_owned())],
         value: value as f64,
     };
-    let sites = fleet.site_states();
-    let of_site = |site: &SiteState| {
+    let sites = fleet.site_overviews();
+    let of_site = |site: &SiteOverview| {
         let values = [
             ("site.up", Some(site.connection.is_some().into())),
             ("site.behind", Some(site.is_behind_desired_revision().into())),
@@ -163,7 +163,7 @@ pub(crate) fn certificate_gauges(api: &Api) -> Vec<Gauge> {
     let mesh_root_ms = match api {
         Api::Server(server) => server
             .store
-            .read(State::mesh_ca_record)
+            .read(State::stored_mesh_ca)
             .and_then(|stored| Some(stored.content.known.active_root()?.until_ms)),
         _ => None,
     };
@@ -184,7 +184,8 @@ pub(crate) fn certificate_gauges(api: &Api) -> Vec<Gauge> {
     gauges.collect()
 }
 
-/// Gauges for whether each template has an error. Templates with the same destination share a series.
+/// Returns a `template.failing` gauge for each template destination. The value is 1 if any template with that
+/// destination has an error, and 0 otherwise.
 pub(crate) fn template_gauges(api: &Api) -> Vec<Gauge> {
     let mut failing = BTreeMap::<String, bool>::new();
     for state in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
@@ -207,7 +208,7 @@ pub(crate) fn shortage_gauges(api: &Api) -> impl Iterator<Item = Gauge> {
 }
 
 /// Gauges for the process's memory and tasks. Call inside a runtime; `status` is the content of `/proc/self/status`.
-pub(crate) fn process_gauges(status: &str) -> Vec<Gauge> {
+pub(crate) fn memory_and_task_gauges(status: &str) -> Vec<Gauge> {
     let bytes = |field: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
         let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -222,13 +223,13 @@ pub(crate) fn process_gauges(status: &str) -> Vec<Gauge> {
 
 /// Gauges for the metrics that plugins report, and for each plugin's status.
 pub(crate) fn plugin_gauges(plugins: &Plugins, current: impl Fn(&str) -> bool) -> Vec<Gauge> {
-    let measured = plugins.latest_metrics_of_checks(current).into_iter().map(|PluginMetric { name, labels, value }| {
+    let measured = plugins.prune_and_list_metrics(current).into_iter().map(|PluginMetric { name, labels, value }| {
         let labels = labels.into_iter().map(|(label, value)| (label.into(), value)).collect();
         Gauge { name: name.into(), labels, value }
     });
     let mut gauges: Vec<Gauge> = measured.collect();
     for (name, slot) in &*plugins.slots() {
-        let state = slot.state();
+        let state = slot.rollout_state();
         let figures = [
             ("plugin.serving", f64::from(u8::from(slot.active_version().is_some()))),
             ("plugin.swapped", state.swapped as f64),
@@ -262,7 +263,7 @@ mod tests {
 
     #[tokio::test]
     async fn memory_gauges_are_parsed_from_proc_status() {
-        let gauges = process_gauges("Name:\tlictor\nVmRSS:\t    3072 kB\nRssAnon:\t    2048 kB\n");
+        let gauges = memory_and_task_gauges("Name:\tlictor\nVmRSS:\t    3072 kB\nRssAnon:\t    2048 kB\n");
         let values: Vec<(&str, f64)> = gauges.iter().map(|gauge| (&*gauge.name, gauge.value)).collect();
         let expected =
             [("runtime.num_goroutines", 0.0), ("runtime.alloc_bytes", 2_097_152.0), ("runtime.sys_bytes", 3_145_728.0)];

@@ -6,8 +6,8 @@ use agent_core::watch::Topic;
 use agent_http::message::{ApiError, Request, Response};
 
 use super::ServerApi;
-use super::catalog::list::ListSubject;
-use super::catalog::{add_cache_miss_headers, catalog_response, list, listing, required_path_name};
+use super::catalog::list::ListKind;
+use super::catalog::{add_cache_miss_headers, catalog_response, listing, required_name_from_path, serve_list_query};
 use super::read::{ReadOptions, read};
 use super::routes::{Route, ServingLocation, route};
 use super::view::CheckView;
@@ -23,7 +23,7 @@ pub(super) const ROUTES: &[Route] = &[
 /// Lists the checks of a node and its services.
 async fn list_node_checks(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let name = required_path_name(request, "node name")?;
+    let name = required_name_from_path(request, "node name")?;
     let listing = listing::parse(api, request, &options, RecordKind::Checks).await?;
     let found =
         read(api, &options, || vec![Topic::Node(fold_case(name))], |state| listing.node_checks(state, name)).await?;
@@ -34,27 +34,27 @@ async fn list_node_checks(api: &ServerApi, request: &Request) -> Result<Response
 /// Lists the checks of a service's instances.
 async fn list_service_checks(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = ListSubject::ServiceChecks(fold_case(required_path_name(request, "service name")?));
-    list(api, request, &options, RecordKind::Checks, subject).await
+    let subject = ListKind::ServiceChecks(fold_case(required_name_from_path(request, "service name")?));
+    serve_list_query(api, request, &options, RecordKind::Checks, subject).await
 }
 
-/// Lists the checks in a state, which may be `any`.
+/// Lists the checks that have the health status named in the path. The status `any` matches all checks.
 async fn list_checks_in_state(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = ListSubject::ChecksInState(required_path_name(request, "check state")?.to_owned());
-    list(api, request, &options, RecordKind::Checks, subject).await
+    let subject = ListKind::ChecksInState(required_name_from_path(request, "check state")?.to_owned());
+    serve_list_query(api, request, &options, RecordKind::Checks, subject).await
 }
 
 /// Lists a service's instances with the checks that determine their health.
 async fn list_instance_health(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = ListSubject::Health(fold_case(required_path_name(request, "service name")?));
-    Ok(add_cache_miss_headers(request, list(api, request, &options, RecordKind::Health, subject).await?))
+    let subject = ListKind::Health(fold_case(required_name_from_path(request, "service name")?));
+    Ok(add_cache_miss_headers(request, serve_list_query(api, request, &options, RecordKind::Health, subject).await?))
 }
 
 /// Lists a service's mesh-capable instances.
 async fn list_mesh_instance_health(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = ListSubject::MeshHealth(required_path_name(request, "service name")?.to_owned());
-    Ok(add_cache_miss_headers(request, list(api, request, &options, RecordKind::Health, subject).await?))
+    let subject = ListKind::MeshHealth(required_name_from_path(request, "service name")?.to_owned());
+    Ok(add_cache_miss_headers(request, serve_list_query(api, request, &options, RecordKind::Health, subject).await?))
 }

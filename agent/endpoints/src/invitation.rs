@@ -8,13 +8,13 @@ use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
 use agent_compat::duration;
 use agent_core::ca::enrollment::{StoredInvitation, store_invitation_op};
-use agent_core::ca::invitation::{Invitation, Invitee, Membership, SERVERS_MAX, ServerEndpoint};
+use agent_core::ca::invitation::{Invitation, Invitee, InviteeSettings, LISTED_SERVERS_MAX, ServerEndpoint};
 use agent_core::ca::invitation_options::InvitationOptions;
 use agent_core::digest::Digest;
-use agent_core::fleet::invitation::{SiteInvitation, become_hub, cancel};
-use agent_core::level::SAFE_ROLLOUTS;
+use agent_core::fleet::invitation::{SiteInvitation, become_hub_op, cancel_invitation_op};
+use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_core::state::Command;
-use agent_core::state::document::Content;
+use agent_core::state::document::DocumentBody;
 use agent_core::wan::Server;
 use agent_core::wan::pool::Status;
 use agent_http::message::authorize::{Access, Resource};
@@ -27,17 +27,17 @@ use serde_json::{Map, Value};
 
 use super::routes::{Route, ServingLocation, route};
 use super::{AgentIdentity, ServerApi};
-use crate::fleet::site::update;
+use crate::fleet::site::update_documents_with_retry;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/operator/invitation" => create)
-        .needs(Access::Write, Resource::Operator)
+        .with_permission(Access::Write, Resource::Operator)
         .with_serving_location(ServingLocation::Ours),
     route!(GET "/v1/operator/invitations" => list)
-        .needs(Access::Read, Resource::Operator)
+        .with_permission(Access::Read, Resource::Operator)
         .with_serving_location(ServingLocation::Ours),
     route!(DELETE "/v1/operator/invitation/" => cancel_invitation)
-        .needs(Access::Write, Resource::Operator)
+        .with_permission(Access::Write, Resource::Operator)
         .with_serving_location(ServingLocation::Ours),
 ];
 
@@ -56,8 +56,8 @@ fn bad_invitation_request(cause: impl Display) -> ApiError {
     ApiError::bad_request(format!("Bad request: {cause}"))
 }
 
-/// Decodes an invitation request. Returns the `Clients` field separately, because that field cannot be added to
-/// [`InvitationRequest`].
+/// Decodes an invitation request, and returns its `Clients` field separately. Adding that field to the public struct
+/// [`InvitationRequest`] would break the Rust programs that construct it.
 fn decode_request(body: &[u8]) -> serde_json::Result<(InvitationRequest, u32)> {
     let mut fields: Map<String, Value> = if body.is_empty() { Map::new() } else { serde_json::from_slice(body)? };
     let clients = fields.remove("Clients").map(serde_json::from_value).transpose()?;
@@ -79,7 +79,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         // that the site policies grant.
         request.require(Access::Write, Resource::Acl)?;
     }
-    let ttl = invitation_options(&wanted, clients).validate().map_err(bad_invitation_request)?;
+    let ttl = invitation_options(&wanted, clients).validate_and_parse_ttl().map_err(bad_invitation_request)?;
     if is_for_datacenter && api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED_ERROR));
     }
@@ -92,7 +92,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let random = || api.env.random.u64();
     let (id, secret) = (random(), (u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
     let until_ms = api.env.clock.wall_ms().saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-    store(api, &wanted, clients, id, Digest::of(&secret), until_ms).await?;
+    store_invitation(api, &wanted, clients, id, Digest::of(&secret), until_ms).await?;
     let (datacenter, mut addresses) = (api.identity.datacenter.clone(), wanted.addresses);
     if addresses.is_empty() && wanted.site {
         addresses.clone_from(&api.fleet.settings().addresses);
@@ -103,9 +103,9 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         false => roster::server_addresses(&api.gossip.roster(), &datacenter),
     };
     if is_for_datacenter {
-        api.wan.request_port_opening();
+        api.wan.ask_to_open_port();
     }
-    let membership = (!wanted.site).then(|| describe_membership(api, wanted.server, wanted.wan));
+    let membership = (!wanted.site).then(|| settings_for_invitee(api, wanted.server, wanted.wan));
     let invitation =
         Invitation { datacenter, servers, authority, id, secret, is_site: wanted.site, addresses, membership };
     let ttl = duration::format(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));
@@ -118,10 +118,10 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-fn describe_membership(api: &ServerApi, is_for_server: bool, is_for_datacenter: bool) -> Membership {
+fn settings_for_invitee(api: &ServerApi, is_for_server: bool, is_for_datacenter: bool) -> InviteeSettings {
     let acls = &api.access.settings;
-    let denies_by_default = acls.enabled && acls.default == agent_core::acl::Default::Deny;
-    Membership {
+    let denies_by_default = acls.enabled && acls.default == agent_core::acl::DefaultPolicy::Deny;
+    InviteeSettings {
         invitee: match (is_for_datacenter, is_for_server) {
             (true, _) => Invitee::Datacenter,
             (false, true) => Invitee::Server,
@@ -133,7 +133,7 @@ fn describe_membership(api: &ServerApi, is_for_server: bool, is_for_datacenter: 
     }
 }
 
-async fn store(
+async fn store_invitation(
     api: &ServerApi,
     wanted: &InvitationRequest,
     clients: u32,
@@ -144,7 +144,10 @@ async fn store(
     if !wanted.site {
         let (server, site) = (wanted.server, wanted.wan);
         let stored = StoredInvitation { secret, server, site, until_ms, used_by: None, used_for: None };
-        return api.write(Command::Documents(vec![store_invitation_op(id, &Content::new(stored), 0)])).await.map(drop);
+        return api
+            .write(Command::Documents(vec![store_invitation_op(id, &DocumentBody::new(stored), 0)]))
+            .await
+            .map(drop);
     }
     let stored = SiteInvitation {
         secret,
@@ -156,18 +159,21 @@ async fn store(
         approve: wanted.approve,
         clients,
     };
-    stored.check().map_err(bad_invitation_request)?;
+    stored.validate().map_err(bad_invitation_request)?;
     if clients > 0 {
-        // Run the barrier first, because the barrier fails if there is no leader, whereas `try_reach_level` would wait
-        // without a timeout.
+        // Call `barrier` first, so that the request fails if there is no leader. `try_reach_level` would wait for a
+        // leader without a timeout.
         api.server().barrier().await?;
-        let reached = api.levels.try_reach_level(SAFE_ROLLOUTS).await;
+        let reached = api.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL).await;
         reached.map_err(|outdated| {
             bad_invitation_request(format!("older servers cannot admit client agents: {outdated}"))
         })?;
     }
     let key = std::array::from_fn(|_| api.env.random.u64());
-    update(api, |state| Ok(become_hub(state, key).into_iter().chain([stored.clone().create(id)]))).await
+    update_documents_with_retry(api, |state| {
+        Ok(become_hub_op(state, key).into_iter().chain([stored.clone().into_put_op(id)]))
+    })
+    .await
 }
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -197,8 +203,8 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 async fn cancel_invitation(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let unknown = || ApiError::not_found("there is no invitation with this ID: run `lictor invite list`");
-    let id = u64::from_str_radix(request.path_after_pattern(), 16).map_err(|_| unknown())?;
-    update(api, |state| Ok([cancel(state, id).ok_or_else(unknown)?])).await?;
+    let id = u64::from_str_radix(request.path_after_route(), 16).map_err(|_| unknown())?;
+    update_documents_with_retry(api, |state| Ok([cancel_invitation_op(state, id).ok_or_else(unknown)?])).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
@@ -222,7 +228,7 @@ pub(crate) fn wan_endpoints(api: &ServerApi) -> Vec<ServerEndpoint> {
         let siblings = siblings.filter(|sibling| sibling.address.to_string() != *address);
         entrances.extend(siblings.map(|sibling| ServerEndpoint { gossip_port: api.wan.port(), ..sibling }));
     }
-    entrances.truncate(SERVERS_MAX);
+    entrances.truncate(LISTED_SERVERS_MAX);
     entrances
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use agent_cluster::gossip::{decode_key, encode_key};
 use agent_compat::go;
-use agent_gossip::{Key, KeyOperation, KeyReport};
+use agent_gossip::{Key, KeyOperation, KeyOperationReport};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::parse_first_json_value;
 use agent_http::message::{ApiError, Request, Response};
@@ -44,7 +44,7 @@ fn authorize(request: &Request, access: Access, refusal: &str) -> Result<(), Api
 
 async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     authorize(request, Access::Read, "Reading keyring denied by ACLs")?;
-    validate_and_parse_local_only(request)?;
+    parse_local_only_and_relay_factor(request)?;
     let report = api.gossip.run_keyring_operation(KeyOperation::List).await?;
     require_all_members_succeeded(api, &report)?;
     let view = KeyringView {
@@ -83,7 +83,7 @@ async fn change_keyring(
     authorize(request, Access::Write, "Modifying keyring denied due to ACLs")?;
     let body = parse_first_json_value(&request.body)
         .map_err(|reason| ApiError::bad_request(format!("Bad request: Request decode failed: {reason}")))?;
-    if validate_and_parse_local_only(request)? {
+    if parse_local_only_and_relay_factor(request)? {
         let text = "Bad request: Invalid use of local-only: local-only can only be set for list requests";
         return Err(ApiError::bad_request(text));
     }
@@ -97,9 +97,9 @@ async fn change_keyring(
     Ok(Response::empty(StatusCode::OK))
 }
 
-/// Validates `relay-factor` and `local-only`, and returns whether `local-only` is set. Neither parameter has an effect,
-/// because responses need no relays and there is no WAN pool.
-fn validate_and_parse_local_only(request: &Request) -> Result<bool, ApiError> {
+/// Validates `relay-factor` and `local-only`, and returns whether `local-only` is set. Neither parameter has an effect:
+/// members respond without relaying through other members, and only the LAN pool has a keyring.
+fn parse_local_only_and_relay_factor(request: &Request) -> Result<bool, ApiError> {
     if let Some(text) = request.parameter("relay-factor").filter(|text| !text.is_empty()) {
         let invalid = |reason: String| ApiError::bad_request(format!("Bad request: {reason}"));
         let factor = go::atoi(text).map_err(|error| invalid(format!("Error parsing relay factor: {error}")))?;
@@ -117,8 +117,8 @@ fn validate_and_parse_local_only(request: &Request) -> Result<bool, ApiError> {
 }
 
 /// Fails with Consul's error list if any member reported an error or did not respond.
-fn require_all_members_succeeded(api: &Api, report: &KeyReport) -> Result<(), ApiError> {
-    let KeyReport { members, answered, errors, silent, keys: _, primary_keys: _ } = report;
+fn require_all_members_succeeded(api: &Api, report: &KeyOperationReport) -> Result<(), ApiError> {
+    let KeyOperationReport { members, answered, errors, silent, keys: _, primary_keys: _ } = report;
     let datacenter = &api.identity.datacenter;
     let mut reasons = Vec::new();
     if !errors.is_empty() {

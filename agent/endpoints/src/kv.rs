@@ -1,10 +1,10 @@
 //! `/v1/kv`: reads, writes and deletes keys.
 //!
 //! The handlers turn parameters into commands, and encode records in Consul's JSON format without copying the records.
-//! A write request is also rejected if it has an invalid read parameter.
+//! Read parameters are validated in every request, so an invalid one fails even a write.
 //!
 //! Keys are stored as written, including empty segments (`//config/app`). Consul redirects a read of such a key to the
-//! normalized key. For compatibility, a read that finds nothing falls back to the normalized key: see `KeyLookupNames`.
+//! normalized key. For compatibility, a read that finds nothing falls back to the normalized key: see `RequestedKey`.
 
 mod list;
 
@@ -24,7 +24,7 @@ use serde::{Serialize, Serializer};
 
 use self::list::KeyList;
 use super::ServerApi;
-use super::encoded::local_response_cache_key;
+use super::body_cache::cache_key_with_permissions;
 use super::lists;
 use super::read::{ReadOptions, read, read_list};
 use super::routes::{Route, route};
@@ -75,8 +75,8 @@ fn encode(entries: &[impl AsRef<KvEntry>], pretty: bool) -> Vec<u8> {
         let views: Vec<KvView<'_>> = entries.iter().map(|entry| KvView::new(entry.as_ref())).collect();
         return json::encode(&views, pretty);
     }
-    // Estimate the size of an entry. Field names and numbers take about 120 bytes, and base64 encodes every 3 bytes of
-    // the value as 4 bytes.
+    // Estimate the size of an entry. Reserve 160 bytes for the field names and numbers, which typically take about 120.
+    // Base64 encodes every 3 bytes of the value as 4 bytes.
     let room = |entry: &KvEntry| 160 + entry.key.len() + entry.session.len() + entry.value.len() / 3 * 4;
     let mut out = String::with_capacity(2 + entries.iter().map(|entry| room(entry.as_ref())).sum::<usize>());
     let mut separator = '[';
@@ -119,32 +119,36 @@ fn encode_entry(entry: &KvEntry, out: &mut String) {
 }
 
 /// The key or prefix that a read looks up.
-struct KeyLookupNames<'a> {
+struct RequestedKey<'a> {
     /// The name as the client sent it.
     written: &'a str,
     /// The name as Consul normalizes it, if that differs.
     clean: Option<String>,
 }
 
-impl<'a> KeyLookupNames<'a> {
-    /// Builds the original and the normalized name of a key or prefix, and checks that the token may read both.
+impl<'a> RequestedKey<'a> {
+    /// Takes a key or prefix as the client wrote it, and derives its normalized form (`a//b` becomes `a/b`). The token
+    /// must be allowed to read both forms.
     ///
     /// # Errors
     /// 403 if a read is denied.
     fn new(written: &'a str, may_read: impl Fn(&str) -> Result<(), ApiError>) -> Result<Self, ApiError> {
         let clean = path::normalized_key(written);
         [Some(written), clean.as_deref()].into_iter().flatten().try_for_each(may_read)?;
-        Ok(KeyLookupNames { written, clean })
+        Ok(RequestedKey { written, clean })
     }
 
     /// Returns the topics that wake a blocking query.
-    fn topics(&self, topic: fn(String) -> Topic) -> Vec<Topic> {
+    fn topics_to_watch(&self, topic: fn(String) -> Topic) -> Vec<Topic> {
         [Some(self.written), self.clean.as_deref()].into_iter().flatten().map(|name| topic(name.to_owned())).collect()
     }
 
-    /// Looks up the original name, and then the normalized name if the first lookup finds nothing. The index never
-    /// decreases, because a change under either name has a higher index than all earlier changes.
-    fn look_up<'s, T>(
+    /// Looks up the key as the client wrote it, such as `a//b`. If that finds nothing, looks up the normalized key,
+    /// `a/b`.
+    ///
+    /// If both lookups run, the result has the higher of their indexes. Otherwise the index could decrease between
+    /// calls.
+    fn look_up_exact_or_normalized<'s, T>(
         &'s self,
         ask: impl Fn(&'s str) -> QueryResult<T>,
         is_empty: impl Fn(&T) -> bool,
@@ -170,28 +174,29 @@ async fn get(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     if request.has_parameter("recurse") {
         return Box::pin(list_entries_under_prefix(api, request, &options)).await;
     }
-    // Do not raise the index after a permission change: a single key is not filtered by ACLs, and clients use its index
-    // for check-and-set.
+    // A change to the token's permissions normally raises the response's index, because it can change a filtered
+    // result. Turn that off here. A single key is never filtered, and clients need its real index for check-and-set.
     let options = ReadOptions { index_min: 0, ..options };
-    let names = KeyLookupNames::new(required_key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
+    let names = RequestedKey::new(required_key(request)?, |key| request.require(Access::Read, Resource::Key(key)))?;
     let (is_raw, pretty) = (request.has_parameter("raw"), api.limits.pretty || request.has_parameter("pretty"));
     let ask = |state: &State| {
-        let QueryResult { index, value } = names.look_up(|key| state.kv_get_ref(key), Option::is_none);
+        let QueryResult { index, value } =
+            names.look_up_exact_or_normalized(|key| state.kv_get_ref(key), Option::is_none);
         let body = |entry: &Arc<KvEntry>| {
             if is_raw { entry.value.to_vec() } else { encode(std::slice::from_ref(entry), pretty) }
         };
         QueryResult { index, value: value.map(body) }
     };
-    let mut found = read(api, &options, || names.topics(Topic::KvKey), ask).await?;
+    let mut found = read(api, &options, || names.topics_to_watch(Topic::KvKey), ask).await?;
     Ok(match found.value.take() {
         None => found.not_found(),
-        Some(body) if is_raw => found.with_headers(raw_value_response(body)),
-        Some(body) => found.with_headers(Response::encoded_json(body)),
+        Some(body) if is_raw => found.add_read_headers(raw_value_response(body)),
+        Some(body) => found.add_read_headers(Response::from_encoded_json(body)),
     })
 }
 
-/// Checks the `list` permission if the key list policy is enabled. Either way, lists omit keys that the token cannot
-/// read.
+/// Checks the `list` permission if the key list policy is enabled. Regardless of that setting, lists omit keys that the
+/// token cannot read.
 fn require_list_permission(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
     match api.access.settings.key_list_policy {
         true => request.require(Access::List, Resource::KeyPrefix(prefix)),
@@ -202,20 +207,25 @@ fn require_list_permission(api: &ServerApi, request: &Request, prefix: &str) -> 
 /// The body that [`list_changes_since_index`] returns when nothing changed.
 pub(super) const NO_CHANGES_BODY: &[u8] = br#"{"Reset":false,"Deleted":[],"Changed":[]}"#;
 
-/// Returns the keys under a prefix that were changed or deleted since an index. Event streams use this query. If the
-/// response sets `Reset`, it lists all keys. The response carries the index of the whole state, so that a subscriber to
-/// an idle prefix does not fall behind. The body is encoded once and shared.
+/// Returns the keys under a prefix that were changed or deleted after the index `since`. If the changes cannot be
+/// determined, the response sets `Reset` and lists all keys.
+///
+/// Event streams use this query. The body is cached, so it is encoded only once for all of them.
+///
+/// The subscriber sends the response's index back as `since`, and changes can be computed only from a fairly recent
+/// index. The response therefore has the index of the whole state. The prefix's own index would not work, because it
+/// grows too old if the prefix is idle.
 async fn list_changes_since_index(
     api: &ServerApi,
     request: &Request,
     options: &ReadOptions,
     since: u64,
 ) -> Result<Response, ApiError> {
-    let prefix = request.path_after_pattern();
+    let prefix = request.path_after_route();
     require_list_permission(api, request, prefix)?;
     // A permission change forces a reset, because unchanged keys may have become readable or hidden.
     let permissions_changed = since < options.index_min;
-    let key = format!("{permissions_changed}{}", local_response_cache_key(request));
+    let key = format!("{permissions_changed}{}", cache_key_with_permissions(request));
     let encode = |state: &State| {
         let found = state.kv_changes_since(prefix, since);
         let is_reset = found.is_none() || permissions_changed;
@@ -235,13 +245,13 @@ async fn list_changes_since_index(
     };
     let ask = |state: &State| {
         let body = api.encoded.get_or_encode(&key, state.index, &request.authorizer, || encode(state));
-        // Return index 0 if nothing changed under the prefix, so that the query keeps blocking even if the state index
-        // has advanced.
+        // `read` keeps blocking until the result's index is higher than the client's. So report index 0 while nothing
+        // under the prefix has changed. The real index, which the response needs, is returned as a part of `value`.
         QueryResult { index: if body == NO_CHANGES_BODY { 0 } else { state.index }, value: (state.index, body) }
     };
     let mut found = read(api, options, || vec![Topic::KvPrefix(prefix.to_owned())], ask).await?;
     found.index = found.value.0.max(1);
-    Ok(found.with_headers(Response::encoded_json(found.value.1.clone())))
+    Ok(found.add_read_headers(Response::from_encoded_json(found.value.1.clone())))
 }
 
 async fn list_entries_under_prefix(
@@ -252,11 +262,10 @@ async fn list_entries_under_prefix(
     if let Some(since) = parse_uint_parameter(request, "since")? {
         return Box::pin(list_changes_since_index(api, request, options, since)).await;
     }
-    let names =
-        KeyLookupNames::new(request.path_after_pattern(), |prefix| require_list_permission(api, request, prefix))?;
+    let names = RequestedKey::new(request.path_after_route(), |prefix| require_list_permission(api, request, prefix))?;
     let list = KeyList { names: &names, separator: None, authorizer: &request.authorizer };
-    let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
-    Ok(if lists::is_empty(&found.value) { found.not_found() } else { found.into_response() })
+    let found = read_list(api, request, options, || names.topics_to_watch(Topic::KvPrefix), &list).await?;
+    Ok(if lists::is_empty_json_collection(&found.value) { found.not_found() } else { found.into_response() })
 }
 
 async fn list_keys_under_prefix(
@@ -264,13 +273,12 @@ async fn list_keys_under_prefix(
     request: &Request,
     options: &ReadOptions,
 ) -> Result<Response, ApiError> {
-    let names =
-        KeyLookupNames::new(request.path_after_pattern(), |prefix| require_list_permission(api, request, prefix))?;
+    let names = RequestedKey::new(request.path_after_route(), |prefix| require_list_permission(api, request, prefix))?;
     let separator = Some(request.parameter("separator").unwrap_or_default());
     let list = KeyList { names: &names, separator, authorizer: &request.authorizer };
-    let found = read_list(api, request, options, || names.topics(Topic::KvPrefix), &list).await?;
+    let found = read_list(api, request, options, || names.topics_to_watch(Topic::KvPrefix), &list).await?;
     // An empty list is a 404, except for the empty prefix, because the root of the KV store always exists.
-    let is_missing = lists::is_empty(&found.value) && !names.written.is_empty();
+    let is_missing = lists::is_empty_json_collection(&found.value) && !names.written.is_empty();
     Ok(if is_missing { found.not_found() } else { found.into_response() })
 }
 
@@ -304,7 +312,7 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ReadOptions::parse(api, request)?;
     reject_conflicting_parameters(request, &["recurse", "cas"])?;
-    let path = request.path_after_pattern();
+    let path = request.path_after_route();
     let op = if request.has_parameter("recurse") {
         KvOp::DeleteTree { prefix: path.to_owned() }
     } else {
@@ -319,7 +327,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 /// Proposes the operation, and responds with whether it took effect.
 async fn apply(api: &ServerApi, request: &Request, op: KvOp) -> Result<Response, ApiError> {
-    let happened = match api.write_as(request, Command::Kv(op)).await?.reply {
+    let happened = match api.authorize_and_write(request, Command::Kv(op)).await?.reply {
         Reply::Bool(happened) => happened,
         Reply::Done | Reply::Txn(_) | Reply::TxnRefused(_) | Reply::Refused(_) => true,
     };
@@ -327,7 +335,7 @@ async fn apply(api: &ServerApi, request: &Request, op: KvOp) -> Result<Response,
 }
 
 fn required_key(request: &Request) -> Result<&str, ApiError> {
-    match request.path_after_pattern() {
+    match request.path_after_route() {
         "" => Err(ApiError::bad_request("Missing key name")),
         key => Ok(key),
     }
@@ -351,7 +359,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fast_encoder_matches_serde() {
+    fn the_custom_kv_encoder_produces_the_same_json_as_serde() {
         let plain = Arc::new(KvEntry { key: "a/b".to_owned(), value: Arc::from(&b"v"[..]), ..KvEntry::default() });
         let locked = Arc::new(KvEntry {
             key: "<\"&\u{2028}\\\u{1}ü>".to_owned(),

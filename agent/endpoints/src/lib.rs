@@ -1,8 +1,8 @@
 //! The Consul-compatible HTTP API.
 //!
 //! [`routes`] is the table of endpoints, [`server`] reads requests from sockets, and [`read`] implements consistency
-//! modes and blocking queries. Each endpoint family has one file or directory. [`handle`] serves a request without a
-//! socket.
+//! modes and blocking queries. Each endpoint family has one file or directory. [`respond_by_value`] serves a
+//! request without a socket.
 //!
 //! # The path of a request
 //!
@@ -20,7 +20,7 @@
 //! # Callers inside the agent
 //!
 //! Templates, watches and plugins can also run as CLI commands, so they use the API client. Inside the agent, that
-//! client sends its requests through [`own_api`]. Sidecar proxies use the typed [`mesh::AgentSource`].
+//! client sends its requests through [`in_process_api`]. Sidecar proxies use the typed [`mesh::AgentProxySource`].
 //! [`agent_requests`] serves the RPCs of other agents.
 
 pub mod acl;
@@ -31,17 +31,17 @@ pub mod agent_requests;
 mod api;
 mod audit;
 mod autopilot;
-mod by_server;
+mod body_cache;
 pub mod catalog;
 mod coordinate;
-mod encoded;
 mod enrollment;
 mod event;
 pub mod fleet;
+mod forwarding;
 pub mod gauges;
 mod health;
-mod identify;
-mod import_id;
+mod imported_id;
+pub mod in_process_api;
 mod invitation;
 mod keyring;
 pub mod kv;
@@ -51,21 +51,21 @@ pub mod lists;
 pub mod mesh;
 mod notify;
 mod operator;
-pub mod own_api;
 pub mod plugin;
 mod query;
 pub mod read;
+#[cfg(test)]
+mod recorded_consul_tests;
 pub mod routes;
 pub mod server;
 mod session;
 pub mod snapshot;
 mod status;
-#[cfg(test)]
-mod story_tests;
 mod stream;
 #[cfg(test)]
 mod stream_tests;
 mod subscription;
+mod token_resolution;
 pub mod txn;
 mod ui;
 mod usage;
@@ -88,41 +88,41 @@ use hyper::header::HeaderValue;
 pub use agent::process::collect_current_gauges;
 pub use api::{AgentApi, AgentIdentity, Api, ClientApi, ReloadableSettings, ServerApi};
 pub use audit::AuditLog;
-pub use encoded::{BodyCache, forwarded_cache_key as question_of};
-pub use fleet::site::diagnostics::Diagnostics;
+pub use body_cache::{BodyCache, cache_key_with_token as question_of};
+pub use fleet::site::diagnostics::DiagnosticsState;
 pub use fleet::site::diagnostics::node::run as answer_diagnostic_queries;
 pub use fleet::site::node_status::run as report_node_status;
 pub use fleet::site::node_values::run as report_node_values;
-pub use limits::{Limits, MeshSwitches};
+pub use limits::{ApiLimits, MeshSettings};
 pub use lists::ListCache;
-pub use stream::shared::PendingEvents;
+pub use stream::shared::InFlightFetches;
 pub use subscription::Subscriptions;
 pub use ui::Ui;
 pub use ui::sessions::Sessions;
 
 /// Answers one request.
-pub async fn handle(api: &Api, mut request: Request) -> Response {
+pub async fn respond_by_value(api: &Api, mut request: Request) -> Response {
     respond(api, &mut request).await
 }
 
 /// Serves a request. Borrowing the request keeps the future of a blocking query small.
 pub async fn respond(api: &Api, request: &mut Request) -> Response {
-    let Some(id) = RequestId::generate() else { return dispatch_and_finalize(api, request).await };
-    let mut response = id.scope(dispatch_and_finalize(api, request)).await;
+    let Some(id) = RequestId::generate() else { return dispatch_and_add_headers(api, request).await };
+    let mut response = id.scope(dispatch_and_add_headers(api, request)).await;
     response.set_header("x-lictor-request-id", &id.to_string());
     response
 }
 
 /// Adds this client agent's settings to a request, so that a server can answer on the agent's behalf.
-pub(crate) fn prepare_for_server<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
+pub(crate) fn attach_default_intention_policy<'a>(api: &ClientApi, request: &'a mut Request) -> &'a Request {
     mesh::settings::add_default_deny_parameter(api, request);
     request
 }
 
-async fn dispatch_and_finalize(api: &Api, request: &mut Request) -> Response {
+async fn dispatch_and_add_headers(api: &Api, request: &mut Request) -> Response {
     let started = tokio::time::Instant::now();
     let (mut response, route) = routes::dispatch(api, request).await;
-    ui::scope::remove_token_secret_for_session(request, &mut response);
+    ui::scope::hide_token_secret_from_ui_session(request, &mut response);
     let default_policy = HeaderValue::from_static(acl::default_policy(api));
     response.headers.insert(&names::DEFAULT_ACL_POLICY, default_policy);
     for (name, value) in &api.limits.response_headers {
@@ -134,12 +134,13 @@ async fn dispatch_and_finalize(api: &Api, request: &mut Request) -> Response {
     response
 }
 
-/// Serves a request that another agent has admitted and forwarded.
+/// Serves a request that another agent has forwarded. That agent has already applied its own restrictions, such as rate
+/// limits.
 ///
 /// Thousands of queries may block here. To keep their futures small, each branch below returns a separate boxed future.
-pub fn respond_to_agent(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<'static, Response> {
+pub fn respond_to_forwarded_request(api: Arc<ServerApi>, mut request: Request) -> BoxFuture<'static, Response> {
     if let Err(error) = api.shedding.admit(&request) {
-        return Box::pin(std::future::ready(error.response_closing_connection()));
+        return Box::pin(std::future::ready(error.response_with_connection_close()));
     }
     api.shedding.record_received_bytes(request.body.len() as u64);
     if fleet::site::pass_through::is_from_hub(&request) {

@@ -13,9 +13,9 @@ use super::Ui;
 
 /// Settings that restrict the mesh and peering.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MeshSwitches {
+pub struct MeshSettings {
     /// The decision when no intention matches; `None` uses the default ACL policy.
-    pub default_intention_policy: Option<acl::Default>,
+    pub default_intention_policy: Option<acl::DefaultPolicy>,
     /// Whether `peering.enabled` is set to false.
     pub peering_disabled: bool,
     /// Whether `connect.enabled` is set to false, which also disables an existing CA.
@@ -24,7 +24,7 @@ pub struct MeshSwitches {
 
 /// The configured limits and options.
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub struct ApiLimits {
     /// The maximum size of a KV value, in bytes.
     pub kv_value_bytes_max: usize,
     /// The maximum size of a transaction body, in bytes.
@@ -56,14 +56,14 @@ pub struct Limits {
     /// The web UI; `None` if it is disabled.
     pub ui: Option<Ui>,
     /// Settings that restrict the mesh and peering.
-    pub mesh: MeshSwitches,
+    pub mesh: MeshSettings,
     /// The request rate limiter, shared by all code that handles rate-limited requests.
     pub rates: Arc<RateLimiter>,
 }
 
-impl Default for Limits {
+impl Default for ApiLimits {
     fn default() -> Self {
-        Limits {
+        ApiLimits {
             kv_value_bytes_max: agent_core::state::kv::VALUE_BYTES_MAX,
             txn_bytes_max: agent_core::state::kv::VALUE_BYTES_MAX,
             buffer_bytes_max: 16 << 10,
@@ -79,7 +79,7 @@ impl Default for Limits {
             plugin_trust: Vec::new(),
             memory_bytes_max: 0,
             ui: None,
-            mesh: MeshSwitches::default(),
+            mesh: MeshSettings::default(),
             rates: Arc::default(),
         }
     }

@@ -2,7 +2,7 @@
 
 use agent_cluster::notify::Notifiers;
 use agent_core::alert::queue::{OpenAlert, Queue};
-use agent_core::alert::status::TestResult;
+use agent_core::alert::status::TestMessageResult;
 use agent_core::plugin::notification::Notification;
 use agent_core::state::State;
 use agent_http::message::authorize::{Access, Resource};
@@ -16,9 +16,9 @@ use super::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/notify/status" => show_notifier_status)
-        .needs(Access::Read, Resource::Operator)
+        .with_permission(Access::Read, Resource::Operator)
         .with_serving_location(ServingLocation::Leader),
-    route!(PUT "/v1/notify/test" => send_test_notification).needs(Access::Write, Resource::Operator),
+    route!(PUT "/v1/notify/test" => send_test_notification).with_permission(Access::Write, Resource::Operator),
 ];
 
 async fn show_notifier_status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -50,7 +50,7 @@ async fn send_test_notification(api: &ServerApi, request: &Request) -> Result<Re
     let names = declared.keys().filter(|name| wanted.is_none_or(|wanted| wanted == name.as_str()));
     let results = join_all(names.map(|name| async move {
         let error = api.notifiers.send(name, sample).await.err().map(|error| error.to_string());
-        TestResult { name: name.clone(), server: server.clone(), error }
+        TestMessageResult { name: name.clone(), server: server.clone(), error }
     }));
     Ok(Response::json(request, api.limits.pretty, &results.await))
 }

@@ -10,9 +10,11 @@ use super::ServerApi;
 use super::routes::{Route, route};
 
 pub(super) const ROUTES: &[Route] = &[
-    route!(GET "/v1/operator/raft/configuration" => raft_configuration).needs(Access::Read, Resource::Operator),
-    route!(DELETE "/v1/operator/raft/peer" => raft_remove_peer).needs(Access::Write, Resource::Operator),
-    route!(POST "/v1/operator/raft/transfer-leader" => transfer_leader).needs(Access::Write, Resource::Operator),
+    route!(GET "/v1/operator/raft/configuration" => raft_configuration)
+        .with_permission(Access::Read, Resource::Operator),
+    route!(DELETE "/v1/operator/raft/peer" => raft_remove_peer).with_permission(Access::Write, Resource::Operator),
+    route!(POST "/v1/operator/raft/transfer-leader" => transfer_leader)
+        .with_permission(Access::Write, Resource::Operator),
 ];
 
 /// The Consul Raft protocol version that these responses imitate.
@@ -98,5 +100,5 @@ struct TransferLeaderResponse {
 }
 
 async fn change_raft_configuration(api: &ServerApi, change: &Change) -> Result<(), ApiError> {
-    api.consensus.change(change).await.map_err(ApiError::internal)
+    api.consensus.change_membership(change).await.map_err(ApiError::internal)
 }

@@ -29,14 +29,15 @@ use tokio::time::{Instant, timeout_at};
 use super::lists::ListQuery;
 use super::{AgentApi, ServerApi};
 
-/// The delay before answering a query whose index predates a data loss. A client that never lowers its index is thus
-/// limited to one request per second.
-pub(super) const INDEX_RESET_RESPONSE_DELAY: Duration = Duration::from_secs(1);
+/// The delay before answering a blocking query whose `?index` dates from before the servers lost data. A client that
+/// keeps sending that index is thus limited to one request per second.
+pub(super) const INDEX_RESET_DELAY: Duration = Duration::from_secs(1);
 
 /// How often a query is rechecked while the client's index is greater than this server's latest index.
 const FUTURE_INDEX_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The interval at which a view's blocking query checks that this server still has a leader.
+/// How often a blocking query checks that this server still has a leader. This applies only to the queries that other
+/// agents send to keep their cached views current.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a stale read waits for a restarted server to recover the state that it had before the restart.
@@ -60,8 +61,8 @@ pub struct ReadOptions {
     pub consistency: Consistency,
     /// The index that the result must exceed; zero for a non-blocking read.
     pub index: Index,
-    /// The minimum index of the result. This is the index of the last change to the token's permissions, because
-    /// filtered results depend on those permissions.
+    /// The lowest index that the response may have: the index of the last change to the token's permissions. Such a
+    /// change can alter a filtered result, even if the data is unchanged.
     pub index_min: Index,
     /// How long to wait, jitter included.
     pub wait: Duration,
@@ -107,7 +108,7 @@ impl ReadOptions {
         let pairs = request.parameters("node-meta").map(|pair| pair.split_once(':').unwrap_or((pair, "")));
         let node_meta = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let filter = request.parameter("filter").unwrap_or_default().to_owned();
-        let index_min = request.authorizer.resolved_permissions().map_or(0, |token| token.modify_index);
+        let index_min = request.authorizer.resolved_token().map_or(0, |token| token.modify_index);
         let needs_leader =
             index > 0 && consistency != Consistency::Stale && request.has_parameter(NEEDS_LEADER_PARAMETER);
         Ok(ReadOptions { consistency, index, index_min, wait, node_meta, filter, needs_leader })
@@ -178,7 +179,7 @@ pub async fn read<T>(
     topics: impl FnOnce() -> Vec<Topic>,
     ask: impl Fn(&State) -> QueryResult<T>,
 ) -> Result<ReadResult<T>, ApiError> {
-    api.metrics.count_read();
+    api.metrics.count_read_request();
     let answer = match options.index {
         0 => {
             barrier(api, options.consistency).await?;
@@ -193,7 +194,7 @@ pub async fn read<T>(
         Consistency::Stale => {
             u64::try_from(api.consensus.last_contact().unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
         }
-        // Report zero, because the leader has just confirmed this read.
+        // The time since the last contact with the leader is 0 ms, because the leader has just confirmed this read.
         Consistency::Default | Consistency::Consistent => 0,
     };
     Ok(ReadResult {
@@ -216,18 +217,18 @@ pub async fn read_list(
     topics: impl FnOnce() -> Vec<Topic>,
     query: &dyn ListQuery,
 ) -> Result<ReadResult<Bytes>, ApiError> {
-    let found = wait_for_result_index(api, options, topics, |state| query.index(state)).await?;
+    let found = wait_for_query_index(api, options, topics, |state| query.index(state)).await?;
     let pretty = api.limits.pretty || request.has_parameter("pretty");
-    let body = api.lists.body(request, query, pretty, found.value, &|| api.store.snapshot()).await;
+    let body = api.lists.get_or_encode(request, query, pretty, found.value, &|| api.store.snapshot()).await;
     Ok(found.with_result(body))
 }
 
-/// Waits for an index as [`read`] does, and returns that index as the value. The caller builds the actual result
-/// afterward.
+/// Blocks as [`read`] does, but computes only an index and no data. The returned `value` is that index. The caller
+/// builds the data afterward.
 ///
 /// # Errors
 /// The same as for [`read`].
-pub fn wait_for_result_index<'a>(
+pub fn wait_for_query_index<'a>(
     api: &'a ServerApi,
     options: &'a ReadOptions,
     topics: impl FnOnce() -> Vec<Topic>,
@@ -259,10 +260,11 @@ fn wait_for_newer_index<'a, T>(
                 return Ok(answer);
             }
             // Boxed, because this check is rare.
-            if is_client_index_ahead(api, options) && Box::pin(index_predates_data_loss(api, options, deadline)).await {
+            if is_client_ahead_of_server(api, options) && Box::pin(have_servers_lost_data(api, options, deadline)).await
+            {
                 return Ok(api.store.read(&ask));
             }
-            let look_again = if is_client_index_ahead(api, options) {
+            let look_again = if is_client_ahead_of_server(api, options) {
                 deadline.min(Instant::now() + FUTURE_INDEX_RECHECK_INTERVAL)
             } else {
                 deadline
@@ -288,19 +290,23 @@ pub(crate) async fn wait_for_leader_loss(api: &ServerApi) {
 }
 
 /// Whether the client's index is greater than this server's latest index.
-fn is_client_index_ahead(api: &ServerApi, options: &ReadOptions) -> bool {
+fn is_client_ahead_of_server(api: &ServerApi, options: &ReadOptions) -> bool {
     options.index > api.store.read(|state| state.index)
 }
 
-/// Whether the client received its index before the servers lost data. Called when that index is greater than this
-/// server's latest index. Sleeps briefly before returning true.
-async fn index_predates_data_loss(api: &ServerApi, options: &ReadOptions, deadline: Instant) -> bool {
-    if !has_caught_up(api, options.consistency, deadline).await || !is_client_index_ahead(api, options) {
+/// Whether the servers have lost data that the client has already seen.
+///
+/// Call this when the client's index is greater than this server's latest index. The server may just be lagging, so it
+/// first catches up with the leader. If the client is still ahead after that, data was lost. The function sleeps
+/// briefly before it returns true, to limit the client's request rate.
+async fn have_servers_lost_data(api: &ServerApi, options: &ReadOptions, deadline: Instant) -> bool {
+    if !has_caught_up(api, options.consistency, deadline).await || !is_client_ahead_of_server(api, options) {
         return false;
     }
-    tokio::time::sleep_until(deadline.min(Instant::now() + INDEX_RESET_RESPONSE_DELAY)).await;
-    // Check again, because a server that has just started may have been replaying its log.
-    is_client_index_ahead(api, options)
+    tokio::time::sleep_until(deadline.min(Instant::now() + INDEX_RESET_DELAY)).await;
+    // Compare the indexes again. This server may have applied more entries during the delay above, for example if it
+    // was replaying its log after a start.
+    is_client_ahead_of_server(api, options)
 }
 
 /// Whether this server has applied every change that a client may have seen. The caller must first run a [`barrier`]
@@ -321,7 +327,9 @@ async fn has_caught_up(api: &ServerApi, consistency: Consistency, deadline: Inst
 /// 500 `No cluster leader` if the read needs a leader and there is none.
 pub async fn barrier(api: &ServerApi, consistency: Consistency) -> Result<(), ApiError> {
     let mode = match consistency {
-        Consistency::Stale if !api.store.is_ready() => return Box::pin(catch_up(api)).await,
+        Consistency::Stale if !api.store.is_ready_for_stale_reads() => {
+            return Box::pin(catch_up_with_leader(api)).await;
+        }
         Consistency::Stale => return Ok(()),
         Consistency::Default => ReadMode::Lease,
         Consistency::Consistent => ReadMode::Quorum,
@@ -334,7 +342,7 @@ pub async fn barrier(api: &ServerApi, consistency: Consistency) -> Result<(), Ap
     Ok(())
 }
 
-async fn catch_up(api: &ServerApi) -> Result<(), ApiError> {
+async fn catch_up_with_leader(api: &ServerApi) -> Result<(), ApiError> {
     let result = timeout_at(Instant::now() + CATCH_UP_TIMEOUT, api.consensus.barrier(ReadMode::Lease)).await;
     result.unwrap_or(Err(ReadError::NoLeader)).map_err(ApiError::internal)
 }
@@ -343,12 +351,12 @@ impl ReadResult<Bytes> {
     /// Builds a response from the encoded JSON, with the read headers.
     pub fn into_response(mut self) -> Response {
         let body = std::mem::take(&mut self.value);
-        self.with_headers(Response::encoded_json(body))
+        self.add_read_headers(Response::from_encoded_json(body))
     }
 
     /// Builds a response as [`ReadResult::into_response`] does, and adds the consistency header of the catalog and
     /// health endpoints.
-    pub fn into_catalog_response(self) -> Response {
+    pub fn into_response_with_consistency(self) -> Response {
         let consistency = self.effective_consistency();
         let mut response = self.into_response();
         response.set_static_header(&names::CONSISTENCY, consistency);
@@ -363,7 +371,8 @@ impl<T> ReadResult<T> {
         ReadResult { value: change(value), index, known_leader, last_contact_ms, consistency }
     }
 
-    /// Replaces the value with a result from the same or a later state.
+    /// Replaces the value with one that was computed later, and keeps the higher of the two indexes. The new value must
+    /// not come from an older `State` than the current value did.
     pub fn with_result<U>(self, QueryResult { index, value }: QueryResult<U>) -> ReadResult<U> {
         ReadResult { index: index.max(self.index), ..self.map(|_| value) }
     }
@@ -379,17 +388,17 @@ impl<T> ReadResult<T> {
 
     /// Builds a JSON response from `view`, with the read headers.
     pub fn json<V: Serialize + ?Sized>(&self, api: &AgentApi, request: &Request, view: &V) -> Response {
-        self.with_headers(Response::json(request, api.limits.pretty, view))
+        self.add_read_headers(Response::json(request, api.limits.pretty, view))
     }
 
     /// Builds an empty 404 response. It includes the read headers, because clients also use the index of a 404 for
     /// blocking queries.
     pub fn not_found(&self) -> Response {
-        self.with_headers(Response::empty(StatusCode::NOT_FOUND))
+        self.add_read_headers(Response::empty(StatusCode::NOT_FOUND))
     }
 
     /// Adds the read headers: index, known leader and last contact.
-    pub fn with_headers(&self, mut response: Response) -> Response {
+    pub fn add_read_headers(&self, mut response: Response) -> Response {
         let known_leader = if self.known_leader { "true" } else { "false" };
         response.set_static_header(&names::INDEX, self.index.into());
         response.set_static_header(&names::KNOWN_LEADER, HeaderValue::from_static(known_leader));

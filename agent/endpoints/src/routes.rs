@@ -1,13 +1,13 @@
 //! The route table and request dispatch.
 //!
 //! As in Go's router, a pattern that ends in `/` matches every path below it, and the remainder is
-//! [`Request::path_after_pattern`]. The pattern `/` matches only itself. The longest pattern wins. An unsupported
+//! [`Request::path_after_route`]. The pattern `/` matches only itself. The longest pattern wins. An unsupported
 //! method returns 405 with `Allow`, and `OPTIONS` lists the methods.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use agent_cluster::acl::TokenUse;
+use agent_cluster::acl::TokenPurpose;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response, path};
@@ -15,9 +15,9 @@ use agent_runtime::env::BoxFuture;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 
-use super::identify::{self, resolve_token_for_local_request, resolve_token_on_server};
 use super::read::{ReadOptions, check_namespace};
 use super::subscription::{self, ForwardTarget};
+use super::token_resolution::{self, resolve_token_for_local_request, resolve_token_on_server};
 use super::{
     AgentApi, Api, ServerApi, acl, agent, autopilot, catalog, coordinate, event, health, invitation, keyring, kv,
     notify, operator, plugin, query, session, snapshot, status, txn, ui, wan, wan_addresses,
@@ -32,7 +32,7 @@ pub enum Handler {
     /// Runs on the agent that receives the request.
     Here(LocalHandler),
     /// Runs on any member of the datacenter's gossip pool.
-    Member(MemberHandler),
+    Member(AnyAgentHandler),
     /// Runs on a server, because it needs the replicated state. Client agents forward the request.
     Server(ServerHandler),
 }
@@ -40,8 +40,8 @@ pub enum Handler {
 /// Handles a request about the agent itself.
 pub type LocalHandler = for<'a> fn(&'a Api, &'a Request) -> HandlerFuture<'a>;
 
-/// Handles a request with the context that every agent has.
-pub type MemberHandler = for<'a> fn(&'a AgentApi, &'a Request) -> HandlerFuture<'a>;
+/// Handles a request that any member of the gossip pool can answer, whether it is a server or a client agent.
+pub type AnyAgentHandler = for<'a> fn(&'a AgentApi, &'a Request) -> HandlerFuture<'a>;
 
 /// Handles a request that needs the replicated state.
 pub type ServerHandler = for<'a> fn(&'a ServerApi, &'a Request) -> HandlerFuture<'a>;
@@ -74,7 +74,7 @@ pub enum RoutePermission {
     CheckedByHandler,
     /// A permission that is the same for every request.
     Fixed(Access, Resource<'static>),
-    /// The `agent` permission for the responding agent.
+    /// The ACL `agent` permission, for the node name of the agent that handles the request.
     OwnAgent(Access),
 }
 
@@ -89,10 +89,11 @@ pub enum ServingLocation {
     Datacenter,
     /// On the leader of the datacenter that `?dc=` names.
     Leader,
-    /// In the datacenter that `?dc=` names, or in the primary datacenter if the record is replicated from there.
+    /// In the primary datacenter, if the affected record is replicated from there. Otherwise in the datacenter that
+    /// `?dc=` names.
     Primary,
-    /// In the datacenter that `?dc=` names, or by the peer that `?peer=` names. Peers may also call the route to query
-    /// the services that are exported to them.
+    /// At the cluster peer that `?peer=` names. Without `?peer=`, the request is served in the datacenter that `?dc=`
+    /// names. Peers may also call the route to query the services that are exported to them.
     Peers,
 }
 
@@ -114,13 +115,13 @@ pub struct Route {
 
 impl Route {
     /// Makes the route require `access` to `resource`.
-    pub const fn needs(mut self, access: Access, resource: Resource<'static>) -> Route {
+    pub const fn with_permission(mut self, access: Access, resource: Resource<'static>) -> Route {
         self.right = RoutePermission::Fixed(access, resource);
         self
     }
 
     /// Requires the `agent` permission for the responding agent.
-    pub(crate) const fn needs_agent_permission(mut self, access: Access) -> Route {
+    pub(crate) const fn with_agent_permission(mut self, access: Access) -> Route {
         self.right = RoutePermission::OwnAgent(access);
         self
     }
@@ -138,8 +139,18 @@ impl Route {
     }
 }
 
-/// Builds a [`Route`] from a method, a pattern and an `async fn(&ServerApi, &Request) -> Result<Response, ApiError>`.
-/// With `here`, the handler takes `&Api` and runs on the receiving agent. With `member`, it takes `&AgentApi`.
+/// Builds a [`Route`] from a method, a pattern and an async handler function.
+///
+/// There are three forms:
+///
+/// ```text
+/// route!(GET "/path" => handler)         runs on a server; the handler takes &ServerApi
+/// route!(here GET "/path" => handler)    runs on the receiving agent; the handler takes &Api
+/// route!(member GET "/path" => handler)  runs on any gossip member; the handler takes &AgentApi
+/// ```
+///
+/// The first form accepts a `BodyLimit` variant after the handler. Every handler also takes `&Request`, and returns
+/// `Result<Response, ApiError>`.
 macro_rules! route {
     (here $method:ident $pattern:literal => $handler:path) => {
         route!(@ Here Here $method $pattern => $handler, Other)
@@ -175,7 +186,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     agent::doctor::ROUTES,
     agent::health::ROUTES,
     agent::measurements::ROUTES,
-    agent::pool::ROUTES,
+    agent::gossip_pool::ROUTES,
     agent::plugin::ROUTES,
     agent::template::ROUTES,
     agent::process::ROUTES,
@@ -228,32 +239,33 @@ struct Endpoint {
     routes: Vec<&'static Route>,
 }
 
-/// The metric names for requests that match no endpoint. In `route_metric_names`, these names come before the route
-/// patterns.
-const UNROUTED_METRIC_NAMES: [&str; 4] = ["blocked", "redirect", "unknown", "ui"];
-const BLOCKED_METRIC_INDEX: usize = 0;
+/// The metric names for requests that match no endpoint. The list that `route_metric_names` returns starts with these
+/// names, followed by the route patterns.
+const UNROUTED_REQUEST_METRIC_NAMES: [&str; 4] = ["blocked", "redirect", "unknown", "ui"];
+const BLOCKED_REQUEST_METRIC_INDEX: usize = 0;
 const REDIRECT_METRIC_INDEX: usize = 1;
-const UNKNOWN_METRIC_INDEX: usize = 2;
+const NOT_FOUND_METRIC_INDEX: usize = 2;
 const UI_METRIC_INDEX: usize = 3;
 
 struct RouteTable {
     names: Vec<&'static str>,
     exact: BTreeMap<&'static str, Endpoint>,
-    /// The endpoints with prefix patterns: [`BUSIEST_PREFIXES`] first, then the rest from longest to shortest.
+    /// The endpoints whose pattern is a path prefix, in the order in which they are tried. The list starts with
+    /// [`PREFIXES_MATCHED_FIRST`]. The rest is sorted from longest to shortest.
     prefixes: Vec<(&'static str, Endpoint)>,
-    /// How many of `prefixes` are [`BUSIEST_PREFIXES`].
+    /// The number of entries at the start of `prefixes` that come from [`PREFIXES_MATCHED_FIRST`].
     busy: usize,
 }
 
 /// The prefixes with the most traffic, which are matched first. No other pattern starts with one of them.
-const BUSIEST_PREFIXES: [&str; 3] = ["/v1/kv/", "/v1/health/service/", "/v1/catalog/service/"];
+const PREFIXES_MATCHED_FIRST: [&str; 3] = ["/v1/kv/", "/v1/health/service/", "/v1/catalog/service/"];
 
 static TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
     let mut by_pattern: BTreeMap<&'static str, Endpoint> = BTreeMap::new();
     for route in ROUTE_TABLES.iter().chain(MESH_ROUTE_TABLES).copied().flatten() {
         by_pattern.entry(route.pattern).or_default().routes.push(route);
     }
-    let mut names = UNROUTED_METRIC_NAMES.to_vec();
+    let mut names = UNROUTED_REQUEST_METRIC_NAMES.to_vec();
     for (pattern, endpoint) in &mut by_pattern {
         endpoint.place = names.len();
         names.push(pattern);
@@ -263,11 +275,11 @@ static TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
     let mut prefixes = prefixes;
     prefixes.sort_by_key(|(pattern, _)| {
         (
-            BUSIEST_PREFIXES.iter().position(|busy| busy == pattern).unwrap_or(BUSIEST_PREFIXES.len()),
+            PREFIXES_MATCHED_FIRST.iter().position(|busy| busy == pattern).unwrap_or(PREFIXES_MATCHED_FIRST.len()),
             std::cmp::Reverse(pattern.len()),
         )
     });
-    RouteTable { names, exact: exact.into_iter().collect(), prefixes, busy: BUSIEST_PREFIXES.len() }
+    RouteTable { names, exact: exact.into_iter().collect(), prefixes, busy: PREFIXES_MATCHED_FIRST.len() }
 });
 
 /// Returns the metric names of the routes. [`dispatch`] returns an index into this list.
@@ -280,7 +292,7 @@ pub fn all_routes() -> impl Iterator<Item = &'static Route> {
     ROUTE_TABLES.iter().chain(MESH_ROUTE_TABLES).copied().flatten()
 }
 
-fn find(path: &str) -> Option<(&'static str, &'static Endpoint)> {
+fn find_endpoint(path: &str) -> Option<(&'static str, &'static Endpoint)> {
     let table = &*TABLE;
     let (busy, others) = table.prefixes.split_at(table.busy);
     let below = |prefixes: &'static [(&'static str, Endpoint)]| {
@@ -293,7 +305,7 @@ fn find(path: &str) -> Option<(&'static str, &'static Endpoint)> {
 
 /// Returns the route for a method and decoded path.
 pub(crate) fn route_of(method: &Method, path: &str) -> Option<&'static Route> {
-    find(path)?.1.routes.iter().copied().find(|route| route.method == *method)
+    find_endpoint(path)?.1.routes.iter().copied().find(|route| route.method == *method)
 }
 
 /// Routes and serves a request. Also returns the index of the route's name in [`route_metric_names()`].
@@ -301,20 +313,20 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
     if api.limits.blocked.iter().any(|prefix| request.path.starts_with(prefix.as_str())) {
         return (
             ApiError::new(StatusCode::FORBIDDEN, "Endpoint is blocked by agent configuration").response(),
-            BLOCKED_METRIC_INDEX,
+            BLOCKED_REQUEST_METRIC_INDEX,
         );
     }
     if let Some(clean) = path::normalized_path(&request.path) {
         return (path::permanent_redirect(request, &clean), REDIRECT_METRIC_INDEX);
     }
-    let Some((pattern, endpoint)) = find(&request.path) else {
+    let Some((pattern, endpoint)) = find_endpoint(&request.path) else {
         if let Some(prefix) = TABLE.prefixes.iter().find(|(prefix, _)| prefix.strip_suffix('/') == Some(&request.path))
         {
             return (path::permanent_redirect(request, prefix.0), REDIRECT_METRIC_INDEX);
         }
-        return match Box::pin(ui::answer(api, request)).await {
+        return match Box::pin(ui::serve_ui_request(api, request)).await {
             Some(response) => (response, UI_METRIC_INDEX),
-            None => (Response::empty(StatusCode::NOT_FOUND), UNKNOWN_METRIC_INDEX),
+            None => (Response::empty(StatusCode::NOT_FOUND), NOT_FOUND_METRIC_INDEX),
         };
     };
     request.rest_at = pattern.len();
@@ -323,16 +335,16 @@ pub async fn dispatch(api: &Api, request: &mut Request) -> (Response, usize) {
             ApiError::new(StatusCode::FORBIDDEN, "Access is restricted").response()
         }
         Some(route) => {
-            if let Err(error) = super::admission::admit_direct(api, request, route) {
+            if let Err(error) = super::admission::admit_direct_request(api, request, route) {
                 return (error.response(), endpoint.place);
             }
             if let Api::Client(client) = api {
-                super::prepare_for_server(client, request);
+                super::attach_default_intention_policy(client, request);
             }
             let answered = serve_or_forward(api, request, route).await;
             finalize_response(request, answered)
         }
-        None => options_or_method_not_allowed(&request.method, endpoint),
+        None => respond_with_allowed_methods(&request.method, endpoint),
     };
     (response, endpoint.place)
 }
@@ -346,17 +358,18 @@ fn is_source_allowed(api: &Api, request: &Request) -> bool {
         || from.is_some_and(|from| writers.iter().any(|network| network.contains(from)))
 }
 
-/// Serves a forwarded request. The forwarding agent has already applied its source restrictions and blocked endpoints.
+/// Serves a forwarded request. The forwarding agent has already enforced its `allow_write_http_from` and
+/// `block_endpoints` settings.
 pub(crate) async fn dispatch_forwarded_request(api: &ServerApi, request: &mut Request) -> Response {
-    let Some((pattern, endpoint)) = find(&request.path) else { return Response::empty(StatusCode::NOT_FOUND) };
+    let Some((pattern, endpoint)) = find_endpoint(&request.path) else { return Response::empty(StatusCode::NOT_FOUND) };
     request.rest_at = pattern.len();
     let Some(route) = endpoint.routes.iter().find(|route| route.method == request.method) else {
-        return options_or_method_not_allowed(&request.method, endpoint);
+        return respond_with_allowed_methods(&request.method, endpoint);
     };
     if let Err(error) = crate::fleet::site::scope::require_route_open_to_site(api, request, route) {
         return error.response();
     }
-    if let Err(error) = super::admission::admit_forwarded(api, request, route) {
+    if let Err(error) = super::admission::admit_forwarded_request(api, request, route) {
         return error.response();
     }
     if let Some(peer) = request.of_peer.clone() {
@@ -368,11 +381,11 @@ pub(crate) async fn dispatch_forwarded_request(api: &ServerApi, request: &mut Re
     }
     match route.handler {
         Handler::Server(handler) => {
-            let answered = answer_at_server(api, request, route, handler).await;
+            let answered = dispatch_server_route(api, request, route, handler).await;
             finalize_response(request, answered)
         }
         Handler::Member(handler) => {
-            let answered = run_member_handler(api, request, route, handler).await;
+            let answered = dispatch_member_route(api, request, route, handler).await;
             finalize_response(request, answered)
         }
         Handler::Here(_) => ApiError::bad_request(
@@ -387,7 +400,7 @@ pub(crate) async fn dispatch_forwarded_request(api: &ServerApi, request: &mut Re
 async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer: &str) -> Result<Response, ApiError> {
     match (route.reach, route.handler) {
         (ServingLocation::Peers, Handler::Server(handler)) => {
-            super::mesh::exported::answer_peer_query(api, request, handler, peer).await
+            super::mesh::exported_services::answer_query_from_peer(api, request, handler, peer).await
         }
         _ => Err(ApiError::denied()),
     }
@@ -395,7 +408,7 @@ async fn answer_peer(api: &ServerApi, request: &mut Request, route: &Route, peer
 
 /// Serves a request locally, or forwards it to a server or the leader.
 async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Result<Response, ApiError> {
-    request.authorizer.set_token_if_missing(|| api.access.token(TokenUse::Default));
+    request.authorizer.set_token_if_missing(|| api.access.token(TokenPurpose::Default));
     if let Some(body) = request.upload.take() {
         return Box::pin(snapshot::restore_upload(api, request, *body)).await;
     }
@@ -403,14 +416,14 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
         (Handler::Here(handler), api) => {
             resolve_token_for_local_request(api, request, route).await?;
             match check_route_access(api, request, route)? {
-                None if api.access.settings.enabled && identify::needs_reauthorization(request) => {
-                    Box::pin(identify::run_blocking_locally(api, request, route, handler)).await
+                None if api.access.settings.enabled && token_resolution::needs_reauthorization(request) => {
+                    Box::pin(token_resolution::run_local_blocking_query(api, request, route, handler)).await
                 }
                 None => handler(api, request).await,
                 Some(_) => Err(no_path_to_datacenter()),
             }
         }
-        (Handler::Member(handler), Api::Server(server)) => run_member_handler(server, request, route, handler).await,
+        (Handler::Member(handler), Api::Server(server)) => dispatch_member_route(server, request, route, handler).await,
         (Handler::Member(handler), Api::Client(client)) => {
             resolve_token_for_local_request(api, request, route).await?;
             match check_route_access(api, request, route)? {
@@ -419,9 +432,9 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
             }
         }
         (Handler::Server(handler), Api::Server(server)) => {
-            let answered = match server.consensus.leader_during_disk_fault() {
+            let answered = match server.consensus.leader_if_local_disk_is_faulty() {
                 Some(_) => None,
-                None => Some(answer_at_server(server, request, route, handler).await),
+                None => Some(dispatch_server_route(server, request, route, handler).await),
             };
             let answered = match answered {
                 Some(Ok(response)) => Ok(response),
@@ -431,7 +444,7 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
             postprocess_response(api, request, answered).await
         }
         (Handler::Server(_), Api::Client(client)) => {
-            let answered = match subscription::applies_to(request) {
+            let answered = match subscription::is_cacheable_or_shareable(request) {
                 true => Box::pin(subscription::read(ForwardTarget::Servers(client), request)).await,
                 false => Box::pin(client.forward_to_server(request)).await,
             };
@@ -440,8 +453,10 @@ async fn serve_or_forward(api: &Api, request: &mut Request, route: &Route) -> Re
     }
 }
 
-/// Forwards a request to the leader while this server cannot write to its disk. If the disk failed while a blocking
-/// read was waiting, `failed` holds that read's result, which is returned if the request cannot be forwarded.
+/// Forwards a request to the leader while this server cannot write to its disk.
+///
+/// `failed` is set if a local read was tried first and returned an error. For example, the disk can fail during a
+/// blocking query. If the request cannot be forwarded, that error is returned.
 async fn forward_while_disk_unwritable(
     api: &ServerApi,
     request: &mut Request,
@@ -449,9 +464,9 @@ async fn forward_while_disk_unwritable(
     handler: ServerHandler,
     failed: Option<Result<Response, ApiError>>,
 ) -> Result<Response, ApiError> {
-    match api.forward_during_disk_fault(request).await.or(failed) {
+    match api.forward_to_leader_if_disk_faulty(request).await.or(failed) {
         Some(answered) => answered,
-        None => answer_at_server(api, request, route, handler).await,
+        None => dispatch_server_route(api, request, route, handler).await,
     }
 }
 
@@ -475,20 +490,20 @@ async fn postprocess_response(
     }
 }
 
-async fn run_member_handler(
+async fn dispatch_member_route(
     api: &ServerApi,
     request: &mut Request,
     route: &Route,
-    handler: MemberHandler,
+    handler: AnyAgentHandler,
 ) -> Result<Response, ApiError> {
-    identify::resolve_token_for_member_handler(api, request, route).await?;
+    token_resolution::resolve_token_with_leader_fallback(api, request, route).await?;
     match check_route_access(api, request, route)? {
         None => handler(api, request).await,
         Some(datacenter) => Box::pin(api.forward_to_datacenter(datacenter, request)).await,
     }
 }
 
-async fn answer_at_server(
+async fn dispatch_server_route(
     api: &ServerApi,
     request: &mut Request,
     route: &Route,
@@ -496,19 +511,19 @@ async fn answer_at_server(
 ) -> Result<Response, ApiError> {
     resolve_token_on_server(api, request, route).await?;
     if let Some(datacenter) = check_route_access(api, request, route)? {
-        if subscription::applies_to(request) {
+        if subscription::is_cacheable_or_shareable(request) {
             return Box::pin(subscription::read(ForwardTarget::Datacenter(api, datacenter), request)).await;
         }
         return Box::pin(api.forward_to_datacenter(datacenter, request)).await;
     }
     if let Some(peer) = named_peer(request).map(str::to_owned) {
-        return Box::pin(super::mesh::exported::forward_to_peer(api, request, route, &peer)).await;
+        return Box::pin(super::mesh::exported_services::forward_to_peer(api, request, route, &peer)).await;
     }
-    if let Some(primary) = acl::forwarding_target_datacenter(api, request)? {
+    if let Some(primary) = acl::forwarding_target(api, request)? {
         return Box::pin(api.forward_to_datacenter(primary, request)).await;
     }
     if route.reach == ServingLocation::Primary
-        && let Some(primary) = remote_owner_datacenter(api, request)
+        && let Some(primary) = datacenter_to_forward_write_to(api, request)
     {
         return Box::pin(api.forward_to_datacenter(&primary, request)).await;
     }
@@ -517,16 +532,16 @@ async fn answer_at_server(
     {
         return answer;
     }
-    match api.access.settings.enabled && identify::needs_reauthorization(request) {
-        true => Box::pin(identify::run_blocking_on_server(api, request, route, handler)).await,
+    match api.access.settings.enabled && token_resolution::needs_reauthorization(request) {
+        true => Box::pin(token_resolution::run_server_blocking_query(api, request, route, handler)).await,
         false => handler(api, request).await,
     }
 }
 
 /// Returns the remote datacenter that owns the record being written, if any.
-fn remote_owner_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
+fn datacenter_to_forward_write_to(api: &ServerApi, request: &Request) -> Option<String> {
     if !request.path.starts_with("/v1/acl/") {
-        return super::mesh::replication::forwarding_datacenter(api, request);
+        return super::mesh::replication::datacenter_to_forward_to(api, request);
     }
     acl::owning_datacenter(api, request)
 }
@@ -584,10 +599,10 @@ fn finalize_response(request: &Request, answered: Result<Response, ApiError>) ->
     match answered {
         Ok(response) => {
             let mut response = subscription::add_cache_status_header(request, response);
-            if request.method == Method::GET && request.authorizer.has_denied_access() && response.status.is_success() {
+            if request.method == Method::GET && request.authorizer.was_access_denied() && response.status.is_success() {
                 response.set_static_header(&names::RESULTS_FILTERED_BY_ACLS, HeaderValue::from_static("true"));
             }
-            if let Some(token) = request.authorizer.resolved_permissions().filter(|token| token.expires_ms > 0) {
+            if let Some(token) = request.authorizer.resolved_token().filter(|token| token.expires_ms > 0) {
                 response.set_static_header(&names::TOKEN_EXPIRES, token.expires_ms.into());
             }
             response
@@ -605,7 +620,7 @@ fn finalize_response(request: &Request, answered: Result<Response, ApiError>) ->
     }
 }
 
-fn options_or_method_not_allowed(method: &Method, endpoint: &Endpoint) -> Response {
+fn respond_with_allowed_methods(method: &Method, endpoint: &Endpoint) -> Response {
     let allowed: Vec<&str> =
         std::iter::once("OPTIONS").chain(endpoint.routes.iter().map(|route| route.method.as_str())).collect();
     let mut response = match *method == Method::OPTIONS {

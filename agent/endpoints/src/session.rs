@@ -54,7 +54,8 @@ struct SessionView<'a> {
     ttl: &'a str,
     node_checks: Vec<&'a String>,
     service_checks: Option<Vec<ServiceCheckView<'a>>>,
-    /// The checks that the client listed in the deprecated field `Checks`; empty if it listed only `serfHealth`.
+    /// The checks that the client listed in the deprecated field `Checks`. A list of only `serfHealth` is not reported
+    /// here, because it is stored in the same way as the default node check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     checks: Vec<&'a String>,
     create_index: u64,
@@ -102,10 +103,12 @@ struct SessionCreatedView<'a> {
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = if request.body.is_empty() { Value::Null } else { parse_json_body(&request.body)? };
-    let session =
-        Session { id: api.env.uuid(), ..decode_session(api, request.agent_name(&api.identity.node_name), &body)? };
+    let session = Session {
+        id: api.env.uuid(),
+        ..decode_session(api, request.receiving_agent_name(&api.identity.node_name), &body)?
+    };
     let id = session.id.clone();
-    api.write_as(request, Command::SessionCreate(Box::new(session))).await?;
+    api.authorize_and_write(request, Command::SessionCreate(Box::new(session))).await?;
     Ok(Response::json(request, api.limits.pretty, &SessionCreatedView { id: &id }))
 }
 
@@ -149,11 +152,17 @@ fn decode_behavior(fields: &Fields<'_>) -> Result<Result<SessionBehavior, String
     })
 }
 
-/// Returns `NodeChecks`, which defaults to `serfHealth`, plus the IDs in the legacy field `Checks`. An empty `Checks`
-/// disables all node checks, because clients that know only `Checks` have no other way to disable them.
+/// Returns the IDs of the session's node checks: those in `NodeChecks` (default: `serfHealth`), plus those in the
+/// legacy field `Checks`.
 ///
-/// The stored session has no field for `Checks`. The IDs from `Checks` are therefore listed twice in the result, and
-/// [`SessionView`] rebuilds `Checks` from the duplicates.
+/// An empty `Checks` disables all node checks. Clients that know only `Checks` have no other way to disable them.
+///
+/// When the session is read later, [`SessionView`] must return the legacy IDs in `Checks` again. But a stored session
+/// has only one list of node checks. As a workaround, a legacy ID is stored twice, and the duplicate marks it as
+/// legacy:
+///
+/// - `Checks: ["a"]` gives `["serfHealth", "a", "a"]`.
+/// - `Checks: ["serfHealth"]` is a special case that gets no duplicate. It gives `["serfHealth"]`.
 fn decode_node_checks(fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
     let old = decode_check_list(fields, "Checks", "[]types.CheckID")?;
     let node_checks = decode_check_list(fields, "NodeChecks", "[]string")?;
@@ -175,7 +184,7 @@ fn without_duplicates(mut ids: Vec<String>) -> Vec<String> {
     ids
 }
 
-/// Reads an optional list. `null` is an empty list.
+/// Reads a list of check IDs. Returns `None` if the field is absent, and an empty list if it is `null`.
 fn decode_check_list(fields: &Fields<'_>, name: &str, go_type: &str) -> Result<Option<Vec<String>>, ApiError> {
     match fields.get(name) {
         None => Ok(fields.is_null(name).then(Vec::new)),
@@ -207,7 +216,7 @@ fn decode_lock_delay_ms(fields: &Fields<'_>) -> Result<u64, ApiError> {
         }
         Some(Value::Number(number)) => {
             let number = number.as_i64().unwrap_or_else(|| number.as_f64().map_or(0, |n| n as i64));
-            number.saturating_mul(duration::infer_unit_ns(number as f64))
+            number.saturating_mul(duration::infer_nanoseconds_per_unit(number as f64))
         }
         Some(Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_)) => 0,
     };
@@ -232,11 +241,11 @@ fn parse_ttl_ms(api: &ServerApi, text: &str) -> Result<u64, ApiError> {
 
 async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let id = session_id(request)?;
-    // Skip the Raft write if the session does not exist. Destroying a missing session needs no permission, so any
-    // caller could otherwise cause writes.
+    // Get an up-to-date state, and write to Raft only if the session exists. Destroying a missing session needs no
+    // permission, so any caller could otherwise cause writes.
     barrier(api, Consistency::Default).await?;
     if api.store.read(|state| state.session(id).value.is_some()) {
-        api.write_as(request, Command::SessionDestroy { id: id.to_owned() }).await?;
+        api.authorize_and_write(request, Command::SessionDestroy { id: id.to_owned() }).await?;
     }
     Ok(Response::json(request, api.limits.pretty, &true))
 }
@@ -268,7 +277,7 @@ async fn show_session(api: &ServerApi, request: &Request) -> Result<Response, Ap
 
 async fn list_node_sessions(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let node = match request.path_after_pattern() {
+    let node = match request.path_after_route() {
         "" => return Err(ApiError::bad_request("Missing node name")),
         node => node,
     };
@@ -289,7 +298,7 @@ fn readable_session_views<'a>(request: &Request, sessions: &'a [Arc<Session>]) -
 }
 
 fn session_id(request: &Request) -> Result<&str, ApiError> {
-    match request.path_after_pattern() {
+    match request.path_after_route() {
         "" => Err(ApiError::bad_request("Missing session")),
         id if id.len() == UUID_TEXT_BYTES => Ok(id),
         _ => Err(ApiError::internal("failed session lookup: index error: UUID must be 36 characters")),

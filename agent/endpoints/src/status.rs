@@ -17,7 +17,9 @@ pub(super) const ROUTES: &[Route] = &[
 async fn serve_liveness(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(match &api.limits.ui {
         None => Response::text(StatusCode::OK, "Consul Agent"),
-        Some(ui) if ui.path == "/" => ui::answer(api, request).await.unwrap_or(Response::empty(StatusCode::NOT_FOUND)),
+        Some(ui) if ui.path == "/" => {
+            ui::serve_ui_request(api, request).await.unwrap_or(Response::empty(StatusCode::NOT_FOUND))
+        }
         // Redirect to a relative path, because a reverse proxy for several agents may add a prefix.
         Some(ui) => ui::redirect_response(&ui.path[1..]),
     })

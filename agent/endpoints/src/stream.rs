@@ -33,7 +33,7 @@ use super::server::respond_with_load_shedding;
 use shared::StreamEvent;
 
 /// The maximum number of queries per stream.
-const STREAM_QUERIES_MAX: usize = 64;
+const QUERIES_PER_STREAM_MAX: usize = 64;
 
 /// The wait time of each blocking query. When it expires, the stream sends a keep-alive event, so that proxies see that
 /// the connection is alive.
@@ -62,7 +62,8 @@ pub(super) fn requested_stream_position(request: &Request, headers: &HeaderMap) 
 /// A blocking query that a stream repeats.
 #[derive(Clone)]
 struct StreamedQuery {
-    /// The event name; empty for a single-query stream.
+    /// The name of this query's events. Only `/v1/stream`, which combines several queries, names its events. For other
+    /// paths, the name is empty.
     name: String,
     /// The path and query string, without the blocking parameters.
     call: Call,
@@ -83,8 +84,8 @@ impl StreamedQuery {
         StreamedQuery { name: name.to_owned(), call, is_prefix, index }
     }
 
-    /// Builds the next request. It does not block if the index is zero.
-    fn request(&self, asker: &StreamClient) -> Result<Request, ApiError> {
+    /// Builds the next request of this query. The request is a blocking query unless `self.index` is zero.
+    fn build_next_request(&self, asker: &ClientIdentity) -> Result<Request, ApiError> {
         let mut call = self.call.clone().blocking(self.index, BLOCKING_QUERY_WAIT);
         if self.is_prefix {
             call = call.with("since", self.index.to_string());
@@ -97,7 +98,7 @@ impl StreamedQuery {
 
 /// The client's token and address.
 #[derive(Clone)]
-struct StreamClient {
+struct ClientIdentity {
     token: String,
     peer: Option<std::net::SocketAddr>,
 }
@@ -108,9 +109,10 @@ fn parse_streamed_queries(request: &Request, last: &str) -> Result<Vec<StreamedQ
         return Ok(vec![StreamedQuery::new("", &request.path, &request.query, last.parse().unwrap_or(0))]);
     }
     let asked: Vec<&str> = request.parameters("q").collect();
-    if asked.is_empty() || asked.len() > STREAM_QUERIES_MAX {
-        let text =
-            format!("specify 1 to {STREAM_QUERIES_MAX} paths to stream, such as /v1/stream?q=/v1/health/service/web");
+    if asked.is_empty() || asked.len() > QUERIES_PER_STREAM_MAX {
+        let text = format!(
+            "specify 1 to {QUERIES_PER_STREAM_MAX} paths to stream, such as /v1/stream?q=/v1/health/service/web"
+        );
         return Err(ApiError::bad_request(text));
     }
     let mut places = last.split(',').map(|place| place.parse().unwrap_or(0));
@@ -131,7 +133,7 @@ fn parse_streamed_queries(request: &Request, last: &str) -> Result<Vec<StreamedQ
 /// Streams events until the client disconnects. If a query fails initially, its error is returned as a regular
 /// response.
 pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -> Response {
-    let asker = StreamClient { token: request.authorizer.token().to_owned(), peer: request.peer };
+    let asker = ClientIdentity { token: request.authorizer.token().to_owned(), peer: request.peer };
     let mut questions = match parse_streamed_queries(request, last) {
         Ok(questions) => questions,
         Err(error) => return error.response(),
@@ -147,7 +149,7 @@ pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -
     let first: Vec<Bytes> = first.iter().map(|(name, news)| encode_event(&places, name, news.as_deref())).collect();
     let first = stream::iter(first);
     let mut response = Response::stream(match questions.len() {
-        1 => Chunks::new(first.chain(single_query_events(api, questions.remove(0), asker))),
+        1 => Chunks::new(first.chain(stream_single_query(api, questions.remove(0), asker))),
         _ => {
             let (sender, mut events) = mpsc::channel(EVENT_BUFFER_LEN);
             tokio::spawn(send_multiplexed_events(api, questions, asker, sender));
@@ -165,9 +167,9 @@ pub(super) async fn serve_stream(api: Arc<Api>, request: &Request, last: &str) -
 async fn run_query_once(
     api: &Api,
     question: &mut StreamedQuery,
-    asker: &StreamClient,
+    asker: &ClientIdentity,
 ) -> Result<Option<Bytes>, Response> {
-    let mut request = question.request(asker).map_err(|error| error.response())?;
+    let mut request = question.build_next_request(asker).map_err(|error| error.response())?;
     let response = respond_with_load_shedding(api, &mut request).await;
     let index = response.headers.get(&names::INDEX).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     let index = match (index, response.status) {
@@ -203,7 +205,7 @@ async fn run_query_once(
 async fn fetch_next_result(
     api: &Api,
     question: &mut StreamedQuery,
-    asker: &StreamClient,
+    asker: &ClientIdentity,
 ) -> Result<Option<Bytes>, Response> {
     let started = Instant::now();
     let answered = run_query_once(api, question, asker).await;
@@ -217,11 +219,12 @@ async fn fetch_next_result(
     answered
 }
 
-/// Streams the events of a single query until the query is rejected. Identical streams share each pending event.
-fn single_query_events(
+/// Streams the events of a single query. The stream ends when the API rejects the query, for example with a 403.
+/// Streams with the same query, token and index share the task that fetches the next event.
+fn stream_single_query(
     api: Arc<Api>,
     question: StreamedQuery,
-    asker: StreamClient,
+    asker: ClientIdentity,
 ) -> impl Stream<Item = Bytes> + Send + Sync {
     let asked = Arc::new((question.call.target(), asker.token.clone()));
     stream::unfold(Some(question.index), move |place| {
@@ -238,7 +241,7 @@ fn single_query_events(
 }
 
 /// Runs a query once, on behalf of all streams that wait for its next event.
-async fn fetch_next_event(api: Arc<Api>, mut question: StreamedQuery, asker: StreamClient) -> StreamEvent {
+async fn fetch_next_event(api: Arc<Api>, mut question: StreamedQuery, asker: ClientIdentity) -> StreamEvent {
     let answered = fetch_next_result(&api, &mut question, &asker).await;
     let (event, goes_on) = result_to_event(&[question.index], &question.name, answered);
     StreamEvent { place: question.index, event, goes_on }
@@ -248,7 +251,7 @@ async fn fetch_next_event(api: Arc<Api>, mut question: StreamedQuery, asker: Str
 async fn send_multiplexed_events(
     api: Arc<Api>,
     questions: Vec<StreamedQuery>,
-    asker: StreamClient,
+    asker: ClientIdentity,
     sender: mpsc::Sender<Bytes>,
 ) {
     let mut places: Vec<u64> = questions.iter().map(|question| question.index).collect();
@@ -279,7 +282,9 @@ async fn send_multiplexed_events(
     }
 }
 
-/// Converts a result to an event, and returns whether the stream continues.
+/// Converts one query's response into a server-sent event. Also returns whether the stream continues.
+///
+/// A stream can combine several queries. `places` lists the current index of each one, and becomes the event's ID.
 fn result_to_event(places: &[u64], name: &str, answered: Result<Option<Bytes>, Response>) -> (Bytes, bool) {
     match answered {
         Ok(news) => (encode_event(places, name, news.as_deref()), true),
@@ -292,8 +297,10 @@ fn result_to_event(places: &[u64], name: &str, answered: Result<Option<Bytes>, R
     }
 }
 
-/// Encodes an event whose ID lists the indexes of all queries. Without `news`, the event has only the ID and acts as a
-/// keep-alive.
+/// Encodes a server-sent event.
+///
+/// `places` holds the current index of each query, and becomes the event's ID. `news` is the event's data. An event
+/// without data has only the ID, and acts as a keep-alive.
 fn encode_event(places: &[u64], name: &str, news: Option<&[u8]>) -> Bytes {
     let mut event = String::from("id: ");
     for (number, place) in places.iter().enumerate() {

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
 use super::Api;
-use super::tests::{ApiFixture, connect, put, send, unsynced_fixture};
+use super::tests::{ApiFixture, connect, fixture_without_catalog_sync, put, send};
 
 /// A client connection that reads an event stream.
 struct StreamSubscriber {
@@ -46,7 +46,7 @@ impl Drop for StreamSubscriber {
 
 #[tokio::test]
 async fn every_new_result_is_sent_as_an_event() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let mut follower = StreamSubscriber::new(&api, "/v1/kv/a?raw", "Accept: text/event-stream\r\n").await;
     let head = follower.read_until("data: null\n").await;
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("text/event-stream"), "{head}");
@@ -67,8 +67,8 @@ async fn every_new_result_is_sent_as_an_event() {
 }
 
 #[tokio::test]
-async fn a_prefix_stream_sends_only_changes() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+async fn a_stream_of_a_kv_prefix_sends_only_the_changed_keys() {
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     put(&api, "app/a", "1").await;
     put(&api, "app/b", "1").await;
     let mut follower = StreamSubscriber::new(&api, "/v1/kv/app/?recurse&stream", "").await;
@@ -86,7 +86,7 @@ async fn a_prefix_stream_sends_only_changes() {
 
 #[tokio::test]
 async fn several_queries_share_a_connection() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let mut follower = StreamSubscriber::new(&api, "/v1/stream?q=/v1/kv/a%3Fraw&q=/v1/catalog/nodes", "").await;
     follower.read_until("event: /v1/kv/a?raw\ndata: null\n").await;
     follower.read_until("event: /v1/catalog/nodes\ndata: [").await;
@@ -96,8 +96,8 @@ async fn several_queries_share_a_connection() {
 }
 
 #[tokio::test]
-async fn unstreamable_requests_are_rejected() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+async fn requests_that_cannot_be_streamed_are_rejected() {
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     for (path, reason) in [
         ("/v1/agent/self?stream", "this endpoint cannot be streamed"),
         ("/v1/stream", "paths to stream"),

@@ -12,7 +12,7 @@ use agent_cluster::leader::servers::ServerHealth;
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::wan::Wan;
 use agent_cluster::wan::fleet::{Fleet, FleetDeps, FleetSettings};
-use agent_core::health::spec::{CheckSpec, Outcome};
+use agent_core::health::spec::{CheckOutcome, CheckSpec};
 use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::local::{Definitions, Settings};
@@ -23,11 +23,11 @@ use agent_core::store::Store;
 use agent_local::checks::Prober;
 use agent_local::sync::{self, RaftCatalog};
 use agent_raft::disk::memory::MemoryDisk;
-use agent_raft::network::NoPeers;
-use agent_raft::{Config, Consensus, ReadError, Server, Timing};
+use agent_raft::network::NoPeersTransport;
+use agent_raft::{Config, Consensus, RaftTiming, ReadError, Server};
 use agent_runtime::control;
 use agent_runtime::env::{BoxFuture, Env, ListenAddress};
-use agent_runtime::telemetry::{Metrics, Naming};
+use agent_runtime::telemetry::{Metrics, NamingConfig};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use hyper::Method;
@@ -42,7 +42,7 @@ use super::*;
 
 #[tokio::test]
 async fn a_blocking_query_is_canceled_when_the_client_disconnects() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let index = put(&api, "a", "1").await;
     let (mut client, server) = connect(&api).await;
     client.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
@@ -63,7 +63,7 @@ async fn a_blocking_query_is_canceled_when_the_client_disconnects() {
 
 #[tokio::test]
 async fn an_oversized_body_is_rejected_and_the_connection_is_closed() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let (mut client, server) = connect(&api).await;
     client.write_all(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 600000\r\n\r\n").await.unwrap();
 
@@ -77,7 +77,7 @@ async fn an_oversized_body_is_rejected_and_the_connection_is_closed() {
 
 #[tokio::test]
 async fn request_lines_with_unescaped_characters_are_accepted() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     put(&api, "a%23%22", "it").await;
     let (mut client, server) = connect(&api).await;
     for _ in 0..2 {
@@ -92,7 +92,7 @@ async fn request_lines_with_unescaped_characters_are_accepted() {
 
 #[tokio::test]
 async fn renewing_a_session_notifies_the_ttl_timer() {
-    let ApiFixture { api, mut renewals } = unsynced_fixture().await;
+    let ApiFixture { api, mut renewals } = fixture_without_catalog_sync().await;
     let created = send(&api, Method::PUT, "/v1/session/create", &[], br#"{"TTL":"10s"}"#).await;
     let created: Value = serde_json::from_slice(created.body_bytes()).unwrap();
     let id = created["ID"].as_str().unwrap();
@@ -105,7 +105,7 @@ async fn renewing_a_session_notifies_the_ttl_timer() {
 
 #[tokio::test]
 async fn a_read_uses_the_normalized_key_if_the_exact_key_does_not_exist() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     put(&api, "config/app/data", "clean").await;
     let get = async |path: &str| {
         let response = get(Arc::clone(&api), format!("/v1/kv/{path}")).await;
@@ -124,7 +124,7 @@ async fn a_read_uses_the_normalized_key_if_the_exact_key_does_not_exist() {
 
 #[tokio::test]
 async fn a_write_succeeds_if_the_base_url_ends_in_a_slash() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let written = send(&api, Method::PUT, "//v1/kv/a//b", &[], b"1").await;
     assert_eq!(written.body_bytes(), b"true");
     assert_eq!(get(api, "/v1/kv/a//b?raw".to_owned()).await.body_bytes(), b"1");
@@ -132,7 +132,7 @@ async fn a_write_succeeds_if_the_base_url_ends_in_a_slash() {
 
 #[tokio::test]
 async fn a_byte_order_mark_is_accepted_in_json_bodies_and_preserved_in_kv_values() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let bodies = [
         ("/v1/agent/service/register", r#"{"Name": "web"}"#),
         ("/v1/agent/check/register", r#"{"Name": "c", "TTL": "10s"}"#),
@@ -154,7 +154,7 @@ async fn a_byte_order_mark_is_accepted_in_json_bodies_and_preserved_in_kv_values
 
 #[tokio::test]
 async fn the_root_path_serves_as_a_liveness_check() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     for method in [Method::GET, Method::HEAD, Method::OPTIONS] {
         assert_eq!(send(&api, method.clone(), "/", &[], b"").await.status.as_u16(), 200, "{method}");
     }
@@ -177,7 +177,7 @@ pub(super) async fn send(api: &Api, method: Method, path: &str, headers: &[(Stri
         map.insert(hyper::header::HeaderName::from_bytes(name.as_bytes()).unwrap(), value.parse().unwrap());
     }
     match Request::new(method, &path.parse().unwrap(), &map, Bytes::copy_from_slice(body), None) {
-        Ok(request) => handle(api, request).await,
+        Ok(request) => respond_by_value(api, request).await,
         Err(error) => error.response(),
     }
 }
@@ -204,7 +204,7 @@ pub(super) struct ApiFixture {
 }
 
 /// Returns an API whose local state is never synced to the catalog, so that only requests change its indexes.
-pub(super) async fn unsynced_fixture() -> ApiFixture {
+pub(super) async fn fixture_without_catalog_sync() -> ApiFixture {
     fixture_with_acls_and_catalog(&AccessControl::with_acls_disabled(Env::real()), |_, _, _| {
         Arc::new(NeverSyncingCatalog)
     })
@@ -212,7 +212,7 @@ pub(super) async fn unsynced_fixture() -> ApiFixture {
 }
 
 /// Returns an API that syncs its local state to the catalog, like a full agent.
-pub(super) async fn synced_api() -> Arc<Api> {
+pub(super) async fn api_with_catalog_sync() -> Arc<Api> {
     api_with_acls(AccessControl::with_acls_disabled(Env::real())).await
 }
 
@@ -263,8 +263,8 @@ async fn start_server(
     let env = Env::real();
     let store = Arc::new(Store::new(State::default()));
     let consensus = start_consensus(&store, leads).await;
-    let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), routes::route_metric_names()));
-    let (local, _) = sync::start(sync::Deps {
+    let metrics = Arc::new(Metrics::new(env.clock.clone(), NamingConfig::default(), routes::route_metric_names()));
+    let (local, _) = sync::start(sync::SyncDependencies {
         env: env.clone(),
         catalog: catalog(&consensus, &store, &metrics),
         prober: Arc::new(NeverFinishingProber),
@@ -275,7 +275,7 @@ async fn start_server(
     .await
     .expect("no file defines anything");
     let (renewed, renewals) = mpsc::channel(16);
-    let (control, limits) = (control::channel().0, Limits::default());
+    let (control, limits) = (control::channel().0, ApiLimits::default());
     let gossip = start_gossip_pool().await;
     let views = agent_cluster::views::Views::new(env.clone(), Arc::clone(&metrics), "n1", 16 << 20);
     let agent = AgentApi {
@@ -295,7 +295,7 @@ async fn start_server(
         templates: Arc::default(),
         hub_templates: Arc::default(),
         hub_progress: Default::default(),
-        diagnostics: crate::Diagnostics::new(false),
+        diagnostics: crate::DiagnosticsState::new(false),
         update_status: Default::default(),
         release_files: Default::default(),
         log: None,
@@ -303,14 +303,14 @@ async fn start_server(
         access: Arc::clone(access),
         shedding: LoadShedding::default(),
         sessions: Sessions::new(Env::real(), NODE_ID),
-        next_events: PendingEvents::default(),
+        next_events: InFlightFetches::default(),
         backup: arc_swap::ArcSwapOption::empty(),
         leaves: Default::default(),
         last_known: None,
         proxies: Arc::default(),
     };
     let (wan, levels) = (Wan::disabled(Env::real()), Arc::new(FeatureLevels::new(Arc::clone(&store))));
-    let fleet = Fleet::attach(
+    let fleet = Fleet::new_attached_to_wan(
         &wan,
         FleetSettings::default(),
         FleetDeps {
@@ -333,7 +333,7 @@ async fn start_server(
         plugin_reports: Default::default(),
         authenticator: Default::default(),
         renewed,
-        server_health: Arc::new(ServerHealth::new(AutopilotConfig::default(), Timing::default().heartbeat)),
+        server_health: Arc::new(ServerHealth::new(AutopilotConfig::default(), RaftTiming::default().heartbeat)),
         wan,
         fleet,
         replication: Arc::default(),
@@ -343,7 +343,7 @@ async fn start_server(
     (server, renewals)
 }
 
-/// This server's RPC identity. It has no peers.
+/// The RPC identity of the test server, which is the only server in its cluster.
 fn test_peer_identity() -> agent_cluster::rpc::PeerIdentity {
     agent_cluster::rpc::PeerIdentity {
         datacenter: "dc1".to_owned(),
@@ -401,10 +401,10 @@ async fn start_consensus(store: &Arc<Store>, leads: bool) -> Consensus {
             voter: true,
         },
         bootstrap: leads,
-        timing: Timing::default(),
+        timing: RaftTiming::default(),
         hold_time: Duration::from_secs(7),
         disk: Arc::new(MemoryDisk::new()),
-        transport: Arc::new(NoPeers),
+        transport: Arc::new(NoPeersTransport),
         store: Arc::clone(store),
         stamp: Arc::new(move || (u128::from(counter.fetch_add(1, Ordering::Relaxed)), 1_000)),
     })
@@ -416,7 +416,7 @@ async fn start_consensus(store: &Arc<Store>, leads: bool) -> Consensus {
 struct NeverFinishingProber;
 
 impl Prober for NeverFinishingProber {
-    fn probe<'a>(&'a self, _: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
+    fn probe<'a>(&'a self, _: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome> {
         Box::pin(std::future::pending())
     }
 }

@@ -17,7 +17,7 @@ use super::read::{ReadOptions, read};
 use super::routes::{Route, route};
 
 pub(super) const ROUTES: &[Route] =
-    &[route!(GET "/v1/operator/usage" => show_usage).needs(Access::Read, Resource::Operator)];
+    &[route!(GET "/v1/operator/usage" => show_usage).with_permission(Access::Read, Resource::Operator)];
 
 /// The maximum size of a response from another datacenter.
 const REMOTE_RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -34,7 +34,7 @@ struct UsageView {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Usage {
+struct CatalogUsage {
     services: usize,
     service_instances: usize,
     connect_service_instances: BTreeMap<&'static str, usize>,
@@ -51,7 +51,7 @@ async fn show_usage(api: &ServerApi, request: &Request) -> Result<Response, ApiE
     };
     let found = read(api, &options, || vec![Topic::Nodes, Topic::Services], ask).await?;
     let mut usage = BTreeMap::from([(api.identity.datacenter.clone(), json!(found.value))]);
-    if request.is_enabled("global") && !request.is_remote_origin {
+    if request.is_parameter_enabled("global") && !request.is_remote_origin {
         for (datacenter, _) in api.wan.datacenters() {
             let remote = Box::pin(remote_usage(api, request, &datacenter)).await.map_err(|why| {
                 ApiError::internal(format!("could not read the usage of datacenter {datacenter:?}: {why}"))
@@ -78,13 +78,13 @@ async fn remote_usage(api: &ServerApi, request: &Request, datacenter: &str) -> R
     usage.ok_or_else(|| ApiError::internal(String::from_utf8_lossy(&body).into_owned()))
 }
 
-fn count_usage(state: &State) -> Usage {
+fn count_usage(state: &State) -> CatalogUsage {
     let services = || state.services.values();
     let names: BTreeSet<&str> = services().map(|service| service.name.as_str()).collect();
     let of_kind = |kind: &str| services().filter(|service| service.kind == kind).count();
     let native = services().filter(|service| service.connect_native).count();
     let mesh = MESH_SERVICE_KINDS.into_iter().map(|kind| (kind, of_kind(kind))).chain([("connect-native", native)]);
-    Usage {
+    CatalogUsage {
         services: names.len(),
         service_instances: state.services.len(),
         connect_service_instances: mesh.collect(),

@@ -1,17 +1,18 @@
-//! Tests of blocking queries in virtual time: wakeups, timeouts, and indexes that predate a data loss.
+//! Tests of blocking queries in virtual time: wakeups, timeouts, and clients whose `?index` is from before the servers
+//! lost data.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::store::Readiness;
+use agent_core::store::StateReadiness;
 use hyper::Method;
 
 use super::Api;
-use super::tests::{ApiFixture, get, index_of, leaderless_api, put, send, unsynced_fixture};
+use super::tests::{ApiFixture, fixture_without_catalog_sync, get, index_of, leaderless_api, put, send};
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_wakes_only_for_its_own_key() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let index = put(&api, "a", "1").await;
     let started = tokio::time::Instant::now();
     let waiting = tokio::spawn(get(Arc::clone(&api), format!("/v1/kv/a?wait=60s&index={index}")));
@@ -28,7 +29,7 @@ async fn a_blocking_query_wakes_only_for_its_own_key() {
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_times_out_with_an_unchanged_index() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let index = put(&api, "a", "1").await;
     let started = tokio::time::Instant::now();
 
@@ -41,7 +42,7 @@ async fn a_blocking_query_times_out_with_an_unchanged_index() {
 
 #[tokio::test(start_paused = true)]
 async fn a_tiny_wait_time_is_honored_and_a_negative_wait_time_falls_back_to_the_default() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let index = put(&api, "a", "1").await;
     for (wait, seconds) in [("500us", 0), ("-1s", 300)] {
         let started = tokio::time::Instant::now();
@@ -52,7 +53,7 @@ async fn a_tiny_wait_time_is_honored_and_a_negative_wait_time_falls_back_to_the_
 
 #[tokio::test(start_paused = true)]
 async fn a_catalog_query_is_not_woken_by_check_changes() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let register = async |with: &str| {
         let body = format!(r#"{{"Node":"n1","SkipNodeUpdate":true,{with}}}"#);
         assert_eq!(send(&api, Method::PUT, "/v1/catalog/register", &[], body.as_bytes()).await.body_bytes(), b"true");
@@ -75,7 +76,7 @@ async fn a_catalog_query_is_not_woken_by_check_changes() {
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_for_a_missing_key_returns_the_key_once_it_is_created() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let index = index_of(&get(Arc::clone(&api), "/v1/kv/a".to_owned()).await);
     let waiting = tokio::spawn(get(Arc::clone(&api), format!("/v1/kv/a?index={index}")));
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -88,7 +89,7 @@ async fn a_blocking_query_for_a_missing_key_returns_the_key_once_it_is_created()
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_on_an_unnormalized_path_wakes_when_the_normalized_key_changes() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     for path in ["/v1/kv//a/b?", "/v1/kv//a/?recurse", "/v1/kv/a//?keys"] {
         let index = index_of(&get(Arc::clone(&api), path.to_owned()).await);
         let waiting = tokio::spawn(get(Arc::clone(&api), format!("{path}&wait=60s&index={index}")));
@@ -103,7 +104,7 @@ async fn a_blocking_query_on_an_unnormalized_path_wakes_when_the_normalized_key_
 
 #[tokio::test(start_paused = true)]
 async fn a_dropped_query_leaves_no_watch_behind() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let index = put(&api, "a", "1").await;
     let before = Arc::strong_count(&api);
     let waiting = tokio::spawn(get(Arc::clone(&api), format!("/v1/kv/a?index={index}")));
@@ -133,7 +134,7 @@ const BLOCKING_PATHS: [&str; 12] = [
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_query_returns_within_a_second_if_its_index_is_ahead_of_the_server_index() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     put(&api, "a", "1").await;
     for path in BLOCKING_PATHS {
         for consistency in ["", "&stale", "&consistent"] {
@@ -148,10 +149,10 @@ async fn a_blocking_query_returns_within_a_second_if_its_index_is_ahead_of_the_s
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_query_for_a_future_index_waits_for_its_full_timeout_if_there_is_no_leader() {
+async fn a_stale_read_ahead_of_a_leaderless_server_waits_until_its_timeout() {
     let api = leaderless_api().await;
     let Api::Server(server) = &*api else { unreachable!("the fixture is a server") };
-    server.store.advance_readiness(Readiness::Ready);
+    server.store.advance_readiness(StateReadiness::Ready);
     let started = tokio::time::Instant::now();
     get(Arc::clone(&api), "/v1/kv/a?stale&wait=40s&index=7".to_owned()).await;
     assert!((40..=42).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());

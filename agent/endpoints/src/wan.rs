@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_cluster::wan::{FailureView, LinkView};
+use agent_cluster::wan::{DialFailureView, LinkView};
 use agent_dns::DnsResponder;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
@@ -14,10 +14,10 @@ use super::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/operator/links" => list_wan_connections)
-        .needs(Access::Read, Resource::Operator)
+        .with_permission(Access::Read, Resource::Operator)
         .with_serving_location(ServingLocation::Here),
     route!(GET "/v1/operator/replication" => replication_status)
-        .needs(Access::Read, Resource::Operator)
+        .with_permission(Access::Read, Resource::Operator)
         .with_serving_location(ServingLocation::Leader),
     route!(GET "/v1/internal/dns" => answer_forwarded_dns_query)
         .allow_without_token()
@@ -29,7 +29,7 @@ pub(super) const ROUTES: &[Route] = &[
 #[serde(untagged)]
 enum WanConnectionView {
     Open(LinkView),
-    Failed(FailureView),
+    Failed(DialFailureView),
 }
 
 /// Returns the leader's progress in replicating from other datacenters.
@@ -43,7 +43,7 @@ async fn list_wan_connections(api: &ServerApi, request: &Request) -> Result<Resp
         .wan
         .links()
         .into_iter()
-        .chain(api.fleet.links(!request.has_parameter("no-sites")))
+        .chain(api.fleet.describe_connections(!request.has_parameter("no-sites")))
         .map(WanConnectionView::Open);
     let views: Vec<WanConnectionView> =
         open.chain(api.wan.failures().into_iter().map(WanConnectionView::Failed)).collect();

@@ -17,7 +17,7 @@ const ENDPOINTS_WITH_ADDRESSES: [&str; 7] = [
     "/v1/health/connect/",
 ];
 
-/// The maximum size of a response to translate, in bytes.
+/// The maximum size of a response in which WAN addresses are substituted, in bytes.
 const TRANSLATED_RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Substitutes WAN addresses in a remote datacenter's response, if the endpoint returns addresses.
@@ -42,22 +42,24 @@ pub(super) async fn translate_response(
     })?;
     let mut value: Value = serde_json::from_slice(&whole)
         .map_err(|error| ApiError::internal(format!("the remote datacenter's response is not valid JSON: {error}")))?;
-    translate(&mut value);
+    substitute_wan_addresses(&mut value);
     let body = Content::Whole(Response::json_body(request, pretty, &value).into());
     Ok(Response { body, ..response })
 }
 
 /// Translates the addresses of a node, an instance, or a list of records that contain them.
-pub(super) fn translate(value: &mut Value) {
+pub(super) fn substitute_wan_addresses(value: &mut Value) {
     match value {
-        Value::Array(records) => records.iter_mut().for_each(translate),
+        Value::Array(records) => records.iter_mut().for_each(substitute_wan_addresses),
         Value::Object(record) => {
             replace_with_wan_address(record, "Address", "Port", "TaggedAddresses");
             replace_with_wan_address(record, "ServiceAddress", "ServicePort", "ServiceTaggedAddresses");
-            ["Node", "Service"].into_iter().for_each(|part| record.get_mut(part).into_iter().for_each(translate));
+            ["Node", "Service"]
+                .into_iter()
+                .for_each(|part| record.get_mut(part).into_iter().for_each(substitute_wan_addresses));
             match record.get_mut("Services") {
-                Some(Value::Object(by_id)) => by_id.values_mut().for_each(translate),
-                services => services.into_iter().for_each(translate),
+                Some(Value::Object(by_id)) => by_id.values_mut().for_each(substitute_wan_addresses),
+                services => services.into_iter().for_each(substitute_wan_addresses),
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
@@ -67,7 +69,8 @@ pub(super) fn translate(value: &mut Value) {
 fn replace_with_wan_address(record: &mut Map<String, Value>, address: &str, port: &str, tagged: &str) {
     let found = WAN_TAGS.iter().find_map(|tag| record.get(tagged)?.get(*tag)).cloned();
     match found {
-        // A node's tagged address is a plain string, with no port to replace.
+        // A node's tagged address is a plain string, so replace only the address. A service's is an object that also
+        // has a port.
         Some(text @ Value::String(_)) => _ = record.insert(address.to_owned(), text),
         Some(Value::Object(mut wan)) => {
             record.extend(wan.remove("Address").map(|text| (address.to_owned(), text)));
@@ -108,7 +111,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn kv_values_are_not_translated() {
+    async fn wan_addresses_are_not_substituted_in_kv_values() {
         let value = json!([{"Address": "a", "TaggedAddresses": {"wan": "b"}}]);
         assert_eq!(translated_json("/v1/kv/x?raw&dc=b", &value).await, value);
     }

@@ -12,8 +12,8 @@ impl ServerApi {
     ///
     /// # Errors
     /// Returns 403 if the token is not authorized. Also returns any error from [`ServerApi::write`].
-    pub async fn write_as(&self, request: &Request, command: Command) -> Result<ApplyResult, ApiError> {
-        if let Some(token) = request.restricting_permissions()? {
+    pub async fn authorize_and_write(&self, request: &Request, command: Command) -> Result<ApplyResult, ApiError> {
+        if let Some(token) = request.permissions_to_enforce()? {
             // Catch up before authorizing, because a lagging follower may not know the current owner of a record. KV
             // commands skip this step, because keys have no owner.
             if !matches!(command, Command::Kv(_)) {

@@ -19,10 +19,10 @@ pub const DATAGRAM_BYTES_MAX: usize = 1400;
 pub const LABEL_BYTES_MAX: usize = 64;
 
 /// The default size limit of a user event (name, payload and filters together), in bytes.
-pub const EVENT_BYTES_DEFAULT: usize = 512;
+pub const EVENT_SIZE_LIMIT_BYTES_DEFAULT: usize = 512;
 
 /// The upper bound for the configured user event size limit, in bytes. An event of this size still fits in a datagram.
-pub const EVENT_BYTES_CONFIGURABLE_MAX: usize = 1000;
+pub const EVENT_SIZE_LIMIT_BYTES_MAX: usize = 1000;
 
 /// The default retention of failed and left members: 72 hours, as Consul documents.
 pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
@@ -58,7 +58,7 @@ pub struct Config {
     pub reconnect_timeout: Duration,
     /// How long a member that left is retained.
     pub tombstone_timeout: Duration,
-    /// The size limit of a user event, in bytes; at most [`EVENT_BYTES_CONFIGURABLE_MAX`].
+    /// The size limit of a user event, in bytes; at most [`EVENT_SIZE_LIMIT_BYTES_MAX`].
     pub event_bytes_max: usize,
 }
 
@@ -79,7 +79,7 @@ impl Config {
             verify_outgoing: true,
             reconnect_timeout: RECONNECT_TIMEOUT,
             tombstone_timeout: RECONNECT_TIMEOUT,
-            event_bytes_max: EVENT_BYTES_DEFAULT,
+            event_bytes_max: EVENT_SIZE_LIMIT_BYTES_DEFAULT,
         }
     }
 
@@ -164,12 +164,13 @@ impl Timing {
         self.probe_interval.mul_f64(f64::from(self.suspicion_mult) * scale)
     }
 
-    /// The timeout of an unconfirmed suspicion.
+    /// How long a suspected member has to refute the suspicion if no other member confirms it.
     pub fn suspicion_timeout_max(&self, members: usize) -> Duration {
         self.suspicion_timeout_min(members) * self.suspicion_max_mult
     }
 
-    /// The number of confirmations that reduce a suspicion to its minimum timeout; zero in a tiny pool.
+    /// The number of other members that must confirm a suspicion for its timeout to drop to the minimum. Zero if the
+    /// pool has too few members for that.
     pub fn expected_confirmations(&self, members: usize) -> u32 {
         let wanted = self.suspicion_mult.saturating_sub(2);
         if members.saturating_sub(2) < wanted as usize { 0 } else { wanted }
@@ -177,9 +178,10 @@ impl Timing {
 
     /// The number of times that each member retransmits a broadcast in a pool of size `members`.
     ///
-    /// In a pool so small that one round reaches every member, the result is higher than memberlist's count. Such a
-    /// pool has few members to relay a broadcast, so the count applies to each recipient rather than to all recipients
-    /// together. Every member then receives the broadcast despite packet loss.
+    /// As in memberlist, this is normally `retransmit_mult` times the number of digits in the pool size.
+    ///
+    /// In a very small pool (at most `gossip_nodes` other members), few members can relay a broadcast, so packet loss
+    /// hurts more. Such a pool uses `retransmit_mult` times the number of other members instead.
     pub fn retransmit_limit(&self, members: usize) -> u32 {
         let digits = ((members + 1) as f64).log10().ceil() as u32;
         let others = members.saturating_sub(1);
@@ -189,8 +191,8 @@ impl Timing {
 
     /// The time between two full state syncs in a pool of size `members`. The interval is longer in large pools.
     pub fn scaled_state_sync_interval(&self, members: usize) -> Duration {
-        const UNSCALED_MEMBERS_MAX: f64 = 32.0;
-        let doublings = ((members.max(1) as f64) / UNSCALED_MEMBERS_MAX).log2().ceil().max(0.0);
+        const UNSCALED_POOL_SIZE_MAX: f64 = 32.0;
+        let doublings = ((members.max(1) as f64) / UNSCALED_POOL_SIZE_MAX).log2().ceil().max(0.0);
         self.exchange_interval.mul_f64(doublings + 1.0)
     }
 }
@@ -211,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn gossip_parameters_match_the_published_values_for_each_cluster_size() {
+    fn gossip_parameters_scale_with_the_cluster_size_as_in_memberlist() {
         assert_eq!([5, 8, 9, 99, 100, 1000].map(|members| Timing::LAN.retransmit_limit(members)), [4, 4, 4, 8, 12, 16]);
         assert_eq!([1, 3, 4, 100].map(|members| Timing::LAN.expected_confirmations(members)), [0, 0, 2, 2]);
         let every = [32, 33, 64, 65, 1000].map(|members| Timing::LAN.scaled_state_sync_interval(members).as_secs());
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_retransmit_limit_is_four_per_recipient_in_a_tiny_pool() {
+    fn the_retransmit_limit_of_a_tiny_pool_grows_with_each_peer() {
         assert_eq!([1, 2, 3, 4].map(|members| Timing::LAN.retransmit_limit(members)), [4, 4, 8, 12]);
     }
 }

@@ -14,16 +14,16 @@ use serde::{Deserialize, Serialize};
 pub const DIMENSIONS: usize = 8;
 
 /// The initial and maximum error estimate.
-const ERROR_MAX: f64 = 1.5;
+const ERROR_ESTIMATE_MAX: f64 = 1.5;
 
 /// The gain of the error estimate (`ce` in the paper).
-const ERROR_GAIN: f64 = 0.25;
+const ERROR_ESTIMATE_GAIN: f64 = 0.25;
 
 /// The gain of the coordinate update (`cc` in the paper).
 const COORDINATE_GAIN: f64 = 0.25;
 
-/// The number of samples over which the adjustment is averaged.
-const ADJUSTMENT_WINDOW: usize = 20;
+/// The number of recent round trips from which `Coordinate::adjustment` is computed.
+const ADJUSTMENT_SAMPLES: usize = 20;
 
 /// The minimum height in seconds. A host's access link always has some latency.
 const HEIGHT_MIN: f64 = 10.0e-6;
@@ -31,12 +31,12 @@ const HEIGHT_MIN: f64 = 10.0e-6;
 /// The number of samples per peer in the median filter.
 const LATENCY_SAMPLES: usize = 3;
 
-/// The scale of the gravity, in seconds. A coordinate at this distance from the origin is pulled toward the origin by 1
-/// second.
+/// Controls how strongly coordinates are pulled toward the origin; a larger value means a weaker pull. The unit is
+/// seconds. Each update moves a coordinate by `(distance / GRAVITY_RHO)^2` seconds.
 const GRAVITY_RHO: f64 = 150.0;
 
 /// The threshold, in seconds, below which a distance is treated as zero.
-const ZERO_THRESHOLD_SECONDS: f64 = 1.0e-6;
+const ZERO_DISTANCE_THRESHOLD_SECONDS: f64 = 1.0e-6;
 
 /// The limit above which a measured round-trip time is ignored.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
@@ -51,7 +51,8 @@ pub struct Coordinate {
     pub vector: [f64; DIMENSIONS],
     /// The error estimate, from 0 (certain) to 1.5 (unknown).
     pub error: f64,
-    /// The model's average error, which is added to distances.
+    /// A correction that is added to estimated distances. It is half of the recent average error. The error is the
+    /// measured round-trip time minus the unadjusted distance.
     pub adjustment: f64,
     /// The latency of the host's access link.
     pub height: f64,
@@ -60,7 +61,7 @@ pub struct Coordinate {
 impl Default for Coordinate {
     /// The origin, where every member starts.
     fn default() -> Coordinate {
-        Coordinate { vector: [0.0; DIMENSIONS], error: ERROR_MAX, adjustment: 0.0, height: HEIGHT_MIN }
+        Coordinate { vector: [0.0; DIMENSIONS], error: ERROR_ESTIMATE_MAX, adjustment: 0.0, height: HEIGHT_MIN }
     }
 }
 
@@ -77,12 +78,12 @@ impl Coordinate {
     }
 
     fn seconds_to(&self, other: &Coordinate) -> f64 {
-        let raw = self.raw_seconds_to(other);
+        let raw = self.unadjusted_seconds_to(other);
         let adjusted = raw + self.adjustment + other.adjustment;
         if adjusted > 0.0 { adjusted } else { raw }
     }
 
-    fn raw_seconds_to(&self, other: &Coordinate) -> f64 {
+    fn unadjusted_seconds_to(&self, other: &Coordinate) -> f64 {
         vector_length(&vector_difference(&self.vector, &other.vector)) + self.height + other.height
     }
 
@@ -92,7 +93,7 @@ impl Coordinate {
         for (place, component) in self.vector.iter_mut().zip(unit) {
             *place += component * force;
         }
-        if distance > ZERO_THRESHOLD_SECONDS {
+        if distance > ZERO_DISTANCE_THRESHOLD_SECONDS {
             let height = (self.height + other.height) * force / distance + self.height;
             self.height = height.max(HEIGHT_MIN);
         }
@@ -103,7 +104,7 @@ impl Coordinate {
 #[derive(Clone, Debug, Default)]
 pub struct CoordinateTracker {
     place: Coordinate,
-    errors: [f64; ADJUSTMENT_WINDOW],
+    errors: [f64; ADJUSTMENT_SAMPLES],
     next_error: usize,
     samples: BTreeMap<u32, LatencySamples>,
     resets: u64,
@@ -123,7 +124,7 @@ impl CoordinateTracker {
     }
 
     /// Returns how many times the coordinate was reset after an overflow.
-    pub fn reset_count(&self) -> u64 {
+    pub fn number_of_resets(&self) -> u64 {
         self.resets
     }
 
@@ -133,9 +134,9 @@ impl CoordinateTracker {
         if !theirs.is_valid() || round_trip > ROUND_TRIP_MAX {
             return;
         }
-        let seconds = self.record_and_get_median(peer, round_trip.as_secs_f64());
+        let seconds = self.apply_median_latency_filter(peer, round_trip.as_secs_f64());
         self.update_vivaldi(theirs, seconds, rng);
-        self.update_adjustment(theirs, seconds);
+        self.update_distance_adjustment(theirs, seconds);
         self.apply_gravity(rng);
         if !self.place.is_valid() {
             self.place = Coordinate::default();
@@ -150,7 +151,7 @@ impl CoordinateTracker {
 
     /// Records a sample and returns the median of the peer's recent samples, so that one outlier cannot move the
     /// coordinate.
-    fn record_and_get_median(&mut self, peer: u32, seconds: f64) -> f64 {
+    fn apply_median_latency_filter(&mut self, peer: u32, seconds: f64) -> f64 {
         if self.samples.len() >= PEERS_MAX && !self.samples.contains_key(&peer) {
             return seconds;
         }
@@ -168,19 +169,19 @@ impl CoordinateTracker {
     /// peer's error is lower.
     fn update_vivaldi(&mut self, theirs: &Coordinate, seconds: f64, rng: &mut impl Rng) {
         let distance = self.place.seconds_to(theirs);
-        let seconds = seconds.max(ZERO_THRESHOLD_SECONDS);
+        let seconds = seconds.max(ZERO_DISTANCE_THRESHOLD_SECONDS);
         let wrongness = (distance - seconds).abs() / seconds;
-        let total = (self.place.error + theirs.error).max(ZERO_THRESHOLD_SECONDS);
+        let total = (self.place.error + theirs.error).max(ZERO_DISTANCE_THRESHOLD_SECONDS);
         let weight = self.place.error / total;
-        let error = ERROR_GAIN * weight * wrongness + self.place.error * (1.0 - ERROR_GAIN * weight);
-        self.place.error = error.min(ERROR_MAX);
+        let error = ERROR_ESTIMATE_GAIN * weight * wrongness + self.place.error * (1.0 - ERROR_ESTIMATE_GAIN * weight);
+        self.place.error = error.min(ERROR_ESTIMATE_MAX);
         self.place.apply_force(COORDINATE_GAIN * weight * (seconds - distance), theirs, rng);
     }
 
-    fn update_adjustment(&mut self, theirs: &Coordinate, seconds: f64) {
-        self.errors[self.next_error] = seconds - self.place.raw_seconds_to(theirs);
-        self.next_error = (self.next_error + 1) % ADJUSTMENT_WINDOW;
-        self.place.adjustment = self.errors.iter().sum::<f64>() / (2.0 * ADJUSTMENT_WINDOW as f64);
+    fn update_distance_adjustment(&mut self, theirs: &Coordinate, seconds: f64) {
+        self.errors[self.next_error] = seconds - self.place.unadjusted_seconds_to(theirs);
+        self.next_error = (self.next_error + 1) % ADJUSTMENT_SAMPLES;
+        self.place.adjustment = self.errors.iter().sum::<f64>() / (2.0 * ADJUSTMENT_SAMPLES as f64);
     }
 
     /// Applies gravity, without which all coordinates drift away from the origin.
@@ -208,12 +209,12 @@ fn unit_vector_and_distance(
 ) -> ([f64; DIMENSIONS], f64) {
     let apart = vector_difference(to, from);
     let distance = vector_length(&apart);
-    if distance > ZERO_THRESHOLD_SECONDS {
+    if distance > ZERO_DISTANCE_THRESHOLD_SECONDS {
         return (apart.map(|component| component / distance), distance);
     }
     let random: [f64; DIMENSIONS] = std::array::from_fn(|_| rng.random::<f64>() - 0.5);
     let size = vector_length(&random);
-    if size > ZERO_THRESHOLD_SECONDS {
+    if size > ZERO_DISTANCE_THRESHOLD_SECONDS {
         return (random.map(|component| component / size), 0.0);
     }
     let mut axis = [0.0; DIMENSIONS];
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn distance_includes_heights_and_adjustments() {
+    fn distance_adds_the_height_and_adjustment_of_both_coordinates() {
         let near = coordinate_at([0.0; DIMENSIONS], 0.001, 0.0);
         let far = coordinate_at([0.003, 0.004, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0], 0.002, 0.002);
         assert_eq!(near.distance(&far).as_micros(), 10_000);
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_measurements_are_ignored() {
+    fn invalid_round_trip_times_and_peer_coordinates_are_ignored() {
         let mut rng = StdRng::seed_from_u64(1);
         let mut member = CoordinateTracker::default();
         member.record_round_trip(1, &coordinate_at([f64::NAN; DIMENSIONS], 0.0, 0.0), milliseconds(1), &mut rng);

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_are_accepted_only_with_a_matching_label_and_encryption() {
+    fn a_packet_with_the_wrong_pool_label_or_encryption_is_rejected() {
         let rolling_in = Envelope::new("lan.dc1", keyring_with_key(1), false, false);
         let rolling_out = Envelope::new("lan.dc1", keyring_with_key(1), false, true);
         let cases = [

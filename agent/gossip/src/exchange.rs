@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::input::{Diagnostic, Event, RequestId, StreamId, Ticket};
+use super::input::{CommandTicket, Diagnostic, Event, RequestId, StreamId};
 use super::machine::Gossip;
-use super::membership::Conflict;
-use super::probe::BROADCASTS_PER_STREAM_PROBE_MAX;
+use super::membership::AdmissionConflict;
+use super::probe::PIGGYBACKED_BROADCASTS_MAX;
 use super::queue::BroadcastSubject;
-use super::table::{Entry, LOCAL_SLOT, State};
+use super::table::{Entry, LOCAL_SLOT, MemberState};
 use super::timers::Timer;
-use super::wire::{MemberRecord, Message, Request, Snapshot, StreamResponse, SyncedMemberState};
+use super::wire::{MemberRecord, Message, Request, StateSnapshot, StreamResponse, SyncedMemberState};
 use agent_compat::time::Instant;
 
 /// The maximum number of addresses tried by one join.
@@ -27,20 +27,21 @@ const JOIN_ADDRESSES_MAX: usize = 64;
 const CONCURRENT_JOINS_MAX: usize = 64;
 
 /// The number of recent user events included in a state sync.
-const SYNCED_EVENTS_MAX: usize = 32;
+const EVENTS_PER_SYNC_MAX: usize = 32;
 
 /// The purpose of an outbound stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StreamPurpose {
     /// The initial state sync of a join.
-    Join(Ticket, SocketAddr),
+    Join(CommandTicket, SocketAddr),
     /// A periodic state sync, or a state sync that tries to reconnect to a failed member.
     Exchange(SocketAddr),
     /// A probe, with its sequence number.
     Ping(u32),
     /// A request that asks a suspected member to refute the suspicion. The value is the request's timeout.
     Refutation(Duration),
-    /// A probe of the holder of a contested name or ID, with its sequence number.
+    /// A probe that resolves a name or ID conflict, by checking whether the current holder of the name or ID still
+    /// responds. The value is the probe's sequence number.
     Holder(u32),
     /// Reliable delivery of messages. The response is ignored.
     Deliver,
@@ -48,15 +49,15 @@ pub(super) enum StreamPurpose {
 
 /// A join in flight.
 #[derive(Debug, Default)]
-pub(super) struct Join {
+pub(super) struct PendingJoin {
     waiting: usize,
     contacted: usize,
     failures: Vec<(SocketAddr, String)>,
 }
 
 impl Gossip {
-    pub(super) fn join(&mut self, now: Instant, ticket: Ticket, addresses: Vec<SocketAddr>) {
-        let mut join = Join::default();
+    pub(super) fn join(&mut self, now: Instant, ticket: CommandTicket, addresses: Vec<SocketAddr>) {
+        let mut join = PendingJoin::default();
         let mut opened = Vec::new();
         for (number, address) in addresses.into_iter().enumerate() {
             let is_too_many = number >= JOIN_ADDRESSES_MAX || self.joins.len() >= CONCURRENT_JOINS_MAX;
@@ -95,7 +96,7 @@ impl Gossip {
 
     /// Starts the periodic state sync with a random live member.
     pub(super) fn start_periodic_state_sync(&mut self, now: Instant) {
-        let living = self.table.choose_random_members(1, &mut self.rng, |_, entry| entry.is_living());
+        let living = self.table.choose_random_members(1, &mut self.rng, |_, entry| entry.is_alive_or_suspect());
         let Some(to) = living.first().and_then(|slot| self.address_of(*slot)) else { return };
         self.start_state_sync_with(now, to);
         let wait = self.config.timing.scaled_state_sync_interval(self.table.live_count());
@@ -112,13 +113,14 @@ impl Gossip {
     /// Tries to reach a failed member. The probability grows with the number of failed members, so that the whole pool
     /// makes about one attempt per failed member per interval.
     pub(super) fn reconnect(&mut self, now: Instant) {
-        let failed = self.table.other_members().filter(|(_, entry)| entry.state == State::Failed).count();
+        let failed = self.table.other_members().filter(|(_, entry)| entry.state == MemberState::Failed).count();
         if failed == 0 {
             return;
         }
         let share = failed as f64 / self.table.live_count() as f64;
         if self.rng.random::<f64>() <= share {
-            let chosen = self.table.choose_random_members(1, &mut self.rng, |_, entry| entry.state == State::Failed);
+            let chosen =
+                self.table.choose_random_members(1, &mut self.rng, |_, entry| entry.state == MemberState::Failed);
             if let Some(to) = chosen.first().and_then(|slot| self.address_of(*slot)) {
                 self.start_state_sync_with(now, to);
             }
@@ -134,10 +136,10 @@ impl Gossip {
             Ok(Request::Ping { target, source: _, messages }) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
                 self.is_me(&target).then(|| {
-                    // Include the refutation in case the sender still suspects this member. The refutation may already
-                    // have left the broadcast queue.
+                    // Include this member's current `Alive` message, in case the sender still suspects this member.
+                    // That message may no longer be in the broadcast queue.
                     let mut messages: Vec<Vec<u8>> = self.refutation().iter().map(Message::encode).collect();
-                    messages.extend(self.queue.peek(BROADCASTS_PER_STREAM_PROBE_MAX));
+                    messages.extend(self.queue.peek(PIGGYBACKED_BROADCASTS_MAX));
                     StreamResponse::Ack { messages }
                 })
             }
@@ -154,7 +156,7 @@ impl Gossip {
     }
 
     /// Handles an inbound stream that carried no complete frame.
-    pub(super) fn receive_broken_stream(&mut self, from: SocketAddr) {
+    pub(super) fn handle_broken_stream(&mut self, from: SocketAddr) {
         self.counters.streams_in += 1;
         if self.accepts_packets_from(from) {
             self.record_rejected_packet(from, super::envelope::PacketRejection::Malformed);
@@ -184,12 +186,12 @@ impl Gossip {
     }
 
     /// Responds to a state sync. The response is delayed if the sender claims another member's name or ID.
-    pub(super) fn respond_to_state_sync(&mut self, now: Instant, request: RequestId, theirs: Snapshot) {
-        if self.is_own_join(&theirs) {
+    pub(super) fn respond_to_state_sync(&mut self, now: Instant, request: RequestId, theirs: StateSnapshot) {
+        if self.is_join_from_self(&theirs) {
             return self.send_stream_response(request, &StreamResponse::Exchange(theirs));
         }
-        if let Some(conflict) = self.find_sender_conflict(now, &theirs) {
-            if let Some(theirs) = self.probe_claim_from_request(now, &conflict, request, theirs) {
+        if let Some(conflict) = self.find_conflict_with_sender(now, &theirs) {
+            if let Some(theirs) = self.handle_conflicting_sync(now, &conflict, request, theirs) {
                 self.refuse_sender(request, &theirs, conflict);
             }
             return;
@@ -201,7 +203,7 @@ impl Gossip {
     }
 
     /// Whether this member received its own snapshot, which happens if one of its join addresses leads back to it.
-    fn is_own_join(&self, theirs: &Snapshot) -> bool {
+    fn is_join_from_self(&self, theirs: &StateSnapshot) -> bool {
         let me = self.me().profile;
         let is_me = |known: &MemberRecord| {
             known.profile.name == me.name && known.profile.id == me.id && known.profile.address == me.address
@@ -210,24 +212,36 @@ impl Gossip {
     }
 
     /// Returns the conflict between the sender and a live member, if any.
-    pub(super) fn find_sender_conflict(&mut self, now: Instant, theirs: &Snapshot) -> Option<Conflict> {
+    pub(super) fn find_conflict_with_sender(
+        &mut self,
+        now: Instant,
+        theirs: &StateSnapshot,
+    ) -> Option<AdmissionConflict> {
         let sender = &theirs.members.iter().find(|known| known.profile.name == theirs.sender)?.profile;
         if self.is_me(&sender.name) {
-            return Some(Conflict::Name { holder: self.config.address });
+            return Some(AdmissionConflict::Name { holder: self.config.address });
         }
         self.retire_former_name(now, sender);
-        self.find_admission_conflict(now, sender)
+        self.find_reason_to_reject_member(now, sender)
     }
 
     /// Rejects a conflicting sender with Consul's error message. The sender's state is not merged.
-    pub(super) fn refuse_sender(&mut self, request: RequestId, theirs: &Snapshot, conflict: Conflict) {
+    pub(super) fn refuse_sender(&mut self, request: RequestId, theirs: &StateSnapshot, conflict: AdmissionConflict) {
         let Some(sender) = theirs.members.iter().find(|known| known.profile.name == theirs.sender) else { return };
         let (name, id, address) = (&sender.profile.name, sender.profile.id, sender.profile.address);
         let reason = match &conflict {
-            Conflict::Name { holder } => format!("Member '{name}' has conflicting name with the member at {holder}"),
-            Conflict::Id { holder } => format!("Member '{name}' has conflicting node ID '{id}' with member '{holder}'"),
-            Conflict::Network => format!("Member '{name}' has an address outside the allowed networks: {address}"),
-            Conflict::Full => format!("Member '{name}' was refused: the gossip pool has reached its member limit"),
+            AdmissionConflict::Name { holder } => {
+                format!("Member '{name}' has conflicting name with the member at {holder}")
+            }
+            AdmissionConflict::Id { holder } => {
+                format!("Member '{name}' has conflicting node ID '{id}' with member '{holder}'")
+            }
+            AdmissionConflict::Network => {
+                format!("Member '{name}' has an address outside the allowed networks: {address}")
+            }
+            AdmissionConflict::Full => {
+                format!("Member '{name}' was refused: the gossip pool has reached its member limit")
+            }
         };
         self.record_rejected_member(name, address, conflict);
         self.send_stream_response(request, &StreamResponse::Refused(reason));
@@ -241,13 +255,16 @@ impl Gossip {
             Err(refusal) => Err(refusal),
         };
         match (answer, stream_use) {
-            (Ok(StreamResponse::Exchange(theirs)), StreamPurpose::Join(ticket, _)) if self.is_own_join(&theirs) => {
-                self.record_join_contact(ticket);
+            (Ok(StreamResponse::Exchange(theirs)), StreamPurpose::Join(ticket, _))
+                if self.is_join_from_self(&theirs) =>
+            {
+                self.record_successful_join_attempt(ticket);
             }
             (Ok(StreamResponse::Exchange(theirs)), StreamPurpose::Join(ticket, _)) => {
                 self.events.ignore_events_up_to(theirs.event_time);
-                // Rebroadcast the merged state only if this member had peers before the join. Only those peers need the
-                // state, because the members of the joined pool already have it.
+                // If this member already knew other live members before the join, two pools are merging. Rebroadcast
+                // the received state then, so that those members learn about the other pool. If this member was alone,
+                // all its new peers already have that state.
                 let brings_others = self.table.live_count() > 1;
                 self.merge(now, theirs, brings_others);
                 self.handle_join_success(now, ticket);
@@ -258,7 +275,7 @@ impl Gossip {
                 self.handle_stream_ack(seq);
             }
             (Ok(StreamResponse::Ack { messages }), StreamPurpose::Holder(seq)) => {
-                self.handle_holder_stream_ack(now, seq, &messages)
+                self.handle_tcp_ack_for_claim(now, seq, &messages)
             }
             (Ok(StreamResponse::Ack { messages }), StreamPurpose::Refutation(_)) => {
                 messages.iter().for_each(|message| self.receive(now, None, message));
@@ -286,11 +303,15 @@ impl Gossip {
             // Do not retry, because the next sync picks another member. Report the error only for a live member,
             // because a failed member is not expected to respond.
             StreamPurpose::Exchange(address) => {
-                if self.table.other_members().any(|(_, entry)| entry.profile.address == address && entry.is_living()) {
+                if self
+                    .table
+                    .other_members()
+                    .any(|(_, entry)| entry.profile.address == address && entry.is_alive_or_suspect())
+                {
                     self.emit_diagnostic_once(Diagnostic::ExchangeFailed { address, reason: reason.to_owned() });
                 }
             }
-            StreamPurpose::Holder(seq) => self.holder_stream_failed(seq),
+            StreamPurpose::Holder(seq) => self.handle_tcp_failure_for_claim(seq),
             // There is nothing to do, because probes and suspicions have their own timers.
             StreamPurpose::Ping(_) | StreamPurpose::Refutation(_) | StreamPurpose::Deliver => {}
         }
@@ -302,26 +323,26 @@ impl Gossip {
             StreamPurpose::Exchange(address) => {
                 self.emit_diagnostic_once(Diagnostic::ExchangeRefused { address, reason: reason.to_owned() });
             }
-            StreamPurpose::Holder(seq) => self.holder_stream_failed(seq),
+            StreamPurpose::Holder(seq) => self.handle_tcp_failure_for_claim(seq),
             StreamPurpose::Ping(_) | StreamPurpose::Refutation(_) | StreamPurpose::Deliver => {}
         }
     }
 
-    fn handle_join_success(&mut self, now: Instant, ticket: Ticket) {
+    fn handle_join_success(&mut self, now: Instant, ticket: CommandTicket) {
         // Announce this member to the pool, with a join intent that overrides any earlier leave.
         self.broadcast_alive(now, LOCAL_SLOT, true);
         let (name, time) = (self.my_name(), self.clock.tick());
-        self.table.me_mut().time = time;
+        self.table.local_entry_mut().time = time;
         let (leaves, prune) = (false, false);
         self.broadcast(
             now,
             BroadcastSubject::Intent(Arc::clone(&name)),
             &Message::Intent { name, time, leaves, prune },
         );
-        self.record_join_contact(ticket);
+        self.record_successful_join_attempt(ticket);
     }
 
-    fn record_join_contact(&mut self, ticket: Ticket) {
+    fn record_successful_join_attempt(&mut self, ticket: CommandTicket) {
         if let Some(join) = self.joins.get_mut(&ticket) {
             join.contacted += 1;
             join.waiting -= 1;
@@ -329,7 +350,7 @@ impl Gossip {
         self.finish_join(ticket);
     }
 
-    fn join_failed(&mut self, ticket: Ticket, address: SocketAddr, reason: String) {
+    fn join_failed(&mut self, ticket: CommandTicket, address: SocketAddr, reason: String) {
         if let Some(join) = self.joins.get_mut(&ticket) {
             join.failures.push((address, reason));
             join.waiting -= 1;
@@ -337,9 +358,9 @@ impl Gossip {
         self.finish_join(ticket);
     }
 
-    fn finish_join(&mut self, ticket: Ticket) {
+    fn finish_join(&mut self, ticket: CommandTicket) {
         if self.joins.get(&ticket).is_some_and(|join| join.waiting == 0)
-            && let Some(Join { contacted, failures, waiting: _ }) = self.joins.remove(&ticket)
+            && let Some(PendingJoin { contacted, failures, waiting: _ }) = self.joins.remove(&ticket)
         {
             self.emit(Event::Joined { ticket, contacted, failures });
         }
@@ -351,17 +372,18 @@ impl Gossip {
         self.open_stream(to, StreamPurpose::Exchange(to), &request);
     }
 
-    /// Returns the full local state.
-    fn snapshot(&self, now: Instant, join: bool) -> Snapshot {
-        let events = self.events.recent().rev().take(SYNCED_EVENTS_MAX).map(|event| (**event).clone());
+    /// Returns the state to send in a state sync: all members, the Lamport clocks and, unless `join` is set, the recent
+    /// user events.
+    fn snapshot(&self, now: Instant, join: bool) -> StateSnapshot {
+        let events = self.events.recent().rev().take(EVENTS_PER_SYNC_MAX).map(|event| (**event).clone());
         let events = if join { Vec::new() } else { events.collect() };
         let members = self.table.iter().map(|entry| member_record(now, entry)).collect();
-        let (time, event_time) = (self.clock.time(), self.events.time());
-        Snapshot { join, sender: self.my_name(), time, event_time, members, events }
+        let (time, event_time) = (self.clock.time(), self.events.lamport_time());
+        StateSnapshot { join, sender: self.my_name(), time, event_time, members, events }
     }
 
     /// Merges a peer's state, and rebroadcasts the changes if `spreads` is set.
-    fn merge(&mut self, now: Instant, theirs: Snapshot, spreads: bool) {
+    fn merge(&mut self, now: Instant, theirs: StateSnapshot, spreads: bool) {
         self.clock.witness(theirs.time);
         let sender = theirs.sender;
         for known in theirs.members {
@@ -388,8 +410,8 @@ impl Gossip {
             SyncedMemberState::Alive | SyncedMemberState::Suspect | SyncedMemberState::Leaving => {}
         }
         if !is_known && self.was_pruned(now, &name, time) {
-            // Ignore the record: it is stale and comes from a peer that missed the prune. If the pruned member were
-            // alive, it would announce itself.
+            // Ignore this stale record. The member was removed by a force-leave with `prune`, and the sender missed
+            // that removal. If the member were alive, it would announce itself.
             return;
         }
         let revision = profile.revision;
@@ -398,7 +420,7 @@ impl Gossip {
             self.handle_suspect(now, &name, incarnation, sender);
         }
         if state == SyncedMemberState::Leaving {
-            self.handle_intent(now, &name, time, true, false);
+            self.handle_join_or_leave_intent(now, &name, time, true, false);
         } else if let Some(entry) = self.table.find(&name).and_then(|slot| self.table.get_mut(slot)) {
             entry.time = entry.time.max(time);
         }
@@ -407,11 +429,11 @@ impl Gossip {
 
 fn member_record(now: Instant, entry: &Entry) -> MemberRecord {
     let state = match (entry.state, entry.leaving) {
-        (State::Alive, false) => SyncedMemberState::Alive,
-        (State::Suspect, false) => SyncedMemberState::Suspect,
-        (State::Alive | State::Suspect, true) => SyncedMemberState::Leaving,
-        (State::Left, _) => SyncedMemberState::Left,
-        (State::Failed, _) => SyncedMemberState::Failed,
+        (MemberState::Alive, false) => SyncedMemberState::Alive,
+        (MemberState::Suspect, false) => SyncedMemberState::Suspect,
+        (MemberState::Alive | MemberState::Suspect, true) => SyncedMemberState::Leaving,
+        (MemberState::Left, _) => SyncedMemberState::Left,
+        (MemberState::Failed, _) => SyncedMemberState::Failed,
     };
     let age_s = now.saturating_since(entry.since).as_secs().try_into().unwrap_or(u32::MAX);
     let (profile, incarnation, time) = (Arc::clone(&entry.profile), entry.incarnation, entry.time);

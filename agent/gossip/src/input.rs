@@ -9,19 +9,21 @@ use std::time::Duration;
 
 use super::keyring::{Key, KeyRing};
 use super::member::{Member, Tags};
-use super::user_event::{BoundedEvent, UserEvent};
+use super::user_event::{UserEvent, UserEventContent};
 
 /// Identifies an outbound stream. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(pub u64);
 
-/// Identifies an inbound stream. Assigned by the driver.
+/// Identifies an inbound stream, which carries one request. Assigned by the driver, the code that does the state
+/// machine's I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
-/// Identifies an asynchronous command. Assigned by the driver and echoed in the result.
+/// Identifies an asynchronous command. The caller of the state machine chooses the value, and the event with the
+/// command's result repeats it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(pub u64);
+pub struct CommandTicket(pub u64);
 
 /// An event that the driver reports to the state machine.
 #[derive(Clone, Debug)]
@@ -63,8 +65,8 @@ pub enum Input {
     },
     /// Join the pool through these addresses. Answered by [`Event::Joined`].
     Join {
-        /// The ticket that the result carries.
-        ticket: Ticket,
+        /// An ID for this command, which `Event::Joined` repeats.
+        ticket: CommandTicket,
         /// The addresses to contact. At most 64 are tried.
         addresses: Vec<SocketAddr>,
     },
@@ -83,11 +85,11 @@ pub enum Input {
     /// Replace the local member's tags.
     SetTags(Tags),
     /// Fire a user event. It is also delivered locally.
-    Fire(BoundedEvent),
+    Fire(UserEventContent),
     /// Ask every member to list or change its keys. Answered by [`Event::KeysAnswered`].
     Keys {
-        /// The ticket that the result carries.
-        ticket: Ticket,
+        /// An ID for this command, which `Event::KeysAnswered` repeats.
+        ticket: CommandTicket,
         /// The operation to perform.
         operation: KeyOperation,
     },
@@ -102,7 +104,7 @@ pub enum KeyOperation {
     List,
     /// Accept packets sealed with this key from now on.
     Install(Key),
-    /// Seal with this key from now on.
+    /// Encrypt packets with this key from now on.
     Use(Key),
     /// No longer accept this key.
     Remove(Key),
@@ -121,7 +123,7 @@ pub enum Output {
     /// Connect, send one frame (header and body), read one frame, and report the result with [`Input::StreamReply`] or
     /// [`Input::StreamFailed`].
     OpenStream {
-        /// The ID that the result must carry.
+        /// The ID to pass back in `Input::StreamReply` or `Input::StreamFailed`.
         stream: StreamId,
         /// The destination.
         to: SocketAddr,
@@ -132,14 +134,14 @@ pub enum Output {
     },
     /// Send a response frame on an inbound stream and close it.
     Reply {
-        /// The inbound stream.
+        /// The ID of the request to answer, from `Input::StreamRequest`.
         request: RequestId,
         /// A whole frame.
         bytes: Vec<u8>,
     },
     /// Close an inbound stream without a response.
     Close {
-        /// The inbound stream.
+        /// The ID of the request whose stream to close, from `Input::StreamRequest`.
         request: RequestId,
     },
     /// An event for the rest of the agent.
@@ -167,15 +169,15 @@ pub enum Event {
     KeysChanged(KeyRing),
     /// A cluster-wide keyring operation completed.
     KeysAnswered {
-        /// The command's ticket.
-        ticket: Ticket,
+        /// The ID that was passed in `Input::Keys`.
+        ticket: CommandTicket,
         /// The members' responses.
-        report: KeyReport,
+        report: KeyOperationReport,
     },
     /// A join completed.
     Joined {
-        /// The command's ticket.
-        ticket: Ticket,
+        /// The ID that was passed in `Input::Join`.
+        ticket: CommandTicket,
         /// The number of addresses that responded.
         contacted: usize,
         /// The addresses that failed, with the reasons.
@@ -187,7 +189,7 @@ pub enum Event {
 
 /// The result of a cluster-wide keyring operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeyReport {
+pub struct KeyOperationReport {
     /// The number of members queried, including the local one.
     pub members: usize,
     /// The number of members that responded in time.
@@ -236,16 +238,16 @@ pub enum Diagnostic {
     },
     /// A packet or member from outside the allowed networks was refused.
     NotAllowed {
-        /// The address.
+        /// The IP address of the refused sender or member.
         address: IpAddr,
     },
     /// Two members claim the same name. The current holder keeps it.
     NameConflict {
-        /// The name.
+        /// The node name that both members claim.
         name: String,
-        /// The holder's address.
+        /// The address of the member that already has the name.
         ours: SocketAddr,
-        /// The claimant's address.
+        /// The address of the member that was refused the name.
         theirs: SocketAddr,
     },
     /// Two members claim the same node ID. The current holder keeps it.
@@ -281,14 +283,14 @@ pub enum Diagnostic {
     ExchangeRefused {
         /// The member's address.
         address: SocketAddr,
-        /// The reason that the member gave.
+        /// The reason that the member gave for rejecting the sync, or why its response was invalid.
         reason: String,
     },
     /// A live member did not respond to a state sync.
     ExchangeFailed {
         /// The member's address.
         address: SocketAddr,
-        /// The cause that the driver reported.
+        /// Why the sync's stream failed, from `Input::StreamFailed`.
         reason: String,
     },
 }

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_24_byte_key_is_reported_unchanged_but_encryption_uses_a_derived_key() {
+    fn a_24_byte_key_is_stored_as_given_but_encrypts_with_a_derived_key() {
         let written: Vec<u8> = (0..24).collect();
         let ring = KeyRing::new([Key::new(&written).unwrap()]);
         assert_eq!(ring.primary().map(Key::bytes), Some(&written[..]));

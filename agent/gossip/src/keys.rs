@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::input::{Event, KeyOperation, KeyReport, Ticket};
+use super::input::{CommandTicket, Event, KeyOperation, KeyOperationReport};
 use super::lamport::{LamportClock, LamportTime};
 use super::machine::Gossip;
 use super::queue::BroadcastSubject;
@@ -17,13 +17,13 @@ use super::timers::Timer;
 use super::wire::{KeyQuery, KeyResponse, Message};
 use agent_compat::time::Instant;
 
-/// The maximum number of local queries in flight.
+/// The maximum number of keyring queries that this member has started and that are still in flight.
 const PENDING_QUERIES_MAX: usize = 16;
 
 /// The maximum number of members to which a query is resent, each over its own stream.
-const RESENDS_MAX: usize = 64;
+const QUERY_RESENDS_MAX: usize = 64;
 
-/// How far a query may lag behind the newest query, in Lamport time, before it is ignored.
+/// How far a keyring query may lag behind the newest one, in Lamport time, before it is ignored.
 const QUERY_LAMPORT_LAG_MAX: u64 = 256;
 
 /// The maximum number of received queries remembered for deduplication.
@@ -38,14 +38,14 @@ const QUERY_TIMEOUT_ROUNDS: u32 = 16;
 pub(super) struct KeyQueries {
     clock: LamportClock,
     asked: BTreeMap<u64, PendingKeyQuery>,
-    /// The received queries, each with the error from applying it, if any.
+    /// The received queries, each with the error that its keyring operation returned on this member, if any.
     heard: BTreeMap<(LamportTime, u64), Option<String>>,
     oldest: LamportTime,
 }
 
 #[derive(Debug)]
 struct PendingKeyQuery {
-    ticket: Ticket,
+    ticket: CommandTicket,
     query: KeyQuery,
     waiting: BTreeSet<Arc<str>>,
     answers: BTreeMap<Arc<str>, KeyResponse>,
@@ -53,27 +53,27 @@ struct PendingKeyQuery {
 }
 
 impl KeyQueries {
-    pub(super) fn time(&self) -> LamportTime {
+    pub(super) fn lamport_time(&self) -> LamportTime {
         self.clock.time()
     }
 }
 
 impl Gossip {
     /// Sends a keyring query to all members, including the local one.
-    pub(super) fn start_key_query(&mut self, now: Instant, ticket: Ticket, operation: KeyOperation) {
+    pub(super) fn start_key_query(&mut self, now: Instant, ticket: CommandTicket, operation: KeyOperation) {
         if self.key_queries.asked.len() >= PENDING_QUERIES_MAX {
             let errors = [(
                 self.config.name.to_string(),
                 "too many keyring operations are in progress: try again later".to_owned(),
             )]
             .into();
-            let report = KeyReport { members: 1, errors, ..KeyReport::default() };
+            let report = KeyOperationReport { members: 1, errors, ..KeyOperationReport::default() };
             return self.emit(Event::KeysAnswered { ticket, report });
         }
         let (id, time) = (self.rng.random(), self.key_queries.clock.tick());
         let (origin, answer_to) = (self.my_name(), self.config.address);
         let query = KeyQuery { time, id, origin, answer_to, again: false, operation };
-        let living = self.table.iter().filter(|entry| entry.is_living());
+        let living = self.table.iter().filter(|entry| entry.is_alive_or_suspect());
         let waiting = living.map(|entry| Arc::clone(&entry.profile.name)).collect();
         let time = self.key_query_timeout();
         let asked =
@@ -128,7 +128,8 @@ impl Gossip {
         }
     }
 
-    /// Resends a query to the members that have not responded, or completes the query if it has timed out.
+    /// Handles a keyring query's timer, which fires twice. Halfway to the deadline, resends the query to the members
+    /// that have not responded. At the deadline, completes the query.
     pub(super) fn key_query_timer_expired(&mut self, now: Instant, id: u64) {
         let Some(asked) = self.key_queries.asked.get(&id) else { return };
         if asked.end <= now {
@@ -136,7 +137,7 @@ impl Gossip {
         }
         let end = asked.end;
         let query = KeyQuery { again: true, ..asked.query.clone() };
-        let silent: Vec<Arc<str>> = asked.waiting.iter().take(RESENDS_MAX).cloned().collect();
+        let silent: Vec<Arc<str>> = asked.waiting.iter().take(QUERY_RESENDS_MAX).cloned().collect();
         let message = Message::KeyQuery(query);
         for name in silent {
             if let Some(to) = self.table.find(&name).and_then(|slot| self.address_of(slot)) {
@@ -188,8 +189,8 @@ impl Gossip {
     }
 }
 
-fn build_key_report(answers: &BTreeMap<Arc<str>, KeyResponse>, silent: &BTreeSet<Arc<str>>) -> KeyReport {
-    let mut report = KeyReport { members: answers.len() + silent.len(), ..KeyReport::default() };
+fn build_key_report(answers: &BTreeMap<Arc<str>, KeyResponse>, silent: &BTreeSet<Arc<str>>) -> KeyOperationReport {
+    let mut report = KeyOperationReport { members: answers.len() + silent.len(), ..KeyOperationReport::default() };
     report.answered = answers.len();
     report.silent = silent.iter().map(|name| name.to_string()).collect();
     for KeyResponse { name, error, keys, id: _ } in answers.values() {

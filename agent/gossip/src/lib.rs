@@ -5,18 +5,18 @@
 //! [`Output`]s. Start with [`machine`] for the structure and `membership` for the rules.
 //!
 //! ```text
-//!  datagrams ─┐             ┌─ probe       failure detection
-//!  streams  ──┤   machine   ├─ membership  alive, suspect, failed; admission
-//!             │             ├─ claim       name and node ID conflicts
-//!  commands ──┤  (envelope, ├─ exchange    joins, full syncs, stream responses
-//!  time ──────┘    wire)    ├─ intent      leave, force-leave, reaping
-//!                           └─ keys        keyring operations
+//!  datagrams ─┐             ┌─ probe              failure detection
+//!  streams  ──┤   machine   ├─ membership         alive, suspect, failed; admission
+//!             │             ├─ identity_claim     name and node ID conflicts
+//!  commands ──┤  (envelope, ├─ exchange           joins, full syncs, stream responses
+//!  time ──────┘    wire)    ├─ join_leave_intent  leave, force-leave, reaping
+//!                           └─ keys               keyring operations
 //! ```
 //!
 //! # Driver requirements
 //!
-//! 1. Call [`Gossip::step`] with [`Input::Tick`] no later than [`Gossip::deadline`]. Without a deadline, wait only for
-//!    packets and commands. `now` must never decrease.
+//! 1. Call [`Gossip::step`] with [`Input::Tick`] no later than [`Gossip::next_timer_deadline`]. Without a deadline,
+//!    wait only for packets and commands. `now` must never decrease.
 //! 2. Perform every [`Output`] in order. Complete each [`Output::OpenStream`] within its timeout with exactly one
 //!    [`Input::StreamReply`] or [`Input::StreamFailed`]: connect, write the bytes, read [`FRAME_HEADER_BYTES`], call
 //!    [`frame_length`] with [`RESPONSE_FRAME_BYTES_MAX`], and read that many bytes.
@@ -24,7 +24,7 @@
 //!    [`Gossip::request_bytes_max`], then wait for its [`Output::Reply`] or [`Output::Close`]. Report an incomplete
 //!    frame as [`Input::StreamBroken`].
 //! 4. Persist the keys of [`Event::KeysChanged`], and [`Gossip::recent_peers`] after membership changes.
-//! 5. Validate operator input with [`Tags::new`], [`Key::new`], [`BoundedEvent::check_size_limit`] and
+//! 5. Validate operator input with [`Tags::new`], [`Key::new`], [`UserEventContent::check_size_limit`] and
 //!    [`NAME_BYTES_MAX`]. The state machine drops oversized values.
 //! 6. Stop after [`Event::LeftPool`].
 //!
@@ -48,9 +48,9 @@ pub mod member;
 pub mod user_event;
 
 mod awareness;
-mod claim;
 mod exchange;
-mod intent;
+mod identity_claim;
+mod join_leave_intent;
 mod keys;
 mod membership;
 mod probe;
@@ -66,9 +66,11 @@ mod tests;
 pub use config::{Config, DATAGRAM_BYTES_MAX, Timing};
 pub use counters::Counters;
 pub use envelope::{FRAME_HEADER_BYTES, RESPONSE_FRAME_BYTES_MAX, frame_length};
-pub use input::{Diagnostic, Event, Input, KeyOperation, KeyReport, Output, RequestId, StreamId, Ticket};
+pub use input::{
+    CommandTicket, Diagnostic, Event, Input, KeyOperation, KeyOperationReport, Output, RequestId, StreamId,
+};
 pub use keyring::{Key, KeyRing};
 pub use lamport::LamportTime;
 pub use machine::{Gossip, Stats};
-pub use member::{Member, NAME_BYTES_MAX, NodeId, Profile, Status, Tags, TagsTooLarge};
-pub use user_event::{BoundedEvent, EventTooLarge, UserEvent};
+pub use member::{Member, MemberProfile, NAME_BYTES_MAX, NodeId, Status, Tags, TagsTooLarge};
+pub use user_event::{EventTooLarge, UserEvent, UserEventContent};

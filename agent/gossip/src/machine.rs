@@ -1,8 +1,8 @@
 //! The gossip state machine: holds the state of one pool, dispatches inputs and sends packets.
 //!
 //! The rules are `impl Gossip` blocks in sibling files: `probe` (failure detection), `membership` (status changes),
-//! `claim` (name conflicts), `exchange` (joins and full syncs), `intent` (leaving and reaping) and `keys` (keyring
-//! operations).
+//! `identity_claim` (name conflicts), `exchange` (joins and full syncs), `join_leave_intent` (leaving and reaping) and
+//! `keys` (keyring operations).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,29 +13,29 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::awareness::LocalHealthScore;
-use super::claim::{Claims, HOLDER_PINGS_MAX};
 use super::config::{Config, DATAGRAM_BYTES_MAX, Timing};
 use super::counters::Counters;
 use super::envelope::{Envelope, PacketRejection};
-use super::exchange::{Join, StreamPurpose};
-use super::input::{Diagnostic, Event, Input, Output, RequestId, StreamId, Ticket};
-use super::intent::{Intents, LeaveState};
+use super::exchange::{PendingJoin, StreamPurpose};
+use super::identity_claim::{IdentityClaims, PINGS_PER_CLAIM_MAX};
+use super::input::{CommandTicket, Diagnostic, Event, Input, Output, RequestId, StreamId};
+use super::join_leave_intent::{LeaveState, NonMemberRecords};
 use super::keyring::KeyRing;
 use super::keys::KeyQueries;
 use super::lamport::LamportClock;
-use super::member::{Member, Profile};
+use super::member::{Member, MemberProfile};
 use super::probe::{Probe, RelayedProbe};
 use super::queue::{BroadcastSubject, Queue};
-use super::table::{Entry, Slot, State, Table};
+use super::table::{Entry, MemberSlot, MemberState, Table};
 use super::timers::{Timer, Timers};
-use super::user_event::{BoundedEvent, UserEvent, UserEvents};
+use super::user_event::{UserEvent, UserEventContent, UserEvents};
 use super::wire::{self, Message, Request, StreamResponse};
 use crate::coordinate::{Coordinate, CoordinateTracker};
 use agent_compat::time::Instant;
 
 /// The maximum number of diagnostics remembered for deduplication; further diagnostics are dropped. Diagnostics about
 /// packets have a separate quota, so that outsiders cannot crowd out diagnostics about members.
-const REPORTED_DIAGNOSTICS_MAX: usize = 1024;
+const REMEMBERED_DIAGNOSTICS_MAX: usize = 1024;
 
 /// The maximum number of open outbound streams.
 pub(super) const STREAMS_MAX: usize = 256;
@@ -43,8 +43,9 @@ pub(super) const STREAMS_MAX: usize = 256;
 /// The maximum number of peers saved for the next start.
 const RECENT_PEERS_MAX: usize = 256;
 
-/// A call from the driver counts as a local stall if it comes at least this long after the deadline.
-const STALL_THRESHOLD: Duration = Duration::from_secs(1);
+/// If `Gossip::step` is called at least this long after the earliest timer was due, this process is considered to have
+/// stalled.
+const PROCESS_STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// One member's view of a gossip pool.
 ///
@@ -62,10 +63,10 @@ pub struct Gossip {
     pub(super) next_seq: u32,
     pub(super) streams: BTreeMap<StreamId, StreamPurpose>,
     next_stream: u64,
-    pub(super) joins: BTreeMap<Ticket, Join>,
-    pub(super) claims: Claims,
+    pub(super) joins: BTreeMap<CommandTicket, PendingJoin>,
+    pub(super) claims: IdentityClaims,
     pub(super) clock: LamportClock,
-    pub(super) intents: Intents,
+    pub(super) intents: NonMemberRecords,
     pub(super) leaving: LeaveState,
     pub(super) events: UserEvents,
     pub(super) key_queries: KeyQueries,
@@ -88,7 +89,7 @@ pub struct Stats {
     pub left: usize,
     /// Local health; 0 is healthy.
     pub health_score: u32,
-    /// Logical time of intents.
+    /// Logical time of membership changes, that is, of join and leave announcements.
     pub member_time: u64,
     /// Logical time of user events.
     pub event_time: u64,
@@ -110,7 +111,7 @@ impl Gossip {
     /// Creates a pool that contains only the local member. `rng` chooses peers and nonces; seed it from the system,
     /// except in a simulation.
     pub fn new(now: Instant, mut config: Config, mut rng: StdRng) -> Gossip {
-        let profile = Profile {
+        let profile = MemberProfile {
             name: Arc::clone(&config.name),
             id: config.id,
             address: config.address,
@@ -119,7 +120,7 @@ impl Gossip {
         };
         let ring = std::mem::take(&mut config.keys);
         let envelope = Envelope::new(&config.label, ring, config.verify_incoming, config.verify_outgoing);
-        let me = Entry::new(Arc::new(profile), config.incarnation, State::Alive, now);
+        let me = Entry::new(Arc::new(profile), config.incarnation, MemberState::Alive, now);
         Gossip {
             awareness: LocalHealthScore::new(config.timing.awareness_max),
             envelope,
@@ -134,9 +135,9 @@ impl Gossip {
             streams: BTreeMap::new(),
             next_stream: 0,
             joins: BTreeMap::new(),
-            claims: Claims::new(),
+            claims: IdentityClaims::new(),
             clock: LamportClock::default(),
-            intents: Intents::default(),
+            intents: NonMemberRecords::default(),
             leaving: LeaveState::No,
             events: UserEvents::default(),
             key_queries: KeyQueries::default(),
@@ -160,13 +161,13 @@ impl Gossip {
         match input {
             Input::Datagram { from, bytes } => self.receive_datagram(now, from, &bytes),
             Input::StreamRequest { request, from, bytes } => self.receive_request(now, request, from, &bytes),
-            Input::StreamBroken { from } => self.receive_broken_stream(from),
+            Input::StreamBroken { from } => self.handle_broken_stream(from),
             Input::StreamReply { stream, bytes } => self.receive_stream_response(now, stream, &bytes),
             Input::StreamFailed { stream, reason } => self.stream_failed(stream, &reason),
             Input::Join { ticket, addresses } => self.join(now, ticket, addresses),
             Input::Leave => self.leave(now),
             Input::ForceLeave { name, prune } => self.force_leave(now, &name, prune),
-            Input::Exclude(names) => self.exclude(now, names),
+            Input::Exclude(names) => self.set_excluded_members(now, names),
             Input::SetTags(tags) => self.set_tags(now, tags),
             Input::Fire(fired) => self.fire_user_event(now, fired),
             Input::Keys { ticket, operation } => self.start_key_query(now, ticket, operation),
@@ -181,7 +182,7 @@ impl Gossip {
 
     /// Returns the latest time at which to call [`Gossip::step`] again, and the reason for that deadline. Returns
     /// `None` if no timer is pending, as for a member that knows no other members.
-    pub fn deadline(&self) -> Option<(Instant, &'static str)> {
+    pub fn next_timer_deadline(&self) -> Option<(Instant, &'static str)> {
         self.timers.next_deadline()
     }
 
@@ -197,12 +198,12 @@ impl Gossip {
 
     /// Returns the local member.
     pub fn me(&self) -> Member {
-        self.table.me().to_member()
+        self.table.local_entry().to_member()
     }
 
     /// Returns the live members to try at the next start with `-rejoin`; only a subset in a large pool.
     pub fn recent_peers(&self) -> Vec<(Arc<str>, SocketAddr)> {
-        let living = self.table.other_members().filter(|(_, entry)| entry.is_living());
+        let living = self.table.other_members().filter(|(_, entry)| entry.is_alive_or_suspect());
         let peers = living.map(|(_, entry)| (Arc::clone(&entry.profile.name), entry.profile.address));
         peers.take(RECENT_PEERS_MAX).collect()
     }
@@ -238,17 +239,17 @@ impl Gossip {
         let (intent_queue, query_queue, event_queue) = self.queue.counts_by_kind();
         Stats {
             members: self.table.len(),
-            failed: count(State::Failed),
-            left: count(State::Left),
+            failed: count(MemberState::Failed),
+            left: count(MemberState::Left),
             health_score: self.awareness.score(),
             member_time: self.clock.time().0,
-            event_time: self.events.time().0,
-            query_time: self.key_queries.time().0,
+            event_time: self.events.lamport_time().0,
+            query_time: self.key_queries.lamport_time().0,
             intent_queue,
             event_queue,
             query_queue,
             encrypted: !self.envelope.ring.is_empty(),
-            coordinate_resets: self.locator.reset_count(),
+            coordinate_resets: self.locator.number_of_resets(),
         }
     }
 
@@ -260,11 +261,12 @@ impl Gossip {
         (BASE_BYTES + BYTES_PER_MEMBER * self.table.len()).min(super::envelope::RESPONSE_FRAME_BYTES_MAX)
     }
 
-    /// Adds members as alive without contacting them, sharing their profiles. Intended for simulations of large pools,
-    /// which would otherwise spend most of their time joining.
-    pub fn assume_alive(&mut self, now: Instant, profiles: &[Arc<Profile>]) {
+    /// Adds members as alive without contacting them. Keeps references to `profiles` instead of copies. Intended for
+    /// simulations of large pools, which would otherwise spend most of their time joining.
+    pub fn assume_alive(&mut self, now: Instant, profiles: &[Arc<MemberProfile>]) {
         let unknown = profiles.iter().filter(|profile| self.table.find(&profile.name).is_none());
-        let entry = |profile: &Arc<Profile>| Entry::new(Arc::clone(profile), profile.revision, State::Alive, now);
+        let entry =
+            |profile: &Arc<MemberProfile>| Entry::new(Arc::clone(profile), profile.revision, MemberState::Alive, now);
         let entries: Vec<Entry> = unknown.map(entry).collect();
         self.table.extend(entries.into_iter());
         self.start_periodic_timers(now);
@@ -279,10 +281,10 @@ impl Gossip {
             Timer::Suspect(slot) => self.suspicion_expired(now, slot),
             Timer::Exchange => self.start_periodic_state_sync(now),
             Timer::Reconnect => self.reconnect(now),
-            Timer::Reap => self.reap(now),
+            Timer::Reap => self.reap_departed_members(now),
             Timer::Leave => self.finish_leaving(),
             Timer::Keys(id) => self.key_query_timer_expired(now, id),
-            Timer::Claim(seq) => self.ping_holder(now, seq),
+            Timer::Claim(seq) => self.ping_conflicting_member(now, seq),
         }
     }
 
@@ -307,14 +309,14 @@ impl Gossip {
     fn compensate_for_stall(&mut self, now: Instant) {
         let Some((due, _)) = self.timers.next_deadline() else { return };
         let late = now.saturating_since(due);
-        if late < STALL_THRESHOLD {
+        if late < PROCESS_STALL_THRESHOLD {
             return;
         }
         self.awareness.worsen(1);
         self.probe = None;
         self.timers.cancel(Timer::ProbeTimeout);
-        self.restart_holder_pings();
-        let slots: Vec<Slot> =
+        self.restart_pings_for_claims();
+        let slots: Vec<MemberSlot> =
             self.table.other_members().filter(|(_, entry)| entry.suspicion.is_some()).map(first_of_pair).collect();
         for slot in slots {
             if let Some(suspicion) = self.table.get_mut(slot).and_then(|entry| entry.suspicion.as_mut()) {
@@ -332,7 +334,7 @@ impl Gossip {
         }
         let opened = self.envelope.open(bytes).map(|body| body.into_owned());
         match opened {
-            Ok(body) => match wire::split(&body) {
+            Ok(body) => match wire::split_into_messages(&body) {
                 Some(messages) => messages.into_iter().for_each(|message| self.receive(now, Some(from), message)),
                 None => self.record_rejected_packet(from, PacketRejection::Malformed),
             },
@@ -399,7 +401,9 @@ impl Gossip {
             }
             Message::Suspect { name, incarnation, accuser } => self.handle_suspect(now, &name, incarnation, &accuser),
             Message::Dead { name, incarnation, accuser } => self.handle_dead(now, &name, incarnation, &accuser),
-            Message::Intent { name, time, leaves, prune } => self.handle_intent(now, &name, time, leaves, prune),
+            Message::Intent { name, time, leaves, prune } => {
+                self.handle_join_or_leave_intent(now, &name, time, leaves, prune)
+            }
             Message::UserEvent(event) => self.handle_user_event(now, event),
             Message::KeyQuery(query) => self.handle_key_query(now, query),
             Message::KeyAnswer(answer) => self.handle_key_response(answer),
@@ -430,7 +434,8 @@ impl Gossip {
     fn run_gossip_round(&mut self, now: Instant) {
         let Timing { gossip_nodes, gossip_to_dead, gossip_interval, .. } = self.config.timing;
         let listeners = self.table.choose_random_members(gossip_nodes, &mut self.rng, |_, entry| {
-            entry.is_living() || (entry.state == State::Failed && now.saturating_since(entry.since) < gossip_to_dead)
+            entry.is_alive_or_suspect()
+                || (entry.state == MemberState::Failed && now.saturating_since(entry.since) < gossip_to_dead)
         });
         for slot in &listeners {
             if let Some(to) = self.address_of(*slot) {
@@ -448,7 +453,7 @@ impl Gossip {
     pub(super) fn send(&mut self, to: SocketAddr, messages: &[Message]) {
         let bytes_max = DATAGRAM_BYTES_MAX - self.envelope.overhead();
         let mut body = Vec::with_capacity(bytes_max);
-        messages.iter().for_each(|message| wire::append(&mut body, &message.encode()));
+        messages.iter().for_each(|message| wire::append_message(&mut body, &message.encode()));
         let limit = self.config.timing.retransmit_limit(self.table.live_count());
         self.queue.fill_packet(&mut body, bytes_max, limit);
         if body.is_empty() {
@@ -485,7 +490,7 @@ impl Gossip {
         self.counters.streams_out += 1;
         let timeout = match stream_use {
             StreamPurpose::Ping(_) => self.awareness.scale_by_health_score(self.config.timing.probe_interval),
-            StreamPurpose::Holder(_) => self.config.timing.probe_timeout * HOLDER_PINGS_MAX,
+            StreamPurpose::Holder(_) => self.config.timing.probe_timeout * PINGS_PER_CLAIM_MAX,
             StreamPurpose::Refutation(wait) => wait.min(self.config.timing.stream_timeout),
             _ => self.config.timing.stream_timeout,
         };
@@ -501,7 +506,7 @@ impl Gossip {
         self.outputs.push(Output::Reply { request, bytes });
     }
 
-    pub(super) fn address_of(&self, slot: Slot) -> Option<SocketAddr> {
+    pub(super) fn address_of(&self, slot: MemberSlot) -> Option<SocketAddr> {
         self.table.get(slot).map(|entry| entry.profile.address)
     }
 
@@ -529,14 +534,14 @@ impl Gossip {
     /// Reports a diagnostic unless it was reported before.
     pub(super) fn emit_diagnostic_once(&mut self, note: Diagnostic) {
         let noted = if note.is_spoofable() { &mut self.noted_of_packets } else { &mut self.noted };
-        if noted.len() < REPORTED_DIAGNOSTICS_MAX && noted.insert(note.clone()) {
+        if noted.len() < REMEMBERED_DIAGNOSTICS_MAX && noted.insert(note.clone()) {
             self.emit_diagnostic(note);
         }
     }
 
-    fn fire_user_event(&mut self, now: Instant, fired: BoundedEvent) {
+    fn fire_user_event(&mut self, now: Instant, fired: UserEventContent) {
         // Drop an oversized event silently, because the daemon reports the error to the client.
-        if fired.is_within(self.config.event_bytes_max.min(super::config::EVENT_BYTES_CONFIGURABLE_MAX)) {
+        if fired.is_within_size_limit(self.config.event_bytes_max.min(super::config::EVENT_SIZE_LIMIT_BYTES_MAX)) {
             let event = self.events.assign_lamport_time(fired);
             self.handle_user_event(now, event);
         }

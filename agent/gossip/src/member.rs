@@ -117,7 +117,7 @@ impl Status {
 
 /// The member attributes that are independent of its status. Status broadcasts omit these attributes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Profile {
+pub struct MemberProfile {
     /// The node name: unique in the pool.
     pub name: Arc<str>,
     /// The node ID, which is unique among live members.
@@ -134,7 +134,7 @@ pub struct Profile {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The name, node ID, address and tags.
-    pub profile: Arc<Profile>,
+    pub profile: Arc<MemberProfile>,
     /// The current status.
     pub status: Status,
     /// The incarnation, which increases when the member restarts or refutes a suspicion, and never decreases.

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use super::input::{Diagnostic, Event};
 use super::machine::Gossip;
-use super::member::{Profile, Tags};
+use super::member::{MemberProfile, Tags};
 use super::queue::BroadcastSubject;
 use super::suspicion::Suspicion;
-use super::table::{Entry, LOCAL_SLOT, Slot, State};
+use super::table::{Entry, LOCAL_SLOT, MemberSlot, MemberState};
 use super::timers::Timer;
 use super::wire::{MEMBERS_MAX, Message};
 use agent_compat::time::Instant;
@@ -23,7 +23,7 @@ const INCARNATION_JUMP_MAX: u64 = 1 << 42;
 
 /// The reason a member is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Conflict {
+pub(super) enum AdmissionConflict {
     /// The name belongs to a live member at another address.
     Name { holder: SocketAddr },
     /// The node ID belongs to a live member.
@@ -43,27 +43,27 @@ impl Gossip {
         name: &Arc<str>,
         incarnation: u64,
         revision: u64,
-        profile: Option<Arc<Profile>>,
+        profile: Option<Arc<MemberProfile>>,
         spreads: bool,
     ) {
         if self.is_me(name) {
-            return self.handle_own_alive(now, incarnation, profile.as_deref());
+            return self.handle_alive_for_local_member(now, incarnation, profile.as_deref());
         }
-        if self.is_excluded(name) {
+        if self.is_excluded_from_pool(name) {
             return;
         }
         if let Some(profile) = &profile {
             let known = self.table.find(name).and_then(|slot| self.table.get(slot));
             let is_memory =
                 |entry: &Entry| incarnation <= entry.incarnation && profile.revision <= entry.profile.revision;
-            if known.is_some_and(is_memory) || self.is_former_name(profile) {
-                // Ignore this stale profile. It describes the member's old address, the member's old name, or a
+            if known.is_some_and(is_memory) || self.is_profile_from_before_rename(profile) {
+                // Ignore this outdated message. It describes the member's old address, the member's old name, or a
                 // previous holder of the name.
                 return;
             }
             self.retire_former_name(now, profile);
-            if let Some(conflict) = self.find_admission_conflict(now, profile) {
-                if !self.probe_claim_from_broadcast(now, &conflict, incarnation, profile, spreads) {
+            if let Some(conflict) = self.find_reason_to_reject_member(now, profile) {
+                if !self.handle_conflicting_broadcast(now, &conflict, incarnation, profile, spreads) {
                     self.record_rejected_member(name, profile.address, conflict);
                 }
                 return;
@@ -71,16 +71,17 @@ impl Gossip {
         }
         match self.table.find(name) {
             Some(slot) => self.update_alive_member(now, slot, incarnation, revision, profile, spreads),
-            // Without a profile, only the member's name is known. The profile arrives with the next full state sync.
+            // Add the unknown member only if the message includes `profile`, with the member's address, ID and tags.
+            // Otherwise wait for the next full state sync to supply them.
             None => profile.into_iter().for_each(|profile| self.add_alive_member(now, profile, incarnation, spreads)),
         }
     }
 
-    fn add_alive_member(&mut self, now: Instant, profile: Arc<Profile>, incarnation: u64, spreads: bool) {
+    fn add_alive_member(&mut self, now: Instant, profile: Arc<MemberProfile>, incarnation: u64, spreads: bool) {
         let name = Arc::clone(&profile.name);
-        let entry = Entry::new(profile, incarnation, State::Alive, now);
+        let entry = Entry::new(profile, incarnation, MemberState::Alive, now);
         let slot = self.table.insert(entry, &mut self.rng);
-        if let Some(intent) = self.intents.take(&name)
+        if let Some(intent) = self.intents.take_intent(&name)
             && let Some(entry) = self.table.get_mut(slot)
         {
             entry.time = intent.time;
@@ -96,10 +97,10 @@ impl Gossip {
     fn update_alive_member(
         &mut self,
         now: Instant,
-        slot: Slot,
+        slot: MemberSlot,
         incarnation: u64,
         revision: u64,
-        profile: Option<Arc<Profile>>,
+        profile: Option<Arc<MemberProfile>>,
         spreads: bool,
     ) {
         let Some(entry) = self.table.get_mut(slot) else { return };
@@ -107,14 +108,16 @@ impl Gossip {
             return;
         }
         let fresh = profile.filter(|profile| profile.revision == revision && revision > entry.profile.revision);
-        // If the member is marked as missing, accept its new profile even at the same incarnation. When a member
-        // changes its address, its refutation may arrive before the profile with the new address.
+        // Normally, only a higher incarnation marks a member as alive again. The exception is a member that has moved
+        // to a new address, and is marked `is_missing` because its old address no longer responds. Its new incarnation
+        // may arrive before the `MemberProfile` with the new address. So that profile also marks the member as alive,
+        // although the incarnation is unchanged.
         let is_found = entry.is_missing && fresh.is_some() && incarnation == entry.incarnation;
         let is_newer = incarnation > entry.incarnation || is_found;
-        if !is_newer && (fresh.is_none() || !entry.is_living()) {
+        if !is_newer && (fresh.is_none() || !entry.is_alive_or_suspect()) {
             return;
         }
-        let was_living = entry.is_living();
+        let was_living = entry.is_alive_or_suspect();
         let is_changed = fresh.is_some();
         if is_newer {
             entry.incarnation = incarnation;
@@ -122,8 +125,8 @@ impl Gossip {
             entry.is_missing = false;
             entry.leaving &= was_living;
             self.timers.cancel(Timer::Suspect(slot));
-            if entry.state != State::Alive {
-                self.table.set_state(slot, State::Alive, now);
+            if entry.state != MemberState::Alive {
+                self.table.set_state(slot, MemberState::Alive, now);
             }
         }
         if let Some(profile) = fresh {
@@ -140,15 +143,15 @@ impl Gossip {
         }
     }
 
-    /// Returns the live member that an accusation targets, or `None` if the accusation's incarnation is stale or
-    /// implausible. If the target is the local member, refutes the accusation.
-    fn refute_or_find_accused(
+    /// Returns the live member that a `Suspect` or `Dead` message is about, or `None` if the message's incarnation is
+    /// stale or implausible. If the message is about the local member, refutes the message and returns `None`.
+    fn find_accused_member_or_refute(
         &mut self,
         now: Instant,
         name: &str,
         incarnation: u64,
         accuser: &Arc<str>,
-    ) -> Option<Slot> {
+    ) -> Option<MemberSlot> {
         if self.is_me(name) {
             self.refute(now, incarnation, accuser);
             return None;
@@ -156,12 +159,12 @@ impl Gossip {
         let slot = self.table.find(name)?;
         let entry = self.table.get(slot)?;
         let is_current = incarnation >= entry.incarnation && is_plausible_incarnation(entry.incarnation, incarnation);
-        (is_current && entry.is_living()).then_some(slot)
+        (is_current && entry.is_alive_or_suspect()).then_some(slot)
     }
 
     /// Handles a `Suspect` message.
     pub(super) fn handle_suspect(&mut self, now: Instant, name: &str, incarnation: u64, accuser: &Arc<str>) {
-        let Some(slot) = self.refute_or_find_accused(now, name, incarnation, accuser) else { return };
+        let Some(slot) = self.find_accused_member_or_refute(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
         if let Some(suspicion) = &mut entry.suspicion {
             if suspicion.confirm(accuser) {
@@ -176,7 +179,7 @@ impl Gossip {
         let suspicion = Suspicion::new(now, Arc::clone(accuser), min, max, confirmations);
         let deadline = suspicion.deadline();
         self.timers.set(Timer::Suspect(slot), deadline);
-        self.table.set_state(slot, State::Suspect, now);
+        self.table.set_state(slot, MemberState::Suspect, now);
         if let Some(entry) = self.table.get_mut(slot) {
             entry.incarnation = incarnation;
             entry.suspicion = Some(Box::new(suspicion));
@@ -184,17 +187,17 @@ impl Gossip {
         self.counters.suspicions += 1;
         self.emit_diagnostic(Diagnostic::Suspected { name: name.to_owned() });
         self.broadcast_suspicion(now, slot, accuser);
-        // Request a refutation from the suspected member if the local member is the accuser. In a tiny pool, make the
-        // request even if another member is the accuser, because each member there declares a failure without waiting
-        // for confirmations.
+        // Contact the suspected member directly, so that it can refute the suspicion. Normally, only the accuser does
+        // this. In a very small pool, however, each member declares the failure without waiting for other members to
+        // confirm it. So in such a pool, every member contacts the suspected member.
         if self.is_me(accuser) || confirmations == 0 {
-            self.request_refutation(slot, deadline.saturating_since(now));
+            self.notify_suspected_member(slot, deadline.saturating_since(now));
         }
     }
 
     /// Marks a member as failed when its suspicion times out.
-    pub(super) fn suspicion_expired(&mut self, now: Instant, slot: Slot) {
-        let Some(entry) = self.table.get(slot).filter(|entry| entry.state == State::Suspect) else { return };
+    pub(super) fn suspicion_expired(&mut self, now: Instant, slot: MemberSlot) {
+        let Some(entry) = self.table.get(slot).filter(|entry| entry.state == MemberState::Suspect) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
         let accuser = self.my_name();
         self.handle_dead(now, &name, incarnation, &accuser);
@@ -202,20 +205,20 @@ impl Gossip {
 
     /// Handles a `Dead` message. The named member has failed, or has left if the accuser is that member itself.
     pub(super) fn handle_dead(&mut self, now: Instant, name: &Arc<str>, incarnation: u64, accuser: &Arc<str>) {
-        let Some(slot) = self.refute_or_find_accused(now, name, incarnation, accuser) else { return };
+        let Some(slot) = self.find_accused_member_or_refute(now, name, incarnation, accuser) else { return };
         let Some(entry) = self.table.get_mut(slot) else { return };
         let leaves = name == accuser || entry.leaving;
         entry.incarnation = incarnation;
         entry.suspicion = None;
         self.timers.cancel(Timer::Suspect(slot));
-        self.table.set_state(slot, if leaves { State::Left } else { State::Failed }, now);
+        self.table.set_state(slot, if leaves { MemberState::Left } else { MemberState::Failed }, now);
         let (name, accuser) = (Arc::clone(name), Arc::clone(accuser));
         self.broadcast(now, BroadcastSubject::Member(Arc::clone(&name)), &Message::Dead { name, incarnation, accuser });
         self.handle_departure(now, slot, leaves);
     }
 
     /// Emits the event and starts the timers for a member that failed or left.
-    pub(super) fn handle_departure(&mut self, now: Instant, slot: Slot, has_left: bool) {
+    pub(super) fn handle_departure(&mut self, now: Instant, slot: MemberSlot, has_left: bool) {
         let (event, wait): (fn(_) -> Event, _) = if has_left {
             (Event::MemberLeft, self.config.tombstone_timeout)
         } else {
@@ -224,71 +227,76 @@ impl Gossip {
             (Event::MemberFailed, self.config.reconnect_timeout)
         };
         self.emit_member_event(slot, event);
-        // Measure the retention from the departure time, because the member may have departed long before this agent
-        // discovered it.
+        // Count `wait` from the time when the member departed, not from now. This agent may have learned of the
+        // departure much later.
         let since = self.table.get(slot).map_or(now, |entry| entry.since);
-        self.timers.set_no_later(Timer::Reap, (since + wait).max(now));
+        self.timers.set_if_earlier(Timer::Reap, (since + wait).max(now));
     }
 
     /// Replaces the local member's tags and broadcasts the change.
     pub(super) fn set_tags(&mut self, now: Instant, tags: Tags) {
-        let me = self.table.me_mut();
+        let me = self.table.local_entry_mut();
         me.incarnation = me.incarnation.saturating_add(1);
-        let profile = Profile { tags, revision: me.incarnation, ..(*me.profile).clone() };
+        let profile = MemberProfile { tags, revision: me.incarnation, ..(*me.profile).clone() };
         self.table.set_profile(LOCAL_SLOT, Arc::new(profile));
         self.broadcast_alive(now, LOCAL_SLOT, true);
         self.emit_member_event(LOCAL_SLOT, Event::MemberChanged);
     }
 
-    /// Broadcasts that a member is alive. Includes the member's profile if the profile is new or is still queued for
-    /// broadcast.
-    pub(super) fn broadcast_alive(&mut self, now: Instant, slot: Slot, is_new: bool) {
+    /// Broadcasts that a member is alive. If `is_new` is set, the message includes the member's `MemberProfile` (its
+    /// ID, address and tags).
+    ///
+    /// This broadcast replaces any queued one about the same member. If the queued one includes the `MemberProfile`, so
+    /// does this one.
+    pub(super) fn broadcast_alive(&mut self, now: Instant, slot: MemberSlot, is_new: bool) {
         let Some(entry) = self.table.get(slot) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
         let subject = BroadcastSubject::Member(Arc::clone(&name));
-        let carries = is_new || self.queue.has_profile_broadcast_for(&subject);
+        let carries = is_new || self.queue.has_queued_member_profile(&subject);
         let profile = carries.then(|| Arc::clone(&entry.profile));
         let revision = entry.profile.revision;
         self.broadcast(now, subject, &Message::Alive { name, incarnation, revision, profile });
     }
 
-    fn broadcast_suspicion(&mut self, now: Instant, slot: Slot, accuser: &Arc<str>) {
+    fn broadcast_suspicion(&mut self, now: Instant, slot: MemberSlot, accuser: &Arc<str>) {
         let Some(entry) = self.table.get(slot) else { return };
         let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
         let subject = BroadcastSubject::Member(Arc::clone(&name));
         self.broadcast(now, subject, &Message::Suspect { name, incarnation, accuser: Arc::clone(accuser) });
     }
 
-    fn handle_own_alive(&mut self, now: Instant, incarnation: u64, profile: Option<&Profile>) {
-        let me = self.table.me();
-        // A profile with a different node ID at the local address is not a conflict: it describes this node before the
-        // node lost its data directory.
-        let is_other = |theirs: &&Profile| theirs.id != me.profile.id && theirs.address != me.profile.address;
+    fn handle_alive_for_local_member(&mut self, now: Instant, incarnation: u64, profile: Option<&MemberProfile>) {
+        let me = self.table.local_entry();
+        // Treat the profile as another node's only if both its ID and its address differ from the local ones. A
+        // different ID at the local address is just this node's old ID, from before it lost its data directory.
+        let is_other = |theirs: &&MemberProfile| theirs.id != me.profile.id && theirs.address != me.profile.address;
         if let Some(theirs) = profile.filter(is_other) {
-            // A profile with a lower incarnation describes a previous holder of the name, so it is not a conflict.
+            // Report a conflict only if the other node's incarnation is at least as high as the local one. A lower
+            // incarnation belongs to a node that had this name earlier.
             if incarnation >= me.incarnation {
                 let (name, holder) = (self.my_name(), me.profile.address);
-                self.record_rejected_member(&name, theirs.address, Conflict::Name { holder });
+                self.record_rejected_member(&name, theirs.address, AdmissionConflict::Name { holder });
             }
             return;
         }
-        // If the clock has moved backward, the pool may remember a higher incarnation from before a restart. Refute
-        // that incarnation.
+        // The first incarnation after a start comes from the wall clock. If that clock has moved backward, the pool may
+        // remember a higher incarnation from before the restart. Refute that incarnation.
         if incarnation > me.incarnation {
             let name = self.my_name();
             self.refute(now, incarnation, &name);
         }
     }
 
-    /// Whether an accusation targets an old incarnation of the local member. If so, some member has missed the
-    /// refutation.
+    /// Whether a `Suspect` or `Dead` message is about an old incarnation of the local member, and so has already been
+    /// refuted. Such a message shows that some member has missed the refutation.
     pub(super) fn was_refuted(&self, name: &str, incarnation: u64) -> bool {
-        self.is_me(name) && incarnation < self.table.me().incarnation
+        self.is_me(name) && incarnation < self.table.local_entry().incarnation
     }
 
-    /// Returns the local member's current `Alive` message; `None` while it is leaving.
+    /// Returns the message that refutes a suspicion of the local member: an `Alive` message with its current
+    /// incarnation. Returns `None` while the member is leaving.
     pub(super) fn refutation(&self) -> Option<Message> {
-        let me = self.table.me();
+        let me = self.table.local_entry();
         let (name, incarnation, revision) = (self.my_name(), me.incarnation, me.profile.revision);
         (!self.is_leaving()).then_some(Message::Alive { name, incarnation, revision, profile: None })
     }
@@ -296,16 +304,16 @@ impl Gossip {
     /// Refutes an accusation by broadcasting a higher incarnation.
     pub(super) fn refute(&mut self, now: Instant, incarnation: u64, accuser: &Arc<str>) {
         let is_leaving = self.is_leaving();
-        let me = self.table.me_mut();
+        let me = self.table.local_entry_mut();
         if is_leaving || incarnation < me.incarnation || !is_plausible_incarnation(me.incarnation, incarnation) {
             return;
         }
         let is_of_earlier_life = incarnation > me.incarnation;
         me.incarnation = incarnation.saturating_add(1);
         if is_of_earlier_life {
-            // Raise the profile's revision too, so that it supersedes the profile that other members stored before this
-            // agent restarted.
-            let profile = Profile { revision: me.incarnation, ..(*me.profile).clone() };
+            // Other members still have this agent's `MemberProfile` from before its restart. They replace a profile
+            // only with one that has a higher `revision`, so raise `revision` to the new incarnation.
+            let profile = MemberProfile { revision: me.incarnation, ..(*me.profile).clone() };
             self.table.set_profile(LOCAL_SLOT, Arc::new(profile));
         }
         self.awareness.worsen(1);
@@ -315,22 +323,26 @@ impl Gossip {
     }
 
     /// Returns the reason to reject a member with this profile, if any.
-    pub(super) fn find_admission_conflict(&self, now: Instant, profile: &Profile) -> Option<Conflict> {
+    pub(super) fn find_reason_to_reject_member(
+        &self,
+        now: Instant,
+        profile: &MemberProfile,
+    ) -> Option<AdmissionConflict> {
         if !self.config.allows_address(profile.address.ip()) {
-            return Some(Conflict::Network);
+            return Some(AdmissionConflict::Network);
         }
         if let Some(holder) = self.table.find_by_node_id(profile.id)
-            && holder.is_living()
+            && holder.is_alive_or_suspect()
             && holder.profile.name != profile.name
         {
-            return Some(Conflict::Id { holder: Arc::clone(&holder.profile.name) });
+            return Some(AdmissionConflict::Id { holder: Arc::clone(&holder.profile.name) });
         }
         match self.table.find(&profile.name).and_then(|slot| self.table.get(slot)) {
             Some(known) if !self.can_take_over_name(now, known, profile) => {
-                Some(Conflict::Name { holder: known.profile.address })
+                Some(AdmissionConflict::Name { holder: known.profile.address })
             }
             Some(_) => None,
-            None => (self.table.len() >= MEMBERS_MAX).then_some(Conflict::Full),
+            None => (self.table.len() >= MEMBERS_MAX).then_some(AdmissionConflict::Full),
         }
     }
 
@@ -338,43 +350,43 @@ impl Gossip {
     /// address may always do so, whatever its node ID. A node with the holder's ID may do so unless the holder is still
     /// alive at the old address. Any other node must wait until the holder has left, has been in the failed state for
     /// long enough, or has missed a probe.
-    fn can_take_over_name(&self, now: Instant, known: &Entry, profile: &Profile) -> bool {
+    fn can_take_over_name(&self, now: Instant, known: &Entry, profile: &MemberProfile) -> bool {
         let is_same = known.profile.id == profile.id;
         if known.profile.address == profile.address {
             return true;
         }
         match known.state {
             _ if known.is_missing => true,
-            State::Alive => false,
-            State::Suspect => is_same,
-            State::Left => true,
-            State::Failed => is_same || now.saturating_since(known.since) >= self.config.timing.reclaim_after,
+            MemberState::Alive => false,
+            MemberState::Suspect => is_same,
+            MemberState::Left => true,
+            MemberState::Failed => is_same || now.saturating_since(known.since) >= self.config.timing.reclaim_after,
         }
     }
 
-    pub(super) fn record_rejected_member(&mut self, name: &str, theirs: SocketAddr, conflict: Conflict) {
+    pub(super) fn record_rejected_member(&mut self, name: &str, theirs: SocketAddr, conflict: AdmissionConflict) {
         let name = name.to_owned();
         match conflict {
-            Conflict::Name { holder } => {
+            AdmissionConflict::Name { holder } => {
                 self.counters.name_conflicts += 1;
                 self.emit_diagnostic_once(Diagnostic::NameConflict { name, ours: holder, theirs });
             }
-            Conflict::Id { holder } => {
+            AdmissionConflict::Id { holder } => {
                 self.counters.id_conflicts += 1;
                 self.emit_diagnostic_once(Diagnostic::IdConflict { name, holder: holder.to_string() });
             }
-            Conflict::Network => {
+            AdmissionConflict::Network => {
                 self.counters.refused_network += 1;
                 self.emit_diagnostic_once(Diagnostic::NotAllowed { address: theirs.ip() });
             }
-            Conflict::Full => {
+            AdmissionConflict::Full => {
                 self.counters.pool_full += 1;
                 self.emit_diagnostic_once(Diagnostic::PoolFull { name });
             }
         }
     }
 
-    pub(super) fn emit_member_event(&mut self, slot: Slot, event: fn(super::member::Member) -> Event) {
+    pub(super) fn emit_member_event(&mut self, slot: MemberSlot, event: fn(super::member::Member) -> Event) {
         if let Some(member) = self.table.get(slot).map(Entry::to_member) {
             self.emit(event(member));
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::exchange::StreamPurpose;
 use super::input::Diagnostic;
 use super::machine::Gossip;
-use super::table::{Entry, Slot, State};
+use super::table::{Entry, MemberSlot, MemberState};
 use super::timers::Timer;
 use super::wire::{Message, Request};
 use crate::coordinate::Coordinate;
@@ -24,16 +24,16 @@ const RELAYED_PROBES_MAX: usize = 1024;
 
 /// UDP is treated as blocked, rather than lossy, after this many consecutive probes were acknowledged only over a
 /// stream.
-const UDP_BLOCKED_PROBE_THRESHOLD: u8 = 2;
+const UDP_FAILURES_THRESHOLD: u8 = 2;
 
 /// The maximum number of broadcasts piggybacked on a stream probe.
-pub(super) const BROADCASTS_PER_STREAM_PROBE_MAX: usize = 64;
+pub(super) const PIGGYBACKED_BROADCASTS_MAX: usize = 64;
 
 /// The probe in flight.
 #[derive(Debug)]
 pub(super) struct Probe {
     seq: u32,
-    slot: Slot,
+    slot: MemberSlot,
     incarnation: u64,
     sent_at: Instant,
     /// Whether indirect probes were requested.
@@ -46,7 +46,7 @@ pub(super) struct Probe {
 
 impl Probe {
     /// Whether the probe targets the member in `slot`.
-    pub(super) fn targets_slot(&self, slot: Slot) -> bool {
+    pub(super) fn has_target(&self, slot: MemberSlot) -> bool {
         self.slot == slot
     }
 }
@@ -66,7 +66,7 @@ impl Gossip {
         let Some(slot) = self.table.next_to_probe(&mut self.rng) else { return };
         let Some(entry) = self.table.get(slot) else { return };
         let (target, incarnation, to) = (Arc::clone(&entry.profile.name), entry.incarnation, entry.profile.address);
-        let mut messages: Vec<Message> = suspect_message(entry).into_iter().collect();
+        let mut messages: Vec<Message> = build_suspect_message(entry).into_iter().collect();
         let seq = self.next_sequence_number();
         messages.push(Message::Ping { seq, target, source: self.my_name() });
         self.counters.probes += 1;
@@ -78,15 +78,16 @@ impl Gossip {
         self.timers.set(Timer::Probe, now + self.awareness.scale_by_health_score(timing.probe_interval));
     }
 
-    /// Falls back to indirect probes and a stream after the direct probe times out.
+    /// Called when the direct UDP probe times out. Asks other members to probe the target, and also pings the target
+    /// over a TCP stream.
     pub(super) fn probe_indirectly(&mut self, _now: Instant) {
         let Some(Probe { seq, slot, .. }) = self.probe else { return };
         let Some(entry) = self.table.get(slot) else { return };
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
-        let mut messages: Vec<Vec<u8>> = suspect_message(entry).iter().map(Message::encode).collect();
+        let mut messages: Vec<Vec<u8>> = build_suspect_message(entry).iter().map(Message::encode).collect();
         let wanted = self.config.timing.indirect_probes;
         let helpers = self.table.choose_random_members(wanted, &mut self.rng, |candidate, entry| {
-            candidate != slot && entry.state == State::Alive && entry.by_stream < UDP_BLOCKED_PROBE_THRESHOLD
+            candidate != slot && entry.state == MemberState::Alive && entry.by_stream < UDP_FAILURES_THRESHOLD
         });
         for helper in &helpers {
             if let Some(to) = self.address_of(*helper) {
@@ -97,17 +98,19 @@ impl Gossip {
             probe.is_indirect = true;
             probe.helpers = helpers.len() as u32;
         }
-        messages.extend(self.queue.peek(BROADCASTS_PER_STREAM_PROBE_MAX));
+        messages.extend(self.queue.peek(PIGGYBACKED_BROADCASTS_MAX));
         let request = Request::Ping { target, source: self.my_name(), messages };
         self.open_stream(to, StreamPurpose::Ping(seq), &request);
     }
 
-    /// Notifies a suspected member over a stream, so that it can refute the suspicion. On a lossy network, gossip may
-    /// drop the suspicion or the refutation, whereas a stream keeps retransmitting for as long as the suspicion lasts.
-    pub(super) fn request_refutation(&mut self, slot: Slot, wait: Duration) {
+    /// Notifies a suspected member over a stream, so that it can refute the suspicion.
+    ///
+    /// On a lossy network, gossip over UDP may drop the suspicion or the refutation. A stream is more reliable, because
+    /// TCP resends lost packets. `wait` is the time left until the suspicion times out.
+    pub(super) fn notify_suspected_member(&mut self, slot: MemberSlot, wait: Duration) {
         let Some(entry) = self.table.get(slot) else { return };
         let (target, to) = (Arc::clone(&entry.profile.name), entry.profile.address);
-        let messages = suspect_message(entry).iter().map(Message::encode).collect();
+        let messages = build_suspect_message(entry).iter().map(Message::encode).collect();
         let request = Request::Ping { target, source: self.my_name(), messages };
         self.open_stream(to, StreamPurpose::Refutation(wait), &request);
     }
@@ -127,7 +130,7 @@ impl Gossip {
             self.send(relay.asked_by, &[Message::Ack { seq: relay.seq, coordinate: None }]);
             return;
         }
-        if self.handle_holder_ack(seq) {
+        if self.handle_udp_ack_for_claim(seq) {
             return;
         }
         let Some(probe) = self.probe.take_if(|probe| probe.seq == seq) else { return };
@@ -171,7 +174,8 @@ impl Gossip {
         self.timers.set(Timer::Relay(ours), now + self.config.timing.probe_timeout.mul_f64(0.8));
     }
 
-    /// Sends a nack when a relayed probe first times out, and drops the probe on the second timeout.
+    /// Handles the timer of a probe that this member relays for another member. When the timer first fires, sends that
+    /// member a nack and restarts the timer. When it fires again, drops the probe.
     pub(super) fn relay_timed_out(&mut self, now: Instant, seq: u32) {
         let Some(relay) = self.relays.get_mut(&seq) else { return };
         if relay.is_late {
@@ -188,7 +192,7 @@ impl Gossip {
         let Some(probe) = self.probe.take() else { return };
         self.timers.cancel(Timer::ProbeTimeout);
         if probe.by_stream {
-            return self.handle_stream_only_ack(probe.slot);
+            return self.handle_probe_acked_only_by_tcp(probe.slot);
         }
         self.counters.probes_failed += 1;
         // Worsen the local health score by the number of indirect probers that sent no nack, or by 1 if there were no
@@ -202,21 +206,21 @@ impl Gossip {
     }
 
     /// Handles a probe that was acknowledged only over the stream. Such a probe still counts as a success.
-    fn handle_stream_only_ack(&mut self, slot: Slot) {
+    fn handle_probe_acked_only_by_tcp(&mut self, slot: MemberSlot) {
         self.awareness.improve();
         self.counters.probes_by_stream += 1;
         let Some(entry) = self.table.get_mut(slot) else { return };
         entry.by_stream = entry.by_stream.saturating_add(1);
-        if entry.by_stream == UDP_BLOCKED_PROBE_THRESHOLD {
+        if entry.by_stream == UDP_FAILURES_THRESHOLD {
             let (name, address) = (entry.profile.name.to_string(), entry.profile.address);
             self.emit_diagnostic(Diagnostic::DatagramsBlocked { name, address });
         }
     }
 
     /// The names of the live members whose recent probes succeeded only over TCP.
-    pub fn udp_blocked_members(&self) -> Vec<String> {
+    pub fn members_unreachable_by_udp(&self) -> Vec<String> {
         let blocked =
-            self.table.iter().filter(|entry| entry.is_living() && entry.by_stream >= UDP_BLOCKED_PROBE_THRESHOLD);
+            self.table.iter().filter(|entry| entry.is_alive_or_suspect() && entry.by_stream >= UDP_FAILURES_THRESHOLD);
         blocked.map(|entry| entry.profile.name.to_string()).collect()
     }
 
@@ -227,7 +231,7 @@ impl Gossip {
 }
 
 /// Returns the `Suspect` message to send to a suspected member.
-fn suspect_message(entry: &Entry) -> Option<Message> {
+fn build_suspect_message(entry: &Entry) -> Option<Message> {
     let (name, incarnation) = (Arc::clone(&entry.profile.name), entry.incarnation);
     let accuser = Arc::clone(entry.suspicion.as_ref()?.accuser());
     Some(Message::Suspect { name, incarnation, accuser })

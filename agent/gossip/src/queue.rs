@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use super::wire;
 
-/// The base queue capacity. Each member adds 2 more slots.
-const BROADCASTS_MAX: usize = 4096;
+/// The fixed part of the queue's capacity, in broadcasts. Each member of the pool adds 2 more.
+const BASE_QUEUE_CAPACITY: usize = 4096;
 
 /// The minimum size of a broadcast. A packet with less free space is full.
 const BROADCAST_BYTES_MIN: usize = 8;
@@ -66,7 +66,7 @@ impl Queue {
         self.next += 1;
         self.subjects.insert(subject.clone(), turn);
         self.turns.insert(turn, QueuedBroadcast { subject, bytes, has_profile });
-        self.drop_excess(BROADCASTS_MAX + 2 * members)
+        self.drop_excess(BASE_QUEUE_CAPACITY + 2 * members)
     }
 
     /// Appends as many broadcasts to `body` as fit in `bytes_max`. Each broadcast is transmitted at most `limit` times
@@ -78,7 +78,7 @@ impl Queue {
                 break;
             }
             if body.len() + wire::LENGTH_BYTES + rumour.bytes.len() <= bytes_max {
-                wire::append(body, &rumour.bytes);
+                wire::append_message(body, &rumour.bytes);
                 told.push(*turn);
             }
         }
@@ -95,8 +95,9 @@ impl Queue {
         self.subjects.contains_key(subject)
     }
 
-    /// Whether a broadcast on this subject is queued and carries a profile.
-    pub(super) fn has_profile_broadcast_for(&self, subject: &BroadcastSubject) -> bool {
+    /// Whether a broadcast about `subject` is queued and includes a member's `MemberProfile` (its ID, address and
+    /// tags).
+    pub(super) fn has_queued_member_profile(&self, subject: &BroadcastSubject) -> bool {
         let rumour = self.subjects.get(subject).and_then(|turn| self.turns.get(turn));
         rumour.is_some_and(|rumour| rumour.has_profile)
     }
@@ -149,7 +150,7 @@ mod tests {
     fn next_packet_messages(queue: &mut Queue, bytes_max: usize) -> Vec<Vec<u8>> {
         let mut body = Vec::new();
         queue.fill_packet(&mut body, bytes_max, 2);
-        wire::split(&body).unwrap().into_iter().map(<[u8]>::to_vec).collect()
+        wire::split_into_messages(&body).unwrap().into_iter().map(<[u8]>::to_vec).collect()
     }
 
     #[test]
@@ -169,14 +170,14 @@ mod tests {
     fn a_newer_broadcast_replaces_an_older_one_on_the_same_subject() {
         let mut queue = Queue::default();
         queue.push(member_subject("a"), vec![1; 10], true, 1);
-        assert!(queue.has_profile_broadcast_for(&member_subject("a")));
+        assert!(queue.has_queued_member_profile(&member_subject("a")));
         queue.push(member_subject("a"), vec![2; 10], false, 1);
-        assert!(!queue.has_profile_broadcast_for(&member_subject("a")));
+        assert!(!queue.has_queued_member_profile(&member_subject("a")));
         assert_eq!(next_packet_messages(&mut queue, 100), [[2; 10]]);
     }
 
     #[test]
-    fn an_oversized_broadcast_waits_for_a_larger_packet() {
+    fn a_broadcast_that_does_not_fit_in_a_packet_stays_queued() {
         let mut queue = Queue::default();
         queue.push(member_subject("a"), vec![1; 100], false, 1);
         assert_eq!(next_packet_messages(&mut queue, 50), Vec::<Vec<u8>>::new());

@@ -20,7 +20,8 @@ pub(super) struct Suspicion {
 }
 
 impl Suspicion {
-    /// Starts a suspicion with one accuser. `wanted` confirmations reduce its timeout from `max` to `min`.
+    /// Starts a suspicion that the member `accuser` raised. The timeout starts at `max`, and reaches `min` once
+    /// `wanted` other members have confirmed the suspicion.
     pub(super) fn new(since: Instant, accuser: Arc<str>, min: Duration, max: Duration, wanted: u32) -> Suspicion {
         Suspicion { since, min, max, wanted, accusers: [Arc::clone(&accuser)].into_iter().collect(), first: accuser }
     }
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn confirmations_shorten_the_timeout() {
+    fn confirmations_from_other_members_shorten_the_suspicion_timeout() {
         let [a, b, c, d] = accuser_names();
         let (min, max) = (Duration::from_secs(4), Duration::from_secs(24));
         let mut suspicion = Suspicion::new(Instant::START, Arc::clone(&a), min, max, 2);

@@ -9,23 +9,23 @@ use std::sync::Arc;
 use rand::{Rng, RngExt};
 
 use super::lamport::LamportTime;
-use super::member::{Member, NodeId, Profile, Status};
+use super::member::{Member, MemberProfile, NodeId, Status};
 use super::suspicion::Suspicion;
 use crate::coordinate::Coordinate;
 use agent_compat::time::Instant;
 
 /// The index of an entry in the member table. An index is reused after its entry is removed.
-pub(super) type Slot = u32;
+pub(super) type MemberSlot = u32;
 
 /// The local member's slot.
-pub(super) const LOCAL_SLOT: Slot = 0;
+pub(super) const LOCAL_SLOT: MemberSlot = 0;
 
 /// The pool size up to which members are chosen by a full scan. Larger pools use random sampling.
 const FULL_SCAN_MEMBERS_MAX: usize = 64;
 
 /// A member's SWIM state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum MemberState {
     Alive,
     Suspect,
     Failed,
@@ -35,12 +35,12 @@ pub(super) enum State {
 /// A member's entry in the member table.
 #[derive(Debug)]
 pub(super) struct Entry {
-    pub(super) profile: Arc<Profile>,
+    pub(super) profile: Arc<MemberProfile>,
     pub(super) incarnation: u64,
-    pub(super) state: State,
+    pub(super) state: MemberState,
     /// Whether the member has announced a leave that is not complete yet.
     pub(super) leaving: bool,
-    /// The logical time of the member's last intent.
+    /// The logical time of the member's last join or leave announcement.
     pub(super) time: LamportTime,
     /// The time of the last state change.
     pub(super) since: Instant,
@@ -48,31 +48,32 @@ pub(super) struct Entry {
     pub(super) coordinate: Option<Box<Coordinate>>,
     /// The number of consecutive probes acknowledged only over a stream.
     pub(super) by_stream: u8,
-    /// Whether the member failed to respond to the probe that started when another node claimed its name or ID.
+    /// Whether the member was found to be unreachable during a name or ID conflict. Such a conflict triggers a probe of
+    /// the member.
     pub(super) is_missing: bool,
 }
 
 impl Entry {
-    pub(super) fn new(profile: Arc<Profile>, incarnation: u64, state: State, since: Instant) -> Entry {
+    pub(super) fn new(profile: Arc<MemberProfile>, incarnation: u64, state: MemberState, since: Instant) -> Entry {
         let time = LamportTime::default();
         let (leaving, suspicion, coordinate, by_stream, is_missing) = (false, None, None, 0, false);
         Entry { profile, incarnation, state, leaving, time, since, suspicion, coordinate, by_stream, is_missing }
     }
 
     /// Whether the member is alive or only suspected.
-    pub(super) fn is_living(&self) -> bool {
+    pub(super) fn is_alive_or_suspect(&self) -> bool {
         match self.state {
-            State::Alive | State::Suspect => true,
-            State::Failed | State::Left => false,
+            MemberState::Alive | MemberState::Suspect => true,
+            MemberState::Failed | MemberState::Left => false,
         }
     }
 
     pub(super) fn status(&self) -> Status {
         match (self.state, self.leaving) {
-            (State::Alive | State::Suspect, false) => Status::Alive,
-            (State::Alive | State::Suspect, true) => Status::Leaving,
-            (State::Left, _) => Status::Left,
-            (State::Failed, _) => Status::Failed,
+            (MemberState::Alive | MemberState::Suspect, false) => Status::Alive,
+            (MemberState::Alive | MemberState::Suspect, true) => Status::Leaving,
+            (MemberState::Left, _) => Status::Left,
+            (MemberState::Failed, _) => Status::Failed,
         }
     }
 
@@ -85,13 +86,13 @@ impl Entry {
 #[derive(Debug)]
 pub(super) struct Table {
     slots: Vec<Option<Entry>>,
-    free: Vec<Slot>,
+    free: Vec<MemberSlot>,
     /// The slots, sorted by name hash. This index lets a lookup avoid reading unrelated entries, which would cause CPU
     /// cache misses in a large pool.
-    by_hash: Vec<(u64, Slot)>,
-    by_id: BTreeMap<NodeId, Slot>,
+    by_hash: Vec<(u64, MemberSlot)>,
+    by_id: BTreeMap<NodeId, MemberSlot>,
     /// The other members, in probe order.
-    order: Vec<Slot>,
+    order: Vec<MemberSlot>,
     cursor: usize,
     /// The number of live members, including the local one.
     living: usize,
@@ -106,24 +107,24 @@ impl Table {
         Table { slots: vec![Some(me)], free, by_hash, by_id, order, cursor: 0, living: 1 }
     }
 
-    pub(super) fn me(&self) -> &Entry {
+    pub(super) fn local_entry(&self) -> &Entry {
         self.get(LOCAL_SLOT).expect("the local member is never removed")
     }
 
-    pub(super) fn me_mut(&mut self) -> &mut Entry {
+    pub(super) fn local_entry_mut(&mut self) -> &mut Entry {
         self.get_mut(LOCAL_SLOT).expect("the local member is never removed")
     }
 
-    pub(super) fn get(&self, slot: Slot) -> Option<&Entry> {
+    pub(super) fn get(&self, slot: MemberSlot) -> Option<&Entry> {
         self.slots.get(slot as usize)?.as_ref()
     }
 
-    pub(super) fn get_mut(&mut self, slot: Slot) -> Option<&mut Entry> {
+    pub(super) fn get_mut(&mut self, slot: MemberSlot) -> Option<&mut Entry> {
         self.slots.get_mut(slot as usize)?.as_mut()
     }
 
-    pub(super) fn find(&self, name: &str) -> Option<Slot> {
-        self.hash_index_position(name).map(|at| self.by_hash[at].1)
+    pub(super) fn find(&self, name: &str) -> Option<MemberSlot> {
+        self.find_position_by_name(name).map(|at| self.by_hash[at].1)
     }
 
     /// Looks up a member by node ID.
@@ -144,7 +145,7 @@ impl Table {
     }
 
     /// Returns all members except the local one, with their slots.
-    pub(super) fn other_members(&self) -> impl Iterator<Item = (Slot, &Entry)> {
+    pub(super) fn other_members(&self) -> impl Iterator<Item = (MemberSlot, &Entry)> {
         self.order.iter().filter_map(|slot| Some((*slot, self.get(*slot)?)))
     }
 
@@ -159,16 +160,16 @@ impl Table {
     }
 
     /// Changes a member's state as of `now`.
-    pub(super) fn set_state(&mut self, slot: Slot, state: State, now: Instant) {
+    pub(super) fn set_state(&mut self, slot: MemberSlot, state: MemberState, now: Instant) {
         let Some(entry) = self.slots.get_mut(slot as usize).and_then(Option::as_mut) else { return };
-        self.living -= usize::from(entry.is_living());
+        self.living -= usize::from(entry.is_alive_or_suspect());
         (entry.state, entry.since) = (state, now);
-        self.living += usize::from(entry.is_living());
+        self.living += usize::from(entry.is_alive_or_suspect());
     }
 
     /// Adds a member whose name is new.
-    pub(super) fn insert(&mut self, entry: Entry, rng: &mut impl Rng) -> Slot {
-        let slot = self.free.pop().unwrap_or(self.slots.len() as Slot);
+    pub(super) fn insert(&mut self, entry: Entry, rng: &mut impl Rng) -> MemberSlot {
+        let slot = self.free.pop().unwrap_or(self.slots.len() as MemberSlot);
         let hash = hash(&entry.profile.name);
         let at = self.by_hash.partition_point(|(other, _)| *other < hash);
         self.by_hash.insert(at, (hash, slot));
@@ -181,10 +182,10 @@ impl Table {
         slot
     }
 
-    /// Adds many members with new names, without randomizing their probe positions.
+    /// Adds many members whose names are not in the table yet. Does not randomize their positions in the probe order.
     pub(super) fn extend(&mut self, entries: impl Iterator<Item = Entry>) {
         for entry in entries {
-            let slot = self.slots.len() as Slot;
+            let slot = self.slots.len() as MemberSlot;
             self.by_hash.push((hash(&entry.profile.name), slot));
             self.order.push(slot);
             self.store_in_slot(slot, entry);
@@ -193,33 +194,33 @@ impl Table {
         self.cursor = self.order.len();
     }
 
-    pub(super) fn remove(&mut self, slot: Slot) -> Option<Entry> {
+    pub(super) fn remove(&mut self, slot: MemberSlot) -> Option<Entry> {
         let name = Arc::clone(&self.get(slot)?.profile.name);
-        if let Some(at) = self.hash_index_position(&name) {
+        if let Some(at) = self.find_position_by_name(&name) {
             self.by_hash.remove(at);
         }
         let entry = self.slots[slot as usize].take()?;
-        self.living -= usize::from(entry.is_living());
-        self.release_id(entry.profile.id, slot);
+        self.living -= usize::from(entry.is_alive_or_suspect());
+        self.remove_from_id_index(entry.profile.id, slot);
         self.order.retain(|listed| *listed != slot);
         self.free.push(slot);
         Some(entry)
     }
 
     /// Replaces a member's profile with a new profile that has the same name.
-    pub(super) fn set_profile(&mut self, slot: Slot, profile: Arc<Profile>) {
+    pub(super) fn set_profile(&mut self, slot: MemberSlot, profile: Arc<MemberProfile>) {
         let Some(entry) = self.slots.get_mut(slot as usize).and_then(Option::as_mut) else { return };
         let (old, new) = (entry.profile.id, profile.id);
         entry.profile = profile;
         if old != new {
-            self.release_id(old, slot);
+            self.remove_from_id_index(old, slot);
         }
         self.by_id.insert(new, slot);
     }
 
     /// Returns the next live member to probe.
-    pub(super) fn next_to_probe(&mut self, rng: &mut impl Rng) -> Option<Slot> {
-        // Allow enough iterations to finish the current round and then one full round.
+    pub(super) fn next_to_probe(&mut self, rng: &mut impl Rng) -> Option<MemberSlot> {
+        // Allow enough iterations to finish the current pass over `order`, and then make one full pass.
         for _ in 0..=2 * self.order.len() {
             if self.cursor >= self.order.len() {
                 shuffle(&mut self.order, rng);
@@ -227,7 +228,7 @@ impl Table {
             }
             let slot = *self.order.get(self.cursor)?;
             self.cursor += 1;
-            if self.get(slot).is_some_and(Entry::is_living) {
+            if self.get(slot).is_some_and(Entry::is_alive_or_suspect) {
                 return Some(slot);
             }
         }
@@ -239,11 +240,11 @@ impl Table {
         &self,
         count: usize,
         rng: &mut impl Rng,
-        wanted: impl Fn(Slot, &Entry) -> bool,
-    ) -> Vec<Slot> {
-        let is_wanted = |slot: Slot| self.get(slot).is_some_and(|entry| wanted(slot, entry));
+        wanted: impl Fn(MemberSlot, &Entry) -> bool,
+    ) -> Vec<MemberSlot> {
+        let is_wanted = |slot: MemberSlot| self.get(slot).is_some_and(|entry| wanted(slot, entry));
         if self.order.len() <= FULL_SCAN_MEMBERS_MAX {
-            let mut candidates: Vec<Slot> = self.order.iter().copied().filter(|slot| is_wanted(*slot)).collect();
+            let mut candidates: Vec<MemberSlot> = self.order.iter().copied().filter(|slot| is_wanted(*slot)).collect();
             shuffle(&mut candidates, rng);
             candidates.truncate(count);
             return candidates;
@@ -261,9 +262,9 @@ impl Table {
         chosen
     }
 
-    fn store_in_slot(&mut self, slot: Slot, entry: Entry) {
+    fn store_in_slot(&mut self, slot: MemberSlot, entry: Entry) {
         self.by_id.insert(entry.profile.id, slot);
-        self.living += usize::from(entry.is_living());
+        self.living += usize::from(entry.is_alive_or_suspect());
         if slot as usize == self.slots.len() {
             self.slots.push(Some(entry));
         } else {
@@ -271,15 +272,15 @@ impl Table {
         }
     }
 
-    fn hash_index_position(&self, name: &str) -> Option<usize> {
+    fn find_position_by_name(&self, name: &str) -> Option<usize> {
         let hash = hash(name);
         let start = self.by_hash.partition_point(|(other, _)| *other < hash);
         let same = self.by_hash[start..].iter().take_while(|(other, _)| *other == hash);
-        let is_it = |slot: &Slot| self.get(*slot).is_some_and(|entry| *entry.profile.name == *name);
+        let is_it = |slot: &MemberSlot| self.get(*slot).is_some_and(|entry| *entry.profile.name == *name);
         same.into_iter().position(|(_, slot)| is_it(slot)).map(|at| start + at)
     }
 
-    fn release_id(&mut self, id: NodeId, slot: Slot) {
+    fn remove_from_id_index(&mut self, id: NodeId, slot: MemberSlot) {
         if self.by_id.get(&id) == Some(&slot) {
             self.by_id.remove(&id);
         }
@@ -292,7 +293,7 @@ fn hash(name: &str) -> u64 {
 }
 
 /// The Fisher-Yates shuffle.
-fn shuffle(slots: &mut [Slot], rng: &mut impl Rng) {
+fn shuffle(slots: &mut [MemberSlot], rng: &mut impl Rng) {
     for last in (1..slots.len()).rev() {
         slots.swap(last, rng.random_range(0..=last));
     }
@@ -310,8 +311,8 @@ mod tests {
 
     fn entry(number: u128) -> Entry {
         let (name, address) = (format!("m{number}").into(), ([127, 0, 0, 1], 8301).into());
-        let profile = Profile { name, id: NodeId(number), address, tags: Tags::default(), revision: 1 };
-        Entry::new(Arc::new(profile), 1, State::Alive, Instant::START)
+        let profile = MemberProfile { name, id: NodeId(number), address, tags: Tags::default(), revision: 1 };
+        Entry::new(Arc::new(profile), 1, MemberState::Alive, Instant::START)
     }
 
     fn table_with_members(others: u128) -> (Table, StdRng) {
@@ -329,7 +330,7 @@ mod tests {
         // Consume the first round, which is not reshuffled.
         assert_eq!((0..50).filter_map(|_| table.next_to_probe(&mut rng)).count(), 50);
         for _ in 0..3 {
-            let round: BTreeSet<Slot> = (0..50).filter_map(|_| table.next_to_probe(&mut rng)).collect();
+            let round: BTreeSet<MemberSlot> = (0..50).filter_map(|_| table.next_to_probe(&mut rng)).collect();
             assert_eq!(round.len(), 50);
         }
     }
@@ -338,17 +339,17 @@ mod tests {
     fn only_live_members_are_probed() {
         let (mut table, mut rng) = table_with_members(3);
         for slot in 1..=2 {
-            table.set_state(slot, State::Failed, Instant::START);
+            table.set_state(slot, MemberState::Failed, Instant::START);
         }
-        let probed: BTreeSet<Option<Slot>> = (0..10).map(|_| table.next_to_probe(&mut rng)).collect();
+        let probed: BTreeSet<Option<MemberSlot>> = (0..10).map(|_| table.next_to_probe(&mut rng)).collect();
         assert_eq!(probed, [Some(3)].into());
-        table.set_state(3, State::Left, Instant::START);
+        table.set_state(3, MemberState::Left, Instant::START);
         assert_eq!(table.live_count(), 1);
         assert_eq!(table.next_to_probe(&mut rng), None);
     }
 
     #[test]
-    fn chosen_members_are_distinct_and_match_the_predicate() {
+    fn randomly_chosen_members_are_distinct_and_pass_the_filter() {
         for others in [5, 200] {
             let (table, mut rng) = table_with_members(others);
             for _ in 0..100 {

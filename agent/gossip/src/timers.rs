@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::table::Slot;
+use super::table::MemberSlot;
 use agent_compat::time::Instant;
 
 /// A scheduled action.
@@ -17,7 +17,7 @@ pub(super) enum Timer {
     /// A probe on behalf of another member timed out.
     Relay(u32),
     /// A suspicion timed out: mark the member as failed.
-    Suspect(Slot),
+    Suspect(MemberSlot),
     /// Start a full state sync.
     Exchange,
     /// Try to reach a failed member.
@@ -28,12 +28,12 @@ pub(super) enum Timer {
     Leave,
     /// Resend a keyring query to unresponsive members, or complete it.
     Keys(u64),
-    /// Ping the holder of a contested name or ID again, or settle the claim.
+    /// Send another ping to the member that holds a contested name or ID, or decide which member gets that name or ID.
     Claim(u32),
 }
 
 impl Timer {
-    fn reason(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             Timer::Gossip => "waiting to send the next gossip broadcast",
             Timer::Probe => "waiting to send the next gossip ping to a member",
@@ -65,7 +65,7 @@ impl Timers {
     }
 
     /// Sets a timer, unless it is already set to expire no later than `at`.
-    pub(super) fn set_no_later(&mut self, timer: Timer, at: Instant) {
+    pub(super) fn set_if_earlier(&mut self, timer: Timer, at: Instant) {
         if self.at.get(&timer).is_none_or(|set| *set > at) {
             self.set(timer, at);
         }
@@ -96,6 +96,6 @@ impl Timers {
     }
 
     pub(super) fn next_deadline(&self) -> Option<(Instant, &'static str)> {
-        self.due.first().map(|(at, timer)| (*at, timer.reason()))
+        self.due.first().map(|(at, timer)| (*at, timer.description()))
     }
 }

@@ -12,7 +12,7 @@ use super::lamport::{LamportClock, LamportTime};
 
 /// Returns the blocking query index of an event list that ends with the event `id`. As in Consul, the two halves of the
 /// ID are folded into one number.
-pub fn blocking_index_for_event_id(id: u128) -> u64 {
+pub fn event_list_index(id: u128) -> u64 {
     ((id >> 64) as u64) ^ (id as u64)
 }
 
@@ -25,9 +25,9 @@ const EVENT_LAMPORT_LAG_MAX: u64 = 512;
 /// The maximum number of events remembered for deduplication.
 const RECEIVED_EVENTS_MAX: usize = 4096;
 
-/// A user event that is within the broadcast size limit. See [`BoundedEvent::check_size_limit`].
+/// A user event that is within the broadcast size limit. See [`UserEventContent::check_size_limit`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BoundedEvent {
+pub struct UserEventContent {
     /// The event ID, a UUID chosen by the sender.
     pub id: u128,
     /// The event name.
@@ -42,16 +42,16 @@ pub struct BoundedEvent {
     pub tag_filter: String,
 }
 
-impl BoundedEvent {
+impl UserEventContent {
     /// Returns the event if its size is within `bytes_max`.
     ///
     /// # Errors
     /// The name, payload and filters together exceed the limit. The message matches Consul's.
-    pub fn check_size_limit(self, bytes_max: usize) -> Result<BoundedEvent, EventTooLarge> {
-        if self.is_within(bytes_max) { Ok(self) } else { Err(EventTooLarge { bytes_max }) }
+    pub fn check_size_limit(self, bytes_max: usize) -> Result<UserEventContent, EventTooLarge> {
+        if self.is_within_size_limit(bytes_max) { Ok(self) } else { Err(EventTooLarge { bytes_max }) }
     }
 
-    pub(super) fn is_within(&self, bytes_max: usize) -> bool {
+    pub(super) fn is_within_size_limit(&self, bytes_max: usize) -> bool {
         self.size_bytes() <= bytes_max
     }
 
@@ -75,7 +75,7 @@ pub struct UserEvent {
     /// The Lamport time at which the event was fired.
     pub time: LamportTime,
     /// The event's content.
-    pub fired: BoundedEvent,
+    pub fired: UserEventContent,
 }
 
 /// The events received so far.
@@ -89,7 +89,7 @@ pub(super) struct UserEvents {
 
 impl UserEvents {
     /// Assigns a Lamport time to a locally fired event.
-    pub(super) fn assign_lamport_time(&mut self, fired: BoundedEvent) -> UserEvent {
+    pub(super) fn assign_lamport_time(&mut self, fired: UserEventContent) -> UserEvent {
         UserEvent { time: self.clock.tick(), fired }
     }
 
@@ -103,7 +103,7 @@ impl UserEvents {
         if !self.heard.insert((event.time, event.fired.id)) {
             return None;
         }
-        self.evict_old();
+        self.evict_old_event_ids();
         let event = Arc::new(event);
         if self.recent.len() == RECENT_EVENTS_MAX {
             self.recent.pop_front();
@@ -123,11 +123,11 @@ impl UserEvents {
         self.recent.iter()
     }
 
-    pub(super) fn time(&self) -> LamportTime {
+    pub(super) fn lamport_time(&self) -> LamportTime {
         self.clock.time()
     }
 
-    fn evict_old(&mut self) {
+    fn evict_old_event_ids(&mut self) {
         self.heard = self.heard.split_off(&(self.oldest, 0));
         while self.heard.len() > RECEIVED_EVENTS_MAX {
             if let Some((time, _)) = self.heard.pop_first() {
@@ -141,14 +141,14 @@ impl UserEvents {
 mod tests {
     use super::*;
 
-    fn bounded_event(id: u128) -> BoundedEvent {
+    fn event_content(id: u128) -> UserEventContent {
         let name = "deploy".to_owned();
         let [node_filter, service_filter, tag_filter] = [const { String::new() }; 3];
-        BoundedEvent { id, name, payload: Vec::new(), node_filter, service_filter, tag_filter }
+        UserEventContent { id, name, payload: Vec::new(), node_filter, service_filter, tag_filter }
     }
 
     fn event(time: u64, id: u128) -> UserEvent {
-        UserEvent { time: LamportTime(time), fired: bounded_event(id) }
+        UserEvent { time: LamportTime(time), fired: event_content(id) }
     }
 
     #[test]
@@ -157,7 +157,7 @@ mod tests {
         assert!(events.record_if_new(event(3, 1)).is_some());
         assert!(events.record_if_new(event(3, 1)).is_none());
         assert!(events.record_if_new(event(3, 2)).is_some());
-        assert_eq!(events.assign_lamport_time(bounded_event(9)).time, LamportTime(4));
+        assert_eq!(events.assign_lamport_time(event_content(9)).time, LamportTime(4));
     }
 
     #[test]
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deduplication_set_is_bounded_for_a_single_timestamp() {
+    fn deduplication_memory_is_bounded_when_many_events_share_a_timestamp() {
         let mut events = UserEvents::default();
         for id in 0..5000 {
             events.record_if_new(event(7, id));
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn an_oversized_event_is_rejected_with_consuls_error_message() {
-        let large = BoundedEvent { payload: vec![0; 507], ..bounded_event(1) };
+        let large = UserEventContent { payload: vec![0; 507], ..event_content(1) };
         let refused = large.clone().check_size_limit(512).unwrap_err().to_string();
         assert_eq!(refused, "user event exceeds configured limit of 512 bytes before encoding");
         assert!(large.check_size_limit(513).is_ok());

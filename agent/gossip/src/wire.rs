@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::input::KeyOperation;
 use super::keyring::{KEYS_MAX, Key};
 use super::lamport::LamportTime;
-use super::member::{NAME_BYTES_MAX, Profile};
+use super::member::{MemberProfile, NAME_BYTES_MAX};
 use super::user_event::UserEvent;
 use crate::coordinate::Coordinate;
 
@@ -35,11 +35,12 @@ pub(super) enum Message {
     Ack { seq: u32, coordinate: Option<Coordinate> },
     /// A request to probe `target` on the sender's behalf.
     IndirectPing { seq: u32, target: Arc<str> },
-    /// A report that an indirect probe has had no ack yet. If the member that requested the probe receives this report,
-    /// that member's own network works.
+    /// A negative ack: the target of an indirect probe has not responded yet. The relaying member sends it to the
+    /// requester. Receiving it proves that the requester's own network works.
     Nack { seq: u32 },
-    /// A member is alive. The profile is included if it is new.
-    Alive { name: Arc<str>, incarnation: u64, revision: u64, profile: Option<Arc<Profile>> },
+    /// A member is alive. `profile` (its ID, address and tags) is included only if other members may not have it yet:
+    /// after a join, a restart or a change.
+    Alive { name: Arc<str>, incarnation: u64, revision: u64, profile: Option<Arc<MemberProfile>> },
     /// A member is suspected to have failed.
     Suspect { name: Arc<str>, incarnation: u64, accuser: Arc<str> },
     /// A member has failed, or has left if the accuser is that member itself.
@@ -61,7 +62,8 @@ pub(super) struct KeyQuery {
     pub(super) id: u64,
     pub(super) origin: Arc<str>,
     pub(super) answer_to: SocketAddr,
-    /// Whether the query is being resent directly. A member responds to a resent query even if it is a duplicate.
+    /// Whether the query is being resent over a stream, to a member that has not responded to the broadcast. A member
+    /// responds to a resent query even if it is a duplicate.
     pub(super) again: bool,
     pub(super) operation: KeyOperation,
 }
@@ -80,8 +82,9 @@ pub(super) struct KeyResponse {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Request {
     /// A full state sync, with the sender's state.
-    Exchange(Snapshot),
-    /// A probe over a stream. The request also carries broadcasts, because datagrams appear to be lost.
+    Exchange(StateSnapshot),
+    /// A probe over a stream, for example when datagrams to the target appear to be lost. `messages` carries broadcasts
+    /// that the target may have missed.
     Ping { target: Arc<str>, source: Arc<str>, messages: Vec<Vec<u8>> },
     /// Messages that need reliable delivery.
     Deliver { messages: Vec<Vec<u8>> },
@@ -91,7 +94,7 @@ pub(super) enum Request {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum StreamResponse {
     /// The responder's full state.
-    Exchange(Snapshot),
+    Exchange(StateSnapshot),
     /// An ack, with the responder's broadcasts.
     Ack { messages: Vec<Vec<u8>> },
     /// A rejection, with the reason.
@@ -100,7 +103,7 @@ pub(super) enum StreamResponse {
 
 /// A member's full state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Snapshot {
+pub(super) struct StateSnapshot {
     /// Whether this sync is part of a join.
     pub(super) join: bool,
     pub(super) sender: Arc<str>,
@@ -113,7 +116,7 @@ pub(super) struct Snapshot {
 /// One member's entry in a full state sync.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct MemberRecord {
-    pub(super) profile: Arc<Profile>,
+    pub(super) profile: Arc<MemberProfile>,
     pub(super) incarnation: u64,
     pub(super) state: SyncedMemberState,
     pub(super) time: LamportTime,
@@ -198,7 +201,7 @@ impl StreamResponse {
     }
 }
 
-impl Snapshot {
+impl StateSnapshot {
     fn is_within_size_limits(&self) -> bool {
         is_name_within_limit(&self.sender)
             && self.members.len() <= MEMBERS_MAX
@@ -211,12 +214,12 @@ fn is_name_within_limit(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len())
 }
 
-fn is_profile_within_limits(profile: &Profile) -> bool {
+fn is_profile_within_limits(profile: &MemberProfile) -> bool {
     is_name_within_limit(&profile.name) && profile.tags.is_within_limits()
 }
 
 fn is_event_within_limit(event: &UserEvent) -> bool {
-    event.fired.is_within(super::config::EVENT_BYTES_CONFIGURABLE_MAX)
+    event.fired.is_within_size_limit(super::config::EVENT_SIZE_LIMIT_BYTES_MAX)
 }
 
 fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {
@@ -228,14 +231,14 @@ fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 }
 
 /// Appends a message with its length prefix.
-pub(super) fn append(body: &mut Vec<u8>, message: &[u8]) {
+pub(super) fn append_message(body: &mut Vec<u8>, message: &[u8]) {
     let length = u16::try_from(message.len()).expect("messages are shorter than a datagram");
     body.extend_from_slice(&length.to_be_bytes());
     body.extend_from_slice(message);
 }
 
 /// Splits a packet body into messages; `None` if a message is truncated or there are too many messages.
-pub(super) fn split(mut body: &[u8]) -> Option<Vec<&[u8]>> {
+pub(super) fn split_into_messages(mut body: &[u8]) -> Option<Vec<&[u8]>> {
     let mut messages = Vec::new();
     while !body.is_empty() {
         let (length, rest) = body.split_first_chunk::<LENGTH_BYTES>()?;

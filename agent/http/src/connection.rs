@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::Content;
-use crate::eager::poll_eagerly;
+use crate::eager_polling::poll_eagerly;
 use crate::request_line::RequestLineEncoder;
 
 /// The timeout for receiving a request head, including idle time between requests.

@@ -8,7 +8,7 @@
 
 mod connection;
 mod content;
-mod eager;
+mod eager_polling;
 pub mod message;
 mod request_line;
 

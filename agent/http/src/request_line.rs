@@ -18,11 +18,11 @@ pub struct RequestLineEncoder<'a, S> {
     place: LinePosition,
     /// Encoded bytes that did not fit in the caller's buffer.
     left: Vec<u8>,
-    /// Whether the last request that hyper passed to the service has no body.
+    /// Whether the last request that hyper parsed has no body. If so, the next bytes start a new request line.
     bodiless: &'a AtomicBool,
 }
 
-/// The position of the next byte within a request.
+/// Which part of an HTTP request the next byte belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LinePosition {
     /// In the method, or in empty lines before it.
@@ -31,14 +31,18 @@ enum LinePosition {
     Target,
     /// In the rest of the head, or in the data after it.
     Rest,
-    /// Directly after bytes that look like the end of a head.
+    /// Directly after an empty line, which probably ends the request's headers.
     Ended,
-    /// The position is no longer known.
+    /// Somewhere after a request that may have had a body. There is no way to tell where the next request starts, so
+    /// all further bytes pass unchanged.
     Beyond,
 }
 
 impl<'a, S> RequestLineEncoder<'a, S> {
-    /// Wraps a new connection. The service sets `bodiless` for each request that it receives.
+    /// Wraps a new connection.
+    ///
+    /// The caller must update `bodiless` for each request that hyper parses: true if the request has no body. The
+    /// encoder needs this flag to know whether a request line comes next.
     pub fn new(stream: S, bodiless: &'a AtomicBool) -> Self {
         RequestLineEncoder { stream, place: LinePosition::Method, left: Vec::new(), bodiless }
     }
@@ -48,7 +52,8 @@ impl<'a, S> RequestLineEncoder<'a, S> {
         self.stream
     }
 
-    /// Advances the position over `read`. Returns the encoded bytes, or `None` if they are unchanged.
+    /// Percent-encodes the invalid URI bytes in `read`, the next bytes from the connection, and updates `self.place`.
+    /// Returns the encoded bytes, or `None` if they are unchanged.
     fn encode(&mut self, read: &[u8]) -> Option<Vec<u8>> {
         let mut encoded: Option<Vec<u8>> = None;
         let mut at = 0;
@@ -77,10 +82,11 @@ impl<'a, S> RequestLineEncoder<'a, S> {
     }
 
     /// Copies as many pending bytes as fit into `buffer`.
-    fn copy_pending(&mut self, buffer: &mut ReadBuf<'_>) {
+    fn copy_pending_bytes(&mut self, buffer: &mut ReadBuf<'_>) {
         let count = self.left.len().min(buffer.remaining());
         buffer.put_slice(&self.left[..count]);
-        // Release the spare capacity, because there may be thousands of connections.
+        // `split_off` moves the rest to a new, smaller buffer, so the old one is freed. This matters with thousands of
+        // connections.
         self.left = self.left.split_off(count);
     }
 }
@@ -95,7 +101,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for RequestLineEncoder<'_, S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if !this.left.is_empty() {
-            this.copy_pending(buffer);
+            this.copy_pending_bytes(buffer);
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
@@ -108,7 +114,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for RequestLineEncoder<'_, S> {
         if let Some(encoded) = this.encode(&buffer.filled()[before..]) {
             buffer.set_filled(before);
             this.left = encoded;
-            this.copy_pending(buffer);
+            this.copy_pending_bytes(buffer);
         }
         Poll::Ready(Ok(()))
     }
@@ -187,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn valid_lines_and_bodies_pass_unchanged() {
+    async fn percent_encoding_leaves_valid_request_lines_and_bodies_unchanged() {
         let plain = "GET /v1/kv/a%22?raw&x={}|\\^[]~!$'()*+,;:@é HTTP/1.1\r\nHost: x\r\n\r\n";
         let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 33\r\n\r\n";
         let at_once = format!("{head}{BODY}");
@@ -205,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_line_encoding_stops_after_the_first_request_with_a_body() {
+    async fn request_lines_after_a_request_body_are_left_unchanged() {
         let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 33\r\n\r\n";
         let (first, second) = UNESCAPED_REQUEST.split_at(20);
         let pieces = [
@@ -223,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pipelined_requests_pass_unchanged() {
+    async fn a_pipelined_request_line_is_left_unchanged() {
         let pipelined = [UNESCAPED_REQUEST, UNESCAPED_REQUEST].concat();
         let expected = [ESCAPED_REQUEST, UNESCAPED_REQUEST, ESCAPED_REQUEST].concat();
         assert_eq!(read_through_encoder(&[(pipelined.as_str(), false), (UNESCAPED_REQUEST, true)]).await, expected);
@@ -231,7 +237,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_the_request_target_is_changed(pieces in vec(vec(any::<u8>(), 1..40), 1..8)) {
+        fn only_the_request_target_is_percent_encoded(pieces in vec(vec(any::<u8>(), 1..40), 1..8)) {
             let bodiless = AtomicBool::new(false);
             let mut lines = RequestLineEncoder::new(tokio::io::empty(), &bodiless);
             let passed = pieces.iter().flat_map(|piece| lines.encode(piece).unwrap_or_else(|| piece.clone()));
@@ -249,8 +255,8 @@ mod tests {
         }
     }
 
-    /// Returns the bytes that hyper reads when `pieces` arrive one by one. Each flag says whether the service has just
-    /// reported a request without a body.
+    /// Sends `pieces` through the encoder one by one, and returns the bytes that hyper would read. Each piece is a
+    /// string and a flag. The flag tells the encoder that the previous request had no body.
     async fn read_through_encoder(pieces: &[(&str, bool)]) -> String {
         let bodiless = AtomicBool::new(false);
         let (mut client, server) = tokio::io::duplex(4096);

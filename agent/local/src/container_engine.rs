@@ -27,10 +27,10 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
 /// The maximum number of a container's exec instances that are inspected.
-const EXECS_MAX: usize = 1024;
+const INSPECTED_EXECS_MAX: usize = 1024;
 
 /// The event actions that start, stop, pause or rename a container, or change its health.
-const CHANGE_ACTIONS: [&str; 9] =
+const CONTAINER_CHANGE_ACTIONS: [&str; 9] =
     ["start", "die", "died", "rename", "destroy", "remove", "pause", "unpause", "health_status"];
 
 /// Why a request to the container engine failed.
@@ -39,13 +39,13 @@ const CHANGE_ACTIONS: [&str; 9] =
 pub enum EngineError {
     /// The request could not be sent, or the engine did not respond.
     #[error("{}: {cause}", .socket.display())]
-    Unreachable { socket: PathBuf, cause: TransportCause },
+    Unreachable { socket: PathBuf, cause: BoxedTransportError },
     /// The engine responded with an error status. `message` is the engine's explanation, if it sent one.
     #[error("{}", .message.clone().unwrap_or_else(|| format!("the container engine returned {status}")))]
     Rejected { status: StatusCode, message: Option<String> },
     /// The response body was interrupted or is too large.
     #[error(transparent)]
-    UnreadableBody(TransportCause),
+    UnreadableBody(BoxedTransportError),
     /// The response is not the expected JSON.
     #[error("invalid response from the container engine: {0}")]
     InvalidResponse(serde_json::Error),
@@ -61,7 +61,7 @@ pub enum EngineError {
 }
 
 /// An I/O or HTTP error.
-type TransportCause = Box<dyn std::error::Error + Send + Sync>;
+type BoxedTransportError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A container engine client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ struct ExecProcess {
 }
 
 impl ExecProcess {
-    fn is_command(&self, command: &[String]) -> bool {
+    fn runs_command(&self, command: &[String]) -> bool {
         std::iter::once(&self.entrypoint).chain(self.arguments.iter().flatten()).eq(command)
     }
 }
@@ -155,7 +155,7 @@ impl Engine {
         let response = self.send_api_request(Method::GET, &path, None).await?;
         match response.status().is_success() {
             true => Ok(ContainerEvents { body: response.into_body(), read: Vec::new() }),
-            false => Err(read_rejection(response).await),
+            false => Err(read_error_response(response).await),
         }
     }
 
@@ -183,7 +183,7 @@ impl Engine {
         let how = json!({"Detach": false, "Tty": false});
         let started = self.send_api_request(Method::POST, &format!("/exec/{id}/start"), Some(how)).await?;
         if !started.status().is_success() {
-            return Err(read_rejection(started).await);
+            return Err(read_error_response(started).await);
         }
         let output = read_exec_output(started.into_body(), output_bytes_max).await?;
         let ExecStatus { exit_code, .. } = self.request_json(Method::GET, &format!("/exec/{id}/json"), None).await?;
@@ -202,27 +202,30 @@ impl Engine {
         }
     }
 
-    /// Returns the IDs of the exec instances that are running `command` in a container. If the engine rejects a request
-    /// to inspect the container or an instance, that container or instance is skipped without an error. The reason is
-    /// that a proxy in front of the socket may allow only the requests that run commands.
+    /// Returns the IDs of the Docker execs that are running `command` in a container.
+    ///
+    /// A rejected inspection request is not an error: that container or exec is skipped. Rejections can come from a
+    /// proxy in front of the engine's socket, which may allow only the requests that run commands.
     ///
     /// # Errors
     /// The engine is unreachable or its response is invalid.
     pub(crate) async fn running_execs(&self, container: &str, command: &[String]) -> Result<Vec<String>, EngineError> {
         #[derive(Deserialize)]
-        struct ContainerExecs {
+        struct ContainerExecIds {
             #[serde(rename = "ExecIDs")]
             ids: Option<Vec<String>>,
         }
         let ids = match self.request_json(Method::GET, &format!("/containers/{container}/json"), None).await {
-            Ok(ContainerExecs { ids }) => ids.unwrap_or_default(),
+            Ok(ContainerExecIds { ids }) => ids.unwrap_or_default(),
             Err(EngineError::Rejected { .. }) => Vec::new(),
             Err(error) => return Err(error),
         };
         let mut found = Vec::new();
-        for id in ids.into_iter().take(EXECS_MAX) {
+        for id in ids.into_iter().take(INSPECTED_EXECS_MAX) {
             match self.request_json(Method::GET, &format!("/exec/{id}/json"), None).await {
-                Ok(ExecStatus { running: true, process_config: Some(process), .. }) if process.is_command(command) => {
+                Ok(ExecStatus { running: true, process_config: Some(process), .. })
+                    if process.runs_command(command) =>
+                {
                     found.push(id);
                 }
                 Ok(_) | Err(EngineError::Rejected { .. }) => {}
@@ -247,7 +250,7 @@ impl Engine {
         path: &str,
         body: Option<Value>,
     ) -> Result<Response<Incoming>, EngineError> {
-        let explain = |cause: TransportCause| EngineError::Unreachable { socket: self.socket.clone(), cause };
+        let explain = |cause: BoxedTransportError| EngineError::Unreachable { socket: self.socket.clone(), cause };
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| explain(error.into()))?;
         // Use the same stream type as the other clients, so that hyper's connection code is compiled only once.
         let stream: Box<dyn Stream> = Box::new(stream);
@@ -272,13 +275,13 @@ async fn read_whole_body(response: Response<Incoming>) -> Result<Bytes, EngineEr
 
 async fn decode_response<T: for<'a> Deserialize<'a>>(response: Response<Incoming>) -> Result<T, EngineError> {
     if !response.status().is_success() {
-        return Err(read_rejection(response).await);
+        return Err(read_error_response(response).await);
     }
     serde_json::from_slice(&read_whole_body(response).await?).map_err(EngineError::InvalidResponse)
 }
 
 /// Reads an error response, whose body is usually `{"message": "..."}`.
-async fn read_rejection(response: Response<Incoming>) -> EngineError {
+async fn read_error_response(response: Response<Incoming>) -> EngineError {
     let status = response.status();
     let body = read_whole_body(response).await.unwrap_or_default();
     let message =
@@ -321,7 +324,7 @@ impl ContainerEvents {
                 // Docker appends details, as in `health_status: unhealthy`.
                 let action = event["Action"].as_str().and_then(|action| action.split(':').next());
                 match (action, event["Actor"]["ID"].as_str()) {
-                    (Some(action), Some(id)) if CHANGE_ACTIONS.contains(&action) => return Ok(id.to_owned()),
+                    (Some(action), Some(id)) if CONTAINER_CHANGE_ACTIONS.contains(&action) => return Ok(id.to_owned()),
                     _ => continue,
                 }
             }

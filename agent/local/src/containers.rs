@@ -14,25 +14,25 @@ use agent_cluster::acl::Secret;
 use agent_core::backoff::Backoff;
 use agent_core::container::{Container, RegistrationRules, shorten_container_id};
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::{self, ExternalSource, Input, LocalView, Refusal};
+use agent_core::local::{self, ExternalServiceSource, Input, LocalView, Refusal};
 use agent_core::origin::Origin;
 use agent_core::state::tables::{ServiceId, Status};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::container_engine::{Engine, EngineError};
-use crate::sync::{LocalError, LocalHandle};
+use crate::sync::{LocalHandle, LocalStateError};
 
 /// The delay before the agent connects to the engine again.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// After a container is synced, the minimum delay before one of its services is registered again if that service is
-/// missing.
+/// A service can be deregistered while its container still runs. The agent then registers it again, but not sooner than
+/// this long after it last updated that container's services.
 const REREGISTER_DELAY: Duration = Duration::from_secs(1);
 
 /// The delay before a failed sync of a container is retried. The retry happens only if one of the container's services
 /// is missing.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
+const SYNC_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The containers that define services or have caused warnings, by ID.
 type KnownContainers = BTreeMap<String, KnownContainer>;
@@ -42,7 +42,7 @@ struct KnownContainer {
     /// The IDs of the services that the container defines. Another container may have registered a service under the
     /// same ID.
     services: BTreeSet<ServiceId>,
-    /// The earliest time at which a missing service is registered again.
+    /// The earliest time at which a service in `services` may be registered again after it has been deregistered.
     restore_at: Instant,
     /// The warnings that have been logged.
     warnings: BTreeSet<String>,
@@ -79,12 +79,12 @@ pub struct ContainerWatcher {
 impl ContainerWatcher {
     /// Watches the engine for as long as the future is polled, and reconnects when the engine restarts.
     pub async fn watch_containers(self) {
-        let (mut backoff, mut is_lost) = (BACKOFF, false);
+        let (mut backoff, mut is_lost) = (RECONNECT_BACKOFF, false);
         let mut known = KnownContainers::new();
         loop {
             let begun = Instant::now();
             let Err(error) = self.watch_until_disconnected(&mut known, &mut is_lost).await;
-            if begun.elapsed() > BACKOFF.maximum() {
+            if begun.elapsed() > RECONNECT_BACKOFF.maximum() {
                 backoff.reset();
             }
             if !is_lost {
@@ -114,14 +114,15 @@ impl ContainerWatcher {
             let id = tokio::select! {
                 biased;
                 id = changes.next() => id?,
-                id = self.wait_for_missing_service(known) => id,
+                id = self.next_container_to_reregister(known) => id,
             };
             self.sync_container(known, &id).await;
         }
     }
 
-    /// Waits until a container has a missing service that is due to be registered again. Returns the container's ID.
-    async fn wait_for_missing_service(&self, known: &KnownContainers) -> String {
+    /// Waits until a container needs a service registered again: the service is missing from the agent's local state,
+    /// and the container's `restore_at` has passed. Returns the container's ID.
+    async fn next_container_to_reregister(&self, known: &KnownContainers) -> String {
         loop {
             let view = self.local.view();
             let incomplete = known.iter().filter(|(_, container)| container.has_missing_service(&view));
@@ -156,7 +157,7 @@ impl ContainerWatcher {
             Err(error) => {
                 tracing::warn!(container = shorten_container_id(id), %error, "could not inspect a container: its services were not updated");
                 if let Some(memory) = known.get_mut(id) {
-                    memory.restore_at = Instant::now() + RETRY_DELAY;
+                    memory.restore_at = Instant::now() + SYNC_RETRY_DELAY;
                 }
                 return;
             }
@@ -179,7 +180,7 @@ impl ContainerWatcher {
             }
             if let Err(error) = self.register(spec).await {
                 memory.warn_once(id, "could not register a container's service", &error.to_string());
-                delay = RETRY_DELAY;
+                delay = SYNC_RETRY_DELAY;
             }
         }
         memory.restore_at = Instant::now() + delay;
@@ -191,13 +192,14 @@ impl ContainerWatcher {
     /// Returns the valid services that a container defines. Logs a warning about invalid services and ignored check
     /// labels.
     fn services_of(&self, container: &Container, memory: &mut KnownContainer) -> Vec<ServiceSpec> {
-        let unavailability = container.state.unavailability();
+        let unavailability = container.state.unavailable_reason();
         let mut specs = Vec::new();
         for mut service in container.services(&self.rules) {
             drop_invalid_meta(&mut service);
             match decode_service(&service, &Defaults::http()) {
                 Ok(mut spec) => {
-                    spec.checks.extend(unavailability.map(|reason| state_check(&spec.service.id, reason)));
+                    spec.checks
+                        .extend(unavailability.map(|reason| build_container_state_check(&spec.service.id, reason)));
                     specs.push(ServiceSpec { token: self.token.0.clone(), origin: Origin::Container, ..spec });
                 }
                 Err(error) => {
@@ -216,7 +218,7 @@ impl ContainerWatcher {
     /// Returns the registered container services, each with its container's short ID.
     fn registered_container_services(&self) -> Vec<(ServiceId, String)> {
         let view = self.local.view();
-        let services = ExternalSource::CONTAINERS.services(&view);
+        let services = ExternalServiceSource::CONTAINERS.services(&view);
         services.map(|(local, container)| (local.service.id.clone(), container.to_owned())).collect()
     }
 
@@ -228,22 +230,24 @@ impl ContainerWatcher {
     /// Whether the service is registered as `spec` describes. Of the service's checks, only the check for the
     /// container's state is compared, because the other checks cannot change.
     fn is_registered(&self, spec: &ServiceSpec) -> bool {
-        let (view, id) = (self.local.view(), state_check_id(&spec.service.id));
+        let (view, id) = (self.local.view(), container_state_check_id(&spec.service.id));
         let wanted = spec.checks.iter().find(|check| check.id == id).map(|check| &check.notes);
         view.has_service(spec) && view.checks.get(&id).map(|check| &check.spec.notes) == wanted
     }
 
-    async fn register(&self, spec: ServiceSpec) -> Result<(), LocalError> {
+    async fn register(&self, spec: ServiceSpec) -> Result<(), LocalStateError> {
         // Avoid rewriting an unchanged service to disk.
         if self.is_registered(&spec) {
             return Ok(());
         }
         let add = |spec: ServiceSpec| {
-            let (spec, source) = (Box::new(spec), local::Source::Api);
+            let (spec, source) = (Box::new(spec), local::DefinitionSource::Api);
             self.local.send(Input::AddService { spec, source, replace_existing_checks: true })
         };
         let mut added = add(spec.clone()).await;
-        if let Err(LocalError::Refused(refusal @ (Refusal::ScriptsDisabled(_) | Refusal::NotPermitted(_)))) = &added {
+        if let Err(LocalStateError::Refused(refusal @ (Refusal::ScriptsDisabled(_) | Refusal::NotPermitted(_)))) =
+            &added
+        {
             let why = refusal.to_string();
             added = add(ServiceSpec {
                 checks: spec.checks.into_iter().map(|check| disabled_check(check, &why)).collect(),
@@ -255,19 +259,19 @@ impl ContainerWatcher {
     }
 }
 
-fn state_check_id(service: &str) -> String {
+fn container_state_check_id(service: &str) -> String {
     format!("container:{service}")
 }
 
 /// Returns a critical check, which is added to a service for as long as the service's container is unavailable for
 /// traffic.
-fn state_check(service: &str, reason: &str) -> CheckSpec {
+fn build_container_state_check(service: &str, reason: &str) -> CheckSpec {
     CheckSpec {
         name: "Container state".to_owned(),
         notes: reason.to_owned(),
         service_id: service.to_owned(),
         initial_status: Some(Status::Critical),
-        ..CheckSpec::new(&state_check_id(service), CheckKind::Fixed)
+        ..CheckSpec::new(&container_state_check_id(service), CheckKind::Fixed)
     }
 }
 

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
-use agent_core::local::{PersistedState, Record, TtlState};
+use agent_core::local::{PersistedRecord, PersistedState, TtlCheckUpdate};
 use agent_core::state::tables::{CheckId, UnixMs};
 use agent_raft::disk::open::has_log;
 use agent_runtime::durable_file::{
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 /// The file format version. A file with a newer version is renamed and skipped.
-const VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 /// The earliest plausible wall clock time: 1 January 2020. An earlier time means that the clock is not set. Devices
 /// without a battery boot in 1970 or at their build time.
@@ -45,7 +45,8 @@ pub struct RecordStore {
 }
 
 #[derive(Serialize, Deserialize)]
-// Unknown fields are rejected, so that a damaged field name cannot make the checksum look absent.
+// Reject unknown fields. If corruption changed the field name `crc32`, the field would otherwise be ignored. The file
+// would then be accepted unchecked, like a file from before checksums existed.
 #[serde(deny_unknown_fields)]
 struct StoredRecord<T> {
     version: u32,
@@ -56,9 +57,9 @@ struct StoredRecord<T> {
 }
 
 #[derive(Serialize, Deserialize)]
-struct StoredTtl {
+struct StoredTtlCheckState {
     id: CheckId,
-    state: TtlState,
+    state: TtlCheckUpdate,
     expires_ms: UnixMs,
 }
 
@@ -87,7 +88,7 @@ impl KeyedRecord for CheckSpec {
     }
 }
 
-impl KeyedRecord for StoredTtl {
+impl KeyedRecord for StoredTtlCheckState {
     const DISTINCTIVE_FIELD: &str = "state";
 
     fn id(&self) -> &str {
@@ -108,7 +109,7 @@ impl RecordStore {
         let services = read_all::<ServiceSpec>(&self.services_directory()).into_iter().map(|(_, spec)| spec).collect();
         let checks = self.load_checks();
         let mut ttl = BTreeMap::new();
-        for (path, stored) in read_all::<StoredTtl>(&self.ttl_states_directory()) {
+        for (path, stored) in read_all::<StoredTtlCheckState>(&self.ttl_states_directory()) {
             let has_no_age = stored.expires_ms < EARLIEST_PLAUSIBLE_TIME_MS && now_ms >= EARLIEST_PLAUSIBLE_TIME_MS;
             if stored.expires_ms > now_ms || has_no_age {
                 ttl.insert(stored.id, stored.state);
@@ -152,13 +153,18 @@ impl RecordStore {
     ///
     /// # Errors
     /// An I/O error, with the file name. The previous record with the same ID remains.
-    pub fn store(&self, record: &Record, now_ms: UnixMs) -> io::Result<()> {
+    pub fn store(&self, record: &PersistedRecord, now_ms: UnixMs) -> io::Result<()> {
         match record {
-            Record::Service(spec) => write(&self.services_directory(), &spec.service.id, &**spec, Durability::Synced),
-            Record::Check(spec) => self.store_check(spec),
-            Record::Ttl { id, state, ttl_ms } => {
-                let stored =
-                    StoredTtl { id: id.clone(), state: state.clone(), expires_ms: now_ms.saturating_add(*ttl_ms) };
+            PersistedRecord::Service(spec) => {
+                write(&self.services_directory(), &spec.service.id, &**spec, Durability::Synced)
+            }
+            PersistedRecord::Check(spec) => self.store_check(spec),
+            PersistedRecord::Ttl { id, state, ttl_ms } => {
+                let stored = StoredTtlCheckState {
+                    id: id.clone(),
+                    state: state.clone(),
+                    expires_ms: now_ms.saturating_add(*ttl_ms),
+                };
                 write(&self.ttl_states_directory(), id, &stored, Durability::Lazy)
             }
         }
@@ -187,7 +193,7 @@ impl RecordStore {
     pub(crate) fn remove_check_record(&self, id: &str) -> io::Result<()> {
         self.remove_ttl_record(id)?;
         remove_durably(&self.checks_directory().join(file_name(id)))?;
-        self.remove_tls_check(id)
+        self.remove_tls_check_file(id)
     }
 
     /// Returns a server's node ID as [`RecordStore::load_or_create_node_id`] does, but generates a new ID if the Raft
@@ -270,7 +276,7 @@ fn file_name(id: &str) -> String {
 fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durability) -> io::Result<()> {
     let path = folder.join(file_name(id));
     let mut bytes =
-        serde_json::to_vec(&StoredRecord { version: VERSION, record, crc32: None }).map_err(io::Error::other)?;
+        serde_json::to_vec(&StoredRecord { version: FORMAT_VERSION, record, crc32: None }).map_err(io::Error::other)?;
     bytes.pop();
     bytes.extend_from_slice(checksum_suffix(checksum(&bytes)).as_bytes());
     // Clients re-register often, so skip identical writes to limit disk wear.
@@ -334,9 +340,9 @@ fn read_record<T: KeyedRecord>(path: &Path) -> io::Result<StoredRecord<T>> {
 fn read<T: DeserializeOwned>(path: &Path) -> io::Result<StoredRecord<T>> {
     let bytes = read_bounded(path)?;
     let stored: StoredRecord<T> = serde_json::from_slice(&bytes)?;
-    if stored.version > VERSION {
+    if stored.version > FORMAT_VERSION {
         return Err(io::Error::other(format!(
-            "format version {} is newer than the supported version {VERSION}",
+            "format version {} is newer than the supported version {FORMAT_VERSION}",
             stored.version
         )));
     }
@@ -372,9 +378,9 @@ mod tests {
         ServiceSpec::new(service, Vec::new())
     }
 
-    fn ttl_record(id: &str) -> Record {
-        let state = TtlState { status: Status::Passing, output: "fine".into() };
-        Record::Ttl { id: id.into(), state, ttl_ms: 1_000 }
+    fn ttl_record(id: &str) -> PersistedRecord {
+        let state = TtlCheckUpdate { status: Status::Passing, output: "fine".into() };
+        PersistedRecord::Ttl { id: id.into(), state, ttl_ms: 1_000 }
     }
 
     #[test]
@@ -383,9 +389,9 @@ mod tests {
         let persist = RecordStore::new(folder.path());
         let check = CheckSpec::new("disk/../é", CheckKind::Ttl { ttl_ms: 1_000 });
         for id in ["web-1", "web-2"] {
-            persist.store(&Record::Service(Box::new(service(id))), 0).unwrap();
+            persist.store(&PersistedRecord::Service(Box::new(service(id))), 0).unwrap();
         }
-        persist.store(&Record::Check(Box::new(check.clone())), 0).unwrap();
+        persist.store(&PersistedRecord::Check(Box::new(check.clone())), 0).unwrap();
         persist.store(&ttl_record("disk/../é"), 5_000).unwrap();
         persist.remove_service_record("web-2").unwrap();
         persist.remove_service_record("never there").unwrap();
@@ -463,7 +469,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let persist = RecordStore::new(folder.path());
         for id in ["a", "b"] {
-            persist.store(&Record::Service(Box::new(service(id))), 0).unwrap();
+            persist.store(&PersistedRecord::Service(Box::new(service(id))), 0).unwrap();
         }
         let torn = persist.services_directory().join(file_name("a"));
         let bytes = fs::read(&torn).unwrap();
@@ -473,7 +479,7 @@ mod tests {
         assert_eq!(persist.load(0).services, vec![service("b")]);
         assert!(torn.with_extension("corrupt").exists());
         assert!(!persist.services_directory().join("interrupted.tmp").exists());
-        persist.store(&Record::Service(Box::new(service("a"))), 0).unwrap();
+        persist.store(&PersistedRecord::Service(Box::new(service("a"))), 0).unwrap();
         assert_eq!(persist.load(0).services.len(), 2, "it can be registered again");
     }
 

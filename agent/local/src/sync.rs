@@ -1,11 +1,11 @@
 //! The event loop of local state: runs checks and syncs changes to the catalog.
 //!
-//! The rules are in the [`Local`] state machine; this loop feeds it events and executes its outputs. Other modules use
-//! [`LocalHandle`]. Probes, disk writes and catalog requests run in separate tasks and report back.
+//! The rules are in the [`LocalState`] state machine; this loop feeds it events and executes its outputs. Other modules
+//! use [`LocalHandle`]. Probes, disk writes and catalog requests run in separate tasks and report back.
 
 mod catalog;
-mod mirrors;
-mod runs;
+mod node_watchers;
+mod running_probes;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -13,7 +13,7 @@ mod writer;
 use std::sync::Arc;
 
 use agent_cluster::catalog::Catalog;
-use agent_core::local::{Definitions, Input, Local, LocalView, LogLine, LogSeverity, Output, Refusal, Settings};
+use agent_core::local::{Definitions, Input, LocalState, LocalView, LogLine, LogSeverity, Output, Refusal, Settings};
 use agent_core::state::tables::Status;
 use agent_http::message::ApiError;
 use agent_runtime::task::{SpawnBoxed, spawn};
@@ -26,9 +26,9 @@ pub use catalog::RaftCatalog;
 use crate::checks::Prober;
 use crate::persist::RecordStore;
 use agent_runtime::env::Env;
-use mirrors::NodeWatchers;
-use runs::RunningProbes;
-use writer::{Change, StateWriter};
+use node_watchers::NodeWatchers;
+use running_probes::RunningProbes;
+use writer::{RecordChange, StateWriter};
 
 /// The capacity of the request queue. Senders wait when the queue is full.
 const REQUEST_QUEUE_CAPACITY: usize = 256;
@@ -37,7 +37,7 @@ const REQUEST_QUEUE_CAPACITY: usize = 256;
 const TASK_RESULT_QUEUE_CAPACITY: usize = 256;
 
 /// The dependencies of the event loop.
-pub struct Deps {
+pub struct SyncDependencies {
     /// The runtime environment.
     pub env: Env,
     /// The catalog to sync with.
@@ -54,7 +54,7 @@ pub struct Deps {
 
 /// Why a change of local state failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LocalError {
+pub enum LocalStateError {
     /// The change was rejected and had no effect. The message matches Consul's.
     #[error("{0}")]
     Refused(Refusal),
@@ -66,30 +66,31 @@ pub enum LocalError {
     Stopped,
 }
 
-impl From<LocalError> for ApiError {
-    fn from(error: LocalError) -> Self {
+impl From<LocalStateError> for ApiError {
+    fn from(error: LocalStateError) -> Self {
         match error {
-            LocalError::Refused(Refusal::Denied(missing)) => {
+            LocalStateError::Refused(Refusal::Denied(missing)) => {
                 ApiError::new(hyper::StatusCode::FORBIDDEN, missing.to_string())
             }
-            LocalError::Refused(Refusal::NotPermitted(denial)) => {
+            LocalStateError::Refused(Refusal::NotPermitted(denial)) => {
                 ApiError::new(hyper::StatusCode::FORBIDDEN, denial.to_string())
             }
             // Return 400 instead of Consul's usual 500. Consul has no plugin checks, so no client expects 500 for these
             // errors.
-            LocalError::Refused(Refusal::UnknownPlugin(_) | Refusal::PluginConfig { .. }) => {
+            LocalStateError::Refused(Refusal::UnknownPlugin(_) | Refusal::PluginConfig { .. }) => {
                 ApiError::bad_request(error.to_string())
             }
-            LocalError::Refused(_) | LocalError::NotPersisted(_) | LocalError::Stopped => {
+            LocalStateError::Refused(_) | LocalStateError::NotPersisted(_) | LocalStateError::Stopped => {
                 ApiError::internal(error.to_string())
             }
         }
     }
 }
 
-type ReplySender = oneshot::Sender<Result<(), LocalError>>;
+type ReplySender = oneshot::Sender<Result<(), LocalStateError>>;
 
-/// A handle to local state. Cheap to clone. The loop stops when the last handle is dropped.
+/// A handle to the event loop that owns this agent's services and checks. Cheap to clone. The loop stops when the last
+/// handle is dropped.
 #[derive(Clone)]
 pub struct LocalHandle {
     requests: mpsc::Sender<(Input, ReplySender)>,
@@ -99,15 +100,16 @@ pub struct LocalHandle {
 }
 
 impl LocalHandle {
-    /// Sends `input` to the state machine, and waits until it is applied and any definitions are on disk.
+    /// Sends `input` to the state machine. Waits until it is applied, and until the service and check definitions that
+    /// it changes are on disk. An input for which the state machine sends no reply returns `Ok` once it has been
+    /// processed.
     ///
     /// # Errors
-    /// Returns a [`LocalError`] if the change fails. If the state machine sends no reply for `input`, returns `Ok` once
-    /// the input has been processed.
-    pub async fn send(&self, input: Input) -> Result<(), LocalError> {
+    /// Returns a [`LocalStateError`] if the change fails.
+    pub async fn send(&self, input: Input) -> Result<(), LocalStateError> {
         let (answer, answered) = oneshot::channel();
-        self.requests.send((input, answer)).await.map_err(|_| LocalError::Stopped)?;
-        answered.await.unwrap_or(Err(LocalError::Stopped))
+        self.requests.send((input, answer)).await.map_err(|_| LocalStateError::Stopped)?;
+        answered.await.unwrap_or(Err(LocalStateError::Stopped))
     }
 
     /// Returns a receiver for the error that prevents changes from being saved. The value is `None` while all changes
@@ -121,8 +123,8 @@ impl LocalHandle {
         self.view.load_full()
     }
 
-    /// Waits until the snapshot's version differs from `seen`, and returns the snapshot. Stays pending if the loop has
-    /// stopped.
+    /// Waits until the version of the `LocalView` differs from `seen`, and returns that view. Stays pending if the
+    /// event loop has stopped.
     pub async fn wait_for_view_change(&self, seen: u64) -> Arc<LocalView> {
         let mut version = self.version.clone();
         if version.wait_for(|v| *v != seen).await.is_err() {
@@ -135,9 +137,9 @@ impl LocalHandle {
 /// Starts the loop. Returns once all persisted and configured definitions are loaded.
 ///
 /// # Errors
-/// If a definition from a configuration file is rejected, returns [`LocalError::Refused`] for the first such
+/// If a definition from a configuration file is rejected, returns [`LocalStateError::Refused`] for the first such
 /// definition, and the loop stops. If a persisted definition is rejected, the rejection is only logged.
-pub async fn start(deps: Deps) -> Result<(LocalHandle, JoinHandle<()>), LocalError> {
+pub async fn start(deps: SyncDependencies) -> Result<(LocalHandle, JoinHandle<()>), LocalStateError> {
     let (requests, incoming) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
     let view = Arc::new(ArcSwap::from_pointee(LocalView::default()));
     let (published, version) = watch::channel(0);
@@ -145,18 +147,18 @@ pub async fn start(deps: Deps) -> Result<(LocalHandle, JoinHandle<()>), LocalErr
     let handle = LocalHandle { requests, view: view.clone(), version, disk_shortage };
     let (answer, loaded) = oneshot::channel();
     let task = spawn(SyncLoop::run(deps, incoming, view, published, shortage, answer));
-    match loaded.await.unwrap_or(Err(LocalError::Stopped)) {
+    match loaded.await.unwrap_or(Err(LocalStateError::Stopped)) {
         // A persistence failure is already logged, and does not prevent startup.
-        Ok(()) | Err(LocalError::NotPersisted(_)) => Ok((handle, task)),
-        Err(error @ (LocalError::Refused(_) | LocalError::Stopped)) => Err(error),
+        Ok(()) | Err(LocalStateError::NotPersisted(_)) => Ok((handle, task)),
+        Err(error @ (LocalStateError::Refused(_) | LocalStateError::Stopped)) => Err(error),
     }
 }
 
 fn log(line: &LogLine) {
-    let LogLine { weight, message, service, check, status, error } = line;
+    let LogLine { severity, message, service, check, status, error } = line;
     let (service, check, error) = (service.as_deref(), check.as_deref(), error.as_deref());
     let status = status.map(Status::as_str);
-    match weight {
+    match severity {
         LogSeverity::Debug => tracing::debug!(service, check, status, error, "{message}"),
         LogSeverity::Info => tracing::info!(service, check, status, error, "{message}"),
         LogSeverity::Warn => tracing::warn!(service, check, status, error, "{message}"),
@@ -172,7 +174,7 @@ enum Event {
 
 struct SyncLoop {
     env: Env,
-    local: Local,
+    local: LocalState,
     catalog: Arc<dyn Catalog>,
     runs: RunningProbes,
     mirrors: NodeWatchers,
@@ -185,23 +187,23 @@ struct SyncLoop {
 
 impl SyncLoop {
     async fn run(
-        deps: Deps,
+        deps: SyncDependencies,
         mut incoming: mpsc::Receiver<(Input, ReplySender)>,
         view: Arc<ArcSwap<LocalView>>,
         published: watch::Sender<u64>,
         shortage: watch::Sender<Option<String>>,
         loaded: ReplySender,
     ) {
-        let Deps { env, catalog, prober, persist, settings, config } = deps;
+        let SyncDependencies { env, catalog, prober, persist, settings, config } = deps;
         let (reports, mut reported) = mpsc::channel(TASK_RESULT_QUEUE_CAPACITY);
         let (writer, persisted) = StateWriter::start(persist, env.clone(), shortage).await;
         let runs = RunningProbes::new(prober, reports.clone());
         let mirrors = NodeWatchers::new(catalog.clone(), reports.clone());
-        let local = Local::new(settings);
+        let local = LocalState::new(settings);
         let mut followers = JoinSet::new();
         followers.spawn_boxed(catalog::report_server_changes(catalog.clone(), reports.clone()));
         let (node, changed) = (local.node_name().to_owned(), |_, remote| Input::RemoteChanged(remote));
-        followers.spawn_boxed(mirrors::watch_node_records(catalog.clone(), node, reports.clone(), changed));
+        followers.spawn_boxed(node_watchers::watch_node_records(catalog.clone(), node, reports.clone(), changed));
         let mut this = SyncLoop { env, local, catalog, runs, mirrors, writer, reports, view, published };
         this.step(Input::Load { config, persisted }, Some(loaded)).await;
         loop {
@@ -224,7 +226,7 @@ impl SyncLoop {
     ) -> Event {
         let due = async {
             match self.local.deadline() {
-                Some((at, _)) => tokio::time::sleep_until(self.env.deadline(at)).await,
+                Some((at, _)) => tokio::time::sleep_until(self.env.to_tokio_instant(at)).await,
                 None => std::future::pending().await,
             }
         };
@@ -243,7 +245,7 @@ impl SyncLoop {
         let outputs = self.local.step(self.env.now(), input);
         let mut changes = Vec::new();
         let mut result = Ok(());
-        self.publish_view();
+        self.publish_local_view();
         for output in outputs {
             match output {
                 Output::Run { spec, run } => self.runs.start(spec, run),
@@ -251,21 +253,21 @@ impl SyncLoop {
                 Output::ReadRemote => self.spawn_catalog_read(),
                 Output::Sync { id, commands, tokens } => {
                     let writes = commands.into_iter().zip(tokens).collect();
-                    spawn(catalog::write_all(self.catalog.clone(), id, writes, self.reports.clone()));
+                    spawn(catalog::write_sync_batch(self.catalog.clone(), id, writes, self.reports.clone()));
                 }
                 Output::Introduce => self.catalog.introduce(),
-                Output::Persist(record) => changes.push(Change::Store(record)),
-                Output::ForgetService(id) => changes.push(Change::ForgetService(id)),
-                Output::ForgetCheck(id) => changes.push(Change::ForgetCheck(id)),
+                Output::Persist(record) => changes.push(RecordChange::Store(record)),
+                Output::ForgetService(id) => changes.push(RecordChange::ForgetService(id)),
+                Output::ForgetCheck(id) => changes.push(RecordChange::ForgetCheck(id)),
                 Output::WatchNodes(nodes) => self.mirrors.watch(nodes),
-                Output::Reply(replied) => result = replied.map_err(LocalError::Refused),
+                Output::Reply(replied) => result = replied.map_err(LocalStateError::Refused),
                 Output::Log(line) => log(&line),
             }
         }
-        self.writer.write(changes, answer, result).await;
+        self.writer.queue_changes(changes, answer, result).await;
     }
 
-    fn publish_view(&self) {
+    fn publish_local_view(&self) {
         let view = self.local.view();
         if *self.published.borrow() != view.version {
             self.view.store(Arc::new(view.clone()));

@@ -14,14 +14,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::identity::Identity;
+use crate::identity::ProxyIdentity;
 use crate::listener::Caller;
 use crate::source::{ProxySource, RemoteDialer, latest_value, log_failure, next_value};
 use crate::{ProxyMetrics, Upstream};
 
 /// The dependencies that a process provides to its proxies and gateways. Cheap to clone.
 #[derive(Clone)]
-pub struct HostDependencies {
+pub struct ProxyDependencies {
     /// The clock, network and source of randomness.
     pub env: Env,
     /// The source of certificates, config entries and the catalog.
@@ -34,11 +34,11 @@ pub struct HostDependencies {
 
 /// The state of one service's proxy. Dropping it stops its queries.
 pub(crate) struct Context {
-    pub host: HostDependencies,
+    pub host: ProxyDependencies,
     pub service: String,
-    pub identity: Identity,
+    pub identity: ProxyIdentity,
     pub settings: watch::Receiver<Option<Arc<Settings>>>,
-    /// Whether the servers have rejected the proxy's ACL token. An outage does not change this value.
+    /// Whether the servers have rejected the proxy's ACL token. Keeps its last value while the servers are unreachable.
     revoked: watch::Receiver<bool>,
     _tasks: JoinSet<()>,
 }
@@ -52,9 +52,9 @@ pub(crate) struct Settings {
 }
 
 impl Context {
-    pub fn start(host: &HostDependencies, service: &str) -> Arc<Context> {
+    pub fn start(host: &ProxyDependencies, service: &str) -> Arc<Context> {
         let mut tasks = JoinSet::new();
-        let identity = Identity::watch(&mut tasks, Arc::clone(&host.source), Arc::clone(&host.env.clock), service);
+        let identity = ProxyIdentity::watch(&mut tasks, Arc::clone(&host.source), Arc::clone(&host.env.clock), service);
         let ((tx, settings), (revoked_tx, revoked)) = (watch::channel(None), watch::channel(false));
         tasks.spawn_boxed(publish_settings(Arc::clone(&host.source), service.to_owned(), tx, revoked_tx));
         Arc::new(Context {
@@ -69,12 +69,12 @@ impl Context {
 
     /// Whether the proxy's ACL token no longer exists. The cached certificate must then not be used to call other
     /// services.
-    pub fn is_revoked(&self) -> bool {
+    pub fn is_token_revoked(&self) -> bool {
         *self.revoked.borrow()
     }
 
-    /// Resolves once the token no longer exists, or the context is dropped.
-    pub(crate) fn until_revoked(&self) -> impl Future<Output = ()> + use<> {
+    /// Resolves once the proxy's ACL token no longer exists, or this context is dropped.
+    pub(crate) fn until_token_revoked(&self) -> impl Future<Output = ()> + use<> {
         let mut revoked = self.revoked.clone();
         async move { drop(revoked.wait_for(|is_revoked| *is_revoked).await) }
     }
@@ -88,12 +88,12 @@ impl Context {
 impl Settings {
     /// Returns the settings for inbound traffic. The registration's settings override those of the config entries.
     pub fn effective_inbound_settings(&self, registered: InboundSettings) -> InboundSettings {
-        registered.or(self.service.inbound).or(self.proxy.inbound)
+        registered.or_defaults(self.service.inbound).or_defaults(self.proxy.inbound)
     }
 
     /// Returns the settings for an upstream. The registration's settings override those of the config entries.
     pub fn effective_upstream_settings(&self, upstream: &Upstream) -> UpstreamSettings {
-        upstream.config.or(self.service.upstream(&upstream.service, &upstream.peer))
+        upstream.config.or_defaults(self.service.upstream(&upstream.service, &upstream.peer))
     }
 
     /// Returns the exposed paths from the config entries, which apply if the registration has none.
@@ -125,9 +125,12 @@ impl AccessLogEntry {
     }
 }
 
-/// Returns the next version of the `mesh` config entry, and updates `revoked`. A denied query means that the proxy's
-/// token does not exist, because every existing token may read this entry, even under `down_policy = "deny"`.
-async fn next_mesh_entry(query: &mut BlockingQuery<ProxySettings>, revoked: &watch::Sender<bool>) -> ProxySettings {
+/// Returns the settings from the next version of the `mesh` config entry. Sets `revoked` if the query is denied, and
+/// clears it on success.
+///
+/// Every existing token may read this entry, even under `down_policy = "deny"`. A denial therefore means that the
+/// proxy's token does not exist.
+async fn next_mesh_settings(query: &mut BlockingQuery<ProxySettings>, revoked: &watch::Sender<bool>) -> ProxySettings {
     loop {
         match query.next().await {
             Ok(response) => {
@@ -156,7 +159,7 @@ async fn publish_settings(
     let (service, proxy, mesh) = tokio::join!(
         next_value(&mut service_query, &name),
         next_value(&mut proxy_query, "proxy-defaults"),
-        next_mesh_entry(&mut mesh_query, &revoked),
+        next_mesh_settings(&mut mesh_query, &revoked),
     );
     let mut settings = Settings { service, proxy, mesh };
     loop {
@@ -165,7 +168,7 @@ async fn publish_settings(
             biased;
             next = next_value(&mut service_query, &name) => settings.service = next,
             next = next_value(&mut proxy_query, "proxy-defaults") => settings.proxy = next,
-            next = next_mesh_entry(&mut mesh_query, &revoked) => settings.mesh = next,
+            next = next_mesh_settings(&mut mesh_query, &revoked) => settings.mesh = next,
         }
     }
 }

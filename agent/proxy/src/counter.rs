@@ -13,16 +13,19 @@ pub(crate) struct ConcurrencyCounter {
 }
 
 /// A guard that counts one connection or request until it is dropped.
-pub(crate) struct Slot(Arc<ConcurrencyCounter>);
+pub(crate) struct ConcurrencySlot(Arc<ConcurrencyCounter>);
 
 impl ConcurrencyCounter {
-    pub fn try_acquire_slot(self: &Arc<Self>, limit: Option<usize>) -> Option<Slot> {
+    pub fn try_acquire_slot(self: &Arc<Self>, limit: Option<usize>) -> Option<ConcurrencySlot> {
         let increment = |count: usize| (count < limit.unwrap_or(usize::MAX)).then_some(count + 1);
-        self.count.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment).ok().map(|_| Slot(Arc::clone(self)))
+        self.count
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, increment)
+            .ok()
+            .map(|_| ConcurrencySlot(Arc::clone(self)))
     }
 
     /// Counts a connection or request. If `limit` is reached, waits for a free slot first.
-    pub async fn acquire_slot(self: &Arc<Self>, limit: Option<usize>) -> Slot {
+    pub async fn acquire_slot(self: &Arc<Self>, limit: Option<usize>) -> ConcurrencySlot {
         loop {
             // Enable the notification before checking the count, so that the wait does not miss a slot that is released
             // after the check.
@@ -40,7 +43,7 @@ impl ConcurrencyCounter {
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConcurrencySlot {
     fn drop(&mut self) {
         self.0.count.fetch_sub(1, Ordering::AcqRel);
         self.0.freed.notify_one();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use agent_api::definition::Proxy;
 use agent_core::mesh::routing::{ExposedPath, InboundSettings, UpstreamSettings};
-use agent_core::origin::{Author, Denial, Effect, Origin, Policy};
+use agent_core::origin::{DefinitionAuthor, Denial, Origin, OriginPolicy, PrivilegedAction};
 use agent_runtime::dial::join_host_port;
 use serde_json::Value;
 
@@ -21,33 +21,36 @@ pub struct ProxySpec {
     /// The name of the proxied service.
     pub service: String,
     /// The listener for other services, if there is one.
-    pub inbound: Option<Inbound>,
+    pub inbound: Option<InboundListener>,
     /// The services that the proxied service connects to.
     pub upstreams: Vec<Upstream>,
 }
 
 /// The listener for mTLS connections from other services.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Inbound {
+pub struct InboundListener {
     /// The bind address, as `IP:PORT`.
     pub listen: String,
     /// The address of the local service, as `HOST:PORT`.
     pub local: String,
-    /// The settings in the registration.
+    /// The listener's settings from the proxy's service registration.
     pub config: InboundSettings,
     /// The exposed paths in the registration.
     pub exposed: Vec<ExposedPath>,
     /// The author of the registration.
     pub origin: Origin,
     /// The policy that decides which ports may be exposed.
-    pub policy: Arc<Policy>,
+    pub policy: Arc<OriginPolicy>,
     /// The reason why forwarding to the local service is denied; `None` if it is allowed.
     pub denial: Option<Denial>,
 }
 
-impl Inbound {
-    /// Returns the exposed paths, each with the authorization result for its port. Uses the paths from the config
-    /// entries if the registration has none.
+impl InboundListener {
+    /// Returns the paths to expose. These are the registration's paths or, if it has none, the `central` paths from the
+    /// config entries.
+    ///
+    /// Each path forwards to a local port, which the agent's policy may forbid. Each path is therefore paired with the
+    /// policy's decision.
     pub(crate) fn effective_exposed_paths<'a>(
         &'a self,
         service: &'a str,
@@ -60,7 +63,11 @@ impl Inbound {
         let own_port = self.local.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         paths.iter().map(move |path| match own_port == Some(path.local_port) {
             true => (path, Ok(())),
-            false => (path, self.policy.authorize(Author { origin, service }, Effect::ExposePort(path.local_port))),
+            false => (
+                path,
+                self.policy
+                    .authorize(DefinitionAuthor { origin, service }, PrivilegedAction::ExposePort(path.local_port)),
+            ),
         })
     }
 }
@@ -78,7 +85,7 @@ pub struct Upstream {
     pub listen: String,
     /// Whether `service` is the name or ID of a prepared query.
     pub is_prepared_query: bool,
-    /// The settings in the registration.
+    /// This upstream's settings from the proxy's service registration.
     pub config: UpstreamSettings,
 }
 
@@ -119,7 +126,7 @@ impl ProxySpec {
         });
         ProxySpec {
             service: proxy.destination_service_name.clone(),
-            inbound: (proxy.local_service_port > 0).then_some(Inbound {
+            inbound: (proxy.local_service_port > 0).then_some(InboundListener {
                 listen,
                 local,
                 config: InboundSettings::read(&config),
@@ -127,7 +134,7 @@ impl ProxySpec {
                 // Treat the registration like a configuration file: a standalone proxy process has only the permissions
                 // of the operator who starts it.
                 origin: Origin::File,
-                ..Inbound::default()
+                ..InboundListener::default()
             }),
             upstreams: upstreams
                 .map(|upstream| Upstream {
@@ -159,12 +166,12 @@ mod tests {
         let config = UpstreamSettings { max_connections: Some(4), ..UpstreamSettings::default() };
         let expected = ProxySpec {
             service: "web".to_owned(),
-            inbound: Some(Inbound {
+            inbound: Some(InboundListener {
                 listen: "0.0.0.0:9000".to_owned(),
                 local: "[::1]:80".to_owned(),
                 config: InboundSettings { max_connections: Some(3), ..InboundSettings::default() },
                 origin: Origin::File,
-                ..Inbound::default()
+                ..InboundListener::default()
             }),
             upstreams: vec![Upstream { service, datacenter, listen, config, ..Upstream::default() }],
         };

@@ -11,7 +11,7 @@ use crate::Context;
 use crate::http::{Body, PREFIX_HEADER, remove_header, remove_identity_headers, text_response};
 use crate::inbound::{LocalService, PlaintextConnector};
 
-/// The paths of one listener.
+/// Handles the requests of one plaintext listener, and forwards only those for its exposed paths.
 pub(crate) struct ExposedPathsHandler {
     pub paths: Vec<ExposedPath>,
     /// The host of the local service.

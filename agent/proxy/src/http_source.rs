@@ -21,36 +21,39 @@ use serde_json::{Value, json};
 
 use crate::{Endpoint, LeafCertificate, ProxySource};
 
-/// Reads a proxy's data with an API client and its token.
+/// Reads a proxy's data from the HTTP API. Requests use the ACL token of the wrapped `Client`.
 #[derive(Clone)]
 pub struct HttpSource(pub Client);
 
 impl HttpSource {
     /// Watches the fields of a config entry. The value is null if the entry does not exist.
     pub fn config_entry(&self, kind: Kind, name: &str) -> BlockingQuery<Value> {
-        self.0.request(get_call(&format!("/v1/config/{kind}"), name), decode_config_entry).watch()
+        self.0.request(build_get_call(&format!("/v1/config/{kind}"), name), decode_config_entry).watch()
     }
 
     /// Watches the configuration of a gateway.
     pub fn gateway_snapshot(&self, kind: &str, name: &str) -> BlockingQuery<Snapshot> {
-        self.0.json(get_call(&format!("/v1/internal/connect/gateway/{kind}"), name)).watch()
+        self.0.json(build_get_call(&format!("/v1/internal/connect/gateway/{kind}"), name)).watch()
     }
 
     /// Watches the non-critical instances of a service that is outside the mesh.
     pub fn external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
-        self.0.request(get_call("/v1/health/service", service), decode_instances).watch()
+        self.0.request(build_get_call("/v1/health/service", service), decode_instances).watch()
     }
 
     /// Watches a service that is outside the mesh, and returns its instances that match `filter` and are on failed
     /// nodes.
     pub fn failed_external_instances(&self, service: &str, filter: &str) -> BlockingQuery<Vec<Endpoint>> {
-        self.0.request(get_call("/v1/health/service", service), decode_failed_instances).filter(filter).watch()
+        self.0
+            .request(build_get_call("/v1/health/service", service), decode_instances_on_failed_nodes)
+            .filter(filter)
+            .watch()
     }
 }
 
 impl ProxySource for HttpSource {
     fn leaf(&self, service: &str) -> BlockingQuery<LeafCertificate> {
-        self.0.json(get_call("/v1/agent/connect/ca/leaf", service)).watch()
+        self.0.json(build_get_call("/v1/agent/connect/ca/leaf", service)).watch()
     }
 
     fn roots(&self) -> BlockingQuery<Vec<String>> {
@@ -62,16 +65,16 @@ impl ProxySource for HttpSource {
     }
 
     fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain> {
-        let mut call = get_call("/v1/discovery-chain", service);
+        let mut call = build_get_call("/v1/discovery-chain", service);
         if !datacenter.is_empty() {
             call = call.with("compile-dc", datacenter);
         }
-        self.0.request(call, |raw| Ok(raw.json::<ChainBody>()?.chain)).watch()
+        self.0.request(call, |raw| Ok(raw.json::<DiscoveryChainResponse>()?.chain)).watch()
     }
 
     fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
         let target = crate::remote_target(&destination.datacenter, &destination.peer);
-        let mut call = with_remote_target(target, get_call("/v1/health/connect", &destination.service));
+        let mut call = with_remote_target(target, build_get_call("/v1/health/connect", &destination.service));
         if destination.only_passing {
             call = call.with("passing", "");
         }
@@ -80,8 +83,8 @@ impl ProxySource for HttpSource {
 
     fn failed_instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>> {
         let target = crate::remote_target(&destination.datacenter, &destination.peer);
-        let call = with_remote_target(target, get_call("/v1/health/connect", &destination.service));
-        self.0.request(call, decode_failed_instances).filter(&destination.filter).watch()
+        let call = with_remote_target(target, build_get_call("/v1/health/connect", &destination.service));
+        self.0.request(call, decode_instances_on_failed_nodes).filter(&destination.filter).watch()
     }
 
     fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)> {
@@ -95,7 +98,7 @@ impl ProxySource for HttpSource {
     }
 
     fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>> {
-        self.0.request(get_call("/v1/internal/connect/policy", service), |raw| raw.optional()).watch()
+        self.0.request(build_get_call("/v1/internal/connect/policy", service), |raw| raw.optional()).watch()
     }
 
     fn intention_changes(&self, service: &str) -> BlockingQuery<()> {
@@ -108,7 +111,7 @@ impl ProxySource for HttpSource {
         let body = json!({"Target": target, "ClientCertURI": client.uri(), "Peer": peer});
         let call = Call::new("POST", "/v1/agent/connect/authorize").json(&body);
         Box::pin(async move {
-            let AuthorizeBody { authorized, reason } = self.0.send(call).await?.json()?;
+            let AuthorizeResponse { authorized, reason } = self.0.send(call).await?.json()?;
             Ok(Decision { allowed: authorized, reason })
         })
     }
@@ -118,7 +121,7 @@ impl ProxySource for HttpSource {
             let raw = self.0.send(Call::get("/v1/internal/connect/peer").with("trust-domain", trust_domain)).await?;
             // Return `None` for any status other than 200, because Consul has no such endpoint, and an agent may block
             // access to it.
-            Ok(if raw.status == 200 { Some(raw.json::<PeerBody>()?.peer) } else { None })
+            Ok(if raw.status == 200 { Some(raw.json::<PeerNameResponse>()?.peer) } else { None })
         })
     }
 
@@ -127,7 +130,7 @@ impl ProxySource for HttpSource {
     }
 }
 
-fn get_call(prefix: &str, name: &str) -> Call {
+fn build_get_call(prefix: &str, name: &str) -> Call {
     Call::get(format!("{prefix}/{}", escape_path(name)))
 }
 
@@ -139,7 +142,7 @@ fn with_remote_target(target: RemoteTarget<'_>, call: Call) -> Call {
 }
 
 fn decode_roots(raw: RawResponse) -> Result<Vec<String>, Error> {
-    Ok(raw.json::<RootsBody>()?.roots.into_iter().flatten().map(|root| root.root_cert).collect())
+    Ok(raw.json::<CaRootsResponse>()?.roots.into_iter().flatten().map(|root| root.root_cert).collect())
 }
 
 fn decode_config_entry(raw: RawResponse) -> Result<Value, Error> {
@@ -156,9 +159,11 @@ fn decode_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
     Ok(entries.filter(|entry| entry.status() != CheckStatus::Critical).map(entry_to_endpoint).collect())
 }
 
-/// Decodes the instances on failed nodes. Omits an instance if a live node lists the same address, which happens after
-/// a device is replaced.
-fn decode_failed_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
+/// Decodes a service's instances, and keeps only those whose node has failed.
+///
+/// After a device is replaced, the failed node and its live replacement may list the same address and port. That
+/// address still works, so it is left out of the result.
+fn decode_instances_on_failed_nodes(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
     let has_failed = |entry: &ServiceEntry| {
         entry.checks.iter().any(|check| check.id == SERF_HEALTH && check.status == CheckStatus::Critical)
     };
@@ -172,7 +177,7 @@ fn decode_failed_instances(raw: RawResponse) -> Result<Vec<Endpoint>, Error> {
 /// Decodes the result of a prepared query. No instance is filtered by health, because the query has already applied its
 /// own health rules.
 fn decode_query_result(raw: RawResponse) -> Result<(Destination, Vec<Endpoint>), Error> {
-    let Some(QueryBody { service, datacenter, nodes }) = raw.optional()? else {
+    let Some(PreparedQueryResponse { service, datacenter, nodes }) = raw.optional()? else {
         tracing::warn!("the prepared query of an upstream does not exist");
         return Ok(Default::default());
     };
@@ -188,7 +193,7 @@ fn entry_to_endpoint(entry: ServiceEntry) -> Endpoint {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct QueryBody {
+struct PreparedQueryResponse {
     service: String,
     datacenter: String,
     nodes: Option<Vec<ServiceEntry>>,
@@ -196,31 +201,31 @@ struct QueryBody {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ChainBody {
+struct DiscoveryChainResponse {
     chain: Chain,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct AuthorizeBody {
+struct AuthorizeResponse {
     authorized: bool,
     reason: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct PeerBody {
+struct PeerNameResponse {
     peer: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct RootsBody {
-    roots: Option<Vec<RootBody>>,
+struct CaRootsResponse {
+    roots: Option<Vec<CaRootEntry>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct RootBody {
+struct CaRootEntry {
     root_cert: String,
 }

@@ -13,7 +13,7 @@ use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::remote_roots::RemoteRoots;
+use crate::remote_roots::RemoteRootsCache;
 use crate::source::{LeafCertificate, ProxySource, next_value};
 
 /// The TLS configuration, or why there is none.
@@ -21,9 +21,9 @@ type TlsConfigResult = Result<Arc<MeshTls>, String>;
 
 /// A proxy's certificate and trusted roots. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Identity {
+pub(crate) struct ProxyIdentity {
     tls: watch::Receiver<Option<TlsConfigResult>>,
-    remote: Arc<RemoteRoots>,
+    remote: Arc<RemoteRootsCache>,
     clock: Arc<dyn Clock>,
 }
 
@@ -45,16 +45,16 @@ impl VerifiedIdentity {
     }
 }
 
-impl Identity {
+impl ProxyIdentity {
     pub fn watch(
         tasks: &mut JoinSet<()>,
         source: Arc<dyn ProxySource>,
         clock: Arc<dyn Clock>,
         service: &str,
-    ) -> Identity {
+    ) -> ProxyIdentity {
         let (tx, tls) = watch::channel(None);
         tasks.spawn_boxed(publish_tls_config(Arc::clone(&source), service.to_owned(), tx));
-        Identity { tls, remote: Arc::new(RemoteRoots::new(source)), clock }
+        ProxyIdentity { tls, remote: Arc::new(RemoteRootsCache::new(source)), clock }
     }
 
     /// Returns the current TLS configuration. Waits until the first configuration is loaded.
@@ -76,7 +76,8 @@ impl Identity {
         let Some(claimed) = parse_service_spiffe_ids(&unverified_leaf_names(chain)).into_iter().next() else {
             return Err(local_error);
         };
-        let mesh = self.remote.mesh_of(&claimed).await.map_err(|error| format!("{local_error}; {error}"))?;
+        let mesh =
+            self.remote.roots_for_spiffe_id(&claimed).await.map_err(|error| format!("{local_error}; {error}"))?;
         let mut services = parse_service_spiffe_ids(
             &mesh.roots.verify_chain_and_get_names(chain, &*self.clock).map_err(|error| error.to_string())?,
         );
@@ -117,8 +118,9 @@ async fn publish_tls_config(source: Arc<dyn ProxySource>, service: String, tx: w
             next = next_value(&mut roots_query, "CA roots") => roots = next,
             next = next_value(&mut leaf_query, &leaf_name) => {
                 leaf = next;
-                // Reload the roots at each leaf certificate renewal, because the index of the roots query does not
-                // change when a replaced root stops being trusted.
+                // When an old root stops being trusted, the index of the roots query does not change, so a blocking
+                // query never reports it. Restart that query each time the leaf certificate is renewed, to read the
+                // current roots.
                 roots_query = source.roots();
             }
         }

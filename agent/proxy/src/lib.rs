@@ -34,7 +34,7 @@ mod listener;
 mod metrics;
 mod node_failure;
 mod remote_roots;
-mod revocable;
+mod revocable_stream;
 mod sidecar;
 mod source;
 mod upstream;
@@ -47,8 +47,8 @@ use hyper::header::HeaderName;
 use tokio::io::copy_bidirectional_with_sizes;
 
 use context::Context;
-pub use context::HostDependencies;
-pub use definition::{Inbound, ProxySpec, Upstream};
+pub use context::ProxyDependencies;
+pub use definition::{InboundListener, ProxySpec, Upstream};
 pub use gateway::{Gateway, GatewayCapacity, GatewaySource, GatewaySpec};
 pub use http_source::HttpSource;
 pub use listener::ListenError;
@@ -79,7 +79,7 @@ async fn copy_both_ways(mut one: impl Stream, mut other: impl Stream) {
     let _ = copy_bidirectional_with_sizes(&mut one, &mut other, BUFFER_BYTES, BUFFER_BYTES).await;
 }
 
-/// Returns `peer` as a remote target, or `datacenter` if `peer` is empty.
+/// Returns the remote target for `peer`. If `peer` is empty, returns the target for `datacenter`.
 fn remote_target<'a>(datacenter: &'a str, peer: &'a str) -> RemoteTarget<'a> {
     if peer.is_empty() { RemoteTarget::Datacenter(datacenter) } else { RemoteTarget::Peer(peer) }
 }

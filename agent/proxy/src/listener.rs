@@ -1,4 +1,4 @@
-//! Listeners that retry an occupied port and let their connections finish when they stop.
+//! Listeners that keep trying to bind an occupied port, and that let open connections finish at shutdown.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -70,7 +70,7 @@ pub(crate) async fn bind(env: &Env, address: &str) -> Result<Box<dyn Listener>, 
 
 /// Binds the address, retrying until that succeeds, and calls `opened` with the address and the listener. Then serves
 /// connections as [`serve`] does.
-pub(crate) async fn run<F: Future<Output = ()> + Send + 'static>(
+pub(crate) async fn bind_and_serve<F: Future<Output = ()> + Send + 'static>(
     env: &Env,
     service: &str,
     address: &str,

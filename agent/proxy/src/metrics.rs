@@ -12,9 +12,9 @@ use tokio::time::Instant;
 use crate::counter::ConcurrencyCounter;
 
 /// The number of time slots over which rates and percentiles are computed, including the current slot.
-const TIME_SLOT_COUNT: usize = 6;
+const TIME_SLOTS_PER_STATS_WINDOW: usize = 6;
 
-const SLOT_SECONDS: u64 = 10;
+const TIME_SLOT_SECONDS: u64 = 10;
 
 /// The number of latency buckets. They grow by the square root of 2, from 0.1 ms to about 74 s.
 const LATENCY_BUCKET_COUNT: usize = 40;
@@ -27,7 +27,7 @@ const RESPONSE_FLUSH_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// The metrics of all upstreams in a process. An upstream is listed for as long as any proxy uses it.
 #[derive(Default)]
 pub struct ProxyMetrics {
-    meters: Mutex<BTreeMap<(String, String), Weak<Meter>>>,
+    meters: Mutex<BTreeMap<(String, String), Weak<UpstreamMeter>>>,
     /// The inbound and outbound HTTP requests whose responses are not complete.
     pub(crate) in_flight: Arc<ConcurrencyCounter>,
 }
@@ -56,19 +56,19 @@ pub struct UpstreamStats {
 }
 
 /// Records the requests to one upstream.
-pub(crate) struct Meter {
+pub(crate) struct UpstreamMeter {
     started: Instant,
-    counts: Mutex<Counts>,
+    counts: Mutex<RequestCounts>,
 }
 
 #[derive(Default)]
-struct Counts {
+struct RequestCounts {
     requests: u64,
     errors: u64,
-    slots: [Option<Box<TimeSlotCounts>>; TIME_SLOT_COUNT],
+    slots: [Option<Box<RequestsInTimeSlot>>; TIME_SLOTS_PER_STATS_WINDOW],
 }
 
-struct TimeSlotCounts {
+struct RequestsInTimeSlot {
     number: u64,
     errors: u64,
     buckets: [u32; LATENCY_BUCKET_COUNT],
@@ -76,12 +76,12 @@ struct TimeSlotCounts {
 
 impl ProxyMetrics {
     /// Returns the meter for a service's upstream. Instances of a service that share an agent also share their meters.
-    pub(crate) fn meter(&self, service: &str, upstream: &str) -> Arc<Meter> {
+    pub(crate) fn upstream_meter(&self, service: &str, upstream: &str) -> Arc<UpstreamMeter> {
         let mut meters = self.meters.lock();
         meters.retain(|_, meter| meter.strong_count() > 0);
         let known = meters.entry((service.to_owned(), upstream.to_owned())).or_default();
         known.upgrade().unwrap_or_else(|| {
-            let meter = Arc::new(Meter { started: Instant::now(), counts: Mutex::default() });
+            let meter = Arc::new(UpstreamMeter { started: Instant::now(), counts: Mutex::default() });
             *known = Arc::downgrade(&meter);
             meter
         })
@@ -122,25 +122,26 @@ impl ProxyMetrics {
     }
 }
 
-impl Meter {
+impl UpstreamMeter {
     pub fn record(&self, latency: Duration, is_error: bool) {
-        let number = self.started.elapsed().as_secs() / SLOT_SECONDS;
+        let number = self.started.elapsed().as_secs() / TIME_SLOT_SECONDS;
         let bucket = ((latency.as_secs_f64() * 1000.0 / FIRST_BUCKET_MS).log2() * 2.0).round() as usize;
         let mut counts = self.counts.lock();
         counts.requests += 1;
         counts.errors += u64::from(is_error);
-        let slot = &mut counts.slots[(number % TIME_SLOT_COUNT as u64) as usize];
+        let slot = &mut counts.slots[(number % TIME_SLOTS_PER_STATS_WINDOW as u64) as usize];
         slot.take_if(|slot| slot.number != number);
-        let slot = slot
-            .get_or_insert_with(|| Box::new(TimeSlotCounts { number, errors: 0, buckets: [0; LATENCY_BUCKET_COUNT] }));
+        let slot = slot.get_or_insert_with(|| {
+            Box::new(RequestsInTimeSlot { number, errors: 0, buckets: [0; LATENCY_BUCKET_COUNT] })
+        });
         slot.errors += u64::from(is_error);
         slot.buckets[bucket.min(LATENCY_BUCKET_COUNT - 1)] += 1;
     }
 
     fn stats(&self, service: &str, upstream: &str) -> UpstreamStats {
         let elapsed = self.started.elapsed();
-        let oldest = (elapsed.as_secs() / SLOT_SECONDS).saturating_sub(TIME_SLOT_COUNT as u64 - 1);
-        let seconds = (elapsed.as_secs_f64() - (oldest * SLOT_SECONDS) as f64).max(1.0);
+        let oldest = (elapsed.as_secs() / TIME_SLOT_SECONDS).saturating_sub(TIME_SLOTS_PER_STATS_WINDOW as u64 - 1);
+        let seconds = (elapsed.as_secs_f64() - (oldest * TIME_SLOT_SECONDS) as f64).max(1.0);
         let counts = self.counts.lock();
         let slots = || counts.slots.iter().flatten().filter(|slot| slot.number >= oldest);
         let buckets: [u64; LATENCY_BUCKET_COUNT] =
@@ -174,7 +175,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn rates_and_percentiles_cover_the_last_minute() {
         let metrics = ProxyMetrics::default();
-        let meter = metrics.meter("web", "db");
+        let meter = metrics.upstream_meter("web", "db");
         (0..100).for_each(|turn| meter.record(Duration::from_millis(if turn < 95 { 3 } else { 400 }), turn >= 90));
         tokio::time::advance(Duration::from_secs(20)).await;
         let stats = &metrics.snapshot()[0];

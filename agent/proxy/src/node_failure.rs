@@ -10,7 +10,7 @@ use agent_api::BlockingQuery;
 use agent_runtime::env::Stream;
 use tokio::sync::watch;
 
-use crate::revocable::RevocableStream;
+use crate::revocable_stream::RevocableStream;
 use crate::source::{Endpoint, next_value};
 
 const NODE_FAILED_MESSAGE: &str = "the node of the instance has failed";
@@ -18,7 +18,7 @@ const NODE_FAILED_MESSAGE: &str = "the node of the instance has failed";
 /// Tells the connections of one instance that its node has failed.
 pub(crate) struct NodeFailureSignal {
     tx: watch::Sender<bool>,
-    /// Keeps the channel open for as long as the instance exists.
+    /// Keeps the channel open for as long as this `NodeFailureSignal` exists.
     rx: watch::Receiver<bool>,
 }
 
@@ -43,7 +43,7 @@ impl NodeFailureSignal {
     }
 
     /// Makes a connection fail when the node fails.
-    pub fn guard(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
+    pub fn wrap_stream(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
         Box::new(RevocableStream::new(stream, self.until_failed(), NODE_FAILED_MESSAGE))
     }
 
@@ -57,10 +57,13 @@ impl NodeFailureSignal {
         }
     }
 
-    /// Watches the `failed` query, and signals the node failure once its result includes `endpoint`. Stops early if the
-    /// instance and its connections have been dropped.
-    pub fn watch(&self, mut failed: BlockingQuery<Vec<Endpoint>>, endpoint: &Endpoint) {
-        // Check that a runtime is available, because an instance may be dropped while the runtime shuts down.
+    /// Spawns a task that waits until the node of the instance at `endpoint` fails. The task then makes all connections
+    /// to that instance fail.
+    ///
+    /// The task detects the failure when `endpoint` appears in the results of `failed`, a query for the instances on
+    /// failed nodes. It stops early if the instance and its connections have been dropped.
+    pub fn watch_for_failure(&self, mut failed: BlockingQuery<Vec<Endpoint>>, endpoint: &Endpoint) {
+        // This method is also called from a `Drop` implementation, which may run while the runtime shuts down.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let (tx, Endpoint { host, port, .. }) = (self.tx.clone(), endpoint.clone());
         runtime.spawn(async move {

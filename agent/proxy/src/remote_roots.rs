@@ -16,31 +16,31 @@ use crate::ProxySource;
 /// new root.
 const ROOTS_TTL: Duration = Duration::from_secs(10);
 
-/// The maximum number of cached meshes.
+/// The maximum number of remote meshes whose CA roots are cached.
 const MESHES_MAX: usize = 256;
 
-/// The mesh of another datacenter or a peer.
-pub(crate) struct RemoteMesh {
+/// The CA roots of another datacenter or a peer.
+pub(crate) struct RemoteMeshRoots {
     pub roots: MeshRoots,
     /// The name of the peer; empty for a datacenter.
     pub peer: String,
     fetched: Instant,
 }
 
-/// Remote meshes, by trust domain and datacenter.
-pub(crate) struct RemoteRoots {
+/// A cache of the CA roots of remote meshes, by trust domain and datacenter.
+pub(crate) struct RemoteRootsCache {
     source: Arc<dyn ProxySource>,
-    cache: Mutex<BTreeMap<(String, String), Arc<RemoteMesh>>>,
+    cache: Mutex<BTreeMap<(String, String), Arc<RemoteMeshRoots>>>,
 }
 
-impl RemoteRoots {
-    pub fn new(source: Arc<dyn ProxySource>) -> RemoteRoots {
-        RemoteRoots { source, cache: Mutex::default() }
+impl RemoteRootsCache {
+    pub fn new(source: Arc<dyn ProxySource>) -> RemoteRootsCache {
+        RemoteRootsCache { source, cache: Mutex::default() }
     }
 
     /// Returns the mesh that an unverified SPIFFE ID refers to. If the mesh's roots cannot be fetched, falls back to
     /// the cached roots, unless the mesh's datacenter has been removed.
-    pub async fn mesh_of(&self, claimed: &SpiffeId) -> Result<Arc<RemoteMesh>, String> {
+    pub async fn roots_for_spiffe_id(&self, claimed: &SpiffeId) -> Result<Arc<RemoteMeshRoots>, String> {
         let key = (claimed.trust_domain.clone(), claimed.datacenter.clone());
         let cached = self.cache.lock().get(&key).cloned();
         if let Some(mesh) = cached.as_ref().filter(|mesh| mesh.fetched.elapsed() < ROOTS_TTL) {
@@ -65,12 +65,12 @@ impl RemoteRoots {
         Ok(mesh)
     }
 
-    /// Fetches the roots of the claimed mesh. Peers are identified by their trust domains, and datacenters by their
-    /// names.
-    async fn fetch(&self, claimed: &SpiffeId) -> Result<RemoteMesh, Error> {
+    /// Fetches the roots of the mesh that the unverified SPIFFE ID `claimed` refers to. Peers are identified by their
+    /// trust domains, and datacenters by their names.
+    async fn fetch(&self, claimed: &SpiffeId) -> Result<RemoteMeshRoots, Error> {
         let peer = self.source.peer_for_trust_domain(&claimed.trust_domain).await?.unwrap_or_default();
         let roots = self.source.roots_of(crate::remote_target(&claimed.datacenter, &peer)).await?;
-        Ok(RemoteMesh {
+        Ok(RemoteMeshRoots {
             roots: MeshRoots::new(roots.iter().map(String::as_str))
                 .map_err(|error| Error::Decode(error.to_string()))?,
             peer,

@@ -12,16 +12,20 @@ use tokio::task::JoinSet;
 
 use crate::expose::ExposedPathsHandler;
 use crate::http::{self, Body, Handler, text_response, with_connection_close};
-use crate::inbound::{InboundProxy, PlaintextConnector, probe_idle_callers};
+use crate::inbound::{InboundProxy, PlaintextConnector, enable_keepalive_probes};
 use crate::listener::{self, Caller, ListenError, Shutdown, ShutdownGuard};
 use crate::upstream::UpstreamClient;
-use crate::{Context, HostDependencies, Inbound, ProxySpec, Upstream};
+use crate::{Context, InboundListener, ProxyDependencies, ProxySpec, Upstream};
 
 /// Runs a proxy with a fixed configuration until `stop` resolves.
 ///
 /// # Errors
 /// A listener could not be opened.
-pub async fn run(host: &HostDependencies, spec: &ProxySpec, stop: impl Future<Output = ()>) -> Result<(), ListenError> {
+pub async fn run(
+    host: &ProxyDependencies,
+    spec: &ProxySpec,
+    stop: impl Future<Output = ()>,
+) -> Result<(), ListenError> {
     let mut sidecar = Sidecar::new(host, &spec.service);
     let inbound = spec.inbound.iter().map(|inbound| &inbound.listen);
     for address in inbound.chain(spec.upstreams.iter().map(|upstream| &upstream.listen)) {
@@ -39,7 +43,7 @@ pub async fn run(host: &HostDependencies, spec: &ProxySpec, stop: impl Future<Ou
 /// Runs a proxy and applies each new configuration, which must be for the same service. If a listener's port is in use,
 /// the proxy retries that port while the other listeners keep running. When the sender of `spec` is dropped, the proxy
 /// closes its listeners and drains its connections.
-pub async fn run_sidecar(host: HostDependencies, spec: watch::Receiver<ProxySpec>) {
+pub async fn run_sidecar(host: ProxyDependencies, spec: watch::Receiver<ProxySpec>) {
     let service = spec.borrow().service.clone();
     Sidecar::new(&host, &service).apply_spec_changes(spec).await;
 }
@@ -52,12 +56,13 @@ enum ListenerRole {
     Exposed(Arc<ExposedPathsHandler>),
 }
 
-/// The current role of a listener. A change of the role also applies to open HTTP connections.
-struct CurrentRole(watch::Receiver<ListenerRole>);
+/// Handles a listener's connections according to its current `ListenerRole`: inbound, upstream or exposed paths. A new
+/// role also applies to open HTTP connections.
+struct ListenerHandler(watch::Receiver<ListenerRole>);
 
 struct Sidecar {
     context: Arc<Context>,
-    inbound: Option<(Inbound, Arc<InboundProxy>)>,
+    inbound: Option<(InboundListener, Arc<InboundProxy>)>,
     /// The running listeners, by address.
     listeners: BTreeMap<String, (watch::Sender<ListenerRole>, ShutdownGuard)>,
     /// Listeners that were opened in advance.
@@ -66,7 +71,7 @@ struct Sidecar {
 }
 
 impl Sidecar {
-    fn new(host: &HostDependencies, service: &str) -> Sidecar {
+    fn new(host: &ProxyDependencies, service: &str) -> Sidecar {
         let context = Context::start(host, service);
         Sidecar { context, inbound: None, listeners: BTreeMap::new(), bound: BTreeMap::new(), tasks: JoinSet::new() }
     }
@@ -128,7 +133,7 @@ impl Sidecar {
         self.listeners.get(address).map(|(tx, _)| tx.borrow().clone())
     }
 
-    fn inbound_proxy(&mut self, inbound: &Inbound) -> Arc<InboundProxy> {
+    fn inbound_proxy(&mut self, inbound: &InboundListener) -> Arc<InboundProxy> {
         let address = || Arc::new(PlaintextConnector(self.context.host.env.clone(), inbound.local.clone()));
         let proxy = match &self.inbound {
             Some((known, proxy)) if (&known.local, known.config) == (&inbound.local, inbound.config) => {
@@ -151,7 +156,11 @@ impl Sidecar {
 
     /// Returns the address and role of each listener for exposed paths. These listeners bind to the same host as the
     /// inbound listener.
-    fn exposed_path_listeners(&self, inbound: &Inbound, central_paths: &[ExposedPath]) -> Vec<(String, ListenerRole)> {
+    fn exposed_path_listeners(
+        &self,
+        inbound: &InboundListener,
+        central_paths: &[ExposedPath],
+    ) -> Vec<(String, ListenerRole)> {
         let [bind, local] =
             [&inbound.listen, &inbound.local].map(|address| address.rsplit_once(':').unwrap_or_default().0);
         let local = local.trim_matches(['[', ']']);
@@ -182,13 +191,13 @@ impl Sidecar {
         let is_inbound = matches!(role, ListenerRole::Inbound(_));
         let opened = move |address: &str, listener: &dyn Listener| {
             if is_inbound {
-                probe_idle_callers(listener);
+                enable_keepalive_probes(listener);
             }
             tracing::info!(service, address, to, "Proxy is listening for {purpose}");
         };
         let ((tx, role), (guard, shutdown)) = (watch::channel(role), Shutdown::channel());
-        let role = Arc::new(CurrentRole(role));
-        let connection = move |stream, caller, shutdown| Arc::clone(&role).serve(stream, caller, shutdown);
+        let role = Arc::new(ListenerHandler(role));
+        let connection = move |stream, caller, shutdown| Arc::clone(&role).serve_connection(stream, caller, shutdown);
         let (env, service, address) = (self.context.host.env.clone(), self.context.service.clone(), address.to_owned());
         match self.bound.remove(&address) {
             Some(bound) => {
@@ -196,23 +205,23 @@ impl Sidecar {
                 self.tasks.spawn_boxed(listener::serve(bound, shutdown, connection))
             }
             None => self.tasks.spawn_boxed(async move {
-                listener::run(&env, &service, &address, opened, shutdown, connection).await
+                listener::bind_and_serve(&env, &service, &address, opened, shutdown, connection).await
             }),
         };
         (tx, guard)
     }
 }
 
-impl CurrentRole {
-    fn get(&self) -> ListenerRole {
+impl ListenerHandler {
+    fn current_role(&self) -> ListenerRole {
         self.0.borrow().clone()
     }
 
-    async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
-        match self.get() {
+    async fn serve_connection(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
+        match self.current_role() {
             ListenerRole::Inbound(proxy) => Box::pin(proxy.serve(stream, caller, shutdown)).await,
             ListenerRole::Upstream(client) => {
-                let revoked = client.context.until_revoked();
+                let revoked = client.context.until_token_revoked();
                 tokio::select! {
                     biased;
                     () = self.serve_upstream(client, stream, caller, shutdown) => {}
@@ -245,9 +254,9 @@ impl CurrentRole {
     }
 }
 
-impl Handler for CurrentRole {
+impl Handler for ListenerHandler {
     fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
-        match self.get() {
+        match self.current_role() {
             ListenerRole::Upstream(client) => Box::pin(async move { client.send(request, &caller).await }),
             ListenerRole::Exposed(exposed) => Box::pin(async move { exposed.send(request).await }),
             ListenerRole::Inbound(_) => Box::pin(async {

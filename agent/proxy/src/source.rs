@@ -9,13 +9,14 @@ use agent_core::mesh::chain::{Chain, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
-use agent_core::wan::target::{OfflineDatacenter, RemoteTarget};
+use agent_core::wan::target::{DatacenterOfflineError, RemoteTarget};
 use agent_runtime::env::{BoxFuture, Stream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// How long traffic waits for the first result of a query.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request or connection waits for the first result of a blocking query, such as for intentions or
+/// instances.
+const FIRST_RESULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Everything that a proxy reads from its agent.
 ///
@@ -36,10 +37,11 @@ pub trait ProxySource: Send + Sync {
     /// Watches a destination's healthy mesh instances. The result includes only instances that the token may read.
     fn instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>>;
 
-    /// Watches a destination's mesh instances that are on failed nodes. Ignores `only_passing`.
+    /// Watches a destination's mesh instances that are on failed nodes. Ignores `destination.only_passing`.
     fn failed_instances(&self, destination: &Destination) -> BlockingQuery<Vec<Endpoint>>;
 
-    /// Polls a prepared query for mesh instances. The result also names their service and datacenter.
+    /// Polls a prepared query. Each result has the service and datacenter that the query selected, and the mesh
+    /// instances that it found.
     fn prepared_query(&self, name: &str, datacenter: &str) -> BlockingQuery<(Destination, Vec<Endpoint>)>;
 
     /// Watches the data that is needed to authorize the callers of a service. Yields `None` if the server is too old to
@@ -105,7 +107,7 @@ pub(crate) async fn next_value<T>(query: &mut BlockingQuery<T>, name: &str) -> T
     }
 }
 
-/// Returns the latest published value; `None` if no value is published within `LOAD_TIMEOUT`.
+/// Returns the latest published value; `None` if no value is published within `FIRST_RESULT_TIMEOUT`.
 pub(crate) async fn latest_value<T: Clone>(rx: &watch::Receiver<Option<T>>) -> Option<T> {
     let current = rx.borrow().clone();
     if current.is_some() {
@@ -113,12 +115,12 @@ pub(crate) async fn latest_value<T: Clone>(rx: &watch::Receiver<Option<T>>) -> O
     }
     let mut rx = rx.clone();
     // Boxed to keep the future small: every request calls this function, but few have to wait.
-    Box::pin(tokio::time::timeout(LOAD_TIMEOUT, rx.wait_for(Option::is_some))).await.ok()?.ok()?.clone()
+    Box::pin(tokio::time::timeout(FIRST_RESULT_TIMEOUT, rx.wait_for(Option::is_some))).await.ok()?.ok()?.clone()
 }
 
-/// Whether a query failed because the target site is offline, or because the hub that leads to that site is offline.
+/// Whether a query failed because the target site is offline, or because the hub on the route to that site is offline.
 pub(crate) fn is_site_offline(error: &Error) -> bool {
-    matches!(error, Error::Status { message, .. } if OfflineDatacenter::decode(message).is_some())
+    matches!(error, Error::Status { message, .. } if DatacenterOfflineError::decode(message).is_some())
 }
 
 pub(crate) fn log_failure(query: &str, error: &Error) {

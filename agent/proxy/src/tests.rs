@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_api::{Call, Client, Error, RawResponse, Transport};
-use agent_core::mesh::access::Access;
+use agent_core::mesh::access::ConnectionAccess;
 use agent_core::mesh::authority::SpiffeId;
 use agent_runtime::env::{BoxFuture, Env, SystemClock};
-use agent_tls::issue::{self, Names, Validity};
+use agent_tls::issue::{self, CertificateNames, Validity};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::{Value, json};
@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::*;
-use crate::identity::Identity;
-use crate::inbound::authorizer::{Authorizer, MeshClient};
+use crate::identity::ProxyIdentity;
+use crate::inbound::authorizer::{Authorizer, VerifiedMeshClient};
 
 const AUTHORIZE_PATH: &str = "/v1/agent/connect/authorize";
 const INTENTIONS_PATH: &str = "/v1/connect/intentions/match";
@@ -49,7 +49,7 @@ impl ScriptedAgent {
         tokio::time::sleep(MINUTE).await;
     }
 
-    async fn set_decision(&self, status: u16, index: u64, allowed: bool) {
+    async fn set_authorization_decision(&self, status: u16, index: u64, allowed: bool) {
         self.set_response_and_wait(AUTHORIZE_PATH, status, 0, json!({"Authorized": allowed, "Reason": ""})).await;
         self.set_response_and_wait(INTENTIONS_PATH, status, index, json!({})).await;
     }
@@ -63,20 +63,21 @@ fn service_spiffe_id(name: &str) -> SpiffeId {
     SpiffeId { trust_domain: "a.consul".to_owned(), datacenter: "dc1".to_owned(), service: name.to_owned() }
 }
 
-fn client(name: &str, peer: &str) -> MeshClient {
-    MeshClient { id: service_spiffe_id(name), peer: peer.to_owned() }
+fn client(name: &str, peer: &str) -> VerifiedMeshClient {
+    VerifiedMeshClient { id: service_spiffe_id(name), peer: peer.to_owned() }
 }
 
-fn is_denied(access: &Access, _revision: u64) -> bool {
-    matches!(access, Access::Deny(_))
+fn is_denied(access: &ConnectionAccess, _revision: u64) -> bool {
+    matches!(access, ConnectionAccess::Deny(_))
 }
 
-async fn allows(authorizer: &Authorizer, client: &MeshClient) -> Result<bool, String> {
+async fn allows(authorizer: &Authorizer, client: &VerifiedMeshClient) -> Result<bool, String> {
     authorizer.access_for_client(client).await.map(|(access, revision)| !is_denied(&access, revision))
 }
 
-/// Returns an agent that provides no inbound policy, the authorizer of `db` on that agent, and the client `web`.
-async fn setup_without_policy() -> (ScriptedAgent, Authorizer, MeshClient) {
+/// Returns an agent that provides no inbound policy, an `Authorizer` for the service `db` that uses this agent, and a
+/// caller named `web`.
+async fn setup_without_policy() -> (ScriptedAgent, Authorizer, VerifiedMeshClient) {
     let agent = ScriptedAgent::default();
     let authorizer = Authorizer::start(agent.source(), "db");
     agent.set_response_and_wait(POLICY_PATH, 404, 0, Value::Null).await;
@@ -84,63 +85,66 @@ async fn setup_without_policy() -> (ScriptedAgent, Authorizer, MeshClient) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_proxy_keeps_using_its_cached_policy_until_its_token_is_rejected() {
+async fn the_last_intentions_apply_during_an_outage_until_the_proxy_token_is_rejected() {
     let agent = ScriptedAgent::default();
     let authorizer = Authorizer::start(agent.source(), "db");
     let entry =
         json!({"Kind": "service-intentions", "Name": "db", "Fields": {"Sources": [{"Name": "api", "Action": "deny"}]}});
     agent.set_response_and_wait(POLICY_PATH, 200, 1, json!({"DefaultAllow": true, "Entries": [entry]})).await;
-    agent.set_decision(500, 0, false).await;
+    agent.set_authorization_decision(500, 0, false).await;
     agent.set_response_and_wait(POLICY_PATH, 500, 0, Value::Null).await;
     for (name, peer, expected) in [("web", "", true), ("api", "", false), ("web", "deleted", false)] {
         assert_eq!(allows(&authorizer, &client(name, peer)).await, Ok(expected), "{name} {peer}");
     }
 
-    agent.set_decision(403, 0, true).await;
+    agent.set_authorization_decision(403, 0, true).await;
     agent.set_response_and_wait(POLICY_PATH, 403, 0, Value::Null).await;
     assert_eq!(allows(&authorizer, &client("web", "")).await, Ok(false));
 }
 
 #[tokio::test(start_paused = true)]
-async fn wait_for_access_returns_even_if_the_denial_happened_before_the_call() {
+async fn waiting_for_a_denial_returns_for_a_caller_that_is_already_denied() {
     let (agent, authorizer, web) = setup_without_policy().await;
-    agent.set_decision(200, 1, true).await;
+    agent.set_authorization_decision(200, 1, true).await;
     assert!(allows(&authorizer, &web).await.unwrap());
-    agent.set_decision(200, 2, false).await;
-    assert!(timeout(MINUTE, authorizer.wait_for_access(&web, is_denied)).await.is_ok());
+    agent.set_authorization_decision(200, 2, false).await;
+    assert!(timeout(MINUTE, authorizer.wait_for_access_condition(&web, is_denied)).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_proxy_keeps_using_cached_authorization_decisions_until_its_token_is_deleted() {
     let (agent, authorizer, web) = setup_without_policy().await;
-    agent.set_decision(200, 1, true).await;
+    agent.set_authorization_decision(200, 1, true).await;
     assert!(allows(&authorizer, &web).await.unwrap());
-    let mut revoked = Box::pin(authorizer.wait_for_access(&web, is_denied));
+    let mut revoked = Box::pin(authorizer.wait_for_access_condition(&web, is_denied));
 
-    agent.set_decision(500, 0, false).await;
+    agent.set_authorization_decision(500, 0, false).await;
     assert!(timeout(MINUTE, &mut revoked).await.is_err());
     assert!(allows(&authorizer, &web).await.unwrap());
     assert!(allows(&authorizer, &client("api", "")).await.is_err());
     assert!(allows(&authorizer, &client("web", "east")).await.is_err());
 
-    agent.set_decision(403, 0, true).await;
+    agent.set_authorization_decision(403, 0, true).await;
     assert!(timeout(MINUTE, revoked).await.is_ok());
     assert!(!allows(&authorizer, &web).await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replaced_ca_root_is_dropped_even_if_the_query_index_is_unchanged() {
+async fn a_removed_ca_root_is_no_longer_trusted_after_a_leaf_certificate_renewal() {
     let validity = Validity { from_ms: 0, until_ms: Env::real().clock.wall_ms() + 86_400_000 };
     let [(old_root, old_leaf), (new_root, new_leaf)] = ["old", "new"].map(|name| {
         let root = issue::mesh::create_mesh_root(name, "a.consul", 1, None, validity).unwrap();
         let signer = issue::SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
-        let names =
-            Names { common_name: "web".to_owned(), uris: vec![service_spiffe_id("web").uri()], ..Names::default() };
+        let names = CertificateNames {
+            common_name: "web".to_owned(),
+            uris: vec![service_spiffe_id("web").uri()],
+            ..CertificateNames::default()
+        };
         (json!({"RootCert": root.certificate}), signer.issue(&names, validity).unwrap())
     });
     let old_chain = [CertificateDer::from_pem_slice(old_leaf.certificate.as_bytes()).unwrap()];
     let (agent, mut tasks) = (ScriptedAgent::default(), JoinSet::new());
-    let identity = Identity::watch(&mut tasks, agent.source(), Arc::new(SystemClock), "web");
+    let identity = ProxyIdentity::watch(&mut tasks, agent.source(), Arc::new(SystemClock), "web");
     agent.set_response_and_wait("/v1/config/mesh/global", 404, 1, Value::Null).await;
     for (leaf_index, roots, is_trusted) in [(1, json!([new_root, old_root]), true), (2, json!([new_root]), false)] {
         agent.set_response_and_wait("/v1/agent/connect/ca/roots", 200, 1, json!({"Roots": roots})).await;

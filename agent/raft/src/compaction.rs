@@ -9,92 +9,101 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use agent_core::disk_space::Usage;
-use agent_core::state::growth::Growth;
+use agent_core::disk_space::DiskUsage;
+use agent_core::state::growth::StateGrowth;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::disk::Health;
+use crate::disk::DiskHealth;
 
 /// The minimum log growth that justifies a snapshot, in bytes.
-const SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES: u64 = 4 << 20;
+const SNAPSHOT_THRESHOLD_BYTES: u64 = 4 << 20;
 
-/// The log size, in bytes, above which replaying the log at startup triggers a snapshot. The threshold is higher if the
+/// A snapshot is taken at startup if the replayed log is larger than this many bytes. The threshold is higher if the
 /// existing snapshot is large.
-const STARTUP_SNAPSHOT_THRESHOLD_BYTES: u64 = 256 << 10;
+const LONG_REPLAY_THRESHOLD_BYTES: u64 = 256 << 10;
 
-/// How long after a snapshot the log is normally purged.
+/// The usual time between storing a snapshot and purging the log.
 const PURGE_DELAY: Duration = Duration::from_secs(1);
 
-/// The headroom below which the disk counts as nearly full, in bytes. Deletions are tracked only if a write of this
-/// size would not fit.
-const NEARLY_FULL_HEADROOM_BYTES: u64 = 16 << 20;
+/// The disk counts as nearly full if a write of this many bytes would not fit. Deletions are then tracked, because a
+/// snapshot after a deletion can free space.
+const DISK_HEADROOM_BYTES_MIN: u64 = 16 << 20;
 
 /// Tracks log growth since the last snapshot began.
 #[derive(Debug, Default)]
 pub struct CompactionMeter {
     grown_bytes: AtomicU64,
     snapshot_bytes: AtomicU64,
-    /// A long log was replayed at startup, or the snapshot is unreadable.
+    /// Whether a snapshot is due regardless of log growth. For example, a long log was replayed at startup, the stored
+    /// snapshot is unreadable, or the last snapshot failed.
     is_overdue: AtomicBool,
     is_paused: AtomicBool,
     /// Data was deleted, so the next snapshot may be much smaller than the last one.
     has_shrunk: AtomicBool,
     /// The last snapshot could not be written.
     has_failed: AtomicBool,
-    /// The time by which the log is expected to be purged after the last snapshot. A slow follower can delay the purge
-    /// beyond this time.
+    /// After a snapshot is stored, the log entries that it covers are purged. This is the time by which that purge is
+    /// expected. It is only an estimate: a slow follower can delay the purge.
     purge_deadline: Mutex<Option<Instant>>,
     due: Notify,
     /// Signals that the disk may be short of space.
     pub low_space: Notify,
-    pub health: Arc<Health>,
+    pub health: Arc<DiskHealth>,
 }
 
 impl CompactionMeter {
     /// Creates a meter for a log on the disk that `health` describes.
-    pub fn new(health: Arc<Health>) -> CompactionMeter {
+    pub fn new(health: Arc<DiskHealth>) -> CompactionMeter {
         CompactionMeter { health, ..CompactionMeter::default() }
     }
 
-    pub fn usage(&self) -> Usage {
+    pub fn disk_usage(&self) -> DiskUsage {
         let (snapshot, log) = (self.snapshot_bytes.load(Ordering::Relaxed), self.grown_bytes.load(Ordering::Relaxed));
-        Usage { free: self.health.free_bytes(), snapshot, log }
+        DiskUsage { free: self.health.free_bytes(), snapshot, log }
     }
 
-    /// Whether deletions must be reported with [`CompactionMeter::record_deletion`].
-    pub fn is_nearly_full(&self) -> bool {
-        !self.usage().admits(Growth::Data, NEARLY_FULL_HEADROOM_BYTES)
+    /// Whether the disk is nearly full. If it is, the caller must report deletions with
+    /// [`CompactionMeter::record_data_deletion`], because a snapshot after a deletion can free space.
+    pub fn is_disk_nearly_full(&self) -> bool {
+        !self.disk_usage().has_space_for(StateGrowth::Data, DISK_HEADROOM_BYTES_MIN)
     }
 
-    /// Records that a deletion was applied and published.
-    pub fn record_deletion(&self) {
+    /// Records that a command has deleted data from the state, and that the new state is published.
+    pub fn record_data_deletion(&self) {
         self.has_shrunk.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether data was deleted since the last call or the last snapshot, whichever is later. Clears the
     /// deletion flag.
-    pub fn take_deletion_flag(&self) -> bool {
+    pub fn take_data_deletion_flag(&self) -> bool {
         self.has_shrunk.swap(false, Ordering::Relaxed)
     }
 
-    /// Requests a snapshot that starts after the last deletion. A snapshot that is already running does not qualify.
+    /// Requests a new snapshot after data was deleted from the state. A snapshot that is already running does not
+    /// count, because it may still contain that data.
     pub fn request_snapshot_after_deletion(&self) {
-        self.record_deletion();
+        self.record_data_deletion();
         self.request_snapshot();
     }
 
-    /// Whether a snapshot is about to free space. Also starts a snapshot that has become due because free space has
-    /// dropped.
+    /// Whether a compaction is pending or running, and so will free disk space soon. This is true in two cases:
+    ///
+    /// - A snapshot is due, and the previous snapshot did not fail.
+    /// - A snapshot was just stored, and the log is about to be purged.
+    ///
+    /// As a side effect, wakes the snapshot task if a snapshot is due. A drop in free space can make a snapshot due,
+    /// and the task would not notice that by itself.
     pub fn is_compacting(&self) -> bool {
         if self.is_due() {
             self.due.notify_one();
         }
-        self.is_due() && !self.has_last_snapshot_failed() || self.purge_deadline().is_some_and(|at| Instant::now() < at)
+        self.is_due() && !self.has_last_snapshot_failed()
+            || self.lock_purge_deadline().is_some_and(|at| Instant::now() < at)
     }
 
-    fn purge_deadline(&self) -> MutexGuard<'_, Option<Instant>> {
+    fn lock_purge_deadline(&self) -> MutexGuard<'_, Option<Instant>> {
         self.purge_deadline.lock()
     }
 
@@ -109,8 +118,8 @@ impl CompactionMeter {
     }
 
     /// Records that the log was purged.
-    pub fn record_purge(&self) {
-        *self.purge_deadline() = None;
+    pub fn record_log_purge(&self) {
+        *self.lock_purge_deadline() = None;
     }
 
     /// Records log growth.
@@ -119,7 +128,7 @@ impl CompactionMeter {
         if self.is_due() {
             self.due.notify_one();
         }
-        if !self.usage().admits(Growth::Data, 0) {
+        if !self.disk_usage().has_space_for(StateGrowth::Data, 0) {
             self.low_space.notify_one();
         }
     }
@@ -140,26 +149,25 @@ impl CompactionMeter {
 
     /// Whether a snapshot is due.
     pub fn is_due(&self) -> bool {
-        let usage = self.usage();
-        let has_grown =
-            usage.log > SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES.max(usage.snapshot) || usage.needs_early_snapshot();
+        let usage = self.disk_usage();
+        let has_grown = usage.log > SNAPSHOT_THRESHOLD_BYTES.max(usage.snapshot) || usage.needs_early_snapshot();
         has_grown && !self.is_paused.load(Ordering::Relaxed) || self.is_overdue.load(Ordering::Relaxed)
     }
 
-    /// Waits until a snapshot is due. The snapshot may no longer be due when this returns.
+    /// Waits for a notification that a snapshot is due. The notification may be stale, so check `is_due` afterward.
     pub async fn wait_until_due(&self) {
         self.due.notified().await;
     }
 
-    /// Records the start of a snapshot. Pass the result to [`CompactionMeter::record_snapshot_stored`].
+    /// Records the start of a snapshot. Pass the result to [`CompactionMeter::record_snapshot_success`].
     pub fn record_snapshot_start(&self) -> u64 {
         self.has_shrunk.store(false, Ordering::Relaxed);
         self.grown_bytes.load(Ordering::Relaxed)
     }
 
     /// Records that a snapshot is stored. `begun` is the value that `record_snapshot_start` returned.
-    pub fn record_snapshot_stored(&self, begun: u64, snapshot_bytes: u64) {
-        *self.purge_deadline() = Some(Instant::now() + PURGE_DELAY);
+    pub fn record_snapshot_success(&self, begun: u64, snapshot_bytes: u64) {
+        *self.lock_purge_deadline() = Some(Instant::now() + PURGE_DELAY);
         self.has_failed.store(false, Ordering::Relaxed);
         self.snapshot_bytes.store(snapshot_bytes, Ordering::Relaxed);
         self.grown_bytes.fetch_sub(begun, Ordering::Relaxed);
@@ -167,14 +175,14 @@ impl CompactionMeter {
     }
 
     /// Records, at startup, the size of the log that follows the snapshot.
-    pub fn record_initial_log(&self, bytes: u64) {
-        let long = STARTUP_SNAPSHOT_THRESHOLD_BYTES.max(self.snapshot_bytes.load(Ordering::Relaxed) / 16);
+    pub fn record_initial_log_size(&self, bytes: u64) {
+        let long = LONG_REPLAY_THRESHOLD_BYTES.max(self.snapshot_bytes.load(Ordering::Relaxed) / 16);
         self.is_overdue.store(bytes > long, Ordering::Relaxed);
         self.record_growth(bytes);
     }
 
     /// Records the size of the snapshot found at startup.
-    pub fn record_initial_snapshot(&self, snapshot_bytes: u64) {
+    pub fn record_initial_snapshot_size(&self, snapshot_bytes: u64) {
         self.snapshot_bytes.store(snapshot_bytes, Ordering::Relaxed);
     }
 }
@@ -186,7 +194,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_snapshot_is_due_once_the_log_is_larger_than_both_4_mb_and_the_last_snapshot() {
         let meter = CompactionMeter::default();
-        meter.record_growth(SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES);
+        meter.record_growth(SNAPSHOT_THRESHOLD_BYTES);
         assert!(tokio::time::timeout(Duration::from_millis(1), meter.wait_until_due()).await.is_err());
 
         meter.record_growth(1);
@@ -195,8 +203,8 @@ mod tests {
 
         let begun = meter.record_snapshot_start();
         meter.record_growth(10);
-        meter.record_snapshot_stored(begun, 2 * SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES);
-        meter.record_growth(2 * SNAPSHOT_LOG_GROWTH_THRESHOLD_BYTES - 10);
+        meter.record_snapshot_success(begun, 2 * SNAPSHOT_THRESHOLD_BYTES);
+        meter.record_growth(2 * SNAPSHOT_THRESHOLD_BYTES - 10);
         assert!(!meter.is_due(), "not as much as the snapshot yet");
         meter.record_growth(1);
         assert!(meter.is_due());
@@ -206,12 +214,12 @@ mod tests {
     async fn a_snapshot_is_due_at_startup_if_the_log_is_long() {
         for (snapshot, log, asks) in [(0, 1000, false), (0, 300 << 10, true), (64 << 20, 1 << 20, false)] {
             let meter = CompactionMeter::default();
-            meter.record_initial_snapshot(snapshot);
+            meter.record_initial_snapshot_size(snapshot);
 
-            meter.record_initial_log(log);
+            meter.record_initial_log_size(log);
 
             assert_eq!(meter.is_due(), asks, "a log of {log} bytes after a snapshot of {snapshot}");
-            meter.record_snapshot_stored(meter.record_snapshot_start(), snapshot);
+            meter.record_snapshot_success(meter.record_snapshot_start(), snapshot);
             assert!(!meter.is_due());
         }
     }

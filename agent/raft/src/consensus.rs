@@ -20,20 +20,20 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::abstention::Abstention;
-use crate::admission::Admission;
+use crate::abstention::VotingRestrictions;
+use crate::admission::WriteAdmission;
 use crate::disk::Disk;
 use crate::log::LogStore;
-use crate::machine::Machine;
-use crate::network::{CallError, Transport, call, with_current_address};
-use crate::proposals::Proposals;
-use crate::rounds::RequestBatcher;
+use crate::machine::StateMachine;
+use crate::network::{CallError, Transport, send_rpc, with_current_address};
+use crate::proposals::ProposalTracker;
+use crate::request_batcher::RequestBatcher;
 use crate::serve::PartialSnapshot;
-use crate::start::{ProposalStampFn, Timing};
+use crate::start::{ProposalStampFn, RaftTiming};
 use crate::types::{Membership, TypeConfig, Vote, cluster_id_of, is_sole_voter, is_voter};
 use crate::wire::{Envelope, Rpc};
 
-pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The delay before a write or read is retried.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(64));
@@ -127,12 +127,12 @@ pub(crate) struct Inner {
     pub(crate) raft: Raft,
     pub(crate) raft_id: u64,
     pub(crate) server: Server,
-    pub(crate) timing: Timing,
+    pub(crate) timing: RaftTiming,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) stamp: ProposalStampFn,
     pub(crate) hold_time: Duration,
-    /// Reads waiting for the leader's confirmation, by mode.
+    /// The `ReadMode::Lease` reads that are waiting for the leader's confirmation.
     pub(crate) lease_reads: Arc<RequestBatcher<Result<(), ReadError>>>,
     pub(crate) quorum_reads: Arc<RequestBatcher<Result<(), ReadError>>>,
     /// The lock that is held while this server, as leader, changes the membership.
@@ -141,21 +141,24 @@ pub(crate) struct Inner {
     pub(crate) receiving: Mutex<Option<PartialSnapshot>>,
     /// The time at which this server last had contact with the leader, or last gained or lost leadership.
     pub(crate) heard: Mutex<Option<Instant>>,
-    /// Whether this server may vote.
-    pub(crate) abstention: Mutex<Abstention>,
-    /// The lock that is held while the `DurableRoleState` is written.
+    /// The restrictions on this server's votes, which apply if it may have lost log entries.
+    pub(crate) voting_restrictions: Mutex<VotingRestrictions>,
+    /// The lock that is held while the `LogRecoveryState` is written.
     pub(crate) storing: tokio::sync::Mutex<()>,
     pub(crate) log: LogStore,
-    pub(crate) admission: Admission,
-    /// A hint about the current leader. While the local disk accepts no writes, this server rejects messages from
-    /// leaders, and records the newest vote of those leaders here.
+    pub(crate) admission: WriteAdmission,
+    /// A hint about which server is the leader, for use while the local disk accepts no writes.
+    ///
+    /// During that time, this server rejects messages from leaders. It still saves the newest `Vote` from those
+    /// messages here, because a `Vote` names its leader.
     pub(crate) leader_hint: watch::Sender<Option<Vote>>,
     pub(crate) store: Arc<Store>,
     /// Whether this server is the only voter, is the leader, and has applied all entries from before its election.
     pub(crate) alone: AtomicBool,
     /// The in-flight proposals of this server as leader.
-    pub(crate) proposals: Proposals,
-    /// Whether [`Consensus::resign`] was called, after which the log is no longer replicated to this server.
+    pub(crate) proposals: ProposalTracker,
+    /// Whether [`Consensus::remove_self_from_cluster`] was called, after which the log is no longer replicated to this
+    /// server.
     pub(crate) resigned: AtomicBool,
     /// Whether [`Consensus::shutdown`] was called. The flag is set before anything stops.
     pub(crate) shut_down: AtomicBool,
@@ -183,7 +186,7 @@ impl Consensus {
             return Ok(());
         }
         // Boxed to keep the future small for reads on a single server.
-        let result = Box::pin(self.inner.barrier(mode)).await;
+        let result = Box::pin(self.inner.run_read_barrier(mode)).await;
         tracing::debug!(?mode, ok = result.is_ok(), "finished the Raft consistency check for a read");
         result
     }
@@ -199,8 +202,8 @@ impl Consensus {
         Leadership { leader, is_self, term: metrics.vote.leader_id.term }
     }
 
-    /// Returns the current term if this server was a candidate in that term.
-    pub fn current_term_if_campaigned(&self) -> Option<u64> {
+    /// Returns the current term, but only if this server ran for election in that term.
+    pub fn current_term_if_voted_for_self(&self) -> Option<u64> {
         let candidate = self.inner.raft.server_metrics().borrow_watched().vote.leader_id;
         (candidate.voted_for == self.inner.raft_id).then_some(candidate.term)
     }
@@ -213,7 +216,11 @@ impl Consensus {
             return Some(Duration::ZERO);
         }
         let leads = self.inner.raft.server_metrics().borrow_watched().current_leader == Some(self.inner.raft_id);
-        if leads && self.inner.has_recent_contact() { Some(Duration::ZERO) } else { self.inner.time_without_contact() }
+        if leads && self.inner.has_recent_leader_contact() {
+            Some(Duration::ZERO)
+        } else {
+            self.inner.time_without_leader_contact()
+        }
     }
 
     /// The cluster ID, chosen at random when the cluster was formed. `None` until this server is a member.
@@ -228,13 +235,13 @@ impl Consensus {
             return true;
         }
         let is_known = self.inner.current_leader(&self.inner.raft.server_metrics().borrow_watched()).is_some();
-        is_known && self.inner.has_recent_contact()
+        is_known && self.inner.has_recent_leader_contact()
     }
 
     /// The time since this server's last contact with a leader or, as the leader, with a quorum. `None` if there was no
     /// contact.
-    pub fn time_without_contact(&self) -> Option<Duration> {
-        self.inner.time_without_contact()
+    pub fn time_without_leader_contact(&self) -> Option<Duration> {
+        self.inner.time_without_leader_contact()
     }
 
     /// The leader to report to operators; `None` unless [`Consensus::has_leader`] is true.
@@ -273,7 +280,7 @@ impl Consensus {
     /// [`Change::Add`].
     ///
     /// [`Change::Add`]: crate::Change::Add
-    pub fn recorded_servers(&self) -> Vec<Server> {
+    pub fn servers_as_recorded_in_log(&self) -> Vec<Server> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -329,7 +336,7 @@ impl Consensus {
         // Close the disk if writes are suspended, because Raft cannot shut down while it is blocked on a suspended
         // write.
         let unblock = async {
-            self.inner.admission.meter.health.until_suspended().await;
+            self.inner.admission.meter.health.until_writes_suspended().await;
             self.inner.disk.close().await;
             std::future::pending().await
         };
@@ -365,9 +372,9 @@ impl Inner {
 
     pub(crate) fn cluster_id(&self) -> u128 {
         let in_log = cluster_id_of(self.raft.server_metrics().borrow_watched().membership_config.membership());
-        // Fall back to the stored cluster ID: a server under repair has no log, but must neither join nor form another
-        // cluster.
-        if in_log == 0 { self.abstention().standing.cluster } else { in_log }
+        // Fall back to the stored cluster ID. A repair discards the log, including the membership. The server still
+        // belongs to its cluster, so it must not join or form a different one.
+        if in_log == 0 { self.voting_restrictions().recovery_state.cluster } else { in_log }
     }
 
     /// Returns the Raft ID of the current leader. Raft's metrics are not sufficient, because they can be stale: they
@@ -394,7 +401,7 @@ impl Inner {
     }
 
     /// Sends an RPC to another server, with `limit` as the timeout.
-    pub(crate) async fn call<A: serde::de::DeserializeOwned>(
+    pub(crate) async fn send_rpc<A: serde::de::DeserializeOwned>(
         &self,
         (to, server): (u64, &Server),
         rpc: Rpc,
@@ -402,33 +409,37 @@ impl Inner {
         limit: Duration,
     ) -> Result<A, CallError> {
         let envelope = Envelope { cluster: self.cluster_id(), from: self.raft_id, to };
-        let answer = call(&*self.transport, envelope, server, rpc, message);
+        let answer = send_rpc(&*self.transport, envelope, server, rpc, message);
         tokio::time::timeout(limit, answer).await.unwrap_or(Err(CallError::Timeout))
     }
 
     /// The time since the last contact with the leader or, on the leader, since a quorum's last acknowledgment. `None`
     /// if there was no contact since startup.
-    pub(crate) fn time_without_contact(&self) -> Option<Duration> {
+    pub(crate) fn time_without_leader_contact(&self) -> Option<Duration> {
         if is_sole_voter(self.raft.server_metrics().borrow_watched().membership_config.membership(), self.raft_id) {
             return Some(Duration::ZERO);
         }
         let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked.map(|at| at.elapsed());
-        // Fall back to `heard`, because a newly elected leader has no acknowledgments yet.
+        // `acked` is the time since a quorum last acknowledged this server as leader. It is `None` on a follower, and
+        // on a new leader that has had no responses yet. The fallback is `heard`: the time since the last contact with
+        // a leader, or since the last change of leadership.
         let heard = || self.heard.lock().map(|at| at.elapsed());
-        // During a disk fault, use the more recent of `acked` and `heard`, because Raft does not update a former
-        // leader's metrics until that server can store its vote.
+        // A former leader keeps its `acked` value until it has written its new vote to disk. A disk fault prevents that
+        // write, so `acked` can keep growing even though the server hears from the new leader. During a disk fault,
+        // therefore, use the smaller of `acked` and `heard`.
         if self.disk_fault().is_some() { acked.into_iter().chain(heard()).min() } else { acked.or_else(heard) }
     }
 
-    /// The time without contact ([`Inner::time_without_contact`]) after which the leader counts as lost. The timeout is
-    /// longer than two elections, which allows for a split vote.
-    pub(crate) fn contact_timeout(&self) -> Duration {
+    /// The time without contact ([`Inner::time_without_leader_contact`]) after which the leader counts as lost. The
+    /// timeout is longer than two elections, which allows for a split vote.
+    pub(crate) fn leader_contact_timeout(&self) -> Duration {
         4 * self.timing.election_max
     }
 
-    /// Whether the time without contact ([`Inner::time_without_contact`]) is within the contact timeout.
-    fn has_recent_contact(&self) -> bool {
-        self.time_without_contact().is_some_and(|silence| silence < self.contact_timeout())
+    /// Whether this server has heard from the leader within `leader_contact_timeout`. On the leader itself, whether it
+    /// has heard from a quorum in that time. See [`Inner::time_without_leader_contact`].
+    fn has_recent_leader_contact(&self) -> bool {
+        self.time_without_leader_contact().is_some_and(|silence| silence < self.leader_contact_timeout())
     }
 
     /// Records contact with the leader.
@@ -438,24 +449,24 @@ impl Inner {
 }
 
 /// The deadline and backoff of a request that waits for a leader.
-pub(crate) struct LeaderWait {
+pub(crate) struct LeaderWaitBackoff {
     until: Instant,
     backoff: Backoff,
 }
 
 /// No leader was found within the hold time (`rpc_hold_timeout`).
-pub(crate) struct LeaderWaitTimeout;
+pub(crate) struct LeaderWaitTimeoutError;
 
-impl LeaderWait {
+impl LeaderWaitBackoff {
     pub(crate) fn new(time: Duration) -> Self {
-        LeaderWait { until: Instant::now() + time, backoff: BACKOFF }
+        LeaderWaitBackoff { until: Instant::now() + time, backoff: BACKOFF }
     }
 
     /// Waits before the next retry, with exponential backoff.
-    pub(crate) async fn wait_before_retry(&mut self) -> Result<(), LeaderWaitTimeout> {
+    pub(crate) async fn wait_before_retry(&mut self) -> Result<(), LeaderWaitTimeoutError> {
         let next = Instant::now() + self.backoff.next_delay();
         if next > self.until {
-            return Err(LeaderWaitTimeout);
+            return Err(LeaderWaitTimeoutError);
         }
         tokio::time::sleep_until(next).await;
         Ok(())

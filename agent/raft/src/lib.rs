@@ -3,7 +3,7 @@
 //! openraft's types stay inside this crate, so upgrading it affects nothing else.
 //!
 //! ```text
-//! Consensus::write -> openraft -> log (ring) -> disk: one thread, one sync per batch
+//! Consensus::write -> openraft -> log (caches recent entries) -> disk: one thread, one sync per batch
 //!                         |
 //!                         +-> machine: agent_core::state::apply -> Store::publish -> response
 //! ```
@@ -14,26 +14,30 @@
 //!
 //! # Invariants
 //!
-//! - A write is acknowledged only after a quorum has synced it. An `IOFlushed` callback is never dropped.
+//! - A write is acknowledged only after a quorum has synced it. openraft learns the result of each append through its
+//!   `IOFlushed` callback, which is always called and never just dropped.
 //! - A write is retried only if it was certainly not proposed; see [`TransportError`].
 //! - Members are identified by node ID. The recorded address is used only if gossip has none.
 //! - A server that may have lost acknowledged entries does not vote, even after a restart. A new server therefore
 //!   becomes a voter only once it has the whole log.
 //! - A server never serves an empty state, and after a restart it never serves an older state than before; see
-//!   [`agent_core::store::Readiness`].
+//!   [`agent_core::store::StateReadiness`].
 //! - No write touches the only copy of acknowledged data, and everything read from disk is verified.
 //! - A [recovered](recover) server belongs to a new cluster and rejects the old members.
 //! - A full, read-only or failing disk suspends writes and never stops Raft. Only damage stops Raft.
-//! - An idle server writes nothing, and a single server's Raft does not tick.
+//! - An idle server writes nothing. In a cluster of one server, Raft's timer for heartbeats and elections is off too.
 //!
 //! # Storage
 //!
 //! A redb transaction writes 32 KiB for a 100-byte value. Each batch therefore goes to one block of a preallocated
-//! journal first, and redb stores up to 256 batches at once. redb would overwrite its header in place, so the header is
-//! stored in the two copies of the manifest instead. Relocating the header depends on redb's file layout, so run
-//! `just disk-faults` after upgrading redb. See [`disk`].
+//! journal first, and redb stores up to 256 batches at once.
 //!
-//! The `histogram` directory replaces a dependency of openraft that allocates 25 MB at startup.
+//! redb would overwrite its file header in place. The header is therefore stored in the manifest, a small file that is
+//! kept in two copies. This depends on redb's file layout, so run `just disk-faults` after upgrading redb. See
+//! [`disk`].
+//!
+//! openraft depends on the `base2histogram` crate, which allocates 25 MB at startup. The workspace replaces that crate
+//! with the small one in `agent/raft/histogram`.
 
 mod abstention;
 mod admission;
@@ -49,8 +53,8 @@ mod proposals;
 mod reads;
 mod record;
 pub mod recover;
+mod request_batcher;
 mod restore_thread;
-mod rounds;
 pub mod runtime;
 mod serve;
 mod snapshot;
@@ -64,5 +68,5 @@ mod writes;
 pub use consensus::{Consensus, Leadership, ReadError, ReadMode, Server, Stats, WriteError};
 pub use members::{Change, ChangeError, Follower};
 pub use network::{ResponseFuture, Transport, TransportError};
-pub use start::{Config, StartError, Timing};
+pub use start::{Config, RaftTiming, StartError};
 pub use wire::{Rpc, RpcRejection};

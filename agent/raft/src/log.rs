@@ -1,4 +1,4 @@
-//! openraft's log store: a ring of recent entries in memory over a [`Disk`].
+//! openraft's log store: an in-memory cache of recent entries (the ring) over a [`Disk`].
 //!
 //! Caches the log's bounds, the last saved vote and the newest entries, so that appending, applying and replicating
 //! never wait for a read. Older entries are read from the disk. Also tracks log growth since the last snapshot, to
@@ -18,13 +18,13 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::compaction::CompactionMeter;
-use crate::disk::{Completion, Disk, DurableRoleState, Op, write_durably};
+use crate::disk::{Disk, LogRecoveryState, Op, WriteCompletion, write_durably};
 use crate::record::{decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote};
 use crate::trace;
 use crate::types::{Entry, LogId, Membership, Payload, TypeConfig, Vote};
 
-/// The memory limit for the ring, in bytes. The newest entry is always kept.
-const RING_BYTES_MAX: usize = 1 << 20;
+/// The memory limit for `Log::ring`, the cache of recent entries, in bytes. The newest entry is always kept.
+const ENTRY_CACHE_BYTES_MAX: usize = 1 << 20;
 
 /// The memory overhead per entry. Small entries use several times their encoded size.
 const ENTRY_OVERHEAD_BYTES: usize = size_of::<(Entry, usize)>() + size_of::<Proposal>() + 64;
@@ -38,7 +38,7 @@ const COMMIT_SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// A summary of the entries that are in the log but not applied.
 #[derive(Default)]
-pub(crate) struct UnappliedSummary {
+pub(crate) struct UnappliedEntriesSummary {
     /// The newest membership among the unapplied entries.
     pub(crate) membership: Option<Membership>,
     /// Whether any unapplied entry changes the state.
@@ -51,8 +51,8 @@ pub struct LogStore {
     disk: Arc<dyn Disk>,
     log: Arc<Mutex<Log>>,
     meter: Arc<CompactionMeter>,
-    /// The role state when the log was loaded.
-    pub(crate) initial_standing: DurableRoleState,
+    /// The `LogRecoveryState` that was on disk when the log was loaded.
+    pub(crate) initial_recovery_state: LogRecoveryState,
 }
 
 struct Log {
@@ -66,7 +66,7 @@ struct Log {
     purged: Option<LogId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    /// Whether [`sync_commit_index_when_idle`] is running.
+    /// Whether [`flush_commit_index_when_idle`] is running.
     is_sync_scheduled: bool,
 }
 
@@ -90,8 +90,8 @@ impl LogStore {
             vote: loaded.vote.as_deref().map(decode_vote).transpose()?,
             committed: loaded.committed.as_deref().map(|id| decode_log_id("committed log id", id)).transpose()?,
         };
-        meter.record_initial_log(loaded.log_bytes);
-        Ok(LogStore { disk, log: Arc::new(Mutex::new(log)), meter, initial_standing: loaded.standing })
+        meter.record_initial_log_size(loaded.log_bytes);
+        Ok(LogStore { disk, log: Arc::new(Mutex::new(log)), meter, initial_recovery_state: loaded.recovery_state })
     }
 
     fn log(&self) -> MutexGuard<'_, Log> {
@@ -107,22 +107,23 @@ impl LogStore {
         self.log().last
     }
 
-    /// Treats every entry as committed. This is correct if the server is the only member of its cluster, because such a
-    /// server commits all its entries as soon as it can store its vote.
-    pub(crate) fn assume_committed(&self) {
+    /// Treats every entry as committed. This is safe if the server is the only member of its cluster. Such a server
+    /// would commit all its entries anyway, as soon as its disk is writable.
+    pub(crate) fn assume_all_entries_committed(&self) {
         let mut log = self.log();
         log.committed = log.last;
     }
 
-    /// Describes the entries after `applied`.
+    /// Reads the entries after `applied`. Returns the newest membership among them, and whether any of them changes the
+    /// state.
     ///
     /// # Errors
     /// The disk failed or contains invalid data.
-    pub(crate) async fn summarize_unapplied(&self, applied: Option<LogId>) -> io::Result<UnappliedSummary> {
+    pub(crate) async fn summarize_unapplied(&self, applied: Option<LogId>) -> io::Result<UnappliedEntriesSummary> {
         let mut from = next_index(applied);
-        let mut tail = UnappliedSummary::default();
+        let mut tail = UnappliedEntriesSummary::default();
         loop {
-            // Read in chunks, because the whole log may be larger than the state.
+            // Read in batches to bound memory use. The whole log may need more memory than the state does.
             let entries = self.entries(from, u64::MAX, MESSAGE_BYTES_MAX).await?;
             let Some(last) = entries.last() else { return Ok(tail) };
             from = last.log_id.index + 1;
@@ -148,7 +149,7 @@ impl LogStore {
                     return Ok(entries);
                 }
                 if from >= log.ring_start {
-                    log.copy_from_ring(from, to, room, &mut entries);
+                    log.copy_cached_entries(from, to, room, &mut entries);
                     return Ok(entries);
                 }
                 to.min(log.ring_start)
@@ -173,7 +174,7 @@ impl Log {
         (next_index(self.purged)..next_index(self.last)).contains(&index)
     }
 
-    fn copy_from_ring(&self, from: u64, to: u64, mut room: usize, entries: &mut Vec<Entry>) {
+    fn copy_cached_entries(&self, from: u64, to: u64, mut room: usize, entries: &mut Vec<Entry>) {
         let skip = usize::try_from(from - self.ring_start).unwrap_or(usize::MAX);
         for (entry, size) in self.ring.iter().skip(skip) {
             if entry.log_id.index >= to || (!entries.is_empty() && *size > room) {
@@ -191,7 +192,7 @@ impl Log {
         self.last = Some(entry.log_id);
         self.ring.push_back((entry, size));
         self.ring_bytes += size + ENTRY_OVERHEAD_BYTES;
-        while self.ring_bytes > RING_BYTES_MAX && self.ring.len() > 1 {
+        while self.ring_bytes > ENTRY_CACHE_BYTES_MAX && self.ring.len() > 1 {
             self.evict_oldest();
         }
     }
@@ -229,9 +230,12 @@ impl Log {
     }
 }
 
-/// Writes the commit index once writes have paused. The journal record that this write adds also proves that the
-/// previous journal record was written completely.
-async fn sync_commit_index_when_idle(log: Weak<Mutex<Log>>, disk: Weak<dyn Disk>, mut seen: Option<LogId>) {
+/// Writes the commit index to disk once it has stopped changing, that is, when no more writes are arriving.
+///
+/// This also helps to detect damage. Recovery cannot tell whether an unreadable record at the very end of the journal
+/// was damaged, or was interrupted by a power cut. The commit index adds a record after the newest log entry. That
+/// entry is then no longer at the end, so recovery can recognize damage to it.
+async fn flush_commit_index_when_idle(log: Weak<Mutex<Log>>, disk: Weak<dyn Disk>, mut seen: Option<LogId>) {
     loop {
         tokio::time::sleep(COMMIT_SYNC_DELAY).await;
         let Some(log) = log.upgrade() else { return };
@@ -242,7 +246,7 @@ async fn sync_commit_index_when_idle(log: Weak<Mutex<Log>>, disk: Weak<dyn Disk>
         }
     }
     if let Some(disk) = disk.upgrade() {
-        disk.submit(Op::Sync, Completion::detached()).await;
+        disk.submit(Op::Sync, WriteCompletion::ignore_result()).await;
     }
 }
 
@@ -274,8 +278,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(from, to, usize::MAX).await
     }
 
-    /// Streams entries in batches of one replication message's size, because the entries to apply may not fit in
-    /// memory.
+    /// Streams entries in batches, because the entries to apply may not fit in memory. A batch has the same size limit
+    /// as a replication message.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -331,9 +335,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let Some(committed) = committed else { return Ok(()) };
         self.log().committed = Some(committed);
-        self.disk.submit(Op::Committed(encode_log_id(committed)), Completion::detached()).await;
+        self.disk.submit(Op::Committed(encode_log_id(committed)), WriteCompletion::ignore_result()).await;
         if !std::mem::replace(&mut self.log().is_sync_scheduled, true) {
-            tokio::spawn(sync_commit_index_when_idle(
+            tokio::spawn(flush_commit_index_when_idle(
                 Arc::downgrade(&self.log),
                 Arc::downgrade(&self.disk),
                 Some(committed),
@@ -344,8 +348,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         let log = self.log();
-        // Older formats could store a committed log ID that is ahead of the log. Ignore such an ID, because it does not
-        // prove that the stored entries are committed.
+        // Older disk formats could store the committed log ID before they stored the committed entries. After a crash
+        // between the two writes, the ID is ahead of the log. The log may then end with uncommitted entries that the
+        // committed ones were about to replace. Ignore such an ID, because Raft would apply those uncommitted entries.
         Ok(log.committed.filter(|committed| Some(*committed) <= log.last && committed.index < next_index(log.last)))
     }
 
@@ -359,7 +364,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         {
             let mut log = self.log();
             for entry in entries {
-                trace::log_entry_append(&entry);
+                trace::log_appended_entry(&entry);
                 let bytes = encode_entry(&entry);
                 grown += bytes.len() as u64;
                 records.push((entry.log_id.index, bytes.clone()));
@@ -368,7 +373,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         self.meter.record_growth(grown);
         let last = records.last().map(|(index, _)| *index);
-        let done = Completion::new(move |result| {
+        let done = WriteCompletion::new(move |result| {
             agent_core::trace!(index = last, "wrote Raft log entries to disk");
             callback.io_completed(result);
         });
@@ -379,7 +384,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = self.log().truncate(last_log_id);
         if let Some(from) = from {
-            self.disk.submit(Op::Truncate { from }, Completion::detached()).await;
+            self.disk.submit(Op::Truncate { from }, WriteCompletion::ignore_result()).await;
         }
         Ok(())
     }
@@ -387,8 +392,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.log().purge(log_id);
         let op = Op::Purge { up_to: log_id.index, record: encode_log_id(log_id) };
-        self.disk.submit(op, Completion::detached()).await;
-        self.meter.record_purge();
+        self.disk.submit(op, WriteCompletion::ignore_result()).await;
+        self.meter.record_log_purge();
         Ok(())
     }
 }

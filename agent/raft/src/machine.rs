@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use agent_core::level::Level;
-use agent_core::state::growth::Growth;
+use agent_core::state::growth::StateGrowth;
 use agent_core::state::{ApplyResult, Command, Proposal, State, apply};
 use agent_core::store::Store;
 use agent_core::watch::Topic;
@@ -19,43 +19,46 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk::open::{BASE_FORMAT_VERSION, format_for_level};
-use crate::disk::{Completion, Op, SnapshotData, snapshot_data};
+use crate::disk::{Op, SnapshotData, WriteCompletion, snapshot_data};
 use crate::restore_thread::RestoreThread;
-use crate::snapshot::{SnapshotBuilder, SnapshotStore, run_off_runtime};
+use crate::snapshot::{SnapshotBuilder, SnapshotStore, run_blocking};
 use crate::trace::TraceId;
 use crate::types::{
     ApplyResponse, Entry, LogId, Payload, SharedProposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
 
-/// An unfinished restore defers snapshots. The deferral ends once this many unrelated log entries have followed the
-/// restore's latest entry.
-const SNAPSHOT_DEFERRAL_ENTRIES_MAX: u64 = 10_000;
+/// Snapshots are paused during a restore, but must resume if the restore is abandoned. A restore counts as stalled once
+/// this many other log entries have been applied since the last restore command.
+const ENTRIES_UNTIL_RESTORE_STALLED: u64 = 10_000;
 
 /// The state machine, which is the only writer of the replicated state.
-pub struct Machine {
+pub struct StateMachine {
     store: Arc<Store>,
     state: State,
     reached: Arc<Mutex<SnapshotMeta>>,
     snapshots: SnapshotStore,
-    /// Whether the store has started to record health check transitions.
-    has_noted: bool,
-    /// Whether the current batch contains a deletion that must be reported to the compaction meter.
+    /// Whether the store is recording health check transitions. Recording starts with the first write after startup or
+    /// a restore, even if that write changes no check.
+    is_recording_transitions: bool,
+    /// Whether one of the entries that are now being applied has deleted data while the disk was nearly full. Once the
+    /// new state is published, the deletion is reported to the `CompactionMeter`, because a new snapshot may free
+    /// space.
     has_shrunk: bool,
     restore_thread: RestoreThread,
-    /// The index of the last entry that belonged to a restore.
+    /// The log index of the most recent restore command.
     restore_index: u64,
-    /// The newest disk format that this state machine has asked the disk to store since startup.
+    /// The highest disk format version that this state machine has submitted in an `Op::Format` since startup.
     format: u8,
 }
 
-impl Machine {
+impl StateMachine {
     pub(crate) fn new(store: Arc<Store>, snapshots: SnapshotStore) -> Self {
-        Machine {
+        StateMachine {
             store,
             state: State::default(),
             reached: Arc::default(),
             snapshots,
-            has_noted: false,
+            is_recording_transitions: false,
             has_shrunk: false,
             restore_thread: RestoreThread::default(),
             restore_index: 0,
@@ -64,38 +67,38 @@ impl Machine {
     }
 
     /// The last applied log ID and membership, shared with the code that starts the machine.
-    pub(crate) fn applied_meta(&self) -> Arc<Mutex<SnapshotMeta>> {
+    pub(crate) fn last_applied_handle(&self) -> Arc<Mutex<SnapshotMeta>> {
         self.reached.clone()
     }
 
-    fn lock_applied_meta(&self) -> MutexGuard<'_, SnapshotMeta> {
+    fn lock_last_applied(&self) -> MutexGuard<'_, SnapshotMeta> {
         self.reached.lock()
     }
 
-    fn update_snapshot_deferral(&self) {
-        let idle = self.lock_applied_meta().last_log_id.map_or(0, |id| id.index.saturating_sub(self.restore_index));
+    fn pause_or_resume_snapshots(&self) {
+        let idle = self.lock_last_applied().last_log_id.map_or(0, |id| id.index.saturating_sub(self.restore_index));
         self.snapshots
             .meter
-            .set_snapshots_paused(self.state.restoring.is_some() && idle < SNAPSHOT_DEFERRAL_ENTRIES_MAX);
+            .set_snapshots_paused(self.state.restoring.is_some() && idle < ENTRIES_UNTIL_RESTORE_STALLED);
     }
 
     /// Raises the disk format, so that versions of lictor that do not support `level` refuse the disk. Does not wait
     /// for the write, because a full disk must not stop reads. The disk stores the format before any later entry or
     /// snapshot.
-    async fn raise_format(&mut self, level: Level) {
+    async fn raise_disk_format(&mut self, level: Level) {
         let format = format_for_level(level);
         if format > self.format {
             self.format = format;
-            self.snapshots.disk.submit(Op::Format(format), Completion::detached()).await;
+            self.snapshots.disk.submit(Op::Format(format), WriteCompletion::ignore_result()).await;
         }
     }
 
     async fn apply_entry(&mut self, entry: Entry, touched: &mut BTreeSet<Topic>) -> io::Result<ApplyResponse> {
-        self.lock_applied_meta().last_log_id = Some(entry.log_id);
+        self.lock_last_applied().last_log_id = Some(entry.log_id);
         match entry.payload {
             Payload::Blank => Ok(ApplyResponse(None)),
             Payload::Membership(membership) => {
-                self.lock_applied_meta().last_membership = StoredMembership::new(Some(entry.log_id), membership);
+                self.lock_last_applied().last_membership = StoredMembership::new(Some(entry.log_id), membership);
                 Ok(ApplyResponse(None))
             }
             Payload::Normal(SharedProposal(proposal)) => {
@@ -104,17 +107,17 @@ impl Machine {
                 if is_restore {
                     self.restore_index = index;
                 }
-                self.has_shrunk |=
-                    self.snapshots.meter.is_nearly_full() && proposal.command.growth(&self.state) == Growth::Shrinks;
+                self.has_shrunk |= self.snapshots.meter.is_disk_nearly_full()
+                    && proposal.command.state_growth(&self.state) == StateGrowth::Shrinks;
                 let applied = match is_restore || self.state.restoring.is_some() {
-                    true => self.apply_off_runtime(index, proposal).await?,
+                    true => self.apply_on_restore_thread(index, proposal).await?,
                     false => apply(&mut self.state, index, &proposal),
                 };
                 tracing::debug!(request_id = trace.request_id(), index = applied.index, "applied a log entry");
                 agent_core::trace!(trace_id = %trace, index = applied.index, changes = ?applied.changes, "Raft write applied");
                 touched.extend(applied.changes);
-                if !applied.turns.is_empty() || !std::mem::replace(&mut self.has_noted, true) {
-                    self.store.record_transitions(now_ms, applied.turns);
+                if !applied.turns.is_empty() || !std::mem::replace(&mut self.is_recording_transitions, true) {
+                    self.store.record_check_transitions(now_ms, applied.turns);
                 }
                 Ok(ApplyResponse(Some((applied.index, applied.reply))))
             }
@@ -122,7 +125,7 @@ impl Machine {
     }
 
     /// Applies a proposal off the async runtime, because the last chunk of a restore decodes a whole state.
-    async fn apply_off_runtime(&mut self, index: u64, proposal: Arc<Proposal>) -> io::Result<ApplyResult> {
+    async fn apply_on_restore_thread(&mut self, index: u64, proposal: Arc<Proposal>) -> io::Result<ApplyResult> {
         let mut state = std::mem::take(&mut self.state);
         let work = move || {
             let applied = apply(&mut state, index, &proposal);
@@ -137,12 +140,12 @@ impl Machine {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let SnapshotMeta { last_log_id, last_membership } = self.lock_applied_meta().clone();
+        let SnapshotMeta { last_log_id, last_membership } = self.lock_last_applied().clone();
         Ok((last_log_id, last_membership))
     }
 
@@ -158,44 +161,45 @@ impl RaftStateMachine<TypeConfig> for Machine {
             answers.extend(responder.map(|responder| (responder, answer)));
         }
         let level = self.state.level();
-        self.raise_format(level).await;
-        // Clear `has_noted` after a restore, so that the recording of health check transitions starts again.
-        self.has_noted &= !touched.contains(&Topic::Everything);
-        self.update_snapshot_deferral();
+        self.raise_disk_format(level).await;
+        // Publishing a restored state (`Topic::Everything`) erases the store's history of health check transitions.
+        // Clear the flag, so that the next write starts a new history.
+        self.is_recording_transitions &= !touched.contains(&Topic::Everything);
+        self.pause_or_resume_snapshots();
         self.store.publish(self.state.clone(), &Vec::from_iter(touched));
         if std::mem::take(&mut self.has_shrunk) {
-            self.snapshots.meter.record_deletion();
+            self.snapshots.meter.record_data_deletion();
         }
         let is_lone = answers.len() == 1;
         answers.into_iter().for_each(|(responder, answer)| responder.send(answer));
         if is_lone {
-            // Exactly one writer is waiting. Yield, so that this thread sends that writer's response immediately.
-            // Otherwise the thread would run Raft first, because Raft is notified next, and the response would wait
-            // until another thread wakes up.
+            // Only one request is waiting for its result. Yield, so that this thread can run that request's task right
+            // away. Without the yield, this thread would continue with Raft's work, and the response would be delayed
+            // until another worker thread woke up.
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let meta = self.lock_applied_meta().clone();
+        let meta = self.lock_last_applied().clone();
         self.snapshots.builder(meta, self.state.clone())
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotData) -> Result<(), io::Error> {
-        let decoded = run_off_runtime({
+        let decoded = run_blocking({
             let data = data.clone();
             move || snapshot_data::decode(&*data)
         });
         let state = decoded.await??;
-        self.raise_format(state.level()).await;
+        self.raise_disk_format(state.level()).await;
         // Store the snapshot only after it has been decoded successfully.
         self.snapshots.store_received_snapshot(meta, &data).await?;
         self.state = state;
-        *self.lock_applied_meta() = meta.clone();
-        self.update_snapshot_deferral();
+        *self.lock_last_applied() = meta.clone();
+        self.pause_or_resume_snapshots();
         self.store.replace(self.state.clone());
-        self.has_noted = false;
+        self.is_recording_transitions = false;
         Ok(())
     }
 

@@ -1,7 +1,10 @@
 //! Membership changes: bootstrap, add, promote, demote, remove and leadership transfer.
 //!
-//! The single-voter fast path is disabled before any change is proposed. Changes run one at a time, and a change left
-//! incomplete by a failed leader is finished first. Every change is idempotent and can be requested on any server.
+//! Changes run one at a time, and a change left incomplete by a failed leader is finished first. Every change is
+//! idempotent and can be requested on any server.
+//!
+//! A single voter has a fast path, which skips checks such as confirming its leadership for a read. The fast path is
+//! disabled before any change is proposed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -15,14 +18,14 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::consensus::{
-    Consensus, Inner, LeaderLocation, LeaderWait, LeaderWaitTimeout, Raft, Server, describe_fatal_error,
+    Consensus, Inner, LeaderLocation, LeaderWaitBackoff, LeaderWaitTimeoutError, Raft, Server, describe_fatal_error,
 };
 use crate::network::CallError;
 use crate::types::{LogId, ServerNode, StoredMembership, cluster_id_of, is_voter, raft_id};
 use crate::wire::Rpc;
 
-/// The timeout after which a change's outcome is reported as unknown.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout after which the outcome of a membership change is reported as unknown.
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A membership change. Servers are identified by node ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +72,7 @@ pub struct Follower {
     pub last_contact: Option<Duration>,
 }
 
-/// The leader's response to a change.
+/// The leader's response to a request for a membership change.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ChangeResponse {
     Done,
@@ -106,13 +109,13 @@ impl Consensus {
     ///
     /// # Errors
     /// Returns a [`ChangeError`] if the change fails or its outcome is unknown.
-    pub async fn change(&self, change: &Change) -> Result<(), ChangeError> {
-        let mut hold = LeaderWait::new(self.inner.hold_time);
+    pub async fn change_membership(&self, change: &Change) -> Result<(), ChangeError> {
+        let mut hold = LeaderWaitBackoff::new(self.inner.hold_time);
         loop {
             let changed = match self.inner.leader() {
-                LeaderLocation::Local => self.inner.change_as_leader(change).await,
+                LeaderLocation::Local => self.inner.change_membership_as_leader(change).await,
                 LeaderLocation::Remote(id, server) => {
-                    match self.inner.call((id, &server), Rpc::Change, change, CHANGE_TIMEOUT).await {
+                    match self.inner.send_rpc((id, &server), Rpc::Change, change, MEMBERSHIP_CHANGE_TIMEOUT).await {
                         Ok(changed) => changed,
                         Err(CallError::NotSent(_) | CallError::Refused(_)) => ChangeResponse::NotLeader,
                         Err(CallError::Lost(_) | CallError::Timeout) => ChangeResponse::Failed(ChangeError::Unknown),
@@ -124,7 +127,7 @@ impl Consensus {
                 ChangeResponse::Done => return Ok(()),
                 ChangeResponse::Failed(error) => return Err(error),
                 ChangeResponse::NotLeader => {
-                    hold.wait_before_retry().await.map_err(|LeaderWaitTimeout| ChangeError::NoLeader)?
+                    hold.wait_before_retry().await.map_err(|LeaderWaitTimeoutError| ChangeError::NoLeader)?
                 }
             }
         }
@@ -140,7 +143,7 @@ impl Consensus {
             return Ok(());
         }
         self.inner.resigned.store(true, Ordering::Relaxed);
-        self.change(&Change::Remove(self.inner.server.id.clone())).await
+        self.change_membership(&Change::Remove(self.inner.server.id.clone())).await
     }
 
     /// Transfers leadership before a shutdown, which saves the cluster an election timeout.
@@ -151,7 +154,7 @@ impl Consensus {
     pub async fn step_down(&self) -> Result<(), ChangeError> {
         let has_heirs = self.servers().iter().any(|server| server.voter && server.id != self.inner.server.id);
         match self.leadership().is_self && has_heirs {
-            true => self.change(&Change::Transfer(None)).await,
+            true => self.change_membership(&Change::Transfer(None)).await,
             false => Ok(()),
         }
     }
@@ -187,7 +190,7 @@ pub(crate) async fn initialize(raft: &Raft, servers: &[Server], cluster: u128) -
     }
 }
 
-/// The reason that a step of a change was not completed.
+/// The reason that one step of a membership change was not completed.
 pub(crate) enum ChangeStepError {
     NotLeader,
     Failed(ChangeError),
@@ -201,11 +204,11 @@ fn refused_change_error(why: String) -> ChangeStepError {
 
 /// How long a leader waits for in-flight proposals before transferring leadership. Far longer than a successful commit
 /// takes.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const PROPOSAL_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Inner {
     /// Applies a change, if this server is the leader.
-    pub(crate) async fn change_as_leader(&self, change: &Change) -> ChangeResponse {
+    pub(crate) async fn change_membership_as_leader(&self, change: &Change) -> ChangeResponse {
         let changing = async {
             let _one_at_a_time = self.changing.lock().await;
             self.finish_joint_configuration().await?;
@@ -217,7 +220,7 @@ impl Inner {
                 Change::Transfer(to) => self.transfer_leadership_to(to.as_deref()).await,
             }
         };
-        match tokio::time::timeout(CHANGE_TIMEOUT, changing).await {
+        match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, changing).await {
             Ok(Ok(())) => ChangeResponse::Done,
             Ok(Err(ChangeStepError::NotLeader)) => ChangeResponse::NotLeader,
             Ok(Err(ChangeStepError::Failed(error))) => ChangeResponse::Failed(error),
@@ -228,8 +231,8 @@ impl Inner {
     /// Completes a joint configuration that a failed leader left behind. Until the configuration is completed, every
     /// decision needs a quorum of both the old and the new voters.
     ///
-    /// Raft could start the next change directly from the joint configuration. However, the resulting membership might
-    /// exclude the leader, and Raft cannot handle such a membership.
+    /// This must happen before the next membership change. A change that starts from a joint configuration could leave
+    /// the current leader out of the membership, which Raft cannot handle.
     pub(crate) async fn finish_joint_configuration(&self) -> ChangeStepResult {
         let membership = self.membership();
         let voters = membership.membership().get_joint_config();
@@ -285,14 +288,14 @@ impl Inner {
     /// server would raise the quorum without adding a vote. Autopilot's `max_trailing_logs` check is not enough,
     /// because even a server with no entries passes it while the log is short.
     async fn wait_for_replication(&self, id: u64, name: &str) -> ChangeStepResult {
-        let (target, mut hold) = (self.log.newest_log_id(), LeaderWait::new(4 * self.timing.election_max));
+        let (target, mut hold) = (self.log.newest_log_id(), LeaderWaitBackoff::new(4 * self.timing.election_max));
         loop {
             let metrics = self.raft.metrics();
             let matched = metrics.borrow_watched().replication.as_ref().map(|all| all.get(&id).copied().flatten());
             if matched.ok_or(ChangeStepError::NotLeader)? >= target {
                 return Ok(());
             }
-            hold.wait_before_retry().await.map_err(|LeaderWaitTimeout| {
+            hold.wait_before_retry().await.map_err(|LeaderWaitTimeoutError| {
                 refused_change_error(format!("server {name} has not caught up with the log yet"))
             })?;
         }
@@ -345,7 +348,7 @@ impl Inner {
         }
         // First check that the target responds and has the whole log, because a transfer cannot be undone. If the
         // target does not win, the cluster has no leader until the next election.
-        self.wait_for_response(id, name).await?;
+        self.wait_for_heartbeat_response(id, name).await?;
         self.wait_for_replication(id, name).await?;
         match self.hand_over_leadership(Some(id)).await? == id {
             true => Ok(()),
@@ -354,15 +357,15 @@ impl Inner {
     }
 
     /// Waits until a server acknowledges a message that was sent after this call.
-    async fn wait_for_response(&self, id: u64, name: &str) -> ChangeStepResult {
-        let (started, mut hold) = (Instant::now(), LeaderWait::new(2 * self.timing.election_max));
+    async fn wait_for_heartbeat_response(&self, id: u64, name: &str) -> ChangeStepResult {
+        let (started, mut hold) = (Instant::now(), LeaderWaitBackoff::new(2 * self.timing.election_max));
         loop {
             let metrics = self.raft.metrics();
             let heard = metrics.borrow_watched().heartbeat.as_ref().map(|all| all.get(&id).copied().flatten());
             if heard.ok_or(ChangeStepError::NotLeader)?.is_some_and(|sent| sent.elapsed() <= started.elapsed()) {
                 return Ok(());
             }
-            hold.wait_before_retry().await.map_err(|LeaderWaitTimeout| {
+            hold.wait_before_retry().await.map_err(|LeaderWaitTimeoutError| {
                 refused_change_error(format!("server {name} does not respond, so the leader stays the same"))
             })?;
         }
@@ -374,10 +377,10 @@ impl Inner {
         let Some(to) = to.or_else(|| self.most_up_to_date_voter()) else {
             return Err(refused_change_error("there is no other voter to transfer leadership to".to_owned()));
         };
-        // Drain in-flight proposals before the transfer; new proposals go to the next leader. A write's outcome is then
-        // unknown only if the write outlasts the drain timeout.
+        // Block new proposals, which then go to the next leader. Let the proposals in flight finish before the
+        // transfer. If a write takes longer than `PROPOSAL_DRAIN_TIMEOUT`, its outcome may be unknown.
         let _closed = self.proposals.block_new_proposals();
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.proposals.wait_until_drained()).await;
+        let _ = tokio::time::timeout(PROPOSAL_DRAIN_TIMEOUT, self.proposals.wait_until_drained()).await;
         if self.raft.trigger().transfer_leader(to).await.is_err() {
             return Err(ChangeStepError::Failed(ChangeError::Unknown));
         }
@@ -443,7 +446,8 @@ impl Inner {
         }
     }
 
-    /// Waits until the metrics show a completed change, so that the next change starts from the new membership.
+    /// Waits until Raft's metrics show the membership of entry `log_id`, or a later one. The next change then starts
+    /// from the new membership.
     async fn wait_for_membership(&self, log_id: LogId) -> ChangeStepResult {
         let mut metrics = self.raft.server_metrics();
         while *metrics.borrow_and_update().membership_config.log_id() < Some(log_id) {

@@ -1,7 +1,7 @@
 //! openraft's network over a byte [`Transport`].
 //!
 //! This module maps timeouts to Raft errors, locates servers whose address changed, and splits snapshots into chunks.
-//! The caller supplies the transport; a standalone server uses [`NoPeers`].
+//! The caller supplies the transport; a standalone server uses [`NoPeersTransport`].
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -27,8 +27,9 @@ use crate::wire::{self, Chunk, ChunkResponse, Envelope, Rpc, RpcRejection};
 /// The timeout for one snapshot chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout for the last chunk. The receiver stores the snapshot before it responds.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for the last chunk of a snapshot. It is longer than `CHUNK_TIMEOUT`, because the receiver installs the
+/// snapshot before it responds.
+const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason that a message got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -79,9 +80,9 @@ pub(crate) fn with_current_address(transport: &dyn Transport, server: Server) ->
 
 /// The transport of a server that has no peers.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct NoPeers;
+pub struct NoPeersTransport;
 
-impl Transport for NoPeers {
+impl Transport for NoPeersTransport {
     fn call<'a>(&'a self, target: &'a Server, _: Rpc, _: Vec<u8>) -> ResponseFuture<'a> {
         Box::pin(async move { Err(TransportError::Unreachable(format!("{} is not connected", target.node))) })
     }
@@ -101,7 +102,7 @@ pub(crate) enum CallError {
 }
 
 /// Sends a message and decodes the response.
-pub(crate) async fn call<A: DeserializeOwned>(
+pub(crate) async fn send_rpc<A: DeserializeOwned>(
     transport: &dyn Transport,
     envelope: Envelope,
     target: &Server,
@@ -159,7 +160,7 @@ impl Peer {
         limit: Duration,
         message: &impl Serialize,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let answer = call(&*self.transport, self.envelope, &self.server, rpc, message);
+        let answer = send_rpc(&*self.transport, self.envelope, &self.server, rpc, message);
         match tokio::time::timeout(limit, answer).await.unwrap_or(Err(CallError::Timeout)) {
             Ok(answer) => Ok(answer),
             // A server that rejects one message tends to keep rejecting for a while, so report the server as
@@ -187,7 +188,7 @@ impl Peer {
                 NetworkError::new(&error)
             })?;
             let is_last = chunk.offset + chunk.bytes.len() as u64 == chunk.size_bytes;
-            let limit = if is_last { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT };
+            let limit = if is_last { SNAPSHOT_INSTALL_TIMEOUT } else { CHUNK_TIMEOUT };
             match self.call(Rpc::Snapshot, RPCTypes::InstallSnapshot, limit, &chunk).await? {
                 ChunkResponse::Whole(response) => return Ok(response),
                 ChunkResponse::From(offset) if offset != chunk.offset && offset < chunk.size_bytes => {

@@ -6,36 +6,39 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// The amount added to the count for each caller that blocks new proposals. The amount exceeds any possible number of
-/// requests in flight.
+/// The amount that each `ProposalBlocker` adds to `ProposalTracker::count`.
+///
+/// That atomic holds two counters. The low 24 bits count the proposals in flight, and the higher bits count the
+/// blockers. There are never enough proposals in flight to overflow 24 bits.
 const BLOCKER_INCREMENT: usize = 1 << 24;
 
 /// Tracks in-flight proposals and whether new ones may start.
 #[derive(Debug, Default)]
-pub(crate) struct Proposals {
-    /// The number of proposals in flight, plus [`BLOCKER_INCREMENT`] for each caller that blocks new proposals.
+pub(crate) struct ProposalTracker {
+    /// Counts both the proposals in flight and the `ProposalBlocker` values. A proposal adds 1, and a `ProposalBlocker`
+    /// adds [`BLOCKER_INCREMENT`].
     count: AtomicUsize,
     finished: Notify,
 }
 
 /// A guard that counts one proposal as in flight until dropped.
-pub(crate) struct ProposalGuard<'a>(&'a Proposals);
+pub(crate) struct InFlightProposalGuard<'a>(&'a ProposalTracker);
 
 /// A guard that blocks new proposals until dropped.
-pub(crate) struct BlockProposalsGuard<'a>(&'a Proposals);
+pub(crate) struct ProposalBlocker<'a>(&'a ProposalTracker);
 
-impl Proposals {
+impl ProposalTracker {
     /// Starts a proposal. Returns `None` if proposals are blocked.
-    pub(crate) fn begin(&self) -> Option<ProposalGuard<'_>> {
+    pub(crate) fn begin(&self) -> Option<InFlightProposalGuard<'_>> {
         let before = self.count.fetch_add(1, Ordering::AcqRel);
-        let under_way = ProposalGuard(self);
+        let under_way = InFlightProposalGuard(self);
         (before < BLOCKER_INCREMENT).then_some(under_way)
     }
 
     /// Blocks new proposals until the guard is dropped.
-    pub(crate) fn block_new_proposals(&self) -> BlockProposalsGuard<'_> {
+    pub(crate) fn block_new_proposals(&self) -> ProposalBlocker<'_> {
         self.count.fetch_add(BLOCKER_INCREMENT, Ordering::AcqRel);
-        BlockProposalsGuard(self)
+        ProposalBlocker(self)
     }
 
     /// Waits until no proposal is in flight. Call this only while new proposals are blocked.
@@ -50,7 +53,7 @@ impl Proposals {
     }
 }
 
-impl Drop for ProposalGuard<'_> {
+impl Drop for InFlightProposalGuard<'_> {
     fn drop(&mut self) {
         let left = self.0.count.fetch_sub(1, Ordering::AcqRel) - 1;
         if left > 0 && left.is_multiple_of(BLOCKER_INCREMENT) {
@@ -59,7 +62,7 @@ impl Drop for ProposalGuard<'_> {
     }
 }
 
-impl Drop for BlockProposalsGuard<'_> {
+impl Drop for ProposalBlocker<'_> {
     fn drop(&mut self) {
         self.0.count.fetch_sub(BLOCKER_INCREMENT, Ordering::AcqRel);
     }
@@ -72,8 +75,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn draining_waits_for_the_proposals_in_flight() {
-        let proposals = Proposals::default();
+    async fn waiting_for_proposals_in_flight_ends_when_the_last_one_finishes() {
+        let proposals = ProposalTracker::default();
         let under_way = proposals.begin().expect("it is open");
         let closed = proposals.block_new_proposals();
         assert!(proposals.begin().is_none());
@@ -92,7 +95,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn draining_ends_immediately_if_no_proposals_are_in_flight() {
-        let proposals = Proposals::default();
+        let proposals = ProposalTracker::default();
         let (_one, _two) = (proposals.block_new_proposals(), proposals.block_new_proposals());
         proposals.wait_until_drained().await;
         assert!(proposals.begin().is_none());

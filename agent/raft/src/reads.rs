@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use agent_core::store::Readiness;
+use agent_core::store::StateReadiness;
 use openraft::errors::RaftError;
 use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::time::Instant;
@@ -16,17 +16,17 @@ use crate::wire::{ReadIndexResponse, Rpc};
 
 impl Inner {
     /// Implements [`crate::Consensus::barrier`] for a cluster with several servers.
-    pub(crate) async fn barrier(self: &Arc<Self>, mode: ReadMode) -> Result<(), ReadError> {
+    pub(crate) async fn run_read_barrier(self: &Arc<Self>, mode: ReadMode) -> Result<(), ReadError> {
         let rounds = match mode {
             ReadMode::Lease => &self.lease_reads,
             ReadMode::Quorum => &self.quorum_reads,
         };
         let inner = Arc::downgrade(self);
-        let round = rounds.join_next_round(move || {
+        let round = rounds.wait_for_next_result(move || {
             let inner = inner.upgrade();
             async move {
                 match inner {
-                    Some(inner) => inner.catch_up(mode).await,
+                    Some(inner) => inner.catch_up_with_leader(mode).await,
                     None => Some(Err(ReadError::Stopped("the agent is shutting down".to_owned()))),
                 }
             }
@@ -39,8 +39,9 @@ impl Inner {
         }
     }
 
-    /// Makes one attempt to apply every write acknowledged so far. Returns `None` if the caller should retry.
-    pub(crate) async fn catch_up(&self, mode: ReadMode) -> Option<Result<(), ReadError>> {
+    /// Makes one attempt to catch up: gets the read index from the leader, and waits until this server has applied it.
+    /// The local state then has every write acknowledged so far. Returns `None` if the caller should retry.
+    pub(crate) async fn catch_up_with_leader(&self, mode: ReadMode) -> Option<Result<(), ReadError>> {
         if self.resigned.load(Ordering::Relaxed) {
             return Some(Err(ReadError::NoLeader));
         }
@@ -53,7 +54,7 @@ impl Inner {
             LeaderLocation::Local => self.read_index(mode).await,
             LeaderLocation::Remote(id, server) => {
                 let is_quorum = mode == ReadMode::Quorum;
-                match self.call((id, &server), Rpc::ReadIndex, &is_quorum, patience).await {
+                match self.send_rpc((id, &server), Rpc::ReadIndex, &is_quorum, patience).await {
                     Ok(ReadIndexResponse::Entry(entry)) => {
                         self.record_leader_contact();
                         Ok(Some(entry))
@@ -70,11 +71,11 @@ impl Inner {
         let mut applied = self.raft.watch_apply_progress();
         match tokio::time::timeout(patience, applied.wait_until_ge(&Some(entry))).await {
             Ok(Ok(_)) => {
-                self.store.advance_readiness(Readiness::Ready);
+                self.store.advance_readiness(StateReadiness::Ready);
                 Some(Ok(()))
             }
-            // Raft stopped before it applied the entry. If Raft has not reported the cause yet, return `None` so that
-            // the caller retries.
+            // Raft stopped while this call was waiting. Return Raft's error. If Raft has not published its error yet,
+            // return `None` so that the caller retries.
             Ok(Err(_)) => self.check_running().err().map(Err),
             Err(_) => None,
         }

@@ -22,7 +22,7 @@ use openraft::storage::RaftLogStorage;
 
 use crate::Server;
 use crate::compaction::CompactionMeter;
-use crate::disk::{Disk, DurableRoleState, Integrity, Op, snapshot_data, write_durably};
+use crate::disk::{Disk, LogIntegrity, LogRecoveryState, Op, snapshot_data, write_durably};
 use crate::log::LogStore;
 use crate::snapshot::SnapshotStore;
 use crate::types::{LogId, Membership, Payload, ServerNode, SharedProposal, SnapshotMeta, StoredMembership, Vote};
@@ -38,7 +38,7 @@ pub enum RecoverError {
     /// This server has never joined or formed a cluster.
     #[error("there is nothing to recover because this server was never a member of a cluster")]
     Empty,
-    /// The log was set aside as damaged.
+    /// The log was found to be damaged, and its repair has not finished.
     #[error("this server's Raft log is damaged: run `lictor operator raft verify` for recovery steps")]
     UnderRepair,
     /// This server is not a member according to the log.
@@ -46,7 +46,7 @@ pub enum RecoverError {
     NotMember {
         /// The requested node ID.
         id: String,
-        /// The actual members.
+        /// The members that the log lists.
         members: Vec<Server>,
     },
 }
@@ -93,7 +93,7 @@ impl SurvivingServer {
         let meter = Arc::new(CompactionMeter::default());
         let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await?;
         let mut log = LogStore::load(disk.clone(), meter).await?;
-        let is_damaged = log.initial_standing.integrity == Integrity::Damaged;
+        let is_damaged = log.initial_recovery_state.integrity == LogIntegrity::Damaged;
         let (mut state, mut reached) = load_snapshot_state(&snapshots).await?;
         replay(&mut log, &mut state, &mut reached).await?;
         let membership = reached.last_membership.membership();
@@ -134,8 +134,8 @@ impl SurvivingServer {
         self.cluster
     }
 
-    /// Makes the server the only member of a new cluster with the ID `cluster`. That ID must be new. The disk can be
-    /// closed afterwards.
+    /// Makes the server the only member of a new cluster with the ID `cluster`. That ID must be new. The recovery is
+    /// durable when this returns, so the caller can then close the disk.
     ///
     /// # Errors
     /// Returns an error if the disk fails. In that case, run the recovery again.
@@ -144,9 +144,10 @@ impl SurvivingServer {
         let at = self.write_single_member_snapshot(cluster).await?;
         // A crash before this purge is harmless, because startup also discards a log that ends before the snapshot.
         log.purge(at).await?;
-        // Reset the role state last, so that a damaged server never votes in its old cluster.
-        let standing = DurableRoleState { cluster, has_other_voters: Some(false), ..DurableRoleState::default() };
-        write_durably(&*disk, Op::Standing(standing)).await
+        // Mark the log as intact last. The mark allows a server with a damaged log to vote again. If it were set
+        // earlier and the recovery were interrupted, the server could vote in its old cluster with entries missing.
+        let standing = LogRecoveryState { cluster, has_other_voters: Some(false), ..LogRecoveryState::default() };
+        write_durably(&*disk, Op::RecoveryState(standing)).await
     }
 
     /// Writes the state as a snapshot whose only member is this server, and returns its log ID.

@@ -1,8 +1,8 @@
-//! The thread that applies entries while a restore is staged.
+//! The thread that applies entries while a restore is in progress.
 //!
 //! A dedicated thread is used because the allocator releases memory promptly only if the memory is allocated and freed
-//! on the same thread. On a thread pool, the staged chunks would stay resident while the new state is built, which
-//! would double the peak memory.
+//! on the same thread. On a thread pool, the restore's buffered chunks would stay resident while the new state is
+//! built, which would double the peak memory.
 
 use std::io;
 use std::sync::mpsc::{SyncSender, sync_channel};

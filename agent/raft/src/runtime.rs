@@ -1,8 +1,8 @@
 //! A deterministic Tokio runtime adapter for openraft.
 //!
 //! Even with a paused clock, Tokio's random generator and the wake order of `watch` vary between runs. Here the
-//! generator can be seeded per thread ([`seed`]) and watches wake in FIFO order. Production and simulation use the same
-//! type.
+//! generator can be seeded per thread ([`set_random_seed`]) and watches wake in FIFO order. Production and simulation
+//! use the same type.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -13,18 +13,19 @@ use openraft::{AsyncRuntime, OptionalSend};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::watch::FifoWatch;
+use crate::watch::FifoWatchChannel;
 
 thread_local! {
     static NEXT_SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
 /// Seeds all of Raft's randomness on this thread. For simulations, which run on one thread.
-pub fn seed(seed: u64) {
+pub fn set_random_seed(seed: u64) {
     NEXT_SEED.set(Some(seed));
 }
 
-/// Returns the thread's seed and increments it, or returns a random value if no seed is set.
+/// Returns the next seed for a random number generator. If `set_random_seed` was called on this thread, seeds count up
+/// from that value. Otherwise they are random.
 fn next_seed() -> u64 {
     match NEXT_SEED.get() {
         Some(seed) => {
@@ -53,7 +54,7 @@ impl AsyncRuntime for DeterministicRuntime {
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = SmallRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = FifoWatch;
+    type Watch = FifoWatchChannel;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
@@ -110,7 +111,7 @@ mod tests {
     #[test]
     fn the_same_seed_gives_the_same_random_numbers() {
         let draw = || {
-            seed(7);
+            set_random_seed(7);
             [DeterministicRuntime::thread_rng().next_u64(), DeterministicRuntime::thread_rng().next_u64()]
         };
 

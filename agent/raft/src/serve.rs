@@ -13,10 +13,10 @@ use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use tokio::time::Instant;
 
-use crate::catch_up::is_last_log_probe;
+use crate::catch_up::is_probe_for_last_entry;
 use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, describe_fatal_error};
-use crate::disk::{SnapshotData, Spool};
-use crate::snapshot::{RESERVED_FREE_SPACE_BYTES, run_off_runtime};
+use crate::disk::{SnapshotData, SnapshotSpool};
+use crate::snapshot::{SNAPSHOT_ACTIVATION_RESERVE_BYTES, run_blocking};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
@@ -32,8 +32,8 @@ const PARTIAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// to disk twice.
 const IN_MEMORY_SNAPSHOT_BYTES_MAX: u64 = 4 << 20;
 
-/// The state of a transfer after a chunk.
-enum Progress {
+/// The state of an incoming snapshot transfer after a chunk has been received.
+enum SnapshotProgress {
     /// The transfer is incomplete. Holds the offset of the next chunk.
     Partial(u64),
     Complete(SnapshotData),
@@ -45,7 +45,7 @@ pub(crate) struct PartialSnapshot {
     vote: Vote,
     meta: SnapshotMeta,
     size_bytes: u64,
-    spool: Box<dyn Spool>,
+    spool: Box<dyn SnapshotSpool>,
     touched: Instant,
 }
 
@@ -61,7 +61,7 @@ impl Consensus {
         let (envelope, body) = split_envelope(message)?;
         self.inner.check_envelope(envelope)?;
         self.inner.reject_if_stopped()?;
-        self.inner.check_disk(rpc, body)?;
+        self.inner.reject_during_disk_fault(rpc, body)?;
         self.inner.dispatch_rpc(rpc, envelope, body).await
     }
 }
@@ -89,19 +89,21 @@ impl Inner {
         }
     }
 
-    /// Rejects messages while the disk accepts no writes, because the messages would pile up in Raft. The server still
-    /// uses the rejected messages to track the leader. Once the cluster commits entries that this server has not
-    /// applied, the server stops using its local state, because those entries may delete ACL tokens.
-    fn check_disk(&self, rpc: Rpc, body: &[u8]) -> Result<(), RpcRejection> {
+    /// Rejects messages while the disk accepts no writes, because the messages would pile up in Raft.
+    ///
+    /// The rejected messages still show which server is the leader, and what it has committed. If the leader has
+    /// committed entries that this server has not applied, the local state is marked as stale and is no longer used.
+    /// Otherwise this server could, for example, keep accepting an ACL token that has been deleted.
+    fn reject_during_disk_fault(&self, rpc: Rpc, body: &[u8]) -> Result<(), RpcRejection> {
         let Some(fault) = self.disk_fault() else { return Ok(()) };
         if matches!(rpc, Rpc::Append | Rpc::Heartbeat) {
             let AppendEntriesRequest::<TypeConfig> { vote, leader_commit, .. } = decode_message(body)?;
             let falls_behind =
-                !self.store.is_behind() && leader_commit > self.raft.metrics().borrow_watched().last_applied;
+                !self.store.is_behind_leader() && leader_commit > self.raft.metrics().borrow_watched().last_applied;
             if falls_behind {
-                self.store.mark_behind_and_wake_readers();
+                self.store.mark_behind_leader_and_wake_readers();
             }
-            self.record_contact_if_current(&vote);
+            self.record_contact_if_current_leader(&vote);
             self.leader_hint.send_if_modified(|hint| {
                 let is_newer = Some(vote) > *hint;
                 if is_newer {
@@ -125,33 +127,39 @@ impl Inner {
                 let request: AppendEntriesRequest<TypeConfig> = decode_message(body)?;
                 let vote = request.vote;
                 let known = request.leader_commit.max(request.prev_log_id);
-                self.record_first_leader_index(known).await.map_err(disk_failure_rejection)?;
+                self.record_catch_up_target(known).await.map_err(disk_failure_rejection)?;
                 // Record contact with the leader before the append, so that the contact time is current when watchers
                 // learn of the leader. Record contact again after the append, because the disk may be slow.
-                self.record_contact_if_current(&vote);
-                let answer = raft.append_entries(request).await.map_err(stopped_rejection)?;
-                self.abstention().is_matched |= matches!(answer, AppendEntriesResponse::Success);
-                self.record_contact_if_current(&vote);
+                self.record_contact_if_current_leader(&vote);
+                let answer = raft.append_entries(request).await.map_err(raft_error_to_rejection)?;
+                self.voting_restrictions().has_accepted_append |= matches!(answer, AppendEntriesResponse::Success);
+                self.record_contact_if_current_leader(&vote);
                 Ok(encode_response(&answer))
             }
             Rpc::Vote => {
                 let request = self.decode_and_check_vote_request(body)?;
-                let response = raft.vote(request).await.map_err(stopped_rejection)?;
-                // Stop waiting for a leader if the vote was granted. A server with an empty log votes only while the
-                // cluster is forming, so this server is a founding member and has lost no entries.
-                self.abstention().awaits_leader &= !response.vote_granted;
+                let response = raft.vote(request).await.map_err(raft_error_to_rejection)?;
+                // A server that started with an empty disk may have lost its data, so it normally waits for a leader
+                // before it votes. The exception is a cluster's first election. If this vote was granted, the cluster
+                // is new and nothing was lost, so stop waiting.
+                self.voting_restrictions().awaits_leader &= !response.vote_granted;
                 Ok(encode_response(&response))
             }
-            Rpc::PreVote if is_last_log_probe(&decode_message(body)?) => {
-                // Report no last entry if the log is incomplete. With an incomplete log, this server cannot win an
-                // election, so the sender must not wait for this server to become the leader.
-                let last = self.log.newest_log_id().filter(|last| !self.abstention().is_incomplete(Some(*last)));
+            Rpc::PreVote if is_probe_for_last_entry(&decode_message(body)?) => {
+                // The sender has lost its last log record, and is asking all voters for their last entry. It will vote
+                // only for a candidate that has the newest of the reported entries.
+                //
+                // If this server's log is incomplete, this server cannot be a candidate, so it reports no entry. If it
+                // reported an entry that no other server has, the sender would wait forever for a candidate with that
+                // entry.
+                let last =
+                    self.log.newest_log_id().filter(|last| !self.voting_restrictions().is_log_incomplete(Some(*last)));
                 let vote = raft.server_metrics().borrow_watched().vote;
                 Ok(encode_response(&VoteResponse::<TypeConfig>::new(vote, last, false)))
             }
             Rpc::PreVote => {
                 let request = self.decode_and_check_vote_request(body)?;
-                raft.pre_vote(request).await.map(|answer| encode_response(&answer)).map_err(stopped_rejection)
+                raft.pre_vote(request).await.map(|answer| encode_response(&answer)).map_err(raft_error_to_rejection)
             }
             Rpc::TransferLeader if !self.may_campaign() => Err(RpcRejection::Abstains),
             Rpc::TransferLeader => match raft.handle_transfer_leader(decode_message(body)?).await {
@@ -160,8 +168,8 @@ impl Inner {
             },
             Rpc::Snapshot => {
                 let chunk: Chunk = decode_message(body)?;
-                self.record_first_leader_index(chunk.meta.last_log_id).await.map_err(disk_failure_rejection)?;
-                self.record_contact_if_current(&chunk.vote);
+                self.record_catch_up_target(chunk.meta.last_log_id).await.map_err(disk_failure_rejection)?;
+                self.record_contact_if_current_leader(&chunk.vote);
                 self.receive_snapshot_chunk(envelope.from, chunk).await.map(|answer| encode_response(&answer))
             }
             Rpc::Forward => Ok(encode_response(&self.propose_forwarded(decode_message(body)?).await)),
@@ -177,20 +185,26 @@ impl Inner {
             }
             Rpc::Change => {
                 let change = decode_message(body)?;
-                Ok(encode_response(&self.change_as_leader(&change).await))
+                Ok(encode_response(&self.change_membership_as_leader(&change).await))
             }
         }
     }
 
-    /// Decodes a vote request, and rejects it if this server abstains.
+    /// Decodes a vote request. Rejects it if this server may have lost entries and therefore must not vote for the
+    /// candidate.
     fn decode_and_check_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
         let request: VoteRequest<TypeConfig> = decode_message(body)?;
         let own = self.log.newest_log_id();
-        if self.abstention().may_vote(own, request.last_log_id) { Ok(request) } else { Err(RpcRejection::Abstains) }
+        if self.voting_restrictions().may_vote(own, request.last_log_id) {
+            Ok(request)
+        } else {
+            Err(RpcRejection::Abstains)
+        }
     }
 
-    /// Records contact with a leader, unless the leader's vote shows that it was deposed.
-    fn record_contact_if_current(&self, vote: &Vote) {
+    /// Records contact with the leader that sent `vote`. Does nothing if this server has a newer vote, because the
+    /// sender is then a former leader.
+    fn record_contact_if_current_leader(&self, vote: &Vote) {
         if *vote >= self.raft.server_metrics().borrow_watched().vote {
             self.record_leader_contact();
         }
@@ -217,16 +231,16 @@ impl Inner {
             self.disk.refresh().await;
         }
         let inner = Arc::clone(self);
-        let snapshot = match run_off_runtime(move || inner.append_snapshot_chunk(from, chunk))
+        let snapshot = match run_blocking(move || inner.append_snapshot_chunk(from, chunk))
             .await
             .map_err(disk_failure_rejection)??
         {
-            Progress::Partial(offset) => return Ok(ChunkResponse::From(offset)),
-            Progress::Complete(snapshot) => snapshot,
+            SnapshotProgress::Partial(offset) => return Ok(ChunkResponse::From(offset)),
+            SnapshotProgress::Complete(snapshot) => snapshot,
         };
         let raft = self.raft.clone();
-        // Install the snapshot in a separate task for two reasons: the installation must not be canceled midway, and
-        // Raft panics on an inconsistent snapshot.
+        // Install the snapshot in a separate task, so that the installation cannot be canceled midway. The task also
+        // catches the panic that an inconsistent snapshot causes in Raft.
         let install = tokio::spawn(async move { raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await });
         match install.await {
             Ok(Ok(response)) => Ok(ChunkResponse::Whole(response)),
@@ -241,11 +255,11 @@ impl Inner {
     /// its final file.
     fn has_space_for_snapshot(&self, size_bytes: u64) -> bool {
         let copies = if size_bytes <= IN_MEMORY_SNAPSHOT_BYTES_MAX { 1 } else { 2 };
-        copies * size_bytes + RESERVED_FREE_SPACE_BYTES <= self.admission.meter.health.free_bytes()
+        copies * size_bytes + SNAPSHOT_ACTIVATION_RESERVE_BYTES <= self.admission.meter.health.free_bytes()
     }
 
     /// Appends a chunk to the partial snapshot. May block.
-    fn append_snapshot_chunk(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<Progress, RpcRejection> {
+    fn append_snapshot_chunk(self: &Arc<Self>, from: u64, chunk: Chunk) -> Result<SnapshotProgress, RpcRejection> {
         let Chunk { vote, meta, size_bytes, offset, bytes } = chunk;
         if size_bytes > SNAPSHOT_BYTES_MAX || offset.saturating_add(bytes.len() as u64) > size_bytes {
             let piece = bytes.len();
@@ -273,10 +287,10 @@ impl Inner {
         }
         let received = spool.size_bytes();
         if received == size_bytes {
-            return Ok(Progress::Complete(spool.finish()));
+            return Ok(SnapshotProgress::Complete(spool.finish()));
         }
         *receiving = Some(PartialSnapshot { from, vote, meta, size_bytes, spool, touched: Instant::now() });
-        Ok(Progress::Partial(received))
+        Ok(SnapshotProgress::Partial(received))
     }
 }
 
@@ -302,7 +316,7 @@ fn disk_failure_rejection(error: std::io::Error) -> RpcRejection {
     RpcRejection::Stopped(format!("could not write to the disk: {error}"))
 }
 
-fn stopped_rejection(error: RaftError<crate::types::TypeConfig>) -> RpcRejection {
+fn raft_error_to_rejection(error: RaftError<crate::types::TypeConfig>) -> RpcRejection {
     match error {
         RaftError::Fatal(fatal) => RpcRejection::Stopped(describe_fatal_error(&fatal)),
         RaftError::APIError(never) => match never {},

@@ -27,7 +27,7 @@ pub(crate) const SNAPSHOT_WRITE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The disk space that must stay free after a snapshot is written, for the database transaction that activates the
 /// snapshot.
-pub(crate) const RESERVED_FREE_SPACE_BYTES: u64 = 64 << 10;
+pub(crate) const SNAPSHOT_ACTIVATION_RESERVE_BYTES: u64 = 64 << 10;
 
 /// The store of the current snapshot on the disk. Clones share the store.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ pub(crate) struct SnapshotStore {
 impl SnapshotStore {
     pub(crate) async fn load(disk: Arc<dyn Disk>, meter: Arc<CompactionMeter>) -> io::Result<Self> {
         let head = disk.load().await?.snapshot.as_deref().map(decode_snapshot_head).transpose()?;
-        meter.record_initial_snapshot(head.as_ref().map_or(0, |head| head.size_bytes));
+        meter.record_initial_snapshot_size(head.as_ref().map_or(0, |head| head.size_bytes));
         Ok(SnapshotStore {
             disk,
             meter,
@@ -60,7 +60,7 @@ impl SnapshotStore {
         self.head.lock()
     }
 
-    /// The position of the stored snapshot.
+    /// The last log ID and the membership of the stored snapshot.
     pub(crate) fn meta(&self) -> SnapshotMeta {
         self.head().as_ref().map(|head| head.meta.clone()).unwrap_or_default()
     }
@@ -87,7 +87,8 @@ impl SnapshotStore {
     /// Fails if the snapshot would not fit on the disk. This check avoids a write that would fill the disk and then
     /// fail.
     fn check_space(&self, size_bytes: u64) -> io::Result<()> {
-        let (needed, free) = (size_bytes.saturating_add(RESERVED_FREE_SPACE_BYTES), self.meter.health.free_bytes());
+        let (needed, free) =
+            (size_bytes.saturating_add(SNAPSHOT_ACTIVATION_RESERVE_BYTES), self.meter.health.free_bytes());
         if needed <= free {
             return Ok(());
         }
@@ -101,7 +102,8 @@ impl SnapshotStore {
         stored.is_some_and(|stored| stored > meta.last_log_id || stored == meta.last_log_id && is_readable)
     }
 
-    /// Requests a new snapshot of the in-memory state to replace the unreadable snapshot.
+    /// Handles a failure to read the stored snapshot. Logs the first `error`, and requests a new snapshot of the
+    /// in-memory state as a replacement.
     pub(crate) fn report_unreadable(&self, error: &io::Error) {
         if !self.is_unreadable.swap(true, Ordering::AcqRel) {
             tracing::error!(
@@ -158,7 +160,8 @@ impl SnapshotStore {
         draft.finish().await
     }
 
-    /// Writes one op and waits until it is durable, so that at most one chunk is queued ahead of a log write.
+    /// Submits `op` and waits until it is durable. Because of this wait, the disk's queue holds at most one snapshot
+    /// chunk, so a log write is not delayed for long.
     async fn write(&self, op: Op) -> io::Result<()> {
         write_durably(&*self.disk, op).await
     }
@@ -233,10 +236,10 @@ impl SnapshotBuilder {
     async fn write(&mut self) -> io::Result<()> {
         let (state, store) = (std::mem::take(&mut self.state), &self.store);
         store.disk.refresh().await;
-        let usage = store.meter.usage();
+        let usage = store.meter.disk_usage();
         if store.check_space(2 * (usage.snapshot + usage.log)).is_err() {
             let state = state.clone();
-            store.check_space(run_off_runtime(move || encoding::size(&state)).await?)?;
+            store.check_space(run_blocking(move || encoding::encoded_size(&state)).await?)?;
         }
         if is_multi_threaded_runtime() {
             store.store_state_snapshot(&self.meta, state).await
@@ -253,7 +256,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let meta = match self.write().await {
             Ok(()) => {
                 let size = self.store.head().as_ref().map_or(0, |head| head.size_bytes);
-                self.store.meter.record_snapshot_stored(self.begun, size);
+                self.store.meter.record_snapshot_success(self.begun, size);
                 self.meta.clone()
             }
             Err(error) if is_transient(&error) => {
@@ -265,8 +268,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             }
             Err(error) => return Err(error),
         };
-        // Return empty snapshot data, because Raft uses only the position in `meta`. To send a snapshot, Raft reads the
-        // current snapshot from the store.
+        // Raft uses only `meta` from this result, so leave the data empty. When Raft needs to send a snapshot, it reads
+        // the data from the snapshot store.
         Ok(Snapshot { meta, snapshot: Arc::new(Vec::new()) })
     }
 }
@@ -274,7 +277,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 /// Reads a chunk without blocking the runtime.
 pub(crate) async fn read_chunk(data: &SnapshotData, offset: u64) -> io::Result<Vec<u8>> {
     let data = Arc::clone(data);
-    run_off_runtime(move || data.chunk_at(offset)).await?
+    run_blocking(move || data.chunk_at(offset)).await?
 }
 
 /// Whether work can run on other threads. Simulations have a single thread.
@@ -283,7 +286,7 @@ pub(crate) fn is_multi_threaded_runtime() -> bool {
 }
 
 /// Runs long work on the blocking pool, or inline on a single-threaded runtime.
-pub(crate) async fn run_off_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     match is_multi_threaded_runtime() {
         true => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
         false => Ok(work()),

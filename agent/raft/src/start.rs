@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use agent_core::store::{Readiness, Store};
+use agent_core::store::{StateReadiness, Store};
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
@@ -16,16 +16,18 @@ use openraft::metrics::RaftServerMetrics;
 use openraft::{RaftLogReader, ReadPolicy, SnapshotPolicy};
 use parking_lot::Mutex;
 
-use crate::abstention::Abstention;
-use crate::admission::{self, Admission};
+use crate::abstention::VotingRestrictions;
+use crate::admission::{self, WriteAdmission};
 use crate::compaction::CompactionMeter;
-use crate::consensus::{Consensus, Inner, LeaderWait, LeaderWaitTimeout, Raft, Server, describe_fatal_error};
-use crate::disk::{Completion, Disk, Integrity, Op};
+use crate::consensus::{
+    Consensus, Inner, LeaderWaitBackoff, LeaderWaitTimeoutError, Raft, Server, describe_fatal_error,
+};
+use crate::disk::{Disk, LogIntegrity, Op, WriteCompletion};
 use crate::log::LogStore;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::members::{ChangeError, initialize};
 use crate::network::{Network, Transport};
-use crate::proposals::Proposals;
+use crate::proposals::ProposalTracker;
 use crate::snapshot::{SNAPSHOT_WRITE_RETRY_DELAY, SnapshotStore};
 use crate::types::{Membership, TypeConfig, is_sole_voter, raft_id};
 
@@ -34,12 +36,13 @@ use crate::types::{Membership, TypeConfig, is_sole_voter, raft_id};
 const SNAPSHOT_TIMEOUT_MS: u64 = 600_000;
 
 /// The timeout for a single voter to elect itself and apply its log. Only a hung disk exceeds it.
-const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
+const SINGLE_VOTER_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long startup waits for Raft once the disk has stopped accepting writes.
+/// How long startup keeps waiting for Raft after the disk has stopped accepting writes. This short delay lets Raft
+/// finish the startup work that needs no writes, such as loading the stored membership.
 const DISK_FAULT_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
-/// The interval at which the request for a snapshot is repeated while the snapshot is still due.
+/// How often Raft is asked again to take a snapshot, for as long as a snapshot is due.
 const SNAPSHOT_REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Generates a proposal's random ID and its wall time in milliseconds since the Unix epoch.
@@ -47,8 +50,9 @@ pub type ProposalStampFn = Arc<dyn Fn() -> (u128, u64) + Send + Sync>;
 
 /// Heartbeat and election timing. A single server never waits for either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// The heartbeat interval. It must exceed 4/3 of the round-trip time, including the time for a disk flush.
+pub struct RaftTiming {
+    /// The heartbeat interval. An append request times out after 3/4 of this interval, so the interval must exceed 4/3
+    /// of the round-trip time. That time includes the follower's disk flush.
     pub heartbeat: Duration,
     /// The minimum election timeout.
     pub election_min: Duration,
@@ -56,11 +60,12 @@ pub struct Timing {
     pub election_max: Duration,
 }
 
-impl Default for Timing {
-    /// Timing for servers on one LAN: a new leader is elected within about a second.
+impl Default for RaftTiming {
+    /// Timing for servers on one LAN: a new leader is elected within about a second. The agent scales these values by
+    /// its Raft multiplier.
     fn default() -> Self {
         let millis = Duration::from_millis;
-        Timing { heartbeat: millis(100), election_min: millis(300), election_max: millis(600) }
+        RaftTiming { heartbeat: millis(100), election_min: millis(300), election_max: millis(600) }
     }
 }
 
@@ -71,7 +76,7 @@ pub struct Config {
     /// Whether to form a single-server cluster if the disk has no membership.
     pub bootstrap: bool,
     /// The heartbeat and election timing.
-    pub timing: Timing,
+    pub timing: RaftTiming,
     /// How long a write or read waits for a leader (Consul's `rpc_hold_timeout`).
     pub hold_time: Duration,
     /// The log storage.
@@ -118,8 +123,9 @@ impl From<Fatal<TypeConfig>> for StartError {
 impl Consensus {
     /// Restores the state from the disk and starts Raft.
     ///
-    /// When this returns, a single server is the leader and has published its whole log. A server with peers has
-    /// published its snapshot and the entries it knows to be committed, and has set the [`Readiness`] accordingly.
+    /// When this returns, the server of a one-server cluster is the leader, and the store reflects its whole log. On a
+    /// server with peers, the store reflects the snapshot and the entries that are known to be committed, and the
+    /// [`StateReadiness`] is set accordingly.
     ///
     /// # Errors
     /// Returns a [`StartError`] if Raft cannot start. The disk is closed in that case.
@@ -142,12 +148,13 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     if meter.health.fault().is_some()
         && is_sole_member_with_complete_log(&snapshots, &log, id).await.map_err(StartError::Disk)?
     {
-        // This server cannot elect itself while its disk is not writable. Apply the whole log now, so that reads see
-        // every acknowledged write in the meantime.
-        log.assume_committed();
+        // The disk is not accepting writes, so this server cannot store a vote and elect itself. Until it is the
+        // leader, it cannot commit entries. But it is the only member, so all its entries will be committed eventually.
+        // Apply them now, so that reads see every acknowledged write in the meantime.
+        log.assume_all_entries_committed();
     }
-    let machine = Machine::new(store.clone(), snapshots.clone());
-    let reached = machine.applied_meta();
+    let machine = StateMachine::new(store.clone(), snapshots.clone());
+    let reached = machine.last_applied_handle();
     let settings = Arc::new(build_openraft_config(timing)?);
     let network = Network { id, snapshots, transport: transport.clone() };
     let raft = Raft::build(id, settings, network, log.clone(), machine).await?;
@@ -156,24 +163,25 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let tail = log.summarize_unapplied(reached.last_log_id).await.map_err(StartError::Disk)?;
     // The newest membership in the log applies, whether or not it is committed.
     let membership = tail.membership.unwrap_or_else(|| reached.last_membership.membership().clone());
-    let abstention = initial_abstention(&*disk, &log, &membership, id, bootstrap).await;
+    let abstention = initial_voting_restrictions(&*disk, &log, &membership, id, bootstrap).await;
     // Bootstrap only with a complete log. An incomplete log may lack the entries that added the other servers.
-    let is_complete = !abstention.is_incomplete(log.newest_log_id());
+    let is_complete = !abstention.is_log_incomplete(log.newest_log_id());
     let bootstrap = bootstrap && is_complete;
     if bootstrap {
         reject_log_of_another_server(&membership, id, &server)?;
     }
     let is_new = membership.nodes().next().is_none();
     let alone = (is_complete && is_sole_member_and_voter(&membership, id)) || (is_new && bootstrap);
-    let is_intact = is_complete && abstention.standing.integrity == Integrity::Intact;
-    // A single server starts as `Behind`, because it applies the tail of its log only after it has elected itself.
+    let is_intact = is_complete && abstention.recovery_state.integrity == LogIntegrity::Intact;
+    // The server of a one-server cluster applies its last entries only after it has elected itself. Until then its
+    // state may be outdated, so it starts as `Behind`.
     store.reset_readiness(if alone {
-        Readiness::Behind
+        StateReadiness::Behind
     } else {
         initial_readiness(&store, is_intact && !tail.has_writes)
     });
     raft.runtime_config().elect(is_intact);
-    if !alone || voted_for_another(&log, id).await.map_err(StartError::Disk)? {
+    if !alone || has_voted_for_another_server(&log, id).await.map_err(StartError::Disk)? {
         // This server may have granted a lease to a leader before the restart. The server has forgotten the lease, but
         // the leader may still serve reads under it, so wait for the lease to expire.
         if log.has_vote() {
@@ -192,7 +200,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     }
     let alone = alone && !(is_waiting_to_lead && tail.has_writes);
     if alone {
-        store.advance_readiness(Readiness::Ready);
+        store.advance_readiness(StateReadiness::Ready);
     }
     let inner = Arc::new(Inner {
         raft,
@@ -208,11 +216,11 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         changing: tokio::sync::Mutex::default(),
         receiving: Mutex::default(),
         heard: Mutex::default(),
-        proposals: Proposals::default(),
-        abstention: Mutex::new(abstention),
+        proposals: ProposalTracker::default(),
+        voting_restrictions: Mutex::new(abstention),
         storing: tokio::sync::Mutex::default(),
         log,
-        admission: Admission::new(meter.clone()),
+        admission: WriteAdmission::new(meter.clone()),
         leader_hint: tokio::sync::watch::Sender::default(),
         store,
         alone: AtomicBool::new(alone),
@@ -220,15 +228,20 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         shut_down: AtomicBool::new(false),
     });
     tokio::spawn(crate::catch_up::run(Arc::downgrade(&inner)));
-    tokio::spawn(reset_contact_on_leadership_change(Arc::downgrade(&inner), inner.raft.server_metrics()));
+    tokio::spawn(record_leader_contact_on_role_change(Arc::downgrade(&inner), inner.raft.server_metrics()));
     tokio::spawn(run_background_tasks(Arc::downgrade(&inner), inner.raft.server_metrics(), meter));
     if is_waiting_to_lead {
-        tokio::spawn(elect_after_disk_recovers(Arc::clone(&inner)));
+        tokio::spawn(elect_self_after_disk_recovers(Arc::clone(&inner)));
     }
     Ok(Consensus { inner })
 }
 
-/// Forms the cluster or waits for the stored membership, and elects this server if it is `alone`.
+/// Sets up the cluster membership at startup:
+///
+/// - A server with a stored membership waits until Raft's metrics show it.
+/// - A new server forms a cluster if it is `alone`.
+///
+/// Afterward, a server that is `alone` elects itself.
 async fn join_or_form_cluster(
     raft: &Raft,
     is_new: bool,
@@ -243,21 +256,22 @@ async fn join_or_form_cluster(
     if alone { elect_single_voter(raft).await } else { Ok(()) }
 }
 
-/// Waits until the disk stops accepting writes, and returns the cause. A grace period first lets Raft finish work that
-/// needs no writes.
+/// Waits until the disk stops accepting writes, and returns the cause. Before returning, waits for
+/// `DISK_FAULT_GRACE_PERIOD`, so that Raft can finish work that needs no writes.
 async fn wait_for_disk_fault(meter: &CompactionMeter) -> String {
-    let fault = meter.health.until_suspended().await;
+    let fault = meter.health.until_writes_suspended().await;
     tokio::time::sleep(DISK_FAULT_GRACE_PERIOD).await;
     fault
 }
 
-/// Completes a single voter's election once its disk accepts writes again.
-async fn elect_after_disk_recovers(inner: Arc<Inner>) {
+/// Waits until the disk accepts writes again, and then elects this server as leader. This server must be the only
+/// voter.
+async fn elect_self_after_disk_recovers(inner: Arc<Inner>) {
     let _no_membership_change = inner.changing.lock().await;
     while inner.reject_if_stopped().is_ok() {
         match elect_single_voter(&inner.raft).await {
             Ok(()) => {
-                inner.store.advance_readiness(Readiness::Ready);
+                inner.store.advance_readiness(StateReadiness::Ready);
                 return inner.alone.store(inner.reject_if_stopped().is_ok(), Ordering::Release);
             }
             Err(_) => tokio::time::sleep(DISK_FAULT_GRACE_PERIOD).await,
@@ -267,25 +281,25 @@ async fn elect_after_disk_recovers(inner: Arc<Inner>) {
 
 /// Whether the log is complete and names this server as the only member.
 async fn is_sole_member_with_complete_log(snapshots: &SnapshotStore, log: &LogStore, id: u64) -> io::Result<bool> {
-    let (stored, standing) = (snapshots.meta(), log.initial_standing);
+    let (stored, recovery_state) = (snapshots.meta(), log.initial_recovery_state);
     let in_log = log.summarize_unapplied(stored.last_log_id).await?.membership;
-    let is_complete = !Abstention::new(standing, false).is_incomplete(log.newest_log_id())
-        && (standing.integrity == Integrity::Intact || standing.has_other_voters != Some(true));
+    let is_complete = !VotingRestrictions::new(recovery_state, false).is_log_incomplete(log.newest_log_id())
+        && (recovery_state.integrity == LogIntegrity::Intact || recovery_state.has_other_voters != Some(true));
     Ok(is_complete && is_sole_member_and_voter(in_log.as_ref().unwrap_or(stored.last_membership.membership()), id))
 }
 
-/// Returns the readiness of a cluster member. `is_applied` is true if the member's log is intact and has no unapplied
-/// writes.
-fn initial_readiness(store: &Store, is_applied: bool) -> Readiness {
+/// Returns the initial `StateReadiness` of a server that has peers. `is_applied` means that the log is intact and all
+/// of its writes are applied.
+fn initial_readiness(store: &Store, is_applied: bool) -> StateReadiness {
     match (is_applied, store.read(|state| state.index)) {
-        (false, _) => Readiness::Behind,
-        (true, 0) => Readiness::Empty,
-        (true, _) => Readiness::Ready,
+        (false, _) => StateReadiness::Behind,
+        (true, 0) => StateReadiness::Empty,
+        (true, _) => StateReadiness::Ready,
     }
 }
 
 /// Builds openraft's configuration. Settings not listed keep their defaults.
-fn build_openraft_config(timing: Timing) -> Result<openraft::Config, StartError> {
+fn build_openraft_config(timing: RaftTiming) -> Result<openraft::Config, StartError> {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let settings = openraft::Config {
         cluster_name: "lictor".to_owned(),
@@ -312,32 +326,36 @@ fn build_openraft_config(timing: Timing) -> Result<openraft::Config, StartError>
 }
 
 /// Determines the voting restrictions with which a server starts.
-async fn initial_abstention(
+async fn initial_voting_restrictions(
     disk: &dyn Disk,
     log: &LogStore,
     membership: &Membership,
     id: u64,
     bootstrap: bool,
-) -> Abstention {
-    let mut standing = log.initial_standing;
-    let is_torn = standing.integrity == Integrity::TornTail;
+) -> VotingRestrictions {
+    let mut recovery_state = log.initial_recovery_state;
+    let is_torn = recovery_state.integrity == LogIntegrity::TornTail;
     if is_torn && membership.voter_ids().all(|voter| voter == id) {
-        // A sole voter has no peer from which to recover the torn record, so its log counts as intact. However, if the
-        // role state shows that there are other voters, then the torn record contained the membership that listed those
-        // voters. In that case the log counts as damaged.
-        let lost_membership = standing.has_other_voters == Some(true);
-        standing.integrity = if lost_membership { Integrity::Damaged } else { Integrity::Intact };
-        // There is no need to wait for this write, because the disk stores the role state before any later vote or
-        // entry.
-        disk.submit(Op::Standing(standing), Completion::detached()).await;
+        // The last log record was only partly written and is lost. According to the rest of the log, there are no other
+        // voters.
+        //
+        // If that is true, no other server could supply the record, so treat the log as intact. But the lost record may
+        // be the very one that added other voters, and then the log is damaged. `has_other_voters` tells the two cases
+        // apart, because it is stored outside the log.
+        let lost_membership = recovery_state.has_other_voters == Some(true);
+        recovery_state.integrity = if lost_membership { LogIntegrity::Damaged } else { LogIntegrity::Intact };
+        // Do not wait for this write to finish. The disk stores it before any later vote or entry.
+        disk.submit(Op::RecoveryState(recovery_state), WriteCompletion::ignore_result()).await;
     }
     let is_empty = membership.nodes().next().is_none() && !log.has_vote();
-    Abstention::new(standing, is_empty && !bootstrap)
+    VotingRestrictions::new(recovery_state, is_empty && !bootstrap)
 }
 
-/// Whether this server's last vote was for another server. Such a vote means that this server, even if it is the sole
-/// member, may have belonged to a larger cluster. A former member of that cluster may be unaware of its own removal.
-async fn voted_for_another(log: &LogStore, id: u64) -> io::Result<bool> {
+/// Whether this server's last vote was for another server.
+///
+/// This matters even if this server is now the only member. The other server may have been removed without noticing,
+/// and may still act as the leader.
+async fn has_voted_for_another_server(log: &LogStore, id: u64) -> io::Result<bool> {
     let vote = log.clone().read_vote().await?;
     Ok(vote.is_some_and(|vote| vote.leader_id.voted_for != id))
 }
@@ -346,8 +364,11 @@ fn is_sole_member_and_voter(membership: &Membership, id: u64) -> bool {
     membership.nodes().count() == 1 && is_sole_voter(membership, id)
 }
 
-/// Rejects bootstrapping if the log belongs to another single-server cluster, where this server could never become the
-/// leader. A joining server is exempt, because its log may start with another server's first entries.
+/// Rejects bootstrapping if the log belongs to another server's single-server cluster. This server could never become
+/// the leader there.
+///
+/// Do not call this for a server that joins a cluster. While that server catches up, its log may list only the
+/// cluster's first server.
 fn reject_log_of_another_server(membership: &Membership, id: u64, server: &Server) -> Result<(), StartError> {
     let mut nodes = membership.nodes();
     match (nodes.next(), nodes.next()) {
@@ -378,14 +399,14 @@ async fn wait_for_stored_membership(raft: &Raft) -> Result<(), StartError> {
 /// Elects the single voter immediately, waits until it has applied its whole log, and stops Raft's ticker.
 async fn elect_single_voter(raft: &Raft) -> Result<(), StartError> {
     raft.trigger().elect(false).await?;
-    let mut hold = LeaderWait::new(SELF_ELECTION_TIMEOUT);
+    let mut hold = LeaderWaitBackoff::new(SINGLE_VOTER_ELECTION_TIMEOUT);
     loop {
         match raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(_) => break,
             Err(RaftError::Fatal(fatal)) => return Err(fatal.into()),
             Err(RaftError::APIError(error)) => {
                 let why = error.to_string();
-                hold.wait_before_retry().await.map_err(|LeaderWaitTimeout| StartError::Stopped(why))?;
+                hold.wait_before_retry().await.map_err(|LeaderWaitTimeoutError| StartError::Stopped(why))?;
             }
         }
     }
@@ -394,7 +415,8 @@ async fn elect_single_voter(raft: &Raft) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Runs the background tasks until Raft stops, then disables the read fast path.
+/// Runs the background tasks until Raft stops. Then turns off the single-voter fast path (`Inner::alone`), which would
+/// otherwise keep serving reads without noticing that Raft has stopped.
 async fn run_background_tasks(
     inner: Weak<Inner>,
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
@@ -408,7 +430,7 @@ async fn run_background_tasks(
     tokio::select! {
         biased;
         () = finish_changes => {}
-        () = request_snapshots(&inner, &meter) => {}
+        () = trigger_snapshots_when_due(&inner, &meter) => {}
         () = admission::monitor_disk(inner.clone(), meter.clone()) => {}
     }
     if let Some(inner) = inner.upgrade() {
@@ -416,7 +438,7 @@ async fn run_background_tasks(
     }
 }
 
-async fn request_snapshots(inner: &Weak<Inner>, meter: &CompactionMeter) {
+async fn trigger_snapshots_when_due(inner: &Weak<Inner>, meter: &CompactionMeter) {
     loop {
         meter.wait_until_due().await;
         // Repeat the request, because Raft ignores snapshot requests until it has noticed that the previous snapshot is
@@ -436,7 +458,7 @@ async fn request_snapshots(inner: &Weak<Inner>, meter: &CompactionMeter) {
 /// Sets the last contact time to the current time when this server gains or loses leadership. A new leader needs this
 /// because it has no acknowledgments yet. A former leader needs it because it was in contact with other servers until
 /// it lost leadership.
-async fn reset_contact_on_leadership_change(
+async fn record_leader_contact_on_role_change(
     inner: Weak<Inner>,
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
 ) {

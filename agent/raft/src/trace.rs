@@ -1,8 +1,10 @@
 //! The IDs in the log lines of a write.
 //!
-//! Trace lines show the whole proposal ID as `trace_id`. Debug lines show the upper half of the proposal ID as
-//! `request_id`, which is the same for all writes of one request. The proposal ID reaches every server anyway, so
-//! tracing adds nothing to any message.
+//! - Trace lines show `trace_id`, which is the whole proposal ID.
+//! - Debug lines show `request_id`, which is the upper half of the proposal ID. It is the same for all writes of one
+//!   request.
+//!
+//! Every server receives the proposal ID anyway, so Raft messages need no extra field for tracing.
 
 use std::fmt;
 
@@ -36,7 +38,7 @@ pub(crate) fn log_write_start(proposal: &Proposal) {
 }
 
 /// Logs that an entry is being appended to this server's log.
-pub(crate) fn log_entry_append(entry: &Entry) {
+pub(crate) fn log_appended_entry(entry: &Entry) {
     if let Payload::Normal(SharedProposal(proposal)) = &entry.payload {
         agent_core::trace!(trace_id = %TraceId(proposal.id), index = entry.log_id.index, "appending to the Raft log");
     }

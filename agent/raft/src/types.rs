@@ -35,7 +35,8 @@ pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, crate::disk::SnapshotData>;
 pub(crate) type SnapshotResponse = openraft::raft::SnapshotResponse<TypeConfig>;
 
-/// A proposal in the log. The proposal is shared, because the log, the log's in-memory ring and the disk all hold it.
+/// A proposal in a log entry. It is reference-counted, so that copies of the entry, such as the one in the log's
+/// in-memory cache, share it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedProposal(pub Arc<Proposal>);
 
@@ -45,7 +46,7 @@ impl fmt::Display for SharedProposal {
     }
 }
 
-/// The result of applying an entry; `None` for Raft's own entries.
+/// The result of applying an entry: the write's index and its reply. `None` for Raft's own entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyResponse(pub Option<(u64, Reply)>);
 

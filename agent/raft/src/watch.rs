@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 
 /// The watch channel implementation for openraft.
 #[derive(Debug)]
-pub struct FifoWatch;
+pub struct FifoWatchChannel;
 
 struct Shared<T> {
     value: RwLock<T>,
@@ -56,18 +56,18 @@ impl<T> Shared<T> {
 }
 
 /// The sending half; clones share the channel.
-pub struct FifoSender<T>(Arc<Shared<T>>);
+pub struct FifoWatchSender<T>(Arc<Shared<T>>);
 
 /// The receiving half. A clone inherits the last seen version.
-pub struct FifoReceiver<T> {
+pub struct FifoWatchReceiver<T> {
     shared: Arc<Shared<T>>,
     seen: u64,
 }
 
 /// A borrowed value. It blocks senders, so hold it only briefly.
-pub struct FifoRef<'a, T>(RwLockReadGuard<'a, T>);
+pub struct FifoWatchRef<'a, T>(RwLockReadGuard<'a, T>);
 
-impl<T> Deref for FifoRef<'_, T> {
+impl<T> Deref for FifoWatchRef<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -75,26 +75,26 @@ impl<T> Deref for FifoRef<'_, T> {
     }
 }
 
-impl Watch for FifoWatch {
-    type Sender<T: OptionalSend + OptionalSync> = FifoSender<T>;
-    type Receiver<T: OptionalSend + OptionalSync> = FifoReceiver<T>;
-    type Ref<'a, T: OptionalSend + 'a> = FifoRef<'a, T>;
+impl Watch for FifoWatchChannel {
+    type Sender<T: OptionalSend + OptionalSync> = FifoWatchSender<T>;
+    type Receiver<T: OptionalSend + OptionalSync> = FifoWatchReceiver<T>;
+    type Ref<'a, T: OptionalSend + 'a> = FifoWatchRef<'a, T>;
 
-    fn channel<T: OptionalSend + OptionalSync>(init: T) -> (FifoSender<T>, FifoReceiver<T>) {
+    fn channel<T: OptionalSend + OptionalSync>(init: T) -> (FifoWatchSender<T>, FifoWatchReceiver<T>) {
         let waiters = Waiters { version: 0, senders: 1, receivers: 1, next_ticket: 0, queue: VecDeque::new() };
         let shared = Arc::new(Shared { value: RwLock::new(init), waiters: Mutex::new(waiters) });
-        (FifoSender(shared.clone()), FifoReceiver { shared, seen: 0 })
+        (FifoWatchSender(shared.clone()), FifoWatchReceiver { shared, seen: 0 })
     }
 }
 
-impl<T> Clone for FifoSender<T> {
+impl<T> Clone for FifoWatchSender<T> {
     fn clone(&self) -> Self {
         self.0.waiters().senders += 1;
-        FifoSender(self.0.clone())
+        FifoWatchSender(self.0.clone())
     }
 }
 
-impl<T> Drop for FifoSender<T> {
+impl<T> Drop for FifoWatchSender<T> {
     fn drop(&mut self) {
         let mut waiters = self.0.waiters();
         waiters.senders -= 1;
@@ -106,7 +106,7 @@ impl<T> Drop for FifoSender<T> {
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchSender<FifoWatch, T> for FifoSender<T> {
+impl<T: OptionalSend + OptionalSync> WatchSender<FifoWatchChannel, T> for FifoWatchSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
         if self.0.waiters().receivers == 0 {
             return Err(SendError(value));
@@ -125,50 +125,51 @@ impl<T: OptionalSend + OptionalSync> WatchSender<FifoWatch, T> for FifoSender<T>
         self.0.modify(modify)
     }
 
-    fn borrow_watched(&self) -> FifoRef<'_, T> {
-        FifoRef(self.0.read())
+    fn borrow_watched(&self) -> FifoWatchRef<'_, T> {
+        FifoWatchRef(self.0.read())
     }
 
-    fn subscribe(&self) -> FifoReceiver<T> {
+    fn subscribe(&self) -> FifoWatchReceiver<T> {
         let mut waiters = self.0.waiters();
         waiters.receivers += 1;
-        FifoReceiver { shared: self.0.clone(), seen: waiters.version }
+        FifoWatchReceiver { shared: self.0.clone(), seen: waiters.version }
     }
 }
 
-impl<T> Clone for FifoReceiver<T> {
+impl<T> Clone for FifoWatchReceiver<T> {
     fn clone(&self) -> Self {
         self.shared.waiters().receivers += 1;
-        FifoReceiver { shared: self.shared.clone(), seen: self.seen }
+        FifoWatchReceiver { shared: self.shared.clone(), seen: self.seen }
     }
 }
 
-impl<T> Drop for FifoReceiver<T> {
+impl<T> Drop for FifoWatchReceiver<T> {
     fn drop(&mut self) {
         self.shared.waiters().receivers -= 1;
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchReceiver<FifoWatch, T> for FifoReceiver<T> {
+impl<T: OptionalSend + OptionalSync> WatchReceiver<FifoWatchChannel, T> for FifoWatchReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         ChangedFuture { receiver: self, ticket: None }.await
     }
 
-    fn borrow_watched(&self) -> FifoRef<'_, T> {
-        FifoRef(self.shared.read())
+    fn borrow_watched(&self) -> FifoWatchRef<'_, T> {
+        FifoWatchRef(self.shared.read())
     }
 
-    fn borrow_and_update(&mut self) -> FifoRef<'_, T> {
+    fn borrow_and_update(&mut self) -> FifoWatchRef<'_, T> {
         // Read the version before the value. If a send happens between the two reads, the receiver sees the new value
         // twice instead of missing it.
         self.seen = self.shared.waiters().version;
-        FifoRef(self.shared.read())
+        FifoWatchRef(self.shared.read())
     }
 }
 
-/// A future that waits in the queue, and removes itself when dropped.
+/// A future that waits for a change of the value. It joins the channel's queue of waiters, and leaves the queue when
+/// dropped.
 struct ChangedFuture<'a, T> {
-    receiver: &'a mut FifoReceiver<T>,
+    receiver: &'a mut FifoWatchReceiver<T>,
     ticket: Option<u64>,
 }
 
@@ -216,7 +217,7 @@ mod tests {
 
     #[tokio::test]
     async fn waiters_wake_in_fifo_order() {
-        let (sender, receiver) = FifoWatch::channel(0);
+        let (sender, receiver) = FifoWatchChannel::channel(0);
         let order = Arc::new(Mutex::new(Vec::new()));
         let tasks: Vec<_> = (0..20)
             .map(|number| {
@@ -238,8 +239,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_unseen_value_is_delivered_even_after_the_channel_closes() {
-        let (sender, mut receiver) = FifoWatch::channel(0);
+    async fn a_value_sent_before_the_channel_closes_is_still_delivered() {
+        let (sender, mut receiver) = FifoWatchChannel::channel(0);
         sender.send(1).unwrap();
         drop(sender);
 
@@ -250,7 +251,7 @@ mod tests {
 
     #[tokio::test]
     async fn dropping_a_pending_future_removes_it_from_the_waiter_queue() {
-        let (sender, mut receiver) = FifoWatch::channel(0);
+        let (sender, mut receiver) = FifoWatchChannel::channel(0);
         {
             let mut changed = std::pin::pin!(receiver.changed());
             assert!(std::future::poll_fn(|context| Poll::Ready(changed.as_mut().poll(context).is_pending())).await);
@@ -261,7 +262,7 @@ mod tests {
 
     #[test]
     fn send_returns_the_value_in_an_error_if_there_are_no_receivers() {
-        let (sender, receiver) = FifoWatch::channel(0);
+        let (sender, receiver) = FifoWatchChannel::channel(0);
         drop(receiver);
 
         assert_eq!(sender.send(5).unwrap_err().0, 5);

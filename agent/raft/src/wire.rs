@@ -54,7 +54,8 @@ pub enum RpcRejection {
     /// The sender belongs to another cluster.
     #[error("the Raft message came from a server of another cluster: restart that server with an empty -data-dir")]
     OtherCluster,
-    /// The message is addressed to a different server, which used this address earlier or will use it later.
+    /// The message is for a server with a different node ID. This can happen when an address passes from one server to
+    /// another.
     #[error("rejected a Raft message addressed to a server with a different node ID")]
     OtherServer,
     /// The message is malformed.
@@ -88,7 +89,7 @@ pub(crate) fn encode_with_envelope<T: Serialize>(envelope: Envelope, message: &T
 /// Splits a message into its envelope and the rest.
 pub(crate) fn split_envelope(bytes: &[u8]) -> Result<(Envelope, &[u8]), RpcRejection> {
     match bytes {
-        [WIRE_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(decode_rejection),
+        [WIRE_VERSION, rest @ ..] => postcard::take_from_bytes(rest).map_err(malformed_message_rejection),
         [version, ..] => Err(RpcRejection::Version(*version)),
         [] => Err(RpcRejection::Damaged("the message is empty".to_owned())),
     }
@@ -99,7 +100,7 @@ pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Rpc
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
         Ok((_, rest)) => Err(RpcRejection::Damaged(format!("{} unexpected trailing bytes", rest.len()))),
-        Err(why) => Err(decode_rejection(why)),
+        Err(why) => Err(malformed_message_rejection(why)),
     }
 }
 
@@ -124,7 +125,7 @@ pub(crate) fn encode_response<T: Serialize>(answer: &T) -> Vec<u8> {
     postcard::to_stdvec(answer).expect("Raft responses are serializable")
 }
 
-fn decode_rejection(why: postcard::Error) -> RpcRejection {
+fn malformed_message_rejection(why: postcard::Error) -> RpcRejection {
     RpcRejection::Damaged(why.to_string())
 }
 
@@ -135,7 +136,7 @@ pub(crate) enum ForwardResponse {
         index: u64,
         reply: Reply,
     },
-    /// Nothing was proposed.
+    /// Nothing was proposed, because the recipient cannot act as the leader at the moment.
     NotLeader,
     Unknown,
     /// Nothing was proposed, because disk space or memory is short. A server of version 0.7 cannot decode this variant,

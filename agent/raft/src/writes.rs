@@ -7,12 +7,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agent_core::state::{ApplyResult, Command, Proposal, Reply};
-use agent_core::store::Readiness;
+use agent_core::store::StateReadiness;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 
 use crate::consensus::{
-    Consensus, Inner, LeaderLocation, LeaderWait, LeaderWaitTimeout, WriteError, describe_fatal_error,
+    Consensus, Inner, LeaderLocation, LeaderWaitBackoff, LeaderWaitTimeoutError, WriteError, describe_fatal_error,
 };
 use crate::network::CallError;
 use crate::trace::{self, TraceId};
@@ -21,10 +21,10 @@ use crate::wire::{ForwardResponse, Rpc};
 
 /// The timeout after which a proposal's outcome is reported as unknown. It applies when the leader has a quorum but the
 /// disks accept no more entries. Without a leader or quorum, the proposal fails earlier: see
-/// [`Inner::wait_for_contact_loss`].
+/// [`Inner::wait_for_leader_contact_loss`].
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The result of one attempt to propose.
+/// The result of one attempt to propose a write.
 pub(crate) enum ProposalOutcome {
     Applied(u64, Reply),
     /// The proposal was rejected before it reached the log, so a retry cannot write it twice.
@@ -32,12 +32,13 @@ pub(crate) enum ProposalOutcome {
 }
 
 impl Consensus {
-    /// Proposes `command` and waits until it is durable on a quorum and applied on the leader. A follower forwards it
-    /// to the leader once.
+    /// Proposes `command` and waits until it is durable on a quorum and applied on the leader. A follower forwards the
+    /// command to the leader, and the leader does not forward it any further.
     ///
-    /// When this returns, the leader has already published the topics that the command changed, and the result's
-    /// `changes` list is empty. The command is retried only if it was certainly not proposed, so nothing is applied
-    /// twice.
+    /// The command is retried only if it was certainly not proposed, so nothing is applied twice.
+    ///
+    /// The result's `changes` list is always empty, because the leader has already notified the watchers of the changed
+    /// data.
     ///
     /// # Errors
     /// Returns a [`WriteError`] if the write fails or its outcome is unknown. Only `NoLeader` and `Rejected` guarantee
@@ -46,13 +47,13 @@ impl Consensus {
         let (id, now_ms) = (self.inner.stamp)();
         let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
         trace::log_write_start(&proposed.0);
-        let mut hold = LeaderWait::new(self.inner.hold_time);
+        let mut hold = LeaderWaitBackoff::new(self.inner.hold_time);
         loop {
             if let ProposalOutcome::Applied(index, reply) = self.inner.propose(&proposed).await? {
                 return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
             }
             let timed_out =
-                |LeaderWaitTimeout| self.inner.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
+                |LeaderWaitTimeoutError| self.inner.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
             hold.wait_before_retry().await.map_err(timed_out)?;
         }
     }
@@ -68,7 +69,7 @@ impl Inner {
             return tokio::select! {
                 biased;
                 outcome = self.propose_locally(proposed) => outcome,
-                fault = self.admission.meter.health.until_suspended() => Err(WriteError::Suspended(fault)),
+                fault = self.admission.meter.health.until_writes_suspended() => Err(WriteError::Suspended(fault)),
             };
         }
         match self.leader() {
@@ -83,9 +84,9 @@ impl Inner {
                 tracing::debug!(trace_id = %TraceId(proposed.0.id), leader = %server.node, "forwarding to the leader");
                 let answer = tokio::select! {
                     biased;
-                    answer = self.call((id, &server), Rpc::Forward, &*proposed.0, WRITE_TIMEOUT) => answer,
+                    answer = self.send_rpc((id, &server), Rpc::Forward, &*proposed.0, WRITE_TIMEOUT) => answer,
                     () = self.wait_until_leader_replaced(id) => Err(CallError::Timeout),
-                    () = self.wait_for_contact_loss() => Err(CallError::Timeout),
+                    () = self.wait_for_leader_contact_loss() => Err(CallError::Timeout),
                 };
                 match answer {
                     Ok(ForwardResponse::Applied { index, reply }) => {
@@ -123,15 +124,17 @@ impl Inner {
         tokio::time::sleep(self.timing.election_max).await;
     }
 
-    /// Waits until this server has been out of contact for the hold time or [`Inner::contact_timeout`], whichever is
-    /// longer. For the leader, contact means contact with a quorum. For any other server, it means contact with a
-    /// leader.
-    async fn wait_for_contact_loss(&self) {
-        let patience = self.hold_time.max(self.contact_timeout());
+    /// Waits until this server has lost contact with the leader. On the leader, waits until it has lost contact with a
+    /// quorum.
+    ///
+    /// Contact counts as lost after `hold_time` (`rpc_hold_timeout`) or [`Inner::leader_contact_timeout`], whichever is
+    /// longer.
+    async fn wait_for_leader_contact_loss(&self) {
+        let patience = self.hold_time.max(self.leader_contact_timeout());
         let mut left = patience;
         while !left.is_zero() {
             tokio::time::sleep(left).await;
-            left = patience.saturating_sub(self.time_without_contact().unwrap_or_default());
+            left = patience.saturating_sub(self.time_without_leader_contact().unwrap_or_default());
         }
     }
 
@@ -144,7 +147,7 @@ impl Inner {
         tokio::select! {
             biased;
             answer = self.propose_locally(proposed) => answer,
-            () = self.wait_for_contact_loss() => Err(WriteError::Unknown),
+            () = self.wait_for_leader_contact_loss() => Err(WriteError::Unknown),
         }
     }
 
@@ -154,7 +157,7 @@ impl Inner {
         match self.raft.client_write(proposed.clone()).await {
             Ok(response) => match response.data {
                 ApplyResponse(Some((index, reply))) => {
-                    self.store.advance_readiness(Readiness::Ready);
+                    self.store.advance_readiness(StateReadiness::Ready);
                     Ok(ProposalOutcome::Applied(index, reply))
                 }
                 ApplyResponse(None) => Err(WriteError::Unknown),

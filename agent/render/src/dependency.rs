@@ -37,7 +37,8 @@ pub enum Dependency {
     Nodes {
         /// The datacenter.
         datacenter: String,
-        /// The results are sorted by their distance from this node, or by name if this field is empty.
+        /// The name of a node. The results are sorted by their distance from that node. If the name is empty, they are
+        /// sorted by name.
         near: String,
     },
     /// A node and its services.
@@ -107,7 +108,7 @@ impl Dependency {
     ///
     /// # Errors
     /// The syntax is invalid. The messages match consul-template's.
-    pub fn key(written: &str) -> Result<Dependency, FunctionError> {
+    pub fn parse_key(written: &str) -> Result<Dependency, FunctionError> {
         let parts = DependencyParts::split_dependency_string("kv.get", written, "", is_key_character)?;
         Ok(Dependency::Key { path: parts.name, datacenter: parts.datacenter })
     }
@@ -116,7 +117,7 @@ impl Dependency {
     ///
     /// # Errors
     /// The syntax is invalid.
-    pub fn keys(written: &str) -> Result<Dependency, FunctionError> {
+    pub fn parse_keys(written: &str) -> Result<Dependency, FunctionError> {
         let parts = DependencyParts::split_dependency_string("kv.list", written, "", is_key_character)?;
         Ok(Dependency::Keys { prefix: parts.name, datacenter: parts.datacenter })
     }
@@ -125,7 +126,7 @@ impl Dependency {
     ///
     /// # Errors
     /// The syntax is invalid, or a status is unknown.
-    pub fn service(written: &str, is_mesh: bool) -> Result<Dependency, FunctionError> {
+    pub fn parse_service(written: &str, is_mesh: bool) -> Result<Dependency, FunctionError> {
         let what = "health.service";
         let parts = DependencyParts::split_dependency_string(what, written, "~|?", |letter| {
             is_word_character(letter) || matches!(letter, '.' | '=' | ':')
@@ -159,7 +160,7 @@ impl Dependency {
     ///
     /// # Errors
     /// The syntax is invalid.
-    pub fn services(written: &str) -> Result<Dependency, FunctionError> {
+    pub fn parse_services(written: &str) -> Result<Dependency, FunctionError> {
         let parts = DependencyParts::split_dependency_string("catalog.services", written, "", |_| false)?;
         Ok(Dependency::Services { datacenter: parts.datacenter })
     }
@@ -168,16 +169,16 @@ impl Dependency {
     ///
     /// # Errors
     /// The syntax is invalid.
-    pub fn nodes(written: &str) -> Result<Dependency, FunctionError> {
+    pub fn parse_nodes(written: &str) -> Result<Dependency, FunctionError> {
         let parts = DependencyParts::split_dependency_string("catalog.nodes", written, "~", |_| false)?;
         Ok(Dependency::Nodes { datacenter: parts.datacenter, near: parts.near })
     }
 
-    /// Parses `?partition=default`.
+    /// Parses the argument of the `peerings` function, which may be empty or a query such as `?partition=default`.
     ///
     /// # Errors
     /// The syntax is invalid.
-    pub fn peerings(written: &str) -> Result<Dependency, FunctionError> {
+    pub fn parse_peerings(written: &str) -> Result<Dependency, FunctionError> {
         let parts = DependencyParts::split_dependency_string("list.peerings", written, "", |_| false)?;
         if parts.datacenter.is_empty() {
             Ok(Dependency::Peerings)
@@ -190,7 +191,7 @@ impl Dependency {
     ///
     /// # Errors
     /// The syntax is invalid.
-    pub fn node(written: &str) -> Result<Dependency, FunctionError> {
+    pub fn parse_node(written: &str) -> Result<Dependency, FunctionError> {
         let parts = DependencyParts::split_dependency_string("catalog.node", written, "", |letter| {
             is_word_character(letter) || letter == '.'
         })?;
@@ -242,8 +243,8 @@ struct DependencyParts {
 }
 
 impl DependencyParts {
-    /// Splits a dependency string into its parts. `signs` lists the optional syntax to accept: `~` and `|` enable those
-    /// separators, and `?` allows a `peer` parameter in the query.
+    /// Splits a dependency string into its parts. Each character in `signs` enables optional syntax: `~` enables
+    /// `~near`, `|` enables `|filter`, and `?` enables `?peer=NAME`.
     fn split_dependency_string(
         what: &str,
         written: &str,
@@ -284,8 +285,8 @@ impl DependencyParts {
     }
 }
 
-/// Parses the query and returns the peer. Any namespace or partition other than `default` is an error, so that a
-/// template does not silently read from `default` instead.
+/// Parses the part of a dependency string after `?`, and returns the `peer` parameter. Any namespace or partition other
+/// than `default` is an error, so that a template does not silently read from `default` instead.
 fn parse_tenancy_query(what: &str, query: &str, accepts_peer: bool) -> Result<String, FunctionError> {
     let mut peer = String::new();
     for (name, value) in go::parse_query(query).unwrap_or_default() {
@@ -335,26 +336,26 @@ mod tests {
     #[test]
     fn dependency_strings_are_parsed_and_formatted() {
         for (given, expected) in [
-            (Dependency::key("a/b"), "kv.get(a/b)"),
-            (Dependency::key("/a b/c@dc-2?"), "kv.get: invalid format: \"/a b/c@dc-2?\""),
-            (Dependency::key("a?ns=default@dc2"), "kv.get(a@dc2)"),
-            (Dependency::key("a?ns=team"), "kv.get: ns \"team\" does not exist; only \"default\" is supported"),
-            (Dependency::keys("/app/@dc2"), "kv.list(app/@dc2)"),
-            (Dependency::service("web", false), "health.service(web|passing)"),
+            (Dependency::parse_key("a/b"), "kv.get(a/b)"),
+            (Dependency::parse_key("/a b/c@dc-2?"), "kv.get: invalid format: \"/a b/c@dc-2?\""),
+            (Dependency::parse_key("a?ns=default@dc2"), "kv.get(a@dc2)"),
+            (Dependency::parse_key("a?ns=team"), "kv.get: ns \"team\" does not exist; only \"default\" is supported"),
+            (Dependency::parse_keys("/app/@dc2"), "kv.list(app/@dc2)"),
+            (Dependency::parse_service("web", false), "health.service(web|passing)"),
             (
-                Dependency::service("a.b.web@dc2~_agent|warning,any", false),
+                Dependency::parse_service("a.b.web@dc2~_agent|warning,any", false),
                 "health.service(a.b.web@dc2~_agent|any,warning)",
             ),
-            (Dependency::service("web|fine", false), "health.service: invalid filter: \"fine\" in \"web|fine\""),
-            (Dependency::service("web@", false), "health.service: invalid format: \"web@\""),
-            (Dependency::service("web", true), "health.connect(web|passing)"),
-            (Dependency::service("v1.web?peer=east|any", false), "health.service(v1.web?peer=east|any)"),
-            (Dependency::key("a?peer=east"), "kv.get: only service and connect accept the parameter peer"),
-            (Dependency::services(""), "catalog.services"),
-            (Dependency::services("web"), "catalog.services: invalid format: \"web\""),
-            (Dependency::nodes("@dc2~_agent"), "catalog.nodes(@dc2~_agent)"),
-            (Dependency::node("n1.x@dc2"), "catalog.node(n1.x@dc2)"),
-            (Dependency::node(""), "catalog.node"),
+            (Dependency::parse_service("web|fine", false), "health.service: invalid filter: \"fine\" in \"web|fine\""),
+            (Dependency::parse_service("web@", false), "health.service: invalid format: \"web@\""),
+            (Dependency::parse_service("web", true), "health.connect(web|passing)"),
+            (Dependency::parse_service("v1.web?peer=east|any", false), "health.service(v1.web?peer=east|any)"),
+            (Dependency::parse_key("a?peer=east"), "kv.get: only service and connect accept the parameter peer"),
+            (Dependency::parse_services(""), "catalog.services"),
+            (Dependency::parse_services("web"), "catalog.services: invalid format: \"web\""),
+            (Dependency::parse_nodes("@dc2~_agent"), "catalog.nodes(@dc2~_agent)"),
+            (Dependency::parse_node("n1.x@dc2"), "catalog.node(n1.x@dc2)"),
+            (Dependency::parse_node(""), "catalog.node"),
         ] {
             let said = match given {
                 Ok(dependency) => dependency.to_string(),

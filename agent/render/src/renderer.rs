@@ -11,7 +11,7 @@ use agent_compat::time::Instant;
 
 use super::certificate_files::CertificateFiles;
 use super::dependency::Dependency;
-use super::functions::{DependencyValues, ForEach, Host, Options, Rendering, render};
+use super::functions::{DependencyValues, ForEach, RenderHost, RenderOptions, RenderOutput, render};
 use super::language::{Template, TemplateError, Value};
 
 /// The debounce settings for rerendering a template.
@@ -25,43 +25,45 @@ pub struct DebounceSettings {
 
 /// A template and its settings.
 #[derive(Debug)]
-pub struct Source {
+pub struct TemplateSpec {
     /// The template.
     pub template: Template,
     /// If set, the template renders one file for each element of a collection. `None` renders a single file.
     pub for_each: Option<ForEach>,
     /// The options for the template's functions.
-    pub options: Options,
+    pub options: RenderOptions,
     /// The debounce settings; `None` to render immediately.
     pub wait: Option<DebounceSettings>,
 }
 
 /// The actions that are due. Templates are identified by their position in the renderer's list.
 #[derive(Debug, Default)]
-pub struct Step {
-    /// The rendered outputs, to be written.
-    pub rendered: Vec<(usize, Rendering)>,
+pub struct RendererActions {
+    /// The outputs that the caller must write, each with its template's position.
+    pub rendered: Vec<(usize, RenderOutput)>,
     /// The templates that failed.
     pub failed: Vec<(usize, TemplateError)>,
     /// The templates that ran but are incomplete, each with its missing dependencies.
     pub waiting: Vec<(usize, Vec<Dependency>)>,
     /// New dependencies, which the caller must fetch and watch for changes.
     pub watch: Vec<Arc<Dependency>>,
-    /// The files that may already contain the certificates in `watch`.
+    /// The files that may hold a certificate from an earlier run, by `pkiCert` dependency. Use them when fetching the
+    /// dependencies in `watch`.
     pub certificate_files: BTreeMap<Dependency, CertificateFiles>,
     /// Dependencies that no template reads anymore.
     pub forget: Vec<Arc<Dependency>>,
 }
 
 struct TemplateState {
-    source: Source,
+    source: TemplateSpec,
     used: BTreeSet<Arc<Dependency>>,
     /// Whether a dependency has changed since the last run.
     is_outdated: bool,
     /// Whether the template has ever rendered completely.
     was_rendered: bool,
-    /// Whether the template was deferred at the last step.
-    is_put_off: bool,
+    /// Whether the template was skipped when it last needed to run, because the `begin` callback of
+    /// `step_with_template_guard` returned `None`.
+    is_deferred: bool,
     /// When the debounced render is due, and the latest time to which it can be postponed.
     due: Option<(Instant, Instant)>,
 }
@@ -78,13 +80,13 @@ pub struct Renderer {
 impl Renderer {
     /// Creates a renderer. No template runs until the first step.
     #[must_use]
-    pub fn new(sources: Vec<Source>) -> Renderer {
+    pub fn new(sources: Vec<TemplateSpec>) -> Renderer {
         let entry = |source| TemplateState {
             source,
             used: BTreeSet::new(),
             is_outdated: true,
             was_rendered: false,
-            is_put_off: false,
+            is_deferred: false,
             due: None,
         };
         Renderer {
@@ -108,7 +110,7 @@ impl Renderer {
 
     /// The templates that read a dependency.
     #[must_use]
-    pub fn templates_reading(&self, dependency: &Dependency) -> &[usize] {
+    pub fn dependent_templates(&self, dependency: &Dependency) -> &[usize] {
         self.readers.get(dependency).map_or(&[], Vec::as_slice)
     }
 
@@ -125,24 +127,26 @@ impl Renderer {
     }
 
     /// Runs the templates that are outdated or due.
-    pub fn step(&mut self, now: Instant, host: &dyn Host) -> Step {
-        self.step_guarded(now, host, |_| Some(()))
+    pub fn step(&mut self, now: Instant, host: &dyn RenderHost) -> RendererActions {
+        self.step_with_template_guard(now, host, |_| Some(()))
     }
 
     /// Runs the templates as [`Renderer::step`] does, but calls `begin` for each template and holds the returned guard
     /// while the template runs. If `begin` returns no guard, the template is deferred to a later step.
-    pub fn step_guarded<G>(
+    pub fn step_with_template_guard<G>(
         &mut self,
         now: Instant,
-        host: &dyn Host,
+        host: &dyn RenderHost,
         mut begin: impl FnMut(usize) -> Option<G>,
-    ) -> Step {
-        let mut step = Step::default();
+    ) -> RendererActions {
+        let mut step = RendererActions::default();
         // The dependencies that any template started or stopped reading. They are collected for the whole step, because
         // one template may stop reading a dependency that another template starts reading.
         let mut touched: BTreeMap<Arc<Dependency>, bool> = BTreeMap::new();
-        // Debounce only once every template has been rendered or deferred, so that the first render is not delayed.
-        let collects = self.entries.iter().all(|entry| entry.was_rendered || entry.is_put_off);
+        // `collects` is true if debouncing is active. Debouncing would delay the first render, so it starts only once
+        // every template has rendered. Do not wait for a template that was deferred because `begin` returned `None` for
+        // it. Such a template might never render.
+        let collects = self.entries.iter().all(|entry| entry.was_rendered || entry.is_deferred);
         for place in 0..self.entries.len() {
             let entry = &mut self.entries[place];
             let is_due = entry.due.is_some_and(|(at, _)| at <= now);
@@ -150,12 +154,12 @@ impl Renderer {
                 continue;
             }
             let guard = begin(place);
-            entry.is_put_off = guard.is_none();
-            if entry.is_put_off {
+            entry.is_deferred = guard.is_none();
+            if entry.is_deferred {
                 continue;
             }
             entry.is_outdated = false;
-            let Source { template, for_each, options, .. } = &entry.source;
+            let TemplateSpec { template, for_each, options, .. } = &entry.source;
             let rendered = render(template, for_each.as_ref(), &self.facts, host, options);
             let used = match &rendered {
                 Ok(rendering) => rendering.used.clone(),
@@ -190,8 +194,9 @@ impl Renderer {
             match (was_read, self.readers.contains_key(&dependency)) {
                 (false, true) => step.watch.push(dependency),
                 (true, false) => {
-                    // Remove the value only here, at the end of the step. A later template in this step might have
-                    // started to read the dependency, and the caller would not have sent the value again.
+                    // No template reads this dependency anymore. Its value is removed only here, after all templates
+                    // have run, because one template may drop a dependency that the next template picks up. That
+                    // template needs the cached value: the caller does not send the same value twice.
                     self.facts.remove(&dependency);
                     step.forget.push(dependency);
                 }
@@ -201,8 +206,11 @@ impl Renderer {
         step
     }
 
-    /// Updates a template's dependencies, and inserts each added or removed dependency into `touched`. The value in
-    /// `touched` is true if any template read the dependency before this step.
+    /// Sets the dependencies of the template at index `place` to `used`.
+    ///
+    /// Each added or removed dependency is inserted into `touched`, unless it is already there. Its value is `true` if
+    /// at least one template used the dependency before the change. The caller uses `touched` to decide which watches
+    /// to start or stop.
     fn set_template_dependencies(
         &mut self,
         place: usize,
@@ -240,11 +248,11 @@ mod tests {
     use crate::tests::FakeHost;
 
     fn renderer(sources: &[&str], wait: Option<DebounceSettings>) -> Renderer {
-        let source = |text: &&str| Source {
+        let source = |text: &&str| TemplateSpec {
             template: Template::parse("t", *text, &Delimiters::default(), &Dialect::ConsulTemplate)
                 .expect("it can be read"),
             for_each: None,
-            options: Options::default(),
+            options: RenderOptions::default(),
             wait,
         };
         Renderer::new(sources.iter().map(source).collect())
@@ -265,18 +273,21 @@ mod tests {
     }
 
     #[test]
-    fn skipping_one_template_does_not_disable_debouncing_for_the_others() {
+    fn debouncing_works_while_another_template_is_disabled() {
         let wait = DebounceSettings { min: Duration::from_secs(2), max: Duration::from_secs(8) };
         let mut renderer = renderer(&["disabled", r#"{{ key "a" }}"#], Some(wait));
         let mut rendered = |value: &str| {
             renderer.set_dependency_value(&key("a"), Value::from(value));
-            renderer.step_guarded(at_second(0), &FakeHost, |place| (place == 1).then_some(())).rendered.len()
+            renderer
+                .step_with_template_guard(at_second(0), &FakeHost, |place| (place == 1).then_some(()))
+                .rendered
+                .len()
         };
         assert_eq!(["", "first", "second"].map(&mut rendered), [0, 1, 0]);
     }
 
     #[test]
-    fn a_value_stays_cached_if_a_second_template_starts_reading_it_just_as_the_first_stops() {
+    fn a_dependency_stays_cached_when_it_moves_from_one_template_to_another() {
         let sources = [
             r#"{{ if eq (key "owner") "0" }}{{ key "a" }}{{ end }}"#,
             r#"{{ if eq (key "owner") "1" }}{{ key "a" }}{{ end }}"#,
@@ -297,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_discarded_when_no_template_reads_it() {
+    fn a_dependency_is_evicted_when_no_template_reads_it() {
         let mut renderer = renderer(&[r#"{{ key (key "name") }}"#], None);
         let mut set = |path: &str, value: &str| {
             renderer.set_dependency_value(&key(path), Value::from(value));
@@ -311,7 +322,7 @@ mod tests {
     }
 
     fn key(path: &str) -> Dependency {
-        Dependency::key(path).expect("it is a key")
+        Dependency::parse_key(path).expect("it is a key")
     }
 
     #[test]

@@ -8,13 +8,13 @@ use agent_compat::go::encode_query;
 use super::*;
 
 /// A template and its expected output or error.
-pub struct Case {
+pub struct TemplateTestCase {
     pub template: String,
     pub expected: Result<String, String>,
 }
 
 /// Parses a case file: blocks of lines that start with `<` (template), `>` (output) or `!` (error).
-pub fn parse_cases(text: &str) -> Vec<Case> {
+pub fn parse_cases(text: &str) -> Vec<TemplateTestCase> {
     let mut cases = Vec::new();
     for block in text.split("\n\n") {
         let lines = |sign: &str| {
@@ -28,7 +28,7 @@ pub fn parse_cases(text: &str) -> Vec<Case> {
             (None, Some(error)) => Err(error),
             _ => panic!("a case needs lines with either > or !: {block}"),
         };
-        cases.push(Case { template, expected });
+        cases.push(TemplateTestCase { template, expected });
     }
     assert!(!cases.is_empty(), "there is no case");
     cases
@@ -49,7 +49,7 @@ impl RecordedResponses {
     }
 
     fn dependency_value(&self, dependency: &Dependency) -> Value {
-        let asked = answer::api_query_for(dependency, "n1").expect("no case reads a file");
+        let asked = api_query::api_query_for(dependency, "n1").expect("no case reads a file");
         let query = encode_query(&asked.query);
         let target = format!("{}{}{query}", asked.path, if query.is_empty() { "" } else { "?" });
         let (status, body) = self.0.get(&target).unwrap_or_else(|| panic!("answers.json lacks {target}"));
@@ -57,13 +57,13 @@ impl RecordedResponses {
             serde_json::Value::String(text) => text.clone(),
             json => json.to_string(),
         };
-        answer::response_to_value(dependency, *status, body.as_bytes()).expect("Consul's answer can be read")
+        api_query::response_to_value(dependency, *status, body.as_bytes()).expect("Consul's answer can be read")
     }
 }
 
 pub struct FakeHost;
 
-impl Host for FakeHost {
+impl RenderHost for FakeHost {
     fn variable(&self, name: &str) -> Option<String> {
         match name {
             "CASE" => Some("value".to_owned()),
@@ -119,7 +119,7 @@ fn render_until_complete(source: &str, answers: &RecordedResponses) -> Result<St
         .map_err(|error| error.to_string())?;
     let mut facts = DependencyValues::new();
     for _ in 0..10 {
-        let rendering = render(&template, None, &facts, &FakeHost, &Options::default());
+        let rendering = render(&template, None, &facts, &FakeHost, &RenderOptions::default());
         let rendering = rendering.map_err(|(error, _)| error.to_string())?;
         if rendering.missing.is_empty() {
             return Ok(String::from_utf8_lossy(&rendering.printed).into_owned());
@@ -146,7 +146,7 @@ fn function_results_match_consul_template() {
 }
 
 #[test]
-fn errors_are_deferred_while_a_dependency_is_missing() {
+fn template_errors_are_ignored_until_all_keys_are_available() {
     let template = Template::parse(
         "",
         "{{ index (key \"a\" | split \",\") 1 }}",
@@ -154,9 +154,9 @@ fn errors_are_deferred_while_a_dependency_is_missing() {
         &Dialect::ConsulTemplate,
     );
     let template = template.expect("it can be read");
-    let key = Arc::new(Dependency::key("a").expect("it is a key"));
+    let key = Arc::new(Dependency::parse_key("a").expect("it is a key"));
     let missing = |facts: &DependencyValues| {
-        let rendering = render(&template, None, facts, &FakeHost, &Options::default());
+        let rendering = render(&template, None, facts, &FakeHost, &RenderOptions::default());
         rendering.map(|rendering| rendering.missing.len()).map_err(|(error, used)| (error.to_string(), used.len()))
     };
     assert_eq!(missing(&DependencyValues::new()), Ok(1), "nothing is known");
@@ -172,17 +172,17 @@ fn errors_are_deferred_while_a_dependency_is_missing() {
 }
 
 #[test]
-fn functions_can_be_denied() {
+fn calling_a_denied_template_function_fails() {
     let template = Template::parse("", "{{ env \"CASE\" }}", &Delimiters::default(), &Dialect::ConsulTemplate)
         .expect("it can be read");
-    let options = Options { denied: vec!["e*v".to_owned()], ..Options::default() };
+    let options = RenderOptions { denied: vec!["e*v".to_owned()], ..RenderOptions::default() };
     let denied = render(&template, None, &DependencyValues::new(), &FakeHost, &options);
     let error = denied.expect_err("env is denied").0.to_string();
     assert!(error.ends_with("error calling env: function is disabled"), "{error}");
 }
 
 #[test]
-fn function_results_match_confd() {
+fn confd_templates_render_as_they_do_in_confd() {
     let keys = [
         ("/nginx/domain", "example.com"),
         ("/nginx/workers", "2"),
@@ -227,7 +227,7 @@ fn an_excessively_nested_value_is_rejected() {
 fn rendering_fails_if_it_exceeds_the_memory_limit() {
     let run = |source: &str| {
         let template = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate).unwrap();
-        let render = || render(&template, None, &DependencyValues::new(), &NullHost, &Options::default());
+        let render = || render(&template, None, &DependencyValues::new(), &NullHost, &RenderOptions::default());
         language::memory::with_memory_limit(Some(1 << 20), render)
             .map(|done| done.printed)
             .map_err(|(error, _)| error.to_string())

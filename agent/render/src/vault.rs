@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde_json::Value as Json;
 
-use super::language::{Key, Shape, Text, Value};
+use super::language::{Key, RecordShape, Text, Value};
 
 /// A template's request to Vault.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,11 +21,11 @@ pub struct VaultQuery {
 /// The kinds of [`VaultQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
-    /// `secret` with only a path.
+    /// Reads a secret: the template calls `secret` with only a path.
     Read,
-    /// `secret` with data.
+    /// Writes to a path: the template calls `secret` with a path and data.
     Write,
-    /// `secrets`.
+    /// Lists the secrets under a path: the template calls `secrets`.
     List,
     /// `pkiCert`.
     Certificate {
@@ -53,18 +53,18 @@ impl fmt::Debug for VaultQuery {
     }
 }
 
-static SECRET_SHAPE: Shape = Shape {
+static SECRET_SHAPE: RecordShape = RecordShape {
     name: "*dependency.Secret",
     fields: &["RequestID", "LeaseID", "LeaseDuration", "Renewable", "Data", "Warnings", "Auth", "WrapInfo"],
 };
 
-static AUTH_SHAPE: Shape = Shape {
+static AUTH_SHAPE: RecordShape = RecordShape {
     name: "*dependency.SecretAuth",
     fields: &["ClientToken", "Accessor", "Policies", "Metadata", "LeaseDuration", "Renewable"],
 };
 
-static CERTIFICATE_SHAPE: Shape =
-    Shape { name: "dependency.PemEncoded", fields: &["Cert", "Key", "CA", "CAChain", "Data"] };
+static CERTIFICATE_SHAPE: RecordShape =
+    RecordShape { name: "dependency.PemEncoded", fields: &["Cert", "Key", "CA", "CAChain", "Data"] };
 
 /// Converts a Vault response to the value that `secret` returns.
 #[must_use]
@@ -90,7 +90,7 @@ pub fn secret_value(response: &Json) -> Value {
 
 /// Converts a Vault response to the value that `secrets` returns.
 #[must_use]
-pub fn secret_names_value(response: &Json) -> Value {
+pub fn secret_list_value(response: &Json) -> Value {
     let mut names: Vec<&str> =
         response["data"]["keys"].as_array().into_iter().flatten().filter_map(Json::as_str).collect();
     names.sort();
@@ -120,9 +120,9 @@ fn to_map_entries(json: &Json) -> BTreeMap<Key, Value> {
 /// Converts JSON to a value. Unlike `parseJSON`, keeps numbers as text, as Vault's client does.
 fn json_to_value(json: &Json) -> Value {
     match json {
-        Json::Number(number) => Value::Text(Text::number(number)),
+        Json::Number(number) => Value::Text(Text::from_json_number(number)),
         Json::Array(items) => Value::list(items.iter().map(json_to_value)),
         Json::Object(_) => Value::map(to_map_entries(json)),
-        other => super::notation::json::json_to_template_value(other),
+        other => super::data_formats::json::json_to_template_value(other),
     }
 }

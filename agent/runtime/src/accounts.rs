@@ -10,7 +10,7 @@ pub fn look_up_user_id(name: &str) -> Result<Option<u32>, String> {
     look_up_id_in_file(name, "/etc/passwd", "user")
 }
 
-/// Returns a group's ID.
+/// Returns a group's ID, or `None` for an empty name.
 ///
 /// # Errors
 /// There is no such group.

@@ -20,39 +20,45 @@ use tokio::time::Instant;
 
 const RECORD_FILE_BYTES: usize = 4096;
 
-static GUARD: OnceLock<Mutex<Guard>> = OnceLock::new();
+static GUARD: OnceLock<Mutex<CrashGuard>> = OnceLock::new();
 
-struct Guard {
+struct CrashGuard {
     file: File,
     record: CrashRecord,
-    /// The end of the probation; `None` if no crash preceded this start, or if the probation has ended.
+    /// The host uptime at which the probation ends. During the probation, which follows a crash, the guard records the
+    /// running plugins and templates. `None` if no crash preceded this start, or if the probation has ended.
     probation_end: Option<Duration>,
 }
 
-impl Guard {
-    fn open(data_dir: &Path) -> io::Result<Guard> {
+impl CrashGuard {
+    fn open(data_dir: &Path) -> io::Result<CrashGuard> {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned();
         let path = data_dir.join("crash-guard");
         let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-        // Lock the file before reading it. If another agent is still running, the file holds that agent's record, which
-        // must not be mistaken for a crash.
+        // Lock the file before reading it. If another agent is still running, the lock fails. Without the lock, that
+        // agent's record would look like the record of a crashed process.
         file.try_lock()?;
         let mut bytes = [b' '; RECORD_FILE_BYTES];
         file.read_at(&mut bytes, 0)?;
         let now = uptime();
-        let crashed = serde_json::from_slice::<CrashRecord>(&bytes).ok().and_then(|left| left.count_crash(&boot, now));
-        let probation_end = crashed.as_ref().map(|record| record.suspect_tracking_end(now));
-        Ok(Guard { file, record: crashed.unwrap_or(CrashRecord { boot, ..CrashRecord::default() }), probation_end })
+        let crashed =
+            serde_json::from_slice::<CrashRecord>(&bytes).ok().and_then(|left| left.update_after_crash(&boot, now));
+        let probation_end = crashed.as_ref().map(|record| record.probation_end(now));
+        Ok(CrashGuard {
+            file,
+            record: crashed.unwrap_or(CrashRecord { boot, ..CrashRecord::default() }),
+            probation_end,
+        })
     }
 
-    fn write(&self, mut content: Vec<u8>) {
+    fn overwrite_file(&self, mut content: Vec<u8>) {
         content.resize(RECORD_FILE_BYTES, b' ');
         // If the write fails, the only consequence is that a crash is not counted.
         let _ = self.file.write_all_at(&content, 0);
     }
 
-    fn save(&self) {
-        self.write(serde_json::to_vec(&self.record).unwrap_or_default());
+    fn save_record(&self) {
+        self.overwrite_file(serde_json::to_vec(&self.record).unwrap_or_default());
     }
 }
 
@@ -60,33 +66,34 @@ fn uptime() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default()
 }
 
-fn lock_guard() -> Option<MutexGuard<'static, Guard>> {
+fn lock_crash_guard() -> Option<MutexGuard<'static, CrashGuard>> {
     Some(GUARD.get()?.lock())
 }
 
-/// Starts the guard with the record in `data_dir`. Blocks.
+/// Starts the crash guard, which keeps its record file in `data_dir`. Does blocking I/O.
 pub fn start(data_dir: &Path) {
-    match Guard::open(data_dir) {
+    match CrashGuard::open(data_dir) {
         Ok(guard) => {
             if guard.probation_end.is_some() {
                 tracing::warn!("the previous agent process crashed or was killed");
             }
-            guard.save();
+            guard.save_record();
             GUARD.get_or_init(|| Mutex::new(guard));
         }
         Err(error) => tracing::debug!(%error, "crashes of this agent process will not be counted"),
     }
 }
 
-/// Records an orderly exit, which also ends every quarantine. Blocks.
-pub fn stop() {
-    if let Some(mut guard) = lock_guard() {
+/// Records an orderly exit by erasing the record file. This also enables all plugins and templates that were disabled
+/// after crashes. Does blocking I/O.
+pub fn record_orderly_exit() {
+    if let Some(mut guard) = lock_crash_guard() {
         guard.probation_end = None;
-        guard.write(Vec::new());
+        guard.overwrite_file(Vec::new());
     }
 }
 
-/// Why a plugin or template must not run yet.
+/// The error for a plugin or template that is temporarily disabled, because it was running when the agent crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "disabled for {minutes} minutes because it was running during {crashes} crashes of the agent: replace it, give \
@@ -105,23 +112,24 @@ pub struct Quarantine {
 /// Returns a [`Quarantine`] if the plugin or template is disabled because it was running during earlier crashes.
 pub fn check_not_quarantined(digest: Digest) -> Result<(), Quarantine> {
     let now = uptime();
-    let Some(suspicion) = lock_guard().and_then(|guard| guard.record.history_if_quarantined(digest.into(), now)) else {
+    let Some(suspicion) = lock_crash_guard().and_then(|guard| guard.record.history_if_quarantined(digest.into(), now))
+    else {
         return Ok(());
     };
     let (minutes, until) =
-        (suspicion.quarantine_duration().as_secs() / 60, Instant::now() + (suspicion.quarantine_end() - now));
+        (suspicion.quarantine_duration().as_secs() / 60, Instant::now() + (suspicion.quarantined_until() - now));
     Err(Quarantine { crashes: suspicion.crashes, minutes, until })
 }
 
-/// A guard that attributes any crash to a plugin or template until the guard is dropped. Do not hold the guard while
-/// waiting.
+/// Marks a plugin or template as a suspect for any crash until this guard is dropped. Hold the guard only while the
+/// plugin or template is loading or running, and not while it waits.
 #[must_use]
-pub struct CrashAttributionGuard(Option<CrashSuspect>);
+pub struct CrashSuspectGuard(Option<CrashSuspect>);
 
 /// Records that this thread begins to load or run the plugin file or template with this digest.
-pub fn attribute_crashes_to(digest: Digest) -> CrashAttributionGuard {
-    let Some(mut guard) = lock_guard() else { return CrashAttributionGuard(None) };
-    let Some(end) = guard.probation_end else { return CrashAttributionGuard(None) };
+pub fn attribute_crashes_to(digest: Digest) -> CrashSuspectGuard {
+    let Some(mut guard) = lock_crash_guard() else { return CrashSuspectGuard(None) };
+    let Some(end) = guard.probation_end else { return CrashSuspectGuard(None) };
     let subject = (uptime() < end).then(|| CrashSuspect::from(digest));
     match subject {
         Some(subject) => guard.record.running.push(subject),
@@ -130,18 +138,18 @@ pub fn attribute_crashes_to(digest: Digest) -> CrashAttributionGuard {
             guard.record.running.clear();
         }
     }
-    guard.save();
-    CrashAttributionGuard(subject)
+    guard.save_record();
+    CrashSuspectGuard(subject)
 }
 
-impl Drop for CrashAttributionGuard {
+impl Drop for CrashSuspectGuard {
     fn drop(&mut self) {
         if let Some(subject) = self.0
-            && let Some(mut guard) = lock_guard().filter(|guard| guard.probation_end.is_some())
+            && let Some(mut guard) = lock_crash_guard().filter(|guard| guard.probation_end.is_some())
             && let Some(position) = guard.record.running.iter().position(|running| *running == subject)
         {
             guard.record.running.swap_remove(position);
-            guard.save();
+            guard.save_record();
         }
     }
 }

@@ -1,9 +1,12 @@
 //! Keeps the process's recent log in memory, and saves the last lines to a file so that the next process can report a
 //! crash.
 //!
-//! The rules are in [`agent_core::fleet::diagnostics`]. Like the record file of [`crate::crash_guard`], the crash log
-//! file has a fixed size, is overwritten in place and is never synced. Only a log line, a start or an exit triggers a
-//! write. A crash concerns the whole process, so the state is global. There is no file unless [`start`] was called.
+//! The rules are in [`agent_core::fleet::diagnostics`]. A crash concerns the whole process, so this module's state is
+//! global.
+//!
+//! The file is used only after [`start`] has been called. There are no periodic writes: the file is written only when
+//! the process starts, logs a line or exits. Like the file of [`crate::crash_guard`], it has a fixed size, is
+//! overwritten in place and is never synced.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,7 +17,9 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::fleet::diagnostics::NodeDiagnostics;
-use agent_core::fleet::diagnostics::crashes::{CrashHistory, FILE_BYTES, HostTime, ProcessRecord, SLOT_BYTES};
+use agent_core::fleet::diagnostics::crashes::{
+    BYTES_PER_CRASH_RECORD, CRASH_FILE_BYTES, CrashFileEntry, CrashHistory, HostTimestamp,
+};
 use agent_core::fleet::diagnostics::recent_log::{LineOrigin, RecentLog};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
@@ -23,12 +28,11 @@ use crate::env::{Clock, SystemClock};
 
 const FILE_NAME: &str = "crash-log";
 
-/// The maximum number of log lines to save. The file has a fixed-size slot for these lines, which fills up before this
-/// limit is reached.
+/// The maximum number of log lines to save. In practice fewer lines are saved, because the file has a fixed size.
 const SAVED_LINES_MAX: usize = 128;
 
 /// How long a panicking thread waits for a lock. The wait is bounded because that thread may already hold the lock.
-const PANIC_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT_DURING_PANIC: Duration = Duration::from_secs(1);
 
 /// This mutex is never held during I/O, so that a hung disk does not block threads that log. Code that needs both locks
 /// must lock [`FILE`] first.
@@ -40,28 +44,30 @@ static FILE: Mutex<Option<File>> = Mutex::new(None);
 struct InMemoryLog {
     log: RecentLog,
     history: CrashHistory,
-    started: HostTime,
+    started: HostTimestamp,
     /// The error that is ending this process; empty for none.
     failure: String,
-    /// The reason that was passed to [`set_exit_reason`], if that function was called before [`start`].
+    /// How the previous process ended. [`set_exit_reason`] stores the reason here if the file is not open yet.
+    /// [`start`] then moves it into `history`.
     previous_exit: Option<String>,
 }
 
 impl InMemoryLog {
-    fn process_record(&self) -> ProcessRecord {
+    fn to_crash_file_entry(&self) -> CrashFileEntry {
         let lines = self.log.last_lines(SAVED_LINES_MAX);
-        ProcessRecord::running(self.started.clone(), env!("CARGO_PKG_VERSION"), &self.failure, lines)
+        CrashFileEntry::for_running_process(self.started.clone(), env!("CARGO_PKG_VERSION"), &self.failure, lines)
     }
 
     /// Returns the current time with the host's boot ID. The boot ID is unknown until [`start`] has been called.
-    fn now(&self) -> HostTime {
-        host_time(self.started.boot.clone())
+    fn now(&self) -> HostTimestamp {
+        current_host_time(self.started.boot.clone())
     }
 }
 
-/// Reads the crashes of earlier processes from the crash log file in `data_dir`, and starts to save this process's last
-/// log lines to that file. Creates the file only if `may_create` is set. Does nothing if the file is already open.
-/// Blocks.
+/// Opens the crash log file in `data_dir`, and reads the crashes of earlier processes from it. From then on, this
+/// process saves its last log lines to that file.
+///
+/// A missing file is created only if `may_create` is set. Does nothing if the file is already open. Does blocking I/O.
 pub fn start(data_dir: &Path, may_create: bool) {
     let mut file = FILE.lock();
     if file.is_some() || !may_create && !data_dir.join(FILE_NAME).exists() {
@@ -80,7 +86,7 @@ pub fn start(data_dir: &Path, may_create: bool) {
         memory.history.record_previous_exit(&exit, &started);
     }
     memory.started = started;
-    let content = [memory.process_record().encode(), memory.history.encode()].concat();
+    let content = [memory.to_crash_file_entry().encode(), memory.history.encode()].concat();
     drop(memory);
     write(&opened, &content, 0);
     *file = Some(opened);
@@ -105,11 +111,11 @@ pub fn set_exit_reason(reason: &str) {
     memory.history.record_previous_exit(reason, &now);
     let crashes = memory.history.encode();
     drop(memory);
-    write(file, &crashes, SLOT_BYTES);
+    write(file, &crashes, BYTES_PER_CRASH_RECORD);
 }
 
 /// Records the error that is about to end this process, so that [`stop`] saves the exit as a crash.
-pub fn set_failure(reason: String) {
+pub fn set_fatal_error(reason: String) {
     IN_MEMORY_LOG.lock().failure = reason;
 }
 
@@ -117,16 +123,20 @@ pub fn set_failure(reason: String) {
 pub fn stop() {
     let Some(file) = FILE.lock().take() else { return };
     let memory = IN_MEMORY_LOG.lock();
-    let slot = if memory.failure.is_empty() { vec![b'\n'; SLOT_BYTES] } else { memory.process_record().encode() };
+    let slot = if memory.failure.is_empty() {
+        vec![b'\n'; BYTES_PER_CRASH_RECORD]
+    } else {
+        memory.to_crash_file_entry().encode()
+    };
     drop(memory);
     write(&file, &slot, 0);
 }
 
 /// Returns the log lines and the crashes that are at most `age_ms_max` milliseconds old.
-pub fn read(age_ms_max: u64) -> NodeDiagnostics {
+pub fn recent_diagnostics(age_ms_max: u64) -> NodeDiagnostics {
     let memory = IN_MEMORY_LOG.lock();
-    let (lines, truncated) = memory.log.lines_within(age_ms_max, Instant::from_start(uptime()));
-    let crashes = memory.history.crashes_within(age_ms_max, &memory.now());
+    let (lines, truncated) = memory.log.lines_no_older_than(age_ms_max, Instant::from_start(uptime()));
+    let crashes = memory.history.crashes_no_older_than(age_ms_max, &memory.now());
     NodeDiagnostics { lines, truncated, crashes, ..NodeDiagnostics::default() }
 }
 
@@ -135,34 +145,34 @@ pub(crate) fn push(origin: LineOrigin, line: &str) -> bool {
     IN_MEMORY_LOG.lock().log.push(origin, line, Instant::from_start(uptime()))
 }
 
-/// Saves the last lines. Blocks.
+/// Saves the most recent log lines to the crash log file. Does blocking I/O.
 pub(crate) fn save() {
     if let Some(file) = &*FILE.lock() {
-        let record = IN_MEMORY_LOG.lock().process_record();
+        let record = IN_MEMORY_LOG.lock().to_crash_file_entry();
         write(file, &record.encode(), 0);
     }
 }
 
 fn save_panic(reason: String) {
-    let file = FILE.try_lock_for(PANIC_LOCK_TIMEOUT);
-    let Some(mut memory) = IN_MEMORY_LOG.try_lock_for(PANIC_LOCK_TIMEOUT) else { return };
+    let file = FILE.try_lock_for(LOCK_TIMEOUT_DURING_PANIC);
+    let Some(mut memory) = IN_MEMORY_LOG.try_lock_for(LOCK_TIMEOUT_DURING_PANIC) else { return };
     memory.failure = reason;
-    let record = memory.process_record();
+    let record = memory.to_crash_file_entry();
     drop(memory);
     if let Some(Some(file)) = file.as_deref() {
         write(file, &record.encode(), 0);
     }
 }
 
-fn open(data_dir: &Path) -> io::Result<(File, CrashHistory, HostTime)> {
-    let now = host_time(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned());
+fn open(data_dir: &Path) -> io::Result<(File, CrashHistory, HostTimestamp)> {
+    let now = current_host_time(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned());
     fs::create_dir_all(data_dir)?;
     let path = data_dir.join(FILE_NAME);
     let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
     // Lock the file before reading it. If another agent is still running, the file holds that agent's record, which
     // must not be mistaken for a crash.
     file.try_lock()?;
-    let mut bytes = vec![0; FILE_BYTES];
+    let mut bytes = vec![0; CRASH_FILE_BYTES];
     file.read_at(&mut bytes, 0)?;
     Ok((file, CrashHistory::recover(&bytes, &now), now))
 }
@@ -176,9 +186,9 @@ fn uptime() -> Duration {
     Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
 }
 
-fn host_time(boot: String) -> HostTime {
+fn current_host_time(boot: String) -> HostTimestamp {
     let uptime_ms = u64::try_from(uptime().as_millis()).unwrap_or(u64::MAX);
-    HostTime { boot, uptime_ms, wall_ms: SystemClock.wall_ms() }
+    HostTimestamp { boot, uptime_ms, wall_ms: SystemClock.wall_ms() }
 }
 
 #[cfg(test)]
@@ -197,7 +207,7 @@ mod tests {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         stop();
         start(directory.path(), false);
-        assert_eq!(read(u64::MAX).crashes, []);
+        assert_eq!(recent_diagnostics(u64::MAX).crashes, []);
 
         push(LineOrigin::Statement(1), "the last line");
         assert!(std::panic::catch_unwind(|| panic!("planted")).is_err());
@@ -207,7 +217,7 @@ mod tests {
         set_exit_reason("was killed by signal 6");
         start(directory.path(), false);
 
-        let [crash] = &read(u64::MAX).crashes[..] else { panic!("expected one crash") };
+        let [crash] = &recent_diagnostics(u64::MAX).crashes[..] else { panic!("expected one crash") };
         assert!(crash.reason.starts_with("the agent panicked at"), "{crash:?}");
         assert!(crash.reason.ends_with("planted; the process was killed by signal 6"), "{crash:?}");
         assert!(crash.lines.iter().any(|line| line == "the last line"), "{crash:?}");

@@ -40,7 +40,8 @@ pub fn is_local(address: IpAddr) -> bool {
         || !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-/// The error message for a connection to a local port that is reserved for the agent's API or another mesh service.
+/// The error message for a connection that is forbidden because its local `port` is reserved for the agent's API or
+/// another mesh service.
 pub fn closed_port_message(port: u16) -> String {
     format!(
         "port {port} of this host belongs to the agent's API or to another service of the mesh: add it to shared_ports \
@@ -48,12 +49,14 @@ pub fn closed_port_message(port: u16) -> String {
     )
 }
 
-/// Opens a connection as [`connect`] does. `is_closed` means that connections to `port` on the local host are
-/// forbidden. In that case, the local host's addresses are skipped.
+/// Opens a connection as [`connect`] does.
+///
+/// Set `is_closed` if the caller must not reach `port` on the local machine. `host` is then resolved, and only its
+/// non-local addresses are tried.
 ///
 /// # Errors
-/// [`connect`] fails, or `is_closed` is true and `host` resolves only to this host's own addresses.
-pub async fn connect_unless_local_port_closed(
+/// [`connect`] fails, or `is_closed` is true and `host` resolves only to local addresses.
+pub async fn connect_unless_forbidden(
     env: &Env,
     (host, port): (&str, u16),
     is_closed: bool,

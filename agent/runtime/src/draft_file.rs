@@ -15,7 +15,7 @@ const RAFT_LOG_RESERVE_BYTES: u64 = 16 << 20;
 ///
 /// # Errors
 /// The file system has too little free space.
-pub fn check_space(directory: &Path, bytes: u64) -> io::Result<()> {
+pub fn check_free_space(directory: &Path, bytes: u64) -> io::Result<()> {
     let Some(stats) = rustix::fs::statvfs(directory).ok().filter(|stats| stats.f_blocks > 0) else { return Ok(()) };
     let (free, needed) = (stats.f_bavail.saturating_mul(stats.f_frsize), bytes.saturating_add(RAFT_LOG_RESERVE_BYTES));
     if free >= needed {
@@ -27,19 +27,19 @@ pub fn check_space(directory: &Path, bytes: u64) -> io::Result<()> {
 }
 
 /// A private file that replaces its target when committed, and is removed otherwise. All methods block.
-pub struct Draft {
+pub struct DraftFile {
     /// The draft's path. It is dropped before `file`, so that the draft is removed while the file is still locked.
     path: TempPath,
     file: File,
     target: PathBuf,
 }
 
-impl Draft {
+impl DraftFile {
     /// Creates `TARGET.tmp`, and its directory if necessary. A draft that a crash left behind is replaced.
     ///
     /// # Errors
     /// A file system error, or another writer has a draft of the same target.
-    pub fn create(target: &Path) -> io::Result<Draft> {
+    pub fn create(target: &Path) -> io::Result<DraftFile> {
         let target = std::path::absolute(target)?;
         target.parent().map_or(Ok(()), fs::create_dir_all)?;
         let mut path = target.clone().into_os_string();
@@ -52,7 +52,7 @@ impl Draft {
         }
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         lock(&file, &path)?;
-        Ok(Draft { file, path: TempPath::try_from_path(path)?, target })
+        Ok(DraftFile { file, path: TempPath::try_from_path(path)?, target })
     }
 
     /// The file to write.
@@ -73,7 +73,7 @@ impl Draft {
         Ok(&self.file)
     }
 
-    /// Replaces the target durably. Call [`Draft::sync_and_rewind`] first.
+    /// Replaces the target durably. Call [`DraftFile::sync_and_rewind`] first.
     ///
     /// # Errors
     /// A file system error.
@@ -100,17 +100,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_existing_temp_file_is_replaced_only_if_it_is_abandoned() {
+    fn an_existing_temp_file_is_replaced_only_if_no_writer_is_using_it() {
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("backup");
         fs::write(directory.path().join("backup.tmp"), "abandoned").unwrap();
-        let first = Draft::create(&target).unwrap();
+        let first = DraftFile::create(&target).unwrap();
         first.file().write_all(b"first").unwrap();
 
-        assert!(Draft::create(&target).is_err());
+        assert!(DraftFile::create(&target).is_err());
 
         first.commit().unwrap();
-        drop(Draft::create(&target).unwrap());
+        drop(DraftFile::create(&target).unwrap());
         assert_eq!(fs::read(&target).unwrap(), b"first");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }

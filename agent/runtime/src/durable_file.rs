@@ -8,7 +8,7 @@ use std::path::Path;
 /// The maximum size of a file that is read, in bytes.
 pub const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// When a write reaches the disk.
+/// Whether a write is synced to disk before the call returns.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
     /// On disk before the call returns.

@@ -1,4 +1,4 @@
-//! Traits for the environment: clock, randomness, network and disk.
+//! Traits for the environment: clock, randomness and network.
 //!
 //! [`Env::real`] is the operating system. The simulator builds another `Env`,
 //! so a whole agent runs on virtual time with a seeded network. Monotonic time
@@ -56,7 +56,7 @@ pub trait Listener: Send + Sync {
     /// Accepts the next stream.
     fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>>;
 
-    /// The bound address, with port zero resolved.
+    /// The bound address. If port 0 was requested, the address has the port that the system chose.
     fn local_address(&self) -> ListenAddress;
 
     /// Enables keepalive probes on connections that are accepted after this call. Probing starts after 30 idle seconds,
@@ -71,14 +71,14 @@ pub trait Listener: Send + Sync {
 }
 
 /// Sends and receives datagrams.
-pub trait Datagrams: Send + Sync {
+pub trait DatagramSocket: Send + Sync {
     /// Receives a datagram into `buffer`, truncating it to fit. Returns the length and the sender's address.
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>>;
 
     /// Sends a datagram. Success does not imply delivery.
     fn send<'a>(&'a self, bytes: &'a [u8], to: SocketAddr) -> BoxFuture<'a, io::Result<()>>;
 
-    /// The bound address, with port zero resolved.
+    /// The bound address. If port 0 was requested, the address has the port that the system chose.
     fn local_address(&self) -> SocketAddr;
 }
 
@@ -108,7 +108,7 @@ pub trait Network: Send + Sync {
     ///
     /// # Errors
     /// The address cannot be bound, as in [`Network::listen`].
-    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>>;
+    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>>;
 
     /// Binds a UDP socket for QUIC.
     ///
@@ -176,12 +176,12 @@ impl Env {
 
     /// The wall time at startup plus the monotonic time since startup. The result never goes backward, even if the
     /// system clock is changed.
-    pub fn steady_ms(&self) -> UnixMs {
+    pub fn monotonic_unix_ms(&self) -> UnixMs {
         self.started_wall_ms.saturating_add(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
     /// Converts a state machine's instant to a tokio deadline.
-    pub fn deadline(&self, at: Instant) -> tokio::time::Instant {
+    pub fn to_tokio_instant(&self, at: Instant) -> tokio::time::Instant {
         self.started + at.since_start()
     }
 
@@ -252,10 +252,10 @@ impl Network for SystemNetwork {
         })
     }
 
-    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>> {
+    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
         Box::pin(async move {
             let socket = tokio::net::UdpSocket::bind(address).await?;
-            Ok(Box::new(UdpSocket(socket)) as Box<dyn Datagrams>)
+            Ok(Box::new(UdpSocket(socket)) as Box<dyn DatagramSocket>)
         })
     }
 
@@ -273,13 +273,13 @@ impl Network for SystemNetwork {
     }
 
     fn unresponsive_peers(&self) -> BoxFuture<'_, Vec<SocketAddr>> {
-        Box::pin(async { spawn_blocking(crate::tcp_peers::read_unresponsive).await.unwrap_or_default() })
+        Box::pin(async { spawn_blocking(crate::tcp_peers::read_unresponsive_peers).await.unwrap_or_default() })
     }
 }
 
 struct UdpSocket(tokio::net::UdpSocket);
 
-impl Datagrams for UdpSocket {
+impl DatagramSocket for UdpSocket {
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
         Box::pin(self.0.recv_from(buffer))
     }
@@ -298,7 +298,7 @@ struct TcpListener(tokio::net::TcpListener);
 impl Listener for TcpListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
         Box::pin(async move {
-            crate::exhaustion::wait_for_unreserved_descriptor(&self.0).await;
+            crate::exhaustion::wait_for_spare_descriptor(&self.0).await;
             let (stream, peer) = self.0.accept().await?;
             stream.set_nodelay(true)?;
             Ok((Box::new(stream) as Box<dyn Stream>, Some(peer)))
@@ -321,7 +321,7 @@ struct UnixListener(tokio::net::UnixListener, PathBuf);
 impl Listener for UnixListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<AcceptedStream>> {
         Box::pin(async move {
-            crate::exhaustion::wait_for_unreserved_descriptor(&self.0).await;
+            crate::exhaustion::wait_for_spare_descriptor(&self.0).await;
             let (stream, _) = self.0.accept().await?;
             Ok((Box::new(stream) as Box<dyn Stream>, None))
         })

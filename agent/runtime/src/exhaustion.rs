@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use agent_core::pressure::accept_pause_fd_threshold;
+use agent_core::pressure::listener_fd_limit;
 use rustix::io::{Errno, fcntl_dupfd_cloexec};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
@@ -20,17 +20,18 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long an idle thread for file access is kept.
 pub const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(30);
 
-static DESCRIPTOR_SHORTAGE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
-static THREAD_SHORTAGE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+static DESCRIPTOR_SHORTAGE_TX: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+static THREAD_SHORTAGE_TX: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
 
 tokio::task_local! {
-    /// Whether the future passed to [`run_detecting_shortage`] has failed to get a file descriptor or a thread.
+    /// Whether the future passed to [`run_with_shortage_detection`] has failed to get a file descriptor or a thread.
     static WORK_HIT_SHORTAGE: Cell<bool>;
 }
 
-fn signal(shortage: &watch::Sender<()>) {
+fn signal_shortage(shortage: &watch::Sender<()>) {
     shortage.send_replace(());
-    // Ignore the error: the flag exists only inside `run_detecting_shortage`, and most work runs outside that function.
+    // Ignore the error: `WORK_HIT_SHORTAGE` exists only inside `run_with_shortage_detection`, and most work runs
+    // outside that function.
     let _ = WORK_HIT_SHORTAGE.try_with(|was_affected| was_affected.set(true));
 }
 
@@ -38,7 +39,7 @@ fn signal(shortage: &watch::Sender<()>) {
 pub fn report_if_descriptor_shortage(error: &io::Error) -> bool {
     let is_exhausted = matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE));
     if is_exhausted {
-        signal(&DESCRIPTOR_SHORTAGE);
+        signal_shortage(&DESCRIPTOR_SHORTAGE_TX);
     }
     is_exhausted
 }
@@ -47,7 +48,7 @@ pub fn report_if_descriptor_shortage(error: &io::Error) -> bool {
 /// spawn error; see also [`report_if_descriptor_shortage`].
 pub fn report_if_spawn_shortage(error: &io::Error) {
     if !report_if_descriptor_shortage(error) && Errno::from_io_error(error) == Some(Errno::AGAIN) {
-        signal(&THREAD_SHORTAGE);
+        signal_shortage(&THREAD_SHORTAGE_TX);
     }
 }
 
@@ -55,30 +56,32 @@ pub fn report_if_spawn_shortage(error: &io::Error) {
 ///
 /// The kernel assigns the lowest free descriptor number. This function therefore duplicates `listener`, and takes the
 /// duplicate's number as the count of descriptors in use.
-pub async fn wait_for_unreserved_descriptor(listener: &impl AsFd) {
+pub async fn wait_for_spare_descriptor(listener: &impl AsFd) {
     let is_available = || {
         let lowest_free = fcntl_dupfd_cloexec(listener, 0).ok().and_then(|fd| u64::try_from(fd.as_raw_fd()).ok());
-        lowest_free.is_some_and(|used| used < accept_pause_fd_threshold(getrlimit(Resource::Nofile).current))
+        lowest_free.is_some_and(|used| used < listener_fd_limit(getrlimit(Resource::Nofile).current))
     };
     while !is_available() {
-        signal(&DESCRIPTOR_SHORTAGE);
+        signal_shortage(&DESCRIPTOR_SHORTAGE_TX);
         tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
     }
 }
 
 /// Returns a receiver that is notified of each later failure to open a file.
 pub fn subscribe_to_descriptor_shortage() -> watch::Receiver<()> {
-    DESCRIPTOR_SHORTAGE.subscribe()
+    DESCRIPTOR_SHORTAGE_TX.subscribe()
 }
 
 /// Returns a receiver that is notified of each later failure to start a thread or a process.
 pub fn subscribe_to_thread_shortage() -> watch::Receiver<()> {
-    THREAD_SHORTAGE.subscribe()
+    THREAD_SHORTAGE_TX.subscribe()
 }
 
-/// Runs `work` and returns its result. Returns `None` instead if `is_failure` is true for the result and a shortage of
-/// descriptors or threads may have caused the failure.
-pub async fn run_detecting_shortage<T>(
+/// Runs `work` and returns its result.
+///
+/// Returns `None` if `work` may have failed for lack of file descriptors or threads. `is_failure` decides whether a
+/// result is a failure.
+pub async fn run_with_shortage_detection<T>(
     work: impl Future<Output = T>,
     is_failure: impl FnOnce(&T) -> bool,
 ) -> Option<T> {

@@ -1,4 +1,5 @@
-//! Shares a bounded resource between recurring jobs, so that jobs which hang cannot starve the others.
+//! Shares a bounded resource between recurring jobs, so that jobs which hang cannot starve the others. The resource is
+//! counted in units, such as threads or KiB of memory.
 //!
 //! Jobs wait in the order of their arrival. The queue records how each job behaved in its last run. Jobs that were slow
 //! in that run share at most three quarters of the capacity. Each job reserves as many units as it needed in its last
@@ -19,32 +20,34 @@ const SLOW_JOB_THRESHOLD: Duration = Duration::from_secs(1);
 /// The maximum number of jobs whose last run is recorded.
 const TRACKED_JOBS_MAX: usize = 4096;
 
-/// A queue for a bounded resource that is measured in units.
+/// A queue in which jobs wait for a share of a bounded resource. The resource is counted in units, such as threads or
+/// KiB of memory.
 #[derive(Debug)]
 pub struct FairQueue {
     capacity: u32,
     all: Arc<Semaphore>,
     slow: Arc<Semaphore>,
-    history: Mutex<BTreeMap<String, LastRun>>,
+    history: Mutex<BTreeMap<String, LastJobRun>>,
     delayed: watch::Sender<usize>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct LastRun {
+struct LastJobRun {
     was_slow: bool,
     units: u32,
 }
 
-/// The reason that a running job cannot acquire more units.
+/// The reason that a running job cannot add more of the resource to its permit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GrowError {
-    /// Other jobs hold the missing units. On this job's next run, its permit will be large enough.
+pub enum GrowPermitError {
+    /// Other jobs are using the capacity that this job needs. On its next run, this job gets a larger permit from the
+    /// start.
     Busy,
     /// The job needs more than the capacity.
     TooLarge,
 }
 
-/// The units that a running job holds.
+/// A running job's share of the queue's resource.
 #[derive(Debug)]
 pub struct Permit {
     queue: Arc<FairQueue>,
@@ -57,31 +60,33 @@ pub struct Permit {
 }
 
 impl FairQueue {
-    /// A queue for `capacity` units.
+    /// Creates a queue for a resource of `capacity` units, such as threads or KiB of memory.
     pub fn new(capacity: u32) -> Arc<FairQueue> {
         let [all, slow] =
             [capacity, capacity_for_slow_jobs(capacity)].map(|units| Arc::new(Semaphore::new(units as usize)));
         Arc::new(FairQueue { capacity, all, slow, history: Mutex::default(), delayed: watch::Sender::default() })
     }
 
-    fn history(&self) -> MutexGuard<'_, BTreeMap<String, LastRun>> {
+    fn history(&self) -> MutexGuard<'_, BTreeMap<String, LastJobRun>> {
         self.history.lock()
     }
 
     /// Watches the number of jobs that have waited for more than a second.
-    pub fn watch_delayed_jobs(&self) -> watch::Receiver<usize> {
+    pub fn watch_delayed_job_count(&self) -> watch::Receiver<usize> {
         self.delayed.subscribe()
     }
 
-    /// Sleeps for `time` and counts the job as delayed meanwhile. Use this when a job has its units, but the operating
-    /// system has denied it the resource.
-    pub async fn sleep_as_delayed_job(&self, time: Duration) {
-        let _counted = DelayedJobGuard::increment(&self.delayed);
+    /// Sleeps for `time` and counts the job as delayed meanwhile. Use this when the queue has granted a permit, but the
+    /// operating system has refused the actual resource, such as memory.
+    pub async fn delay_job(&self, time: Duration) {
+        let _counted = DelayedJobGuard::new(&self.delayed);
         tokio::time::sleep(time).await;
     }
 
-    /// Waits until `job` can acquire its units, and returns the permit. The job gets `requested` units, or the number
-    /// recorded from its last run if that is larger. The number is capped at the queue's capacity.
+    /// Waits until the queue has enough free capacity for `job`, and returns the permit.
+    ///
+    /// The permit holds `requested` units of the resource. If the job needed more units in its last run, the permit
+    /// holds that larger amount. It never exceeds the queue's capacity.
     pub async fn acquire(self: &Arc<Self>, job: String, requested: u32) -> Permit {
         let last = self.history().get(&job).copied().unwrap_or_default();
         let units = requested.max(last.units).min(self.capacity);
@@ -96,7 +101,7 @@ impl FairQueue {
         let (_slow, held) = match timeout(SLOW_JOB_THRESHOLD, &mut acquired).await {
             Ok(permits) => permits,
             Err(_) => {
-                let _counted = DelayedJobGuard::increment(&self.delayed);
+                let _counted = DelayedJobGuard::new(&self.delayed);
                 acquired.await
             }
         };
@@ -111,7 +116,7 @@ fn capacity_for_slow_jobs(capacity: u32) -> u32 {
 struct DelayedJobGuard<'a>(&'a watch::Sender<usize>);
 
 impl<'a> DelayedJobGuard<'a> {
-    fn increment(delayed: &'a watch::Sender<usize>) -> Self {
+    fn new(delayed: &'a watch::Sender<usize>) -> Self {
         delayed.send_modify(|count| *count += 1);
         DelayedJobGuard(delayed)
     }
@@ -127,17 +132,18 @@ impl Permit {
     /// Grows this permit to `units` units. Never waits, because jobs could deadlock if they waited while holding units.
     ///
     /// # Errors
-    /// Other jobs hold the missing units, or `units` exceeds the capacity; see [`GrowError`].
-    pub fn grow_to(&mut self, units: u32) -> Result<(), GrowError> {
+    /// Other jobs hold the missing units, or `units` exceeds the capacity; see [`GrowPermitError`].
+    pub fn grow_to(&mut self, units: u32) -> Result<(), GrowPermitError> {
         if units > self.queue.capacity {
-            return Err(GrowError::TooLarge);
+            return Err(GrowPermitError::TooLarge);
         }
         self.needed = self.needed.max(units);
         let missing = units.saturating_sub(self.held.num_permits() as u32);
         let Ok(more) = Arc::clone(&self.queue.all).try_acquire_many_owned(missing) else {
-            // Reserve twice as much for the next run, so that a job that grows in small steps restarts less often.
+            // On the next run, reserve twice the requested amount. Otherwise a job that grows in small steps could fail
+            // again at each step.
             self.needed = self.needed.max(units.saturating_mul(2));
-            return Err(GrowError::Busy);
+            return Err(GrowPermitError::Busy);
         };
         self.held.merge(more);
         Ok(())
@@ -147,7 +153,7 @@ impl Permit {
 impl Drop for Permit {
     fn drop(&mut self) {
         let (run, mut history) = (
-            LastRun { was_slow: self.started.elapsed() >= SLOW_JOB_THRESHOLD, units: self.needed },
+            LastJobRun { was_slow: self.started.elapsed() >= SLOW_JOB_THRESHOLD, units: self.needed },
             self.queue.history(),
         );
         history.remove(&self.job);
@@ -183,22 +189,22 @@ mod tests {
         let asked = Instant::now();
         drop(queue.acquire("quick".to_owned(), 2).await);
 
-        assert_eq!((asked.elapsed(), *queue.watch_delayed_jobs().borrow() > 0), (Duration::ZERO, true));
+        assert_eq!((asked.elapsed(), *queue.watch_delayed_job_count().borrow() > 0), (Duration::ZERO, true));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_reserves_more_capacity_if_its_previous_run_was_denied_extra_capacity() {
+    async fn a_job_reserves_the_capacity_it_requested_in_its_previous_run() {
         let queue = FairQueue::new(8);
         let (other, mut first) = (queue.acquire("other".into(), 5).await, queue.acquire("job".into(), 1).await);
         assert_eq!(
             [3, 4, 9].map(|units| first.grow_to(units)),
-            [Ok(()), Err(GrowError::Busy), Err(GrowError::TooLarge)]
+            [Ok(()), Err(GrowPermitError::Busy), Err(GrowPermitError::TooLarge)]
         );
         drop(first);
 
         assert!(timeout(10 * SLOW_JOB_THRESHOLD, queue.acquire("job".into(), 1)).await.is_err());
         drop(other);
         assert_eq!(queue.acquire("job".into(), 1).await.grow_to(8), Ok(()));
-        assert_eq!(*queue.watch_delayed_jobs().borrow(), 0);
+        assert_eq!(*queue.watch_delayed_job_count().borrow(), 0);
     }
 }

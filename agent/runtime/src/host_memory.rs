@@ -1,4 +1,4 @@
-//! Reads how much memory the host, the process's cgroup and its resource limits allow.
+//! Reads the limits on this process's memory: the host's memory size, the cgroup limits and the resource limits.
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +8,10 @@ use rustix::process::{Resource, getrlimit};
 
 /// Reads the memory size and limits of this process's host. Blocks.
 pub fn read() -> HostMemory {
-    HostMemory { address_space: getrlimit(Resource::As).current, ..read_with_root(Path::new("/")) }
+    HostMemory { address_space: getrlimit(Resource::As).current, ..read_memory_limits_under(Path::new("/")) }
 }
 
-fn read_with_root(root: &Path) -> HostMemory {
+fn read_memory_limits_under(root: &Path) -> HostMemory {
     let text = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
     let meminfo = text(Path::new("proc/meminfo"));
     let bytes = |field: &str| {
@@ -50,7 +50,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, content).unwrap();
         }
-        read_with_root(root.path())
+        read_memory_limits_under(root.path())
     }
 
     #[test]
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn the_commit_limit_applies_only_if_overcommit_is_disabled() {
+    fn the_memory_commit_limit_applies_only_if_overcommit_is_disabled() {
         let meminfo = ("proc/meminfo", "CommitLimit:  3 kB\n");
         let commit_limit =
             |mode| read_with_fake_files(&[meminfo, ("proc/sys/vm/overcommit_memory", mode)]).commit_limit;

@@ -24,7 +24,7 @@ pub struct Interface {
     pub flags: u32,
     /// Whether the default route uses this interface.
     pub default_route: bool,
-    /// Whether the interface leads only to this host's containers or VMs.
+    /// Whether the interface is a bridge that connects only to this host's containers or VMs.
     pub only_guests: bool,
 }
 
@@ -107,7 +107,7 @@ fn is_host_only_bridge(name: &str) -> bool {
 }
 
 /// Returns the candidates for the advertised address.
-pub fn advertise_candidates(interfaces: &[Interface]) -> Vec<HostAddress> {
+pub fn advertise_address_candidates(interfaces: &[Interface]) -> Vec<HostAddress> {
     let of = |found: &Interface| HostAddress {
         address: found.address,
         default_route: found.default_route,

@@ -1,10 +1,12 @@
-//! Small files whose format is shared with operators or Consul, and so cannot hold a checksum.
+//! Protects small files with checksummed backup copies. The files themselves cannot hold a checksum, because their
+//! format is shared with operators or Consul. All functions block.
 //!
-//! Each file has two checksummed copies, `NAME.copy` and `NAME.copy2`, so its content survives damage to any one of the
-//! three files, or to the original and one copy. A copy also records the original's modification time. Editing a file
-//! changes that time, but disk corruption does not. So if a file differs from its copies, the modification time
-//! determines whether the file is restored or accepted as edited. Reading fails if it is unclear whether the file was
-//! damaged or edited. All functions block.
+//! Each file has two copies, `NAME.copy` and `NAME.copy2`. The content survives damage as long as at least one of the
+//! two copies is intact.
+//!
+//! A copy also records the original's modification time, which an edit changes but disk corruption does not. If a file
+//! differs from its copies, that time decides whether the file is restored or accepted as edited. Reading fails if the
+//! cause is unclear.
 //!
 //! ```text
 //! copy: CRC-32 of the file name and the rest (4 bytes), modification time in seconds (8), content
@@ -23,42 +25,48 @@ pub const COPY_EXTENSIONS: [&str; 2] = ["copy", "copy2"];
 
 /// How far a written file's modification time is set into the past. Backdating makes an immediate edit detectable even
 /// with FAT's coarse timestamps.
-const MODIFICATION_TIME_BACKDATE: Duration = Duration::from_secs(2);
+const MTIME_BACKDATE_DURATION: Duration = Duration::from_secs(2);
 
 /// How a usable file compares with its copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileIntegrity {
-    /// The file and both copies agree.
+    /// The file matches both of its backup copies.
     Intact,
-    /// The file is correct, but a copy is missing, damaged or has an outdated time.
+    /// The file is correct, but one of its backup copies is missing, is damaged or has an outdated modification time.
     CopyOutdated,
-    /// The file has no copies: it is a link, or was written by an operator or an earlier version.
+    /// The file has no backup copies, because it is a symlink, or because an operator or an earlier agent version wrote
+    /// it.
     Unprotected,
     /// The file was changed outside the agent.
     Edited,
-    /// The file was shortened outside the agent, perhaps by a file system check. The copies are kept.
+    /// The file was shortened outside the agent, perhaps by a file system check. Its backup copies are left unchanged.
     Truncated,
-    /// The file is damaged, and a copy has its content.
+    /// The file is damaged, but a backup copy has the correct content.
     Restorable,
 }
 
-/// An intact copy.
+/// A backup copy whose checksum is valid.
 struct IntactCopy {
     content: Vec<u8>,
-    /// The recorded modification time of the file.
+    /// The original file's modification time, as stored inside this copy.
     modified: i64,
-    /// Whether the copy's own modification time still equals `modified`. If not, the directory was copied without its
-    /// timestamps.
+    /// Whether the file system still reports `modified` as this backup file's modification time, as it did when the
+    /// agent wrote the file.
+    ///
+    /// If not, something has reset the timestamps, for example by copying the data directory. A new modification time
+    /// on the protected file is then no evidence that the file was edited.
     has_original_time: bool,
 }
 
-/// Replaces a file that only its owner may read. A crash leaves the old or the new content.
+/// Replaces a file and its backup copies. Only the owner may read the new file. A crash leaves the old or the new
+/// content.
 ///
 /// # Errors
 /// The file cannot be written.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // Remove the copies first, so that their old content cannot be restored after a crash.
-    remove_copies(path)?;
+    // Remove the old backup copies first. Otherwise, after a crash, a read could overwrite the new file with their
+    // outdated content.
+    remove_backup_copies(path)?;
     replace_secret(path, bytes)?;
     write_checksummed_copies(path, bytes);
     Ok(())
@@ -73,17 +81,17 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_validated(path, |_| true)
 }
 
-/// Reads a file as [`read`] does. If the file was edited, its copies are updated only if the new content passes
+/// Reads a file as [`read`] does. If the file was edited, its backup copies are updated only if the new content passes
 /// `is_valid`. Invalid content is still returned, and the caller rejects it.
 ///
 /// # Errors
-/// The file cannot be read, or its correct content is unknown; see [`inspect`].
+/// The file cannot be read, or it is unclear whether the file is damaged; see [`inspect`].
 pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Result<Vec<u8>> {
     let (condition, content) = inspect(path).inspect_err(|error| {
         if error.kind() == io::ErrorKind::NotFound {
             // The file is missing, so remove its copies, which may hold a secret. If the removal fails, the next write
             // replaces the copies.
-            let _ = remove_copies(path);
+            let _ = remove_backup_copies(path);
         }
     })?;
     match condition {
@@ -99,11 +107,11 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
             write_checksummed_copies(path, &content);
         }
         FileIntegrity::Edited | FileIntegrity::Truncated => {
-            tracing::warn!(file = %path.display(), "a file was truncated or contains an invalid edit; {}", copy_recovery_hint(path));
+            tracing::warn!(file = %path.display(), "a file was truncated or contains an invalid edit; {}", backup_recovery_hint(path));
         }
         FileIntegrity::Restorable => {
             tracing::warn!(file = %path.display(), "restoring a damaged file from its backup copy");
-            if let Err(error) = restore(path, &content) {
+            if let Err(error) = restore_from_backup(path, &content) {
                 tracing::warn!(
                     file = %path.display(), %error,
                     "could not restore a damaged file; reading its backup copy instead"
@@ -114,10 +122,10 @@ pub fn read_validated(path: &Path, is_valid: impl Fn(&[u8]) -> bool) -> io::Resu
     Ok(content)
 }
 
-/// Returns the condition and the correct content of a file. Writes nothing.
+/// Compares a file with its backup copies, and returns the result and the content to use. Writes nothing.
 ///
 /// # Errors
-/// The file cannot be read, or its correct content is unknown. In the second case, the error kind is
+/// The file cannot be read, or it is unclear whether the file is damaged. In the second case, the error kind is
 /// [`io::ErrorKind::InvalidData`].
 pub fn inspect(path: &Path) -> io::Result<(FileIntegrity, Vec<u8>)> {
     let modified = fs::metadata(path)?.mtime();
@@ -125,7 +133,7 @@ pub fn inspect(path: &Path) -> io::Result<(FileIntegrity, Vec<u8>)> {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
         found => found,
     };
-    let paths = copy_paths(path);
+    let paths = backup_copy_paths(path);
     if path.is_symlink() || !paths.iter().any(|copy| copy.exists()) {
         return Ok((FileIntegrity::Unprotected, found?));
     }
@@ -144,21 +152,21 @@ pub fn inspect(path: &Path) -> io::Result<(FileIntegrity, Vec<u8>)> {
     if !copy.has_original_time {
         return Err(unverifiable_file_error(
             path,
-            &format!("the content does not match its backup copy; {}", copy_recovery_hint(path)),
+            &format!("the content does not match its backup copy; {}", backup_recovery_hint(path)),
         ));
     }
     if found.len() == copy.content.len() && found.iter().zip(&copy.content).filter(|(a, b)| a != b).count() == 1 {
         return Err(unverifiable_file_error(
             path,
-            &format!("one byte has changed since the agent saved the file; {}", copy_recovery_hint(path)),
+            &format!("one byte has changed since the agent saved the file; {}", backup_recovery_hint(path)),
         ));
     }
     let is_truncated = found.len() < copy.content.trim_ascii_end().len() && copy.content.starts_with(&found);
     Ok((if is_truncated { FileIntegrity::Truncated } else { FileIntegrity::Edited }, found))
 }
 
-/// Returns a hint that explains how an operator can read the content of a copy.
-pub fn copy_recovery_hint(path: &Path) -> String {
+/// Returns a hint that explains how an operator can read the backup copy of `path`.
+pub fn backup_recovery_hint(path: &Path) -> String {
     format!("to see the previous content, run `tail -c +13 {}.copy`", path.display())
 }
 
@@ -180,20 +188,20 @@ pub fn read_to_string(path: &Path) -> io::Result<String> {
 /// # Errors
 /// The file or a copy cannot be removed.
 pub fn remove(path: &Path) -> io::Result<()> {
-    remove_copies(path).and_then(|()| remove_durably(path))
+    remove_backup_copies(path).and_then(|()| remove_durably(path))
 }
 
-fn copy_paths(path: &Path) -> [PathBuf; 2] {
+fn backup_copy_paths(path: &Path) -> [PathBuf; 2] {
     COPY_EXTENSIONS.map(|extension| path.with_added_extension(extension))
 }
 
-fn remove_copies(path: &Path) -> io::Result<()> {
-    copy_paths(path).iter().try_for_each(|copy| remove_durably(copy))
+fn remove_backup_copies(path: &Path) -> io::Result<()> {
+    backup_copy_paths(path).iter().try_for_each(|copy| remove_durably(copy))
 }
 
 /// Computes the checksum of a copy. The checksum covers the file name, so a block that the disk wrote to the wrong file
 /// is rejected.
-fn copy_checksum(path: &Path, bytes: &[u8]) -> u32 {
+fn compute_copy_checksum(path: &Path, bytes: &[u8]) -> u32 {
     checksum(&[path.file_name().unwrap_or_default().as_encoded_bytes(), bytes].concat())
 }
 
@@ -204,11 +212,11 @@ fn read_copy(path: &Path, copy: &Path) -> Option<IntactCopy> {
     let modified = i64::from_le_bytes(*modified);
     let has_original_time = fs::metadata(copy).ok()?.mtime() == modified;
     // Also accept a checksum that does not cover the file name, because prereleases of 0.7 wrote such checksums.
-    let is_intact = [copy_checksum(path, rest), checksum(rest)].contains(&u32::from_le_bytes(*expected));
+    let is_intact = [compute_copy_checksum(path, rest), checksum(rest)].contains(&u32::from_le_bytes(*expected));
     is_intact.then(|| IntactCopy { content: content.to_vec(), modified, has_original_time })
 }
 
-fn restore(path: &Path, content: &[u8]) -> io::Result<()> {
+fn restore_from_backup(path: &Path, content: &[u8]) -> io::Result<()> {
     let permissions = fs::metadata(path)?.permissions();
     replace_secret(path, content)?;
     write_checksummed_copies(path, content);
@@ -218,15 +226,15 @@ fn restore(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Writes the copies of a file. A failure is only logged, because the file is usable without its copies.
 fn write_checksummed_copies(path: &Path, bytes: &[u8]) {
     let write_copies = || {
-        // Keep no copies of a symlink, because the operator manages its target.
+        // Keep no backup copies of a symlink, because the operator manages its target.
         if path.is_symlink() {
-            return remove_copies(path);
+            return remove_backup_copies(path);
         }
-        let time = fs::metadata(path)?.modified()? - MODIFICATION_TIME_BACKDATE;
+        let time = fs::metadata(path)?.modified()? - MTIME_BACKDATE_DURATION;
         set_modified(path, time)?;
         let rest = [&fs::metadata(path)?.mtime().to_le_bytes(), bytes].concat();
-        let encoded = [&copy_checksum(path, &rest).to_le_bytes(), rest.as_slice()].concat();
-        copy_paths(path)
+        let encoded = [&compute_copy_checksum(path, &rest).to_le_bytes(), rest.as_slice()].concat();
+        backup_copy_paths(path)
             .iter()
             .try_for_each(|copy| replace_secret(copy, &encoded).and_then(|()| set_modified(copy, time)))
     };
@@ -258,7 +266,7 @@ mod tests {
         write(&path, b"secret").unwrap();
         let faults: [fn(&mut Vec<u8>, usize); 3] = [|b, at| b[at] ^= 1, |b, at| b[at..].fill(0), Vec::truncate];
         for fault in faults {
-            for (file, size) in [(copy_paths(&path)[0].clone(), 18), (path.clone(), 6)] {
+            for (file, size) in [(backup_copy_paths(&path)[0].clone(), 18), (path.clone(), 6)] {
                 for at in 0..size {
                     damage(&file, |bytes| fault(bytes, at));
                     assert_eq!([read(&path).unwrap(), fs::read(&path).unwrap()], [b"secret"; 2]);
@@ -268,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_may_edit_and_remove_a_file() {
+    fn an_operator_may_edit_and_remove_a_file_that_has_backup_copies() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("node-id");
         write(&path, b"old").unwrap();
@@ -280,23 +288,23 @@ mod tests {
 
         fs::remove_file(&path).unwrap();
         assert_eq!(read(&path).unwrap_err().kind(), io::ErrorKind::NotFound);
-        assert!(!copy_paths(&path).iter().any(|copy| copy.exists()));
+        assert!(!backup_copy_paths(&path).iter().any(|copy| copy.exists()));
     }
 
     #[test]
-    fn an_invalid_edit_does_not_overwrite_the_backup_copies() {
+    fn an_invalid_edit_of_a_file_does_not_overwrite_its_backup_copies() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("node-id");
         write(&path, b"valid").unwrap();
         for edit in ["", "val", "nonsense"] {
             fs::write(&path, edit).unwrap();
             assert_eq!(read_validated(&path, |bytes| bytes != b"nonsense").unwrap(), edit.as_bytes());
-            assert!(copy_paths(&path).iter().all(|copy| fs::read(copy).unwrap()[12..] == *b"valid"));
+            assert!(backup_copy_paths(&path).iter().all(|copy| fs::read(copy).unwrap()[12..] == *b"valid"));
         }
     }
 
     #[test]
-    fn reading_fails_if_an_edit_cannot_be_distinguished_from_corruption() {
+    fn reading_fails_if_damage_cannot_be_told_from_an_edit() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("node-id");
         let cases: [(&str, fn(&Path)); 3] = [
@@ -307,10 +315,10 @@ mod tests {
         for (content, change_copy) in cases {
             write(&path, b"old").unwrap();
             fs::write(&path, content).unwrap();
-            copy_paths(&path).iter().for_each(|copy| change_copy(copy));
+            backup_copy_paths(&path).iter().for_each(|copy| change_copy(copy));
 
             assert!(read(&path).unwrap_err().to_string().contains("node-id.copy*"));
-            remove_copies(&path).unwrap();
+            remove_backup_copies(&path).unwrap();
             assert_eq!(read_to_string(&path).unwrap(), content);
         }
     }

@@ -23,10 +23,10 @@ pub struct ServiceManager {
 
 /// A notification for the service manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum ServiceState {
     /// All listeners are bound, and the requested joins are complete.
     Ready,
-    /// The configuration is being reloaded; [`State::Ready`] follows.
+    /// The configuration is being reloaded; [`ServiceState::Ready`] follows.
     Reloading,
     /// The agent is shutting down.
     Stopping,
@@ -34,26 +34,26 @@ pub enum State {
     Beat,
 }
 
-impl State {
+impl ServiceState {
     /// Decodes a notification that [`ServiceManager::notify_state`] has sent.
-    pub fn parse(message: &[u8]) -> Option<State> {
+    pub fn parse(message: &[u8]) -> Option<ServiceState> {
         match message.split(|byte| *byte == b'\n').next()? {
-            b"READY=1" => Some(State::Ready),
-            b"RELOADING=1" => Some(State::Reloading),
-            b"STOPPING=1" => Some(State::Stopping),
-            b"WATCHDOG=1" => Some(State::Beat),
+            b"READY=1" => Some(ServiceState::Ready),
+            b"RELOADING=1" => Some(ServiceState::Reloading),
+            b"STOPPING=1" => Some(ServiceState::Stopping),
+            b"WATCHDOG=1" => Some(ServiceState::Beat),
             _ => None,
         }
     }
 
     fn message(self) -> String {
         match self {
-            State::Ready => "READY=1\n".to_owned(),
+            ServiceState::Ready => "READY=1\n".to_owned(),
             // A `Type=notify-reload` unit accepts this notification only if its timestamp is later than the reload
             // signal. Without the timestamp, the manager keeps waiting and eventually kills the agent.
-            State::Reloading => format!("RELOADING=1\nMONOTONIC_USEC={}\n", monotonic_us()),
-            State::Stopping => "STOPPING=1\n".to_owned(),
-            State::Beat => "WATCHDOG=1\n".to_owned(),
+            ServiceState::Reloading => format!("RELOADING=1\nMONOTONIC_USEC={}\n", monotonic_us()),
+            ServiceState::Stopping => "STOPPING=1\n".to_owned(),
+            ServiceState::Beat => "WATCHDOG=1\n".to_owned(),
         }
     }
 }
@@ -71,7 +71,7 @@ impl ServiceManager {
     /// `NOTIFY_SOCKET` is neither a path nor an `@` followed by an abstract socket name.
     pub fn from_environment() -> Result<ServiceManager, String> {
         match env::var("NOTIFY_SOCKET") {
-            Ok(name) if !name.is_empty() => ServiceManager::at_socket(&name)
+            Ok(name) if !name.is_empty() => ServiceManager::from_socket_name(&name)
                 .map_err(|error| format!("could not use NOTIFY_SOCKET {name:?}: {error}")),
             _ => Ok(ServiceManager { socket: None, heartbeat_interval: None }),
         }
@@ -88,7 +88,7 @@ impl ServiceManager {
         Ok(ServiceManager { socket: Some((socket, None)), heartbeat_interval: Some(heartbeat_interval) })
     }
 
-    fn at_socket(name: &str) -> io::Result<ServiceManager> {
+    fn from_socket_name(name: &str) -> io::Result<ServiceManager> {
         let address = match name.strip_prefix('@') {
             Some(name) => SocketAddr::from_abstract_name(name)?,
             None => SocketAddr::from_pathname(name)?,
@@ -102,7 +102,7 @@ impl ServiceManager {
     }
 
     /// Sends a notification. A failure is only logged.
-    pub fn notify_state(&self, state: State) {
+    pub fn notify_state(&self, state: ServiceState) {
         let sent = match &self.socket {
             Some((socket, Some(address))) => socket.send_to_addr(state.message().as_bytes(), address),
             Some((socket, None)) => socket.send(state.message().as_bytes()),
@@ -113,7 +113,8 @@ impl ServiceManager {
         }
     }
 
-    /// The interval at which to send [`State::Beat`]: half the watchdog timeout. `None` if the watchdog is disabled.
+    /// Returns a timer that ticks whenever a [`ServiceState::Beat`] is due. Its period is half the watchdog timeout.
+    /// Returns `None` if the watchdog is disabled.
     pub fn watchdog_interval(&self) -> Option<Interval> {
         let mut beats = interval(self.heartbeat_interval.filter(|period| !period.is_zero())?);
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -141,8 +142,8 @@ mod tests {
             (UnixDatagram::bind(&path).unwrap(), path.to_str().unwrap().to_owned()),
             (UnixDatagram::bind_addr(&abstract_address).unwrap(), format!("@{name}")),
         ] {
-            let manager = ServiceManager::at_socket(&at).unwrap();
-            manager.notify_state(State::Ready);
+            let manager = ServiceManager::from_socket_name(&at).unwrap();
+            manager.notify_state(ServiceState::Ready);
             let mut heard = [0; 64];
             let count = listener.recv(&mut heard).unwrap();
             assert_eq!(&heard[..count], b"READY=1\n");
@@ -151,8 +152,8 @@ mod tests {
 
     #[test]
     fn a_missing_service_manager_socket_is_ignored() {
-        let manager = ServiceManager::at_socket("/nonexistent/notify").unwrap();
-        manager.notify_state(State::Stopping);
+        let manager = ServiceManager::from_socket_name("/nonexistent/notify").unwrap();
+        manager.notify_state(ServiceState::Stopping);
         assert!(ServiceManager { socket: None, heartbeat_interval: None }.watchdog_interval().is_none());
     }
 }

@@ -24,7 +24,7 @@ pub fn raise_limit() {
 
 /// Resets a child process's limit on open files to the limit that the agent inherited. The child has the higher limit
 /// briefly after it starts, because setting the limit between `fork` and `exec` would need `unsafe`.
-pub fn restore_limit(process_id: Option<u32>) {
+pub fn restore_inherited_limit(process_id: Option<u32>) {
     let process = process_id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
     if let (Some(process), Some(inherited)) = (process, INHERITED_LIMIT.get()) {
         // Ignore the error, which occurs if the child has exited or changed its user.

@@ -5,31 +5,34 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// The environment variables that mimalloc reads once at startup. The first sets how long freed memory is retained, in
-/// milliseconds (default 1000). The second applies to blocks that one thread allocated and another thread freed: it
-/// sets how many allocations the owning thread makes before reclaiming those blocks (default 10000).
-const EAGER_RELEASE_VARIABLES: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
+/// The environment variables that make mimalloc return freed memory promptly. mimalloc reads them once at startup.
+///
+/// `MIMALLOC_PURGE_DELAY` is how long freed memory is retained, in milliseconds (default 1000).
+///
+/// `MIMALLOC_GENERIC_COLLECT` is the number of allocations between a thread's cleanups (default 10000). It matters when
+/// one thread allocates memory and another frees it: that memory is reclaimed in the allocating thread's next cleanup.
+const ALLOCATOR_ENV_VARS: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), ("MIMALLOC_GENERIC_COLLECT", "100")];
 
-/// Re-executes this binary with allocator settings that return freed memory to the OS immediately. Does nothing if the
-/// environment already configures either setting.
+/// Re-executes this binary with allocator settings that return freed memory to the OS immediately. Does nothing if
+/// `MIMALLOC_PURGE_DELAY` or `MIMALLOC_GENERIC_COLLECT` is already set.
 ///
 /// By default, memory is released only when the thread that freed it allocates again, so an idle agent keeps its peak
 /// usage. This function returns only if there is nothing to do or the exec fails.
 ///
 /// # Errors
 /// The binary could not be re-executed.
-pub fn reexec_with_eager_memory_release() -> io::Result<()> {
-    if EAGER_RELEASE_VARIABLES.iter().any(|(name, _)| std::env::var_os(name).is_some()) {
+pub fn reexec_with_allocator_settings() -> io::Result<()> {
+    if ALLOCATOR_ENV_VARS.iter().any(|(name, _)| std::env::var_os(name).is_some()) {
         return Ok(());
     }
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
-    Err(current_exe_command(name, arguments)?.envs(EAGER_RELEASE_VARIABLES).exec())
+    Err(current_exe_command(name, arguments)?.envs(ALLOCATOR_ENV_VARS).exec())
 }
 
 /// Re-executes with the same arguments. Returns only on failure.
 pub fn restart_process() -> io::Error {
-    crate::open_files::restore_limit(Some(std::process::id()));
+    crate::open_files::restore_inherited_limit(Some(std::process::id()));
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
     match current_exe_command(name, arguments) {

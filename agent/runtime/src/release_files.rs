@@ -22,11 +22,11 @@ use crate::disk_space::available_bytes;
 use crate::durable_file;
 use crate::task::spawn_blocking;
 
-/// The maximum total size of the files.
+/// The maximum total size of the stored release files.
 const STORE_BYTES_MAX: u64 = 4 << 30;
 
 /// Each stored file counts as at least this many bytes toward the total size. This minimum bounds the number of files.
-const COUNTED_FILE_BYTES_MIN: u64 = 256 << 10;
+const ACCOUNTED_FILE_BYTES_MIN: u64 = 256 << 10;
 
 /// The free space that a file must leave for the agent's other data.
 const FREE_SPACE_RESERVE_BYTES: u64 = 8 << 20;
@@ -61,7 +61,7 @@ impl From<StoreError> for FetchError {
 ///
 /// # Errors
 /// The content cannot be read.
-pub fn measure(content: impl Read) -> io::Result<BlobRef> {
+pub fn compute_blob_ref(content: impl Read) -> io::Result<BlobRef> {
     let (mut reader, mut hasher) = (BufReader::with_capacity(64 << 10, content), BlobHasher::default());
     loop {
         let chunk = reader.fill_buf()?;
@@ -74,42 +74,47 @@ pub fn measure(content: impl Read) -> io::Result<BlobRef> {
     }
 }
 
-/// The store. Cheap to clone. The default store uses a temporary directory.
+/// The store of downloaded release files. Cheap to clone. The default store uses a temporary directory.
 #[derive(Clone, Default)]
-pub struct FileStore(Arc<Files>);
+pub struct FileStore(Arc<BlockingFileStore>);
 
 impl FileStore {
     /// Opens the store in a data directory. The store's subdirectory is created when the first file is added.
     pub fn new(data_dir: Option<&Path>) -> FileStore {
         let configured = data_dir.map(|path| path.join("releases").join("files"));
         let is_used = watch::Sender::new(configured.as_deref().is_some_and(Path::is_dir));
-        FileStore(Arc::new(Files { configured, is_used, ..Files::default() }))
+        FileStore(Arc::new(BlockingFileStore { configured, is_used, ..BlockingFileStore::default() }))
     }
 
     /// Returns a receiver whose value is true if the store may contain files. The receiver is notified of each new
     /// file.
-    pub fn watch_may_contain_files(&self) -> watch::Receiver<bool> {
+    pub fn watch_file_presence(&self) -> watch::Receiver<bool> {
         self.0.is_used.subscribe()
     }
 
-    async fn run<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Files) -> Result<T, StoreError> + Send + 'static,
+        work: impl FnOnce(&BlockingFileStore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let files = Arc::clone(&self.0);
         spawn_blocking(move || work(&files)).await.map_err(io::Error::other)?
     }
 
-    /// Appends `data`, which starts at `offset` in the file, and returns the offset of the next chunk. Only the part of
-    /// `data` that directly follows the stored bytes is written. The returned offset equals the file's size only if the
-    /// file is complete and durable. If `offset` is 0 and the file is already complete, its digest is verified.
+    /// Stores one chunk of a download. `offset` is the position of `data` in the file.
+    ///
+    /// Returns the number of bytes stored so far, which is the offset of the next chunk. The result reaches the file's
+    /// size only once the file is complete and durable.
+    ///
+    /// Bytes that are already stored are skipped, and a chunk that would leave a gap is ignored. If the file is already
+    /// complete, a call with `offset` 0 verifies its digest.
+    ///
+    /// While the file is incomplete, each call checks that there is space for the rest of it. To check for space before
+    /// a download, append an empty chunk.
     ///
     /// # Errors
-    /// The data cannot be stored; see [`StoreError`]. If the file is incomplete, the call checks that there is space
-    /// for all of its remaining bytes. A caller can therefore append an empty chunk to check for space before a
-    /// download.
+    /// The data cannot be stored; see [`StoreError`].
     pub async fn append(&self, blob: BlobRef, offset: u64, data: Vec<u8>) -> Result<u64, StoreError> {
-        self.run(move |files| files.append(&blob, offset, &data)).await
+        self.run_blocking(move |files| files.append(&blob, offset, &data)).await
     }
 
     /// Reads a chunk of a complete file. If `accepts_partial` is true, the file may also be partial. If `offset` is 0
@@ -118,7 +123,7 @@ impl FileStore {
     /// # Errors
     /// The disk has failed.
     pub async fn read(&self, blob: BlobRef, offset: u64, accepts_partial: bool) -> Result<Option<Vec<u8>>, StoreError> {
-        self.run(move |files| Ok(files.read(&blob, offset, accepts_partial)?)).await
+        self.run_blocking(move |files| Ok(files.read(&blob, offset, accepts_partial)?)).await
     }
 
     /// The path of a file, if the file is complete and matches its digest.
@@ -126,12 +131,12 @@ impl FileStore {
     /// # Errors
     /// The disk has failed.
     pub async fn verified_path(&self, blob: BlobRef) -> Result<Option<PathBuf>, StoreError> {
-        self.run(move |files| Ok(files.find_complete_file(&blob, true)?)).await
+        self.run_blocking(move |files| Ok(files.find_complete_file(&blob, true)?)).await
     }
 
     /// The number of bytes that are stored for a complete or partial file.
     pub async fn stored_bytes(&self, blob: BlobRef) -> u64 {
-        let measuring = self.run(move |files| {
+        let measuring = self.run_blocking(move |files| {
             let path = files.find_complete_file(&blob, false)?.or_else(|| files.partial_path(&blob));
             Ok(path.map_or(0, |path| file_length(&path)).min(blob.size))
         });
@@ -143,7 +148,7 @@ impl FileStore {
     /// # Errors
     /// The disk has failed.
     pub async fn digests(&self) -> Result<BTreeSet<Digest>, StoreError> {
-        self.run(|files| Ok(files.list()?.into_iter().map(|(digest, _)| digest).collect())).await
+        self.run_blocking(|files| Ok(files.list()?.into_iter().map(|(digest, _)| digest).collect())).await
     }
 
     /// Deletes the complete and partial files that `is_obsolete` selects. A failure is logged.
@@ -151,7 +156,7 @@ impl FileStore {
         if !*self.0.is_used.borrow() {
             return;
         }
-        let removal = self.run(move |files| {
+        let removal = self.run_blocking(move |files| {
             let _writing = files.writing.lock();
             let mut obsolete = files.list()?.into_iter().filter(|(digest, _)| is_obsolete(digest));
             Ok(obsolete.try_for_each(|(_, path)| durable_file::remove(&path))?)
@@ -164,7 +169,7 @@ impl FileStore {
 
 /// The blocking operations of a [`FileStore`].
 #[derive(Default)]
-struct Files {
+struct BlockingFileStore {
     configured: Option<PathBuf>,
     temporary: OnceLock<TempDir>,
     writing: Mutex<()>,
@@ -182,7 +187,7 @@ fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-impl Files {
+impl BlockingFileStore {
     fn directory(&self) -> Option<&Path> {
         self.configured.as_deref().or_else(|| self.temporary.get().map(TempDir::path))
     }
@@ -208,15 +213,17 @@ impl Files {
         Some(self.directory()?.join(blob.digest.hex()).with_extension(PARTIAL_EXTENSION))
     }
 
-    /// The path of a complete file. If `verifies` is true, the digest is checked and a damaged file is deleted.
+    /// Returns the path of `blob`'s file if it is fully downloaded. If `verifies` is true, also checks the digest, and
+    /// deletes the file if it is damaged.
     fn find_complete_file(&self, blob: &BlobRef, verifies: bool) -> io::Result<Option<PathBuf>> {
         let Some(path) = self.directory().map(|directory| directory.join(blob.digest.hex())) else { return Ok(None) };
         let Some(file) = none_if_missing(File::open(&path))? else { return Ok(None) };
-        // Do not delete the file if the sizes differ: the file may be intact, and the size in the request may be wrong.
+        // Do not delete the file if the sizes differ: the file may be intact, and the caller's `blob.size` may be
+        // wrong.
         if file.metadata()?.len() != blob.size {
             return Ok(None);
         }
-        if verifies && measure(file).ok() != Some(*blob) {
+        if verifies && compute_blob_ref(file).ok() != Some(*blob) {
             tracing::warn!(digest = %blob.digest, "deleting a damaged release file");
             return durable_file::remove(&path).map(|()| None);
         }
@@ -246,8 +253,8 @@ impl Files {
         Ok((is_complete || !data.is_empty()).then_some(data))
     }
 
-    fn check_space(&self, directory: &Path, bytes: u64) -> Result<(), StoreError> {
-        let used: u64 = self.list()?.iter().map(|(_, path)| file_length(path).max(COUNTED_FILE_BYTES_MIN)).sum();
+    fn check_free_space(&self, directory: &Path, bytes: u64) -> Result<(), StoreError> {
+        let used: u64 = self.list()?.iter().map(|(_, path)| file_length(path).max(ACCOUNTED_FILE_BYTES_MIN)).sum();
         if used.saturating_add(bytes) > STORE_BYTES_MAX {
             return Err(StoreError::Full);
         }
@@ -270,7 +277,7 @@ impl Files {
         let partial = complete.with_extension(PARTIAL_EXTENSION);
         let stored = file_length(&partial);
         if stored < blob.size {
-            self.check_space(directory, blob.size - stored)?;
+            self.check_free_space(directory, blob.size - stored)?;
         }
         let new = stored.checked_sub(offset).and_then(|known| data.get(usize::try_from(known).ok()?..));
         let new = new.unwrap_or_default();
@@ -298,7 +305,7 @@ fn verify_and_commit_download(
     complete: &Path,
     directory: &Path,
 ) -> Result<(), StoreError> {
-    if measure(File::open(partial)?).ok() != Some(*blob) {
+    if compute_blob_ref(File::open(partial)?).ok() != Some(*blob) {
         durable_file::remove(partial)?;
         return Err(StoreError::Mismatch);
     }
@@ -335,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_corrupt_file_is_deleted_but_a_request_with_the_wrong_size_deletes_nothing() {
+    async fn a_corrupt_release_file_is_deleted() {
         let (store, blob) = (FileStore::default(), BlobRef::of(CONTENT));
         assert!(matches!(store.append(blob, 0, vec![0; 10]).await, Err(StoreError::Mismatch)));
         assert_eq!(store.stored_bytes(blob).await, 0);

@@ -55,8 +55,8 @@ pub async fn resolve_address(address: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// Watches the number of lookups that have waited for a thread for more than a second.
-pub fn watch_delayed_lookups() -> watch::Receiver<usize> {
-    SYSTEM_RESOLVER.threads.watch_delayed_jobs()
+pub fn watch_delayed_lookup_count() -> watch::Receiver<usize> {
+    SYSTEM_RESOLVER.threads.watch_delayed_job_count()
 }
 
 struct Resolver {

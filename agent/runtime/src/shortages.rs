@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use agent_core::shortage::{Resource, Shortage};
+use agent_core::shortage::{Resource, ResourceShortage};
 use tokio::sync::watch;
 
 /// A description of each current shortage, by resource.
@@ -34,11 +34,11 @@ impl Shortages {
     }
 
     /// The current shortages.
-    pub fn all(&self) -> Vec<Shortage> {
+    pub fn all(&self) -> Vec<ResourceShortage> {
         self.0
             .borrow()
             .iter()
-            .map(|(resource, detail)| Shortage { resource: *resource, detail: detail.clone() })
+            .map(|(resource, detail)| ResourceShortage { resource: *resource, detail: detail.clone() })
             .collect()
     }
 

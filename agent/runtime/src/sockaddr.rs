@@ -1,9 +1,9 @@
 //! Evaluates go-sockaddr expressions, the `{{ ... }}` parts of an address.
 //!
-//! An expression is a source of addresses followed by stages that filter (`choose`), sort (`order`) and print them. The
-//! supported subset behaves like go-sockaddr, including the order of ties.
+//! An expression is a source of addresses followed by stages that filter (`address_predicate`), sort (`order`) and
+//! print them. The supported subset behaves like go-sockaddr, including the order of ties.
 
-mod choose;
+mod address_predicate;
 mod order;
 #[cfg(test)]
 mod tests;
@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use super::interfaces::Interface;
-use choose::{UP, compile_go_regex, is_forwardable, is_special_purpose, selector_predicates};
+use address_predicate::{UP, compile_go_regex, has_special_purpose_address, is_forwardable, selector_predicates};
 use order::{by_default_route, by_size, by_type, parse_sort_key, sort};
 
 /// Replaces every `{{ ... }}` in an address; several results are separated by spaces.
@@ -35,7 +35,7 @@ pub fn expand(text: &str, host: &[Interface]) -> Result<String, String> {
     Ok(expanded)
 }
 
-/// The value passed from one stage to the next.
+/// The value that one stage of an expression passes to the next. Stages are separated by `|`.
 enum Value<'a> {
     Interfaces(Vec<&'a Interface>),
     Text(String),
@@ -44,10 +44,10 @@ enum Value<'a> {
 fn evaluate(expression: &str, host: &[Interface]) -> Result<String, String> {
     let stages = split_into_stages(expression)?;
     let mut stages = stages.iter().map(|stage| stage.iter().map(String::as_str).collect::<Vec<&str>>());
-    let mut value = evaluate_source_stage(&stages.next().unwrap_or_default(), host)?;
+    let mut value = evaluate_address_source(&stages.next().unwrap_or_default(), host)?;
     for stage in stages {
         value = match value {
-            Value::Interfaces(found) => evaluate_later_stage(&stage, found)?,
+            Value::Interfaces(found) => apply_pipeline_stage(&stage, found)?,
             Value::Text(_) => {
                 return Err(format!("{:?} must come before `attr` or `join`", stage.join(" ")));
             }
@@ -59,7 +59,7 @@ fn evaluate(expression: &str, host: &[Interface]) -> Result<String, String> {
     }
 }
 
-/// Splits an expression into stages of words. A quoted string is one word.
+/// Splits an expression at `|` into stages, and each stage into words. A quoted string is one word.
 fn split_into_stages(expression: &str) -> Result<Vec<Vec<String>>, String> {
     let mut stages = Vec::new();
     let mut words = Vec::new();
@@ -107,29 +107,33 @@ fn parse_quoted_string(text: &str) -> Option<(String, &str)> {
 }
 
 /// Evaluates the first stage of an expression.
-fn evaluate_source_stage<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String> {
+fn evaluate_address_source<'a>(words: &[&str], host: &'a [Interface]) -> Result<Value<'a>, String> {
     let all = |wanted: &dyn Fn(&Interface) -> bool| host.iter().filter(|found| wanted(found)).collect::<Vec<_>>();
     let named = |pattern: &str| compile_go_regex(pattern).map(|name| all(&|found| name.is_match(&found.name)));
     Ok(match words {
         ["GetAllInterfaces"] => Value::Interfaces(host.iter().collect()),
         ["GetDefaultInterfaces"] => Value::Interfaces(all(&|found| found.default_route)),
-        ["GetPrivateInterfaces"] => Value::Interfaces(routable_addresses(all(&is_special_purpose))),
-        ["GetPublicInterfaces"] => Value::Interfaces(routable_addresses(all(&|found| !is_special_purpose(found)))),
+        ["GetPrivateInterfaces"] => Value::Interfaces(routable_addresses(all(&has_special_purpose_address))),
+        ["GetPublicInterfaces"] => {
+            Value::Interfaces(routable_addresses(all(&|found| !has_special_purpose_address(found))))
+        }
         ["GetPrivateIP"] => {
-            Value::Text(format_first_address(&routable_addresses(all(&is_special_purpose)), format_address))
+            Value::Text(format_first_address(&routable_addresses(all(&has_special_purpose_address)), format_address))
         }
         ["GetPublicIP"] => Value::Text(format_first_address(
-            &routable_addresses(all(&|found| !is_special_purpose(found))),
+            &routable_addresses(all(&|found| !has_special_purpose_address(found))),
             format_address,
         )),
         ["GetPrivateIPs"] => Value::Text(join(
-            &sort_by_type_and_size(all(&|found| is_special_purpose(found) && is_forwardable(found))),
+            &sort_by_type_and_size(all(&|found| has_special_purpose_address(found) && is_forwardable(found))),
             format_address,
             " ",
         )),
-        ["GetPublicIPs"] => {
-            Value::Text(join(&sort_by_type_and_size(all(&|found| !is_special_purpose(found))), format_address, " "))
-        }
+        ["GetPublicIPs"] => Value::Text(join(
+            &sort_by_type_and_size(all(&|found| !has_special_purpose_address(found))),
+            format_address,
+            " ",
+        )),
         ["GetInterfaceIP", pattern] => {
             let mut found = named(pattern)?;
             found.retain(|found| is_forwardable(found));
@@ -146,8 +150,8 @@ fn evaluate_source_stage<'a>(words: &[&str], host: &'a [Interface]) -> Result<Va
     })
 }
 
-/// Keeps only the forwardable addresses of interfaces that are up. Addresses on the default route's interface come
-/// first.
+/// Keeps only the routable addresses of interfaces that are up. Loopback and link-local addresses, for example, are not
+/// routable. Addresses on the default route's interface come first.
 fn routable_addresses(mut found: Vec<&Interface>) -> Vec<&Interface> {
     found.retain(|found| is_forwardable(found) && found.flags & UP != 0);
     sort(&mut found, &[(by_default_route, false), (by_type, false), (by_size, false)]);
@@ -159,8 +163,8 @@ fn sort_by_type_and_size(mut found: Vec<&Interface>) -> Vec<&Interface> {
     found
 }
 
-/// Evaluates a stage after the first.
-fn evaluate_later_stage<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>, String> {
+/// Evaluates an expression's second or later stage, which filters, sorts or formats the addresses in `found`.
+fn apply_pipeline_stage<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Result<Value<'a>, String> {
     match words {
         ["include", key, wanted] => {
             let tests = selector_predicates(key, wanted)?;
@@ -176,7 +180,7 @@ fn evaluate_later_stage<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Re
             sort(&mut found, &orders);
         }
         ["limit", count] => found.truncate(parse_number(count)?),
-        ["offset", count] => apply_offset(&mut found, parse_number(count)?)?,
+        ["offset", count] => apply_offset_stage(&mut found, parse_number(count)?)?,
         ["unique", "address"] => found.dedup_by(|one, before| one.to_cidr_string() == before.to_cidr_string()),
         ["unique", "name"] => found.dedup_by(|one, before| one.name == before.name),
         ["attr", key] => return Ok(Value::Text(format_first_address(&found, attribute_formatter(key)?))),
@@ -192,7 +196,7 @@ fn evaluate_later_stage<'a>(words: &[&str], mut found: Vec<&'a Interface>) -> Re
 }
 
 /// Drops the first `count` items. If `count` is negative, keeps only the last `-count` items.
-fn apply_offset(found: &mut Vec<&Interface>, count: isize) -> Result<(), String> {
+fn apply_offset_stage(found: &mut Vec<&Interface>, count: isize) -> Result<(), String> {
     let places = count.unsigned_abs();
     let front = if count < 0 { found.len().checked_sub(places) } else { Some(places) };
     let front = front.filter(|front| *front <= found.len());

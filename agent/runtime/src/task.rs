@@ -14,13 +14,14 @@ use crate::env::BoxFuture;
 
 type AnyOutput = Box<dyn Any + Send>;
 
-/// Like [`tokio::spawn`], but all futures with the same output type share their task code.
+/// Like [`tokio::spawn`], but boxes the future, so that Tokio's task code is compiled only once per output type.
 pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     let work: BoxFuture<'static, T> = Box::pin(work);
     tokio::spawn(work)
 }
 
-/// Like [`tokio::task::spawn_blocking`], but all closures share their task code.
+/// Like [`tokio::task::spawn_blocking`], but boxes the closure and its result, so that Tokio's task code is compiled
+/// only once.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
     let handle = spawn_erased(Box::new(move || -> AnyOutput { Box::new(work()) }));
     BlockingTask { handle, output: PhantomData }
@@ -47,7 +48,7 @@ impl<T: 'static> Future for BlockingTask<T> {
 
 /// Adds boxed tasks to a [`JoinSet`].
 pub trait SpawnBoxed<T> {
-    /// Like [`JoinSet::spawn`], but all futures with the same output type share their task code.
+    /// Like [`JoinSet::spawn`], but boxes the future, so that Tokio's task code is compiled only once per output type.
     fn spawn_boxed(&mut self, work: impl Future<Output = T> + Send + 'static) -> AbortHandle;
 }
 

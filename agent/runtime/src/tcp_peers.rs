@@ -9,13 +9,14 @@ use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
 /// A peer counts as unresponsive after this many consecutive retransmissions, which take at least 12 seconds.
-const UNRESPONSIVE_RETRANSMISSIONS_MIN: u32 = 6;
+const RETRANSMISSIONS_UNTIL_UNRESPONSIVE: u32 = 6;
 
 /// A peer counts as unresponsive after this many unanswered keepalive or window probes.
-const UNRESPONSIVE_PROBES_MIN: u32 = 4;
+const PROBES_UNTIL_UNRESPONSIVE: u32 = 4;
 
-/// Lists the unresponsive peers of this network namespace, with canonical IP addresses. Blocks the thread.
-pub(crate) fn read_unresponsive() -> Vec<SocketAddr> {
+/// Returns the remote addresses of the TCP connections whose peer is unresponsive. Covers all connections in this
+/// process's network namespace. IPv4-mapped addresses are converted to IPv4. Blocks the thread.
+pub(crate) fn read_unresponsive_peers() -> Vec<SocketAddr> {
     // Skip a file that cannot be opened, because `tcp6` does not exist on a host without IPv6.
     let files = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].into_iter().filter_map(|path| File::open(path).ok());
     let rows = files.flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
@@ -26,7 +27,7 @@ fn unresponsive_peer(row: &str) -> Option<SocketAddr> {
     let columns: Vec<&str> = row.split_ascii_whitespace().collect();
     let [_, _, peer, _, _, _, retransmissions, _, probes, ..] = columns[..] else { return None };
     let (retransmissions, probes) = (u32::from_str_radix(retransmissions, 16).ok()?, probes.parse::<u32>().ok()?);
-    (retransmissions >= UNRESPONSIVE_RETRANSMISSIONS_MIN || probes >= UNRESPONSIVE_PROBES_MIN)
+    (retransmissions >= RETRANSMISSIONS_UNTIL_UNRESPONSIVE || probes >= PROBES_UNTIL_UNRESPONSIVE)
         .then(|| parse_address(peer))?
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::block::Block;
+use super::config_block::ConfigBlock;
 use agent_core::backoff::Backoff;
 
 /// The connection settings for the Consul API. Unset fields fall back to environment variables.
@@ -31,12 +31,12 @@ pub struct ConsulSettings {
     /// The name to verify the agent's certificate against.
     pub server_name: Option<String>,
     /// The retry policy.
-    pub retry: Retry,
+    pub retry: RetryPolicy,
 }
 
 /// A retry policy with exponential backoff.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Retry {
+pub struct RetryPolicy {
     /// The maximum number of retries, or 0 for no limit.
     pub attempts: u64,
     /// The delay before the first retry. It doubles with each retry.
@@ -45,13 +45,13 @@ pub struct Retry {
     pub max_backoff: Duration,
 }
 
-impl Default for Retry {
-    fn default() -> Retry {
-        Retry { attempts: 12, backoff: Duration::from_millis(250), max_backoff: Duration::from_secs(60) }
+impl Default for RetryPolicy {
+    fn default() -> RetryPolicy {
+        RetryPolicy { attempts: 12, backoff: Duration::from_millis(250), max_backoff: Duration::from_secs(60) }
     }
 }
 
-impl Retry {
+impl RetryPolicy {
     /// Returns the delay after `failures` consecutive failures, or `None` if the retries are exhausted.
     pub fn delay_after_failures(&self, failures: u64) -> Option<Duration> {
         if self.attempts > 0 && failures > self.attempts {
@@ -66,24 +66,24 @@ impl Retry {
 ///
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
-pub fn parse_retry_block(block: &mut Block) -> Result<Retry, String> {
-    let usual = Retry::default();
+pub fn parse_retry_block(block: &mut ConfigBlock) -> Result<RetryPolicy, String> {
+    let usual = RetryPolicy::default();
     let Some(mut retry) = block.take_block("retry")? else { return Ok(usual) };
     let enabled = retry.take_bool("enabled")?.unwrap_or(true);
-    let found = Retry {
+    let found = RetryPolicy {
         attempts: retry.take_number("attempts")?.unwrap_or(usual.attempts),
         backoff: retry.take_duration("backoff")?.unwrap_or(usual.backoff),
         max_backoff: retry.take_duration("max_backoff")?.unwrap_or(usual.max_backoff),
     };
     retry.finish()?;
-    Ok(if enabled { found } else { Retry { attempts: 1, backoff: Duration::ZERO, ..found } })
+    Ok(if enabled { found } else { RetryPolicy { attempts: 1, backoff: Duration::ZERO, ..found } })
 }
 
 /// Parses the `consul` block.
 ///
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
-pub fn parse_consul_block(mut block: Block) -> Result<ConsulSettings, String> {
+pub fn parse_consul_block(mut block: ConfigBlock) -> Result<ConsulSettings, String> {
     let auth = match block.take_block("auth")? {
         Some(mut auth) => {
             let enabled = auth.take_bool("enabled")?.unwrap_or(true);
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_the_maximum_until_retries_are_exhausted() {
-        let retry = Retry { attempts: 3, backoff: Duration::from_secs(1), max_backoff: Duration::from_secs(3) };
+        let retry = RetryPolicy { attempts: 3, backoff: Duration::from_secs(1), max_backoff: Duration::from_secs(3) };
         let waits: Vec<Option<u64>> =
             (1..=4).map(|failures| retry.delay_after_failures(failures).map(|wait| wait.as_secs())).collect();
         assert_eq!(waits, [Some(1), Some(2), Some(3), None]);

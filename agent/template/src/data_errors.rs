@@ -6,27 +6,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::template_state::DataError;
-use agent_core::doctor::DataFault;
+use agent_core::doctor::TemplateReadFailure;
 use agent_render::Dependency;
 use tokio::time::Instant;
 
-use super::watcher::{DependencyError, Update};
+use super::watcher::{DependencyError, DependencyUpdate};
 
 /// Returns how long reads of a dependency may fail before the failure is reported as an error.
-fn grace_period(fault: DataFault) -> Duration {
+fn grace_period(fault: TemplateReadFailure) -> Duration {
     match fault {
         // Report the failure at once, because a file is not read again until it changes.
-        DataFault::File => Duration::ZERO,
-        DataFault::Denied | DataFault::Vault => Duration::from_secs(3),
+        TemplateReadFailure::File => Duration::ZERO,
+        TemplateReadFailure::Denied | TemplateReadFailure::Vault => Duration::from_secs(3),
         // Wait long enough that a leader election or a server restart is not reported as an error.
-        DataFault::Unavailable => Duration::from_secs(60),
+        TemplateReadFailure::Unavailable => Duration::from_secs(60),
     }
 }
 
 struct FailureStreak {
-    fault: DataFault,
+    fault: TemplateReadFailure,
     since: Instant,
-    /// The error to report. It is `None` until a read fails after the grace period.
+    /// The latest error, once the reads have been failing for longer than the grace period. `None` until then.
     error: Option<DataError>,
 }
 
@@ -36,10 +36,13 @@ pub struct DataErrors(BTreeMap<Arc<Dependency>, FailureStreak>);
 
 impl DataErrors {
     /// Records the result of an attempt to read a dependency.
-    pub fn observe(&mut self, update: &Update, now: Instant) {
+    pub fn record_read_result(&mut self, update: &DependencyUpdate, now: Instant) {
         match update {
-            Update::Known(dependency, _) | Update::Recovered(dependency) => _ = self.0.remove(dependency),
-            Update::Failed(dependency, reason, _) | Update::RetriesExhausted(dependency, reason) => {
+            DependencyUpdate::Known(dependency, _) | DependencyUpdate::Recovered(dependency) => {
+                _ = self.0.remove(dependency)
+            }
+            DependencyUpdate::Failed(dependency, reason, _)
+            | DependencyUpdate::RetriesExhausted(dependency, reason) => {
                 self.record_failure(dependency, reason, now);
             }
         }
@@ -47,10 +50,10 @@ impl DataErrors {
 
     fn record_failure(&mut self, dependency: &Arc<Dependency>, reason: &DependencyError, now: Instant) {
         let fault = match **dependency {
-            Dependency::Vault(_) => DataFault::Vault,
-            Dependency::File { .. } => DataFault::File,
-            _ if reason.is_denial => DataFault::Denied,
-            _ => DataFault::Unavailable,
+            Dependency::Vault(_) => TemplateReadFailure::Vault,
+            Dependency::File { .. } => TemplateReadFailure::File,
+            _ if reason.is_denial => TemplateReadFailure::Denied,
+            _ => TemplateReadFailure::Unavailable,
         };
         let streak = self.0.entry(Arc::clone(dependency)).or_insert(FailureStreak { fault, since: now, error: None });
         if streak.fault != fault {
@@ -79,23 +82,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_failure_becomes_an_error_only_after_the_grace_period() {
+    fn a_read_failure_is_reported_only_after_a_grace_period() {
         let key = Arc::new(Dependency::Key { path: "k".to_owned(), datacenter: String::new() });
         let failed = |is_denial| {
-            Update::Failed(Arc::clone(&key), DependencyError { text: "no".to_owned(), is_denial }, Duration::ZERO)
+            DependencyUpdate::Failed(
+                Arc::clone(&key),
+                DependencyError { text: "no".to_owned(), is_denial },
+                Duration::ZERO,
+            )
         };
         let (mut errors, start) = (DataErrors::default(), Instant::now());
         for (second, update, expected) in [
             (0, failed(false), None),
             (59, failed(false), None),
             (60, failed(true), None),
-            (63, failed(true), Some(DataFault::Denied)),
-            (64, Update::Known(Arc::clone(&key), Value::Nil), None),
+            (63, failed(true), Some(TemplateReadFailure::Denied)),
+            (64, DependencyUpdate::Known(Arc::clone(&key), Value::Nil), None),
             (70, failed(false), None),
-            (130, failed(false), Some(DataFault::Unavailable)),
-            (131, Update::Recovered(Arc::clone(&key)), None),
+            (130, failed(false), Some(TemplateReadFailure::Unavailable)),
+            (131, DependencyUpdate::Recovered(Arc::clone(&key)), None),
         ] {
-            errors.observe(&update, start + Duration::from_secs(second));
+            errors.record_read_result(&update, start + Duration::from_secs(second));
             assert_eq!(errors.errors().next().map(|(_, error)| error.fault), expected, "at {second} s");
         }
     }

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use agent_compat::go::io_error;
+use agent_compat::go::format_io_error;
 
 /// The maximum number of directory entries to visit.
-const ENTRIES_MAX: usize = 10_000;
+const VISITED_ENTRIES_MAX: usize = 10_000;
 
 /// Returns all files under a directory, sorted by path, and any read errors. If `path` is not a directory, returns
 /// `path` itself.
@@ -20,15 +20,15 @@ pub fn files_below(path: &Path, follows_links: bool) -> (Vec<PathBuf>, Vec<Strin
         let entries = match fs::read_dir(&folder) {
             Ok(entries) => entries,
             Err(error) => {
-                wrong.push(format!("{}: {}", folder.display(), io_error(&error)));
+                wrong.push(format!("{}: {}", folder.display(), format_io_error(&error)));
                 continue;
             }
         };
         for path in entries.flatten().map(|entry| entry.path()) {
             seen += 1;
             // Limit the number of entries, because symlinks can form a cycle.
-            if seen > ENTRIES_MAX {
-                wrong.push(format!("{}: the directory has more than {ENTRIES_MAX} files", folder.display()));
+            if seen > VISITED_ENTRIES_MAX {
+                wrong.push(format!("{}: the directory has more than {VISITED_ENTRIES_MAX} files", folder.display()));
                 return (found, wrong);
             }
             match if follows_links { fs::metadata(&path) } else { fs::symlink_metadata(&path) } {
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn symlinks_are_followed_only_on_request() {
+    fn symlinks_are_followed_only_if_requested() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = |name: &str| folder.path().join(name);
         fs::create_dir_all(path("a/b")).expect("new folders");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::block::Block;
+use super::config_block::ConfigBlock;
 
 /// A command to run.
 #[derive(Clone, Debug, PartialEq)]
@@ -56,7 +56,7 @@ impl Default for Exec {
 ///
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
-pub fn parse_exec_block(mut block: Block, timeout: Duration) -> Result<Option<Exec>, String> {
+pub fn parse_exec_block(mut block: ConfigBlock, timeout: Duration) -> Result<Option<Exec>, String> {
     let usual = Exec::default();
     let enabled = block.take_bool("enabled")?.unwrap_or(true);
     let env = match block.take_block("env")? {
@@ -80,8 +80,8 @@ pub fn parse_exec_block(mut block: Block, timeout: Duration) -> Result<Option<Ex
         command: block.take_strings("command")?.unwrap_or_default(),
         timeout: block.take_duration("timeout")?.unwrap_or(timeout),
         splay: block.take_duration("splay")?.unwrap_or(usual.splay),
-        reload_signal: take_signal(&mut block, "reload_signal", None)?,
-        kill_signal: take_signal(&mut block, "kill_signal", Some(Signal::INT))?.unwrap_or(Signal::INT),
+        reload_signal: take_signal_setting(&mut block, "reload_signal", None)?,
+        kill_signal: take_signal_setting(&mut block, "kill_signal", Some(Signal::INT))?.unwrap_or(Signal::INT),
         kill_timeout: block.take_duration("kill_timeout")?.unwrap_or(usual.kill_timeout),
         env,
     };
@@ -90,7 +90,11 @@ pub fn parse_exec_block(mut block: Block, timeout: Duration) -> Result<Option<Ex
 }
 
 /// Takes a signal name from a block. An empty name means no signal.
-pub fn take_signal(block: &mut Block, key: &'static str, usual: Option<Signal>) -> Result<Option<Signal>, String> {
+pub fn take_signal_setting(
+    block: &mut ConfigBlock,
+    key: &'static str,
+    usual: Option<Signal>,
+) -> Result<Option<Signal>, String> {
     match block.take_string(key)?.as_deref() {
         None => Ok(usual),
         Some("" | "SIGNULL") => Ok(None),

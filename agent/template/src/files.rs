@@ -6,11 +6,11 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use agent_compat::go::io_error;
+use agent_compat::go::format_io_error;
 use agent_render::FileToWrite;
 use agent_runtime::accounts;
 
-use super::switch::ReplacedFile;
+use super::file_transaction::ReplacedFile;
 
 /// The default mode of a new file.
 const DEFAULT_FILE_MODE: u32 = 0o644;
@@ -62,7 +62,7 @@ pub struct StagedFile {
 pub fn stage(target: &Target, text: &[u8]) -> Result<Option<StagedFile>, String> {
     let shown = target.path.display();
     let named = |reason: String| format!("{shown}: {reason}");
-    let said = |error: io::Error| named(io_error(&error));
+    let said = |error: io::Error| named(format_io_error(&error));
     let user = accounts::look_up_user_id(&target.user).map_err(named)?;
     let group = accounts::look_up_group_id(&target.group).map_err(named)?;
     // Preserve a symlink by replacing the file that it points to.
@@ -123,7 +123,7 @@ impl StagedFile {
 
     /// Converts the staged file into an entry for the transaction that replaces a template group's files. The entry's
     /// `old` field is the path at which the transaction keeps the previous file.
-    pub fn into_replaced(mut self) -> ReplacedFile {
+    pub fn into_replaced_file(mut self) -> ReplacedFile {
         let mut old = self.beside.as_os_str().to_owned();
         old.push(".old");
         let new = std::mem::take(&mut self.beside);
@@ -135,7 +135,7 @@ impl StagedFile {
     /// # Errors
     /// A file operation failed; see [`write`].
     pub fn install(self) -> Result<(), String> {
-        let said = |error: io::Error| format!("{}: {}", self.target.path.display(), io_error(&error));
+        let said = |error: io::Error| format!("{}: {}", self.target.path.display(), format_io_error(&error));
         if self.target.backup && self.replaces {
             back_up(&self.path).map_err(said)?;
         }
@@ -168,8 +168,8 @@ fn parent_directory(path: &Path) -> &Path {
 
 /// Returns a unique temporary path in the same directory as `path`.
 pub fn temporary_sibling_path(path: &Path) -> PathBuf {
-    static COUNT: AtomicU64 = AtomicU64::new(0);
-    let count = COUNT.fetch_add(1, Ordering::Relaxed);
+    static NEXT_SUFFIX: AtomicU64 = AtomicU64::new(0);
+    let count = NEXT_SUFFIX.fetch_add(1, Ordering::Relaxed);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.with_file_name(format!(".{name}.{}.{count}", std::process::id()))
 }
@@ -193,7 +193,7 @@ fn back_up(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// The path is rejected, or a file operation failed as described for [`write`].
-pub fn prepare_extra_file(file: &FileToWrite, sandbox: &str) -> Result<(Target, Vec<u8>), String> {
+pub fn prepare_additional_file(file: &FileToWrite, sandbox: &str) -> Result<(Target, Vec<u8>), String> {
     let path = Path::new(&file.path);
     if fs::symlink_metadata(path).is_ok_and(|found| found.is_symlink()) {
         return Err(format!("{}: refusing to write through a symbolic link", file.path));
@@ -204,7 +204,7 @@ pub fn prepare_extra_file(file: &FileToWrite, sandbox: &str) -> Result<(Target, 
         match fs::read(path) {
             Ok(before) => text = before,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(format!("{}: {}", file.path, io_error(&error))),
+            Err(error) => return Err(format!("{}: {}", file.path, format_io_error(&error))),
         }
     }
     text.extend_from_slice(&file.text);
@@ -228,7 +228,8 @@ pub fn resolve_in_sandbox(path: &str, sandbox: &str) -> Result<PathBuf, String> 
     if sandbox.is_empty() {
         return Ok(path.to_owned());
     }
-    let folder = fs::canonicalize(sandbox).map_err(|error| format!("sandbox_path {sandbox}: {}", io_error(&error)))?;
+    let folder =
+        fs::canonicalize(sandbox).map_err(|error| format!("sandbox_path {sandbox}: {}", format_io_error(&error)))?;
     // Resolve only the nearest existing ancestor of `path`. The remaining components do not exist, so they can't be
     // symlinks. Reject the path if one of the remaining components is `..`.
     let mut existing = path.to_owned();

@@ -18,11 +18,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::program::{Variables, run_shell_line};
+use super::file_transaction::{FileTransaction, ReplacedFile, roll_back_if_interrupted};
+use super::program::{EnvVars, run_shell_line};
 use super::runner::{LogCallback, Runner};
-use super::settings::{Group, TemplateSettings};
-use super::staging::{PendingFileChanges, RenderedOutput, base_directory, check_staged, sanitize_file_name, stage_all};
-use super::switch::{FileTransaction, ReplacedFile, recover};
+use super::settings::{GroupSettings, TemplateSettings};
+use super::staging::{
+    PendingFileChanges, RenderedOutput, check_staged_file, sanitize_file_name, split_base_directory, stage_all_changes,
+};
 
 /// The interval at which the health check is polled after a reload.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +32,8 @@ const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between attempts to acquire the reload lock.
 const LOCK_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The KV prefix of the reload locks. Each group appends its own name.
+/// The KV prefix of the locks that limit how many agents reload a template group at once. Each group appends its own
+/// name.
 const LOCK_PREFIX: &str = "lictor/reload";
 
 /// The latest rendered output of each template in a group.
@@ -46,13 +49,14 @@ struct GroupState {
     /// The indexes of the group's templates in the configuration.
     places: Vec<usize>,
     latest: Arc<Mutex<LatestOutputs>>,
-    /// Whether an earlier run was interrupted, so that the group must be reloaded even if no file changes.
+    /// Whether an earlier process was interrupted while it replaced this group's files. If so, the group's `reload`
+    /// command must run, even if no file changes.
     owes_reload: bool,
     is_busy: bool,
 }
 
 /// The result of replacing a group's files.
-pub struct ReplacementResult {
+pub struct FileReplacementResult {
     /// The group name.
     pub name: String,
     /// The indexes of the group's templates.
@@ -61,26 +65,26 @@ pub struct ReplacementResult {
     pub outcome: Result<bool, String>,
 }
 
-/// The groups of a session.
-pub struct Groups {
+/// The template groups of a running configuration, and the tasks that replace their files.
+pub struct TemplateGroups {
     groups: BTreeMap<String, GroupState>,
     tasks: JoinSet<(String, Result<bool, String>)>,
     stopping: watch::Sender<bool>,
 }
 
-impl Groups {
+impl TemplateGroups {
     /// Creates the groups, rolling back any replacement that an earlier run left unfinished.
     ///
     /// # Errors
     /// The rollback failed.
-    pub async fn new(runner: &Runner) -> Result<Groups, String> {
+    pub async fn new(runner: &Runner) -> Result<TemplateGroups, String> {
         let mut groups = BTreeMap::new();
         for name in runner.settings.groups.keys().filter(|_| !runner.is_dry) {
             let of_group = |place: &usize| runner.settings.templates[*place].group == *name;
             let places: Vec<usize> = (0..runner.settings.templates.len()).filter(of_group).collect();
             let Some(first) = places.first() else { continue };
             let journal = journal_path(&runner.settings.templates[*first], name);
-            let recovered = spawn_blocking(move || recover(&journal)).await;
+            let recovered = spawn_blocking(move || roll_back_if_interrupted(&journal)).await;
             let owes_reload = recovered.map_err(|error| error.to_string())??;
             if owes_reload {
                 let called = group_display_name(name);
@@ -91,7 +95,7 @@ impl Groups {
             }
             groups.insert(name.clone(), GroupState { places, latest: Arc::default(), owes_reload, is_busy: false });
         }
-        Ok(Groups { groups, tasks: JoinSet::new(), stopping: watch::Sender::new(false) })
+        Ok(TemplateGroups { groups, tasks: JoinSet::new(), stopping: watch::Sender::new(false) })
     }
 
     /// Records a template's output. The group's files are replaced once all of its templates have output.
@@ -101,19 +105,19 @@ impl Groups {
             latest.products.insert(place, product);
             latest.is_new = true;
         }
-        self.start_replacement_if_ready(runner, name);
+        self.start_file_replacement_if_ready(runner, name);
     }
 
     /// Retries replacing the files of a group.
-    pub(crate) fn retry_replacement(&mut self, runner: &Runner, name: &str) {
+    pub(crate) fn retry_file_replacement(&mut self, runner: &Runner, name: &str) {
         if let Some(running) = self.groups.get(name).filter(|running| !running.is_busy) {
             running.latest.lock().is_new = true;
         }
-        self.start_replacement_if_ready(runner, name);
+        self.start_file_replacement_if_ready(runner, name);
     }
 
     /// Starts replacing a group's files if there is new output and no replacement is in progress.
-    pub fn start_replacement_if_ready(&mut self, runner: &Runner, name: &str) {
+    pub fn start_file_replacement_if_ready(&mut self, runner: &Runner, name: &str) {
         let Some(running) = self.groups.get_mut(name).filter(|running| !running.is_busy) else { return };
         {
             let latest = running.latest.lock();
@@ -125,7 +129,7 @@ impl Groups {
         let settings = &runner.settings;
         let member = |place: &usize| (*place, settings.templates[*place].clone());
         let members: Vec<(usize, TemplateSettings)> = running.places.iter().map(member).collect();
-        let work = ReplacementTask {
+        let work = FileReplacementTask {
             journal: journal_path(&members[0].1, name),
             name: name.to_owned(),
             group: settings.groups.get(name).cloned().unwrap_or_default(),
@@ -143,8 +147,9 @@ impl Groups {
         });
     }
 
-    /// Waits for a replacement to succeed or fail. The caller must then call [`Groups::start_replacement_if_ready`].
-    pub async fn next(&mut self) -> ReplacementResult {
+    /// Waits until a group's task has replaced its files or has failed. The caller must then call
+    /// [`TemplateGroups::start_file_replacement_if_ready`].
+    pub async fn next_result(&mut self) -> FileReplacementResult {
         // Do not report a task that panicked, because the panic has already been reported.
         let Some(Ok((name, outcome))) = self.tasks.join_next().await else { return pending().await };
         let mut places = Vec::new();
@@ -153,7 +158,7 @@ impl Groups {
             running.owes_reload &= outcome.is_err();
             places.clone_from(&running.places);
         }
-        ReplacementResult { name, places, outcome }
+        FileReplacementResult { name, places, outcome }
     }
 
     /// Stops all tasks. Tasks waiting for the reload lock stop immediately, and the others finish first.
@@ -163,48 +168,51 @@ impl Groups {
     }
 }
 
-/// Returns `group NAME`, for use in messages. A `for_each` template may form its own group. The name of such a group
-/// starts with `for_each`, and is returned without the `group` prefix.
+/// Returns a group's name for use in messages, such as `group web`.
+///
+/// The implicit group of a `for_each` template is already named `for_each ...`, so it gets no `group` prefix.
 pub fn group_display_name(name: &str) -> String {
     if name.starts_with("for_each ") { name.to_owned() } else { format!("group {name}") }
 }
 
-/// Returns the path of a group's replacement journal, which is next to the group's first file.
+/// Returns the path of the journal that records an unfinished replacement of a group's files. The journal is next to
+/// the group's first file.
 fn journal_path(first: &TemplateSettings, group: &str) -> PathBuf {
     let name = format!(".{}.template-group", sanitize_file_name(group));
-    match base_directory(&first.destination) {
+    match split_base_directory(&first.destination) {
         Some((folder, _)) if !first.for_each.is_empty() => Path::new(folder).join(name),
         _ => Path::new(&first.destination).with_file_name(name),
     }
 }
 
-/// A task that replaces a group's files.
-struct ReplacementTask {
+/// A task that replaces the files of a template group.
+struct FileReplacementTask {
     name: String,
-    group: Group,
+    group: GroupSettings,
     members: Vec<(usize, TemplateSettings)>,
     journal: PathBuf,
     latest: Arc<Mutex<LatestOutputs>>,
     owes_reload: bool,
     client: Client,
-    variables: Variables,
+    variables: EnvVars,
     report: LogCallback,
     stopping: watch::Receiver<bool>,
 }
 
-impl ReplacementTask {
+impl FileReplacementTask {
     /// Replaces the files. Returns whether any changed.
     async fn run(&self) -> Result<bool, String> {
-        let Some(limit) = self.group.reload_limit else { return self.replace().await };
+        let Some(limit) = self.group.reload_limit else { return self.replace_files().await };
         // Don't take the lock if there is nothing to do.
-        if self.stage().await?.iter().all(PendingFileChanges::is_empty) && !self.owes_reload {
+        if self.stage_and_check_files().await?.iter().all(PendingFileChanges::is_empty) && !self.owes_reload {
             return Ok(false);
         }
-        self.replace_with_lock(limit).await
+        self.replace_files_under_lock(limit).await
     }
 
-    /// Replaces the files while holding one of the `limit` slots of the reload lock.
-    async fn replace_with_lock(&self, limit: usize) -> Result<bool, String> {
+    /// Acquires the group's reload lock, and replaces the files while holding it. The lock is a semaphore in the KV
+    /// store, which lets at most `limit` agents reload at the same time.
+    async fn replace_files_under_lock(&self, limit: usize) -> Result<bool, String> {
         let prefix = format!("{LOCK_PREFIX}/{}", self.name);
         let mut stopping = self.stopping.clone();
         let keys = loop {
@@ -224,7 +232,7 @@ impl ReplacementTask {
                 () = tokio::time::sleep(LOCK_RETRY_DELAY) => {}
             }
         };
-        let mut replacing = pin!(self.replace());
+        let mut replacing = pin!(self.replace_files());
         let replaced = tokio::select! {
             biased;
             replaced = &mut replacing => replaced,
@@ -266,7 +274,7 @@ impl ReplacementTask {
     }
 
     /// Stages the latest output and runs the check commands. Returns the pending changes.
-    async fn stage(&self) -> Result<Vec<PendingFileChanges>, String> {
+    async fn stage_and_check_files(&self) -> Result<Vec<PendingFileChanges>, String> {
         let products = {
             let mut latest = self.latest.lock();
             latest.is_new = false;
@@ -276,19 +284,19 @@ impl ReplacementTask {
         for (place, template) in &self.members {
             let (template, product) = (template.clone(), products.get(place).cloned().unwrap_or_default());
             let check = template.check.clone();
-            let changes = spawn_blocking(move || stage_all(&template, &product)).await;
+            let changes = spawn_blocking(move || stage_all_changes(&template, &product)).await;
             let changes = changes.map_err(|error| error.to_string())??;
-            for file in changes.own.iter().filter(|_| check.is_some()) {
-                check_staged(check.as_deref().unwrap_or_default(), file).await?;
+            for file in changes.destinations.iter().filter(|_| check.is_some()) {
+                check_staged_file(check.as_deref().unwrap_or_default(), file).await?;
             }
             all.push(changes);
         }
         Ok(all)
     }
 
-    async fn replace(&self) -> Result<bool, String> {
+    async fn replace_files(&self) -> Result<bool, String> {
         let files: Vec<ReplacedFile> =
-            self.stage().await?.into_iter().flat_map(PendingFileChanges::into_replaced).collect();
+            self.stage_and_check_files().await?.into_iter().flat_map(PendingFileChanges::into_replaced_files).collect();
         if files.is_empty() && !self.owes_reload {
             return Ok(false);
         }
@@ -298,7 +306,7 @@ impl ReplacementTask {
             async move { spawn_blocking(move || act(&switch)).await.map_err(|error| error.to_string())? }
         };
         on_disk(FileTransaction::execute).await?;
-        let Err(reason) = self.reload().await else {
+        let Err(reason) = self.reload_and_check_health().await else {
             on_disk(FileTransaction::finish).await?;
             return Ok(true);
         };
@@ -314,7 +322,7 @@ impl ReplacementTask {
     }
 
     /// Runs the reload command, then polls the health check for `health_timeout`.
-    async fn reload(&self) -> Result<(), String> {
+    async fn reload_and_check_health(&self) -> Result<(), String> {
         if let Some(reload) = &self.group.reload {
             let done = run_shell_line(reload, self.group.timeout, &self.variables).await;
             done.map_err(|reason| format!("reload {}: {reason}", quote(reload)))?;

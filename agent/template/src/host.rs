@@ -9,11 +9,11 @@ use std::sync::mpsc;
 use std::thread::Builder;
 use std::time::Duration;
 
-use agent_compat::go::io_error;
-use agent_render::{CertificateRequest, Host, Issuer, KeyType};
+use agent_compat::go::format_io_error;
+use agent_render::{CertificateRequest, Issuer, KeyType, RenderHost};
 use agent_runtime::dns_exchange::query_server;
 use agent_runtime::env::{Clock, SystemClock, hostname};
-use agent_tls::issue::{CertificateKeyPair, Names, SigningCa, Validity, supplied};
+use agent_tls::issue::{CertificateKeyPair, CertificateNames, SigningCa, Validity, template_keys};
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RData, RecordType};
 use rand::RngExt;
@@ -39,7 +39,7 @@ pub struct SystemHost {
     pub memory_limit: Option<u64>,
 }
 
-impl Host for SystemHost {
+impl RenderHost for SystemHost {
     fn memory_bytes_max(&self) -> Option<usize> {
         // Allow only 1/8 of the limit, because a template function call briefly needs several times as much memory as
         // its arguments occupy.
@@ -65,19 +65,19 @@ impl Host for SystemHost {
     fn generate_key(&self, key_type: KeyType) -> Result<String, String> {
         match key_type {
             KeyType::Ecdsa => Ok(CertificateKeyPair::generate().map_err(|error| error.to_string())?.pem()),
-            KeyType::Ed25519 => supplied::generate_ed25519_key().map_err(|error| error.to_string()),
+            KeyType::Ed25519 => template_keys::generate_ed25519_key().map_err(|error| error.to_string()),
         }
     }
 
     fn issue_certificate(&self, request: &CertificateRequest) -> Result<String, String> {
         let CertificateRequest { common_name, addresses, dns_names, days, key, issuer } = request;
         let (common_name, addresses, dns_names) = (common_name.clone(), addresses.clone(), dns_names.clone());
-        let names = Names { common_name, dns_names, addresses, uris: Vec::new() };
+        let names = CertificateNames { common_name, dns_names, addresses, uris: Vec::new() };
         let from_ms = SystemClock.wall_ms();
         let validity = Validity { from_ms, until_ms: from_ms + u64::from(*days) * 86_400_000 };
-        let subject = supplied::read_key(key).map_err(|error| error.to_string())?;
+        let subject = template_keys::read_key(key).map_err(|error| error.to_string())?;
         let issued = match issuer {
-            Issuer::Subject { is_ca } => supplied::issue_self_signed(&subject, &names, validity, *is_ca),
+            Issuer::Subject { is_ca } => template_keys::issue_self_signed(&subject, &names, validity, *is_ca),
             Issuer::Ca { certificate, key } => {
                 let ca = SigningCa::read(certificate.as_bytes(), key.as_bytes()).map_err(|error| error.to_string())?;
                 ca.sign(&subject.public_key_der(), &names, validity)
@@ -88,15 +88,15 @@ impl Host for SystemHost {
 
     fn validate_certificate(&self, certificate: &str, key: &str) -> Result<(), String> {
         agent_tls::validity_of(certificate).ok_or("the text contains no valid PEM certificate")?;
-        supplied::read_key(key).map(drop).map_err(|error| error.to_string())
+        template_keys::read_key(key).map(drop).map_err(|error| error.to_string())
     }
 
     fn plugin(&self, program: &str, arguments: &[String]) -> Result<Vec<u8>, String> {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         let failed = |reason: &str| format!("exec {program:?}: {reason}");
-        let mut child = command.spawn().map_err(|error| failed(&io_error(&error)))?;
-        agent_runtime::open_files::restore_limit(Some(child.id()));
+        let mut child = command.spawn().map_err(|error| failed(&format_io_error(&error)))?;
+        agent_runtime::open_files::restore_inherited_limit(Some(child.id()));
         let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         let (done, ended) = mpsc::channel();
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
@@ -112,8 +112,8 @@ impl Host for SystemHost {
             // Ignore the error, because the process may have just exited.
             let _ = kill_process_group(group, Signal::KILL);
         }
-        let status = child.wait().map_err(|error| failed(&io_error(&error)))?;
-        let errors = readers.map_err(|error| failed(&io_error(&error)))?;
+        let status = child.wait().map_err(|error| failed(&format_io_error(&error)))?;
+        let errors = readers.map_err(|error| failed(&format_io_error(&error)))?;
         let Ok(printed) = printed else { return Err(failed("the command did not finish in 30s")) };
         if printed.len() as u64 > PLUGIN_OUTPUT_BYTES_MAX {
             return Err(failed(&format!("the command's output exceeds {PLUGIN_OUTPUT_BYTES_MAX} bytes")));

@@ -10,8 +10,8 @@
 //! 2. `runner` renders only the templates that read the changed dependency. A dependency that is read for the first
 //!    time is watched from then on, and the template renders again until all its data is known.
 //! 3. `output` replaces each changed file atomically, and then runs the commands.
-//! 4. The files of a `group` are staged and checked first. `switch` replaces them together under a journal, and rolls
-//!    them back if the reload or its health check fails, or after a crash.
+//! 4. The files of a `group` are staged and checked first. `file_transaction` replaces them together under a journal,
+//!    and rolls them back if the reload or its health check fails, or after a crash.
 //! 5. For templates that come from a fleet's hub, `ledger` records each write and command beforehand, so that the files
 //!    of a removed template can be reverted. `repairs` restores the files of those templates if they were changed
 //!    locally.
@@ -26,12 +26,13 @@
 //! - **`vault` is the only module that talks to Vault.** Secrets stay in memory until they are rendered.
 //! - **[`PluginRenderer`] hides the plugin host**, so this crate builds without Wasmtime.
 
-mod block;
 pub mod confd;
+mod config_block;
 mod consul;
 mod data_errors;
 mod directory;
 mod exec;
+mod file_transaction;
 mod files;
 mod group;
 mod host;
@@ -47,18 +48,17 @@ mod retries;
 mod runner;
 pub mod settings;
 mod staging;
-mod supervised;
-mod switch;
+mod supervised_process;
 pub mod validate;
 mod vault;
 mod watcher;
 mod writing;
 
 pub use host::SystemHost;
-pub use ledger::{Assignment, Ledger};
+pub use ledger::{CleanupContext, Ledger};
 pub use plugin::{PluginRenderer, PluginResult, PluginTemplate};
 pub use prepare::check_templates;
 pub use program::run_shell_line;
-pub use runner::{Control, Exit, Renderers, Runner, STOP_SIGNALS};
+pub use runner::{Renderers, Runner, RunnerControl, RunnerExit, STOP_SIGNALS};
 pub use settings::Settings;
-pub use watcher::{DataSource, RemoteSource};
+pub use watcher::{DataSource, RemoteDataSource};

@@ -17,32 +17,35 @@ const MISSING_DATA_LOG_DELAY: Duration = Duration::from_secs(2);
 /// The maximum number of dependencies that one log message names.
 const LOGGED_DEPENDENCIES_MAX: usize = 5;
 
-/// The state that keeps a session from flooding the log with query failures and missing data.
-pub struct SessionLogState {
+/// Limits how often the template runner logs query failures and missing data.
+pub struct ThrottledLog {
     report: LogCallback,
-    /// The recently logged causes of failures, each with the time at which the failed query is retried.
-    rounds: BTreeMap<String, Instant>,
+    /// For each recently logged failure cause, the time until which further warnings are suppressed. That time is the
+    /// next retry of the query that caused the warning.
+    suppressed_until: BTreeMap<String, Instant>,
     /// The missing data of each template.
     missing: BTreeMap<usize, Vec<Dependency>>,
     waiting_due: Option<Instant>,
 }
 
-impl SessionLogState {
+impl ThrottledLog {
     /// Creates an empty log state that writes its messages to `report`.
-    pub fn new(report: &LogCallback) -> SessionLogState {
-        SessionLogState {
+    pub fn new(report: &LogCallback) -> ThrottledLog {
+        ThrottledLog {
             report: Arc::clone(report),
-            rounds: BTreeMap::new(),
+            suppressed_until: BTreeMap::new(),
             missing: BTreeMap::new(),
             waiting_due: None,
         }
     }
 
-    /// Logs a failed query, which is retried after `wait`. The first failure is logged as a warning. Further failures
-    /// with the same cause are logged at debug level until `wait` has elapsed.
+    /// Logs a failed query, which is retried after `wait`.
+    ///
+    /// The first failure with a given cause is logged as a warning. Other queries may fail with the same cause. Until
+    /// `wait` has elapsed, those failures are logged at debug level.
     pub fn log_failed_query(&mut self, dependency: &Dependency, reason: &str, wait: Duration) {
         let now = Instant::now();
-        self.rounds.retain(|_, end| *end > now);
+        self.suppressed_until.retain(|_, end| *end > now);
         // Use only the last part of a query's error as the cause. The earlier parts may contain the URL, which differs
         // for each key.
         let cause = match dependency {
@@ -50,8 +53,8 @@ impl SessionLogState {
             _ => reason.rsplit(": ").next().unwrap_or(reason),
         };
         let mut level = Level::Debug;
-        if !self.rounds.contains_key(cause) {
-            self.rounds.insert(cause.to_owned(), now + wait);
+        if !self.suppressed_until.contains_key(cause) {
+            self.suppressed_until.insert(cause.to_owned(), now + wait);
             level = Level::Warn;
         }
         (self.report)(level, &format!("{dependency}: {reason} (retrying in {wait:?})"));
@@ -69,8 +72,8 @@ impl SessionLogState {
         }
     }
 
-    /// Returns when to call [`SessionLogState::log_missing_data`].
-    pub fn missing_data_log_deadline(&self) -> Option<Instant> {
+    /// Returns when to call [`ThrottledLog::log_missing_data`].
+    pub fn next_log_time(&self) -> Option<Instant> {
         self.waiting_due
     }
 

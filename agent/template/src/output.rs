@@ -12,10 +12,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::exec::Exec;
-use super::group::{Groups, ReplacementResult, group_display_name};
+use super::group::{FileReplacementResult, TemplateGroups, group_display_name};
 use super::program;
-use super::repairs::Repairs;
-use super::retries::{Retries, is_temporary_write_error};
+use super::repairs::FileChangeScanner;
+use super::retries::{RetrySchedule, is_temporary_write_error};
 use super::runner::Runner;
 use super::staging::{RenderedOutput, describe_template};
 use super::writing::{WriteError, WriteOutcome, write_template};
@@ -23,48 +23,52 @@ use super::writing::{WriteError, WriteOutcome, write_template};
 /// The maximum number of concurrent file writes. Each write blocks on the disk.
 const CONCURRENT_WRITES_MAX: usize = 16;
 
-/// The maximum time that the first write is delayed so that all of a hub's templates can render. If they render in
-/// time, all files of a revision are in place before any command runs, and a shared command runs only once.
-const FIRST_WRITE_DELAY_MAX: Duration = Duration::from_secs(3);
+/// When a hub's templates start, no file is written until all of them have rendered. This is the maximum wait.
+///
+/// Waiting puts all files of a revision in place before any command runs. It also lets a command that several templates
+/// share run only once.
+const INITIAL_RENDER_WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Rendered output, by the template's position.
+/// Rendered output, by the template's index in `Settings::templates`.
 type Outputs = BTreeMap<usize, Arc<RenderedOutput>>;
 
-/// The write and command state of a session's templates.
+/// Writes the files of a runner's templates, runs their commands, and retries both after failures.
 pub struct Output<'a> {
     runner: &'a Runner,
     /// Whether each template's file has been written or found up to date.
     done: Vec<bool>,
-    groups: Groups,
-    retries: Retries,
-    /// The writes to retry. A group's write is tracked under its first template.
-    rewrites: Retries,
+    groups: TemplateGroups,
+    retries: RetrySchedule,
+    /// The retry schedule of failed file writes, by template index. A template group is listed under its first
+    /// template.
+    rewrites: RetrySchedule,
     /// The rendered output whose write must be retried, for templates outside groups.
     unwritten: Outputs,
-    /// The deadline for the first write, and the output that is held back until the other templates have rendered too.
-    /// `None` if no output is being held back.
+    /// At startup, the output that is held back until all templates have rendered, and the deadline for writing it
+    /// anyway. `None` if no output is being held back.
     first_outputs: Option<(Instant, Outputs)>,
-    repairs: Repairs,
+    repairs: FileChangeScanner,
 }
 
 impl<'a> Output<'a> {
-    /// Creates the initial state, rolling back any group replacement that an earlier run left unfinished.
+    /// Creates the initial state. If an earlier run was interrupted while it replaced a template group's files,
+    /// restores the previous files.
     ///
     /// # Errors
     /// The rollback failed.
     pub async fn new(runner: &'a Runner) -> Result<Output<'a>, String> {
         let done = vec![false; runner.settings.templates.len()];
-        let mut retries = Retries::default();
-        // Schedule a retry for each command that failed under the previous runner. Skip templates with a ledger,
-        // because the ledger already retries their commands.
+        let mut retries = RetrySchedule::default();
+        // Schedule a retry for each command that failed under the previous runner. Skip templates that come from a hub,
+        // because `template.ledger` already retries their commands.
         if let Some(states) = &runner.states {
             for (place, (state, template)) in states.all().iter().zip(&runner.settings.templates).enumerate() {
-                retries.record(place, state.command_error.is_empty() || template.ledger.is_some());
+                retries.record_result(place, state.command_error.is_empty() || template.ledger.is_some());
             }
         }
-        let (groups, (rewrites, unwritten, repairs)) = (Groups::new(runner).await?, Default::default());
+        let (groups, (rewrites, unwritten, repairs)) = (TemplateGroups::new(runner).await?, Default::default());
         let is_from_hub = runner.settings.templates.iter().any(|template| template.ledger.is_some());
-        let first_outputs = is_from_hub.then(|| (Instant::now() + FIRST_WRITE_DELAY_MAX, Outputs::new()));
+        let first_outputs = is_from_hub.then(|| (Instant::now() + INITIAL_RENDER_WAIT_MAX, Outputs::new()));
         Ok(Output { runner, done, groups, retries, rewrites, unwritten, first_outputs, repairs })
     }
 
@@ -90,13 +94,13 @@ impl<'a> Output<'a> {
             if self.runner.settings.once && self.done[place] {
                 continue;
             }
-            self.record_rendered(place);
+            self.record_template_rendered(place);
             match template.group.is_empty() || self.runner.is_dry {
                 true => _ = single.insert(place, Arc::new(product)),
                 false => self.groups.record_output(self.runner, &template.group, place, product),
             }
         }
-        let single = self.hold_back_first_outputs(single);
+        let single = self.buffer_initial_outputs(single);
         self.write(single).await
     }
 
@@ -104,15 +108,16 @@ impl<'a> Output<'a> {
     ///
     /// # Errors
     /// Returns the error if the template has `error_fatal` set.
-    pub(crate) fn record_template_error(&self, place: usize, reason: String) -> Result<(), String> {
+    pub(crate) fn handle_template_error(&self, place: usize, reason: String) -> Result<(), String> {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| (state.error, state.has_result) = (reason.clone(), true));
         }
-        self.return_if_fatal_or_log(place, reason)
+        self.log_or_propagate_error(place, reason)
     }
 
-    /// Reports a quarantined template. This is never fatal, so that the other templates keep running.
-    pub(crate) fn report_quarantined(&self, place: usize, reason: &str) {
+    /// Reports a template that is disabled because it was running when the agent crashed. This is never fatal, so that
+    /// the other templates keep running.
+    pub(crate) fn report_quarantined_template(&self, place: usize, reason: &str) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| (state.error, state.has_result) = (reason.to_owned(), true));
         }
@@ -120,7 +125,7 @@ impl<'a> Output<'a> {
     }
 
     /// Returns the error if it is fatal for this template, and otherwise logs it.
-    fn return_if_fatal_or_log(&self, place: usize, reason: String) -> Result<(), String> {
+    fn log_or_propagate_error(&self, place: usize, reason: String) -> Result<(), String> {
         if self.runner.settings.templates[place].error_fatal {
             return Err(reason);
         }
@@ -128,7 +133,7 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    fn record_rendered(&self, place: usize) {
+    fn record_template_rendered(&self, place: usize) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| {
                 state.rendered = current_timestamp_text();
@@ -150,7 +155,8 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Records the result of a retried command, without overwriting an error from a more recent render or check.
+    /// Records the result of retrying a template's command. If the template has since failed to render or failed its
+    /// check, that newer error is kept.
     fn record_retry_result(&self, place: usize, result: &Result<(), String>) {
         if let Some(states) = &self.runner.states {
             states.note(place, |state| {
@@ -170,9 +176,11 @@ impl<'a> Output<'a> {
         }
     }
 
-    /// Holds back the first output of a hub's templates until every template has rendered or failed, but no longer than
-    /// [`FIRST_WRITE_DELAY_MAX`]. Returns the output to write now.
-    fn hold_back_first_outputs(&mut self, made: Outputs) -> Outputs {
+    /// Takes newly rendered output, and returns the output that can be written now.
+    ///
+    /// At startup, the output of a hub's templates is held back, so this method returns nothing. It returns all of that
+    /// output once every template has rendered or failed, or after [`INITIAL_RENDER_WAIT_MAX`].
+    fn buffer_initial_outputs(&mut self, made: Outputs) -> Outputs {
         let Some((deadline, mut gathered)) = self.first_outputs.take() else { return made };
         gathered.extend(made);
         let is_complete = self.runner.states.as_ref().is_none_or(|states| {
@@ -217,12 +225,12 @@ impl<'a> Output<'a> {
     }
 
     fn record_write(&mut self, place: usize, product: Arc<RenderedOutput>, written: &WriteOutcome) {
-        self.rewrites.record(place, true);
+        self.rewrites.record_result(place, true);
         self.unwritten.remove(&place);
         self.done[place] = true;
         let template = &self.runner.settings.templates[place];
         if let Some(ledger) = &template.ledger {
-            self.repairs.watch(place, product, written.was_edited);
+            self.repairs.watch_files(place, product, written.was_edited);
             if written.was_edited {
                 (self.runner.report)(Level::Warn, &format!("{}: {FILE_RESTORED_NOTICE}", template.destination));
                 ledger.set_problem(&template.destination, Some(FILE_RESTORED_NOTICE));
@@ -239,20 +247,22 @@ impl<'a> Output<'a> {
         product: Arc<RenderedOutput>,
         error: WriteError,
     ) -> Result<(), String> {
-        self.rewrites.record(place, !error.must_retry);
+        self.rewrites.record_result(place, !error.must_retry);
         match error.must_retry {
             true => self.unwritten.insert(place, product),
             false => self.unwritten.remove(&place),
         };
         let template = describe_template(&self.runner.settings.templates[place]);
-        self.record_template_error(place, format!("error rendering {template}: {}", error.reason))
+        self.handle_template_error(place, format!("error rendering {template}: {}", error.reason))
     }
 
-    /// Restores the files of a hub's templates if they were changed locally, and runs those templates' commands. A
-    /// repair does not clear the error of a later render or check.
-    async fn repair(&mut self) -> Result<(), String> {
+    /// Restores the files of a hub's templates if they were changed locally, and runs those templates' commands.
+    ///
+    /// A file gets back the content that was last written to it. A newer render or its check may have failed since
+    /// then. That error stays in the template's status, because restoring the older content does not fix it.
+    async fn restore_changed_files(&mut self) -> Result<(), String> {
         let (runner, mut restored) = (self.runner, Vec::new());
-        let due = self.repairs.scan(&runner.settings, |place| self.unwritten.contains_key(&place)).await;
+        let due = self.repairs.scan_for_changes(&runner.settings, |place| self.unwritten.contains_key(&place)).await;
         if runner.states.as_ref().is_some_and(|states| states.is_frozen()) {
             return Ok(());
         }
@@ -279,7 +289,7 @@ impl<'a> Output<'a> {
         .await
     }
 
-    /// Returns when to call [`Output::retry`] next.
+    /// Returns when to call [`Output::retry_writes_and_commands`] next.
     pub(crate) fn next_retry(&self) -> Option<Instant> {
         let first_write = self.first_outputs.as_ref().map(|(deadline, _)| *deadline);
         let times =
@@ -287,30 +297,35 @@ impl<'a> Output<'a> {
         times.into_iter().flatten().min()
     }
 
-    /// Retries the failed writes and commands whose backoff has elapsed, and makes the repairs that are due. Returns
-    /// whether a retry changed a file.
+    /// Retries the failed writes and commands whose backoff has elapsed. Also calls `restore_changed_files` to restore
+    /// locally changed files. Returns whether a retry changed a file.
     ///
     /// # Errors
     /// A template with `error_fatal` failed, as in [`Output::write_and_run_commands`].
-    pub async fn retry(&mut self) -> Result<bool, String> {
+    pub async fn retry_writes_and_commands(&mut self) -> Result<bool, String> {
         let (mut single, runner) = (BTreeMap::new(), self.runner);
         let is_frozen = runner.states.as_ref().is_some_and(|states| states.is_frozen());
         for place in self.rewrites.due_templates() {
-            // Record the attempt now, so that a group's asynchronous write does not become due again while it runs.
-            self.rewrites.record(place, is_frozen);
+            // The result of this retry is not known yet, because a group's files are written in the background. Record
+            // a failure for now. That moves the next retry into the future, so that it does not start during this one.
+            //
+            // `is_frozen` means that the runner must not change files anymore. In that case, record a success, which
+            // cancels the retry.
+            self.rewrites.record_result(place, is_frozen);
             match self.unwritten.remove(&place) {
                 _ if is_frozen => {}
                 Some(product) => _ = single.insert(place, product),
-                None => self.groups.retry_replacement(runner, &runner.settings.templates[place].group),
+                None => self.groups.retry_file_replacement(runner, &runner.settings.templates[place].group),
             }
         }
         let is_changed = self.write(single).await?;
         self.run_and_record_commands(&self.retries.due_templates(), Self::record_retry_result).await?;
-        self.repair().await?;
+        self.restore_changed_files().await?;
         Ok(is_changed)
     }
 
-    /// Runs the commands of these templates. A failure does not prevent the remaining commands.
+    /// Runs the commands of the templates whose indexes are in `places`, and passes each result to `note`. If one
+    /// command fails, the others still run.
     async fn run_and_record_commands(
         &mut self,
         places: &[usize],
@@ -322,9 +337,11 @@ impl<'a> Output<'a> {
         let mut outcome = Ok(());
         for place in places {
             let template = &runner.settings.templates[*place];
-            if template.ledger.as_ref().is_some_and(|ledger| ledger.is_frozen()) {
-                // Schedule no retry, because the ledger runs the command after the agent's next start.
-                self.retries.record(*place, true);
+            if template.ledger.as_ref().is_some_and(|ledger| ledger.is_shutting_down()) {
+                // The agent is stopping, so skip the command, and cancel any scheduled retry by passing `true`
+                // (success) to `self.retries`. The ledger still has the command as pending, so it runs after the
+                // agent's next start.
+                self.retries.record_result(*place, true);
                 continue;
             }
             let result = match &template.exec {
@@ -335,21 +352,24 @@ impl<'a> Output<'a> {
                     (runner.report)(Level::Info, &format!("executing command {command}"));
                     let result = self.run_command(*place, exec, places).await;
                     let result = result.map_err(|reason| format!("failed to execute command {command}: {reason}"));
-                    outcome = outcome.and(result.clone().or_else(|reason| self.return_if_fatal_or_log(*place, reason)));
+                    outcome = outcome.and(result.clone().or_else(|reason| self.log_or_propagate_error(*place, reason)));
                     ran.insert(&exec.command, result.clone());
                     result
                 }
             };
             if let (Some(ledger), None) = (&template.ledger, &template.exec) {
-                ledger.record_success(template.destination.clone()).await;
+                ledger.mark_template_applied(template.destination.clone()).await;
             }
             note(self, *place, &result);
-            self.retries.record(*place, result.is_ok());
+            self.retries.record_result(*place, result.is_ok());
         }
         outcome
     }
 
-    /// Runs the command of one template, on behalf of all templates in `places` that share the command.
+    /// Runs the command of the template at index `place`.
+    ///
+    /// Several templates may share one command, which then runs only once. `places` lists all templates whose commands
+    /// are due, so that the ledger can record the result for every template that shares this command.
     async fn run_command(&self, place: usize, exec: &Exec, places: &[usize]) -> Result<(), String> {
         let templates = &self.runner.settings.templates;
         let Some(ledger) = &templates[place].ledger else { return program::run(exec, &self.runner.variables).await };
@@ -360,17 +380,17 @@ impl<'a> Output<'a> {
     }
 
     /// Waits for a group's replacement to succeed or fail. This is cancel-safe.
-    pub(crate) async fn next_group_replacement(&mut self) -> ReplacementResult {
-        self.groups.next().await
+    pub(crate) async fn wait_for_group_result(&mut self) -> FileReplacementResult {
+        self.groups.next_result().await
     }
 
     /// Handles the result of a group's replacement and runs its commands. Returns whether any file changed.
     ///
     /// # Errors
     /// A template with `error_fatal` failed, as in [`Output::write_and_run_commands`].
-    pub(crate) async fn finish_group_replacement(&mut self, replacement: ReplacementResult) -> Result<bool, String> {
-        let ReplacementResult { name, places, outcome } = replacement;
-        self.rewrites.record(places[0], !outcome.as_ref().is_err_and(|reason| is_temporary_write_error(reason)));
+    pub(crate) async fn handle_group_result(&mut self, replacement: FileReplacementResult) -> Result<bool, String> {
+        let FileReplacementResult { name, places, outcome } = replacement;
+        self.rewrites.record_result(places[0], !outcome.as_ref().is_err_and(|reason| is_temporary_write_error(reason)));
         let is_changed = match outcome {
             Ok(is_changed) => {
                 places.iter().for_each(|place| self.done[*place] = true);
@@ -381,13 +401,13 @@ impl<'a> Output<'a> {
                 is_changed
             }
             Err(reason) => {
-                self.record_template_error(places[0], format!("{}: {reason}", group_display_name(&name)))?;
+                self.handle_template_error(places[0], format!("{}: {reason}", group_display_name(&name)))?;
                 false
             }
         };
         // Start the group's next replacement only after the commands have finished, because the commands read the
         // group's files.
-        self.groups.start_replacement_if_ready(self.runner, &name);
+        self.groups.start_file_replacement_if_ready(self.runner, &name);
         Ok(is_changed)
     }
 

@@ -16,11 +16,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::data_errors::DataErrors;
-use super::watcher::{AbortOnDropTask, DataSource, QueryOptions, Update, reads_keys, watch_dependency};
+use super::watcher::{AbortOnDropTask, DataSource, DependencyUpdate, QueryOptions, reads_keys, watch_dependency};
 
-/// The delay before a failed call to `DataSource::wait_until_keys_usable` is retried. That call confirms that a
-/// template may use the KV keys that its plugin has read.
-const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The delay before calling `DataSource::wait_until_keys_usable` again after it has failed. If a plugin has read KV
+/// keys, its output is held back until that call succeeds.
+const KEYS_USABLE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A template that a plugin renders.
 pub struct PluginTemplate {
@@ -62,7 +62,8 @@ pub trait PluginRenderer: Send + Sync {
     fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)>;
 }
 
-/// Renders the template on every change and sends each result, until the receiver closes.
+/// Renders the template at startup, and again whenever its data or its plugin's version changes. Sends each result to
+/// `tx`, until the receiver closes.
 pub async fn render(
     template: PluginTemplate,
     plugins: Arc<dyn PluginRenderer>,
@@ -76,8 +77,8 @@ pub async fn render(
     // The dependencies whose watches are established, so that changes to them are reported.
     let mut known: BTreeSet<Arc<Dependency>> = BTreeSet::new();
     let mut data_errors = DataErrors::default();
-    let mut publish = |update: Option<&Update>, reads: &BTreeSet<Arc<Dependency>>| {
-        update.inspect(|update| data_errors.observe(update, Instant::now()));
+    let mut publish = |update: Option<&DependencyUpdate>, reads: &BTreeSet<Arc<Dependency>>| {
+        update.inspect(|update| data_errors.record_read_result(update, Instant::now()));
         data_errors.retain(|dependency| reads.contains(dependency));
         let error = data_errors.errors().next().map(|(_, error)| error);
         states.iter().for_each(|states| states.set_data_errors([(template.place, error)]));
@@ -100,10 +101,12 @@ pub async fn render(
                 spawn(watch_dependency(Arc::clone(&data), Arc::clone(&new), Arc::clone(&options), updates_tx.clone()));
             tasks.insert(new, AbortOnDropTask(task.abort_handle()));
         }
-        // Data may change before its watch starts, so send a result only once every dependency is watched.
+        // The plugin reads its data first, and the data is watched only afterward, so a change in between could be
+        // missed. The result is therefore sent only if all of its data was already being watched. Otherwise it is
+        // discarded, and the template renders again once the new watches are running.
         if reads.is_subset(&known) {
             while reads.iter().any(|read| reads_keys(read)) && data.wait_until_keys_usable().await.is_err() {
-                sleep(CONFIRM_RETRY_INTERVAL).await;
+                sleep(KEYS_USABLE_RETRY_INTERVAL).await;
             }
             if tx.send((template.place, PluginEvent::Finished(made))).await.is_err() {
                 return;
@@ -112,7 +115,7 @@ pub async fn render(
         let swapped = async {
             match &mut swaps {
                 Some(swaps) => {
-                    // An error means that the plugin is no longer declared, so its version will never change.
+                    // `changed` fails if the plugin is no longer declared. The plugin's version will then never change.
                     if swaps.changed().await.is_err() {
                         pending().await
                     }
@@ -126,7 +129,7 @@ pub async fn render(
                 while let Some(told) = next {
                     next = updates.try_recv().ok();
                     publish(Some(&told), &reads);
-                    if let Update::Known(dependency, _) = told {
+                    if let DependencyUpdate::Known(dependency, _) = told {
                         known.insert(dependency);
                     }
                 }

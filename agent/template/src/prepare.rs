@@ -2,24 +2,24 @@
 
 use std::fs;
 
-use agent_compat::go::io_error;
+use agent_compat::go::format_io_error;
 use agent_compat::text;
 use agent_core::plugin::render::RenderRequest;
-use agent_render::{Dialect, ForEach, Renderer, Source, Template, TemplateError};
+use agent_render::{Dialect, ForEach, Renderer, Template, TemplateError, TemplateSpec};
 
 use super::plugin::PluginTemplate;
-use super::quarantine::Quarantines;
+use super::quarantine::TemplateQuarantines;
 use super::settings::{Settings, TemplateSettings};
 
 /// The parsed templates, ready to run.
 pub(crate) struct PreparedTemplates {
     pub renderer: Renderer,
-    /// The configuration index of each template in `renderer`.
+    /// For each template in `renderer`, its index in `Settings::templates`.
     pub places: Vec<usize>,
     pub by_plugin: Vec<PluginTemplate>,
     /// Templates that failed to load with a non-fatal error, and the errors.
     pub unusable: Vec<(usize, String)>,
-    pub quarantines: Quarantines,
+    pub quarantines: TemplateQuarantines,
     /// Quarantined templates, and the reasons.
     pub disabled: Vec<(usize, String)>,
 }
@@ -29,11 +29,14 @@ pub(crate) struct PreparedTemplates {
 /// # Errors
 /// Returns the error that would stop the runner at startup.
 pub fn check_templates(settings: &Settings) -> Result<(), String> {
-    prepare(settings, None).map(drop)
+    prepare_templates(settings, None).map(drop)
 }
 
 /// Reads all templates. `identity` is the node and datacenter that are passed to plugins.
-pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -> Result<PreparedTemplates, String> {
+pub(crate) fn prepare_templates(
+    settings: &Settings,
+    identity: Option<(String, String)>,
+) -> Result<PreparedTemplates, String> {
     let renderer = Renderer::new(Vec::new());
     let (places, unusable, quarantines, disabled) = Default::default();
     let mut prepared = PreparedTemplates { renderer, places, by_plugin: Vec::new(), unusable, quarantines, disabled };
@@ -43,7 +46,7 @@ pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -
             "" => read_template_text(template).and_then(|text| {
                 sources.push(parse(template, &text)?);
                 prepared.places.push(place);
-                if let Some(quarantine) = prepared.quarantines.add(&text) {
+                if let Some(quarantine) = prepared.quarantines.add_template(&text) {
                     prepared.disabled.push((place, format!("{}: the template is {quarantine}", template.name())));
                 }
                 Ok(())
@@ -62,18 +65,23 @@ pub(crate) fn prepare(settings: &Settings, identity: Option<(String, String)>) -
 }
 
 /// Reads and parses a template for the renderer.
-pub(crate) fn load_template_source(settings: &TemplateSettings) -> Result<Source, String> {
+pub(crate) fn load_template_source(settings: &TemplateSettings) -> Result<TemplateSpec, String> {
     parse(settings, &read_template_text(settings)?)
 }
 
-fn parse(settings: &TemplateSettings, text: &str) -> Result<Source, String> {
+fn parse(settings: &TemplateSettings, text: &str) -> Result<TemplateSpec, String> {
     let said = |error: TemplateError| error.to_string();
     let template = Template::parse(settings.name(), text, &settings.delimiters, &Dialect::ConsulTemplate);
     let for_each = match settings.for_each.as_str() {
         "" => None,
         elements => Some(ForEach::parse(elements, &settings.destination).map_err(said)?),
     };
-    Ok(Source { template: template.map_err(said)?, for_each, options: settings.options.clone(), wait: settings.wait })
+    Ok(TemplateSpec {
+        template: template.map_err(said)?,
+        for_each,
+        options: settings.options.clone(),
+        wait: settings.wait,
+    })
 }
 
 /// Prepares a template that a plugin renders.
@@ -107,6 +115,6 @@ pub(crate) fn read_template_text(settings: &TemplateSettings) -> Result<String, 
     }
     let path = &settings.source;
     let said = |reason: String| format!("failed to read template: {reason}");
-    let bytes = fs::read(path).map_err(|error| said(format!("open {path}: {}", io_error(&error))))?;
+    let bytes = fs::read(path).map_err(|error| said(format!("open {path}: {}", format_io_error(&error))))?;
     text::decode(&bytes).map(|text| text.into_owned()).map_err(|error| said(format!("{path}: {error}")))
 }

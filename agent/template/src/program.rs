@@ -1,11 +1,11 @@
-//! Starts the child processes of templates, and runs the commands that follow a change.
+//! Starts the child processes of templates, and runs a template's command after its file has changed.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use agent_api::watch::Script;
-use agent_compat::go::{io_error, matches};
+use agent_compat::go::{format_io_error, matches};
 use agent_render::language::{Key, MissingKeyPolicy};
 use agent_render::{Delimiters, Dialect, Template, Value};
 use agent_runtime::process_group::ProcessGroup;
@@ -14,13 +14,13 @@ use tokio::process::{Child, Command};
 use super::exec::{Environment, Exec};
 
 /// Environment variables that child processes get in addition to the inherited ones.
-pub type Variables = Vec<(String, String)>;
+pub type EnvVars = Vec<(String, String)>;
 
 /// Runs a shell command line to completion.
 ///
 /// # Errors
 /// The command cannot be started, fails or times out.
-pub async fn run_shell_line(line: &str, timeout: Duration, variables: &Variables) -> Result<(), String> {
+pub async fn run_shell_line(line: &str, timeout: Duration, variables: &EnvVars) -> Result<(), String> {
     run(&Exec { command: vec![line.to_owned()], timeout, ..Exec::default() }, variables).await
 }
 
@@ -36,15 +36,16 @@ pub fn expand_command(command: &str, src: &str, dest: &str) -> Result<String, St
     printed.map(|text| String::from_utf8_lossy(&text).into_owned()).map_err(|error| error.to_string())
 }
 
-/// Starts a command. Before each attempt to start a process, calls `configure`, whose second argument is true if the
-/// process is a shell.
+/// Starts a command.
 ///
-/// A command that is a single string is a shell command line. If the line has at most `words_max` words and no shell
-/// syntax, this function first tries to run the line directly. A shell is avoided because the host may have none, and
-/// because signals meant for the program would kill the shell.
+/// A command that is a single string is a shell command line. A simple line is run without a shell, and falls back to
+/// the shell if it cannot be started. A line is simple if it has no shell syntax and at most `words_max` words. A shell
+/// is avoided because the host may have none, and because signals meant for the program would kill the shell.
+///
+/// `configure` is called on each `Command` before it is spawned. Its second argument is true if the process is a shell.
 pub fn spawn(
     exec: &Exec,
-    variables: &Variables,
+    variables: &EnvVars,
     words_max: usize,
     configure: impl Fn(&mut Command, bool),
 ) -> Result<(Child, bool), String> {
@@ -56,14 +57,14 @@ pub fn spawn(
             .envs(build_child_environment(&exec.env, variables));
         configure(command.kill_on_drop(true), is_shell);
         let child = command.spawn().map_err(|error| describe_spawn_error(exec, &error))?;
-        agent_runtime::open_files::restore_limit(child.id());
+        agent_runtime::open_files::restore_inherited_limit(child.id());
         Ok((child, is_shell))
     };
     let [line] = &exec.command[..] else {
         return start(&exec.command.iter().map(String::as_str).collect::<Vec<_>>(), false);
     };
     let shell = || start(&["/bin/sh", "-c", line], true);
-    match split_without_shell_syntax(line).filter(|words| words.len() <= words_max) {
+    match split_simple_command(line).filter(|words| words.len() <= words_max) {
         // Fall back to the shell, because the first word may be a shell builtin or a script without `#!`.
         Some(words) => start(&words, false).or_else(|error| shell().map_err(|_| error)),
         None => shell(),
@@ -71,18 +72,18 @@ pub fn spawn(
 }
 
 /// Splits a command line into words. Returns `None` if it uses shell syntax.
-fn split_without_shell_syntax(line: &str) -> Option<Vec<&str>> {
+fn split_simple_command(line: &str) -> Option<Vec<&str>> {
     let is_plain = line.chars().all(|letter| letter.is_alphanumeric() || " _-./:,=@+%".contains(letter));
     let words: Vec<&str> = line.split_whitespace().collect();
     (is_plain && !words.first()?.contains('=')).then_some(words)
 }
 
 /// Builds the environment of a child process.
-fn build_child_environment(chosen: &Environment, variables: &Variables) -> Variables {
+fn build_child_environment(chosen: &Environment, variables: &EnvVars) -> EnvVars {
     let of = |patterns: &[String], name: &str| patterns.iter().any(|pattern| matches(pattern, name));
     let ours = std::env::vars_os()
         .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()));
-    let mut all: Variables = ours
+    let mut all: EnvVars = ours
         .filter(|_| !chosen.pristine)
         .filter(|(name, _)| chosen.allowlist.is_empty() || of(&chosen.allowlist, name))
         .filter(|(name, _)| !of(&chosen.denylist, name))
@@ -106,7 +107,7 @@ fn describe_spawn_error(exec: &Exec, error: &std::io::Error) -> String {
 ///
 /// # Errors
 /// The command can't be started, fails or times out. On a timeout, its whole process group is killed.
-pub async fn run(exec: &Exec, variables: &Variables) -> Result<(), String> {
+pub async fn run(exec: &Exec, variables: &EnvVars) -> Result<(), String> {
     let (mut child, _) = spawn(exec, variables, 1, |command, _| _ = command.stdin(Stdio::null()).process_group(0))?;
     let group = ProcessGroup::led_by(&child);
     let status = match exec.timeout {
@@ -120,7 +121,7 @@ pub async fn run(exec: &Exec, variables: &Variables) -> Result<(), String> {
     match status {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("command exited with a non-zero exit status: {}", exit_code_of(status))),
-        Err(error) => Err(io_error(&error)),
+        Err(error) => Err(format_io_error(&error)),
     }
 }
 

@@ -1,26 +1,31 @@
 //! Prevents a template from running if it has crashed the agent. See [`agent_runtime::crash_guard`].
 
 use agent_core::digest::Digest;
-use agent_runtime::crash_guard::{self, CrashAttributionGuard, Quarantine};
+use agent_runtime::crash_guard::{self, CrashSuspectGuard, Quarantine};
 use tokio::time::Instant;
 
-/// The quarantine state of each template, indexed by the template's position in the renderer.
+/// Tracks which templates are quarantined: temporarily disabled because they were running when the agent crashed.
+/// Templates are indexed by their position in the renderer.
 #[derive(Default)]
-pub(crate) struct Quarantines {
+pub(crate) struct TemplateQuarantines {
     templates: Vec<(Digest, Option<Quarantine>)>,
 }
 
-impl Quarantines {
-    /// Registers the next template by its text. Returns the template's quarantine, if the template is quarantined.
-    pub(crate) fn add(&mut self, text: &str) -> Option<Quarantine> {
+impl TemplateQuarantines {
+    /// Appends a template with the source `text`. Call this in the order of the renderer's templates. If earlier
+    /// crashes have disabled the template, returns its `Quarantine`.
+    pub(crate) fn add_template(&mut self, text: &str) -> Option<Quarantine> {
         let digest = Digest::of(text.as_bytes());
         let quarantine = crash_guard::check_not_quarantined(digest).err();
         self.templates.push((digest, quarantine));
         quarantine
     }
 
-    /// Marks the start of a template's render for the crash guard. Returns `None` if the template is in quarantine.
-    pub(crate) fn begin_guarded_render(&mut self, position: usize) -> Option<CrashAttributionGuard> {
+    /// Starts a template's render. While the returned guard exists, a crash of the agent is attributed to this
+    /// template.
+    ///
+    /// Returns `None` if the template is disabled because of earlier crashes.
+    pub(crate) fn begin_render(&mut self, position: usize) -> Option<CrashSuspectGuard> {
         let (digest, quarantine) = &mut self.templates[position];
         quarantine.take_if(|quarantine| quarantine.until <= Instant::now());
         quarantine.is_none().then(|| crash_guard::attribute_crashes_to(*digest))

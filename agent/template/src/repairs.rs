@@ -19,73 +19,77 @@ use super::staging::{PlannedFile, RenderedOutput};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The minimum delay between the repairs of a file that keeps changing.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(3600));
+/// The growing delay before a file that keeps being changed locally is restored again.
+const FILE_RESTORE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(3600));
 
-/// The repair history of a file is reset once the file has stayed intact for this long.
-const HISTORY_RESET_DELAY: Duration = Duration::from_secs(600);
+/// The restore history of a file is reset once the file has stayed intact for this long.
+const RESTORE_HISTORY_RESET_DELAY: Duration = Duration::from_secs(600);
 
-/// How long the notice about an occasional repair is shown.
-const REPAIR_NOTICE_DURATION: Duration = Duration::from_secs(45);
+/// After a locally changed file has been restored, the ledger's problem list shows `FILE_RESTORED_NOTICE` for this
+/// long.
+const RESTORED_NOTICE_DURATION: Duration = Duration::from_secs(45);
 
-/// The maximum number of repairs that count as occasional. Beyond this number, the file is reported as being changed
-/// repeatedly. The count is reset after `HISTORY_RESET_DELAY`.
-const OCCASIONAL_REPAIRS_MAX: u32 = 2;
+/// If a template's files have to be restored more than this many times, the agent reports that something keeps changing
+/// them (`REPEATED_FILE_CHANGE_MESSAGE`).
+///
+/// The count is reset once the files have stayed intact for `RESTORE_HISTORY_RESET_DELAY`.
+const REPEATED_FILE_CHANGE_THRESHOLD: u32 = 2;
 
-const REPEATED_CHANGE_MESSAGE: &str = "the file keeps being changed on this node, and is restored at growing intervals: stop the \
+const REPEATED_FILE_CHANGE_MESSAGE: &str = "the file keeps being changed on this node, and is restored at growing intervals: stop the \
     program that changes it, or remove the template";
 
-/// The recent repairs of one template.
+/// The recent restores of one template's files.
 #[derive(Clone, Copy, Default)]
-struct History {
+struct FileRestoreHistory {
     repairs: u32,
     last_repair: Option<Instant>,
 }
 
-impl History {
-    fn record_repair(&mut self, now: Instant) {
+impl FileRestoreHistory {
+    fn record_restore(&mut self, now: Instant) {
         (self.repairs, self.last_repair) = (self.repairs.saturating_add(1), Some(now));
     }
 
-    fn was_repaired_within(&self, period: Duration, now: Instant) -> bool {
+    fn was_restored_within(&self, period: Duration, now: Instant) -> bool {
         self.last_repair.is_some_and(|last| now < last + period)
     }
 
-    /// Records the result of a scan. Returns whether to repair the files now, and the problem to report.
-    fn observe(&mut self, is_intact: bool, now: Instant) -> (bool, Option<&'static str>) {
-        if is_intact && !self.was_repaired_within(HISTORY_RESET_DELAY, now) {
-            *self = History::default();
+    /// Records whether a scan found the template's files intact. Returns whether to restore them now, and the problem
+    /// to report.
+    fn record_scan(&mut self, is_intact: bool, now: Instant) -> (bool, Option<&'static str>) {
+        if is_intact && !self.was_restored_within(RESTORE_HISTORY_RESET_DELAY, now) {
+            *self = FileRestoreHistory::default();
         }
-        let delay = BACKOFF.delay_after_doublings(self.repairs.saturating_sub(1));
-        let is_due = !is_intact && !self.was_repaired_within(delay, now);
+        let delay = FILE_RESTORE_BACKOFF.delay_after_doublings(self.repairs.saturating_sub(1));
+        let is_due = !is_intact && !self.was_restored_within(delay, now);
         if is_due {
-            self.record_repair(now);
+            self.record_restore(now);
         }
-        let problem = match self.repairs > OCCASIONAL_REPAIRS_MAX {
-            true => Some(REPEATED_CHANGE_MESSAGE),
-            false => self.was_repaired_within(REPAIR_NOTICE_DURATION, now).then_some(FILE_RESTORED_NOTICE),
+        let problem = match self.repairs > REPEATED_FILE_CHANGE_THRESHOLD {
+            true => Some(REPEATED_FILE_CHANGE_MESSAGE),
+            false => self.was_restored_within(RESTORED_NOTICE_DURATION, now).then_some(FILE_RESTORED_NOTICE),
         };
         (is_due, problem)
     }
 }
 
 /// The metadata that changes whenever a file is written, replaced or given another mode.
-type Fingerprint = (u64, u64, u64, i64, i64);
+type FileFingerprint = (u64, u64, u64, i64, i64);
 
 /// The files that a template has written.
 #[derive(Clone)]
 struct WatchedFiles {
     product: Arc<RenderedOutput>,
     /// The files' metadata when their content was last compared.
-    fingerprints: Vec<Option<Fingerprint>>,
+    fingerprints: Vec<Option<FileFingerprint>>,
     is_intact: bool,
-    history: History,
+    history: FileRestoreHistory,
 }
 
 impl WatchedFiles {
     /// Updates `is_intact`. Skips reading the files if they were intact and their metadata is unchanged. This function
     /// blocks.
-    fn scan(&mut self, template: &TemplateSettings) {
+    fn check_for_changes(&mut self, template: &TemplateSettings) {
         let fingerprint = |file: PlannedFile<'_>| {
             let found = fs::metadata(file.path).ok()?;
             Some((found.dev(), found.ino(), found.len(), found.ctime(), found.ctime_nsec()))
@@ -105,20 +109,20 @@ fn is_intact(file: &PlannedFile<'_>) -> bool {
     has_mode && has_size && fs::read(file.path).is_ok_and(|text| text == file.text)
 }
 
-/// The written files of a hub's templates, by the template's position.
+/// Watches the files that a hub's templates have written, to detect local changes. Keyed by the template's index.
 #[derive(Default)]
-pub(crate) struct Repairs {
+pub(crate) struct FileChangeScanner {
     watched: BTreeMap<usize, WatchedFiles>,
     next_scan: Option<Instant>,
 }
 
-impl Repairs {
+impl FileChangeScanner {
     /// Watches the files that a template has just written. `was_edited` is true if the write replaced a local edit.
-    pub fn watch(&mut self, place: usize, product: Arc<RenderedOutput>, was_edited: bool) {
+    pub fn watch_files(&mut self, place: usize, product: Arc<RenderedOutput>, was_edited: bool) {
         let now = Instant::now();
         let mut history = self.watched.get(&place).map(|watched| watched.history).unwrap_or_default();
         if was_edited {
-            history.record_repair(now);
+            history.record_restore(now);
         }
         self.watched.insert(place, WatchedFiles { product, fingerprints: Vec::new(), is_intact: true, history });
         self.next_scan.get_or_insert(now + SCAN_INTERVAL);
@@ -128,9 +132,12 @@ impl Repairs {
         self.next_scan
     }
 
-    /// Scans the files if a scan is due, and reports the problems. Returns the output that must be written again.
-    /// Skips the templates for which `is_unwritten` is true, because their write is retried anyway.
-    pub async fn scan(
+    /// Checks the files for local changes, if a scan is due. Returns the rendered output of each template whose files
+    /// must be restored now. Also updates each template's entry in `Ledger::problems`.
+    ///
+    /// `is_unwritten` returns true for a template whose last write failed. That write is retried anyway, so the
+    /// template's files are not restored here.
+    pub async fn scan_for_changes(
         &mut self,
         settings: &Arc<Settings>,
         is_unwritten: impl Fn(usize) -> bool,
@@ -141,7 +148,7 @@ impl Repairs {
         }
         let (mut watched, scanned) = (std::mem::take(&mut self.watched), Arc::clone(settings));
         let scan = spawn_blocking(move || {
-            watched.iter_mut().for_each(|(place, files)| files.scan(&scanned.templates[*place]));
+            watched.iter_mut().for_each(|(place, files)| files.check_for_changes(&scanned.templates[*place]));
             watched
         });
         // Ignore the join error: if the task panicked, the panic has already been reported.
@@ -149,7 +156,7 @@ impl Repairs {
         let now = Instant::now();
         self.next_scan = Some(now + SCAN_INTERVAL);
         for (place, files) in &mut self.watched {
-            let (is_due, problem) = files.history.observe(files.is_intact || is_unwritten(*place), now);
+            let (is_due, problem) = files.history.record_scan(files.is_intact || is_unwritten(*place), now);
             let template = &settings.templates[*place];
             template.ledger.iter().for_each(|ledger| ledger.set_problem(&template.destination, problem));
             due.extend(is_due.then(|| (*place, Arc::clone(&files.product))));
@@ -163,27 +170,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_edited_file_is_restored_immediately_and_reported_for_a_limited_time() {
-        let (mut history, start) = (History::default(), Instant::now());
-        assert_eq!(history.observe(true, start), (false, None));
-        assert_eq!(history.observe(false, start), (true, Some(FILE_RESTORED_NOTICE)));
-        assert_eq!(history.observe(true, start + REPAIR_NOTICE_DURATION / 2), (false, Some(FILE_RESTORED_NOTICE)));
-        assert_eq!(history.observe(true, start + REPAIR_NOTICE_DURATION), (false, None));
+    fn the_first_local_edit_of_a_rendered_file_is_undone_immediately() {
+        let (mut history, start) = (FileRestoreHistory::default(), Instant::now());
+        assert_eq!(history.record_scan(true, start), (false, None));
+        assert_eq!(history.record_scan(false, start), (true, Some(FILE_RESTORED_NOTICE)));
+        assert_eq!(
+            history.record_scan(true, start + RESTORED_NOTICE_DURATION / 2),
+            (false, Some(FILE_RESTORED_NOTICE))
+        );
+        assert_eq!(history.record_scan(true, start + RESTORED_NOTICE_DURATION), (false, None));
     }
 
     #[test]
     fn the_delay_between_repairs_grows_if_a_file_is_modified_repeatedly() {
-        let (mut history, mut now, mut repairs) = (History::default(), Instant::now(), 0);
+        let (mut history, mut now, mut repairs) = (FileRestoreHistory::default(), Instant::now(), 0);
         for _ in 0..86_400 / SCAN_INTERVAL.as_secs() {
             now += SCAN_INTERVAL;
-            let (is_due, problem) = history.observe(false, now);
+            let (is_due, problem) = history.record_scan(false, now);
             repairs += u32::from(is_due);
             assert!(problem.is_some());
         }
         assert!((24..40).contains(&repairs), "{repairs}");
-        now += BACKOFF.maximum();
-        assert_eq!(history.observe(false, now), (true, Some(REPEATED_CHANGE_MESSAGE)));
-        assert_eq!(history.observe(true, now + HISTORY_RESET_DELAY / 2), (false, Some(REPEATED_CHANGE_MESSAGE)));
-        assert_eq!(history.observe(true, now + HISTORY_RESET_DELAY), (false, None));
+        now += FILE_RESTORE_BACKOFF.maximum();
+        assert_eq!(history.record_scan(false, now), (true, Some(REPEATED_FILE_CHANGE_MESSAGE)));
+        assert_eq!(
+            history.record_scan(true, now + RESTORE_HISTORY_RESET_DELAY / 2),
+            (false, Some(REPEATED_FILE_CHANGE_MESSAGE))
+        );
+        assert_eq!(history.record_scan(true, now + RESTORE_HISTORY_RESET_DELAY), (false, None));
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use agent_api::template_state::TemplateStates;
 use agent_core::Instant;
-use agent_render::{Dependency, Renderer, Rendering};
-use agent_runtime::notify::{ServiceManager, State};
+use agent_render::{Dependency, RenderOutput, Renderer};
+use agent_runtime::notify::{ServiceManager, ServiceState};
 use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
 use rustix::process::Signal;
@@ -15,19 +15,19 @@ use tokio::time::Instant as TokioInstant;
 
 use super::data_errors::DataErrors;
 use super::host::SystemHost;
-use super::notices::SessionLogState;
+use super::notices::ThrottledLog;
 use super::output::Output;
 use super::plugin::{PluginEvent, PluginRenderer, PluginTemplate, render};
-use super::prepare::{PreparedTemplates, prepare};
-use super::program::Variables;
-use super::quarantine::Quarantines;
+use super::prepare::{PreparedTemplates, prepare_templates};
+use super::program::EnvVars;
+use super::quarantine::TemplateQuarantines;
 use super::settings::Settings;
 use super::staging::RenderedOutput;
-use super::supervised::SupervisedProcess;
-use super::vault::{CertificateReuse, Vault};
-use super::watcher::{AbortOnDropTask, DataSource, QueryOptions, Update, watch_dependency};
+use super::supervised_process::SupervisedProcess;
+use super::vault::{CertificateReuseOptions, Vault};
+use super::watcher::{AbortOnDropTask, DataSource, DependencyUpdate, QueryOptions, watch_dependency};
 
-/// The capacity of the update queues.
+/// The capacity of the two channels that bring dependency updates and plugin results to the runner.
 const UPDATE_QUEUE_CAPACITY: usize = 1_024;
 
 /// The signals that stop a runner that has no supervised process.
@@ -35,7 +35,7 @@ pub const STOP_SIGNALS: [Signal; 3] = [Signal::INT, Signal::QUIT, Signal::TERM];
 
 /// Why a runner stopped.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Exit {
+pub enum RunnerExit {
     /// All templates were rendered once, or only parsed.
     Done,
     /// A stop was requested.
@@ -48,7 +48,7 @@ pub enum Exit {
 
 /// A request to a running [`Runner`].
 #[derive(Debug)]
-pub enum Control {
+pub enum RunnerControl {
     /// Stops the runner and its supervised process.
     Stop,
     /// Forwards a signal to the supervised process. If there is no supervised process, a termination signal stops the
@@ -59,7 +59,7 @@ pub enum Control {
 /// Receives log messages.
 pub type LogCallback = Arc<dyn Fn(Level, &str) + Send + Sync>;
 
-/// Renderer plugins, and the agent identity that they receive.
+/// The renderer plugins, and the node name and datacenter that are passed to them.
 pub struct Renderers {
     /// The plugins.
     pub plugins: Arc<dyn PluginRenderer>,
@@ -80,82 +80,83 @@ pub struct Runner {
     /// The interface through which template functions access the host.
     pub host: SystemHost,
     /// Additional environment variables for commands.
-    pub variables: Variables,
+    pub variables: EnvVars,
     /// The log callback.
     pub report: LogCallback,
     /// The renderer plugins. Only set inside an agent.
     pub renderers: Option<Renderers>,
     /// The status of each template. Only set inside an agent.
     pub states: Option<Arc<TemplateStates>>,
-    /// The service manager to notify once all files are written. Only set outside an agent.
+    /// The service manager to notify once all files are written. Always `None` if the runner is part of an agent.
     pub manager: Option<ServiceManager>,
 }
 
-/// The renderer and dependency watches of a running session.
-struct SessionWatches {
+/// The state of a running `Runner`: its renderer, and the tasks that watch the templates' dependencies.
+struct RenderState {
     renderer: Renderer,
-    /// The configuration index of each template in `renderer`, as in [`PreparedTemplates`].
+    /// For each template in `renderer`, its index in `Settings::templates`, as in [`PreparedTemplates`].
     places: Vec<usize>,
-    quarantines: Quarantines,
+    quarantines: TemplateQuarantines,
     tasks: BTreeMap<Arc<Dependency>, AbortOnDropTask>,
     data_errors: DataErrors,
     options: Arc<QueryOptions>,
     /// The Vault client, and the task that maintains its token.
     vault: Option<(Arc<Vault>, AbortOnDropTask)>,
-    tx: mpsc::Sender<Update>,
+    tx: mpsc::Sender<DependencyUpdate>,
     begun: TokioInstant,
 }
 
 impl Runner {
     /// Renders the templates until the runner is finished or stopped.
-    pub async fn run(&self, controls: &mut mpsc::Receiver<Control>) -> Exit {
-        let Some(states) = &self.states else { return self.run_session(controls).await };
+    pub async fn run(&self, controls: &mut mpsc::Receiver<RunnerControl>) -> RunnerExit {
+        let Some(states) = &self.states else { return self.prepare_and_run(controls).await };
         let templates = self.settings.templates.iter();
         states.begin(templates.map(|template| (template.name().to_owned(), template.destination.clone())));
-        let exit = self.run_session(controls).await;
-        if let Exit::Failed(reason) = &exit {
+        let exit = self.prepare_and_run(controls).await;
+        if let RunnerExit::Failed(reason) = &exit {
             states.stopped(reason);
         }
         exit
     }
 
-    async fn run_session(&self, controls: &mut mpsc::Receiver<Control>) -> Exit {
+    async fn prepare_and_run(&self, controls: &mut mpsc::Receiver<RunnerControl>) -> RunnerExit {
         let settings = Arc::clone(&self.settings);
         let identity = self.renderers.as_ref().map(|renderers| (renderers.node.clone(), renderers.datacenter.clone()));
-        let prepared = spawn_blocking(move || prepare(&settings, identity)).await;
+        let prepared = spawn_blocking(move || prepare_templates(&settings, identity)).await;
         let prepared = match prepared.map_err(|error| error.to_string()).and_then(|prepared| prepared) {
             Ok(prepared) => prepared,
-            Err(reason) => return Exit::Failed(reason),
+            Err(reason) => return RunnerExit::Failed(reason),
         };
         if self.settings.parse_only {
-            return Exit::Done;
+            return RunnerExit::Done;
         }
         let mut program = None;
-        let ended = self.run_templates(prepared, &mut program, controls).await.unwrap_or_else(Exit::Failed);
+        let ended = self.run_templates(prepared, &mut program, controls).await.unwrap_or_else(RunnerExit::Failed);
         let Some(program) = &mut program else { return ended };
         if !program.stop_process_group(controls).await.stop {
             return ended;
         }
-        // A stop request arrived while the supervised process was stopping. Return `Stopped`, because the caller could
-        // otherwise start another session without ever seeing that request.
-        if let Exit::Failed(reason) = &ended {
+        // A stop request arrived while the runner was waiting for the supervised process to exit. Return `Stopped`
+        // instead of the original exit reason, `ended`. Otherwise the caller would not learn of the stop request, and
+        // might start another runner. If `ended` is a failure, log it here, because it is not returned.
+        if let RunnerExit::Failed(reason) = &ended {
             (self.report)(Level::Error, reason);
         }
-        Exit::Stopped
+        RunnerExit::Stopped
     }
 
     async fn run_templates(
         &self,
         prepared: PreparedTemplates,
         program: &mut Option<SupervisedProcess>,
-        controls: &mut mpsc::Receiver<Control>,
-    ) -> Result<Exit, String> {
+        controls: &mut mpsc::Receiver<RunnerControl>,
+    ) -> Result<RunnerExit, String> {
         let mut output = Output::new(self).await?;
         for (place, reason) in &prepared.unusable {
-            output.record_template_error(*place, reason.clone())?;
+            output.handle_template_error(*place, reason.clone())?;
         }
         for (place, reason) in &prepared.disabled {
-            output.report_quarantined(*place, reason);
+            output.report_quarantined_template(*place, reason);
         }
         let ended = self.render_all(prepared, &mut output, program, controls).await;
         output.stop().await;
@@ -167,8 +168,8 @@ impl Runner {
         mut prepared: PreparedTemplates,
         output: &mut Output<'_>,
         program: &mut Option<SupervisedProcess>,
-        controls: &mut mpsc::Receiver<Control>,
-    ) -> Result<Exit, String> {
+        controls: &mut mpsc::Receiver<RunnerControl>,
+    ) -> Result<RunnerExit, String> {
         let (tx, mut updates) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
         let (results_tx, mut made) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
         let settings = &self.settings;
@@ -176,7 +177,7 @@ impl Runner {
         let _plugin_tasks = self.start_plugins(std::mem::take(&mut prepared.by_plugin), &options, &results_tx);
         let mut followed = self.start_watches(prepared, options, tx);
         let (mut is_changed, mut untold) = (false, self.manager.as_ref());
-        let mut notices = SessionLogState::new(&self.report);
+        let mut notices = ThrottledLog::new(&self.report);
         loop {
             let mut products = self.render_due_templates(&mut followed, output, &mut notices).await?;
             while let Ok((place, made)) = made.try_recv() {
@@ -185,31 +186,32 @@ impl Runner {
             is_changed |= output.write_and_run_commands(products).await?;
             if output.is_complete() {
                 if let Some(manager) = untold.take() {
-                    manager.notify_state(State::Ready);
+                    manager.notify_state(ServiceState::Ready);
                 }
                 if let Some(ended) = self.start_or_reload_process(program, std::mem::take(&mut is_changed))? {
                     return Ok(ended);
                 }
             }
             let due = followed.renderer.next_step_deadline().map(|at| followed.begun + at.since_start());
-            let (reload_at, retry_at) = (program.as_ref().and_then(SupervisedProcess::reload_at), output.next_retry());
+            let (reload_at, retry_at) =
+                (program.as_ref().and_then(SupervisedProcess::reload_deadline), output.next_retry());
             let mut next = tokio::select! {
                            biased;
-                           control = controls.recv() => match forward_signal_or_should_stop(control, program.as_ref()) {
-                               true => return Ok(Exit::Stopped),
+                           control = controls.recv() => match handle_control(control, program.as_ref()) {
+                               true => return Ok(RunnerExit::Stopped),
                                false => None,
                            },
-                           code = wait_for_process_exit(program) => return Ok(Exit::ChildExited(code)),
+                           code = wait_for_process_exit(program) => return Ok(RunnerExit::ChildExited(code)),
                            () = sleep_until(reload_at) => match reload(program, controls).await? {
                                Some(exit) => return Ok(exit),
                                None => None,
                            },
-                           () = sleep_until(notices.missing_data_log_deadline()), if program.is_none() => {
+                           () = sleep_until(notices.next_log_time()), if program.is_none() => {
                                notices.log_missing_data();
                                None
                            }
                            () = sleep_until(retry_at) => {
-            is_changed |= output.retry().await?;
+            is_changed |= output.retry_writes_and_commands().await?;
             None
             }
                            // In once mode, ignore data updates after the child process has started, because only that
@@ -221,35 +223,36 @@ impl Runner {
                                is_changed |= output.write_and_run_commands(products).await?;
                                None
                            }
-                           replacement = output.next_group_replacement() => {
-                               is_changed |= output.finish_group_replacement(replacement).await?;
+                           replacement = output.wait_for_group_result() => {
+                               is_changed |= output.handle_group_result(replacement).await?;
                                None
                            }
                            () = sleep_until(due) => None,
                            () = sleep_until(followed.quarantines.earliest_expiry()) => None,
                        };
             while let Some(told) = next {
-                followed.data_errors.observe(&told, TokioInstant::now());
-                self.apply_update(&mut followed.renderer, told, &mut notices)?;
+                followed.data_errors.record_read_result(&told, TokioInstant::now());
+                self.apply_dependency_update(&mut followed.renderer, told, &mut notices)?;
                 next = updates.try_recv().ok();
             }
         }
     }
 
-    /// Creates the watch state for the first render.
+    /// Creates the `RenderState`, and starts the task that maintains the Vault token, if Vault is configured.
+    /// Dependencies are not watched until the first render.
     fn start_watches(
         &self,
         prepared: PreparedTemplates,
         options: Arc<QueryOptions>,
-        tx: mpsc::Sender<Update>,
-    ) -> SessionWatches {
+        tx: mpsc::Sender<DependencyUpdate>,
+    ) -> RenderState {
         let vault = self.settings.vault.clone().map(Vault::new).map(|vault| {
             let task = spawn(Arc::clone(&vault).maintain_token(Arc::clone(&self.report)));
             (vault, AbortOnDropTask(task.abort_handle()))
         });
         let (tasks, data_errors) = Default::default();
         let PreparedTemplates { renderer, places, quarantines, .. } = prepared;
-        SessionWatches {
+        RenderState {
             renderer,
             places,
             quarantines,
@@ -262,19 +265,20 @@ impl Runner {
         }
     }
 
-    /// Renders the templates that are due and updates their watches. Returns the output.
+    /// Renders the templates that are due, and starts or stops the watches of their dependencies. Returns each rendered
+    /// output with its template's index.
     async fn render_due_templates(
         &self,
-        followed: &mut SessionWatches,
+        followed: &mut RenderState,
         output: &Output<'_>,
-        notices: &mut SessionLogState,
+        notices: &mut ThrottledLog,
     ) -> Result<Vec<(usize, RenderedOutput)>, String> {
         let mut renderer = std::mem::replace(&mut followed.renderer, Renderer::new(Vec::new()));
         let (host, now) = (self.host.clone(), Instant::from_start(followed.begun.elapsed()));
         let mut quarantines = std::mem::take(&mut followed.quarantines);
-        // Rendering blocks, because templates may run commands.
+        // Render on a blocking thread, because templates may run commands.
         let stepped = spawn_blocking(move || {
-            let step = renderer.step_guarded(now, &host, |position| quarantines.begin_guarded_render(position));
+            let step = renderer.step_with_template_guard(now, &host, |position| quarantines.begin_render(position));
             (renderer, quarantines, step)
         });
         let mut step;
@@ -289,10 +293,10 @@ impl Runner {
             let (data, options) = (Arc::clone(&self.data), Arc::clone(&followed.options));
             let task = match followed.vault.as_ref().filter(|_| matches!(*new, Dependency::Vault(_))) {
                 Some((vault, _)) => {
-                    // In once mode, do not reuse a certificate that is due for renewal, because no later render would
-                    // replace it.
+                    // If the templates are rendered only once (`once`), do not reuse a certificate that is due for
+                    // renewal, because no later render would replace it.
                     let (files, accepts_due) = (step.certificate_files.remove(&*new), !self.settings.once);
-                    let reuse = files.map(|files| CertificateReuse { files, accepts_due });
+                    let reuse = files.map(|files| CertificateReuseOptions { files, accepts_due });
                     spawn(Arc::clone(vault).watch_secret(Arc::clone(&new), reuse, followed.tx.clone()))
                 }
                 None => spawn(watch_dependency(data, Arc::clone(&new), options, followed.tx.clone())),
@@ -303,7 +307,7 @@ impl Runner {
         let places = &followed.places;
         for (place, error) in step.failed {
             let name = self.settings.templates[places[place]].name();
-            output.record_template_error(places[place], format!("{name}: {error}"))?;
+            output.handle_template_error(places[place], format!("{name}: {error}"))?;
         }
         if let Some(states) = &self.states {
             for (place, waits_for) in step.waiting {
@@ -319,15 +323,15 @@ impl Runner {
             .collect())
     }
 
-    /// Sets each template's data error to the error of its first failing dependency. Clears the data error if no
+    /// Updates each template's status with the error of its first failing dependency. Clears that error if no
     /// dependency is failing.
-    fn publish_data_errors(&self, followed: &mut SessionWatches) {
-        let SessionWatches { renderer, places, data_errors, .. } = followed;
-        data_errors.retain(|dependency| !renderer.templates_reading(dependency).is_empty());
+    fn publish_data_errors(&self, followed: &mut RenderState) {
+        let RenderState { renderer, places, data_errors, .. } = followed;
+        data_errors.retain(|dependency| !renderer.dependent_templates(dependency).is_empty());
         let Some(states) = &self.states else { return };
         let mut errors = vec![None; places.len()];
         for (dependency, error) in data_errors.errors() {
-            for reader in renderer.templates_reading(dependency) {
+            for reader in renderer.dependent_templates(dependency) {
                 errors[*reader].get_or_insert(error);
             }
         }
@@ -335,18 +339,18 @@ impl Runner {
     }
 
     /// Starts the supervised process once all files exist, or schedules its reload if the files changed. Returns the
-    /// exit reason if the session is over.
+    /// exit reason if the runner must stop.
     fn start_or_reload_process(
         &self,
         program: &mut Option<SupervisedProcess>,
         is_changed: bool,
-    ) -> Result<Option<Exit>, String> {
+    ) -> Result<Option<RunnerExit>, String> {
         if let Some(exec) = self.settings.exec.as_ref().filter(|_| program.is_none() && !self.is_dry) {
             *program = Some(SupervisedProcess::start(exec, &self.variables, &self.report)?);
         } else if let Some(program) = program.as_mut().filter(|_| is_changed) {
             program.schedule_reload();
         }
-        Ok((self.settings.once && program.is_none()).then_some(Exit::Done))
+        Ok((self.settings.once && program.is_none()).then_some(RunnerExit::Done))
     }
 
     /// Starts the tasks of templates that plugins render.
@@ -365,8 +369,8 @@ impl Runner {
         templates.into_iter().map(start).collect()
     }
 
-    fn to_rendered_output(&self, place: usize, rendering: Rendering) -> (usize, RenderedOutput) {
-        (place, RenderedOutput::of_template(rendering, &self.settings.templates[place].destination))
+    fn to_rendered_output(&self, place: usize, rendering: RenderOutput) -> (usize, RenderedOutput) {
+        (place, RenderedOutput::from_rendering(rendering, &self.settings.templates[place].destination))
     }
 
     fn add_plugin_result(
@@ -388,44 +392,49 @@ impl Runner {
         }
         let PluginEvent::Finished(made) = event else { return Ok(()) };
         match made {
-            Ok(files) => products.push((place, RenderedOutput::of_plugin(files, &template.destination))),
-            Err(reason) => output.record_template_error(place, format!("{}: {reason}", template.name()))?,
+            Ok(files) => products.push((place, RenderedOutput::from_plugin_files(files, &template.destination))),
+            Err(reason) => output.handle_template_error(place, format!("{}: {reason}", template.name()))?,
         }
         Ok(())
     }
 
-    fn apply_update(
+    fn apply_dependency_update(
         &self,
         renderer: &mut Renderer,
-        updates: Update,
-        notices: &mut SessionLogState,
+        updates: DependencyUpdate,
+        notices: &mut ThrottledLog,
     ) -> Result<(), String> {
         match updates {
-            Update::Known(dependency, value) => renderer.set_dependency_value(&dependency, value),
-            Update::Recovered(_) => {}
-            Update::Failed(dependency, reason, _)
+            DependencyUpdate::Known(dependency, value) => renderer.set_dependency_value(&dependency, value),
+            DependencyUpdate::Recovered(_) => {}
+            DependencyUpdate::Failed(dependency, reason, _)
                 if self.settings.once && matches!(*dependency, Dependency::File { .. }) =>
             {
                 return Err(format!("{dependency}: {reason}"));
             }
-            Update::Failed(dependency, reason, wait) => notices.log_failed_query(&dependency, &reason.text, wait),
-            Update::RetriesExhausted(dependency, reason) => return Err(format!("{dependency}: {reason}")),
+            DependencyUpdate::Failed(dependency, reason, wait) => {
+                notices.log_failed_query(&dependency, &reason.text, wait)
+            }
+            DependencyUpdate::RetriesExhausted(dependency, reason) => return Err(format!("{dependency}: {reason}")),
         }
         Ok(())
     }
 }
 
-/// Forwards a signal to the supervised process. Returns whether the runner must stop instead.
-fn forward_signal_or_should_stop(control: Option<Control>, program: Option<&SupervisedProcess>) -> bool {
-    let Some(Control::Signal(signal)) = control else { return true };
+/// Handles a control request. Returns true if the runner must stop.
+///
+/// A signal is forwarded to the supervised process. If there is no process, the `STOP_SIGNALS` stop the runner. A stop
+/// request or a closed channel (`None`) always stops it.
+fn handle_control(control: Option<RunnerControl>, program: Option<&SupervisedProcess>) -> bool {
+    let Some(RunnerControl::Signal(signal)) = control else { return true };
     program.inspect(|program| program.signal(signal)).is_none() && STOP_SIGNALS.contains(&signal)
 }
 
-/// Reloads the supervised process. Returns the exit reason if the session is over.
+/// Reloads the supervised process. Returns the exit reason if the runner must stop.
 async fn reload(
     program: &mut Option<SupervisedProcess>,
-    controls: &mut mpsc::Receiver<Control>,
-) -> Result<Option<Exit>, String> {
+    controls: &mut mpsc::Receiver<RunnerControl>,
+) -> Result<Option<RunnerExit>, String> {
     match program {
         Some(program) => program.reload(controls).await,
         None => Ok(None),

@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use agent_compat::{duration, go, hcl, text};
-use agent_render::{DebounceSettings, Delimiters, Options};
+use agent_render::{DebounceSettings, Delimiters, RenderOptions};
 use rustix::process::Signal;
 use serde_json::{Map, Value, json};
 
-pub use super::block::UnknownKey;
-use super::block::{Block, merge};
+pub use super::config_block::UnknownKey;
+use super::config_block::{ConfigBlock, merge};
 pub use super::consul::ConsulSettings;
 use super::consul::parse_consul_block;
 use super::directory::files_below;
 pub use super::exec::Exec;
-use super::exec::{parse_exec_block, take_signal};
-use super::staging::base_directory;
+use super::exec::{parse_exec_block, take_signal_setting};
+use super::staging::split_base_directory;
 use super::vault::VaultSettings;
 use agent_runtime::telemetry::{Level, LogOptions, SyslogOptions};
 
@@ -34,7 +34,7 @@ pub struct Settings {
     /// The templates.
     pub templates: Vec<TemplateSettings>,
     /// The template groups, keyed by name. The files of a group are replaced together.
-    pub groups: BTreeMap<String, Group>,
+    pub groups: BTreeMap<String, GroupSettings>,
     /// The supervised process.
     pub exec: Option<Exec>,
     /// Whether to exit once all templates have been rendered.
@@ -59,14 +59,15 @@ pub struct Settings {
 
 /// Templates whose files are replaced together.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Group {
+pub struct GroupSettings {
     /// The command that runs after the files are replaced.
     pub reload: Option<String>,
     /// The timeout of the reload command.
     pub timeout: Duration,
-    /// The ID of an agent health check that must not be critical after the reload.
+    /// The ID of an agent health check. If the check is critical after the `reload` command has run, the previous files
+    /// are restored.
     pub health_check: Option<String>,
-    /// The delay between the reload and the evaluation of the health check.
+    /// How long to wait after the `reload` command before evaluating `health_check`.
     pub health_timeout: Duration,
     /// The maximum number of agents that replace this group's files at once. Unlimited if unset.
     pub reload_limit: Option<usize>,
@@ -97,7 +98,7 @@ pub struct TemplateSettings {
     pub perms: Option<u32>,
     /// The file owner, by name or ID.
     pub user: String,
-    /// The file group.
+    /// The Unix group that owns the file.
     pub owning_group: String,
     /// Whether the previous file is kept as `.bak`.
     pub backup: bool,
@@ -108,14 +109,17 @@ pub struct TemplateSettings {
     /// The action delimiters.
     pub delimiters: Delimiters,
     /// The render options, including restrictions on template functions.
-    pub options: Options,
-    /// Whether the destination must also stay in the sandbox. Set for templates that come from a hub.
+    pub options: RenderOptions,
+    /// Whether the destination file must be inside the `options.sandbox` directory. Set for templates that come from a
+    /// hub.
     pub is_confined: bool,
-    /// The record of the template's files and of each run of its command. If a template has a ledger, its command is
-    /// retried until it succeeds, even if the file is unchanged, and local changes to its files are repaired. Set for
-    /// templates that come from a hub.
+    /// The durable record of the template's files and command runs. Set for templates that come from a hub.
+    ///
+    /// With this record, the agent retries the command until it succeeds, even if the file is unchanged. The agent also
+    /// restores files that were changed locally.
     pub ledger: Option<crate::Ledger>,
-    /// The name of the `exec` command in the site's `fleet.commands`. Set for templates that come from a hub.
+    /// The name under which the site's `fleet.commands` setting lists this template's command. Set for templates that
+    /// come from a hub.
     pub command_name: String,
     /// The minimum and maximum time to batch changes before rendering.
     pub wait: Option<DebounceSettings>,
@@ -145,7 +149,7 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
         }
         for file in files {
             let shown = file.display();
-            let bytes = fs::read(&file).map_err(|error| format!("{shown}: {}", go::io_error(&error)))?;
+            let bytes = fs::read(&file).map_err(|error| format!("{shown}: {}", go::format_io_error(&error)))?;
             let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
             let read = hcl::parse(&text).map_err(|error| format!("{shown}: {error}"))?;
             let read = read.as_object().cloned().unwrap_or_default();
@@ -155,7 +159,7 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
         }
     }
     merge(&mut keys, flags.clone());
-    validate_and_assign_groups(decode(keys)?)
+    resolve_template_groups(decode(keys)?)
 }
 
 /// Prefixes the error message `reason` with the file name and, if possible, a line number. `reason` starts with the
@@ -173,12 +177,13 @@ fn with_error_location(file: &str, text: &str, reason: &str) -> String {
     }
 }
 
-/// Decodes the templates of an agent's configuration. Their errors are never fatal, and retries are unlimited.
+/// Decodes the templates in an agent's configuration. Turns off `error_fatal` for each template, and makes the retries
+/// of Consul and Vault requests unlimited.
 ///
 /// # Errors
 /// A key is invalid. The message names the key and the cause.
 pub fn decode_agent_templates(keys: Map<String, Value>) -> Result<Settings, String> {
-    let mut settings = validate_and_assign_groups(decode(keys)?)?;
+    let mut settings = resolve_template_groups(decode(keys)?)?;
     // Retry forever, because a WAN outage can outlast any fixed number of retries.
     settings.consul.retry.attempts = 0;
     settings.vault.iter_mut().for_each(|vault| vault.retry.attempts = 0);
@@ -190,13 +195,13 @@ pub fn decode_agent_templates(keys: Map<String, Value>) -> Result<Settings, Stri
 
 /// Validates the group of each template in the merged settings, and gives each ungrouped `for_each` template a group of
 /// its own.
-fn validate_and_assign_groups(mut settings: Settings) -> Result<Settings, String> {
+fn resolve_template_groups(mut settings: Settings) -> Result<Settings, String> {
     let groups = &mut settings.groups;
     for template in &mut settings.templates {
         if template.group.is_empty() && !template.for_each.is_empty() {
             // The files of all `for_each` elements are replaced together, like the files of a group.
             template.group = format!("for_each {} => {}", template.for_each, template.destination);
-            groups.insert(template.group.clone(), Group::default());
+            groups.insert(template.group.clone(), GroupSettings::default());
         } else if !template.group.is_empty() && !groups.contains_key(&template.group) {
             return Err(format!("template.template_group: there is no template_group {:?}", template.group));
         }
@@ -206,15 +211,15 @@ fn validate_and_assign_groups(mut settings: Settings) -> Result<Settings, String
 
 /// Decodes a parsed configuration.
 fn decode(keys: Map<String, Value>) -> Result<Settings, String> {
-    decode_root_block(Block::new(keys))
+    decode_root_block(ConfigBlock::new(keys))
 }
 
 /// Returns the first unknown key in or below the top-level block `name`.
 pub fn find_unknown_key(name: &str, block: Value) -> Option<UnknownKey> {
-    Block::new(Map::from_iter([(name.to_owned(), block)])).find_unknown_key(decode_root_block)
+    ConfigBlock::new(Map::from_iter([(name.to_owned(), block)])).find_unknown_key(decode_root_block)
 }
 
-fn decode_root_block(mut all: Block) -> Result<Settings, String> {
+fn decode_root_block(mut all: ConfigBlock) -> Result<Settings, String> {
     let mut warnings = Vec::new();
     let consul = all.take_block("consul")?.map(parse_consul_block).transpose()?.unwrap_or_default();
     let vault = all.take_block("vault")?.map(VaultSettings::decode).transpose()?.flatten();
@@ -228,7 +233,8 @@ fn decode_root_block(mut all: Block) -> Result<Settings, String> {
         None => Delimiters::default(),
     };
     let error_fatal = all.take_bool("template_error_fatal")?;
-    let defaults = Defaults { wait, delimiters, error_fatal: error_fatal.unwrap_or(true), has_vault: vault.is_some() };
+    let defaults =
+        TemplateDefaults { wait, delimiters, error_fatal: error_fatal.unwrap_or(true), has_vault: vault.is_some() };
     let templates = all.take_blocks("template")?;
     let templates: Vec<TemplateSettings> =
         templates.into_iter().map(|block| decode_template(block, &defaults)).collect::<Result<_, _>>()?;
@@ -261,8 +267,8 @@ fn decode_root_block(mut all: Block) -> Result<Settings, String> {
         parse_only: all.take_bool("parse_only")?.unwrap_or(false),
         max_stale: all.take_duration("max_stale")?.unwrap_or(Duration::from_secs(2)),
         block_query_wait: all.take_duration("block_query_wait")?.unwrap_or(Duration::from_secs(60)),
-        reload_signal: take_signal(&mut all, "reload_signal", Some(Signal::HUP))?,
-        kill_signal: take_signal(&mut all, "kill_signal", Some(Signal::INT))?,
+        reload_signal: take_signal_setting(&mut all, "reload_signal", Some(Signal::HUP))?,
+        kill_signal: take_signal_setting(&mut all, "kill_signal", Some(Signal::INT))?,
         pid_file: all.take_string("pid_file")?.filter(|path| !path.is_empty()),
         log: decode_log_options(&mut all)?,
         warnings,
@@ -272,7 +278,7 @@ fn decode_root_block(mut all: Block) -> Result<Settings, String> {
 }
 
 /// Decodes the log options. Logs go to standard error, and also to `log_file` and `syslog` if set.
-fn decode_log_options(all: &mut Block) -> Result<LogOptions, String> {
+fn decode_log_options(all: &mut ConfigBlock) -> Result<LogOptions, String> {
     let written = all.take_string("log_level")?.unwrap_or_else(|| "warn".to_owned());
     let level = match written.to_lowercase().as_str() {
         "warning" => Some(Level::Warn),
@@ -305,7 +311,7 @@ fn decode_log_options(all: &mut Block) -> Result<LogOptions, String> {
 }
 
 /// Decodes `wait { min = "5s" max = "10s" }` or `wait = "5s:10s"`.
-fn decode_wait(block: &mut Block) -> Result<Option<DebounceSettings>, String> {
+fn decode_wait(block: &mut ConfigBlock) -> Result<Option<DebounceSettings>, String> {
     if block.holds_string("wait") {
         let written = block.take_string("wait")?.unwrap_or_default();
         return parse_wait(&written).map_err(|reason| format!("{}: {reason}", block.full_key_name("wait")));
@@ -337,7 +343,11 @@ fn parse_wait(written: &str) -> Result<Option<DebounceSettings>, String> {
     Ok((!min.is_zero()).then_some(DebounceSettings { min, max }))
 }
 
-fn decode_delimiters(block: &mut Block, keys: [&'static str; 2], usual: &Delimiters) -> Result<Delimiters, String> {
+fn decode_delimiters(
+    block: &mut ConfigBlock,
+    keys: [&'static str; 2],
+    usual: &Delimiters,
+) -> Result<Delimiters, String> {
     let [left, right] = keys;
     let given =
         |text: Option<String>, usual: &str| text.filter(|text| !text.is_empty()).unwrap_or_else(|| usual.to_owned());
@@ -347,10 +357,10 @@ fn decode_delimiters(block: &mut Block, keys: [&'static str; 2], usual: &Delimit
     })
 }
 
-fn decode_group(mut block: Block) -> Result<Group, String> {
+fn decode_group(mut block: ConfigBlock) -> Result<GroupSettings, String> {
     let given = |text: Option<String>| text.filter(|text| !text.is_empty());
     let limit = block.take_number("reload_limit")?.filter(|limit| *limit > 0);
-    let found = Group {
+    let found = GroupSettings {
         reload_limit: limit.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX)),
         reload: given(block.take_string("reload")?),
         timeout: block.take_duration("timeout")?.unwrap_or(Duration::from_secs(30)),
@@ -362,14 +372,14 @@ fn decode_group(mut block: Block) -> Result<Group, String> {
 }
 
 /// The global defaults that templates inherit.
-struct Defaults {
+struct TemplateDefaults {
     wait: Option<DebounceSettings>,
     delimiters: Delimiters,
     error_fatal: bool,
     has_vault: bool,
 }
 
-fn decode_template(mut block: Block, defaults: &Defaults) -> Result<TemplateSettings, String> {
+fn decode_template(mut block: ConfigBlock, defaults: &TemplateDefaults) -> Result<TemplateSettings, String> {
     let text = |found: Option<String>| found.unwrap_or_default();
     let perms = block.take_file_mode("perms")?.filter(|mode| *mode != 0);
     let command_timeout = block.take_duration("command_timeout")?.unwrap_or(Duration::from_secs(30));
@@ -402,7 +412,7 @@ fn decode_template(mut block: Block, defaults: &Defaults) -> Result<TemplateSett
         exec: inner.or(command.map(|command| Exec { command, timeout: command_timeout, ..Exec::default() })),
         error_fatal: block.take_bool("error_fatal")?.unwrap_or(defaults.error_fatal),
         delimiters: decode_delimiters(&mut block, ["left_delimiter", "right_delimiter"], &defaults.delimiters)?,
-        options: Options {
+        options: RenderOptions {
             error_on_missing_key: block.take_bool("error_on_missing_key")?.unwrap_or(false),
             denied: [block.take_strings("function_denylist")?, block.take_strings("function_blacklist")?]
                 .into_iter()
@@ -428,7 +438,7 @@ fn decode_template(mut block: Block, defaults: &Defaults) -> Result<TemplateSett
         if !found.renderer.is_empty() {
             return Err(format!("{for_each}: cannot be combined with renderer; remove for_each"));
         }
-        if !found.destination.contains("{{") || base_directory(&found.destination).is_none() {
+        if !found.destination.contains("{{") || split_base_directory(&found.destination).is_none() {
             return Err(format!(
                 "{destination} must be a fixed directory followed by a templated file name, such as \"/etc/sites/{{{{ .Name }}}}.conf\""
             ));
@@ -556,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn agent_templates_treat_errors_as_non_fatal_and_retry_forever() {
+    fn templates_run_by_an_agent_retry_after_errors_by_default() {
         let keys = json!({"template": {"contents": "x", "destination": "x"}}).as_object().cloned();
         let settings = decode_agent_templates(keys.expect("an object")).expect("it is right");
         assert!(!settings.templates[0].error_fatal);

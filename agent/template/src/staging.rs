@@ -7,17 +7,20 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_compat::go::{io_error, quote};
+use agent_compat::go::{format_io_error, quote};
 use agent_core::digest::Digest;
 use agent_core::plugin::render::File;
-use agent_render::{FileToWrite, Rendering};
+use agent_render::{FileToWrite, RenderOutput};
 
-use super::files::{StagedFile, Target, prepare_extra_file, resolve_in_sandbox, stage};
+use super::file_transaction::ReplacedFile;
+use super::files::{StagedFile, Target, prepare_additional_file, resolve_in_sandbox, stage};
 use super::program::{expand_command, run_shell_line};
 use super::settings::TemplateSettings;
-use super::switch::ReplacedFile;
 
-/// The file mode for a plugin's additional files, and for the list of files that a `for_each` template generated.
+/// The mode of files that have no configured mode.
+///
+/// It applies to the additional files that a plugin outputs. It also applies to the hidden file in which a `for_each`
+/// template lists its generated files.
 const DEFAULT_FILE_MODE: u32 = 0o644;
 
 /// The timeout of a template's check command.
@@ -27,7 +30,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RenderedOutput {
     /// The paths and contents of the template's destination files.
-    own: Vec<(String, Vec<u8>)>,
+    destinations: Vec<(String, Vec<u8>)>,
     /// Additional files that the template writes.
     files: Vec<FileToWrite>,
 }
@@ -40,24 +43,25 @@ pub struct PlannedFile<'a> {
     pub text: &'a [u8],
     /// The mode, if the template sets one.
     pub mode: Option<u32>,
-    /// Whether this is a destination file, rather than an additional file.
+    /// Whether this is the file at the template's `destination`. False for an additional file, such as one from
+    /// `writeToFile`.
     pub is_destination: bool,
 }
 
 impl RenderedOutput {
     /// Converts a template's output: one file, or one per `for_each` element.
-    pub fn of_template(rendering: Rendering, destination: &str) -> RenderedOutput {
-        let own = rendering.each.unwrap_or_else(|| vec![(destination.to_owned(), rendering.printed)]);
-        RenderedOutput { own, files: combine_writes(rendering.files) }
+    pub fn from_rendering(rendering: RenderOutput, destination: &str) -> RenderedOutput {
+        let destinations = rendering.each.unwrap_or_else(|| vec![(destination.to_owned(), rendering.printed)]);
+        RenderedOutput { destinations, files: combine_writes(rendering.files) }
     }
 
     /// Converts a plugin's output. A file without a path is written to `destination` itself. The path of any other file
     /// is relative to `destination`.
-    pub fn of_plugin(made: Vec<File>, destination: &str) -> RenderedOutput {
+    pub fn from_plugin_files(made: Vec<File>, destination: &str) -> RenderedOutput {
         let mut product = RenderedOutput::default();
         for file in made {
             if file.path.is_empty() {
-                product.own.push((destination.to_owned(), file.content));
+                product.destinations.push((destination.to_owned(), file.content));
                 continue;
             }
             let path = Path::new(destination).join(file.path).display().to_string();
@@ -77,7 +81,7 @@ impl RenderedOutput {
     /// Prints the destination files for a dry run.
     pub fn print(&self) {
         let mut out = io::stdout().lock();
-        for (path, text) in &self.own {
+        for (path, text) in &self.destinations {
             // Ignore write errors, because standard output may be closed.
             let _ = writeln!(out, "> {path}").and_then(|()| out.write_all(text)).and_then(|()| out.flush());
         }
@@ -86,7 +90,7 @@ impl RenderedOutput {
     /// Returns a digest of the paths and contents of all files.
     pub fn digest(&self) -> Digest {
         let others = self.files.iter().map(|file| (&file.path, &file.text));
-        let files = self.own.iter().map(|(path, text)| (path, text)).chain(others);
+        let files = self.destinations.iter().map(|(path, text)| (path, text)).chain(others);
         let digests: Vec<Digest> = files.flat_map(|(path, text)| [path.as_bytes(), text].map(Digest::of)).collect();
         Digest::of_chunks(digests.iter().map(|digest| &digest.as_bytes()[..]))
     }
@@ -104,9 +108,10 @@ impl RenderedOutput {
         }))
     }
 
-    /// Returns the destination files that have a path. A template without a destination writes only additional files.
+    /// Returns the path and content of each destination file. Skips empty paths, which occur if the template has no
+    /// `destination` and writes only additional files, for example with `writeToFile`.
     fn destination_files(&self) -> impl Iterator<Item = &(String, Vec<u8>)> {
-        self.own.iter().filter(|(path, _)| !path.is_empty())
+        self.destinations.iter().filter(|(path, _)| !path.is_empty())
     }
 }
 
@@ -135,7 +140,7 @@ pub fn describe_template(template: &TemplateSettings) -> String {
 }
 
 /// Returns the write target for one of a template's files.
-fn write_target_for(template: &TemplateSettings, path: &str) -> Target {
+fn build_write_target(template: &TemplateSettings, path: &str) -> Target {
     Target {
         path: path.into(),
         mode: template.perms,
@@ -151,8 +156,8 @@ fn write_target_for(template: &TemplateSettings, path: &str) -> Target {
 ///
 /// # Errors
 /// A file can't be written. The message includes the path.
-pub fn write(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
-    let mut staged = stage_extra_files(template, product)?;
+pub fn write_all_files(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
+    let mut staged = stage_additional_files(template, product)?;
     staged.extend(stage_destination_files(template, product)?);
     install_all(staged)
 }
@@ -163,14 +168,15 @@ fn install_all(staged: Vec<StagedFile>) -> Result<bool, String> {
     staged.into_iter().try_for_each(StagedFile::install).map(|()| changed)
 }
 
-/// Rejects the output of a confined template if any file would be outside the sandbox, would be hidden, or would
-/// replace a setuid, setgid or special file. Hidden names are reserved for staged files and group journals.
-pub fn check_confinement(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
+/// If the template has `is_confined` set, checks the paths of its output. Rejects a file that is outside the sandbox
+/// directory, or that would replace a setuid, setgid or special file. Also rejects names that start with a dot, which
+/// are reserved for temporary files and the journals of template groups.
+pub fn check_output_paths(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
     if !template.is_confined {
         return Ok(());
     }
     let sandbox = &template.options.sandbox;
-    let named = |error: io::Error| format!("{sandbox}: {}", io_error(&error));
+    let named = |error: io::Error| format!("{sandbox}: {}", format_io_error(&error));
     if template.create_dest_dirs {
         fs::create_dir_all(sandbox).map_err(named)?;
     }
@@ -188,17 +194,21 @@ pub fn check_confinement(template: &TemplateSettings, product: &RenderedOutput) 
     Ok(())
 }
 
-/// Writes a template's additional files, which its check may read. Returns whether any changed.
-pub fn write_extra_files(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
-    install_all(stage_extra_files(template, product)?)
+/// Writes a template's additional files, such as those from `writeToFile`. The template's `check` command may read
+/// them. Returns whether any changed.
+pub fn write_additional_files(template: &TemplateSettings, product: &RenderedOutput) -> Result<bool, String> {
+    install_all(stage_additional_files(template, product)?)
 }
 
-/// Stages a template's additional files. This is the first step in writing any template that is not in a group.
-fn stage_extra_files(template: &TemplateSettings, product: &RenderedOutput) -> Result<Vec<StagedFile>, String> {
-    check_confinement(template, product)?;
+/// Writes a template's additional files, such as those from `writeToFile`, to temporary paths.
+///
+/// For a template outside a group, this function is the first step of every write. It therefore starts by checking that
+/// the template may write to all of its output paths, including those of the destination files.
+fn stage_additional_files(template: &TemplateSettings, product: &RenderedOutput) -> Result<Vec<StagedFile>, String> {
+    check_output_paths(template, product)?;
     let mut staged = Vec::new();
     for file in &product.files {
-        let (target, text) = prepare_extra_file(file, &template.options.sandbox)?;
+        let (target, text) = prepare_additional_file(file, &template.options.sandbox)?;
         staged.extend(stage(&target, &text)?);
     }
     Ok(staged)
@@ -211,7 +221,7 @@ pub fn stage_destination_files(
 ) -> Result<Vec<StagedFile>, String> {
     let mut staged = Vec::new();
     for (path, text) in product.destination_files() {
-        staged.extend(stage(&write_target_for(template, path), text)?);
+        staged.extend(stage(&build_write_target(template, path), text)?);
     }
     Ok(staged)
 }
@@ -220,16 +230,16 @@ pub fn stage_destination_files(
 ///
 /// # Errors
 /// The check failed.
-pub async fn check_staged(check: &str, staged: &StagedFile) -> Result<(), String> {
+pub async fn check_staged_file(check: &str, staged: &StagedFile) -> Result<(), String> {
     let (new, path) = (staged.staged_path().display().to_string(), staged.path().display().to_string());
-    check_file(check, &new, &path).await
+    run_check_command(check, &new, &path).await
 }
 
 /// Runs a template's check on the file `new`, which is to replace `path`.
 ///
 /// # Errors
 /// The check failed.
-pub async fn check_file(check: &str, new: &str, path: &str) -> Result<(), String> {
+pub async fn run_check_command(check: &str, new: &str, path: &str) -> Result<(), String> {
     let command = expand_command(check, new, path)?;
     let done = run_shell_line(&command, CHECK_TIMEOUT, &Vec::new()).await;
     done.map_err(|reason| format!("check command {} failed for {path}: {reason}", quote(check)))
@@ -238,9 +248,10 @@ pub async fn check_file(check: &str, new: &str, path: &str) -> Result<(), String
 /// A template's pending file changes, which are applied together with those of its group.
 #[derive(Default)]
 pub struct PendingFileChanges {
-    /// The staged destination files. The template's check runs on these.
-    pub own: Vec<StagedFile>,
-    /// The other staged files.
+    /// The staged files for the template's `destination`. The template's `check` command runs on these.
+    pub destinations: Vec<StagedFile>,
+    /// The other staged files: the template's additional files, and the hidden file that lists the outputs of
+    /// `for_each`.
     pub others: Vec<StagedFile>,
     /// The files of `for_each` elements that no longer exist.
     pub gone: Vec<PathBuf>,
@@ -249,12 +260,12 @@ pub struct PendingFileChanges {
 impl PendingFileChanges {
     /// Returns whether there are no changes.
     pub fn is_empty(&self) -> bool {
-        self.own.is_empty() && self.others.is_empty() && self.gone.is_empty()
+        self.destinations.is_empty() && self.others.is_empty() && self.gone.is_empty()
     }
 
     /// Converts the changes to file replacements and removals.
-    pub(crate) fn into_replaced(self) -> impl Iterator<Item = ReplacedFile> {
-        let new = self.own.into_iter().chain(self.others).map(StagedFile::into_replaced);
+    pub(crate) fn into_replaced_files(self) -> impl Iterator<Item = ReplacedFile> {
+        let new = self.destinations.into_iter().chain(self.others).map(StagedFile::into_replaced_file);
         new.chain(self.gone.into_iter().map(ReplacedFile::for_removal))
     }
 }
@@ -263,14 +274,14 @@ impl PendingFileChanges {
 ///
 /// # Errors
 /// A file can't be staged. The message includes the path.
-pub fn stage_all(template: &TemplateSettings, product: &RenderedOutput) -> Result<PendingFileChanges, String> {
+pub fn stage_all_changes(template: &TemplateSettings, product: &RenderedOutput) -> Result<PendingFileChanges, String> {
     let mut changes = PendingFileChanges::default();
     if !template.for_each.is_empty() {
         check_base_directory(template, product)?;
     }
-    changes.own = stage_destination_files(template, product)?;
+    changes.destinations = stage_destination_files(template, product)?;
     for file in &product.files {
-        let (target, text) = prepare_extra_file(file, &template.options.sandbox)?;
+        let (target, text) = prepare_additional_file(file, &template.options.sandbox)?;
         changes.others.extend(stage(&target, &text)?);
     }
     if !template.for_each.is_empty() {
@@ -283,7 +294,7 @@ pub fn stage_all(template: &TemplateSettings, product: &RenderedOutput) -> Resul
 
 /// Splits a `for_each` destination into its fixed base directory and the templated remainder. All generated files must
 /// be inside the base directory.
-pub fn base_directory(destination: &str) -> Option<(&str, &str)> {
+pub fn split_base_directory(destination: &str) -> Option<(&str, &str)> {
     let fixed = destination.split("{{").next().unwrap_or_default();
     let end = fixed.rfind('/')?;
     (end > 0).then(|| destination.split_at(end + 1))
@@ -291,9 +302,9 @@ pub fn base_directory(destination: &str) -> Option<(&str, &str)> {
 
 /// Rejects the output if the name of a `for_each` element makes a path point outside the base directory.
 fn check_base_directory(template: &TemplateSettings, product: &RenderedOutput) -> Result<(), String> {
-    let (folder, _) = base_directory(&template.destination).unwrap_or((".", ""));
+    let (folder, _) = split_base_directory(&template.destination).unwrap_or((".", ""));
     if template.create_dest_dirs {
-        fs::create_dir_all(folder).map_err(|error| format!("{folder}: {}", io_error(&error)))?;
+        fs::create_dir_all(folder).map_err(|error| format!("{folder}: {}", format_io_error(&error)))?;
     }
     for (path, _) in product.destination_files() {
         resolve_in_sandbox(path, folder)
@@ -302,14 +313,17 @@ fn check_base_directory(template: &TemplateSettings, product: &RenderedOutput) -
     Ok(())
 }
 
-/// Finds the files of `for_each` elements that no longer exist. Also stages and returns the list of generated files, if
-/// that list changed. The list is stored next to the generated files.
+/// Finds the generated files that are no longer needed, because their `for_each` element is gone.
+///
+/// A hidden file in the output directory lists the files that were generated last time. If that list has to change, the
+/// new version is written to a temporary file, which is returned as the first value.
 fn find_obsolete_files(
     template: &TemplateSettings,
     product: &RenderedOutput,
 ) -> Result<(Option<StagedFile>, Vec<PathBuf>), String> {
-    let (folder, rest) = base_directory(&template.destination).unwrap_or((".", &template.destination));
-    // Name the list after the template, because other templates may write to the same directory.
+    let (folder, rest) = split_base_directory(&template.destination).unwrap_or((".", &template.destination));
+    // Other templates may write to the same directory, so include the template's destination and `for_each` expression
+    // in the name of the hidden list file.
     let name = sanitize_file_name(&format!("{rest} {}", template.for_each));
     let list = Path::new(folder).join(format!(".{name}.for_each"));
     let said = |reason: String| format!("{}: {reason}", list.display());
@@ -320,7 +334,7 @@ fn find_obsolete_files(
             ))
         })?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
-        Err(error) => return Err(said(io_error(&error))),
+        Err(error) => return Err(said(format_io_error(&error))),
     };
     let now: BTreeSet<String> = product.destination_files().map(|(path, _)| path.clone()).collect();
     if before == now {
@@ -356,11 +370,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::file_transaction::FileTransaction;
     use crate::settings::decode_agent_templates;
-    use crate::switch::FileTransaction;
 
     /// Stages one file in `folder` for each of `names`, as an agent's `for_each` template would.
-    fn stage_for_each_files(
+    fn stage_one_file_per_name(
         folder: &Path,
         for_each: &str,
         names: &[&str],
@@ -370,8 +384,11 @@ mod tests {
         let keys = json!({"template": {"contents": "x", "for_each": for_each, "destination": destination}});
         let settings = decode_agent_templates(keys.as_object().cloned().expect("an object")).expect("it is right");
         let path = |name: &&str| (folder.join(name).display().to_string(), b"x".to_vec());
-        let product = RenderedOutput { own: names.iter().map(path).collect(), files: others };
-        stage_all(&settings.templates[0], &product).expect("nothing is in the way").into_replaced().collect()
+        let product = RenderedOutput { destinations: names.iter().map(path).collect(), files: others };
+        stage_all_changes(&settings.templates[0], &product)
+            .expect("nothing is in the way")
+            .into_replaced_files()
+            .collect()
     }
 
     #[test]
@@ -379,8 +396,10 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let folder = folder.path();
         let replace = |for_each: &str, names: &[&str]| {
-            let switch =
-                FileTransaction::new(folder.join("journal"), stage_for_each_files(folder, for_each, names, Vec::new()));
+            let switch = FileTransaction::new(
+                folder.join("journal"),
+                stage_one_file_per_name(folder, for_each, names, Vec::new()),
+            );
             switch.execute().and_then(|()| switch.finish()).expect("nothing is in the way");
         };
         replace("services", &["a", "b"]);
@@ -399,16 +418,16 @@ mod tests {
         let shown = path.display().to_string();
         let added =
             FileToWrite { path: shown, user, group, mode: DEFAULT_FILE_MODE, appends: true, text: b"2".to_vec() };
-        let all = stage_for_each_files(folder.path(), "services", &[], vec![added]);
+        let all = stage_one_file_per_name(folder.path(), "services", &[], vec![added]);
         let new = all.iter().find(|file| file.path == path).and_then(|file| file.new.clone());
         assert_eq!(fs::read_to_string(new.expect("it is staged")).ok().as_deref(), Some("12"));
     }
 
     #[test]
-    fn the_base_directory_ends_at_the_last_slash_before_the_first_template_expression() {
-        assert_eq!(base_directory("/etc/sites/a-{{ . }}/x"), Some(("/etc/sites/", "a-{{ . }}/x")));
-        assert_eq!(base_directory("sites/{{ . }}"), Some(("sites/", "{{ . }}")));
-        assert_eq!((base_directory("/{{ . }}"), base_directory("{{ . }}/x")), (None, None));
+    fn a_destination_is_split_at_the_last_slash_before_its_first_placeholder() {
+        assert_eq!(split_base_directory("/etc/sites/a-{{ . }}/x"), Some(("/etc/sites/", "a-{{ . }}/x")));
+        assert_eq!(split_base_directory("sites/{{ . }}"), Some(("sites/", "{{ . }}")));
+        assert_eq!((split_base_directory("/{{ . }}"), split_base_directory("{{ . }}/x")), (None, None));
         assert_eq!(sanitize_file_name("web"), "web");
         assert_eq!(sanitize_file_name("{{ . }}.conf"), "---.---.conf-5058b847");
         assert_ne!(sanitize_file_name("a b"), sanitize_file_name("a/b"));

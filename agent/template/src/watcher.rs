@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::{BlockingQuery, Call, ChangeStreams, Client, Error, Request};
-use agent_compat::go::io_error;
+use agent_compat::go::format_io_error;
 use agent_core::store::Watch;
-use agent_render::answer::{api_query_for, response_to_value};
+use agent_render::api_query::{api_query_for, response_to_value};
 use agent_render::{Dependency, Value};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::file_watch::FileWatch;
@@ -20,7 +20,7 @@ use agent_runtime::task::spawn_blocking;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
-use super::consul::Retry;
+use super::consul::RetryPolicy;
 use super::files::resolve_in_sandbox;
 
 /// The polling interval for endpoints that do not support blocking.
@@ -43,12 +43,12 @@ pub trait DataSource: Send + Sync {
         None
     }
 
-    /// Whether the notifications of [`DataSource::changes`] still cover every change.
+    /// Whether [`DataSource::changes`] currently signals every change. If not, watchers switch to blocking queries.
     fn notifies_of_all_changes(&self) -> bool {
         true
     }
 
-    /// The streams on which blocking queries wait, if the source is reached over the network.
+    /// The `/v1/stream` connections that blocking queries share, if this source is reached over the network.
     fn streams(&self) -> Option<Arc<ChangeStreams>> {
         None
     }
@@ -58,27 +58,30 @@ pub trait DataSource: Send + Sync {
         Box::pin(std::future::pending())
     }
 
-    /// Resolves once the templates may use the KV keys that have been read so far. Stays pending while those keys may
-    /// be intended for newer templates that are about to replace the current ones.
+    /// Waits until it is safe to render the templates with the KV keys that they have read.
+    ///
+    /// A hub's new revision may update the keys first and the templates later. In between, the old templates must not
+    /// use the new keys, so the future stays pending.
     fn wait_until_keys_usable(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(std::future::ready(Ok(())))
     }
 }
 
-/// Whether [`DataSource::wait_until_keys_usable`] must succeed before a dependency's value is used.
+/// Whether `dependency` reads KV keys. If so, [`DataSource::wait_until_keys_usable`] must succeed before its value is
+/// used.
 pub(crate) fn reads_keys(dependency: &Dependency) -> bool {
     matches!(dependency, Dependency::Key { .. } | Dependency::Keys { .. })
 }
 
 /// An agent that is reached over its HTTP API.
-pub struct RemoteSource {
+pub struct RemoteDataSource {
     /// The API client that sends the queries.
     pub client: Client,
     /// The streams on which the agent reports changes.
     pub streams: Arc<ChangeStreams>,
 }
 
-impl DataSource for RemoteSource {
+impl DataSource for RemoteDataSource {
     fn client(&self) -> Client {
         self.client.clone()
     }
@@ -109,13 +112,13 @@ pub struct QueryOptions {
     /// The acceptable lag of a stale response; zero disables stale reads.
     pub max_stale: Duration,
     /// The retry policy.
-    pub retry: Retry,
+    pub retry: RetryPolicy,
     turns: Semaphore,
 }
 
 impl QueryOptions {
     /// Creates shared options.
-    pub fn new(wait: Duration, max_stale: Duration, retry: Retry) -> Arc<QueryOptions> {
+    pub fn new(wait: Duration, max_stale: Duration, retry: RetryPolicy) -> Arc<QueryOptions> {
         Arc::new(QueryOptions { wait, max_stale, retry, turns: Semaphore::new(CONCURRENT_NON_BLOCKING_QUERIES_MAX) })
     }
 }
@@ -149,7 +152,7 @@ impl fmt::Display for DependencyError {
 
 /// A report from a watcher.
 #[derive(Debug)]
-pub enum Update {
+pub enum DependencyUpdate {
     /// A value, new or changed.
     Known(Arc<Dependency>, Value),
     /// A retry succeeded, and the value is unchanged.
@@ -167,7 +170,7 @@ pub async fn watch_dependency(
     data: Arc<dyn DataSource>,
     dependency: Arc<Dependency>,
     options: Arc<QueryOptions>,
-    updates: mpsc::Sender<Update>,
+    updates: mpsc::Sender<DependencyUpdate>,
 ) {
     loop {
         tokio::select! {
@@ -182,7 +185,7 @@ async fn watch_using_current_token(
     data: Arc<dyn DataSource>,
     dependency: Arc<Dependency>,
     options: Arc<QueryOptions>,
-    updates: &mpsc::Sender<Update>,
+    updates: &mpsc::Sender<DependencyUpdate>,
 ) {
     // Subscribe before the first query, so that no change is missed.
     let changes = data.changes(&dependency);
@@ -190,8 +193,9 @@ async fn watch_using_current_token(
     let mut watcher =
         Watcher { data, dependency, options, failures: 0, index: None, changes, query: None, watch: None };
     loop {
-        // A server that cannot write to its disk stops signaling changes. Switch to a blocking query, which is
-        // forwarded to the leader.
+        // A server that cannot write to its disk stops signaling changes, and `notifies_of_all_changes` returns false.
+        // In that case, drop the subscription. The watcher then uses a blocking query, which is forwarded to the
+        // leader.
         watcher.changes.take_if(|_| watcher.index.is_some() && !watcher.data.notifies_of_all_changes());
         if let (Some(changes), Some(_)) = (&mut watcher.changes, watcher.index) {
             changes.await;
@@ -220,7 +224,7 @@ struct Watcher {
     index: Option<u64>,
     /// Change notifications from the data source.
     changes: Option<Watch>,
-    /// The blocking query, if the source has no change notifications.
+    /// The blocking query that is used if `changes` is `None`.
     query: Option<Box<BlockingQuery<Value>>>,
     /// The watch for a file dependency.
     watch: Option<Box<FileWatch>>,
@@ -228,12 +232,12 @@ struct Watcher {
 
 impl Watcher {
     /// Runs one query and reports the result. Returns whether to continue.
-    async fn query_once(&mut self, updates: &mpsc::Sender<Update>) -> bool {
-        let reason = match self.next().await {
+    async fn query_once(&mut self, updates: &mpsc::Sender<DependencyUpdate>) -> bool {
+        let reason = match self.next_value().await {
             Ok(value) => {
                 self.failures = 0;
                 let Some(value) = value else { return true };
-                return updates.send(Update::Known(Arc::clone(&self.dependency), value)).await.is_ok();
+                return updates.send(DependencyUpdate::Known(Arc::clone(&self.dependency), value)).await.is_ok();
             }
             Err(reason) => reason,
         };
@@ -246,10 +250,10 @@ impl Watcher {
         let dependency = Arc::clone(&self.dependency);
         let Some(wait) = wait else {
             // Ignore a send error, because the receiver may have been dropped.
-            let _ = updates.send(Update::RetriesExhausted(dependency, reason)).await;
+            let _ = updates.send(DependencyUpdate::RetriesExhausted(dependency, reason)).await;
             return false;
         };
-        let is_heard = updates.send(Update::Failed(dependency, reason, wait)).await.is_ok();
+        let is_heard = updates.send(DependencyUpdate::Failed(dependency, reason, wait)).await.is_ok();
         if is_heard {
             tokio::time::sleep(wait).await;
             // Reset the state, so that the retry does not wait for a change notification.
@@ -259,7 +263,7 @@ impl Watcher {
     }
 
     /// Returns the next value, or `None` if it is unchanged.
-    async fn next(&mut self) -> Result<Option<Value>, DependencyError> {
+    async fn next_value(&mut self) -> Result<Option<Value>, DependencyError> {
         match &*self.dependency {
             Dependency::File { path, sandbox } => {
                 let (path, sandbox) = (path.clone(), sandbox.clone());
@@ -279,7 +283,10 @@ impl Watcher {
         }
     }
 
-    /// Queries the API. Waits for a change, unless the data source has already signaled a change.
+    /// Queries the API for the dependency's value.
+    ///
+    /// Without change notifications, this is a blocking query that waits for a change. With notifications, the watch
+    /// loop does the waiting, so this is an ordinary request.
     async fn fetch(&mut self) -> Result<Option<Value>, Error> {
         if let Some(query) = &mut self.query {
             return Ok(Some(query.next().await?.value));
@@ -348,9 +355,9 @@ pub async fn build_dependency_request(client: &Client, dependency: &Arc<Dependen
 
 fn read_file(path: &str, sandbox: &str) -> Result<Vec<u8>, String> {
     let found = resolve_in_sandbox(path, sandbox)?;
-    let size = fs::metadata(&found).map_err(|error| format!("stat {path}: {}", io_error(&error)))?.len();
+    let size = fs::metadata(&found).map_err(|error| format!("stat {path}: {}", format_io_error(&error)))?.len();
     if size > FILE_BYTES_MAX {
         return Err(format!("read {path}: the file size of {size} bytes exceeds the limit of {FILE_BYTES_MAX} bytes"));
     }
-    fs::read(&found).map_err(|error| format!("read {path}: {}", io_error(&error)))
+    fs::read(&found).map_err(|error| format!("read {path}: {}", format_io_error(&error)))
 }

@@ -6,7 +6,10 @@ use agent_runtime::task::spawn_blocking;
 
 use super::retries::is_temporary_write_error;
 use super::settings::TemplateSettings;
-use super::staging::{RenderedOutput, check_file, check_staged, stage_destination_files, write, write_extra_files};
+use super::staging::{
+    RenderedOutput, check_staged_file, run_check_command, stage_destination_files, write_additional_files,
+    write_all_files,
+};
 
 /// The result of a successful write.
 pub(crate) struct WriteOutcome {
@@ -32,16 +35,18 @@ pub(crate) async fn write_template(
         return Ok(WriteOutcome { needs_command: write_files(template, product, false).await?, was_edited: false });
     };
     let retried = |reason| WriteError { reason, must_retry: true };
-    let claim = ledger.claim(template.clone(), Arc::clone(&product)).await.map_err(retried)?;
+    let claim = ledger.record_planned_write(template.clone(), Arc::clone(&product)).await.map_err(retried)?;
     let written = WriteOutcome { needs_command: claim.is_command_owed, was_edited: claim.was_edited };
-    template.perms = template.perms.or(claim.mode_of_deleted_file());
+    template.perms = template.perms.or(claim.deleted_destination_mode());
     write_files(template.clone(), product, claim.is_command_owed).await?;
-    ledger.complete(template, claim).await.map_err(retried)?;
+    ledger.record_completed_write(template, claim).await.map_err(retried)?;
     Ok(written)
 }
 
-/// Replaces a template's file once the template's check passes. Returns whether any file changed. `is_owed` means that
-/// the template's command still has to run. In that case, the check runs even if the file is unchanged.
+/// Replaces a template's files once its `check` command, if any, passes. Returns whether any file changed.
+///
+/// Normally `check` runs only on changed files. `is_owed` means that the template's `exec` command is going to run even
+/// without a change. `check` then runs on the unchanged file too.
 async fn write_files(
     template: TemplateSettings,
     product: Arc<RenderedOutput>,
@@ -53,18 +58,18 @@ async fn write_files(
         move |reason: String| WriteError { must_retry: is_from_hub || is_temporary_write_error(&reason), reason };
     let rejected = |reason: String| WriteError { must_retry: is_temporary_write_error(&reason), reason };
     let Some(check) = template.check.clone() else {
-        return run_blocking(move || write(&template, &product)).await.map_err(failed);
+        return run_blocking(move || write_all_files(&template, &product)).await.map_err(failed);
     };
     let destination = template.destination.clone();
     let staged = run_blocking(move || {
-        Ok((write_extra_files(&template, &product)?, stage_destination_files(&template, &product)?))
+        Ok((write_additional_files(&template, &product)?, stage_destination_files(&template, &product)?))
     });
     let (mut changed, staged) = staged.await.map_err(failed)?;
     if is_owed && staged.is_empty() {
-        check_file(&check, &destination, &destination).await.map_err(rejected)?;
+        run_check_command(&check, &destination, &destination).await.map_err(rejected)?;
     }
     for file in staged {
-        check_staged(&check, &file).await.map_err(rejected)?;
+        check_staged_file(&check, &file).await.map_err(rejected)?;
         run_blocking(move || file.install()).await.map_err(failed)?;
         changed = true;
     }

@@ -1,7 +1,7 @@
 //! TLS between agents on port 8300: this agent's certificate and trusted CAs, both reloadable.
 //!
-//! An open connection keeps the configuration with which it was opened. [`AgentTls::changes`] notifies the connection's
-//! task when it should reconnect.
+//! An open connection keeps the configuration with which it was opened. [`AgentTls::subscribe_to_changes`] notifies the
+//! connection's task when it should reconnect.
 //!
 //! The `verify_*` settings apply from the first connection. They do not depend on replicated state or gossip tags.
 
@@ -13,18 +13,18 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-use agent_core::ca::identity::{Name, Principal, is_client_or_mesh_certificate};
+use agent_core::ca::identity::{Principal, SubjectAltName, is_client_or_mesh_certificate};
 use agent_core::health::spec::TlsOptions;
 use agent_runtime::env::{Clock, Network, Stream, SystemClock};
 use agent_runtime::task::spawn_blocking;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Mutex, Notify, watch};
 
-use super::accepted::{InboundStream, PlaintextPolicy, VerifiedNames};
 use super::clock::TlsClock;
 use super::connector::handshake;
 use super::explain::HandshakeError;
-use super::{ConfigError, ConnectError, Defect, Expiry, TlsConnector, WanTls};
+use super::inbound_stream::{InboundStream, PlaintextPolicy, VerifiedNames};
+use super::{CertificateDefect, CertificateExpiry, ConfigError, ConnectError, TlsConnector, WanTls};
 pub use policy::PeerPolicy;
 pub use settings::{AgentTlsSettings, RpcLimits};
 use sources::{ActiveTls, CertificateSources, OutgoingTlsMode};
@@ -37,8 +37,8 @@ enum ClientAuthRequirement {
     Nothing,
     /// A trusted certificate with any name.
     Certificate,
-    /// A certificate whose name identifies the connecting agent as a server or a client. Only servers can take part in
-    /// Raft.
+    /// A certificate is required, and its name must identify the connecting agent's role: server or client. The role
+    /// matters because only servers can take part in Raft.
     Role,
 }
 
@@ -52,16 +52,19 @@ pub struct IssuedCertificate {
     pub key: String,
     /// The CA certificate, which all agents trust.
     pub authority: String,
-    /// The servers that have a certificate from this CA.
-    pub holders: CaCoverage,
+    /// How far the servers have gotten in obtaining their own certificates from this CA.
+    pub holders: CaRolloutStatus,
 }
 
-/// Which servers already have a certificate from a CA. Servers obtain their certificates one at a time.
+/// Which servers have a certificate from the built-in CA so far. Servers obtain their certificates one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CaCoverage {
+pub enum CaRolloutStatus {
     /// Every server that may be contacted has a certificate, so connections to servers always use TLS.
     AllServers,
-    /// Only the servers that were running when the CA was created are known to have a certificate.
+    /// Only the servers that were running when the CA was created are sure to have a certificate.
+    ///
+    /// A server without a certificate may not support TLS yet. So connections to servers prefer TLS, and require it
+    /// only if a `verify_*` setting demands it.
     InitialServers,
 }
 
@@ -103,7 +106,7 @@ impl AgentTls {
         issued: Option<IssuedCertificate>,
         clock: Arc<dyn Clock>,
     ) -> Result<AgentTls, ConfigError> {
-        let in_use = build(CertificateSources { settings, issued, clock: TlsClock(clock) }).await?;
+        let in_use = build_active_tls(CertificateSources { settings, issued, clock: TlsClock(clock) }).await?;
         if let Some(defect) = &in_use.defect {
             tracing::warn!("this agent's TLS certificate failed validation: {defect}");
         }
@@ -125,7 +128,7 @@ impl AgentTls {
     ///
     /// # Errors
     /// Fails for the same reasons as [`AgentTls::load`].
-    pub async fn check(&self, settings: &AgentTlsSettings) -> Result<(), ConfigError> {
+    pub async fn check_settings(&self, settings: &AgentTlsSettings) -> Result<(), ConfigError> {
         self.build_and_check_config(settings).await.map(drop)
     }
 
@@ -133,20 +136,23 @@ impl AgentTls {
     ///
     /// # Errors
     /// The certificate is unusable. The old configuration stays in use.
-    pub async fn install_issued(&self, issued: IssuedCertificate) -> Result<(), ConfigError> {
+    pub async fn install_issued_certificate(&self, issued: IssuedCertificate) -> Result<(), ConfigError> {
         let _changing = self.changing.lock().await;
         self.activate_config(
-            build(CertificateSources { issued: Some(issued), ..self.current().sources.clone() }).await?,
+            build_active_tls(CertificateSources { issued: Some(issued), ..self.active_tls().sources.clone() }).await?,
         );
         Ok(())
     }
 
     async fn build_and_check_config(&self, settings: &AgentTlsSettings) -> Result<ActiveTls, ConfigError> {
-        let old = self.current();
-        let new = build(CertificateSources { settings: settings.clone(), ..old.sources.clone() }).await?;
+        let old = self.active_tls();
+        let new = build_active_tls(CertificateSources { settings: settings.clone(), ..old.sources.clone() }).await?;
         match &new.defect {
-            // Reject the certificate only if it is outside its validity period or has a new defect. A defect that was
-            // present at startup may be intentional, such as separate CAs for clients and servers.
+            // A defect is a reason why other agents would reject the certificate. A certificate that has expired or is
+            // not valid yet is always an error.
+            //
+            // Any other defect is an error only if the current configuration does not have it. An existing defect may
+            // be intentional. For example, clients and servers may have separate CAs.
             Some(defect) if defect.is_outside_validity_period() || new.defect != old.defect => {
                 Err(ConfigError::Defect(defect.clone()))
             }
@@ -165,49 +171,49 @@ impl AgentTls {
         self.changed.notify_waiters();
     }
 
-    fn current(&self) -> Arc<ActiveTls> {
+    fn active_tls(&self) -> Arc<ActiveTls> {
         Arc::clone(&self.in_use.borrow())
     }
 
     /// The settings in use.
     pub fn settings(&self) -> AgentTlsSettings {
-        self.current().sources.settings.clone()
+        self.active_tls().sources.settings.clone()
     }
 
     /// The limits on incoming connections.
     pub fn limits(&self) -> RpcLimits {
-        self.current().sources.settings.limits
+        self.active_tls().sources.settings.limits
     }
 
     /// Whether this agent's certificate comes from a file.
     pub fn uses_certificate_files(&self) -> bool {
-        self.current().sources.settings.uses_tls_files()
+        self.active_tls().sources.settings.uses_tls_files()
     }
 
     /// The built-in CA that this agent trusts, as PEM.
     pub fn built_in_ca(&self) -> Option<String> {
-        self.current().sources.issued.as_ref().map(|issued| issued.authority.clone())
+        self.active_tls().sources.issued.as_ref().map(|issued| issued.authority.clone())
     }
 
     /// The private key of this agent's certificate from the built-in CA, as PEM. The result is secret.
-    pub fn issued_key(&self) -> Option<String> {
-        self.current().sources.issued.as_ref().map(|issued| issued.key.clone())
+    pub fn issued_certificate_key(&self) -> Option<String> {
+        self.active_tls().sources.issued.as_ref().map(|issued| issued.key.clone())
     }
 
     /// Returns the validity period of this agent's certificate from the built-in CA, if the agent has such a
     /// certificate.
     pub fn issued_certificate_validity(&self) -> Option<(u64, u64)> {
-        crate::validity_of(&self.current().sources.issued.as_ref()?.chain)
+        crate::validity_of(&self.active_tls().sources.issued.as_ref()?.chain)
     }
 
     /// Returns the expiry times of the certificates in use.
-    pub fn expiry(&self) -> Expiry {
-        self.current().expiry
+    pub fn expiry(&self) -> CertificateExpiry {
+        self.active_tls().expiry
     }
 
     /// Returns the TLS connector for health checks, or `None` unless `enable_agent_tls_for_checks` is set.
     pub fn health_check_connector(&self) -> Option<Arc<TlsConnector>> {
-        self.current().checks.clone()
+        self.active_tls().checks.clone()
     }
 
     /// Reads the CA certificate of this datacenter's servers. Returns `None` if that CA does not come from a file.
@@ -215,7 +221,7 @@ impl AgentTls {
     /// # Errors
     /// The file can't be used.
     pub async fn ca_from_file(&self) -> Result<Option<CertificateDer<'static>>, ConfigError> {
-        let in_use = self.current();
+        let in_use = self.active_tls();
         let reading = spawn_blocking(move || in_use.sources.ca_from_file());
         reading.await?
     }
@@ -225,16 +231,22 @@ impl AgentTls {
     /// # Errors
     /// The files can't be used.
     pub async fn build_wan_tls(&self) -> Result<Option<WanTls>, ConfigError> {
-        let in_use = self.current();
+        let in_use = self.active_tls();
         let reading = spawn_blocking(move || in_use.sources.build_wan_tls());
         reading.await?
     }
 
-    /// Returns the verified identity of a caller, or `None` if the settings do not restrict that caller.
+    /// Returns the caller's verified identity, which determines the messages that the caller may send.
+    ///
+    /// Returns `None` if the caller's messages are not restricted by its identity. There are two such cases:
+    ///
+    /// - The settings require no client certificate.
+    /// - The settings accept any trusted certificate, and the caller has one. The certificates of client agents and
+    ///   mesh services are an exception: those callers are still restricted.
     pub fn principal(&self, proof: &VerifiedNames) -> Option<Principal> {
-        let in_use = self.current();
+        let in_use = self.active_tls();
         let AgentTlsSettings { datacenter, domain, .. } = &in_use.sources.settings;
-        let names = proof.names().map(|names| names.iter().map(|name| Name::from(&**name)));
+        let names = proof.names().map(|names| names.iter().map(|name| SubjectAltName::from(&**name)));
         match (in_use.demand, names) {
             (ClientAuthRequirement::Nothing, _) => None,
             (ClientAuthRequirement::Certificate | ClientAuthRequirement::Role, None) => Some(Principal::Anonymous),
@@ -247,13 +259,14 @@ impl AgentTls {
 
     /// Subscribes to changes of the TLS configuration. After a change, the connections that are already open use an
     /// outdated configuration.
-    pub fn changes(&self) -> TlsChanges {
+    pub fn subscribe_to_changes(&self) -> TlsChanges {
         TlsChanges(self.in_use.subscribe(), Arc::clone(&self.changed))
     }
 
-    /// Wraps an incoming TLS or plaintext connection. The verified names are available after the first read.
+    /// Wraps an incoming TLS or plaintext connection. Also returns the verified names in the caller's certificate,
+    /// which are available after the first read.
     pub fn accept(&self, stream: Box<dyn Stream>) -> (Box<dyn Stream>, VerifiedNames) {
-        let Some(config) = self.current().incoming.clone() else { return (stream, VerifiedNames::default()) };
+        let Some(config) = self.active_tls().incoming.clone() else { return (stream, VerifiedNames::default()) };
         let accepted =
             InboundStream::new(stream, Some(config), self.limits().handshake_timeout, PlaintextPolicy::Served);
         let proof = accepted.verified_names();
@@ -265,7 +278,7 @@ impl AgentTls {
     /// # Errors
     /// The server is unreachable, or the handshake failed.
     pub async fn connect(&self, network: &dyn Network, to: SocketAddr) -> Result<Box<dyn Stream>, ConnectError> {
-        let in_use = self.current();
+        let in_use = self.active_tls();
         connect(self, network, to, &in_use.outgoing, &in_use.sources.settings).await
     }
 
@@ -279,23 +292,25 @@ impl AgentTls {
         network: &dyn Network,
         to: SocketAddr,
     ) -> Result<Box<dyn Stream>, ConnectError> {
-        let in_use = self.current();
+        let in_use = self.active_tls();
         let outgoing = in_use.anonymous.clone().map_or(OutgoingTlsMode::Blocked, OutgoingTlsMode::Required);
         connect(self, network, to, &outgoing, &in_use.sources.settings).await
     }
 }
 
 /// Reads the TLS files and returns the reason, if any, why other agents would reject the certificate. Blocks.
-pub(super) fn find_certificate_defect(settings: &AgentTlsSettings) -> Result<Option<Defect>, ConfigError> {
-    CertificateSources { settings: settings.clone(), ..CertificateSources::default() }.build().map(|built| built.defect)
+pub(super) fn find_certificate_defect(settings: &AgentTlsSettings) -> Result<Option<CertificateDefect>, ConfigError> {
+    CertificateSources { settings: settings.clone(), ..CertificateSources::default() }
+        .build_active_tls()
+        .map(|built| built.defect)
 }
 
-async fn build(sources: CertificateSources) -> Result<ActiveTls, ConfigError> {
+async fn build_active_tls(sources: CertificateSources) -> Result<ActiveTls, ConfigError> {
     if sources.issued.is_none() && !sources.settings.uses_tls_files() {
         // There are no files to read, so no blocking thread is needed.
-        return sources.build();
+        return sources.build_active_tls();
     }
-    spawn_blocking(move || sources.build()).await?
+    spawn_blocking(move || sources.build_active_tls()).await?
 }
 
 async fn connect(
@@ -334,7 +349,7 @@ impl TlsChanges {
     }
 
     /// Waits for the next configuration change.
-    pub async fn next(&mut self) {
+    pub async fn changed(&mut self) {
         loop {
             let changed = self.1.notified();
             if self.0.borrow_and_update().has_changed() {

@@ -12,7 +12,7 @@ use x509_parser::time::ASN1Time;
 
 /// The expiry times of a port's certificates.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Expiry {
+pub struct CertificateExpiry {
     /// The expiry of the port's own certificate.
     pub certificate_ms: Option<UnixMs>,
     /// The earliest expiry among the trusted CAs.

@@ -10,7 +10,8 @@ pub(super) fn provider() -> CryptoProvider {
     provider_for_cpu(has_aes_instructions())
 }
 
-/// Makes the server ignore the client's cipher suite order if this CPU has no AES instructions.
+/// If this CPU has no AES instructions, makes the server use its own cipher suite order instead of the client's, so
+/// that the faster ChaCha20 is preferred.
 pub(super) fn apply_cipher_suite_preference(mut config: ServerConfig) -> ServerConfig {
     config.ignore_client_order = !has_aes_instructions();
     config

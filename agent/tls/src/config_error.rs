@@ -2,7 +2,7 @@
 
 use tokio::task::JoinError;
 
-use crate::{Defect, KeyError, PemError, RootsError};
+use crate::{CertificateDefect, KeyError, PemError, RootsError};
 
 pub(crate) const MISSING_SERVER_CA_MESSAGE: &str =
     "verify_outgoing needs a CA to verify servers: set ca_file or ca_path, or join with an invitation";
@@ -26,9 +26,9 @@ pub enum ConfigError {
     /// rustls rejects the versions, the cipher suites or the certificate.
     #[error(transparent)]
     Rustls(#[from] rustls::Error),
-    /// The certificate loads, but its recipients would reject it.
+    /// The certificate loads, but the other side of a connection would reject it.
     #[error("{0}")]
-    Defect(Defect),
+    Defect(CertificateDefect),
     /// The client certificate of a [`crate::TlsConnector`] and its private key cannot be used together.
     #[error("could not use the client certificate: {0}")]
     ClientCertificate(rustls::Error),
@@ -41,7 +41,7 @@ pub enum ConfigError {
     /// The CAs that a gateway trusts are malformed.
     #[error("could not read CAFile: {0}")]
     GatewayRoots(RootsError),
-    /// A certificate was issued before the settings of the port were loaded.
+    /// An issued certificate could not be installed, because the HTTPS port's TLS settings have not been loaded.
     #[error("the HTTPS settings could not be loaded")]
     PortNotLoaded,
     /// The task that reads the files panicked or was canceled.
@@ -52,7 +52,7 @@ pub enum ConfigError {
 /// A setting that other TLS settings require.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MissingSetting {
-    /// The certificate that belongs to `key_file`.
+    /// `cert_file` is missing, although `key_file` is set.
     #[error("key_file is set, but cert_file is not: set both")]
     CertFile,
     /// The key that belongs to `cert_file`.

@@ -17,7 +17,7 @@ use super::any_server::AcceptAnyServerVerifier;
 use super::config_error::{ConfigError, MISSING_SERVER_CA_MESSAGE};
 use super::explain::{HandshakeError, explain_handshake_error};
 use super::files::OwnCertificate;
-use super::first_bytes::FirstBytesRecorder;
+use super::first_bytes_recorder::FirstBytesRecorder;
 use super::protocols::Protocols;
 use super::roots::TrustedRoots;
 use super::system_roots::SystemRoots;
@@ -151,7 +151,7 @@ pub async fn handshake<S: Stream>(
     options: &TlsOptions,
 ) -> Result<TlsStream<FirstBytesRecorder<S>>, HandshakeError> {
     let name = server_name(host, options)?;
-    let connecting = tokio_rustls::TlsConnector::from(config).connect(name.clone(), FirstBytesRecorder::of(stream));
+    let connecting = tokio_rustls::TlsConnector::from(config).connect(name.clone(), FirstBytesRecorder::new(stream));
     connecting.into_fallible().await.map_err(|(error, stream)| explain_handshake_error(error, stream.bytes(), &name))
 }
 
@@ -161,7 +161,8 @@ fn server_name(host: &str, options: &TlsOptions) -> Result<ServerName<'static>, 
     let bare = name.split_once('%').map_or(name, |(address, _)| address);
     match ServerName::try_from(bare.to_owned()) {
         Ok(name) => Ok(name),
-        // An invalid name is acceptable if verification is off. Use an IP address, so that no SNI is sent.
+        // An invalid name is acceptable if verification is off. Substitute 0.0.0.0, because no SNI is sent for an IP
+        // address.
         Err(_) if options.skip_verify => Ok(ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0; 4])))),
         Err(_) => Err(HandshakeError::InvalidServerName { name: name.to_owned() }),
     }

@@ -56,7 +56,7 @@ pub fn explain_handshake_error(error: io::Error, first: &[u8], name: &ServerName
 }
 
 fn describe_io_error(error: &io::Error) -> String {
-    if error.kind() == io::ErrorKind::UnexpectedEof { "EOF".to_owned() } else { go::io_error(error) }
+    if error.kind() == io::ErrorKind::UnexpectedEof { "EOF".to_owned() } else { go::format_io_error(error) }
 }
 
 fn describe_other_error(error: &Error) -> String {

@@ -43,8 +43,9 @@ pub enum UrlError {
     UnsupportedScheme,
 }
 
-/// The CA certificates of a [`Client`] are missing or malformed. The caller should put the name of a setting in front
-/// of the message.
+/// The CA certificates of a [`Client`] are missing or malformed.
+///
+/// The error message starts with "must contain", so the caller should put the name of a setting in front of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("must contain CA certificates in PEM format")]
 pub struct InvalidCaError;

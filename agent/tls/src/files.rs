@@ -22,7 +22,7 @@ pub(super) const UNSUPPORTED_KEY_MESSAGE: &str =
 #[expect(missing_docs, reason = "the message documents the fields")]
 pub enum PemError {
     /// The file could not be read.
-    #[error("open {file}: {}", go::io_error(.cause))]
+    #[error("open {file}: {}", go::format_io_error(.cause))]
     Unreadable { file: String, cause: io::Error },
     /// The file has no certificate block.
     #[error("{file} contains no certificate")]
@@ -109,7 +109,7 @@ impl OwnCertificate {
     ///
     /// # Errors
     /// The chain is empty, or either string is invalid.
-    pub fn of_pem(chain: &str, key: &str) -> Result<OwnCertificate, PemError> {
+    pub fn from_pem(chain: &str, key: &str) -> Result<OwnCertificate, PemError> {
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
         match (chain, key) {

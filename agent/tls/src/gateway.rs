@@ -9,7 +9,7 @@ use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 
-use super::mesh::{provider, versions};
+use super::mesh::{crypto_provider, protocol_versions};
 use super::trusted_server::TrustedServerVerifier;
 use super::{ConfigError, KeyError, OwnCertificate, TrustedRoots};
 
@@ -34,12 +34,12 @@ impl ResolvesServerCert for SniCertificateResolver {
 /// # Errors
 /// The certificate or the key is malformed, or the two do not match. The error contains no part of the key.
 pub fn parse_certificate_and_key(chain: &str, key: &str) -> Result<OwnCertificate, ConfigError> {
-    let own = OwnCertificate::of_pem(chain, key).map_err(|_| ConfigError::GatewayPem)?;
-    resolver(&own)?;
+    let own = OwnCertificate::from_pem(chain, key).map_err(|_| ConfigError::GatewayPem)?;
+    certificate_resolver(&own)?;
     Ok(own)
 }
 
-fn resolver(own: &OwnCertificate) -> Result<Arc<SingleCertAndKey>, KeyError> {
+fn certificate_resolver(own: &OwnCertificate) -> Result<Arc<SingleCertAndKey>, KeyError> {
     own.resolver().map_err(|error| KeyError::new(error, "Certificate", "PrivateKey"))
 }
 
@@ -54,9 +54,10 @@ pub fn server_config(
 ) -> Result<Arc<ServerConfig>, ConfigError> {
     let mut choices = Vec::new();
     for own in certificates {
-        choices.extend(own.chain.first().cloned().zip(Some(resolver(own)?)));
+        choices.extend(own.chain.first().cloned().zip(Some(certificate_resolver(own)?)));
     }
-    let builder = ServerConfig::builder_with_provider(provider(allowed)).with_protocol_versions(&versions(allowed));
+    let builder = ServerConfig::builder_with_provider(crypto_provider(allowed))
+        .with_protocol_versions(&protocol_versions(allowed));
     let builder = builder?.with_no_client_auth();
     let mut config = crate::ciphers::apply_cipher_suite_preference(
         builder.with_cert_resolver(Arc::new(SniCertificateResolver(choices))),
@@ -81,7 +82,7 @@ pub fn client_config(
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder?.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match own {
-        Some(own) => builder.with_client_cert_resolver(resolver(own)?),
+        Some(own) => builder.with_client_cert_resolver(certificate_resolver(own)?),
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols.extend(alpn.map(|protocol| protocol.as_bytes().to_vec()));

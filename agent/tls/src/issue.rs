@@ -3,7 +3,7 @@
 pub(crate) mod der;
 mod error;
 pub mod mesh;
-pub mod supplied;
+pub mod template_keys;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use rustls::{CertificateError, Error, RootCertStore};
 use time::OffsetDateTime;
 
 use self::der::Tag;
-pub use self::error::{IssueError, ParseError};
+pub use self::error::{IssuanceError, ParseError};
 use super::certificate::Certificate;
 use super::keys::{PublicKey, parse_key_pair};
 
@@ -46,7 +46,7 @@ pub struct Validity {
 
 /// The names in an agent's or operator's certificate.
 #[derive(Clone, Debug, Default)]
-pub struct Names {
+pub struct CertificateNames {
     /// The subject common name, such as `server.dc1.consul`.
     pub common_name: String,
     /// The DNS subject alternative names. The common name is not added automatically.
@@ -65,16 +65,16 @@ impl CertificateKeyPair {
     ///
     /// # Errors
     /// The system random number generator failed.
-    pub fn generate() -> Result<CertificateKeyPair, IssueError> {
-        KeyPair::generate().map(CertificateKeyPair).map_err(IssueError::Rcgen)
+    pub fn generate() -> Result<CertificateKeyPair, IssuanceError> {
+        KeyPair::generate().map(CertificateKeyPair).map_err(IssuanceError::Rcgen)
     }
 
     /// Parses a PEM private key.
     ///
     /// # Errors
     /// The text is not a valid key.
-    pub fn of_pem(text: &str) -> Result<CertificateKeyPair, IssueError> {
-        KeyPair::from_pem(text).map(CertificateKeyPair).map_err(IssueError::Rcgen)
+    pub fn from_pem(text: &str) -> Result<CertificateKeyPair, IssuanceError> {
+        KeyPair::from_pem(text).map(CertificateKeyPair).map_err(IssuanceError::Rcgen)
     }
 
     /// Returns the private key as PEM. The result is secret.
@@ -91,8 +91,8 @@ impl CertificateKeyPair {
     ///
     /// # Errors
     /// The system random number generator failed.
-    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, IssueError> {
-        self.0.sign(message).map_err(IssueError::Rcgen)
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, IssuanceError> {
+        self.0.sign(message).map_err(IssuanceError::Rcgen)
     }
 }
 
@@ -100,7 +100,7 @@ impl CertificateKeyPair {
 ///
 /// # Errors
 /// A domain is invalid.
-pub fn create_ca(name: &str, domains: &[String], validity: Validity) -> Result<CertificateWithKey, IssueError> {
+pub fn create_ca(name: &str, domains: &[String], validity: Validity) -> Result<CertificateWithKey, IssuanceError> {
     create_ca_with_uri(name, None, domains, validity)
 }
 
@@ -113,7 +113,7 @@ pub fn create_ca_with_uri(
     uri: Option<&str>,
     domains: &[String],
     validity: Validity,
-) -> Result<CertificateWithKey, IssueError> {
+) -> Result<CertificateWithKey, IssuanceError> {
     let mut wanted = base_certificate_params(name, validity)?;
     if let Some(uri) = uri {
         wanted.subject_alt_names.push(uri_name(uri)?);
@@ -124,8 +124,8 @@ pub fn create_ca_with_uri(
         let permitted_subtrees = domains.iter().cloned().map(GeneralSubtree::DnsName).collect();
         wanted.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
     }
-    let key = KeyPair::generate().map_err(IssueError::Rcgen)?;
-    let certificate = wanted.self_signed(&key).map_err(IssueError::Rcgen)?;
+    let key = KeyPair::generate().map_err(IssuanceError::Rcgen)?;
+    let certificate = wanted.self_signed(&key).map_err(IssuanceError::Rcgen)?;
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
@@ -157,8 +157,8 @@ impl SigningCa {
     ///
     /// # Errors
     /// A name is invalid or not permitted for this CA, or the CA's key does not match its certificate.
-    pub fn issue(&self, names: &Names, validity: Validity) -> Result<CertificateWithKey, IssueError> {
-        let key = KeyPair::generate().map_err(IssueError::Rcgen)?;
+    pub fn issue(&self, names: &CertificateNames, validity: Validity) -> Result<CertificateWithKey, IssuanceError> {
+        let key = KeyPair::generate().map_err(IssuanceError::Rcgen)?;
         Ok(CertificateWithKey {
             certificate: self.sign_leaf_certificate(&key, names, validity)?,
             key: key.serialize_pem(),
@@ -169,8 +169,13 @@ impl SigningCa {
     ///
     /// # Errors
     /// Fails for the same reasons as [`SigningCa::issue`], and also if the key type is unsupported.
-    pub fn sign(&self, public_key: &[u8], names: &Names, validity: Validity) -> Result<String, IssueError> {
-        let key = PublicKey::read(public_key).ok_or(IssueError::UnsupportedPublicKey)?;
+    pub fn sign(
+        &self,
+        public_key: &[u8],
+        names: &CertificateNames,
+        validity: Validity,
+    ) -> Result<String, IssuanceError> {
+        let key = PublicKey::read(public_key).ok_or(IssuanceError::UnsupportedPublicKey)?;
         self.sign_leaf_certificate(&key, names, validity)
     }
 
@@ -178,7 +183,7 @@ impl SigningCa {
     ///
     /// # Errors
     /// The certificate cannot be signed.
-    pub fn cross_sign(&self, other: &SigningCa, validity: Validity) -> Result<String, IssueError> {
+    pub fn cross_sign(&self, other: &SigningCa, validity: Validity) -> Result<String, IssuanceError> {
         let mut wanted = base_certificate_params("", validity)?;
         wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         wanted.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -189,9 +194,9 @@ impl SigningCa {
     fn sign_leaf_certificate(
         &self,
         key: &impl PublicKeyData,
-        names: &Names,
+        names: &CertificateNames,
         validity: Validity,
-    ) -> Result<String, IssueError> {
+    ) -> Result<String, IssuanceError> {
         let mut wanted = leaf_params(names, validity)?;
         wanted.use_authority_key_identifier_extension = true;
         let certificate = self.sign_with_subject(&wanted, key, None)?;
@@ -205,33 +210,34 @@ impl SigningCa {
         wanted: &CertificateParams,
         key: &impl PublicKeyData,
         subject: Option<&[u8]>,
-    ) -> Result<CertificateDer<'static>, IssueError> {
-        let draft = wanted.signed_by(key, &self.issuer).map_err(IssueError::Rcgen)?;
-        let signed = re_sign_with_names(draft.der(), &self.subject, subject, self.issuer.key());
-        signed.map(CertificateDer::from).ok_or(IssueError::Signing)
+    ) -> Result<CertificateDer<'static>, IssuanceError> {
+        let draft = wanted.signed_by(key, &self.issuer).map_err(IssuanceError::Rcgen)?;
+        let signed = sign_again_with_issuer_name(draft.der(), &self.subject, subject, self.issuer.key());
+        signed.map(CertificateDer::from).ok_or(IssuanceError::Signing)
     }
 
     /// Verifies a newly issued certificate as a peer that trusts this CA would.
     fn verify_issued_certificate(
         &self,
         certificate: &CertificateDer<'_>,
-        names: &Names,
+        names: &CertificateNames,
         validity: Validity,
-    ) -> Result<(), IssueError> {
+    ) -> Result<(), IssuanceError> {
         let mut roots = RootCertStore::empty();
-        roots.add(self.certificate.clone()).map_err(IssueError::InvalidCa)?;
+        roots.add(self.certificate.clone()).map_err(IssuanceError::InvalidCa)?;
         let provider = Arc::new(ring::default_provider());
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_millis(validity.from_ms));
         for name in &names.dns_names {
             let host = name.strip_prefix("*.").map_or_else(|| name.clone(), |parent| format!("any.{parent}"));
-            let server = ServerName::try_from(host).map_err(|_| IssueError::InvalidDnsName { name: name.clone() })?;
+            let server =
+                ServerName::try_from(host).map_err(|_| IssuanceError::InvalidDnsName { name: name.clone() })?;
             match verifier.verify_server_cert(certificate, &[], &server, &[], now) {
                 Ok(_) => {}
                 Err(Error::InvalidCertificate(CertificateError::BadSignature)) => {
-                    return Err(IssueError::CaKeyMismatch);
+                    return Err(IssuanceError::CaKeyMismatch);
                 }
-                Err(cause) => return Err(IssueError::NotPermitted { name: name.clone(), cause }),
+                Err(cause) => return Err(IssuanceError::NotPermitted { name: name.clone(), cause }),
             }
         }
         Ok(())
@@ -239,10 +245,10 @@ impl SigningCa {
 }
 
 /// Builds the parameters of a leaf certificate for server and client authentication.
-fn leaf_params(names: &Names, validity: Validity) -> Result<CertificateParams, IssueError> {
+fn leaf_params(names: &CertificateNames, validity: Validity) -> Result<CertificateParams, IssuanceError> {
     let mut wanted = base_certificate_params(&names.common_name, validity)?;
     for name in &names.dns_names {
-        let name = name.as_str().try_into().map_err(|_| IssueError::InvalidDnsName { name: name.clone() })?;
+        let name = name.as_str().try_into().map_err(|_| IssuanceError::InvalidDnsName { name: name.clone() })?;
         wanted.subject_alt_names.push(SanType::DnsName(name));
     }
     wanted.subject_alt_names.extend(names.addresses.iter().copied().map(SanType::IpAddress));
@@ -255,11 +261,11 @@ fn leaf_params(names: &Names, validity: Validity) -> Result<CertificateParams, I
 }
 
 /// Converts a URI to a subject alternative name.
-fn uri_name(uri: &str) -> Result<SanType, IssueError> {
-    uri.try_into().map(SanType::URI).map_err(|_| IssueError::InvalidUri { uri: uri.to_owned() })
+fn uri_name(uri: &str) -> Result<SanType, IssuanceError> {
+    uri.try_into().map(SanType::URI).map_err(|_| IssuanceError::InvalidUri { uri: uri.to_owned() })
 }
 
-fn base_certificate_params(common_name: &str, validity: Validity) -> Result<CertificateParams, IssueError> {
+fn base_certificate_params(common_name: &str, validity: Validity) -> Result<CertificateParams, IssuanceError> {
     let mut wanted = CertificateParams::default();
     wanted.distinguished_name = DistinguishedName::new();
     wanted.distinguished_name.push(DnType::CommonName, common_name);
@@ -268,15 +274,15 @@ fn base_certificate_params(common_name: &str, validity: Validity) -> Result<Cert
     Ok(wanted)
 }
 
-fn to_offset_date_time(at_ms: UnixMs) -> Result<OffsetDateTime, IssueError> {
-    let seconds = i64::try_from(at_ms / 1000).map_err(|_| IssueError::DateOutOfRange)?;
-    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| IssueError::DateOutOfRange)
+fn to_offset_date_time(at_ms: UnixMs) -> Result<OffsetDateTime, IssuanceError> {
+    let seconds = i64::try_from(at_ms / 1000).map_err(|_| IssuanceError::DateOutOfRange)?;
+    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| IssuanceError::DateOutOfRange)
 }
 
 /// Replaces a certificate's issuer name and, optionally, its subject name, and then signs the certificate again. This
 /// step is needed because the issuer name must match the CA's subject byte for byte, and rcgen cannot encode repeated
 /// or multi-valued name parts.
-fn re_sign_with_names(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: &KeyPair) -> Option<Vec<u8>> {
+fn sign_again_with_issuer_name(draft: &[u8], issuer: &[u8], subject: Option<&[u8]>, key: &KeyPair) -> Option<Vec<u8>> {
     let mut fields = der::elements(der::elements(draft)?.first()?)?;
     let [_version, _serial, algorithm, draft_issuer, _validity, draft_subject, ..] = &mut fields[..] else {
         return None;

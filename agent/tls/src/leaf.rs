@@ -9,7 +9,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::public_key::PublicKey;
 
 use crate::certificate::{Certificate, parse};
-use crate::issue::supplied::read_key;
+use crate::issue::template_keys::read_key;
 
 /// An end-entity (non-CA) certificate.
 pub struct LeafCertificate(CertificateDer<'static>);

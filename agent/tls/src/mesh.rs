@@ -50,7 +50,7 @@ impl MeshRoots {
     /// Verifies a chain and returns the leaf's names.
     ///
     /// # Errors
-    /// No unexpired root has signed the certificate, or the certificate has expired.
+    /// The certificate has expired, or its chain does not lead to a trusted root that is still valid.
     pub fn verify_chain_and_get_names(
         &self,
         chain: &[CertificateDer<'_>],
@@ -81,7 +81,7 @@ impl MeshTls {
         roots: impl IntoIterator<Item = &'a str>,
         policy: &TlsPolicy,
     ) -> Result<MeshTls, ConfigError> {
-        let own = OwnCertificate::of_pem(chain, key)?;
+        let own = OwnCertificate::from_pem(chain, key)?;
         let roots = MeshRoots::new(roots)?;
         let incoming = build_inbound_config(&own, &policy.incoming)?;
         let outgoing = build_outbound_config(&own, &policy.outgoing)?;
@@ -91,9 +91,9 @@ impl MeshTls {
 
     /// Verifies a chain and returns the leaf's names.
     ///
-    /// If the clock shows a time before the service's own certificate was issued, the clock is wrong. This happens
-    /// after a power cut on a host without a real-time clock. In that case, verification uses the latest `notBefore`
-    /// time of any local or peer certificate instead of the clock, because that time must already have passed.
+    /// After a power cut, a host without a real-time clock may show a time before the service's own certificate was
+    /// issued. Such a clock is ignored. The latest `notBefore` time of any local or peer certificate is used instead,
+    /// because that time must already have passed.
     ///
     /// # Errors
     /// Fails for the same reasons as [`MeshRoots::verify_chain_and_get_names`].
@@ -120,25 +120,26 @@ pub fn unverified_leaf_names(chain: &[CertificateDer<'_>]) -> Vec<String> {
 }
 
 fn build_inbound_config(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ServerConfig, rustls::Error> {
-    let provider = provider(allowed);
+    let provider = crypto_provider(allowed);
     let verifier = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
-    let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions(allowed))?;
+    let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&protocol_versions(allowed))?;
     let config = builder.with_client_cert_verifier(verifier).with_single_cert(own.chain.clone(), own.key.clone_key());
     config.map(super::ciphers::apply_cipher_suite_preference)
 }
 
 fn build_outbound_config(own: &OwnCertificate, allowed: &TlsParameters) -> Result<ClientConfig, rustls::Error> {
-    let provider = provider(allowed);
+    let provider = crypto_provider(allowed);
     let verifier = Arc::new(AnyCertificateVerifier(provider.signature_verification_algorithms));
-    let builder = ClientConfig::builder_with_provider(provider).with_protocol_versions(&versions(allowed))?.dangerous();
+    let builder =
+        ClientConfig::builder_with_provider(provider).with_protocol_versions(&protocol_versions(allowed))?.dangerous();
     builder.with_custom_certificate_verifier(verifier).with_client_auth_cert(own.chain.clone(), own.key.clone_key())
 }
 
-pub(super) fn versions(allowed: &TlsParameters) -> Vec<&'static SupportedProtocolVersion> {
+pub(super) fn protocol_versions(allowed: &TlsParameters) -> Vec<&'static SupportedProtocolVersion> {
     [allowed.tls13.then_some(&TLS13), allowed.tls12.then_some(&TLS12)].into_iter().flatten().collect()
 }
 
-pub(super) fn provider(allowed: &TlsParameters) -> Arc<CryptoProvider> {
+pub(super) fn crypto_provider(allowed: &TlsParameters) -> Arc<CryptoProvider> {
     let (mut provider, names) = (super::ciphers::provider(), &allowed.cipher_suites);
     provider.cipher_suites.retain(|suite| {
         suite.tls13().is_some() || names.is_empty() || names.iter().any(|name| suite.suite().as_str() == Some(name))
@@ -152,10 +153,10 @@ mod tests {
 
     use super::*;
     use crate::issue::mesh::create_mesh_root;
-    use crate::issue::{Names, SigningCa, Validity};
+    use crate::issue::{CertificateNames, SigningCa, Validity};
 
     #[test]
-    fn a_host_with_a_lagging_clock_rejects_only_certificates_known_to_have_expired() {
+    fn a_host_whose_clock_is_behind_still_accepts_current_certificates() {
         let (now_ms, day_ms) = (SystemClock.wall_ms(), 86_400_000);
         let days = |from: u64, until: u64| Validity {
             from_ms: now_ms + from * day_ms - day_ms,
@@ -164,7 +165,7 @@ mod tests {
         let root = create_mesh_root("mesh", "a.consul", 1, None, days(0, 100)).unwrap();
         let signer = SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
         let uris = vec!["spiffe://a.consul/web".to_owned()];
-        let names = Names { common_name: "web".to_owned(), uris, ..Names::default() };
+        let names = CertificateNames { common_name: "web".to_owned(), uris, ..CertificateNames::default() };
         let accepts = |own: Validity, other: Validity| {
             let [own, other] = [own, other].map(|validity| signer.issue(&names, validity).unwrap());
             let policy = TlsPolicy::read(&Default::default()).unwrap();
@@ -172,7 +173,11 @@ mod tests {
             let chain = [CertificateDer::from_pem_slice(other.certificate.as_bytes()).unwrap()];
             tls.unwrap().verify_chain_and_get_names(&chain, &SystemClock).is_ok()
         };
-        // In the day numbers that `days` takes, the current system time is day 1.
+        // `days(from, until)` is a validity period, and the host's clock says that today is day 1.
+        //
+        // In the first assertion, the host's own certificate starts on day 10. The host concludes that its clock is
+        // behind, and checks other certificates as of day 10 or later. In the second, its own certificate is valid
+        // today, so the host trusts its clock.
         let others = [days(9, 12), days(11, 14), days(0, 3)];
         assert_eq!(others.map(|other| accepts(days(10, 13), other)), [true, true, false]);
         assert_eq!(others.map(|other| accepts(days(0, 3), other)), [false, false, true]);
@@ -184,10 +189,10 @@ mod tests {
         for (validity, is_accepted) in [(current, true), (Validity { from_ms: 0, until_ms: 1000 }, false)] {
             let root = create_mesh_root("mesh", "a.consul", 1, None, validity).unwrap();
             let signer = SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes()).unwrap();
-            let names = Names {
+            let names = CertificateNames {
                 common_name: "web".to_owned(),
                 uris: vec!["spiffe://a.consul/web".to_owned()],
-                ..Names::default()
+                ..CertificateNames::default()
             };
             let leaf = signer.issue(&names, current).unwrap();
             let chain = [CertificateDer::from_pem_slice(leaf.certificate.as_bytes()).unwrap()];

@@ -21,7 +21,7 @@ use super::trusted_server::TrustedServerVerifier;
 
 /// Why [`connect_with_pinned_ca`] failed.
 #[derive(Debug, thiserror::Error)]
-pub enum PinnedError {
+pub enum PinnedCaError {
     /// rustls rejects the client configuration.
     #[error(transparent)]
     Config(#[from] Error),
@@ -42,7 +42,7 @@ pub async fn connect_with_pinned_ca(
     authority: Digest,
     server_name: &str,
     clock: Arc<dyn Clock>,
-) -> Result<Box<dyn Stream>, PinnedError> {
+) -> Result<Box<dyn Stream>, PinnedCaError> {
     let provider = Arc::new(ring::default_provider());
     let verifier = Arc::new(PinnedCaVerifier {
         authority,
@@ -58,8 +58,8 @@ pub async fn connect_with_pinned_ca(
     config.time_provider = Arc::new(TlsClock(clock));
     match handshake(Arc::new(config), stream, server_name, &TlsOptions::default()).await {
         Ok(stream) => Ok(Box::new(stream)),
-        Err(error) if verifier.is_clock_behind.load(Ordering::Relaxed) => Err(PinnedError::ClockBehind(error)),
-        Err(error) => Err(PinnedError::Handshake(error)),
+        Err(error) if verifier.is_clock_behind.load(Ordering::Relaxed) => Err(PinnedCaError::ClockBehind(error)),
+        Err(error) => Err(PinnedCaError::Handshake(error)),
     }
 }
 

@@ -39,7 +39,7 @@ impl Protocols {
             let full = if name.ends_with("_POLY1305") { format!("{name}_SHA256") } else { name.to_owned() };
             match tls12_suites().find(|suite| suite.as_str() == Some(&full)) {
                 Some(suite) => suites.push(suite),
-                None if is_legacy(name) => {}
+                None if is_legacy_suite(name) => {}
                 None => return Err(CipherSuiteError::Unknown { name: name.to_owned() }),
             }
         }
@@ -84,7 +84,7 @@ fn tls12_suite_names() -> String {
 }
 
 /// Whether a suite lacks forward secrecy or authenticated encryption.
-fn is_legacy(name: &str) -> bool {
+fn is_legacy_suite(name: &str) -> bool {
     name.starts_with("TLS_") && ["TLS_RSA_WITH_", "_CBC_SHA", "_RC4_"].iter().any(|part| name.contains(part))
 }
 

@@ -75,14 +75,14 @@ impl ProxySettings {
     /// # Errors
     /// The connection needs the proxy, and the proxy's URL is malformed.
     pub fn proxy_for(&self, target: &HostPort) -> Result<Option<&Proxy>, ProxyUrlError> {
-        let is_exempt = self.no_proxy.split(',').any(|entry| no_proxy_entry_matches(entry.trim(), target));
+        let is_exempt = self.no_proxy.split(',').any(|entry| matches_no_proxy_entry(entry.trim(), target));
         let proxy = self.proxy.as_ref().filter(|_| !is_exempt).map(Result::as_ref).transpose();
         proxy.map_err(|error| *error)
     }
 }
 
 /// Whether an entry of `NO_PROXY` matches the target.
-fn no_proxy_entry_matches(entry: &str, target: &HostPort) -> bool {
+fn matches_no_proxy_entry(entry: &str, target: &HostPort) -> bool {
     if let Some(range) = Cidr::parse(entry) {
         return target.ip().is_some_and(|ip| range.contains(ip));
     }

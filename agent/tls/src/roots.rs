@@ -21,7 +21,7 @@ use super::version1;
 #[expect(missing_docs, reason = "the message documents the fields")]
 pub enum RootsError {
     /// The directory of CA files could not be listed.
-    #[error("lstat {directory}: {}", go::io_error(.cause))]
+    #[error("lstat {directory}: {}", go::format_io_error(.cause))]
     UnreadableDirectory { directory: String, cause: io::Error },
     /// A file is unreadable, or is not valid PEM.
     #[error("Error loading CA File: {0}")]
@@ -38,7 +38,7 @@ pub enum RootsError {
     /// A string is not valid PEM.
     #[error(transparent)]
     InvalidPem(#[from] pem::Error),
-    /// A certificate in a string is invalid.
+    /// A certificate that was passed as a PEM string, and not as a file, is invalid.
     #[error(transparent)]
     InvalidCertificate(#[from] Error),
     /// A root certificate of the service mesh has no readable expiry date.
@@ -86,12 +86,14 @@ impl TrustedRoots {
         Ok(Some(trusted))
     }
 
-    /// Loads the CA certificates for an agent. Unlike `read`, this function pins any certificate that is not a CA: the
-    /// certificate itself is trusted, but not as an issuer.
+    /// Loads the CA certificates for an agent.
+    ///
+    /// The files may also contain certificates that are not CAs. Unlike `read`, this function pins such a certificate:
+    /// a peer may present exactly that certificate, but it is not trusted as an issuer.
     ///
     /// # Errors
-    /// Fails for the same reasons as [`TrustedRoots::read`], and also if none of the certificates is a CA or
-    /// self-signed.
+    /// Fails for the same reasons as [`TrustedRoots::read`]. Also fails unless the files contain at least one CA or one
+    /// self-signed certificate.
     pub fn read_cas(file: &str, folder: &str) -> Result<Option<TrustedRoots>, RootsError> {
         let Some(found) = read_files(file, folder)? else { return Ok(None) };
         let (mut trusted, mut has_self_signed) = (TrustedRoots::none(), false);
@@ -154,7 +156,7 @@ impl TrustedRoots {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        self.verify_pinned_or_version1(sent, now).unwrap_or_else(|| {
+        self.verify_pinned_or_v1_certificate(sent, now).unwrap_or_else(|| {
             let (parsed, algorithms) = (ParsedCertificate::try_from(sent)?, webpki::ALL_VERIFICATION_ALGS);
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.authorities, intermediates, now, algorithms)
         })
@@ -162,7 +164,7 @@ impl TrustedRoots {
 
     /// Verifies a pinned or X.509 version 1 certificate, neither of which webpki supports. Returns `None` for any other
     /// certificate.
-    pub(super) fn verify_pinned_or_version1(
+    pub(super) fn verify_pinned_or_v1_certificate(
         &self,
         sent: &CertificateDer<'_>,
         now: UnixTime,

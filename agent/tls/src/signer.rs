@@ -1,4 +1,4 @@
-//! Uses a certificate to identify the signer of a message. The certificate may have expired, because an agent must be
+//! Uses a certificate to identify the signer of a message. An expired certificate is accepted, because an agent must be
 //! able to renew its certificate after a long outage.
 
 use std::time::Duration;
@@ -57,18 +57,18 @@ pub fn verify_and_get_signer_names(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::issue::{CertificateKeyPair, Names, SigningCa, Validity, create_ca};
+    use crate::issue::{CertificateKeyPair, CertificateNames, SigningCa, Validity, create_ca};
 
     #[test]
     fn a_signature_is_verified_even_if_the_signers_certificate_has_expired() {
         let long = Validity { from_ms: 0, until_ms: 10 * 86_400_000 };
         let [ours, theirs] = [create_ca("ours", &[], long).unwrap(), create_ca("theirs", &[], long).unwrap()];
         let (key, other_key) = (CertificateKeyPair::generate().unwrap(), CertificateKeyPair::generate().unwrap());
-        let names = Names {
+        let names = CertificateNames {
             common_name: "client.dc1.consul".to_owned(),
             dns_names: vec!["client.dc1.consul".to_owned()],
             uris: vec!["spiffe://consul/agent/client/dc/dc1/id/n1".to_owned()],
-            ..Names::default()
+            ..CertificateNames::default()
         };
         let signer = SigningCa::read(ours.certificate.as_bytes(), ours.key.as_bytes()).unwrap();
         let certificate =

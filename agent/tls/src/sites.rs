@@ -1,8 +1,8 @@
 //! mTLS between datacenters. The TLS handshake accepts any certificate, and the caller verifies the certificate
 //! afterwards. The reason is that an invited datacenter is unknown until it presents its invitation.
 
-mod statement;
-mod undated;
+mod clockless_verification;
+mod signed_message;
 
 use std::sync::Arc;
 
@@ -20,14 +20,14 @@ use super::clock::now;
 use super::signatures::verifies_signatures;
 use super::{ConfigError, OwnCertificate, RootsError, TrustedRoots};
 
-pub use statement::{issuing_root, verify_statement};
-pub use undated::verify_ignoring_dates;
+pub use clockless_verification::verify_ignoring_dates;
+pub use signed_message::{issuing_root, verify_signed_message};
 
 /// The ALPN protocol between a site and its hub.
 pub const SITE_PROTOCOL: &[u8] = b"lictor/2";
 
 /// The ALPN protocol of the WAN pool and of cluster peers.
-const POOL_PROTOCOL: &[u8] = b"lictor/1";
+const WAN_POOL_PROTOCOL: &[u8] = b"lictor/1";
 
 /// Why the certificate chain of a datacenter or a mesh service was not accepted.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -52,7 +52,10 @@ pub enum VerifyError {
     RootsExpired,
 }
 
-/// A server's WAN certificate, and the CAs whose certificates the server accepts without an invitation.
+/// A server's WAN certificate, and the CAs that the server trusts.
+///
+/// These CAs come from the CA files and the built-in CA. A caller with a certificate from one of them needs no
+/// invitation.
 #[derive(Debug)]
 pub struct WanTls {
     own: OwnCertificate,
@@ -78,7 +81,7 @@ impl WanTls {
         let mut roots = TrustedRoots::none();
         roots.add_pem(ca)?;
         let ca = CertificateDer::from_pem_slice(ca.as_bytes()).map_err(RootsError::InvalidPem)?;
-        Ok(WanTls::new(OwnCertificate::of_pem(chain, key)?, roots, ca))
+        Ok(WanTls::new(OwnCertificate::from_pem(chain, key)?, roots, ca))
     }
 
     /// Builds the configuration for inbound connections, with the ALPN protocols of both sites and the WAN pool.
@@ -87,7 +90,7 @@ impl WanTls {
     /// The certificate can't be used.
     pub fn inbound_server_config(&self) -> Result<ServerConfig, Error> {
         let mut config = server_config_accepting_any_client(&self.own, &[&TLS13])?;
-        config.alpn_protocols = vec![SITE_PROTOCOL.to_vec(), POOL_PROTOCOL.to_vec()];
+        config.alpn_protocols = vec![SITE_PROTOCOL.to_vec(), WAN_POOL_PROTOCOL.to_vec()];
         Ok(config)
     }
 
@@ -95,9 +98,9 @@ impl WanTls {
     ///
     /// # Errors
     /// The certificate can't be used.
-    pub fn client_config_for_pool(&self) -> Result<ClientConfig, Error> {
+    pub fn client_config_for_wan_pool(&self) -> Result<ClientConfig, Error> {
         let mut config = client_config_accepting_any_server(&self.own, &[&TLS13])?;
-        config.alpn_protocols = vec![POOL_PROTOCOL.to_vec()];
+        config.alpn_protocols = vec![WAN_POOL_PROTOCOL.to_vec()];
         Ok(config)
     }
 
@@ -142,7 +145,8 @@ impl WanTls {
         Ok(config)
     }
 
-    /// Verifies a chain against the CAs that are trusted without an invitation, and returns the leaf's names.
+    /// Verifies a chain against this server's CA files and built-in CA, and returns the leaf's names. CAs that are
+    /// known only through an invitation are not considered.
     ///
     /// # Errors
     /// No trusted CA has signed the certificate, or the certificate has expired.
@@ -170,10 +174,10 @@ pub(super) fn server_config_accepting_any_client(
     config.map(super::ciphers::apply_cipher_suite_preference)
 }
 
-/// A client configuration that accepts any server certificate.
+/// Builds a client configuration that presents the certificate `own`, and accepts any server certificate.
 ///
 /// # Errors
-/// The certificate can't be used.
+/// The certificate `own` can't be used.
 pub(super) fn client_config_accepting_any_server(
     own: &OwnCertificate,
     versions: &[&'static SupportedProtocolVersion],
@@ -188,7 +192,7 @@ pub(super) fn client_config_accepting_any_server(
 ///
 /// # Errors
 /// The CA has not signed the certificate, or the certificate has expired.
-pub fn verify_with_ca(
+pub fn verify_chain_with_ca(
     authority: &CertificateDer<'_>,
     chain: &[CertificateDer<'_>],
     clock: &dyn Clock,

@@ -72,7 +72,8 @@ impl ServerCertVerifier for SystemRoots {
         let verifier =
             TrustedServerVerifier { roots: self.roots.load_full(), verifies_name: true, algorithms: self.algorithms };
         let result = verifier.verify_server_cert(sent, intermediates, name, ocsp, now);
-        // Also reread after `Other`, which is the error for a self-signed certificate that is not in the bundle.
+        // An unknown issuer may mean that the bundle has changed, so reread it. A self-signed certificate that is not
+        // in the bundle fails with `Other` instead of `UnknownIssuer`, so treat both errors alike.
         if let Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::Other(_))) = result {
             self.reread();
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use agent_runtime::env::Env;
 
-use super::issue::{CertificateWithKey, Names, SigningCa, Validity, create_ca};
+use super::issue::{CertificateNames, CertificateWithKey, SigningCa, Validity, create_ca};
 
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
@@ -42,15 +42,15 @@ impl Files {
     }
 
     pub fn issue(&self, name: &str) -> CertificateWithKey {
-        self.issue_until(name, Files::validity().until_ms)
+        self.issue_with_expiry(name, Files::validity().until_ms)
     }
 
     /// Issues a certificate that expires at `until_ms`.
-    pub fn issue_until(&self, name: &str, until_ms: u64) -> CertificateWithKey {
+    pub fn issue_with_expiry(&self, name: &str, until_ms: u64) -> CertificateWithKey {
         let authority =
             SigningCa::read(self.ca.certificate.as_bytes(), self.ca.key.as_bytes()).expect("the test input is valid");
         let (uris, dns_names) = [name.to_owned()].into_iter().partition(|name| name.contains(':'));
-        let names = Names { common_name: name.to_owned(), dns_names, uris, ..Names::default() };
+        let names = CertificateNames { common_name: name.to_owned(), dns_names, uris, ..CertificateNames::default() };
         let from_ms = Files::validity().from_ms.min(until_ms.saturating_sub(1000));
         authority.issue(&names, Validity { from_ms, until_ms }).expect("a certificate")
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use agent_core::ca::identity::{Name, is_client_or_mesh_certificate};
+use agent_core::ca::identity::{SubjectAltName, is_client_or_mesh_certificate};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::WebPkiSupportedAlgorithms;
@@ -45,7 +45,9 @@ impl ServerCertVerifier for TrustedServerVerifier {
         self.roots.verify_server(sent, intermediates, now)?;
         if self.verifies_name {
             verify_server_name(&ParsedCertificate::try_from(sent)?, name)?;
-        } else if is_client_or_mesh_certificate(dns_names_and_uris(sent).iter().map(|name| Name::from(&**name))) {
+        } else if is_client_or_mesh_certificate(
+            dns_names_and_uris(sent).iter().map(|name| SubjectAltName::from(&**name)),
+        ) {
             return Err(Error::General(
                 "x509: the certificate was issued to a client agent or a service, not to a server".to_owned(),
             ));

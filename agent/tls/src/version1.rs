@@ -19,8 +19,8 @@ pub(super) fn verify(der: &[u8], authorities: &RootCertStore, now: UnixTime) -> 
     verify_issuer(der, authorities)
 }
 
-/// Verifies that a certificate of any X.509 version was signed by a CA without name constraints. Nothing else is
-/// checked.
+/// Verifies that one of `authorities` signed the certificate, which may have any X.509 version. CAs that have name
+/// constraints are skipped. Nothing else is checked.
 pub(super) fn verify_issuer(der: &[u8], authorities: &RootCertStore) -> Result<(), Error> {
     let certificate = Certificate::read(der).ok_or(CertificateError::BadEncoding)?;
     let (signed, algorithm, signature) = split_certificate_and_signature(der).ok_or(CertificateError::BadEncoding)?;
@@ -41,7 +41,7 @@ pub(super) fn verify_issuer(der: &[u8], authorities: &RootCertStore) -> Result<(
     if is_signed { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
 }
 
-/// Returns the public key of a version 1 certificate, or `None` for any other certificate.
+/// Returns the public key of an X.509 version 1 certificate, or `None` for any other certificate.
 pub(super) fn public_key(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'static>> {
     parse_if_version1(der).map(|certificate| certificate.public_key.into())
 }
@@ -64,8 +64,8 @@ fn parse_if_version1(der: &[u8]) -> Option<Certificate> {
     Certificate::read(der).filter(|certificate| certificate.version == 1)
 }
 
-/// Splits a certificate into its signed bytes, algorithm identifier and signature, in the encodings that webpki
-/// compares.
+/// Splits a certificate into its signed bytes, algorithm identifier and signature. The last two are returned without
+/// their DER headers, as webpki expects.
 fn split_certificate_and_signature(certificate: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let [signed, algorithm, signature] = der::elements(certificate)?[..] else { return None };
     let signature = der::contents(signature, Tag::BitString)?.strip_prefix(&[0])?;

@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const ACKNOWLEDGMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The minimum timeout for an acknowledgment, in round trips.
-const ACKNOWLEDGMENT_TIMEOUT_ROUND_TRIPS: u32 = 4;
+const ACK_TIMEOUT_RTT_MULTIPLIER: u32 = 4;
 
 /// Counts the keepalive and stream frames that have been sent. The other side must acknowledge these frames.
 fn frames_to_acknowledge(stats: &ConnectionStats) -> u64 {
@@ -24,7 +24,7 @@ fn frames_to_acknowledge(stats: &ConnectionStats) -> u64 {
 
 impl Uplink {
     /// Waits for the next acknowledgment. Sends nothing, and never resolves on a closed connection.
-    pub async fn until_next_acknowledgment(&self) {
+    pub async fn wait_for_next_acknowledgment(&self) {
         let before = self.acknowledgments_received();
         while self.acknowledgments_received() == before {
             sleep(POLL_INTERVAL).await;
@@ -32,14 +32,14 @@ impl Uplink {
     }
 
     /// Waits until a keepalive or a request has stayed unacknowledged for a few seconds. Sends nothing.
-    pub async fn until_unresponsive(&self) {
+    pub async fn wait_until_unresponsive(&self) {
         loop {
             let before = self.shared.connection.stats();
             sleep(ACKNOWLEDGMENT_TIMEOUT).await;
             let after = self.shared.connection.stats();
             if frames_to_acknowledge(&after) > frames_to_acknowledge(&before)
                 && after.frame_rx.acks == before.frame_rx.acks
-                && timeout(self.extend_for_slow_path(ACKNOWLEDGMENT_TIMEOUT), self.until_next_acknowledgment())
+                && timeout(self.extend_timeout_for_rtt(ACKNOWLEDGMENT_TIMEOUT), self.wait_for_next_acknowledgment())
                     .await
                     .is_err()
             {
@@ -48,19 +48,21 @@ impl Uplink {
         }
     }
 
-    /// On the dialing side, waits until the other side has acknowledged a packet that is not part of the handshake.
-    pub(crate) async fn exchange_packets_after_handshake(&self) {
-        // Wait for the `HANDSHAKE_DONE` frame first, because it follows the acknowledgments of the handshake packets.
+    /// On the dialing side, tests that packets still get through after the handshake. Sends a keepalive, and waits for
+    /// the other side's acknowledgment.
+    pub(crate) async fn ping_after_handshake(&self) {
+        // Wait for the `HANDSHAKE_DONE` frame first. It arrives after the handshake's acknowledgments, so none of those
+        // can be mistaken for the response to the keepalive.
         while self.shared.connection.stats().frame_rx.handshake_done == 0 {
             sleep(POLL_INTERVAL).await;
         }
         self.send_keep_alive();
-        self.until_next_acknowledgment().await;
+        self.wait_for_next_acknowledgment().await;
     }
 
     /// Returns `limit` or the duration of several round trips, whichever is longer.
-    pub(crate) fn extend_for_slow_path(&self, limit: Duration) -> Duration {
-        limit.max(self.shared.connection.rtt() * ACKNOWLEDGMENT_TIMEOUT_ROUND_TRIPS)
+    pub(crate) fn extend_timeout_for_rtt(&self, limit: Duration) -> Duration {
+        limit.max(self.shared.connection.rtt() * ACK_TIMEOUT_RTT_MULTIPLIER)
     }
 
     pub(crate) fn acknowledgments_received(&self) -> u64 {

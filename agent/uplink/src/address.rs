@@ -1,4 +1,4 @@
-//! Filters the addresses of other hosts.
+//! Checks the addresses of other hosts against `serf_wan_allowed_cidrs`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

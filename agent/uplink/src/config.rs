@@ -16,8 +16,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::EndpointError;
 use crate::address::AllowList;
-use crate::congestion::{MinimumWindowFactory, ResponseFlag};
-use crate::reset_key::ResetKey;
+use crate::congestion::{CongestionControllerFactory, PeerRespondedFlag};
+use crate::reset_key::StatelessResetKey;
 
 /// The default keepalive interval of a site. Many NATs drop a UDP mapping after 30 seconds.
 pub const KEEP_ALIVE_DEFAULT: Duration = Duration::from_secs(25);
@@ -28,19 +28,19 @@ pub const KEEP_ALIVE_RANGE: RangeInclusive<Duration> = Duration::from_secs(5)..=
 /// The initial limit on streams that the other side opens. quinn reserves memory for each stream.
 pub const INITIAL_STREAM_LIMIT: u32 = 4;
 
-/// The initial stream limit of an authenticated pool member or cluster peer.
-pub const POOL_INITIAL_STREAM_LIMIT: u32 = 64;
+/// The initial limit on streams that an authenticated server may open. Applies to WAN pool members and cluster peers.
+pub const WAN_POOL_INITIAL_STREAM_LIMIT: u32 = 64;
 
-/// The keepalive interval of a pool member or cluster peer.
-pub const POOL_KEEP_ALIVE: Duration = Duration::from_secs(10);
-const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The keepalive interval of a connection to a WAN pool member or cluster peer.
+pub const WAN_POOL_KEEP_ALIVE: Duration = Duration::from_secs(10);
+const WAN_POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The maximum number of connection attempts that can be waiting to be accepted. `PENDING_BYTES_MAX` limits the bytes
-/// buffered for each attempt.
+/// The maximum number of connection attempts that can be waiting to be accepted. `PENDING_CONNECTION_BYTES_MAX` limits
+/// the bytes buffered for each attempt.
 pub(crate) const PENDING_CONNECTIONS_MAX: usize = 512;
-const PENDING_BYTES_MAX: u64 = 8 << 10;
+const PENDING_CONNECTION_BYTES_MAX: u64 = 8 << 10;
 
-/// The flow control windows, in bytes.
+/// The flow control window of one stream, in bytes. `CONNECTION_WINDOW` is the window of a whole connection.
 pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
 pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
 
@@ -49,15 +49,21 @@ pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
 /// single datagram does not fit.
 const DATAGRAM_BUFFER_BYTES: usize = 1 << 10;
 
-/// A site's initial round-trip time estimate. QUIC sends its first retransmission after three times this duration. By
-/// then, the site has given up on an unresponsive address, so dialing such an address costs only two packets: the
-/// initial packet and the packet that closes the connection.
+/// A site's initial round-trip time estimate.
+///
+/// The value is high to save traffic when an address does not respond. QUIC waits three times this duration before it
+/// first retransmits, and by then the site has given up on the address. The attempt therefore costs only two packets:
+/// the initial packet and the one that closes the connection.
 const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
 
-/// The maximum jitter that is added to [`SITE_INITIAL_RTT`]. A busy hub postpones handshakes. Without jitter, all
-/// affected sites would retransmit at the same moment, and be postponed again. Even with the jitter, two
-/// retransmissions fit into one connection attempt.
-const SITE_INITIAL_RTT_JITTER_MS: u64 = 400;
+/// The maximum jitter that is added to [`SITE_INITIAL_RTT`]. QUIC derives its retransmission delay from that estimate,
+/// so the jitter spreads out the sites' retransmissions.
+///
+/// A busy hub ignores connection attempts. Without jitter, the ignored sites would all retransmit at the same moment,
+/// and be ignored again.
+///
+/// The jitter is small enough that a connection attempt still has time for two retransmissions.
+const RTT_JITTER_MS_MAX: u64 = 400;
 
 /// Everything needed to open or accept a connection with one certificate.
 pub(crate) struct Config {
@@ -65,8 +71,10 @@ pub(crate) struct Config {
     pub allowed: AllowList,
     pub path_mtu: Option<u16>,
     pub server: ServerConfig,
-    /// Like `server`, but sends one packet per system call. Otherwise, quinn keeps a buffer for at least ten packets in
-    /// each connection, and that buffer becomes resident memory as it is used.
+    /// The same configuration as the `server` field, except that it saves memory by sending one packet per system call.
+    ///
+    /// To send in batches, quinn needs a buffer for at least ten packets per connection. That buffer occupies physical
+    /// memory once it has been used.
     pub compact_server: Arc<ServerConfig>,
     pub pool_client: ClientConfig,
     site_client: ClientConfig,
@@ -88,13 +96,15 @@ impl Config {
         server
             .transport_config(inbound_transport(true))
             .max_incoming(PENDING_CONNECTIONS_MAX)
-            .incoming_buffer_size(PENDING_BYTES_MAX)
+            .incoming_buffer_size(PENDING_CONNECTION_BYTES_MAX)
             .time_source(Arc::new(SteadyClock(env.clone())));
         let mut compact_server = server.clone();
         compact_server.transport_config(inbound_transport(false));
-        let mut pool = build_transport_config(path_mtu, POOL_IDLE_TIMEOUT);
-        pool.keep_alive_interval(Some(POOL_KEEP_ALIVE)).max_concurrent_bidi_streams(POOL_INITIAL_STREAM_LIMIT.into());
-        let mut pool_client = build_quic_client_config(env, QuicClientConfig::try_from(tls.client_config_for_pool()?)?);
+        let mut pool = build_transport_config(path_mtu, WAN_POOL_IDLE_TIMEOUT);
+        pool.keep_alive_interval(Some(WAN_POOL_KEEP_ALIVE))
+            .max_concurrent_bidi_streams(WAN_POOL_INITIAL_STREAM_LIMIT.into());
+        let mut pool_client =
+            build_quic_client_config(env, QuicClientConfig::try_from(tls.client_config_for_wan_pool()?)?);
         pool_client.transport_config(Arc::new(pool));
         Ok(Config {
             env: env.clone(),
@@ -111,17 +121,19 @@ impl Config {
 
     /// Builds the client configuration for one connection attempt of a site over UDP. `responded` is set when the hub
     /// responds.
-    pub(crate) fn site_udp_client_config(&self, keep_alive: Duration, responded: ResponseFlag) -> ClientConfig {
+    pub(crate) fn site_udp_client_config(&self, keep_alive: Duration, responded: PeerRespondedFlag) -> ClientConfig {
         let mut transport = build_transport_config(self.path_mtu, idle_timeout(keep_alive));
-        transport.congestion_controller_factory(Arc::new(MinimumWindowFactory::with_response_flag(responded)));
+        transport
+            .congestion_controller_factory(Arc::new(CongestionControllerFactory::with_peer_responded_flag(responded)));
         self.site_client_config(transport, keep_alive)
     }
 
     /// Builds the client configuration for a site that connects over TCP.
     ///
-    /// With TCP's headers and acknowledgments a keepalive costs 2.5 times as much as over UDP, but NATs keep TCP
-    /// mappings longer. The keepalive interval is therefore stretched: the default becomes 55 seconds, just below the
-    /// idle timeout of many proxies.
+    /// `keep_alive` is the keepalive interval for UDP. TCP uses a longer interval, for two reasons. A keepalive costs
+    /// 2.5 times as much traffic, because of TCP's headers and acknowledgments. NATs also keep TCP mappings longer.
+    ///
+    /// The default interval for TCP is 55 seconds, just below the idle timeout of many proxies.
     pub(crate) fn site_tcp_client_config(&self, keep_alive: Duration) -> ClientConfig {
         self.site_client_config(
             build_transport_config(self.path_mtu, idle_timeout(keep_alive)),
@@ -130,7 +142,7 @@ impl Config {
     }
 
     fn site_client_config(&self, mut transport: TransportConfig, interval: Duration) -> ClientConfig {
-        let jitter = Duration::from_millis(self.env.random.u64() % SITE_INITIAL_RTT_JITTER_MS);
+        let jitter = Duration::from_millis(self.env.random.u64() % RTT_JITTER_MS_MAX);
         transport.keep_alive_interval(Some(interval)).initial_rtt(SITE_INITIAL_RTT + jitter);
         let mut client = self.site_client.clone();
         client.transport_config(Arc::new(transport));
@@ -139,7 +151,7 @@ impl Config {
 
     pub fn build_endpoint_config(
         &self,
-        reset_key: &ResetKey,
+        reset_key: &StatelessResetKey,
         packet_bytes_max: Option<u16>,
     ) -> Result<EndpointConfig, EndpointError> {
         let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, reset_key)));
@@ -157,8 +169,11 @@ impl Config {
 }
 
 /// Generates the key for QUIC Retry tokens from the environment's random source, so that simulator runs are
-/// reproducible. By default, quinn takes this key and a client's first connection ID from the system's generator. The
-/// key determines the bytes of a Retry packet, and those bytes affect how a closing connection behaves.
+/// reproducible.
+///
+/// By default, quinn takes this key from the system's random generator, as it does a client's first connection ID.
+/// Retry packets would then have different bytes in each run. That would change the course of a run, because a closing
+/// connection's behavior depends on those bytes.
 fn generate_retry_token_key(env: &Env) -> Arc<hkdf::Prk> {
     Arc::new(hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&random_bytes::<64>(&*env.random)))
 }
@@ -194,7 +209,7 @@ fn build_transport_config(path_mtu: Option<u16>, idle_timeout: Duration) -> Tran
         // Disable MTU discovery. Packets above 1,200 bytes would save only 1% of a bulk transfer. The probes would
         // double the cost of a handshake, and repeat every 10 minutes on a path with a small MTU.
         .mtu_discovery_config(None)
-        .congestion_controller_factory(Arc::new(MinimumWindowFactory::default()));
+        .congestion_controller_factory(Arc::new(CongestionControllerFactory::default()));
     if let Some(mtu) = path_mtu {
         transport.initial_mtu(mtu).min_mtu(mtu);
     }
@@ -206,7 +221,7 @@ struct SteadyClock(Env);
 
 impl TimeSource for SteadyClock {
     fn now(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.steady_ms())
+        SystemTime::UNIX_EPOCH + Duration::from_millis(self.0.monotonic_unix_ms())
     }
 }
 

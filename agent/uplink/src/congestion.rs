@@ -13,17 +13,18 @@ use std::time::Instant;
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
 
-use crate::queue_limit::{Acknowledgment, QueueLimit};
+use crate::queue_limit::{PacketAck, QueueLimit};
 
 /// The minimum congestion window, in bytes. It equals one second of traffic at 256 kbit/s.
-pub(crate) const WINDOW_MIN: u64 = 32 << 10;
+pub(crate) const CONGESTION_WINDOW_MIN: u64 = 32 << 10;
 
-/// A flag that is set once the other side has acknowledged a packet or sent a Retry packet. The congestion controller
-/// sets the flag, because quinn reports a Retry nowhere else.
+/// A flag that is set once the other side has responded, with an acknowledgment or a Retry packet.
+///
+/// The congestion controller sets the flag, because quinn reports a Retry nowhere else.
 #[derive(Clone, Default)]
-pub(crate) struct ResponseFlag(Arc<AtomicBool>);
+pub(crate) struct PeerRespondedFlag(Arc<AtomicBool>);
 
-impl ResponseFlag {
+impl PeerRespondedFlag {
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
@@ -31,15 +32,15 @@ impl ResponseFlag {
 
 /// Creates a [`CubicWithMinimumWindow`] for each connection.
 #[derive(Default)]
-pub(crate) struct MinimumWindowFactory(Arc<CubicConfig>, Option<ResponseFlag>);
+pub(crate) struct CongestionControllerFactory(Arc<CubicConfig>, Option<PeerRespondedFlag>);
 
-impl MinimumWindowFactory {
-    pub fn with_response_flag(responded: ResponseFlag) -> Self {
-        MinimumWindowFactory(Arc::default(), Some(responded))
+impl CongestionControllerFactory {
+    pub fn with_peer_responded_flag(responded: PeerRespondedFlag) -> Self {
+        CongestionControllerFactory(Arc::default(), Some(responded))
     }
 }
 
-impl ControllerFactory for MinimumWindowFactory {
+impl ControllerFactory for CongestionControllerFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let cubic = Arc::clone(&self.0).build(now, mtu);
         Box::new(CubicWithMinimumWindow {
@@ -54,7 +55,7 @@ impl ControllerFactory for MinimumWindowFactory {
 /// CUBIC with a minimum window, and with a [`QueueLimit`] as the maximum.
 struct CubicWithMinimumWindow {
     cubic: Box<dyn Controller>,
-    responded: Option<ResponseFlag>,
+    responded: Option<PeerRespondedFlag>,
     queue_limit: QueueLimit,
     started: Instant,
 }
@@ -69,7 +70,7 @@ impl Controller for CubicWithMinimumWindow {
             responded.0.store(true, Ordering::Relaxed);
         }
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
-        let ack = Acknowledgment { time: now - self.started, rtt: now - sent, bytes, is_app_limited: app_limited };
+        let ack = PacketAck { time: now - self.started, rtt: now - sent, bytes, is_app_limited: app_limited };
         self.queue_limit.update(&ack, self.window());
     }
 
@@ -86,7 +87,7 @@ impl Controller for CubicWithMinimumWindow {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().clamp(WINDOW_MIN, self.queue_limit.bytes())
+        self.cubic.window().clamp(CONGESTION_WINDOW_MIN, self.queue_limit.max_window_bytes())
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -103,7 +104,7 @@ impl Controller for CubicWithMinimumWindow {
     }
 
     fn initial_window(&self) -> u64 {
-        self.cubic.initial_window().max(WINDOW_MIN)
+        self.cubic.initial_window().max(CONGESTION_WINDOW_MIN)
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {

@@ -17,12 +17,12 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::address::AllowList;
-use crate::priority::{TrafficClass, Tunnels, prioritize};
-use crate::{ConnectionEnd, StreamError};
+use crate::priority::{TrafficClass, TunnelTracker, build_prioritized_stream};
+use crate::{ConnectionOutcome, StreamError};
 
 /// How long [`Uplink::keep_nat_open`] keeps sending packets after a request. That method sends one packet every
 /// `NAT_REFRESH_INTERVAL`.
-const NAT_REFRESH_DURATION_AFTER_REQUEST: Duration = Duration::from_secs(60);
+const KEEP_NAT_OPEN_DURATION: Duration = Duration::from_secs(60);
 const NAT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The QUIC application error code that is sent whenever a connection is closed.
@@ -87,11 +87,11 @@ pub struct Uplink {
 
 pub(crate) struct ConnectionState {
     pub connection: Connection,
-    /// The total of the byte counts that [`Uplink::take_uncounted_bytes`] has returned.
+    /// The number of this connection's bytes that [`Uplink::take_uncounted_bytes`] has already reported.
     pub counted_bytes: AtomicU64,
     path: NetworkPath,
     is_site: bool,
-    tunnels: Arc<Tunnels>,
+    tunnels: Arc<TunnelTracker>,
     /// The signal that a request was sent or received on the connection.
     used: Notify,
     /// The reason why this side closed the connection. quinn does not store that reason.
@@ -118,7 +118,7 @@ impl Uplink {
                 counted_bytes: AtomicU64::new(0),
                 path,
                 is_site,
-                tunnels: Arc::new(Tunnels::new(is_site)),
+                tunnels: Arc::new(TunnelTracker::new(is_site)),
                 used: Notify::new(),
                 local_reason: OnceLock::new(),
             }),
@@ -144,21 +144,25 @@ impl Uplink {
     }
 
     /// Notifies [`Uplink::keep_nat_open`] that a request was sent or received on the connection.
-    pub fn record_request(&self) {
+    pub fn record_request_activity(&self) {
         self.shared.used.notify_one();
     }
 
-    /// Sends a packet every second for a minute after each request. If a NAT's address changes, the NAT blocks inbound
-    /// packets until it sees an outbound packet. Does nothing over TCP, because a TCP connection cannot survive the
-    /// address change.
+    /// Keeps a NAT's mapping open while the connection is in use. Sends one packet per second, for a minute after each
+    /// `record_request_activity` call.
+    ///
+    /// A NAT's public address can change. Inbound packets are then blocked until an outbound packet creates a new
+    /// mapping, so frequent outbound packets keep the interruption short.
+    ///
+    /// Does nothing over TCP, where a change of the public address breaks the connection anyway.
     pub async fn keep_nat_open(&self) -> Infallible {
         let ConnectionState { connection, used, .. } = &*self.shared;
         loop {
             used.notified().await;
-            let mut until = Instant::now() + NAT_REFRESH_DURATION_AFTER_REQUEST;
+            let mut until = Instant::now() + KEEP_NAT_OPEN_DURATION;
             while self.transport() == Transport::Quic && Instant::now() < until {
                 if timeout(NAT_REFRESH_INTERVAL, used.notified()).await.is_ok() {
-                    until = Instant::now() + NAT_REFRESH_DURATION_AFTER_REQUEST;
+                    until = Instant::now() + KEEP_NAT_OPEN_DURATION;
                 } else {
                     // Ignore the error: the task that serves the connection notices when the connection closes.
                     let _ = connection.send_datagram(Bytes::from_static(&[0]));
@@ -207,16 +211,16 @@ impl Uplink {
     ///
     /// # Errors
     /// The connection is closed.
-    pub async fn open(&self) -> Result<Box<dyn Stream>, StreamError> {
-        Ok(self.open_with_class().await?.0)
+    pub async fn open_stream(&self) -> Result<Box<dyn Stream>, StreamError> {
+        Ok(self.open_stream_with_class().await?.0)
     }
 
-    /// Opens a stream that may become a mesh tunnel.
+    /// Opens a stream. Also returns its `TrafficClass`, with which the caller can mark the stream as a mesh tunnel.
     ///
     /// # Errors
     /// The connection is closed.
-    pub async fn open_with_class(&self) -> Result<(Box<dyn Stream>, TrafficClass), StreamError> {
-        self.join_stream_halves(self.shared.connection.open_bi().await)
+    pub async fn open_stream_with_class(&self) -> Result<(Box<dyn Stream>, TrafficClass), StreamError> {
+        self.combine_stream_halves(self.shared.connection.open_bi().await)
     }
 
     /// Accepts the next stream.
@@ -224,18 +228,19 @@ impl Uplink {
     /// # Errors
     /// The connection is closed.
     pub async fn accept_stream(&self) -> Result<Box<dyn Stream>, StreamError> {
-        Ok(self.accept_with_class().await?.0)
+        Ok(self.accept_stream_with_class().await?.0)
     }
 
-    /// Accepts the next stream, which may become a mesh tunnel.
+    /// Accepts the next stream. Also returns its `TrafficClass`, with which the caller can mark the stream as a mesh
+    /// tunnel.
     ///
     /// # Errors
     /// The connection is closed.
-    pub async fn accept_with_class(&self) -> Result<(Box<dyn Stream>, TrafficClass), StreamError> {
-        self.join_stream_halves(self.shared.connection.accept_bi().await)
+    pub async fn accept_stream_with_class(&self) -> Result<(Box<dyn Stream>, TrafficClass), StreamError> {
+        self.combine_stream_halves(self.shared.connection.accept_bi().await)
     }
 
-    fn join_stream_halves(
+    fn combine_stream_halves(
         &self,
         halves: Result<(SendStream, RecvStream), ConnectionError>,
     ) -> Result<(Box<dyn Stream>, TrafficClass), StreamError> {
@@ -249,12 +254,12 @@ impl Uplink {
         if let NetworkPath::Udp(allowed) = &self.shared.path {
             allowed.check(self.address()).inspect_err(|cause| self.close(&cause.to_string()))?;
         }
-        Ok(prioritize(&self.shared.connection, &self.shared.tunnels, halves))
+        Ok(build_prioritized_stream(&self.shared.connection, &self.shared.tunnels, halves))
     }
 
     /// Returns the number of streams that are marked as mesh tunnels, whichever side opened them.
-    pub fn open_tunnel_count(&self) -> u32 {
-        self.shared.tunnels.count()
+    pub fn tunnel_count(&self) -> u32 {
+        self.shared.tunnels.open_tunnel_count()
     }
 
     /// Sets how many streams the other side may have open.
@@ -264,7 +269,7 @@ impl Uplink {
 
     /// Raises the receive window from 256 KiB to 4 MiB. Call it only after authenticating the other side.
     pub fn raise_receive_window(&self) {
-        self.shared.tunnels.raise_windows(&self.shared.connection);
+        self.shared.tunnels.raise_flow_control_windows(&self.shared.connection);
     }
 
     /// Returns whether the connection is closed.
@@ -272,11 +277,11 @@ impl Uplink {
         self.shared.connection.close_reason().is_some()
     }
 
-    /// Describes a closed connection for [`crate::TransportChoice::record_end`].
-    pub fn describe_end(&self, lasted: Duration, keep_alive: Duration) -> ConnectionEnd {
+    /// Describes a closed connection for [`crate::TransportChoice::record_outcome`].
+    pub fn connection_outcome(&self, lasted: Duration, keep_alive: Duration) -> ConnectionOutcome {
         let went_silent = matches!(self.shared.connection.close_reason(), Some(ConnectionError::TimedOut))
             || self.shared.local_reason.get().is_some_and(|reason| reason == SILENCE_CLOSE_REASON);
-        ConnectionEnd { transport: self.transport(), lasted, keep_alive, went_silent }
+        ConnectionOutcome { transport: self.transport(), lasted, keep_alive, went_silent }
     }
 
     /// Closes the connection and sends the reason to the other side. Undelivered stream data is discarded.

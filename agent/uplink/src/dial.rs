@@ -14,7 +14,7 @@ use rustls::AlertDescription;
 use tokio::time::{sleep, timeout};
 
 use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE};
-use crate::congestion::ResponseFlag;
+use crate::congestion::PeerRespondedFlag;
 use crate::connection::{NetworkPath, Transport, Uplink};
 use crate::{ConnectError, EndpointError, reset_key, tunnel};
 
@@ -24,14 +24,15 @@ const DEFAULT_PORT: u16 = 8302;
 const UDP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const TCP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long to wait for a response in the second attempt over UDP, after a TCP connection has shown that the hub is up.
-const UDP_RETRY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The response timeout of a site's second UDP attempt. The site makes this attempt if the hub did not respond over
+/// UDP, but then turned out to be reachable over TCP.
+const SECOND_UDP_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for all attempts over one transport, including DNS lookups and handshakes.
-const TRANSPORT_TIMEOUT: Duration = Duration::from_secs(15);
+const DIAL_TIMEOUT_PER_TRANSPORT: Duration = Duration::from_secs(15);
 
 /// The timeout for a pool member's or cluster peer's handshake over one transport.
-const POOL_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
+const WAN_POOL_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The maximum number of addresses to try per host name.
 const ADDRESSES_MAX: usize = 16;
@@ -103,14 +104,14 @@ impl Dialer {
         {
             return Ok(uplink);
         }
-        // Probe TCP while QUIC is still retransmitting. This has two benefits: the probe adds no delay if the server is
-        // down, and a server that has just come back up can still be reached over QUIC.
+        // Probe TCP during the last seconds of the QUIC attempt, instead of after it. If the server is down, both then
+        // time out together, so the probe adds no delay. If the server has just come back up, QUIC can still succeed.
         let accepts_tcp = async {
             let probe = async {
-                sleep(POOL_HANDSHAKE_TIMEOUT - TCP_RESPONSE_TIMEOUT).await;
+                sleep(WAN_POOL_HANDSHAKE_TIMEOUT - TCP_RESPONSE_TIMEOUT).await;
                 prefer == Transport::Quic && self.connect_tcp(to).await.is_ok()
             };
-            tokio::join!(probe, sleep(POOL_HANDSHAKE_TIMEOUT)).0
+            tokio::join!(probe, sleep(WAN_POOL_HANDSHAKE_TIMEOUT)).0
         };
         // The server name is a placeholder: the caller verifies the certificate.
         let connecting = self.endpoint.connect_with(self.config.pool_client.clone(), to, "server")?;
@@ -125,7 +126,7 @@ impl Dialer {
     async fn dial_server_over_tcp(&self, to: SocketAddr) -> Result<Uplink, ConnectError> {
         let (stream, name) = (self.connect_tcp(to).await?, to.ip().into());
         let handshake = tunnel::connect(&self.config, stream, to, &name, self.config.pool_client.clone());
-        timeout(POOL_HANDSHAKE_TIMEOUT, Box::pin(handshake)).await.map_err(|_| ConnectError::TimedOut)?
+        timeout(WAN_POOL_HANDSHAKE_TIMEOUT, Box::pin(handshake)).await.map_err(|_| ConnectError::TimedOut)?
     }
 
     async fn connect_tcp(&self, to: SocketAddr) -> Result<Box<dyn Stream>, ConnectError> {
@@ -138,14 +139,15 @@ impl Dialer {
     /// # Errors
     /// The address is malformed, or both transports fail.
     pub async fn dial_hub(&self, address: &str, options: &HubDialOptions) -> Result<Uplink, DialError> {
-        self.dial_hub_avoiding(address, options, &[]).await
+        self.dial_hub_avoiding_addresses(address, options, &[]).await
     }
 
-    /// Like [`Dialer::dial_hub`], but tries the canonical IP addresses in `avoided` last, in the given order.
+    /// Like [`Dialer::dial_hub`], but tries the addresses in `avoided` last, in the given order. An IPv4 address in
+    /// `avoided` must not be in IPv4-mapped IPv6 form.
     ///
     /// # Errors
     /// The address is malformed, or both transports fail.
-    pub async fn dial_hub_avoiding(
+    pub async fn dial_hub_avoiding_addresses(
         &self,
         address: &str,
         options: &HubDialOptions,
@@ -154,7 +156,7 @@ impl Dialer {
         let hub = HostPort::parse(address, DEFAULT_PORT)
             .ok_or_else(|| DialError::InvalidAddress { address: address.to_owned() })?;
         let keep_alive = options.keep_alive.clamp(*KEEP_ALIVE_RANGE.start(), *KEEP_ALIVE_RANGE.end());
-        let mut attempt = HubAttempt {
+        let mut attempt = HubDialAttempt {
             dialer: self,
             hub,
             keep_alive,
@@ -173,20 +175,20 @@ impl Dialer {
                     Transport::Tcp => attempt.dial_over_tcp(&options.proxy).await,
                 }
             };
-            match timeout(TRANSPORT_TIMEOUT, Box::pin(connecting)).await {
+            match timeout(DIAL_TIMEOUT_PER_TRANSPORT, Box::pin(connecting)).await {
                 Ok(Some(uplink)) => return Ok(uplink),
                 Ok(None) => {}
                 Err(_) => attempt.causes.push(format!("{name} connection to {}: timed out", attempt.hub)),
             }
         }
-        let HubAttempt { mut causes, is_rejected, .. } = attempt;
+        let HubDialAttempt { mut causes, is_rejected, .. } = attempt;
         causes.sort();
         Err(if is_rejected { DialError::Rejected { causes } } else { DialError::Unreachable { causes } })
     }
 }
 
 /// The state of one call of [`Dialer::dial_hub`].
-struct HubAttempt<'a> {
+struct HubDialAttempt<'a> {
     dialer: &'a Dialer,
     hub: HostPort,
     keep_alive: Duration,
@@ -196,11 +198,12 @@ struct HubAttempt<'a> {
     /// The addresses that did not respond over UDP.
     silent: Vec<SocketAddr>,
     causes: Vec<String>,
-    /// Whether any of the causes is a rejection.
+    /// Whether any attempt was refused, by the hub, a proxy or this side's allowlist, instead of failing for another
+    /// reason.
     is_rejected: bool,
 }
 
-impl HubAttempt<'_> {
+impl HubDialAttempt<'_> {
     fn ok_or_record_error<T>(&mut self, result: Result<T, impl fmt::Display>) -> Option<T> {
         result.map_err(|cause| self.causes.push(cause.to_string())).ok()
     }
@@ -211,7 +214,7 @@ impl HubAttempt<'_> {
     }
 
     /// Returns the allowed addresses of the hub. Both transports share one DNS lookup.
-    async fn addresses(&mut self) -> Vec<SocketAddr> {
+    async fn resolve_allowed_addresses(&mut self) -> Vec<SocketAddr> {
         if let Some(addresses) = &self.resolved {
             return addresses.clone();
         }
@@ -232,7 +235,7 @@ impl HubAttempt<'_> {
     }
 
     async fn dial_over_udp(&mut self) -> Option<Uplink> {
-        for to in self.addresses().await {
+        for to in self.resolve_allowed_addresses().await {
             match self.quic_handshake(to, UDP_RESPONSE_TIMEOUT).await {
                 Ok(uplink) => return Some(uplink),
                 Err(cause) => self.record_failed_connection(&format!("QUIC connection to {to}"), &cause),
@@ -242,7 +245,7 @@ impl HubAttempt<'_> {
     }
 
     async fn quic_handshake(&mut self, to: SocketAddr, silence: Duration) -> Result<Uplink, ConnectError> {
-        let (Dialer { endpoint, config }, responded) = (self.dialer, ResponseFlag::default());
+        let (Dialer { endpoint, config }, responded) = (self.dialer, PeerRespondedFlag::default());
         let client = config.site_udp_client_config(self.keep_alive, responded.clone());
         let mut connecting = endpoint.connect_with(client, to, &self.hub.host.to_str())?;
         let result = match timeout(silence, &mut connecting).await {
@@ -268,7 +271,7 @@ impl HubAttempt<'_> {
         if let Some(proxy) = self.ok_or_record_error(settings.proxy_for(&self.hub))? {
             return self.dial_through_proxy(proxy).await;
         }
-        for to in self.addresses().await {
+        for to in self.resolve_allowed_addresses().await {
             match self.dial_without_proxy(to).await {
                 Ok(uplink) => return Some(uplink),
                 Err(cause) => self.record_failed_connection(&format!("TCP connection to {to}"), &cause),
@@ -279,29 +282,31 @@ impl HubAttempt<'_> {
 
     async fn dial_without_proxy(&mut self, to: SocketAddr) -> Result<Uplink, ConnectError> {
         if self.silent.contains(&to) {
-            // If the hub accepts TCP, try UDP again: the first UDP packet may have been lost, or the hub may have
-            // started after the first attempt. Without a second attempt, an outage would leave many sites on TCP. The
-            // TCP probe is closed at once, so that it holds none of the hub's handshake slots.
+            // This address did not respond over UDP, but the packet may have been lost, or the hub may have just
+            // started. If sites fell back to TCP right away, an outage would leave many of them on TCP.
+            //
+            // So use TCP only to check that the hub is up, and then try UDP once more. Close that TCP connection at
+            // once, so that it holds none of the hub's handshake slots.
             drop(self.dialer.connect_tcp(to).await?);
-            if let Ok(uplink) = self.quic_handshake(to, UDP_RETRY_RESPONSE_TIMEOUT).await {
+            if let Ok(uplink) = self.quic_handshake(to, SECOND_UDP_ATTEMPT_TIMEOUT).await {
                 return Ok(uplink);
             }
         }
-        self.tunnel_handshake(self.dialer.connect_tcp(to).await?, to).await
+        self.perform_tunnel_handshake(self.dialer.connect_tcp(to).await?, to).await
     }
 
     async fn dial_through_proxy(&mut self, proxy: &Proxy) -> Option<Uplink> {
         let target = match self.dialer.config.allowed.allows_all() {
             true => self.hub.clone(),
             // Resolve the name locally, because the proxy could resolve it to an address that is not allowed.
-            false => HostPort::from(*self.addresses().await.first()?),
+            false => HostPort::from(*self.resolve_allowed_addresses().await.first()?),
         };
         let found = proxy.address.resolve(&self.dialer.config.env).await;
         for to in self.ok_or_record_error(found)?.into_iter().take(ADDRESSES_MAX) {
             let connecting = async {
                 let mut stream = self.dialer.connect_tcp(to).await?;
                 proxy.request_tunnel(&mut stream, &target).await?;
-                self.tunnel_handshake(stream, to).await
+                self.perform_tunnel_handshake(stream, to).await
             };
             match connecting.await {
                 Ok(uplink) => return Some(uplink),
@@ -312,7 +317,7 @@ impl HubAttempt<'_> {
         None
     }
 
-    async fn tunnel_handshake(&self, stream: Box<dyn Stream>, to: SocketAddr) -> Result<Uplink, ConnectError> {
+    async fn perform_tunnel_handshake(&self, stream: Box<dyn Stream>, to: SocketAddr) -> Result<Uplink, ConnectError> {
         let config = &self.dialer.config;
         tunnel::connect(config, stream, to, &self.hub.host, config.site_tcp_client_config(self.keep_alive)).await
     }

@@ -24,7 +24,7 @@ pub enum EndpointError {
     /// The TLS configuration lacks the cipher suite that QUIC requires.
     #[error(transparent)]
     CipherSuite(#[from] NoInitialCipherSuite),
-    /// QUIC does not allow the packet size.
+    /// The configured maximum packet size is outside the range that QUIC allows.
     #[error(transparent)]
     PacketSize(#[from] quinn::ConfigError),
 }

@@ -1,24 +1,24 @@
 //! The transport of WAN connections: multiplexed, encrypted streams between two servers.
 //!
 //! ```text
-//! quic.rs             the endpoint, which accepts connections on UDP and TCP
-//! dial.rs             opens connections, and falls back from UDP to TCP
-//! choice.rs           the transport that the next connection tries first
-//! stall.rs            detects a path that carries only handshakes
-//! acknowledgments.rs  whether the other side still receives packets
-//! retry_limit.rs      ends the exchange with an abandoned attempt
-//! connection.rs       an open connection
-//! error.rs            the errors of endpoints, connections and streams
-//! silence.rs          detects a dead hub server, and moves to another one
-//! metering.rs         traffic with its headers, and extra keepalives
-//! config.rs           timeouts, windows and limits
-//! tunnel.rs           QUIC packets inside TLS over TCP
-//! address.rs          `serf_wan_allowed_cidrs`
-//! congestion.rs       congestion control
-//! queue_limit.rs      keeps the queue on the network path short
-//! priority.rs         sends management traffic ahead of mesh tunnels
-//! transfer.rs         divides the data of a stream into transfers
-//! reset_key.rs        the stateless reset key
+//! quic.rs              the endpoint, which accepts connections on UDP and TCP
+//! dial.rs              opens connections, and falls back from UDP to TCP
+//! transport_choice.rs  the transport that the next connection tries first
+//! stall.rs             detects a network path that drops all packets after the handshake
+//! acknowledgments.rs   whether the other side still receives packets
+//! retry_limit.rs       stops responding to a connection attempt that the client has abandoned
+//! connection.rs        an open connection
+//! error.rs             the errors of endpoints, connections and streams
+//! hub_failover.rs      detects a dead hub server, and moves to another one
+//! metering.rs          counts traffic including packet headers, and sends extra keepalives
+//! config.rs            timeouts, windows and limits
+//! tunnel.rs            QUIC packets inside TLS over TCP
+//! address.rs           `serf_wan_allowed_cidrs`
+//! congestion.rs        congestion control
+//! queue_limit.rs       keeps the queue on the network path short
+//! priority.rs          sends management traffic ahead of mesh tunnels
+//! transfer.rs          divides the data of a stream into transfers, such as individual responses
+//! reset_key.rs         the stateless reset key
 //! ```
 //!
 //! One port serves two protocols, selected by ALPN: `lictor/1` for the WAN pool and cluster peers, and `lictor/2` for
@@ -30,33 +30,33 @@
 
 mod acknowledgments;
 mod address;
-mod choice;
 mod config;
 mod congestion;
 mod connection;
 mod dial;
 mod error;
+mod hub_failover;
 mod metering;
 mod priority;
 mod queue_limit;
 mod quic;
 pub mod reset_key;
 mod retry_limit;
-mod silence;
 mod stall;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod transport_choice;
 mod tunnel;
 
 pub use agent_tls::proxy::{ProxyError, ProxySettings};
-pub use choice::{ConnectionEnd, TransportChoice};
 pub use config::{
-    INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, POOL_INITIAL_STREAM_LIMIT, POOL_KEEP_ALIVE,
+    INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, WAN_POOL_INITIAL_STREAM_LIMIT, WAN_POOL_KEEP_ALIVE,
 };
 pub use connection::{TrafficCounters, Transport, Uplink};
 pub use dial::{DialError, Dialer, HubDialOptions};
 pub use error::{AddressNotAllowed, ConnectError, EndpointError, StreamError};
 pub use priority::{TUNNEL_WINDOW_MIN, TrafficClass};
 pub use quic::{IncomingConnection, QuicEndpoint};
-pub use stall::Stalled;
+pub use stall::StallError;
+pub use transport_choice::{ConnectionOutcome, TransportChoice};

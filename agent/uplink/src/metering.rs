@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::config::tcp_keep_alive_interval;
 use crate::{Transport, Uplink};
 
-/// The IP header sizes.
+/// The size of an IPv4 header.
 const IPV4_HEADER_BYTES: u64 = 20;
 const IPV6_HEADER_BYTES: u64 = 40;
 
@@ -22,24 +22,25 @@ impl Uplink {
     /// Returns the bytes in both directions, including IP headers, that [`Uplink::take_uncounted_bytes`] has not
     /// returned yet. Over TCP the headers are estimated.
     pub fn uncounted_bytes(&self) -> u64 {
-        self.bytes_with_headers().saturating_sub(self.shared.counted_bytes.load(Ordering::Relaxed))
+        self.total_traffic_bytes().saturating_sub(self.shared.counted_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns [`Uplink::uncounted_bytes`], and marks those bytes as counted.
     pub fn take_uncounted_bytes(&self) -> u64 {
-        let total = self.bytes_with_headers();
+        let total = self.total_traffic_bytes();
         total.saturating_sub(self.shared.counted_bytes.fetch_max(total, Ordering::Relaxed))
     }
 
-    fn bytes_with_headers(&self) -> u64 {
+    fn total_traffic_bytes(&self) -> u64 {
         let ip = if self.address().ip().to_canonical().is_ipv4() { IPV4_HEADER_BYTES } else { IPV6_HEADER_BYTES };
         let transport = if self.transport() == Transport::Tcp { TUNNEL_OVERHEAD_BYTES } else { UDP_HEADER_BYTES };
         let counters = self.traffic_counters();
         counters.bytes_sent + counters.bytes_received + counters.datagrams * (ip + transport)
     }
 
-    /// The time between the automatic keepalives of a site connection that was dialed with `keep_alive`.
-    pub fn keep_alive_interval(&self, keep_alive: Duration) -> Duration {
+    /// Returns the actual time between a site connection's automatic keepalives. `keep_alive` is the interval requested
+    /// when dialing. A connection over TCP uses a longer interval.
+    pub fn effective_keep_alive_interval(&self, keep_alive: Duration) -> Duration {
         if self.transport() == Transport::Tcp { tcp_keep_alive_interval(keep_alive) } else { keep_alive }
     }
 
@@ -49,9 +50,9 @@ impl Uplink {
         let _ = self.shared.connection.send_datagram(Bytes::from_static(&[0]));
     }
 
-    /// Returns a counter that increases whenever the other side validates a new path after a change of this side's
-    /// address or port.
-    pub fn address_validations(&self) -> u64 {
+    /// Returns the number of QUIC path challenges received. The other side sends one whenever it sees this side's
+    /// address or port change.
+    pub fn path_challenges_received(&self) -> u64 {
         self.shared.connection.stats().frame_rx.path_challenge
     }
 }

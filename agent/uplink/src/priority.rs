@@ -2,12 +2,14 @@
 //!
 //! QUIC sends the streams with the highest [`Priority`] first, and alternates between streams of equal priority. If all
 //! tunnels had the same priority, a new client request would get 1/200 of a slow link that already carries 200
-//! downloads. The newest transfers therefore go first. Only a few transfers count as the newest, so that a burst of new
-//! requests does not delay management traffic or the next request for long.
+//! downloads.
 //!
-//! A priority helps only once the data is in the send buffer and the receiver has capacity for it. Each tunnel
-//! therefore enlarges the connection's send and receive windows, instead of using the capacity that is meant for
-//! management traffic.
+//! The most recently started transfers (requests or responses) therefore get a higher priority. Only a few transfers
+//! have it at a time. Without that limit, a burst of requests would all get the higher priority, and could delay
+//! management traffic or the next request for a long time.
+//!
+//! A priority helps only if the data fits in the connection's send and receive windows. Each tunnel therefore enlarges
+//! both windows, so that tunnels do not use up the capacity that management traffic needs.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,101 +25,116 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use crate::config::{CONNECTION_WINDOW, STREAM_WINDOW};
-use crate::transfer::{Phase, Transfer};
+use crate::transfer::{TransferPhase, TransferTracker};
 
 /// The bytes that a tunnel may always have in transit, however many other tunnels are stalled.
 pub const TUNNEL_WINDOW_MIN: u32 = 32 << 10;
 
-/// The maximum number of tunnels on a site connection for which the connection's windows grow by a whole stream window
-/// each. Version 0.7 needs this capacity, because a stalled tunnel fills its whole stream window in that version. Later
-/// versions use the capacity for a limited number of fast tunnels.
-const FULL_WINDOW_SITE_TUNNELS: u32 = 64;
+/// How many tunnels of a site connection enlarge its flow control window by a whole `STREAM_WINDOW` each. Each further
+/// tunnel adds only `TUNNEL_WINDOW_MIN`.
+///
+/// The larger share lets this many tunnels run fast. It is also needed for compatibility with version 0.7, in which a
+/// stalled tunnel fills a whole `STREAM_WINDOW`.
+const LARGE_WINDOW_TUNNELS_MAX: u32 = 64;
 
-/// The maximum number of transfers in each phase that get the higher priority for being the newest. For comparison, a
-/// browser opens six connections.
-const NEWEST_TRANSFERS_MAX: usize = 8;
+/// How many recently started requests or responses (transfers) get a higher priority. This is a little more than the
+/// six connections that a browser opens.
+///
+/// There are two groups of this size: one for transfers that are sending their first bytes (`TransferPhase::Start`),
+/// and one for medium-sized transfers (`TransferPhase::Medium`).
+const PRIORITIZED_TRANSFERS_MAX: usize = 8;
 
 /// The order in which streams are sent. The values are QUIC stream priorities, and the default priority is zero.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Priority {
     /// Management streams that have sent little data.
     ShortMessage = 0,
-    /// Other management streams, which take turns with the newest tunnel transfers in [`Phase::Start`].
+    /// Two kinds of streams share this priority:
+    ///
+    /// - Management streams that have sent more than a short message.
+    /// - The few tunnels that have most recently started a request or response, while they send its first bytes
+    ///   ([`TransferPhase::Start`]).
     LongMessageOrNewestStart = -1,
-    /// The other tunnel transfers in [`Phase::Start`].
+    /// All other tunnels that are sending the first bytes of a request or response ([`TransferPhase::Start`]). A tunnel
+    /// drops from `LongMessageOrNewestStart` to this priority when newer ones take its place.
     Start = -2,
-    /// The newest tunnel transfers in [`Phase::Page`].
-    NewestPage = -3,
-    /// All other tunnel transfers.
+    /// The newest medium-sized tunnel transfers; see [`TransferPhase::Medium`].
+    NewestMedium = -3,
+    /// The lowest priority. It is for tunnels with a long download or upload, and for medium-sized transfers that no
+    /// longer qualify for `NewestMedium`.
     Bulk = -4,
 }
 
-/// Returns the size of a connection's send and receive windows. For each tunnel, the windows grow by 25% more than the
-/// tunnel can use, because quinn withholds up to an eighth of the receive window before it announces free space.
+/// Returns the size of a connection's send and receive windows, which grow with the number of tunnels.
+///
+/// quinn reports freed space to the sender with a delay, so up to 12.5% of the receive window can be free but unusable.
+/// To make up for that with a margin, the tunnels get 25% more space than they need.
 fn connection_window(tunnels: u32, is_site: bool) -> u32 {
-    let full = if is_site { tunnels.min(FULL_WINDOW_SITE_TUNNELS) } else { tunnels };
+    let full = if is_site { tunnels.min(LARGE_WINDOW_TUNNELS_MAX) } else { tunnels };
     let used = (tunnels - full).saturating_mul(TUNNEL_WINDOW_MIN).saturating_add(full.saturating_mul(STREAM_WINDOW));
     CONNECTION_WINDOW.saturating_add(used).saturating_add(used / 4)
 }
 
-/// The tunnels of one connection, in both directions.
-pub(crate) struct Tunnels {
+/// Tracks the mesh tunnels of one connection, whichever side opened them.
+pub(crate) struct TunnelTracker {
     is_site: bool,
     open: AtomicU32,
-    /// The highest number of tunnels that were open at once. The windows are sized for this number, because QUIC cannot
-    /// shrink a window that it has announced.
+    /// The highest number of tunnels that were open at once. The connection's flow control windows are sized for this
+    /// peak, not for the current number, because QUIC cannot shrink a window that it has announced.
     peak: Mutex<u32>,
-    starts: NewestTransfers,
-    pages: NewestTransfers,
+    starts: PrioritizedTransfers,
+    pages: PrioritizedTransfers,
 }
 
-impl Tunnels {
-    pub fn new(is_site: bool) -> Tunnels {
-        Tunnels {
+impl TunnelTracker {
+    pub fn new(is_site: bool) -> TunnelTracker {
+        TunnelTracker {
             is_site,
             open: AtomicU32::new(0),
             peak: Mutex::new(0),
-            starts: NewestTransfers::new(Priority::LongMessageOrNewestStart, Priority::Start),
-            pages: NewestTransfers::new(Priority::NewestPage, Priority::Bulk),
+            starts: PrioritizedTransfers::new(Priority::LongMessageOrNewestStart, Priority::Start),
+            pages: PrioritizedTransfers::new(Priority::NewestMedium, Priority::Bulk),
         }
     }
 
-    pub fn count(&self) -> u32 {
+    pub fn open_tunnel_count(&self) -> u32 {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Sets the connection's windows to the base size for an authenticated remote side, plus the capacity for the
-    /// tunnels.
-    pub fn raise_windows(&self, connection: &Connection) {
+    /// Enlarges the connection's send and receive windows to `CONNECTION_WINDOW`, plus a share for each tunnel. Call
+    /// this only after the other side is authenticated.
+    pub fn raise_flow_control_windows(&self, connection: &Connection) {
         let mut peak = self.peak.lock();
-        *peak = self.count().max(*peak);
+        *peak = self.open_tunnel_count().max(*peak);
         let window = connection_window(*peak, self.is_site);
         connection.set_receive_window(window.into());
         connection.set_send_window(window.into());
     }
 }
 
-/// The streams that most recently entered a phase, oldest first.
-struct NewestTransfers {
-    /// Never lock this list while holding the lock of a [`Sender`].
-    senders: Mutex<VecDeque<Weak<Mutex<Sender>>>>,
+/// Gives a higher priority to the few newest requests or responses (transfers) in one `TransferPhase`.
+///
+/// When the list is full, adding a transfer removes the oldest one, which drops to `priority_when_displaced`.
+struct PrioritizedTransfers {
+    /// The streams, oldest first. Never lock this list while holding the lock of a [`StreamSender`].
+    senders: Mutex<VecDeque<Weak<Mutex<StreamSender>>>>,
     priority: Priority,
     priority_when_displaced: Priority,
 }
 
-impl NewestTransfers {
-    fn new(priority: Priority, priority_when_displaced: Priority) -> NewestTransfers {
-        NewestTransfers { senders: Mutex::default(), priority, priority_when_displaced }
+impl PrioritizedTransfers {
+    fn new(priority: Priority, priority_when_displaced: Priority) -> PrioritizedTransfers {
+        PrioritizedTransfers { senders: Mutex::default(), priority, priority_when_displaced }
     }
 
-    fn add(&self, newest: &Arc<Mutex<Sender>>) {
+    fn add_transfer(&self, newest: &Arc<Mutex<StreamSender>>) {
         let mut senders = self.senders.lock();
         senders.retain(|sender| {
             sender
                 .upgrade()
                 .is_some_and(|sender| !Arc::ptr_eq(&sender, newest) && sender.lock().priority == self.priority)
         });
-        if senders.len() == NEWEST_TRANSFERS_MAX
+        if senders.len() == PRIORITIZED_TRANSFERS_MAX
             && let Some(oldest) = senders.pop_front().and_then(|oldest| oldest.upgrade())
         {
             oldest.lock().replace_priority(self.priority, self.priority_when_displaced);
@@ -127,16 +144,16 @@ impl NewestTransfers {
     }
 }
 
-/// The sending half of a stream. It is shared, because a newer transfer lowers the priority of data that is already in
-/// the send buffer.
-struct Sender {
+/// The sending half of a stream. It is shared so that a newer transfer on another stream can lower this stream's
+/// priority, even for data that is already in the send buffer.
+struct StreamSender {
     tx: SendStream,
     priority: Priority,
     /// The connection's tunnels if this stream is a tunnel, or `None` if it is a management stream.
-    tunnels: Option<Arc<Tunnels>>,
+    tunnels: Option<Arc<TunnelTracker>>,
 }
 
-impl Sender {
+impl StreamSender {
     fn set_priority(&mut self, priority: Priority) {
         if std::mem::replace(&mut self.priority, priority) != priority {
             // Ignore the error: a closed stream has nothing left to send.
@@ -151,7 +168,7 @@ impl Sender {
     }
 }
 
-impl Drop for Sender {
+impl Drop for StreamSender {
     fn drop(&mut self) {
         if let Some(tunnels) = &self.tunnels {
             tunnels.open.fetch_sub(1, Ordering::Relaxed);
@@ -162,57 +179,57 @@ impl Drop for Sender {
 /// The kind of traffic on a stream. A stream carries management traffic until it is marked as a tunnel.
 pub struct TrafficClass {
     connection: Connection,
-    tunnels: Arc<Tunnels>,
-    sender: Weak<Mutex<Sender>>,
+    tunnels: Arc<TunnelTracker>,
+    sender: Weak<Mutex<StreamSender>>,
 }
 
 impl TrafficClass {
-    /// Lowers the stream's priority, and enlarges the connection's windows for it. If the other side opened the stream,
-    /// call this only for an authorized tunnel.
+    /// Marks the stream as a tunnel, which lowers its priority and enlarges the connection's flow control windows. If
+    /// the other side opened the stream, authorize the tunnel before calling this method.
     pub fn mark_as_tunnel(self) {
         let Some(sender) = self.sender.upgrade() else { return };
         self.tunnels.open.fetch_add(1, Ordering::Relaxed);
-        self.tunnels.raise_windows(&self.connection);
+        self.tunnels.raise_flow_control_windows(&self.connection);
         sender.lock().tunnels = Some(self.tunnels);
     }
 }
 
 /// Joins the send and receive halves into one stream. The stream's priority depends on its traffic class and on how
 /// much data it has sent.
-pub(crate) fn prioritize(
+pub(crate) fn build_prioritized_stream(
     connection: &Connection,
-    tunnels: &Arc<Tunnels>,
+    tunnels: &Arc<TunnelTracker>,
     (tx, rx): (SendStream, RecvStream),
 ) -> (Box<dyn Stream>, TrafficClass) {
-    let sender = Arc::new(Mutex::new(Sender { tx, priority: Priority::ShortMessage, tunnels: None }));
+    let sender = Arc::new(Mutex::new(StreamSender { tx, priority: Priority::ShortMessage, tunnels: None }));
     let class =
         TrafficClass { connection: connection.clone(), tunnels: Arc::clone(tunnels), sender: Arc::downgrade(&sender) };
-    (Box::new(PrioritizedStream { rx, sender, transfer: Transfer::default(), phase: None }), class)
+    (Box::new(PrioritizedStream { rx, sender, transfer: TransferTracker::default(), phase: None }), class)
 }
 
 struct PrioritizedStream {
     rx: RecvStream,
-    sender: Arc<Mutex<Sender>>,
-    transfer: Transfer,
-    /// The phase that the transfer was in when the tunnel's priority was last set. `None` at the beginning of a
-    /// transfer.
-    phase: Option<Phase>,
+    sender: Arc<Mutex<StreamSender>>,
+    transfer: TransferTracker,
+    /// How far the current transfer had progressed at the last priority update. A tunnel's priority is updated only
+    /// when this value changes. `None` at the beginning of a transfer.
+    phase: Option<TransferPhase>,
 }
 
 impl PrioritizedStream {
     fn update_priority(&mut self) {
         let tunnels = self.sender.lock().tunnels.clone();
         let Some(tunnels) = tunnels else {
-            let is_short = self.transfer.is_short_message();
+            let is_short = self.transfer.is_sending_short_message();
             let priority = if is_short { Priority::ShortMessage } else { Priority::LongMessageOrNewestStart };
             return self.sender.lock().set_priority(priority);
         };
         let phase = self.transfer.phase();
         if self.phase.replace(phase) != Some(phase) {
             match phase {
-                Phase::Start => tunnels.starts.add(&self.sender),
-                Phase::Page => tunnels.pages.add(&self.sender),
-                Phase::Bulk => self.sender.lock().set_priority(Priority::Bulk),
+                TransferPhase::Start => tunnels.starts.add_transfer(&self.sender),
+                TransferPhase::Medium => tunnels.pages.add_transfer(&self.sender),
+                TransferPhase::Bulk => self.sender.lock().set_priority(Priority::Bulk),
             }
         }
     }
@@ -234,7 +251,7 @@ impl AsyncRead for PrioritizedStream {
 impl AsyncWrite for PrioritizedStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         let now = Instant::now();
-        if self.transfer.restart_after_pause(now) {
+        if self.transfer.begin_new_transfer_if_idle(now) {
             self.phase = None;
         }
         // Update the priority before writing, because quinn queues a stream with the priority that the stream has at
@@ -265,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stalled_tunnels_do_not_exhaust_the_window_capacity_reserved_for_management_traffic() {
+    fn stalled_tunnels_leave_flow_control_capacity_for_management_traffic() {
         let of_sites = [(1, STREAM_WINDOW, true), (64, STREAM_WINDOW, true), (4_096, TUNNEL_WINDOW_MIN, true)];
         for (tunnels, bytes_each, is_site) in of_sites.into_iter().chain([(4_096, STREAM_WINDOW, false)]) {
             let announced = connection_window(tunnels, is_site) / 8 * 7;

@@ -21,32 +21,33 @@ use crate::address::AllowList;
 use crate::config::{Config, PENDING_CONNECTIONS_MAX};
 use crate::connection::{NetworkPath, Uplink};
 use crate::dial::Dialer;
-use crate::reset_key::ResetKey;
-use crate::retry_limit::RetryLimit;
+use crate::reset_key::StatelessResetKey;
+use crate::retry_limit::RetryLimiter;
 use crate::{ConnectError, EndpointError, tunnel};
 
 /// The timeout of an incoming handshake. Without it, a stalled handshake would last for the idle timeout of 15 minutes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Once this many connections are open, new connections use [`Config::compact_server`]. That configuration costs some
-/// CPU time in fast transfers, but saves 3 KiB of resident memory for each idle site of a large hub, and up to 12 KiB
-/// for each site that has received a large message.
-pub(crate) const BATCHING_CONNECTIONS_MAX: usize = 256;
+/// Once this many connections are open, new connections use [`Config::compact_server`], which does not batch packets.
+///
+/// That costs some CPU time in fast transfers, but saves resident memory at a large hub. It saves 3 KiB per idle site,
+/// and up to 12 KiB per site that has received a large message.
+pub(crate) const PACKET_BATCHING_CONNECTIONS_MAX: usize = 256;
 
 /// Accepts and opens WAN connections.
 pub struct QuicEndpoint {
     endpoint: Endpoint,
     config: Arc<Config>,
     tcp_listeners: JoinSet<()>,
-    tcp_tx: mpsc::Sender<(TransportAttempt, SocketAddr)>,
-    tcp_rx: Mutex<mpsc::Receiver<(TransportAttempt, SocketAddr)>>,
+    tcp_tx: mpsc::Sender<(IncomingTransport, SocketAddr)>,
+    tcp_rx: Mutex<mpsc::Receiver<(IncomingTransport, SocketAddr)>>,
     /// Whether TCP is polled before UDP. The value alternates, so that a flood on one transport does not starve the
     /// other.
     is_tcp_first: AtomicBool,
-    retries: parking_lot::Mutex<RetryLimit>,
+    retries: parking_lot::Mutex<RetryLimiter>,
 }
 
-enum TransportAttempt {
+enum IncomingTransport {
     Udp(Box<Incoming>),
     Tcp(Box<dyn Stream>),
 }
@@ -62,7 +63,7 @@ impl QuicEndpoint {
         address: SocketAddr,
         allowed: &[Cidr],
         tls: &WanTls,
-        reset_key: &ResetKey,
+        reset_key: &StatelessResetKey,
     ) -> Result<QuicEndpoint, EndpointError> {
         let QuicSocket { socket, path_mtu } = env.network.quic_socket(address)?;
         let config = Config::new(env, AllowList(allowed.into()), path_mtu, tls)?;
@@ -91,7 +92,7 @@ impl QuicEndpoint {
             let Some(from) = from else { return };
             match allowed.check(from) {
                 // If the queue is full, the connection is closed and the site retries later.
-                Ok(()) => _ = tx.try_send((TransportAttempt::Tcp(stream), from)),
+                Ok(()) => _ = tx.try_send((IncomingTransport::Tcp(stream), from)),
                 Err(cause) => tracing::debug!("rejected a WAN connection: {cause}"),
             }
         };
@@ -128,7 +129,7 @@ impl QuicEndpoint {
     ///
     /// # Errors
     /// The certificate is unusable.
-    pub fn renew(&mut self, tls: &WanTls) -> Result<(), EndpointError> {
+    pub fn replace_certificate(&mut self, tls: &WanTls) -> Result<(), EndpointError> {
         let Config { env, allowed, path_mtu, .. } = &*self.config;
         self.config = Arc::new(Config::new(env, allowed.clone(), *path_mtu, tls)?);
         self.endpoint.set_server_config(Some(self.config.server.clone()));
@@ -143,17 +144,17 @@ impl QuicEndpoint {
     /// Returns the next connection attempt from an allowed and validated address, or `None` if the socket has failed.
     /// This is cancel-safe.
     pub async fn next(&self) -> Option<IncomingConnection> {
-        let (udp, tcp) = (self.next_udp(), async { self.tcp_rx.lock().await.recv().await });
+        let (udp, tcp) = (self.next_udp_connection_attempt(), async { self.tcp_rx.lock().await.recv().await });
         let (attempt, address) = match self.is_tcp_first.load(Ordering::Relaxed) {
             true => tokio::select! { biased; next = tcp => next?, next = udp => next? },
             false => tokio::select! { biased; next = udp => next?, next = tcp => next? },
         };
-        self.is_tcp_first.store(matches!(attempt, TransportAttempt::Udp(_)), Ordering::Relaxed);
-        let is_compact = self.endpoint.open_connections() >= BATCHING_CONNECTIONS_MAX;
+        self.is_tcp_first.store(matches!(attempt, IncomingTransport::Udp(_)), Ordering::Relaxed);
+        let is_compact = self.endpoint.open_connections() >= PACKET_BATCHING_CONNECTIONS_MAX;
         Some(IncomingConnection { attempt, address, config: Arc::clone(&self.config), is_compact })
     }
 
-    async fn next_udp(&self) -> Option<(TransportAttempt, SocketAddr)> {
+    async fn next_udp_connection_attempt(&self) -> Option<(IncomingTransport, SocketAddr)> {
         loop {
             tokio::task::coop::consume_budget().await;
             let incoming = self.endpoint.accept().await?;
@@ -162,7 +163,7 @@ impl QuicEndpoint {
                 tracing::debug!("rejected a WAN connection: {cause}");
                 incoming.refuse();
             } else if incoming.remote_address_validated() {
-                return Some((TransportAttempt::Udp(Box::new(incoming)), from));
+                return Some((IncomingTransport::Udp(Box::new(incoming)), from));
             } else if self.retries.lock().try_acquire(Instant::now(), (from, incoming.orig_dst_cid())) {
                 // A Retry packet makes the client prove its address, so a spoofed address costs no handshake. `retry`
                 // fails only if the address is already validated.
@@ -174,9 +175,9 @@ impl QuicEndpoint {
     }
 }
 
-/// A connection attempt before the TLS handshake.
+/// An incoming connection whose TLS handshake has not been performed yet.
 pub struct IncomingConnection {
-    attempt: TransportAttempt,
+    attempt: IncomingTransport,
     address: SocketAddr,
     config: Arc<Config>,
     is_compact: bool,
@@ -188,9 +189,10 @@ impl IncomingConnection {
         self.address
     }
 
-    /// Ignores the attempt, so that the other side retransmits its first packet. A TCP connection is closed instead.
-    pub fn postpone(self) {
-        if let TransportAttempt::Udp(incoming) = self.attempt {
+    /// Over UDP, discards the client's first packet, so that the client retransmits it later. Over TCP, closes the
+    /// connection.
+    pub fn ignore_attempt(self) {
+        if let IncomingTransport::Udp(incoming) = self.attempt {
             incoming.ignore();
         }
     }
@@ -203,7 +205,7 @@ impl IncomingConnection {
         let IncomingConnection { attempt, address, config, is_compact } = self;
         let handshake = async {
             match attempt {
-                TransportAttempt::Udp(incoming) => {
+                IncomingTransport::Udp(incoming) => {
                     let connecting = match is_compact {
                         true => incoming.accept_with(Arc::clone(&config.compact_server))?,
                         false => incoming.accept()?,
@@ -211,7 +213,7 @@ impl IncomingConnection {
                     let connection = connecting.await?;
                     Ok(Uplink::new(connection, NetworkPath::Udp(config.allowed.clone())))
                 }
-                TransportAttempt::Tcp(stream) => tunnel::accept(&config, stream, address).await,
+                IncomingTransport::Tcp(stream) => tunnel::accept(&config, stream, address).await,
             }
         };
         // Box the handshake, so that its memory is freed while the calling task continues to serve the connection.

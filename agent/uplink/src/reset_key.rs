@@ -8,7 +8,7 @@ use agent_runtime::env::Env;
 use agent_runtime::mirrored;
 
 /// The secret from which reset tokens are derived.
-pub type ResetKey = [u8; 32];
+pub type StatelessResetKey = [u8; 32];
 
 /// Why the reset key could not be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -22,17 +22,17 @@ pub enum ResetKeyError {
     Write { path: PathBuf, cause: io::Error },
 }
 
-pub(crate) fn generate(env: &Env) -> ResetKey {
-    let mut key = ResetKey::default();
+pub(crate) fn generate(env: &Env) -> StatelessResetKey {
+    let mut key = StatelessResetKey::default();
     key.chunks_exact_mut(8).for_each(|part| part.copy_from_slice(&env.random.u64().to_be_bytes()));
     key
 }
 
-/// Reads the key from the data directory, or creates the key there. Blocks.
+/// Reads the stateless reset key from the data directory, or creates the key there. Performs blocking I/O.
 ///
 /// # Errors
 /// The file cannot be read or written.
-pub fn load(data_dir: Option<&Path>, env: &Env) -> Result<ResetKey, ResetKeyError> {
+pub fn load(data_dir: Option<&Path>, env: &Env) -> Result<StatelessResetKey, ResetKeyError> {
     let mut key = generate(env);
     let Some(path) = data_dir.map(|directory| directory.join("tls").join("links.key")) else { return Ok(key) };
     match mirrored::read(&path) {
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_reset_key_persists_across_loads_and_is_replaced_if_damaged() {
+    async fn the_stateless_reset_key_is_reused_unless_its_file_is_damaged() {
         let (directory, env) = (tempfile::tempdir().expect("a directory"), Env::real());
         let first = load(Some(directory.path()), &env).expect("a new one");
         assert_eq!(load(Some(directory.path()), &env).unwrap(), first);

@@ -12,18 +12,19 @@ use std::time::Duration;
 use quinn::ConnectionId;
 use tokio::time::Instant;
 
-/// The minimum time between two Retry packets for one attempt. A client whose Retry packet was lost repeats its
-/// Initial packet after a second at the earliest.
+/// The minimum time between two Retry packets for one connection attempt. A client whose Retry packet was lost waits at
+/// least a second before it repeats its Initial packet, so this limit does not affect that client.
 const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(750);
 
-/// The maximum number of recorded attempts. An attempt that has been evicted can get another Retry packet.
+/// The maximum number of connection attempts that `RetryLimiter` remembers. Beyond this, the oldest attempt is
+/// forgotten, and may get its next Retry packet early.
 const RECORDED_ATTEMPTS_MAX: usize = 256;
 
-/// The attempts for which the server recently sent a Retry packet, oldest first.
+/// Limits the rate of Retry packets per connection attempt. Holds the attempts that recently got one, oldest first.
 #[derive(Default)]
-pub(crate) struct RetryLimit(VecDeque<(Instant, (SocketAddr, ConnectionId))>);
+pub(crate) struct RetryLimiter(VecDeque<(Instant, (SocketAddr, ConnectionId))>);
 
-impl RetryLimit {
+impl RetryLimiter {
     /// Returns whether the server may send a Retry packet for `attempt` now. If so, records the packet as sent.
     pub fn try_acquire(&mut self, now: Instant, attempt: (SocketAddr, ConnectionId)) -> bool {
         let expired = self.0.partition_point(|(sent, _)| *sent + RETRY_INTERVAL_MIN <= now);
@@ -49,7 +50,7 @@ mod tests {
 
     #[test]
     fn a_retry_packet_is_sent_again_only_after_a_retransmission_timeout() {
-        let (mut limit, start) = (RetryLimit::default(), Instant::now());
+        let (mut limit, start) = (RetryLimiter::default(), Instant::now());
         let allowed = [(0, 1), (50, 1), (50, 2), (999, 1)]
             .map(|(ms, id)| limit.try_acquire(start + Duration::from_millis(ms), attempt(id)));
         assert_eq!(allowed, [true, false, true, true]);
@@ -57,7 +58,7 @@ mod tests {
 
     #[test]
     fn memory_stays_bounded_during_a_flood_of_connection_attempts() {
-        let (mut limit, now) = (RetryLimit::default(), Instant::now());
+        let (mut limit, now) = (RetryLimiter::default(), Instant::now());
         assert!((0..1_000).all(|id| limit.try_acquire(now, attempt(id))));
         assert_eq!(limit.0.len(), RECORDED_ATTEMPTS_MAX);
     }

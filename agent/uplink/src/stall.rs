@@ -8,7 +8,8 @@ use crate::{Transport, Uplink};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the other side may go without acknowledging any probe. A slow path gets more time.
+/// How long the other side may go without acknowledging any of the keepalives sent to test the network path. A slow
+/// path gets more time.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
 /// The other side stopped acknowledging packets right after the TLS handshake.
@@ -17,21 +18,25 @@ const SILENCE_MAX: Duration = Duration::from_secs(6);
     "the {} connection went silent after its TLS handshake: check the firewalls on the path",
     match .0 { Transport::Quic => "QUIC", Transport::Tcp => "TCP" }
 )]
-pub struct Stalled(pub Transport);
+pub struct StallError(pub Transport);
 
 impl Uplink {
-    /// Runs the first exchange of a new connection, and fails if the remote side stops acknowledging packets. The
-    /// caller must still apply a timeout to `exchange`, because a server that is merely slow to respond keeps
-    /// acknowledging packets. An exchange that takes less than a second causes no extra traffic.
+    /// Runs the first exchange of a new connection, and fails if the remote side stops acknowledging packets.
+    ///
+    /// To detect that, a keepalive is sent each second. An exchange that takes less than a second therefore causes no
+    /// keepalive.
+    ///
+    /// The caller must still apply a timeout to `exchange`, because a server that is merely slow to respond keeps
+    /// acknowledging packets.
     ///
     /// # Errors
     /// The other side acknowledges nothing. The connection is then closed.
-    pub async fn unless_stalled<T>(&self, exchange: impl Future<Output = T>) -> Result<T, Stalled> {
+    pub async fn run_with_stall_detection<T>(&self, exchange: impl Future<Output = T>) -> Result<T, StallError> {
         tokio::select! {
             biased;
             result = exchange => Ok(result),
-            () = self.probe_until_silent() => {
-                let stalled = Stalled(self.transport());
+            () = self.probe_until_unresponsive() => {
+                let stalled = StallError(self.transport());
                 self.close(&stalled.to_string());
                 Err(stalled)
             }
@@ -43,16 +48,16 @@ impl Uplink {
     ///
     /// # Errors
     /// The other side acknowledges nothing after the handshake, or the connection has ended.
-    pub async fn test_path(&self) -> Result<(), Stalled> {
-        let exchange = timeout(self.extend_for_slow_path(SILENCE_MAX), self.exchange_packets_after_handshake());
-        exchange.await.map_err(|_| Stalled(self.transport()))
+    pub async fn check_connectivity(&self) -> Result<(), StallError> {
+        let exchange = timeout(self.extend_timeout_for_rtt(SILENCE_MAX), self.ping_after_handshake());
+        exchange.await.map_err(|_| StallError(self.transport()))
     }
 
-    async fn probe_until_silent(&self) {
+    async fn probe_until_unresponsive(&self) {
         let (mut received, mut silence) = (self.acknowledgments_received(), Duration::ZERO);
-        // Do not report a closed connection as stalled, because the exchange in `unless_stalled` fails with a more
-        // precise error in that case.
-        while self.has_ended() || silence < self.extend_for_slow_path(SILENCE_MAX) {
+        // Never return once the connection is closed, because returning would report it as stalled. The caller's
+        // request fails on its own in that case, with a more precise error.
+        while self.has_ended() || silence < self.extend_timeout_for_rtt(SILENCE_MAX) {
             sleep(PROBE_INTERVAL).await;
             let before = std::mem::replace(&mut received, self.acknowledgments_received());
             silence = if received == before { silence + PROBE_INTERVAL } else { Duration::ZERO };

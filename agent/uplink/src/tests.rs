@@ -13,14 +13,14 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::config::STREAM_WINDOW;
-use crate::quic::BATCHING_CONNECTIONS_MAX;
+use crate::quic::PACKET_BATCHING_CONNECTIONS_MAX;
 use crate::*;
 
 const TRANSPORTS: [Transport; 2] = [Transport::Quic, Transport::Tcp];
 const ANY_PORT: &str = "127.0.0.1:0";
 
 /// How long a test waits to confirm that an event does not happen.
-const NO_EVENT_WAIT: Duration = Duration::from_millis(200);
+const QUIET_PERIOD: Duration = Duration::from_millis(200);
 
 fn new_wan_tls() -> WanTls {
     let files = Files::new();
@@ -72,7 +72,7 @@ async fn connected_pair(transport: Transport) -> (Uplink, Uplink) {
 async fn echo(client: &Uplink, server: &Uplink, bytes: usize) {
     let sent: Vec<u8> = (0..=250).cycle().take(bytes).collect();
     let request = async {
-        let (mut stream, mut received) = (client.open().await.unwrap(), Vec::new());
+        let (mut stream, mut received) = (client.open_stream().await.unwrap(), Vec::new());
         stream.write_all(&sent).await.unwrap();
         stream.shutdown().await.unwrap();
         stream.read_to_end(&mut received).await.unwrap();
@@ -119,10 +119,10 @@ async fn one_port_accepts_both_sites_and_wan_pool_members() {
 }
 
 #[tokio::test]
-async fn a_new_connection_does_not_batch_packets_if_many_connections_are_open() {
+async fn packet_batching_is_turned_off_once_a_hub_has_many_connections() {
     let (hub, address) = start_hub(&[]).await;
     let (dialer, mut open) = (start_endpoint(&[]).dialer(), Vec::new());
-    for _ in 0..=BATCHING_CONNECTIONS_MAX {
+    for _ in 0..=PACKET_BATCHING_CONNECTIONS_MAX {
         let (dialed, accepted) = tokio::join!(dialer.dial(address, Transport::Quic), accept(&hub));
         open.push((dialed.unwrap(), accepted));
     }
@@ -134,17 +134,17 @@ async fn a_new_connection_does_not_batch_packets_if_many_connections_are_open() 
 }
 
 #[tokio::test]
-async fn the_path_test_succeeds_on_both_transports() {
+async fn the_connectivity_check_succeeds_over_udp_and_tcp() {
     for transport in TRANSPORTS {
         let (site, _hub) = connected_pair(transport).await;
-        assert_eq!(site.test_path().await, Ok(()));
+        assert_eq!(site.check_connectivity().await, Ok(()));
     }
 }
 
 #[tokio::test]
 async fn both_transports_present_the_renewed_certificate() {
     let ((mut hub, address), renewed) = (start_hub(&[]).await, new_wan_tls());
-    hub.renew(&renewed).unwrap();
+    hub.replace_certificate(&renewed).unwrap();
     for transport in TRANSPORTS {
         let (site, accepted) = connect(&hub, address, &dial_options_preferring(transport)).await;
         assert_eq!((site.chain.last(), accepted.chain.len()), (Some(&renewed.authority), 2));
@@ -162,7 +162,7 @@ async fn either_side_can_send_more_data_than_the_flow_control_window() {
 
 /// Opens a tunnel, and puts `bytes` into its send buffer.
 async fn send_on_new_tunnel(uplink: &Uplink, bytes: usize) -> Box<dyn agent_runtime::env::Stream> {
-    let (mut stream, class) = uplink.open_with_class().await.unwrap();
+    let (mut stream, class) = uplink.open_stream_with_class().await.unwrap();
     class.mark_as_tunnel();
     stream.write_all(&vec![0; bytes]).await.unwrap();
     stream
@@ -170,12 +170,13 @@ async fn send_on_new_tunnel(uplink: &Uplink, bytes: usize) -> Box<dyn agent_runt
 
 /// Queues data on 1,000 tunnels, and then 100 KB on one more stream. Returns the percentage of the tunnels' data that
 /// has arrived by the time the hub has read those 100 KB.
-async fn percent_sent_before_newest_stream(transport: Transport, bytes_each: usize, is_tunnel: bool) -> u64 {
+async fn percent_of_backlog_received(transport: Transport, bytes_each: usize, is_tunnel: bool) -> u64 {
     const TUNNELS: usize = 1_000;
     let ((site, hub), mut streams, mut newest_data) = (connected_pair(transport).await, Vec::new(), vec![0; 100_000]);
     hub.set_stream_limit(2 * TUNNELS as u32);
-    // Let the hub open tunnels too, because tunnels enlarge the hub's receive window. The echo below ensures that the
-    // site has received the new limits.
+    // This test needs a large receive window at the hub. Each open tunnel enlarges that window, so the hub opens 64
+    // empty tunnels. The site must raise its stream limit to accept them. The round trip afterward ensures that the
+    // site has learned the hub's new limits.
     site.set_stream_limit(2 * TUNNELS as u32);
     for _ in 0..64 {
         streams.push(send_on_new_tunnel(&hub, 0).await);
@@ -184,7 +185,7 @@ async fn percent_sent_before_newest_stream(transport: Transport, bytes_each: usi
     for _ in 0..TUNNELS {
         streams.push(send_on_new_tunnel(&site, bytes_each).await);
     }
-    let mut newest = if is_tunnel { send_on_new_tunnel(&site, 0).await } else { site.open().await.unwrap() };
+    let mut newest = if is_tunnel { send_on_new_tunnel(&site, 0).await } else { site.open_stream().await.unwrap() };
     newest.write_all(&newest_data).await.unwrap();
     for _ in 0..TUNNELS {
         streams.push(hub.accept_stream().await.unwrap());
@@ -196,15 +197,15 @@ async fn percent_sent_before_newest_stream(transport: Transport, bytes_each: usi
 #[tokio::test]
 async fn a_new_100_kb_transfer_overtakes_earlier_downloads() {
     for transport in TRANSPORTS {
-        let percent = percent_sent_before_newest_stream(transport, 20_000, true).await;
+        let percent = percent_of_backlog_received(transport, 20_000, true).await;
         assert!(percent < 50, "{percent}");
     }
 }
 
 #[tokio::test]
-async fn a_long_management_message_overtakes_the_data_of_many_new_tunnels() {
+async fn a_long_management_message_arrives_before_most_data_queued_on_tunnels() {
     for transport in TRANSPORTS {
-        let percent = percent_sent_before_newest_stream(transport, 8_000, false).await;
+        let percent = percent_of_backlog_received(transport, 8_000, false).await;
         assert!(percent < 50, "{percent}");
     }
 }
@@ -215,13 +216,13 @@ async fn the_hub_limits_the_open_streams_and_unread_bytes_of_a_site() {
         let (site, hub) = connected_pair(transport).await;
         let mut streams = Vec::new();
         for _ in 0..INITIAL_STREAM_LIMIT {
-            streams.push(site.open().await.unwrap());
+            streams.push(site.open_stream().await.unwrap());
         }
-        assert!(timeout(NO_EVENT_WAIT, site.open()).await.is_err());
-        hub.set_stream_limit(POOL_INITIAL_STREAM_LIMIT);
-        site.open().await.unwrap();
+        assert!(timeout(QUIET_PERIOD, site.open_stream()).await.is_err());
+        hub.set_stream_limit(WAN_POOL_INITIAL_STREAM_LIMIT);
+        site.open_stream().await.unwrap();
         streams[0].write_all(&vec![0; STREAM_WINDOW as usize]).await.unwrap();
-        assert!(timeout(NO_EVENT_WAIT, streams[1].write_all(&[0])).await.is_err());
+        assert!(timeout(QUIET_PERIOD, streams[1].write_all(&[0])).await.is_err());
         hub.raise_receive_window();
         streams[1].write_all(&[0]).await.unwrap();
     }
@@ -232,7 +233,7 @@ async fn closing_a_connection_sends_the_reason_to_the_peer_and_makes_reads_fail(
     for transport in TRANSPORTS {
         let (site, hub) = connected_pair(transport).await;
         echo(&site, &hub, 1).await;
-        let mut stream = site.open().await.unwrap();
+        let mut stream = site.open_stream().await.unwrap();
         hub.close("site\nremoved");
         assert!(stream.read(&mut [0]).await.is_err());
         site.close("too late");
@@ -289,7 +290,7 @@ async fn a_site_does_not_fall_back_to_tcp_when_the_hub_postpones_the_quic_handsh
     let (hub, address) = start_hub(&[]).await;
     let (dialer, address, options) = (start_endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
     let busy = async {
-        hub.next().await.unwrap().postpone();
+        hub.next().await.unwrap().ignore_attempt();
         accept(&hub).await
     };
     let (site, _accepted) = tokio::join!(dialer.dial_hub(&address, &options), busy);
@@ -297,7 +298,7 @@ async fn a_site_does_not_fall_back_to_tcp_when_the_hub_postpones_the_quic_handsh
 }
 
 #[tokio::test]
-async fn a_hub_stops_answering_an_abandoned_quic_attempt() {
+async fn a_hub_does_not_keep_answering_an_abandoned_quic_handshake() {
     let (hub, relay) = (start_endpoint(&[]), UdpSocket::bind(ANY_PORT).await.unwrap());
     let (server, dialer) = (hub.local_address().unwrap(), start_endpoint(&[]).dialer());
     let mut packet = [0; 1500];
@@ -310,7 +311,7 @@ async fn a_hub_stops_answering_an_abandoned_quic_attempt() {
     let count_responses = async {
         let mut responses = 0;
         loop {
-            match timeout(NO_EVENT_WAIT, relay.recv_from(&mut packet)).await {
+            match timeout(QUIET_PERIOD, relay.recv_from(&mut packet)).await {
                 Ok(received) => {
                     let (length, from) = received.unwrap();
                     responses += usize::from(from == server);
@@ -335,7 +336,7 @@ async fn a_proxy_failure_closes_both_ends_of_a_proxied_connection() {
     let (options, task) = start_proxy("HTTP/1.0 200 OK\r\nVia: test\r\n\r\n".to_owned(), address).await;
     let (site, hub) = connect(&hub, "hub.invalid:443", &options).await;
     echo(&hub, &site, 10_000).await;
-    let mut stream = site.open().await.unwrap();
+    let mut stream = site.open_stream().await.unwrap();
     task.abort();
     assert!(stream.read(&mut [0]).await.is_err());
     for reason in [site.closed().await, hub.closed().await] {
@@ -420,7 +421,7 @@ async fn a_restarted_hub_answers_a_site_keepalive_with_a_connection_reset() {
     let restart = async {
         let options = HubDialOptions { keep_alive: *KEEP_ALIVE_RANGE.start(), ..HubDialOptions::default() };
         let (site, _accepted) = connect(&old, relay.local_addr().unwrap(), &options).await;
-        assert!(timeout(NO_EVENT_WAIT, site.closed()).await.is_err());
+        assert!(timeout(QUIET_PERIOD, site.closed()).await.is_err());
         current.set(hubs[1]);
         assert_eq!(site.closed().await, "reset by peer");
     };

@@ -1,4 +1,5 @@
-//! Divides the data of a stream into transfers, such as the responses on a connection that a proxy reuses.
+//! Divides the data of a stream into transfers. For example, if a proxy reuses a connection for several requests, each
+//! response is one transfer.
 //!
 //! The data is encrypted, so only its timing shows where a transfer begins. A new transfer begins after any pause that
 //! was not caused by flow control.
@@ -8,50 +9,56 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const SHORT_MESSAGE_BYTES_MAX: usize = 64 << 10;
-const START_PHASE_END_BYTES: usize = 8 << 10;
-const PAGE_PHASE_END_BYTES: usize = 256 << 10;
+const START_PHASE_BYTES_MAX: usize = 8 << 10;
+const MEDIUM_PHASE_BYTES_MAX: usize = 256 << 10;
 
-const NEW_TRANSFER_IDLE_THRESHOLD: Duration = Duration::from_secs(1);
+const TRANSFER_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A pause is attributed to flow control if the stream receives between 1 and this many bytes during the pause. A
-/// tunnel's flow control credit message is 2 bytes long, whereas a TLS record is longer than this limit.
+/// The maximum size of received data that is assumed to be a flow control message. Such a message allows this side to
+/// send more, and has 2 bytes. Application data arrives in TLS records, which are longer than this limit.
+///
+/// A stream that stops writing for a while has normally finished its request or response (its transfer). But if it
+/// receives a flow control message in the meantime, it was only waiting for permission to send, and the same transfer
+/// continues.
 const CREDIT_MESSAGE_BYTES_MAX: usize = 16;
 
-/// The progress of a tunnel's current transfer, by the number of bytes sent.
+/// How far a tunnel's current transfer has progressed. The phase depends on the number of bytes sent so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
-    /// The first bytes, which suffice for a TLS handshake and a small request or response.
+pub(crate) enum TransferPhase {
+    /// The first bytes of a transfer, which suffice for a TLS handshake and a small request or response.
     Start,
-    /// The following bytes, up to the size of a web page.
-    Page,
+    /// The transfer has passed `START_PHASE_BYTES_MAX`, but is still no larger than a web page.
+    Medium,
     /// A long download or upload.
     Bulk,
 }
 
-/// The transfer that a stream is currently sending.
+/// Tracks a stream's current transfer: a run of writes without a long pause, such as one response.
 #[derive(Default)]
-pub(crate) struct Transfer {
+pub(crate) struct TransferTracker {
     sent_bytes: usize,
     /// The time at which the stream ran out of data to write.
     idle_since: Option<Instant>,
     read_bytes_since_write: usize,
 }
 
-impl Transfer {
-    /// Begins a new transfer if a write at `now` ends a pause. Returns whether it did.
-    pub fn restart_after_pause(&mut self, now: Instant) -> bool {
+impl TransferTracker {
+    /// Detects whether the write at `now` begins a new request or response (a transfer). If so, resets the tracker and
+    /// returns `true`. Call this before each write.
+    ///
+    /// A long enough pause in writing marks a new transfer. A pause that was caused by flow control does not.
+    pub fn begin_new_transfer_if_idle(&mut self, now: Instant) -> bool {
         let waited_for_credit = (1..=CREDIT_MESSAGE_BYTES_MAX).contains(&self.read_bytes_since_write);
-        let is_new =
-            !waited_for_credit && self.idle_since.is_some_and(|since| now - since >= NEW_TRANSFER_IDLE_THRESHOLD);
+        let is_new = !waited_for_credit && self.idle_since.is_some_and(|since| now - since >= TRANSFER_IDLE_TIMEOUT);
         if is_new {
-            *self = Transfer::default();
+            *self = TransferTracker::default();
         }
         is_new
     }
 
     pub fn record_write(&mut self, bytes: usize, now: Instant) {
         let sent_bytes = self.sent_bytes.saturating_add(bytes);
-        *self = Transfer { sent_bytes, idle_since: Some(now), read_bytes_since_write: 0 };
+        *self = TransferTracker { sent_bytes, idle_since: Some(now), read_bytes_since_write: 0 };
     }
 
     pub fn record_blocked_write(&mut self) {
@@ -62,15 +69,15 @@ impl Transfer {
         self.read_bytes_since_write = self.read_bytes_since_write.saturating_add(bytes);
     }
 
-    pub fn is_short_message(&self) -> bool {
+    pub fn is_sending_short_message(&self) -> bool {
         self.sent_bytes <= SHORT_MESSAGE_BYTES_MAX
     }
 
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> TransferPhase {
         match self.sent_bytes {
-            ..START_PHASE_END_BYTES => Phase::Start,
-            START_PHASE_END_BYTES..PAGE_PHASE_END_BYTES => Phase::Page,
-            _ => Phase::Bulk,
+            ..START_PHASE_BYTES_MAX => TransferPhase::Start,
+            START_PHASE_BYTES_MAX..MEDIUM_PHASE_BYTES_MAX => TransferPhase::Medium,
+            _ => TransferPhase::Bulk,
         }
     }
 }
@@ -79,31 +86,32 @@ impl Transfer {
 mod tests {
     use super::*;
 
-    /// Simulates a write of 1 MiB, then `event`, then a delay of `wait`. Returns the phase of the stream's next write.
-    fn phase_after(event: impl FnOnce(&mut Transfer), wait: Duration) -> Phase {
-        let (mut transfer, now) = (Transfer::default(), Instant::now());
+    /// Simulates a write of 1 MiB, then `event`, then a delay of `wait`. Returns the resulting `TransferPhase`: `Start`
+    /// if the next write begins a new transfer, and `Bulk` if it continues the first one.
+    fn phase_after(event: impl FnOnce(&mut TransferTracker), wait: Duration) -> TransferPhase {
+        let (mut transfer, now) = (TransferTracker::default(), Instant::now());
         transfer.record_write(1 << 20, now);
         event(&mut transfer);
-        transfer.restart_after_pause(now + wait);
+        transfer.begin_new_transfer_if_idle(now + wait);
         transfer.phase()
     }
 
     #[test]
-    fn the_next_response_on_a_reused_tunnel_is_a_new_transfer() {
-        assert_eq!(phase_after(|transfer| transfer.record_read(100), NEW_TRANSFER_IDLE_THRESHOLD), Phase::Start);
+    fn the_next_response_on_a_reused_tunnel_starts_a_new_transfer() {
+        assert_eq!(phase_after(|transfer| transfer.record_read(100), TRANSFER_IDLE_TIMEOUT), TransferPhase::Start);
     }
 
     #[test]
-    fn a_transfer_ends_only_after_a_pause() {
+    fn a_new_transfer_starts_after_the_idle_timeout() {
         assert_eq!(
-            [phase_after(|_| {}, NEW_TRANSFER_IDLE_THRESHOLD / 2), phase_after(|_| {}, NEW_TRANSFER_IDLE_THRESHOLD)],
-            [Phase::Bulk, Phase::Start]
+            [phase_after(|_| {}, TRANSFER_IDLE_TIMEOUT / 2), phase_after(|_| {}, TRANSFER_IDLE_TIMEOUT)],
+            [TransferPhase::Bulk, TransferPhase::Start]
         );
     }
 
     #[test]
-    fn waiting_for_a_slow_reader_does_not_begin_a_new_transfer() {
-        assert_eq!(phase_after(|transfer| transfer.record_read(2), NEW_TRANSFER_IDLE_THRESHOLD * 10), Phase::Bulk);
-        assert_eq!(phase_after(Transfer::record_blocked_write, NEW_TRANSFER_IDLE_THRESHOLD * 10), Phase::Bulk);
+    fn waiting_for_a_slow_reader_does_not_start_a_new_transfer() {
+        assert_eq!(phase_after(|transfer| transfer.record_read(2), TRANSFER_IDLE_TIMEOUT * 10), TransferPhase::Bulk);
+        assert_eq!(phase_after(TransferTracker::record_blocked_write, TRANSFER_IDLE_TIMEOUT * 10), TransferPhase::Bulk);
     }
 }

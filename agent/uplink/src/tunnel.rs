@@ -1,11 +1,12 @@
 //! Carries QUIC packets inside TLS over TCP. Each packet is prefixed with its length as a big-endian `u16`.
 //!
-//! Because QUIC also runs over TCP, streams behave the same on both transports, and there is no second multiplexer to
-//! maintain. The tunnel applies backpressure and never drops a packet of its QUIC connection, so QUIC does not repeat
-//! TCP's retransmissions.
+//! Using QUIC over TCP as well as UDP makes streams behave the same on both transports, and there is no second
+//! multiplexer to maintain. The tunnel applies backpressure and never drops a packet of its QUIC connection, so QUIC
+//! does not repeat TCP's retransmissions.
 //!
 //! The outer TLS session exists for firewalls, proxies and SNI routers, and authenticates neither side. The inner QUIC
-//! handshake is end to end. Each tunnel has its own endpoint, so a tunnel cannot reach another site's connection.
+//! handshake is end to end. Each tunnel has a separate QUIC endpoint, so its packets cannot reach another site's
+//! connection.
 
 use std::convert::Infallible;
 use std::io::{self, IoSliceMut};
@@ -39,8 +40,8 @@ const PACKET_BYTES_MAX: u16 = 1_200;
 /// The capacity of the packet queue in each direction. This many packets fill one TLS record.
 const PACKET_QUEUE_CAPACITY: usize = 13;
 
-/// When either the TCP or the QUIC connection ends, the other connection is closed after this delay. The delay allows a
-/// close reason that is in flight to be delivered.
+/// How long a tunnel waits before it closes its remaining connection, after either TCP or QUIC has ended. The delay
+/// allows a close reason that is in flight to be delivered.
 const CLOSE_LINGER_TIME: Duration = Duration::from_millis(250);
 
 /// Performs the outer TLS handshake and the inner QUIC handshake as the dialing side.
@@ -84,8 +85,8 @@ impl Tunnel {
         let (outbound_tx, outbound_rx) = mpsc::channel(PACKET_QUEUE_CAPACITY);
         let socket = Arc::new(Socket { remote, rx: Mutex::new(inbound_rx), tx: outbound_tx });
         let bytes_max = config.path_mtu.unwrap_or(PACKET_BYTES_MAX);
-        // Use a new reset key. Sharing the UDP endpoint's key would let this tunnel reveal the reset tokens of UDP
-        // connections.
+        // Generate a separate stateless reset key. If the tunnel shared the UDP endpoint's key, the other side of the
+        // tunnel could obtain the tokens that reset UDP connections.
         let settings = config.build_endpoint_config(&reset_key::generate(&config.env), Some(bytes_max))?;
         let endpoint = Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime))?;
         let copying = async move {
@@ -98,7 +99,7 @@ impl Tunnel {
             error
         };
         let (established_tx, established_rx) = oneshot::channel();
-        spawn(supervise(endpoint.clone(), copying, established_rx));
+        spawn(supervise_tunnel(endpoint.clone(), copying, established_rx));
         Ok(Tunnel { endpoint, established_tx })
     }
 
@@ -114,7 +115,7 @@ impl Tunnel {
 }
 
 /// Copies packets until the QUIC connection or the TCP connection ends, and then closes the remaining connection.
-async fn supervise(
+async fn supervise_tunnel(
     endpoint: Endpoint,
     copying: impl Future<Output = io::Error>,
     established_rx: oneshot::Receiver<Weak<ConnectionState>>,
@@ -135,7 +136,8 @@ async fn supervise(
     match (connection.upgrade(), error.kind()) {
         (Some(connection), io::ErrorKind::UnexpectedEof) => connection.close("the TCP connection was closed"),
         (Some(connection), _) => connection.close(&format!("the TCP connection failed: {error}")),
-        // Close the whole endpoint, because a handshake or some streams may still be waiting on it.
+        // The tunnel's QUIC connection is not established yet, or its `Uplink` has been dropped. Close the whole
+        // endpoint, because a handshake or some streams may still be waiting on it.
         (None, _) => endpoint.close(CLOSE_CODE, &[]),
     }
 }
@@ -170,7 +172,7 @@ async fn write_packets(mut writer: impl AsyncWrite + Unpin, mut rx: mpsc::Receiv
 }
 
 /// An adapter that presents a tunnel to quinn as a UDP socket. When the tunnel fails, the socket returns no error:
-/// [`supervise`] reports the failure.
+/// [`supervise_tunnel`] reports the failure.
 #[derive(Debug)]
 struct Socket {
     remote: SocketAddr,
@@ -182,7 +184,7 @@ struct Socket {
 
 impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(QueuePoller { tx: self.tx.clone(), waiting: None })
+        Box::pin(SendQueuePoller { tx: self.tx.clone(), waiting: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
@@ -213,15 +215,15 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
-/// Waits for capacity in the send queue.
-struct QueuePoller {
+/// Lets quinn wait until the tunnel's outbound packet queue has capacity.
+struct SendQueuePoller {
     tx: mpsc::Sender<Vec<u8>>,
     waiting: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
-impl UdpPoller for QueuePoller {
+impl UdpPoller for SendQueuePoller {
     fn poll_writable(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let QueuePoller { tx, waiting } = self.get_mut();
+        let SendQueuePoller { tx, waiting } = self.get_mut();
         if tx.capacity() == 0 {
             let tx = tx.clone();
             let capacity = waiting.get_or_insert_with(|| Box::pin(async move { drop(tx.reserve().await) }));
@@ -232,7 +234,7 @@ impl UdpPoller for QueuePoller {
     }
 }
 
-impl std::fmt::Debug for QueuePoller {
+impl std::fmt::Debug for SendQueuePoller {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("QueuePoller")
     }

@@ -10,7 +10,7 @@ use ring::digest::{SHA256, digest};
 use crate::LoadError;
 
 /// Adds the checksum to an image.
-pub(crate) fn append(mut image: Vec<u8>) -> Vec<u8> {
+pub(crate) fn append_checksum(mut image: Vec<u8>) -> Vec<u8> {
     let checksum = digest(&SHA256, &image);
     image.extend_from_slice(checksum.as_ref());
     image
@@ -38,7 +38,7 @@ mod tests {
     #[test]
     fn the_checksum_detects_any_changed_byte() {
         let image = include_bytes!("../../../tests/cases/data/empty-48.1.cwasm");
-        let file = append(image.to_vec());
+        let file = append_checksum(image.to_vec());
         assert_eq!((verify(image), verify(&file)), (Ok(&image[..]), Ok(&image[..])));
         for at in (0..64).chain((64..file.len()).step_by(97)).chain([file.len() - 1]) {
             let mut damaged = file.clone();

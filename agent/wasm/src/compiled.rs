@@ -4,12 +4,12 @@
 //! sound because it accepts only code of known origin:
 //!
 //! - [`load_freshly_compiled_code`] takes the compiler's output directly from memory.
-//! - [`Cache::load`] takes `<directory>/<digest>-<engine>.cwasm`, which ends with an HMAC-SHA256 of its name and
+//! - [`CodeCache::load`] takes `<directory>/<digest>-<engine>.cwasm`, which ends with an HMAC-SHA256 of its name and
 //!   content. The key is in the same directory, readable only by this user. The loader opens the file once, and uses
 //!   that descriptor both to verify the MAC and to map the code, so a substituted file is never mapped. If mapping
 //!   fails, the loader reads the code from the same descriptor. Files are replaced by renaming, never written in place.
 //!   An attacker who can modify this user's open files can already trace the process.
-//! - [`load_trusted_code`] takes code that the operator trusts; see [`crate::Host::load_trusted`].
+//! - [`load_trusted_code`] takes code that the operator trusts; see [`crate::Host::load_trusted_file`].
 
 #![allow(unsafe_code)]
 
@@ -32,17 +32,18 @@ use wasmtime::component::Component;
 
 /// The maximum number of unused cache entries. An entry is unused if no loaded plugin needs it. Beyond this limit, the
 /// oldest unused entries are removed.
-const UNUSED_ENTRIES_MAX: usize = 64;
+const UNUSED_CACHE_ENTRIES_MAX: usize = 64;
 /// The size of a MAC and of the MAC key, in bytes.
 const MAC_BYTES: usize = 32;
 const SUFFIX: &str = ".cwasm";
 
 /// The callback for cache log messages.
-pub(crate) type Log<'a> = &'a dyn Fn(LogLevel, &str);
+pub(crate) type LogCallback<'a> = &'a dyn Fn(LogLevel, &str);
 
 /// Loads precompiled code that the operator trusts.
 pub(crate) fn load_trusted_code(engine: &Engine, code: &[u8]) -> wasmtime::Result<Component> {
-    // SAFETY: the caller of `load_trusted` guarantees that this program compiled the code.
+    // SAFETY: the code comes from a caller of `Host::load_trusted_file` or `check_precompiled`. That caller guarantees
+    // that this program compiled the code.
     unsafe { Component::deserialize(engine, code) }
 }
 
@@ -54,20 +55,20 @@ pub(crate) fn load_freshly_compiled_code(engine: &Engine, code: &[u8]) -> wasmti
 }
 
 /// A directory of compiled code for one engine version and configuration.
-pub(crate) struct Cache {
+pub(crate) struct CodeCache {
     folder: PathBuf,
     engine: String,
     /// The number of loaded plugins that use each entry.
     used: Mutex<BTreeMap<Digest, usize>>,
 }
 
-impl Cache {
-    pub(crate) fn new(folder: PathBuf, engine: &Engine) -> Cache {
-        Cache { folder, engine: engine_fingerprint(engine), used: Mutex::default() }
+impl CodeCache {
+    pub(crate) fn new(folder: PathBuf, engine: &Engine) -> CodeCache {
+        CodeCache { folder, engine: engine_fingerprint(engine), used: Mutex::default() }
     }
 
     /// Loads a component's cached code, if it is present and intact. A corrupt entry is removed.
-    pub(crate) fn load(&self, digest: Digest, engine: &Engine, log: Log<'_>) -> Option<Component> {
+    pub(crate) fn load(&self, digest: Digest, engine: &Engine, log: LogCallback<'_>) -> Option<Component> {
         let name = self.entry_file_name(digest);
         match self.open(&name, engine) {
             Ok(code) => Some(code),
@@ -82,14 +83,14 @@ impl Cache {
         }
     }
 
-    /// Caches newly compiled code and maps it from the cache file. On failure, logs a warning and returns `None`; the
-    /// code must then stay in memory.
+    /// Writes newly compiled code to the cache, and loads the component by memory-mapping that file. On failure, logs a
+    /// warning and returns `None`. The caller must then load `code` from memory.
     pub(crate) fn store_and_load(
         &self,
         digest: Digest,
         engine: &Engine,
         code: &[u8],
-        log: Log<'_>,
+        log: LogCallback<'_>,
     ) -> Option<Component> {
         let name = self.entry_file_name(digest);
         let kept = self.write(&name, code).and_then(|()| self.open(&name, engine));
@@ -126,10 +127,11 @@ impl Cache {
         // SAFETY: the MAC proves that this program wrote this open file, and the file is mapped through its descriptor.
         // See the module documentation.
         let code = unsafe { Component::deserialize_file(engine, same) }.or_else(|_| {
-            // Read the file instead. Mapping fails if the file system is mounted `noexec`, or if `/proc` is missing.
+            // Mapping the file failed, so read it into memory. This happens if the file system is mounted `noexec`, or
+            // if `/proc` is missing.
             let mut bytes = Vec::new();
             file.rewind().and_then(|()| file.read_to_end(&mut bytes))?;
-            // SAFETY: these bytes come from the same open file.
+            // SAFETY: these bytes come from the open file whose MAC was verified above.
             unsafe { Component::deserialize(engine, bytes) }
         });
         code.map_err(|error| io::Error::other(format!("{error:#}")))
@@ -183,8 +185,9 @@ impl Cache {
         Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes))
     }
 
-    /// Removes the oldest unused entries over the limit, and temporary files left by crashed writers.
-    fn remove_stale_entries(&self, just_kept: Digest, log: Log<'_>) {
+    /// Removes the oldest unused cache entries, keeping at most `UNUSED_CACHE_ENTRIES_MAX`. Also removes temporary
+    /// files left by crashed writers.
+    fn remove_stale_entries(&self, just_kept: Digest, log: LogCallback<'_>) {
         let Ok(entries) = fs::read_dir(&self.folder) else { return };
         let used: Vec<String> = {
             let counts = self.lock();
@@ -203,7 +206,7 @@ impl Cache {
         }
         unused.sort();
         let dead = unused.iter().filter(|(_, name)| name.ends_with(".new")).count();
-        let old = (unused.len() - dead).saturating_sub(UNUSED_ENTRIES_MAX);
+        let old = (unused.len() - dead).saturating_sub(UNUSED_CACHE_ENTRIES_MAX);
         for (_, name) in unused.iter().take(dead + old) {
             if let Err(error) = fs::remove_file(self.folder.join(name)) {
                 log(LogLevel::Warn, &format!("could not remove plugin cache file {name}: {error}"));
@@ -277,7 +280,7 @@ fn write_private_file(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Creates a new key, which invalidates all existing entries.
+/// Creates a new MAC key for the code cache, which invalidates all existing cache entries.
 fn create_mac_key_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; MAC_BYTES];
     let random = ring::rand::SystemRandom::new();

@@ -4,13 +4,13 @@ use crate::LoadError;
 use crate::bindings::exports::lictor::plugin::about;
 use agent_core::plugin::Schema;
 
-/// The maximum length of a summary or of one requested grant, in characters.
+/// The maximum length, in characters, of a plugin's summary and of each entry in its `RequestedGrants`.
 const SUMMARY_CHARS_MAX: usize = 1024;
 const REQUESTED_GRANTS_MAX: usize = 64;
 
 /// A plugin's self-description.
 #[derive(Clone, Debug)]
-pub struct Description {
+pub struct PluginDescription {
     /// The plugin name: 1 to 64 characters of `a-z`, `0-9` and `-`.
     pub name: String,
     /// A semantic version.
@@ -36,7 +36,7 @@ pub struct RequestedGrants {
     pub environment: Vec<String>,
 }
 
-pub(crate) fn validate_description(said: about::Description) -> Result<Description, LoadError> {
+pub(crate) fn validate_description(said: about::Description) -> Result<PluginDescription, LoadError> {
     let about::Description { name, version, summary, config_schema, wants } = said;
     let about::Wants { network, urls, directories, environment } = wants;
     let wants = RequestedGrants { network, urls, directories, environment };
@@ -72,7 +72,7 @@ pub(crate) fn validate_description(said: about::Description) -> Result<Descripti
             );
         }
     }
-    Ok(Description { name, version, summary, schema, wants })
+    Ok(PluginDescription { name, version, summary, schema, wants })
 }
 
 /// Returns whether `text` is short enough and safe to print in a terminal.

@@ -12,11 +12,15 @@ use wasmtime_wasi::{FsPerms, WasiCtxBuilder};
 use crate::capability::describe_io_error;
 use crate::{DirectoryGrant, Failure, FailureKind};
 
-/// The maximum number of devices that one run opens through sysfs device lists. Each device takes a file descriptor.
-const DEVICES_MAX: usize = 256;
+/// The maximum number of devices that one run opens from sysfs directories such as `/sys/class/hwmon`. Each device
+/// takes a file descriptor.
+const SYSFS_DEVICES_MAX: usize = 256;
 
-pub(crate) fn open(mut wasi: WasiCtxBuilder, directories: &[DirectoryGrant]) -> Result<WasiCtxBuilder, Failure> {
-    let mut devices_left = DEVICES_MAX;
+pub(crate) fn preopen_directories(
+    mut wasi: WasiCtxBuilder,
+    directories: &[DirectoryGrant],
+) -> Result<WasiCtxBuilder, Failure> {
+    let mut devices_left = SYSFS_DEVICES_MAX;
     for DirectoryGrant { host, guest } in directories {
         let devices = is_sysfs_device_directory(host).then(|| fs::read_dir(host));
         // Skip a missing device list: a host without devices of that class has no such directory, and one configuration

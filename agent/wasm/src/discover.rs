@@ -1,7 +1,7 @@
 //! Converts and bounds the result of a discoverer.
 
 use agent_core::plugin::discovery::DiscoveredService;
-use agent_core::plugin::notification::Retry;
+use agent_core::plugin::notification::RetryTiming;
 
 use crate::bindings::exports::lictor::plugin::discoverer::Service;
 use crate::{FailureKind, results};
@@ -13,7 +13,7 @@ const SERVICES_MAX: usize = 1024;
 pub(crate) fn validate_discovered_services(
     found: Result<Vec<Service>, String>,
 ) -> Result<Vec<DiscoveredService>, FailureKind> {
-    let services = found.map_err(|text| results::reported_failure(text, Retry::Soon))?;
+    let services = found.map_err(|text| results::failure_from_plugin_error(text, RetryTiming::Soon))?;
     if services.len() > SERVICES_MAX {
         let count = services.len();
         return Err(FailureKind::InvalidResult(format!("found {count} services, but the limit is {SERVICES_MAX}")));

@@ -26,7 +26,7 @@ const GUEST_STACK_BYTES: usize = 1 << 20;
 /// The additional stack space for host functions, which run on the guest's stack.
 const HOST_STACK_BYTES: usize = 512 << 10;
 
-/// The target of portable code.
+/// The compilation target for portable plugins: Pulley, the bytecode of wasmtime's interpreter.
 const PORTABLE_TARGET: &str = "pulley64";
 
 /// Returns the engine configuration. It is recorded in every compiled file, and code compiled with another
@@ -65,19 +65,20 @@ pub(crate) fn portable_engine() -> wasmtime::Result<Engine> {
 
 /// Returns the target triple to compile for.
 #[cfg(feature = "compiler")]
-pub(crate) fn target_triple(target: crate::Target) -> &'static str {
+pub(crate) fn target_triple(target: crate::CompileTarget) -> &'static str {
     match target {
-        crate::Target::Aarch64 => "aarch64-unknown-linux-musl",
-        crate::Target::X86_64 => "x86_64-unknown-linux-musl",
-        crate::Target::Portable => PORTABLE_TARGET,
+        crate::CompileTarget::Aarch64 => "aarch64-unknown-linux-musl",
+        crate::CompileTarget::X86_64 => "x86_64-unknown-linux-musl",
+        crate::CompileTarget::Portable => PORTABLE_TARGET,
     }
 }
 
-/// A thread that advances the epoch while guests are executing. The thread exits when the `Ticker` is dropped.
+/// A thread that advances wasmtime's epoch counter while guests are executing, so that they can be interrupted. The
+/// thread exits when the `Ticker` is dropped.
 ///
-/// A kernel timer is armed when the first guest starts executing and disarmed when the last guest yields. A run that
-/// finishes within a tick, or is blocked, therefore causes no wakeup. On an idle machine, a thread wakeup costs more
-/// than a short run.
+/// The thread sleeps on a kernel timer, which is armed only while at least one guest is executing. A run that is
+/// blocked, or that finishes within one tick, therefore does not wake the thread. This matters because on an idle
+/// machine, waking a thread costs more than a short run.
 pub(crate) struct Ticker(Arc<TickerState>);
 
 struct TickerState {
@@ -99,22 +100,22 @@ impl Ticker {
         });
         let same = ticks.clone();
         let thread = std::thread::Builder::new().name("plugin-ticks".to_owned()).stack_size(64 << 10);
-        thread.spawn(move || same.run())?;
+        thread.spawn(move || same.run_tick_loop())?;
         Ok(Ticker(ticks))
     }
 
-    pub(crate) fn add(&self, engine: &Engine) {
+    pub(crate) fn add_engine(&self, engine: &Engine) {
         self.0.engines.lock().push(engine.weak());
     }
 
     /// Marks a guest as executing until the returned guard is dropped.
-    pub(crate) fn enter(&self) -> ActiveGuest<'_> {
+    pub(crate) fn enter_guest(&self) -> GuestExecutionGuard<'_> {
         let mut running = self.0.running.lock();
         if *running == 0 {
             self.0.set_timer_interval(Some(EPOCH_TICK_INTERVAL));
         }
         *running += 1;
-        ActiveGuest(&self.0)
+        GuestExecutionGuard(&self.0)
     }
 }
 
@@ -125,10 +126,10 @@ impl Drop for Ticker {
     }
 }
 
-/// A guard for an executing guest.
-pub(crate) struct ActiveGuest<'a>(&'a TickerState);
+/// A guard that keeps the epoch timer armed while a guest is executing.
+pub(crate) struct GuestExecutionGuard<'a>(&'a TickerState);
 
-impl Drop for ActiveGuest<'_> {
+impl Drop for GuestExecutionGuard<'_> {
     fn drop(&mut self) {
         let mut running = self.0.running.lock();
         *running -= 1;
@@ -148,7 +149,7 @@ impl TickerState {
             .expect("setting a valid interval on an open timer cannot fail");
     }
 
-    fn run(&self) {
+    fn run_tick_loop(&self) {
         let mut passed = [0; 8];
         while !self.ended.load(Ordering::SeqCst) {
             match rustix::io::read(&self.timer, &mut passed) {

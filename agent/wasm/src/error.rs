@@ -49,7 +49,7 @@ pub enum LoadError {
          the full binary and use the resulting .cwasm file"
     )]
     NeedsCompiler,
-    /// The file is precompiled, which only [`crate::Host::load_trusted`] accepts.
+    /// The file is precompiled, which only [`crate::Host::load_trusted_file`] accepts.
     #[error(
         "the precompiled plugin is native code and has no trusted signature: sign it with a key listed \
          in plugin_trust"
@@ -72,7 +72,7 @@ pub enum LoadError {
     /// The plugin's self-description is invalid.
     #[error("the plugin's description is invalid: {field} {why}")]
     BadDescription {
-        /// The invalid field of `description`.
+        /// The name of the invalid field in the plugin's self-description.
         field: &'static str,
         /// The reason that the field is invalid.
         why: String,

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use agent_core::plugin::notification::Retry;
+use agent_core::plugin::notification::RetryTiming;
 use parking_lot::Mutex;
 
-/// A failed run. The message names the limit or grant to change.
+/// A failed run. If a limit or a missing grant caused the failure, the message names the setting to change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{kind}{}", denials_suffix(.denied))]
 pub struct Failure {
@@ -35,13 +35,13 @@ pub enum FailureKind {
     /// limit, in bytes.
     #[error("the plugin requested more than its {} of memory; raise limits.memory", format_size(*.0))]
     OutOfMemory(u64),
-    /// This run by itself needs more memory than all plugins together may use. Holds that shared limit, in bytes.
+    /// This single run needs more memory than the limit shared by all plugins. Holds that limit, in bytes.
     #[error("the plugin needs more than the shared memory limit of {}; raise plugin_memory_max", format_size(*.0))]
     HostOutOfMemory(u64),
     /// Other runs held the memory that this run needed. The host retries the run, so callers never see this failure.
     #[error("the run was stopped because other plugins were using the shared memory")]
     Starved,
-    /// The system denied memory to the run. The host retries the run, as it does for `Starved`.
+    /// The operating system denied memory to the run. The host retries the run, so callers never see this failure.
     #[error("the run was stopped because the system had no memory for it")]
     NoSystemMemory,
     /// The result violates the interface, for example with a `..` path or with too many or too large files.
@@ -55,7 +55,7 @@ pub enum FailureKind {
     Renderer(String),
     /// A notifier or discoverer returned this error, truncated to 4 KiB. A notifier can also say when to retry.
     #[error("{0}")]
-    Reported(String, Retry),
+    Reported(String, RetryTiming),
     /// The plugin does not export the requested function.
     #[error("{0}")]
     WrongWorld(String),
@@ -69,7 +69,7 @@ fn denials_suffix(denied: &[String]) -> String {
 }
 
 impl Failure {
-    /// Creates a failure. Omits any denial that the failure's message already mentions.
+    /// Creates a failure with a list of denied operations. Skips a denial if the message of `kind` already mentions it.
     pub(crate) fn with_denials(kind: FailureKind, denied: &[String]) -> Failure {
         let text = kind.to_string();
         Failure { kind, denied: denied.iter().filter(|clause| !text.contains(*clause)).cloned().collect() }
@@ -100,7 +100,8 @@ struct DenialRecords {
 }
 
 impl Denials {
-    /// Records a denial as a clause that follows "the plugin". Duplicates are ignored.
+    /// Records a denied operation. `clause` returns the message without its leading "the plugin", such as "was not
+    /// allowed to …". Duplicates are ignored.
     pub(crate) fn add(&self, clause: impl FnOnce() -> String) {
         let mut denied = self.lock();
         if denied.clauses.len() < DENIALS_MAX {
@@ -122,18 +123,19 @@ impl Denials {
         denied.budget = max;
     }
 
-    /// Sets whether the run must be retried because other runs held the memory that it requested.
+    /// Sets whether the run must be retried for lack of memory. This happens when other runs are using the memory that
+    /// it needs.
     pub(crate) fn set_starved_of_memory(&self, is_starved: bool) {
         self.lock().is_starved = is_starved;
     }
 
     /// Records that the system denied memory, so that the run is retried.
-    pub(crate) fn record_system_memory_denied(&self) {
+    pub(crate) fn record_system_out_of_memory(&self) {
         let mut denied = self.lock();
         (denied.is_starved, denied.is_denied_by_system) = (true, true);
     }
 
-    pub(crate) fn is_memory_denied_by_os(&self) -> bool {
+    pub(crate) fn is_system_out_of_memory(&self) -> bool {
         self.lock().is_denied_by_system
     }
 
@@ -141,13 +143,13 @@ impl Denials {
         self.lock().is_starved
     }
 
-    pub(crate) fn memory_budget_bytes(&self) -> u64 {
+    pub(crate) fn shared_memory_limit_bytes(&self) -> u64 {
         self.lock().budget
     }
 
     /// Returns two flags: whether an allocation exceeded the run's own memory limit, and whether an allocation exceeded
     /// the host's shared budget.
-    pub(crate) fn memory_limit_and_budget_exceeded(&self) -> (bool, bool) {
+    pub(crate) fn exceeded_memory_limits(&self) -> (bool, bool) {
         let denied = self.lock();
         (denied.memory_limit, denied.memory_budget)
     }

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use agent_core::plugin::tls::PluginTls;
 
-pub use network::{Hosts, NetworkGrant, parse_multicast_grant};
-pub(crate) use network::{canonical_host, is_special_address, may_resolve_to};
+pub use network::{GrantedHosts, NetworkGrant, parse_multicast_grant};
+pub(crate) use network::{canonical_host, is_special_purpose_address, may_resolve_to};
 pub use url::UrlGrant;
 pub(crate) use url::port_of;
 
@@ -29,7 +29,7 @@ pub struct Grants {
     /// The agent's environment variables to read, by exact name.
     pub environment: Vec<String>,
     /// Hosts to ping.
-    pub icmp: Vec<Hosts>,
+    pub icmp: Vec<GrantedHosts>,
     /// Multicast groups to send to and join.
     pub multicast: Vec<SocketAddr>,
     /// Serial ports to open.
@@ -46,17 +46,17 @@ pub struct Grants {
     pub proxy: bool,
     /// The files that any check is allowed to reference in its TLS settings. The plugin itself cannot read these files.
     pub tls_files: Vec<PathBuf>,
-    /// The TLS settings of one run. The caller has already authorized the files named in these settings.
+    /// The TLS settings for the current run, which `with_tls` adds to the grants. The caller has already authorized the
+    /// files named in these settings.
     pub tls: Option<Arc<PluginTls>>,
     /// The ports of this host to which the plugin must not connect, even if a grant covers them.
     pub closed_ports: Vec<u16>,
 }
 
 impl Grants {
-    /// Returns the first `allow` key for which `self` grants more than `limit` does. A path counts as within `limit`
-    /// only if `limit` lists that exact path, because a symlink under an allowed directory could point outside the
-    /// directory.
-    pub fn first_key_exceeding(&self, limit: &Grants) -> Option<&'static str> {
+    /// Returns the name of the first `allow` setting in which `self` exceeds `limit`. A path is within `limit` only if
+    /// `limit` lists that exact path, because a symlink under an allowed directory could point outside the directory.
+    pub fn first_setting_beyond_limit(&self, limit: &Grants) -> Option<&'static str> {
         fn are_all_covered<T>(wanted: &[T], limit: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
             wanted.iter().all(|wanted| limit.iter().any(|limit| covers(limit, wanted)))
         }
@@ -85,7 +85,7 @@ impl Grants {
                 are_all_covered(directories, &limit.directories, |limit, wanted| limit.host == wanted.host),
             ),
             ("environment", are_all_covered(environment, &limit.environment, PartialEq::eq)),
-            ("icmp", are_all_covered(icmp, &limit.icmp, Hosts::covers)),
+            ("icmp", are_all_covered(icmp, &limit.icmp, GrantedHosts::covers)),
             ("multicast", are_all_covered(multicast, &limit.multicast, PartialEq::eq)),
             ("serial", are_all_covered(serial, &limit.serial, PartialEq::eq)),
             ("unix", are_all_covered(unix, &limit.unix, PartialEq::eq)),
@@ -109,32 +109,38 @@ impl Grants {
     /// Whether the run has TLS pins, a CA or a client certificate. A connection without TLS would ignore these
     /// settings.
     pub(crate) fn requires_tls(&self) -> bool {
-        self.tls.as_ref().is_some_and(|tls| tls.needs_plugin())
+        self.tls.as_ref().is_some_and(|tls| tls.has_plugin_only_settings())
     }
 
-    /// Returns whether `to` is an address of this host with a port in `closed_ports`.
-    pub(crate) fn is_closed_local_port(&self, to: SocketAddr) -> bool {
+    /// Returns whether `to` is an address of this host with a port that the plugin must not connect to
+    /// (`closed_ports`).
+    pub(crate) fn is_forbidden_local_port(&self, to: SocketAddr) -> bool {
         self.closed_ports.contains(&to.port()) && agent_runtime::dial::is_local(to.ip())
     }
 
-    /// Whether an address or subnet in `allow.network` contains `to`.
-    pub fn network_allows(&self, to: SocketAddr) -> bool {
+    /// Whether an IP address or subnet in `allow.network` grants the socket address `to`.
+    pub fn allows_address(&self, to: SocketAddr) -> bool {
         self.network.iter().any(|grant| grant.allows(to))
     }
 
     /// Whether `allow.network` grants the address `to`, which was resolved from the canonical host name `name`.
-    pub(crate) fn network_allows_resolved(&self, name: &str, to: SocketAddr) -> bool {
-        self.network.iter().any(|grant| grant.allows_resolved(name, to))
+    pub(crate) fn allows_resolved_address(&self, name: &str, to: SocketAddr) -> bool {
+        self.network.iter().any(|grant| grant.allows_resolved_address(name, to))
     }
 
-    /// Whether `allow.network` lists the canonical `name` itself with this port.
-    pub(crate) fn network_lists_name(&self, name: &str, port: u16) -> bool {
-        self.network.iter().any(|grant| grant.lists_name(name, port))
+    /// Whether `allow.network` grants `port` on the host by its name, rather than by its address. `name` must be
+    /// normalized with `canonical_host`.
+    pub(crate) fn allows_host_by_name(&self, name: &str, port: u16) -> bool {
+        self.network.iter().any(|grant| grant.allows_exact_name(name, port))
     }
 
-    /// Whether the plugin may resolve the canonical `name` for a connection. If the grants list only host names, no
-    /// other name may be resolved, because a DNS query can leak data from the sandbox.
-    pub(crate) fn network_allows_lookup(&self, name: &str) -> bool {
+    /// Whether the plugin may look up `name` in DNS in order to connect to it. `name` must be normalized with
+    /// `canonical_host`.
+    ///
+    /// Lookups are restricted because a DNS query can leak data from the sandbox. A grant for a host name allows only
+    /// the lookup of that name. A grant for an IP address or subnet has to allow every lookup, because any name might
+    /// resolve to a granted address.
+    pub(crate) fn allows_dns_lookup(&self, name: &str) -> bool {
         self.network.iter().any(|grant| grant.hosts.allows_lookup(name))
     }
 
@@ -150,7 +156,7 @@ impl Grants {
 pub struct DirectoryGrant {
     /// The absolute path on the host.
     pub host: PathBuf,
-    /// The absolute path inside the plugin.
+    /// The absolute path at which the plugin sees the directory.
     pub guest: String,
 }
 

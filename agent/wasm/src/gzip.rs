@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_intact_component_is_accepted() {
+    fn decompressing_a_plugin_rejects_a_truncated_or_non_wasm_file() {
         let file = compress(EMPTY_COMPONENT);
         assert_eq!(decompress(&file).unwrap(), EMPTY_COMPONENT);
 

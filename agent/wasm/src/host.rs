@@ -1,17 +1,17 @@
 //! The plugin host: the engine, linker, memory budget and code cache that all plugins in a process share.
 
 use crate::checksum;
-use crate::compiled::{self, Cache};
+use crate::compiled::{self, CodeCache};
 use crate::engine::{self, Ticker};
 use crate::error::{HostError, LoadError, is_out_of_memory};
 use crate::gzip;
-use crate::limits::Budget;
+use crate::limits::MemoryBudget;
 use crate::load::{self, LinkedComponent};
 use crate::log::{LogLine, PluginLog};
-use crate::lookup::Lookup;
+use crate::lookup::NameResolver;
 use crate::plugin::Plugin;
 use crate::responder::HttpResponder;
-use crate::run::BACKOFF;
+use crate::run::OUT_OF_MEMORY_BACKOFF;
 use crate::state::{self, RunState};
 use agent_core::digest::Digest;
 use agent_runtime::crash_guard;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use wasmtime::Engine;
 use wasmtime::component::{Component, Linker};
 
-/// The configuration of a host.
+/// The configuration of the plugin host.
 #[derive(Clone)]
 pub struct HostSettings {
     /// The cache directory for compiled code, created with mode 0700 on the first write. If `None`, compiled code is
@@ -37,8 +37,8 @@ pub struct HostSettings {
     pub http_tls: Arc<rustls::ClientConfig>,
     /// The destination of plugin log lines.
     pub log: Arc<dyn PluginLog>,
-    /// The DNS resolver, which is [`crate::SystemLookup`] outside tests.
-    pub lookup: Arc<dyn Lookup>,
+    /// The DNS resolver, which is [`crate::SystemResolver`] outside tests.
+    pub lookup: Arc<dyn NameResolver>,
 }
 
 /// Loads plugins and bounds their total resource usage. Clones share one host.
@@ -49,37 +49,37 @@ pub struct Host {
 
 pub(crate) struct HostState {
     pub(crate) settings: HostSettings,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: Arc<MemoryBudget>,
     pub(crate) ticker: Ticker,
     /// The configured TLS settings, with ALPN removed because requests always use HTTP/1.1.
     pub(crate) tls: Arc<rustls::ClientConfig>,
     pub(crate) responder: OnceLock<Arc<dyn HttpResponder>>,
     /// The proxy from the environment, for plugins with `allow.proxy`.
     pub(crate) proxy: Arc<ProxySettings>,
-    native: LinkedEngine,
-    portable: OnceLock<LinkedEngine>,
-    cache: Option<Cache>,
+    native: EngineWithLinker,
+    portable: OnceLock<EngineWithLinker>,
+    cache: Option<CodeCache>,
     /// A semaphore that allows one compilation at a time, because a compilation's memory use is proportional to the
     /// component's size.
     compiling: Arc<Semaphore>,
 }
 
 /// An engine with its linker.
-struct LinkedEngine {
+struct EngineWithLinker {
     engine: Engine,
     linker: Linker<RunState>,
 }
 
-impl LinkedEngine {
-    fn new(engine: Engine) -> wasmtime::Result<LinkedEngine> {
+impl EngineWithLinker {
+    fn new(engine: Engine) -> wasmtime::Result<EngineWithLinker> {
         let linker = state::build_linker(&engine)?;
-        Ok(LinkedEngine { engine, linker })
+        Ok(EngineWithLinker { engine, linker })
     }
 }
 
 /// The target of ahead-of-time compilation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum CompileTarget {
     /// 64-bit ARM, Linux.
     Aarch64,
     /// 64-bit x86, Linux.
@@ -88,13 +88,13 @@ pub enum Target {
     Portable,
 }
 
-impl Target {
+impl CompileTarget {
     /// Parses `aarch64`, `x86_64` or `portable`.
-    pub fn parse(text: &str) -> Option<Target> {
+    pub fn parse(text: &str) -> Option<CompileTarget> {
         match text {
-            "aarch64" => Some(Target::Aarch64),
-            "x86_64" => Some(Target::X86_64),
-            "portable" => Some(Target::Portable),
+            "aarch64" => Some(CompileTarget::Aarch64),
+            "x86_64" => Some(CompileTarget::X86_64),
+            "portable" => Some(CompileTarget::Portable),
             _ => None,
         }
     }
@@ -104,18 +104,18 @@ impl Host {
     /// Creates a host. Starts one thread, which sleeps unless a plugin is executing for a long time.
     pub fn new(settings: HostSettings) -> Result<Host, HostError> {
         let failed = |error: wasmtime::Error| HostError(format!("{error:#}"));
-        let native = engine::native_engine().and_then(LinkedEngine::new).map_err(failed)?;
+        let native = engine::native_engine().and_then(EngineWithLinker::new).map_err(failed)?;
         let ticker =
             Ticker::start().map_err(|error| HostError(format!("could not start a thread to run plugins: {error}")))?;
-        ticker.add(&native.engine);
+        ticker.add_engine(&native.engine);
         let mut tls = (*settings.http_tls).clone();
         tls.alpn_protocols.clear();
         let shared = HostState {
-            budget: Budget::new(settings.memory_bytes_max),
+            budget: MemoryBudget::new(settings.memory_bytes_max),
             ticker,
             tls: Arc::new(tls),
             proxy: Arc::new(ProxySettings::from_env()),
-            cache: settings.cache.as_ref().map(|folder| Cache::new(folder.clone(), &native.engine)),
+            cache: settings.cache.as_ref().map(|folder| CodeCache::new(folder.clone(), &native.engine)),
             responder: OnceLock::new(),
             native,
             portable: OnceLock::new(),
@@ -146,7 +146,7 @@ impl Host {
     /// A precompiled file is native code with all the privileges of this process, regardless of the sandbox. Call this
     /// only for a path from the operator's own configuration, or for a file whose signature was verified against a
     /// trusted key.
-    pub async fn load_trusted(&self, file: Vec<u8>) -> Result<Plugin, LoadError> {
+    pub async fn load_trusted_file(&self, file: Vec<u8>) -> Result<Plugin, LoadError> {
         match Self::is_compiled(&file) {
             true => self.load_compiled(file).await,
             false => self.load(file).await,
@@ -172,8 +172,8 @@ impl Host {
         loop {
             let one = self.shared.acquire_compile_permit(&file).await;
             let (begun, shared, file) = (Instant::now(), self.shared.clone(), file.clone());
-            let loaded = run_blocking_load(move || {
-                // Hold the permit until the work finishes, even if the caller has been canceled.
+            let loaded = load_on_blocking_thread(move || {
+                // Hold the compile permit until `load` returns, even if the caller has been canceled.
                 let _one = one;
                 let digest = Digest::of(&file);
                 crash_guard::check_not_quarantined(digest)?;
@@ -182,15 +182,15 @@ impl Host {
             });
             match loaded.await {
                 Err(LoadError::NoSystemMemory) => {
-                    self.shared.budget.queue.sleep_as_delayed_job(BACKOFF.maximum()).await
+                    self.shared.budget.queue.delay_job(OUT_OF_MEMORY_BACKOFF.maximum()).await
                 }
                 loaded => return Ok((begun, loaded?)),
             }
         }
     }
 
-    /// Returns whether a file's name ends in `.cwasm`, which declares native code. An operator expects any other file
-    /// to run in the sandbox.
+    /// Returns whether a file's name ends in `.cwasm`. Only such a file may contain native code, because an operator
+    /// expects every other plugin file to run in the sandbox.
     pub fn has_cwasm_extension(path: &std::path::Path) -> bool {
         path.extension().is_some_and(|extension| extension == "cwasm")
     }
@@ -199,7 +199,7 @@ impl Host {
     ///
     /// # Errors
     /// [`LoadError::Misnamed`].
-    pub fn check_file_name(path: &std::path::Path, file: &[u8]) -> Result<(), LoadError> {
+    pub fn check_native_code_extension(path: &std::path::Path, file: &[u8]) -> Result<(), LoadError> {
         if Host::is_compiled(file) && !Host::has_cwasm_extension(path) { Err(LoadError::Misnamed) } else { Ok(()) }
     }
 
@@ -210,9 +210,9 @@ impl Host {
 
     /// Precompiles a component for a target. This takes seconds for large components, so call it on a blocking thread.
     /// Without the `compiler` feature, returns an error that explains how to compile.
-    pub fn compile(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
+    pub fn compile(component: &[u8], target: CompileTarget) -> Result<Vec<u8>, LoadError> {
         load::check_component_header(component)?;
-        compile_ahead_of_time(&gzip::decompress(component)?, target).map(checksum::append)
+        compile_ahead_of_time(&gzip::decompress(component)?, target).map(checksum::append_checksum)
     }
 
     async fn build_plugin(
@@ -222,13 +222,13 @@ impl Host {
         template: LinkedComponent,
         begun: Instant,
     ) -> Result<Plugin, LoadError> {
-        let description = load::describe(&self.shared, digest, &engine, &template).await?;
+        let description = load::fetch_description(&self.shared, digest, &engine, &template).await?;
         Ok(Plugin::new(self.shared.clone(), digest, engine, template, description, begun.elapsed()))
     }
 
     /// Returns a watch channel with the number of runs that have waited for memory for more than a second.
-    pub fn watch_delayed_runs(&self) -> watch::Receiver<usize> {
-        self.shared.budget.queue.watch_delayed_jobs()
+    pub fn watch_memory_waiter_count(&self) -> watch::Receiver<usize> {
+        self.shared.budget.queue.watch_delayed_job_count()
     }
 
     /// Returns the memory that running plugins currently hold, in bytes. This is 0 when none is running.
@@ -256,7 +256,7 @@ impl HostState {
         let (code, machine) = match compiled::load_trusted_code(&self.native.engine, image) {
             Ok(code) => (code, &self.native),
             Err(error) => {
-                let machine = self.portable_linked_engine()?;
+                let machine = self.get_or_init_portable_engine()?;
                 let failed = |second: wasmtime::Error| match is_out_of_memory(&error) || is_out_of_memory(&second) {
                     true => LoadError::NoSystemMemory,
                     false => LoadError::IncompatiblePrecompiled(error.root_cause().to_string()),
@@ -282,14 +282,14 @@ impl HostState {
         })
     }
 
-    fn portable_linked_engine(&self) -> Result<&LinkedEngine, LoadError> {
+    fn get_or_init_portable_engine(&self) -> Result<&EngineWithLinker, LoadError> {
         if let Some(machine) = self.portable.get() {
             return Ok(machine);
         }
-        let made = engine::portable_engine().and_then(LinkedEngine::new);
+        let made = engine::portable_engine().and_then(EngineWithLinker::new);
         let made = made.map_err(|error| LoadError::IncompatiblePrecompiled(format!("{error:#}")))?;
         let machine = self.portable.get_or_init(|| {
-            self.ticker.add(&made.engine);
+            self.ticker.add_engine(&made.engine);
             made
         });
         Ok(machine)
@@ -297,7 +297,7 @@ impl HostState {
 
     /// Marks a cache entry as used or unused. An entry is marked as used while its plugin is loaded, so that the entry
     /// is not evicted.
-    pub(crate) fn set_in_use(&self, digest: Digest, used: bool) {
+    pub(crate) fn set_cache_entry_in_use(&self, digest: Digest, used: bool) {
         if let Some(cache) = &self.cache {
             cache.set_in_use(digest, used);
         }
@@ -329,7 +329,7 @@ fn compile(_: &Engine, _: &[u8], _: impl FnOnce(&[u8]) -> Option<Component>) -> 
 }
 
 #[cfg(feature = "compiler")]
-fn compile_ahead_of_time(component: &[u8], target: Target) -> Result<Vec<u8>, LoadError> {
+fn compile_ahead_of_time(component: &[u8], target: CompileTarget) -> Result<Vec<u8>, LoadError> {
     let failed = |error: wasmtime::Error| LoadError::DoesNotCompile(format!("{error:#}"));
     let config = engine::config(Some(engine::target_triple(target))).map_err(failed)?;
     let engine = Engine::new(&config).map_err(failed)?;
@@ -337,11 +337,11 @@ fn compile_ahead_of_time(component: &[u8], target: Target) -> Result<Vec<u8>, Lo
 }
 
 #[cfg(not(feature = "compiler"))]
-fn compile_ahead_of_time(_: &[u8], _: Target) -> Result<Vec<u8>, LoadError> {
+fn compile_ahead_of_time(_: &[u8], _: CompileTarget) -> Result<Vec<u8>, LoadError> {
     Err(LoadError::NeedsCompiler)
 }
 
-async fn run_blocking_load<T: Send + 'static>(
+async fn load_on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LoadError> + Send + 'static,
 ) -> Result<T, LoadError> {
     let done = spawn_blocking(work).await;

@@ -9,9 +9,9 @@ mod status_line;
 use crate::Grants;
 use crate::failure::Denials;
 use crate::grants::{canonical_host, may_resolve_to, port_of};
-use crate::lines::sanitize_line;
-use crate::lookup::Lookup;
-use crate::sockets::{SocketQuotas, TLS_REQUIRED_REASON};
+use crate::lookup::NameResolver;
+use crate::run_log::sanitize_line;
+use crate::sockets::{PLAINTEXT_DENIAL_SUFFIX, SocketQuotas};
 use agent_runtime::dial::join_host_port;
 use agent_runtime::env::Stream;
 use agent_tls::plugin::{self as tls, TlsError};
@@ -22,7 +22,7 @@ use hyper::body::{Body, Frame};
 use hyper::http::uri::Scheme;
 use hyper::{Method, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
-use status_line::StatusLineRepair;
+use status_line::StatusLineNormalizer;
 use std::error::Error as _;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -42,12 +42,12 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// limit also applies.
 const HTTP_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The HTTP client of a run.
-pub(crate) struct Http {
+/// The HTTP client of one plugin run.
+pub(crate) struct HttpClient {
     pub(crate) grants: Arc<Grants>,
     pub(crate) denials: Arc<Denials>,
     pub(crate) opened: Arc<SocketQuotas>,
-    pub(crate) lookup: Arc<dyn Lookup>,
+    pub(crate) lookup: Arc<dyn NameResolver>,
     pub(crate) tls: Arc<rustls::ClientConfig>,
     pub(crate) proxy: Arc<ProxySettings>,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Http {
 type ConnectionFuture = Box<dyn Future<Output = Result<(), Error>> + Send>;
 type SendResult = Result<(Response<WasiBody>, ConnectionFuture), Error>;
 
-impl WasiHttpHooks for Http {
+impl WasiHttpHooks for HttpClient {
     fn send_request(
         &mut self,
         request: Request<WasiBody>,
@@ -81,7 +81,7 @@ struct Destination {
     https: bool,
     host: String,
     port: u16,
-    lookup: Arc<dyn Lookup>,
+    lookup: Arc<dyn NameResolver>,
     tls: Arc<rustls::ClientConfig>,
     proxy: Arc<ProxySettings>,
 }
@@ -91,14 +91,15 @@ impl Destination {
         join_host_port(&self.host, self.port)
     }
 
-    /// Reports a TLS failure in the run's result, because the error code of `wasi:http` cannot carry the cause.
+    /// Returns the error for a TLS failure, and records `cause` in `denials`. The error code of `wasi:http` cannot
+    /// carry the cause, so the operator gets it from the run's result.
     fn report_tls_failure(&self, cause: &TlsError, denials: &Denials) -> Error {
         denials.add(|| sanitize_line(&format!("could not establish TLS with {}: {cause}", self.address())));
         Error::TlsProtocolError
     }
 }
 
-impl Http {
+impl HttpClient {
     fn authorize_destination(&self, uri: &Uri) -> Result<Destination, Error> {
         let scheme = uri.scheme_str().ok_or(Error::HttpRequestUriInvalid)?;
         let authority = uri.authority().ok_or(Error::HttpRequestUriInvalid)?;
@@ -107,10 +108,10 @@ impl Http {
         let host = authority.host();
         if !https && self.grants.requires_tls() {
             let shown = sanitize_line(host);
-            let clause = format!("was not allowed to connect to {shown} {TLS_REQUIRED_REASON}: use an https URL");
+            let clause = format!("was not allowed to connect to {shown} {PLAINTEXT_DENIAL_SUFFIX}: use an https URL");
             self.denials.add(|| clause.clone());
-            // Return `InternalError`, the only error code that carries a message. With `HttpRequestDenied`, plugins
-            // would wrongly report a missing grant.
+            // Return `InternalError`, because it is the only error code that carries a message. `HttpRequestDenied`
+            // would be misleading: plugins report it as a missing grant.
             return Err(Error::InternalError(Some(format!("the plugin {clause}"))));
         }
         if authority.as_str().contains('@') || !self.grants.allows_url(scheme, host, port, uri.path()) {
@@ -118,7 +119,7 @@ impl Http {
             self.denials.add(|| format!("was not allowed to request {shown} because allow.urls does not grant it"));
             return Err(Error::HttpRequestDenied);
         }
-        if !self.opened.try_consume_socket(&self.denials) {
+        if !self.opened.try_take_socket(&self.denials) {
             return Err(Error::ConnectionLimitReached);
         }
         let (lookup, tls, proxy) = (self.lookup.clone(), self.tls.clone(), self.proxy.clone());
@@ -153,7 +154,7 @@ async fn exchange(
 ) -> SendResult {
     let stream = open_connection(&to, waits.connect, &grants, &denials).await?;
     let (reader, writer) = tokio::io::split(stream);
-    let stream = TokioIo::new(tokio::io::join(StatusLineRepair::new(reader), writer));
+    let stream = TokioIo::new(tokio::io::join(StatusLineNormalizer::new(reader), writer));
     let (mut sender, connection) = lenient_client().handshake::<_, WasiBody>(stream).await?;
     // The task stops when the guest drops the response or the run ends.
     let driver = wasmtime_wasi::runtime::spawn(connection);
@@ -161,14 +162,15 @@ async fn exchange(
     *request.uri_mut() = path.parse().map_err(|_| Error::HttpRequestUriInvalid)?;
     let request = request.map(|body| LimitedBody::new(body, None, Error::HttpRequestBodySize).boxed_unsync());
     let response = timeout(waits.first_byte, sender.send_request(request)).await;
-    let response =
-        response.map_err(|_| Error::ConnectionReadTimeout)?.map_err(|error| match TlsError::cause_of(&error) {
+    let response = response.map_err(|_| Error::ConnectionReadTimeout)?.map_err(|error| {
+        match TlsError::find_in_error_chain(&error) {
             // A TLS error can still occur here: with TLS 1.3, a server rejects a client certificate only after the
             // client has finished the handshake.
             Some(cause) => to.report_tls_failure(cause, &denials),
             None if error.is_user() => error.into(),
             None => Error::HttpProtocolError,
-        })?;
+        }
+    })?;
     let response = response.map(|body| {
         let body = body.map_err(|error| response_body_error(&error));
         LimitedBody::new(body, Some(waits.between_bytes), Error::HttpResponseBodySize).boxed_unsync()
@@ -190,7 +192,8 @@ fn lenient_client() -> hyper::client::conn::http1::Builder {
     client
 }
 
-/// Distinguishes a malformed chunked body from a connection that ended early.
+/// Converts an error in reading a response body to a `wasi:http` error. A malformed chunked body is a protocol error.
+/// Any other error counts as an incomplete response.
 fn response_body_error(error: &hyper::Error) -> Error {
     match error.source().and_then(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind) {
         Some(io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput) => Error::HttpProtocolError,
@@ -208,7 +211,7 @@ async fn open_connection(
     let deadline = Instant::now() + wait;
     let connected = timeout_at(deadline, proxy::connect(to, grants, denials)).await;
     let connected = connected.unwrap_or(Err(Error::ConnectionTimeout));
-    let stream = connected.inspect_err(|error| proxy::report_if_proxy_unused(to, error, grants, denials))?;
+    let stream = connected.inspect_err(|error| proxy::record_missing_proxy_grant(to, error, grants, denials))?;
     if !to.https {
         return Ok(stream);
     }
@@ -217,7 +220,7 @@ async fn open_connection(
     Ok(Box::new(session.map_err(|cause| to.report_tls_failure(&cause, denials))?))
 }
 
-async fn resolve(lookup: &dyn Lookup, host: &str) -> Result<Vec<IpAddr>, Error> {
+async fn resolve(lookup: &dyn NameResolver, host: &str) -> Result<Vec<IpAddr>, Error> {
     match host.parse::<IpAddr>() {
         Ok(ip) => Ok(vec![ip]),
         Err(_) => lookup.lookup(host).await.map_err(|_| Error::DnsError { rcode: None, info_code: None }),
@@ -252,15 +255,20 @@ async fn connect_to_first(addresses: &[SocketAddr]) -> io::Result<Box<dyn Stream
     Ok(Box::new(TcpStream::connect(addresses).await?))
 }
 
-/// Returns the reason to deny a request to `host` at `address`, or `None` if the request is allowed. If the plugin has
-/// network grants, only those grants apply. Otherwise, special addresses such as loopback and cloud metadata are
-/// allowed only if the URL names them.
+/// Returns the reason to deny a request to `host` at `address`, or `None` if the request is allowed.
+///
+/// A port in `closed_ports` on this host is always denied. Otherwise, the plugin's network grants decide, if it has
+/// any.
+///
+/// Without network grants, a request is denied only if a host name resolves to a special-purpose address, such as
+/// loopback or cloud metadata. A URL that contains the IP address itself is allowed, and so is `localhost` for a
+/// loopback address.
 fn denial_reason(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static str> {
-    if grants.is_closed_local_port(address) {
-        return Some(crate::sockets::CLOSED_PORT_REASON);
+    if grants.is_forbidden_local_port(address) {
+        return Some(crate::sockets::AGENT_API_DENIAL_SUFFIX);
     }
     if !grants.network.is_empty() {
-        return (!grants.network_allows_resolved(host, address)).then_some("is not within allow.network");
+        return (!grants.allows_resolved_address(host, address)).then_some("is not within allow.network");
     }
     let ip = address.ip();
     let literal = host.parse::<IpAddr>().is_ok_and(|named| named.to_canonical() == ip);

@@ -35,7 +35,6 @@ mod gzip;
 mod host;
 mod http;
 mod limits;
-mod lines;
 mod load;
 mod log;
 mod lookup;
@@ -47,24 +46,25 @@ mod plugin;
 mod responder;
 mod results;
 mod run;
+mod run_log;
 mod sockets;
 mod state;
 
-pub use description::{Description, RequestedGrants};
+pub use description::{PluginDescription, RequestedGrants};
 pub use error::{HostError, LoadError};
 pub use failure::{Failure, FailureKind};
 pub use grants::{
-    DirectoryGrant, GrantError, Grants, Hosts, NetworkGrant, UrlGrant, parse_environment_grant, parse_exact_path_grant,
-    parse_multicast_grant,
+    DirectoryGrant, GrantError, GrantedHosts, Grants, NetworkGrant, UrlGrant, parse_environment_grant,
+    parse_exact_path_grant, parse_multicast_grant,
 };
-pub use host::{Host, HostSettings, Target};
+pub use host::{CompileTarget, Host, HostSettings};
 pub use limits::Limits;
 pub use load::{COMPILED_BYTES_MAX, COMPONENT_BYTES_MAX};
 pub use log::{LogLevel, LogLine, PluginLog};
-pub use lookup::{Lookup, LookupFuture, SystemLookup};
-pub use outcome::{CheckOutcome, File, Metric, MetricKind, RenderRequest, RunReport, Status, Usage};
+pub use lookup::{LookupFuture, NameResolver, SystemResolver};
+pub use outcome::{CheckOutcome, File, Metric, MetricKind, RenderRequest, ResourceUsage, RunReport, Status};
 pub use platform::{PLATFORM, check_precompiled};
-pub use plugin::{Plugin, World};
+pub use plugin::{Plugin, WitWorld};
 pub use responder::HttpResponder;
 
 /// The maximum number of distinct queries that one render may make. Further queries fail with `invalid`.

@@ -1,11 +1,11 @@
 //! Per-run resource limits and the shared memory budget.
 //!
-//! [`Limits`] comes from a plugin's `limits` block. A run waits until the host's [`Budget`] has the memory that the run
-//! is expected to need. The memory returns to the budget when the run's store is dropped, even on cancellation.
-//! `run.rs` enforces the time limits.
+//! [`Limits`] comes from a plugin's `limits` block. A run waits until the host's [`MemoryBudget`] has the memory that
+//! the run is expected to need. The memory returns to the budget when the run's wasmtime `Store` is dropped, even on
+//! cancellation. `run.rs` enforces the time limits.
 
 use crate::failure::Denials;
-use agent_runtime::fair_queue::{FairQueue, GrowError, Permit};
+use agent_runtime::fair_queue::{FairQueue, GrowPermitError, Permit};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,8 +18,8 @@ pub struct Limits {
     pub memory_bytes: u64,
     /// The CPU time, excluding waits, enforced to within about 10 ms. Defaults to 100 ms; ranges from 1 ms to 1 minute.
     pub cpu: Duration,
-    /// The CPU time limit that applies instead of `cpu` to portable code, which is interpreted. Defaults to 2 s, and
-    /// has the same range as `cpu`.
+    /// The CPU time limit for plugins that run as interpreted (portable) bytecode. It applies instead of `cpu`.
+    /// Defaults to 2 s, and has the same range as `cpu`.
     pub portable_cpu: Duration,
     /// The wall time, including waits. Defaults to 10 s; ranges from 10 ms to 1 hour.
     pub wall: Duration,
@@ -48,8 +48,8 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Checks that every limit is within its range. The error names the limit and its range. This validation is not
-    /// repeated when a plugin runs.
+    /// Checks that every limit is within its range. The error names the limit and its range. Call this before using the
+    /// limits, because a plugin run does not validate them.
     pub fn check(&self) -> Result<(), String> {
         let Limits { memory_bytes, cpu, portable_cpu, wall, output_bytes, files_bytes, sockets } = self;
         let within = |ok: bool, text: &str| if ok { Ok(()) } else { Err(text.to_owned()) };
@@ -67,25 +67,25 @@ impl Limits {
         within(*sockets <= 256, "limits.sockets must be at most 256")
     }
 
-    /// Returns a copy of these limits in which `cpu` is the limit for the kind of code (native or portable) that
-    /// `engine` runs.
+    /// Returns a copy of these limits for a run on `engine`. If `engine` runs portable code, `cpu` is replaced by
+    /// `portable_cpu`.
     pub(crate) fn for_engine(&self, engine: &Engine) -> Limits {
         Limits { cpu: if engine.is_pulley() { self.portable_cpu } else { self.cpu }, ..self.clone() }
     }
 }
 
-/// The memory budget that all runs of a host share. Tables count as 8 bytes per element.
+/// The memory budget that all plugin runs share. Each element of a WebAssembly table counts as 8 bytes.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct MemoryBudget {
     max: u64,
     used: AtomicU64,
     /// The queue in which runs wait for memory. Its amounts are in KiB.
     pub(crate) queue: Arc<FairQueue>,
 }
 
-impl Budget {
-    pub(crate) fn new(max: u64) -> Arc<Budget> {
-        Arc::new(Budget { max, used: AtomicU64::new(0), queue: FairQueue::new(bytes_to_kib(max)) })
+impl MemoryBudget {
+    pub(crate) fn new(max: u64) -> Arc<MemoryBudget> {
+        Arc::new(MemoryBudget { max, used: AtomicU64::new(0), queue: FairQueue::new(bytes_to_kib(max)) })
     }
 
     pub(crate) fn used(&self) -> u64 {
@@ -99,12 +99,13 @@ fn bytes_to_kib(bytes: u64) -> u32 {
 
 /// The maximum total number of table elements in a run. CPython and SpiderMonkey need on the order of 10,000.
 const TABLE_ELEMENTS_MAX: usize = 100_000;
-/// The limit on core instances per component instance. The same limit applies separately to memories and to tables.
-const CORE_ITEMS_MAX: usize = 64;
+/// The maximum number of WebAssembly module instances in one component instance. The same limit applies separately to
+/// memories and to tables.
+const MODULE_INSTANCES_MAX: usize = 64;
 
 /// Tracks the memory of one run, and returns that memory to the budget when the run's store is dropped.
 pub(crate) struct MemoryMeter {
-    budget: Arc<Budget>,
+    budget: Arc<MemoryBudget>,
     permit: Permit,
     denials: Arc<Denials>,
     max: u64,
@@ -113,9 +114,12 @@ pub(crate) struct MemoryMeter {
 }
 
 impl MemoryMeter {
-    /// Waits for a share of the budget. `job` identifies runs with similar memory use.
+    /// Waits until `expected` bytes, but at most `max`, can be reserved in `budget`.
+    ///
+    /// `job` identifies runs with similar memory use. If the previous such run needed more memory, that larger amount
+    /// is reserved instead.
     pub(crate) async fn acquire(
-        budget: Arc<Budget>,
+        budget: Arc<MemoryBudget>,
         denials: Arc<Denials>,
         job: String,
         expected: u64,
@@ -126,7 +130,7 @@ impl MemoryMeter {
     }
 
     /// Returns the peak memory use. This is the current use, because memory never shrinks within a run.
-    pub(crate) fn peak(&self) -> u64 {
+    pub(crate) fn peak_memory_bytes(&self) -> u64 {
         self.used
     }
 
@@ -141,8 +145,8 @@ impl MemoryMeter {
                 self.budget.used.fetch_add(by, Ordering::Relaxed);
                 self.used = wanted;
             }
-            Err(GrowError::Busy) => self.denials.set_starved_of_memory(true),
-            Err(GrowError::TooLarge) => self.denials.record_memory_budget_exceeded(self.budget.max),
+            Err(GrowPermitError::Busy) => self.denials.set_starved_of_memory(true),
+            Err(GrowPermitError::TooLarge) => self.denials.record_memory_budget_exceeded(self.budget.max),
         }
         grown.is_ok()
     }
@@ -165,7 +169,7 @@ impl ResourceLimiter for MemoryMeter {
 
     fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
         if crate::error::is_out_of_memory(&error) {
-            self.denials.record_system_memory_denied();
+            self.denials.record_system_out_of_memory();
         }
         Ok(())
     }
@@ -183,14 +187,14 @@ impl ResourceLimiter for MemoryMeter {
     }
 
     fn instances(&self) -> usize {
-        CORE_ITEMS_MAX
+        MODULE_INSTANCES_MAX
     }
 
     fn tables(&self) -> usize {
-        CORE_ITEMS_MAX
+        MODULE_INSTANCES_MAX
     }
 
     fn memories(&self) -> usize {
-        CORE_ITEMS_MAX
+        MODULE_INSTANCES_MAX
     }
 }

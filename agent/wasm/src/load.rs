@@ -2,10 +2,10 @@
 //! instantiation.
 
 use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifier, renderer, repeater};
-use crate::description::{self, Description};
+use crate::description::{self, PluginDescription};
 use crate::error::LoadError;
 use crate::host::{Host, HostState};
-use crate::run::{Run, RunParams, report_for_failed_start, retry_until_memory_is_available};
+use crate::run::{PluginRun, RunParams, report_for_failed_start, retry_until_memory_is_available};
 use crate::state::RunState;
 use crate::{Failure, Grants, Limits, RunReport};
 use agent_core::digest::Digest;
@@ -146,20 +146,21 @@ fn classify_link_error(error: &wasmtime::Error, otherwise: impl Fn(wasmtime::Err
 }
 
 /// Calls a plugin's `describe` function without any grants. Also returns the instance's peak memory use.
-pub(crate) async fn describe(
+pub(crate) async fn fetch_description(
     shared: &Arc<HostState>,
     digest: Digest,
     engine: &Engine,
     template: &LinkedComponent,
-) -> Result<(Description, u64), LoadError> {
-    let report = retry_until_memory_is_available(shared, || run_describe(shared, digest, engine, template)).await;
+) -> Result<(PluginDescription, u64), LoadError> {
+    let report =
+        retry_until_memory_is_available(shared, || fetch_description_once(shared, digest, engine, template)).await;
     Ok((
         description::validate_description(report.result.map_err(LoadError::Describe)?)?,
         report.usage.memory_bytes_peak,
     ))
 }
 
-async fn run_describe(
+async fn fetch_description_once(
     shared: &Arc<HostState>,
     digest: Digest,
     engine: &Engine,
@@ -184,7 +185,7 @@ async fn run_describe(
         catalog: None,
         initial_bytes: 0,
     };
-    let mut run = match Run::prepare(start).await {
+    let mut run = match PluginRun::prepare(start).await {
         Ok(run) => run,
         Err(failure) => return report_for_failed_start(failure),
     };

@@ -9,7 +9,7 @@ pub trait PluginLog: Send + Sync {
 /// A log line of at most 1 KiB, without control characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLine<'a> {
-    /// The name from the plugin's description, or `-` during loading and for the host's own messages.
+    /// The name that the plugin declares for itself. It is `-` during loading and for the host's own messages.
     pub plugin: &'a str,
     /// The subject of the run, such as a check ID. Empty outside runs.
     pub subject: &'a str,

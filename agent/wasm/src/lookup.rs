@@ -8,16 +8,16 @@ use std::pin::Pin;
 pub type LookupFuture = Pin<Box<dyn Future<Output = io::Result<Vec<IpAddr>>> + Send>>;
 
 /// Resolves host names.
-pub trait Lookup: Send + Sync {
+pub trait NameResolver: Send + Sync {
     /// Returns the addresses of a name, in the order to try them. The run's wall time limit applies.
     fn lookup(&self, name: &str) -> LookupFuture;
 }
 
 /// The host's resolver.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SystemLookup;
+pub struct SystemResolver;
 
-impl Lookup for SystemLookup {
+impl NameResolver for SystemResolver {
     fn lookup(&self, name: &str) -> LookupFuture {
         let name = name.to_owned();
         Box::pin(async move {
@@ -33,7 +33,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_system_resolver_resolves_localhost() {
-        let found = SystemLookup.lookup("localhost").await.unwrap();
+        let found = SystemResolver.lookup("localhost").await.unwrap();
         assert!(!found.is_empty() && found.iter().all(IpAddr::is_loopback), "{found:?}");
     }
 }

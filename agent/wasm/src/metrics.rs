@@ -13,22 +13,22 @@ const LABELS_MAX: usize = 8;
 const LABEL_BYTES_MAX: usize = 128;
 /// The labels that the agent adds to every metric.
 const RESERVED_LABELS: [&str; 2] = ["plugin", "check"];
-/// The maximum number of invalid metrics that are explained per run.
-const ERRORS_MAX: usize = 4;
+/// The maximum number of invalid metrics per run that get an error message.
+const ERROR_MESSAGES_MAX: usize = 4;
 
 /// Returns the valid metrics, and sentences that explain why the others were not recorded.
 pub(crate) fn validate(metrics: Vec<check::Metric>) -> (Vec<Metric>, Vec<String>) {
     let (count, mut valid, mut errors) = (metrics.len(), Vec::new(), Vec::new());
     for metric in metrics.into_iter().take(METRICS_MAX) {
         match first_violated_rule(&metric) {
-            None => valid.push(convert(metric)),
+            None => valid.push(metric_from_guest(metric)),
             Some(rule) => {
                 let name = &metric.name[..metric.name.floor_char_boundary(2 * NAME_BYTES_MAX)];
                 errors.push(format!("The metric {name:?} was not recorded: {rule}."));
             }
         }
     }
-    errors.truncate(ERRORS_MAX);
+    errors.truncate(ERROR_MESSAGES_MAX);
     if count > METRICS_MAX {
         errors.push(format!("Only the first {METRICS_MAX} of {count} metrics were recorded."));
     }
@@ -60,7 +60,7 @@ fn is_identifier(text: &str, bytes_max: usize) -> bool {
     (1..=bytes_max).contains(&text.len()) && text.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_'))
 }
 
-fn convert(check::Metric { name, kind, value, labels }: check::Metric) -> Metric {
+fn metric_from_guest(check::Metric { name, kind, value, labels }: check::Metric) -> Metric {
     let kind = match kind {
         check::Kind::Gauge => MetricKind::Gauge,
         check::Kind::Counter => MetricKind::Counter,
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn excess_metrics_are_dropped_and_the_error_reports_the_total_count() {
+    fn excess_metrics_are_dropped_and_the_error_says_how_many_were_submitted() {
         let (valid, errors) = validate(vec![gauge("a", &[]); 40]);
         assert_eq!((valid.len(), errors), (32, vec!["Only the first 32 of 40 metrics were recorded.".to_owned()]));
     }

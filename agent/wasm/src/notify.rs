@@ -5,7 +5,7 @@ use agent_core::plugin::notification::{AffectedCheck, Event, Notification, Repea
 use crate::bindings::exports::lictor::plugin::notifier as wit;
 use crate::bindings::exports::lictor::plugin::repeater::OpenAlert;
 
-pub(crate) fn to_guest(notification: &Notification) -> wit::Notification {
+pub(crate) fn convert_notification(notification: &Notification) -> wit::Notification {
     let Notification {
         id,
         alert_id,
@@ -45,7 +45,7 @@ pub(crate) fn to_guest(notification: &Notification) -> wit::Notification {
     }
 }
 
-pub(crate) fn open_alert_to_guest(alert: &RepeatedAlert) -> OpenAlert {
+pub(crate) fn convert_repeated_alert(alert: &RepeatedAlert) -> OpenAlert {
     let RepeatedAlert { alert_id, severity, title, labels, started_at_ms, outputs } = alert.clone();
     let (severity, labels) = (severity.as_str().to_owned(), labels.into_iter().collect());
     OpenAlert { alert_id, severity, title, labels, started_at_ms, outputs }

@@ -10,17 +10,18 @@ pub struct RunReport<T> {
     /// The result.
     pub result: T,
     /// The resource usage, reported even if the run failed.
-    pub usage: Usage,
+    pub usage: ResourceUsage,
     /// The data that a renderer read, sorted and deduplicated, with at most [`crate::CATALOG_READS_MAX`] entries. Empty
     /// for checks.
     pub reads: Vec<crate::catalog::DataDependency>,
-    /// Up to 8 denied operations, as clauses that follow "the plugin". A run can succeed despite denials.
+    /// Up to 8 operations that were denied during the run. Each entry is a phrase such as "was not allowed to resolve
+    /// db.example". A run can succeed despite denials.
     pub denied: Vec<String>,
 }
 
 /// The resource usage of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// The CPU time of the guest, including host calls in the same task.
     pub cpu: Duration,
     /// The elapsed wall time.

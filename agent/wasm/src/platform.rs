@@ -5,8 +5,8 @@ use agent_core::plugin::release::{EngineVersion, Platform};
 use crate::{LoadError, checksum, compiled, engine};
 
 /// The version of the precompiled code format. Change it whenever this build can no longer load the previous build's
-/// precompiled code. That happens after a major upgrade of wasmtime or a change to `engine::config`. A test loads a
-/// file that was compiled for this version.
+/// precompiled code. That happens after a major upgrade of wasmtime or a change to `engine::config`. To detect a missed
+/// change, a test loads a checked-in file that was compiled for this version.
 const ENGINE: EngineVersion = EngineVersion { wasmtime: 48, revision: 1 };
 
 /// The platform of this build.
@@ -14,7 +14,7 @@ pub const PLATFORM: Platform =
     Platform { engine: ENGINE, architecture: std::env::consts::ARCH, compiles: cfg!(feature = "compiler") };
 
 /// Checks that this build can load a precompiled file, without running any of its code. The file must come from a
-/// trusted source, as for [`crate::Host::load_trusted`]. Blocks.
+/// trusted source, as for [`crate::Host::load_trusted_file`]. Blocks.
 ///
 /// # Errors
 /// The file is damaged, or was compiled for another CPU or engine version.

@@ -3,10 +3,10 @@
 use crate::bindings::exports::lictor::plugin::renderer;
 use crate::capability::saved_state::{SavedStates, StateKey};
 use crate::catalog::Catalog;
-use crate::description::Description;
+use crate::description::PluginDescription;
 use crate::host::HostState;
 use crate::load::LinkedComponent;
-use crate::run::{Interruption, Run, RunParams, report_for_failed_start, retry_until_memory_is_available};
+use crate::run::{Interruption, PluginRun, RunParams, report_for_failed_start, retry_until_memory_is_available};
 use crate::{
     CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, discover, notify, results,
 };
@@ -20,28 +20,29 @@ use wasmtime::Engine;
 
 /// The WIT worlds defined in `wit/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum World {
-    /// `health-check`.
+pub enum WitWorld {
+    /// The `health-check` world, for plugins that run health checks.
     HealthCheck,
     /// `template-renderer`.
     TemplateRenderer,
-    /// `alert-notifier`.
+    /// The `alert-notifier` world, for plugins that deliver alerts.
     Notifier,
     /// `service-discoverer`.
     Discoverer,
 }
 
-impl World {
+impl WitWorld {
     /// All worlds.
-    pub const ALL: [World; 4] = [World::HealthCheck, World::TemplateRenderer, World::Notifier, World::Discoverer];
+    pub const ALL: [WitWorld; 4] =
+        [WitWorld::HealthCheck, WitWorld::TemplateRenderer, WitWorld::Notifier, WitWorld::Discoverer];
 
     /// Returns the kind of plugin, for use in messages.
-    pub fn name(self) -> &'static str {
+    pub fn display_name(self) -> &'static str {
         match self {
-            World::HealthCheck => "health check",
-            World::TemplateRenderer => "template renderer",
-            World::Notifier => "notifier",
-            World::Discoverer => "discoverer",
+            WitWorld::HealthCheck => "health check",
+            WitWorld::TemplateRenderer => "template renderer",
+            WitWorld::Notifier => "notifier",
+            WitWorld::Discoverer => "discoverer",
         }
     }
 }
@@ -58,7 +59,7 @@ struct Inner {
     template: LinkedComponent,
     name: Arc<str>,
     digest: Digest,
-    description: Description,
+    description: PluginDescription,
     initial_bytes: u64,
     loaded_in: Duration,
     states: SavedStates,
@@ -66,7 +67,7 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.shared.set_in_use(self.digest, false);
+        self.shared.set_cache_entry_in_use(self.digest, false);
     }
 }
 
@@ -76,10 +77,10 @@ impl Plugin {
         digest: Digest,
         engine: Engine,
         template: LinkedComponent,
-        (description, initial_bytes): (Description, u64),
+        (description, initial_bytes): (PluginDescription, u64),
         loaded_in: Duration,
     ) -> Plugin {
-        shared.set_in_use(digest, true);
+        shared.set_cache_entry_in_use(digest, true);
         let name = description.name.as_str().into();
         let states = SavedStates::default();
         Plugin {
@@ -102,34 +103,36 @@ impl Plugin {
         self.inner.digest
     }
 
-    /// The time taken to read or compile, link and describe the plugin. Excludes waiting for other plugins to load.
+    /// The time that loading took: reading or compiling the code, linking it, and fetching the plugin's description.
+    /// Excludes waiting for other plugins to load.
     pub fn load_duration(&self) -> Duration {
         self.inner.loaded_in
     }
 
-    /// The first world of [`World::ALL`] that the plugin supports.
-    pub fn world(&self) -> World {
-        World::ALL.into_iter().find(|world| self.supports(*world)).expect("a loaded plugin exports a world")
+    /// The kind of plugin, as a WIT world. If the plugin supports several worlds, returns the first in
+    /// [`WitWorld::ALL`].
+    pub fn world(&self) -> WitWorld {
+        WitWorld::ALL.into_iter().find(|world| self.supports(*world)).expect("a loaded plugin exports a world")
     }
 
     /// Whether the plugin exports this world. One component can be a check, a notifier and a discoverer.
-    pub fn supports(&self, world: World) -> bool {
+    pub fn supports(&self, world: WitWorld) -> bool {
         let template = &self.inner.template;
         match world {
-            World::HealthCheck => template.check.is_some(),
-            World::TemplateRenderer => template.renderer.is_some(),
-            World::Notifier => template.notifier.is_some(),
-            World::Discoverer => template.discoverer.is_some(),
+            WitWorld::HealthCheck => template.check.is_some(),
+            WitWorld::TemplateRenderer => template.renderer.is_some(),
+            WitWorld::Notifier => template.notifier.is_some(),
+            WitWorld::Discoverer => template.discoverer.is_some(),
         }
     }
 
     /// The plugin's self-description.
-    pub fn description(&self) -> &Description {
+    pub fn description(&self) -> &PluginDescription {
         &self.inner.description
     }
 
     /// Runs a check once. `subject`, such as a check ID, identifies the run in log lines. `config` is a JSON object
-    /// that is valid for [`Description::schema`]. Dropping the future stops the run and frees its resources.
+    /// that is valid for [`PluginDescription::schema`]. Dropping the future stops the run and frees its resources.
     pub async fn check(
         &self,
         grants: &Grants,
@@ -157,7 +160,7 @@ impl Plugin {
 
     /// Sends open alerts again. Returns the time until the alerts should next be repeated, or `None` if the plugin does
     /// not repeat alerts.
-    pub async fn repeat(
+    pub async fn repeat_alerts(
         &self,
         grants: &Grants,
         limits: &Limits,
@@ -166,9 +169,9 @@ impl Plugin {
         alerts: &[RepeatedAlert],
     ) -> Result<Option<Duration>, Failure> {
         let Some(export) = &self.inner.template.repeater else { return Ok(None) };
-        let alerts = &alerts.iter().map(notify::open_alert_to_guest).collect::<Vec<_>>();
+        let alerts = &alerts.iter().map(notify::convert_repeated_alert).collect::<Vec<_>>();
         let repeat_once = || async move {
-            let (mut run, key) = match self.prepare(World::Notifier, grants, limits, subject, config).await {
+            let (mut run, key) = match self.prepare_run(WitWorld::Notifier, grants, limits, subject, config).await {
                 Ok(prepared) => prepared,
                 Err(failure) => return report_for_failed_start(failure),
             };
@@ -179,7 +182,8 @@ impl Plugin {
             });
             let ended = ended.await;
             let retry = run.store.data().capabilities.retry;
-            self.finish(run, key, ended).map(|sent| sent.map_err(|text| results::reported_failure(text, retry)))
+            self.finish_run(run, key, ended)
+                .map(|sent| sent.map_err(|text| results::failure_from_plugin_error(text, retry)))
         };
         let seconds = retry_until_memory_is_available(&self.inner.shared, repeat_once).await.result?;
         Ok(seconds.map(|seconds| Duration::from_secs(seconds.into())))
@@ -197,8 +201,8 @@ impl Plugin {
             .await
     }
 
-    /// Runs a renderer once. The data that it read is reported even if the render fails, so that the render can be
-    /// retried when that data changes.
+    /// Runs a renderer once. The returned report lists the data that the renderer read, even if rendering fails, so
+    /// that the caller can retry when that data changes.
     pub async fn render(
         &self,
         grants: &Grants,
@@ -221,9 +225,9 @@ impl Plugin {
         config: &str,
     ) -> RunReport<Result<CheckOutcome, Failure>> {
         let LinkedComponent { pre, check: Some(export), .. } = &self.inner.template else {
-            return report_for_failed_start(self.wrong_world_failure(World::HealthCheck));
+            return report_for_failed_start(self.unsupported_world_error(WitWorld::HealthCheck));
         };
-        let (mut run, key) = match self.prepare(World::HealthCheck, grants, limits, subject, config).await {
+        let (mut run, key) = match self.prepare_run(WitWorld::HealthCheck, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
             Err(failure) => return report_for_failed_start(failure),
         };
@@ -233,7 +237,7 @@ impl Plugin {
             export.call_run(&mut run.store, config).await
         });
         let ended = ended.await;
-        self.finish(run, key, ended).map(|outcome| Ok(results::validate_check_outcome(outcome, limits)))
+        self.finish_run(run, key, ended).map(|outcome| Ok(results::validate_check_outcome(outcome, limits)))
     }
 
     async fn notify_once(
@@ -245,23 +249,24 @@ impl Plugin {
         notification: &Notification,
     ) -> RunReport<Result<(), Failure>> {
         let LinkedComponent { pre, notifier: Some(export), .. } = &self.inner.template else {
-            return report_for_failed_start(self.wrong_world_failure(World::Notifier));
+            return report_for_failed_start(self.unsupported_world_error(WitWorld::Notifier));
         };
-        let (mut run, key) = match self.prepare(World::Notifier, grants, limits, subject, config).await {
+        let (mut run, key) = match self.prepare_run(WitWorld::Notifier, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
             Err(failure) => return report_for_failed_start(failure),
         };
         let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
             let instance = pre.instantiate_async(&mut run.store).await?;
             let export = export.load(&mut run.store, &instance)?;
-            export.call_notify(&mut run.store, config, &notify::to_guest(notification)).await
+            export.call_notify(&mut run.store, config, &notify::convert_notification(notification)).await
         });
         let ended = ended.await;
         if let Ok(Ok(Ok(()))) = ended {
             run.prevent_retry();
         }
         let retry = run.store.data().capabilities.retry;
-        self.finish(run, key, ended).map(|sent| sent.map_err(|text| results::reported_failure(text, retry)))
+        self.finish_run(run, key, ended)
+            .map(|sent| sent.map_err(|text| results::failure_from_plugin_error(text, retry)))
     }
 
     async fn discover_once(
@@ -272,9 +277,9 @@ impl Plugin {
         config: &str,
     ) -> RunReport<Result<Vec<DiscoveredService>, Failure>> {
         let LinkedComponent { pre, discoverer: Some(export), .. } = &self.inner.template else {
-            return report_for_failed_start(self.wrong_world_failure(World::Discoverer));
+            return report_for_failed_start(self.unsupported_world_error(WitWorld::Discoverer));
         };
-        let (mut run, key) = match self.prepare(World::Discoverer, grants, limits, subject, config).await {
+        let (mut run, key) = match self.prepare_run(WitWorld::Discoverer, grants, limits, subject, config).await {
             Ok(prepared) => prepared,
             Err(failure) => return report_for_failed_start(failure),
         };
@@ -284,7 +289,7 @@ impl Plugin {
             export.call_discover(&mut run.store, config).await
         });
         let ended = ended.await;
-        self.finish(run, key, ended).map(discover::validate_discovered_services)
+        self.finish_run(run, key, ended).map(discover::validate_discovered_services)
     }
 
     async fn render_once(
@@ -296,9 +301,9 @@ impl Plugin {
         catalog: Arc<dyn Catalog>,
     ) -> RunReport<Result<Vec<File>, Failure>> {
         let LinkedComponent { pre, renderer: Some(export), .. } = &self.inner.template else {
-            return report_for_failed_start(self.wrong_world_failure(World::TemplateRenderer));
+            return report_for_failed_start(self.unsupported_world_error(WitWorld::TemplateRenderer));
         };
-        let mut run = match Run::prepare(self.run_params(grants, limits, subject, Some(catalog))).await {
+        let mut run = match PluginRun::prepare(self.build_run_params(grants, limits, subject, Some(catalog))).await {
             Ok(run) => run,
             Err(failure) => return report_for_failed_start(failure),
         };
@@ -313,17 +318,17 @@ impl Plugin {
         run.finish(ended).map(|rendered| results::validate_rendered_files(rendered, limits))
     }
 
-    /// Prepares a run with the state that the previous run saved. The returned state key is `None` unless `allow.state`
-    /// is set.
-    async fn prepare(
+    /// Prepares a run with the state that the previous run saved. Also returns the key under which to save the new
+    /// state, or `None` if `allow.state` is not set.
+    async fn prepare_run(
         &self,
-        world: World,
+        world: WitWorld,
         grants: &Grants,
         limits: &Limits,
         subject: &str,
         config: &str,
-    ) -> Result<(Run, Option<StateKey>), Failure> {
-        let mut run = Run::prepare(self.run_params(grants, limits, subject, None)).await?;
+    ) -> Result<(PluginRun, Option<StateKey>), Failure> {
+        let mut run = PluginRun::prepare(self.build_run_params(grants, limits, subject, None)).await?;
         let key = grants.state.then(|| StateKey::new(world, subject, config));
         if let Some(key) = &key {
             run.store.data_mut().capabilities.state = self.inner.states.get(key);
@@ -332,9 +337,9 @@ impl Plugin {
     }
 
     /// Ends a run, and saves its state if the plugin returned normally.
-    fn finish<T>(
+    fn finish_run<T>(
         &self,
-        mut run: Run,
+        mut run: PluginRun,
         key: Option<StateKey>,
         ended: Result<wasmtime::Result<T>, Interruption>,
     ) -> RunReport<Result<T, Failure>> {
@@ -344,7 +349,7 @@ impl Plugin {
         run.finish(ended)
     }
 
-    fn run_params<'a>(
+    fn build_run_params<'a>(
         &'a self,
         grants: &'a Grants,
         limits: &'a Limits,
@@ -365,8 +370,8 @@ impl Plugin {
         }
     }
 
-    fn wrong_world_failure(&self, needed: World) -> Failure {
-        let (name, is, needed) = (&self.inner.name, self.world().name(), needed.name());
+    fn unsupported_world_error(&self, needed: WitWorld) -> Failure {
+        let (name, is, needed) = (&self.inner.name, self.world().display_name(), needed.display_name());
         FailureKind::WrongWorld(format!("the plugin {name} is a {is} and cannot run as a {needed}")).into()
     }
 }

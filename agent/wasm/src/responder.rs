@@ -10,13 +10,13 @@ use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 /// The maximum size of a request body, in bytes.
 const BODY_BYTES_MAX: usize = 4 << 20;
 
-/// Takes the place of all HTTP servers. See [`crate::Host::set_http_responder`].
+/// Answers all HTTP requests of plugins, in place of real servers. See [`crate::Host::set_http_responder`].
 pub trait HttpResponder: Send + Sync {
     /// Returns the response to a request, or `None` to refuse the connection.
     fn respond(&self, request: &Request<Bytes>) -> Option<Response<Bytes>>;
 }
 
-/// The HTTP client of a run whose host has a responder.
+/// Passes a plugin's HTTP requests to an `HttpResponder`, instead of sending them over the network.
 pub(crate) struct ResponderHooks(pub(crate) Arc<dyn HttpResponder>);
 
 type ConnectionFuture = Box<dyn Future<Output = Result<(), Error>> + Send>;
@@ -28,11 +28,11 @@ impl WasiHttpHooks for ResponderHooks {
         _: Option<RequestOptions>,
         _: ConnectionFuture,
     ) -> Box<dyn Future<Output = Result<(Response<WasiBody>, ConnectionFuture), Error>> + Send> {
-        Box::new(answer(Arc::clone(&self.0), request))
+        Box::new(respond_to_request(Arc::clone(&self.0), request))
     }
 }
 
-async fn answer(
+async fn respond_to_request(
     responder: Arc<dyn HttpResponder>,
     request: Request<WasiBody>,
 ) -> Result<(Response<WasiBody>, ConnectionFuture), Error> {

@@ -1,6 +1,6 @@
 //! Validates guest results against the rules of `wit/`, and truncates, drops or rejects invalid parts.
 
-use agent_core::plugin::notification::Retry;
+use agent_core::plugin::notification::RetryTiming;
 
 use crate::bindings::exports::lictor::plugin::{check, renderer};
 use crate::failure::format_size;
@@ -14,7 +14,7 @@ const PATH_BYTES_MAX: usize = 1024;
 const ERROR_BYTES_MAX: usize = 4 << 10;
 
 impl<T> RunReport<Result<T, Failure>> {
-    /// Maps a successful result. If `f` fails, the run's denials are attached to the failure.
+    /// Maps a successful result. If `f` fails, the failure also lists the operations that were denied during the run.
     pub(crate) fn map<U>(self, f: impl FnOnce(T) -> Result<U, FailureKind>) -> RunReport<Result<U, Failure>> {
         let RunReport { result, usage, reads, denied } = self;
         let result = result.and_then(|value| f(value).map_err(|kind| Failure::with_denials(kind, &denied)));
@@ -36,8 +36,9 @@ pub(crate) fn validate_check_outcome(outcome: check::Outcome, limits: &Limits) -
     CheckOutcome { status, output, metrics, metric_errors }
 }
 
-/// Converts a notifier's or discoverer's error to one line, because it is shown in logs and terminals.
-pub(crate) fn reported_failure(text: String, retry: Retry) -> FailureKind {
+/// Wraps the error text that a notifier or discoverer returned in a `FailureKind`. The text is reduced to one line,
+/// because it is shown in logs and terminals.
+pub(crate) fn failure_from_plugin_error(text: String, retry: RetryTiming) -> FailureKind {
     FailureKind::Reported(truncate_error(text).replace(char::is_control, " "), retry)
 }
 
@@ -68,7 +69,7 @@ pub(crate) fn validate_rendered_files(
         if !is_safe_relative_path(path) {
             return broken(format!(
                 "the file path {:?} must be relative and must not contain . or .. segments",
-                crate::lines::sanitize_line(path)
+                crate::run_log::sanitize_line(path)
             ));
         }
         if !paths.insert(path) {

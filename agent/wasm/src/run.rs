@@ -1,7 +1,8 @@
-//! One plugin run: a fresh store with the plugin's grants and its limits on CPU time, wall time and memory.
+//! One plugin run: a new wasmtime `Store` with the plugin's grants and its limits on CPU time, wall time and memory.
 //!
-//! A run's CPU time is the sum of the thread's CPU time over the run's polls, so waiting and other tasks are not
-//! counted. The limit is checked at each epoch tick while the guest executes, and after each poll.
+//! A run is a future. Its CPU time is measured only while the future is being polled, so waiting and other tasks are
+//! not counted. The CPU limit is checked after each poll, and periodically (at each epoch tick) while the guest
+//! executes.
 
 use crate::capability::Capabilities;
 use crate::catalog::Catalog;
@@ -9,13 +10,13 @@ use crate::engine::Ticker;
 use crate::error::is_out_of_memory;
 use crate::failure::{Denials, Failure, FailureKind};
 use crate::host::HostState;
-use crate::http::Http;
+use crate::http::HttpClient;
 use crate::limits::MemoryMeter;
-use crate::lines::{GuestOutput, RunLog};
 use crate::responder::ResponderHooks;
+use crate::run_log::{GuestOutput, RunLog};
 use crate::sockets::{ResolvedNames, SocketQuotas};
 use crate::state::RunState;
-use crate::{Grants, Limits, RunReport, Usage};
+use crate::{Grants, Limits, ResourceUsage, RunReport};
 use agent_core::backoff::Backoff;
 use agent_core::digest::Digest;
 use agent_runtime::crash_guard;
@@ -33,13 +34,14 @@ use wasmtime_wasi::{I32Exit, WasiCtx};
 use wasmtime_wasi_http::WasiHttpCtx;
 
 /// The maximum number of host resources (streams, sockets, files, pollables) that a run can hold at once.
-const RESOURCES_MAX: usize = 1024;
-/// The maximum number of bytes that one call can pass from guest to host, in addition to a renderer's files.
+const HOST_RESOURCES_MAX: usize = 1024;
+/// The base limit on the bytes that one call can pass from guest to host. `limits.files` is added to this value, to
+/// leave space for a renderer's files.
 const HOSTCALL_BYTES_MAX: u64 = 8 << 20;
 /// The maximum number of random bytes per call.
 const RANDOM_BYTES_MAX: u64 = 1 << 20;
 /// The backoff between retries after the system has denied memory.
-pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+pub(crate) const OUT_OF_MEMORY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// The parameters of a run.
 pub(crate) struct RunParams<'a> {
@@ -55,8 +57,9 @@ pub(crate) struct RunParams<'a> {
     pub(crate) initial_bytes: u64,
 }
 
-/// A prepared run. Call the guest with its store inside [`CpuClock::run_within_limits`], then call [`Run::finish`].
-pub(crate) struct Run {
+/// A prepared run. Call the guest with its store inside [`CpuClock::run_within_limits`], then call
+/// [`PluginRun::finish`].
+pub(crate) struct PluginRun {
     pub(crate) store: Store<RunState>,
     pub(crate) clock: Arc<CpuClock>,
     limits: Limits,
@@ -71,8 +74,8 @@ pub(crate) enum Interruption {
     Wall,
 }
 
-impl Run {
-    pub(crate) async fn prepare(start: RunParams<'_>) -> Result<Run, Failure> {
+impl PluginRun {
+    pub(crate) async fn prepare(start: RunParams<'_>) -> Result<PluginRun, Failure> {
         let RunParams { shared, engine, digest, plugin, subject, grants, limits, catalog, initial_bytes } = start;
         let (denials, job) = (Arc::new(Denials::default()), format!("{plugin}/{subject}"));
         let capabilities = Capabilities::new(job.as_str().into());
@@ -86,9 +89,9 @@ impl Run {
         let names = Arc::new(ResolvedNames::default());
         let wasi = build_wasi_context(&grants, &names, &denials, &lines, limits.wall).await?;
         let mut table = ResourceTable::new();
-        table.set_max_capacity(RESOURCES_MAX);
+        table.set_max_capacity(HOST_RESOURCES_MAX);
         let (lookup, tls) = (shared.settings.lookup.clone(), shared.tls.clone());
-        let requests = Http {
+        let requests = HttpClient {
             grants: grants.clone(),
             denials: denials.clone(),
             opened: opened.clone(),
@@ -115,10 +118,11 @@ impl Run {
         };
         let clock = Arc::new(CpuClock::new(digest, limits.cpu));
         let store = create_store(engine, state, limits, &clock);
-        Ok(Run { store, clock, limits: limits.clone(), started, denials, lines })
+        Ok(PluginRun { store, clock, limits: limits.clone(), started, denials, lines })
     }
 
-    /// Prevents a retry of this run, because its side effect must not be repeated.
+    /// Prevents this run from being retried for lack of memory. Call this once the run has done something that must not
+    /// be repeated, such as delivering a notification.
     pub(crate) fn prevent_retry(&self) {
         self.denials.set_starved_of_memory(false);
     }
@@ -129,17 +133,20 @@ impl Run {
 
     /// Releases the run's resources and returns its report.
     pub(crate) fn finish<T>(self, ended: Result<wasmtime::Result<T>, Interruption>) -> RunReport<Result<T, Failure>> {
-        let Run { store, clock, limits, started, denials, lines } = self;
+        let PluginRun { store, clock, limits, started, denials, lines } = self;
         let state = store.into_data();
-        let memory_bytes_peak = state.meter.peak();
+        let memory_bytes_peak = state.meter.peak_memory_bytes();
         let reads = state.reads.iter().cloned().collect();
         // Dropping the state flushes the guest's unterminated output to the log, and frees the guest's memory.
         drop(state);
         let denied = denials.denial_messages();
         let kind = match ended {
-            // If the run was starved of memory, discard the result even if the run succeeded, because the failed
-            // allocation may have affected the result.
-            _ if denials.is_starved_of_memory() && denials.is_memory_denied_by_os() => Err(FailureKind::NoSystemMemory),
+            // If an allocation failed because memory was temporarily unavailable, the run is retried (the first two
+            // arms). Discard its result even if the plugin returned normally, because the failed allocation may have
+            // affected that result.
+            _ if denials.is_starved_of_memory() && denials.is_system_out_of_memory() => {
+                Err(FailureKind::NoSystemMemory)
+            }
             _ if denials.is_starved_of_memory() => Err(FailureKind::Starved),
             Ok(Err(error)) if is_out_of_memory(&error) => Err(FailureKind::NoSystemMemory),
             Ok(Ok(value)) => Ok(value),
@@ -147,7 +154,7 @@ impl Run {
             Err(Interruption::Cpu) => Err(FailureKind::OutOfCpu(limits.cpu)),
             Err(Interruption::Wall) => Err(FailureKind::TimedOut(limits.wall)),
         };
-        let usage = Usage {
+        let usage = ResourceUsage {
             cpu: clock.used(),
             wall: started.elapsed(),
             memory_bytes_peak,
@@ -158,8 +165,13 @@ impl Run {
     }
 }
 
-/// Retries a run until it gets the memory that it needs. Each retry waits for a share of the memory budget that is
-/// twice as large as before. If the operating system denied the memory, the delay between retries doubles instead.
+/// Retries a run until it gets the memory that it needs.
+///
+/// A run can fail because other runs are using the shared memory budget. The retry then waits until it can reserve
+/// twice as much as the failed run needed.
+///
+/// A run can also fail because the operating system denies the memory. The retry then follows after a delay, which
+/// doubles each time.
 pub(crate) async fn retry_until_memory_is_available<T, F>(
     shared: &HostState,
     run: impl Fn() -> F,
@@ -167,13 +179,13 @@ pub(crate) async fn retry_until_memory_is_available<T, F>(
 where
     F: Future<Output = RunReport<Result<T, Failure>>>,
 {
-    let mut backoff = BACKOFF;
+    let mut backoff = OUT_OF_MEMORY_BACKOFF;
     loop {
         let report = run().await;
         match report.result {
             Err(Failure { kind: FailureKind::Starved, .. }) => {}
             Err(Failure { kind: FailureKind::NoSystemMemory, .. }) => {
-                shared.budget.queue.sleep_as_delayed_job(backoff.next_delay()).await;
+                shared.budget.queue.delay_job(backoff.next_delay()).await;
             }
             _ => return report,
         }
@@ -182,7 +194,7 @@ where
 
 /// Returns the report of a run that failed to start.
 pub(crate) fn report_for_failed_start<T>(failure: Failure) -> RunReport<Result<T, Failure>> {
-    RunReport { result: Err(failure), usage: Usage::default(), reads: Vec::new(), denied: Vec::new() }
+    RunReport { result: Err(failure), usage: ResourceUsage::default(), reads: Vec::new(), denied: Vec::new() }
 }
 
 fn create_store(engine: &Engine, state: RunState, limits: &Limits, clock: &Arc<CpuClock>) -> Store<RunState> {
@@ -225,7 +237,7 @@ async fn build_wasi_context(
     }
     if !grants.directories.is_empty() {
         let grants = grants.clone();
-        let opened = spawn_blocking(move || crate::directories::open(wasi, &grants.directories));
+        let opened = spawn_blocking(move || crate::directories::preopen_directories(wasi, &grants.directories));
         wasi = match tokio::time::timeout(wall, opened).await {
             Ok(Ok(opened)) => opened?,
             Ok(Err(error)) => return Err(FailureKind::NotStarted(error.to_string()).into()),
@@ -242,9 +254,9 @@ fn classify_engine_error(error: &wasmtime::Error, limits: &Limits, denials: &Den
     if trap == Some(&Trap::Interrupt) {
         return FailureKind::OutOfCpu(limits.cpu);
     }
-    match denials.memory_limit_and_budget_exceeded() {
+    match denials.exceeded_memory_limits() {
         (true, _) => return FailureKind::OutOfMemory(limits.memory_bytes),
-        (false, true) => return FailureKind::HostOutOfMemory(denials.memory_budget_bytes()),
+        (false, true) => return FailureKind::HostOutOfMemory(denials.shared_memory_limit_bytes()),
         (false, false) => {}
     }
     let text = error.root_cause().to_string();
@@ -303,7 +315,8 @@ impl CpuClock {
         Duration::from_nanos(self.spent.load(Ordering::Relaxed))
     }
 
-    /// Returns whether the CPU time limit is reached. Must be called during a poll.
+    /// Returns whether the CPU time limit is reached. The result includes the CPU time of the current poll, so call
+    /// this only from inside the run's future.
     fn is_limit_reached(&self) -> bool {
         let poll = thread_cpu_ns().saturating_sub(self.since.load(Ordering::Relaxed));
         self.spent.load(Ordering::Relaxed) + poll >= self.max
@@ -328,7 +341,7 @@ impl<F: Future> Future for MeteredFuture<'_, F> {
         let _blamed = crash_guard::attribute_crashes_to(self.clock.digest);
         let begin = thread_cpu_ns();
         self.clock.since.store(begin, Ordering::Relaxed);
-        let running = self.ticker.enter();
+        let running = self.ticker.enter_guest();
         let polled = self.future.as_mut().poll(cx);
         drop(running);
         let took = thread_cpu_ns().saturating_sub(begin);

@@ -1,4 +1,4 @@
-//! WASI sockets for plugins: limited in number, restricted to granted addresses, and resolved through [`Lookup`].
+//! WASI sockets for plugins: limited in number, restricted to granted addresses, and resolved through [`NameResolver`].
 //!
 //! To count sockets and resolve names, this module overrides 3 interfaces of wasmtime-wasi. Addresses are checked
 //! through wasmtime-wasi's address hook.
@@ -6,7 +6,7 @@
 use crate::Grants;
 use crate::failure::Denials;
 use crate::grants::canonical_host;
-use crate::lookup::{Lookup, LookupFuture};
+use crate::lookup::{LookupFuture, NameResolver};
 use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -20,16 +20,17 @@ use wasmtime_wasi::p2::{DynPollable, Pollable, SocketError, SocketResult, TcpSoc
 use wasmtime_wasi::sockets::{SocketAddrUse, WasiSocketsCtxView};
 
 /// The maximum number of addresses returned to a guest per name.
-pub(crate) const ADDRESSES_MAX: usize = 64;
+pub(crate) const ADDRESSES_PER_NAME_MAX: usize = 64;
 /// The maximum number of DNS lookups per run. This is half the process's limit on concurrent lookups, so that one run
 /// can't starve other runs.
 pub(crate) const DNS_LOOKUPS_MAX: u32 = 16;
 
-/// The denial reason for a connection to a port in `closed_ports`.
-pub(crate) const CLOSED_PORT_REASON: &str = "is the agent's own API and is not listed in shared_ports";
+/// The last part of the message that denies a connection to one of the agent's API ports (`closed_ports`).
+pub(crate) const AGENT_API_DENIAL_SUFFIX: &str = "is the agent's own API and is not listed in shared_ports";
 
-/// The denial reason for a connection without TLS.
-pub(crate) const TLS_REQUIRED_REASON: &str = "without TLS, because its tls_* settings would have no effect";
+/// The end of the error message for a plugin that tried to open a plaintext connection although it has `tls_*`
+/// settings. This text follows "was not allowed to connect to HOST".
+pub(crate) const PLAINTEXT_DENIAL_SUFFIX: &str = "without TLS, because its tls_* settings would have no effect";
 
 /// Tracks a run's remaining socket and DNS lookup quotas.
 #[derive(Debug)]
@@ -45,8 +46,8 @@ impl SocketQuotas {
     }
 
     /// Consumes one socket from the quota. Records a denial and returns `false` if none is left.
-    pub(crate) fn try_consume_socket(&self, denials: &Denials) -> bool {
-        let taken = take_one(&self.left);
+    pub(crate) fn try_take_socket(&self, denials: &Denials) -> bool {
+        let taken = try_decrement(&self.left);
         if !taken {
             denials.add(|| format!("exceeded its limit of {} sockets and requests (limits.sockets)", self.max));
         }
@@ -54,8 +55,8 @@ impl SocketQuotas {
     }
 
     /// Consumes one DNS lookup from the quota. Records a denial and returns `false` if none is left.
-    pub(crate) fn try_consume_dns_lookup(&self, denials: &Denials) -> bool {
-        let taken = take_one(&self.names_left);
+    pub(crate) fn try_take_dns_lookup(&self, denials: &Denials) -> bool {
+        let taken = try_decrement(&self.names_left);
         if !taken {
             denials.add(|| format!("exceeded its limit of {DNS_LOOKUPS_MAX} DNS lookups"));
         }
@@ -63,7 +64,7 @@ impl SocketQuotas {
     }
 }
 
-fn take_one(left: &AtomicU32) -> bool {
+fn try_decrement(left: &AtomicU32) -> bool {
     left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
 }
 
@@ -76,10 +77,10 @@ impl ResolvedNames {
         self.0.lock().push((name, addresses));
     }
 
-    fn is_granted(&self, grants: &Grants, to: SocketAddr) -> bool {
+    fn is_address_granted(&self, grants: &Grants, to: SocketAddr) -> bool {
         let names = self.0.lock();
         let mut matching = names.iter().filter(|(_, addresses)| addresses.contains(&to.ip().to_canonical()));
-        grants.network_allows(to) || matching.any(|(name, _)| grants.network_allows_resolved(name, to))
+        grants.allows_address(to) || matching.any(|(name, _)| grants.allows_resolved_address(name, to))
     }
 }
 
@@ -97,20 +98,20 @@ pub(crate) fn is_socket_use_allowed(
             (address.port() == 0 && address.ip().is_unspecified(), "bind a socket to")
         }
         SocketAddrUse::TcpListen | SocketAddrUse::TcpAccept => (false, "listen on"),
-        SocketAddrUse::TcpConnect if grants.is_closed_local_port(address) => {
-            denials.add(|| format!("was not allowed to connect to {address}, which {CLOSED_PORT_REASON}"));
+        SocketAddrUse::TcpConnect if grants.is_forbidden_local_port(address) => {
+            denials.add(|| format!("was not allowed to connect to {address}, which {AGENT_API_DENIAL_SUFFIX}"));
             return false;
         }
         SocketAddrUse::TcpConnect if grants.requires_tls() => {
             denials.add(|| {
-                format!("was not allowed to connect to {address} {TLS_REQUIRED_REASON}: turn on TLS in its config")
+                format!("was not allowed to connect to {address} {PLAINTEXT_DENIAL_SUFFIX}: turn on TLS in its config")
             });
             return false;
         }
-        SocketAddrUse::TcpConnect => (names.is_granted(grants, address), "connect to"),
-        SocketAddrUse::UdpSend => (names.is_granted(grants, address), "send to"),
+        SocketAddrUse::TcpConnect => (names.is_address_granted(grants, address), "connect to"),
+        SocketAddrUse::UdpSend => (names.is_address_granted(grants, address), "send to"),
         // Drop datagrams from other addresses without recording a denial, since the plugin is not at fault.
-        SocketAddrUse::UdpReceive => return names.is_granted(grants, address),
+        SocketAddrUse::UdpReceive => return names.is_address_granted(grants, address),
     };
     if !allowed {
         denials.add(|| format!("was not allowed to {what} {address} because allow.network does not grant it"));
@@ -124,7 +125,7 @@ pub(crate) struct Sockets<'a> {
     pub(crate) opened: &'a SocketQuotas,
     pub(crate) denials: &'a Denials,
     pub(crate) grants: &'a Grants,
-    pub(crate) lookup: &'a Arc<dyn Lookup>,
+    pub(crate) lookup: &'a Arc<dyn NameResolver>,
     pub(crate) names: &'a Arc<ResolvedNames>,
 }
 
@@ -142,26 +143,27 @@ impl Sockets<'_> {
             self.denials.add(|| "was not allowed to open a socket because allow.network is empty".to_owned());
             return Err(ErrorCode::AccessDenied.into());
         }
-        match self.opened.try_consume_socket(self.denials) {
+        match self.opened.try_take_socket(self.denials) {
             true => Ok(()),
             false => Err(ErrorCode::NewSocketLimit.into()),
         }
     }
 
-    /// Starts a DNS lookup and records its result, so that the run's host name grants cover the returned addresses.
+    /// Starts a DNS lookup, and records the addresses that it returns. If `name` is granted, the plugin may then
+    /// connect to those addresses.
     fn look_up(&self, name: &str) -> LookupFuture {
         let (pending, names, name) = (self.lookup.lookup(name), self.names.clone(), canonical_host(name));
         Box::pin(async move {
             let mut addresses = pending.await?;
-            addresses.truncate(ADDRESSES_MAX);
+            addresses.truncate(ADDRESSES_PER_NAME_MAX);
             names.add(name, addresses.clone());
             Ok(addresses)
         })
     }
 }
 
-// Implement the `network` interface too, because the three interfaces that this module overrides depend on it. The
-// implementation delegates to wasmtime-wasi.
+// Implement the `network` interface too, because `tcp_create_socket`, `udp_create_socket` and `ip_name_lookup`, which
+// this module overrides, depend on it. The implementation delegates to wasmtime-wasi.
 impl network::Host for Sockets<'_> {
     fn convert_error_code(&mut self, error: SocketError) -> wasmtime::Result<ErrorCode> {
         self.wasi.convert_error_code(error)
@@ -219,16 +221,16 @@ impl Pollable for NameLookup {
     }
 }
 
-type Stream = Resource<ip_name_lookup::ResolveAddressStream>;
+type AddressStream = Resource<ip_name_lookup::ResolveAddressStream>;
 
 impl ip_name_lookup::Host for Sockets<'_> {
-    fn resolve_addresses(&mut self, network: Resource<Network>, name: String) -> Result<Stream, SocketError> {
+    fn resolve_addresses(&mut self, network: Resource<Network>, name: String) -> Result<AddressStream, SocketError> {
         self.wasi.table.get(&network)?;
         if self.grants.network.is_empty() {
             self.denials.add(|| {
                 format!(
                     "was not allowed to resolve {} because allow.network is empty",
-                    crate::lines::sanitize_line(&name)
+                    crate::run_log::sanitize_line(&name)
                 )
             });
             return Err(ErrorCode::AccessDenied.into());
@@ -237,13 +239,13 @@ impl ip_name_lookup::Host for Sockets<'_> {
         let found = match literal {
             Ok(ip) => NameLookup { pending: None, found: Ok(vec![ip].into_iter()) },
             Err(_) if name.is_empty() || name.len() > 255 => return Err(ErrorCode::InvalidArgument.into()),
-            Err(_) if !self.grants.network_allows_lookup(&canonical_host(&name)) => {
-                let name = crate::lines::sanitize_line(&name);
+            Err(_) if !self.grants.allows_dns_lookup(&canonical_host(&name)) => {
+                let name = crate::run_log::sanitize_line(&name);
                 self.denials
                     .add(|| format!("was not allowed to resolve {name} because allow.network does not grant it"));
                 return Err(ErrorCode::AccessDenied.into());
             }
-            Err(_) if !self.opened.try_consume_dns_lookup(self.denials) => return Err(ErrorCode::AccessDenied.into()),
+            Err(_) if !self.opened.try_take_dns_lookup(self.denials) => return Err(ErrorCode::AccessDenied.into()),
             Err(_) => NameLookup { pending: Some(self.look_up(&name)), found: Err(ErrorCode::WouldBlock) },
         };
         let found = self.wasi.table.push(found)?;
@@ -252,7 +254,7 @@ impl ip_name_lookup::Host for Sockets<'_> {
 }
 
 impl ip_name_lookup::HostResolveAddressStream for Sockets<'_> {
-    fn resolve_next_address(&mut self, stream: Stream) -> Result<Option<IpAddress>, SocketError> {
+    fn resolve_next_address(&mut self, stream: AddressStream) -> Result<Option<IpAddress>, SocketError> {
         let found = self.wasi.table.get_mut(&Resource::<NameLookup>::new_borrow(stream.rep()))?;
         if found.poll(&mut Context::from_waker(Waker::noop())).is_pending() {
             return Err(ErrorCode::WouldBlock.into());
@@ -263,11 +265,11 @@ impl ip_name_lookup::HostResolveAddressStream for Sockets<'_> {
         }
     }
 
-    fn subscribe(&mut self, stream: Stream) -> wasmtime::Result<Resource<DynPollable>> {
+    fn subscribe(&mut self, stream: AddressStream) -> wasmtime::Result<Resource<DynPollable>> {
         wasmtime_wasi::p2::subscribe(self.wasi.table, Resource::<NameLookup>::new_borrow(stream.rep()))
     }
 
-    fn drop(&mut self, stream: Stream) -> wasmtime::Result<()> {
+    fn drop(&mut self, stream: AddressStream) -> wasmtime::Result<()> {
         self.wasi.table.delete(Resource::<NameLookup>::new_own(stream.rep()))?;
         Ok(())
     }

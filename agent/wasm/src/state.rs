@@ -4,12 +4,12 @@ use crate::bindings::{catalog, logging};
 use crate::capability::{self, Capabilities};
 use crate::catalog::{Catalog, DataDependency};
 use crate::failure::Denials;
-use crate::http::Http;
+use crate::http::HttpClient;
 use crate::limits::MemoryMeter;
-use crate::lines::RunLog;
 use crate::log::LogLevel;
-use crate::lookup::Lookup;
+use crate::lookup::NameResolver;
 use crate::responder::ResponderHooks;
+use crate::run_log::RunLog;
 use crate::sockets::{HasSockets, ResolvedNames, SocketQuotas, Sockets};
 use crate::{CATALOG_READS_MAX, Grants};
 use std::collections::BTreeSet;
@@ -27,19 +27,19 @@ use wasmtime_wasi::sockets::{WasiSockets, WasiSocketsCtxView, WasiSocketsView};
 use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
 use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpHooks, WasiHttpView};
 
-/// The data in a run's store.
+/// The host's data for one plugin run, held in the run's wasmtime `Store`.
 pub(crate) struct RunState {
     pub(crate) wasi: WasiCtx,
     pub(crate) table: ResourceTable,
     pub(crate) http: WasiHttpCtx,
-    pub(crate) requests: Http,
-    /// If set, this responder handles HTTP requests instead of `requests`.
+    pub(crate) requests: HttpClient,
+    /// If set, the plugin's HTTP requests go to this responder, and the real client in `requests` is not used.
     pub(crate) responder: Option<ResponderHooks>,
     pub(crate) meter: MemoryMeter,
     pub(crate) denials: Arc<Denials>,
     pub(crate) opened: Arc<SocketQuotas>,
     pub(crate) grants: Arc<Grants>,
-    pub(crate) lookup: Arc<dyn Lookup>,
+    pub(crate) lookup: Arc<dyn NameResolver>,
     pub(crate) names: Arc<ResolvedNames>,
     pub(crate) capabilities: Capabilities,
     pub(crate) lines: Arc<RunLog>,
@@ -68,15 +68,15 @@ pub(crate) fn build_linker(engine: &Engine) -> wasmtime::Result<Linker<RunState>
     instance_network::add_to_linker::<RunState, WasiSockets>(all, WasiSocketsView::sockets)?;
     tcp::add_to_linker::<RunState, WasiSockets>(all, WasiSocketsView::sockets)?;
     udp::add_to_linker::<RunState, WasiSockets>(all, WasiSocketsView::sockets)?;
-    tcp_create_socket::add_to_linker::<RunState, HasSockets>(all, RunState::counted_sockets)?;
-    udp_create_socket::add_to_linker::<RunState, HasSockets>(all, RunState::counted_sockets)?;
-    ip_name_lookup::add_to_linker::<RunState, HasSockets>(all, RunState::counted_sockets)?;
+    tcp_create_socket::add_to_linker::<RunState, HasSockets>(all, RunState::restricted_sockets)?;
+    udp_create_socket::add_to_linker::<RunState, HasSockets>(all, RunState::restricted_sockets)?;
+    ip_name_lookup::add_to_linker::<RunState, HasSockets>(all, RunState::restricted_sockets)?;
     // Granted directories are preopened read-only, so wasmtime-wasi rejects every modification.
     filesystem::preopens::add_to_linker::<RunState, WasiFilesystem>(all, WasiFilesystemView::filesystem)?;
     filesystem::types::add_to_linker::<RunState, WasiFilesystem>(all, WasiFilesystemView::filesystem)?;
     logging::add_to_linker::<RunState, HasSelf<RunState>>(&mut linker, |state| state)?;
     catalog::add_to_linker::<RunState, HasSelf<RunState>>(&mut linker, |state| state)?;
-    capability::link(&mut linker)?;
+    capability::add_to_linker(&mut linker)?;
     Ok(linker)
 }
 
@@ -85,13 +85,14 @@ impl RunState {
         self.wasi.random()
     }
 
-    fn counted_sockets(&mut self) -> Sockets<'_> {
+    fn restricted_sockets(&mut self) -> Sockets<'_> {
         let RunState { wasi, table, denials, opened, grants, lookup, names, .. } = self;
         let wasi = WasiSocketsCtxView { ctx: wasi.sockets(), table };
         Sockets { wasi, opened, denials, grants, lookup, names }
     }
 
-    /// Records a read and returns the catalog. Fails if the run has reached its read limit.
+    /// Records `read` as a dependency, and returns the catalog from which the caller then reads the data. Fails if the
+    /// run has reached its read limit.
     fn record_catalog_read(&mut self, read: DataDependency) -> Result<Arc<dyn Catalog>, catalog::Failure> {
         if self.reads.len() >= CATALOG_READS_MAX && !self.reads.contains(&read) {
             return Err(catalog::Failure::Invalid(format!(

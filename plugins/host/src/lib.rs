@@ -86,7 +86,7 @@ fn run(config: Config) -> Result<Outcome> {
         }
     }
     if !temperatures.is_empty()
-        && let Err(error) = sensors::check(&mut findings, temperatures)
+        && let Err(error) = sensors::check_temperatures(&mut findings, temperatures)
     {
         findings.add(Status::Critical, format!("temperatures: {error:#}"));
     }
@@ -97,14 +97,14 @@ fn check_memory(findings: &mut Findings, memory: &Memory, usage: &MemoryUsage) {
     if let Some(used) = percent(usage.total.saturating_sub(usage.available), usage.total) {
         let line = format!("memory ({} available) is {used:.1}% used", format_size(usage.available));
         findings.add_threshold_result(line, used, &memory.used_percent, "%");
-        findings.gauge("memory_used_percent", used, &[]);
-        findings.gauge("memory_available_bytes", usage.available as f64, &[]);
+        findings.add_gauge("memory_used_percent", used, &[]);
+        findings.add_gauge("memory_available_bytes", usage.available as f64, &[]);
     } else {
         findings.add(Status::Critical, "memory: the kernel reports a size of 0 bytes".into());
     }
     if let Some(used) = percent(usage.swap_total.saturating_sub(usage.swap_free), usage.swap_total) {
         findings.add_threshold_result(format!("swap is {used:.1}% used"), used, &memory.swap_used_percent, "%");
-        findings.gauge("swap_used_percent", used, &[]);
+        findings.add_gauge("swap_used_percent", used, &[]);
     }
 }
 
@@ -117,7 +117,7 @@ fn check_load(findings: &mut Findings, load: &Load, average: &LoadAverage) {
     let per_cpu = value / f64::from(average.cpus.max(1));
     let line = format!("{}-minute load average is {value:.2}, or {per_cpu:.2} per CPU", load.minutes);
     findings.add_threshold_result(line, per_cpu, &load.per_cpu, "");
-    findings.gauge("load_per_cpu", per_cpu, &[]);
+    findings.add_gauge("load_per_cpu", per_cpu, &[]);
 }
 
 fn check_disk(findings: &mut Findings, disk: &Disk, usage: &DiskUsage) {
@@ -131,8 +131,8 @@ fn check_disk(findings: &mut Findings, disk: &Disk, usage: &DiskUsage) {
     findings.add_threshold_result(format!("disk {path} is {used:.1}% used"), used, &disk.used_percent, "%");
     let line = format!("disk {path} has {} available", format_size(usage.available));
     findings.add_threshold_result(line, usage.available as f64, &disk.available_bytes, " bytes");
-    findings.gauge("disk_used_percent", used, &labels);
-    findings.gauge("disk_available_bytes", usage.available as f64, &labels);
+    findings.add_gauge("disk_used_percent", used, &labels);
+    findings.add_gauge("disk_available_bytes", usage.available as f64, &labels);
     if let Some(used) = percent(usage.inodes_total.saturating_sub(usage.inodes_free), usage.inodes_total) {
         findings.add_threshold_result(
             format!("disk {path} uses {used:.1}% of its inodes"),
@@ -140,7 +140,7 @@ fn check_disk(findings: &mut Findings, disk: &Disk, usage: &DiskUsage) {
             &disk.inodes_used_percent,
             "%",
         );
-        findings.gauge("inodes_used_percent", used, &labels);
+        findings.add_gauge("inodes_used_percent", used, &labels);
     }
 }
 

@@ -29,7 +29,7 @@ struct Sensor {
 /// Checks each sensor against the first rule that matches it.
 ///
 /// Some sensors cannot be read while their device is off, so a rule fails only if it matches no readable sensor.
-pub fn check(findings: &mut Findings, rules: &[ThresholdRule]) -> Result<()> {
+pub fn check_temperatures(findings: &mut Findings, rules: &[ThresholdRule]) -> Result<()> {
     let sensors = find_sensors()?;
     let mut readings = Vec::new();
     for sensor in &sensors {
@@ -42,7 +42,7 @@ pub fn check(findings: &mut Findings, rules: &[ThresholdRule]) -> Result<()> {
                 &rule.thresholds,
                 " °C",
             );
-            findings.gauge("temperature_celsius", celsius, &[("sensor", &sensor.name)]);
+            findings.add_gauge("temperature_celsius", celsius, &[("sensor", &sensor.name)]);
         }
         readings.push((&sensor.name, reading));
     }
@@ -70,7 +70,7 @@ fn find_sensors() -> Result<Vec<Sensor>> {
     );
     let mut sensors = Vec::new();
     if thermal {
-        for zone in list_entry_numbers(THERMAL_DIRECTORY, "thermal_zone", "")? {
+        for zone in list_numbered_entries(THERMAL_DIRECTORY, "thermal_zone", "")? {
             let directory = format!("{THERMAL_DIRECTORY}/thermal_zone{zone}");
             sensors.push(Sensor {
                 name: read_sysfs_attribute(&format!("{directory}/type"))?,
@@ -79,10 +79,10 @@ fn find_sensors() -> Result<Vec<Sensor>> {
         }
     }
     if hwmon {
-        for device in list_entry_numbers(HWMON_DIRECTORY, "hwmon", "")? {
+        for device in list_numbered_entries(HWMON_DIRECTORY, "hwmon", "")? {
             let directory = format!("{HWMON_DIRECTORY}/hwmon{device}");
             let chip = read_sysfs_attribute(&format!("{directory}/name")).unwrap_or_else(|_| format!("hwmon{device}"));
-            for input in list_entry_numbers(&directory, "temp", "_input")? {
+            for input in list_numbered_entries(&directory, "temp", "_input")? {
                 let prefix = format!("{directory}/temp{input}");
                 let label = read_sysfs_attribute(&format!("{prefix}_label")).unwrap_or_else(|_| format!("temp{input}"));
                 sensors.push(Sensor { name: format!("{chip}/{label}"), input: format!("{prefix}_input") });
@@ -100,9 +100,9 @@ fn find_sensors() -> Result<Vec<Sensor>> {
     Ok(sensors)
 }
 
-/// Returns the numbers in the names of a directory's entries, in ascending order. Only names that consist of `prefix`,
-/// a number and `suffix` count.
-fn list_entry_numbers(directory: &str, prefix: &str, suffix: &str) -> Result<Vec<u32>> {
+/// Finds the entries of `directory` whose names consist of `prefix`, a number and `suffix`. Returns those numbers in
+/// ascending order.
+fn list_numbered_entries(directory: &str, prefix: &str, suffix: &str) -> Result<Vec<u32>> {
     let number = |name: &String| name.strip_prefix(prefix)?.strip_suffix(suffix)?.parse().ok();
     let mut numbers: Vec<u32> = files::list(directory)?.iter().filter_map(number).collect();
     numbers.sort_unstable();

@@ -20,7 +20,7 @@ const TXT_KEYS_MAX: usize = 32;
 
 /// The number of questions per packet, which keeps a query with typical names within one Ethernet frame.
 const QUESTIONS_PER_PACKET: usize = 12;
-const PACKETS_PER_ROUND: usize = 24;
+const PACKETS_PER_QUERY_ROUND: usize = 24;
 
 /// A service type to browse.
 #[derive(Deserialize)]
@@ -54,7 +54,7 @@ struct SrvRecord {
     sender: IpAddr,
 }
 
-/// The state of one run.
+/// The service instances and host addresses that one run of this plugin has discovered so far.
 pub struct Browser {
     wanted: Vec<(NameLabels, WantedServiceType)>,
     instances: BTreeMap<NameLabels, Instance>,
@@ -68,8 +68,8 @@ impl Browser {
         Ok(Browser { wanted: wanted.collect::<Result<_>>()?, instances: BTreeMap::new(), hosts: BTreeMap::new() })
     }
 
-    /// Builds the query packets that request missing records. With `browse`, the packets also request the instances of
-    /// each service type.
+    /// Builds the query packets for the SRV, TXT and address records that known instances still lack. With `browse`,
+    /// the packets also request the instances of each service type.
     pub fn build_query_packets(&self, browse: bool) -> Result<Vec<Vec<u8>>> {
         let mut questions: Vec<_> = self.wanted.iter().filter(|_| browse).map(|(key, _)| (key, TYPE::PTR)).collect();
         for (key, instance) in self.instances.iter().filter(|(_, instance)| !instance.types.is_empty()) {
@@ -82,7 +82,7 @@ impl Browser {
             }
             questions.extend(instance.txt.is_none().then_some((key, TYPE::TXT)));
         }
-        let packets = questions.chunks(QUESTIONS_PER_PACKET).take(PACKETS_PER_ROUND).map(|questions| {
+        let packets = questions.chunks(QUESTIONS_PER_PACKET).take(PACKETS_PER_QUERY_ROUND).map(|questions| {
             let mut packet = Packet::new_query(0);
             for (key, kind) in questions {
                 let labels: Vec<Label> = key.iter().map(|label| Label::new_unchecked(label.as_slice())).collect();
@@ -110,8 +110,8 @@ impl Browser {
         match record.data {
             Data::Pointer(target) => {
                 let positions: Vec<usize> = (0..self.wanted.len()).filter(|at| self.wanted[*at].0 == name).collect();
-                // Compare the instance's service type with only the end of the record's name. A subtype's record has a
-                // longer name, but its instances are named after the main service type.
+                // Use `ends_with` to support subtypes. A PTR record named `_color._sub._ipp._tcp.local` points to an
+                // instance of the main service type, `_ipp._tcp.local`.
                 if split_instance_name(&lowercase_labels(&target)).is_some_and(|(_, main)| name.ends_with(main))
                     && let Some(instance) = self.instance_entry_if_wanted(&target)
                 {

@@ -17,12 +17,13 @@ use browser::{Browser, WantedServiceType};
 
 const MDNS_MULTICAST_GROUP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 251)), 5353);
 
-/// The time between queries. A device multicasts each record at most once per second.
+/// The time between queries. Querying faster would not help, because a device multicasts each record at most once per
+/// second.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The default number of query rounds. Three rounds suffice even if a device sends its PTR, SRV and address records in
 /// separate rounds.
-const ROUNDS_DEFAULT: u32 = 3;
+const QUERY_ROUNDS_DEFAULT: u32 = 3;
 
 #[derive(Deserialize)]
 struct Config {
@@ -41,7 +42,7 @@ fn discover(config: Config) -> Result<Vec<Service>> {
     let mut browser = Browser::new(config.services)?;
     let socket = udp::Socket::join(MDNS_MULTICAST_GROUP, config.interface.as_deref())
         .context("could not join the mDNS group (without a default route, set config.interface)")?;
-    for round in 0..config.wait_seconds.unwrap_or(ROUNDS_DEFAULT) {
+    for round in 0..config.wait_seconds.unwrap_or(QUERY_ROUNDS_DEFAULT) {
         // The browse query is repeated after 1, 2, 4... seconds, in case a packet was lost.
         for query in browser.build_query_packets((round + 1).is_power_of_two())? {
             socket.send(&query).context("could not send an mDNS query")?;

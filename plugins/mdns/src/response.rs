@@ -13,7 +13,7 @@ const POINTERS_MAX: usize = 32;
 /// The labels of a name.
 pub type Labels<'a> = Vec<&'a [u8]>;
 
-/// A record of a type that browsing needs.
+/// A PTR, SRV, TXT, A or AAAA record. Service discovery needs no other record types.
 pub struct Record<'a> {
     pub name: Labels<'a>,
     pub ttl: u32,

@@ -1,5 +1,5 @@
-//! A check that reads values from a Modbus TCP or RTU device and compares them with thresholds. All requests of a run
-//! share one connection, or one turn on the serial port.
+//! A check that reads values from a Modbus TCP or RTU device and compares them with thresholds. A run opens the
+//! connection or serial port once, and sends all its requests through it.
 
 mod request;
 mod rtu;
@@ -14,7 +14,7 @@ use lictor_plugin::{Context, Outcome, Result, Status, bail, ensure};
 use serde::Deserialize;
 use serde_json::Map;
 
-use crate::request::{Link, Rejection};
+use crate::request::{DeviceLink, Rejection};
 use crate::value::Value;
 
 #[derive(Deserialize)]
@@ -26,8 +26,8 @@ struct Config {
     serial: Option<rtu::SerialLine>,
     unit: Option<u8>,
     values: Option<Vec<Value>>,
-    /// The settings of a single [`Value`]. A check that reads only one value can put them at the top level of its
-    /// config.
+    /// The fields of one [`Value`], written at the top level of the config. A check that reads only one value can use
+    /// this form instead of `values`.
     #[serde(flatten)]
     only_value: Map<String, serde_json::Value>,
 }
@@ -41,7 +41,7 @@ lictor_plugin::check! {
 
 fn run(config: Config) -> Result<Outcome> {
     match &config.values {
-        Some(values) => check_value_list(&config, values),
+        Some(values) => check_multiple_values(&config, values),
         None => check_single_value(&config),
     }
 }
@@ -50,11 +50,11 @@ fn check_single_value(config: &Config) -> Result<Outcome> {
     let value: Value = serde_json::from_value(config.only_value.clone().into()).context("invalid plugin config")?;
     let number = read_numbers(config, std::slice::from_ref(&value))?.remove(0)?;
     let mut findings = Findings::default();
-    value.check(&mut findings, number, &[]);
+    value.add_to_findings(&mut findings, number, &[]);
     Ok(findings.outcome())
 }
 
-fn check_value_list(config: &Config, values: &[Value]) -> Result<Outcome> {
+fn check_multiple_values(config: &Config, values: &[Value]) -> Result<Outcome> {
     if let Some(key) = config.only_value.keys().next() {
         bail!("{key} has no effect beside values: move it into the entries of values");
     }
@@ -65,21 +65,21 @@ fn check_value_list(config: &Config, values: &[Value]) -> Result<Outcome> {
     let mut findings = Findings::default();
     for (value, number) in values.iter().zip(read_numbers(config, values)?) {
         match number {
-            Ok(number) => value.check(&mut findings, number, &[("name", &value.name())]),
+            Ok(number) => value.add_to_findings(&mut findings, number, &[("name", &value.name())]),
             Err(rejection) => findings.add(Status::Critical, format!("{}: {rejection}", value.name())),
         }
     }
     Ok(findings.outcome())
 }
 
-/// Returns one result for each value.
+/// Reads `values` from the device. Returns, for each value, its decoded number or the device's rejection.
 fn read_numbers(config: &Config, values: &[Value]) -> Result<Vec<Result<f64, Rejection>>> {
-    let spans = values.iter().map(Value::span).collect::<Result<Vec<_>>>()?;
+    let spans = values.iter().map(Value::register_span).collect::<Result<Vec<_>>>()?;
     let words = request::read_all(&mut *open_link(config)?, &spans)?;
     Ok(values.iter().zip(words).map(|(value, words)| Ok(value.decode(&words?))).collect())
 }
 
-fn open_link(config: &Config) -> Result<Box<dyn Link>> {
+fn open_link(config: &Config) -> Result<Box<dyn DeviceLink>> {
     let Config { timeout_seconds, wait_seconds, take_turns, .. } = *config;
     let unit = config.unit.unwrap_or(1);
     match (&config.address, &config.serial) {

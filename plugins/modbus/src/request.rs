@@ -10,7 +10,7 @@ use rmodbus::client::ModbusRequest;
 use serde::Deserialize;
 
 /// The maximum number of registers in one response.
-const SPAN_REGISTERS_MAX: u32 = 125;
+const RESPONSE_REGISTERS_MAX: u32 = 125;
 
 /// A table of a device. The discriminant is the function code that reads the table.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd)]
@@ -30,21 +30,21 @@ impl Table {
     }
 }
 
-/// Consecutive entries of a table.
+/// A range of consecutive registers or bits in one of a device's Modbus tables.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub struct Span {
+pub struct RegisterSpan {
     pub table: Table,
     pub first: u16,
     pub count: u16,
 }
 
-impl Span {
-    /// Returns the number of the first entry after this span.
+impl RegisterSpan {
+    /// Returns the number of the first register or bit after this span.
     pub fn end(self) -> u32 {
         u32::from(self.first) + u32::from(self.count)
     }
 
-    fn contains(self, other: Span) -> bool {
+    fn contains(self, other: RegisterSpan) -> bool {
         self.table == other.table && self.first <= other.first && other.end() <= self.end()
     }
 
@@ -62,9 +62,9 @@ impl Span {
 }
 
 /// A connection to one unit.
-pub trait Link {
-    /// Requests a span, and returns the function code and the data of the response.
-    fn exchange(&mut self, span: Span) -> Result<Vec<u8>>;
+pub trait DeviceLink {
+    /// Requests the registers or bits in `span`, and returns the function code and the data of the response.
+    fn exchange(&mut self, span: RegisterSpan) -> Result<Vec<u8>>;
 }
 
 /// The exception code with which a device has rejected a request.
@@ -73,7 +73,7 @@ pub struct Rejection(u8);
 
 impl Rejection {
     /// Whether the rejection concerns only this request, so that other requests to the device may still succeed.
-    fn concerns_only_the_request(self) -> bool {
+    fn allows_further_requests(self) -> bool {
         (1..=4).contains(&self.0)
     }
 }
@@ -95,13 +95,14 @@ impl fmt::Display for Rejection {
 
 impl std::error::Error for Rejection {}
 
-/// The entries of a span, one number for each register or bit.
-pub type Entries = Result<Vec<u16>, Rejection>;
+/// The result of reading a `RegisterSpan`: one number for each register or bit, or the device's rejection.
+pub type ReadResult = Result<Vec<u16>, Rejection>;
 
-/// Reads each span. Adjacent spans share a request, unless the device rejects that request.
-pub fn read_all(link: &mut dyn Link, spans: &[Span]) -> Result<Vec<Entries>> {
+/// Reads each range of registers or bits in `spans`. Adjacent ranges are read in one request. If the device rejects
+/// that request, they are read separately.
+pub fn read_all(link: &mut dyn DeviceLink, spans: &[RegisterSpan]) -> Result<Vec<ReadResult>> {
     let mut responses = Vec::new();
-    for block in merge_adjacent(spans) {
+    for block in merge_adjacent_spans(spans) {
         responses.push((block, read(link, block)?));
     }
     let entries = spans.iter().map(|span| match responses.iter().find(|(block, _)| block.contains(*span)) {
@@ -115,15 +116,15 @@ pub fn read_all(link: &mut dyn Link, spans: &[Span]) -> Result<Vec<Entries>> {
 }
 
 /// Merges the spans that touch or overlap. Gaps are never read, because many devices reject unassigned registers.
-fn merge_adjacent(spans: &[Span]) -> Vec<Span> {
+fn merge_adjacent_spans(spans: &[RegisterSpan]) -> Vec<RegisterSpan> {
     let mut sorted = spans.to_vec();
     sorted.sort();
-    let mut blocks: Vec<Span> = Vec::new();
+    let mut blocks: Vec<RegisterSpan> = Vec::new();
     for span in sorted {
         if let Some(block) = blocks.last_mut()
             && block.table == span.table
             && u32::from(span.first) <= block.end()
-            && let count @ ..=SPAN_REGISTERS_MAX = block.end().max(span.end()) - u32::from(block.first)
+            && let count @ ..=RESPONSE_REGISTERS_MAX = block.end().max(span.end()) - u32::from(block.first)
         {
             block.count = count as u16;
         } else {
@@ -133,16 +134,18 @@ fn merge_adjacent(spans: &[Span]) -> Vec<Span> {
     blocks
 }
 
-/// Reads one span. If further requests would be futile, returns the error in the outer `Result`. That error stops the
-/// reads, so that a dead device does not keep the link busy.
-fn read(link: &mut dyn Link, span: Span) -> Result<Entries> {
+/// Reads one range of registers or bits. A rejection of only this request is returned as `Ok(Err(..))`.
+///
+/// Returns `Err` if further requests would be futile. The caller then stops reading, so that a dead device does not
+/// keep the link busy.
+fn read(link: &mut dyn DeviceLink, span: RegisterSpan) -> Result<ReadResult> {
     match decode_response(span, &link.exchange(span)?)? {
-        Err(rejection) if !rejection.concerns_only_the_request() => Err(rejection.into()),
+        Err(rejection) if !rejection.allows_further_requests() => Err(rejection.into()),
         entries => Ok(entries),
     }
 }
 
-fn decode_response(span: Span, response: &[u8]) -> Result<Entries> {
+fn decode_response(span: RegisterSpan, response: &[u8]) -> Result<ReadResult> {
     let (function, count) = (span.table as u8, usize::from(span.count));
     let length = if span.table.holds_bits() { count.div_ceil(8) } else { 2 * count };
     match response {
@@ -158,7 +161,7 @@ fn decode_response(span: Span, response: &[u8]) -> Result<Entries> {
     }
 }
 
-/// A channel whose reads share one deadline.
+/// Wraps a `Channel`, and applies one deadline to all reads from it.
 pub struct TimedReader<'a> {
     channel: &'a mut Channel,
     deadline: Instant,
@@ -181,19 +184,19 @@ impl Read for TimedReader<'_> {
 mod tests {
     use super::*;
 
-    fn holding_register_span(first: u16, count: u16) -> Span {
-        Span { table: Table::Holding, first, count }
+    fn holding_register_span(first: u16, count: u16) -> RegisterSpan {
+        RegisterSpan { table: Table::Holding, first, count }
     }
 
     /// A fake device in which each register below 10 contains its own register number. Reads of other registers are
     /// rejected with `exception`.
     struct FakeDevice {
         exception: u8,
-        requests: Vec<Span>,
+        requests: Vec<RegisterSpan>,
     }
 
-    impl Link for FakeDevice {
-        fn exchange(&mut self, span: Span) -> Result<Vec<u8>> {
+    impl DeviceLink for FakeDevice {
+        fn exchange(&mut self, span: RegisterSpan) -> Result<Vec<u8>> {
             self.requests.push(span);
             if span.end() > 10 {
                 return Ok(vec![0x83, self.exception]);
@@ -204,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn only_adjacent_values_share_a_request() {
+    fn registers_are_read_in_one_request_only_if_they_are_adjacent() {
         let mut device = FakeDevice { exception: 2, requests: Vec::new() };
         let read = read_all(
             &mut device,
@@ -218,12 +221,12 @@ mod tests {
         .unwrap();
         assert_eq!(read, [Ok(vec![6]), Ok(vec![3, 4]), Ok(vec![1, 2]), Ok(vec![1])]);
         assert_eq!(device.requests, [holding_register_span(1, 4), holding_register_span(6, 1)]);
-        let many: Vec<Span> = (0..32).map(|index| holding_register_span(4 * index, 4)).collect();
-        assert_eq!(merge_adjacent(&many), [holding_register_span(0, 124), holding_register_span(124, 4)]);
+        let many: Vec<RegisterSpan> = (0..32).map(|index| holding_register_span(4 * index, 4)).collect();
+        assert_eq!(merge_adjacent_spans(&many), [holding_register_span(0, 124), holding_register_span(124, 4)]);
     }
 
     #[test]
-    fn a_rejected_register_does_not_fail_the_read_of_an_adjacent_register() {
+    fn a_register_is_read_even_if_the_device_rejects_the_adjacent_one() {
         let mut device = FakeDevice { exception: 2, requests: Vec::new() };
         assert_eq!(
             read_all(&mut device, &[holding_register_span(9, 1), holding_register_span(10, 1)]).unwrap(),
@@ -232,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_device_behind_a_gateway_gets_only_one_request() {
+    fn reading_stops_if_the_device_behind_a_modbus_gateway_does_not_respond() {
         let mut device = FakeDevice { exception: 11, requests: Vec::new() };
         let error = read_all(&mut device, &[holding_register_span(20, 1), holding_register_span(30, 1)])
             .unwrap_err()
@@ -243,7 +246,7 @@ mod tests {
 
     #[test]
     fn the_first_coil_is_the_lowest_bit_of_the_first_byte() {
-        let span = Span { table: Table::Coil, first: 5, count: 9 };
+        let span = RegisterSpan { table: Table::Coil, first: 5, count: 9 };
         assert_eq!(decode_response(span, &[1, 2, 0b110, 1]).unwrap(), Ok(vec![0, 1, 1, 0, 0, 0, 0, 0, 1]));
     }
 

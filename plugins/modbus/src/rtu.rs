@@ -9,7 +9,7 @@ use rmodbus::ModbusProto;
 use rmodbus::client::ModbusRequest;
 use serde::Deserialize;
 
-use crate::request::{Link, Span, TimedReader};
+use crate::request::{DeviceLink, RegisterSpan, TimedReader};
 
 const CORRUPT_RESPONSE_MESSAGE: &str = "the response is corrupt: check the baud rate, parity and wiring";
 
@@ -75,8 +75,8 @@ impl Bus {
     }
 }
 
-impl Link for Bus {
-    fn exchange(&mut self, span: Span) -> Result<Vec<u8>> {
+impl DeviceLink for Bus {
+    fn exchange(&mut self, span: RegisterSpan) -> Result<Vec<u8>> {
         let Bus { port, path, baud, codec, timeout } = self;
         let unit = codec.unit_id;
         wait_for_silence(port, *baud, *timeout).with_context(|| format!("could not send on {path}"))?;

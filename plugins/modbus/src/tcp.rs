@@ -7,7 +7,7 @@ use std::time::Duration;
 use lictor_plugin::{Channel, Context, Result, bail, gateway, tls};
 use rmodbus::client::ModbusRequest;
 
-use crate::request::{Link, Span, TimedReader};
+use crate::request::{DeviceLink, RegisterSpan, TimedReader};
 
 /// The maximum number of stray responses (responses to other requests) to skip.
 const STRAY_RESPONSES_MAX: usize = 16;
@@ -28,14 +28,15 @@ impl Connection {
             Some(wait) => gateway::connect(address, wait, timeout)?,
             None => tls::connect_plain(address, timeout)?,
         };
-        // Use a random transaction ID, so that it differs from the ID that the gateway's previous client used.
+        // Start with a random transaction ID. A gateway may forward a late response that was meant for its previous
+        // client, and that response must not match this client's request.
         let codec = ModbusRequest::new_tcp_udp(unit, RandomState::new().hash_one(0) as u16);
         Ok(Connection { channel, address: address.to_owned(), codec, timeout })
     }
 }
 
-impl Link for Connection {
-    fn exchange(&mut self, span: Span) -> Result<Vec<u8>> {
+impl DeviceLink for Connection {
+    fn exchange(&mut self, span: RegisterSpan) -> Result<Vec<u8>> {
         let Connection { channel, address, codec, timeout } = self;
         let unit = codec.unit_id;
         codec.tr_id = codec.tr_id.wrapping_add(1);

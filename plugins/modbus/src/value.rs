@@ -4,9 +4,9 @@ use findings::Findings;
 use lictor_plugin::{Result, Status, Thresholds, ensure};
 use serde::Deserialize;
 
-use crate::request::{Span, Table};
+use crate::request::{RegisterSpan, Table};
 
-/// A value's settings.
+/// The configuration of one value to read: its location, its encoding and its expected range or value.
 #[derive(Deserialize)]
 pub struct Value {
     #[serde(default)]
@@ -15,9 +15,9 @@ pub struct Value {
     #[serde(default)]
     r#type: ValueType,
     #[serde(default)]
-    words: Order,
+    words: Endianness,
     #[serde(default)]
-    bytes: Order,
+    bytes: Endianness,
     bit: Option<u16>,
     scale: Option<f64>,
     name: Option<String>,
@@ -43,7 +43,7 @@ enum ValueType {
 /// The order of the registers of a value, or of the bytes of a register.
 #[derive(Clone, Copy, Default, Deserialize, PartialEq)]
 #[serde(rename_all = "lowercase")]
-enum Order {
+enum Endianness {
     #[default]
     Big,
     Little,
@@ -61,14 +61,14 @@ impl Value {
     }
 
     /// Returns the registers that hold the value. Fails if the settings contradict each other.
-    pub fn span(&self) -> Result<Span> {
+    pub fn register_span(&self) -> Result<RegisterSpan> {
         let count = match self.r#type {
             ValueType::U16 | ValueType::I16 => 1,
             ValueType::U32 | ValueType::I32 | ValueType::F32 => 2,
             ValueType::U64 | ValueType::I64 | ValueType::F64 => 4,
         };
-        let (name, span) = (self.name(), Span { table: self.table, first: self.register, count });
-        let is_plain = self.r#type == ValueType::U16 && self.bytes == Order::Big && self.bit.is_none();
+        let (name, span) = (self.name(), RegisterSpan { table: self.table, first: self.register, count });
+        let is_plain = self.r#type == ValueType::U16 && self.bytes == Endianness::Big && self.bit.is_none();
         ensure!(is_plain || !self.table.holds_bits(), "{name} is a single bit: remove type, bytes and bit");
         if let Some(bit) = self.bit {
             ensure!(!matches!(self.r#type, ValueType::F32 | ValueType::F64), "{name}: bit needs an integer type");
@@ -78,14 +78,14 @@ impl Value {
         Ok(span)
     }
 
-    /// Converts the registers of [`Value::span`] to the scaled value.
+    /// Decodes and scales the value. `words` holds the contents of the registers that [`Value::register_span`] selects.
     pub fn decode(&self, words: &[u16]) -> f64 {
         let append = |bits: u64, word: &u16| {
-            bits << 16 | u64::from(if self.bytes == Order::Little { word.swap_bytes() } else { *word })
+            bits << 16 | u64::from(if self.bytes == Endianness::Little { word.swap_bytes() } else { *word })
         };
         let bits = match self.words {
-            Order::Big => words.iter().fold(0, append),
-            Order::Little => words.iter().rev().fold(0, append),
+            Endianness::Big => words.iter().fold(0, append),
+            Endianness::Little => words.iter().rev().fold(0, append),
         };
         let number = match (self.bit, self.r#type) {
             (Some(bit), _) => (bits >> bit & 1) as f64,
@@ -100,7 +100,7 @@ impl Value {
     }
 
     /// Adds an output line and a gauge for the reading `number`. The gauge has the given `labels`.
-    pub fn check(&self, findings: &mut Findings, number: f64, labels: &[(&str, &str)]) {
+    pub fn add_to_findings(&self, findings: &mut Findings, number: f64, labels: &[(&str, &str)]) {
         let line = format!("{} is {number}", self.name());
         // Compare with a tolerance, because scaling causes rounding errors: 3 × 0.1 is not exactly 0.3.
         match self.equals.filter(|expected| (number - expected).abs() > expected.abs() * 4.0 * f64::EPSILON) {
@@ -108,7 +108,7 @@ impl Value {
             None => findings.add_threshold_result(line, number, &self.thresholds, ""),
         }
         if number.is_finite() {
-            findings.gauge("value", number, labels);
+            findings.add_gauge("value", number, labels);
         }
     }
 }
@@ -153,16 +153,16 @@ mod tests {
             (json!({"table": "coil", "type": "u32"}), "coil 0 is a single bit: remove type, bytes and bit"),
             (json!({"register": 65535, "type": "u32"}), "register 65535 extends beyond the last register, 65535"),
         ] {
-            assert_eq!(value(settings).span().unwrap_err().to_string(), expected);
+            assert_eq!(value(settings).register_span().unwrap_err().to_string(), expected);
         }
     }
 
     #[test]
-    fn the_equals_setting_tolerates_rounding_errors_from_scaling() {
+    fn a_scaled_value_equals_the_expected_value_despite_rounding_errors() {
         let value = value(json!({"scale": 0.1, "equals": 0.3}));
         for (word, expected) in [(3, Status::Passing), (4, Status::Critical)] {
             let mut findings = Findings::default();
-            value.check(&mut findings, value.decode(&[word]), &[]);
+            value.add_to_findings(&mut findings, value.decode(&[word]), &[]);
             assert_eq!(findings.outcome().status, expected);
         }
     }

@@ -109,7 +109,7 @@ fn send_message_to_self<S: Read + Write>(broker: &mut tcp::Bounded<S>, topic: &s
     append_mqtt_string(&mut body, topic.as_bytes())?;
     body.push(0);
     broker.write_all(&encode_packet(SUBSCRIBE, &body))?;
-    wait_for(broker, |kind, body| (kind == SUBACK).then(|| body.get(2).copied()))?
+    wait_for_packet(broker, |kind, body| (kind == SUBACK).then(|| body.get(2).copied()))?
         .filter(|granted| *granted < 0x80)
         .context("the broker refused the subscription")?;
     let mut publish = Vec::new();
@@ -117,11 +117,14 @@ fn send_message_to_self<S: Read + Write>(broker: &mut tcp::Bounded<S>, topic: &s
     publish.extend(message);
     broker.write_all(&encode_packet(PUBLISH, &publish))?;
     // Skip other messages on the topic, such as a retained message.
-    wait_for(broker, |kind, body| (kind & 0xf0 == PUBLISH && body.ends_with(message)).then_some(()))
+    wait_for_packet(broker, |kind, body| (kind & 0xf0 == PUBLISH && body.ends_with(message)).then_some(()))
 }
 
 /// Reads packets until `wanted` accepts a packet. The stream's read limit bounds the loop.
-fn wait_for<S: Read + Write, T>(broker: &mut tcp::Bounded<S>, wanted: impl Fn(u8, &[u8]) -> Option<T>) -> Result<T> {
+fn wait_for_packet<S: Read + Write, T>(
+    broker: &mut tcp::Bounded<S>,
+    wanted: impl Fn(u8, &[u8]) -> Option<T>,
+) -> Result<T> {
     loop {
         let (kind, body) = receive(broker)?;
         if let Some(found) = wanted(kind, &body) {
@@ -183,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unterminated_length_is_rejected() {
+    fn a_packet_whose_length_field_never_ends_is_rejected() {
         let mut wire = tcp::Bounded::new(tcp::Script::new([0xff; 64]), READ_BYTES_MAX);
         assert!(receive(&mut wire).is_err());
     }

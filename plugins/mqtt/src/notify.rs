@@ -7,7 +7,7 @@ use lictor_plugin::{Context, Result, ensure};
 
 use crate::{
     Config, DISCONNECT, PUBLISH, append_mqtt_string, connect_to_broker, encode_packet, open_connection, unique_run_id,
-    wait_for,
+    wait_for_packet,
 };
 
 const QOS_1: u8 = 0x02;
@@ -28,7 +28,7 @@ pub fn publish(config: Config, notification: Notification) -> Result<()> {
     let mut broker = open_connection(&config)?;
     connect_to_broker(&mut broker, &config, &unique_run_id())?;
     broker.write_all(&encode_packet(PUBLISH | QOS_1, &body)).context("could not send the message")?;
-    wait_for(&mut broker, |kind, body| (kind == PUBACK && body == PACKET_ID).then_some(()))
+    wait_for_packet(&mut broker, |kind, body| (kind == PUBACK && body == PACKET_ID).then_some(()))
         .context("the broker did not acknowledge the message")?;
     // Ignore the error: the message has been delivered, even if the broker has already closed the connection.
     let _ = broker.write_all(&encode_packet(DISCONNECT, &[]));

@@ -35,7 +35,7 @@ impl Default for Config {
 }
 
 #[derive(Default)]
-struct Replies {
+struct EchoReplyStats {
     count: u32,
     total: Duration,
     slowest: Duration,
@@ -55,10 +55,10 @@ fn run(config: Config) -> Result<Outcome> {
     Ok(evaluate(&config, &target.address(), &replies))
 }
 
-fn ping(target: &Target, config: &Config) -> Result<Replies> {
+fn ping(target: &Target, config: &Config) -> Result<EchoReplyStats> {
     let interval = Duration::try_from_secs_f64(config.interval_seconds)?;
     let timeout = Duration::try_from_secs_f64(config.timeout_seconds)?;
-    let mut replies = Replies::default();
+    let mut replies = EchoReplyStats::default();
     for number in 1..=config.count {
         let sent = Instant::now();
         match target.echo(config.payload_bytes, timeout) {
@@ -80,7 +80,7 @@ fn ping(target: &Target, config: &Config) -> Result<Replies> {
     Ok(replies)
 }
 
-fn evaluate(config: &Config, address: &str, replies: &Replies) -> Outcome {
+fn evaluate(config: &Config, address: &str, replies: &EchoReplyStats) -> Outcome {
     let Config { host, count, .. } = config;
     let lost = count - replies.count;
     let loss = 100.0 * f64::from(lost) / f64::from(*count);
@@ -88,7 +88,7 @@ fn evaluate(config: &Config, address: &str, replies: &Replies) -> Outcome {
     let cause = replies.error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
     let line = format!("{name}: {} of {count} replies{cause}, {}% packet loss", replies.count, loss.round() as u32);
     let mut findings = Findings::default();
-    findings.gauge("loss_percent", loss, &[]);
+    findings.add_gauge("loss_percent", loss, &[]);
     match replies.total.checked_div(replies.count) {
         None => findings.add(Status::Critical, line),
         Some(rtt) => {
@@ -96,8 +96,8 @@ fn evaluate(config: &Config, address: &str, replies: &Replies) -> Outcome {
             let micros = rtt.as_micros() as u64;
             let line = format!("average round-trip time is {}.{:03} ms", micros / 1000, micros % 1000);
             findings.add_threshold_result(line, rtt.as_secs_f64(), &config.rtt_seconds, " s");
-            findings.gauge("rtt_seconds", rtt.as_secs_f64(), &[]);
-            findings.gauge("rtt_max_seconds", replies.slowest.as_secs_f64(), &[]);
+            findings.add_gauge("rtt_seconds", rtt.as_secs_f64(), &[]);
+            findings.add_gauge("rtt_max_seconds", replies.slowest.as_secs_f64(), &[]);
         }
     }
     findings.outcome()
@@ -111,7 +111,7 @@ mod tests {
     fn the_average_round_trip_time_excludes_lost_packets() {
         let rtt_seconds = Thresholds { warning_above: Some(0.1), ..Default::default() };
         let config = Config { host: "gateway".into(), rtt_seconds, ..Default::default() };
-        let replies = Replies { count: 2, total: Duration::from_micros(240_100), ..Default::default() };
+        let replies = EchoReplyStats { count: 2, total: Duration::from_micros(240_100), ..Default::default() };
         let outcome = evaluate(&config, "10.0.0.1", &replies);
         assert_eq!(outcome.status, Status::Warning);
         assert_eq!(
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn total_packet_loss_is_critical_even_without_thresholds() {
         let config = Config { host: "10.0.0.1".into(), ..Default::default() };
-        let replies = Replies { error: Some(io::Error::other("no route to host")), ..Default::default() };
+        let replies = EchoReplyStats { error: Some(io::Error::other("no route to host")), ..Default::default() };
         let outcome = evaluate(&config, "10.0.0.1", &replies);
         assert_eq!(outcome.status, Status::Critical);
         assert_eq!(outcome.output, "10.0.0.1: 0 of 3 replies (no route to host), 100% packet loss");

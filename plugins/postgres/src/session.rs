@@ -1,5 +1,5 @@
-//! A session using PostgreSQL's frontend/backend protocol 3.0.
-//! The stream limits the total bytes read, and a message that exceeds the limit ends the session.
+//! A session using PostgreSQL's frontend/backend protocol 3.0. A session reads at most `READ_BYTES_MAX` bytes in total,
+//! and a message that would exceed this limit ends the session.
 
 use std::io::{Read, Write};
 

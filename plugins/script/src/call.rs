@@ -1,7 +1,7 @@
-//! Defines functions for scripts, and converts their arguments.
+//! Exposes Rust functions to scripts, and converts their JavaScript arguments to Rust values.
 //!
-//! The conversions are stricter than JavaScript's own. If a device stops sending a field, the check must fail instead
-//! of converting the missing value to `0` or the string `undefined`.
+//! The conversions are stricter than JavaScript's own. For example, if a field is missing from a device's response, the
+//! check must fail instead of converting the missing value to `0` or the string `undefined`.
 
 use std::time::Duration;
 
@@ -16,23 +16,23 @@ use crate::redact::redact_urls;
 /// reported as a script error with a line number.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum size of one response, file or read.
+/// The maximum number of bytes that one call can read from an HTTP response, a file or a socket.
 pub const READ_BYTES_MAX: usize = 1 << 20;
 
-/// The Rust body of a function that scripts can call. The body is boxed so that all such functions share one copy of
-/// the calling code.
-type Body<'js> = Box<dyn Fn(&Call<'js>) -> Result<Value<'js>> + 'js>;
+/// The Rust implementation of a function that scripts can call. It is boxed so that `define_boxed_function` is not
+/// generic, and is therefore compiled only once.
+type NativeFunction<'js> = Box<dyn Fn(&Call<'js>) -> Result<Value<'js>> + 'js>;
 
 /// Adds a function to an object. An error in `body` is thrown as a JavaScript `Error`.
-pub fn define<'js, T: IntoJs<'js>>(
+pub fn define_function<'js, T: IntoJs<'js>>(
     object: &Object<'js>,
     name: &'static str,
     body: impl Fn(&Call<'js>) -> Result<T> + 'js,
 ) -> Result<()> {
-    define_boxed(object, name, Box::new(move |call| Ok(body(call)?.into_js(&call.js)?)))
+    define_boxed_function(object, name, Box::new(move |call| Ok(body(call)?.into_js(&call.js)?)))
 }
 
-fn define_boxed<'js>(object: &Object<'js>, name: &'static str, body: Body<'js>) -> Result<()> {
+fn define_boxed_function<'js>(object: &Object<'js>, name: &'static str, body: NativeFunction<'js>) -> Result<()> {
     let function = Function::new(object.ctx().clone(), move |js: Ctx<'js>, Rest(arguments): Rest<Value<'js>>| {
         let call = Call { js, function: name, arguments };
         body(&call).map_err(|error| match error.downcast_ref() {
@@ -50,7 +50,7 @@ pub fn define_namespace<'js>(parent: &Object<'js>, name: &str) -> Result<Object<
     Ok(namespace)
 }
 
-/// One call of a function.
+/// A script's call to a Rust function, with its arguments.
 pub struct Call<'js> {
     pub js: Ctx<'js>,
     function: &'static str,
@@ -66,12 +66,12 @@ impl<'js> Call<'js> {
     }
 
     /// Formats all arguments as one line, as `console.log` does.
-    pub fn message(&self) -> Result<String> {
+    pub fn format_arguments(&self) -> Result<String> {
         Ok(self.arguments.iter().map(display).collect::<Result<Vec<_>>>()?.join(" "))
     }
 
     /// Creates a `Uint8Array`.
-    pub fn byte_array(&self, bytes: &[u8]) -> Result<TypedArray<'js, u8>> {
+    pub fn create_byte_array(&self, bytes: &[u8]) -> Result<TypedArray<'js, u8>> {
         Ok(TypedArray::new_copy(self.js.clone(), bytes)?)
     }
 }
@@ -96,7 +96,7 @@ pub struct Argument<'js> {
 
 impl<'js> Argument<'js> {
     /// Returns the error for a value that is not what the function expects.
-    pub fn mismatch(&self, expected: &str) -> Error {
+    pub fn mismatch_error(&self, expected: &str) -> Error {
         let found = display(&self.value).map_or_else(|_| self.value.type_name().into(), |it| to_printable_line(&it));
         let quote = if self.value.is_string() { "\"" } else { "" };
         anyhow!("{} must be {expected}, but is {quote}{found}{quote}", self.name)
@@ -107,7 +107,7 @@ impl<'js> Argument<'js> {
     }
 
     /// Whether the value is an object or array other than a `Uint8Array`.
-    pub fn is_structured(&self) -> bool {
+    pub fn is_object_or_array(&self) -> bool {
         self.value.as_object().is_some_and(|object| !object.is_typed_array::<u8>())
     }
 
@@ -115,12 +115,12 @@ impl<'js> Argument<'js> {
     pub fn text(&self) -> Result<String> {
         match self.value.is_string() || self.value.is_number() {
             true => display(&self.value),
-            false => Err(self.mismatch("a string")),
+            false => Err(self.mismatch_error("a string")),
         }
     }
 
-    pub fn flag(&self) -> Result<bool> {
-        self.value.as_bool().ok_or_else(|| self.mismatch("true or false"))
+    pub fn boolean(&self) -> Result<bool> {
+        self.value.as_bool().ok_or_else(|| self.mismatch_error("true or false"))
     }
 
     /// Accepts a finite number, or a string that contains one. Also accepts `true` as 1 and `false` as 0.
@@ -129,17 +129,19 @@ impl<'js> Argument<'js> {
             true => display(&self.value)?.trim().parse().ok(),
             false => self.value.as_number().or(self.value.as_bool().map(f64::from)),
         };
-        number.filter(|number| number.is_finite()).ok_or_else(|| self.mismatch("a number"))
+        number.filter(|number| number.is_finite()).ok_or_else(|| self.mismatch_error("a number"))
     }
 
     pub fn whole_number(&self, max: usize) -> Result<usize> {
         let number = self.number().ok().filter(|number| number.fract() == 0.0 && (0.0..=max as f64).contains(number));
-        number.map(|number| number as usize).ok_or_else(|| self.mismatch(&format!("a whole number from 0 to {max}")))
+        number
+            .map(|number| number as usize)
+            .ok_or_else(|| self.mismatch_error(&format!("a whole number from 0 to {max}")))
     }
 
     pub fn seconds(&self) -> Result<Duration> {
         let seconds = Some(self.number()?).filter(|seconds| (0.001..=3600.0).contains(seconds));
-        seconds.map(Duration::from_secs_f64).ok_or_else(|| self.mismatch("from 0.001 to 3600"))
+        seconds.map(Duration::from_secs_f64).ok_or_else(|| self.mismatch_error("from 0.001 to 3600"))
     }
 
     /// Accepts a string as UTF-8, a `Uint8Array`, or an array of numbers.
@@ -148,7 +150,7 @@ impl<'js> Argument<'js> {
             return Ok(self.text()?.into_bytes());
         }
         let list = self.value.as_object().filter(|object| object.is_array() || object.is_typed_array::<u8>());
-        let list = list.ok_or_else(|| self.mismatch("a string, a Uint8Array or an array of bytes"))?;
+        let list = list.ok_or_else(|| self.mismatch_error("a string, a Uint8Array or an array of bytes"))?;
         let mut byte = Argument { value: self.value.clone(), name: format!("{}: each byte", self.name) };
         let read = |index: u32| {
             byte.value = list.get(index)?;
@@ -167,16 +169,17 @@ impl<'js> Argument<'js> {
             return Ok(Vec::new());
         }
         let object = self.value.as_object().filter(|object| !object.is_array());
-        let fields = object.ok_or_else(|| self.mismatch("an object"))?.props::<String, Value<'js>>().map(|field| {
-            let (key, value) = field?;
-            let name = format!("{}.{key}", self.name);
-            Ok((key, Argument { value, name }))
-        });
+        let fields =
+            object.ok_or_else(|| self.mismatch_error("an object"))?.props::<String, Value<'js>>().map(|field| {
+                let (key, value) = field?;
+                let name = format!("{}.{key}", self.name);
+                Ok((key, Argument { value, name }))
+            });
         fields.collect()
     }
 
     /// Rejects a field that the function does not support. Such a field is probably misspelled.
-    pub fn reject_as_unknown(&self, known: &str) -> Result<()> {
+    pub fn fail_with_unknown_field(&self, known: &str) -> Result<()> {
         bail!("{} is unknown: use {known}", self.name)
     }
 }

@@ -18,13 +18,13 @@ const MODULE_NAME: &str = "check.js";
 const STACK_BYTES_MAX: usize = 256 << 10;
 
 /// The rejected promises that have no handler so far, each with its reason.
-type Rejections = Rc<RefCell<Vec<(Persistent<Value<'static>>, Persistent<Value<'static>>)>>>;
+type UnhandledRejections = Rc<RefCell<Vec<(Persistent<Value<'static>>, Persistent<Value<'static>>)>>>;
 
 /// Compiles a script without running any part of it.
 pub fn check_syntax(source: &str) -> Result<()> {
     start_interpreter()?.with(|js| match Module::declare(js.clone(), MODULE_NAME, source) {
         Ok(_) => Ok(()),
-        Err(error) => Err(anyhow!(describe(&js, error.into()))),
+        Err(error) => Err(anyhow!(describe_error(&js, error.into()))),
     })
 }
 
@@ -35,7 +35,7 @@ pub fn run(source: &str, settings: &serde_json::Value) -> Result<Outcome> {
     let rejections = track_rejections(context.runtime());
     context.with(|js| {
         if let Err(error) = define_globals(&js, settings, &report).and_then(|()| evaluate(&js, source, &rejections)) {
-            let message = describe(&js, error);
+            let message = describe_error(&js, error);
             report.borrow_mut().add_line(Status::Critical, message);
         }
     });
@@ -60,8 +60,8 @@ fn define_globals(js: &Ctx<'_>, settings: &serde_json::Value, report: &SharedRep
 
 /// Tracks unhandled promise rejections. Otherwise, the check would still pass after an error in an `async` function
 /// that is never awaited.
-fn track_rejections(runtime: &Runtime) -> Rejections {
-    let rejections = Rejections::default();
+fn track_rejections(runtime: &Runtime) -> UnhandledRejections {
+    let rejections = UnhandledRejections::default();
     let tracked = rejections.clone();
     runtime.set_host_promise_rejection_tracker(Some(Box::new(move |js, promise, reason, is_handled| {
         let (promise, mut tracked) = (Persistent::save(&js, promise), tracked.borrow_mut());
@@ -74,7 +74,7 @@ fn track_rejections(runtime: &Runtime) -> Rejections {
 }
 
 /// Runs the script and all of its promises to their end.
-fn evaluate(js: &Ctx<'_>, source: &str, rejections: &Rejections) -> Result<()> {
+fn evaluate(js: &Ctx<'_>, source: &str, rejections: &UnhandledRejections) -> Result<()> {
     let (_, completion) = Module::declare(js.clone(), MODULE_NAME, source)?.eval()?;
     if let Err(error) = js.drain_jobs() {
         return Err(js.throw(error.into_value(js)?).into());
@@ -88,7 +88,7 @@ fn evaluate(js: &Ctx<'_>, source: &str, rejections: &Rejections) -> Result<()> {
 
 /// Describes an error, for example as `line 3: TypeError: not a function`. `lictor fleet validate` parses the line
 /// number.
-fn describe(js: &Ctx<'_>, error: Error) -> String {
+fn describe_error(js: &Ctx<'_>, error: Error) -> String {
     if !matches!(error.downcast_ref(), Some(rquickjs::Error::Exception)) {
         return format!("{error:#}");
     }

@@ -4,7 +4,7 @@ use lictor_plugin::{Context, Result, files, log, state};
 use rquickjs::{Object, Value};
 use serde_json::value::RawValue;
 
-use crate::call::{Call, READ_BYTES_MAX, define, define_namespace};
+use crate::call::{Call, READ_BYTES_MAX, define_function, define_namespace};
 
 type LogFunction = fn(&str);
 
@@ -15,18 +15,18 @@ const LOG_FUNCTIONS: [(&str, LogFunction); 5] =
 pub fn define_functions(globals: &Object<'_>) -> Result<()> {
     let namespace = define_namespace(globals, "files")?;
     let path = |call: &Call<'_>| call.argument(0, "the path").text();
-    define(&namespace, "read", move |call| Ok(files::read_to_string(path(call)?, READ_BYTES_MAX as u64)?))?;
-    define(&namespace, "list", move |call| Ok(files::list(path(call)?)?))?;
+    define_function(&namespace, "read", move |call| Ok(files::read_to_string(path(call)?, READ_BYTES_MAX as u64)?))?;
+    define_function(&namespace, "list", move |call| Ok(files::list(path(call)?)?))?;
 
-    define(globals, "env", read_environment_variable)?;
+    define_function(globals, "env", read_environment_variable)?;
 
     let namespace = define_namespace(globals, "state")?;
-    define(&namespace, "load", load_state)?;
-    define(&namespace, "save", save_state)?;
+    define_function(&namespace, "load", load_state)?;
+    define_function(&namespace, "save", save_state)?;
 
     let namespace = define_namespace(globals, "console")?;
     for (name, write) in LOG_FUNCTIONS {
-        define(&namespace, name, move |call| call.message().map(|message| write(&message)))?;
+        define_function(&namespace, name, move |call| call.format_arguments().map(|message| write(&message)))?;
     }
     Ok(())
 }

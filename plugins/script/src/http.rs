@@ -7,7 +7,7 @@ use lictor_plugin::http::{Request, Response};
 use lictor_plugin::{Result, anyhow, ensure, explain};
 use rquickjs::{Ctx, Object, Value};
 
-use crate::call::{Argument, Call, DEFAULT_TIMEOUT, READ_BYTES_MAX, define, define_namespace};
+use crate::call::{Argument, Call, DEFAULT_TIMEOUT, READ_BYTES_MAX, define_function, define_namespace};
 use crate::redact::redact_url;
 
 /// The HTTP methods for which scripts have a function. The flag is true if the function's second argument is a request
@@ -19,7 +19,7 @@ const METHODS: [(&str, bool); 6] =
 pub fn define_functions(globals: &Object<'_>) -> Result<()> {
     let http = define_namespace(globals, "http")?;
     for (method, has_body) in METHODS {
-        define(&http, method, move |call| send(call, method, has_body))?;
+        define_function(&http, method, move |call| send(call, method, has_body))?;
     }
     Ok(())
 }
@@ -35,9 +35,9 @@ fn send<'js>(call: &Call<'js>, method: &str, has_body: bool) -> Result<Object<'j
         match key.as_str() {
             "headers" => read_headers(&value, &mut headers)?,
             "timeout_seconds" => request = request.timeout(value.seconds()?),
-            "any_status" => accepts_any_status = value.flag()?,
-            "follow_redirects" => follows_redirects = value.flag()?,
-            _ => value.reject_as_unknown("headers, timeout_seconds, any_status or follow_redirects")?,
+            "any_status" => accepts_any_status = value.boolean()?,
+            "follow_redirects" => follows_redirects = value.boolean()?,
+            _ => value.fail_with_unknown_field("headers, timeout_seconds, any_status or follow_redirects")?,
         }
     }
     let request = headers.iter().fold(request, |request, (name, value)| request.header(name, value));
@@ -52,7 +52,7 @@ fn send<'js>(call: &Call<'js>, method: &str, has_body: bool) -> Result<Object<'j
 
 /// Encodes an object or array as JSON, and sets the content type for it.
 fn encode_body(body: &Argument<'_>, headers: &mut BTreeMap<String, String>) -> Result<Vec<u8>> {
-    if body.is_structured() {
+    if body.is_object_or_array() {
         headers.insert("content-type".to_owned(), "application/json".to_owned());
         return Ok(body.json()?.into_bytes());
     }
@@ -77,9 +77,9 @@ fn response_object<'js>(js: &Ctx<'js>, response: Response) -> Result<Object<'js>
     object.set("headers", headers)?;
     let response = Rc::new(response);
     let (for_text, for_json) = (response.clone(), response.clone());
-    define(&object, "text", move |_| Ok(for_text.text()))?;
-    define(&object, "json", move |call| parse_json(&call.js, &for_json.text()))?;
-    define(&object, "bytes", move |call| call.byte_array(&response.body))?;
+    define_function(&object, "text", move |_| Ok(for_text.text()))?;
+    define_function(&object, "json", move |call| parse_json(&call.js, &for_json.text()))?;
+    define_function(&object, "bytes", move |call| call.create_byte_array(&response.body))?;
     Ok(object)
 }
 

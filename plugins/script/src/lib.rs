@@ -17,7 +17,7 @@ use lictor_plugin::{Outcome, Result, bail, files};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// The maximum size of a script file. The same limit applies to a check in a fleet directory.
+/// The maximum size of a script file. It equals the size limit of a check definition that `fleet apply` deploys.
 const FILE_BYTES_MAX: u64 = 256 << 10;
 
 #[derive(Deserialize)]

@@ -7,7 +7,7 @@ use findings::Findings;
 use lictor_plugin::{Outcome, Result, Status, Thresholds, ensure};
 use rquickjs::Object;
 
-use crate::call::{Argument, Call, define};
+use crate::call::{Argument, Call, define_function};
 
 /// The maximum length of the name of a metric or label.
 const NAME_BYTES_MAX: usize = 64;
@@ -30,7 +30,7 @@ impl Report {
 
     fn add_gauge(&mut self, Gauge { name, value, labels }: &Gauge) {
         let labels: Vec<_> = labels.iter().map(|(label, value)| (label.as_str(), value.as_str())).collect();
-        self.findings.gauge(name, *value, &labels);
+        self.findings.add_gauge(name, *value, &labels);
     }
 
     /// Returns the check's result. Fails if the script reported no status, because such a script may have checked
@@ -44,25 +44,29 @@ impl Report {
 
 /// Defines `passing`, `warning`, `critical`, `measure`, `gauge` and `counter`.
 ///
-/// Converting an argument can run the script's own code, so each function borrows the report only after it has
-/// converted its arguments.
+/// Each function converts its arguments before it calls `borrow_mut` on `report`. A conversion can run script code that
+/// calls these functions again, and a second borrow would panic.
 pub fn define_functions(globals: &Object<'_>, report: &SharedReport) -> Result<()> {
     for (name, status) in [("passing", Status::Passing), ("warning", Status::Warning), ("critical", Status::Critical)] {
         let report = report.clone();
-        define(globals, name, move |call| call.message().map(|line| report.borrow_mut().add_line(status, line)))?;
+        define_function(globals, name, move |call| {
+            call.format_arguments().map(|line| report.borrow_mut().add_line(status, line))
+        })?;
     }
     type MetricFunction = fn(&Call<'_>, &SharedReport) -> Result<()>;
-    for (name, function) in
-        [("measure", report_gauge_with_thresholds as MetricFunction), ("gauge", gauge), ("counter", counter)]
-    {
+    for (name, function) in [
+        ("measure", report_gauge_with_thresholds as MetricFunction),
+        ("gauge", report_gauge),
+        ("counter", report_counter),
+    ] {
         let report = report.clone();
-        define(globals, name, move |call| function(call, &report))?;
+        define_function(globals, name, move |call| function(call, &report))?;
     }
     Ok(())
 }
 
 fn report_gauge_with_thresholds(call: &Call<'_>, report: &SharedReport) -> Result<()> {
-    let (gauge, thresholds) = (Gauge::read(call, 3)?, read_thresholds(&call.argument(2, "thresholds"))?);
+    let (gauge, thresholds) = (Gauge::from_arguments(call, 3)?, read_thresholds(&call.argument(2, "thresholds"))?);
     let Outcome { status, output, .. } = thresholds.outcome(&gauge.title(), gauge.value);
     let mut report = report.borrow_mut();
     report.add_line(status, output);
@@ -70,15 +74,15 @@ fn report_gauge_with_thresholds(call: &Call<'_>, report: &SharedReport) -> Resul
     Ok(())
 }
 
-fn gauge(call: &Call<'_>, report: &SharedReport) -> Result<()> {
-    let gauge = Gauge::read(call, 2)?;
+fn report_gauge(call: &Call<'_>, report: &SharedReport) -> Result<()> {
+    let gauge = Gauge::from_arguments(call, 2)?;
     report.borrow_mut().add_gauge(&gauge);
     Ok(())
 }
 
-fn counter(call: &Call<'_>, report: &SharedReport) -> Result<()> {
+fn report_counter(call: &Call<'_>, report: &SharedReport) -> Result<()> {
     let (name, increase) = read_name_and_value(call)?;
-    ensure!(increase >= 0.0, call.argument(1, &name).mismatch("zero or more"));
+    ensure!(increase >= 0.0, call.argument(1, &name).mismatch_error("zero or more"));
     ensure!(call.argument(2, "labels").is_undefined(), "counter(): a counter cannot have labels");
     report.borrow_mut().counters.push((name, increase));
     Ok(())
@@ -91,10 +95,12 @@ struct Gauge {
 }
 
 impl Gauge {
-    fn read(call: &Call<'_>, labels_position: usize) -> Result<Gauge> {
+    fn from_arguments(call: &Call<'_>, labels_position: usize) -> Result<Gauge> {
         let (name, value) = read_name_and_value(call)?;
         let labels = call.argument(labels_position, "labels").fields()?.into_iter();
-        let labels = labels.map(|(label, value)| Ok((check_name(label)?, value.text()?))).collect::<Result<_>>()?;
+        let labels = labels
+            .map(|(label, value)| Ok((validate_metric_or_label_name(label)?, value.text()?)))
+            .collect::<Result<_>>()?;
         Ok(Gauge { name, value, labels })
     }
 
@@ -106,14 +112,14 @@ impl Gauge {
 }
 
 fn read_name_and_value(call: &Call<'_>) -> Result<(String, f64)> {
-    let name = check_name(call.argument(0, "the name").text()?)?;
+    let name = validate_metric_or_label_name(call.argument(0, "the name").text()?)?;
     let value = call.argument(1, &name).number()?;
     Ok((name, value))
 }
 
 /// Validates the name of a metric or label. The agent validates names too, but its error cannot include the script's
 /// line number.
-fn check_name(name: String) -> Result<String> {
+fn validate_metric_or_label_name(name: String) -> Result<String> {
     let has_valid_characters = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
     ensure!(
         has_valid_characters && (1..=NAME_BYTES_MAX).contains(&name.len()),
@@ -130,7 +136,7 @@ fn read_thresholds(argument: &Argument<'_>) -> Result<Thresholds> {
             "warning_below" => thresholds.warning_below = Some(value.number()?),
             "critical_above" => thresholds.critical_above = Some(value.number()?),
             "critical_below" => thresholds.critical_below = Some(value.number()?),
-            _ => value.reject_as_unknown("warning_above, warning_below, critical_above or critical_below")?,
+            _ => value.fail_with_unknown_field("warning_above, warning_below, critical_above or critical_below")?,
         }
     }
     Ok(thresholds)

@@ -8,12 +8,12 @@ use std::time::Duration;
 use lictor_plugin::{Channel, Context, Result, ensure, tls, udp};
 use rquickjs::Object;
 
-use crate::call::{Call, DEFAULT_TIMEOUT, READ_BYTES_MAX, define, define_namespace};
+use crate::call::{Call, DEFAULT_TIMEOUT, READ_BYTES_MAX, define_function, define_namespace};
 
 /// Defines `tcp.connect` and `udp.connect`.
 pub fn define_functions(globals: &Object<'_>) -> Result<()> {
-    define(&define_namespace(globals, "tcp")?, "connect", connect_tcp)?;
-    define(&define_namespace(globals, "udp")?, "connect", connect_udp)
+    define_function(&define_namespace(globals, "tcp")?, "connect", connect_tcp)?;
+    define_function(&define_namespace(globals, "udp")?, "connect", connect_udp)
 }
 
 fn read_address_and_timeout(call: &Call<'_>) -> Result<(String, Duration)> {
@@ -21,7 +21,7 @@ fn read_address_and_timeout(call: &Call<'_>) -> Result<(String, Duration)> {
     for (key, value) in call.argument(1, "options").fields()? {
         match key.as_str() {
             "timeout_seconds" => timeout = value.seconds()?,
-            _ => value.reject_as_unknown("timeout_seconds")?,
+            _ => value.fail_with_unknown_field("timeout_seconds")?,
         }
     }
     Ok((call.argument(0, "the address").text()?, timeout))
@@ -68,24 +68,24 @@ fn connect_tcp<'js>(call: &Call<'js>) -> Result<Object<'js>> {
     let object = Object::new(call.js.clone())?;
 
     let connection = shared.clone();
-    define(&object, "write", move |call| connection.write(&call.argument(0, "the data").bytes()?))?;
+    define_function(&object, "write", move |call| connection.write(&call.argument(0, "the data").bytes()?))?;
     let connection = shared.clone();
-    define(&object, "readLine", move |_| connection.read(read_line).map(decode))?;
+    define_function(&object, "readLine", move |_| connection.read(read_line).map(decode))?;
     let connection = shared.clone();
-    define(&object, "readUntil", move |call| {
+    define_function(&object, "readUntil", move |call| {
         let end = call.argument(0, "the end").bytes()?;
         connection.read(|stream| read_until(stream, &end)).map(decode)
     })?;
     let connection = shared.clone();
-    define(&object, "readAll", move |_| connection.read(read_all).map(decode))?;
+    define_function(&object, "readAll", move |_| connection.read(read_all).map(decode))?;
     let connection = shared.clone();
-    define(&object, "readBytes", move |call| {
+    define_function(&object, "readBytes", move |call| {
         let count = call.argument(0, "the count").whole_number(READ_BYTES_MAX)?;
-        call.byte_array(&connection.read(|stream| read_exactly(stream, count))?)
+        call.create_byte_array(&connection.read(|stream| read_exactly(stream, count))?)
     })?;
     let connection = shared.clone();
-    define(&object, "startTls", move |_| connection.start_tls())?;
-    define(&object, "close", move |_| {
+    define_function(&object, "startTls", move |_| connection.start_tls())?;
+    define_function(&object, "close", move |_| {
         shared.stream.take();
         Ok(())
     })?;
@@ -154,10 +154,10 @@ fn connect_udp<'js>(call: &Call<'js>) -> Result<Object<'js>> {
     let object = Object::new(call.js.clone())?;
 
     let socket = shared.clone();
-    define(&object, "send", move |call| socket.send(&call.argument(0, "the data").bytes()?))?;
+    define_function(&object, "send", move |call| socket.send(&call.argument(0, "the data").bytes()?))?;
     let socket = shared.clone();
-    define(&object, "receive", move |_| socket.receive().map(decode))?;
-    define(&object, "receiveBytes", move |call| call.byte_array(&shared.receive()?))?;
+    define_function(&object, "receive", move |_| socket.receive().map(decode))?;
+    define_function(&object, "receiveBytes", move |call| call.create_byte_array(&shared.receive()?))?;
     Ok(object)
 }
 

@@ -4,7 +4,7 @@ use lictor_plugin::Status;
 use serde_json::json;
 
 /// Runs the plugin as the agent does, and returns the status and output.
-fn run_config(config: serde_json::Value) -> (Status, String) {
+fn run_with_config(config: serde_json::Value) -> (Status, String) {
     match super::run(serde_json::from_value(config).expect("a config")) {
         Ok(outcome) => (outcome.status, outcome.output),
         Err(error) => (Status::Critical, error.to_string()),
@@ -12,7 +12,7 @@ fn run_config(config: serde_json::Value) -> (Status, String) {
 }
 
 fn run(source: &str) -> (Status, String) {
-    run_config(json!({"source": source}))
+    run_with_config(json!({"source": source}))
 }
 
 #[track_caller]
@@ -24,7 +24,7 @@ fn assert_errors(cases: &[(&str, &str)]) {
 }
 
 #[test]
-fn the_worst_status_decides_the_result_and_the_worst_message_is_listed_first() {
+fn the_worst_status_decides_the_result_and_its_message_is_listed_first() {
     let expected = (Status::Warning, "low 3 {\"a\":[1]}\nfine".to_owned());
     assert_eq!(run("passing('fine'); warning('low', 3, {a: [1]})"), expected);
 }
@@ -32,7 +32,7 @@ fn the_worst_status_decides_the_result_and_the_worst_message_is_listed_first() {
 #[test]
 fn a_script_reads_its_own_settings_from_config() {
     let config = json!({"source": "passing(config)", "limit": 5});
-    assert_eq!(run_config(config), (Status::Passing, r#"{"limit":5}"#.to_owned()));
+    assert_eq!(run_with_config(config), (Status::Passing, r#"{"limit":5}"#.to_owned()));
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn an_error_includes_its_line_number() {
 }
 
 #[test]
-fn a_missing_or_misspelled_value_is_an_error() {
+fn a_missing_or_invalid_function_argument_is_an_error() {
     assert_errors(&[
         ("\nmeasure('a', {}.a)", "line 2: measure(): a must be a number, but is undefined"),
         ("gauge('a', null)", "line 1: gauge(): a must be a number, but is null"),
@@ -70,7 +70,7 @@ fn a_missing_or_misspelled_value_is_an_error() {
 }
 
 #[test]
-fn the_check_is_critical_if_the_script_does_not_finish_its_work() {
+fn the_check_is_critical_if_the_script_does_not_finish_with_a_status() {
     assert_errors(&[
         ("function check() { passing() }", "the script reported no status"),
         ("passing(); await new Promise(() => {})", "the script awaits a promise that is never resolved"),
@@ -86,14 +86,14 @@ fn a_caught_error_does_not_fail_the_check() {
 }
 
 #[test]
-fn a_script_can_report_a_status_while_an_argument_is_being_converted() {
+fn a_script_can_report_a_warning_from_inside_a_tojson_method() {
     let source = "passing({toJSON() { warning('inner'); return 1 }})";
     assert_eq!(run(source), (Status::Warning, "inner\n1".to_owned()));
 }
 
 #[test]
 fn the_syntax_check_does_not_run_the_script() {
-    let check = |source: &str| run_config(json!({"source": source, "syntax_only": true}));
+    let check = |source: &str| run_with_config(json!({"source": source, "syntax_only": true}));
     assert_eq!(check("throw new Error('ran')").0, Status::Passing);
     assert!(check("\nif (").1.starts_with("line 2: SyntaxError"));
     assert_eq!(check("import fs from 'fs'").0, Status::Critical);

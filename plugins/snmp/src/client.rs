@@ -11,7 +11,7 @@ use rasn_snmp::v2c;
 use serde::Deserialize;
 use wasip2::random::random::get_random_u64;
 
-use crate::keys::{Auth, Keys, Privacy};
+use crate::keys::{AuthProtocol, Keys, PrivacyProtocol};
 use crate::query::{Operation, Responder};
 use crate::usm::{Reply, Session};
 
@@ -27,9 +27,9 @@ pub struct Device {
     community_env: Option<String>,
     username: Option<String>,
     context: Option<String>,
-    auth_protocol: Option<Auth>,
+    auth_protocol: Option<AuthProtocol>,
     auth_password_env: Option<String>,
-    privacy_protocol: Option<Privacy>,
+    privacy_protocol: Option<PrivacyProtocol>,
     privacy_password_env: Option<String>,
     timeout_seconds: Option<f64>,
     retries: Option<u8>,
@@ -111,11 +111,11 @@ impl<'a> Client<'a> {
     fn request_with_snmpv3_user(&mut self, operation: Operation, oids: &[ObjectIdentifier]) -> Result<Pdu> {
         let session = self.session.take().map_or_else(|| self.discover_engine(), Ok)?;
         let session = self.session.insert(session);
-        // Allow a second attempt with the corrected engine time, because some devices reveal their clock only to an
-        // authenticated client.
+        // If the device reports that the request had the wrong engine time (the device's SNMPv3 clock), retry once with
+        // the reported time. Some devices reveal their clock only to an authenticated client.
         for _ in 0..2 {
             let hint = "check privacy_protocol, the passwords and context";
-            match self.connection.exchange_in_session(session, build_request(operation, oids), hint)? {
+            match self.connection.exchange_v3_request(session, build_request(operation, oids), hint)? {
                 Reply::Response(response) => return Ok(response),
                 Reply::Clock(engine) => (session.engine.boots, session.engine.time) = (engine.boots, engine.time),
                 Reply::Report(_, reason) => bail!("{reason}"),
@@ -126,7 +126,7 @@ impl<'a> Client<'a> {
 
     fn discover_engine(&mut self) -> Result<Session> {
         let (device, probe) = (self.device, build_request(Operation::Get, &[]));
-        let reply = self.connection.exchange_in_session(&Session::default(), probe, "check the address and version")?;
+        let reply = self.connection.exchange_v3_request(&Session::default(), probe, "check the address and version")?;
         let Reply::Report(engine, _) = reply else { bail!("the device did not report its engine ID") };
         let keys = match &mut *self.keys {
             Some(keys) if keys.engine_id == engine.id => keys.clone(),
@@ -160,9 +160,9 @@ impl Responder for Client<'_> {
 fn derive_keys(device: &Device, engine_id: &[u8]) -> Result<Keys> {
     let mut keys = Keys { engine_id: engine_id.to_vec(), ..Keys::default() };
     if let Some((auth, variable)) = device.auth_protocol.zip(device.auth_password_env.as_deref()) {
-        keys.auth = auth.key(read_secret_from_env(variable)?.as_bytes(), engine_id)?;
+        keys.auth = auth.derive_key(read_secret_from_env(variable)?.as_bytes(), engine_id)?;
         if let Some((privacy, variable)) = device.privacy_protocol.zip(device.privacy_password_env.as_deref()) {
-            keys.privacy = privacy.key(auth, read_secret_from_env(variable)?.as_bytes(), engine_id)?;
+            keys.privacy = privacy.derive_key(auth, read_secret_from_env(variable)?.as_bytes(), engine_id)?;
         }
     }
     Ok(keys)
@@ -227,8 +227,9 @@ impl Connection {
         Err(failure)
     }
 
-    /// Like [`Connection::exchange`], for an SNMPv3 request and its ID.
-    fn exchange_in_session(&self, session: &Session, (id, request): (i32, Pdus), hint: &str) -> Result<Reply> {
+    /// Like [`Connection::exchange`], but encodes an SNMPv3 request with the security settings of `session`, and
+    /// decodes the reply that has the same `id`.
+    fn exchange_v3_request(&self, session: &Session, (id, request): (i32, Pdus), hint: &str) -> Result<Reply> {
         let datagram = session.encode(id, request, get_random_u64().to_be_bytes())?;
         self.exchange(&datagram, hint, |datagram| session.decode(id, datagram))
     }

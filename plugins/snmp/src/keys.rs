@@ -23,7 +23,7 @@ pub struct Keys {
 /// An authentication protocol.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Auth {
+pub enum AuthProtocol {
     Md5,
     Sha,
     Sha224,
@@ -36,7 +36,7 @@ pub enum Auth {
 /// short.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Privacy {
+pub enum PrivacyProtocol {
     Des,
     Aes,
     Aes192,
@@ -52,15 +52,15 @@ pub struct Nonce {
     pub salt: [u8; 8],
 }
 
-impl Auth {
+impl AuthProtocol {
     fn hasher(self) -> Box<dyn DynDigest> {
         match self {
-            Auth::Md5 => Box::new(md5::Md5::default()),
-            Auth::Sha => Box::new(sha1::Sha1::default()),
-            Auth::Sha224 => Box::new(sha2::Sha224::default()),
-            Auth::Sha256 => Box::new(sha2::Sha256::default()),
-            Auth::Sha384 => Box::new(sha2::Sha384::default()),
-            Auth::Sha512 => Box::new(sha2::Sha512::default()),
+            AuthProtocol::Md5 => Box::new(md5::Md5::default()),
+            AuthProtocol::Sha => Box::new(sha1::Sha1::default()),
+            AuthProtocol::Sha224 => Box::new(sha2::Sha224::default()),
+            AuthProtocol::Sha256 => Box::new(sha2::Sha256::default()),
+            AuthProtocol::Sha384 => Box::new(sha2::Sha384::default()),
+            AuthProtocol::Sha512 => Box::new(sha2::Sha512::default()),
         }
     }
 
@@ -71,14 +71,14 @@ impl Auth {
     }
 
     /// Derives the authentication key for one device. The password must not be empty.
-    pub fn key(self, password: &[u8], engine_id: &[u8]) -> Result<Vec<u8>> {
+    pub fn derive_key(self, password: &[u8], engine_id: &[u8]) -> Result<Vec<u8>> {
         let algorithm = match self {
-            Auth::Md5 => Algorithm::Md5,
-            Auth::Sha => Algorithm::Sha1,
-            Auth::Sha224 => Algorithm::Sha224,
-            Auth::Sha256 => Algorithm::Sha256,
-            Auth::Sha384 => Algorithm::Sha384,
-            Auth::Sha512 => Algorithm::Sha512,
+            AuthProtocol::Md5 => Algorithm::Md5,
+            AuthProtocol::Sha => Algorithm::Sha1,
+            AuthProtocol::Sha224 => Algorithm::Sha224,
+            AuthProtocol::Sha256 => Algorithm::Sha256,
+            AuthProtocol::Sha384 => Algorithm::Sha384,
+            AuthProtocol::Sha512 => Algorithm::Sha512,
         };
         let master = hash_repeated(algorithm, password, EXPANDED_PASSWORD_BYTES)?;
         Ok(self.hash(&[&master, engine_id, &master].concat()))
@@ -87,11 +87,11 @@ impl Auth {
     /// The length of a message authentication code.
     pub fn mac_length(self) -> usize {
         match self {
-            Auth::Md5 | Auth::Sha => 12,
-            Auth::Sha224 => 16,
-            Auth::Sha256 => 24,
-            Auth::Sha384 => 32,
-            Auth::Sha512 => 48,
+            AuthProtocol::Md5 | AuthProtocol::Sha => 12,
+            AuthProtocol::Sha224 => 16,
+            AuthProtocol::Sha256 => 24,
+            AuthProtocol::Sha384 => 32,
+            AuthProtocol::Sha512 => 48,
         }
     }
 
@@ -102,31 +102,32 @@ impl Auth {
             hmac.chain_update(message).finalize().into_bytes().to_vec()
         }
         let mut mac = match self {
-            Auth::Md5 => hmac::<Hmac<md5::Md5>>(key, message),
-            Auth::Sha => hmac::<Hmac<sha1::Sha1>>(key, message),
-            Auth::Sha224 => hmac::<Hmac<sha2::Sha224>>(key, message),
-            Auth::Sha256 => hmac::<Hmac<sha2::Sha256>>(key, message),
-            Auth::Sha384 => hmac::<Hmac<sha2::Sha384>>(key, message),
-            Auth::Sha512 => hmac::<Hmac<sha2::Sha512>>(key, message),
+            AuthProtocol::Md5 => hmac::<Hmac<md5::Md5>>(key, message),
+            AuthProtocol::Sha => hmac::<Hmac<sha1::Sha1>>(key, message),
+            AuthProtocol::Sha224 => hmac::<Hmac<sha2::Sha224>>(key, message),
+            AuthProtocol::Sha256 => hmac::<Hmac<sha2::Sha256>>(key, message),
+            AuthProtocol::Sha384 => hmac::<Hmac<sha2::Sha384>>(key, message),
+            AuthProtocol::Sha512 => hmac::<Hmac<sha2::Sha512>>(key, message),
         };
         mac.truncate(self.mac_length());
         mac
     }
 }
 
-impl Privacy {
+impl PrivacyProtocol {
     /// Derives the privacy key for one device. The password must not be empty.
-    pub fn key(self, auth: Auth, password: &[u8], engine_id: &[u8]) -> Result<Vec<u8>> {
+    pub fn derive_key(self, auth: AuthProtocol, password: &[u8], engine_id: &[u8]) -> Result<Vec<u8>> {
         let length = match self {
-            Privacy::Des | Privacy::Aes => 16,
-            Privacy::Aes192 | Privacy::Aes192c => 24,
-            Privacy::Aes256 | Privacy::Aes256c => 32,
+            PrivacyProtocol::Des | PrivacyProtocol::Aes => 16,
+            PrivacyProtocol::Aes192 | PrivacyProtocol::Aes192c => 24,
+            PrivacyProtocol::Aes256 | PrivacyProtocol::Aes256c => 32,
         };
-        let mut key = auth.key(password, engine_id)?;
-        // Every hash has at least 16 bytes, so extending the key once is enough.
+        let mut key = auth.derive_key(password, engine_id)?;
+        // The derived key is as long as the hash, which may be too short for the cipher. In that case, append a second
+        // hash value. Two values always suffice: each has at least 16 bytes, and no cipher needs more than 32.
         if key.len() < length {
             key.extend(match self {
-                Privacy::Aes192c | Privacy::Aes256c => auth.key(&key, engine_id)?,
+                PrivacyProtocol::Aes192c | PrivacyProtocol::Aes256c => auth.derive_key(&key, engine_id)?,
                 _ => auth.hash(&key),
             });
         }
@@ -137,7 +138,7 @@ impl Privacy {
     /// Encrypts a scoped PDU.
     pub fn encrypt(self, key: &[u8], nonce: &Nonce, mut bytes: Vec<u8>) -> Vec<u8> {
         let (iv, length) = (self.iv(key, nonce), bytes.len());
-        let (key, iv) = (&key[..self.cipher_key_bytes(key)], iv.as_slice());
+        let (key, iv) = (&key[..self.cipher_key_length(key)], iv.as_slice());
         match key.len() {
             8 => {
                 bytes.resize(length.next_multiple_of(8), 0);
@@ -154,7 +155,7 @@ impl Privacy {
     /// Decrypts a scoped PDU. Padding is not removed.
     pub fn decrypt(self, key: &[u8], nonce: &Nonce, mut bytes: Vec<u8>) -> Result<Vec<u8>> {
         let iv = self.iv(key, nonce);
-        let (key, iv) = (&key[..self.cipher_key_bytes(key)], iv.as_slice());
+        let (key, iv) = (&key[..self.cipher_key_length(key)], iv.as_slice());
         match key.len() {
             8 => {
                 let cipher = cbc::Decryptor::<des::Des>::new(key.into(), iv.into());
@@ -169,13 +170,13 @@ impl Privacy {
 
     /// Returns how many bytes of `key` the cipher uses. DES uses the second half of its key for the initialization
     /// vector.
-    fn cipher_key_bytes(self, key: &[u8]) -> usize {
-        if matches!(self, Privacy::Des) { 8 } else { key.len() }
+    fn cipher_key_length(self, key: &[u8]) -> usize {
+        if matches!(self, PrivacyProtocol::Des) { 8 } else { key.len() }
     }
 
     fn iv(self, key: &[u8], nonce: &Nonce) -> Vec<u8> {
         match self {
-            Privacy::Des => key[8..].iter().zip(nonce.salt).map(|(key, salt)| key ^ salt).collect(),
+            PrivacyProtocol::Des => key[8..].iter().zip(nonce.salt).map(|(key, salt)| key ^ salt).collect(),
             _ => [&nonce.boots.to_be_bytes()[..], &nonce.time.to_be_bytes(), &nonce.salt].concat(),
         }
     }

@@ -20,8 +20,8 @@ use rasn::types::ObjectIdentifier;
 use serde::{Deserialize, Serialize};
 
 use crate::client::Client;
-use crate::object::{Instance, Object};
-use crate::rate::{COUNTERS_MAX, Sample};
+use crate::object::{Object, ObjectInstance};
+use crate::rate::{COUNTERS_MAX, CounterSample};
 use crate::value::Value;
 
 /// The maximum number of values that one check reads.
@@ -38,7 +38,7 @@ struct Config {
 #[derive(Default, Deserialize, Serialize)]
 struct SavedState {
     keys: Option<keys::Keys>,
-    sample: Option<Sample>,
+    sample: Option<CounterSample>,
 }
 
 lictor_plugin::check! {
@@ -74,10 +74,10 @@ fn check(config: &Config, has_rates: bool, saved: &mut SavedState) -> Result<Out
     let mut oids: Vec<_> = instances.iter().map(|instance| instance.oid.clone()).collect();
     oids.extend(has_rates.then(|| ObjectIdentifier::new_unchecked(rate::UPTIME_OID.into())));
     let mut values = query::get(&mut client, &oids)?;
-    let mut sample = has_rates.then(|| Sample::at(values.pop())).transpose()?;
+    let mut sample = has_rates.then(|| CounterSample::from_uptime(values.pop())).transpose()?;
 
     let mut findings = Findings::default();
-    findings.gauge("seconds", started.elapsed().as_secs_f64(), &[]);
+    findings.add_gauge("seconds", started.elapsed().as_secs_f64(), &[]);
     // Skip missing values, because a table row need not have a value in every column.
     let found: Vec<_> = instances.iter().zip(values).filter(|(_, value)| *value != Value::Missing).collect();
     for object in &config.oids {
@@ -89,7 +89,10 @@ fn check(config: &Config, has_rates: bool, saved: &mut SavedState) -> Result<Out
         let checked = match sample.as_mut().filter(|_| instance.object.rate) {
             Some(sample) => {
                 let identity = (instance.name(), &instance.oid);
-                instance.check_rate(&mut findings, sample.add(identity, value, saved.sample.as_ref()))
+                instance.check_counter_rate(
+                    &mut findings,
+                    sample.record_and_compute_rate(identity, value, saved.sample.as_ref()),
+                )
             }
             None => instance.check_value(&mut findings, value),
         };
@@ -103,7 +106,7 @@ fn check(config: &Config, has_rates: bool, saved: &mut SavedState) -> Result<Out
 
 /// Returns the instances (the values to read) that `objects` selects. Walks the tables in every run, because devices
 /// renumber their rows.
-fn find_instances<'a>(client: &mut Client<'_>, objects: &'a [Object]) -> Result<Vec<Instance<'a>>> {
+fn find_instances<'a>(client: &mut Client<'_>, objects: &'a [Object]) -> Result<Vec<ObjectInstance<'a>>> {
     let mut columns = BTreeMap::new();
     for column in objects.iter().filter_map(Object::column_to_walk).collect::<BTreeSet<_>>() {
         let rows = query::walk(client, &oid::parse(column)?).with_context(|| format!("could not walk {column}"))?;

@@ -1,4 +1,5 @@
-//! The entries of `oids`: which values each entry selects, and what those values should be.
+//! The entries of the `oids` setting. Each entry selects one or more values on the device, and sets the thresholds or
+//! text to check them against.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,7 @@ use serde::Deserialize;
 
 use crate::oid::{self, format_arcs};
 use crate::query::Column;
-use crate::rate::Rate;
+use crate::rate::RateOutcome;
 use crate::value::Value;
 
 /// The agent's limit on the size of a metric's label, in bytes.
@@ -31,8 +32,8 @@ pub struct Object {
     thresholds: Thresholds,
 }
 
-/// One value that an object selects.
-pub struct Instance<'a> {
+/// A single value to check: the OID of an `Object`, or one row if the `Object` is a table column.
+pub struct ObjectInstance<'a> {
     pub object: &'a Object,
     pub oid: ObjectIdentifier,
     /// The name of the row, if the object is a column.
@@ -71,9 +72,9 @@ impl Object {
     }
 
     /// Returns the values to read. `column` is the result of walking [`Object::column_to_walk`].
-    pub fn instances(&self, column: Option<&Column>) -> Result<Vec<Instance<'_>>> {
+    pub fn instances(&self, column: Option<&Column>) -> Result<Vec<ObjectInstance<'_>>> {
         let oid = oid::parse(&self.oid)?;
-        let Some(column) = column else { return Ok(vec![Instance { object: self, oid, row: None }]) };
+        let Some(column) = column else { return Ok(vec![ObjectInstance { object: self, oid, row: None }]) };
         let (mut instances, mut used_names) = (Vec::new(), BTreeSet::new());
         for (index, value) in column {
             let name = if self.row_names.is_some() { value.to_string() } else { format_arcs(index) };
@@ -86,16 +87,15 @@ impl Object {
                     row.truncate(row.floor_char_boundary(LABEL_BYTES_MAX));
                 }
                 let oid = ObjectIdentifier::new_unchecked([&oid[..], index].concat().into());
-                instances.push(Instance { object: self, oid, row: Some(row) });
+                instances.push(ObjectInstance { object: self, oid, row: Some(row) });
             }
         }
         Ok(instances)
     }
 }
 
-/// These methods return error messages without a subject. Each message completes a sentence that starts with the
-/// instance's name.
-impl Instance<'_> {
+/// These methods return error messages such as "is not a number". The caller puts the instance's name in front.
+impl ObjectInstance<'_> {
     /// The name in the output.
     pub fn name(&self) -> String {
         match &self.row {
@@ -107,10 +107,10 @@ impl Instance<'_> {
     fn add_gauge(&self, findings: &mut Findings, name: &str, number: f64) {
         let mut labels = vec![("name", self.object.name())];
         labels.extend(self.row.as_deref().map(|row| ("row", row)));
-        findings.gauge(name, number, &labels);
+        findings.add_gauge(name, number, &labels);
     }
 
-    /// Compares a value with the object's settings.
+    /// Checks `value` against the configured `equals`, `contains` and thresholds.
     pub fn check_value(&self, findings: &mut Findings, value: &Value) -> Result<()> {
         let Object { scale, equals, contains, thresholds, .. } = self.object;
         let text = value.to_string();
@@ -140,20 +140,20 @@ impl Instance<'_> {
     }
 
     /// Compares a rate with the object's thresholds.
-    pub fn check_rate(&self, findings: &mut Findings, rate: Rate) -> Result<()> {
+    pub fn check_counter_rate(&self, findings: &mut Findings, rate: RateOutcome) -> Result<()> {
         let name = self.name();
         match rate {
-            Rate::PerSecond(rate) => {
+            RateOutcome::PerSecond(rate) => {
                 let rate = rate * self.object.scale.unwrap_or(1.0);
                 let line = format!("{name} is {} per second", format_rounded(rate));
                 findings.add_threshold_result(line, rate, &self.object.thresholds, "");
                 self.add_gauge(findings, "rate", rate);
             }
-            Rate::FirstSample => findings.add(Status::Passing, format!("{name} has no rate until the next run")),
-            Rate::ClockStopped => {
+            RateOutcome::FirstSample => findings.add(Status::Passing, format!("{name} has no rate until the next run")),
+            RateOutcome::ClockStopped => {
                 findings.add(Status::Warning, format!("{name} has no rate: sysUpTime did not advance"))
             }
-            Rate::NotCounter => bail!("is not a Counter32 or Counter64: remove rate"),
+            RateOutcome::NotCounter => bail!("is not a Counter32 or Counter64: remove rate"),
         }
         Ok(())
     }
@@ -186,7 +186,7 @@ mod tests {
     fn an_empty_or_duplicate_row_name_gets_the_row_index_as_a_suffix() {
         let object = Object { oid: "1.3".into(), row_names: Some("1.4".into()), ..Default::default() };
         let column = [(1, "fan"), (2, "fan"), (3, "")].map(|(index, name)| (vec![index], Value::Text(name.into())));
-        let names: Vec<_> = object.instances(Some(&column.into())).unwrap().iter().map(Instance::name).collect();
+        let names: Vec<_> = object.instances(Some(&column.into())).unwrap().iter().map(ObjectInstance::name).collect();
         assert_eq!(names, ["1.3 of fan", "1.3 of fan#2", "1.3 of #3"]);
     }
 }

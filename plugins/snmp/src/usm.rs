@@ -9,11 +9,11 @@ use rasn_snmp::v2::{Pdu, Pdus};
 use rasn_snmp::v3::{HeaderData, Message, ScopedPdu, ScopedPduData, USMSecurityParameters};
 
 use crate::client::{decode, encode};
-use crate::keys::{Auth, Keys, Nonce, Privacy};
+use crate::keys::{AuthProtocol, Keys, Nonce, PrivacyProtocol};
 
-const AUTHENTICATED: u8 = 1;
-const ENCRYPTED: u8 = 2;
-const REPORTABLE: u8 = 4;
+const FLAG_AUTHENTICATED: u8 = 1;
+const FLAG_ENCRYPTED: u8 = 2;
+const FLAG_REPORTABLE: u8 = 4;
 
 /// The ID of the user-based security model.
 const USM_SECURITY_MODEL: u8 = 3;
@@ -24,7 +24,7 @@ const MESSAGE_BYTES_MAX: u16 = 65_507;
 /// The OID of `usmStats`, whose counters name the reason for a report.
 const USM_STATS_OID: &[u32] = &[1, 3, 6, 1, 6, 3, 15, 1, 1];
 
-/// The identity and clock of a device.
+/// A device's SNMP engine: its ID, and its clock as a boot count and the seconds since that boot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Engine {
     pub id: Vec<u8>,
@@ -38,8 +38,8 @@ pub struct Session {
     pub engine: Engine,
     pub username: String,
     pub context: String,
-    pub auth: Option<Auth>,
-    pub privacy: Option<Privacy>,
+    pub auth: Option<AuthProtocol>,
+    pub privacy: Option<PrivacyProtocol>,
     pub keys: Keys,
 }
 
@@ -49,13 +49,13 @@ pub enum Reply {
     Response(Pdu),
     /// An authenticated report that the request had the wrong engine time.
     Clock(Engine),
-    /// Any other report, with an explanation.
+    /// Any other SNMP report, such as for an unknown username. The string explains the problem.
     Report(Engine, String),
 }
 
 impl Session {
     fn security_level_flags(&self) -> u8 {
-        self.auth.map_or(0, |_| AUTHENTICATED) | self.privacy.map_or(0, |_| ENCRYPTED)
+        self.auth.map_or(0, |_| FLAG_AUTHENTICATED) | self.privacy.map_or(0, |_| FLAG_ENCRYPTED)
     }
 
     /// Encodes a message with this ID. The salt must be random.
@@ -67,7 +67,7 @@ impl Session {
             authoritative_engine_boots: boots.into(),
             authoritative_engine_time: time.into(),
             user_name: self.username.as_bytes().into(),
-            authentication_parameters: vec![0; self.auth.map_or(0, Auth::mac_length)].into(),
+            authentication_parameters: vec![0; self.auth.map_or(0, AuthProtocol::mac_length)].into(),
             privacy_parameters: self.privacy.map_or_else(OctetString::default, |_| salt.into()),
         };
         let mut message = Message {
@@ -75,7 +75,7 @@ impl Session {
             global_data: HeaderData {
                 message_id: id.into(),
                 max_size: MESSAGE_BYTES_MAX.into(),
-                flags: [self.security_level_flags() | REPORTABLE].into(),
+                flags: [self.security_level_flags() | FLAG_REPORTABLE].into(),
                 security_model: USM_SECURITY_MODEL.into(),
             },
             security_parameters: encode(&security)?.into(),
@@ -109,13 +109,13 @@ impl Session {
             time: u32::try_from(&security.authoritative_engine_time).ok().context("invalid engine time")?,
         };
         ensure!((1..=64).contains(&engine.id.len()), "invalid engine ID");
-        let level = header.flags.first().context("missing message flags")? & (AUTHENTICATED | ENCRYPTED);
+        let level = header.flags.first().context("missing message flags")? & (FLAG_AUTHENTICATED | FLAG_ENCRYPTED);
         if level != 0 {
             self.authenticate(datagram, &security.authentication_parameters)?;
         }
         let scoped: ScopedPdu = match (scoped_data, self.privacy) {
-            (ScopedPduData::CleartextPdu(scoped), _) if level & ENCRYPTED == 0 => scoped,
-            (ScopedPduData::EncryptedPdu(bytes), Some(privacy)) if level == AUTHENTICATED | ENCRYPTED => {
+            (ScopedPduData::CleartextPdu(scoped), _) if level & FLAG_ENCRYPTED == 0 => scoped,
+            (ScopedPduData::EncryptedPdu(bytes), Some(privacy)) if level == FLAG_AUTHENTICATED | FLAG_ENCRYPTED => {
                 let salt = security.privacy_parameters[..].try_into().context("invalid privacy parameters")?;
                 let nonce = Nonce { boots: engine.boots, time: engine.time, salt };
                 decode(&privacy.decrypt(&self.keys.privacy, &nonce, bytes.to_vec())?)?
@@ -178,7 +178,7 @@ mod tests {
 
     const ID: i32 = 0x1234_5678;
 
-    fn session(auth: Option<Auth>, privacy: Option<Privacy>) -> Session {
+    fn session(auth: Option<AuthProtocol>, privacy: Option<PrivacyProtocol>) -> Session {
         let engine = Engine { id: b"engine".to_vec(), boots: 2, time: 300 };
         let keys = Keys { engine_id: engine.id.clone(), auth: vec![1; 20], privacy: vec![2; 16] };
         Session { engine, username: "monitor".into(), context: String::new(), auth, privacy, keys }
@@ -196,8 +196,8 @@ mod tests {
 
     #[test]
     fn every_truncated_or_changed_response_is_rejected() {
-        for privacy in [None, Some(Privacy::Des), Some(Privacy::Aes)] {
-            let session = session(Some(Auth::Sha), privacy);
+        for privacy in [None, Some(PrivacyProtocol::Des), Some(PrivacyProtocol::Aes)] {
+            let session = session(Some(AuthProtocol::Sha), privacy);
             let valid = encode_sample_response(&session);
             assert_eq!(session.decode(ID, &valid).unwrap(), Reply::Response(sample_pdu()));
             for position in 0..valid.len() {
@@ -213,8 +213,8 @@ mod tests {
 
     #[test]
     fn a_response_with_a_lower_security_level_or_another_request_id_is_rejected() {
-        let client = session(Some(Auth::Sha), Some(Privacy::Aes));
-        for weaker in [session(None, None), session(Some(Auth::Sha), None)] {
+        let client = session(Some(AuthProtocol::Sha), Some(PrivacyProtocol::Aes));
+        for weaker in [session(None, None), session(Some(AuthProtocol::Sha), None)] {
             assert_eq!(
                 client.decode(ID, &encode_sample_response(&weaker)).unwrap_err().to_string(),
                 "wrong security level"
@@ -227,10 +227,10 @@ mod tests {
     }
 
     #[test]
-    fn the_client_adopts_the_device_clock_only_from_an_authenticated_report() {
-        let client = session(Some(Auth::Sha), Some(Privacy::Aes));
+    fn the_client_trusts_the_device_time_only_if_the_reply_is_authenticated() {
+        let client = session(Some(AuthProtocol::Sha), Some(PrivacyProtocol::Aes));
         let report = |auth| session(auth, None).encode(ID, Pdus::Report(Report(sample_pdu())), [0; 8]).unwrap();
-        assert_eq!(client.decode(ID, &report(Some(Auth::Sha))).unwrap(), Reply::Clock(client.engine.clone()));
+        assert_eq!(client.decode(ID, &report(Some(AuthProtocol::Sha))).unwrap(), Reply::Clock(client.engine.clone()));
         assert!(matches!(client.decode(ID, &report(None)).unwrap(), Reply::Report(..)));
     }
 }

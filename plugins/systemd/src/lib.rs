@@ -80,7 +80,7 @@ fn run(config: Config) -> Result<Outcome> {
         };
         findings.add(status, format!("{name} is {state}"));
         let is_active = unit.is_some_and(|unit| unit.active_state == "active");
-        findings.gauge("unit_active", f64::from(is_active), &[("unit", &name)]);
+        findings.add_gauge("unit_active", f64::from(is_active), &[("unit", &name)]);
     }
     Ok(findings.outcome())
 }
@@ -141,5 +141,5 @@ fn check_failed_units(findings: &mut Findings, failed: &[Unit], thresholds: &Thr
         count => format!("{count} failed units ({})", names.join(", ")),
     };
     findings.add_threshold_result(line, failed.len() as f64, thresholds, "");
-    findings.gauge("failed_units", failed.len() as f64, &[]);
+    findings.add_gauge("failed_units", failed.len() as f64, &[]);
 }

@@ -9,7 +9,7 @@ const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
-const VERSION: u8 = 0xa0;
+const VERSION_TAG: u8 = 0xa0;
 
 /// The object identifier 2.5.4.3.
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
@@ -30,8 +30,8 @@ impl Certificate<'_> {
     pub fn parse(certificate: &[u8]) -> Result<Certificate<'_>> {
         let (certificate, _) = parse_der_element(certificate, SEQUENCE)?;
         let (mut fields, _) = parse_der_element(certificate, SEQUENCE)?;
-        if fields.first() == Some(&VERSION) {
-            fields = parse_der_element(fields, VERSION)?.1;
+        if fields.first() == Some(&VERSION_TAG) {
+            fields = parse_der_element(fields, VERSION_TAG)?.1;
         }
         // Skip the serial number and the signature algorithm.
         for tag in [INTEGER, SEQUENCE] {
@@ -52,7 +52,7 @@ pub struct Name<'a>(pub &'a [u8]);
 
 impl<'a> Name<'a> {
     /// Returns the common name, or the last attribute if there is no common name.
-    pub fn short(self) -> String {
+    pub fn short_name(self) -> String {
         let common = self.attributes().filter(|(kind, _)| *kind == COMMON_NAME).last();
         let (_, value) = common.or_else(|| self.attributes().last()).unwrap_or_default();
         // Dropping the zero bytes makes the Latin letters of a UTF-16 name readable.
@@ -68,8 +68,7 @@ impl<'a> Name<'a> {
         self.attributes().all(is_next) && others.next().is_none()
     }
 
-    /// Returns one attribute for each component of the name: the component's first attribute, as a pair of type and
-    /// value.
+    /// Returns the type and value of the first attribute in each component (relative distinguished name) of this name.
     fn attributes(self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         let mut rest = self.0;
         std::iter::from_fn(move || {

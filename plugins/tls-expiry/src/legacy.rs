@@ -9,14 +9,14 @@ use std::io::{self, Read, Write};
 use lictor_plugin::{Context, Result, bail};
 use rustls::pki_types::ServerName;
 
-use crate::{Handshake, HandshakeEnding, modern};
+use crate::{Handshake, HandshakeOutcome, modern_handshake};
 
 const TLS_1_0: [u8; 2] = [3, 1];
 const TLS_1_2: [u8; 2] = [3, 3];
 
 const ALERT_RECORD: u8 = 21;
 const HANDSHAKE_RECORD: u8 = 22;
-const WARNING_LEVEL: u8 = 1;
+const ALERT_LEVEL_WARNING: u8 = 1;
 
 const CLIENT_HELLO: u8 = 1;
 const SERVER_HELLO: u8 = 2;
@@ -24,7 +24,7 @@ const CERTIFICATE: u8 = 11;
 const SERVER_HELLO_DONE: u8 = 14;
 
 const SERVER_NAME_EXTENSION: u16 = 0;
-const GROUPS_EXTENSION: u16 = 10;
+const SUPPORTED_GROUPS_EXTENSION: u16 = 10;
 const POINT_FORMATS_EXTENSION: u16 = 11;
 const SIGNATURE_ALGORITHMS_EXTENSION: u16 = 13;
 
@@ -44,25 +44,25 @@ const TLS_1_0_SUITES: &[u16] = &[
     0x00ff, // signals secure renegotiation, which some servers insist on
 ];
 
-/// X25519, P-256, P-384, P-521 and three Brainpool curves.
-const GROUPS: &[u16] = &[29, 23, 24, 25, 26, 27, 28];
+/// The elliptic curves that the client offers: X25519, P-256, P-384, P-521 and three Brainpool curves.
+const SUPPORTED_GROUPS: &[u16] = &[29, 23, 24, 25, 26, 27, 28];
 
-/// RSA and ECDSA with SHA-2 and SHA-1, RSA-PSS, and DSA.
+/// The signature algorithms that the client offers: RSA and ECDSA (each with SHA-2 or SHA-1), RSA-PSS and DSA.
 const SIGNATURE_ALGORITHMS: &[u16] =
     &[0x0401, 0x0501, 0x0601, 0x0201, 0x0403, 0x0503, 0x0603, 0x0203, 0x0804, 0x0402, 0x0202];
 
 /// Builds a `ClientHello` that allows every version up to TLS 1.2.
 pub fn tls_1_2_hello(name: &ServerName<'_>) -> Vec<u8> {
-    let extension = |kind: u16, body: &[u8]| [&kind.to_be_bytes()[..], &with_length(2, body)].concat();
+    let extension = |kind: u16, body: &[u8]| [&kind.to_be_bytes()[..], &prefix_with_length(2, body)].concat();
     let mut extensions = Vec::new();
     if let ServerName::DnsName(name) = name {
-        let entry = [&[0][..], &with_length(2, name.as_ref().trim_end_matches('.').as_bytes())].concat();
-        extensions.extend(extension(SERVER_NAME_EXTENSION, &with_length(2, &entry)));
+        let entry = [&[0][..], &prefix_with_length(2, name.as_ref().trim_end_matches('.').as_bytes())].concat();
+        extensions.extend(extension(SERVER_NAME_EXTENSION, &prefix_with_length(2, &entry)));
     }
-    extensions.extend(extension(GROUPS_EXTENSION, &number_list(GROUPS)));
-    extensions.extend(extension(POINT_FORMATS_EXTENSION, &with_length(1, &[0])));
-    extensions.extend(extension(SIGNATURE_ALGORITHMS_EXTENSION, &number_list(SIGNATURE_ALGORITHMS)));
-    hello(TLS_1_2, &[TLS_1_2_SUITES, TLS_1_0_SUITES].concat(), &with_length(2, &extensions))
+    extensions.extend(extension(SUPPORTED_GROUPS_EXTENSION, &encode_u16_list(SUPPORTED_GROUPS)));
+    extensions.extend(extension(POINT_FORMATS_EXTENSION, &prefix_with_length(1, &[0])));
+    extensions.extend(extension(SIGNATURE_ALGORITHMS_EXTENSION, &encode_u16_list(SIGNATURE_ALGORITHMS)));
+    hello(TLS_1_2, &[TLS_1_2_SUITES, TLS_1_0_SUITES].concat(), &prefix_with_length(2, &extensions))
 }
 
 /// Builds a TLS 1.0 `ClientHello`, for servers that disconnect when they see a newer version or any extension.
@@ -73,17 +73,17 @@ pub fn tls_1_0_hello() -> Vec<u8> {
 fn hello(version: [u8; 2], suites: &[u16], extensions: &[u8]) -> Vec<u8> {
     // No key is ever derived, so the random value can be constant.
     let (random, no_session, no_compression) = ([0x4c; 32], [0], [1, 0]);
-    let body = [&version[..], &random, &no_session, &number_list(suites), &no_compression, extensions].concat();
-    let message = [&[CLIENT_HELLO][..], &with_length(3, &body)].concat();
-    [&[HANDSHAKE_RECORD][..], &TLS_1_0, &with_length(2, &message)].concat()
+    let body = [&version[..], &random, &no_session, &encode_u16_list(suites), &no_compression, extensions].concat();
+    let message = [&[CLIENT_HELLO][..], &prefix_with_length(3, &body)].concat();
+    [&[HANDSHAKE_RECORD][..], &TLS_1_0, &prefix_with_length(2, &message)].concat()
 }
 
-fn number_list(numbers: &[u16]) -> Vec<u8> {
-    with_length(2, &numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<_>>())
+fn encode_u16_list(numbers: &[u16]) -> Vec<u8> {
+    prefix_with_length(2, &numbers.iter().flat_map(|number| number.to_be_bytes()).collect::<Vec<_>>())
 }
 
 /// Prefixes `body` with its length, as a number of `width` bytes.
-fn with_length(width: usize, body: &[u8]) -> Vec<u8> {
+fn prefix_with_length(width: usize, body: &[u8]) -> Vec<u8> {
     [&(body.len() as u32).to_be_bytes()[4 - width..], body].concat()
 }
 
@@ -101,9 +101,9 @@ pub fn handshake(stream: &mut (impl Read + Write), hello: &[u8]) -> Result<Hands
         match read_message(stream, &mut buffer) {
             Ok((SERVER_HELLO, body)) => version = version_name(&body)?,
             Ok((CERTIFICATE, body)) => chain = parse_chain(&body).context("the certificate list is malformed")?,
-            Ok((SERVER_HELLO_DONE, _)) => break HandshakeEnding::Legacy(version),
+            Ok((SERVER_HELLO_DONE, _)) => break HandshakeOutcome::Legacy(version),
             Ok(_) => {}
-            Err(error) => break HandshakeEnding::Failed(modern::describe(&error)),
+            Err(error) => break HandshakeOutcome::Failed(modern_handshake::describe_handshake_error(&error)),
         }
     };
     if chain.is_empty() {
@@ -151,7 +151,7 @@ fn read_message(stream: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<(u8,
         match (kind, &record[..]) {
             (HANDSHAKE_RECORD, _) => buffer.extend(&record),
             // Ignore warning alerts, such as a warning about an unknown server name.
-            (_, [WARNING_LEVEL, _]) => {}
+            (_, [ALERT_LEVEL_WARNING, _]) => {}
             _ => return Err(io::Error::other("the server sent a fatal alert")),
         }
     }
@@ -164,36 +164,37 @@ mod tests {
     use super::*;
 
     fn record(kind: u8, body: &[u8]) -> Vec<u8> {
-        [&[kind][..], &TLS_1_0, &with_length(2, body)].concat()
+        [&[kind][..], &TLS_1_0, &prefix_with_length(2, body)].concat()
     }
 
     /// Returns a warning alert, followed by a server hello and two certificates that are split into records of 5 bytes.
-    fn records_up_to_the_certificates() -> Vec<u8> {
-        let list = with_length(3, &[with_length(3, b"leaf"), with_length(3, b"ca")].concat());
+    fn hello_and_certificate_records() -> Vec<u8> {
+        let list = prefix_with_length(3, &[prefix_with_length(3, b"leaf"), prefix_with_length(3, b"ca")].concat());
         let messages =
-            [&[SERVER_HELLO][..], &with_length(3, &TLS_1_0), &[CERTIFICATE], &with_length(3, &list)].concat();
+            [&[SERVER_HELLO][..], &prefix_with_length(3, &TLS_1_0), &[CERTIFICATE], &prefix_with_length(3, &list)]
+                .concat();
         let records = messages.chunks(5).flat_map(|part| record(HANDSHAKE_RECORD, part));
-        record(ALERT_RECORD, &[WARNING_LEVEL, 112]).into_iter().chain(records).collect()
+        record(ALERT_RECORD, &[ALERT_LEVEL_WARNING, 112]).into_iter().chain(records).collect()
     }
 
     #[test]
-    fn messages_are_reassembled_from_small_records() {
+    fn handshake_messages_split_across_tls_records_are_reassembled() {
         let done = record(HANDSHAKE_RECORD, &[SERVER_HELLO_DONE, 0, 0, 0]);
         let found =
-            handshake(&mut Script::new([records_up_to_the_certificates(), done].concat()), &[]).expect("a chain");
+            handshake(&mut Script::new([hello_and_certificate_records(), done].concat()), &[]).expect("a chain");
         assert_eq!(found.chain, [b"leaf".to_vec(), b"ca".to_vec()]);
-        assert!(matches!(found.ending, HandshakeEnding::Legacy("TLS 1.0")));
+        assert!(matches!(found.ending, HandshakeOutcome::Legacy("TLS 1.0")));
     }
 
     #[test]
     fn a_disconnect_is_an_error_unless_the_certificates_were_already_received() {
-        let records = records_up_to_the_certificates();
+        let records = hello_and_certificate_records();
         for length in 0..records.len() {
             assert!(handshake(&mut Script::new(&records[..length]), &[]).is_err(), "{length}");
         }
         assert!(matches!(
             handshake(&mut Script::new(records), &[]).expect("a chain").ending,
-            HandshakeEnding::Failed(_)
+            HandshakeOutcome::Failed(_)
         ));
     }
 }

@@ -1,12 +1,12 @@
 //! A check that reports how long a TLS server's certificate remains valid.
 //!
 //! The check verifies no signature, so an expired or self-signed certificate is reported rather than rejected. It sends
-//! no secret and no application data. [`modern`] fetches the certificates, [`legacy`] does so for old servers, and
-//! [`path`] selects the certificate to report.
+//! no secret and no application data. [`modern_handshake`] fetches the certificates, [`legacy`] does so for old
+//! servers, and [`path`] selects the certificate to report.
 
 mod certificate;
 mod legacy;
-mod modern;
+mod modern_handshake;
 mod path;
 mod starttls;
 
@@ -48,11 +48,11 @@ fn default_critical_days() -> f64 {
 struct Handshake {
     /// The certificates, starting with the server's own.
     chain: Vec<Vec<u8>>,
-    ending: HandshakeEnding,
+    ending: HandshakeOutcome,
 }
 
 /// What happened after the server had sent its certificates.
-enum HandshakeEnding {
+enum HandshakeOutcome {
     Normal,
     /// The server asked for a client certificate, and then ended the handshake because the check has none.
     NeedsClientCertificate,
@@ -74,22 +74,22 @@ fn run(config: Config) -> Result<Outcome> {
     let chain = chain.iter().map(|certificate| Certificate::parse(certificate)).collect::<Result<Vec<_>>>();
     let chain = chain.context("could not parse a certificate in the server's chain")?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs() as i64;
-    let is_root = |name: Name<'_>| config.root_names.contains(&name.short()) || path::is_public_root(name);
-    let index = path::limiting_certificate(&chain, now, is_root).context("the server presented no certificate")?;
+    let is_root = |name: Name<'_>| config.root_names.contains(&name.short_name()) || path::is_public_root(name);
+    let index = path::find_first_to_expire(&chain, now, is_root).context("the server presented no certificate")?;
     let (certificate, kind) = (&chain[index], if index == 0 { "certificate" } else { "CA certificate" });
-    let name = format!("the {kind} {:?}", certificate.subject.short());
+    let name = format!("the {kind} {:?}", certificate.subject.short_name());
     let days_until = |time: i64| (time - now) as f64 / SECONDS_PER_DAY;
     if certificate.start > now {
         bail!("{name} is not valid yet: its validity starts in {:.1} days", days_until(certificate.start));
     }
     let mut outcome = expiry_outcome(&config, &name, days_until(certificate.end));
     match ending {
-        HandshakeEnding::Normal => {}
-        HandshakeEnding::NeedsClientCertificate => outcome.output += "; the server requires a client certificate",
-        HandshakeEnding::Legacy(version) => {
+        HandshakeOutcome::Normal => {}
+        HandshakeOutcome::NeedsClientCertificate => outcome.output += "; the server requires a client certificate",
+        HandshakeOutcome::Legacy(version) => {
             outcome.output += &format!("; read with {version}, because a modern handshake failed")
         }
-        HandshakeEnding::Failed(cause) => {
+        HandshakeOutcome::Failed(cause) => {
             outcome.status = outcome.status.max(Status::Warning);
             outcome.output += &format!("; but the handshake then failed: {cause}");
         }
@@ -116,7 +116,7 @@ fn fetch_certificates(config: &Config) -> Result<Handshake> {
     let host = config.address.rsplit_once(':').context("address must be host:port")?.0.trim_matches(['[', ']']);
     let name = ServerName::try_from(config.server_name.as_deref().unwrap_or(host).to_owned());
     let name = name.context("server_name is not a valid host name")?;
-    let modern = modern::handshake(&mut connect(config)?, name.clone());
+    let modern = modern_handshake::handshake(&mut connect(config)?, name.clone());
     modern.or_else(|error| {
         let hellos = [legacy::tls_1_2_hello(&name), legacy::tls_1_0_hello()];
         let legacy = hellos.iter().find_map(|hello| legacy::handshake(&mut connect(config).ok()?, hello).ok());

@@ -16,7 +16,7 @@ pub fn is_public_root(name: Name<'_>) -> bool {
 /// Picks the certification path that stays valid the longest, and returns the index of the certificate that expires
 /// first on that path. A certificate that is not valid yet counts as expired. A path ends at a self-issued certificate,
 /// or at a certificate whose issuer is a root or is missing from `chain`.
-pub fn limiting_certificate(chain: &[Certificate<'_>], now: i64, is_root: impl Fn(Name<'_>) -> bool) -> Option<usize> {
+pub fn find_first_to_expire(chain: &[Certificate<'_>], now: i64, is_root: impl Fn(Name<'_>) -> bool) -> Option<usize> {
     let chain = &chain[..chain.len().min(CHAIN_LENGTH_MAX)];
     let issuers_of = |certificate: &Certificate<'_>| -> Vec<usize> {
         let mut issuers: Vec<_> =
@@ -28,8 +28,9 @@ pub fn limiting_certificate(chain: &[Certificate<'_>], now: i64, is_root: impl F
     };
     let issuers: Vec<_> = chain.iter().map(issuers_of).collect();
     let lasts_until = |index: &usize| if chain[*index].start > now { now - 1 } else { chain[*index].end };
-    // After n iterations, `limits[i]` is the index of the limiting certificate for paths that start at certificate `i`
-    // and have at most n steps.
+    // A certificate can have several paths toward a root. The best path is the one that stays valid the longest.
+    // `limits[i]` is the index of the first certificate to expire on the best path of certificate `i`. Each iteration
+    // extends the paths by one issuer.
     let mut limits: Vec<usize> = (0..chain.len()).collect();
     for _ in 1..chain.len() {
         let limit_of = |index: usize| {
@@ -56,35 +57,38 @@ mod tests {
         Certificate { subject: name(subject), issuer: name(issuer), start: -100, end }
     }
 
-    /// Returns the index of the limiting certificate in a chain of a leaf certificate followed by `others`. The leaf is
-    /// issued by `ca` and expires at time 50.
-    fn limit(others: impl IntoIterator<Item = Certificate<'static>>) -> Option<usize> {
+    /// Builds a chain that starts with a leaf certificate and continues with `others`. Returns the index that
+    /// `find_first_to_expire` selects. The leaf is issued by `ca` and expires at time 50.
+    fn index_of_first_to_expire(others: impl IntoIterator<Item = Certificate<'static>>) -> Option<usize> {
         let chain: Vec<_> = [certificate("leaf", "ca", 50)].into_iter().chain(others).collect();
-        limiting_certificate(&chain, 0, |name| name.short() == "trusted")
+        find_first_to_expire(&chain, 0, |name| name.short_name() == "trusted")
     }
 
     #[test]
-    fn a_ca_certificate_limits_the_validity_period_if_it_is_on_every_path() {
-        assert_eq!(limit([certificate("root", "root", 10), certificate("CA", "root", 90)]), Some(1));
-        assert_eq!(limit([certificate("ca", "trusted", -1)]), Some(1));
-        assert_eq!(limit([Certificate { start: 5, ..certificate("ca", "trusted", 90) }]), Some(1));
+    fn the_ca_certificate_is_reported_if_it_expires_before_the_leaf() {
+        assert_eq!(index_of_first_to_expire([certificate("root", "root", 10), certificate("CA", "root", 90)]), Some(1));
+        assert_eq!(index_of_first_to_expire([certificate("ca", "trusted", -1)]), Some(1));
+        assert_eq!(index_of_first_to_expire([Certificate { start: 5, ..certificate("ca", "trusted", 90) }]), Some(1));
     }
 
     #[test]
-    fn an_expired_certificate_is_ignored_if_the_path_does_not_need_it() {
-        assert_eq!(limit([certificate("other", "root", -1)]), Some(0));
-        assert_eq!(limit([certificate("ca", "root", -1), certificate("ca", "root", 90)]), Some(0));
-        assert_eq!(limit([certificate("ca", "trusted", 90), certificate("trusted", "old", -1)]), Some(0));
+    fn an_expired_certificate_is_ignored_if_clients_can_verify_the_leaf_without_it() {
+        assert_eq!(index_of_first_to_expire([certificate("other", "root", -1)]), Some(0));
+        assert_eq!(index_of_first_to_expire([certificate("ca", "root", -1), certificate("ca", "root", 90)]), Some(0));
+        assert_eq!(
+            index_of_first_to_expire([certificate("ca", "trusted", 90), certificate("trusted", "old", -1)]),
+            Some(0)
+        );
     }
 
     #[test]
-    fn the_limiting_certificate_is_taken_from_the_path_that_expires_last() {
+    fn the_longest_lasting_certification_path_decides_the_expiry() {
         let others = [certificate("ca", "old", 90), certificate("old", "old", -1), certificate("ca", "new", 40)];
-        assert_eq!(limit(others), Some(3));
+        assert_eq!(index_of_first_to_expire(others), Some(3));
     }
 
     #[test]
     fn mutually_cross_signed_ca_certificates_do_not_cause_a_loop() {
-        assert_eq!(limit([certificate("ca", "other", 90), certificate("other", "ca", 20)]), Some(2));
+        assert_eq!(index_of_first_to_expire([certificate("ca", "other", 90), certificate("other", "ca", 20)]), Some(2));
     }
 }

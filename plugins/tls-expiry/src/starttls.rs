@@ -6,7 +6,7 @@ use lictor_plugin::tcp::Bounded;
 use lictor_plugin::{Result, anyhow, ensure};
 use serde::Deserialize;
 
-use crate::modern::describe;
+use crate::modern_handshake::describe_handshake_error;
 
 /// The maximum number of characters that an error quotes from the server.
 const QUOTED_CHARS_MAX: usize = 200;
@@ -106,11 +106,11 @@ fn read_ber_header(stream: &mut Bounded<impl Read + Write>) -> Result<usize> {
 }
 
 fn send(stream: &mut Bounded<impl Read + Write>, bytes: &[u8]) -> Result<()> {
-    stream.write_all(bytes).map_err(|error| anyhow!(describe(&error)))
+    stream.write_all(bytes).map_err(|error| anyhow!(describe_handshake_error(&error)))
 }
 
 fn receive(stream: &mut Bounded<impl Read + Write>, length: usize) -> Result<Vec<u8>> {
-    stream.exactly(length).map_err(|error| anyhow!(describe(&error)))
+    stream.exactly(length).map_err(|error| anyhow!(describe_handshake_error(&error)))
 }
 
 #[cfg(test)]
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_whole_reply_is_read_before_the_handshake() {
+    fn the_whole_starttls_reply_is_read_before_the_tls_handshake() {
         let cases: [(Protocol, &[u8]); 6] = [
             (Protocol::Smtp, b"220-mail\r\n220 ready\r\n250-mail\r\n250-STARTTLS\r\n250\r\n220 go\r\n"),
             (Protocol::Imap, b"* OK ready\r\n* CAPABILITY IMAP4rev1\r\na OK go\r\n"),

@@ -14,14 +14,14 @@ use serde_json::{Value, json};
 use crate::receiver::{date_header, send_json};
 
 /// The end time of a firing alert: the year 2200, in Unix milliseconds.
-const FIRING_ALERT_END_MS: u64 = 7_258_118_400_000;
+const FAR_FUTURE_MS: u64 = 7_258_118_400_000;
 
 pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
     let end_ms = notification.occurred_at_ms;
     let response = send_json(request.clone(), &build_alerts_payload(notification, end_ms))?;
-    // When an alert is resolved with an end time that is in the future on Alertmanager's clock, Alertmanager keeps the
-    // previous, later end time. The alert would then fire forever, so resend the alert with Alertmanager's current time
-    // as the end time.
+    // If Alertmanager's clock is behind, the end time that was just sent lies in its future. Alertmanager then keeps
+    // the far-future end time that the alert already has, and the alert would fire forever. So resolve the alert again,
+    // with Alertmanager's own time as the end time.
     if let Some(receiver_ms) = parse_date_header_ms(&response).filter(|receiver_ms| *receiver_ms < end_ms)
         && severity_of_resolved_alert(notification).is_some()
     {
@@ -30,13 +30,15 @@ pub fn deliver(request: &Request, notification: &Notification) -> Result<()> {
     Ok(())
 }
 
-pub fn repeat(request: Request, alerts: &[OpenAlert]) -> Result<()> {
-    let payload = alerts.iter().map(|alert| build_alert_with_end(alert, FIRING_ALERT_END_MS)).collect();
+pub fn resend_open_alerts(request: Request, alerts: &[OpenAlert]) -> Result<()> {
+    let payload = alerts.iter().map(|alert| build_alert_with_end_time(alert, FAR_FUTURE_MS)).collect();
     send_json(request, &payload).map(drop)
 }
 
-/// If this notification resolves an alert, returns that alert's severity. The severity is a label, so a change of
-/// severity resolves one Alertmanager alert and starts another.
+/// Returns the severity of the alert that this notification resolves, if any.
+///
+/// Alertmanager identifies an alert by its labels, which include the severity. A change from warning to critical
+/// therefore resolves the warning alert and starts a critical alert.
 fn severity_of_resolved_alert(notification: &Notification) -> Option<Severity> {
     match notification.event {
         Event::Recovery => Some(notification.severity),
@@ -56,16 +58,16 @@ fn build_alerts_payload(notification: &Notification, end_ms: u64) -> Value {
     };
     let current = with_severity(notification.severity);
     let firing = match notification.event {
-        Event::Failure => Some(build_alert_with_end(&current, FIRING_ALERT_END_MS)),
+        Event::Failure => Some(build_alert_with_end_time(&current, FAR_FUTURE_MS)),
         // Set no start or end time, so that the test alert ends after Alertmanager's `resolve_timeout`.
         Event::Test => Some(build_alert("LictorTest", &current)),
         Event::Recovery => None,
     };
     let resolved = severity_of_resolved_alert(notification).map(with_severity);
-    firing.into_iter().chain(resolved.map(|alert| build_alert_with_end(&alert, end_ms))).collect()
+    firing.into_iter().chain(resolved.map(|alert| build_alert_with_end_time(&alert, end_ms))).collect()
 }
 
-fn build_alert_with_end(alert: &OpenAlert, end_ms: u64) -> Value {
+fn build_alert_with_end_time(alert: &OpenAlert, end_ms: u64) -> Value {
     let mut built = build_alert("LictorAlert", alert);
     built["startsAt"] = format_rfc3339(alert.started_at_ms.min(end_ms)).into();
     built["endsAt"] = format_rfc3339(end_ms).into();
@@ -74,9 +76,9 @@ fn build_alert_with_end(alert: &OpenAlert, end_ms: u64) -> Value {
 
 fn build_alert(name: &str, alert: &OpenAlert) -> Value {
     let mut labels = json!({"alertname": name, "severity": alert.severity});
-    // A configured label may replace the alert's name, but not its severity. A change of severity ends the old alert
-    // and starts a new alert. If the configuration overrode the severity, the two alerts would have the same labels, so
-    // ending the old alert would also end the new alert.
+    // A configured label may replace `alertname`, but not `severity`. A change of severity ends the old alert and
+    // starts a new one. The two alerts need different `severity` labels, or ending the old one would also end the new
+    // one.
     for (name, value) in alert.labels.iter().filter(|(name, _)| name != "severity") {
         labels[name] = value.as_str().into();
     }
@@ -91,5 +93,5 @@ fn parse_date_header_ms(response: &Response) -> Option<u64> {
 
 /// Formats a time as in RFC 3339.
 pub fn format_rfc3339(unix_ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(FIRING_ALERT_END_MS))).to_string()
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms.min(FAR_FUTURE_MS))).to_string()
 }

@@ -58,7 +58,7 @@ lictor_plugin::notifier! {
     notify: notify,
 }
 
-lictor_plugin::repeater! { repeat: repeat }
+lictor_plugin::repeater! { repeat: repeat_open_alerts }
 
 fn notify(config: Config, mut notification: Notification) -> Result<()> {
     let request = config.request()?.header("idempotency-key", &notification.id);
@@ -66,7 +66,7 @@ fn notify(config: Config, mut notification: Notification) -> Result<()> {
     let mut result = deliver(config.format, &request, &notification);
     // If the receiver rejects the message, retry without the check output. The output is the usual reason for a
     // rejection, and an alert without output is better than no alert.
-    if result.as_ref().is_err_and(receiver::is_rejection) && !format_check_outputs(&notification).is_empty() {
+    if result.as_ref().is_err_and(receiver::is_content_rejected) && !format_check_outputs(&notification).is_empty() {
         notification.checks.iter_mut().for_each(|check| check.output = OMITTED_OUTPUT.to_owned());
         result = deliver(config.format, &request, &notification);
     }
@@ -85,13 +85,13 @@ fn deliver(format: Format, request: &Request, notification: &Notification) -> Re
 }
 
 /// Sends the open alerts again, but only to Alertmanager. In a chat, each repeat would appear as another message.
-fn repeat(config: Config, mut alerts: Vec<OpenAlert>) -> Result<Option<u32>> {
+fn repeat_open_alerts(config: Config, mut alerts: Vec<OpenAlert>) -> Result<Option<u32>> {
     let seconds = config.repeat_seconds.unwrap_or(REPEAT_INTERVAL_SECONDS_DEFAULT);
     if config.format != Format::Alertmanager || seconds == 0 {
         return Ok(None);
     }
     alerts.iter_mut().try_for_each(|alert| config.add_labels(&mut alert.labels))?;
-    alertmanager::repeat(config.request()?, &alerts).inspect_err(receiver::schedule_retry)?;
+    alertmanager::resend_open_alerts(config.request()?, &alerts).inspect_err(receiver::schedule_retry)?;
     Ok(Some(seconds))
 }
 

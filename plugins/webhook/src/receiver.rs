@@ -44,27 +44,27 @@ pub fn send_body(request: Request, body: String) -> Result<Response> {
 
 /// Whether the receiver rejected the content of this particular message. Statuses such as 401, 403 and 404 do not
 /// count, because they affect every message and an operator can fix their cause.
-pub fn is_rejection(error: &Error) -> bool {
+pub fn is_content_rejected(error: &Error) -> bool {
     error.downcast_ref().is_some_and(|ErrorResponse(response)| {
         let text = response.text();
         matches!(response.status, 400 | 413 | 422)
-            && requested_delay(response).is_none()
+            && retry_after_delay(response).is_none()
             && !WRONG_SCHEME_PHRASES.iter().any(|phrase| text.contains(phrase))
     })
 }
 
 /// Tells the agent when to try again after this error.
 pub fn schedule_retry(error: &Error) {
-    if is_rejection(error) {
+    if is_content_rejected(error) {
         notify::retry_never();
-    } else if let Some(delay) = error.downcast_ref().and_then(|ErrorResponse(response)| requested_delay(response)) {
+    } else if let Some(delay) = error.downcast_ref().and_then(|ErrorResponse(response)| retry_after_delay(response)) {
         notify::retry_after(delay);
     }
 }
 
 /// Returns the delay that the `Retry-After` header requests. If the header contains a date, the delay is computed from
 /// the receiver's clock if possible, because the agent's clock may be wrong.
-fn requested_delay(response: &Response) -> Option<Duration> {
+fn retry_after_delay(response: &Response) -> Option<Duration> {
     let value = header(response, "retry-after")?;
     if let Ok(seconds) = value.parse() {
         return Duration::try_from_secs_f64(seconds).ok();
@@ -93,8 +93,8 @@ mod tests {
     }
 
     #[test]
-    fn only_an_error_about_the_message_content_counts_as_a_rejection() {
-        let rejects = |response| is_rejection(&ErrorResponse(response).into());
+    fn only_statuses_400_413_and_422_mean_that_the_content_was_rejected() {
+        let rejects = |response| is_content_rejected(&ErrorResponse(response).into());
         let rejected: Vec<u16> = (300..600).filter(|status| rejects(response(*status, &[], ""))).collect();
         assert_eq!(rejected, [400, 413, 422]);
         assert!(!rejects(response(413, &[("retry-after", "5")], "")));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_is_parsed_as_seconds_or_as_a_date_relative_to_the_date_header() {
+    fn the_retry_after_header_is_parsed_as_seconds_or_as_a_date() {
         for (value, expected_ms) in [
             ("120", Some(120_000)),
             ("0.5", Some(500)),
@@ -112,7 +112,7 @@ mod tests {
             ("soon", None),
         ] {
             let response = response(429, &[("date", "Thu, 01 Jan 2015 00:01:00 GMT"), ("retry-after", value)], "");
-            assert_eq!(requested_delay(&response), expected_ms.map(Duration::from_millis), "{value}");
+            assert_eq!(retry_after_delay(&response), expected_ms.map(Duration::from_millis), "{value}");
         }
     }
 }

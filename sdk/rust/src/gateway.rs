@@ -6,10 +6,11 @@ use std::time::Duration;
 use crate::bindings::capabilities::lictor::plugin::gateway;
 use crate::device::{Channel, io_error, milliseconds};
 
-/// Opens an exclusive connection to `HOST:PORT`. If another plugin run on this agent already has an exclusive
-/// connection to that address, this function first waits for that connection to close, for at most the duration `wait`.
-/// Other runs then wait until the returned channel is dropped. `timeout` limits the time to connect, and is also the
-/// channel's initial timeout.
+/// Connects to `HOST:PORT` for exclusive use, and returns the connection as a `Channel`. Other plugin runs on this
+/// agent that call this function for the same address wait until the channel is dropped.
+///
+/// `wait` limits the time spent waiting for other runs. `timeout` limits the time to connect, and is also the channel's
+/// initial timeout.
 ///
 /// # Errors
 /// The address is not granted, stays in use or is not reachable.

@@ -268,7 +268,7 @@ fn explain_error_code(error: ErrorCode) -> crate::Error {
             anyhow!("timed out waiting for the response")
         }
         ErrorCode::DnsError(_) | ErrorCode::DnsTimeout => anyhow!("the host name does not resolve"),
-        // The agent adds the details of the following errors to the run's result.
+        // The following messages can be brief, because the agent adds the details to the run's result.
         ErrorCode::TlsProtocolError | ErrorCode::TlsCertificateError | ErrorCode::TlsAlertReceived(_) => {
             anyhow!("the TLS handshake failed")
         }

@@ -135,11 +135,12 @@ macro_rules! notifier {
     };
 }
 
-/// Lets this component's notifier resend the open alerts periodically, for receivers that do not store alerts
+/// Makes this plugin's notifier resend the open alerts periodically. Use it for receivers that do not store alerts
 /// permanently.
 ///
-/// `repeat` is a function from a config and a `Vec` of [`notify::OpenAlert`] to `Result<Option<u32>>`. It returns the
-/// number of seconds until the next repeat. If the config needs no repeats, it sends nothing and returns `None`.
+/// `repeat` is the function that resends the alerts. It takes a config and a `Vec` of [`notify::OpenAlert`], and
+/// returns `Result<Option<u32>>`. The number is the delay until the next call, in seconds. If the config needs no
+/// repeats, the function sends nothing and returns `None`.
 #[macro_export]
 macro_rules! repeater {
     (repeat: $repeat:path $(,)?) => {
@@ -190,7 +191,7 @@ macro_rules! discoverer {
     };
 }
 
-/// Exports the plugin's description, for the macros above.
+/// Exports the plugin's description. Used internally by `check!` and the other plugin macros.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! describe {

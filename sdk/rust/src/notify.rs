@@ -14,8 +14,8 @@ pub fn retry_after(delay: Duration) {
     delivery::retry_after(u32::try_from(delay.as_millis().div_ceil(1000)).unwrap_or(u32::MAX));
 }
 
-/// Tells the agent to drop the current message and continue with the next message, if this run returns an error. Do not
-/// call this function for an error that an operator can repair, such as a wrong password or URL.
+/// If this run returns an error, makes the agent drop the current message instead of retrying it, and continue with the
+/// next one. Do not call this function for an error that an operator can repair, such as a wrong password or URL.
 pub fn retry_never() {
     delivery::retry_never();
 }

@@ -11,7 +11,8 @@ use crate::{Context, Outcome, Result, explain};
 /// The permissions that a plugin requests, as text for the operator. Requesting a permission does not grant it.
 #[derive(Clone, Debug, Default)]
 pub struct Wants {
-    /// Addresses and ports to connect to, such as `10.0.0.0/8:6379`, or a description of them.
+    /// Addresses and ports to connect to. An entry is a grant such as `10.0.0.0/8:6379`, or free text such as
+    /// `the server's address`.
     pub network: Vec<String>,
     /// URLs to request.
     pub urls: Vec<String>,
@@ -35,14 +36,16 @@ pub struct Rendering {
 /// A file that a renderer generated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
-    /// The path relative to the destination, or empty for the destination itself.
+    /// The path relative to the template's configured destination. If empty, the file is written at the destination
+    /// path.
     pub path: String,
     /// The file contents.
     pub content: Vec<u8>,
 }
 
 impl File {
-    /// Creates the file that is written to the destination itself.
+    /// Creates a file whose path is the template's destination. To use the destination as a directory, call `File::at`
+    /// instead.
     pub fn destination(content: impl Into<Vec<u8>>) -> File {
         File { path: String::new(), content: content.into() }
     }

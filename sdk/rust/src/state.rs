@@ -14,7 +14,7 @@ use crate::device::io_error;
 /// Returns the value that an earlier run saved, or `None` in the first run.
 ///
 /// # Errors
-/// State is not granted, or the saved value has another type.
+/// `allow.state` is not set, or the saved value has another type.
 pub fn load<T: DeserializeOwned>() -> io::Result<Option<T>> {
     let bytes = state::get().map_err(io_error)?;
     Ok(if bytes.is_empty() { None } else { Some(serde_json::from_slice(&bytes)?) })

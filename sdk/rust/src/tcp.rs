@@ -111,7 +111,7 @@ impl<S: Read + Write> Write for Bounded<S> {
 pub struct Script(io::Cursor<Vec<u8>>);
 
 impl Script {
-    /// Creates a server that sends these bytes.
+    /// Creates a fake server that replays the bytes in `said`.
     pub fn new(said: impl Into<Vec<u8>>) -> Script {
         Script(io::Cursor::new(said.into()))
     }

@@ -44,7 +44,8 @@ impl Thresholds {
     }
 }
 
-/// The conditions on a string value: it must equal a given string, or be a number within thresholds.
+/// The conditions that a value must meet. The value arrives as a string. It can be compared with an expected string, or
+/// parsed as a number and compared with thresholds.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Demands {
     /// The required value.
@@ -55,11 +56,11 @@ pub struct Demands {
 }
 
 impl Demands {
-    /// Returns the outcome for a named value, with output such as `lag is 12, above 10`. A number is also reported as
-    /// the gauge `value`.
+    /// Checks `value`, and returns an outcome with output such as `lag is 12, above 10`. `what` names the value in that
+    /// output. If the value is a number, it is also reported as a gauge named `value`.
     ///
     /// # Errors
-    /// The value differs from `equals`, or `equals` is unset and the value is not a number.
+    /// The value differs from the `equals` setting, or that setting is unset and the value is not a number.
     pub fn outcome(&self, what: &str, value: &str) -> Result<Outcome> {
         if let Some(wanted) = self.equals.as_ref().filter(|wanted| *wanted != value) {
             bail!("{what} is {value}, not {wanted}");
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_string_value_is_checked_against_the_expected_value_and_the_thresholds() {
+    fn a_value_is_checked_against_the_expected_string_and_the_thresholds() {
         let limits = Thresholds { warning_above: Some(5.0), ..Default::default() };
         let cases = [
             (None, "7", Ok((Status::Warning, "lag is 7, above 5"))),
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_severe_crossed_threshold_wins() {
+    fn the_most_severe_threshold_that_is_crossed_decides_the_status() {
         let limits = Thresholds {
             warning_above: Some(5.0),
             critical_above: Some(10.0),

@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn special_characters_are_replaced() {
+    fn sanitizing_replaces_special_characters_with_underscores() {
         assert_eq!(word("a; } evil\nb"), "a____evil_b");
         assert_eq!(host_and_port("10.0.0.1;", 80), "10.0.0.1_:80");
         assert_eq!(host_and_port("2001:db8::1", 80), "[2001:db8::1]:80");

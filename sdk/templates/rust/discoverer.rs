@@ -9,7 +9,7 @@ struct Config {
     url: String,
 }
 
-/// An entry of the gateway's list.
+/// One device in the JSON list that the configured `url` returns.
 #[derive(serde::Deserialize)]
 struct Device {
     id: String,

@@ -90,7 +90,7 @@ impl SetupClient {
     ///
     /// # Errors
     /// [`AGENT_TIMEOUT`] elapsed, or `running` returned `false`. The error includes the last result.
-    pub fn get_until(
+    pub fn poll_until(
         &mut self,
         path: &str,
         mut running: impl FnMut() -> bool,

@@ -7,8 +7,8 @@ use std::time::Duration;
 use real::address::unique_address;
 
 use crate::options::{Options, SystemKind};
-use crate::process::Usage;
-use crate::subject::{Mode, ProcessUnderTest, Role, Target};
+use crate::process::ResourceUsage;
+use crate::process_under_test::{LaunchMode, LoadTarget, ProcessUnderTest, Role};
 
 /// The number of servers.
 pub const SERVERS: usize = 3;
@@ -26,10 +26,22 @@ impl Cluster {
     ///
     /// # Errors
     /// A process cannot be started, or the wait times out.
-    pub fn start_and_wait(options: &Options, kind: SystemKind, mode: Mode, clients: usize) -> io::Result<Cluster> {
+    pub fn start_and_wait(
+        options: &Options,
+        kind: SystemKind,
+        mode: LaunchMode,
+        clients: usize,
+    ) -> io::Result<Cluster> {
         let addresses: Vec<Ipv4Addr> = (0..SERVERS).map(|_| unique_address()).collect();
         let server = |address: &Ipv4Addr| {
-            ProcessUnderTest::start_at(*address, Role::Server(addresses.clone()), &[], options, kind, mode)
+            ProcessUnderTest::start_with_address_and_role(
+                *address,
+                Role::Server(addresses.clone()),
+                &[],
+                options,
+                kind,
+                mode,
+            )
         };
         let servers = addresses.iter().map(server).collect::<io::Result<Vec<_>>>()?;
         let mut cluster = Cluster { servers, clients: Vec::new() };
@@ -40,11 +52,18 @@ impl Cluster {
         let is_settled = |body: &[u8]| body.windows(5).filter(|part| part == b":8300").count() == SERVERS;
         for server in &mut cluster.servers {
             server.wait_for_leadership()?;
-            server.wait_until("/v1/status/peers", is_settled)?;
+            server.wait_for_response("/v1/status/peers", is_settled)?;
         }
         for _ in 0..clients {
             let role = Role::Client(addresses.clone());
-            cluster.clients.push(ProcessUnderTest::start_at(unique_address(), role, &[], options, kind, mode)?);
+            cluster.clients.push(ProcessUnderTest::start_with_address_and_role(
+                unique_address(),
+                role,
+                &[],
+                options,
+                kind,
+                mode,
+            )?);
         }
         cluster.clients.iter_mut().try_for_each(ProcessUnderTest::wait_for_leadership)?;
         Ok(cluster)
@@ -62,7 +81,7 @@ impl Cluster {
             };
             return self.servers.iter_mut().position(leads).ok_or_else(|| io::Error::other("no etcd leads"));
         }
-        self.servers[0].wait_until("/v1/status/leader", |said| said.contains(&b':'))?;
+        self.servers[0].wait_for_response("/v1/status/leader", |said| said.contains(&b':'))?;
         let said = self.servers[0].caller.get("/v1/status/leader")?;
         let said = String::from_utf8_lossy(&said).into_owned();
         let is_leader = |server: &ProcessUnderTest| said.contains(&format!("\"{}:", server.address));
@@ -70,18 +89,18 @@ impl Cluster {
     }
 
     /// Returns a load target that sends requests to one member and measures the whole cluster.
-    pub fn target_via_member<'a>(&'a self, asked: &'a ProcessUnderTest) -> ClusterViaMember<'a> {
-        ClusterViaMember { cluster: self, asked }
+    pub fn as_load_target<'a>(&'a self, asked: &'a ProcessUnderTest) -> ClusterTarget<'a> {
+        ClusterTarget { cluster: self, asked }
     }
 }
 
 /// A cluster that receives requests through one member.
-pub struct ClusterViaMember<'a> {
+pub struct ClusterTarget<'a> {
     cluster: &'a Cluster,
     asked: &'a ProcessUnderTest,
 }
 
-impl Target for ClusterViaMember<'_> {
+impl LoadTarget for ClusterTarget<'_> {
     fn api(&self) -> SocketAddr {
         self.asked.api()
     }
@@ -91,11 +110,11 @@ impl Target for ClusterViaMember<'_> {
     }
 
     /// Returns the total CPU time and bytes written of all members, and the highest memory use of any member.
-    fn usage(&self) -> io::Result<Usage> {
+    fn usage(&self) -> io::Result<ResourceUsage> {
         let members = self.cluster.servers.iter().chain(&self.cluster.clients);
-        members.map(ProcessUnderTest::usage).try_fold(Usage::default(), |sum, one| {
+        members.map(ProcessUnderTest::usage).try_fold(ResourceUsage::default(), |sum, one| {
             let one = one?;
-            Ok(Usage {
+            Ok(ResourceUsage {
                 cpu: sum.cpu + one.cpu,
                 children: sum.children + one.children,
                 written: sum.written + one.written,

@@ -12,9 +12,9 @@ use rustix::net::{RecvFlags, SendFlags};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-use crate::load::{Client, LoadPlan, Outcome, run};
+use crate::load::{Client, LoadOutcome, LoadPlan, run};
 use crate::options::SystemKind;
-use crate::subject::ProcessUnderTest;
+use crate::process_under_test::ProcessUnderTest;
 
 /// The A record type (RFC 1035).
 pub const A: u16 = 1;
@@ -39,7 +39,7 @@ impl Client for Resolver {
         rustix::net::send(&self.socket, &self.query, SendFlags::empty())?;
         let length = self.receive().await?;
         let answer = &self.answer[..length];
-        if self.echoed && answer == self.query || !self.echoed && is_answer(answer, &self.query) {
+        if self.echoed && answer == self.query || !self.echoed && is_expected_response(answer, &self.query) {
             return Ok(());
         }
         Err(io::Error::other(format!("not a positive answer: {:02x?}", answer.get(..12).unwrap_or(answer))))
@@ -63,9 +63,10 @@ impl Resolver {
     }
 }
 
-/// Returns whether `packet` is a successful response to `query`. The response must have the maximum number of answers
-/// allowed without EDNS, and its first record must have the queried name and type.
-pub fn is_answer(packet: &[u8], query: &[u8]) -> bool {
+/// Returns whether `packet` is a successful response to `query`. Its first record must have the queried name and type.
+/// It must have exactly `ANSWERS_WITHOUT_EDNS_MAX` answers, because every queried service has at least that many
+/// instances.
+pub fn is_expected_response(packet: &[u8], query: &[u8]) -> bool {
     let Some((question, records)) = packet.split_at_checked(query.len()) else { return false };
     let kind = &query[query.len() - 4..query.len() - 2];
     question[..2] == query[..2]
@@ -95,7 +96,12 @@ pub fn encode_query(name: &str, kind: u16) -> Vec<u8> {
 ///
 /// # Errors
 /// A socket cannot be created, or the agent has exited. Query errors are reported in the outcome.
-pub fn run_dns_load(plan: LoadPlan, subject: &ProcessUnderTest, name: &'static str, kind: u16) -> io::Result<Outcome> {
+pub fn run_dns_load(
+    plan: LoadPlan,
+    subject: &ProcessUnderTest,
+    name: &'static str,
+    kind: u16,
+) -> io::Result<LoadOutcome> {
     let address = subject.dns();
     let echoed = subject.kind == SystemKind::Limit;
     run(plan, subject, |_| async move {
@@ -116,17 +122,23 @@ mod tests {
     }
 
     #[test]
-    fn only_complete_successful_responses_are_accepted() {
+    fn the_dns_client_accepts_only_complete_successful_responses() {
         let query = encode_query("a.b", A);
         let answer = |header: &[u8; 12], kind: u8| {
             [&header[..], &query[12..], &[0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 0, 0, 4, 10, 0, 0, 1]].concat()
         };
         let positive = [0, 0, 0x85, 0, 0, 1, 0, 3, 0, 0, 0, 0];
-        assert!(is_answer(&answer(&positive, 1), &query));
-        assert!(!is_answer(&answer(&positive, 28), &query), "another type");
-        assert!(!is_answer(&answer(&[0, 8, 0x85, 0, 0, 1, 0, 3, 0, 0, 0, 0], 1), &query), "another query's answer");
-        assert!(!is_answer(&answer(&[0, 0, 0x85, 3, 0, 1, 0, 3, 0, 0, 0, 0], 1), &query), "NXDOMAIN");
-        assert!(!is_answer(&answer(&[0, 0, 0x85, 0, 0, 1, 0, 2, 0, 0, 0, 0], 1), &query), "a record is missing");
-        assert!(!is_answer(&positive, &query), "only a header");
+        assert!(is_expected_response(&answer(&positive, 1), &query));
+        assert!(!is_expected_response(&answer(&positive, 28), &query), "another type");
+        assert!(
+            !is_expected_response(&answer(&[0, 8, 0x85, 0, 0, 1, 0, 3, 0, 0, 0, 0], 1), &query),
+            "another query's answer"
+        );
+        assert!(!is_expected_response(&answer(&[0, 0, 0x85, 3, 0, 1, 0, 3, 0, 0, 0, 0], 1), &query), "NXDOMAIN");
+        assert!(
+            !is_expected_response(&answer(&[0, 0, 0x85, 0, 0, 1, 0, 2, 0, 0, 0, 0], 1), &query),
+            "a record is missing"
+        );
+        assert!(!is_expected_response(&positive, &query), "only a header");
     }
 }

@@ -15,27 +15,27 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 use tokio::runtime::Builder;
 
-use crate::http::RequestSequence;
-use crate::load::{Client, LoadPlan, Outcome, run};
-use crate::subject::{Role, Target};
+use crate::http::RequestId;
+use crate::load::{Client, LoadOutcome, LoadPlan, run};
+use crate::process_under_test::{LoadTarget, Role};
 
 /// The client port. It is the same as Consul's API port, because etcd never shares an address with an agent.
-pub const PORT: u16 = 8500;
+pub const CLIENT_PORT: u16 = 8500;
 
 /// Returns the command line for a server.
 pub fn arguments(role: &Role, address: Ipv4Addr, folder: &Path) -> Vec<String> {
     let alone = vec![address];
     let members = match role {
         Role::Server(members) => members,
-        Role::Alone | Role::Site(_) | Role::Client(_) => &alone,
+        Role::Alone | Role::AloneWithArgs(_) | Role::Client(_) => &alone,
     };
     let peer = |address: &Ipv4Addr| format!("{address}=http://{address}:8300");
     let cluster: Vec<String> = members.iter().map(peer).collect();
     [
         ("name", address.to_string()),
         ("data-dir", folder.join("data").display().to_string()),
-        ("listen-client-urls", format!("http://{address}:{PORT}")),
-        ("advertise-client-urls", format!("http://{address}:{PORT}")),
+        ("listen-client-urls", format!("http://{address}:{CLIENT_PORT}")),
+        ("advertise-client-urls", format!("http://{address}:{CLIENT_PORT}")),
         ("listen-peer-urls", format!("http://{address}:8300")),
         ("initial-advertise-peer-urls", format!("http://{address}:8300")),
         ("initial-cluster", cluster.join(",")),
@@ -60,9 +60,9 @@ struct GrpcClient<E> {
     encode: E,
 }
 
-impl<E: Fn(RequestSequence) -> Vec<u8> + 'static> Client for GrpcClient<E> {
+impl<E: Fn(RequestId) -> Vec<u8> + 'static> Client for GrpcClient<E> {
     async fn exchange(&mut self, turn: u64) -> io::Result<()> {
-        let message = (self.encode)(RequestSequence { client: self.number, turn });
+        let message = (self.encode)(RequestId { client: self.number, turn });
         let request = Request::post(&self.uri)
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -101,39 +101,44 @@ fn frame(message: &[u8]) -> Bytes {
 ///
 /// # Errors
 /// A client cannot connect, or etcd has exited. Request errors are reported in the outcome.
-pub fn run_etcd_write_load(plan: LoadPlan, target: &impl Target, keys: u64) -> io::Result<Outcome> {
+pub fn run_etcd_write_load(plan: LoadPlan, target: &impl LoadTarget, keys: u64) -> io::Result<LoadOutcome> {
     let address = target.api();
-    let encode = move |RequestSequence { client, turn }: RequestSequence| {
+    let encode = move |RequestId { client, turn }: RequestId| {
         encode_put(&format!("bench/write/{client:03}/{:04}", turn % keys), turn)
     };
-    run(plan, target, |number| open(address, number, ("Put", 0), encode))
+    run(plan, target, |number| connect_grpc_client(address, number, ("Put", 0), encode))
 }
 
 /// Writes `keys` keys, and then runs a load that reads them. Reads are linearizable unless `is_stale` is set.
 ///
 /// # Errors
 /// A write fails, a client cannot connect, or etcd has exited. Failed reads are reported in the outcome.
-pub fn run_etcd_read_load(plan: LoadPlan, target: &impl Target, keys: u64, is_stale: bool) -> io::Result<Outcome> {
+pub fn run_etcd_read_load(
+    plan: LoadPlan,
+    target: &impl LoadTarget,
+    keys: u64,
+    is_stale: bool,
+) -> io::Result<LoadOutcome> {
     let address = target.api();
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let encode = |sequence: RequestSequence| encode_put(&format!("bench/read/{:04}", sequence.turn), 0);
-        let mut writer = open(address, 0, ("Put", 0), encode).await?;
+        let encode = |sequence: RequestId| encode_put(&format!("bench/read/{:04}", sequence.turn), 0);
+        let mut writer = connect_grpc_client(address, 0, ("Put", 0), encode).await?;
         for turn in 0..keys {
             writer.exchange(turn).await?;
         }
         Ok::<(), io::Error>(())
     })?;
-    let encode = move |sequence: RequestSequence| {
+    let encode = move |sequence: RequestId| {
         let mut message = encode_field(1, &format!("bench/read/{:04}", sequence.pick_index_below(keys)));
         if is_stale {
             message.extend(SERIALIZABLE_FIELD);
         }
         message
     };
-    run(plan, target, |number| open(address, number, ("Range", VALUE_BYTES), encode))
+    run(plan, target, |number| connect_grpc_client(address, number, ("Range", VALUE_BYTES), encode))
 }
 
-async fn open<E>(
+async fn connect_grpc_client<E>(
     address: SocketAddr,
     number: usize,
     (method, response_bytes_min): (&'static str, usize),

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// The base-2 logarithm of the number of buckets per power of two.
+/// Each range between two consecutive powers of two is divided into `1 << PRECISION_BITS` buckets.
 const PRECISION_BITS: u32 = 8;
 /// Enough buckets for 2^42 nanoseconds, which is over an hour. Longer latencies go into the last bucket.
 const BUCKETS: usize = ((42 - PRECISION_BITS as usize) + 1) << PRECISION_BITS;
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_upper_bound_equals_or_slightly_exceeds_the_latency() {
+    fn a_bucket_rounds_a_latency_up_only_slightly() {
         for nanoseconds in (0..200).chain([1_000, 65_535, 65_536, 1_234_567, 999_999_999, 60_000_000_000]) {
             let top = bucket_upper_bound(bucket_index(nanoseconds));
             assert!(top >= nanoseconds, "{nanoseconds} is above its bucket's {top}");
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_match_the_samples() {
+    fn quantiles_are_within_2_percent_of_the_exact_values() {
         let mut histogram = Histogram::new();
         for microseconds in 1..=1000 {
             histogram.record(Duration::from_micros(microseconds));

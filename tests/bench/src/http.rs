@@ -5,20 +5,20 @@ use std::io;
 use tokio::runtime::Builder;
 use tokio::task::LocalSet;
 
-use crate::load::{Client, LoadPlan, Outcome, run};
-use crate::subject::{ProcessUnderTest, Target};
+use crate::load::{Client, LoadOutcome, LoadPlan, run};
+use crate::process_under_test::{LoadTarget, ProcessUnderTest};
 use crate::wire::Connection;
 
 /// Identifies a request by its client and sequence number.
 #[derive(Clone, Copy, Debug)]
-pub struct RequestSequence {
+pub struct RequestId {
     /// The client's index.
     pub client: usize,
     /// The client's request counter, starting at 0.
     pub turn: u64,
 }
 
-impl RequestSequence {
+impl RequestId {
     /// Returns a number below `count`. The numbers are evenly distributed, and each client gets a different sequence.
     pub fn pick_index_below(self, count: u64) -> u64 {
         (self.client as u64 * 7_919 + self.turn * 104_729) % count
@@ -32,10 +32,10 @@ struct HttpLoadClient<R> {
     render: R,
 }
 
-impl<R: Fn(RequestSequence, &mut Vec<u8>) + 'static> Client for HttpLoadClient<R> {
+impl<R: Fn(RequestId, &mut Vec<u8>) + 'static> Client for HttpLoadClient<R> {
     async fn exchange(&mut self, turn: u64) -> io::Result<()> {
         self.request.clear();
-        (self.render)(RequestSequence { client: self.number, turn }, &mut self.request);
+        (self.render)(RequestId { client: self.number, turn }, &mut self.request);
         let head = self.connection.exchange(&self.request).await?;
         if head.status == 200 && self.connection.body != b"false" {
             return Ok(());
@@ -49,9 +49,9 @@ impl<R: Fn(RequestSequence, &mut Vec<u8>) + 'static> Client for HttpLoadClient<R
 ///
 /// # Errors
 /// A client cannot connect, or the agent has exited. Request errors are reported in the outcome.
-pub fn run_http_load<R>(plan: LoadPlan, target: &impl Target, render: R) -> io::Result<Outcome>
+pub fn run_http_load<R>(plan: LoadPlan, target: &impl LoadTarget, render: R) -> io::Result<LoadOutcome>
 where
-    R: Fn(RequestSequence, &mut Vec<u8>) + Copy + Sync + 'static,
+    R: Fn(RequestId, &mut Vec<u8>) + Copy + Sync + 'static,
 {
     let address = target.api();
     run(plan, target, |number| async move {
@@ -71,7 +71,7 @@ where
     let address = subject.api();
     let share = move |number: usize| async move {
         let connection = Connection::open(address).await?;
-        let render = move |turn: RequestSequence, request: &mut Vec<u8>| render(turn.turn, request);
+        let render = move |turn: RequestId, request: &mut Vec<u8>| render(turn.turn, request);
         let mut asker = HttpLoadClient { number, connection, request: Vec::new(), render };
         for turn in (number as u64..count).step_by(clients) {
             asker.exchange(turn).await?;

@@ -17,11 +17,11 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::histogram::Histogram;
 use crate::options::Options;
-use crate::process::{Usage, own_usage};
+use crate::process::{ResourceUsage, own_usage};
+use crate::process_under_test::LoadTarget;
 use crate::report::{
-    ANONYMOUS_MEMORY, CPU_PER_REQUEST, Figure, GENERATOR_CPU, P50, P99, RATE, RESIDENT_MEMORY, bytes_to_mib,
+    ANONYMOUS_MEMORY, CPU_PER_REQUEST, Figure, LOAD_GENERATOR_CPU, P50, P99, RATE, RESIDENT_MEMORY, bytes_to_mib,
 };
-use crate::subject::Target;
 
 /// How long after the measurement window a response may still arrive. A later response counts as an error.
 const LATE_RESPONSE_GRACE: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ pub struct LoadPlan {
 
 impl LoadPlan {
     /// Creates a plan for `clients` concurrent clients with the configured durations.
-    pub fn of(options: &Options, clients: usize) -> LoadPlan {
+    pub fn from_options(options: &Options, clients: usize) -> LoadPlan {
         LoadPlan { clients, warm_up: options.warm_up, length: options.length }
     }
 }
@@ -56,7 +56,7 @@ impl LoadPlan {
 /// The client-side measurements.
 #[derive(Debug)]
 pub struct ClientStats {
-    /// The latencies of the requests that completed within the window.
+    /// The latencies of the requests that completed during the measurement window, which follows the warm-up.
     pub latency: Histogram,
     /// The number of clients that stopped on an error.
     pub errors: u64,
@@ -64,21 +64,21 @@ pub struct ClientStats {
     pub first_error: Option<String>,
 }
 
-/// The result of a load.
-pub struct Outcome {
+/// The measurements from one run of the load generator.
+pub struct LoadOutcome {
     /// The client-side measurements.
     pub seen: ClientStats,
-    /// The agent's resource usage at the start of the window.
-    pub before: Usage,
-    /// The agent's resource usage at the end of the window.
-    pub after: Usage,
-    /// The CPU time that the load generator used during the window.
+    /// The agent's resource usage at the start of the measurement window.
+    pub before: ResourceUsage,
+    /// The agent's resource usage at the end of the measurement window.
+    pub after: ResourceUsage,
+    /// The CPU time that the load generator used during the measurement window.
     own_cpu: Duration,
     length: Duration,
 }
 
-impl Outcome {
-    /// Returns the number of requests completed within the window, but at least 1.
+impl LoadOutcome {
+    /// Returns the number of requests completed during the measurement window, but at least 1.
     pub fn completed_requests(&self) -> f64 {
         self.seen.latency.total().max(1) as f64
     }
@@ -92,7 +92,7 @@ impl Outcome {
             figure(P50, micros(self.seen.latency.quantile(0.5))),
             figure(P99, micros(self.seen.latency.quantile(0.99))),
             figure(CPU_PER_REQUEST, micros(self.after.cpu - self.before.cpu) / self.completed_requests()),
-            figure(GENERATOR_CPU, micros(self.own_cpu) / self.completed_requests()),
+            figure(LOAD_GENERATOR_CPU, micros(self.own_cpu) / self.completed_requests()),
             figure(RESIDENT_MEMORY, bytes_to_mib(self.after.resident)),
             figure(ANONYMOUS_MEMORY, bytes_to_mib(self.after.anonymous)),
         ]
@@ -100,11 +100,11 @@ impl Outcome {
 
     /// Merges this outcome with the outcome of a later load on the same agent. The result excludes the CPU time that
     /// the agent used and the bytes that it wrote between the two loads.
-    pub fn merge_with_later_outcome(mut self, later: Outcome) -> Outcome {
+    pub fn merge_with_later_outcome(mut self, later: LoadOutcome) -> LoadOutcome {
         self.seen.latency.add(&later.seen.latency);
         self.seen.errors += later.seen.errors;
         self.seen.first_error = self.seen.first_error.or(later.seen.first_error);
-        self.after = Usage {
+        self.after = ResourceUsage {
             cpu: self.after.cpu + (later.after.cpu - later.before.cpu),
             written: self.after.written + (later.after.written - later.before.written),
             ..later.after
@@ -118,7 +118,7 @@ impl Outcome {
     ///
     /// # Errors
     /// A client failed.
-    pub fn require_no_errors(self) -> io::Result<Outcome> {
+    pub fn require_no_errors(self) -> io::Result<LoadOutcome> {
         match &self.seen.first_error {
             None => Ok(self),
             Some(error) => Err(io::Error::other(format!("{} clients stopped, the first: {error}", self.seen.errors))),
@@ -130,7 +130,7 @@ impl Outcome {
 ///
 /// # Errors
 /// A client cannot connect, or the agent has exited. Request errors are reported in the outcome.
-pub fn run<C, O, F>(plan: LoadPlan, target: &impl Target, open: O) -> io::Result<Outcome>
+pub fn run<C, O, F>(plan: LoadPlan, target: &impl LoadTarget, open: O) -> io::Result<LoadOutcome>
 where
     C: Client,
     O: Fn(usize) -> F + Sync,
@@ -146,7 +146,7 @@ where
             })
             .collect();
         connected.wait();
-        let window = Window::from_now(plan);
+        let window = MeasurementWindow::starting_after_warm_up(plan);
         target.pause(plan.warm_up);
         let (before, own_before) = (target.usage()?, own_usage()?);
         target.pause(window.end.saturating_duration_since(Instant::now()));
@@ -158,20 +158,20 @@ where
             seen.errors += part.errors;
             seen.first_error = seen.first_error.or(part.first_error);
         }
-        Ok(Outcome { seen, before, after, own_cpu: own_after.cpu - own_before.cpu, length: plan.length })
+        Ok(LoadOutcome { seen, before, after, own_cpu: own_after.cpu - own_before.cpu, length: plan.length })
     })
 }
 
 #[derive(Clone, Copy)]
-struct Window {
+struct MeasurementWindow {
     start: Instant,
     end: Instant,
 }
 
-impl Window {
-    fn from_now(plan: LoadPlan) -> Window {
+impl MeasurementWindow {
+    fn starting_after_warm_up(plan: LoadPlan) -> MeasurementWindow {
         let start = Instant::now() + plan.warm_up;
-        Window { start, end: start + plan.length }
+        MeasurementWindow { start, end: start + plan.length }
     }
 }
 
@@ -200,7 +200,7 @@ where
     // Reach the barrier even after an error, or the other threads would block forever.
     connected.wait();
     let (runtime, Some(clients)) = (runtime?, clients) else { return Err(io::Error::other("no event loop")) };
-    let window = Window::from_now(plan);
+    let window = MeasurementWindow::starting_after_warm_up(plan);
     let tasks = LocalSet::new();
     let running: Vec<_> =
         clients?.into_iter().map(|client| tasks.spawn_local(send_requests_until_window_ends(client, window))).collect();
@@ -218,7 +218,10 @@ where
     })
 }
 
-async fn send_requests_until_window_ends<C: Client>(mut client: C, window: Window) -> (Histogram, io::Result<()>) {
+async fn send_requests_until_window_ends<C: Client>(
+    mut client: C,
+    window: MeasurementWindow,
+) -> (Histogram, io::Result<()>) {
     let mut latency = Histogram::new();
     let repeated = async {
         let mut begun = Instant::now();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::relay::LoadInterleaver;
+use crate::relay::LoadScheduler;
 
 /// The usage text, printed for invalid arguments.
 pub const USAGE: &str = "usage: bench [--rounds N] [--long-rounds N] [--seconds N] [--soak-seconds N] [--followers N]
@@ -18,13 +18,13 @@ pub const USAGE: &str = "usage: bench [--rounds N] [--long-rounds N] [--seconds 
   ETCD=path       etcd 3.5 (default: where `tests/real/get-consul --etcd` puts it)
 `release` selects the parts of the release targets. Parts:";
 
-/// The name of the group of parts that measure the release targets.
-const RELEASE_GROUP: &str = "release";
+/// The command-line name that selects the benchmarks for the performance targets that a release must meet.
+const RELEASE_BENCHMARKS_ARGUMENT: &str = "release";
 
 /// The default number of sites.
 pub const SITES_DEFAULT: usize = 5_000;
-/// The number of sites that the release targets require.
-pub const SITES_FOR_RELEASE: usize = 20_000;
+/// The fleet size, in sites, at which a release must meet its performance targets.
+pub const RELEASE_BENCHMARK_SITES: usize = 20_000;
 
 /// The minimum for `--nodes`. With fewer nodes, the small catalog would have too few instances for a full DNS answer.
 const NODES_MIN: u64 = 100;
@@ -34,7 +34,7 @@ const NODES_MIN: u64 = 100;
 pub enum SystemKind {
     /// The agent built from this tree.
     Lictor,
-    /// An earlier version of lictor. A benchmark part never sees this variant. Instead, the part receives
+    /// An earlier version of lictor. A benchmark function never receives this variant. Instead, it receives
     /// [`SystemKind::Lictor`] and the path of the earlier binary.
     Baseline,
     /// The real Consul 1.8.7.
@@ -47,15 +47,16 @@ pub enum SystemKind {
 }
 
 impl SystemKind {
-    /// Maps the baseline to lictor, so that a part treats both alike.
-    pub fn baseline_as_lictor(self) -> SystemKind {
+    /// Replaces `Baseline`, the earlier version of lictor, with `Lictor`. Other kinds stay unchanged. A benchmark can
+    /// then treat both versions alike.
+    pub fn treat_baseline_as_lictor(self) -> SystemKind {
         if self == SystemKind::Baseline { SystemKind::Lictor } else { self }
     }
 }
 
-/// The build of lictor that a part measures.
+/// The build of lictor that a benchmark measures.
 #[derive(Clone, Copy, Debug)]
-pub enum Build {
+pub enum LictorBuild {
     /// The `full` binary.
     Full,
     /// The `edge` binary for this machine.
@@ -67,7 +68,7 @@ pub enum Build {
 /// The benchmark options.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The path of the lictor binary that the current turn measures.
+    /// The path of the lictor binary that the current benchmark run measures.
     pub lictor: PathBuf,
     /// Whether the `lictor` binary is the baseline, which may lack newer features.
     pub is_baseline: bool,
@@ -77,7 +78,7 @@ pub struct Options {
     pub etcd: PathBuf,
     /// The number of runs of each part against each system.
     pub rounds: usize,
-    /// The number of runs of each long-running part against each system.
+    /// Like `rounds`, for the benchmarks that are marked as `long`.
     pub long_rounds: usize,
     /// The duration of the measurement, after the warm-up.
     pub length: Duration,
@@ -85,24 +86,25 @@ pub struct Options {
     pub warm_up: Duration,
     /// The duration of the soak test.
     pub soak: Duration,
-    /// The number of connections that watch a prefix.
-    pub followers: usize,
-    /// The number of sites that connect to the hub in the current turn.
+    /// The number of subscribers to one key prefix (`--followers`). Each has its own connection.
+    pub subscribers: usize,
+    /// The number of sites that connect to the hub in the current benchmark run.
     pub sites: usize,
-    /// The fleet sizes, in sites. Each fleet part runs once for each size.
+    /// The fleet sizes, in sites. Each fleet benchmark runs once for each size.
     pub fleet_sizes: Vec<usize>,
     /// The number of nodes in the large catalog of the churn benchmarks.
     pub nodes: u64,
-    /// The number of client agents that watch a deployment.
+    /// The number of client agents that watch the service in the rolling deployment benchmark.
     pub agents: usize,
-    /// Restricts the run to this agent. The baseline counts as lictor.
+    /// If set, only this system is measured. `Lictor` also selects the baseline, which is the earlier version of
+    /// lictor.
     pub only: Option<SystemKind>,
-    /// Whether to run the parts that measure the release targets.
+    /// Whether to run the benchmarks for the performance targets that a release must meet.
     pub is_release: bool,
-    /// The names of other parts to run.
+    /// The names of the benchmarks to run, in addition to any that `is_release` selects.
     pub parts: Vec<String>,
-    /// The coordinator of interleaved loads.
-    pub relay: Arc<LoadInterleaver>,
+    /// Makes concurrent benchmark runs take turns generating load.
+    pub relay: Arc<LoadScheduler>,
 }
 
 impl Options {
@@ -120,35 +122,36 @@ impl Options {
                 "--long-rounds" => options.long_rounds = parse_positive_integer(&value()?)? as usize,
                 "--seconds" => options.length = Duration::from_secs(parse_positive_integer(&value()?)?),
                 "--soak-seconds" => options.soak = Duration::from_secs(parse_positive_integer(&value()?)?),
-                "--followers" => options.followers = parse_positive_integer(&value()?)? as usize,
+                "--followers" => options.subscribers = parse_positive_integer(&value()?)? as usize,
                 "--sites" => options.fleet_sizes = parse_fleet_sizes(&value()?)?,
                 "--nodes" => options.nodes = parse_positive_integer(&value()?)?.max(NODES_MIN),
                 "--agents" => options.agents = parse_positive_integer(&value()?)? as usize,
                 "--only" => options.only = Some(parse_system_kind(&value()?)?),
                 flag if flag.starts_with('-') => return Err(format!("unknown flag {flag}")),
-                RELEASE_GROUP => options.is_release = true,
+                RELEASE_BENCHMARKS_ARGUMENT => options.is_release = true,
                 name => options.parts.push(name.to_owned()),
             }
         }
         if options.fleet_sizes.is_empty() {
-            options.fleet_sizes.push(if options.is_release { SITES_FOR_RELEASE } else { SITES_DEFAULT });
+            options.fleet_sizes.push(if options.is_release { RELEASE_BENCHMARK_SITES } else { SITES_DEFAULT });
         }
         Ok(options)
     }
 
-    /// Returns the options for a turn of one system, or `None` if that system is excluded or has no binary.
-    pub fn for_system(&self, kind: SystemKind, build: Build) -> Option<Options> {
+    /// Returns the options for one benchmark run on the system `kind`, or `None` if that system is excluded or has no
+    /// binary.
+    pub fn for_system(&self, kind: SystemKind, build: LictorBuild) -> Option<Options> {
         let is_baseline = kind == SystemKind::Baseline;
-        if self.only.is_some_and(|only| only != kind.baseline_as_lictor()) {
+        if self.only.is_some_and(|only| only != kind.treat_baseline_as_lictor()) {
             return None;
         }
         let path_in = |variable: &str| env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from);
         let lictor = match (kind, build) {
-            (SystemKind::Lictor, Build::Edge) => path_in("EDGE")?,
-            (SystemKind::Lictor, Build::ArmEdge) => path_in("ARM_EDGE")?,
-            (SystemKind::Baseline, Build::Full) => path_in("BASELINE")?,
-            (SystemKind::Baseline, Build::Edge) => path_in("BASELINE_EDGE")?,
-            (SystemKind::Baseline, Build::ArmEdge) => path_in("BASELINE_ARM_EDGE")?,
+            (SystemKind::Lictor, LictorBuild::Edge) => path_in("EDGE")?,
+            (SystemKind::Lictor, LictorBuild::ArmEdge) => path_in("ARM_EDGE")?,
+            (SystemKind::Baseline, LictorBuild::Full) => path_in("BASELINE")?,
+            (SystemKind::Baseline, LictorBuild::Edge) => path_in("BASELINE_EDGE")?,
+            (SystemKind::Baseline, LictorBuild::ArmEdge) => path_in("BASELINE_ARM_EDGE")?,
             (SystemKind::Consul, _) if is_absent(&self.consul) => return None,
             (SystemKind::Etcd, _) if is_absent(&self.etcd) => return None,
             (SystemKind::Lictor | SystemKind::Consul | SystemKind::Etcd | SystemKind::Limit, _) => self.lictor.clone(),
@@ -173,7 +176,7 @@ impl Options {
             length: Duration::from_secs(3),
             warm_up: Duration::from_secs(1),
             soak: Duration::from_secs(600),
-            followers: 10_000,
+            subscribers: 10_000,
             sites: SITES_DEFAULT,
             fleet_sizes: Vec::new(),
             nodes: 5_000,
@@ -181,7 +184,7 @@ impl Options {
             only: None,
             is_release: false,
             parts: Vec::new(),
-            relay: Arc::new(LoadInterleaver::of(1)),
+            relay: Arc::new(LoadScheduler::new(1)),
         })
     }
 }

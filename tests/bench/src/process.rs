@@ -19,7 +19,7 @@ const FILE_DESCRIPTORS_NEEDED: u64 = 20_000;
 
 /// A snapshot of a process's resource counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
+pub struct ResourceUsage {
     /// The user and system CPU time since the process started.
     pub cpu: Duration,
     /// The user and system CPU time of children that have exited and been waited for.
@@ -36,12 +36,12 @@ pub struct Usage {
 ///
 /// # Errors
 /// The process has exited.
-pub fn usage(id: u32) -> io::Result<Usage> {
+pub fn read_usage(id: u32) -> io::Result<ResourceUsage> {
     let read = |name: &str| fs::read_to_string(format!("/proc/{id}/{name}"));
     let status = read("status")?;
     let (cpu, children) =
         parse_cpu_times(&read("stat")?).ok_or_else(|| io::Error::other("/proc/PID/stat has an unknown shape"))?;
-    Ok(Usage {
+    Ok(ResourceUsage {
         cpu,
         children,
         written: number_after(&read("io")?, "write_bytes:"),
@@ -63,7 +63,7 @@ impl CpuTimer {
     /// # Errors
     /// The process has exited, or the kernel has no scheduler statistics.
     pub fn start(id: u32) -> io::Result<CpuTimer> {
-        Ok(CpuTimer { id, start: thread_times(id)? })
+        Ok(CpuTimer { id, start: read_thread_cpu_times(id)? })
     }
 
     /// The CPU time since the start.
@@ -72,12 +72,12 @@ impl CpuTimer {
     /// Fails in the same cases as [`CpuTimer::start`].
     pub fn elapsed(&self) -> io::Result<Duration> {
         let since_start = |(thread, ns): (OsString, u64)| ns.saturating_sub(*self.start.get(&thread).unwrap_or(&0));
-        Ok(Duration::from_nanos(thread_times(self.id)?.into_iter().map(since_start).sum()))
+        Ok(Duration::from_nanos(read_thread_cpu_times(self.id)?.into_iter().map(since_start).sum()))
     }
 }
 
 /// The CPU time of each thread, in nanoseconds.
-fn thread_times(id: u32) -> io::Result<BTreeMap<OsString, u64>> {
+fn read_thread_cpu_times(id: u32) -> io::Result<BTreeMap<OsString, u64>> {
     let time = |thread: fs::DirEntry| {
         Some((thread.file_name(), number_after(&fs::read_to_string(thread.path().join("schedstat")).ok()?, "")))
     };
@@ -122,8 +122,8 @@ pub fn drop_from_page_cache(binary: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// `/proc` is not mounted.
-pub fn own_usage() -> io::Result<Usage> {
-    usage(std::process::id())
+pub fn own_usage() -> io::Result<ResourceUsage> {
+    read_usage(std::process::id())
 }
 
 /// Parses the CPU times of the process and its children from fields 14 to 17 of `/proc/PID/stat`. The parser splits

@@ -9,7 +9,7 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::load::{LoadPlan, Outcome};
+use crate::load::{LoadOutcome, LoadPlan};
 
 /// The duration of the measurement in each time slice, excluding the warm-up.
 const TIME_SLICE: Duration = Duration::from_millis(100);
@@ -18,28 +18,32 @@ const WARM_UP: Duration = Duration::from_millis(20);
 
 /// Coordinates threads that take turns generating load.
 #[derive(Debug)]
-pub struct LoadInterleaver {
+pub struct LoadScheduler {
     runners: usize,
     joined: AtomicUsize,
     turn: Barrier,
 }
 
-impl LoadInterleaver {
-    /// Creates an interleaver for `runners` threads. Each thread must call [`LoadInterleaver::run`] the same number of
+impl LoadScheduler {
+    /// Creates a scheduler for `runners` threads. Each thread must call [`LoadScheduler::run`] the same number of
     /// times.
-    pub fn of(runners: usize) -> LoadInterleaver {
-        LoadInterleaver { runners, joined: AtomicUsize::new(0), turn: Barrier::new(runners) }
+    pub fn new(runners: usize) -> LoadScheduler {
+        LoadScheduler { runners, joined: AtomicUsize::new(0), turn: Barrier::new(runners) }
     }
 
-    /// Runs `load` in time slices that add up to `length`, never concurrently with another runner. `load` receives the
-    /// index of the slice.
+    /// Runs `load` in time slices that add up to `length`. The threads that call this method take turns, so only one
+    /// load runs at a time. `load` receives the index of the slice.
     ///
     /// # Errors
-    /// Returns the first error from `load`. The other runners continue.
-    pub fn run(&self, length: Duration, load: impl Fn(LoadPlan, u64) -> io::Result<Outcome>) -> io::Result<Outcome> {
+    /// Returns the first error from `load`. The other threads continue.
+    pub fn run(
+        &self,
+        length: Duration,
+        load: impl Fn(LoadPlan, u64) -> io::Result<LoadOutcome>,
+    ) -> io::Result<LoadOutcome> {
         let place = self.joined.fetch_add(1, Ordering::Relaxed) % self.runners;
         let plan = LoadPlan { clients: 1, warm_up: WARM_UP, length: TIME_SLICE };
-        let mut sum: Option<io::Result<Outcome>> = None;
+        let mut sum: Option<io::Result<LoadOutcome>> = None;
         self.turn.wait();
         for number in 0..length.div_duration_f64(TIME_SLICE).ceil() as u64 {
             for turn in 0..self.runners {

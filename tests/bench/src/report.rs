@@ -19,7 +19,7 @@ const fn metric(name: &'static str, unit: &'static str) -> Metric {
     Metric { name, unit }
 }
 
-/// The rate of requests that completed within the window.
+/// The requests completed per second, excluding the warm-up.
 pub const RATE: Metric = metric("rate", "/s");
 /// The median latency.
 pub const P50: Metric = metric("p50", "µs");
@@ -28,16 +28,17 @@ pub const P99: Metric = metric("p99", "µs");
 /// The agent's CPU time per request.
 pub const CPU_PER_REQUEST: Metric = metric("agent's CPU", "µs each");
 /// The load generator's CPU time per request.
-pub const GENERATOR_CPU: Metric = metric("generator's CPU", "µs each");
+pub const LOAD_GENERATOR_CPU: Metric = metric("generator's CPU", "µs each");
 /// The resident memory at the end of the measurement.
 pub const RESIDENT_MEMORY: Metric = metric("resident memory", "MiB");
 /// The anonymous memory at the end of the measurement.
 pub const ANONYMOUS_MEMORY: Metric = metric("anonymous memory", "MiB");
 /// The bytes that the agent wrote to disk per request.
-pub const WRITTEN_PER_REQUEST: Metric = metric("written", "bytes each");
+pub const DISK_BYTES_PER_REQUEST: Metric = metric("written", "bytes each");
 /// The `fsync` and `fdatasync` calls per request.
 pub const SYNCS_PER_REQUEST: Metric = metric("fsyncs", "each");
-/// The time from a process start or a write until the event that the report line describes.
+/// The time from a process start or a write until a scenario-specific event, such as the election of a leader. The
+/// report label names the event.
 pub const TIME: Metric = metric("time", "ms");
 /// The disk usage of the data directory.
 pub const DISK_USAGE: Metric = metric("on disk", "MiB");

@@ -2,19 +2,19 @@
 //!
 //! The target is linear growth: four times as many sites may cost about four times as much.
 
+use crate::benchmarks::fleet::operate::HUB_CPU_TIME;
 use crate::options::SystemKind;
-use crate::parts::fleet::operate::HUB_CPU_TIME;
 use crate::report::{Metric, Report, Row, TIME, print_table};
 
-/// The allowance for measurement noise. A cost meets the target if its growth ratio is at most this factor times the
-/// growth ratio of the fleet size.
-const TOLERANCE: f64 = 1.1;
+/// The allowance for measurement noise. For example, with 4 times as many sites, a cost may be up to 4.4 times as high.
+const COST_GROWTH_TOLERANCE: f64 = 1.1;
 
-/// Prints the table, if several sizes were measured. Returns whether all costs met the target.
+/// Prints how each fleet operation's time and CPU time grow with the number of sites, if several fleet sizes were
+/// measured. Returns whether all of them grew at most linearly, within `COST_GROWTH_TOLERANCE`.
 pub fn print(report: &Report) -> bool {
     let Some(few) = report.rows().iter().filter_map(|row| row.sites).min() else { return true };
     let many = report.rows().iter().filter_map(|row| row.sites).max().unwrap_or(few);
-    let growth_max = TOLERANCE * many as f64 / few as f64;
+    let growth_max = COST_GROWTH_TOLERANCE * many as f64 / few as f64;
     let is_cost =
         |row: &&Row| [TIME, HUB_CPU_TIME].contains(&row.metric) && report.row(row.line, HUB_CPU_TIME).is_some();
     let (mut rows, mut passed) = (Vec::new(), true);

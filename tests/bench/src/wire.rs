@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_is_counted_only_after_its_last_byte() {
+    fn a_stream_event_is_recognized_only_once_its_last_byte_has_arrived() {
         let stream = "7\r\nid: 1\nd\r\nA\r\nata: []\n\n:\r\n11\r\n\n\nid: 2\ndata: 1\n\n\r\n";
         let (mut received, mut text, mut seen) = (Vec::new(), Vec::new(), Vec::new());
         for (place, byte) in stream.bytes().enumerate() {

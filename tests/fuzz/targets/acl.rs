@@ -1,5 +1,5 @@
-//! Fuzzes ACL rules, name templates with claims, and login credentials. Each input must be parsed or rejected with a
-//! message.
+//! Fuzzes ACL rules, the `${...}` templates in binding rules' bind names, and login credentials. Each input must be
+//! parsed or rejected with a message.
 #![no_main]
 
 use agent_core::acl::jwt::verify;

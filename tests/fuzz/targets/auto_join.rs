@@ -15,6 +15,6 @@ fuzz_target!(|bytes: &[u8]| {
     let Some(Ok(Provider::Mdns(query))) = Provider::parse("provider=mdns service=a") else { unreachable!() };
     let mut browser = Browser::new(&query).expect("the name is valid");
     browser.receive(bytes);
-    assert!(!browser.queries(true).is_empty());
+    assert!(!browser.build_query_packets(true).is_empty());
     assert!(browser.addresses().iter().all(|address| !address.ip().is_loopback()));
 });

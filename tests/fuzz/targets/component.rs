@@ -2,11 +2,11 @@
 //! precompiled. The code is never run.
 #![no_main]
 
-use agent_wasm::{Host, Target};
+use agent_wasm::{CompileTarget, Host};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    match Host::compile(bytes, Target::Portable) {
+    match Host::compile(bytes, CompileTarget::Portable) {
         Ok(compiled) => assert!(Host::is_compiled(&compiled) && !Host::is_compiled(bytes)),
         Err(refused) => assert!(!refused.to_string().is_empty()),
     }

@@ -3,14 +3,14 @@
 #![no_main]
 
 use agent_core::fleet::diagnostics::NodeDiagnostics;
-use agent_core::fleet::diagnostics::crashes::{CrashHistory, FILE_BYTES, HostTime, SLOT_BYTES};
+use agent_core::fleet::diagnostics::crashes::{BYTES_PER_CRASH_RECORD, CRASH_FILE_BYTES, CrashHistory, HostTimestamp};
 use agent_core::fleet::trailer::{decode, encode};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    let mut history = CrashHistory::recover(bytes, &HostTime::default());
-    history.record_previous_exit("was killed", &HostTime::default());
-    assert_eq!(history.encode().len(), FILE_BYTES - SLOT_BYTES);
+    let mut history = CrashHistory::recover(bytes, &HostTimestamp::default());
+    history.record_previous_exit("was killed", &HostTimestamp::default());
+    assert_eq!(history.encode().len(), CRASH_FILE_BYTES - BYTES_PER_CRASH_RECORD);
     if let Ok(Some(mut node)) = decode::<NodeDiagnostics>(bytes) {
         (node.node, node.version, node.release) = Default::default();
         node.shrink_to(4096);

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use agent_core::dns::{DnsConfig, View};
+use agent_core::dns::{AnswerInputs, DnsConfig};
 use agent_core::state::command::Register;
 use agent_core::state::tables::{Node, Service};
 use agent_core::state::{Command, Proposal, State, apply};
@@ -30,7 +30,7 @@ static STATE: LazyLock<State> = LazyLock::new(|| {
 fuzz_target!(|packet: &[u8]| {
     let config = DnsConfig { recursors: vec![([127, 0, 0, 1], 53).into()], ..DnsConfig::default() };
     let resolved = BTreeMap::new();
-    let view = View {
+    let view = AnswerInputs {
         state: &STATE,
         config: &config,
         datacenter: "dc1",
@@ -40,7 +40,7 @@ fuzz_target!(|packet: &[u8]| {
         rights: None,
     };
     let nothing = State::default();
-    let client = View { state: &nothing, ..view };
+    let client = AnswerInputs { state: &nothing, ..view };
     for (transport, is_client) in [(Transport::Udp, false), (Transport::Tcp, false), (Transport::Udp, true)] {
         let mut reply = Vec::new();
         let responded = match is_client {

@@ -2,7 +2,7 @@
 //! and must never cause a panic or take long.
 #![no_main]
 
-use agent_core::filter::{Filter, HealthRow, InstanceRow, JsonRow, NodeRow, RecordKind, Selectable};
+use agent_core::filter::{Filter, Filterable, HealthRow, InstanceRow, JsonRow, NodeRow, RecordKind};
 use agent_core::state::tables::{Node, Service};
 use libfuzzer_sys::fuzz_target;
 
@@ -12,7 +12,7 @@ fuzz_target!(|text: &str| {
     let datacenter = "dc1";
     let json = r#"{"Name":"n","Port":1,"Tags":{"a":"b"},"Routes":[{"On":true,"Codes":[1.5],"Methods":["GET"]}]}"#;
     let json = json.parse().expect("valid JSON");
-    let rows: [(RecordKind, &dyn Selectable); 6] = [
+    let rows: [(RecordKind, &dyn Filterable); 6] = [
         (RecordKind::Members, &JsonRow(&json)),
         (RecordKind::ConfigEntries, &JsonRow(&json)),
         (RecordKind::Nodes, &NodeRow { node: &node, datacenter }),

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_gossip::{Config, DATAGRAM_BYTES_MAX, Gossip, Input, NodeId, Output, RequestId, Status, Ticket};
+use agent_gossip::{CommandTicket, Config, DATAGRAM_BYTES_MAX, Gossip, Input, NodeId, Output, RequestId, Status};
 use libfuzzer_sys::fuzz_target;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -38,7 +38,7 @@ fuzz_target!(|bytes: &[u8]| {
             // Loop until the response appears. If a request claims the name of a known member, the response is delayed
             // until that member has been probed.
             while !outputs.iter().any(is_answer) {
-                let (at, _) = gossip.deadline().expect("an unanswered request has a timer");
+                let (at, _) = gossip.next_timer_deadline().expect("an unanswered request has a timer");
                 assert!(at.since_start() <= ANSWER_DELAY_MAX, "the request was not answered");
                 outputs.extend(gossip.step(at, Input::Tick));
             }
@@ -46,7 +46,7 @@ fuzz_target!(|bytes: &[u8]| {
             outputs
         }
         _ => {
-            let join = Input::Join { ticket: Ticket(1), addresses: vec![from] };
+            let join = Input::Join { ticket: CommandTicket(1), addresses: vec![from] };
             let stream = gossip.step(Instant::START, join).into_iter().find_map(|output| match output {
                 Output::OpenStream { stream, .. } => Some(stream),
                 _ => None,
@@ -57,7 +57,7 @@ fuzz_target!(|bytes: &[u8]| {
     };
     outputs.iter().for_each(assert_datagram_fits);
     for _ in 0..20 {
-        let Some((at, _)) = gossip.deadline() else { break };
+        let Some((at, _)) = gossip.next_timer_deadline() else { break };
         gossip.step(at, Input::Tick).iter().for_each(assert_datagram_fits);
     }
     assert_eq!(gossip.me().status, Status::Alive);

@@ -2,7 +2,8 @@
 //! a packet must not reduce the number of parsed records.
 #![no_main]
 
-// The plugin is a WebAssembly component, so it cannot be a dependency. Its parser needs only the standard library.
+// Include the plugin's parser by path, because a WebAssembly component cannot be a dependency. The parser needs only
+// the standard library.
 #[path = "../../../plugins/mdns/src/response.rs"]
 #[expect(dead_code, reason = "TTLs, ports and addresses can have any value")]
 mod response;

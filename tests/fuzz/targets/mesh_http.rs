@@ -2,7 +2,7 @@
 //! are split, and normalizing a path a second time must not change it.
 #![no_main]
 
-use agent_core::mesh::normalization::{Normalization, has_dot_segment};
+use agent_core::mesh::normalization::{RequestNormalizer, has_dot_segment};
 use agent_core::mesh::routing::FramingScanner;
 use libfuzzer_sys::fuzz_target;
 
@@ -10,9 +10,9 @@ fuzz_target!(|bytes: &[u8]| {
     let (mut whole, mut split) = (FramingScanner::default(), FramingScanner::default());
     whole.feed(bytes);
     bytes.chunks(3).for_each(|chunk| split.feed(chunk));
-    assert!((0..8).all(|request| whole.is_ambiguous(request) == split.is_ambiguous(request)));
+    assert!((0..8).all(|request| whole.has_ambiguous_length(request) == split.has_ambiguous_length(request)));
 
-    let (settings, path) = (Normalization::default(), format!("/{}", String::from_utf8_lossy(bytes)));
+    let (settings, path) = (RequestNormalizer::default(), format!("/{}", String::from_utf8_lossy(bytes)));
     if let Ok(normal) = settings.normalize_path(&path) {
         assert_eq!(settings.normalize_path(&normal).as_ref(), Ok(&normal));
         assert!(has_dot_segment(&path) || !has_dot_segment(&normal));

@@ -2,12 +2,13 @@
 //! printable labels.
 #![no_main]
 
-use agent_core::health::perfdata::{Value, parse};
+use agent_core::health::perfdata::{PerfDataValue, parse};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     let output = String::from_utf8_lossy(bytes);
-    for Value { name, labels, value } in [false, true].into_iter().flat_map(|is_truncated| parse(&output, is_truncated))
+    for PerfDataValue { name, labels, value } in
+        [false, true].into_iter().flat_map(|is_truncated| parse(&output, is_truncated))
     {
         assert!(value.is_finite());
         assert!(name.len() <= 64 && name.starts_with(|c: char| c.is_ascii_lowercase()));

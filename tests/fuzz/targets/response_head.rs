@@ -9,7 +9,7 @@ use libfuzzer_sys::fuzz_target;
 const HEAD_BYTES_MAX: usize = 1024;
 
 /// Repairs a response that arrives in pieces of `size` bytes. Returns `None` if the response is rejected.
-fn repair_in_chunks(response: &[u8], size: usize) -> Option<Vec<u8>> {
+fn repair_head_in_chunks(response: &[u8], size: usize) -> Option<Vec<u8>> {
     let (mut repairer, mut output, mut is_done) = (ResponseHeadRepairer::new(HEAD_BYTES_MAX), Vec::new(), false);
     for piece in response.chunks(size) {
         match is_done {
@@ -21,8 +21,8 @@ fn repair_in_chunks(response: &[u8], size: usize) -> Option<Vec<u8>> {
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    let repaired = repair_in_chunks(bytes, usize::MAX);
-    assert_eq!(repaired, repair_in_chunks(bytes, 3));
+    let repaired = repair_head_in_chunks(bytes, usize::MAX);
+    assert_eq!(repaired, repair_head_in_chunks(bytes, 3));
 
     let repaired = String::from_utf8_lossy(repaired.as_deref().unwrap_or_default());
     let Some((head, _)) = repaired.split_once("\r\n\r\n") else { return assert!(repaired.is_empty()) };

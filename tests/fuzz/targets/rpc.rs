@@ -1,11 +1,11 @@
-//! Fuzzes connection frames, requests, responses and Raft messages. Each input must be parsed or rejected with a
-//! message, and the result is never larger than the input.
+//! Fuzzes connection frames, requests, responses and Raft messages. Each input must be parsed, or rejected with an
+//! error message. A parsed frame or reassembled message is never larger than the input.
 #![no_main]
 
 use agent_cluster::rpc::frame::{self, FrameError, ReplyHead, RequestHead};
 use agent_cluster::rpc::wire::{self, FrameKind, PartialMessage};
 use agent_core::acl::{Access, Resource};
-use agent_core::fleet::wire::{Hello, RuleSet, SiteRequest};
+use agent_core::fleet::wire::{AclRuleSet, Hello, SiteRequest};
 use agent_raft::{Rpc, wire as raft};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
@@ -23,7 +23,7 @@ const RAFT_RPC_KINDS: [Rpc; 9] = [
     Rpc::Change,
 ];
 
-/// The size limits for a frame body and for a reassembled message.
+/// The size limit for a frame body.
 const BODY_BYTES_MAX: usize = 64;
 const MESSAGE_BYTES_MAX: usize = wire::BODY_BYTES_MAX + 256;
 
@@ -83,8 +83,8 @@ fn fuzz_site_message(bytes: &[u8]) {
         hello.server.is_valid();
     }
     if let Some(SiteRequest::Call(mut call)) = decode_frame_and_check_error(bytes) {
-        call.caller.limits.push(RuleSet::deny_by_default(Vec::new()));
-        assert!(!call.caller.resolve(0).rights.allows(Access::Read, Resource::Service(&call.to)));
+        call.caller.limits.push(AclRuleSet::deny_by_default(Vec::new()));
+        assert!(!call.caller.into_resolved_token(0).rights.allows(Access::Read, Resource::Service(&call.to)));
     }
 }
 

@@ -3,24 +3,27 @@
 //! target also signs each valid manifest itself, to reach the checks that follow signature verification.
 #![no_main]
 
-use agent_core::fleet::release::{AssignedReleases, Compatibility, NodeFacts, Record, ReleaseKey, SignedRelease};
+use agent_core::fleet::release::{
+    AssignedReleases, NodeProperties, ReleaseKey, ReleaseRecord, SignedRelease, SupportedDataFormats,
+};
 use agent_core::plugin::signature::SigningKey;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     let (text, key) = (String::from_utf8_lossy(bytes), SigningKey::from_seed(&[7; 32]).0);
-    let node = NodeFacts {
+    let node = NodeProperties {
         site: "shop-1".to_owned(),
         is_server: true,
         platform: "aarch64-edge".to_owned(),
         configured_keys: vec![ReleaseKey(key.public())],
         installed_version: "0.8.0".to_owned(),
-        compatibility: Compatibility { level: 1, disk_format: 1 },
+        compatibility: SupportedDataFormats { level: 1, disk_format: 1 },
     };
     let accept = |text: &str| {
         let (agent, config) = (Some(text.to_owned()), Some(text.to_owned()));
         let assignments = [AssignedReleases { agent, config: None }, AssignedReleases { agent: None, config }];
-        assignments.map(|assigned| Record::default().accept(&assigned, &node).unwrap_or_default())
+        assignments
+            .map(|assigned| ReleaseRecord::default().verify_assigned_releases(&assigned, &node).unwrap_or_default())
     };
     assert!(accept(&text).iter().all(|candidate| candidate.selection.releases().next().is_none()));
 

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use agent_render::notation::yaml;
+use agent_render::data_formats::yaml;
 use agent_render::{
-    Delimiters, Dependency, DependencyValues, Dialect, Keys, NullHost, Options, Template, Value, render,
+    Delimiters, Dependency, DependencyValues, Dialect, Keys, NullHost, RenderOptions, Template, Value, render,
     render_confd_template,
 };
 use libfuzzer_sys::fuzz_target;
@@ -15,9 +15,9 @@ fuzz_target!(|text: &str| {
     let (source, value) = text.split_once("\n\n").unwrap_or((text, "a,b"));
     let _ = yaml::read(value);
     if let Ok(template) = Template::parse("t", source, &Delimiters::default(), &Dialect::ConsulTemplate) {
-        let key = Dependency::key("a").expect("it is a key");
+        let key = Dependency::parse_key("a").expect("it is a key");
         let facts = DependencyValues::from([(Arc::new(key), Value::from(value))]);
-        let _ = render(&template, None, &facts, &NullHost, &Options::default());
+        let _ = render(&template, None, &facts, &NullHost, &RenderOptions::default());
     }
     if let Ok(template) = Template::parse("t", source, &Delimiters::default(), &Dialect::Confd) {
         let _ = render_confd_template(&template, &Keys::from([("/a".to_owned(), value.into())]), &NullHost);

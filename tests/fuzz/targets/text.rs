@@ -1,5 +1,5 @@
 //! Fuzzes text decoding. Each input must be decoded correctly or rejected with a message. UTF-8 stays unchanged, except
-//! for its byte order mark and line endings. Also fuzzes the targets of `site forward`.
+//! for its byte order mark and line endings. Also fuzzes the parser for the target argument of `lictor site forward`.
 #![no_main]
 
 use agent_compat::text::decode;

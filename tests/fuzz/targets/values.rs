@@ -1,12 +1,12 @@
 //! Fuzzes the stream of value batches that a site sends. Each batch has a two-byte length prefix. A decoded batch must
-//! survive encoding and decoding unchanged. When the batches are recorded, their timestamps must increase, and the
-//! metrics output must not gain a line with another site's name.
+//! survive encoding and decoding unchanged. The timestamps that `RecentValues` assigns to the batches must increase.
+//! Every line of the metrics output must be labeled with the name of the site that sent the batches.
 #![no_main]
 
 use agent_core::fleet::Labels;
 use agent_core::fleet::values::exposition::Exposition;
-use agent_core::fleet::values::recent::{RecentValues, site_allowance_bytes};
-use agent_core::fleet::values::remote_write::WriteQueue;
+use agent_core::fleet::values::recent::{RecentValues, memory_limit_per_site_bytes};
+use agent_core::fleet::values::remote_write::RemoteWriteQueue;
 use agent_core::fleet::values::wire::{BatchDecoder, BatchEncoder};
 use libfuzzer_sys::fuzz_target;
 
@@ -21,19 +21,19 @@ fn next_message<'a>(stream: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 fuzz_target!(|bytes: &[u8]| {
     let (mut stream, mut decoder, labels) = (bytes, BatchDecoder::default(), Labels::new());
-    let (mut values, mut queue, mut times) = (RecentValues::default(), WriteQueue::default(), Vec::new());
+    let (mut values, mut queue, mut times) = (RecentValues::default(), RemoteWriteQueue::default(), Vec::new());
     while let Some(Ok(batch)) = next_message(&mut stream).map(|message| decoder.decode(message)) {
         let encoded = BatchEncoder::default().encode(&batch);
         assert_eq!(BatchDecoder::default().decode(&encoded).expect("it was just written"), batch);
-        let new = values.record(1, batch, 0, NOW_MS);
-        values.trim(site_allowance_bytes(20_000), NOW_MS);
+        let new = values.add_batch(1, batch, 0, NOW_MS);
+        values.trim(memory_limit_per_site_bytes(20_000), NOW_MS);
         times.extend(new.iter().map(|timed| timed.time_ms));
         queue.push("shop", &labels, &new);
     }
     assert!(times.is_sorted_by(|earlier, later| earlier < later));
 
     while let Some(request) = queue.take_request() {
-        queue.finish(&request, true);
+        queue.finish_request(&request, true);
     }
     assert_eq!(queue.counts().queued, 0);
 

@@ -83,22 +83,23 @@ pub struct Histories {
 }
 
 /// A handle to an operation that has no response yet.
-pub struct Call {
+pub struct PendingOperation {
     key: String,
     place: usize,
 }
 
 impl Histories {
-    /// Records the start of an operation. Its outcome is unknown unless an outcome is recorded later.
-    pub fn record_call(&mut self, key: &str, asked: KeyOperation) -> Call {
+    /// Records the start of an operation. The operation's outcome counts as unknown until `record_response` or
+    /// `record_no_effect` is called for it.
+    pub fn record_call(&mut self, key: &str, asked: KeyOperation) -> PendingOperation {
         self.events += 1;
         let history = self.keys.entry(key.to_owned()).or_default();
         history.push(Operation { asked, answered: None, called_at: self.events, answered_at: u64::MAX });
-        Call { key: key.to_owned(), place: history.len() - 1 }
+        PendingOperation { key: key.to_owned(), place: history.len() - 1 }
     }
 
     /// Records the response to an operation.
-    pub fn record_response(&mut self, call: &Call, answered: KeyResponse) {
+    pub fn record_response(&mut self, call: &PendingOperation, answered: KeyResponse) {
         self.events += 1;
         if let Some(operation) = self.keys.get_mut(&call.key).and_then(|history| history.get_mut(call.place)) {
             operation.answered = Some(answered);
@@ -107,7 +108,7 @@ impl Histories {
     }
 
     /// Records that an operation definitely had no effect.
-    pub fn record_no_effect(&mut self, call: &Call) {
+    pub fn record_no_effect(&mut self, call: &PendingOperation) {
         // Turn the operation into a read without a response, which is consistent with any order.
         if let Some(operation) = self.keys.get_mut(&call.key).and_then(|history| history.get_mut(call.place)) {
             operation.asked = KeyOperation::Get;
@@ -123,7 +124,7 @@ impl Histories {
     ///
     /// # Errors
     /// No valid order exists for some key.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check_linearizability(&self) -> Result<(), String> {
         for (key, history) in &self.keys {
             if !is_linearizable(history) {
                 let shown: Vec<String> = history.iter().map(|operation| format!("  {operation:?}")).collect();
@@ -135,7 +136,7 @@ impl Histories {
 }
 
 /// A search step that can be undone when backtracking.
-struct Step {
+struct SearchStep {
     operation: usize,
     before: KeyState,
 }
@@ -148,7 +149,7 @@ fn is_linearizable(history: &[Operation]) -> bool {
     let mut taken = OperationSet(vec![0; left.len().div_ceil(64)]);
     let mut key = KeyState::default();
     let mut seen: BTreeSet<(OperationSet, KeyState)> = BTreeSet::new();
-    let mut steps: Vec<Step> = Vec::new();
+    let mut steps: Vec<SearchStep> = Vec::new();
     let mut from = 0;
     loop {
         // An operation can be next only if it was called before the earliest response among the remaining operations.
@@ -168,7 +169,7 @@ fn is_linearizable(history: &[Operation]) -> bool {
         });
         match next {
             Some((operation, after)) => {
-                steps.push(Step { operation, before: key });
+                steps.push(SearchStep { operation, before: key });
                 taken = taken.with(operation);
                 key = after;
                 from = 0;
@@ -211,7 +212,7 @@ mod tests {
 
     const ABSENT_KEY: KeyState = KeyState { value: None, holder: None };
 
-    fn read_response_with_value(value: u64) -> KeyResponse {
+    fn response_with_value(value: u64) -> KeyResponse {
         KeyResponse::Read(KeyState { value: Some(value), holder: None })
     }
 
@@ -237,12 +238,12 @@ mod tests {
             (KeyOperation::Lock(8, 5), done(false)),
             (KeyOperation::Unlock(8, 6), done(false)),
             (KeyOperation::Unlock(7, 7), done(true)),
-            (KeyOperation::Get, read_response_with_value(7)),
+            (KeyOperation::Get, response_with_value(7)),
             (KeyOperation::Delete, done(true)),
             (KeyOperation::Get, KeyResponse::Read(ABSENT_KEY)),
         ]);
 
-        assert_eq!(histories.check(), Ok(()));
+        assert_eq!(histories.check_linearizability(), Ok(()));
     }
 
     #[test]
@@ -250,10 +251,10 @@ mod tests {
         let stale = sequential_history(&[
             (KeyOperation::Put(1), KeyResponse::Done(true)),
             (KeyOperation::Put(2), KeyResponse::Done(true)),
-            (KeyOperation::Get, read_response_with_value(1)),
+            (KeyOperation::Get, response_with_value(1)),
         ]);
 
-        assert!(stale.check().is_err());
+        assert!(stale.check_linearizability().is_err());
     }
 
     #[test]
@@ -263,7 +264,7 @@ mod tests {
             (KeyOperation::Lock(2, 2), KeyResponse::Done(true)),
         ]);
 
-        assert!(twice.check().is_err());
+        assert!(twice.check_linearizability().is_err());
     }
 
     #[test]
@@ -273,9 +274,9 @@ mod tests {
             histories.record_call("k", KeyOperation::Put(2));
             for value in reads {
                 let call = histories.record_call("k", KeyOperation::Get);
-                histories.record_response(&call, read_response_with_value(*value));
+                histories.record_response(&call, response_with_value(*value));
             }
-            histories.check()
+            histories.check_linearizability()
         };
 
         assert!(with_unknown(&[1, 1]).is_ok() && with_unknown(&[1, 2]).is_ok() && with_unknown(&[2, 2]).is_ok());
@@ -290,7 +291,7 @@ mod tests {
         histories.record_response(&put, KeyResponse::Done(true));
         histories.record_response(&get, KeyResponse::Read(ABSENT_KEY));
 
-        assert_eq!(histories.check(), Ok(()));
+        assert_eq!(histories.check_linearizability(), Ok(()));
     }
 
     #[test]
@@ -299,8 +300,8 @@ mod tests {
         let refused = histories.record_call("k", KeyOperation::Put(2));
         histories.record_no_effect(&refused);
         let get = histories.record_call("k", KeyOperation::Get);
-        histories.record_response(&get, read_response_with_value(2));
+        histories.record_response(&get, response_with_value(2));
 
-        assert!(histories.check().is_err());
+        assert!(histories.check_linearizability().is_err());
     }
 }

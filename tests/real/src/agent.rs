@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::address::unique_address;
 use crate::namespaces::Host;
 use crate::pool::poll_until;
-use crate::tools::{binaries_dir, peers_dir};
+use crate::tools::{binaries_dir, third_party_cache_dir};
 
 /// The timeout for an agent to become leader, exit, or log an expected line.
 pub const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,8 +23,8 @@ pub const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Binary {
     /// The binary built from this tree, or the one named by `LICTOR`, which may be a wrapper.
     Lictor,
-    /// The binary built from this tree, or the one named by `LICTOR_PEER`. Used as the peer when testing a build for
-    /// another architecture.
+    /// The lictor binary for helper agents, such as a server that the tested agent joins. It is built from this tree,
+    /// or named by `LICTOR_PEER`. A separate binary is useful when the tested build is for another architecture.
     Peer,
     /// The real Consul 1.8.7.
     Consul,
@@ -41,7 +41,7 @@ impl Binary {
                 let named = if self == Binary::Peer { "LICTOR_PEER" } else { "LICTOR" };
                 env::var_os(named).map_or_else(|| binaries_dir().join("lictor"), PathBuf::from)
             }
-            Binary::Consul => peers_dir().join("consul/usr/bin/consul"),
+            Binary::Consul => third_party_cache_dir().join("consul/usr/bin/consul"),
         };
         let cure = if self == Binary::Consul { "tests/setup" } else { "cargo build --workspace" };
         assert!(path.exists(), "{} is not there: run `{cure}` first", path.display());
@@ -51,7 +51,7 @@ impl Binary {
 
 /// A running agent. Dropping it kills the process.
 pub struct Agent {
-    /// The address that the agent listens on, with Consul's default ports.
+    /// The IP address that the agent listens on. The agent uses Consul's default ports.
     pub address: Ipv4Addr,
     process: Child,
     lines: mpsc::Receiver<String>,

@@ -1,7 +1,7 @@
 //! CLI test cases: files of commands and their expected output, run against an agent.
 //!
 //! This module parses, runs, compares and re-records the format described in `tests/cases/cli/README.md`. It has no
-//! knowledge of specific commands, and does not decide which agent is right.
+//! knowledge of specific commands. Where lictor and Consul differ, it does not decide which output is correct.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -25,8 +25,8 @@ enum Step {
 /// A command line and its expected output.
 struct CommandStep {
     line: String,
-    /// Whether the command is skipped for Consul.
-    ours_alone: bool,
+    /// Whether the command runs only against lictor, and is skipped for Consul.
+    is_lictor_only: bool,
     /// The output expected from Consul, and from lictor unless `ours` is set.
     expected: Vec<String>,
     /// The reason that lictor's output differs from Consul's, and the output expected from lictor.
@@ -77,7 +77,7 @@ impl CliHarness {
                     let text: String = text.iter().map(|line| format!("{line}\n")).collect();
                     fs::write(self.folder.join(name), text).expect("the folder is writable");
                 }
-                Step::Request { line } => self.send_http_step(line),
+                Step::Request { line } => self.send_http_request(line),
                 Step::Run(run) => differences.extend(self.run_and_compare(run)),
             }
             step.write(&mut recorded);
@@ -85,7 +85,7 @@ impl CliHarness {
         (differences, recorded)
     }
 
-    fn send_http_step(&mut self, line: &str) {
+    fn send_http_request(&mut self, line: &str) {
         let (line, variable) = match line.split_once(" -> ") {
             Some((line, variable)) => (line, Some(variable)),
             None => (line, None),
@@ -103,9 +103,10 @@ impl CliHarness {
         }
     }
 
-    /// Runs a command line. On a mismatch, returns the difference and updates `run` with the actual output.
+    /// Runs the command line of the step `run`. On a mismatch, returns the difference and replaces the step's expected
+    /// output with the actual output.
     fn run_and_compare(&self, run: &mut CommandStep) -> Option<String> {
-        if run.ours_alone && self.binary == Binary::Consul {
+        if run.is_lictor_only && self.binary == Binary::Consul {
             return None;
         }
         let got = self.run(&run.line);
@@ -117,7 +118,7 @@ impl CliHarness {
             return None;
         }
         let (wanted, shown) = (expected.join("\n"), got.join("\n"));
-        *expected = got.iter().map(|line| self.with_placeholders(line)).collect();
+        *expected = got.iter().map(|line| self.mask_varying_parts(line)).collect();
         Some(format!("$ {}\n--- expected\n{wanted}\n--- got\n{shown}\n", run.line))
     }
 
@@ -174,7 +175,7 @@ impl CliHarness {
     }
 
     /// Replaces the parts of an output line that vary between runs with placeholders.
-    fn with_placeholders(&self, line: &str) -> String {
+    fn mask_varying_parts(&self, line: &str) -> String {
         let line = line.replace(&self.folder.display().to_string(), "«folder»");
         let line = line.replace(&self.address.to_string(), "«address»");
         let replaced = |line: String, pattern: &str, mark: &str| {
@@ -204,8 +205,8 @@ fn parse_steps(text: &str) -> Vec<Step> {
         let (marker, rest) = line.split_at_checked(2).unwrap_or((line, ""));
         match (marker, steps.last_mut()) {
             ("$ " | "% ", _) => {
-                let (line, ours_alone) = (rest.to_owned(), marker == "% ");
-                steps.push(Step::Run(CommandStep { line, ours_alone, expected: Vec::new(), ours: None }));
+                let (line, is_lictor_only) = (rest.to_owned(), marker == "% ");
+                steps.push(Step::Run(CommandStep { line, is_lictor_only, expected: Vec::new(), ours: None }));
             }
             ("~ ", Some(Step::Run(run))) => run.ours = Some((rest.to_owned(), Vec::new())),
             ("> ", _) => steps.push(Step::Request { line: rest.to_owned() }),
@@ -230,8 +231,8 @@ impl Step {
                 text.push_str(&format!("@ {name}\n"));
                 lines.iter().for_each(|line| text.push_str(&format!("< {line}\n")));
             }
-            Step::Run(CommandStep { line, ours_alone, expected, ours }) => {
-                text.push_str(&format!("{} {line}\n", if *ours_alone { '%' } else { '$' }));
+            Step::Run(CommandStep { line, is_lictor_only, expected, ours }) => {
+                text.push_str(&format!("{} {line}\n", if *is_lictor_only { '%' } else { '$' }));
                 expected.iter().for_each(|line| text.push_str(&mark_trailing_whitespace(line)));
                 if let Some((reason, lines)) = ours {
                     text.push_str(&format!("~ {reason}\n"));

@@ -10,9 +10,9 @@ use tempfile::TempDir;
 
 use crate::agent::AGENT_TIMEOUT;
 use crate::pool::poll_until;
-use crate::tools::{installed_command, tools_dir};
+use crate::tools::{installed_tool_command, tools_dir};
 
-/// A running peer.
+/// A running process that acts as a device or service for a check plugin to query.
 pub struct Device {
     process: Child,
     directory: TempDir,
@@ -32,18 +32,18 @@ impl Drop for Device {
 
 impl Device {
     /// Starts Net-SNMP's agent with these lines of `snmpd.conf`.
-    pub fn snmpd(address: SocketAddr, configuration: &str) -> Device {
+    pub fn start_snmpd(address: SocketAddr, configuration: &str) -> Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let file = directory.path().join("agent.conf");
         fs::write(&file, configuration).expect("the directory is writable");
-        let mut command = installed_command("snmpd");
+        let mut command = installed_tool_command("snmpd");
         command.args(["-f", "-Lo", "-r", "-C", "-I", "-smux", "-c"]).arg(file).arg(format!("udp:{address}"));
         command.env("SNMP_PERSISTENT_DIR", directory.path().join("state")).env("MIBS", "");
         Device::start(command, directory, false, |device| device.output().contains("NET-SNMP version"))
     }
 
-    /// Starts `peers/modbus_rtu.py`. Its serial port is the file `port` in the peer's directory.
-    pub fn modbus_rtu(delay_seconds: f64) -> Device {
+    /// Starts `peers/modbus_rtu.py`. Its serial port is the file `port` in the device's temporary directory.
+    pub fn start_modbus_rtu(delay_seconds: f64) -> Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new(tools_dir().join("python/bin/python"));
         command
@@ -54,7 +54,7 @@ impl Device {
     }
 
     /// Starts `peers/modbus_gateway.py`, which uses both the port of `address` and the next higher port.
-    pub fn modbus_gateway(address: SocketAddr) -> Device {
+    pub fn start_modbus_gateway(address: SocketAddr) -> Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut command = Command::new(tools_dir().join("python/bin/python"));
         command.arg(peer_script_path("modbus_gateway.py")).args([address.ip().to_string(), address.port().to_string()]);
@@ -62,15 +62,15 @@ impl Device {
     }
 
     /// Starts `peers/systemd` with these units. Each unit is a pair: the unit's name, and the text that follows
-    /// `[Unit]` in the unit file. The bus socket is the file `bus` in the peer's directory.
-    pub fn systemd(units: &[(&str, &str)]) -> Device {
+    /// `[Unit]` in the unit file. The bus socket is the file `bus` in the device's temporary directory.
+    pub fn start_systemd(units: &[(&str, &str)]) -> Device {
         let directory = tempfile::tempdir().expect("a temporary directory");
         fs::create_dir(directory.path().join("units")).expect("the directory is writable");
         for (name, content) in units {
             let text = format!("[Unit]\nDefaultDependencies=no\n{content}\n");
             fs::write(directory.path().join("units").join(name), text).expect("the directory is writable");
         }
-        let mut command = installed_command(&peer_script_path("systemd").to_string_lossy());
+        let mut command = installed_tool_command(&peer_script_path("systemd").to_string_lossy());
         command.arg(directory.path());
         Device::start(command, directory, true, |device| Path::new(&device.path("bus")).exists())
     }
@@ -88,12 +88,12 @@ impl Device {
         device
     }
 
-    /// The path of a file in the peer's directory.
+    /// The path of a file in the device's temporary directory.
     pub fn path(&self, name: &str) -> String {
         self.directory.path().join(name).display().to_string()
     }
 
-    /// Everything that the peer has printed.
+    /// Everything that the device's process has printed.
     pub fn output(&self) -> String {
         fs::read_to_string(self.path("output")).expect("the output is text")
     }

@@ -17,7 +17,7 @@ use crate::tools::target_dir;
 /// If the guests fail to build.
 pub fn guest_component(name: &str) -> Vec<u8> {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    let folder = BUILT.get_or_init(build);
+    let folder = BUILT.get_or_init(build_guests);
     fs::read(folder.join(format!("{name}.wasm"))).expect("the guest was built")
 }
 
@@ -62,7 +62,7 @@ pub fn sha256_of_file(file: &str) -> String {
 ///
 /// # Panics
 /// If the agent does not respond.
-pub fn only_plugin_status(address: Ipv4Addr) -> Value {
+pub fn status_of_only_plugin(address: Ipv4Addr) -> Value {
     get(address, "/v1/agent/plugins")[0].take()
 }
 
@@ -76,8 +76,9 @@ pub fn wait_for_status(address: Ipv4Addr, service: &str, status: &str) -> String
     found[0]["Output"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Builds the guests. Tests run as concurrent processes; cargo's lock ensures that only one process builds the guests.
-fn build() -> PathBuf {
+/// Builds the test plugins in `tests/guests`. Tests run as concurrent processes; cargo's lock ensures that only one
+/// process builds the plugins.
+fn build_guests() -> PathBuf {
     let target = target_dir().join("guests");
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../guests/Cargo.toml");
     let built = Command::new(env!("CARGO"))

@@ -7,20 +7,20 @@
 pub mod address;
 pub mod agent;
 pub mod cases;
-pub mod check_agent;
+pub mod check_plugin_agent;
+pub mod client_scenario;
 pub mod command_case;
 pub mod devices;
 pub mod guests;
 pub mod http;
 pub mod machines;
 pub mod namespaces;
+pub mod nat_datacenters;
 pub mod plugins;
 pub mod pool;
 pub mod readme;
 pub mod releases;
-pub mod routed;
 pub mod servers;
-pub mod story;
 pub mod tls_files;
 pub mod tools;
 

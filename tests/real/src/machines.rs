@@ -24,13 +24,14 @@ use tempfile::TempDir;
 
 use crate::agent::Binary;
 use crate::plugins::built_component_path;
-use crate::tools::{expect_success, installed_command};
+use crate::tools::{expect_success, installed_tool_command};
 
 /// The address of the DNS resolver on the simulated internet.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(10, 88, 0, 1);
 
 /// The boot script. It mounts the machine's disk, prints a line, and waits until its standard input closes. `$1` is the
-/// host name, `$2` is the disk, and further arguments are the disks of the image, newest first.
+/// host name, and `$2` is the directory that serves as the disk. Further arguments are the read-only overlay layers of
+/// the machine's `Image`, newest first.
 const BOOT_SCRIPT: &str = r#"
     for top in etc usr var; do
       mkdir -p "$2/$top" "$2/work-$top"
@@ -68,7 +69,7 @@ impl Machine {
     pub fn boot(name: &str, image: Option<&Image>) -> Machine {
         let disk = Arc::new(tempfile::tempdir().expect("a temporary directory"));
         fs::create_dir(disk.path().join("home")).expect("the directory is writable");
-        let (image, mut command) = (image.cloned().unwrap_or_default(), installed_command("unshare"));
+        let (image, mut command) = (image.cloned().unwrap_or_default(), installed_tool_command("unshare"));
         command.args([
             "--net",
             "--uts",
@@ -109,7 +110,7 @@ impl Machine {
         let (id, home) = (self.holder.id(), self.home());
         let script = format!("cd {home:?}; touch .variables; . ./.variables\n{script}\nexport -p >{home:?}/.variables");
         let path = format!("{}:/usr/bin:/bin:/usr/sbin:/sbin", crate::tools::tools_dir().join("bin").display());
-        let mut command = installed_command("nsenter");
+        let mut command = installed_tool_command("nsenter");
         command.args([format!("--target={id}"), format!("--pid=/proc/{id}/ns/pid_for_children")]);
         command.args(["--mount", "--net", "--uts", "env", "-i", &format!("PATH={path}"), "bash", "-ec", &script]);
         command.stdin(Stdio::null()).output().expect("nsenter is installed")
@@ -119,7 +120,7 @@ impl Machine {
     ///
     /// # Panics
     /// If the script fails. The message includes the end of the agent's log.
-    pub fn expect(&self, script: &str) -> String {
+    pub fn run_ok(&self, script: &str) -> String {
         let Output { status, stdout, stderr } = self.run(script);
         let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         assert!(status.success(), "{}: {script}\n{status}: {stdout}{stderr}\n{}", self.name, self.agent_log());
@@ -148,11 +149,11 @@ impl Machine {
     fn connect(&self, switch: &Machine, address: Ipv4Addr) {
         let ([a, b, c, _], port) = (address.octets(), format!("port{}", self.holder.id()));
         let [own, other] = [self, switch].map(|machine| machine.holder.id().to_string());
-        let mut ip = installed_command("ip");
+        let mut ip = installed_tool_command("ip");
         ip.args(["link", "add", "eth0", "netns", &own, "type", "veth", "peer", "name", &port, "netns", &other]);
         expect_success(ip.output().expect("ip is installed"));
-        switch.expect(&format!("ip link set {port} master br0 up"));
-        self.expect(&format!(
+        switch.run_ok(&format!("ip link set {port} master br0 up"));
+        self.run_ok(&format!(
             "ip address add {address}/24 dev eth0; ip link set eth0 up; ip route add default via {a}.{b}.{c}.1"
         ));
     }
@@ -161,7 +162,7 @@ impl Machine {
     /// of its ports. Adding or removing a machine could then change the bridge's MAC address, and leave stale ARP
     /// entries on the other machines for 30 seconds.
     fn create_bridge(&self, address: Ipv4Addr) {
-        self.expect(&format!(
+        self.run_ok(&format!(
             "ip link add br0 address 02:00:00:00:00:01 type bridge mcast_snooping 0
              ip address add {address}/24 dev br0; ip link set br0 up"
         ));
@@ -181,19 +182,19 @@ impl Drop for Machine {
 }
 
 /// The public network, with its resolver.
-pub struct Internet(Machine);
+pub struct SimulatedInternet(Machine);
 
-impl Internet {
+impl SimulatedInternet {
     /// Creates the network. For each `(name, number)` pair, the resolver resolves `name` to 10.88.0.`number`.
     ///
     /// # Panics
     /// If the network cannot be created.
-    pub fn with_names(names: &'static [(&'static str, u8)]) -> Internet {
+    pub fn with_names(names: &'static [(&'static str, u8)]) -> SimulatedInternet {
         let switch = Machine::boot("internet", None);
         switch.create_bridge(RESOLVER);
         let socket = switch.open_socket(|| UdpSocket::bind((RESOLVER, 53))).expect("the port is free");
         thread::spawn(move || answer_queries(&socket, names));
-        Internet(switch)
+        SimulatedInternet(switch)
     }
 
     /// Gives a machine the public address 10.88.0.`number`, where `number` is from 2 to 254.
@@ -206,7 +207,7 @@ impl Internet {
     pub fn add_lan(&self, number: u8) -> Lan {
         let router = self.add(Machine::boot("router", None), number);
         router.create_bridge(Ipv4Addr::new(192, 168, 1, 1));
-        router.expect(
+        router.run_ok(
             "echo 1 >/proc/sys/net/ipv4/ip_forward
              nft 'add table ip nat; add chain ip nat out { type nat hook postrouting priority 100; }'
              nft 'add rule ip nat out oifname eth0 masquerade'",
@@ -265,7 +266,7 @@ pub fn make_release(directory: &Path, plugins: &[&str]) {
             .expect("the plugin is built");
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../cross/release-directory");
-    let mut command = installed_command(&script.to_string_lossy());
+    let mut command = installed_tool_command(&script.to_string_lossy());
     command.arg(Binary::Lictor.path()).arg(components.path()).arg(directory);
     expect_success(command.output().expect("the script is executable"));
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::http::Connection;
-use crate::tools::installed_command;
+use crate::tools::installed_tool_command;
 
 /// The percentage of packets that [`Network::enable_packet_loss`] drops in each direction.
 pub const LOSS_PERCENT: u8 = 20;
@@ -33,7 +33,7 @@ pub const LOSS_PERCENT: u8 = 20;
 pub const HOSTS_MAX: usize = 100;
 
 /// The prefix of every namespace and disk name.
-const PREFIX: &str = "lictor-";
+const NAME_PREFIX: &str = "lictor-";
 
 /// The directory where `ip netns` stores named namespaces.
 const NETNS_DIR: &str = "/run/netns";
@@ -62,9 +62,9 @@ impl Network {
     /// If the namespaces cannot be created.
     pub fn with_hosts(count: usize) -> Network {
         assert!(count <= HOSTS_MAX, "at most {HOSTS_MAX} hosts, not {count}");
-        remove_orphans();
+        remove_stale_namespaces_and_disks();
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let prefix = format!("{PREFIX}{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let prefix = format!("{NAME_PREFIX}{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let host = |number: usize| Host {
             namespace: format!("{prefix}-{number}"),
             address: Ipv4Addr::new(10, 77, 0, u8::try_from(number).expect("at most a hundred")),
@@ -75,7 +75,7 @@ impl Network {
     }
 
     fn create_namespaces(&self) {
-        let switch = self.switch_namespace();
+        let switch = self.namespace_of_switch();
         run_ip_command(&["netns", "add", &switch]);
         run_ip_command(&[
             "-n",
@@ -118,7 +118,7 @@ impl Network {
         ));
     }
 
-    fn switch_namespace(&self) -> String {
+    fn namespace_of_switch(&self) -> String {
         format!("{}-switch", self.prefix)
     }
 
@@ -130,28 +130,28 @@ impl Network {
     /// Partitions the hosts in `side` from all other hosts, in both directions. The hosts in `side` can still reach
     /// each other.
     pub fn cut_off(&self, side: &[usize]) {
-        self.drop_between("cut", side, true, true);
+        self.drop_packets_between("cut", side, true, true);
     }
 
     /// Drops packets from these hosts to all others. Inbound packets still arrive.
     pub fn drop_outbound(&self, side: &[usize]) {
-        self.drop_between("cut", side, true, false);
+        self.drop_packets_between("cut", side, true, false);
     }
 
-    /// Drops packets to these hosts from all others. Outbound packets still arrive.
+    /// Drops the packets that other hosts send to the hosts in `side`. Packets in the opposite direction still arrive.
     pub fn drop_inbound(&self, side: &[usize]) {
-        self.drop_between("cut", side, false, true);
+        self.drop_packets_between("cut", side, false, true);
     }
 
     /// Drops UDP packets between these hosts and all others.
     pub fn block_udp(&self, side: &[usize]) {
-        self.drop_between("no_udp", side, true, true);
+        self.drop_packets_between("no_udp", side, true, true);
     }
 
     /// Drops each packet between two hosts with a probability of [`LOSS_PERCENT`].
     pub fn enable_packet_loss(&self) {
         let all: Vec<usize> = (0..self.hosts.len()).collect();
-        all.iter().for_each(|place| self.drop_between("lossy", &[*place], true, false));
+        all.iter().for_each(|place| self.drop_packets_between("lossy", &[*place], true, false));
     }
 
     /// Puts a host behind a stateful firewall that blocks inbound connections.
@@ -163,7 +163,7 @@ impl Network {
                 ct state established,related accept
             }
         }"#;
-        nft(&self.hosts[place].namespace, rules);
+        apply_nftables_rules(&self.hosts[place].namespace, rules);
     }
 
     /// Puts a host behind NAT with the external address 10.77.0.`number`. Calling this again changes the external
@@ -188,15 +188,16 @@ impl Network {
                 }}
             }}"#
         );
-        nft(namespace, &rules);
+        apply_nftables_rules(namespace, &rules);
     }
 
-    /// Removes all faults from the switch.
+    /// Stops dropping packets between hosts: ends all partitions, UDP blocking and packet loss. A host's own firewall
+    /// and NAT stay in place.
     pub fn heal(&self) {
         self.nft("flush set bridge faults cut; flush set bridge faults no_udp; flush set bridge faults lossy");
     }
 
-    fn drop_between(&self, set: &str, side: &[usize], outwards: bool, inwards: bool) {
+    fn drop_packets_between(&self, set: &str, side: &[usize], outwards: bool, inwards: bool) {
         let address = |place: usize| self.hosts[place].address;
         let others: Vec<usize> = (0..self.hosts.len()).filter(|place| !side.contains(place)).collect();
         let pairs = side.iter().flat_map(|inside| others.iter().map(|outside| (address(*inside), address(*outside))));
@@ -211,13 +212,13 @@ impl Network {
     }
 
     fn nft(&self, rules: &str) {
-        nft(&self.switch_namespace(), rules);
+        apply_nftables_rules(&self.namespace_of_switch(), rules);
     }
 }
 
 /// Adds rules to the firewall of a namespace.
-fn nft(namespace: &str, rules: &str) {
-    let mut command = installed_command("ip");
+fn apply_nftables_rules(namespace: &str, rules: &str) {
+    let mut command = installed_tool_command("ip");
     command.args(["netns", "exec", namespace, "nft", "-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut nft = command.spawn().expect("ip can be started: run tests/setup");
     let mut input = nft.stdin.take().expect("standard input is piped");
@@ -232,7 +233,7 @@ impl Drop for Network {
         for host in &self.hosts {
             remove_namespace(&host.namespace);
         }
-        remove_namespace(&self.switch_namespace());
+        remove_namespace(&self.namespace_of_switch());
     }
 }
 
@@ -245,7 +246,7 @@ impl Host {
     /// Returns a command that runs `program` on this host. `ip netns exec` replaces itself with the program, so the PID
     /// of the spawned child is the program's PID.
     pub fn command(&self, program: &Path) -> Command {
-        let mut command = installed_command("ip");
+        let mut command = installed_tool_command("ip");
         command.args(["netns", "exec", &self.namespace]).arg(program);
         command
     }
@@ -294,24 +295,25 @@ impl Host {
 }
 
 /// A file system of a fixed size for one data directory. Dropping it removes the file system and its contents.
-pub struct SmallDisk {
+pub struct FixedSizeDisk {
     path: PathBuf,
 }
 
-impl SmallDisk {
+impl FixedSizeDisk {
     /// Mounts a disk of `mib` MiB.
     ///
     /// # Panics
     /// If `mount` fails.
-    pub fn mount_with_mib(mib: u32) -> SmallDisk {
-        remove_orphans();
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("{PREFIX}{}-disk{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+    pub fn mount_with_mib(mib: u32) -> FixedSizeDisk {
+        remove_stale_namespaces_and_disks();
+        static NEXT_DISK_NUMBER: AtomicU32 = AtomicU32::new(0);
+        let name =
+            format!("{NAME_PREFIX}{}-disk{}", std::process::id(), NEXT_DISK_NUMBER.fetch_add(1, Ordering::Relaxed));
         let path = std::env::temp_dir().join(name);
         fs::create_dir(&path).expect("a temporary folder can be made");
         let size = format!("size={mib}m");
         run(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(&path));
-        SmallDisk { path }
+        FixedSizeDisk { path }
     }
 
     /// Returns the mount point.
@@ -319,7 +321,7 @@ impl SmallDisk {
         &self.path
     }
 
-    /// Fills the disk completely with a file that [`SmallDisk::remove_filler_file`] removes.
+    /// Fills the disk completely with a file that [`FixedSizeDisk::remove_filler_file`] removes.
     pub fn fill(&self) {
         let mut filler = File::create(self.filler_file_path()).expect("a file can be made on it");
         let block = vec![0_u8; 64 * 1024];
@@ -327,7 +329,7 @@ impl SmallDisk {
         while filler.write_all(&[0]).is_ok() {}
     }
 
-    /// Undoes [`SmallDisk::fill`].
+    /// Undoes [`FixedSizeDisk::fill`].
     pub fn remove_filler_file(&self) {
         fs::remove_file(self.filler_file_path()).expect("the disk was filled");
     }
@@ -342,7 +344,7 @@ impl SmallDisk {
     }
 }
 
-impl Drop for SmallDisk {
+impl Drop for FixedSizeDisk {
     fn drop(&mut self) {
         unmount(&self.path);
     }
@@ -356,7 +358,7 @@ fn unmount(path: &Path) {
 
 /// Kills the processes in a namespace and removes the namespace.
 fn remove_namespace(namespace: &str) {
-    let listed = installed_command("ip").args(["netns", "pids", namespace]).output();
+    let listed = installed_tool_command("ip").args(["netns", "pids", namespace]).output();
     for process in listed.iter().flat_map(|output| output.stdout.split(|byte| *byte == b'\n')) {
         let number = std::str::from_utf8(process).ok().and_then(|text| text.trim().parse().ok());
         if let Some(process) = number.and_then(rustix::process::Pid::from_raw) {
@@ -364,13 +366,13 @@ fn remove_namespace(namespace: &str) {
             let _ = rustix::process::kill_process(process, rustix::process::Signal::KILL);
         }
     }
-    let _ = installed_command("ip").args(["netns", "delete", namespace]).stderr(Stdio::null()).status();
+    let _ = installed_tool_command("ip").args(["netns", "delete", namespace]).stderr(Stdio::null()).status();
 }
 
 /// Removes the namespaces and disks of processes that no longer exist.
-fn remove_orphans() {
+fn remove_stale_namespaces_and_disks() {
     let is_orphan = |name: &str| {
-        let process = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
+        let process = name.strip_prefix(NAME_PREFIX).and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
         process.is_some_and(|process| !Path::new("/proc").join(process.to_string()).exists())
     };
     let orphans = |folder: &Path| -> Vec<String> {
@@ -383,7 +385,7 @@ fn remove_orphans() {
 }
 
 fn run_ip_command(words: &[&str]) {
-    run(installed_command("ip").args(words));
+    run(installed_tool_command("ip").args(words));
 }
 
 fn run(command: &mut Command) {

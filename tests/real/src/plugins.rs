@@ -25,13 +25,13 @@ pub fn built_component_path(name: &str) -> PathBuf {
 }
 
 /// A check's configuration, its expected status, and a substring of its expected output.
-pub type Case = (Value, &'static str, &'static str);
+pub type CheckCase = (Value, &'static str, &'static str);
 
 /// Runs a check plugin from `plugins/` once per case. `allow` is the body of the plugin's `allow` block.
 ///
 /// # Panics
 /// If a case has an unexpected result.
-pub fn assert_plugin_results(plugin: &str, allow: &str, cases: &[Case]) {
+pub fn assert_plugin_results(plugin: &str, allow: &str, cases: &[CheckCase]) {
     let cases: Vec<_> = cases.iter().map(|case| (plugin, case.clone())).collect();
     PluginAgent::start(&[(plugin, &built_component_path(plugin), allow)]).assert_check_results(&cases);
 }
@@ -65,7 +65,7 @@ impl PluginAgent {
     ///
     /// # Panics
     /// If a case has an unexpected result.
-    pub fn assert_check_results(&self, cases: &[(&str, Case)]) {
+    pub fn assert_check_results(&self, cases: &[(&str, CheckCase)]) {
         let name = |number: usize| format!("case-{number}");
         for (number, (plugin, (config, ..))) in cases.iter().enumerate() {
             self.register(&name(number), plugin, config);
@@ -77,12 +77,14 @@ impl PluginAgent {
         }
     }
 
-    /// Runs one check of `plugin` for each case. The first element of each case is a partial check definition: the
-    /// `Config` field and any further fields.
+    /// Runs one check of `plugin` for each case, and verifies the results.
+    ///
+    /// The first element of a case is a JSON object with fields of the check, such as `Config`. This method adds
+    /// `Name`, `Plugin` and `Interval`.
     ///
     /// # Panics
     /// If the agent rejects a check, or a case has an unexpected result.
-    pub fn assert_definition_results(&self, plugin: &str, cases: &[Case]) {
+    pub fn assert_results_with_check_fields(&self, plugin: &str, cases: &[CheckCase]) {
         let name = |number: usize| format!("{plugin}-{number}");
         for (number, (fields, ..)) in cases.iter().enumerate() {
             let mut body = fields.clone();

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use crate::agent::{AGENT_TIMEOUT, Agent, write_config_file};
 use crate::http::Response;
-use crate::namespaces::{Host, Network, SmallDisk};
+use crate::namespaces::{FixedSizeDisk, Host, Network};
 use crate::tools::faketime_library;
 
 /// The timeout for one response.
@@ -36,7 +36,7 @@ pub struct Pool {
 
 /// The composition of a cluster.
 #[derive(Clone, Copy, Default)]
-pub struct Plan<'a> {
+pub struct PoolOptions<'a> {
     /// The number of servers.
     pub servers: usize,
     /// The number of clients.
@@ -44,13 +44,13 @@ pub struct Plan<'a> {
     /// The HCL configuration shared by all agents.
     pub config: &'a str,
     /// Gives one agent a separate disk for its data. The pair holds the agent's index and the disk.
-    pub disk: Option<(usize, &'a SmallDisk)>,
+    pub disk: Option<(usize, &'a FixedSizeDisk)>,
     /// Whether the agents' wall clocks can be set, see [`Pool::set_clock`].
     pub clocks: bool,
 }
 
 /// The configuration file that all agents read.
-const CONFIG: &str = "all.hcl";
+const CONFIG_FILE_NAME: &str = "all.hcl";
 
 /// The environment variable that names libfaketime's clock offset file.
 const CLOCK_FILE_VARIABLE: &str = "FAKETIME_TIMESTAMP_FILE";
@@ -60,18 +60,18 @@ struct AgentLaunchSettings {
     name: String,
     arguments: Vec<String>,
     variables: Vec<(&'static str, String)>,
-    /// The output of the agent's finished runs.
-    said: Vec<String>,
+    /// The lines that the agent printed in its earlier runs.
+    past_output: Vec<String>,
 }
 
 impl Pool {
     /// Starts servers `s1`, `s2`… and then clients `c1`, `c2`…, indexed from 0 in that order. Returns when all servers
     /// know each other and every agent knows the leader.
-    pub fn start(plan: &Plan) -> Pool {
-        let Plan { servers, clients, .. } = *plan;
+    pub fn start(plan: &PoolOptions) -> Pool {
+        let PoolOptions { servers, clients, .. } = *plan;
         let network = Network::with_hosts(servers + clients);
         let folder = tempfile::tempdir().expect("a temporary folder");
-        write_config_file(folder.path(), CONFIG, plan.config);
+        write_config_file(folder.path(), CONFIG_FILE_NAME, plan.config);
         let members =
             (0..servers + clients).map(|place| member_launch_settings(plan, place, &network, folder.path())).collect();
         let agents = (0..servers + clients).map(|_| None).collect();
@@ -89,7 +89,7 @@ impl Pool {
 
     fn wait_for_peers(&self, place: usize, count: usize) {
         poll_until(AGENT_TIMEOUT, "a cluster with a leader", || {
-            let peers = self.get(place, "/v1/status/peers")?;
+            let peers = self.get_json(place, "/v1/status/peers")?;
             (peers.as_array()?.len() == count && self.leader_seen_by(place).is_some()).then_some(())
         });
     }
@@ -156,7 +156,7 @@ impl Pool {
     /// Kills an agent with `SIGKILL`.
     pub fn kill(&mut self, place: usize) {
         let mut agent = self.take_agent(place);
-        self.members[place].said.extend_from_slice(agent.output_lines());
+        self.members[place].past_output.extend_from_slice(agent.output_lines());
         agent.kill();
     }
 
@@ -169,7 +169,7 @@ impl Pool {
     /// Waits for an agent to exit, and returns its exit code and its output since the last start.
     pub fn wait(&mut self, place: usize) -> (i32, String) {
         let (code, said) = self.take_agent(place).wait();
-        self.members[place].said.extend(said.lines().map(str::to_owned));
+        self.members[place].past_output.extend(said.lines().map(str::to_owned));
         (code, said)
     }
 
@@ -181,7 +181,7 @@ impl Pool {
         fs::create_dir_all(folder).expect("the folder can be made");
         for (member, agent) in self.members.iter().zip(&mut self.agents) {
             let now = agent.as_mut().map(Agent::output_lines).unwrap_or_default();
-            let all = [&member.said, now].concat().join("\n");
+            let all = [&member.past_output, now].concat().join("\n");
             fs::write(folder.join(format!("{}.log", member.name)), all).expect("the folder can be written");
         }
     }
@@ -206,7 +206,7 @@ impl Pool {
     }
 
     /// Returns the JSON body of a GET request, or `None` unless the status is 200.
-    pub fn get(&self, place: usize, path: &str) -> Option<Value> {
+    pub fn get_json(&self, place: usize, path: &str) -> Option<Value> {
         let answer = self.request(place, "GET", path, b"").ok().filter(|answer| answer.status == 200)?;
         serde_json::from_slice(&answer.body).ok()
     }
@@ -226,7 +226,7 @@ impl Pool {
 
     /// Returns the index of the server that the agent at `place` reports as the leader.
     pub fn leader_seen_by(&self, place: usize) -> Option<usize> {
-        let leader = self.get(place, "/v1/status/leader")?;
+        let leader = self.get_json(place, "/v1/status/leader")?;
         let address: Ipv4Addr = leader.as_str()?.split(':').next()?.parse().ok()?;
         self.servers().find(|server| self.host(*server).address == address)
     }
@@ -243,7 +243,7 @@ impl Pool {
 
     /// Returns a member's status (`alive`, `failed`, `left`…) as seen by an agent, or `None` if the status is unknown.
     pub fn status_of(&self, member: usize, seen_by: usize) -> Option<&'static str> {
-        let members = self.get(seen_by, "/v1/agent/members")?;
+        let members = self.get_json(seen_by, "/v1/agent/members")?;
         let found = members.as_array()?.iter().find(|found| found["Name"] == self.name(member))?;
         // Indexed by Serf's status codes.
         const MEMBER_STATUS_NAMES: [&str; 5] = ["none", "alive", "leaving", "left", "failed"];
@@ -251,14 +251,15 @@ impl Pool {
     }
 }
 
-fn member_launch_settings(plan: &Plan, place: usize, network: &Network, folder: &Path) -> AgentLaunchSettings {
+fn member_launch_settings(plan: &PoolOptions, place: usize, network: &Network, folder: &Path) -> AgentLaunchSettings {
     let is_server = place < plan.servers;
     let name = if is_server { format!("s{}", place + 1) } else { format!("c{}", place - plan.servers + 1) };
     let data = match plan.disk {
         Some((full, disk)) if full == place => disk.path().join("data"),
         Some(_) | None => folder.join(&name),
     };
-    let mut arguments = vec![format!("-node={name}"), format!("-config-file={}", folder.join(CONFIG).display())];
+    let mut arguments =
+        vec![format!("-node={name}"), format!("-config-file={}", folder.join(CONFIG_FILE_NAME).display())];
     arguments.extend([format!("-data-dir={}", data.display()), "-retry-interval=1s".to_owned()]);
     if is_server {
         arguments.extend(["-server".to_owned(), format!("-bootstrap-expect={}", plan.servers)]);
@@ -277,7 +278,7 @@ fn member_launch_settings(plan: &Plan, place: usize, network: &Network, folder: 
             at_once,
         ]);
     }
-    AgentLaunchSettings { name, arguments, variables, said: Vec::new() }
+    AgentLaunchSettings { name, arguments, variables, past_output: Vec::new() }
 }
 
 /// Polls `look` until it returns a value.

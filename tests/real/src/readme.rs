@@ -4,7 +4,7 @@ use regex::Regex;
 
 /// A fenced block.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Block {
+pub struct CodeBlock {
     /// The language after the opening fence, such as `sh`.
     pub language: String,
     /// The block's lines, without the indentation of the fence.
@@ -12,14 +12,14 @@ pub struct Block {
 }
 
 /// Returns the fenced blocks of a page, in order.
-pub fn blocks(page: &str) -> Vec<Block> {
+pub fn blocks(page: &str) -> Vec<CodeBlock> {
     let mut blocks = Vec::new();
     let mut lines = page.lines();
     while let Some(line) = lines.next() {
         let Some((indentation, language)) = line.split_once("```") else { continue };
         let inside = lines.by_ref().take_while(|line| line.trim() != "```");
         let text = inside.map(|line| format!("{}\n", line.strip_prefix(indentation).unwrap_or(line))).collect();
-        blocks.push(Block { language: language.to_owned(), text });
+        blocks.push(CodeBlock { language: language.to_owned(), text });
     }
     blocks
 }
@@ -44,9 +44,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fence_indentation_is_removed_from_code_blocks() {
+    fn a_code_block_inside_a_list_item_is_unindented() {
         let page = "Text\n\n1. Step\n\n   ```sh\n   a\n     b\n   ```\n\n```hcl\nc\n```\n";
-        let block = |language: &str, text: &str| Block { language: language.into(), text: text.into() };
+        let block = |language: &str, text: &str| CodeBlock { language: language.into(), text: text.into() };
         assert_eq!(blocks(page), [block("sh", "a\n  b\n"), block("hcl", "c\n")]);
     }
 }

@@ -53,8 +53,8 @@ impl Publisher {
         &self.public_key
     }
 
-    /// The path of the private key. To add this key's signature to another publisher's release, pass the path in an
-    /// extra `-key` flag.
+    /// The path of the private key. A release can be signed with several keys. To add this key's signature to another
+    /// publisher's release, pass the path to `lictor release create` in an extra `-key` flag.
     pub fn key_file(&self) -> &Path {
         &self.key_file
     }
@@ -98,7 +98,7 @@ impl ReleaseBuilder<'_> {
     }
 
     /// Adds a configuration fragment.
-    pub fn fragment(self, text: &str) -> Self {
+    pub fn add_config_fragment(self, text: &str) -> Self {
         let name = if text.trim_start().starts_with('{') { "fragment.json" } else { "fragment.hcl" };
         let path = self.write_input(name, text);
         self.argument(&format!("-config={}", path.display()))

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::address::unique_address;
 use crate::agent::AGENT_TIMEOUT;
 use crate::pool::poll_until;
-use crate::tools::{expect_success, installed_command};
+use crate::tools::{expect_success, installed_tool_command};
 
 /// A process that listens on loopback.
 pub struct Server {
@@ -78,7 +78,7 @@ impl Server {
 /// Starts a Redis server with a password.
 pub fn start_redis(password: &str) -> Server {
     Server::start(|folder, address| {
-        let mut command = installed_command("redis-server");
+        let mut command = installed_tool_command("redis-server");
         command.args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string(), "--save", ""]);
         command.args(["--requirepass", password, "--dir"]).arg(folder);
         command
@@ -89,15 +89,18 @@ pub fn start_redis(password: &str) -> Server {
 pub fn start_mosquitto() -> Server {
     Server::start(|folder, address| {
         let passwords = folder.join("passwords");
-        let made =
-            installed_command("mosquitto_passwd").args(["-b", "-c"]).arg(&passwords).args(["edge", "secret"]).output();
+        let made = installed_tool_command("mosquitto_passwd")
+            .args(["-b", "-c"])
+            .arg(&passwords)
+            .args(["edge", "secret"])
+            .output();
         expect_success(made.expect("mosquitto_passwd runs"));
         let config = folder.join("mosquitto.conf");
         let (ip, port) = (address.ip(), address.port());
         let text =
             format!("listener {port} {ip}\nallow_anonymous false\nuser root\npassword_file {}\n", passwords.display());
         std::fs::write(&config, text).expect("a file");
-        let mut command = installed_command("mosquitto");
+        let mut command = installed_tool_command("mosquitto");
         command.arg("-c").arg(config);
         command
     })
@@ -115,7 +118,7 @@ pub fn nginx_path_directives(directory: &Path) -> String {
 pub fn start_tls_server(days: u32, arguments: &[&str]) -> Server {
     Server::start(|folder, address| {
         let (key, certificate) = (folder.join("key.pem"), folder.join("cert.pem"));
-        let mut make = installed_command("openssl");
+        let mut make = installed_tool_command("openssl");
         make.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]);
         make.args(["-subj", "/CN=localhost", "-days", &days.to_string()])
             .arg("-keyout")
@@ -123,7 +126,7 @@ pub fn start_tls_server(days: u32, arguments: &[&str]) -> Server {
             .arg("-out")
             .arg(&certificate);
         expect_success(make.output().expect("openssl runs"));
-        let mut command = installed_command("openssl");
+        let mut command = installed_tool_command("openssl");
         command.args(["s_server", "-quiet", "-accept", &address.to_string()]).args(arguments);
         command.arg("-key").arg(key).arg("-cert").arg(certificate);
         command

@@ -5,7 +5,7 @@ use std::fs;
 use tempfile::TempDir;
 
 use crate::servers::{Server, nginx_path_directives};
-use crate::tools::{expect_success, installed_command};
+use crate::tools::{expect_success, installed_tool_command};
 
 /// A directory with these certificates, each as `NAME.pem` and `NAME.key`:
 ///
@@ -57,14 +57,15 @@ impl TlsFiles {
                 nginx_path_directives(folder)
             );
             fs::write(folder.join("nginx.conf"), text).expect("a file");
-            let mut command = installed_command("nginx");
+            let mut command = installed_tool_command("nginx");
             command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(folder);
             command
         })
     }
 
     fn openssl(&self, arguments: &str) -> String {
-        let done = installed_command("openssl").args(arguments.split_whitespace()).current_dir(self.0.path()).output();
+        let done =
+            installed_tool_command("openssl").args(arguments.split_whitespace()).current_dir(self.0.path()).output();
         expect_success(done.expect("openssl runs"))
     }
 }

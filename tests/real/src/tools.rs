@@ -10,8 +10,8 @@ pub fn tools_dir() -> PathBuf {
     env::var_os("LICTOR_TOOLS").map_or(home.join(".cache/lictor/tools"), PathBuf::from)
 }
 
-/// Returns the cache directory that `tests/real/get-consul` fills.
-pub fn peers_dir() -> PathBuf {
+/// Returns the cache directory into which `tests/real/get-consul` unpacks Consul and other third-party packages.
+pub fn third_party_cache_dir() -> PathBuf {
     let home = PathBuf::from(env::var_os("HOME").expect("HOME is set"));
     env::var_os("PEERS_CACHE").map_or(home.join(".cache/lictor-peers"), PathBuf::from)
 }
@@ -23,7 +23,7 @@ pub fn installed_tool_path(program: &str) -> PathBuf {
 
 /// Returns a command for a program that `tests/setup` installs. The command sets `PATH`, so that the program's child
 /// processes can find the other installed programs.
-pub fn installed_command(program: &str) -> Command {
+pub fn installed_tool_command(program: &str) -> Command {
     let mut command = Command::new(program);
     let inherited = env::var("PATH").unwrap_or_default();
     command.env("PATH", format!("{}:{inherited}:/usr/sbin:/sbin", tools_dir().join("bin").display()));

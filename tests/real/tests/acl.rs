@@ -12,7 +12,7 @@ use real::cases;
 use real::command_case::CliHarness;
 use real::http::{Connection, Response};
 use real::pool::poll_until;
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use serde_json::{Value, json};
 
 /// The secret of the bootstrap token.
@@ -29,7 +29,7 @@ fn with_token_param(token: &str, path: &str) -> String {
 }
 
 /// Returns the command-line argument for a configuration with a default ACL policy of `deny`.
-fn default_deny_argument(folder: &Path) -> String {
+fn default_deny_config_flag(folder: &Path) -> String {
     let config = json!({
         "ports": {"grpc": -1}, "primary_datacenter": "dc1",
         "acl": {"enabled": true, "default_policy": "deny", "token_ttl": "1ms", "tokens": {"master": BOOTSTRAP_SECRET, "agent": BOOTSTRAP_SECRET}},
@@ -41,7 +41,7 @@ fn default_deny_argument(folder: &Path) -> String {
 fn start(binary: Binary, more: &[&str]) -> Agent {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut agent =
-        Agent::start(binary, &[&["-dev", "-node=n1", &default_deny_argument(folder.path())], more].concat());
+        Agent::start(binary, &[&["-dev", "-node=n1", &default_deny_config_flag(folder.path())], more].concat());
     agent.wait_for_leadership();
     wait_until_in_catalog(agent)
 }
@@ -50,7 +50,8 @@ fn start(binary: Binary, more: &[&str]) -> Agent {
 fn wait_until_in_catalog(agent: Agent) -> Agent {
     let mut index = "0".to_owned();
     loop {
-        // Until the bootstrap token exists, the response is empty and its index is meaningless.
+        // Wait for the node with a blocking query. Until the bootstrap token exists, the response is empty and its
+        // index is meaningless. The query is then simply repeated.
         let path = with_token_param(BOOTSTRAP_SECRET, &format!("/v1/catalog/node/n1?wait=1s&index={index}"));
         let response = send(agent.address, "GET", &path, "");
         if response.status == 200 && response.text().contains("consul-network-segment") {
@@ -60,7 +61,7 @@ fn wait_until_in_catalog(agent: Agent) -> Agent {
     }
 }
 
-fn replay_acl_stories(binary: Binary) {
+fn replay_acl_http_cases(binary: Binary) {
     let mut differences = Vec::new();
     for file in cases::case_files("acl", "json") {
         let agent = start(binary, &[]);
@@ -85,8 +86,8 @@ fn replay_acl_cli_cases(program: Binary, binary: Binary) {
         if binary == Binary::Consul && env::var_os("RECORD").is_some() {
             fs::write(&file, recorded).expect("the tree is writable");
         } else {
-            // If the CLI and the agent are different implementations, ignore differences in validation errors. These
-            // errors come from the agent, and lictor and Consul word them differently.
+            // Validation errors come from the agent, and lictor and Consul word them differently. Filter out those
+            // differences if the CLI of one implementation calls the agent of the other.
             let is_worded = |difference: &&String| {
                 program == binary || !difference.contains("Unexpected response code: 500 (Invalid")
             };
@@ -96,11 +97,12 @@ fn replay_acl_cli_cases(program: Binary, binary: Binary) {
     }
 }
 
-/// The names of the resources in the fixture of `matrix.txt`. That case file sends each request with different tokens.
+/// The strings to look for in a successful response. Most are names of resources that `matrix.txt` creates. `true` and
+/// `false` match a boolean response.
 const RESOURCE_NAMES: [&str; 9] = ["a/x", "b/x", "web", "db", "n1", "n2", "policy", "true", "false"];
 
 /// Formats a response in the notation of `matrix.txt`.
-fn format_matrix_response(response: &Response) -> String {
+fn format_response_for_matrix(response: &Response) -> String {
     let (status, text) = (response.status, response.text());
     if !(200..300).contains(&status) {
         let text = serde_json::from_str::<Value>(&text).map_or(text, |said| said.to_string());
@@ -142,24 +144,26 @@ fn create_test_tokens(address: Ipv4Addr) -> Vec<(&'static str, String)> {
     [("none", String::new())].into_iter().chain(made).collect()
 }
 
-/// The agents and tokens that are used to run a matrix file, such as `matrix.txt`.
-struct MatrixTarget {
+/// The agents and tokens for running an ACL matrix file, such as `matrix.txt`. Such a file lists requests, and the
+/// expected response for each token.
+struct AclTestSetup {
     binary: Binary,
-    /// The agent that holds the fixture.
-    world: Ipv4Addr,
-    /// The agent that receives the requests, and a query parameter to append to each request path.
-    by: (Ipv4Addr, &'static str),
+    /// The agent that receives the setup requests. These requests create the test data.
+    setup_agent: Ipv4Addr,
+    /// The agent that receives the requests under test, and a query parameter to add to each of them, such as `dc=far`.
+    tested_agent: (Ipv4Addr, &'static str),
     /// The names and secrets of the tokens to try.
     tokens: Vec<(&'static str, String)>,
 }
 
-impl MatrixTarget {
-    /// Creates a target in which one agent both holds the fixture and receives the requests. All test tokens are tried.
-    fn single_agent(binary: Binary, agent: &Agent) -> MatrixTarget {
-        MatrixTarget {
+impl AclTestSetup {
+    /// Uses `agent` for both the setup requests and the requests under test. Each request under test is sent with every
+    /// test token.
+    fn single_agent(binary: Binary, agent: &Agent) -> AclTestSetup {
+        AclTestSetup {
             binary,
-            world: agent.address,
-            by: (agent.address, ""),
+            setup_agent: agent.address,
+            tested_agent: (agent.address, ""),
             tokens: create_test_tokens(agent.address),
         }
     }
@@ -167,8 +171,8 @@ impl MatrixTarget {
 
 /// Sends every request of a matrix file with every token. Returns the differences, the number of responses, and a new
 /// text for the file. In the new text, the agent's responses replace the expected responses.
-fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) {
-    let MatrixTarget { binary, world, by: (address, parameter), tokens } = asked;
+fn run_acl_matrix(name: &str, asked: &AclTestSetup) -> (Vec<String>, usize, String) {
+    let AclTestSetup { binary, setup_agent, tested_agent: (address, parameter), tokens } = asked;
     let text = fs::read_to_string(acl_case_file(name)).expect("the matrix is text");
     let (mut differences, mut count, mut recorded) = (Vec::new(), 0, String::new());
     for block in text.split("\n\n") {
@@ -200,7 +204,9 @@ fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) 
             continue;
         }
         let Some(request) = request.first() else {
-            before.iter().for_each(|line| assert!(run(line, BOOTSTRAP_SECRET, *world, "").status < 300, "{line}"));
+            before
+                .iter()
+                .for_each(|line| assert!(run(line, BOOTSTRAP_SECRET, *setup_agent, "").status < 300, "{line}"));
             recorded.push('\n');
             continue;
         };
@@ -211,8 +217,10 @@ fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) 
                 recorded.push_str(&format!("  {name:<6}-\n"));
                 continue;
             }
-            before.iter().for_each(|line| assert!(run(line, BOOTSTRAP_SECRET, *world, "").status < 300, "{line}"));
-            let got = format_matrix_response(&run(request, token, *address, parameter));
+            before
+                .iter()
+                .for_each(|line| assert!(run(line, BOOTSTRAP_SECRET, *setup_agent, "").status < 300, "{line}"));
+            let got = format_response_for_matrix(&run(request, token, *address, parameter));
             let (theirs, ours) = match expected.and_then(|line| line.split_once(" ~ ")) {
                 Some((theirs, ours)) => (Some(theirs), Some(ours)),
                 None => (expected, None),
@@ -236,9 +244,10 @@ fn run_matrix(name: &str, asked: &MatrixTarget) -> (Vec<String>, usize, String) 
     (differences, count, format!("{}\n", recorded.trim_end()))
 }
 
-/// Runs a matrix file and compares the responses. With `RECORD` set, rewrites the file instead.
-fn assert_matrix_matches_recording(name: &str, asked: &MatrixTarget) {
-    let (differences, _, recorded) = run_matrix(name, asked);
+/// Sends the requests in the ACL case file `name`, and compares the responses with the recorded ones. With `RECORD`
+/// set, rewrites the file instead.
+fn assert_matrix_matches_recording(name: &str, asked: &AclTestSetup) {
+    let (differences, _, recorded) = run_acl_matrix(name, asked);
     if env::var_os("RECORD").is_some() {
         return fs::write(acl_case_file(name), recorded).expect("the tree is writable");
     }
@@ -246,9 +255,9 @@ fn assert_matrix_matches_recording(name: &str, asked: &MatrixTarget) {
 }
 
 #[test]
-fn lictor_enforces_acls_according_to_the_recorded_matrix() {
+fn lictor_enforces_acls_as_the_matrix_file_expects() {
     let agent = start(Binary::Lictor, &[]);
-    let (differences, count, _) = run_matrix("matrix.txt", &MatrixTarget::single_agent(Binary::Lictor, &agent));
+    let (differences, count, _) = run_acl_matrix("matrix.txt", &AclTestSetup::single_agent(Binary::Lictor, &agent));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
     let text = fs::read_to_string(acl_case_file("matrix.txt")).expect("the matrix is text");
     let on_purpose = text.lines().filter(|line| line.contains(" ~ ")).count();
@@ -256,10 +265,10 @@ fn lictor_enforces_acls_according_to_the_recorded_matrix() {
 }
 
 #[test]
-fn consul_enforces_acls_according_to_the_recorded_matrix() {
+fn consul_enforces_acls_as_the_matrix_file_expects() {
     assert_matrix_matches_recording(
         "matrix.txt",
-        &MatrixTarget::single_agent(Binary::Consul, &start(Binary::Consul, &[])),
+        &AclTestSetup::single_agent(Binary::Consul, &start(Binary::Consul, &[])),
     );
 }
 
@@ -267,13 +276,13 @@ fn consul_enforces_acls_according_to_the_recorded_matrix() {
 fn lictor_enforces_acls_on_its_own_endpoints() {
     assert_matrix_matches_recording(
         "own.txt",
-        &MatrixTarget::single_agent(Binary::Lictor, &start(Binary::Lictor, &[])),
+        &AclTestSetup::single_agent(Binary::Lictor, &start(Binary::Lictor, &[])),
     );
 }
 
 /// Starts a server and the client `n1`, both with a default ACL policy of `deny`.
 fn start_server_and_client(folder: &Path) -> (Agent, Agent) {
-    let (deny, address) = (default_deny_argument(folder), unique_address());
+    let (deny, address) = (default_deny_config_flag(folder), unique_address());
     let data = |name: &str| format!("-data-dir={}", folder.join(name).display());
     let mesh = "-hcl=connect { enabled = true }";
     let server = ["-server", "-bootstrap-expect=1", "-node=s1", mesh, &deny, &data("s1")];
@@ -289,11 +298,11 @@ fn start_server_and_client(folder: &Path) -> (Agent, Agent) {
 fn a_client_agent_enforces_acls_like_a_server() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (_server, client) = start_server_and_client(folder.path());
-    let asked = MatrixTarget::single_agent(Binary::Lictor, &client);
-    let mut differences = run_matrix("matrix.txt", &asked).0;
-    differences.extend(run_matrix("own.txt", &asked).0);
-    // Ignore responses that name the servers, depend on whether the agent is a server, or include data that
-    // `matrix.txt` created.
+    let asked = AclTestSetup::single_agent(Binary::Lictor, &client);
+    let mut differences = run_acl_matrix("matrix.txt", &asked).0;
+    differences.extend(run_acl_matrix("own.txt", &asked).0);
+    // Ignore three kinds of responses: those that name the servers, those that differ between a server and a client
+    // agent, and those that include data created by `matrix.txt`.
     let of_servers = [
         "/v1/coordinate/datacenters",
         "/v1/agent/self",
@@ -301,8 +310,8 @@ fn a_client_agent_enforces_acls_like_a_server() {
         "/v1/operator/autopilot/state",
         "/v1/internal/acl/records",
         "/v1/internal/config/records",
-        // This route returns only the measurements of servers. /v1/agent/measurements returns the client's
-        // measurements.
+        // This endpoint returns measurements only for checks that run on a server. Here `n1` is a client agent, which
+        // serves its measurements at /v1/agent/measurements.
         "/v1/internal/ui/measurements?node=n1&check=web-check",
     ];
     differences.retain(|difference| !of_servers.iter().any(|path| difference.contains(&format!("{path} by"))));
@@ -349,10 +358,15 @@ fn anonymous_requests_to_a_remote_datacenter_are_subject_to_acls() {
         known.contains("far").then_some(())
     });
     let tokens = vec![("none", String::new())];
-    let asked = MatrixTarget { binary: Binary::Lictor, world: far.address, by: (hub.address, "dc=far"), tokens };
-    let mut differences = run_matrix("matrix.txt", &asked).0;
-    differences.extend(run_matrix("own.txt", &asked).0);
-    // Some endpoints cannot be forwarded to another datacenter.
+    let asked = AclTestSetup {
+        binary: Binary::Lictor,
+        setup_agent: far.address,
+        tested_agent: (hub.address, "dc=far"),
+        tokens,
+    };
+    let mut differences = run_acl_matrix("matrix.txt", &asked).0;
+    differences.extend(run_acl_matrix("own.txt", &asked).0);
+    // Ignore the endpoints that cannot be forwarded to another datacenter. They fail with this error.
     differences.retain(|difference| !difference.contains("500 No path to datacenter"));
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
@@ -362,7 +376,7 @@ fn dns_uses_the_permissions_of_the_dns_token() {
     let agent = start(Binary::Lictor, &[]);
     let ask = |[name, kind]: [&str; 2]| {
         let server = format!("@{}", agent.address);
-        let answered = installed_command("dig").args([&server, "-p", "8600", "+short", name, kind]).output();
+        let answered = installed_tool_command("dig").args([&server, "-p", "8600", "+short", name, kind]).output();
         let answer = answered.expect("tests/setup has installed it").stdout;
         String::from_utf8_lossy(&answer).trim_end().to_owned()
     };
@@ -394,12 +408,12 @@ fn dns_uses_the_permissions_of_the_dns_token() {
 
 #[test]
 fn lictor_returns_the_recorded_acl_api_responses() {
-    replay_acl_stories(Binary::Lictor);
+    replay_acl_http_cases(Binary::Lictor);
 }
 
 #[test]
 fn consul_returns_the_recorded_acl_api_responses() {
-    replay_acl_stories(Binary::Consul);
+    replay_acl_http_cases(Binary::Consul);
 }
 
 #[test]

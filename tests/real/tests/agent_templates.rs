@@ -13,7 +13,7 @@ use real::http::{get, request};
 use real::plugins::built_component_path;
 use real::pool::poll_until;
 use real::servers::nginx_path_directives;
-use real::tools::{installed_command, installed_tool_path};
+use real::tools::{installed_tool_command, installed_tool_path};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -95,7 +95,7 @@ fn template_files_are_reread_on_reload_and_a_bad_template_does_not_block_others(
 
 /// Returns the configuration of a template group, with `reload` as its reload command. The group renders three files
 /// with the same contents.
-fn group_config(folder: &Path, reload: &str) -> String {
+fn template_group_config(folder: &Path, reload: &str) -> String {
     let shown = folder.display();
     let mut text = format!("template_group \"web\" {{\n  reload = \"{reload}\"\n}}\n");
     for name in ["a", "b", "c"] {
@@ -122,7 +122,7 @@ fn a_template_group_is_rolled_back_when_its_reload_command_fails() {
     let config = write_config_file(
         folder,
         "agent.hcl",
-        &group_config(folder, &format!("cat {shown}/c >>{shown}/log; ! grep -q broken {shown}/c")),
+        &template_group_config(folder, &format!("cat {shown}/c >>{shown}/log; ! grep -q broken {shown}/c")),
     );
     let agent = start(&config, &[]);
     let error = || get(agent.address, "/v1/agent/templates")[0]["Error"].as_str().unwrap_or_default().to_owned();
@@ -154,7 +154,7 @@ fn a_template_group_is_rolled_back_when_its_reload_command_fails() {
 fn a_template_group_recovers_after_the_agent_is_repeatedly_killed_during_updates() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let folder = folder.path();
-    let config = write_config_file(folder, "agent.hcl", &group_config(folder, "sleep 0.01"));
+    let config = write_config_file(folder, "agent.hcl", &template_group_config(folder, "sleep 0.01"));
     let data = format!("-data-dir={}", folder.join("data").display());
     let mut release = 0;
     for round in 0..8_u64 {
@@ -169,8 +169,8 @@ fn a_template_group_recovers_after_the_agent_is_repeatedly_killed_during_updates
             put(&agent, "/v1/kv/release", format!("{release};").as_bytes());
         }
         agent.kill();
-        // Delete the crash guard file to simulate a power failure. Otherwise the restarted agent would blame the
-        // template for the crash.
+        // Make the kill look like a power failure instead of a crash, by deleting the file that the agent uses to
+        // detect crashes. Otherwise the restarted agent would blame the template for the crash.
         let _ = fs::remove_file(folder.join("data/crash-guard"));
     }
     let mut agent =
@@ -271,7 +271,7 @@ fn a_template_group_waits_while_too_many_other_agents_are_reloading() {
         sessions.as_array()?.iter().any(|session| session["Name"] == "reload of group web").then_some(())
     });
     assert!(!folder.join("release").exists());
-    // The agent renders the newest release, not the release that was current when the agent started waiting.
+    // The agent renders the latest value of the key `release`, not the value from when it started waiting for the lock.
     put(&agent, "/v1/kv/release", b"2");
     lock("release");
     wait_for_file_content(&folder.join("release"), "2");
@@ -282,7 +282,7 @@ fn a_template_group_waits_while_too_many_other_agents_are_reloading() {
 }
 
 /// Serves `name` in response to every HTTP request, until the process exits.
-fn serve_instance_name(address: Ipv4Addr, port: u16, name: &'static str) {
+fn serve_fixed_http_response(address: Ipv4Addr, port: u16, name: &'static str) {
     let listener = TcpListener::bind((address, port)).expect("the address is ours");
     thread::spawn(move || {
         for stream in listener.incoming() {
@@ -342,7 +342,7 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
     let folder = folder.path();
     let (shown, address) = (folder.display(), unique_address());
     for (port, name) in [(9001, "one"), (9002, "two"), (9003, "three")] {
-        serve_instance_name(address, port, name);
+        serve_fixed_http_response(address, port, name);
     }
     let plugin = |name: &str| {
         format!(
@@ -393,8 +393,9 @@ fn renderer_plugins_keep_nginx_and_haproxy_configured() {
         "daemon off;\npid {shown}/nginx.pid;\nerror_log {shown}/error.log;\nevents {{}}\nhttp {{ {paths} include {shown}/upstreams.conf; server {{ listen {address}:8080; location / {{ proxy_pass http://web; }} }} }}\n"
     );
     let nginx = write_config_file(folder, "nginx.conf", &nginx);
-    let _nginx =
-        Proxy(installed_command("nginx").args(["-e", "stderr", "-c", &nginx]).spawn().expect("run tests/setup first"));
+    let _nginx = Proxy(
+        installed_tool_command("nginx").args(["-e", "stderr", "-c", &nginx]).spawn().expect("run tests/setup first"),
+    );
     let proxies = [8080, 8081].map(|port| SocketAddr::from((address, port)));
     let expect = |names: &[&str]| proxies.iter().for_each(|proxy| wait_for_instances(*proxy, names));
     expect(&["one"]);

@@ -8,12 +8,12 @@ use real::agent::{Agent, Binary, write_config_file};
 use real::pool::poll_until;
 use serde_json::json;
 
-use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_flag, start_default_deny_server};
+use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_acl_flag, start_default_deny_server};
 
 /// The time limit for a sync. It is shorter than the interval of the periodic full sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn web_service_flag() -> String {
+fn web_service_hcl_flag() -> String {
     format!(r#"-hcl=service {{ name = "web" token = "{ROOT_TOKEN}" }}"#)
 }
 
@@ -22,7 +22,7 @@ fn wait_for_web_instances(root: &Api, count: usize) {
 }
 
 fn agent_token_setting(root: &Api) -> String {
-    let token = root.create_token(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
+    let token = root.client_with_new_token(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
     format!(r#"tokens {{ agent = "{}" }}"#, token.secret)
 }
 
@@ -30,8 +30,9 @@ fn agent_token_setting(root: &Api) -> String {
 fn a_service_is_deregistered_if_its_file_was_removed_while_the_agent_was_down() {
     let (directory, address) = (tempfile::tempdir().unwrap(), unique_address());
     let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let acl = default_deny_flag(&agent_token_setting(&root));
-    let client = Agent::start_member(directory.path(), "c1", address, &[root.address], &[&acl, &web_service_flag()]);
+    let acl = default_deny_acl_flag(&agent_token_setting(&root));
+    let client =
+        Agent::start_member(directory.path(), "c1", address, &[root.address], &[&acl, &web_service_hcl_flag()]);
     wait_for_web_instances(&root, 1);
     client.kill();
 
@@ -48,7 +49,7 @@ fn a_reloaded_agent_token_takes_effect_immediately() {
     let directory = tempfile::tempdir().unwrap();
     let (_server, root) = start_default_deny_server(Binary::Lictor, &[]);
     let file = format!("-config-file={}", write_config_file(directory.path(), "token.hcl", "acl {}"));
-    let flags = [&default_deny_flag("")[..], &file];
+    let flags = [&default_deny_acl_flag("")[..], &file];
     let mut client = Agent::start_member(directory.path(), "c1", unique_address(), &[root.address], &flags);
     client.wait_for_line("Node info update blocked by ACLs");
     poll_until(SYNC_TIMEOUT, "registered node", || (root.list("health/node/c1").len() == 1).then_some(()));
@@ -64,9 +65,9 @@ fn a_reloaded_agent_token_takes_effect_immediately() {
 const WEB_RULES: &str = r#"service "web" { policy = "write" }"#;
 
 /// Starts the client agent `c1`. Its agent token has only `node:write`, so the token cannot read the agent's services.
-fn start_client_with_node_write(directory: &Path, root: &Api) -> Agent {
+fn start_client_with_node_only_token(directory: &Path, root: &Api) -> Agent {
     let token = root.create_token_with_policy("agent", r#"node "c1" { policy = "write" }"#);
-    let acl = default_deny_flag(&format!(r#"tokens {{ agent = "{}" }}"#, token.secret));
+    let acl = default_deny_acl_flag(&format!(r#"tokens {{ agent = "{}" }}"#, token.secret));
     let mut client = Agent::start_member(directory, "c1", unique_address(), &[root.address], &[&acl]);
     client.wait_for_line("Synced node info");
     client
@@ -86,7 +87,7 @@ fn wait_for_status(root: &Api, check: &str, status: &str) {
 #[test]
 fn a_failing_service_is_absent_from_the_catalog_while_acls_deny_its_check_updates() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
-    let client = start_client_with_node_write(directory.path(), &root);
+    let client = start_client_with_node_only_token(directory.path(), &root);
     let (web, operator) = (root.create_token_with_policy("web", WEB_RULES), root.for_agent(&client));
     register_web(&client, &web);
     wait_for_status(&root, "beat", "passing");
@@ -109,8 +110,8 @@ fn a_failing_service_is_absent_from_the_catalog_while_acls_deny_its_check_update
 #[test]
 fn a_node_check_is_still_synced_after_its_token_is_deleted() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
-    let client = start_client_with_node_write(directory.path(), &root);
-    let token = root.create_token(&json!({"Policies": [{"Name": "agent"}]}));
+    let client = start_client_with_node_only_token(directory.path(), &root);
+    let token = root.client_with_new_token(&json!({"Policies": [{"Name": "agent"}]}));
     token.for_agent(&client).call_ok(r#"PUT agent/check/register {"Name": "disk", "TTL": "1h", "Status": "passing"}"#);
     wait_for_status(&root, "disk", "passing");
     root.delete_token(&token);
@@ -135,7 +136,7 @@ fn wait_for_acl_findings(api: &Api, text: &str) -> String {
 #[test]
 fn doctor_reports_catalog_updates_that_are_denied_by_acls() {
     let (directory, (_server, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
-    let client = start_client_with_node_write(directory.path(), &root);
+    let client = start_client_with_node_only_token(directory.path(), &root);
     let (web, operator) = (root.create_token_with_policy("web", WEB_RULES), root.for_agent(&client));
     register_web(&client, &web);
     wait_for_status(&root, "beat", "passing");

@@ -1,4 +1,5 @@
-//! Tests the parts of the Consul 1.22 API reference that Consul 1.8.7 lacks. See `tests/cases/current`.
+//! Tests newer features against the Consul 1.22 API reference. Other tests use responses recorded from Consul 1.8.7,
+//! which lacks these features. See `tests/cases/current`.
 
 use std::net::Ipv4Addr;
 use std::{fs, thread};
@@ -7,7 +8,7 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::cases;
 use real::http::{Connection, Response, get, request};
 use real::pool::poll_until;
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use serde_json::{Value, json};
 
 const MANAGEMENT_TOKEN: &str = "7c0f6a52-3d1e-4b7a-9c55-0e8d2f41a6b3";
@@ -33,7 +34,7 @@ fn send(address: Ipv4Addr, line: &str) -> Response {
     request(address, method, &format!("/v1/{path}"), body.as_bytes())
 }
 
-fn send_ok(address: Ipv4Addr, line: &str) {
+fn send_expecting_ok(address: Ipv4Addr, line: &str) {
     let response = send(address, line);
     assert_eq!(response.status, 200, "{line}: {}", response.text());
 }
@@ -60,7 +61,7 @@ fn every_ignored_api_parameter_is_documented() {
     for line in fs::read_to_string(file).unwrap().lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (class, rest) = line.split_once(' ').unwrap();
         if class == "+" {
-            send_ok(agent.address, rest);
+            send_expecting_ok(agent.address, rest);
             continue;
         }
         let (name, template) = rest.split_once(' ').unwrap();
@@ -92,7 +93,7 @@ fn a_filtered_blocking_query_for_services_returns_after_a_metadata_only_change()
     let address = agent.address;
     let register = |env: &str| {
         let body = json!({"Node": "a", "Address": "192.0.2.1", "Service": {"Service": "web", "Meta": {"env": env}}});
-        send_ok(address, &format!("PUT catalog/register {body}"));
+        send_expecting_ok(address, &format!("PUT catalog/register {body}"));
     };
     register("test");
     let query = "GET catalog/services?filter=ServiceMeta.env==prod";
@@ -134,7 +135,7 @@ fn ports_and_sockets_from_definition_files_reach_the_catalog_and_dns() {
 
     let srv_port = |name: &str| {
         let arguments = ["+short", "-p", "8600", &format!("@{}", agent.address), name, "SRV"];
-        let output = installed_command("dig").args(arguments).output().unwrap();
+        let output = installed_tool_command("dig").args(arguments).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).split(' ').nth(2).map(str::to_owned)
     };
@@ -158,7 +159,7 @@ fn agent_self_includes_the_settings_that_nomad_reads() {
 #[test]
 fn local_service_health_is_plain_text_if_the_accept_header_starts_with_text_plain() {
     let agent = start(&[]);
-    send_ok(agent.address, r#"PUT agent/service/register {"Name": "web"}"#);
+    send_expecting_ok(agent.address, r#"PUT agent/service/register {"Name": "web"}"#);
     let mut connection = Connection::open(agent.address).unwrap();
     for (accept, start) in [("text/plain", "passing"), ("application/json, text/plain", "{")] {
         let head = format!("GET /v1/agent/health/service/id/web HTTP/1.1\r\nHost: agent\r\nAccept: {accept}\r\n\r\n");

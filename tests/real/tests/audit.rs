@@ -7,14 +7,14 @@ use std::path::Path;
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, Response, get, request};
-use real::namespaces::SmallDisk;
+use real::namespaces::FixedSizeDisk;
 use real::pool::poll_until;
 use serde_json::{Value, json};
 
 const ROOT_TOKEN: &str = "7c1b9d4e-52a6-4c8e-b3f1-0a9d8e7f6c5b";
 const ENABLE_AUDIT_FLAG: &str = "-hcl=audit { enabled = true }";
 
-fn acl_flag(tokens: &str) -> String {
+fn acl_flag_with_tokens(tokens: &str) -> String {
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#)
 }
 
@@ -26,7 +26,7 @@ fn start_server(root: &Path, name: &str, more: &[&str]) -> Agent {
 }
 
 fn start_secured_server(root: &Path, name: &str, more: &[&str]) -> Agent {
-    let acl = acl_flag(&format!(r#"initial_management = "{ROOT_TOKEN}" agent = "{ROOT_TOKEN}""#));
+    let acl = acl_flag_with_tokens(&format!(r#"initial_management = "{ROOT_TOKEN}" agent = "{ROOT_TOKEN}""#));
     start_server(root, name, &[&[acl.as_str()], more].concat())
 }
 
@@ -103,7 +103,7 @@ fn an_audit_event_includes_the_accessor_id_but_no_secrets() {
 fn the_audit_log_redacts_a_secret_in_a_mistyped_url_but_keeps_policy_and_session_ids() {
     let root = tempfile::tempdir().unwrap();
     let server = start_secured_server(root.path(), "server", &[]);
-    let acl = acl_flag(&format!(r#"agent = "{ROOT_TOKEN}""#));
+    let acl = acl_flag_with_tokens(&format!(r#"agent = "{ROOT_TOKEN}""#));
     let mut client =
         Agent::start_member(root.path(), "till", unique_address(), &[server.address], &[ENABLE_AUDIT_FLAG, &acl]);
     client.wait_for_line("Synced node info");
@@ -153,7 +153,7 @@ fn no_events_are_written_to_an_audit_file_after_it_is_renamed() {
 }
 
 #[test]
-fn a_denied_ui_session_request_is_logged_with_the_accessor_id_of_its_token() {
+fn a_denied_web_ui_request_is_logged_with_the_token_accessor_id() {
     let root = tempfile::tempdir().unwrap();
     let (server, log) = (start_secured_server(root.path(), "server", &["-ui"]), root.path().join("server/audit"));
     let accessor = json_of(&send_as_root(server.address, "GET", "/v1/acl/token/self", ""))["AccessorID"].take();
@@ -172,7 +172,7 @@ fn client_agent_and_server_both_audit_forwarded_api_requests_but_not_internal_re
     let root = tempfile::tempdir().unwrap();
     let server = start_secured_server(root.path(), "server", &[]);
     let accessor = json_of(&send_as_root(server.address, "GET", "/v1/acl/token/self", ""))["AccessorID"].take();
-    let (acl, rendered) = (acl_flag(&format!(r#"default = "{ROOT_TOKEN}""#)), root.path().join("rendered"));
+    let (acl, rendered) = (acl_flag_with_tokens(&format!(r#"default = "{ROOT_TOKEN}""#)), root.path().join("rendered"));
     let template =
         format!(r#"-hcl=template {{ contents = "{{{{ keyOrDefault `a` `none` }}}}" destination = {rendered:?} }}"#);
     let client = Agent::start_member(
@@ -232,7 +232,7 @@ fn requests_between_a_hub_and_a_site_are_audited_by_the_receiver() {
 
 #[test]
 fn audit_events_are_dropped_only_while_the_disk_is_full() {
-    let disk = SmallDisk::mount_with_mib(1);
+    let disk = FixedSizeDisk::mount_with_mib(1);
     let log = disk.path().join("audit");
     let sink = format!(r#"-hcl=audit {{ enabled = true sink "small" {{ path = {:?} }} }}"#, log.join("audit.json"));
     let mut agent = Agent::start(Binary::Lictor, &["-dev", &sink]);

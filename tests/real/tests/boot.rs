@@ -61,12 +61,12 @@ fn run_ip_command(host: &Host, words: &str) {
     assert!(ran.success(), "ip {words}");
 }
 
-fn unplug(host: &Host) {
+fn unplug_network(host: &Host) {
     run_ip_command(host, "address flush dev eth0");
     run_ip_command(host, "link set dev eth0 down");
 }
 
-fn plug_in(host: &Host) {
+fn plug_in_network(host: &Host) {
     run_ip_command(host, "link set dev eth0 up");
     run_ip_command(host, &format!("address add {}/24 dev eth0", host.address));
 }
@@ -82,11 +82,11 @@ fn wait_until_writable(device: &Device, address: impl Into<SocketAddr> + Copy) {
 fn assert_boots_without_network(arguments: &[&str]) {
     let network = Network::with_hosts(1);
     let host = network.host(0);
-    unplug(host);
+    unplug_network(host);
     let mut device = Device::boot(host, &[&["-server", "-bootstrap"], arguments].concat());
     wait_until_writable(&device, (Ipv4Addr::LOCALHOST, 8500));
 
-    plug_in(host);
+    plug_in_network(host);
 
     let expected = format!("{}:8300", host.address);
     poll_until(AGENT_TIMEOUT, "leader at the new address", || {
@@ -106,7 +106,7 @@ fn an_offline_device_listens_on_loopback_and_adopts_a_network_address_later() {
 }
 
 #[test]
-fn a_device_starts_before_its_static_address_is_assigned() {
+fn an_agent_starts_before_its_host_gets_the_configured_bind_address() {
     assert_boots_without_network(&["-bind=10.77.0.1", "-client=127.0.0.1 10.77.0.1"]);
 }
 

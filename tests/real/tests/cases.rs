@@ -59,7 +59,7 @@ fn replay_http(binary: Binary, file: &Path) -> String {
     cases::expect_ready(cases::http::replay(file, tell)).join("\n")
 }
 
-/// Waits until the agent is the leader and its node is in the catalog, as the stories require.
+/// Waits until the agent is the leader and its node is in the catalog. The recorded HTTP cases assume both.
 fn wait_until_registered(agent: &mut Agent) {
     agent.wait_for_leadership();
     let mut index = "0".to_owned();

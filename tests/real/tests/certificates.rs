@@ -1,4 +1,5 @@
-//! Certificates from OpenSSL, the TLS settings, `auto_encrypt`, and verification before a cluster has a leader.
+//! Tests certificates created with OpenSSL, the TLS settings and `auto_encrypt`. Also tests that certificates are
+//! verified before a cluster has a leader.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -17,7 +18,7 @@ const VERIFY_HOSTNAME_CONFIG: &str =
     "verify_incoming_rpc = true\nverify_outgoing = true\nverify_server_hostname = true\n";
 const SINGLE_SERVER_CONFIG: &str = "server = true\nbootstrap = true\n";
 const HTTPS_PORT_CONFIG: &str = "ports { https = 8501 }\n";
-const SERVER_NAME: &str = "subjectAltName=DNS:server.dc1.consul";
+const SERVER_SAN_EXTENSION: &str = "subjectAltName=DNS:server.dc1.consul";
 
 #[test]
 fn a_client_reaches_its_server_with_each_kind_of_certificate() {
@@ -25,8 +26,8 @@ fn a_client_reaches_its_server_with_each_kind_of_certificate() {
     site.issue("host", "ca", "subjectAltName=DNS:web1.example.test");
     site.issue("wildcard", "ca", "subjectAltName=DNS:*.dc1.consul");
     site.issue("v1", "ca", "");
-    site.self_sign("shared", &format!("-addext {SERVER_NAME}"));
-    site.self_sign("leaf", &format!("-addext {SERVER_NAME} -addext basicConstraints=CA:FALSE"));
+    site.self_sign("shared", &format!("-addext {SERVER_SAN_EXTENSION}"));
+    site.self_sign("leaf", &format!("-addext {SERVER_SAN_EXTENSION} -addext basicConstraints=CA:FALSE"));
     for (ca, of_server, of_client, verify) in [
         ("ca", "server", "host", VERIFY_HOSTNAME_CONFIG),
         ("ca", "wildcard", "wildcard", VERIFY_HOSTNAME_CONFIG),
@@ -87,17 +88,17 @@ fn tls_cert_create_accepts_a_non_pkcs8_ca_key_and_repeated_ca_subject_attributes
 fn the_error_for_an_unusable_certificate_includes_the_remedy() {
     let site = CertificateDirectory::new();
     site.issue("v1", "ca", "");
-    site.issue("marked", "ca", &format!("{SERVER_NAME}\nbasicConstraints=CA:TRUE"));
+    site.issue("marked", "ca", &format!("{SERVER_SAN_EXTENSION}\nbasicConstraints=CA:TRUE"));
     site.openssl("req -x509 -newkey rsa:1024 -nodes -keyout weak.key -out weak.pem -subj /CN=weak");
     site.self_sign("other", "");
-    site.issue("foreign", "other", SERVER_NAME);
+    site.issue("foreign", "other", SERVER_SAN_EXTENSION);
     let server = site.start(
         "server",
         &[],
         &[SINGLE_SERVER_CONFIG, VERIFY_HOSTNAME_CONFIG, &site.tls_file_settings("ca", "server")],
     );
     for (name, is_valid, remedy) in [
-        ("v1", false, SERVER_NAME),
+        ("v1", false, SERVER_SAN_EXTENSION),
         ("marked", false, "CA:FALSE"),
         ("weak", false, "RSA with 2048"),
         ("foreign", true, "add its CA to ca_file"),
@@ -191,7 +192,8 @@ fn an_auto_encrypt_client_serves_https_with_its_issued_certificate_across_restar
             &[VERIFY_HOSTNAME_CONFIG, HTTPS_PORT_CONFIG, &requesting, &acl("agent")],
         )
     };
-    // Start the client twice, so that it already has a certificate when it sends its second certificate request.
+    // Start the client twice. Each start requests a certificate: first without a stored certificate, then with the one
+    // from the first start.
     for _ in 0..2 {
         let client = start();
         server.wait_for_line("issued a certificate");
@@ -292,7 +294,7 @@ impl CertificateDirectory {
     fn new() -> CertificateDirectory {
         let site = CertificateDirectory(tempfile::tempdir().expect("a temporary directory"));
         site.self_sign("ca", "");
-        site.issue("server", "ca", SERVER_NAME);
+        site.issue("server", "ca", SERVER_SAN_EXTENSION);
         site
     }
 

@@ -34,7 +34,7 @@ fn wait_for_registration(address: Ipv4Addr) {
     panic!("the agent does not register itself");
 }
 
-fn replay(binary: Binary) {
+fn replay_cli_cases(binary: Binary) {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let address = unique_address();
     let socket = folder.path().join("agent.sock");
@@ -65,12 +65,12 @@ fn replay(binary: Binary) {
 
 #[test]
 fn cli_cases_pass_for_lictor() {
-    replay(Binary::Lictor);
+    replay_cli_cases(Binary::Lictor);
 }
 
 #[test]
 fn cli_cases_pass_for_consul() {
-    replay(Binary::Consul);
+    replay_cli_cases(Binary::Consul);
 }
 
 #[test]

@@ -100,7 +100,8 @@ fn a_client_registers_services_in_the_catalog_under_its_own_node() {
     assert_eq!(put(&client, &format!("/v1/kv/lock?acquire={id}"), "x"), "true");
     put(&client, &format!("/v1/session/renew/{id}"), "");
 
-    // If an entry is deregistered directly from the catalog, the client agent restores it with its health checks.
+    // Deregister the service, and then the node, directly from the catalog. The client agent restores the service with
+    // its health checks. A higher `CreateIndex` shows that the entry was created again.
     let created = |found: &Value| found[0]["Service"]["CreateIndex"].as_u64();
     let before = created(&get(server.address, "/v1/health/service/web")).expect("an index");
     for gone in [r#"{"Node": "c1", "ServiceID": "web"}"#, r#"{"Node": "c1"}"#] {

@@ -1,7 +1,7 @@
 //! Third-party clients see no difference between lictor and Consul.
 
 use real::Binary;
-use real::story::ClientScenario;
+use real::client_scenario::ClientScenario;
 
 #[track_caller]
 fn assert_same_transcript(story: ClientScenario, lines_min: usize) {
@@ -39,7 +39,7 @@ fn py_consul_manages_tokens() {
 }
 
 #[test]
-fn npm_consul_manages_tokens() {
+fn the_npm_client_manages_tokens() {
     assert_same_transcript(ClientScenario::NpmAccess, 15);
 }
 

@@ -20,11 +20,11 @@ const FAST_ELECTIONS: &str = "raft_multiplier = 1";
 
 /// Starts one of three servers, which listens on `address` and joins `seeds`.
 fn start_server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]) -> Agent {
-    start_server_with_performance(FAST_ELECTIONS, folder, name, address, seeds)
+    start_server_with_settings(FAST_ELECTIONS, folder, name, address, seeds)
 }
 
 /// Starts a server like `start_server`, with these settings in the `performance` block.
-fn start_server_with_performance(
+fn start_server_with_settings(
     performance: &str,
     folder: &Path,
     name: &str,
@@ -42,12 +42,12 @@ fn start_server_with_performance(
 
 /// Starts three servers and waits until each has seen a leader.
 fn start_three_servers(folder: &Path) -> Vec<Agent> {
-    start_three_servers_with_performance(FAST_ELECTIONS, folder)
+    start_three_servers_with_settings(FAST_ELECTIONS, folder)
 }
 
-fn start_three_servers_with_performance(performance: &str, folder: &Path) -> Vec<Agent> {
+fn start_three_servers_with_settings(performance: &str, folder: &Path) -> Vec<Agent> {
     let addresses = [unique_address(), unique_address(), unique_address()];
-    let start = |(name, address)| start_server_with_performance(performance, folder, name, address, &addresses);
+    let start = |(name, address)| start_server_with_settings(performance, folder, name, address, &addresses);
     let mut servers: Vec<Agent> = ["one", "two", "three"].into_iter().zip(addresses).map(start).collect();
     for server in &mut servers {
         server.wait_for_line("New leader elected");
@@ -198,7 +198,7 @@ fn a_server_that_leaves_is_no_longer_a_peer() {
 #[test]
 fn a_leaving_server_serves_requests_during_leave_drain_time() {
     let folder = temporary_directory();
-    let (leading, mut others) = split_leader_and_followers(start_three_servers_with_performance(
+    let (leading, mut others) = split_leader_and_followers(start_three_servers_with_settings(
         &format!("{FAST_ELECTIONS} leave_drain_time = \"1h\""),
         folder.path(),
     ));

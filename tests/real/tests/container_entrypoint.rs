@@ -37,7 +37,7 @@ fn process_status(agent: &Agent, field: &str) -> String {
 }
 
 #[test]
-fn inline_config_is_merged_in_file_order_even_if_the_config_directory_is_read_only() {
+fn inline_config_works_with_a_read_only_config_directory() {
     let setup = r#"echo 'node_name = "first" datacenter = "first"' >config/a.hcl; echo 'datacenter = "last"' >config/z.hcl
         mount --bind -o ro config config"#;
     let inline = r#"{"node_name": "inline", "datacenter": "inline"}"#;
@@ -60,7 +60,7 @@ fn the_entrypoint_changes_the_owner_of_root_owned_files_but_does_not_follow_syml
 }
 
 #[test]
-fn supplementary_groups_are_kept_and_privileged_ports_require_an_opt_in() {
+fn the_entrypoint_drops_root_privileges() {
     for (variables, capabilities) in
         [(&[][..], "0000000000000000"), (&[("CONSUL_ALLOW_PRIVILEGED_PORTS", "")][..], "0000000000000400")]
     {

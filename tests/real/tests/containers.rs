@@ -34,14 +34,14 @@ struct State {
 }
 
 /// A mock container engine on a Unix socket.
-struct Engine {
+struct MockContainerEngine {
     socket: PathBuf,
     state: Arc<Mutex<State>>,
 }
 
-impl Engine {
-    fn start(folder: &Path) -> Engine {
-        let engine = Engine { socket: folder.join("docker.sock"), state: Arc::default() };
+impl MockContainerEngine {
+    fn start(folder: &Path) -> MockContainerEngine {
+        let engine = MockContainerEngine { socket: folder.join("docker.sock"), state: Arc::default() };
         let listener = UnixListener::bind(&engine.socket).expect("a temporary folder is writable");
         let state = Arc::clone(&engine.state);
         thread::spawn(move || {
@@ -92,7 +92,8 @@ impl Engine {
     }
 }
 
-/// Serves the single request on a connection. A killed agent can close the connection at any point.
+/// Serves the single request on a connection. Ignores I/O errors, because a killed agent can close the connection at
+/// any point.
 fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     let mut reader = BufReader::new(stream.try_clone().expect("it is open"));
     let (mut line, mut length) = (String::new(), 0);
@@ -161,7 +162,7 @@ fn instance_ids(found: &Value) -> Vec<&str> {
 #[test]
 fn container_services_stay_in_sync_across_agent_and_container_engine_restarts() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = Engine::start(folder.path());
+    let engine = MockContainerEngine::start(folder.path());
     let text = format!("containers {{ socket = \"{}\" }}\nenable_script_checks = true", engine.socket.display());
     let config = write_config_file(folder.path(), "containers.hcl", &text);
     let (address, data) = (unique_address(), format!("-data-dir={}", folder.path().join("data").display()));
@@ -208,7 +209,7 @@ fn container_services_stay_in_sync_across_agent_and_container_engine_restarts() 
 #[test]
 fn a_check_command_is_executed_inside_its_container() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = Engine::start(folder.path());
+    let engine = MockContainerEngine::start(folder.path());
     let text = format!("containers {{ socket = \"{}\" }}", engine.socket.display());
     let config = write_config_file(folder.path(), "containers.hcl", &text);
     let allowed = write_config_file(folder.path(), "scripts.hcl", "enable_script_checks = true");
@@ -237,7 +238,7 @@ fn a_check_command_is_executed_inside_its_container() {
 #[test]
 fn containers_are_registered_with_the_configured_token() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = Engine::start(folder.path());
+    let engine = MockContainerEngine::start(folder.path());
     let containers = format!(r#"-hcl=containers {{ socket = "{}" token = "root" }}"#, engine.socket.display());
     let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" } }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=box", acl, &containers]);
@@ -250,7 +251,7 @@ fn containers_are_registered_with_the_configured_token() {
     poll_until(AGENT_TIMEOUT, "the service in the catalog", || catalog().text().contains("ServiceID").then_some(()));
 }
 
-fn start_agent_watching(engine: &Engine) -> Agent {
+fn start_agent_with_engine(engine: &MockContainerEngine) -> Agent {
     let containers = format!(r#"-hcl=containers {{ socket = "{}" }}"#, engine.socket.display());
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-enable-script-checks", &containers]);
     agent.wait_for_leadership();
@@ -258,13 +259,13 @@ fn start_agent_watching(engine: &Engine) -> Agent {
 }
 
 #[test]
-fn a_hanging_command_is_not_started_again_until_it_ends() {
+fn a_check_command_is_not_started_again_while_it_still_runs_in_the_container() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = Engine::start(folder.path());
+    let engine = MockContainerEngine::start(folder.path());
     engine.state().hangs = true;
     let env = ["SERVICE_NAME=db", "SERVICE_CHECK_CMD=hang", "SERVICE_CHECK_INTERVAL=1s", "SERVICE_CHECK_TIMEOUT=1s"];
     engine.start_container("aaaaaaaaaaaaaaaa", "db", &env, 5432);
-    let agent = start_agent_watching(&engine);
+    let agent = start_agent_with_engine(&engine);
 
     poll_until(AGENT_TIMEOUT, "two more runs of the check", || {
         let state = engine.state();
@@ -281,10 +282,10 @@ fn a_hanging_command_is_not_started_again_until_it_ends() {
 #[test]
 fn a_paused_or_unhealthy_container_is_critical_until_it_recovers() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = Engine::start(folder.path());
+    let engine = MockContainerEngine::start(folder.path());
     let id = "aaaaaaaaaaaaaaaa";
     engine.start_container(id, "web", &["SERVICE_NAME=web"], 8001);
-    let agent = start_agent_watching(&engine);
+    let agent = start_agent_with_engine(&engine);
     let passing = || get(agent.address, "/v1/health/service/web?passing").get(0).cloned();
     let wait_until_passing = || poll_until(AGENT_TIMEOUT, "a passing service", passing);
     wait_until_passing();
@@ -306,12 +307,12 @@ fn a_paused_or_unhealthy_container_is_critical_until_it_recovers() {
 }
 
 #[test]
-fn a_deregistered_service_is_reregistered_as_critical_if_its_container_is_running() {
+fn the_deregistered_service_of_a_running_container_returns_as_critical() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = Engine::start(folder.path());
+    let engine = MockContainerEngine::start(folder.path());
     let env = ["SERVICE_NAME=web", "SERVICE_ID=web", "SERVICE_CHECK_TTL=1h", "SERVICE_CHECK_INITIAL_STATUS=passing"];
     engine.start_container("aaaaaaaaaaaaaaaa", "web", &env, 8001);
-    let agent = start_agent_watching(&engine);
+    let agent = start_agent_with_engine(&engine);
     get_until(agent.address, "/v1/health/checks/web", |found| found[0]["Status"] == "passing");
 
     // Deregister through the API to save time. `deregister_critical_service_after` removes a service in the same way,
@@ -322,12 +323,12 @@ fn a_deregistered_service_is_reregistered_as_critical_if_its_container_is_runnin
 }
 
 #[test]
-fn a_shared_service_id_reverts_to_the_older_container_when_the_newer_one_stops() {
+fn two_containers_share_a_service_id_and_the_newer_one_stops() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = Engine::start(folder.path());
+    let engine = MockContainerEngine::start(folder.path());
     let env = ["SERVICE_NAME=web", "SERVICE_ID=web"];
     engine.start_container("aaaaaaaaaaaaaaaa", "old", &env, 8001);
-    let agent = start_agent_watching(&engine);
+    let agent = start_agent_with_engine(&engine);
     let wait_for_port =
         |port: u16| get_until(agent.address, "/v1/catalog/service/web", |found| found[0]["ServicePort"] == port);
     wait_for_port(8001);
@@ -344,16 +345,16 @@ fn a_shared_service_id_reverts_to_the_older_container_when_the_newer_one_stops()
 #[test]
 fn a_hanging_command_is_not_started_again_after_an_agent_restart() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = Engine::start(folder.path());
+    let engine = MockContainerEngine::start(folder.path());
     engine.state().hangs = true;
     let id = "aaaaaaaaaaaaaaaa";
     let env = ["SERVICE_NAME=db", "SERVICE_CHECK_CMD=hang", "SERVICE_CHECK_INTERVAL=1s", "SERVICE_CHECK_TIMEOUT=1s"];
     engine.start_container(id, "db", &env, 5432);
-    let first = start_agent_watching(&engine);
+    let first = start_agent_with_engine(&engine);
     poll_until(AGENT_TIMEOUT, "a hanging command", || (engine.state().hanging.len() == 1).then_some(()));
     first.kill();
 
-    let agent = start_agent_watching(&engine);
+    let agent = start_agent_with_engine(&engine);
     poll_until(AGENT_TIMEOUT, "a report of the hanging command", || {
         get(agent.address, "/v1/agent/checks").to_string().contains("still running in the container").then_some(())
     });
@@ -372,8 +373,8 @@ fn a_hanging_command_is_not_started_again_after_an_agent_restart() {
 #[test]
 fn a_misspelled_check_label_is_logged_once_with_a_suggested_spelling() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let engine = Engine::start(folder.path());
-    let mut agent = start_agent_watching(&engine);
+    let engine = MockContainerEngine::start(folder.path());
+    let mut agent = start_agent_with_engine(&engine);
     let id = "aaaaaaaaaaaaaaaa";
     engine.start_container(id, "web", &["SERVICE_NAME=web", "SERVICE_80_CHECK_HTPP=/hunter2"], 8001);
     let line = agent.wait_for_line("SERVICE_80_CHECK_HTPP");

@@ -32,7 +32,7 @@ fn start_datacenter(address: Ipv4Addr, name: &str, more: &[&str]) -> Agent {
 }
 
 /// Runs a command that must succeed, and returns the first line of its output.
-fn run(agent: &Agent, words: &[&str]) -> String {
+fn run_cli_ok(agent: &Agent, words: &[&str]) -> String {
     let (succeeded, output) = agent.run_cli(words);
     assert!(succeeded, "{words:?}: {output}");
     output.lines().next().unwrap_or_default().to_owned()
@@ -44,8 +44,9 @@ fn wait_until_reachable(from: &Agent, datacenter: &str) {
     });
 }
 
-/// Starts the datacenter `hub` behind a firewall that supports only one client. The firewall forwards all TCP traffic,
-/// but forwards a UDP packet only if its first byte satisfies `passes`. Returns the agent and its public address.
+/// Starts the datacenter `hub` behind a simulated firewall. The firewall forwards all TCP traffic, but forwards a UDP
+/// packet only if its first byte satisfies `passes`. UDP forwarding works for only one client. Returns the agent and
+/// its public address.
 fn start_hub_behind_firewall(passes: fn(u8) -> bool) -> (Agent, SocketAddr) {
     let (host, public) = (unique_address(), SocketAddr::from((unique_address(), WAN_PORT)));
     let server = SocketAddr::from((host, WAN_PORT));
@@ -78,8 +79,8 @@ fn is_handshake_packet(first_byte: u8) -> bool {
 }
 
 /// Joins a new datacenter to `hub` with an invitation of this kind, and waits until requests work in both directions.
-fn join(hub: &Agent, kind: &str) -> Agent {
-    let shop = start_datacenter(unique_address(), "shop", &["-retry-join-wan", &run(hub, &["invite", kind])]);
+fn start_and_join_datacenter(hub: &Agent, kind: &str) -> Agent {
+    let shop = start_datacenter(unique_address(), "shop", &["-retry-join-wan", &run_cli_ok(hub, &["invite", kind])]);
     wait_until_reachable(hub, "shop");
     wait_until_reachable(&shop, "hub");
     shop
@@ -95,8 +96,8 @@ fn export_web(agent: &Agent, address: &str, peer: &str) {
 }
 
 fn establish_peering(hub: &Agent, shop: &Agent, token_flags: &[&str]) {
-    let token = run(hub, &[&["peering", "generate-token", "-name=shop"], token_flags].concat());
-    run(shop, &["peering", "establish", "-name=hub", "-peering-token", &token]);
+    let token = run_cli_ok(hub, &[&["peering", "generate-token", "-name=shop"], token_flags].concat());
+    run_cli_ok(shop, &["peering", "establish", "-name=hub", "-peering-token", &token]);
 }
 
 /// Asserts that the first query for the service `web` of `peer` returns this address.
@@ -107,18 +108,18 @@ fn assert_web_address(agent: &Agent, peer: &str, address: &str) {
 #[test]
 fn a_site_connects_over_tcp_if_a_firewall_drops_quic_after_the_handshake() {
     let (hub, _) = start_hub_behind_firewall(is_handshake_packet);
-    let _shop = join(&hub, "-site");
+    let _shop = start_and_join_datacenter(&hub, "-site");
     assert_eq!(get(hub.address, "/v1/site/shop")["Transport"], "tcp");
 }
 
 #[test]
 fn a_datacenter_federates_over_tcp_if_a_firewall_drops_quic_after_the_handshake() {
-    join(&start_hub_behind_firewall(is_handshake_packet).0, "-wan");
+    start_and_join_datacenter(&start_hub_behind_firewall(is_handshake_packet).0, "-wan");
 }
 
 #[test]
 fn a_datacenter_federates_over_tcp_if_udp_is_blocked() {
-    join(&start_hub_behind_firewall(|_| false).0, "-wan");
+    start_and_join_datacenter(&start_hub_behind_firewall(|_| false).0, "-wan");
 }
 
 #[test]
@@ -131,7 +132,7 @@ fn peering_uses_tcp_if_a_firewall_drops_quic_after_the_handshake() {
 }
 
 #[test]
-fn a_rebuilt_peering_acceptor_responds_as_soon_as_the_peering_is_reestablished() {
+fn queries_to_a_rebuilt_peer_succeed_once_the_peering_is_reestablished() {
     let (address, shop) = (unique_address(), start_datacenter(unique_address(), "shop", &[]));
     for web in ["192.0.2.1", "192.0.2.2", "192.0.2.3"] {
         let hub = start_datacenter(address, "hub", &[]);
@@ -144,18 +145,21 @@ fn a_rebuilt_peering_acceptor_responds_as_soon_as_the_peering_is_reestablished()
 
 /// Saves a snapshot of the agent of `datacenter`, replaces the agent with one that has no data, and restores the
 /// snapshot on the new agent.
-fn restore_on_empty_disk(agent: Agent, datacenter: &str) -> Agent {
+fn rebuild_agent_from_snapshot(agent: Agent, datacenter: &str) -> Agent {
     let (folder, address) = (tempfile::tempdir().expect("a temporary directory"), agent.address);
     let snapshot = folder.path().join("backup.snap").display().to_string();
-    run(&agent, &["snapshot", "save", &snapshot]);
+    run_cli_ok(&agent, &["snapshot", "save", &snapshot]);
     agent.kill();
     let restored = start_datacenter(address, datacenter, &[]);
-    run(&restored, &["snapshot", "restore", &snapshot]);
+    run_cli_ok(&restored, &["snapshot", "restore", &snapshot]);
     restored
 }
 
-/// Waits until a query to `peer` succeeds on the first connection attempted. Asserts that this happens before the old,
-/// dead connection reaches its idle timeout.
+/// Asserts that `agent` reaches `peer` again soon after one of them was killed and restored.
+///
+/// The connection from before the kill is dead, but can stay open until its idle timeout. A query must succeed before
+/// then. That query must also take less than `ATTEMPT_TIMEOUT`, because a slower one may have been sent over the dead
+/// connection first.
 fn assert_peer_answers_before_the_idle_timeout(agent: &Agent, peer: &str, killed: Instant) {
     poll_until(AGENT_TIMEOUT, "prompt answer", || {
         // Query a new service name each time, to avoid a cached response.
@@ -167,35 +171,37 @@ fn assert_peer_answers_before_the_idle_timeout(agent: &Agent, peer: &str, killed
 }
 
 #[test]
-fn a_restored_peering_acceptor_responds_before_the_old_connection_times_out() {
+fn peering_recovers_quickly_after_the_accepting_side_is_restored() {
     let [hub, shop] = ["hub", "shop"].map(|name| start_datacenter(unique_address(), name, &[]));
     establish_peering(&hub, &shop, &[]);
-    let (killed, _hub) = (Instant::now(), restore_on_empty_disk(hub, "hub"));
+    let (killed, _hub) = (Instant::now(), rebuild_agent_from_snapshot(hub, "hub"));
     assert_peer_answers_before_the_idle_timeout(&shop, "hub", killed);
 }
 
 #[test]
-fn a_restored_peering_dialer_responds_before_the_old_connection_times_out() {
+fn peering_recovers_quickly_after_the_dialing_side_is_restored() {
     let [hub, mut shop] = ["hub", "shop"].map(|name| start_datacenter(unique_address(), name, &[]));
     establish_peering(&hub, &shop, &[]);
-    // Repeat, because a single round could pass by chance: the agent might choose the new connection only because it
-    // has a lower round-trip time.
+    // After each restore, `hub` has two connections to `shop`: the dead one and the new one. It must choose the new
+    // one. It could do so by luck, if the new one happens to have the lower round-trip time. Repeat the test to rule
+    // that out.
     for _ in 0..5 {
         let killed = Instant::now();
-        shop = restore_on_empty_disk(shop, "shop");
-        // Query `hub` from `shop` first. A response to that query shows that both sides have the new connection.
+        shop = rebuild_agent_from_snapshot(shop, "shop");
+        // The restored `shop` opens a new connection to `hub`. Let `shop` send the first query: the response proves
+        // that both agents have that connection. Then query in the other direction.
         assert_peer_answers_before_the_idle_timeout(&shop, "hub", killed);
         assert_peer_answers_before_the_idle_timeout(&hub, "shop", killed);
     }
 }
 
 #[test]
-fn a_site_keeps_its_wan_tcp_port_closed_until_it_generates_a_peering_token() {
+fn generating_a_peering_token_opens_the_wan_tcp_port_of_a_site() {
     let hub = start_datacenter(unique_address(), "hub", &[]);
-    let shop = join(&hub, "-site");
+    let shop = start_and_join_datacenter(&hub, "-site");
     let accepts_tcp = || TcpStream::connect((shop.address, WAN_PORT)).is_ok();
     assert!(!accepts_tcp());
-    run(&shop, &["peering", "generate-token", "-name=neighbor"]);
+    run_cli_ok(&shop, &["peering", "generate-token", "-name=neighbor"]);
     poll_until(AGENT_TIMEOUT, "open TCP port", || accepts_tcp().then_some(()));
 }
 
@@ -204,12 +210,12 @@ fn datacenters_federate_over_quic_if_another_program_has_the_tcp_port() {
     let address = unique_address();
     let _other_program = TcpListener::bind((address, WAN_PORT)).expect("the address is the test's own");
     let mut hub = start_datacenter(address, "hub", &[]);
-    let _shop = join(&hub, "-wan");
+    let _shop = start_and_join_datacenter(&hub, "-wan");
     hub.wait_for_line("could not listen for WAN connections on this TCP port");
 }
 
 #[test]
-fn a_cluster_is_disconnected_when_another_cluster_takes_over_its_peering() {
+fn a_peer_is_disconnected_when_another_cluster_takes_its_place() {
     let [hub, mut old, new] = ["hub", "old", "new"].map(|name| start_datacenter(unique_address(), name, &[]));
     export_web(&old, "192.0.2.1", "hub");
     export_web(&new, "192.0.2.2", "hub");
@@ -224,20 +230,20 @@ fn a_cluster_is_disconnected_when_another_cluster_takes_over_its_peering() {
 }
 
 #[test]
-fn a_restarted_site_connects_to_hub_servers_that_were_added_while_the_site_was_connected() {
+fn a_restarted_site_remembers_hub_servers_that_were_added_after_its_invitation() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let start = |node: &str, address, more: &[&str]| {
         Agent::start_member(folder.path(), node, address, &[], &[&["-server"], more].concat())
     };
     let mut first = start("h1", unique_address(), &["-bootstrap", "-datacenter=hub"]);
     first.wait_for_leadership();
-    let (address, invitation) = (unique_address(), run(&first, &["invite", "-site"]));
+    let (address, invitation) = (unique_address(), run_cli_ok(&first, &["invite", "-site"]));
     let start_shop = || start("shop", address, &["-bootstrap", "-datacenter=shop", "-retry-join-wan", &invitation]);
     let mut shop = start_shop();
     shop.wait_for_line("site connection established");
 
     let others = ["h2", "h3"].map(|node| {
-        start(node, unique_address(), &["-datacenter=hub", "-retry-join", &run(&first, &["invite", "-server"])])
+        start(node, unique_address(), &["-datacenter=hub", "-retry-join", &run_cli_ok(&first, &["invite", "-server"])])
     });
     shop.wait_for_line("stored the addresses of the hub's servers");
     poll_until(AGENT_TIMEOUT, "three voters", || {

@@ -4,14 +4,14 @@ use std::fs;
 use std::process::{Command, Output};
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
-use real::namespaces::{Host, Network, SmallDisk};
-use real::pool::{Plan, Pool, poll_until};
+use real::namespaces::{FixedSizeDisk, Host, Network};
+use real::pool::{Pool, PoolOptions, poll_until};
 use real::tools::expect_success;
 use serde_json::{Value, json};
 
 const TOKEN: &str = "5f0c6a0e-7d0b-4a55-9d53-1f6f3f6f2b10";
 
-fn lictor(host: &Host, arguments: &[&str]) -> Output {
+fn run_lictor(host: &Host, arguments: &[&str]) -> Output {
     let mut command = host.command(&Binary::Lictor.path());
     command.env("CONSUL_HTTP_ADDR", format!("{}:8500", host.address)).env("CONSUL_HTTP_TOKEN", TOKEN);
     command.args(arguments).output().expect("the binary starts")
@@ -21,7 +21,7 @@ fn lictor(host: &Host, arguments: &[&str]) -> Output {
 fn wait_for_report(host: &Host, is_expected: impl Fn(&[Value]) -> bool) -> (Option<i32>, Value) {
     let mut previous = Value::Null;
     poll_until(AGENT_TIMEOUT * 3, "expected report", || {
-        let output = lictor(host, &["doctor", "-format=json"]);
+        let output = run_lictor(host, &["doctor", "-format=json"]);
         let report: Value = serde_json::from_slice(&output.stdout).ok()?;
         if report != previous {
             println!("{report:#}");
@@ -39,7 +39,7 @@ fn has_problem(problems: &[Value], check: &str, text: &str) -> bool {
 #[test]
 fn a_healthy_secured_cluster_has_no_problems() {
     // A dedicated disk makes the result independent of the free space on this machine.
-    let (network, disk) = (Network::with_hosts(4), SmallDisk::mount_with_mib(512));
+    let (network, disk) = (Network::with_hosts(4), FixedSizeDisk::mount_with_mib(512));
     let start = |index: usize, flags: &[&str]| {
         let data = disk.path().join(index.to_string()).display().to_string();
         let config = format!(
@@ -57,10 +57,10 @@ fn a_healthy_secured_cluster_has_no_problems() {
         Agent::start_on_host(network.host(index), &[], &arguments)
     };
     let first = network.host(0);
-    let key = expect_success(lictor(first, &["keygen"]));
+    let key = expect_success(run_lictor(first, &["keygen"]));
     let mut agents = vec![start(0, &["-server", "-bootstrap", "-encrypt", key.trim(), "-hcl=backup { retain = 1 }"])];
     for (index, role) in [(1, "-server"), (2, "-server"), (3, "-server=false")] {
-        let invite = || Some(lictor(first, &["invite", role])).filter(|output| output.status.success());
+        let invite = || Some(run_lictor(first, &["invite", role])).filter(|output| output.status.success());
         let invitation = expect_success(poll_until(AGENT_TIMEOUT, "invitation", invite));
         agents.push(start(index, &[role, "-join", invitation.trim()]));
         agents[index].wait_for_line("Synced node info");
@@ -69,11 +69,11 @@ fn a_healthy_secured_cluster_has_no_problems() {
         let clean = json!({"Node": format!("n{index}"), "Problems": [], "Skipped": []});
         assert_eq!(wait_for_report(network.host(index), <[Value]>::is_empty), (Some(0), clean));
     }
-    assert_eq!(lictor(first, &["doctor", "-token=anonymous"]).status.code(), Some(3));
+    assert_eq!(run_lictor(first, &["doctor", "-token=anonymous"]).status.code(), Some(3));
 
-    // The recovery token works on a client agent that has lost all servers.
+    // Kill all three servers. The recovery token must still work on the client agent.
     agents.drain(..3).for_each(Agent::kill);
-    let output = lictor(network.host(3), &["doctor", "-token=recovery"]);
+    let output = run_lictor(network.host(3), &["doctor", "-token=recovery"]);
     let text = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     assert!(
@@ -84,7 +84,7 @@ fn a_healthy_secured_cluster_has_no_problems() {
 
 #[test]
 fn doctor_reports_every_injected_problem() {
-    let (directory, disk) = (tempfile::tempdir().unwrap(), SmallDisk::mount_with_mib(128));
+    let (directory, disk) = (tempfile::tempdir().unwrap(), FixedSizeDisk::mount_with_mib(128));
     for line in ["tls ca create", "tls cert create -server -days=3"] {
         expect_success(
             Command::new(Binary::Lictor.path()).args(line.split(' ')).current_dir(&directory).output().unwrap(),
@@ -101,7 +101,8 @@ fn doctor_reports_every_injected_problem() {
         template {{ contents = "{{{{ key \"absent\" }}}}" destination = "{files}/waiting" }}
         plugin "probe" {{ path = "{files}/missing.wasm" }}"#
     );
-    let mut pool = Pool::start(&Plan { servers: 3, clients: 0, config: &config, disk: Some((0, &disk)), clocks: true });
+    let mut pool =
+        Pool::start(&PoolOptions { servers: 3, clients: 0, config: &config, disk: Some((0, &disk)), clocks: true });
     let host = pool.host(0).clone();
     let space = rustix::fs::statvfs(disk.path()).unwrap();
     let filler = disk.path().join("filler");
@@ -143,7 +144,7 @@ fn doctor_reports_every_injected_problem() {
 }
 
 #[test]
-fn the_doctor_exit_code_reflects_reloaded_settings_and_skipped_checks() {
+fn the_exit_code_of_doctor_distinguishes_success_warnings_and_errors() {
     let directory = tempfile::tempdir().unwrap();
     let file = write_config_file(directory.path(), "agent.hcl", "");
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-config-file", &file]);

@@ -8,7 +8,7 @@ use std::thread;
 
 use real::address::unique_address;
 use real::agent::{Agent, Binary, write_config_file};
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use tempfile::TempDir;
 
 /// The `dig` options that verify the server name against the CA in the working directory.
@@ -39,7 +39,7 @@ fn start_agent_with_certificate() -> (Agent, TempDir) {
 /// Resolves `web` with `program` on this port, and returns the output.
 fn resolve_web(program: &str, folder: &Path, server: Ipv4Addr, port: u16, options: &[&str]) -> String {
     let (server, port) = (format!("@{server}"), port.to_string());
-    let mut command = installed_command(program);
+    let mut command = installed_tool_command(program);
     command.args([&server, "-p", &port, "+short", "web.service.consul"]).args(options).current_dir(folder);
     let answered = command.output().expect("tests/setup has installed it");
     String::from_utf8_lossy(&[answered.stdout, answered.stderr].concat()).into_owned()
@@ -93,7 +93,7 @@ fn a_stalled_handshake_does_not_block_other_clients() {
     let silent = UdpSocket::bind((unique_address(), 0)).expect("a free port");
     let port = silent.local_addr().expect("it is bound").port().to_string();
     let server = format!("@{}", silent.local_addr().expect("it is bound").ip());
-    let asking = installed_command("kdig")
+    let asking = installed_tool_command("kdig")
         .args(["+quic", "+retry=0", "+time=1", &server, "-p", &port, "web.service.consul"])
         .stdout(Stdio::null())
         .stderr(Stdio::null())

@@ -7,8 +7,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use real::http::Connection;
-use real::namespaces::SmallDisk;
-use real::pool::{Plan, Pool, poll_until, repeat_for};
+use real::namespaces::FixedSizeDisk;
+use real::pool::{Pool, PoolOptions, poll_until, repeat_for};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -19,18 +19,18 @@ const FAILOVER_DURATION_MAX: Duration = Duration::from_secs(3);
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(1200);
 
 /// The timeout for every wait that has no limit of its own.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of writes during packet loss. It is enough for each connection between three servers to lose some
 /// packets.
-const WRITES_UNDER_LOSS: usize = 30;
+const WRITES_UNDER_PACKET_LOSS: usize = 30;
 
 /// Gossip settings that mark a dead member as failed within a few seconds.
 const QUICK_GOSSIP: &str = r#"gossip_lan { probe_interval = "200ms", probe_timeout = "100ms", suspicion_mult = 3 }"#;
 
 /// Starts three servers at default timing.
 fn start_three_servers() -> Pool {
-    Pool::start(&Plan { servers: 3, ..Plan::default() })
+    Pool::start(&PoolOptions { servers: 3, ..PoolOptions::default() })
 }
 
 /// Returns all servers except `one`.
@@ -45,14 +45,14 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
     let others = other_servers(&pool, lost);
     assert!(pool.put(others[0], "before", "1"));
     let term = |pool: &Pool| -> u32 {
-        let own = pool.get(others[0], "/v1/agent/self").expect("the agent responds");
+        let own = pool.get_json(others[0], "/v1/agent/self").expect("the agent responds");
         own["Stats"]["raft"]["term"].as_str().and_then(|term| term.parse().ok()).expect("a term")
     };
     let first_term = term(&pool);
 
     pool.kill(lost);
     let died = Instant::now();
-    poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "after", "2").then_some(()));
+    poll_until(WAIT_TIMEOUT, "acknowledged write", || pool.put(others[0], "after", "2").then_some(()));
     let took = died.elapsed();
 
     // Allow for split votes, because both followers sometimes time out at the same moment and vote for themselves.
@@ -64,14 +64,14 @@ fn writes_resume_within_3_seconds_of_killing_the_leader() {
     );
     assert_eq!(pool.read_kv_value(others[1], "before", "").as_deref(), Some("1"));
     pool.start_agent(lost);
-    poll_until(TIMEOUT, "leader that caught up", || {
+    poll_until(WAIT_TIMEOUT, "leader that caught up", || {
         pool.read_kv_value(lost, "after", "&stale").filter(|value| value == "2")
     });
 }
 
 /// When a paused leader resumes, it briefly believes that it is still the leader, so it could serve stale reads.
 #[test]
-fn a_resumed_leader_serves_no_stale_data_in_the_default_consistency_mode() {
+fn a_leader_that_was_paused_serves_no_stale_data_in_the_default_consistency_mode() {
     let mut pool = start_three_servers();
     let sleeper = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, sleeper);
@@ -84,7 +84,7 @@ fn a_resumed_leader_serves_no_stale_data_in_the_default_consistency_mode() {
     for connection in &mut asleep {
         connection.send(b"GET /v1/kv/key?raw HTTP/1.1\r\nHost: agent\r\n\r\n").expect("the kernel takes it");
     }
-    poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then_some(()));
+    poll_until(WAIT_TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then_some(()));
     pool.signal(sleeper, Signal::CONT);
 
     let answers: Vec<(u16, String)> = asleep
@@ -93,33 +93,35 @@ fn a_resumed_leader_serves_no_stale_data_in_the_default_consistency_mode() {
         .map(|it| (it.status, it.text()))
         .collect();
     assert!(answers.iter().all(|(status, text)| *status != 200 || text == "new"), "{answers:?}");
-    poll_until(TIMEOUT, "answer of the one that slept", || {
+    poll_until(WAIT_TIMEOUT, "answer of the one that slept", || {
         pool.read_kv_value(sleeper, "key", "").filter(|value| value == "new")
     });
-    // Poll, because the other servers may have marked the paused server as failed during a slow election. The resumed
-    // server refutes that status when it learns of it.
-    poll_until(TIMEOUT, "member that is alive", || {
+    // Poll until the resumed server is listed as alive. If the election was slow, the other servers have marked it as
+    // failed. The resumed server refutes that status as soon as it learns of it.
+    poll_until(WAIT_TIMEOUT, "member that is alive", || {
         pool.status_of(sleeper, others[0]).filter(|status| *status == "alive")
     });
 }
 
 #[test]
 fn a_partitioned_follower_is_marked_as_failed_and_catches_up_when_the_network_heals() {
-    let pool = Pool::start(&Plan { servers: 3, config: QUICK_GOSSIP, ..Plan::default() });
+    let pool = Pool::start(&PoolOptions { servers: 3, config: QUICK_GOSSIP, ..PoolOptions::default() });
     let leader = pool.wait_for_agreed_leader();
     let others = other_servers(&pool, leader);
     let (lost, other) = (others[0], others[1]);
 
     pool.network().cut_off(&[lost]);
-    poll_until(TIMEOUT, "failed member", || pool.status_of(lost, leader).filter(|status| *status == "failed"));
+    poll_until(WAIT_TIMEOUT, "failed member", || pool.status_of(lost, leader).filter(|status| *status == "failed"));
     for number in 0..100 {
         assert!(pool.put(other, &format!("meanwhile/{number}"), "1"), "two of three take writes");
     }
     assert_eq!(pool.read_kv_value(lost, "meanwhile/0", "&stale"), None);
     pool.network().heal();
 
-    poll_until(TIMEOUT, "member that is alive", || pool.status_of(lost, leader).filter(|status| *status == "alive"));
-    poll_until(TIMEOUT, "follower that caught up", || pool.read_kv_value(lost, "meanwhile/99", "&stale"));
+    poll_until(WAIT_TIMEOUT, "member that is alive", || {
+        pool.status_of(lost, leader).filter(|status| *status == "alive")
+    });
+    poll_until(WAIT_TIMEOUT, "follower that caught up", || pool.read_kv_value(lost, "meanwhile/99", "&stale"));
     assert_eq!(pool.read_kv_value(lost, "meanwhile/50", "").as_deref(), Some("1"), "and it answers default reads");
     assert_eq!(pool.wait_for_agreed_leader(), leader, "who comes back disturbs nobody");
 }
@@ -134,7 +136,7 @@ fn a_partitioned_leader_rejects_writes_and_default_consistency_reads() {
     pool.network().cut_off(&[lost]);
     let cut = Instant::now();
     let is_written =
-        poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then(|| cut.elapsed()));
+        poll_until(WAIT_TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "new").then(|| cut.elapsed()));
     println!("writes were accepted again {} ms after the leader was cut off", is_written.as_millis());
     // Send these requests concurrently, because each request waits for a leader until the RPC hold timeout expires.
     let ask = |head: &str, body: &str| {
@@ -156,7 +158,7 @@ fn a_partitioned_leader_rejects_writes_and_default_consistency_reads() {
     );
     pool.network().heal();
 
-    poll_until(TIMEOUT, "answer of the old leader", || {
+    poll_until(WAIT_TIMEOUT, "answer of the old leader", || {
         pool.read_kv_value(lost, "key", "").filter(|value| value == "new")
     });
     assert_eq!(pool.read_kv_value(others[1], "key", "").as_deref(), Some("new"));
@@ -171,24 +173,24 @@ fn a_leader_that_receives_no_packets_is_replaced() {
 
     pool.network().drop_inbound(&[deaf]);
     let began = Instant::now();
-    poll_until(TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "1").then_some(()));
+    poll_until(WAIT_TIMEOUT, "acknowledged write", || pool.put(others[0], "key", "1").then_some(()));
     println!("writes were accepted again {} ms after the leader went deaf", began.elapsed().as_millis());
     pool.network().heal();
-    poll_until(TIMEOUT, "leader that follows", || pool.read_kv_value(deaf, "key", "&stale"));
+    poll_until(WAIT_TIMEOUT, "leader that follows", || pool.read_kv_value(deaf, "key", "&stale"));
 }
 
 /// Unanswered UDP probes are retried over TCP, so a firewall that blocks UDP does not make a member fail.
 #[test]
 fn a_member_without_udp_stays_alive() {
-    let pool = Pool::start(&Plan { servers: 3, clients: 2, config: QUICK_GOSSIP, ..Plan::default() });
+    let pool = Pool::start(&PoolOptions { servers: 3, clients: 2, config: QUICK_GOSSIP, ..PoolOptions::default() });
     let mute = 2;
 
     pool.network().block_udp(&[mute]);
-    // Cut off each client agent in turn. Until the cluster detects that the client has failed, all servers must remain
-    // listed as alive.
+    // Cut off each client agent in turn, and wait until it is marked as failed. During that wait, no server may be
+    // marked as failed, including the one without UDP.
     for dead in pool.clients() {
         pool.network().cut_off(&[dead]);
-        poll_until(TIMEOUT, "failed member", || {
+        poll_until(WAIT_TIMEOUT, "failed member", || {
             for place in pool.servers() {
                 let seen: Vec<_> = pool.servers().map(|member| pool.status_of(member, place)).collect();
                 assert_eq!(seen, [Some("alive"); 3], "seen by {}", pool.name(place));
@@ -198,34 +200,37 @@ fn a_member_without_udp_stays_alive() {
     }
 }
 
-/// The effect of packet loss on member health is tested in `sim::gossip`, where the losses are reproducible.
+/// This test covers only writes. `sim::gossip` tests how packet loss affects member health, because simulated losses
+/// are reproducible.
 #[test]
 fn writes_succeed_with_20_percent_packet_loss() {
     let pool = start_three_servers();
     pool.network().enable_packet_loss();
 
     let mut slowest = Duration::ZERO;
-    for number in 0..WRITES_UNDER_LOSS {
+    for number in 0..WRITES_UNDER_PACKET_LOSS {
         let began = Instant::now();
-        poll_until(TIMEOUT, "acknowledged write", || pool.put(number % 3, "key", "1").then_some(()));
+        poll_until(WAIT_TIMEOUT, "acknowledged write", || pool.put(number % 3, "key", "1").then_some(()));
         slowest = slowest.max(began.elapsed());
     }
 
-    println!("{WRITES_UNDER_LOSS} writes, the slowest in {} ms", slowest.as_millis());
+    println!("{WRITES_UNDER_PACKET_LOSS} writes, the slowest in {} ms", slowest.as_millis());
 }
 
 /// Leases, elections, sessions and gossip use the monotonic clock.
 #[test]
 fn wall_clock_jumps_do_not_disrupt_the_cluster() {
-    let pool = Pool::start(&Plan { servers: 3, clocks: true, ..Plan::default() });
+    let pool = Pool::start(&PoolOptions { servers: 3, clocks: true, ..PoolOptions::default() });
     let leader = pool.wait_for_agreed_leader();
     let other = other_servers(&pool, leader)[0];
-    let term = || pool.get(other, "/v1/agent/self").map(|about| about["Stats"]["raft"]["term"].clone());
+    let term = || pool.get_json(other, "/v1/agent/self").map(|about| about["Stats"]["raft"]["term"].clone());
     let before = term();
     // Wait until the node is in the catalog, because a session requires a registered node. A new leader announces
     // itself before it registers the nodes.
     let health = format!("/v1/health/node/{}", pool.name(other));
-    poll_until(TIMEOUT, "node in the catalog", || pool.get(other, &health).filter(|it| it[0]["Status"] == "passing"));
+    poll_until(WAIT_TIMEOUT, "node in the catalog", || {
+        pool.get_json(other, &health).filter(|it| it[0]["Status"] == "passing")
+    });
     let created = pool.request(other, "PUT", "/v1/session/create", br#"{"TTL": "10s"}"#).expect("it answers").text();
     let session = serde_json::from_str::<Value>(&created).expect("JSON")["ID"].as_str().expect("an id").to_owned();
     assert!(pool.put(other, &format!("lock?acquire={session}"), "1"));
@@ -237,7 +242,7 @@ fn wall_clock_jumps_do_not_disrupt_the_cluster() {
         }
     }
 
-    let held = pool.get(leader, "/v1/kv/lock").expect("it answers");
+    let held = pool.get_json(leader, "/v1/kv/lock").expect("it answers");
     assert_eq!(held[0]["Session"].as_str(), Some(session.as_str()), "a session of ten seconds lives after three");
     assert_eq!(term(), before, "nobody had to be elected");
     assert!(pool.servers().all(|place| pool.status_of(place, other) == Some("alive")));
@@ -245,7 +250,7 @@ fn wall_clock_jumps_do_not_disrupt_the_cluster() {
 
 #[test]
 fn requests_through_a_client_agent_never_fail_during_a_rolling_restart() {
-    let mut pool = Pool::start(&Plan { servers: 3, clients: 1, ..Plan::default() });
+    let mut pool = Pool::start(&PoolOptions { servers: 3, clients: 1, ..PoolOptions::default() });
     let client = pool.clients().start;
     let mut connection = pool.host(client).connect().expect("the agent accepts connections");
     let is_over = AtomicBool::new(false);
@@ -258,10 +263,12 @@ fn requests_through_a_client_agent_never_fail_during_a_rolling_restart() {
             pool.terminate(place);
             assert!(pool.put(client, &written, "1"));
             pool.start_agent(place);
-            poll_until(TIMEOUT, "server that caught up", || pool.read_kv_value(place, &written, "&stale"));
-            poll_until(TIMEOUT, "member that is alive", || pool.status_of(place, client).filter(|is| *is == "alive"));
+            poll_until(WAIT_TIMEOUT, "server that caught up", || pool.read_kv_value(place, &written, "&stale"));
+            poll_until(WAIT_TIMEOUT, "member that is alive", || {
+                pool.status_of(place, client).filter(|is| *is == "alive")
+            });
             // Restart the next server only when the restarted server is healthy again.
-            poll_until(TIMEOUT, "healthy cluster", || pool.get(client, "/v1/operator/autopilot/health"));
+            poll_until(WAIT_TIMEOUT, "healthy cluster", || pool.get_json(client, "/v1/operator/autopilot/health"));
         }
         drop(end);
         let (requests, failed) = user.join().expect("the user does not panic");
@@ -307,9 +314,9 @@ fn send_requests_until(is_over: &AtomicBool, connection: &mut Connection) -> (us
 
 #[test]
 fn a_server_with_a_full_disk_catches_up_without_a_restart() {
-    let disk = SmallDisk::mount_with_mib(32);
+    let disk = FixedSizeDisk::mount_with_mib(32);
     let full = 0;
-    let mut pool = Pool::start(&Plan { servers: 3, disk: Some((full, &disk)), ..Plan::default() });
+    let mut pool = Pool::start(&PoolOptions { servers: 3, disk: Some((full, &disk)), ..PoolOptions::default() });
     let other = 1;
     assert!(pool.put(other, "before", "1"));
 
@@ -325,16 +332,18 @@ fn a_server_with_a_full_disk_catches_up_without_a_restart() {
     println!("{} of 100 writes were acknowledged while a disk filled up, not {refused:#?}", acknowledged.len());
     assert!(acknowledged.len() > 90, "the other two go on");
     pool.agent(full).wait_for_line("resource shortage");
-    poll_until(TIMEOUT, "a write that the full server forwards", || pool.put(full, "forwarded", "1").then_some(()));
+    poll_until(WAIT_TIMEOUT, "a write that the full server forwards", || {
+        pool.put(full, "forwarded", "1").then_some(())
+    });
     assert_eq!(pool.read_kv_value(full, "forwarded", "").as_deref(), Some("1"));
     pool.request(full, "PUT", "/v1/agent/service/register", br#"{"Name": "late"}"#).expect("a response");
-    poll_until(TIMEOUT, "a service of the full server", || {
-        pool.get(other, "/v1/catalog/service/late")?.get(0).cloned()
+    poll_until(WAIT_TIMEOUT, "a service of the full server", || {
+        pool.get_json(other, "/v1/catalog/service/late")?.get(0).cloned()
     });
 
     disk.remove_filler_file();
     for (key, _) in acknowledged {
-        poll_until(TIMEOUT, "acknowledged write on the server whose disk was full", || {
+        poll_until(WAIT_TIMEOUT, "acknowledged write on the server whose disk was full", || {
             pool.read_kv_value(full, &key, "&stale")
         });
         let answer = pool.request(other, "GET", &format!("/v1/kv/{key}?raw"), b"").expect("an answer");

@@ -8,7 +8,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::{Connection, Response, request};
 use real::pool::poll_until;
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -24,19 +24,19 @@ impl DataDirectories {
     }
 
     /// Starts the only server of a datacenter. `node` also names its data directory.
-    fn start_at(&self, address: Ipv4Addr, node: &str, datacenter: &str, more: &[&str]) -> Agent {
+    fn start_server_at(&self, address: Ipv4Addr, node: &str, datacenter: &str, more: &[&str]) -> Agent {
         let common = ["-server", "-bootstrap", "-datacenter", datacenter, r#"-hcl=wan { keep_alive = "5s" }"#];
         let mut agent = Agent::start_member(self.0.path(), node, address, &[], &[&common, more].concat());
         agent.wait_for_leadership();
         agent
     }
 
-    fn start(&self, node: &str, datacenter: &str, more: &[&str]) -> Agent {
-        self.start_at(unique_address(), node, datacenter, more)
+    fn start_server(&self, node: &str, datacenter: &str, more: &[&str]) -> Agent {
+        self.start_server_at(unique_address(), node, datacenter, more)
     }
 
     fn start_site(&self, hub: &Agent, name: &str, more: &[&str]) -> Agent {
-        let mut site = self.start(name, name, &[&["-retry-join-wan", &invite(hub, &[])], more].concat());
+        let mut site = self.start_server(name, name, &[&["-retry-join-wan", &invite(hub, &[])], more].concat());
         site.wait_for_line("site connection established");
         site
     }
@@ -89,7 +89,7 @@ fn wait_until_datacenter_is_reachable(from: &Agent, datacenter: &str) {
 }
 
 fn dig(agent: &Agent, name: &str) -> String {
-    let output = installed_command("dig")
+    let output = installed_tool_command("dig")
         .args([&format!("@{}", agent.address), "-p", "8600", name])
         .output()
         .expect("dig is installed");
@@ -115,7 +115,7 @@ fn any_file_contains(path: &Path, text: &str) -> bool {
 #[test]
 fn a_hub_and_a_site_stop_without_waiting_for_a_timeout() {
     let disks = DataDirectories::new();
-    let hub = disks.start("hub", "hub", &["-log-level=debug"]);
+    let hub = disks.start_server("hub", "hub", &["-log-level=debug"]);
     for agent in [disks.start_site(&hub, "shop", &["-log-level=debug"]), hub] {
         agent.signal(Signal::TERM);
         let (_, log) = agent.wait();
@@ -126,7 +126,7 @@ fn a_hub_and_a_site_stop_without_waiting_for_a_timeout() {
 #[test]
 fn a_site_can_access_other_datacenters_only_if_a_site_policy_allows_it() {
     let disks = DataDirectories::new();
-    let hub = disks.start("hub", "hub", &[]);
+    let hub = disks.start_server("hub", "hub", &[]);
     let [shop, depot] = ["shop", "depot"].map(|name| disks.start_site(&hub, name, &[]));
     register(&hub, "orders");
     register(&depot, "stock");
@@ -171,7 +171,7 @@ fn a_site_can_access_other_datacenters_only_if_a_site_policy_allows_it() {
 #[test]
 fn the_hub_forwards_token_permissions_to_a_site_without_sending_the_token() {
     let disks = DataDirectories::new();
-    let hub = disks.start("hub", "hub", &[&default_deny_acl_flag(ROOT_TOKEN)]);
+    let hub = disks.start_server("hub", "hub", &[&default_deny_acl_flag(ROOT_TOKEN)]);
     let mut open = disks.start_site(&hub, "open", &["-log-level=debug"]);
     let narrow = r#"-hcl=wan { hub_policy = "key_prefix \"app/\" { policy = \"write\" }" }"#;
     let strict = disks.start_site(&hub, "strict", &[&default_deny_acl_flag("own-root"), narrow]);
@@ -210,7 +210,7 @@ fn the_hub_forwards_token_permissions_to_a_site_without_sending_the_token() {
 #[test]
 fn a_site_with_acls_treats_requests_from_a_hub_without_acls_as_anonymous() {
     let disks = DataDirectories::new();
-    let hub = disks.start("hub", "hub", &[]);
+    let hub = disks.start_server("hub", "hub", &[]);
     let _shop = disks.start_site(&hub, "shop", &[r#"-hcl=acl { enabled = true default_policy = "deny" }"#]);
     assert_eq!(put(&hub, "/v1/acl/bootstrap?dc=shop", ""), 403);
     assert_eq!(put(&hub, "/v1/kv/a?dc=shop", 1), 403);
@@ -219,9 +219,9 @@ fn a_site_with_acls_treats_requests_from_a_hub_without_acls_as_anonymous() {
 #[test]
 fn the_hub_remembers_removed_and_offline_sites_across_a_restart() {
     let disks = DataDirectories::new();
-    let hub = disks.start("hub", "hub", &[]);
+    let hub = disks.start_server("hub", "hub", &[]);
     let image = ["-retry-join-wan", &invite(&hub, &["-uses=3"])];
-    let [mut stolen, closed] = ["stolen", "closed"].map(|name| disks.start(name, name, &image));
+    let [mut stolen, closed] = ["stolen", "closed"].map(|name| disks.start_server(name, name, &image));
     ["stolen", "closed"].iter().for_each(|name| wait_until_datacenter_is_reachable(&hub, name));
 
     assert!(run(&hub, &["site", "remove", "stolen"]).contains("lictor invite cancel"));
@@ -230,8 +230,8 @@ fn the_hub_remembers_removed_and_offline_sites_across_a_restart() {
     stolen.wait_for_line("the device was removed or replaced");
     let address = hub.address;
     [hub, stolen, closed].into_iter().for_each(Agent::kill);
-    let hub = disks.start_at(address, "hub", "hub", &[]);
-    disks.start("stolen", "stolen", &image).wait_for_line("the device was removed or replaced");
+    let hub = disks.start_server_at(address, "hub", "hub", &[]);
+    disks.start_server("stolen", "stolen", &image).wait_for_line("the device was removed or replaced");
     assert_eq!(run(&hub, &["catalog", "datacenters"]), "hub\nclosed\n");
     assert!(run(&hub, &["site", "list", "-status=offline"]).contains("closed"));
     assert!(get(&hub, "/v1/agent/metrics?format=prometheus").text().contains(r#"site_up{site="closed"} 0"#));
@@ -240,17 +240,17 @@ fn the_hub_remembers_removed_and_offline_sites_across_a_restart() {
 
     assert!(run(&hub, &["invite", "list"]).contains("2/3"));
     run(&hub, &["invite", "cancel", image[1]]);
-    disks.start("late", "late", &image).wait_for_line("unknown or was canceled");
-    let _closed = disks.start("closed", "closed", &[]);
+    disks.start_server("late", "late", &image).wait_for_line("unknown or was canceled");
+    let _closed = disks.start_server("closed", "closed", &[]);
     wait_until_datacenter_is_reachable(&hub, "closed");
 }
 
 #[test]
-fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
+fn a_new_device_must_be_approved_before_it_can_reach_the_hub() {
     let disks = DataDirectories::new();
-    let hub = disks.start("hub", "hub", &[]);
+    let hub = disks.start_server("hub", "hub", &[]);
     let image = ["-retry-join-wan", &invite(&hub, &["-approve", "-label=ring=2"])];
-    let mut old = disks.start("old", "shop", &image);
+    let mut old = disks.start_server("old", "shop", &image);
     let logged = old.wait_for_line("waiting for approval");
     let pending = wait_for_site(&hub, "shop", |site| site["Status"] == "pending");
     assert!(logged.contains(pending["Pending"][0]["Fingerprint"].as_str().unwrap()));
@@ -262,11 +262,11 @@ fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
     assert!(
         Command::new("cp").arg("-r").arg(disks.0.path().join("old")).arg(copy.0.path()).status().unwrap().success()
     );
-    let mut clone = copy.start("old", "shop", &image);
+    let mut clone = copy.start_server("old", "shop", &image);
     clone.wait_for_line("data directory was probably copied from the other");
     assert!(run(&hub, &["site", "list"]).contains("duplicate device at"));
 
-    let mut new = disks.start("new", "shop", &image);
+    let mut new = disks.start_server("new", "shop", &image);
     new.wait_for_line("waiting for approval");
     assert!(hub.run_cli(&["site", "approve", "shop"]).1.contains("lictor site replace shop"));
     run(&hub, &["site", "replace", "shop"]);
@@ -278,7 +278,7 @@ fn a_new_device_waits_for_approval_and_a_clone_is_rejected() {
 #[test]
 fn sites_reconnect_to_a_hub_that_was_restored_on_a_new_machine() {
     let disks = DataDirectories::new();
-    let hub = disks.start("hub", "hub", &[]);
+    let hub = disks.start_server("hub", "hub", &[]);
     let [_early, moved] = ["early", "moved"].map(|name| disks.start_site(&hub, name, &[]));
     let backup = get(&hub, "/v1/snapshot").body;
     let _late = disks.start_site(&hub, "late", &[]);
@@ -286,7 +286,7 @@ fn sites_reconnect_to_a_hub_that_was_restored_on_a_new_machine() {
     hub.signal(Signal::TERM);
     hub.wait();
 
-    let hub = disks.start_at(address, "replacement", "hub", &[]);
+    let hub = disks.start_server_at(address, "replacement", "hub", &[]);
     assert_eq!(request(address, "PUT", "/v1/snapshot", &backup).status, 200);
 
     wait_until_datacenter_is_reachable(&hub, "early");
@@ -295,8 +295,8 @@ fn sites_reconnect_to_a_hub_that_was_restored_on_a_new_machine() {
     wait_until_datacenter_is_reachable(&hub, "late");
 
     [hub, moved].into_iter().for_each(Agent::kill);
-    let hub = disks.start("replacement", "hub", &[]);
-    let _moved = disks.start("moved", "moved", &["-retry-join-wan", &hub.address.to_string()]);
+    let hub = disks.start_server("replacement", "hub", &[]);
+    let _moved = disks.start_server("moved", "moved", &["-retry-join-wan", &hub.address.to_string()]);
     wait_until_datacenter_is_reachable(&hub, "moved");
 }
 
@@ -322,12 +322,12 @@ fn a_site_connection_fails_over_when_the_server_at_either_end_dies() {
 }
 
 #[test]
-fn a_datacenter_converted_to_a_site_loses_access_to_the_hub() {
+fn a_federated_datacenter_can_no_longer_write_to_the_hub_once_converted_to_a_site() {
     let disks = DataDirectories::new();
-    let hub = disks.start("hub", "hub", &[]);
+    let hub = disks.start_server("hub", "hub", &[]);
     let invitation = run(&hub, &["invite", "-wan"]);
     let joining = ["-retry-join-wan", invitation.lines().next().unwrap()];
-    let mut shop = disks.start("shop", "shop", &joining);
+    let mut shop = disks.start_server("shop", "shop", &joining);
     wait_until_datacenter_is_reachable(&hub, "shop");
     assert_eq!(put(&shop, "/v1/kv/a?dc=hub", 1), 200);
 
@@ -337,7 +337,7 @@ fn a_datacenter_converted_to_a_site_loses_access_to_the_hub() {
     shop.wait_for_line("site connection established");
     assert_eq!(put(&shop, "/v1/kv/a?dc=hub", 1), 403);
     shop.kill();
-    let shop = disks.start("shop", "shop", &joining);
+    let shop = disks.start_server("shop", "shop", &joining);
     wait_until_datacenter_is_reachable(&hub, "shop");
     assert_eq!(put(&shop, "/v1/kv/a?dc=hub", 1), 403);
     run(&shop, &["site", "remove", "hub"]);
@@ -347,7 +347,7 @@ fn a_datacenter_converted_to_a_site_loses_access_to_the_hub() {
 #[test]
 fn a_site_with_two_hubs_replicates_keys_but_does_not_relay_requests_between_the_hubs() {
     let disks = DataDirectories::new();
-    let [first, second] = ["first", "second"].map(|name| disks.start(name, name, &[]));
+    let [first, second] = ["first", "second"].map(|name| disks.start_server(name, name, &[]));
     run(&first, &["site", "policy", "write", "config", r#"-rules=key_prefix "config/" { policy = "list" }"#]);
     let shop = disks.start_site(&first, "shop", &[r#"-hcl=replicate { datacenter = "first" source = "config/" }"#]);
     assert!(shop.run_cli(&["join", "-wan", &invite(&second, &[])]).0);
@@ -361,7 +361,7 @@ fn a_site_with_two_hubs_replicates_keys_but_does_not_relay_requests_between_the_
 #[test]
 fn invalid_site_settings_and_invitations_are_rejected() {
     let disks = DataDirectories::new();
-    let hub = disks.start("hub", "hub", &[]);
+    let hub = disks.start_server("hub", "hub", &[]);
     for (flag, error) in [
         ("-names=", "Names must"),
         ("-label=a=1,b=2", "commas"),
@@ -405,10 +405,10 @@ fn a_site_trusts_a_new_hub_ca_that_was_announced_in_advance() {
         format!(r#"-hcl=ca_file = "{at}/consul-agent-ca.pem" cert_file = "{server}.pem" key_file = "{server}-key.pem""#)
     };
     let announce = format!(r#"-hcl=wan {{ next_ca_file = "{new}/consul-agent-ca.pem" }}"#);
-    let hub = disks.start("hub", "hub", &[&files(&old), &announce]);
+    let hub = disks.start_server("hub", "hub", &[&files(&old), &announce]);
     let (mut shop, address) = (disks.start_site(&hub, "shop", &[]), hub.address);
     hub.kill();
-    wait_until_datacenter_is_reachable(&disks.start_at(address, "hub", "hub", &[&files(&new)]), "shop");
-    let _retired = disks.start_at(address, "hub", "hub", &[&files(&old)]);
+    wait_until_datacenter_is_reachable(&disks.start_server_at(address, "hub", "hub", &[&files(&new)]), "shop");
+    let _retired = disks.start_server_at(address, "hub", "hub", &[&files(&old)]);
     shop.wait_for_line("could not verify the server's certificate");
 }

@@ -94,7 +94,7 @@ fn assert_lines_start_with(lines: &[String], expected: &[&str]) {
     assert!(is_match, "expected {expected:#?}, found {lines:#?}");
 }
 
-fn price_keys_block(value: u32) -> String {
+fn keys_block_with_price(value: u32) -> String {
     format!(r#"keys "config/" {{ values = {{ price = "{value}" }} }}"#)
 }
 
@@ -105,7 +105,10 @@ fn the_history_lists_the_events_of_successful_and_failed_rollouts() {
     hub.wait_until_sites_run_revision(2, 0);
     let (stored, started) = ("token revision-stored", "token rollout-started replaces revision");
 
-    hub.apply(&price_keys_block(1), &["-stages=name=shop-1", "-wait=1s", "-author=ci", "-message=<b>New</b> prices"]);
+    hub.apply(
+        &keys_block_with_price(1),
+        &["-stages=name=shop-1", "-wait=1s", "-author=ci", "-message=<b>New</b> prices"],
+    );
     let good = [
         "token revision-stored author ci: <b>New</b> prices",
         "token rollout-started replaces revision 0 at 2 sites, in the stages name=shop-1, 100%",
@@ -136,7 +139,7 @@ fn the_history_lists_the_events_of_successful_and_failed_rollouts() {
     assert!(halted[2].contains("till") && halted[3].contains("shop-2"), "{halted:#?}");
     hub.wait_until_sites_run_revision(2, 1);
 
-    hub.apply(&price_keys_block(0), &["-stages=name=shop-1", "-wait=1h", "-detach"]);
+    hub.apply(&keys_block_with_price(0), &["-stages=name=shop-1", "-wait=1h", "-detach"]);
     ["rollout pause", "rollout resume", "rollout undo"].iter().for_each(|command| drop(hub.run(command, &[])));
     let withdrawn = [stored, started, "token rollout-paused", "token rollout-resumed", undone];
     assert_lines_start_with(&hub.history(&["-revision=4"]), &withdrawn);
@@ -164,9 +167,9 @@ fn a_restore_keeps_the_events_that_are_newer_than_the_backup() {
     let hub = Hub::start();
     hub.run("invite", &["-site"]);
     let backup = hub.root.path().join("backup.snap");
-    hub.apply(&price_keys_block(1), &["-detach"]);
+    hub.apply(&keys_block_with_price(1), &["-detach"]);
     hub.run("snapshot save", &[backup.to_str().unwrap()]);
-    hub.apply(&price_keys_block(2), &["-detach"]);
+    hub.apply(&keys_block_with_price(2), &["-detach"]);
     hub.run("snapshot restore", &[backup.to_str().unwrap()]);
     let status = || get(hub.agent.address, &format!("/v1/fleet/rollout?token={TOKEN}"));
     assert!(status()["Hold"]["Since"].is_string(), "{}", status());
@@ -184,7 +187,7 @@ fn maintenance_window_changes_and_overrides_are_listed_in_the_history() {
     let path = format!("/v1/sites/window/night?token={TOKEN}");
     let window = br#"{"Start": "02:00", "End": "04:00", "TimeZone": "UTC"}"#;
     assert_eq!(request(hub.agent.address, "PUT", &path, window).status, 200);
-    hub.apply(&price_keys_block(1), &["-emergency", "-detach"]);
+    hub.apply(&keys_block_with_price(1), &["-emergency", "-detach"]);
     assert_eq!(request(hub.agent.address, "DELETE", &path, b"").status, 200);
     let expected = [
         "token window-changed night: daily 02:00-04:00 in UTC, for all sites",
@@ -201,7 +204,7 @@ fn a_site_failure_after_a_rollout_wakes_blocking_queries_and_appears_in_the_hist
     let hub = Hub::start();
     let site = hub.start_site("shop-1", &[]);
     hub.wait_until_sites_run_revision(1, 0);
-    hub.apply(&price_keys_block(1), &[]);
+    hub.apply(&keys_block_with_price(1), &[]);
     hub.wait_until_sites_run_revision(1, 1);
     let path = format!("/v1/fleet/rollout?token={TOKEN}");
     let before = request(hub.agent.address, "GET", &path, b"");

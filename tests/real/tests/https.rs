@@ -1,4 +1,5 @@
-//! The HTTPS API, used by curl and both CLIs, with certificates from either `tls` command.
+//! The HTTPS API, used by curl and by the lictor and Consul CLIs. The certificates come from `lictor tls` or
+//! `consul tls`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -17,9 +17,9 @@ use real::http::{Connection, get, request};
 use serde_json::{Value, json};
 
 const KILLS: usize = 100;
-const WRITERS: usize = 4;
+const WRITER_COUNT: usize = 4;
 
-/// A write that returned `true`.
+/// A KV write that the agent acknowledged with the response `true`.
 #[derive(Debug)]
 struct AcknowledgedWrite {
     key: String,
@@ -70,7 +70,7 @@ fn acknowledged_writes_survive_when_the_server_is_killed_100_times() {
         let agent = start();
         assert_no_write_was_lost(address, &newest);
         let (report, acknowledged) = mpsc::channel();
-        let writers: Vec<_> = (0..WRITERS)
+        let writers: Vec<_> = (0..WRITER_COUNT)
             .map(|writer| {
                 let report = report.clone();
                 thread::spawn(move || write_until_killed(address, round, writer, &report))
@@ -104,15 +104,16 @@ fn assert_no_write_was_lost(address: std::net::Ipv4Addr, newest: &std::collectio
         let found = connection.request("GET", &format!("/v1/kv/{key}?raw"), b"").expect("a leading agent answers");
         assert_eq!(found.status, 200, "{key} is gone; {value} was acknowledged");
         assert!(
-            position_in_writer_sequence(&found.text()) >= position_in_writer_sequence(value),
+            parse_round_and_number(&found.text()) >= parse_round_and_number(value),
             "{key} is {}, but {value} was acknowledged",
             found.text()
         );
     }
 }
 
-/// Returns the position of a value in its writer's sequence.
-fn position_in_writer_sequence(value: &str) -> (usize, u32) {
+/// Parses a value of the form `ROUND-NUMBER`. The resulting pairs sort in the order in which one writer wrote the
+/// values.
+fn parse_round_and_number(value: &str) -> (usize, u32) {
     let (round, number) = value.split_once('-').expect("values are ROUND-NUMBER");
     (round.parse().expect("a number"), number.parse().expect("a number"))
 }

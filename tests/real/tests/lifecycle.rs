@@ -264,7 +264,7 @@ fn an_idle_server_writes_nothing() {
     // (docs/storage.md).
     get(&agent, "/v1/kv/nothing?index=1&wait=4s&stale");
     let before = written();
-    // Wait 2 seconds by the agent's own clock.
+    // Wait 2 seconds by the agent's own clock, with a blocking query that times out.
     get(&agent, "/v1/kv/nothing?index=1&wait=2s&stale");
     assert_eq!(written() - before, 0);
 }

@@ -34,7 +34,7 @@ fn put_chunks(address: Ipv4Addr, path: &str, chunk: &[u8], count: usize) -> Resp
 }
 
 /// The number of bytes that clients keep sending after the response starts. It far exceeds the kernel's socket buffers.
-const TRAILING_BYTES: usize = 16 << 20;
+const BYTES_SENT_AFTER_RESPONSE: usize = 16 << 20;
 
 /// Sends `head`, waits for the response to start, and sends more data before reading the response. This mimics clients
 /// that write the whole request first.
@@ -44,7 +44,7 @@ fn response_after_sending_body(address: Ipv4Addr, head: &str) -> Response {
     stream.write_all(head.as_bytes()).expect("the agent reads");
     stream.peek(&mut [0]).expect("the agent answers before it has everything");
     let piece = [b'x'; 64 << 10];
-    for _ in 0..TRAILING_BYTES / piece.len() {
+    for _ in 0..BYTES_SENT_AFTER_RESPONSE / piece.len() {
         stream.write_all(&piece).expect("the agent lets its client finish");
     }
     Connection::from_stream(stream)
@@ -52,18 +52,18 @@ fn response_after_sending_body(address: Ipv4Addr, head: &str) -> Response {
         .expect("the answer is still there")
 }
 
-fn head_of_put(path: &str, bytes: usize) -> String {
+fn put_request_head(path: &str, bytes: usize) -> String {
     format!("PUT {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {bytes}\r\n\r\n")
 }
 
 #[test]
-fn a_client_receives_the_error_response_even_if_it_keeps_sending() {
+fn a_client_receives_the_rejection_of_its_request_even_if_it_keeps_sending() {
     let agent = start_leader(Binary::Lictor, &[]);
     let refusals = [
-        (head_of_put("/v1/kv/a", TRAILING_BYTES), 413),
-        (head_of_put("/v1/txn", TRAILING_BYTES), 413),
-        (head_of_put("/v1/agent/service/register", TRAILING_BYTES), 413),
-        (head_of_put("/v1/kv/%zz", TRAILING_BYTES), 400),
+        (put_request_head("/v1/kv/a", BYTES_SENT_AFTER_RESPONSE), 413),
+        (put_request_head("/v1/txn", BYTES_SENT_AFTER_RESPONSE), 413),
+        (put_request_head("/v1/agent/service/register", BYTES_SENT_AFTER_RESPONSE), 413),
+        (put_request_head("/v1/kv/%zz", BYTES_SENT_AFTER_RESPONSE), 400),
         ("PUT /v1/kv/a HTTP/1.1\r\nContent-Length: many\r\n\r\n".to_owned(), 400),
         (format!("PUT /v1/kv/a HTTP/1.1\r\nLong: {}", "x".repeat(64 << 10)), 431),
     ];
@@ -77,7 +77,7 @@ fn a_client_receives_the_error_response_even_if_it_keeps_sending() {
 fn a_client_receives_the_memory_limit_error_even_if_it_keeps_sending() {
     let agent = start_leader(Binary::Lictor, &["-hcl=limits { memory = \"1GiB\" kv_max_value_size = 200000000 }"]);
     // Two bodies of this size exceed the shared budget, which is 25% of the memory limit.
-    let head = head_of_put("/v1/kv/a", 150_000_000);
+    let head = put_request_head("/v1/kv/a", 150_000_000);
     let mut first = TcpStream::connect((agent.address, 8500)).expect("the agent accepts connections");
     first.set_read_timeout(Some(AGENT_TIMEOUT)).expect("a good timeout");
     let expecting = head.replace("Host: x", "Host: x\r\nExpect: 100-continue");
@@ -94,7 +94,10 @@ fn a_client_receives_the_connection_limit_error_even_if_it_keeps_sending() {
     let agent = start_leader(Binary::Lictor, &["-hcl=limits { http_max_conns_per_client = 1 }"]);
     let mut only = Connection::open(agent.address).expect("the agent accepts connections");
     assert_eq!(only.request("GET", "/v1/status/leader", b"").expect("within the limit").status, 200);
-    assert_eq!(response_after_sending_body(agent.address, &head_of_put("/v1/kv/a", TRAILING_BYTES)).status, 429);
+    assert_eq!(
+        response_after_sending_body(agent.address, &put_request_head("/v1/kv/a", BYTES_SENT_AFTER_RESPONSE)).status,
+        429
+    );
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn start_agent() -> Agent {
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
     // Wait until the node is in the catalog, because a session requires a registered node. The leader registers the
-    // node only after it has logged its leadership.
+    // node only after it has printed the log line that `wait_for_leadership` waits for.
     get_until(agent.address, "/v1/health/service/consul", |found| found[0].is_object());
     agent
 }
@@ -37,7 +37,8 @@ fn request(address: Ipv4Addr, method: &str, path: &str) -> String {
 struct LockHolder(Child);
 
 impl LockHolder {
-    /// Starts the command with these flags and this prefix. Returns once its child is running.
+    /// Starts `lictor lock` with `flags` on the KV prefix `prefix`. Returns once the command's child process is
+    /// running.
     fn start(address: Ipv4Addr, flags: &[&str], prefix: &str) -> LockHolder {
         let words = [&["-pass-stdin"][..], flags, &[prefix, "echo held; read line; echo done"]].concat();
         let mut command = lock_command(address, &words);
@@ -106,8 +107,8 @@ fn a_lock_and_a_semaphore_cannot_share_a_prefix() {
 
 /// Waits until the lock is held, then destroys the holder's session.
 fn revoke_lock(address: Ipv4Addr, prefix: &str) {
-    // This blocking query waits until the lock is taken, because the index that the agent reports for a missing key is
-    // at least 1.
+    // This blocking query waits until the lock is taken. On a fresh agent, a key that has never existed has index 1, so
+    // the query returns only once the key is written.
     let held = request(address, "GET", &format!("/v1/kv/{prefix}/.lock?index=1&wait=30s"));
     let held: Value = serde_json::from_str(&held).expect("somebody has taken the lock");
     let session = held[0]["Session"].as_str().expect("a session holds it");
@@ -138,8 +139,10 @@ fn the_lock_command_propagates_a_child_failure_only_with_the_child_exit_code_fla
 
 #[test]
 fn termination_signals_are_forwarded_and_the_lock_is_released() {
-    // The script sleeps in the background, because a shell handles signals only between commands. The `sleep` process
-    // receives the same signals and ignores them; otherwise it would race with the shell to exit.
+    // The script runs `sleep` in the background, because a shell handles signals only between commands.
+    //
+    // `lictor lock` sends each signal to both the shell and `sleep`. The first `trap` makes `sleep` ignore the signals,
+    // so that `sleep` does not race with the shell to exit.
     const SCRIPT: &str = r#"trap '' INT TERM
         sleep 1000 >/dev/null 2>&1 &
         trap 'echo interrupted' INT

@@ -131,7 +131,7 @@ fn disconnecting_mid_request_leaks_no_file_descriptors() {
     let mut wait_until = |what: &str, done: &dyn Fn(usize) -> bool| {
         let files = format!("/proc/{}/fd", agent.id());
         let mut open = 0;
-        // Each poll is a round trip through the agent, which gives the agent time to make progress.
+        // Send a request before each count of the open files. The round trip gives the agent time to make progress.
         for _ in 0..20_000 {
             let answer = other.request("GET", "/v1/status/leader", b"").expect("others are served meanwhile");
             assert_eq!(answer.status, 200);

@@ -22,7 +22,8 @@ fn call(agent: Ipv4Addr, method: &str, path: &str, body: &Value) -> (u16, Value)
     (response.status, serde_json::from_str(&response.text()).unwrap_or_else(|_| response.text().into()))
 }
 
-/// Polls until the history covers at least two check runs. Returns the current value of the series named `value`.
+/// Polls `path` until the returned measurements cover at least two check runs. Returns the latest value of the
+/// measurement whose name is "value".
 fn current_value(agent: Ipv4Addr, path: &str) -> Value {
     let history = poll_until(2 * AGENT_TIMEOUT, &format!("two runs at {agent}{path}"), || {
         Some(call(agent, "GET", path, &Value::Null).1).filter(|history| history["AgesSeconds"][1].is_number())
@@ -34,7 +35,7 @@ fn current_value(agent: Ipv4Addr, path: &str) -> Value {
 }
 
 #[test]
-fn an_authorized_token_can_read_the_check_measurements_of_a_server_through_any_agent() {
+fn the_measurements_of_a_check_on_a_server_can_be_read_through_any_agent() {
     let (folder, device) =
         (tempfile::tempdir().unwrap(), start_fixed_http_server("200 OK", r#"{"s1": 1, "s2": 2, "c1": 3}"#));
     let addresses = NODES.map(|_| unique_address());

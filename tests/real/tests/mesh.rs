@@ -11,8 +11,8 @@ use std::thread;
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, request};
+use real::nat_datacenters::{NatDatacenters, request_on_host};
 use real::pool::poll_until;
-use real::routed::{NatDatacenters, request_on_host};
 use regex::bytes::Regex;
 use serde_json::{Value, json};
 
@@ -126,7 +126,7 @@ pub(crate) fn generate_custom_root() -> Value {
 }
 
 #[test]
-fn sidecars_survive_root_rotation_and_close_denied_connections() {
+fn no_sidecar_connection_fails_during_a_root_ca_rotation() {
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", "-hcl=connect { sidecars = true }"]);
     agent.wait_for_leadership();
     let address = agent.address;
@@ -348,8 +348,8 @@ fn a_proxy_stops_calling_its_upstreams_after_its_token_is_deleted() {
     assert_token_deletion_stops_traffic(1);
 }
 
-/// Registers the two services of [`db_and_web_definitions`], and then deletes the token that registered the service at
-/// index `place`. Asserts that all traffic between the services stops.
+/// Asserts that deleting one service's token stops all traffic between the two services of [`db_and_web_definitions`].
+/// `place` selects whose token is deleted: 0 for `db`, 1 for `web`.
 fn assert_token_deletion_stops_traffic(place: usize) {
     let config = r#"-hcl=connect { sidecars = true } acl { enabled = true tokens { master = "root" } }"#;
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-node=n1", config]);

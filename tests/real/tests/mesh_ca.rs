@@ -63,7 +63,7 @@ fn root_rotation_works_with_non_pkcs8_keys_and_repeated_subject_attributes() {
         server.write_pem_file("current.pem", &server.get(ROOTS_PATH)["Roots"][0]["RootCert"]);
         server.write_pem_file("leaf.pem", &server.get(LEAF_PATH)["CertPEM"]);
         for root in ["current.pem", "previous.pem"] {
-            server.openssl(&["verify", "-CAfile", root, "-untrusted", "leaf.pem", "leaf.pem"]);
+            server.run_openssl(&["verify", "-CAfile", root, "-untrusted", "leaf.pem", "leaf.pem"]);
         }
     }
 }
@@ -107,9 +107,9 @@ impl Server {
 
     /// Generates a root that is valid for 10 days, and returns a CA configuration with that root.
     fn create_root(&self, key_command: &[&str], subject: &str) -> Value {
-        let key = self.openssl(key_command);
+        let key = self.run_openssl(key_command);
         self.write_pem_file("key.pem", &key);
-        let certificate = self.openssl(&["req", "-x509", "-key", "key.pem", "-days", "10", "-subj", subject]);
+        let certificate = self.run_openssl(&["req", "-x509", "-key", "key.pem", "-days", "10", "-subj", subject]);
         json!({"root_cert": certificate, "private_key": key})
     }
 
@@ -117,7 +117,7 @@ impl Server {
         fs::write(self.directory.path().join(name), pem.as_str().expect("PEM")).expect("the directory is writable");
     }
 
-    fn openssl(&self, arguments: &[&str]) -> Value {
+    fn run_openssl(&self, arguments: &[&str]) -> Value {
         let output =
             Command::new("openssl").args(arguments).current_dir(&self.directory).output().expect("openssl runs");
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));

@@ -81,7 +81,7 @@ fn an_unknown_acl_resource_is_logged_once_per_policy_write() {
 }
 
 #[test]
-fn validation_warns_about_unknown_resources_in_fleet_and_hub_policies() {
+fn validation_warns_about_a_misspelled_resource_in_acl_rules() {
     let directory = tempfile::tempdir().unwrap();
     let fleet = format!("assignment \"all\" {{\n policy \"web\" {{ rules = {MISSPELLED_RULES:?} }}\n}}");
     write_config_file(directory.path(), "fleet.hcl", &fleet);

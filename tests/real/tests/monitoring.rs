@@ -9,7 +9,7 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Connection, request};
 use real::pool::poll_until;
 use real::servers::Server;
-use real::tools::{expect_success, installed_command};
+use real::tools::{expect_success, installed_tool_command};
 use regex::Regex;
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ fn start_prometheus(agents: &[Agent]) -> Server {
             project_file(ALERTS)
         );
         fs::write(directory.join("prometheus.yml"), config).expect("the directory is writable");
-        let mut command = installed_command("prometheus");
+        let mut command = installed_tool_command("prometheus");
         command.arg("--config.file").arg(directory.join("prometheus.yml"));
         command.arg("--storage.tsdb.path").arg(directory).arg(format!("--web.listen-address={address}"));
         command
@@ -55,7 +55,7 @@ fn query(prometheus: SocketAddr, expression: &str) -> Option<Vec<Value>> {
 fn promtool_accepts_the_alert_rules_and_their_tests() {
     for (command, file) in [("check", ALERTS), ("test", "tests/cases/monitoring/alerts.yml")] {
         expect_success(
-            installed_command("promtool").args([command, "rules"]).arg(project_file(file)).output().unwrap(),
+            installed_tool_command("promtool").args([command, "rules"]).arg(project_file(file)).output().unwrap(),
         );
     }
 }

@@ -14,7 +14,7 @@ use real::pool::poll_until;
 use rustix::process::Signal;
 
 /// The number of concurrent writers.
-const WRITERS: usize = 64;
+const WRITER_COUNT: usize = 64;
 
 /// The agents: three servers and a client, each with its own certificate directory.
 const NAMES: [&str; 4] = ["one", "two", "three", "client"];
@@ -66,7 +66,7 @@ impl TlsCluster {
     }
 
     /// Makes every agent trust these CAs.
-    fn trust(&self, authorities: &[&Path]) {
+    fn write_trusted_cas(&self, authorities: &[&Path]) {
         let read = |folder: &&Path| fs::read_to_string(folder.join("consul-agent-ca.pem")).expect("it was made");
         let all: String = authorities.iter().map(read).collect();
         for name in NAMES {
@@ -124,7 +124,7 @@ fn no_request_fails_during_a_switch_to_mtls_and_a_ca_rotation() {
     let addresses: Vec<Ipv4Addr> = NAMES.iter().map(|_| unique_address()).collect();
     let site = TlsCluster { folder: folder.path().to_owned(), addresses };
     let (old, new) = (create_ca(), create_ca());
-    site.trust(&[old.path()]);
+    site.write_trusted_cas(&[old.path()]);
     site.issue_certificates(old.path());
     let mut agents: Vec<Option<Agent>> = (0..4).map(|place| Some(site.start(place, ""))).collect();
     let client = site.addresses[3];
@@ -133,8 +133,9 @@ fn no_request_fails_during_a_switch_to_mtls_and_a_ca_rotation() {
     let stop = AtomicBool::new(false);
     let written: usize = thread::scope(|scope| {
         let stop = &stop;
-        let writers: Vec<_> =
-            (0..WRITERS).map(|writer| scope.spawn(move || write_keys_until_stopped(client, writer, stop))).collect();
+        let writers: Vec<_> = (0..WRITER_COUNT)
+            .map(|writer| scope.spawn(move || write_keys_until_stopped(client, writer, stop)))
+            .collect();
         for settings in ["verify_outgoing = true", "verify_outgoing = true\nverify_incoming = true"] {
             for (place, agent) in agents.iter_mut().enumerate().take(3) {
                 let running = agent.take().expect("it runs");
@@ -146,11 +147,11 @@ fn no_request_fails_during_a_switch_to_mtls_and_a_ca_rotation() {
             site.configure(3, settings);
             reload(&agents);
         }
-        site.trust(&[old.path(), new.path()]);
+        site.write_trusted_cas(&[old.path(), new.path()]);
         reload(&agents);
         site.issue_certificates(new.path());
         reload(&agents);
-        site.trust(&[new.path()]);
+        site.write_trusted_cas(&[new.path()]);
         reload(&agents);
         wait_until_healthy(client);
         stop.store(true, Ordering::Relaxed);

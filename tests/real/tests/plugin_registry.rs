@@ -13,7 +13,7 @@ use real::agent::{Agent, Binary};
 use real::guests::{guest_component, sha256_of_file, write_file};
 use real::plugins::lictor_command;
 use real::servers::{Server, start_mock_server};
-use real::tools::{expect_success, installed_command};
+use real::tools::{expect_success, installed_tool_command};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -46,7 +46,7 @@ impl Workspace {
             let storage = json!({"filesystem": {"rootdirectory": self.path("storage")}});
             let mut config = json!({"version": "0.1", "storage": storage, "http": {"addr": address.to_string()}});
             configure(&mut config, address);
-            let mut command = installed_command("docker-registry");
+            let mut command = installed_tool_command("docker-registry");
             command.arg("serve").arg(write_file(directory, "config.yml", config.to_string().as_bytes()));
             command
         })
@@ -65,7 +65,7 @@ impl Workspace {
         if done.status.success() { Ok(text(&done.stdout)) } else { Err(text(&done.stderr)) }
     }
 
-    /// Publishes `trivial.wasm`, and returns the pinned reference.
+    /// Publishes `trivial.wasm`, and returns its registry reference, which includes the digest.
     fn publish(&self, registry: &Server, flags: &[&str]) -> Result<String, String> {
         self.run_plugin_command(&["publish", "trivial.wasm", &format!("{}/acme/pulled:1.0", registry.address)], flags)
     }
@@ -79,13 +79,13 @@ impl Workspace {
         serde_json::from_slice(&fs::read(self.blob_path(digest)).expect("the blob exists")).expect("JSON")
     }
 
-    fn openssl(&self, arguments: &str) {
-        let mut command: Command = installed_command("openssl");
+    fn run_openssl(&self, arguments: &str) {
+        let mut command: Command = installed_tool_command("openssl");
         expect_success(command.args(arguments.split(' ')).current_dir(self.0.path()).output().expect("openssl runs"));
     }
 
-    fn oras(&self, arguments: &str) {
-        let mut command = installed_command("oras");
+    fn run_oras(&self, arguments: &str) {
+        let mut command = installed_tool_command("oras");
         expect_success(command.args(arguments.split(' ')).current_dir(self.0.path()).output().expect("oras runs"));
     }
 
@@ -93,7 +93,7 @@ impl Workspace {
         json!({"htpasswd": {"realm": "test", "path": self.path("htpasswd")}})
     }
 
-    fn assert_pulled(&self) {
+    fn assert_plugin_was_pulled(&self) {
         assert_eq!(fs::read(self.path("pulled.wasm")).expect("the file was pulled"), guest_component("trivial"));
     }
 }
@@ -143,7 +143,7 @@ fn a_signed_release_can_be_published_to_a_registry_and_pulled_back_intact() {
     assert!(config["component"]["exports"].to_string().contains("lictor:plugin/check@"), "{config}");
 
     work.run_plugin_command(&["pull", &reference], &["-plain-http"]).unwrap();
-    work.assert_pulled();
+    work.assert_plugin_was_pulled();
     work.run_plugin_command(&["verify", "pulled.wasm", "-key", &public_key], &[]).unwrap();
     let settings = format!("plugin_trust = [{public_key:?}] plugin_compile = false plugin \"trivial\" {{}}");
     let mut agent = Agent::start(Binary::Lictor, &["-dev", "-hcl", &settings]);
@@ -184,12 +184,12 @@ fn a_pull_requires_a_digest_and_verifies_every_blob() {
 }
 
 #[test]
-fn https_is_the_default_and_basic_credentials_are_checked() {
+fn publishing_to_an_https_registry_requires_a_trusted_ca_and_valid_credentials() {
     let work = Workspace::new();
     let new_key = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
     let registry = work.start_registry(|config, address| {
-        work.openssl(&format!("{new_key} -subj /CN=ca -keyout ca.key -out ca.pem"));
-        work.openssl(&format!(
+        work.run_openssl(&format!("{new_key} -subj /CN=ca -keyout ca.key -out ca.pem"));
+        work.run_openssl(&format!(
             "{new_key} -subj /CN=registry -keyout tls.key -out tls.pem -CA ca.pem -CAkey ca.key \
              -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:{}",
             address.ip()
@@ -208,13 +208,13 @@ fn https_is_the_default_and_basic_credentials_are_checked() {
         assert!(error.contains(expected), "{flags:?}: {error}");
     }
     work.run_plugin_command(&["pull", &work.publish(&registry, &trusted).unwrap()], &trusted).unwrap();
-    work.assert_pulled();
+    work.assert_plugin_was_pulled();
 }
 
 /// Returns a bearer token for the repository `acme/pulled`, and the certificate that the registry must trust to accept
 /// the token.
 fn signed_token(work: &Workspace) -> (String, PathBuf) {
-    work.openssl("req -x509 -newkey rsa:2048 -nodes -subj /CN=issuer -keyout issuer.key -out issuer.pem");
+    work.run_openssl("req -x509 -newkey rsa:2048 -nodes -subj /CN=issuer -keyout issuer.key -out issuer.pem");
     let pem = fs::read_to_string(work.path("issuer.pem")).expect("the certificate");
     let certificate: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
     let header = json!({"typ": "JWT", "alg": "RS256", "x5c": [certificate]});
@@ -222,7 +222,7 @@ fn signed_token(work: &Workspace) -> (String, PathBuf) {
     let claims = json!({"iss": "issuer", "sub": "ci", "aud": "registry", "exp": u32::MAX, "access": access});
     let message = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
     fs::write(work.path("message"), &message).expect("the directory is writable");
-    work.openssl("dgst -sha256 -sign issuer.key -out signature message");
+    work.run_openssl("dgst -sha256 -sign issuer.key -out signature message");
     let signature = URL_SAFE_NO_PAD.encode(fs::read(work.path("signature")).expect("the signature"));
     (format!("{message}.{signature}"), work.path("issuer.pem"))
 }
@@ -247,7 +247,7 @@ fn a_bearer_token_is_requested_from_the_token_service_named_by_the_registry() {
     assert!(error.contains("could not get a registry token") && error.contains("log in with"), "{error}");
     work.run_plugin_command(&["pull", &work.publish(&registry, &flags).unwrap()], &flags).unwrap();
 
-    work.assert_pulled();
+    work.assert_plugin_was_pulled();
     let pull_request = requests.lock().unwrap().pop().unwrap();
     assert!(pull_request.starts_with("GET /token?service=registry&scope=repository%3Aacme%2Fpulled%3Apull "));
 }
@@ -270,7 +270,7 @@ fn credentials_are_not_forwarded_to_blob_storage() {
     let reference = format!("{}/acme/pulled@{}", registry.address, manifest_digest(&reference));
     work.run_plugin_command(&["pull", &reference, "-plain-http"], &LOGIN_FLAGS).unwrap();
 
-    work.assert_pulled();
+    work.assert_plugin_was_pulled();
     let requests = requests.lock().unwrap();
     assert!(requests.len() == 2 && !requests.concat().to_lowercase().contains("authorization"), "{requests:?}");
 }
@@ -302,15 +302,15 @@ fn the_oras_cli_can_copy_a_release_between_registries_and_pull_the_plugin_file()
     let flags = ["-plain-http", "-key=plugin.key", "-target=portable"];
     let digest = manifest_digest(&work.publish(&registry, &flags).unwrap()).to_owned();
     let (source, copy) = (format!("{}/acme/pulled", registry.address), format!("{}/copy/pulled", mirror.address));
-    work.oras(&format!("attach --plain-http --artifact-type=text/example {source}@{digest} htpasswd"));
+    work.run_oras(&format!("attach --plain-http --artifact-type=text/example {source}@{digest} htpasswd"));
     work.publish(&registry, &flags).unwrap();
 
-    work.oras(&format!("copy -r --from-plain-http --to-plain-http {source}:1.0 {copy}:1.0"));
+    work.run_oras(&format!("copy -r --from-plain-http --to-plain-http {source}:1.0 {copy}:1.0"));
 
     let pulled = work.run_plugin_command(&["pull", &format!("{copy}@{digest}")], &["-plain-http"]).unwrap();
     assert!(pulled.contains("with precompiled variants"), "{pulled}");
     let attached = sha256_of_file(&work.path("htpasswd").display().to_string());
     assert!(other.blob_path(&attached).exists(), "publishing again has removed another referrer");
-    work.oras(&format!("pull --plain-http --output=oras {copy}:1.0"));
+    work.run_oras(&format!("pull --plain-http --output=oras {copy}:1.0"));
     assert_eq!(fs::read(work.path("oras/trivial.wasm")).unwrap(), guest_component("trivial"));
 }

@@ -99,7 +99,7 @@ fn the_plugin_test_command_supports_repeated_runs_and_mocks_for_network_and_file
 }
 
 #[test]
-fn a_plugin_test_fails_on_a_crash_or_unmocked_connection_even_if_critical_is_expected() {
+fn a_plugin_test_does_not_accept_a_crash_as_a_critical_result() {
     let folder = tempfile::tempdir().unwrap();
     let plugin = write_file(folder.path(), "hostile.wasm", &guest_component("hostile"));
     let server = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use real::address::unique_address;
 use real::agent::{Agent, Binary, write_config_file};
 use real::guests::{
-    guest_component, only_plugin_status, sha256_of_file, wait_for_status, with_different_digest, write_file,
+    guest_component, sha256_of_file, status_of_only_plugin, wait_for_status, with_different_digest, write_file,
 };
 use real::http::{get, get_until, request};
 use rustix::process::Signal;
@@ -20,8 +20,9 @@ fn install(file: &Path, component: &[u8]) {
     fs::rename(&draft, file).expect("the file can be renamed");
 }
 
-/// Starts a development agent with the plugin `check` loaded from a file, and a service that the plugin checks.
-fn agent_with_file(folder: &Path, component: &[u8], config: &str) -> (Agent, PathBuf) {
+/// Starts a development agent that loads `component` from a file, as a plugin named "check". The agent has one service,
+/// whose health check runs that plugin.
+fn start_agent_with_plugin_file(folder: &Path, component: &[u8], config: &str) -> (Agent, PathBuf) {
     let file = folder.join("check.wasm");
     install(&file, component);
     let text = format!(
@@ -37,7 +38,8 @@ fn agent_with_file(folder: &Path, component: &[u8], config: &str) -> (Agent, Pat
 #[test]
 fn a_plugin_runs_as_a_check_and_exports_its_measurements() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (agent, _) = agent_with_file(folder.path(), &guest_component("hostile"), "do = \"pass\" with = \"42\"");
+    let (agent, _) =
+        start_agent_with_plugin_file(folder.path(), &guest_component("hostile"), "do = \"pass\" with = \"42\"");
     wait_for_status(agent.address, "web", "passing");
     assert_eq!(get(agent.address, "/v1/agent/checks")["service:web"]["Type"], "plugin");
     let metrics = request(agent.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
@@ -47,7 +49,7 @@ fn a_plugin_runs_as_a_check_and_exports_its_measurements() {
 #[test]
 fn registering_a_check_requires_a_declared_plugin_and_a_valid_config() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let (agent, _) = agent_with_file(folder.path(), &guest_component("hostile"), "do = \"pass\"");
+    let (agent, _) = start_agent_with_plugin_file(folder.path(), &guest_component("hostile"), "do = \"pass\"");
     let register = |plugin: &str, config: &str| {
         let body = format!(r#"{{"Name": "again", "Plugin": "{plugin}", "Config": {config}, "Interval": "1s"}}"#);
         let answer = request(agent.address, "PUT", "/v1/agent/check/register", body.as_bytes());
@@ -67,14 +69,14 @@ fn registering_a_check_requires_a_declared_plugin_and_a_valid_config() {
 fn a_changed_plugin_file_is_activated_after_passing_its_trial_runs() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let trivial = guest_component("trivial");
-    let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
+    let (mut agent, file) = start_agent_with_plugin_file(folder.path(), &trivial, "");
     wait_for_status(agent.address, "web", "passing");
-    let before = only_plugin_status(agent.address)["Serving"]["Digest"].clone();
+    let before = status_of_only_plugin(agent.address)["Serving"]["Digest"].clone();
 
     install(&file, &with_different_digest(&trivial, 2));
 
     agent.wait_for_line("activated a plugin version");
-    let now = only_plugin_status(agent.address);
+    let now = status_of_only_plugin(agent.address);
     assert_ne!(now["Serving"]["Digest"], before);
     assert_eq!((&now["Swapped"], &now["Refused"]), (&1.into(), &Value::Null));
 }
@@ -83,7 +85,7 @@ fn a_changed_plugin_file_is_activated_after_passing_its_trial_runs() {
 fn the_newest_plugin_version_is_activated_after_many_rapid_file_changes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let trivial = guest_component("trivial");
-    let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
+    let (mut agent, file) = start_agent_with_plugin_file(folder.path(), &trivial, "");
     wait_for_status(agent.address, "web", "passing");
     let last = write_file(folder.path(), "last.wasm", &with_different_digest(&trivial, 60));
 
@@ -97,24 +99,24 @@ fn the_newest_plugin_version_is_activated_after_many_rapid_file_changes() {
 }
 
 #[test]
-fn a_truncated_or_failing_version_is_rejected_and_the_old_version_stays_active() {
+fn a_truncated_or_failing_plugin_update_is_rejected_and_the_old_version_stays_active() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let trivial = guest_component("trivial");
-    let (mut agent, file) = agent_with_file(folder.path(), &trivial, "");
+    let (mut agent, file) = start_agent_with_plugin_file(folder.path(), &trivial, "");
     wait_for_status(agent.address, "web", "passing");
-    let before = only_plugin_status(agent.address)["Serving"].clone();
+    let before = status_of_only_plugin(agent.address)["Serving"].clone();
     let hostile = guest_component("hostile");
     for (component, reason) in [(&trivial[..trivial.len() / 2], "component"), (&hostile[..], "a trial run of check")] {
         install(&file, component);
         agent.wait_for_line("refused a new version of a plugin");
-        let now = only_plugin_status(agent.address);
+        let now = status_of_only_plugin(agent.address);
         let said = now["Refused"]["Reason"].as_str().expect("a reason").to_owned();
         assert!(said.contains(reason), "{said}");
         assert_eq!(now["Serving"], before);
     }
     install(&file, &with_different_digest(&trivial, 3));
     agent.wait_for_line("activated a plugin version");
-    assert_eq!(only_plugin_status(agent.address)["Refused"], Value::Null, "what came after is good again");
+    assert_eq!(status_of_only_plugin(agent.address)["Refused"], Value::Null, "what came after is good again");
 }
 
 #[test]
@@ -143,7 +145,7 @@ fn a_check_shows_the_load_error_if_its_plugin_fails_to_load() {
 fn a_config_reload_applies_changed_plugin_permissions_and_loads_new_plugins() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (mut agent, file) =
-        agent_with_file(folder.path(), &guest_component("hostile"), "do = \"variable\" with = \"PATH\"");
+        start_agent_with_plugin_file(folder.path(), &guest_component("hostile"), "do = \"variable\" with = \"PATH\"");
     wait_for_status(agent.address, "web", "critical");
     let text = format!(
         "plugin \"check\" {{ path = {file:?} allow {{ environment = [\"PATH\"] }} }}
@@ -186,12 +188,12 @@ fn a_client_rolls_back_a_published_plugin_when_the_kv_key_is_set_to_an_older_dig
     client.wait_for_line("Adding server");
     push(&client, &write_file(folder.path(), "one.wasm", &trivial));
     wait_for_status(client.address, "web", "passing");
-    let first = only_plugin_status(client.address)["Serving"]["Digest"].as_str().expect("it serves").to_owned();
+    let first = status_of_only_plugin(client.address)["Serving"]["Digest"].as_str().expect("it serves").to_owned();
 
     push(&servers[1], &write_file(folder.path(), "two.wasm", &with_different_digest(&trivial, 2)));
     client.wait_for_line("activated a plugin version");
     client.wait_for_line("activated a plugin version");
-    assert_ne!(only_plugin_status(client.address)["Serving"]["Digest"], first.as_str());
+    assert_ne!(status_of_only_plugin(client.address)["Serving"]["Digest"], first.as_str());
 
     push(&client, &write_file(folder.path(), "worse.wasm", &guest_component("hostile")));
     client.wait_for_line("refused a new version of a plugin");
@@ -200,5 +202,5 @@ fn a_client_rolls_back_a_published_plugin_when_the_kv_key_is_set_to_an_older_dig
     let (ok, said) = client.run_cli(&["kv", "put", "lictor/plugins/published", &first]);
     assert!(ok, "{said}");
     client.wait_for_line("activated a plugin version");
-    assert_eq!(only_plugin_status(client.address)["Serving"]["Digest"], first.as_str());
+    assert_eq!(status_of_only_plugin(client.address)["Serving"]["Digest"], first.as_str());
 }

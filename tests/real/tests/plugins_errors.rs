@@ -8,7 +8,7 @@ use real::servers::{free_address, start_mock_server};
 use serde_json::json;
 
 /// Starts a server that closes each connection after one read of at most `length` bytes. Unread bytes cause a reset.
-fn start_closing_server(length: usize) -> SocketAddr {
+fn start_server_that_hangs_up(length: usize) -> SocketAddr {
     start_mock_server(move |mut stream| drop(stream.read(&mut vec![0; length])))
 }
 
@@ -19,8 +19,8 @@ fn failed_connections_are_described_without_error_numbers() {
         PluginAgent::start(&files.each_ref().map(|(name, file)| (*name, &**file, r#"network = ["127.0.0.0/8:*"]"#)));
     let cases = [
         (free_address(), "connection refused"),
-        (start_closing_server(1), "reset"),
-        (start_closing_server(1024), "the peer closed the connection before its response was complete"),
+        (start_server_that_hangs_up(1), "reset"),
+        (start_server_that_hangs_up(1024), "the peer closed the connection before its response was complete"),
     ];
     for (number, (address, expected)) in cases.into_iter().enumerate() {
         for (plugin, mut config) in [("redis", json!({})), ("modbus", json!({"register": 0}))] {

@@ -1,4 +1,5 @@
-//! The `host` plugin, against the kernel's figures, a small file system, and sensors in a private `/sys/class`.
+//! Tests the `host` plugin with the kernel's real statistics, a small file system, and fake sensors in a private
+//! `/sys/class`.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -6,8 +7,8 @@ use std::path::Path;
 use std::process::Command;
 
 use real::Binary;
-use real::check_agent::{CheckAgent, readme_example_config};
-use real::namespaces::SmallDisk;
+use real::check_plugin_agent::{CheckPluginAgent, readme_example_config};
+use real::namespaces::FixedSizeDisk;
 use real::plugins::lictor_command;
 use real::tools::expect_success;
 use serde_json::json;
@@ -36,7 +37,7 @@ fn temperatures_are_read_from_thermal_zones_and_hwmon() {
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", r#"mount --bind "$0" /sys/class && exec "$@""#]);
     command.arg(sysfs.join("class")).arg(Binary::Lictor.path());
-    let agent = CheckAgent::start(command, "host", &readme_example_config("host", 1, &[("30s", "1s")]));
+    let agent = CheckPluginAgent::start(command, "host", &readme_example_config("host", 1, &[("30s", "1s")]));
 
     let expected =
         "cpu-thermal is 48.5 °C\nnvme/Composite is 40.0 °C\nlm75/temp1 is -5.5 °C\nnvme/Composite#2 is 41.0 °C";
@@ -58,16 +59,16 @@ fn temperatures_are_read_from_thermal_zones_and_hwmon() {
 
 #[test]
 fn the_host_check_applies_thresholds_to_disk_usage_and_memory_and_load() {
-    let disk = SmallDisk::mount_with_mib(4);
+    let disk = FixedSizeDisk::mount_with_mib(4);
     let path = disk.path().to_str().unwrap();
     expect_success(Command::new("mount").args(["-o", "remount,nr_inodes=20", path]).output().unwrap());
-    let agent = CheckAgent::start(
+    let agent = CheckPluginAgent::start(
         lictor_command(&[]),
         "host",
         &readme_example_config("host", 0, &[("/data", path), ("30s", "1s")]),
     );
-    // The README's check also covers the machine's own disk and load, so only the output line for the small disk is
-    // predictable.
+    // The example check from the plugin's README also measures the test machine's own disk and load. Only the output
+    // line for the 4 MiB disk is predictable.
     agent.wait_for("host", "critical", &format!("disk {path} has 4.0 MiB available, below 1000000000 bytes"));
     assert_eq!(agent.gauge("host", "disk_available_bytes", &[("path", path)]), Some(4194304.0));
     assert!(agent.gauge("host", "memory_used_percent", &[]).is_some_and(|used| used > 0.0 && used < 100.0));
@@ -82,7 +83,7 @@ fn the_host_check_applies_thresholds_to_disk_usage_and_memory_and_load() {
         (json!({}), "critical", "nothing to check"),
     ]);
 
-    agent.register("disk", &json!({"disks": [{"path": path}]}));
+    agent.register_check("disk", &json!({"disks": [{"path": path}]}));
     agent.wait_for("disk", "passing", "is 0.0% used");
     disk.fill();
     agent.wait_for("disk", "critical", "is 100.0% used, above 95%");

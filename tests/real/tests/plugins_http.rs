@@ -74,7 +74,7 @@ fn a_body_that_stalls_is_reported_as_a_timeout() {
     let device = start_mock_server(|mut stream| {
         read_head(&stream);
         let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n{");
-        // Wait until the client closes the connection.
+        // Stall until the client closes the connection. No second request arrives, so this read blocks until then.
         read_head(&stream);
     });
     let config = json!({"url": format!("http://{device}/"), "timeout_seconds": 1});
@@ -82,11 +82,14 @@ fn a_body_that_stalls_is_reported_as_a_timeout() {
 }
 
 #[test]
-fn a_check_with_tls_pins_and_an_http_url_reports_only_that_tls_is_missing() {
+fn a_check_with_tls_pins_reports_that_an_http_url_lacks_tls() {
     let [granted, ungranted] = [(); 2].map(|()| start_device(b"HTTP/1.0 200 OK\r\n\r\n"));
     let agent = PluginAgent::start(&[("http", &built_component_path("http-json"), &url_grant([granted]))]);
     let pinned = |device| json!({"Config": battery_check_config(device), "TLSPins": ["ab".repeat(32)]});
-    agent.assert_definition_results("http", &[granted, ungranted].map(|it| (pinned(it), "critical", "without TLS")));
+    agent.assert_results_with_check_fields(
+        "http",
+        &[granted, ungranted].map(|it| (pinned(it), "critical", "without TLS")),
+    );
     for name in ["http-0", "http-1"] {
         let (_, output) = agent.wait_for_check_result(name);
         assert!(output.lines().count() == 1 && !output.contains("allow.urls"), "{output}");

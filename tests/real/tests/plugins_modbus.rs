@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use real::check_agent::{CheckAgent, readme_example_config};
+use real::check_plugin_agent::{CheckPluginAgent, readme_example_config};
 use real::devices::Device;
 use real::plugins::lictor_command;
 use real::pool::poll_until;
 use serde_json::json;
 
 #[test]
-fn registers_of_several_units_are_read_over_a_serial_port() {
-    let bus = Device::modbus_rtu(0.0);
+fn registers_of_several_modbus_devices_are_read_over_one_serial_port() {
+    let bus = Device::start_modbus_rtu(0.0);
     let port = bus.path("port");
     let configuration = readme_example_config("modbus", 1, &[("/dev/ttyUSB0", &port), (r#""10s""#, r#""1s""#)]);
-    let agent = CheckAgent::start(lictor_command(&[]), "modbus", &configuration);
+    let agent = CheckPluginAgent::start(lictor_command(&[]), "modbus", &configuration);
     agent.wait_for("service:meter", "passing", "voltage is 230.5");
     assert_eq!(agent.gauge("service:meter", "value", &[]), Some(230.5));
 
@@ -36,15 +36,15 @@ fn registers_of_several_units_are_read_over_a_serial_port() {
 #[test]
 fn two_checks_can_share_one_serial_bus() {
     // Each request takes longer than the interval, so the two checks always compete for the bus.
-    let bus = Device::modbus_rtu(1.2);
+    let bus = Device::start_modbus_rtu(1.2);
     let port = bus.path("port");
     let configuration = readme_example_config("modbus", 1, &[("/dev/ttyUSB0", &port)]);
     let (plugin_block, _) = configuration.split_once("\nservice").unwrap();
-    let agent = CheckAgent::start(lictor_command(&[]), "modbus", plugin_block);
+    let agent = CheckPluginAgent::start(lictor_command(&[]), "modbus", plugin_block);
     let checks = [("first", 0, "register 0 is 258"), ("second", 1, "register 1 is 65534")];
     for (id, register, _) in checks {
         let serial = json!({"port": port, "timeout_seconds": 20, "wait_seconds": 30});
-        agent.register(id, &json!({"serial": serial, "register": register}));
+        agent.register_check(id, &json!({"serial": serial, "register": register}));
     }
     poll_until(Duration::from_secs(120), "eighth request", || {
         assert!(!bus.output().contains("collision"), "{}", bus.output());

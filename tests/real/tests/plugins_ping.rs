@@ -2,22 +2,22 @@
 
 use std::path::Path;
 
-use real::check_agent::{CheckAgent, readme_example_config};
+use real::check_plugin_agent::{CheckPluginAgent, readme_example_config};
 use real::namespaces::Network;
 use real::plugins::lictor_command;
 use real::tools::expect_success;
 use serde_json::json;
 
 /// Starts an agent on the first host. The agent runs the README's example check, which pings the second host.
-fn start(network: &Network) -> CheckAgent {
+fn start(network: &Network) -> CheckPluginAgent {
     network.host(0).enter();
     let grants = r#""10.77.0.0/24", "10.78.0.1", "127.0.0.1", "::1", "localhost""#;
     let replacements = [(r#""10.0.4.0/24""#, grants), ("10.0.4.1", "10.77.0.2"), (r#""10s""#, r#""1s""#)];
-    CheckAgent::start(lictor_command(&[]), "ping", &readme_example_config("ping", 0, &replacements))
+    CheckPluginAgent::start(lictor_command(&[]), "ping", &readme_example_config("ping", 0, &replacements))
 }
 
 #[test]
-fn addresses_and_host_names_are_pinged() {
+fn the_ping_check_accepts_ip_addresses_and_host_names() {
     let network = Network::with_hosts(2);
     start(&network).assert_check_results(&[
         (json!({"host": "127.0.0.1"}), "passing", "127.0.0.1: 3 of 3 replies, 0% packet loss"),
@@ -43,7 +43,7 @@ fn packet_loss_is_measured_and_a_silent_host_is_critical() {
                  add rule ip loss input icmp type echo-request ip length > 500 numgen inc mod 2 == 0 drop";
     expect_success(network.host(1).command(Path::new("nft")).arg(rules).output().unwrap());
     let loss_percent = json!({"warning_above": 20, "critical_above": 60});
-    agent.register(
+    agent.register_check(
         "lossy",
         &json!({"host": "10.77.0.2", "count": 4, "payload_bytes": 600, "loss_percent": loss_percent}),
     );
@@ -64,7 +64,7 @@ fn a_hundred_ping_checks_of_unreachable_hosts_run_within_the_default_memory_limi
     network.cut_off(&[1]);
     let ids: Vec<String> = (0..100).map(|number| format!("silent-{number}")).collect();
     for id in &ids {
-        agent.register(id, &json!({"host": "10.77.0.2", "count": 1, "timeout_seconds": 5}));
+        agent.register_check(id, &json!({"host": "10.77.0.2", "count": 1, "timeout_seconds": 5}));
     }
     agent.wait_for(&ids[99], "critical", "0 of 1 replies");
     for id in ids.iter().step_by(3) {

@@ -11,7 +11,7 @@ use real::plugins::{PluginAgent, assert_plugin_results, built_component_path};
 use real::pool::poll_until;
 use real::servers::Server;
 use real::tls_files::TlsFiles;
-use real::tools::{expect_success, installed_command};
+use real::tools::{expect_success, installed_tool_command};
 use serde_json::json;
 
 /// The UID of Debian's `nobody` user. PostgreSQL refuses to run as root.
@@ -80,10 +80,11 @@ fn the_postgres_check_negotiates_tls_and_never_falls_back_to_plain_text() {
     ];
     let allow = format!("network = [\"{}\", \"{}\"]", secure.address, plain.address);
     let agent = PluginAgent::start(&[("postgres", &built_component_path("postgres"), &allow)]);
-    agent.assert_definition_results("postgres", &cases);
+    agent.assert_results_with_check_fields("postgres", &cases);
 }
 
-/// Gives a database cluster the certificate `device`, and makes it reject unencrypted connections.
+/// Installs `device.pem` as the server certificate of a database cluster, and makes the cluster reject unencrypted
+/// connections.
 fn require_tls(data: &Path, files: &TlsFiles) {
     for (from, to) in [("device.pem", "server.crt"), ("device.key", "server.key")] {
         fs::copy(files.path(from), data.join(to)).expect("a copy");
@@ -98,9 +99,9 @@ fn require_tls(data: &Path, files: &TlsFiles) {
 /// Returns a command that runs as a user other than root.
 fn non_root_command(name: &str) -> Command {
     if !rustix::process::geteuid().is_root() {
-        return installed_command(name);
+        return installed_tool_command(name);
     }
-    let mut command = installed_command("setpriv");
+    let mut command = installed_tool_command("setpriv");
     command.args([format!("--reuid={NOBODY_UID}"), format!("--regid={NOBODY_UID}")]).arg("--clear-groups");
     // PostgreSQL may be unpacked in root's home directory, which the user `nobody` can read only with the capability
     // `dac_read_search`. `no_setuid_fixup` makes that capability apply to access(2) too.
@@ -124,7 +125,7 @@ fn start_postgres(method: &str, tls: Option<&TlsFiles>) -> Server {
     });
     // PostgreSQL listens before it is ready, and rejects all clients until then.
     poll_until(AGENT_TIMEOUT, "PostgreSQL that lets clients in", || {
-        let asked = installed_command("pg_isready").arg("-q").args(at(server.address)).status();
+        let asked = installed_tool_command("pg_isready").arg("-q").args(at(server.address)).status();
         asked.expect("pg_isready runs").success().then_some(())
     });
     server

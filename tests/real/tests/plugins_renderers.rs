@@ -6,7 +6,7 @@ use std::process::Command;
 use real::http::get_until;
 use real::plugins::PluginAgent;
 use real::servers::nginx_path_directives;
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use serde_json::{Value, json};
 
 /// Starts an agent whose catalog contains the agent itself and two instances of the service `web`. Also writes the KV
@@ -46,7 +46,10 @@ fn nginx_accepts_the_rendered_upstreams() {
     let (pid, paths) = (folder.path().join("pid"), nginx_path_directives(folder.path()));
     let config = format!("pid {};\nevents {{}}\nhttp {{ {paths} include {}; }}\n", pid.display(), file.display());
     fs::write(&main, config).expect("a file");
-    assert_config_is_accepted(installed_command("nginx").args(["-t", "-q", "-e", "stderr", "-c"]).arg(&main), &text);
+    assert_config_is_accepted(
+        installed_tool_command("nginx").args(["-t", "-q", "-e", "stderr", "-c"]).arg(&main),
+        &text,
+    );
 }
 
 #[test]
@@ -59,7 +62,7 @@ fn haproxy_accepts_the_rendered_backends() {
     // HAProxy rejects a configuration that has no listener.
     let frontend = "frontend all\n    bind 127.0.0.1:8080\n    default_backend web\n";
     fs::write(&file, format!("{defaults}{frontend}{text}")).expect("a file");
-    assert_config_is_accepted(installed_command("haproxy").args(["-c", "-f"]).arg(&file), &text);
+    assert_config_is_accepted(installed_tool_command("haproxy").args(["-c", "-f"]).arg(&file), &text);
 }
 
 #[test]

@@ -10,19 +10,19 @@ use std::thread;
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::get;
-use real::plugins::{Case, PluginAgent, assert_plugin_results, built_component_path, lictor_command};
+use real::plugins::{CheckCase, PluginAgent, assert_plugin_results, built_component_path, lictor_command};
 use real::pool::poll_until;
 use real::servers::{self, start_mock_server};
 use serde_json::json;
 
 const LOOPBACK_GRANT: &str = r#"network = ["127.0.0.0/8:*"]"#;
 
-fn case(source: &str, status: &'static str, part: &'static str) -> Case {
+fn script_case(source: &str, status: &'static str, part: &'static str) -> CheckCase {
     (json!({"source": source}), status, part)
 }
 
 /// Returns a test case that passes the server's address to the script as `config.address`.
-fn case_with_address(address: SocketAddr, source: &str, status: &'static str, part: &'static str) -> Case {
+fn script_case_with_address(address: SocketAddr, source: &str, status: &'static str, part: &'static str) -> CheckCase {
     (json!({"source": source, "address": address}), status, part)
 }
 
@@ -65,18 +65,23 @@ fn a_script_sends_http_requests_to_granted_urls_only() {
         passing(['POST', 'X-Key: 7', 'application/json', '{\"a\":1}'].map(part => response.text().includes(part)))";
     let measure = format!("measure('charge', {get}).json().charge, {{warning_below: 50}})");
     let cases = [
-        case_with_address(ups, &measure, "warning", "charge is 42, below 50"),
-        case_with_address(ups, "\nhttp.get(`http://${config.address}/other`)", "critical", "line 2: could not request"),
-        case_with_address(ups, &format!("passing(JSON.parse({get}).text()).charge)"), "passing", "42"),
-        case_with_address(broken, &measure, "critical", "answered 503"),
-        case_with_address(broken, &format!("passing({get}, {{any_status: true}}).status)"), "passing", "503"),
-        case_with_address(
+        script_case_with_address(ups, &measure, "warning", "charge is 42, below 50"),
+        script_case_with_address(
+            ups,
+            "\nhttp.get(`http://${config.address}/other`)",
+            "critical",
+            "line 2: could not request",
+        ),
+        script_case_with_address(ups, &format!("passing(JSON.parse({get}).text()).charge)"), "passing", "42"),
+        script_case_with_address(broken, &measure, "critical", "answered 503"),
+        script_case_with_address(broken, &format!("passing({get}, {{any_status: true}}).status)"), "passing", "503"),
+        script_case_with_address(
             broken,
             &format!("{get}, {{any_status: true}}).json()"),
             "critical",
             "line 1: could not parse",
         ),
-        case_with_address(echo, post, "passing", "[true,true,true,true]"),
+        script_case_with_address(echo, post, "passing", "[true,true,true,true]"),
     ];
     let urls = [ups, broken, echo].map(|address| format!("http://{address}/status"));
     assert_plugin_results("script", &format!("urls = {urls:?}"), &cases);
@@ -118,9 +123,9 @@ fn a_script_exchanges_text_and_bytes_over_tcp_and_udp() {
         passing(socket.receive(), new DataView(socket.receiveBytes().buffer).getUint16(0))";
     let wait = "tcp.connect(config.address, {timeout_seconds: 0.5}).readLine()";
     let cases = [
-        case_with_address(redis.address, log_in, "passing", "+OK 43 PONG"),
-        case_with_address(echo, ask, "passing", "hi 258"),
-        case_with_address(silent.local_addr().unwrap(), wait, "critical", "line 1: could not read from"),
+        script_case_with_address(redis.address, log_in, "passing", "+OK 43 PONG"),
+        script_case_with_address(echo, ask, "passing", "hi 258"),
+        script_case_with_address(silent.local_addr().unwrap(), wait, "critical", "line 1: could not read from"),
     ];
     assert_plugin_results("script", LOOPBACK_GRANT, &cases);
 }
@@ -163,12 +168,12 @@ fn a_script_loaded_from_a_file_can_read_files_and_save_state_and_report_metrics(
 fn a_script_has_no_access_without_a_grant() {
     let server = servers::start_fixed_http_server("200 OK", "");
     let cases = [
-        case_with_address(server, "http.get('http://' + config.address)", "critical", "allow.urls"),
-        case_with_address(server, "tcp.connect(config.address)", "critical", "allow.network"),
-        case_with_address(server, "udp.connect(config.address)", "critical", "allow.network"),
-        case("files.list('/')", "critical", "allow.directories"),
-        case("env('PATH')", "critical", "allow.environment"),
-        case("state.load()", "critical", "allow.state"),
+        script_case_with_address(server, "http.get('http://' + config.address)", "critical", "allow.urls"),
+        script_case_with_address(server, "tcp.connect(config.address)", "critical", "allow.network"),
+        script_case_with_address(server, "udp.connect(config.address)", "critical", "allow.network"),
+        script_case("files.list('/')", "critical", "allow.directories"),
+        script_case("env('PATH')", "critical", "allow.environment"),
+        script_case("state.load()", "critical", "allow.state"),
     ];
     assert_plugin_results("script", "", &cases);
 }
@@ -220,7 +225,7 @@ fn run_fleet_command(words: &[&str], plugins: &Path, directory: &Path) -> (bool,
 }
 
 #[test]
-fn fleet_validate_reports_script_syntax_errors_or_warns_that_the_plugin_is_missing() {
+fn validating_a_fleet_directory_reports_syntax_errors_in_scripts() {
     let (directory, plugin) = (tempfile::tempdir().unwrap(), built_component_path("script"));
     let fleet = r#"assignment "all" {
         plugin "script" {}

@@ -5,9 +5,9 @@ use std::net::{SocketAddr, UdpSocket};
 use std::thread;
 
 use real::agent::AGENT_TIMEOUT;
-use real::check_agent::{CheckAgent, readme_example_config};
+use real::check_plugin_agent::{CheckPluginAgent, readme_example_config};
 use real::devices::Device;
-use real::plugins::{Case, built_component_path, lictor_command};
+use real::plugins::{CheckCase, built_component_path, lictor_command};
 use real::pool::poll_until;
 use real::servers::free_address;
 use real::tools::expect_success;
@@ -26,9 +26,9 @@ const SECRETS: [(&str, &str); 4] = [
     ("WRONG", "wrong-secret"),
 ];
 
-/// The protocol combinations to test. Each tuple has the authentication protocol and then the privacy protocol. Each
-/// protocol appears twice: first with its name in the plugin, then with its name in snmpd.
-const PROTOCOLS: [(&str, &str, &str, &str); 8] = [
+/// The combinations of authentication and privacy protocols to test. The columns are: authentication in the plugin's
+/// spelling, authentication in snmpd's, privacy in the plugin's spelling, and privacy in snmpd's.
+const AUTH_AND_PRIVACY_PROTOCOLS: [(&str, &str, &str, &str); 8] = [
     ("md5", "MD5", "des", "DES"),
     ("sha", "SHA", "aes", "AES"),
     ("sha224", "SHA-224", "aes256", "AES-256"),
@@ -46,17 +46,17 @@ fn start_snmpd(address: SocketAddr) -> Device {
          createUser monitor SHA-256 auth-secret AES privacy-secret\nrouser monitor priv\n\
          createUser signed SHA auth-secret\nrouser signed auth\ncreateUser open\nrouser open noauth\n"
     );
-    for (auth, auth_name, privacy, privacy_name) in PROTOCOLS {
+    for (auth, auth_name, privacy, privacy_name) in AUTH_AND_PRIVACY_PROTOCOLS {
         configuration +=
             &format!("createUser {auth}-{privacy} {auth_name} auth-secret {privacy_name} privacy-secret\n");
         configuration += &format!("rouser {auth}-{privacy} priv\n");
     }
-    Device::snmpd(address, &configuration)
+    Device::start_snmpd(address, &configuration)
 }
 
-/// Runs the README example with the number `index`, and points it at `address`. The plugin may access all addresses and
-/// environment variables that the tests use.
-fn start(index: usize, address: SocketAddr) -> CheckAgent {
+/// Starts an agent that runs the example at position `index` in the plugin's README, pointed at `address`. The plugin
+/// may access all addresses and environment variables that the tests use.
+fn start(index: usize, address: SocketAddr) -> CheckPluginAgent {
     let address = address.to_string();
     let replacements = [
         ("10.0.4.0/24:161", "127.0.0.0/8:*"),
@@ -66,7 +66,7 @@ fn start(index: usize, address: SocketAddr) -> CheckAgent {
     ];
     let mut command = lictor_command(&[]);
     command.envs(SECRETS);
-    CheckAgent::start(command, "snmp", &readme_example_config("snmp", index, &replacements))
+    CheckPluginAgent::start(command, "snmp", &readme_example_config("snmp", index, &replacements))
 }
 
 fn merge_config(mut config: Value, more: Value) -> Value {
@@ -131,7 +131,7 @@ fn the_snmp_check_evaluates_values_and_rates_over_v1_and_v2c() {
 
     // The request rate at snmpd stays below 3 per second. Only `service:switch` and this new check are still running,
     // and each sends about one request per second.
-    agent.register("rate", &read(json!({"oid": IN_PACKETS_OID, "name": "in", "rate": true, "warning_below": 3})));
+    agent.register_check("rate", &read(json!({"oid": IN_PACKETS_OID, "name": "in", "rate": true, "warning_below": 3})));
     agent.wait_for("rate", "warning", "per second, below 3");
     assert!(agent.gauge("rate", "rate", &[("name", "in")]).is_some_and(|rate| rate > 0.0));
     drop(device);
@@ -152,9 +152,10 @@ fn the_snmp_check_supports_v3_authentication_and_encryption() {
         let user = json!({"username": username, "auth_protocol": auth, "privacy_protocol": privacy});
         merge_config(merge_config(signed.clone(), user), json!({"privacy_password_env": "SNMP_PRIVACY"}))
     };
-    let case =
-        |(auth, _, privacy, _)| -> Case { (encrypted(&format!("{auth}-{privacy}"), auth, privacy), "passing", "Pump") };
-    agent.assert_check_results(&PROTOCOLS.map(case));
+    let case = |(auth, _, privacy, _)| -> CheckCase {
+        (encrypted(&format!("{auth}-{privacy}"), auth, privacy), "passing", "Pump")
+    };
+    agent.assert_check_results(&AUTH_AND_PRIVACY_PROTOCOLS.map(case));
     let monitor = |more| merge_config(encrypted("monitor", "sha256", "aes"), more);
     agent.assert_check_results(&[
         (open.clone(), "passing", "Pump room 4"),
@@ -171,7 +172,8 @@ fn the_snmp_check_supports_v3_authentication_and_encryption() {
         ),
     ]);
 
-    // A replacement device has another engine ID, so the saved keys no longer apply.
+    // Replace the device: stop snmpd, and start a new one. The new one has another engine ID, so the SNMPv3 keys that
+    // the plugin has saved no longer apply.
     drop(device);
     let output = agent.wait_for("service:switch", "critical", "failed");
     assert!(!output.contains("secret"), "{output}");
@@ -187,7 +189,7 @@ fn start_snmpd_with_ports(address: SocketAddr, ports: impl IntoIterator<Item = (
              override .{EXPERIMENTAL_OID}.2.{index} integer {temperature}\n"
         )
     });
-    Device::snmpd(address, &format!("rocommunity community-secret\n{}", rows.collect::<String>()))
+    Device::start_snmpd(address, &format!("rocommunity community-secret\n{}", rows.collect::<String>()))
 }
 
 #[test]
@@ -214,7 +216,7 @@ fn the_snmp_check_walks_a_table_and_finds_a_named_row_after_renumbering() {
         ),
     ]);
 
-    agent.register("port7", &read("2c", json!({"row_names": names, "rows": "port7"})));
+    agent.register_check("port7", &read("2c", json!({"row_names": names, "rows": "port7"})));
     assert_eq!(agent.wait_for("port7", "passing", "heat"), "heat of port7 is 7");
     assert_eq!(agent.gauge("port7", "value", &[("name", "heat"), ("row", "port7")]), Some(7.0));
     drop(device);
@@ -233,10 +235,10 @@ fn a_reset_of_a_32_bit_counter_is_not_reported_as_a_high_rate() {
     fs::write(&script, serve).unwrap();
     let configuration =
         format!("rocommunity community-secret\npass_persist .{EXPERIMENTAL_OID} /bin/sh {}\n", script.display());
-    let _device = Device::snmpd(address, &configuration);
+    let _device = Device::start_snmpd(address, &configuration);
     let agent = start(0, address);
     let counter = json!({"oid": format!("{EXPERIMENTAL_OID}.1.0"), "rate": true, "warning_above": 1_000_000});
-    agent.register(
+    agent.register_check(
         "rate",
         &json!({"address": address.to_string(), "community_env": "SNMP_COMMUNITY", "oids": [counter]}),
     );
@@ -251,7 +253,7 @@ fn a_reset_of_a_32_bit_counter_is_not_reported_as_a_high_rate() {
 }
 
 #[test]
-fn the_portable_build_derives_snmpv3_keys_and_walks_a_table_within_the_default_limits() {
+fn the_snmp_plugin_reads_a_v3_table_when_compiled_for_the_portable_target() {
     let (address, directory) = (free_address(), tempfile::tempdir().unwrap());
     let _device = start_snmpd(address);
     let portable = directory.path().join("snmp.cwasm");

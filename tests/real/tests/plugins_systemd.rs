@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use real::check_agent::{CheckAgent, readme_example_config};
+use real::check_plugin_agent::{CheckPluginAgent, readme_example_config};
 use real::devices::Device;
 use real::plugins::lictor_command;
 use serde_json::{Value, json};
@@ -20,11 +20,12 @@ const UNITS: [(&str, &str); 7] = [
 
 #[test]
 fn unit_states_and_failed_units_are_reported() {
-    let systemd = Device::systemd(&UNITS);
+    let systemd = Device::start_systemd(&UNITS);
     let bus = systemd.path("bus");
     let with_socket = format!("config = {{ socket = {bus:?}");
     let replacements = [("/run/dbus/system_bus_socket", bus.as_str()), ("config = {", &with_socket), ("30s", "1s")];
-    let agent = CheckAgent::start(lictor_command(&[]), "systemd", &readme_example_config("systemd", 0, &replacements));
+    let agent =
+        CheckPluginAgent::start(lictor_command(&[]), "systemd", &readme_example_config("systemd", 0, &replacements));
     let expected = "no failed units\nnginx.service is active (running)\nbackup.timer is active (waiting)";
     agent.wait_for("units", "passing", expected);
     assert_eq!(agent.gauge("units", "unit_active", &[("unit", "nginx.service")]), Some(1.0));

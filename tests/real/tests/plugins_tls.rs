@@ -11,7 +11,7 @@ use real::plugins::{PluginAgent, assert_plugin_results, built_component_path, li
 use real::pool::poll_until;
 use real::servers::{Server, start_fixed_http_server, start_mock_server};
 use real::tls_files::TlsFiles;
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use serde_json::{Value, json};
 
 fn start_agent(plugin: &str, allow: &str) -> PluginAgent {
@@ -19,12 +19,12 @@ fn start_agent(plugin: &str, allow: &str) -> PluginAgent {
 }
 
 /// Returns an `allow` entry that grants access to the CA certificate, the client certificate and the client key.
-fn tls_files_grant(files: &TlsFiles) -> String {
+fn allow_entry_for_tls_files(files: &TlsFiles) -> String {
     format!("tls_files = {:?}", ["ca.pem", "client.pem", "client.key"].map(|file| files.path(file)))
 }
 
 /// Returns the fields of a check that trusts the CA, and optionally presents the client certificate.
-fn ca_trust_check_fields(files: &TlsFiles, presents_certificate: bool) -> Value {
+fn tls_fields_trusting_ca(files: &TlsFiles, presents_certificate: bool) -> Value {
     let mut fields = json!({"TLSCAFile": files.path("ca.pem"), "TLSServerName": "server.test"});
     if presents_certificate {
         (fields["TLSCertFile"], fields["TLSKeyFile"]) =
@@ -33,13 +33,13 @@ fn ca_trust_check_fields(files: &TlsFiles, presents_certificate: bool) -> Value 
     fields
 }
 
-fn with_config(mut fields: Value, config: Value) -> Value {
+fn with_plugin_config(mut fields: Value, config: Value) -> Value {
     fields["Config"] = config;
     fields
 }
 
 fn battery_check_fields(server: &Server, fields: Value) -> Value {
-    with_config(
+    with_plugin_config(
         fields,
         json!({"url": format!("https://{}/", server.address), "pointer": "/battery", "critical_below": 20}),
     )
@@ -68,7 +68,7 @@ fn a_plugin_accepts_a_self_signed_certificate_only_if_the_check_trusts_it() {
         ];
         cases.map(|(fields, status, part)| (battery_check_fields(server, fields), status, part))
     });
-    agent.assert_definition_results("http-json", &cases.collect::<Vec<_>>());
+    agent.assert_results_with_check_fields("http-json", &cases.collect::<Vec<_>>());
     agent.wait_for("http-json-0", "critical", &files.fingerprint("device").replace(':', "").to_lowercase());
 }
 
@@ -76,31 +76,32 @@ fn a_plugin_accepts_a_self_signed_certificate_only_if_the_check_trusts_it() {
 fn the_redis_check_presents_a_client_certificate_only_from_granted_files() {
     let files = TlsFiles::generate();
     let redis = Server::start(|folder, address| {
-        let mut command = installed_command("redis-server");
+        let mut command = installed_tool_command("redis-server");
         command.args(["--bind", &address.ip().to_string(), "--port", "0", "--tls-port", &address.port().to_string()]);
         command.args(["--tls-cert-file", &files.path("server.pem"), "--tls-key-file", &files.path("server.key")]);
         command.args(["--tls-ca-cert-file", &files.path("ca.pem"), "--tls-protocols", "TLSv1.2", "--save", ""]);
         command.args(["--protected-mode", "no", "--dir"]).arg(folder);
         command
     });
-    let agent = start_agent("redis", &format!("network = [\"{}\"] {}", redis.address, tls_files_grant(&files)));
-    let ping = |fields, address: SocketAddr| with_config(fields, json!({"address": address, "tls": true}));
+    let agent =
+        start_agent("redis", &format!("network = [\"{}\"] {}", redis.address, allow_entry_for_tls_files(&files)));
+    let ping = |fields, address: SocketAddr| with_plugin_config(fields, json!({"address": address, "tls": true}));
     let ungranted = start_fixed_http_server("200 OK", "");
     let cases = [
-        (ping(ca_trust_check_fields(&files, true), redis.address), "passing", "PONG"),
-        (ping(ca_trust_check_fields(&files, false), redis.address), "critical", "client certificate"),
+        (ping(tls_fields_trusting_ca(&files, true), redis.address), "passing", "PONG"),
+        (ping(tls_fields_trusting_ca(&files, false), redis.address), "critical", "client certificate"),
         (ping(json!({"TLSCAFile": files.path("ca.pem")}), redis.address), "critical", "is not valid for 127."),
         (ping(json!({}), redis.address), "critical", "unknown authority"),
         (
-            with_config(ca_trust_check_fields(&files, true), json!({"address": redis.address})),
+            with_plugin_config(tls_fields_trusting_ca(&files, true), json!({"address": redis.address})),
             "critical",
             "without TLS",
         ),
         (ping(json!({}), ungranted), "critical", "to allow.network"),
     ];
-    agent.assert_definition_results("redis", &cases);
+    agent.assert_results_with_check_fields("redis", &cases);
 
-    let mut check = ping(ca_trust_check_fields(&files, true), redis.address);
+    let mut check = ping(tls_fields_trusting_ca(&files, true), redis.address);
     (check["Name"], check["Plugin"], check["Interval"]) = ("other".into(), "redis".into(), "1s".into());
     check["TLSKeyFile"] = files.path("server.key").into();
     let answer = agent.request("PUT", "/v1/agent/check/register", &check);
@@ -118,7 +119,7 @@ fn the_mqtt_check_and_the_mqtt_notifier_use_the_configured_tls_files() {
             address.port(),
             address.ip()
         );
-        let mut command = installed_command("mosquitto");
+        let mut command = installed_tool_command("mosquitto");
         command.args(["-c", &write_config_file(folder, "mosquitto.conf", &text)]);
         command
     });
@@ -166,7 +167,8 @@ fn the_plugin_run_command_uses_a_proxy_without_printing_the_proxy_password() {
     let files = TlsFiles::generate();
     let server = files.start_nginx("server", "");
     let proxy = start_proxy(server.address);
-    // Only the proxy sees this address, which is reserved for documentation.
+    // Nothing connects to this address, which is reserved for documentation. The proxy ignores it and connects to
+    // `server`.
     let url = "https://192.0.2.1/";
     for (password, expected) in [("secret", "answered 200"), ("hunter2", "the proxy responded with status 407")] {
         let mut command = lictor_command(&["plugin", "run", "-cpu=2s", "-allow-proxy", "-allow-url", url]);

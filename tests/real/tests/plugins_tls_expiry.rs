@@ -1,34 +1,35 @@
-//! The `tls-expiry` check against `openssl s_server`: old servers, STARTTLS, and chains with several paths.
+//! The `tls-expiry` check against `openssl s_server`: old servers, STARTTLS, and certificate chains with more than one
+//! path to a root CA.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::path::Path;
 use std::{fs, thread};
 
-use real::plugins::{Case, assert_plugin_results};
+use real::plugins::{CheckCase, assert_plugin_results};
 use real::servers::{Server, start_mock_server, start_tls_server};
-use real::tools::{expect_success, installed_command};
+use real::tools::{expect_success, installed_tool_command};
 use serde_json::json;
 
 const LOOPBACK_GRANT: &str = "network = [\"127.0.0.0/8:*\"]";
 const NEW_EC_KEY_OPTIONS: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
 
 fn openssl(directory: &Path, arguments: &str) {
-    let mut command = installed_command("openssl");
+    let mut command = installed_tool_command("openssl");
     expect_success(command.args(arguments.split(' ')).current_dir(directory).output().expect("openssl runs"));
 }
 
 /// Starts a server in `directory`.
 fn start_openssl_server(directory: &Path, arguments: &str) -> Server {
     Server::start(|_, address| {
-        let mut command = installed_command("openssl");
+        let mut command = installed_tool_command("openssl");
         command.args(["s_server", "-quiet", "-accept", &address.to_string()]).args(arguments.split(' '));
         command.current_dir(directory);
         command
     })
 }
 
-fn case(address: SocketAddr, status: &'static str, output: &'static str) -> Case {
+fn tls_expiry_case(address: SocketAddr, status: &'static str, output: &'static str) -> CheckCase {
     (json!({"address": address, "server_name": "localhost"}), status, output)
 }
 
@@ -65,9 +66,13 @@ fn the_expiry_check_supports_servers_with_legacy_tls_settings() {
         }
     });
     let cases = [
-        case(tls_1_0.address, "warning", "the certificate \"ups\" is valid for 20.0 more days; read with TLS 1.0"),
-        case(tls_1_2.address, "warning", "read with TLS 1.2"),
-        case(intolerant, "warning", "read with TLS 1.0"),
+        tls_expiry_case(
+            tls_1_0.address,
+            "warning",
+            "the certificate \"ups\" is valid for 20.0 more days; read with TLS 1.0",
+        ),
+        tls_expiry_case(tls_1_2.address, "warning", "read with TLS 1.2"),
+        tls_expiry_case(intolerant, "warning", "read with TLS 1.0"),
     ];
     assert_plugin_results("tls-expiry", LOOPBACK_GRANT, &cases);
 }
@@ -124,15 +129,15 @@ fn the_expiry_check_ignores_chain_certificates_that_a_client_does_not_need() {
     });
     let ca_expires = "the CA certificate \"ca\" is valid for 20.0 more days";
     let cases = [
-        case(renewed.address, "warning", ca_expires),
-        case(cross_signed.address, "critical", "the CA certificate \"root\""),
+        tls_expiry_case(renewed.address, "warning", ca_expires),
+        tls_expiry_case(cross_signed.address, "critical", "the CA certificate \"root\""),
         (json!({"address": cross_signed.address, "root_names": ["root"]}), "warning", ca_expires),
     ];
     assert_plugin_results("tls-expiry", LOOPBACK_GRANT, &cases);
 }
 
 #[test]
-fn a_handshake_failure_after_the_certificate_is_a_warning_unless_a_client_certificate_is_required() {
+fn a_handshake_failure_after_a_valid_certificate_is_a_warning() {
     let (mutual, plain) = (start_tls_server(90, &["-tls1_2", "-Verify", "1"]), start_tls_server(90, &["-tls1_2"]));
     let plain_address = plain.address;
     // This server responds to the ClientHello, and then disconnects without finishing the handshake.
@@ -147,8 +152,12 @@ fn a_handshake_failure_after_the_certificate_is_a_warning_unless_a_client_certif
         client.write_all(&reply[..server_hello_done + 9]).unwrap();
     });
     let cases = [
-        case(mutual.address, "passing", "the server requires a client certificate"),
-        case(broken, "warning", "90.0 more days; but the handshake then failed: the server closed the connection"),
+        tls_expiry_case(mutual.address, "passing", "the server requires a client certificate"),
+        tls_expiry_case(
+            broken,
+            "warning",
+            "90.0 more days; but the handshake then failed: the server closed the connection",
+        ),
     ];
     assert_plugin_results("tls-expiry", LOOPBACK_GRANT, &cases);
 }

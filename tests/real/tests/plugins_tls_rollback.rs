@@ -14,8 +14,10 @@ use real::servers::start_fixed_http_server;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// A stopped client agent with a saved service that has two checks. The first is a plain check. The second combines a
-/// TLS pin with an `http` URL, so it can pass only if the pin has been lost.
+/// A stopped client agent that has saved a service with two checks.
+///
+/// The first is a plain check. The second has a TLS pin but an `http` URL, so it fails on purpose. If it passes, the
+/// agent has lost the pin.
 struct AgentWithSavedChecks {
     directory: TempDir,
     address: Ipv4Addr,
@@ -70,7 +72,7 @@ fn write_check_as_v0_7(file: PathBuf, record: &Value) {
 }
 
 #[test]
-fn a_check_with_tls_pins_is_a_critical_placeholder_in_version_0_7_and_is_restored_after_an_upgrade() {
+fn a_check_with_tls_pins_survives_a_downgrade_to_0_7_and_a_later_upgrade() {
     let saved = AgentWithSavedChecks::new();
     let (file, record) = saved.read_check_as_v0_7("pinned");
     assert_eq!([&record["kind"], &record["service_id"]], ["Fixed", "ups"]);
@@ -88,7 +90,7 @@ fn a_check_with_tls_pins_is_a_critical_placeholder_in_version_0_7_and_is_restore
 }
 
 #[test]
-fn a_check_with_tls_pins_is_not_restored_if_it_was_removed_or_replaced_while_downgraded() {
+fn a_tls_check_deleted_by_version_0_7_does_not_return_after_an_upgrade() {
     for is_replaced in [false, true] {
         let saved = AgentWithSavedChecks::new();
         let (file, mut record) = saved.read_check_as_v0_7("pinned");
@@ -107,7 +109,7 @@ fn a_check_with_tls_pins_is_not_restored_if_it_was_removed_or_replaced_while_dow
 }
 
 #[test]
-fn a_check_with_tls_pins_stays_critical_if_its_saved_definition_is_lost() {
+fn a_check_stays_critical_after_a_restart_if_the_file_with_its_tls_settings_is_lost() {
     let saved = AgentWithSavedChecks::new();
     fs::remove_dir_all(saved.tls_directory()).expect("a directory");
 

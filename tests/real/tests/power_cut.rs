@@ -14,9 +14,9 @@ use real::servers::start_fixed_http_server;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_flag, dig, eventually, root_token_flag};
+use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_acl_flag, dig, eventually, root_token_flag};
 
-/// The ports through which each caller reaches `db`.
+/// The port through which `web` reaches `db`. Each caller of `db` has its own port.
 const WEB_PORT: u16 = 9191;
 const BATCH_PORT: u16 = 9192;
 const GATEWAY_PORT: u16 = 9193;
@@ -46,7 +46,7 @@ impl ServerAndClient {
         shop.start_server();
         shop.dns_token = shop.root.create_token_with_policy("dns", DNS_RULES).secret;
         shop.service_token = shop.root.create_token_with_policy("services", SERVICE_RULES).secret;
-        shop.write_entry(&json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));
+        shop.write_config_entry(&json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}));
         shop.set_intentions("allow");
         shop.restart_client("");
         eventually("registered node", || shop.root.call("GET health/node/till").text().contains("serfHealth"));
@@ -61,17 +61,22 @@ impl ServerAndClient {
     }
 
     fn start_server(&mut self) {
-        let flags =
-            ["-server", "-bootstrap", &default_deny_flag(""), &root_token_flag(), "-hcl=connect { enabled = true }"];
+        let flags = [
+            "-server",
+            "-bootstrap",
+            &default_deny_acl_flag(""),
+            &root_token_flag(),
+            "-hcl=connect { enabled = true }",
+        ];
         let mut server = Agent::start_member(self.directory.path(), "server", self.root.address, &[], &flags);
         server.wait_for_leadership();
-        eventually("management token", || self.root.status("GET acl/policies") == 200);
+        eventually("management token", || self.root.call_for_status("GET acl/policies") == 200);
         self.server = Some(server);
     }
 
     fn restart_client(&mut self, acl_settings: &str) {
         self.client.take().into_iter().for_each(Agent::kill);
-        let acl = default_deny_flag(&format!(
+        let acl = default_deny_acl_flag(&format!(
             "{acl_settings} tokens {{ agent = {ROOT_TOKEN:?} dns = {:?} }}",
             self.dns_token
         ));
@@ -88,7 +93,7 @@ impl ServerAndClient {
         self.restart_client(acl_settings);
     }
 
-    fn service_api(&self) -> Api {
+    fn api_with_service_token(&self) -> Api {
         Api { address: self.client_address, secret: self.service_token.clone() }
     }
 
@@ -96,26 +101,26 @@ impl ServerAndClient {
         let sidecar = json!({"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}});
         let service =
             json!({"Name": name, "Address": self.client_address, "Port": port, "Connect": {"SidecarService": sidecar}});
-        self.service_api().call_ok(&format!("PUT agent/service/register {service}"));
+        self.api_with_service_token().call_ok(&format!("PUT agent/service/register {service}"));
     }
 
-    fn write_entry(&self, entry: &Value) {
+    fn write_config_entry(&self, entry: &Value) {
         self.root.call_ok(&format!("PUT config {entry}"));
     }
 
     fn set_intentions(&self, action_for_batch: &str) {
         let sources = json!([{"Name": "batch", "Action": action_for_batch}, {"Name": "*", "Action": "allow"}]);
-        self.write_entry(&json!({"Kind": "service-intentions", "Name": "db", "Sources": sources}));
+        self.write_config_entry(&json!({"Kind": "service-intentions", "Name": "db", "Sources": sources}));
     }
 
-    fn status(&self, port: u16) -> Option<u16> {
+    fn http_status_at_port(&self, port: u16) -> Option<u16> {
         let mut connection = Connection::from_stream(TcpStream::connect((self.client_address, port)).ok()?).ok()?;
         connection.send(b"GET / HTTP/1.1\r\nHost: db\r\n\r\n").ok()?;
         Some(connection.read_response().ok()?.status)
     }
 
     fn wait_for_status(&self, port: u16, status: u16) {
-        eventually(&format!("status {status} at port {port}"), || self.status(port) == Some(status));
+        eventually(&format!("status {status} at port {port}"), || self.http_status_at_port(port) == Some(status));
     }
 
     fn look_up(&self, service: &str) -> String {
@@ -130,7 +135,7 @@ impl ServerAndClient {
             .collect()
     }
 
-    fn has_saved(&self, text: &str) -> bool {
+    fn saved_files_contain(&self, text: &str) -> bool {
         let contents = self.saved_files().into_iter().filter_map(|path| fs::read(path).ok());
         contents.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).any(|content| content.contains(text))
     }
@@ -140,9 +145,9 @@ impl ServerAndClient {
 fn proxies_and_gateways_enforce_saved_intentions_until_a_server_is_available_again() {
     let mut shop = ServerAndClient::start();
     let listener = json!({"Port": GATEWAY_PORT, "Protocol": "http", "Services": [{"Name": "db", "Hosts": ["db"]}]});
-    shop.write_entry(&json!({"Kind": "ingress-gateway", "Name": "edge", "Listeners": [listener]}));
+    shop.write_config_entry(&json!({"Kind": "ingress-gateway", "Name": "edge", "Listeners": [listener]}));
     let gateway = json!({"Name": "edge", "Kind": "ingress-gateway", "Address": shop.client_address});
-    shop.service_api().call_ok(&format!("PUT agent/service/register {gateway}"));
+    shop.api_with_service_token().call_ok(&format!("PUT agent/service/register {gateway}"));
     shop.wait_for_status(GATEWAY_PORT, 200);
     shop.set_intentions("deny");
     shop.wait_for_status(BATCH_PORT, 403);
@@ -150,29 +155,31 @@ fn proxies_and_gateways_enforce_saved_intentions_until_a_server_is_available_aga
     shop.cut_power("");
 
     [WEB_PORT, GATEWAY_PORT].into_iter().for_each(|port| shop.wait_for_status(port, 200));
-    assert_eq!(shop.status(BATCH_PORT), Some(403));
+    assert_eq!(shop.http_status_at_port(BATCH_PORT), Some(403));
     shop.client.as_mut().unwrap().wait_for_line("proxies are using saved data");
-    assert!(shop.has_saved("PRIVATE KEY") && !shop.has_saved(&shop.service_token));
+    assert!(shop.saved_files_contain("PRIVATE KEY") && !shop.saved_files_contain(&shop.service_token));
     for path in shop.saved_files() {
         assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
     }
 
     shop.start_server();
     // Send a heartbeat, because a TTL check is critical after a restart if it has never received a heartbeat.
-    eventually("heartbeat", || shop.service_api().status("PUT agent/check/pass/service:db-sidecar-proxy") == 200);
+    eventually("heartbeat", || {
+        shop.api_with_service_token().call_for_status("PUT agent/check/pass/service:db-sidecar-proxy") == 200
+    });
     shop.set_intentions("allow");
     shop.wait_for_status(BATCH_PORT, 200);
 }
 
 #[test]
-fn dns_resolves_permitted_local_and_saved_services_while_the_servers_are_down() {
+fn dns_resolves_local_and_cached_services_subject_to_acls_while_the_servers_are_down() {
     let mut shop = ServerAndClient::start();
     let printer = json!({"Node": "printer", "Address": "192.0.2.7", "Service": {"Service": "ipp"}});
     shop.root.call_ok(&format!("PUT catalog/register {printer}"));
     let accessor =
         Api { secret: shop.dns_token.clone(), ..shop.root }.call_ok("GET acl/token/self")["AccessorID"].take();
-    eventually("saved instance", || shop.look_up("ipp") == "192.0.2.7" && shop.has_saved("192.0.2.7"));
-    eventually("saved permissions", || shop.has_saved(accessor.as_str().unwrap()));
+    eventually("saved instance", || shop.look_up("ipp") == "192.0.2.7" && shop.saved_files_contain("192.0.2.7"));
+    eventually("saved permissions", || shop.saved_files_contain(accessor.as_str().unwrap()));
 
     shop.cut_power("");
 
@@ -181,15 +188,15 @@ fn dns_resolves_permitted_local_and_saved_services_while_the_servers_are_down() 
 }
 
 #[test]
-fn dns_resolves_a_saved_service_and_its_node_even_if_the_node_failed_before_the_outage() {
+fn dns_resolves_the_services_of_a_failed_node_while_the_servers_are_down() {
     let mut shop = ServerAndClient::start();
     let failure = json!({"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"});
     let printer = json!({"Node": "printer", "Address": "192.0.2.7", "Service": {"Service": "ipp"}, "Check": failure});
     shop.root.call_ok(&format!("PUT catalog/register {printer}"));
     let accessor =
         Api { secret: shop.dns_token.clone(), ..shop.root }.call_ok("GET acl/token/self")["AccessorID"].take();
-    eventually("saved instance", || shop.look_up("ipp").is_empty() && shop.has_saved("192.0.2.7"));
-    eventually("saved permissions", || shop.has_saved(accessor.as_str().unwrap()));
+    eventually("saved instance", || shop.look_up("ipp").is_empty() && shop.saved_files_contain("192.0.2.7"));
+    eventually("saved permissions", || shop.saved_files_contain(accessor.as_str().unwrap()));
 
     shop.cut_power("");
 
@@ -199,12 +206,14 @@ fn dns_resolves_a_saved_service_and_its_node_even_if_the_node_failed_before_the_
 }
 
 #[test]
-fn an_agent_resolves_its_own_services_even_if_the_catalog_lists_it_as_failed() {
+fn an_agent_resolves_its_own_services_even_if_its_node_is_marked_as_failed() {
     let shop = ServerAndClient::start();
     let address = shop.client_address.to_string();
     let accessor =
         Api { secret: shop.dns_token.clone(), ..shop.root }.call_ok("GET acl/token/self")["AccessorID"].take();
-    eventually("saved permissions", || shop.look_up("db") == address && shop.has_saved(accessor.as_str().unwrap()));
+    eventually("saved permissions", || {
+        shop.look_up("db") == address && shop.saved_files_contain(accessor.as_str().unwrap())
+    });
     let check = json!({"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"});
     let failure = json!({"Node": "till", "Address": address, "SkipNodeUpdate": true, "Check": check});
 
@@ -212,30 +221,31 @@ fn an_agent_resolves_its_own_services_even_if_the_catalog_lists_it_as_failed() {
     // lookups must run while the node is listed as failed.
     eventually("own service during a failure", || {
         shop.root.call_ok(&format!("PUT catalog/register {failure}"));
-        let is_failed = || shop.service_api().call_ok("GET health/service/db?passing") == json!([]);
+        let is_failed = || shop.api_with_service_token().call_ok("GET health/service/db?passing") == json!([]);
         is_failed() && ["db", "batch", "db"].map(|name| shop.look_up(name)) == [&address, "", &address] && is_failed()
     });
 }
 
 #[test]
-fn deleting_a_token_removes_the_saved_intentions_of_its_proxies() {
+fn a_proxy_erases_its_saved_intentions_when_its_token_is_deleted() {
     let shop = ServerAndClient::start();
-    assert!(shop.has_saved("service-intentions"));
-    shop.root.delete_token(&shop.service_api());
-    eventually("removed intentions", || !shop.has_saved("service-intentions"));
+    assert!(shop.saved_files_contain("service-intentions"));
+    shop.root.delete_token(&shop.api_with_service_token());
+    eventually("removed intentions", || !shop.saved_files_contain("service-intentions"));
 }
 
 #[test]
-fn saved_data_is_erased_when_the_down_policy_is_deny() {
+fn the_agent_erases_its_last_known_mesh_and_dns_data_if_the_acl_down_policy_is_deny() {
     let mut shop = ServerAndClient::start();
-    assert!(shop.has_saved("PRIVATE KEY"));
+    assert!(shop.saved_files_contain("PRIVATE KEY"));
     shop.cut_power(r#"down_policy = "deny""#);
     assert_eq!((shop.saved_files(), shop.look_up("db")), (Vec::new(), String::new()));
 }
 
 #[test]
-fn a_new_leader_promptly_clears_a_stale_node_failure_after_a_power_cut() {
-    /// Half the interval of the leader's periodic reconciliation.
+fn after_a_power_cut_a_new_leader_promptly_marks_a_recovered_node_as_healthy() {
+    /// How soon the new leader must mark the node as healthy. This is half the interval of the periodic reconciliation,
+    /// so a leader that waits for the next reconciliation fails the test.
     const TIME_LIMIT: Duration = Duration::from_secs(15);
     let (directory, addresses) = (tempfile::tempdir().unwrap(), [unique_address(), unique_address()]);
     let start_servers = || {
@@ -257,7 +267,7 @@ fn a_new_leader_promptly_clears_a_stale_node_failure_after_a_power_cut() {
 
     servers.into_iter().for_each(Agent::kill);
     let _servers = start_servers();
-    eventually("leader", || api.status("GET catalog/nodes?consistent") == 200);
+    eventually("leader", || api.call_for_status("GET catalog/nodes?consistent") == 200);
 
     poll_until(TIME_LIMIT, "corrected health", || are_both_alive().then_some(()));
 }

@@ -24,8 +24,9 @@ fn start_server(folder: &Path, name: &str, address: Ipv4Addr, seeds: &[Ipv4Addr]
     Agent::start_at(address, Binary::Lictor, &arguments)
 }
 
-/// Starts the servers `one`, `two` and `three`, and waits until they have a leader and non-empty logs. A server killed
-/// with an empty log was never a member, and would later belong to a different cluster.
+/// Starts the servers `one`, `two` and `three`, and waits until they have a leader and non-empty Raft logs. A server
+/// that is killed while its log is empty has no record of this cluster, so after a restart it would belong to a
+/// different one.
 fn start_three_servers(folder: &Path, addresses: [Ipv4Addr; 3]) -> [Agent; 3] {
     let [one, two, three] = addresses;
     let mut servers = [("one", one), ("two", two), ("three", three)]
@@ -101,7 +102,8 @@ fn a_cluster_can_be_rebuilt_from_its_only_surviving_server() {
     let addresses = [unique_address(), unique_address(), unique_address()];
     let [one, two, three] = start_three_servers(folder, addresses);
     let keys: Vec<String> = (0..20).map(|number| format!("key/{number}")).collect();
-    // Kill one server first, so that every acknowledged write is on the disks of both remaining servers.
+    // Kill one server first. A quorum then needs both remaining servers, so every acknowledged write is on both of
+    // their disks.
     two.kill();
     wait_for_leader(addresses[0]);
     keys.iter().for_each(|key| put(addresses[0], key));
@@ -151,7 +153,8 @@ fn a_recovered_cluster_does_not_readmit_its_lost_servers() {
     let folder = folder.path();
     let addresses = [unique_address(), unique_address(), unique_address()];
     let [one, two, three] = start_three_servers(folder, addresses);
-    // Kill one server first, so that every acknowledged write is on the disks of both remaining servers.
+    // Kill one server first. A quorum then needs both remaining servers, so every acknowledged write is on both of
+    // their disks.
     two.kill();
     wait_for_leader(addresses[0]);
     put(addresses[0], "before");

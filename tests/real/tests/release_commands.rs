@@ -13,7 +13,7 @@ use real::tools::expect_success;
 
 /// Defines the shell function `dist DIRECTORY VERSION`, which imitates `cross/release-directory`. All the fake binaries
 /// have an ARM ELF header, including the x86 binary.
-const DIST_SHELL_FUNCTION: &str = r#"
+const SHELL_PRELUDE: &str = r#"
 dist() (
   mkdir -p $1/common/usr/lib/lictor/plugins && cd $1
   for platform in aarch64-unknown-linux-musl-{edge,full} x86_64-unknown-linux-musl-full; do
@@ -30,12 +30,12 @@ dist() (
 "#;
 
 #[test]
-fn a_release_contains_plugins_for_each_build_and_a_delta_for_each_base_release() {
-    let shell = Shell::with_key();
-    shell.expect("dist a 0.8.0; dist b 0.8.1; dist c 0.8.2-rc.1");
-    shell.expect("lictor release create -key=release.key -binaries=b -sequence=7 previous");
+fn a_release_includes_plugins_and_deltas() {
+    let shell = TempDirShell::with_release_key();
+    shell.run_ok("dist a 0.8.0; dist b 0.8.1; dist c 0.8.2-rc.1");
+    shell.run_ok("lictor release create -key=release.key -binaries=b -sequence=7 previous");
     let printed =
-        shell.expect("lictor release create out/r3/ -key=release.key -binaries=c -base=a -base=previous -base=b");
+        shell.run_ok("lictor release create out/r3/ -key=release.key -binaries=c -base=a -base=previous -base=b");
     for expected in [
         "is a binary for aarch64, so x86_64 nodes cannot run it",
         "no plugins for x86_64-full",
@@ -67,15 +67,18 @@ fn a_release_contains_plugins_for_each_build_and_a_delta_for_each_base_release()
     );
     let has_small_delta = |file: &ReleaseFile| file.smallest_package(|_| true).unwrap().blob.size < 1000;
     assert!(manifest.files().all(has_small_delta), "{manifest:?}");
-    assert!(shell.expect("lictor release show out/r3").contains("All files are intact."));
+    assert!(shell.run_ok("lictor release show out/r3").contains("All files are intact."));
 }
 
 #[test]
-fn a_config_release_can_rotate_the_signing_keys_and_is_readable_only_by_the_owner() {
-    let (shell, old, new) = (Shell::with_key(), Publisher::generate(), Publisher::generate());
+fn a_release_can_rotate_the_trusted_signing_keys() {
+    let (shell, old, new) = (TempDirShell::with_release_key(), Publisher::generate(), Publisher::generate());
     let fragment = "fleet { commands = { reload = [\"true\"] } }\n";
-    let rotation =
-        || old.release().fragment(&format!("\u{feff}{fragment}")).argument(&format!("-trust={}", new.public_key()));
+    let rotation = || {
+        old.release()
+            .add_config_fragment(&format!("\u{feff}{fragment}"))
+            .argument(&format!("-trust={}", new.public_key()))
+    };
     assert!(rotation().create(&shell.path("first")).contains("no signing key is among the -trust keys"));
     let both = rotation().argument(&format!("-key={}", new.key_file().display())).argument("-sites=shop-*, Depot");
     let printed = both.script("#!/bin/sh\nexit 1\n").argument("-name=rotation").create(&shell.path("second"));
@@ -99,13 +102,13 @@ fn a_config_release_can_rotate_the_signing_keys_and_is_readable_only_by_the_owne
 
 #[test]
 fn release_create_writes_nothing_if_its_input_is_invalid() {
-    let shell = Shell::with_key();
-    shell.expect("dist good 0.8.1; dist invalid 0.8; mkdir empty; echo 'log_level = \"warn\"' >a.hcl");
+    let shell = TempDirShell::with_release_key();
+    shell.run_ok("dist good 0.8.1; dist invalid 0.8; mkdir empty; echo 'log_level = \"warn\"' >a.hcl");
     shell
-        .expect("echo 'no_such_key = 1' >bad.hcl; lictor release create -key=release.key -config=a.hcl -sequence=7 r7");
-    shell.expect("for copy in mixed altered unlisted truncated; do cp -r good $copy; done; cp invalid/*-edge mixed");
-    shell.expect("echo >>altered/$(cd good; echo *-edge); sed -i /support/d unlisted/SHA256SUMS");
-    shell.expect("rm truncated/SHA256SUMS; truncate -s -4 truncated/*.tar.gz");
+        .run_ok("echo 'no_such_key = 1' >bad.hcl; lictor release create -key=release.key -config=a.hcl -sequence=7 r7");
+    shell.run_ok("for copy in mixed altered unlisted truncated; do cp -r good $copy; done; cp invalid/*-edge mixed");
+    shell.run_ok("echo >>altered/$(cd good; echo *-edge); sed -i /support/d unlisted/SHA256SUMS");
+    shell.run_ok("rm truncated/SHA256SUMS; truncate -s -4 truncated/*.tar.gz");
     for (flags, expected) in [
         ("", "specify -binaries, -config, or both"),
         ("-binaries=missing", "no such file"),
@@ -135,9 +138,9 @@ fn release_create_writes_nothing_if_its_input_is_invalid() {
 
 #[test]
 fn the_release_show_command_fails_if_the_release_is_altered_or_unsigned_or_incomplete() {
-    let (shell, publisher) = (Shell::with_key(), Publisher::generate());
+    let (shell, publisher) = (TempDirShell::with_release_key(), Publisher::generate());
     publisher.release().script("#!/bin/sh\n").platform("aarch64-edge").version("1.2.3").create(&shell.path("good"));
-    let printed = shell.expect("lictor release show good");
+    let printed = shell.run_ok("lictor release show good");
     assert!(printed.contains(&format!("{} (valid)", publisher.public_key())) && printed.contains("1.2.3"), "{printed}");
     for (damage, expected) in [
         ("sed -i 's/1[.]2[.]3/1.2.4/' copy/release.json", "was altered after"),
@@ -157,12 +160,12 @@ fn read_release(directory: &Path) -> SignedRelease {
 }
 
 /// Runs scripts in a temporary directory.
-struct Shell(tempfile::TempDir);
+struct TempDirShell(tempfile::TempDir);
 
-impl Shell {
-    fn with_key() -> Shell {
-        let shell = Shell(tempfile::tempdir().expect("a temporary directory can be created"));
-        assert!(shell.expect("lictor release keygen").contains("off the hub"));
+impl TempDirShell {
+    fn with_release_key() -> TempDirShell {
+        let shell = TempDirShell(tempfile::tempdir().expect("a temporary directory can be created"));
+        assert!(shell.run_ok("lictor release keygen").contains("off the hub"));
         shell
     }
 
@@ -171,12 +174,12 @@ impl Shell {
     }
 
     fn run(&self, script: &str) -> Output {
-        let script = format!("lictor() {{ \"$0\" \"$@\"; }}\n{DIST_SHELL_FUNCTION}\n{script}");
+        let script = format!("lictor() {{ \"$0\" \"$@\"; }}\n{SHELL_PRELUDE}\n{script}");
         let binary = std::path::absolute(Binary::Lictor.path()).expect("the working directory exists");
         Command::new("bash").args(["-ec", &script]).arg(binary).current_dir(self.0.path()).output().expect("bash runs")
     }
 
-    fn expect(&self, script: &str) -> String {
+    fn run_ok(&self, script: &str) -> String {
         expect_success(self.run(script))
     }
 

@@ -40,7 +40,7 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_assigned_si
         (hub.run_cli(&["operator", "raft", "list-peers"]).1.matches("true").count() == 3).then_some(())
     });
     let [shop, other] = ["shop", "other"].map(|name| {
-        let invitation = run(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
+        let invitation = run_cli_ok(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
         let config = format!(
             "datacenter = {name:?} bootstrap = true retry_join_wan = [{invitation:?}] \
              limits {{ kv_max_value_size = 4096 }}"
@@ -52,7 +52,7 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_assigned_si
     let [blob] = write_release(&fleet.join("releases/r1"), [&content[..]]);
     let apply = |text: &str| {
         fs::write(fleet.join("fleet.hcl"), text).unwrap();
-        run(&hub, &["fleet", "apply", "-detach", &fleet.display().to_string()])
+        run_cli_ok(&hub, &["fleet", "apply", "-detach", &fleet.display().to_string()])
     };
     let copies = [0, 1, 2].map(|it| disk.path().join(format!("hub{it}/releases/files/{}", blob.digest.hex())));
 
@@ -63,8 +63,10 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_assigned_si
         wait_for_json(&hub, &format!("/v1/site/{name}"), |site| site["Report"]["AppliedRevision"] == 1);
     }
 
-    // The site `other` rejects this revision and stays on the previous revision. The site therefore keeps requesting a
-    // release file that the hub has stopped assigning to it.
+    // Check that the hub refuses a release file to a site that is no longer assigned the release.
+    //
+    // Revision 2 assigns the release only to the site "shop". The site "other" gets an oversized value, so it rejects
+    // revision 2 and stays on revision 1. Revision 1 includes the release, so that site still requests the file.
     let only_shop = format!(
         r#"site "shop" {{ release = "releases/r1" }}
            site "other" {{ keys "c/" {{ values = {{ large = "{}" }} }} }}"#,
@@ -91,7 +93,7 @@ fn a_release_file_survives_the_loss_of_a_hub_server_and_reaches_only_assigned_si
 }
 
 #[test]
-fn an_unresponsive_server_delays_only_the_first_file_of_a_download() {
+fn a_site_waits_for_an_unresponsive_server_only_once_when_downloading_several_files() {
     let disk = tempfile::tempdir().unwrap();
     let arguments = ["-server", "-bootstrap", "-datacenter=hub"];
     let mut hub = Agent::start_member(disk.path(), "hub", unique_address(), &[], &arguments);
@@ -100,12 +102,12 @@ fn an_unresponsive_server_delays_only_the_first_file_of_a_download() {
     let servers = [0, 1, 2]
         .map(|it| Agent::start_member(disk.path(), &format!("box{it}"), addresses[it], &addresses, &arguments));
     hub.wait_for_leadership();
-    let invitation = run(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
+    let invitation = run_cli_ok(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
     poll_until(WAIT_TIMEOUT, "the admission", || servers[0].run_cli(&["join", "-wan", &invitation]).0.then_some(()));
     let fleet = disk.path().join("fleet");
     let [first, second] = write_release(&fleet.join("r1"), [&b"first"[..], &b"second"[..]]);
     fs::write(fleet.join("fleet.hcl"), r#"assignment "all" { release = "r1" }"#).unwrap();
-    run(&hub, &["fleet", "apply", "-detach", &fleet.display().to_string()]);
+    run_cli_ok(&hub, &["fleet", "apply", "-detach", &fleet.display().to_string()]);
     wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
     let leader = poll_until(WAIT_TIMEOUT, "a leader", || {
         let leader = request(addresses[0], "GET", "/v1/status/leader", b"").text();
@@ -120,7 +122,7 @@ fn an_unresponsive_server_delays_only_the_first_file_of_a_download() {
     assert!(started.elapsed() < SERVER_CHUNK_FETCH_TIMEOUT, "the second file has waited for the stopped server too");
 }
 
-/// Writes a release whose downloads are `contents`.
+/// Writes a signed release with one downloadable package for each element of `contents`.
 fn write_release<const N: usize>(directory: &Path, contents: [&[u8]; N]) -> [BlobRef; N] {
     let blobs = contents.map(BlobRef::of);
     let packages = blobs.map(|blob| Package { blob, encoding: Encoding::Lzma2, base: None }).to_vec();
@@ -135,7 +137,7 @@ fn write_release<const N: usize>(directory: &Path, contents: [&[u8]; N]) -> [Blo
     blobs
 }
 
-fn run(agent: &Agent, words: &[&str]) -> String {
+fn run_cli_ok(agent: &Agent, words: &[&str]) -> String {
     let (succeeded, output) = agent.run_cli(words);
     assert!(succeeded, "{words:?}: {output}");
     output

@@ -1,4 +1,5 @@
-//! Restrictions on the HTTP API: mesh defaults and permissions, rate limits, web UI sessions and secrets in the log.
+//! Tests restrictions on the HTTP API. Covers the mesh's defaults and permissions, rate limits, and web UI sessions.
+//! Also tests that secrets stay out of the log.
 
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
@@ -54,7 +55,7 @@ fn acl_rules_for_mesh_and_peering_take_precedence_over_the_operator_rule() {
         ("inherited", r#"operator = "write""#, 200),
         ("denied", r#"operator = "write" mesh = "deny" peering = "deny""#, 403),
     ] {
-        let token = new_token_header(&agent, name, rules);
+        let token = header_with_new_token(&agent, name, rules);
         assert_eq!(send(&agent, &token, "PUT", "/v1/config", &json!({"Kind": "mesh"})).status, expected, "{name}");
         assert_eq!(send(&agent, &token, "GET", "/v1/peerings", NO_BODY).status, expected, "{name}");
     }
@@ -65,7 +66,7 @@ fn a_token_learns_nothing_about_a_service_that_it_cannot_read() {
     let agent = start_secured_server("");
     let exact = |source: &str| format!("/v1/connect/intentions/exact?source={source}&destination=db");
     expect_json_body(&send(&agent, &token_header(ROOT_TOKEN), "PUT", &exact("api"), &json!({"Action": "deny"})));
-    let web = new_token_header(&agent, "web", r#"operator = "read" service "web" { policy = "write" }"#);
+    let web = header_with_new_token(&agent, "web", r#"operator = "read" service "web" { policy = "write" }"#);
 
     for path in [exact("api"), exact("absent"), "/v1/internal/config/records".to_owned()] {
         assert_eq!(send(&agent, &web, "GET", &path, NO_BODY).status, 403, "{path}");
@@ -90,7 +91,7 @@ fn the_service_list_of_a_peer_is_filtered_by_acls() {
     expect_json_body(&send(&west, "", "PUT", "/v1/config", &exports));
     let mut peering = expect_json_body(&send(&west, "", "POST", "/v1/peering/token", &json!({"PeerName": "east"})));
     peering["PeerName"] = "west".into();
-    let operator = new_token_header(&east, "operator", r#"peering = "write" service "web" { policy = "read" }"#);
+    let operator = header_with_new_token(&east, "operator", r#"peering = "write" service "web" { policy = "read" }"#);
     expect_json_body(&send(&east, &operator, "POST", "/v1/peering/establish", &peering));
 
     assert_eq!(
@@ -220,8 +221,8 @@ fn token_header(secret: &str) -> String {
     format!("X-Consul-Token: {secret}\r\n")
 }
 
-/// The header line for a new token with these rules.
-fn new_token_header(agent: &Agent, name: &str, rules: &str) -> String {
+/// Creates a token with these ACL rules, and returns the HTTP header line that sends the token.
+fn header_with_new_token(agent: &Agent, name: &str, rules: &str) -> String {
     expect_json_body(&send(
         agent,
         &token_header(ROOT_TOKEN),

@@ -114,7 +114,8 @@ fn applied_revisions(site: &mut Agent) -> Vec<u64> {
     applied.map(|line| revision(line).expect("a revision number")).collect()
 }
 
-/// Every tenth site is offline during the rollouts.
+/// Rolls out a good, a bad and another good revision. A tenth of the sites are stopped during all three rollouts. After
+/// their restart, those sites must get only the last revision.
 #[test]
 fn a_bad_revision_reaches_only_the_sites_of_the_first_stage() {
     let count = std::env::var("SITES").map_or(6, |count| count.parse().unwrap());

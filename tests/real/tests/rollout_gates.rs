@@ -1,4 +1,5 @@
-//! The gates of a rollout when nodes are shut down or unplugged, sites are removed, or the stable revision fails.
+//! Tests when the stages of a rollout pass or fail. Covers nodes that are shut down or unplugged, sites that are
+//! removed, and sites at which the stable revision is already failing.
 
 use std::fs;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use serde_json::Value;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A check that runs on the site's server. It keeps the site from converging until [`Fleet::finish_update`] is called.
+/// A TTL check on the site's server. It lets a test decide when the site finishes applying a revision: the site does
+/// not report `Converged` until [`Fleet::mark_site_as_ready`] sets this check to passing.
 const PENDING_CHECK: &str = r#"check { nodes = { name = "shop-*" } id = "ready" name = "ready" ttl = "1h" }"#;
 
 /// A hub, and the servers of the sites `shop-0`, `shop-1` and so on.
@@ -40,7 +42,7 @@ impl Fleet {
         fleet
     }
 
-    /// Starts the till (a client agent) of the site `shop-0`.
+    /// Starts the client agent `till` at the site `shop-0`.
     fn start_client(&self) -> Agent {
         let arguments = ["-datacenter=shop-0", "-node-meta=role:till"];
         Agent::start_member(self.root.path(), "till", unique_address(), &[self.shops[0].address], &arguments)
@@ -57,7 +59,8 @@ impl Fleet {
         till
     }
 
-    /// A service for the tills, whose check connects to a port of the hub.
+    /// Returns a `service` block for the client agents with `role = "till"`. The service's check connects to `port` on
+    /// the hub.
     fn client_service_block(&self, port: u16) -> String {
         let check = format!(r#"check {{ tcp = "{}:{port}" interval = "1s" }}"#, self.hub.address);
         format!(r#"service {{ nodes = {{ role = "till" }} name = "pos" {check} }}"#)
@@ -72,7 +75,7 @@ impl Fleet {
         assert!(succeeded, "{output}");
     }
 
-    fn finish_update(&self, shop: usize) {
+    fn mark_site_as_ready(&self, shop: usize) {
         poll_until(WAIT_TIMEOUT, "the site's TTL check", || {
             (request(self.shops[shop].address, "PUT", "/v1/agent/check/pass/ready", b"").status == 200).then_some(())
         });
@@ -146,12 +149,12 @@ fn a_rollout_completes_even_if_an_unaffected_node_fails() {
     fleet.wait_for_reports("the update", |report| report["AppliedRevision"] == 2);
     till.kill();
     fleet.wait_for_reports("the failure of the till", |report| report["Problems"][0]["Kind"] == "node");
-    fleet.finish_update(0);
+    fleet.mark_site_as_ready(0);
     fleet.assert_rollout_ends_as("complete");
 }
 
 #[test]
-fn a_bad_change_is_tried_at_one_affected_site_if_the_first_stage_has_no_affected_site() {
+fn a_rollout_adds_a_one_site_stage_for_a_change_that_its_first_stage_cannot_test() {
     let fleet = Fleet::start(3);
     let _kiosks = [1, 2].map(|shop| {
         let arguments = [&format!("-datacenter=shop-{shop}"), "-node-meta=role:kiosk"];
@@ -180,12 +183,12 @@ fn removing_a_site_does_not_undo_a_rollout() {
     fleet.wait_for_reports("the update", |report| report["AppliedRevision"] == 1);
     let (succeeded, output) = fleet.hub.run_cli(&["site", "remove", "shop-1"]);
     assert!(succeeded, "{output}");
-    fleet.finish_update(0);
+    fleet.mark_site_as_ready(0);
     fleet.assert_rollout_ends_as("complete");
 }
 
 #[test]
-fn a_staged_fix_reaches_the_sites_that_rejected_the_stable_revision() {
+fn a_staged_rollout_reaches_sites_that_rejected_the_previous_revision() {
     let fleet = Fleet::start(2);
     let forbidden = fleet.root.path().join("forbidden.conf");
     fleet.apply(&format!(r#"template {{ contents = "text" destination = {forbidden:?} }}"#), &[]);

@@ -14,15 +14,15 @@ use std::sync::mpsc;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::get_until;
 use real::plugins::{PluginAgent, lictor_command};
-use real::readme::{Block, blocks};
+use real::readme::{CodeBlock, blocks};
 use real::servers::{free_address, start_fixed_http_server, start_mock_server};
-use real::tools::{binaries_dir, expect_success, installed_command, target_dir, tools_dir};
+use real::tools::{binaries_dir, expect_success, installed_tool_command, target_dir, tools_dir};
 use serde_json::{Value, json};
 
-/// A shell prelude that isolates the README's steps. The only network interface is loopback, and all processes exit
+/// A shell script that isolates the README's steps. The only network interface is loopback, and all processes exit
 /// with the shell. The directory `$1` is mounted at `/tmp`. The directory `$2` contains the prebuilt agent, and `$3`
 /// contains cargo's intermediate artifacts.
-const SANDBOX_PRELUDE: &str = r#"
+const SANDBOX_SETUP_SCRIPT: &str = r#"
 ip link set dev lo up
 mkdir -p "$1/clone/target/release" "$1/build"
 mount --bind "$2" "$1/clone/target/release"
@@ -31,7 +31,7 @@ mount --rbind "$1" /tmp
 cd /tmp/clone
 "#;
 
-/// The step that is skipped because the agent is prebuilt.
+/// The command in `sdk/README.md` that builds the agent. The test skips it, because the agent is already built.
 const AGENT_BUILD_COMMAND: &str = "cargo build --release\n";
 
 #[test]
@@ -39,8 +39,10 @@ fn following_the_sdk_readme_produces_a_check_that_passes_and_then_detects_a_fail
     let page = include_str!("../../../sdk/README.md");
     let steps: Vec<String> = blocks(page).iter().map(as_shell_commands).collect();
     assert!(steps[0].starts_with(AGENT_BUILD_COMMAND), "the first step builds the agent: {}", steps[0]);
-    let script =
-        format!("{SANDBOX_PRELUDE}{}", steps.join("echo '=== the next step'\n").replacen(AGENT_BUILD_COMMAND, "", 1));
+    let script = format!(
+        "{SANDBOX_SETUP_SCRIPT}{}",
+        steps.join("echo '=== the next step'\n").replacen(AGENT_BUILD_COMMAND, "", 1)
+    );
     let folder = tempfile::tempdir().expect("a temporary folder");
     let mut machine = Command::new("unshare");
     machine.args("--mount --net --pid --fork --kill-child --mount-proc bash -euc".split(' ')).args([&script, "bash"]);
@@ -61,7 +63,7 @@ fn following_the_sdk_readme_produces_a_check_that_passes_and_then_detects_a_fail
 
 /// Converts a README code block to shell commands. An `sh` block is returned verbatim. An `hcl` block becomes a command
 /// that writes the agent's configuration.
-fn as_shell_commands(block: &Block) -> String {
+fn as_shell_commands(block: &CodeBlock) -> String {
     match block.language.as_str() {
         "sh" => block.text.clone(),
         "hcl" => format!("cat > agent.hcl <<'END'\n{}END\n", block.text),
@@ -75,8 +77,8 @@ fn configure_offline_build(command: &mut Command) -> &mut Command {
     command.env_remove("RUSTFLAGS").env_remove("CARGO_ENCODED_RUSTFLAGS")
 }
 
-/// Returns cargo's build directory for the examples. The directory is shared with this tree's plugins, which have
-/// mostly the same dependencies.
+/// Returns cargo's build directory for the examples. It is the directory in which the bundled plugins are built,
+/// because their dependencies are mostly the same.
 fn cargo_folder() -> PathBuf {
     let folder = target_dir().join("plugins");
     fs::create_dir_all(&folder).expect("the target folder can be written");
@@ -84,34 +86,34 @@ fn cargo_folder() -> PathBuf {
 }
 
 #[test]
-fn the_check_example_in_rust_requests_a_url_and_can_be_pushed() {
+fn the_rust_example_checks_a_url() {
     assert_check_works(&RUST);
 }
 
 #[test]
-fn the_check_example_in_c_requests_a_url_and_can_be_pushed() {
+fn the_c_example_checks_a_url() {
     assert_check_works(&C);
 }
 
 #[test]
-fn the_check_example_in_go_requests_a_url_and_can_be_pushed() {
+fn the_go_example_checks_a_url() {
     assert_check_works(&GO);
 }
 
 #[test]
-fn the_check_example_in_python_requests_a_url_and_can_be_pushed() {
+fn the_python_example_checks_a_url() {
     assert_check_works(&PYTHON);
 }
 
 #[test]
-fn the_check_example_in_javascript_requests_a_url_and_can_be_pushed() {
+fn the_javascript_example_checks_a_url() {
     assert_check_works(&JAVASCRIPT);
 }
 
 fn assert_check_works(example: &Example) {
     example.assert_tests_pass();
     let server = start_fixed_http_server("200 OK", "fine");
-    let output = example.run(|command| with_peer_address(server, command));
+    let output = example.run(|command| replace_example_address(server, command));
     assert!(output.contains("answered with status 200\ngauge response_bytes 4\n"), "{output}");
 
     let (failing, closed) = (start_fixed_http_server("503 Unavailable", ""), free_address());
@@ -124,12 +126,12 @@ fn assert_check_works(example: &Example) {
         case(format!("http://{closed}/"), "critical", "refused"),
         case(format!("https://{server}/"), "critical", "allow.urls"),
     ]);
-    let (is_pushed, output) = agent.agent.run_cli(&["plugin", "push", &example.built().display().to_string()]);
+    let (is_pushed, output) = agent.agent.run_cli(&["plugin", "push", &example.build_cached().display().to_string()]);
     assert!(is_pushed, "{output}");
 }
 
 #[test]
-fn the_renderer_example_lists_a_service_of_a_running_agent() {
+fn the_renderer_example_prints_service_addresses_from_a_running_agent() {
     Example { kind: "renderer", ..RUST }.assert_tests_pass();
     let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
     agent.wait_for_leadership();
@@ -151,7 +153,7 @@ fn the_notifier_example_posts_a_notification() {
         let body: Vec<String> = reader.lines().map_while(Result::ok).collect();
         sender.send((head, body)).unwrap();
     });
-    let output = Example { kind: "notifier", ..RUST }.run(|command| with_peer_address(server, command));
+    let output = Example { kind: "notifier", ..RUST }.run(|command| replace_example_address(server, command));
     assert!(output.contains("Delivered a test notification."), "{output}");
     let (head, body) = requests.recv_timeout(AGENT_TIMEOUT).unwrap();
     assert!(head[0].starts_with("POST / ") && body.iter().any(|line| line.starts_with("TEST: ")), "{head:?} {body:?}");
@@ -175,22 +177,22 @@ fn the_discoverer_example_in_javascript_finds_a_device() {
 fn assert_discoverer_finds_device(example: Example) {
     example.assert_tests_pass();
     let address = start_fixed_http_server("200 OK", r#"[{"id": "printer", "address": "127.0.0.7", "port": 9100}]"#);
-    let output = example.run(|command| with_peer_address(address, command));
+    let output = example.run(|command| replace_example_address(address, command));
     let service: Value = serde_json::from_str(output.lines().next().expect("a line of output")).expect(&output);
     assert_eq!([&service["Name"], &service["Address"]], ["example", "127.0.0.7"]);
     assert_eq!(service["Port"], 9100);
 
     let empty = start_fixed_http_server("200 OK", "[]");
-    let output = example.run(|command| with_peer_address(empty, command));
+    let output = example.run(|command| replace_example_address(empty, command));
     assert!(output.contains("The plugin found no services."), "{output}");
     let output = example.run(|command| {
-        format!("! {}", with_peer_address(address, command.split(" -allow-").next().expect("a command")))
+        format!("! {}", replace_example_address(address, command.split(" -allow-").next().expect("a command")))
     });
     assert!(output.contains("allow.urls") && !output.contains("trap"), "{output}");
 }
 
 /// Takes a command from a project's README, and replaces the example address in that command with `peer`.
-fn with_peer_address(peer: SocketAddr, command: &str) -> String {
+fn replace_example_address(peer: SocketAddr, command: &str) -> String {
     command.replace("127.0.0.1:9999", &peer.to_string())
 }
 
@@ -217,8 +219,8 @@ struct Example {
     language: &'static str,
     /// The README's install command, which `tests/setup` has already run.
     install: &'static str,
-    /// The name of the directory that the install command creates, and the path at which `tests/setup` has prepared
-    /// that directory.
+    /// The installed dependencies, such as `node_modules`. The first string is their directory name in the project. The
+    /// second is the path at which `tests/setup` has installed them, relative to the tools directory.
     installed: Option<(&'static str, &'static str)>,
     /// The component that the README's commands build.
     component: &'static str,
@@ -291,15 +293,15 @@ impl Example {
 
     /// Returns the project's component, which is precompiled if it is large.
     fn component(&self) -> PathBuf {
-        if self.large { precompile_cached(&self.built()) } else { self.built() }
+        if self.large { get_or_build_precompiled(&self.build_cached()) } else { self.build_cached() }
     }
 
     /// Builds the project with the commands of its README. The result is cached until the project's files change.
-    fn built(&self) -> PathBuf {
+    fn build_cached(&self) -> PathBuf {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let written = self.create(folder.path());
         let folder = target_dir().join("examples").join(format!("{}-{}", self.language, self.kind));
-        let kept = folder.join(format!("{:016x}.wasm", fingerprint(&written)));
+        let kept = folder.join(format!("{:016x}.wasm", hash_directory(&written)));
         if !kept.exists() {
             // Lock while building a Rust project, because all Rust projects write the same file in a shared build
             // directory.
@@ -309,7 +311,7 @@ impl Example {
                 lock.lock().expect("a file lock");
             }
             self.build(&written);
-            // Remove artifacts of older templates, if any.
+            // Remove any components that were cached for earlier versions of the project's files.
             let _ = fs::remove_dir_all(&folder);
             fs::create_dir_all(&folder).expect("the target folder can be written");
             let draft = kept.with_extension("draft");
@@ -329,7 +331,7 @@ impl Example {
             symlink(tools_dir().join(place), folder.join(name)).expect("a link");
         }
         let commands = format!("PATH={}/plugin-go/bin:$PATH\n{commands}", tools_dir().display());
-        let mut shell = installed_command("bash");
+        let mut shell = installed_tool_command("bash");
         shell.args(["-euc", &commands]).current_dir(folder).env("CARGO_BUILD_BUILD_DIR", cargo_folder());
         expect_success(configure_offline_build(&mut shell).output().expect("bash runs"));
     }
@@ -337,10 +339,11 @@ impl Example {
 
 /// Returns the path of the precompiled form of `component`. The file is cached next to the component, and is rebuilt if
 /// the agent cannot load it.
-fn precompile_cached(component: &Path) -> PathBuf {
+fn get_or_build_precompiled(component: &Path) -> PathBuf {
     let kept = component.with_extension("cwasm");
-    // Test whether the cached file loads, by running it with the invalid config `1`. The config is validated after
-    // loading, so a config error means that the file loaded.
+    // Check that the cached file still loads. `plugin run` first loads the file, and then validates the config. The
+    // config `1` is invalid on purpose, so that the plugin never runs. An error about the config means that loading
+    // succeeded.
     let taken = lictor_command(&["plugin", "run", "-config=1"]).arg(&kept).output().expect("the agent runs");
     if !String::from_utf8_lossy(&taken.stderr).contains("-config: ") {
         let draft = component.with_extension("draft");
@@ -352,7 +355,7 @@ fn precompile_cached(component: &Path) -> PathBuf {
 }
 
 /// Returns a hash of all files in a directory.
-fn fingerprint(folder: &Path) -> u64 {
+fn hash_directory(folder: &Path) -> u64 {
     let mut hasher = DefaultHasher::new();
     let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {

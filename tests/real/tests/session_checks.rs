@@ -1,12 +1,12 @@
-//! Catalog checks of type `session`, and checks with parts that lictor does not understand.
+//! Catalog checks of type `session`, and catalog checks with an unknown type or field.
 
 use real::agent::Binary;
 use serde_json::{Value, json};
 
 use crate::authorization::api::{eventually, json_str_or_empty, start_default_deny_server};
 
-/// Returns the requests that write `check` through the catalog and through a transaction.
-fn check_registration_requests(mut check: Value) -> [String; 2] {
+/// Returns two requests that each register `check`: one uses `catalog/register`, and the other uses a transaction.
+fn requests_to_register_check(mut check: Value) -> [String; 2] {
     (check["Node"], check["CheckID"]) = (json!("monitor"), json!("alive"));
     [
         format!("PUT catalog/register {}", json!({"Node": "monitor", "Address": "192.0.2.1", "Check": check})),
@@ -23,8 +23,7 @@ fn a_session_check_passes_only_while_its_session_is_valid() {
         let session = json!({"Name": "beat", "Node": "monitor", "NodeChecks": ["alive"], "TTL": ttl});
         json_str_or_empty(&root.call_ok(&format!("PUT session/create {session}"))["ID"]).to_owned()
     };
-    for write in check_registration_requests(json!({"Type": "session", "Status": "passing", "Definition": definition}))
-    {
+    for write in requests_to_register_check(json!({"Type": "session", "Status": "passing", "Definition": definition})) {
         root.call_ok(&write);
         let check = stored();
         assert_eq!(
@@ -43,7 +42,7 @@ fn a_session_check_passes_only_while_its_session_is_valid() {
 }
 
 #[test]
-fn an_incomplete_session_check_is_accepted_only_with_critical_status() {
+fn a_misconfigured_session_check_cannot_be_registered_as_passing() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     for mut check in [
         json!({"Type": "session"}),
@@ -52,9 +51,9 @@ fn an_incomplete_session_check_is_accepted_only_with_critical_status() {
         json!({"Type": "Session", "Definition": {"SessionName": "beat"}}),
         json!({"Type": "sesion", "Definition": {"SesionName": "beat"}}),
     ] {
-        check_registration_requests(check.clone()).iter().for_each(|write| drop(root.call_ok(write)));
+        requests_to_register_check(check.clone()).iter().for_each(|write| drop(root.call_ok(write)));
         check["Status"] = json!("passing");
-        for write in check_registration_requests(check) {
+        for write in requests_to_register_check(check) {
             let response = root.call(&write);
             let names_remedy = response.text().contains(r#"Type "session" and Definition.SessionName"#);
             assert!(response.status == 400 && names_remedy, "{write}: {}", response.text());
@@ -75,14 +74,14 @@ fn a_catalog_check_with_an_unknown_type_or_field_is_accepted_with_one_warning() 
         for route in 0..2 {
             for status in ["passing", "warning", "passing"] {
                 check["Status"] = json!(status);
-                root.call_ok(&check_registration_requests(check.clone())[route]);
+                root.call_ok(&requests_to_register_check(check.clone())[route]);
                 assert_eq!(root.list("health/node/monitor")[0]["Status"], status);
             }
             root.call_ok(r#"PUT catalog/deregister {"Node": "monitor", "CheckID": "alive"}"#);
             expected.extend(named);
         }
     }
-    root.call_ok(&check_registration_requests(json!({"Type": "last"}))[0]);
+    root.call_ok(&requests_to_register_check(json!({"Type": "last"}))[0]);
     assert_eq!(root.list("health/node/monitor")[0]["Type"], "last");
     expected.push(r#"Type "last""#);
 

@@ -10,7 +10,7 @@ use std::{fs, thread};
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{Connection, Response, get, request};
-use real::namespaces::SmallDisk;
+use real::namespaces::FixedSizeDisk;
 use real::pool::{poll_until, repeat_for};
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
@@ -38,7 +38,7 @@ fn dns_resolves_test_service(agent: &Agent) -> bool {
 mod disk {
     use super::*;
 
-    fn start(disk: &SmallDisk, address: Ipv4Addr, more: &[&str]) -> Agent {
+    fn start(disk: &FixedSizeDisk, address: Ipv4Addr, more: &[&str]) -> Agent {
         let data = format!("-data-dir={}/data", disk.path().display());
         let till = r#"-hcl=service { name = "till" port = 80 }"#;
         let arguments = [&["-server", "-bootstrap", "-node=shop", "-profile=edge", &data, till], more].concat();
@@ -48,7 +48,7 @@ mod disk {
         agent
     }
 
-    fn assert_reads_but_rejects_writes(agent: &mut Agent, cause: &str) {
+    fn assert_agent_is_read_only(agent: &mut Agent, cause: &str) {
         assert_eq!(request(agent.address, "GET", "/v1/kv/price?raw", b"").text(), "xxxxx");
         assert!(dns_resolves_test_service(agent));
         let rejected = put(agent, "new", 10);
@@ -69,16 +69,17 @@ mod disk {
 
     #[test]
     fn a_server_serves_reads_while_another_program_fills_its_disk() {
-        let (disk, address) = (SmallDisk::mount_with_mib(32), unique_address());
+        let (disk, address) = (FixedSizeDisk::mount_with_mib(32), unique_address());
         let mut agent = start(&disk, address, &[]);
         assert_eq!(put(&agent, "price", 5).status, 200);
         assert_eq!(put(&agent, "large", 400_000).status, 200);
 
         disk.fill();
-        // Updating an existing key does not grow the state, so the write reaches the disk and fails there.
+        // Update an existing key, so that the write reaches the disk and fails there. A write that grows the state
+        // could be rejected before it reaches the disk.
         let failed = (0..20).map(|_| put(&agent, "large", 400_000)).find(|response| response.status != 200);
         assert!(failed.expect("the disk is full").text().contains("No space left on device"));
-        assert_reads_but_rejects_writes(&mut agent, "No space left on device");
+        assert_agent_is_read_only(&mut agent, "No space left on device");
         disk.remove_filler_file();
         assert_writes_resume(&agent);
 
@@ -86,28 +87,28 @@ mod disk {
         disk.fill();
         agent.kill();
         let mut agent = start(&disk, address, &[]);
-        assert_reads_but_rejects_writes(&mut agent, "the write was rejected");
+        assert_agent_is_read_only(&mut agent, "the write was rejected");
         disk.remove_filler_file();
         assert_writes_resume(&agent);
     }
 
     #[test]
-    fn a_server_starts_on_a_read_only_disk_and_still_serves_acknowledged_writes() {
-        let (disk, address) = (SmallDisk::mount_with_mib(32), unique_address());
+    fn a_server_that_restarts_on_a_read_only_disk_still_serves_its_stored_data() {
+        let (disk, address) = (FixedSizeDisk::mount_with_mib(32), unique_address());
         let agent = start(&disk, address, &[]);
         assert_eq!(put(&agent, "price", 5).status, 200);
         agent.kill();
 
         disk.remount("ro");
         let mut agent = start(&disk, address, &[]);
-        assert_reads_but_rejects_writes(&mut agent, "Read-only file system");
+        assert_agent_is_read_only(&mut agent, "Read-only file system");
         disk.remount("rw");
         assert_writes_resume(&agent);
     }
 
     #[test]
     fn a_server_with_a_4_mib_disk_compacts_its_log_and_accepts_deletions() {
-        let disk = SmallDisk::mount_with_mib(4);
+        let disk = FixedSizeDisk::mount_with_mib(4);
         let agent = start(&disk, unique_address(), &[]);
         let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
         let mut write = |key: String, size| connection.request("PUT", &key, &vec![b'x'; size]).expect("a response");
@@ -128,7 +129,8 @@ mod disk {
 
     #[test]
     fn check_results_are_not_delayed_when_a_full_disk_blocks_a_service_registration() {
-        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(32));
+        let (directory, disk) =
+            (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(32));
         write_config_file(directory.path(), "door.hcl", r#"check { name = "door" ttl = "1h" status = "passing" }"#);
         let mut agent = start(&disk, unique_address(), &[&format!("-config-dir={}", directory.path().display())]);
         wait_for_json(agent.address, "/v1/health/state/passing", |checks| checks.to_string().contains("door"));
@@ -149,7 +151,7 @@ mod disk {
 
     #[test]
     fn a_server_rejects_writes_when_its_disk_has_no_free_inodes() {
-        let disk = SmallDisk::mount_with_mib(16);
+        let disk = FixedSizeDisk::mount_with_mib(16);
         let agent = start(&disk, unique_address(), &[]);
         disk.remount("nr_inodes=100");
         let filler = disk.path().join("files");
@@ -164,8 +166,8 @@ mod disk {
     }
 
     #[test]
-    fn a_client_agent_reports_a_full_disk_and_saves_its_services_later() {
-        let (disk, address) = (SmallDisk::mount_with_mib(4), unique_address());
+    fn a_client_agent_saves_its_services_once_its_full_disk_has_space_again() {
+        let (disk, address) = (FixedSizeDisk::mount_with_mib(4), unique_address());
         let data = format!("-data-dir={}", disk.path().display());
         let start = |more: &[&str]| {
             let mut agent = Agent::start_at(address, Binary::Lictor, &[&[&data[..]], more].concat());
@@ -187,7 +189,8 @@ mod disk {
         let _agent = start(&[&log, &pid]);
         assert_eq!(get(address, "/v1/agent/services")["till"]["Service"], "till");
 
-        // If a service is deregistered before it was saved, the agent has nothing left to save.
+        // The disk is now read-only. Register a service, which the agent cannot save, and then deregister it. Nothing
+        // is left to save, so the shortage ends.
         assert_eq!(request(address, "PUT", "/v1/agent/service/register", br#"{"Name": "brief"}"#).status, 500);
         assert_eq!(request(address, "PUT", "/v1/agent/service/deregister/brief", b"").status, 200);
         wait_for_json(address, SHORTAGES_PATH, |all| *all == json!([]));
@@ -195,7 +198,7 @@ mod disk {
 
     #[test]
     fn templates_are_written_when_their_disk_has_space_again() {
-        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(4));
+        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(4));
         let path = |name: &str| disk.path().join(name);
         let config = format!(
             r#"template {{ contents = "a" destination = {:?} }}
@@ -219,7 +222,7 @@ mod disk {
 
     #[test]
     fn a_ttl_check_accepts_results_on_a_full_disk() {
-        let disk = SmallDisk::mount_with_mib(32);
+        let disk = FixedSizeDisk::mount_with_mib(32);
         let agent = start(&disk, unique_address(), &[r#"-hcl=check { name = "door" ttl = "1h" status = "passing" }"#]);
         disk.fill();
 
@@ -229,8 +232,9 @@ mod disk {
     }
 
     #[test]
-    fn a_follower_with_a_full_disk_still_forwards_requests_and_rejects_deleted_tokens() {
-        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(32));
+    fn a_follower_with_a_full_disk_does_not_answer_from_its_outdated_state() {
+        let (directory, disk) =
+            (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(32));
         let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" agent = "root" default = "root" } }"#;
         let rendered = directory.path().join("rendered");
         let template = format!(r#"-hcl=template {{ contents = "{{{{ key \"a\" }}}}" destination = {rendered:?} }}"#);
@@ -291,7 +295,8 @@ mod disk {
 
     #[test]
     fn the_hub_learns_that_the_disk_of_a_site_is_full() {
-        let (directory, disk) = (tempfile::tempdir().expect("a temporary directory"), SmallDisk::mount_with_mib(32));
+        let (directory, disk) =
+            (tempfile::tempdir().expect("a temporary directory"), FixedSizeDisk::mount_with_mib(32));
         let mut hub = Agent::start_member(directory.path(), "hub", unique_address(), &[], &["-server", "-bootstrap"]);
         hub.wait_for_leadership();
         let (_, invitation) = hub.run_cli(&["invite", "-site"]);
@@ -318,7 +323,7 @@ mod host {
 
     #[test]
     fn a_thread_shortage_does_not_stop_the_agent_or_fail_its_checks() {
-        let disk = SmallDisk::mount_with_mib(32);
+        let disk = FixedSizeDisk::mount_with_mib(32);
         // The thread limit does not apply to root, so run as another user. That user may need a capability to reach the
         // build directory.
         let as_user = |program: &str| {
@@ -471,7 +476,7 @@ fn a_template_is_disabled_after_crashing_the_agent_repeatedly() {
     agent.wait_for_line("the template is disabled for 10 minutes because it was running during 2 crashes");
     poll_until(AGENT_TIMEOUT, "the other template", || path("harmless").exists().then_some(()));
     assert!(get(address, "/v1/agent/templates")[0]["Error"].to_string().contains("disabled"));
-    // A clean restart enables the template again, so the agent crashes once more.
+    // A clean restart enables the disabled template again, and that template crashes the agent again.
     agent.signal(Signal::INT);
     agent.wait();
     let mut agent = start();
@@ -505,7 +510,7 @@ fn the_agent_uses_a_newly_installed_ca_bundle_without_a_restart() {
     wait_for_json(address, "/v1/agent/checks", |checks| checks["api"]["Status"] == "passing");
 }
 
-/// Sources the service script as OpenRC does, with stubs for OpenRC's own commands.
+/// The test loads the service script into a shell as OpenRC does, with stubs for OpenRC's own commands.
 #[test]
 fn the_openrc_script_fails_if_the_agent_configuration_is_invalid() {
     let directory = tempfile::tempdir().expect("a temporary directory");

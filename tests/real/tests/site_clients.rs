@@ -23,8 +23,8 @@ impl Machine {
         self.directory.join("etc")
     }
 
-    /// Runs `lictor` with the management token of `cluster`. Returns stdout if the command succeeds, and stderr as the
-    /// error if it fails.
+    /// Runs `lictor` on this machine, with the management token from the configuration directory of the machine
+    /// `cluster`. Returns stdout if the command succeeds, and stderr as the error if it fails.
     fn try_run(&self, cluster: &Machine, words: &[&str]) -> Result<String, String> {
         let mut command = self.host.command(&Binary::Lictor.path());
         command.args(words).env("CONSUL_HTTP_ADDR", format!("{}:8500", self.host.address));

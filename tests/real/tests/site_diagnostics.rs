@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
-const TILL_TOKEN: &str = "0d5c2a1e-3f4b-4c6d-8e7f-000000000001";
+const CLIENT_AGENT_READ_TOKEN: &str = "0d5c2a1e-3f4b-4c6d-8e7f-000000000001";
 const ALLOW_DIAGNOSTICS_CONFIG: &str = "fleet { allow_diagnostics = true }";
 const MUTUAL_TLS_FLAG: &str = "-hcl=verify_incoming = true verify_outgoing = true verify_server_hostname = true";
 const RELOAD_COMPLETE_MESSAGE: &str = "Configuration reload complete";
@@ -38,7 +38,7 @@ fn run_as(agent: &Agent, token: &str, words: &[&str]) -> (i32, String) {
 }
 
 /// Repeats a command with the management token until it succeeds.
-fn run(agent: &Agent, words: &[&str]) -> String {
+fn retry_cli_until_success(agent: &Agent, words: &[&str]) -> String {
     poll_until(AGENT_TIMEOUT, &format!("success of {words:?}"), || {
         let (code, output) = run_as(agent, ROOT_TOKEN, words);
         println!("{words:?}: {output}");
@@ -47,14 +47,14 @@ fn run(agent: &Agent, words: &[&str]) -> String {
 }
 
 fn invite(agent: &Agent, words: &[&str]) -> String {
-    run(agent, words).lines().next().expect("an invitation").to_owned()
+    retry_cli_until_success(agent, words).lines().next().expect("an invitation").to_owned()
 }
 
-fn logs(hub: &Agent, flag: &str) -> Value {
-    serde_json::from_str(&run(hub, &["site", "logs", "shop", "-format=json", flag])).expect("JSON")
+fn get_site_logs(hub: &Agent, flag: &str) -> Value {
+    serde_json::from_str(&retry_cli_until_success(hub, &["site", "logs", "shop", "-format=json", flag])).expect("JSON")
 }
 
-fn status(address: Ipv4Addr, path: &str, token: &str) -> u16 {
+fn get_http_status(address: Ipv4Addr, path: &str, token: &str) -> u16 {
     request(address, "GET", &format!("{path}token={token}"), b"").status
 }
 
@@ -88,17 +88,17 @@ fn the_hub_can_read_logs_and_other_diagnostics_from_a_node_that_allows_diagnosti
     write_config_file(directory, "till.hcl", ALLOW_DIAGNOSTICS_CONFIG);
     till.signal(Signal::HUP);
     till.wait_for_line(RELOAD_COMPLETE_MESSAGE);
-    let nodes = logs(&hub, "-since=1h");
+    let nodes = get_site_logs(&hub, "-since=1h");
     assert_eq!([&nodes[0]["Node"], &nodes[1]["Node"]], ["shop", "till"]);
     assert!(
         nodes[1]["Lines"].to_string().contains(RELOAD_COMPLETE_MESSAGE) && nodes[1]["Crashes"].is_null(),
         "{nodes}"
     );
-    assert!(!logs(&hub, "-since=1ms").to_string().contains(RELOAD_COMPLETE_MESSAGE));
+    assert!(!get_site_logs(&hub, "-since=1ms").to_string().contains(RELOAD_COMPLETE_MESSAGE));
 
     till.kill();
     let _till = Agent::start_member(directory, "till", address, &[], &arguments);
-    let nodes = logs(&hub, "-node=till");
+    let nodes = get_site_logs(&hub, "-node=till");
     let crash = &nodes[0]["Crashes"][0];
     assert!(crash["Reason"].as_str().unwrap().contains("was killed"), "{nodes}");
     assert!(crash["Lines"].to_string().contains(RELOAD_COMPLETE_MESSAGE) && nodes[1].is_null(), "{nodes}");
@@ -114,18 +114,21 @@ fn the_hub_can_read_logs_and_other_diagnostics_from_a_node_that_allows_diagnosti
 
     // A token gives access only to the nodes that it is authorized to read. On each node, `doctor` runs with the
     // token's permissions.
-    run(&hub, &["acl", "policy", "create", "-name=till", r#"-rules=agent "till" { policy = "read" }"#]);
-    run(&hub, &["acl", "token", "create", "-policy-name=till", "-secret", TILL_TOKEN]);
-    let (_, output) = run_as(&hub, TILL_TOKEN, &["site", "doctor", "shop"]);
+    retry_cli_until_success(
+        &hub,
+        &["acl", "policy", "create", "-name=till", r#"-rules=agent "till" { policy = "read" }"#],
+    );
+    retry_cli_until_success(&hub, &["acl", "token", "create", "-policy-name=till", "-secret", CLIENT_AGENT_READ_TOKEN]);
+    let (_, output) = run_as(&hub, CLIENT_AGENT_READ_TOKEN, &["site", "doctor", "shop"]);
     assert!(output.contains("till.conf") && output.contains("SKIPPED wan") && !output.contains("==> shop"), "{output}");
     for (agent, path, token, expected) in [
-        (&hub, "/v1/site/shop/agent/logs?node=shop&", TILL_TOKEN, 403),
+        (&hub, "/v1/site/shop/agent/logs?node=shop&", CLIENT_AGENT_READ_TOKEN, 403),
         (&hub, "/v1/site/shop/agent/logs?", "", 403),
         (&hub, "/v1/site/shop/agent/doctor?", "", 403),
         (&hub, "/v1/site/shop/agent/logs?node=nobody&", ROOT_TOKEN, 404),
         (&hub, "/v1/site/shop/agent/logs?max-age=soon&", ROOT_TOKEN, 400),
         (&shop, "/v1/site/shop/agent/logs?dc=hub&", ROOT_TOKEN, 403),
     ] {
-        assert_eq!(status(agent.address, path, token), expected, "{path}");
+        assert_eq!(get_http_status(agent.address, path, token), expected, "{path}");
     }
 }

@@ -14,11 +14,11 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
-const REPAIR_TOKEN: &str = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
-const REPAIR_ACCESSOR: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
+const FORWARD_TOKEN: &str = "0d5c2a1e-3f4b-4c6d-8e7f-9a0b1c2d3e4f";
+const FORWARD_TOKEN_ACCESSOR_ID: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
 
-/// A hub with default-allow ACLs, and the site `shop`. The site's server `box` lists the port of `listener` in
-/// `fleet.forward`.
+/// A hub with default-allow ACLs, and the site `shop`, whose server is named `box`. That server's `fleet.forward`
+/// setting allows forwarding to the port of `listener`.
 struct Fleet {
     hub: Agent,
     site: Agent,
@@ -27,7 +27,7 @@ struct Fleet {
     directory: TempDir,
 }
 
-fn acl_flag() -> String {
+fn default_allow_acl_flag() -> String {
     format!(
         r#"-hcl=acl {{ enabled = true default_policy = "allow" tokens {{ initial_management = "{ROOT_TOKEN}" }} }}"#
     )
@@ -69,7 +69,7 @@ impl Fleet {
         listener.set_nonblocking(true).expect("a socket");
         let port = listener.local_addr().expect("a bound socket").port();
         let common = ["-server", "-bootstrap", "-hcl=audit { enabled = true }"];
-        let acl = acl_flag();
+        let acl = default_allow_acl_flag();
         let arguments = [&common[..], &["-datacenter=hub", acl.as_str()]].concat();
         let mut hub = Agent::start_member(directory.path(), "hub", unique_address(), &[], &arguments);
         hub.wait_for_leadership();
@@ -88,15 +88,24 @@ impl Fleet {
         );
         run(
             &hub,
-            &["acl", "token", "create", "-policy-name=repair", "-secret", REPAIR_TOKEN, "-accessor", REPAIR_ACCESSOR],
+            &[
+                "acl",
+                "token",
+                "create",
+                "-policy-name=repair",
+                "-secret",
+                FORWARD_TOKEN,
+                "-accessor",
+                FORWARD_TOKEN_ACCESSOR_ID,
+            ],
         );
         Fleet { hub, site, listener, target: format!("box:{port}"), directory }
     }
 
     /// Starts `site forward` with piped stdin and stdout, and accepts the forwarded connection at the target.
-    fn forward(&self, agent: &Agent, flags: &[&str]) -> (ForwardProcess, TcpStream) {
+    fn start_site_forward(&self, agent: &Agent, flags: &[&str]) -> (ForwardProcess, TcpStream) {
         let mut command = Command::new(Binary::Lictor.path());
-        command.args(["site", "forward", "-token", REPAIR_TOKEN]).args(flags).args(["shop", self.target.as_str()]);
+        command.args(["site", "forward", "-token", FORWARD_TOKEN]).args(flags).args(["shop", self.target.as_str()]);
         command.env("CONSUL_HTTP_ADDR", format!("{}:8500", agent.address));
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("the binary can be started");
         (ForwardProcess(child), self.accept())
@@ -104,7 +113,7 @@ impl Fleet {
 
     /// Starts `site forward`, and waits until data flows.
     fn open_idle_connection(&self, flags: &[&str]) -> (ForwardProcess, TcpStream) {
-        let (mut forward, mut target) = self.forward(&self.hub, flags);
+        let (mut forward, mut target) = self.start_site_forward(&self.hub, flags);
         target.write_all(b"!").expect("an open connection");
         forward.0.stdout.as_mut().expect("piped").read_exact(&mut [0]).expect("the target's greeting");
         (forward, target)
@@ -149,11 +158,11 @@ fn forwarding_to_the_custom_api_port_of_another_node_is_refused() {
 #[test]
 fn a_forwarded_port_carries_data_in_both_directions_and_is_audited_at_both_ends() {
     let fleet = Fleet::start();
-    let acl = acl_flag();
+    let acl = default_allow_acl_flag();
     let (seeds, arguments) = ([fleet.hub.address], ["-datacenter=hub", acl.as_str()]);
     let mut desk = Agent::start_member(fleet.directory.path(), "desk", unique_address(), &seeds, &arguments);
     desk.wait_for_line("Synced node info");
-    let (mut forward, test_connection) = fleet.forward(&desk, &["-listen=127.0.0.1:0"]);
+    let (mut forward, test_connection) = fleet.start_site_forward(&desk, &["-listen=127.0.0.1:0"]);
     assert!(read_to_end(test_connection).is_empty());
     let mut line = String::new();
     BufReader::new(forward.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
@@ -171,7 +180,9 @@ fn a_forwarded_port_carries_data_in_both_directions_and_is_audited_at_both_ends(
     assert!(read_to_end(client) == data[1..]);
     echo.join().unwrap();
 
-    for (node, accessor) in [("hub", REPAIR_ACCESSOR.to_owned()), ("box", format!("hub:{REPAIR_ACCESSOR}"))] {
+    for (node, accessor) in
+        [("hub", FORWARD_TOKEN_ACCESSOR_ID.to_owned()), ("box", format!("hub:{FORWARD_TOKEN_ACCESSOR_ID}"))]
+    {
         let event = fleet.wait_for_event(node, "bytes_to_target", &json!(data.len()));
         let found =
             json!([event["auth"]["accessor_id"], event["forward"]["target"], event["result"]["bytes_from_target"]]);
@@ -186,7 +197,7 @@ fn a_forwarded_port_carries_data_in_both_directions_and_is_audited_at_both_ends(
         (target.replace("box", "till"), target.replace("box", &fleet.site.address.to_string()));
     for (token, site, target, reason) in [
         ("anonymous", "shop", target, "the token needs forward"),
-        (REPAIR_TOKEN, "depot", target, "the token needs forward"),
+        (FORWARD_TOKEN, "depot", target, "the token needs forward"),
         (ROOT_TOKEN, "depot", target, "no site with this name"),
         (ROOT_TOKEN, "shop", "box:8500", "an agent's ports are never forwarded"),
         (ROOT_TOKEN, "shop", literal.as_str(), "not listed in fleet.forward"),
@@ -211,7 +222,7 @@ fn a_forwarded_connection_is_closed_at_its_time_limit_or_when_its_permission_is_
     // Call the HTTP API directly instead of running `site forward`, so that only the agents can enforce the time limit.
     let mut client = TcpStream::connect((fleet.hub.address, 8500)).unwrap();
     client.set_read_timeout(Some(AGENT_TIMEOUT)).unwrap();
-    let path = format!("/v1/sites/forward/shop?address={}&time-limit=1s&token={REPAIR_TOKEN}", fleet.target);
+    let path = format!("/v1/sites/forward/shop?address={}&time-limit=1s&token={FORWARD_TOKEN}", fleet.target);
     write!(client, "PUT {path} HTTP/1.1\r\nHost: hub\r\nConnection: upgrade\r\nUpgrade: lictor-forward\r\n\r\n")
         .unwrap();
     let target = fleet.accept();
@@ -220,12 +231,12 @@ fn a_forwarded_connection_is_closed_at_its_time_limit_or_when_its_permission_is_
     fleet.wait_for_event("box", "outcome", &json!("time-limit"));
 
     let (mut forward, target) = fleet.open_idle_connection(&[]);
-    run(&fleet.hub, &["acl", "token", "delete", "-id", REPAIR_ACCESSOR]);
+    run(&fleet.hub, &["acl", "token", "delete", "-id", FORWARD_TOKEN_ACCESSOR_ID]);
     assert!(read_to_end(&target).is_empty());
     forward.wait_for_exit();
     fleet.wait_for_event("hub", "outcome", &json!("revoked"));
 
-    run(&fleet.hub, &["acl", "token", "create", "-policy-name=repair", "-secret", REPAIR_TOKEN]);
+    run(&fleet.hub, &["acl", "token", "create", "-policy-name=repair", "-secret", FORWARD_TOKEN]);
     let (mut forward, target) = fleet.open_idle_connection(&["-stdio"]);
     write_config_file(fleet.directory.path(), "site.hcl", "fleet { forward = [] }");
     run(&fleet.site, &["reload"]);

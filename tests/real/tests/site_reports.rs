@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
 /// The timeout for each wait. It is long enough for a few status reports, which a site sends with delays between them.
-const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
+const WAIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(120);
 
 fn default_deny_acl_flag() -> String {
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT_TOKEN}" }} }}"#)
@@ -61,7 +61,7 @@ fn set_check_status(agent: &Agent, service: &str, status: &str, output: &str) {
 }
 
 fn wait_for_report(hub: &Agent, site: &str, condition: impl Fn(&Value) -> bool) -> Value {
-    poll_until(TIMEOUT, "expected report", || {
+    poll_until(WAIT_TIMEOUT, "expected report", || {
         Some(json_of(&get(hub, &format!("/v1/site/{site}?token={ROOT_TOKEN}")))["Report"].take()).filter(&condition)
     })
 }
@@ -74,7 +74,7 @@ fn site_names(response: &Response) -> Vec<String> {
 
 fn send_get_without_waiting(agent: &Agent, path: &str) -> Connection {
     let mut connection =
-        Connection::open(agent.address).and_then(|open| open.with_read_timeout(TIMEOUT)).expect("a connection");
+        Connection::open(agent.address).and_then(|open| open.with_read_timeout(WAIT_TIMEOUT)).expect("a connection");
     connection.send(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes()).expect("a sent request");
     connection
 }

@@ -8,13 +8,14 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::request;
 use real::namespaces::{Host, Network};
+use real::nat_datacenters::request_on_host;
 use real::pool::poll_until;
-use real::routed::request_on_host;
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// The time for three probes of 6 seconds each and a reconnection, with a margin for inconclusive probes.
-const ADAPTATION_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the site may take to switch to TCP. It first probes the firewall three times, for 6 seconds each, and then
+/// reconnects. The rest is a margin for inconclusive probes.
+const TCP_SWITCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn set_udp_flow_timeout(host: &Host, seconds: u32) {
     let write = || {
@@ -46,7 +47,7 @@ fn a_site_switches_to_tcp_if_its_firewall_expires_udp_flows_between_keepalives()
     let keep_alive = r#"-hcl=wan { keep_alive = "6s" }"#;
     let _site = start(1, &["-dev", "-datacenter=shop", "-retry-join-wan", invitation, keep_alive]);
 
-    poll_until(ADAPTATION_TIMEOUT, "TCP connection with its keepalive interval", || {
+    poll_until(TCP_SWITCH_TIMEOUT, "TCP connection with its keepalive interval", || {
         let site: Value = serde_json::from_str(&request_on_host(&network, 0, "GET", "/v1/site/shop", b"")).ok()?;
         (site["Transport"] == "tcp" && site["KeepAliveSeconds"] == 13).then_some(())
     });
@@ -60,7 +61,7 @@ fn start_hub(directory: &Path, address: Ipv4Addr) -> Agent {
     hub
 }
 
-fn wait_for_bytes_this_month(hub: &Agent) -> u64 {
+fn wait_for_monthly_traffic_count(hub: &Agent) -> u64 {
     poll_until(AGENT_TIMEOUT, "traffic count", || {
         let site: Value = serde_json::from_str(&request(hub.address, "GET", "/v1/site/shop", b"").text()).ok()?;
         site["BytesThisMonth"].as_u64()
@@ -74,7 +75,7 @@ fn the_monthly_traffic_of_a_site_survives_a_restart_of_the_hub() {
     let (_, invitation) = hub.run_cli(&["invite", "-site"]);
     let invitation = invitation.lines().next().expect("an invitation");
     let site = Agent::start(Binary::Lictor, &["-dev", "-datacenter=shop", "-retry-join-wan", invitation]);
-    assert!(wait_for_bytes_this_month(&hub) < 100_000);
+    assert!(wait_for_monthly_traffic_count(&hub) < 100_000);
     let (_, table) = hub.run_cli(&["site", "traffic"]);
     let row: Vec<&str> = table.lines().nth(1).expect("a row").split_whitespace().collect();
     assert_eq!(row, ["shop", "online", "quic", "25s", "0.0", "MB"]);
@@ -84,6 +85,6 @@ fn the_monthly_traffic_of_a_site_survives_a_restart_of_the_hub() {
     hub.wait();
     site.kill();
 
-    let bytes = wait_for_bytes_this_month(&start_hub(directory.path(), address));
+    let bytes = wait_for_monthly_traffic_count(&start_hub(directory.path(), address));
     assert!((400_000..1_000_000).contains(&bytes), "{bytes}");
 }

@@ -9,9 +9,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{Connection, request};
+use real::nat_datacenters::{NatDatacenters, request_on_host};
 use real::pool::poll_until;
-use real::routed::{NatDatacenters, request_on_host};
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use serde_json::Value;
 
 /// Starts a single-server datacenter. Its KV key `where` contains the datacenter's name, and it has a service named
@@ -51,12 +51,12 @@ fn wait_for_datacenters(agent: &Agent, names: &[&str]) {
 
 fn dig(agent: &Agent, name: &str) -> String {
     let server = format!("@{}", agent.address);
-    let answered = installed_command("dig").args([&server, "-p", "8600", "+short", name]).output();
+    let answered = installed_tool_command("dig").args([&server, "-p", "8600", "+short", name]).output();
     String::from_utf8_lossy(&answered.expect("tests/setup has installed it").stdout).into_owned()
 }
 
 #[test]
-fn a_hub_and_its_spokes_query_each_other_by_datacenter_name() {
+fn federated_datacenters_query_each_other_by_name() {
     let hub = start_datacenter("hub", &[]);
     assert_eq!(datacenters(&hub), ["hub"]);
     let spokes = ["east", "west"].map(|name| start_datacenter(name, &["-retry-join-wan", &invite(&hub)]));
@@ -233,13 +233,13 @@ fn a_wan_connection_survives_a_change_of_the_nat_address() {
     // Allow only 5 seconds, so that recovery cannot depend on a keepalive. An idle WAN connection sends a keepalive
     // every 10 seconds.
     poll_until(Duration::from_secs(5), "answer from behind the new address", || {
-        (sites.reaches(0, 1) && sites.reaches(2, 1)).then_some(())
+        (sites.can_reach(0, 1) && sites.can_reach(2, 1)).then_some(())
     });
     assert!(up_seconds() > Some(2), "the link is the one from before: {:?}", up_seconds());
 }
 
 #[test]
-fn a_spoke_reconnects_quickly_after_the_hub_restarts() {
+fn a_federated_datacenter_reconnects_quickly_after_the_hub_restarts() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let data = format!("-data-dir={}", folder.path().display());
     let address = unique_address();

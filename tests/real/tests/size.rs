@@ -1,9 +1,10 @@
-//! Regression limits on the agent's memory, when idle and with keys stored.
-//! `cross/check` limits the size of the shipped binary.
+//! Regression limits on the agent's memory, when idle and with keys stored. `cross/check` limits the size of the
+//! shipped binary.
 //!
 //! The baselines are in `sizes.txt` next to this file; `sizes.txt` also explains the 10% tolerance. The test measures
-//! the test build, because a release build takes minutes, and growth in one build's memory also shows in the other.
-//! Three measures prevent flakiness. The test counts only `RssAnon`, which excludes debug information and the C
+//! the test build, because a release build takes minutes, and memory growth in either build also shows in the other.
+//!
+//! Three precautions prevent flakiness. The test counts only `RssAnon`, which excludes debug information and the C
 //! library. It pins the agent to one CPU, because each additional CPU adds a thread and its stacks. It also gives the
 //! agent time to release excess memory.
 
@@ -23,7 +24,7 @@ const GROWTH_PERCENT_MAX: u64 = 10;
 /// The time allowed for memory usage to drop below the limit.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-const KEYS: u64 = 20_000;
+const KEY_COUNT: u64 = 20_000;
 /// The maximum number of operations in a transaction.
 const TXN_OPS: u64 = 64;
 
@@ -64,16 +65,16 @@ fn base64_test_value() -> String {
 }
 
 #[test]
-fn memory_usage_stays_within_the_baseline() {
+fn agent_memory_exceeds_the_recorded_baseline_by_at_most_10_percent() {
     let mut agent = Agent::start_on_one_cpu(&["-dev", "-hcl=ports { grpc = -1 }"]);
     agent.wait_for_leadership();
     assert_within_baseline("memory of an idle agent, KiB", || anonymous_memory_kib(&agent));
 
     let mut connection = Connection::open(agent.address).expect("the agent accepts connections");
-    for first in (0..KEYS).step_by(TXN_OPS as usize) {
+    for first in (0..KEY_COUNT).step_by(TXN_OPS as usize) {
         let set =
             |number| format!(r#"{{"KV":{{"Verb":"set","Key":"size/{number:06}","Value":"{}"}}}}"#, base64_test_value());
-        let ops: Vec<String> = (first..KEYS.min(first + TXN_OPS)).map(set).collect();
+        let ops: Vec<String> = (first..KEY_COUNT.min(first + TXN_OPS)).map(set).collect();
         let body = format!("[{}]", ops.join(","));
         let answer = connection.request("PUT", "/v1/txn", body.as_bytes()).expect("the agent answers");
         assert_eq!(answer.status, 200, "{}", answer.text());

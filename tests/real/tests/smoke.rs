@@ -12,7 +12,7 @@ use real::address::unique_address;
 use real::agent::{Agent, Binary, write_config_file};
 use real::guests::guest_component;
 use real::http::Connection;
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use serde_json::{Value, json};
 
 fn put(address: Ipv4Addr, path: &str, body: &Value) {
@@ -41,7 +41,7 @@ fn wait_for_status(address: Ipv4Addr, service: &str, status: &str) -> Value {
 /// Resolves `name` for one record type, and returns one line per record.
 fn dig(address: Ipv4Addr, name: &str, kind: &str) -> String {
     let arguments = ["+short", "+tries=1", "-p", "8600", &format!("@{address}"), name, kind];
-    let output = installed_command("dig").args(arguments).output().expect("dig can be started: run tests/setup");
+    let output = installed_tool_command("dig").args(arguments).output().expect("dig can be started: run tests/setup");
     assert!(output.status.success(), "dig: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

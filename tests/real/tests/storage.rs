@@ -10,7 +10,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::{get, request};
 use real::pool::poll_until;
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use serde_json::Value;
 
 #[test]
@@ -112,7 +112,8 @@ fn a_server_without_a_quorum_serves_no_outdated_state() {
     assert!(health.status == 500 || health.text().contains("127.0.0.8"), "{}", health.text());
     assert!(["SERVFAIL", "127.0.0.8"].iter().any(|text| dig(address).contains(text)));
 
-    // Delete the journal, so that the server has to wait for a repair. Its state is empty during that wait.
+    // Delete the server's journal, and restart the server. It cannot recover its data until the other servers are back.
+    // Until then its state is empty, and it must not answer queries from that state.
     server.kill();
     fs::remove_file(root.join("0/raft/journal")).unwrap();
     let _server = start(0);
@@ -125,7 +126,7 @@ fn a_server_without_a_quorum_serves_no_outdated_state() {
 }
 
 #[test]
-fn an_empty_server_can_join_but_serves_no_reads_until_it_catches_up() {
+fn a_new_server_serves_no_reads_until_it_has_joined_and_caught_up() {
     let directory = tempfile::tempdir().unwrap();
     let (root, [first, new]) = (directory.path(), [(); 2].map(|()| unique_address()));
     let settings = "server = true\nacl { enabled = true, default_policy = \"allow\" }";
@@ -237,6 +238,7 @@ fn verify(data: &Path, flags: &[&str]) -> (Option<i32>, String) {
 }
 
 fn dig(address: Ipv4Addr) -> String {
-    let output = installed_command("dig").args([&format!("@{address}"), "-p", "8600", "db.service.consul"]).output();
+    let output =
+        installed_tool_command("dig").args([&format!("@{address}"), "-p", "8600", "db.service.consul"]).output();
     String::from_utf8_lossy(&output.expect("tests/setup has installed dig").stdout).into_owned()
 }

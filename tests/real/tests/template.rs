@@ -168,7 +168,8 @@ fn rendering_against_lictor_and_consul_gives_the_same_files() {
         poll_until(AGENT_TIMEOUT, "both instances and the server's own service", || {
             render_once().contains(" has 3\n").then_some(())
         });
-        // Render again, because the other queries of the last run may have preceded the last registration.
+        // Render once more. In the previous run, the template's other queries may have run before the last service
+        // reached the catalog.
         render_once()
     };
     let ours = render(Binary::Lictor);

@@ -10,7 +10,7 @@ use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::Connection;
 use real::pool::poll_until;
 use real::servers::nginx_path_directives;
-use real::tools::{expect_success, installed_command, installed_tool_path};
+use real::tools::{expect_success, installed_tool_command, installed_tool_path};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Returns the nginx site configuration. `name` may be a template expression.
@@ -38,14 +38,15 @@ impl Nginx {
         );
         fs::write(&main, text).expect("a new file");
         poll_until(AGENT_TIMEOUT, "sites.conf", || folder.join("sites.conf").exists().then_some(()));
-        let server = installed_command("nginx").args(["-e", "stderr", "-c"]).arg(&main).spawn();
+        let server = installed_tool_command("nginx").args(["-e", "stderr", "-c"]).arg(&main).spawn();
         Nginx { server: server.expect("run tests/setup first"), renders }
     }
 }
 
 impl Drop for Nginx {
     fn drop(&mut self) {
-        // Both processes may have exited already. nginx needs `SIGTERM` to stop its workers.
+        // Ignore errors, because either process may have exited already. Stop nginx with `SIGTERM` instead of killing
+        // it, so that it also stops its worker processes.
         let _ = self.renders.kill();
         let _ = kill_process(Pid::from_child(&self.server), Signal::TERM);
         for child in [&mut self.renders, &mut self.server] {
@@ -82,7 +83,7 @@ fn start_agent(folder: &Path) -> Agent {
 }
 
 #[test]
-fn a_consul_template_configuration_reloads_nginx() {
+fn the_template_command_reloads_nginx_as_its_consul_template_config_specifies() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (agent, address, folder) = (start_agent(folder.path()), unique_address(), folder.path());
     write_config_file(folder, "sites.ctmpl", &nginx_site_config(address, "{{ key \"nginx/http/server/proxy\" }}"));
@@ -101,7 +102,7 @@ fn a_consul_template_configuration_reloads_nginx() {
 }
 
 #[test]
-fn a_confd_directory_reloads_nginx() {
+fn the_confd_command_reloads_nginx_when_a_key_changes() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (agent, address, folder) = (start_agent(folder.path()), unique_address(), folder.path());
     for inner in ["conf.d", "templates"] {

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::authorization::api::{
-    Api, ROOT_TOKEN, default_deny_flag, dig, eventually, root_token_flag, start_default_deny_server,
+    Api, ROOT_TOKEN, default_deny_acl_flag, dig, eventually, root_token_flag, start_default_deny_server,
 };
 
 const READ_ALL_RULES: &str = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
@@ -19,7 +19,7 @@ const READ_ALL_RULES: &str = r#"node_prefix "" { policy = "read" } service_prefi
 /// token.
 fn start_server_and_client(directory: &Path) -> ([Agent; 2], [Api; 2]) {
     let (server, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let acl = default_deny_flag(&format!("tokens {{ agent = {ROOT_TOKEN:?} }}"));
+    let acl = default_deny_acl_flag(&format!("tokens {{ agent = {ROOT_TOKEN:?} }}"));
     let flags = [&acl, r#"-hcl=performance { rpc_hold_timeout = "1s" }"#];
     let mut client = Agent::start_member(directory, "c1", unique_address(), &[root.address], &flags);
     client.wait_for_line("Synced node info");
@@ -55,7 +55,7 @@ fn watch(api: &Api, query: &str, index: u64) -> JoinHandle<Response> {
 }
 
 #[track_caller]
-fn assert_same(actual: &Response, expected: &Response) {
+fn assert_same_response(actual: &Response, expected: &Response) {
     assert_eq!((actual.status, actual.text()), (expected.status, expected.text()));
     for name in ["index", "knownleader", "effective-consistency", "results-filtered-by-acls"] {
         let name = format!("x-consul-{name}");
@@ -86,7 +86,7 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
     register_web_instance(&root, 7, "critical");
 
     for (query, watcher) in watchers {
-        assert_same(&watcher.join().unwrap(), &root.call(&format!("GET {query}")));
+        assert_same_response(&watcher.join().unwrap(), &root.call(&format!("GET {query}")));
     }
     assert!(read_metric(&local, "view_received_bytes") - received < 1024);
     assert!(read_metric(&local, "client_rpc") - forwarded < 10);
@@ -94,13 +94,13 @@ fn watchers_on_a_client_agent_share_one_incremental_update_from_the_server() {
         [LIVE_VIEWS_METRIC, "view_snapshots", "view_hits"].map(|series| read_metric(&local, series)),
         [1, 1, hits + 10]
     );
-    assert_same(&local.call("GET health/connect/web?index=1"), &root.call("GET health/connect/web"));
+    assert_same_response(&local.call("GET health/connect/web?index=1"), &root.call("GET health/connect/web"));
     for invalid in ["passing=maybe&index=1", "filter=(&cached", "cached&consistent", "ns=other&cached"] {
         let line = format!("GET health/service/web?{invalid}");
-        assert!(root.status(&line) >= 400, "{invalid}");
-        assert_same(&local.call(&line), &root.call(&line));
+        assert!(root.call_for_status(&line) >= 400, "{invalid}");
+        assert_same_response(&local.call(&line), &root.call(&line));
     }
-    assert_eq!([&root, &local].map(|api| api.status("GET internal/view")), [403, 403]);
+    assert_eq!([&root, &local].map(|api| api.call_for_status("GET internal/view")), [403, 403]);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_view_advances_its_index_without_waking_watchers_when_another_service_change
         eventually("the server's index", || index_at(&local, path) == index_at(&root, path));
     }
     register_web_instance(&root, 1, "critical");
-    assert_same(&watcher.read_response().unwrap(), &root.call("GET health/connect/web"));
+    assert_same_response(&watcher.read_response().unwrap(), &root.call("GET health/connect/web"));
 }
 
 #[test]
@@ -138,15 +138,15 @@ fn a_cached_view_is_updated_when_the_permissions_of_its_token_change() {
     root.set_rules("reader", &format!(r#"{READ_ALL_RULES} node "n1" {{ policy = "deny" }}"#));
     let filtered = watcher.join().unwrap();
     assert_eq!(filtered.header("x-consul-results-filtered-by-acls"), Some("true"));
-    assert_same(&filtered, &reader.for_agent(&server).call("GET health/service/web"));
+    assert_same_response(&filtered, &reader.for_agent(&server).call("GET health/service/web"));
 
     let watcher = watch(&reader, "health/service/web?", consul_index(&filtered));
     root.delete_token(&reader);
     assert_eq!(watcher.join().unwrap().status, 403);
-    assert_eq!(reader.status("GET health/service/web?cached"), 403);
+    assert_eq!(reader.call_for_status("GET health/service/web?cached"), 403);
     server.kill();
     for mode in ["cached", "stale"] {
-        assert_eq!(reader.status(&format!("GET health/service/web?{mode}")), 500);
+        assert_eq!(reader.call_for_status(&format!("GET health/service/web?{mode}")), 500);
     }
 }
 
@@ -190,7 +190,7 @@ fn cached_responses_report_their_age_while_the_server_is_frozen() {
         assert!(outdated.text().contains("10.0.0.1"));
         assert_eq!((outdated.header("x-cache"), outdated.header("x-consul-knownleader")), (Some("HIT"), Some("false")));
     }
-    assert_eq!(local.status("GET health/service/web?index=1"), 500);
+    assert_eq!(local.call_for_status("GET health/service/web?index=1"), 500);
 
     server.signal(Signal::CONT);
     eventually("resumed subscriptions", || lines.iter().all(|line| status(local.call(line)) == ["HIT", "0"]));
@@ -228,10 +228,12 @@ fn identical_blocking_queries_share_one_server_request_but_time_out_independentl
         root.call_ok("PUT kv/a old");
         let before = root.call("GET kv/a?raw");
         let watchers: Vec<_> = (0..5).map(|_| watch(&local, "kv/a?raw", consul_index(&before))).collect();
-        assert_same(&watch(&local, "kv/a?raw&wait=200ms", consul_index(&before)).join().unwrap(), &before);
+        assert_same_response(&watch(&local, "kv/a?raw&wait=200ms", consul_index(&before)).join().unwrap(), &before);
         assert_eq!(watch(&denied, "kv/a?raw&wait=1s", consul_index(&before)).join().unwrap().status, 403);
         root.call_ok("PUT kv/a new");
-        watchers.into_iter().for_each(|watcher| assert_same(&watcher.join().unwrap(), &root.call("GET kv/a?raw")));
+        watchers
+            .into_iter()
+            .for_each(|watcher| assert_same_response(&watcher.join().unwrap(), &root.call("GET kv/a?raw")));
         read_metric(&local, "view_shared_queries") >= 4
     });
 }
@@ -242,17 +244,17 @@ fn start_remote_datacenter(directory: &Path, hub: &Agent, kind: &str) -> (Agent,
     let (invited, output) = hub.run_cli(&["invite", kind, &format!("-token={ROOT_TOKEN}")]);
     assert!(invited, "{output}");
     let join = format!("-retry-join-wan={}", output.lines().next().expect("the invitation"));
-    let flags = ["-server", "-bootstrap", "-datacenter=dc2", &join, &default_deny_flag(""), &root_token_flag()];
+    let flags = ["-server", "-bootstrap", "-datacenter=dc2", &join, &default_deny_acl_flag(""), &root_token_flag()];
     let agent = Agent::start_member(directory, "s2", unique_address(), &[], &flags);
     let root = Api::of(&agent, ROOT_TOKEN);
     eventually("HTTP API", || Connection::open(agent.address).is_ok());
-    eventually("WAN connection", || root.status("GET catalog/nodes?dc=dc1") == 200);
+    eventually("WAN connection", || root.call_for_status("GET catalog/nodes?dc=dc1") == 200);
     (agent, root)
 }
 
 /// Registers 100 instances of `web` in `dc1`, and changes one of them while the remote datacenter watches the service.
 /// Returns the index after the change.
-fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
+fn assert_remote_watch_sees_change(root: &Api, remote: &Api) -> u64 {
     (0..100).for_each(|number| register_web_instance(root, number, "passing"));
     let snapshot = remote.call("GET health/service/web?dc=dc1&cached");
     eventually("subscription", || read_metric(remote, LIVE_VIEWS_METRIC) == 1);
@@ -261,7 +263,7 @@ fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
     let watcher = watch(remote, "health/service/web?dc=dc1&passing", consul_index(&snapshot));
     register_web_instance(root, 7, "critical");
     let changed = watcher.join().expect("the watcher gets a response");
-    assert_same(&changed, &remote.call("GET health/service/web?dc=dc1&passing"));
+    assert_same_response(&changed, &remote.call("GET health/service/web?dc=dc1&passing"));
     assert!(read_metric(remote, "view_received_bytes") - received < 512);
     consul_index(&changed)
 }
@@ -270,7 +272,7 @@ fn watch_remote_change(root: &Api, remote: &Api) -> u64 {
 fn a_federated_server_serves_its_latest_remote_data_while_the_other_datacenter_is_down() {
     let (directory, (dc1, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let (_dc2, remote) = start_remote_datacenter(directory.path(), &dc1, "-wan");
-    let latest = watch_remote_change(&root, &remote);
+    let latest = assert_remote_watch_sees_change(&root, &remote);
     dc1.signal(Signal::TERM);
     dc1.wait();
     let stale = remote.call("GET health/service/web?dc=dc1&tag=v1&stale");
@@ -281,19 +283,19 @@ fn a_federated_server_serves_its_latest_remote_data_while_the_other_datacenter_i
 }
 
 #[test]
-fn a_subscription_from_a_site_is_limited_by_the_site_policy_and_the_local_token() {
+fn a_site_can_watch_only_the_hub_services_that_acls_allow() {
     let (directory, (hub, root)) = (tempfile::tempdir().unwrap(), start_default_deny_server(Binary::Lictor, &[]));
     let (_site, remote) = start_remote_datacenter(directory.path(), &hub, "-site");
     let allow = |rules: &str| root.call_ok(&format!("PUT sites/policy/all {}", json!({"Rules": rules})));
     allow(READ_ALL_RULES);
-    let latest = watch_remote_change(&root, &remote);
+    let latest = assert_remote_watch_sees_change(&root, &remote);
 
     let reader = remote.create_token_with_policy("reader", READ_ALL_RULES);
     let watcher = watch(&reader, "health/service/web?dc=dc1", latest);
     eventually("second subscription", || read_metric(&remote, LIVE_VIEWS_METRIC) == 2);
     remote.delete_token(&reader);
     assert_eq!(watcher.join().unwrap().status, 403);
-    assert_eq!(reader.status("GET health/service/web?dc=dc1&cached"), 403);
+    assert_eq!(reader.call_for_status("GET health/service/web?dc=dc1&cached"), 403);
 
     let watcher = watch(&remote, "health/service/web?dc=dc1", latest);
     allow(r#"service "other" { policy = "read" }"#);

@@ -109,7 +109,7 @@ fn a_watch_of_type_agent_service_works_from_the_cli_and_from_the_agent_config() 
 }
 
 #[test]
-fn the_watch_command_supports_filters_and_mesh_certificate_types() {
+fn the_watch_command_can_filter_instances_and_fetch_mesh_certificates() {
     let agent = start_agent();
     let current = |words: &[&str]| -> Option<Value> {
         let (succeeded, output) = agent.run_cli(&[&["watch"], words].concat());
@@ -192,7 +192,7 @@ fn read_consul_index(connection: &mut Connection, path: &str) -> u64 {
 }
 
 #[test]
-fn a_blocking_query_returns_at_once_if_its_index_predates_a_data_loss() {
+fn a_blocking_query_returns_at_once_after_the_agent_has_lost_its_data() {
     let agent = start_agent();
     let address = agent.address;
     let mut connection = Connection::open(address).expect("the agent accepts connections");

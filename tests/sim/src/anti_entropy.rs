@@ -1,8 +1,10 @@
 //! Verifies that the catalog matches an agent's local state shortly after the agent is able to reach a leader.
 //!
-//! Each episode powers off hosts, partitions them, and changes configuration files, registrations and the catalog, all
-//! in random order. Then all hosts come back. The agents have no certificates, so when ACLs are enabled, a client agent
-//! needs its token to see its own catalog records.
+//! A run has several rounds of faults. Each round powers off hosts, partitions them, and changes configuration files,
+//! registrations and the catalog, all in random order. Then all hosts come back.
+//!
+//! The agents have no certificates. So when ACLs are enabled, a client agent needs its token to see its own catalog
+//! records.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,10 +20,10 @@ use tokio::runtime::Runtime;
 
 use crate::agents::hosts::SharedEnvironment;
 use crate::agents::net::NetworkConditions;
+use crate::environment::SimRandom;
 use crate::federation::api::{AGENT_TOKEN, Api, ROOT_TOKEN};
-use crate::federation::driver::{self, Driver, STEP_MS};
-use crate::federation::host::{Address, Host};
-use crate::outside::SimRandom;
+use crate::federation::driver::{self, STEP_MS, SimulationDriver};
+use crate::federation::host::{Host, HostId};
 use crate::world::Report;
 
 /// The time limit for the catalog to match the local state. It is long enough for the retry of a failed sync, but too
@@ -37,18 +39,19 @@ const FIRST_SYNC_TIME_LIMIT: Duration = Duration::from_secs(1);
 const SERVICE_REMOVAL_TIME_LIMIT: Duration = Duration::from_secs(5);
 
 /// A network whose delays span several simulation steps, so that concurrent requests finish in any order.
-const UNEVEN_NETWORK: NetworkConditions = NetworkConditions { delay_us_max: 40_000, ..NetworkConditions::RELIABLE };
+const VARIABLE_DELAY_NETWORK: NetworkConditions =
+    NetworkConditions { delay_us_max: 40_000, ..NetworkConditions::RELIABLE };
 
 const COMPARISON_INTERVAL: Duration = Duration::from_millis(250);
-const EPISODES: usize = 4;
-const EVENTS_PER_EPISODE: usize = 6;
+const FAULT_ROUND_COUNT: usize = 4;
+const EVENTS_PER_FAULT_ROUND: usize = 6;
 const SERVICE_TOKEN: &str = "00000000-0000-4000-8000-200000000001";
 const SERVICE_TOKEN_ACCESSOR: &str = "00000000-0000-4000-8000-200000000002";
 const CLIENTS: [Node; 2] = [Node::Client(0), Node::Client(1)];
 
-/// A planted bug.
+/// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
+pub enum InjectedBug {
     /// Client agents compare their local state with a catalog response from which ACLs have filtered out all services.
     HiddenServices,
 }
@@ -59,7 +62,7 @@ enum Node {
     Client(u8),
 }
 
-impl Address for Node {
+impl HostId for Node {
     fn name(self) -> String {
         match self {
             Node::Server(number) => format!("server-{number}"),
@@ -85,16 +88,16 @@ struct Datacenter {
 
 /// Runs one seed. Odd seeds have three servers instead of one, and every fifth seed has no ACLs. Call outside a
 /// runtime.
-pub fn run(seed: u64, bug: Option<Bug>) -> Report {
+pub fn run(seed: u64, bug: Option<InjectedBug>) -> Report {
     let (ground, random, users) = driver::create_environment(seed);
     let servers = (0..if seed.is_multiple_of(2) { 1 } else { 3 }).map(Node::Server).collect();
     let mut world = Datacenter { ground, random, users, servers, hosts: Vec::new() };
     let has_acls = seed % 5 != 4;
-    let verdict = world.install(has_acls, bug).and_then(|()| {
+    let verdict = world.set_up_cluster(has_acls, bug).and_then(|()| {
         CLIENTS.into_iter().try_for_each(|client| world.restart_with_edited_files(client))?;
-        world.ground.net.set_conditions(UNEVEN_NETWORK);
-        (0..EPISODES).try_for_each(|_| world.play_episode())?;
-        if has_acls { world.fail_service_whose_token_is_deleted() } else { Ok(()) }
+        world.ground.net.set_conditions(VARIABLE_DELAY_NETWORK);
+        (0..FAULT_ROUND_COUNT).try_for_each(|_| world.run_fault_round())?;
+        if has_acls { world.check_failed_service_is_removed() } else { Ok(()) }
     });
     world.hosts.iter_mut().for_each(|host| host.cut_power(&world.ground));
     Report {
@@ -105,7 +108,7 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Report {
 }
 
 impl Datacenter {
-    fn install(&mut self, has_acls: bool, bug: Option<Bug>) -> Result<(), String> {
+    fn set_up_cluster(&mut self, has_acls: bool, bug: Option<InjectedBug>) -> Result<(), String> {
         for node in self.nodes() {
             let mut config = configuration(node, &self.servers, has_acls);
             config["services"] = self.random_service_files();
@@ -113,7 +116,7 @@ impl Datacenter {
         }
         self.servers.clone().into_iter().for_each(|node| self.boot(node));
         if has_acls {
-            let services = if bug == Some(Bug::HiddenServices) { "deny" } else { "read" };
+            let services = if bug == Some(InjectedBug::HiddenServices) { "deny" } else { "read" };
             let rules = format!(
                 r#"node_prefix "client-" {{ policy = "write" }} service_prefix "" {{ policy = "{services}" }}"#
             );
@@ -122,27 +125,27 @@ impl Datacenter {
             let token = json!({"SecretID": AGENT_TOKEN, "Policies": [{"Name": "client"}]});
             self.request(Node::Server(0), ROOT_TOKEN, "PUT acl/token", token.to_string())?;
         }
-        self.recover()
+        self.heal_and_check_convergence()
     }
 
     fn restart_with_edited_files(&mut self, client: Node) -> Result<(), String> {
-        self.switch_off_and_edit_files(client);
+        self.power_off_and_change_services(client);
         self.boot(client);
         self.run_for(FIRST_SYNC_TIME_LIMIT)?;
         self.wait_for_matching_catalog(Duration::ZERO)
     }
 
-    fn play_episode(&mut self) -> Result<(), String> {
-        for _ in 0..EVENTS_PER_EPISODE {
+    fn run_fault_round(&mut self) -> Result<(), String> {
+        for _ in 0..EVENTS_PER_FAULT_ROUND {
             self.play_random_event()?;
-            self.pause()?;
+            self.wait_random_time()?;
         }
-        self.recover()
+        self.heal_and_check_convergence()
     }
 
     /// Deletes a service's token and then marks the service's check as failed. The service must disappear from the
     /// catalog, and must reappear when it is registered with a new token.
-    fn fail_service_whose_token_is_deleted(&mut self) -> Result<(), String> {
+    fn check_failed_service_is_removed(&mut self) -> Result<(), String> {
         let (server, node) = (Node::Server(0), self.shuffled(self.nodes())[0]);
         let identities = json!([{"ServiceName": "till"}]);
         let token =
@@ -168,8 +171,8 @@ impl Datacenter {
         let node = self.shuffled(self.nodes())[0];
         let name = format!("api-{}", self.random.below(2));
         match self.random.below(10) {
-            0..3 => self.switch_off_and_edit_files(node),
-            3 => self.servers.clone().into_iter().for_each(|server| self.switch_off_and_edit_files(server)),
+            0..3 => self.power_off_and_change_services(node),
+            3 => self.servers.clone().into_iter().for_each(|server| self.power_off_and_change_services(server)),
             4 => self.boot(node),
             5 => {
                 self.ground.trace.note(format_args!("{} is cut off", node.name()));
@@ -188,12 +191,12 @@ impl Datacenter {
     }
 
     /// Waits for a random time, which may be shorter or longer than the time that gossip needs to detect a failure.
-    fn pause(&mut self) -> Result<(), String> {
+    fn wait_random_time(&mut self) -> Result<(), String> {
         let limit_ms = if self.random.below(3) == 0 { 12_000 } else { 300 };
         self.run_for(Duration::from_millis(self.random.below(limit_ms)))
     }
 
-    /// Sends one request, which may fail because a host or a quorum is missing.
+    /// Sends one request, which may fail because a host is unreachable or the servers have no quorum.
     fn try_request(&mut self, node: Node, request: &str, body: &Value) -> Result<(), String> {
         let (api, line, body) = (Api::new(&self.ground), request.to_owned(), body.to_string());
         let status =
@@ -202,7 +205,7 @@ impl Datacenter {
         Ok(())
     }
 
-    fn switch_off_and_edit_files(&mut self, node: Node) {
+    fn power_off_and_change_services(&mut self, node: Node) {
         self.ground.trace.note(format_args!("{} is switched off and gets other files", node.name()));
         let services = self.random_service_files();
         let host = self.hosts.iter_mut().find(|host| host.node == node).expect("every node has a host");
@@ -226,11 +229,11 @@ impl Datacenter {
     }
 
     /// Ends all faults, waits until every agent reaches a leader, and then requires that the catalog converges.
-    fn recover(&mut self) -> Result<(), String> {
+    fn heal_and_check_convergence(&mut self) -> Result<(), String> {
         self.ground.net.heal();
         for node in self.shuffled(self.nodes()) {
             self.boot(node);
-            self.pause()?;
+            self.wait_random_time()?;
         }
         for node in self.nodes() {
             self.request(node, ROOT_TOKEN, "GET catalog/nodes?consistent", "")?;
@@ -255,13 +258,13 @@ impl Datacenter {
     fn difference_from_catalog(&self, host: &Host<Node>) -> Option<String> {
         let view = host.life.as_ref().and_then(|life| life.with_agent(|agent| agent.local().view()));
         let view = view.expect("every agent has started");
-        let local = describe_records(
+        let local = describe_services_and_checks(
             view.services.values().map(|local| &local.service),
             view.checks.values().map(|local| &local.check),
         );
         self.hosts.iter().filter_map(|server| server.life.as_ref()?.store()).find_map(|store| {
             let records = store.read(|state| CatalogNodeRecords::of(state, &host.name));
-            let listed = describe_records(
+            let listed = describe_services_and_checks(
                 records.services.values().map(AsRef::as_ref),
                 records.checks.values().map(AsRef::as_ref),
             );
@@ -286,7 +289,7 @@ impl Datacenter {
     }
 }
 
-impl Driver for Datacenter {
+impl SimulationDriver for Datacenter {
     fn ground(&self) -> &SharedEnvironment {
         &self.ground
     }
@@ -296,12 +299,12 @@ impl Driver for Datacenter {
     }
 
     fn step(&mut self) -> Result<(), String> {
-        driver::advance(&self.ground, &mut self.hosts, &self.users, STEP_MS)
+        driver::advance_simulation(&self.ground, &mut self.hosts, &self.users, STEP_MS)
     }
 }
 
 /// Describes each service and check, except those that the leader maintains.
-fn describe_records<'a>(
+fn describe_services_and_checks<'a>(
     services: impl Iterator<Item = &'a Service>,
     checks: impl Iterator<Item = &'a Check>,
 ) -> BTreeSet<String> {

@@ -10,14 +10,16 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use agent_cluster::last_known::Files;
+use agent_cluster::last_known::SavedResultFiles;
 use agent_daemon::agent::disks::Disks;
-use agent_raft::disk::memory::Records;
+use agent_raft::disk::memory::DiskContents;
 use agent_raft::disk::open::OpenError;
-use agent_raft::disk::{BoxFuture, Bytes, Completion, Disk, DiskState, Health, Op, StoredSnapshot, disk_closed_error};
+use agent_raft::disk::{
+    BoxFuture, Bytes, Disk, DiskHealth, DiskState, Op, StoredSnapshot, WriteCompletion, disk_closed_error,
+};
 use tokio::sync::Notify;
 
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 
 /// The range of a disk's flush latency.
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +33,7 @@ pub struct FlushLatency {
 impl FlushLatency {
     /// A solid-state disk.
     pub const FAST: FlushLatency = FlushLatency { flush_us_min: 200, flush_us_max: 4_000 };
-    /// A worn memory card.
+    /// The flush latency of a worn memory card.
     pub const SLOW: FlushLatency = FlushLatency { flush_us_min: 10_000, flush_us_max: 100_000 };
 }
 
@@ -52,7 +54,7 @@ pub struct SimDisks {
 }
 
 struct Inner {
-    durable: Records,
+    durable: DiskContents,
     speed: FlushLatency,
     /// Whether writes are acknowledged before they are flushed. The durability check must detect this injected bug.
     lies: bool,
@@ -68,7 +70,7 @@ impl SimDisks {
     /// Creates an empty disk.
     pub fn new(random: SimRandom) -> Self {
         let inner = Inner {
-            durable: Records::default(),
+            durable: DiskContents::default(),
             speed: FlushLatency::FAST,
             lies: false,
             outage: None,
@@ -88,7 +90,7 @@ impl SimDisks {
     }
 
     /// Changes how long flushes take from now on.
-    pub fn set_speed(&self, speed: FlushLatency) {
+    pub fn set_flush_latency(&self, speed: FlushLatency) {
         self.inner().speed = speed;
     }
 
@@ -98,12 +100,13 @@ impl SimDisks {
     }
 
     /// Makes the disk acknowledge writes before it flushes them.
-    pub fn acknowledge_before_flush(&self) {
+    pub fn acknowledge_writes_before_flush(&self) {
         self.inner().lies = true;
     }
 
-    /// Injects a bug: later changes to the cache files of proxies and DNS are acknowledged but never stored.
-    pub fn stop_syncing_files(&self) {
+    /// Injects a bug into the files in which proxies and DNS cache their last known data. From now on, changes to those
+    /// files are acknowledged but never stored.
+    pub fn discard_writes_to_cache_files(&self) {
         self.inner().drops_file_changes = true;
     }
 
@@ -150,7 +153,8 @@ impl SimDisks {
 
     fn flush_time(&self) -> Duration {
         let inner = self.inner();
-        // A disk that acknowledges early also flushes slowly.
+        // With the injected bug of early acknowledgments, also flush slowly, so that a crash is more likely to lose
+        // acknowledged writes.
         let FlushLatency { flush_us_min, flush_us_max } = if inner.lies { FlushLatency::SLOW } else { inner.speed };
         drop(inner);
         Duration::from_micros(flush_us_min + self.random.below(flush_us_max - flush_us_min + 1))
@@ -161,22 +165,22 @@ impl Disks for SimDisks {
     fn open<'a>(&'a self, _: Option<&'a Path>) -> BoxFuture<'a, Result<Arc<dyn Disk>, OpenError>> {
         Box::pin(async {
             let live = self.inner().durable.clone();
-            let queue = Queue { live, waiting: VecDeque::new(), dead: false };
+            let queue = WriteQueue { live, waiting: VecDeque::new(), dead: false };
             let (queue, filled, health) = (Mutex::new(queue), Notify::new(), Arc::default());
             let disk = Arc::new(SimDisk { disks: self.clone(), queue, filled, health });
-            disk.check_writable();
+            disk.probe_writable();
             self.inner().open = Some(disk.clone());
             tokio::spawn(disk.clone().flush());
             Ok(disk as Arc<dyn Disk>)
         })
     }
 
-    fn last_known_files(&self, _: &Path) -> Arc<dyn Files> {
+    fn last_known_files(&self, _: &Path) -> Arc<dyn SavedResultFiles> {
         Arc::new(self.clone())
     }
 }
 
-impl Files for SimDisks {
+impl SavedResultFiles for SimDisks {
     fn list(&self) -> BoxFuture<'_, io::Result<Vec<String>>> {
         Box::pin(std::future::ready(Ok(self.inner().files.keys().cloned().collect())))
     }
@@ -197,20 +201,20 @@ impl Files for SimDisks {
 /// An open disk, valid until the next crash.
 struct SimDisk {
     disks: SimDisks,
-    queue: Mutex<Queue>,
+    queue: Mutex<WriteQueue>,
     filled: Notify,
-    health: Arc<Health>,
+    health: Arc<DiskHealth>,
 }
 
-struct Queue {
+struct WriteQueue {
     /// The records visible to reads.
-    live: Records,
-    waiting: VecDeque<(Op, Completion)>,
+    live: DiskContents,
+    waiting: VecDeque<(Op, WriteCompletion)>,
     dead: bool,
 }
 
 impl SimDisk {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+    fn queue(&self) -> MutexGuard<'_, WriteQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -233,22 +237,22 @@ impl SimDisk {
         }
     }
 
-    fn update_free_bytes(&self) -> Option<Outage> {
+    fn refresh_outage_state(&self) -> Option<Outage> {
         let outage = self.disks.inner().outage;
         self.health.set_free_bytes(if outage == Some(Outage::Full) { 0 } else { u64::MAX });
         outage
     }
 
     /// Returns whether the disk accepts writes. During an outage, also records a fault in the disk's health.
-    fn check_writable(&self) -> bool {
-        if let (Some(outage), None) = (self.update_free_bytes(), self.health.fault()) {
+    fn probe_writable(&self) -> bool {
+        if let (Some(outage), None) = (self.refresh_outage_state(), self.health.fault()) {
             self.health.set_fault(Some(format!("the simulated disk is {outage:?}")));
         }
         self.health.fault().is_none()
     }
 
     fn complete_flush(&self, group: usize) {
-        if !self.check_writable() {
+        if !self.probe_writable() {
             return;
         }
         let group: Vec<_> = {
@@ -262,7 +266,7 @@ impl SimDisk {
         group.into_iter().for_each(|(_, done)| done.complete(Ok(())));
     }
 
-    fn read<T>(&self, what: impl FnOnce(&Records) -> T) -> io::Result<T> {
+    fn read<T>(&self, what: impl FnOnce(&DiskContents) -> T) -> io::Result<T> {
         let queue = self.queue();
         if queue.dead { Err(disk_closed_error()) } else { Ok(what(&queue.live)) }
     }
@@ -270,12 +274,12 @@ impl SimDisk {
 
 impl Disk for SimDisk {
     fn load(&self) -> BoxFuture<'_, io::Result<DiskState>> {
-        Box::pin(async { self.read(Records::load) })
+        Box::pin(async { self.read(DiskContents::load) })
     }
 
-    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
+    fn submit(&self, op: Op, done: WriteCompletion) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if matches!(op, Op::SnapshotChunk { .. } | Op::Snapshot { .. }) && !self.check_writable() {
+            if matches!(op, Op::SnapshotChunk { .. } | Op::Snapshot { .. }) && !self.probe_writable() {
                 return done.complete(Err(io::ErrorKind::StorageFull.into()));
             }
             // Acknowledge `Op::Format` without doing anything, because the simulated disk has no storage format.
@@ -289,7 +293,8 @@ impl Disk for SimDisk {
                 return drop(done);
             }
             queue.live.apply(op.clone());
-            let (early, late) = if lies { (done, Completion::detached()) } else { (Completion::detached(), done) };
+            let (early, late) =
+                if lies { (done, WriteCompletion::ignore_result()) } else { (WriteCompletion::ignore_result(), done) };
             queue.waiting.push_back((op, late));
             drop(queue);
             early.complete(Ok(()));
@@ -302,16 +307,16 @@ impl Disk for SimDisk {
     }
 
     fn read_snapshot(&self) -> BoxFuture<'_, io::Result<Option<StoredSnapshot>>> {
-        Box::pin(async { self.read(Records::read_snapshot) })
+        Box::pin(async { self.read(DiskContents::read_snapshot) })
     }
 
-    fn health(&self) -> Arc<Health> {
+    fn health(&self) -> Arc<DiskHealth> {
         Arc::clone(&self.health)
     }
 
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if self.update_free_bytes().is_none() && self.health.fault().is_some() {
+            if self.refresh_outage_state().is_none() && self.health.fault().is_some() {
                 self.health.set_fault(None);
                 self.filled.notify_one();
             }

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::fmt::{Debug, Write};
 
-use agent_core::trace::TARGET_SUFFIX;
+use agent_core::trace::TRACE_TARGET_SUFFIX;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -35,7 +35,7 @@ struct StderrSubscriber {
 impl Subscriber for StderrSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let target = metadata.target();
-        *metadata.level() <= self.least && target.starts_with("agent") && !target.ends_with(TARGET_SUFFIX)
+        *metadata.level() <= self.least && target.starts_with("agent") && !target.ends_with(TRACE_TARGET_SUFFIX)
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

@@ -9,12 +9,12 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use agent_runtime::env::{AcceptedStream, BoxFuture, Datagrams, ListenAddress, Listener, Network, Stream};
+use agent_runtime::env::{AcceptedStream, BoxFuture, DatagramSocket, ListenAddress, Listener, Network, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 
 /// The number of bytes that a connection buffers before the writer blocks.
 const WINDOW_BYTES: usize = 64 * 1024;
@@ -68,7 +68,7 @@ struct Inner {
 
 impl Inner {
     /// Replaces port 0 in `address` with a free port.
-    fn with_free_port(&self, address: SocketAddr) -> SocketAddr {
+    fn resolve_ephemeral_port(&self, address: SocketAddr) -> SocketAddr {
         let mut ports = (FIRST_EPHEMERAL_PORT..).map(|port| SocketAddr::new(address.ip(), port));
         let is_free = |address: &SocketAddr| {
             self.listeners.get(address).is_none_or(mpsc::Sender::is_closed)
@@ -86,7 +86,7 @@ impl SimNetwork {
         SimNetwork { random, inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// Sets the conditions for all subsequent chunks.
+    /// Sets the network conditions for all data that is forwarded from now on.
     pub fn set_conditions(&self, weather: NetworkConditions) {
         self.inner().weather = weather;
     }
@@ -116,7 +116,7 @@ impl SimNetwork {
 
     fn bind_datagrams(&self, address: SocketAddr) -> io::Result<SimDatagrams> {
         let mut inner = self.inner();
-        let address = inner.with_free_port(address);
+        let address = inner.resolve_ephemeral_port(address);
         if inner.sockets.get(&address).is_some_and(|socket| !socket.is_closed()) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
@@ -176,7 +176,7 @@ impl Network for SimNetwork {
         Box::pin(async move {
             let ListenAddress::Tcp(address) = address else { return Err(io::ErrorKind::Unsupported.into()) };
             let mut inner = self.inner();
-            let address = &inner.with_free_port(*address);
+            let address = &inner.resolve_ephemeral_port(*address);
             if inner.listeners.get(address).is_some_and(|listener| !listener.is_closed()) {
                 return Err(io::ErrorKind::AddrInUse.into());
             }
@@ -191,8 +191,8 @@ impl Network for SimNetwork {
         Box::pin(async move { SimNetwork::connect(self, to).map(|stream| Box::new(stream) as Box<dyn Stream>) })
     }
 
-    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>> {
-        Box::pin(async move { self.bind_datagrams(address).map(|socket| Box::new(socket) as Box<dyn Datagrams>) })
+    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
+        Box::pin(async move { self.bind_datagrams(address).map(|socket| Box::new(socket) as Box<dyn DatagramSocket>) })
     }
 
     fn look_up<'a>(&'a self, _: &'a str, _: u16) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
@@ -208,7 +208,7 @@ struct SimDatagrams {
     arrivals: tokio::sync::Mutex<mpsc::Receiver<(Vec<u8>, SocketAddr)>>,
 }
 
-impl Datagrams for SimDatagrams {
+impl DatagramSocket for SimDatagrams {
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
         Box::pin(async move {
             let (bytes, from) = self.arrivals.lock().await.recv().await.ok_or(io::ErrorKind::BrokenPipe)?;

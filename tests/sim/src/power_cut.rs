@@ -21,35 +21,36 @@ use tokio::runtime::Runtime;
 
 use crate::agents::clients::request_with_timeout;
 use crate::agents::hosts::SharedEnvironment;
-use crate::agents::scene::CLIENT_IP;
+use crate::agents::shared_client_state::CLIENT_IP;
 use crate::agents::sockets::HostNetwork;
 use crate::client::Client;
+use crate::environment::SimRandom;
 use crate::federation::api::ROOT_TOKEN;
-use crate::federation::driver::{self, Driver, STEP_MS};
-use crate::federation::host::{Address, Host};
-use crate::outside::SimRandom;
+use crate::federation::driver::{self, STEP_MS, SimulationDriver};
+use crate::federation::host::{Host, HostId};
 use crate::trace::Trace;
 use crate::world::Report;
 
-/// The time limit for an allowed call to succeed after both the calling node and the called node have started.
+/// The time limit for the mesh to work after a start. Once both nodes have run for this long, an allowed request
+/// between them must succeed.
 const START_TIME_LIMIT: Duration = Duration::from_secs(5);
 
 /// The time limit for a change to reach the proxies while all nodes run.
 const CONVERGENCE_TIME_LIMIT: Duration = Duration::from_secs(60);
 
-const CALL_TIME_LIMIT: Duration = Duration::from_secs(1);
-const CALL_INTERVAL: Duration = Duration::from_millis(250);
+const MESH_CALL_TIME_LIMIT: Duration = Duration::from_secs(1);
+const MESH_CALL_INTERVAL: Duration = Duration::from_millis(250);
 const SERVICE_PORT: u16 = 9000;
 
 const SERVERS: [Node; 3] = [Node::Server(0), Node::Server(1), Node::Server(2)];
 const CLIENTS: [Node; 2] = [Node::Client(0), Node::Client(1)];
 
 /// The nodes that run a service. Each service has the name of its node.
-const SERVICE_NODES: [Node; 3] = [SERVERS[1], CLIENTS[0], CLIENTS[1]];
+const NODES_WITH_SERVICES: [Node; 3] = [SERVERS[1], CLIENTS[0], CLIENTS[1]];
 
-/// A planted bug.
+/// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
+pub enum InjectedBug {
     /// The last change before a power cut is acknowledged, but does not reach the disk.
     UnsyncedFiles,
     /// Saved data does not survive a power cut.
@@ -63,7 +64,7 @@ enum Node {
     Client(u8),
 }
 
-impl Address for Node {
+impl HostId for Node {
     fn name(self) -> String {
         match self {
             Node::Hub => "hub".to_owned(),
@@ -82,20 +83,21 @@ impl Address for Node {
 }
 
 impl Node {
-    /// The port at which each caller reaches the service of this node.
+    /// Returns the upstream port for this node's service. Each caller's proxy listens on this port, and forwards to
+    /// that service.
     fn upstream_port(self) -> u16 {
-        9190 + SERVICE_NODES.iter().take_while(|node| **node != self).count() as u16
+        9190 + NODES_WITH_SERVICES.iter().take_while(|node| **node != self).count() as u16
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Call {
+struct MeshCall {
     from: Node,
     to: Node,
 }
 
-fn all_calls() -> Vec<Call> {
-    SERVICE_NODES.iter().flat_map(|&from| SERVICE_NODES.map(|to| Call { from, to })).collect()
+fn all_mesh_calls() -> Vec<MeshCall> {
+    NODES_WITH_SERVICES.iter().flat_map(|&from| NODES_WITH_SERVICES.map(|to| MeshCall { from, to })).collect()
 }
 
 struct Site {
@@ -105,20 +107,20 @@ struct Site {
     hosts: Vec<Host<Node>>,
     /// The running nodes, with the time of their start in microseconds.
     running: Vec<(Node, u64)>,
-    denied: Option<Call>,
+    denied: Option<MeshCall>,
     has_acls: bool,
-    bug: Option<Bug>,
+    bug: Option<InjectedBug>,
 }
 
 /// Runs one seed with two power cuts. After one of the cuts, a quorum of servers comes back; after the other cut, too
 /// few servers come back for a quorum. Call outside a runtime.
-pub fn run(seed: u64, bug: Option<Bug>) -> Report {
+pub fn run(seed: u64, bug: Option<InjectedBug>) -> Report {
     let (ground, random, users) = driver::create_environment(seed);
     let (hosts, running) = Default::default();
     let mut site = Site { ground, random, users, hosts, running, denied: None, has_acls: seed.is_multiple_of(2), bug };
     let verdict = site.install().and_then(|()| {
-        site.play_power_cut(false, seed % 4 < 2)?;
-        site.play_power_cut(true, seed % 4 >= 2)
+        site.simulate_power_cut(false, seed % 4 < 2)?;
+        site.simulate_power_cut(true, seed % 4 >= 2)
     });
     site.hosts.iter_mut().for_each(|host| host.cut_power(&site.ground));
     Report {
@@ -145,8 +147,8 @@ impl Site {
         }
         self.request(Node::Hub, ROOT_TOKEN, "GET catalog/nodes?dc=shop", "")?;
         self.wait_for_voters()?;
-        SERVICE_NODES.into_iter().try_for_each(|node| self.write_intentions(node))?;
-        self.wait_for_expected_statuses(&all_calls())
+        NODES_WITH_SERVICES.into_iter().try_for_each(|node| self.write_intentions(node))?;
+        self.wait_for_expected_statuses(&all_mesh_calls())
     }
 
     fn invite(&mut self, node: Node, invitation: &Value) -> Result<Value, String> {
@@ -175,9 +177,9 @@ impl Site {
         Err("convergence: not all servers have become voters".to_owned())
     }
 
-    fn play_power_cut(&mut self, has_quorum: bool, has_uplink: bool) -> Result<(), String> {
+    fn simulate_power_cut(&mut self, has_quorum: bool, has_uplink: bool) -> Result<(), String> {
         self.ground.trace.note(format_args!("power cut, then quorum: {has_quorum}, uplink: {has_uplink}"));
-        let denied = self.deny_another_call()?;
+        let denied = self.set_random_deny_intention()?;
         self.cut_power_of_site(denied.to)?;
         let addresses: Vec<_> = self.hosts.iter().map(|host| host.node.ip()).collect();
         self.ground.net.set_partitions(&addresses, |from, to| !has_uplink && [from, to].contains(&Node::Hub.ip()));
@@ -186,25 +188,25 @@ impl Site {
         let returning = [SERVERS[1], SERVERS[2], SERVERS[0]].into_iter().take(servers as usize).chain(CLIENTS);
         for node in self.shuffled(returning) {
             self.boot(node);
-            self.check_calls_for(Duration::from_millis(self.random.below(8_000)))?;
+            self.check_mesh_calls_for(Duration::from_millis(self.random.below(8_000)))?;
         }
-        self.check_calls_for(3 * START_TIME_LIMIT)?;
+        self.check_mesh_calls_for(3 * START_TIME_LIMIT)?;
 
         self.ground.net.heal();
         SERVERS.into_iter().for_each(|node| self.boot(node));
-        self.check_calls_for(3 * START_TIME_LIMIT)
+        self.check_mesh_calls_for(3 * START_TIME_LIMIT)
     }
 
-    /// Allows the previously denied call again, and then denies a random call. Returns as soon as a proxy has rejected
-    /// the newly denied call.
-    fn deny_another_call(&mut self) -> Result<Call, String> {
+    /// Adds an intention that denies a random call between two services. The previous denial, if any, is removed first.
+    /// Returns the newly denied call as soon as a proxy has rejected it.
+    fn set_random_deny_intention(&mut self) -> Result<MeshCall, String> {
         if let Some(call) = self.denied.take() {
             self.write_intentions(call.to)?;
-            self.wait_for_expected_statuses(&all_calls())?;
+            self.wait_for_expected_statuses(&all_mesh_calls())?;
         }
-        let call = self.shuffled(all_calls())[0];
-        if self.bug == Some(Bug::UnsyncedFiles) {
-            self.hosts.iter().for_each(|host| host.disks.stop_syncing_files());
+        let call = self.shuffled(all_mesh_calls())[0];
+        if self.bug == Some(InjectedBug::UnsyncedFiles) {
+            self.hosts.iter().for_each(|host| host.disks.discard_writes_to_cache_files());
         }
         self.denied = Some(call);
         self.write_intentions(call.to)?;
@@ -218,7 +220,7 @@ impl Site {
         for node in [vec![first], self.shuffled(SERVERS.into_iter().chain(CLIENTS))].concat() {
             let host = self.hosts.iter_mut().find(|host| host.node == node).expect("every node has a host");
             host.cut_power(&self.ground);
-            if self.bug == Some(Bug::LostFiles) {
+            if self.bug == Some(InjectedBug::LostFiles) {
                 host.disks.erase_files();
             }
             self.running.retain(|(other, _)| *other != node);
@@ -243,16 +245,17 @@ impl Site {
     }
 
     fn write_intentions(&mut self, to: Node) -> Result<(), String> {
-        let source = |from: Node| json!({"Name": from.name(), "Action": if self.denied == Some(Call { from, to }) { "deny" } else { "allow" }});
-        let entry = json!({"Kind": "service-intentions", "Name": to.name(), "Sources": SERVICE_NODES.map(source)});
+        let source = |from: Node| json!({"Name": from.name(), "Action": if self.denied == Some(MeshCall { from, to }) { "deny" } else { "allow" }});
+        let entry =
+            json!({"Kind": "service-intentions", "Name": to.name(), "Sources": NODES_WITH_SERVICES.map(source)});
         self.request(SERVERS[0], ROOT_TOKEN, "PUT config", entry.to_string()).map(drop)
     }
 
-    fn expected_status(&self, call: Call) -> u16 {
+    fn expected_status(&self, call: MeshCall) -> u16 {
         if self.denied == Some(call) { 403 } else { 200 }
     }
 
-    fn wait_for_expected_statuses(&mut self, calls: &[Call]) -> Result<(), String> {
+    fn wait_for_expected_statuses(&mut self, calls: &[MeshCall]) -> Result<(), String> {
         let deadline_us = self.ground.clock.deadline_us(CONVERGENCE_TIME_LIMIT);
         loop {
             match self.send(calls)?.into_iter().find(|(call, status, _)| *status != Some(self.expected_status(*call))) {
@@ -265,14 +268,15 @@ impl Site {
         }
     }
 
-    /// Repeats all calls between running nodes, and checks each result.
-    fn check_calls_for(&mut self, time: Duration) -> Result<(), String> {
+    /// For the duration `time`, keeps sending a mesh request between every pair of services on running nodes, and
+    /// checks each result.
+    fn check_mesh_calls_for(&mut self, time: Duration) -> Result<(), String> {
         let end_us = self.ground.clock.deadline_us(time);
         while self.ground.clock.elapsed_us() < end_us {
-            let calls: Vec<Call> =
-                all_calls().into_iter().filter(|call| self.both_running_since_us(*call).is_some()).collect();
+            let calls: Vec<MeshCall> =
+                all_mesh_calls().into_iter().filter(|call| self.latest_start_time_us(*call).is_some()).collect();
             for (call, status, ended_us) in self.send(&calls)? {
-                let uptime = Duration::from_micros(ended_us - self.both_running_since_us(call).unwrap_or_default());
+                let uptime = Duration::from_micros(ended_us - self.latest_start_time_us(call).unwrap_or_default());
                 if self.denied == Some(call) && status == Some(200) {
                     return Err(format!("denial: {call:?} succeeds after a power cut"));
                 }
@@ -282,13 +286,14 @@ impl Site {
                     ));
                 }
             }
-            self.run_for(CALL_INTERVAL)?;
+            self.run_for(MESH_CALL_INTERVAL)?;
         }
         Ok(())
     }
 
-    /// The time at which the later of a call's two nodes started, or `None` if either node is off.
-    fn both_running_since_us(&self, call: Call) -> Option<u64> {
+    /// Returns the later of two start times: that of the calling node and that of the called node. Returns `None` if
+    /// either node is off.
+    fn latest_start_time_us(&self, call: MeshCall) -> Option<u64> {
         let of = |node| {
             self.running
                 .iter()
@@ -299,15 +304,15 @@ impl Site {
     }
 
     /// Sends calls concurrently. Returns each call with its status and its completion time.
-    fn send(&mut self, calls: &[Call]) -> Result<Vec<(Call, Option<u16>, u64)>, String> {
+    fn send(&mut self, calls: &[MeshCall]) -> Result<Vec<(MeshCall, Option<u16>, u64)>, String> {
         let network = Arc::new(HostNetwork { net: self.ground.net.clone(), host: CLIENT_IP.into() });
         let trace = Trace::with_clock(&self.ground.clock);
-        let spawn = |&call: &Call| {
+        let spawn = |&call: &MeshCall| {
             let address = SocketAddr::new(call.from.ip(), call.to.upstream_port());
             let (mut client, clock) =
                 (Client::new("caller", address, network.clone(), &trace), self.ground.clock.clone());
             self.users.spawn(async move {
-                let response = request_with_timeout(&mut client, "GET", "/", "", CALL_TIME_LIMIT).await;
+                let response = request_with_timeout(&mut client, "GET", "/", "", MESH_CALL_TIME_LIMIT).await;
                 (call, response.map(|response| response.status), clock.elapsed_us())
             })
         };
@@ -316,7 +321,7 @@ impl Site {
     }
 }
 
-impl Driver for Site {
+impl SimulationDriver for Site {
     fn ground(&self) -> &SharedEnvironment {
         &self.ground
     }
@@ -326,7 +331,7 @@ impl Driver for Site {
     }
 
     fn step(&mut self) -> Result<(), String> {
-        driver::advance(&self.ground, &mut self.hosts, &self.users, STEP_MS)
+        driver::advance_simulation(&self.ground, &mut self.hosts, &self.users, STEP_MS)
     }
 }
 
@@ -346,9 +351,9 @@ fn configuration(node: Node, has_acls: bool) -> Value {
         let tokens = json!({"initial_management": ROOT_TOKEN, "agent": ROOT_TOKEN});
         config["acl"] = json!({"enabled": true, "default_policy": "deny", "tokens": tokens});
     }
-    if SERVICE_NODES.contains(&node) {
+    if NODES_WITH_SERVICES.contains(&node) {
         let upstream = |to: Node| json!({"destination_name": to.name(), "local_bind_address": node.ip(), "local_bind_port": to.upstream_port()});
-        let proxy = json!({"local_service_address": node.ip(), "upstreams": SERVICE_NODES.map(upstream)});
+        let proxy = json!({"local_service_address": node.ip(), "upstreams": NODES_WITH_SERVICES.map(upstream)});
         let connect = json!({"sidecar_service": {"proxy": proxy}});
         config["service"] = json!({"name": node.name(), "port": SERVICE_PORT, "token": ROOT_TOKEN, "connect": connect});
     }

@@ -28,9 +28,10 @@ fn seed_scheduler(builder: &mut Builder, seed: u64) {
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
 }
 
-/// Warns that the scheduler cannot be seeded. This happens when `RUSTFLAGS` replaces the flags of `.cargo/config.toml`.
+/// A fallback that only prints a warning, because the scheduler cannot be seeded without `tokio_unstable`. That flag is
+/// missing when `RUSTFLAGS` replaces the flags of `.cargo/config.toml`.
 #[cfg(not(tokio_unstable))]
 fn seed_scheduler(_: &mut Builder, _: u64) {
-    static WARNING: std::sync::Once = std::sync::Once::new();
+    static WARN_ONCE: std::sync::Once = std::sync::Once::new();
     WARNING.call_once(|| eprintln!("seeds may not repeat: add `--cfg tokio_unstable` to RUSTFLAGS"));
 }

@@ -15,10 +15,10 @@ use std::{env, thread};
 use crate::log;
 use crate::world::Report;
 
-/// The number of seeds within which a planted bug must be detected.
+/// The number of seeds within which an injected bug must be detected.
 const BUG_DETECTION_SEEDS_MAX: u64 = 40;
 
-/// The number of seeds of a test.
+/// How many seeds a test runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Seeds {
     /// The number of seeds in an ordinary test run.
@@ -32,7 +32,7 @@ impl Seeds {
     ///
     /// # Panics
     /// A seed fails, or an environment variable has an invalid value.
-    pub fn check(self, simulate: impl Fn(u64) -> Report + Sync) {
+    pub fn assert_all_pass(self, simulate: impl Fn(u64) -> Report + Sync) {
         self.for_each(|seed| {
             let report = simulate(seed);
             report.assert_passed();
@@ -45,7 +45,7 @@ impl Seeds {
     ///
     /// # Panics
     /// The traces differ, or an environment variable has an invalid value.
-    pub fn check_repeatable(self, simulate: impl Fn(u64) -> Report + Sync) {
+    pub fn assert_repeatable(self, simulate: impl Fn(u64) -> Report + Sync) {
         self.for_each(|seed| {
             let (first, second) = (simulate(seed), simulate(seed));
             assert_eq!(first.digest, second.digest, "the runs differ:\n{}---\n{}", first.tail, second.tail);
@@ -108,15 +108,15 @@ pub fn requested_seeds() -> Option<Range<u64>> {
     Some(first..first + count.unwrap_or(1))
 }
 
-/// Runs a simulation with a planted bug, seed by seed, and returns the first failure. The search starts at
+/// Runs a simulation with an injected bug, seed by seed, and returns the first failure. The search starts at
 /// `likely_seed`, so it ends quickly if that seed still detects the bug.
 ///
 /// # Panics
 /// No seed detects the bug.
-pub fn first_failure(likely_seed: u64, simulate: impl Fn(u64) -> Report) -> String {
+pub fn expect_simulation_failure(likely_seed: u64, simulate: impl Fn(u64) -> Report) -> String {
     let mut seeds = (likely_seed..BUG_DETECTION_SEEDS_MAX).chain(0..likely_seed);
     let found = seeds.find_map(|seed| Some((seed, simulate(seed).broken.into_iter().next()?)));
-    let (seed, failure) = found.expect("a seed detects the planted bug");
+    let (seed, failure) = found.expect("a seed detects the injected bug");
     println!("seed {seed}: {failure}");
     failure
 }

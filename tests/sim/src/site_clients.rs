@@ -1,14 +1,15 @@
-//! Scenarios in which tills (client agents) join a shop through the shop's hub. They cover admission, approval, a
+//! Scenarios in which client agents join a site through the site's hub. They cover admission, approval, a
 //! replaced server, an offline hub, and hosts without a valid invitation.
 //!
-//! The simulated network has no multicast, so every till tries the addresses of both the old and the new server.
+//! The simulated network has no multicast, so every client agent tries the addresses of both the old and the new
+//! server.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use agent_cluster::ca::reenrollment::Reenrollment;
-use agent_cluster::ca::site_client::{JoinError, JoinRequest, Joined, join};
+use agent_cluster::ca::site_client::{JoinError, JoinRequest, SiteJoinOutcome, join};
 use agent_core::ca::invitation::Invitation;
 use agent_runtime::env::{BoxFuture, Clock, Random};
 use serde_json::{Value, json};
@@ -16,16 +17,16 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use crate::agents::hosts::SharedEnvironment;
-use crate::federation::driver::{self, Driver, STEP_MS};
-use crate::federation::host::{Address, Host};
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
+use crate::federation::driver::{self, STEP_MS, SimulationDriver};
+use crate::federation::host::{Host, HostId};
 use crate::world::Report;
 
 const STEP_MS_MAX: u64 = 200;
 
-/// The time limit for a till to notice that it has a new server or has been approved. The limit allows the till's retry
-/// backoff to double a few times.
-const TILL_RECONNECT_TIME_LIMIT: Duration = Duration::from_secs(150);
+/// The time limit for a client agent to reconnect after its server was replaced, or after the agent was approved. The
+/// limit allows the agent's retry backoff to double a few times.
+const CLIENT_RECONNECT_TIME_LIMIT: Duration = Duration::from_secs(150);
 
 const GOSSIP_KEYS: [&str; 2] =
     ["pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=", "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA="];
@@ -37,7 +38,7 @@ enum Node {
     Till(u8),
 }
 
-impl Address for Node {
+impl HostId for Node {
     fn name(self) -> String {
         match self {
             Node::Hub => "hub".to_owned(),
@@ -58,7 +59,7 @@ impl Address for Node {
 const OLD_SERVER: Node = Node::Server(0);
 const NEW_SERVER: Node = Node::Server(1);
 
-fn find_both_servers(_hub: String, _site: String) -> BoxFuture<'static, Vec<SocketAddr>> {
+fn fake_server_discovery(_hub: String, _site: String) -> BoxFuture<'static, Vec<SocketAddr>> {
     Box::pin(async { [OLD_SERVER, NEW_SERVER].map(|server| SocketAddr::new(server.ip(), 8300)).to_vec() })
 }
 
@@ -81,18 +82,18 @@ fn simulate(seed: u64, story: fn(&mut Shop) -> Result<(), String>) -> Report {
     Report { digest: shop.ground.trace.digest(), broken, tail: shop.ground.trace.tail() }
 }
 
-/// Checks that a till does not enroll again after an outage of its server. Then rotates the hub's CA and replaces the
-/// server. The till must switch to the new server only after the hub has accepted that server.
-pub fn run_replacement(seed: u64) -> Report {
+/// Checks that a client agent does not enroll again after an outage of its server. Then rotates the hub's CA and
+/// replaces the server. The client agent must switch to the new server only after the hub has accepted that server.
+pub fn run_server_replacement(seed: u64) -> Report {
     simulate(seed, |shop| {
-        let (image, till) = (shop.open(json!({}))?, Node::Till(0));
-        shop.add(till, json!({}));
+        let (image, till) = (shop.start_hub_and_server(json!({}))?, Node::Till(0));
+        shop.add_host(till, json!({}));
         let wall = shop.host(till).wall.clone();
         wall.set_offset_ms(-wall.wall_ms().cast_signed());
-        let joined = shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
+        let joined = shop.send_join_request(till, "till-0", &image)?.map_err(|error| error.to_string())?;
         ensure(joined.site == "shop" && !joined.is_pending, "a till is admitted while its clock shows 1970")?;
         wall.set_offset_ms(0);
-        let watcher = shop.start_till(till)?;
+        let watcher = shop.start_client_agent(till)?;
 
         shop.cut_power(OLD_SERVER);
         shop.run_for(Duration::from_secs(60))?;
@@ -110,18 +111,18 @@ pub fn run_replacement(seed: u64) -> Report {
         shop.request(Node::Hub, "", "PUT sites/replace/shop", "")?;
         shop.wait_for(&watcher, "the till enrolls at the new server")?;
         shop.cut_power(till);
-        shop.start_till(till).map(drop)
+        shop.start_client_agent(till).map(drop)
     })
 }
 
-/// A till is off while the gossip key and the hub's CA are rotated. The till then catches up, and keeps working after
-/// the former CA is removed.
-pub fn run_missed_rotations(seed: u64) -> Report {
+/// Keeps a client agent switched off while the gossip key and the hub's CA are rotated. Checks that the agent then
+/// catches up, and keeps working after the former CA is removed.
+pub fn run_client_offline_during_rotations(seed: u64) -> Report {
     simulate(seed, |shop| {
-        let (image, till) = (shop.open(json!({}))?, Node::Till(0));
-        shop.add(till, json!({}));
-        shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
-        shop.start_till(till)?.abort();
+        let (image, till) = (shop.start_hub_and_server(json!({}))?, Node::Till(0));
+        shop.add_host(till, json!({}));
+        shop.send_join_request(till, "till-0", &image)?.map_err(|error| error.to_string())?;
+        shop.start_client_agent(till)?.abort();
         shop.cut_power(till);
         shop.run_for(Duration::from_secs(60))?;
 
@@ -141,7 +142,7 @@ pub fn run_missed_rotations(seed: u64) -> Report {
         let watcher = shop.watch_for_restart(till)?;
         shop.wait_for(&watcher, "the till fetches the gossip key")?;
         shop.cut_power(till);
-        let watcher = shop.start_till(till)?;
+        let watcher = shop.start_client_agent(till)?;
         shop.run_for(Duration::from_secs(60))?;
         ensure(!watcher.is_finished(), "the hub's new CA needs no restart")?;
         ensure(shop.nodes_that_need_the_former_ca().is_empty(), "the till has pinned the hub's new CA")?;
@@ -161,25 +162,25 @@ pub fn run_missed_rotations(seed: u64) -> Report {
     })
 }
 
-/// Checks that a till keeps waiting for approval during a hub outage. Also checks that the site revokes the till when
-/// the operator later removes the till at the hub.
-pub fn run_approval(seed: u64) -> Report {
+/// Checks that a client agent keeps waiting for approval during a hub outage. Also checks that the site revokes the
+/// agent when the operator later removes it at the hub.
+pub fn run_client_approval(seed: u64) -> Report {
     simulate(seed, |shop| {
-        let (image, till) = (shop.open(json!({ "Approve": true }))?, Node::Till(0));
-        shop.add(till, json!({}));
-        let joined = shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
+        let (image, till) = (shop.start_hub_and_server(json!({ "Approve": true }))?, Node::Till(0));
+        shop.add_host(till, json!({}));
+        let joined = shop.send_join_request(till, "till-0", &image)?.map_err(|error| error.to_string())?;
         ensure(joined.is_pending, "the till is pending")?;
-        let repeated = shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
+        let repeated = shop.send_join_request(till, "till-0", &image)?.map_err(|error| error.to_string())?;
         ensure(repeated == joined, "a repeated join keeps the device key")?;
-        let reenrollment = shop.reenrollment(till)?;
+        let reenrollment = shop.load_reenrollment(till)?;
         let waiting = shop.users.spawn(async move { reenrollment.wait_for_admission().await });
         shop.run_for(Duration::from_secs(10))?;
 
         shop.cut_power(Node::Hub);
         shop.run_for(Duration::from_secs(120))?;
         let late = Node::Till(1);
-        shop.add(late, json!({}));
-        let offline = shop.join(late, "till-1", &image)?;
+        shop.add_host(late, json!({}));
+        let offline = shop.send_join_request(late, "till-1", &image)?;
         ensure(matches!(offline, Err(JoinError::Unreachable(_))), format!("no hub, no admission: {offline:?}"))?;
         ensure(shop.is_data_dir_empty(late) && !waiting.is_finished(), "no till has joined without the hub")?;
 
@@ -188,48 +189,49 @@ pub fn run_approval(seed: u64) -> Report {
         let approval = format!("PUT sites/clients/shop?node=till-0&fingerprint={}", joined.fingerprint);
         shop.request(Node::Hub, "", &approval, "")?;
         shop.wait_for(&waiting, "the approved till gets its certificate")?;
-        shop.start_till(till)?;
+        shop.start_client_agent(till)?;
 
         shop.request(Node::Hub, "", "DELETE sites/clients/shop?node=till-0", "")?;
         shop.run_for(Duration::from_secs(5))?;
         let store = shop.host(OLD_SERVER).life.as_ref().and_then(|life| life.store());
         ensure(store.is_some_and(|store| store.read(|state| state.is_revoked("till-0"))), "the site revokes the till")?;
-        let removed = shop.join(till, "till-0", &image)?;
+        let removed = shop.send_join_request(till, "till-0", &image)?;
         ensure(matches!(removed, Err(JoinError::Rejected(_))), format!("a removed till stays out: {removed:?}"))
     })
 }
 
-/// The shop rejects hosts that lack the invitation's secret, and nodes that it has revoked. The rejected attempts cause
-/// little traffic.
+/// Checks that the site rejects hosts that lack the invitation's secret, and nodes that it has revoked. Also checks
+/// that the attempts without the secret cause little traffic.
 pub fn run_unauthorized_joins(seed: u64) -> Report {
     simulate(seed, |shop| {
-        let (image, till, stranger) = (shop.open(json!({}))?, Node::Till(0), Node::Till(1));
-        shop.add(till, json!({}));
-        shop.add(stranger, json!({}));
-        shop.join(till, "till-0", &image)?.map_err(|error| error.to_string())?;
+        let (image, till, stranger) = (shop.start_hub_and_server(json!({}))?, Node::Till(0), Node::Till(1));
+        shop.add_host(till, json!({}));
+        shop.add_host(stranger, json!({}));
+        shop.send_join_request(till, "till-0", &image)?.map_err(|error| error.to_string())?;
 
         let (guessed, before) =
             (Invitation { secret: [0; 16], ..image.clone() }, shop.ground.net.uplink_bytes(OLD_SERVER.ip()));
         for attempt in 0..150 {
-            let result = shop.join(stranger, &format!("stranger-{attempt}"), &guessed)?;
+            let result = shop.send_join_request(stranger, &format!("stranger-{attempt}"), &guessed)?;
             ensure(result.is_err() && shop.is_data_dir_empty(stranger), format!("a stranger is rejected: {result:?}"))?;
         }
         let bytes = shop.ground.net.uplink_bytes(OLD_SERVER.ip()) - before;
         shop.ground.trace.note(format_args!("strangers have cost {bytes} bytes"));
         ensure(bytes < 50_000, format!("strangers cost little traffic, not {bytes} bytes"))?;
-        shop.join(till, "till-0", &image)?.map_err(|error| format!("strangers have locked a till out: {error}"))?;
+        shop.send_join_request(till, "till-0", &image)?
+            .map_err(|error| format!("strangers have locked a till out: {error}"))?;
 
         shop.request(OLD_SERVER, "", "PUT operator/revocation/till-0", "")?;
-        let revoked = shop.join(till, "till-0", &image)?;
+        let revoked = shop.send_join_request(till, "till-0", &image)?;
         ensure(matches!(revoked, Err(JoinError::Rejected(_))), format!("a revoked till stays out: {revoked:?}"))
     })
 }
 
 impl Shop {
-    /// Starts the hub and the shop's first server. Returns the invitation for the shop's disk image. `options` holds
-    /// additional options for that invitation.
-    fn open(&mut self, mut options: Value) -> Result<Invitation, String> {
-        self.add(Node::Hub, json!({ "datacenter": "hub", "server": true, "bootstrap": true }));
+    /// Starts the hub and the site's first server. Returns the invitation that all of the site's nodes use to join.
+    /// `options` holds additional options for that invitation.
+    fn start_hub_and_server(&mut self, mut options: Value) -> Result<Invitation, String> {
+        self.add_host(Node::Hub, json!({ "datacenter": "hub", "server": true, "bootstrap": true }));
         self.boot(Node::Hub);
         (options["Site"], options["Clients"]) = (json!(true), json!(2));
         let created = self.request(Node::Hub, "", "PUT operator/invitation", options.to_string())?.json();
@@ -244,13 +246,13 @@ impl Shop {
 
     fn start_server(&mut self, node: Node, image: &Invitation) {
         let (key, hub) = (GOSSIP_KEYS[usize::from(node == NEW_SERVER)], [image.to_string()]);
-        self.add(node, json!({ "server": true, "bootstrap": true, "encrypt": key, "retry_join_wan": hub }));
+        self.add_host(node, json!({ "server": true, "bootstrap": true, "encrypt": key, "retry_join_wan": hub }));
         self.ground.net.replace_nat(node.ip(), false);
         self.boot(node);
     }
 
     /// Connects a host to the network, without starting its agent.
-    fn add(&mut self, node: Node, settings: Value) {
+    fn add_host(&mut self, node: Node, settings: Value) {
         let mut config = json!({
             "node_name": node.name(),
             "datacenter": "shop",
@@ -286,7 +288,12 @@ impl Shop {
     }
 
     /// Sends a join request to the first server, as `lictor init` does.
-    fn join(&mut self, node: Node, name: &str, invitation: &Invitation) -> Result<Result<Joined, JoinError>, String> {
+    fn send_join_request(
+        &mut self,
+        node: Node,
+        name: &str,
+        invitation: &Invitation,
+    ) -> Result<Result<SiteJoinOutcome, JoinError>, String> {
         let (host, name, invitation) = (self.host(node), name.to_owned(), invitation.clone());
         let (env, data_dir) = (host.env(&self.ground, &self.users), host.data_dir().to_owned());
         self.complete(async move {
@@ -296,14 +303,17 @@ impl Shop {
         })
     }
 
-    fn reenrollment(&self, till: Node) -> Result<Reenrollment, String> {
+    fn load_reenrollment(&self, till: Node) -> Result<Reenrollment, String> {
         let host = self.host(till);
-        let loaded = host.settings().reenrollment(&host.env(&self.ground, &self.users), find_both_servers)?;
+        let loaded = host.settings().load_reenrollment(&host.env(&self.ground, &self.users), fake_server_discovery)?;
         loaded.ok_or_else(|| "the till has no device key".to_owned())
     }
 
-    /// Starts a till and waits until it reaches a server. The returned task ends when the till would restart.
-    fn start_till(&mut self, till: Node) -> Result<JoinHandle<()>, String> {
+    /// Starts a client agent, and waits until it reaches a server.
+    ///
+    /// Returns a watcher task. That task finishes when the agent needs a restart, for example after enrolling at a new
+    /// server.
+    fn start_client_agent(&mut self, till: Node) -> Result<JoinHandle<()>, String> {
         self.boot(till);
         self.request(till, "", "PUT kv/sale", "1")?;
         self.watch_for_restart(till)
@@ -311,19 +321,20 @@ impl Shop {
 
     fn nodes_that_need_the_former_ca(&self) -> Vec<String> {
         let store = self.host(Node::Hub).life.as_ref().and_then(|life| life.store()).expect("the hub is running");
-        let mut nodes = store.read(|state| state.dependents_of(&state.former_ca_records()[0], 0, &|_| true).nodes);
+        let mut nodes =
+            store.read(|state| state.dependents_of_former_ca(&state.former_ca_records()[0], 0, &|_| true).nodes);
         nodes.retain(|node| node.ends_with(".shop"));
         nodes
     }
 
     fn watch_for_restart(&mut self, till: Node) -> Result<JoinHandle<()>, String> {
-        let (reenrollment, life) = (self.reenrollment(till)?, self.host(till).life.as_ref());
+        let (reenrollment, life) = (self.load_reenrollment(till)?, self.host(till).life.as_ref());
         let watcher = life.and_then(|life| life.with_agent(|agent| agent.wait_for_new_ca(Some(reenrollment))));
         Ok(self.users.spawn(watcher.ok_or("the till is not running")?))
     }
 
     fn wait_for(&mut self, task: &JoinHandle<()>, expectation: &str) -> Result<(), String> {
-        let deadline_us = self.ground.clock.deadline_us(TILL_RECONNECT_TIME_LIMIT);
+        let deadline_us = self.ground.clock.deadline_us(CLIENT_RECONNECT_TIME_LIMIT);
         while !task.is_finished() && self.ground.clock.elapsed_us() < deadline_us {
             self.step()?;
         }
@@ -331,7 +342,7 @@ impl Shop {
     }
 }
 
-impl Driver for Shop {
+impl SimulationDriver for Shop {
     fn ground(&self) -> &SharedEnvironment {
         &self.ground
     }
@@ -344,6 +355,6 @@ impl Driver for Shop {
         let next_us = self.ground.net.next_event_time_us().unwrap_or(u64::MAX);
         let step_ms =
             next_us.saturating_sub(self.ground.clock.elapsed_us()).div_ceil(1_000).clamp(STEP_MS, STEP_MS_MAX);
-        driver::advance(&self.ground, &mut self.hosts, &self.users, step_ms)
+        driver::advance_simulation(&self.ground, &mut self.hosts, &self.users, step_ms)
     }
 }

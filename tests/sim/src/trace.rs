@@ -62,7 +62,7 @@ impl Trace {
     }
 
     /// Hashes a value without adding a line, for high-frequency events.
-    pub fn hash_value(&self, what: u64) {
+    pub fn add_to_hash(&self, what: u64) {
         self.inner().hash_bytes(what.to_le_bytes());
     }
 

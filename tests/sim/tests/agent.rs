@@ -9,13 +9,13 @@ fn simulate_agent(seed: u64, plan: Plan) -> Report {
 }
 
 #[test]
-fn seeded_faults() {
-    Seeds { ci: 60, all: 500 }.check(|seed| simulate_agent(seed, Plan::of(seed)));
+fn invariants_hold_under_random_faults() {
+    Seeds { ci: 60, all: 500 }.assert_all_pass(|seed| simulate_agent(seed, Plan::from_seed(seed)));
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    Seeds { ci: 10, all: 10 }.check_repeatable(|seed| simulate_agent(seed, Plan::of(seed)));
+    Seeds { ci: 10, all: 10 }.assert_repeatable(|seed| simulate_agent(seed, Plan::from_seed(seed)));
 }
 
 #[test]

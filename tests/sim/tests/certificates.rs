@@ -6,25 +6,25 @@ use sim::seeds::Seeds;
 
 #[test]
 fn hub_ca_rotation_causes_no_failed_requests_and_lets_offline_agents_rejoin() {
-    Seeds { ci: 1, all: 20 }.check(run_hub_rotation);
+    Seeds { ci: 1, all: 20 }.assert_all_pass(run_hub_rotation);
 }
 
 #[test]
 fn a_hub_accepts_the_new_ca_of_a_site_and_rejects_the_former_ca_after_a_rotation() {
-    Seeds { ci: 1, all: 20 }.check(run_site_rotation);
+    Seeds { ci: 1, all: 20 }.assert_all_pass(run_site_rotation);
 }
 
 #[test]
 fn federated_datacenters_stay_connected_after_both_rotate_their_cas() {
-    Seeds { ci: 1, all: 20 }.check(run_federation_rotation);
+    Seeds { ci: 1, all: 20 }.assert_all_pass(run_federation_rotation);
 }
 
 #[test]
-fn a_revoked_client_key_is_rejected_at_once_and_also_after_the_node_name_is_invited_again() {
-    Seeds { ci: 1, all: 20 }.check(run_client_revocation);
+fn a_revoked_client_key_stays_rejected_after_the_node_rejoins_with_a_new_key() {
+    Seeds { ci: 1, all: 20 }.assert_all_pass(run_client_revocation);
 }
 
 #[test]
 fn the_key_of_a_revoked_server_is_rejected_but_offline_agents_can_still_rejoin() {
-    Seeds { ci: 1, all: 20 }.check(run_server_revocation);
+    Seeds { ci: 1, all: 20 }.assert_all_pass(run_server_revocation);
 }

@@ -1,8 +1,8 @@
-//! A hub and its sites: seeded histories, fixed scenarios and planted bugs.
+//! A hub and its sites: seeded histories, fixed scenarios and injected bugs.
 
 use std::time::Duration;
 
-use sim::fleet::{Bug, Change, Episode, Fault, Outage, Plan, Site, run};
+use sim::fleet::{Episode, Fault, InjectedBug, OperatorChange, Outage, Plan, Site, run};
 use sim::seeds::Seeds;
 
 fn assert_plan_passes(plan: Plan) {
@@ -10,8 +10,8 @@ fn assert_plan_passes(plan: Plan) {
     run(0, plan).assert_passed();
 }
 
-/// Asserts that the check named `check` detects the planted bug.
-fn assert_bug_is_detected(bug: Bug, changes: &[Change], check: &str) {
+/// Asserts that the check named `check` detects the injected bug.
+fn assert_bug_is_detected(bug: InjectedBug, changes: &[OperatorChange], check: &str) {
     let episodes = changes.iter().map(|change| Episode { change: Some(*change), ..Episode::default() }).collect();
     let failure =
         run(0, Plan { bug: Some(bug), episodes, ends_idle: true, ..Plan::default() }).broken.pop().expect("a failure");
@@ -20,30 +20,30 @@ fn assert_bug_is_detected(bug: Bug, changes: &[Change], check: &str) {
 }
 
 #[test]
-fn seeded_faults() {
-    Seeds { ci: 6, all: 300 }.check(|seed| run(seed, Plan::of(seed)));
+fn invariants_hold_under_random_faults() {
+    Seeds { ci: 6, all: 300 }.assert_all_pass(|seed| run(seed, Plan::from_seed(seed)));
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    Seeds { ci: 1, all: 20 }.check_repeatable(|seed| run(seed, Plan::of(seed)));
+    Seeds { ci: 1, all: 20 }.assert_repeatable(|seed| run(seed, Plan::from_seed(seed)));
 }
 
 #[test]
 fn the_hub_throttles_a_request_flood_from_one_site_without_delaying_other_sites() {
-    Seeds { ci: 1, all: 5 }.check(sim::fleet::flood::run);
+    Seeds { ci: 1, all: 5 }.assert_all_pass(sim::fleet::flood::run);
 }
 
 #[test]
 fn an_isolated_hub_server_stops_serving_a_removed_site() {
     let fault = Some(Fault::Down(Outage::HolderLan, Duration::from_secs(60)));
-    let episode = Episode { fault, change: Some(Change::Remove), ..Episode::default() };
+    let episode = Episode { fault, change: Some(OperatorChange::Remove), ..Episode::default() };
     assert_plan_passes(Plan { hub_is_cluster: true, hub_has_acls: true, episodes: vec![episode], ..Plan::default() });
 }
 
 #[test]
-fn invariants_hold_when_a_device_and_its_clone_reach_two_hub_servers_at_once() {
-    run(79, Plan::of(79)).assert_passed();
+fn the_fleet_recovers_when_a_cloned_device_connects_to_another_hub_server() {
+    run(79, Plan::from_seed(79)).assert_passed();
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn a_site_that_is_connected_over_tcp_detects_a_dead_connection() {
 
 #[test]
 fn status_reports_do_not_exceed_the_monthly_traffic_budget_of_a_site() {
-    let report = sim::fleet::reports::measure_report_traffic(0);
+    let report = sim::fleet::reports::measure_status_report_traffic(0);
     println!("{}", report.tail.lines().find(|line| line.contains("MB per month")).unwrap_or(&report.tail));
     assert!(report.broken.is_empty(), "{:#?}", report.broken);
 }
@@ -62,11 +62,11 @@ fn status_reports_do_not_exceed_the_monthly_traffic_budget_of_a_site() {
 #[test]
 fn status_reporting_survives_failures_of_the_site_and_the_hub() {
     sim::log::init_logging();
-    sim::fleet::reports::run_report_failures(0).assert_passed();
+    sim::fleet::reports::run_reporting_with_failures(0).assert_passed();
 }
 
 #[test]
-fn ten_check_measurements_every_5_minutes_cost_at_most_3_mb_a_month_over_quic_and_5_mb_over_tcp() {
+fn ten_check_measurements_every_5_minutes_cost_only_a_few_mb_a_month() {
     let report = sim::fleet::values::measure_value_traffic(0);
     println!("{}", report.tail.lines().find(|line| line.contains("MB per month")).unwrap_or(&report.tail));
     assert!(report.broken.is_empty(), "{:#?}", report.broken);
@@ -75,25 +75,25 @@ fn ten_check_measurements_every_5_minutes_cost_at_most_3_mb_a_month_over_quic_an
 #[test]
 fn every_hub_server_receives_check_measurements_despite_wrong_clocks_and_failures() {
     sim::log::init_logging();
-    sim::fleet::values::run_value_failures(0).assert_passed();
+    sim::fleet::values::run_value_delivery_with_failures(0).assert_passed();
 }
 
 #[test]
 fn the_simulator_detects_when_a_site_removal_takes_effect_late() {
-    assert_bug_is_detected(Bug::LateRemoval, &[Change::Remove], "revocation: ");
+    assert_bug_is_detected(InjectedBug::LateRemoval, &[OperatorChange::Remove], "revocation: ");
 }
 
 #[test]
-fn the_simulator_detects_when_a_site_policy_ignores_the_site_name() {
-    assert_bug_is_detected(Bug::WidePolicy, &[Change::CloneDisk; 10], "policy: ");
+fn the_simulator_detects_when_a_site_can_write_the_keys_of_another_site() {
+    assert_bug_is_detected(InjectedBug::WidePolicy, &[OperatorChange::CloneDisk; 10], "policy: ");
 }
 
 #[test]
 fn excessive_keepalive_traffic_is_detected() {
-    assert_bug_is_detected(Bug::FrequentKeepalives, &[], "traffic: ");
+    assert_bug_is_detected(InjectedBug::FrequentKeepalives, &[], "traffic: ");
 }
 
 #[test]
-fn node_tokens_are_kept_or_replaced_or_removed_as_the_site_and_the_hub_change() {
-    Seeds { ci: 1, all: 20 }.check(sim::fleet::node_tokens::run);
+fn node_tokens_survive_a_power_cut_and_are_replaced_after_deletion() {
+    Seeds { ci: 1, all: 20 }.assert_all_pass(sim::fleet::node_tokens::run);
 }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_gossip::{Config, Counters, Event, Gossip, Input, Key, KeyOperation, KeyRing, Status, Ticket, Timing};
+use agent_gossip::{CommandTicket, Config, Counters, Event, Gossip, Input, Key, KeyOperation, KeyRing, Status, Timing};
 use sim::gossip::world::{build_tags, member_address, member_config};
 use sim::gossip::{NetworkConditions, World};
 
@@ -52,11 +52,11 @@ fn the_pool_learns_of_a_tag_change_and_a_member_failure_within_the_expected_time
     print_measurement("  memberlist's longest suspicion", Some(Timing::LAN.suspicion_timeout_max(member_count())));
     assert!(first.unwrap() >= shortest);
     assert!(most.unwrap() < shortest + seconds(8), "{most:?}");
-    assert!(world.false_failures_since(Instant::START).0.is_empty());
+    assert!(world.false_positives_since(Instant::START).0.is_empty());
 }
 
-/// Measures failure detection in small pools, which are the most common and have the shortest published detection
-/// times.
+/// Measures how quickly small pools detect a failure. Small pools are the most common, and Consul documents the
+/// shortest timeouts for them.
 #[test]
 fn failures_are_detected_quickly_in_small_pools() {
     for count in [3, 5, 10, 100] {
@@ -104,12 +104,13 @@ fn packet_loss_causes_no_false_failures() {
     println!("5 % loss: {failed} probes failed, {by_stream} were answered by stream alone");
     // Indirect probes compensate for lost datagrams. The TCP fallback is rarely needed, and nothing is logged.
     assert!(by_stream * 1000 < sum(|counters| counters.probes), "{by_stream}");
-    assert_eq!(world.notes().len(), 0, "{:?}", world.notes().first());
-    assert_eq!(world.false_failures_since(Instant::START).0.len(), 0);
+    assert_eq!(world.diagnostics().len(), 0, "{:?}", world.diagnostics().first());
+    assert_eq!(world.false_positives_since(Instant::START).0.len(), 0);
 }
 
-/// Packet loss affects small pools more than large pools. A small pool has few members that can send indirect probes. A
-/// small pool's suspicion timeout is also short if no other member has to confirm a suspicion.
+/// Small pools are the most likely to mark a healthy member as failed during packet loss. They have few members that
+/// can send indirect probes. The smallest pools also use a short suspicion timeout, because they wait for no
+/// confirmation from other members.
 #[test]
 fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
     const POOLS: u64 = 200;
@@ -121,7 +122,7 @@ fn heavy_packet_loss_causes_no_false_failures_in_small_pools() {
                 NetworkConditions { loss: f64::from(percent) / 100.0, ..NetworkConditions::reliable(seed) },
             );
             world.run(seconds(60));
-            given_up += usize::from(!world.false_failures_since(Instant::START).0.is_empty());
+            given_up += usize::from(!world.false_positives_since(Instant::START).0.is_empty());
             suspicions += world.running_members().map(|number| world.member(number).counters().suspicions).sum::<u64>();
         }
         println!(
@@ -138,7 +139,7 @@ fn slow_members_do_not_mark_healthy_members_as_failed() {
     let slow = weather.slow.clone();
     let mut world = converged_pool(weather);
     world.run(seconds(20));
-    let (accused, opinions) = world.false_failures_since(Instant::START);
+    let (accused, opinions) = world.false_positives_since(Instant::START);
     let healthy = accused.difference(&slow).count();
     println!(
         "1 % slow: {healthy} healthy and {} slow members given up, by {opinions} opinions in all",
@@ -158,7 +159,7 @@ fn a_host_that_stalls_for_a_long_time_does_not_mark_healthy_members_as_failed() 
     let slow = weather.slow.clone();
     let mut world = World::new_converged(100, weather);
     world.run(seconds(60));
-    let (accused, opinions) = world.false_failures_since(Instant::START);
+    let (accused, opinions) = world.false_positives_since(Instant::START);
     println!("   100 members  4 stand still for 12 s at a time: given up {accused:?}, by {opinions} opinions in all");
     assert_eq!(accused, slow);
 }
@@ -166,14 +167,14 @@ fn a_host_that_stalls_for_a_long_time_does_not_mark_healthy_members_as_failed() 
 /// Without local health awareness, a member that receives every ack too late would suspect every member that it probes.
 /// Local health awareness reduces these false suspicions by lengthening the lagging member's timeouts.
 #[test]
-fn lagging_members_suspect_fewer_healthy_members_if_local_health_awareness_is_enabled() {
+fn local_health_awareness_makes_lagging_members_suspect_fewer_healthy_members() {
     let healthy_accused = |awareness_max| {
         let timing = Timing { awareness_max, ..Timing::LAN };
         let weather = NetworkConditions { late: (0..100).step_by(20).collect(), ..NetworkConditions::reliable(9) };
         let mut world =
             World::new_converged_with_config(100, weather, |number| Config { timing, ..member_config(number) });
         world.run(seconds(60));
-        assert!(world.false_failures_since(Instant::START).0.iter().all(|number| number % 20 == 0));
+        assert!(world.false_positives_since(Instant::START).0.iter().all(|number| number % 20 == 0));
         let healthy = world.running_members().filter(|number| number % 20 != 0);
         healthy.map(|number| world.member(number).counters().refutations).sum::<u64>()
     };
@@ -190,8 +191,8 @@ fn a_member_stays_alive_when_its_datagrams_are_blocked() {
     weather.blocked = [5].into();
     let mut world = World::new_converged(100, weather);
     world.run(seconds(300));
-    assert!(world.false_failures_since(Instant::START).0.is_empty());
-    assert!(world.running_members().all(|at| world.status(5, at) == Some(Status::Alive)));
+    assert!(world.false_positives_since(Instant::START).0.is_empty());
+    assert!(world.running_members().all(|at| world.status_as_seen_by(5, at) == Some(Status::Alive)));
 }
 
 fn gossip_key(byte: u8) -> Key {
@@ -201,10 +202,10 @@ fn gossip_key(byte: u8) -> Key {
 fn encrypted_pool(count: usize, weather: NetworkConditions) -> World {
     let mut world = World::new(weather);
     for number in 0..count {
-        world.add(Config { keys: KeyRing::new([gossip_key(1)]), ..member_config(number) });
+        world.add_member(Config { keys: KeyRing::new([gossip_key(1)]), ..member_config(number) });
     }
     for number in 1..count {
-        world.feed_input(number, Input::Join { ticket: Ticket(0), addresses: vec![member_address(0)] });
+        world.feed_input(number, Input::Join { ticket: CommandTicket(0), addresses: vec![member_address(0)] });
     }
     world.run(seconds(20));
     world
@@ -213,15 +214,18 @@ fn encrypted_pool(count: usize, weather: NetworkConditions) -> World {
 #[test]
 fn a_member_with_the_wrong_key_is_rejected() {
     let mut world = encrypted_pool(20, NetworkConditions::reliable(5));
-    world.add(Config { keys: KeyRing::new([gossip_key(9)]), ..member_config(20) });
-    world.feed_input(20, Input::Join { ticket: Ticket(0), addresses: vec![member_address(0), member_address(1)] });
+    world.add_member(Config { keys: KeyRing::new([gossip_key(9)]), ..member_config(20) });
+    world.feed_input(
+        20,
+        Input::Join { ticket: CommandTicket(0), addresses: vec![member_address(0), member_address(1)] },
+    );
     world.run(seconds(30));
     let contacted = world.events_of(20).find_map(|event| match event {
         Event::Joined { contacted, .. } => Some(*contacted),
         _ => None,
     });
     assert_eq!(contacted, Some(0));
-    assert!((0..20).all(|at| world.status(20, at).is_none()));
+    assert!((0..20).all(|at| world.status_as_seen_by(20, at).is_none()));
     assert_eq!(world.member(0).counters().refused_key, 1);
 }
 
@@ -232,7 +236,7 @@ fn key_rotation_succeeds_under_packet_loss() {
     let steps =
         [KeyOperation::Install(gossip_key(2)), KeyOperation::Use(gossip_key(2)), KeyOperation::Remove(gossip_key(1))];
     for (number, operation) in steps.into_iter().enumerate() {
-        let ticket = Ticket(number as u64);
+        let ticket = CommandTicket(number as u64);
         world.feed_input(3, Input::Keys { ticket, operation });
         world.run(seconds(15));
         let answered = world.events_of(3).find_map(|event| match event {
@@ -243,7 +247,7 @@ fn key_rotation_succeeds_under_packet_loss() {
     }
     world.run(seconds(60));
     assert!(world.running_members().all(|number| world.member(number).keys() == &KeyRing::new([gossip_key(2)])));
-    assert!(world.false_failures_since(Instant::START).0.is_empty());
+    assert!(world.false_positives_since(Instant::START).0.is_empty());
 }
 
 #[test]
@@ -253,7 +257,7 @@ fn the_same_seed_gives_the_same_trace() {
         world.run(seconds(5));
         world.kill(3);
         world.run(seconds(40));
-        world.digest()
+        world.digest_and_input_count()
     };
     assert_eq!(run(1), run(1));
     assert_ne!(run(1).0, run(2).0);

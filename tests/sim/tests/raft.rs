@@ -10,11 +10,11 @@ use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, State, invariants};
 use agent_core::store::Store;
 use agent_daemon::agent::disks::Disks;
-use agent_raft::network::NoPeers;
-use agent_raft::{Config, Consensus, Server, Timing};
+use agent_raft::network::NoPeersTransport;
+use agent_raft::{Config, Consensus, RaftTiming, Server};
 use agent_runtime::env::Random;
 use sim::disk::{FlushLatency, SimDisks};
-use sim::outside::SimRandom;
+use sim::environment::SimRandom;
 use sim::runtime::run_on_virtual_time;
 use sim::seeds::Seeds;
 use sim::trace::Trace;
@@ -22,7 +22,7 @@ use sim::trace::Trace;
 /// The number of concurrent writers.
 const WRITERS: u64 = 4;
 
-/// How long a run writes and crashes, in virtual time.
+/// How long the writers run while the server keeps crashing, in virtual time.
 const FAULT_PHASE_DURATION: Duration = Duration::from_secs(2);
 
 /// The running server, if any.
@@ -34,10 +34,10 @@ async fn start(disks: &SimDisks, random: &SimRandom) -> (Consensus, Arc<Store>) 
     let config = Config {
         server: Server { id: "a".into(), node: "a".into(), address: "10.0.0.1:8300".parse().unwrap(), voter: true },
         bootstrap: true,
-        timing: Timing::default(),
+        timing: RaftTiming::default(),
         hold_time: Duration::from_secs(1),
         disk: disks.open(None).await.unwrap(),
-        transport: Arc::new(NoPeers),
+        transport: Arc::new(NoPeersTransport),
         store: store.clone(),
         stamp: Arc::new(move || (u128::from(ids.u64()), 0)),
     };
@@ -45,7 +45,7 @@ async fn start(disks: &SimDisks, random: &SimRandom) -> (Consensus, Arc<Store>) 
 }
 
 /// Writes this writer's keys sequentially, and returns the keys whose writes were acknowledged.
-async fn write(writer: u64, up: RunningServer, trace: Trace) -> Vec<String> {
+async fn run_writer(writer: u64, up: RunningServer, trace: Trace) -> Vec<String> {
     let mut acknowledged = Vec::new();
     let ends = tokio::time::Instant::now() + FAULT_PHASE_DURATION;
     for number in 0.. {
@@ -69,11 +69,12 @@ async fn write(writer: u64, up: RunningServer, trace: Trace) -> Vec<String> {
     acknowledged
 }
 
-/// Crashes and restarts the server for the duration of `FAULT_PHASE_DURATION`. The server is up when this returns.
+/// Repeatedly crashes and restarts the server until `FAULT_PHASE_DURATION` has passed. The server is up when this
+/// returns.
 async fn crash_and_restart_repeatedly(up: RunningServer, disks: SimDisks, random: SimRandom, trace: Trace) {
     let ends = tokio::time::Instant::now() + FAULT_PHASE_DURATION;
     while tokio::time::Instant::now() < ends {
-        disks.set_speed(if random.chance_per_mille(300) { FlushLatency::SLOW } else { FlushLatency::FAST });
+        disks.set_flush_latency(if random.chance_per_mille(300) { FlushLatency::SLOW } else { FlushLatency::FAST });
         *up.lock().unwrap() = Some(start(&disks, &random).await);
         trace.note(format_args!("up"));
         tokio::time::sleep(Duration::from_millis(50 + random.below(500))).await;
@@ -94,16 +95,17 @@ async fn crash_and_restart_repeatedly(up: RunningServer, disks: SimDisks, random
 
 /// Runs one seed. Returns the trace digest and the acknowledged keys that are missing.
 async fn run(seed: u64, lies: bool) -> (u64, Vec<String>) {
-    agent_raft::runtime::seed(seed);
+    agent_raft::runtime::set_random_seed(seed);
     let random = SimRandom::new(seed);
     let trace = Trace::new();
     let disks = SimDisks::new(random.clone());
     if lies {
-        disks.acknowledge_before_flush();
+        disks.acknowledge_writes_before_flush();
     }
     let up = RunningServer::default();
     let chaos = tokio::spawn(crash_and_restart_repeatedly(up.clone(), disks, random, trace.clone()));
-    let writers: Vec<_> = (0..WRITERS).map(|writer| tokio::spawn(write(writer, up.clone(), trace.clone()))).collect();
+    let writers: Vec<_> =
+        (0..WRITERS).map(|writer| tokio::spawn(run_writer(writer, up.clone(), trace.clone()))).collect();
     let mut acknowledged = Vec::new();
     for writer in writers {
         acknowledged.extend(writer.await.unwrap());

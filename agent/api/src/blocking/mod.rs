@@ -15,11 +15,11 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The average interval between requests while the result changes constantly.
-const AVERAGE_REQUEST_INTERVAL: Duration = Duration::from_millis(20);
+const RATE_LIMIT_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How far ahead of schedule a request may be sent, where the schedule is one request per `AVERAGE_REQUEST_INTERVAL`.
-/// This allowance permits short bursts, so the rate limit does not delay occasional changes.
-const REQUEST_BURST_ALLOWANCE: Duration = Duration::from_secs(1);
+/// Lets a query exceed the rate limit for a short burst, so that occasional changes are not delayed. A request may be
+/// sent up to this long before it is due.
+const RATE_LIMIT_BURST_WINDOW: Duration = Duration::from_secs(1);
 
 /// The minimum interval between requests if the agent returns an unchanged index before the wait time has expired.
 const UNCHANGED_RESULT_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,8 +43,8 @@ pub struct BlockingQuery<T> {
     failures: u32,
     /// The start and length of the delay before the next request.
     delay: (Instant, Duration),
-    /// The time at which the next request would be due at the average request rate. The rate limit is based on this
-    /// time.
+    /// When the next request is due under the rate limit. Each request moves this time forward by
+    /// `RATE_LIMIT_INTERVAL`.
     rate_clock: Instant,
 }
 
@@ -84,8 +84,10 @@ impl<T> BlockingQuery<T> {
         BlockingQuery { backoff, ..self }
     }
 
-    /// Sends one request immediately, without using or changing this query's index, backoff or rate limit. A wrapper
-    /// query created with [`BlockingQuery::from_fn`] can call this method to get its results.
+    /// Sends one request immediately. This query's index, backoff and rate limit are neither used nor changed.
+    ///
+    /// Use this method to wrap this query in another one, for example to convert its results. Call it from the closure
+    /// that you pass to [`BlockingQuery::from_fn`].
     pub fn fetch(&self, index: u64, wait: Duration) -> BoxFuture<'static, Result<Response<T>, Error>> {
         (self.fetch)(index, wait)
     }
@@ -138,13 +140,13 @@ impl<T> BlockingQuery<T> {
     /// The request failed. Call again to retry.
     pub async fn next_response(&mut self) -> Result<Response<T>, Error> {
         let throttle =
-            self.rate_clock.saturating_duration_since(Instant::now()).saturating_sub(REQUEST_BURST_ALLOWANCE);
+            self.rate_clock.saturating_duration_since(Instant::now()).saturating_sub(RATE_LIMIT_BURST_WINDOW);
         let delay = self.delay.1.saturating_sub(self.delay.0.elapsed()).max(throttle);
         if !delay.is_zero() {
             sleep(delay).await;
         }
         let sent = Instant::now();
-        self.rate_clock = self.rate_clock.max(sent) + AVERAGE_REQUEST_INTERVAL;
+        self.rate_clock = self.rate_clock.max(sent) + RATE_LIMIT_INTERVAL;
         let result = (self.fetch)(self.index, self.wait).await;
         let response = result.inspect_err(|_| self.retry())?;
         let interval = match response.index {

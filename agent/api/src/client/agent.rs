@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::catalog::Service;
 use super::health::{Check, CheckStatus};
-use super::{call_with_escaped_name, encode_json_body, wire};
+use super::{build_call_with_name, encode_json_body, wire};
 use crate::{Call, Client, Request};
 
 /// The identity of an agent.
@@ -175,15 +175,14 @@ impl Agent<'_> {
 
     /// Removes a service instance and its checks.
     pub fn deregister(&self, service_id: &str) -> Request<()> {
-        self.0.request_ignoring_response_body(call_with_escaped_name("PUT", "/v1/agent/service/deregister", service_id))
+        self.0.request_ignoring_response_body(build_call_with_name("PUT", "/v1/agent/service/deregister", service_id))
     }
 
     /// Reports the result of a TTL check and restarts its TTL.
     pub fn update_ttl(&self, check_id: &str, status: CheckStatus, output: &str) -> Request<()> {
         let body = json!({"Status": status.as_str(), "Output": output});
-        self.0.request_ignoring_response_body(
-            call_with_escaped_name("PUT", "/v1/agent/check/update", check_id).json(&body),
-        )
+        self.0
+            .request_ignoring_response_body(build_call_with_name("PUT", "/v1/agent/check/update", check_id).json(&body))
     }
 
     /// Enables maintenance mode for a service instance, or for the node if `service_id` is `None`.
@@ -200,7 +199,7 @@ impl Agent<'_> {
 
 fn maintenance_call(service_id: Option<&str>) -> Call {
     match service_id {
-        Some(id) => call_with_escaped_name("PUT", "/v1/agent/service/maintenance", id),
+        Some(id) => build_call_with_name("PUT", "/v1/agent/service/maintenance", id),
         None => Call::new("PUT", "/v1/agent/maintenance"),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::{call_with_escaped_name, wire};
+use super::{build_call_with_name, wire};
 use crate::{Call, Client, Request};
 
 /// A node.
@@ -100,7 +100,7 @@ impl Catalog<'_> {
 
     /// Reads a node by name or ID.
     pub fn node(&self, node: &str) -> Request<Option<NodeServices>> {
-        self.0.json(call_with_escaped_name("GET", "/v1/catalog/node", node))
+        self.0.json(build_call_with_name("GET", "/v1/catalog/node", node))
     }
 
     /// Lists all service names with their tags.
@@ -111,6 +111,6 @@ impl Catalog<'_> {
     /// Lists the nodes that run a service, with one entry per instance. To read the instances themselves, use
     /// [`crate::health::Health::service`].
     pub fn service_nodes(&self, service: &str) -> Request<Vec<Node>> {
-        self.0.collection_request(call_with_escaped_name("GET", "/v1/catalog/service", service))
+        self.0.collection_request(build_call_with_name("GET", "/v1/catalog/service", service))
     }
 }

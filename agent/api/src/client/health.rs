@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::catalog::{Node, Service};
-use super::{call_with_escaped_name, wire};
+use super::{build_call_with_name, wire};
 use crate::{Client, Request};
 
 /// The status of a check, ordered from best to worst.
@@ -103,22 +103,22 @@ pub struct Health<'a>(pub(super) &'a Client);
 impl Health<'_> {
     /// Lists the instances of a service. See also [`Request::passing`] and [`Request::tag`].
     pub fn service(&self, service: &str) -> Request<Vec<ServiceEntry>> {
-        self.0.collection_request(call_with_escaped_name("GET", "/v1/health/service", service))
+        self.0.collection_request(build_call_with_name("GET", "/v1/health/service", service))
     }
 
     /// Lists the checks of a service.
     pub fn service_checks(&self, service: &str) -> Request<Vec<Check>> {
-        self.0.collection_request(call_with_escaped_name("GET", "/v1/health/checks", service))
+        self.0.collection_request(build_call_with_name("GET", "/v1/health/checks", service))
     }
 
     /// Lists the checks of a node and its services.
     pub fn node_checks(&self, node: &str) -> Request<Vec<Check>> {
-        self.0.collection_request(call_with_escaped_name("GET", "/v1/health/node", node))
+        self.0.collection_request(build_call_with_name("GET", "/v1/health/node", node))
     }
 
     /// Lists the checks that have the given status, or all checks if `status` is `None`.
     pub fn checks(&self, status: Option<CheckStatus>) -> Request<Vec<Check>> {
-        self.0.collection_request(call_with_escaped_name(
+        self.0.collection_request(build_call_with_name(
             "GET",
             "/v1/health/state",
             status.map_or("any", CheckStatus::as_str),

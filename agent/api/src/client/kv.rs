@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use super::{call_with_escaped_name, wire};
+use super::{build_call_with_name, wire};
 use crate::{Call, Client, Request};
 
 /// A key with its value.
@@ -46,18 +46,20 @@ pub struct Kv<'a>(pub(super) &'a Client);
 impl Kv<'_> {
     /// Reads a key.
     pub fn get(&self, key: &str) -> Request<Option<KvEntry>> {
-        self.0.first_element_request(key_call("GET", key))
+        self.0.single_record_request(build_kv_call("GET", key))
     }
 
     /// Reads all keys with a prefix.
     pub fn list(&self, prefix: &str) -> Request<Vec<KvEntry>> {
-        self.0.request(key_call("GET", prefix).with("recurse", ""), |raw| raw.optional().map(Option::unwrap_or_default))
+        self.0.request(build_kv_call("GET", prefix).with("recurse", ""), |raw| {
+            raw.optional().map(Option::unwrap_or_default)
+        })
     }
 
     /// Lists the names of keys with a prefix. Unless `separator` is empty, each name is cut off after the first
     /// `separator` that follows the prefix.
     pub fn keys(&self, prefix: &str, separator: &str) -> Request<Vec<String>> {
-        let call = key_call("GET", prefix).with("keys", "").with("separator", separator);
+        let call = build_kv_call("GET", prefix).with("keys", "").with("separator", separator);
         self.0.request(call, |raw| raw.optional().map(Option::unwrap_or_default))
     }
 
@@ -74,7 +76,7 @@ impl Kv<'_> {
         flags: u64,
         condition: Condition<'_>,
     ) -> Request<bool> {
-        let mut call = key_call("PUT", key).body(value.into());
+        let mut call = build_kv_call("PUT", key).body(value.into());
         if flags != 0 {
             call = call.with("flags", flags.to_string());
         }
@@ -88,7 +90,7 @@ impl Kv<'_> {
 
     /// Deletes a key. A missing key is not an error.
     pub fn delete(&self, key: &str) -> Request<bool> {
-        self.0.json(key_call("DELETE", key))
+        self.0.json(build_kv_call("DELETE", key))
     }
 
     /// Deletes a key if it has this modify index.
@@ -102,6 +104,6 @@ impl Kv<'_> {
     }
 }
 
-fn key_call(method: &'static str, key: &str) -> Call {
-    call_with_escaped_name(method, "/v1/kv", key)
+fn build_kv_call(method: &'static str, key: &str) -> Call {
+    build_call_with_name(method, "/v1/kv", key)
 }

@@ -94,7 +94,7 @@ impl Client {
     }
 
     /// Builds a request for a single record, which the agent returns as a list with one element.
-    fn first_element_request<T: DeserializeOwned + 'static>(&self, call: Call) -> Request<Option<T>> {
+    fn single_record_request<T: DeserializeOwned + 'static>(&self, call: Call) -> Request<Option<T>> {
         self.request(call, |raw| Ok(raw.optional::<Vec<T>>()?.into_iter().flatten().next()))
     }
 
@@ -105,7 +105,7 @@ impl Client {
 }
 
 /// Builds a call to `path/name`. Escapes `name`, because it comes from the user.
-fn call_with_escaped_name(method: &'static str, path: &str, name: &str) -> Call {
+fn build_call_with_name(method: &'static str, path: &str, name: &str) -> Call {
     Call::new(method, format!("{path}/{}", escape_path(name)))
 }
 

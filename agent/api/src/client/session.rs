@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{call_with_escaped_name, encode_json_body, wire};
+use super::{build_call_with_name, encode_json_body, wire};
 use crate::{Call, Client, Request};
 
 /// What happens to locked keys when their session ends.
@@ -14,7 +14,7 @@ pub enum Behavior {
     /// The locks are released.
     #[default]
     Release,
-    /// The keys are deleted.
+    /// The locked keys are deleted when the session ends.
     Delete,
 }
 
@@ -68,17 +68,17 @@ impl Sessions<'_> {
 
     /// Restarts the TTL of a session. The result is `None` if the session has ended.
     pub fn renew(&self, id: &str) -> Request<Option<Session>> {
-        self.0.first_element_request(call_with_escaped_name("PUT", "/v1/session/renew", id))
+        self.0.single_record_request(build_call_with_name("PUT", "/v1/session/renew", id))
     }
 
     /// Ends a session. A missing session is not an error.
     pub fn destroy(&self, id: &str) -> Request<()> {
-        self.0.request_ignoring_response_body(call_with_escaped_name("PUT", "/v1/session/destroy", id))
+        self.0.request_ignoring_response_body(build_call_with_name("PUT", "/v1/session/destroy", id))
     }
 
     /// Reads a session.
     pub fn get(&self, id: &str) -> Request<Option<Session>> {
-        self.0.first_element_request(call_with_escaped_name("GET", "/v1/session/info", id))
+        self.0.single_record_request(build_call_with_name("GET", "/v1/session/info", id))
     }
 
     /// Lists all sessions.

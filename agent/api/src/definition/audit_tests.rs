@@ -4,7 +4,8 @@ use serde_json::json;
 
 use super::{Proxy, Source, check, proxy, service};
 
-/// The fields that are accepted but never read. Each comes with the reason why ignoring it drops no restriction.
+/// The fields that are accepted but never read, each with the reason why it is safe to ignore. A field that restricts
+/// access must not be ignored.
 const IGNORED_FIELDS: [(&str, &str); 10] = [
     ("Locality", "a routing hint"),
     ("Shell", "commands are always given as arguments"),
@@ -28,8 +29,8 @@ fn every_accepted_field_is_decoded_or_listed_as_ignored() {
     ];
     for (fields, source) in decoders {
         for field in fields {
-            // Each field name occurs once in the source's list of accepted fields. A second occurrence therefore shows
-            // that the decoder reads the field.
+            // Count how often the field name occurs in the decoder's source code. One occurrence is always in the list
+            // of accepted fields. Any further occurrence means that the decoder reads the field.
             let is_read = source.matches(&format!("{field:?}")).count() > 1;
             assert!(is_read || IGNORED_FIELDS.iter().any(|(name, _)| name == field), "{field} is not classified");
         }
@@ -37,7 +38,7 @@ fn every_accepted_field_is_decoded_or_listed_as_ignored() {
 }
 
 #[test]
-fn an_unenforceable_proxy_restriction_is_rejected_with_the_field_name() {
+fn an_unenforceable_proxy_restriction_is_rejected() {
     for (field, written) in [
         ("EnvoyExtensions", json!({"EnvoyExtensions": [{"Name": "builtin/ext-authz"}]})),
         ("LocalBindSocketPath", json!({"Upstreams": [{"LocalBindSocketPath": "/run/db.sock"}]})),

@@ -224,7 +224,8 @@ impl RawCheck {
         } else if self.plugin.is_empty() && !self.config.is_empty() {
             "Config is only valid for plugin checks, but Plugin is not set. Set Plugin to \
                  the plugin's name."
-        } else if !self.is_plugin_check() && self.plugin_tls.as_deref().is_some_and(PluginTls::needs_plugin) {
+        } else if !self.is_plugin_check() && self.plugin_tls.as_deref().is_some_and(PluginTls::has_plugin_only_settings)
+        {
             "TLSPins, TLSCAFile, TLSCAPem, TLSCertFile and TLSKeyFile are only valid for plugin checks. Use the \
              http-json plugin, or remove them."
         } else if self.interval > 0 && self.ttl > 0 {
@@ -251,7 +252,7 @@ impl RawCheck {
     pub(super) fn into_spec(self, initial_status: Option<Status>) -> Result<CheckSpec, DecodeError> {
         self.validate()?;
         if let Some(reason) = self.unsupported_reason() {
-            return Ok(self.into_critical_placeholder(reason));
+            return Ok(self.into_always_critical_check(reason));
         }
         let floor = |value: u64, least: u64| if value == 0 { 0 } else { value.max(least) };
         Ok(CheckSpec {
@@ -276,7 +277,7 @@ impl RawCheck {
 
     /// Converts an unsupported check into a check that never runs. The check is critical because the service's health
     /// is unknown, and the check's notes give the reason.
-    fn into_critical_placeholder(self, reason: &str) -> CheckSpec {
+    fn into_always_critical_check(self, reason: &str) -> CheckSpec {
         CheckSpec {
             id: self.id,
             name: self.name,

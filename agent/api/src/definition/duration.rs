@@ -21,14 +21,17 @@ pub(super) fn parse_nanoseconds(value: &Value) -> Result<i64, DecodeError> {
     }
 }
 
-/// Whether a value is a number too small to be a plausible count of nanoseconds. The decoder interprets such a number
-/// in a larger time unit.
+/// Whether `value` is a number whose time unit seems to be missing.
+///
+/// A duration given as a number is normally in nanoseconds. But an operator who writes `10` does not mean 10 ns. The
+/// decoder therefore reads numbers below 1,000 as seconds, and other numbers below 1,000,000 as milliseconds. This
+/// function returns true for those numbers, except zero.
 pub fn lacks_unit(value: &Value) -> bool {
     value.as_number().is_some_and(|number| inferred_unit_in_nanoseconds(number) != 1 && number.as_f64() != Some(0.0))
 }
 
 fn inferred_unit_in_nanoseconds(number: &Number) -> i64 {
-    duration::infer_unit_ns(number.as_f64().unwrap_or_default())
+    duration::infer_nanoseconds_per_unit(number.as_f64().unwrap_or_default())
 }
 
 /// Converts a positive duration to milliseconds, rounding up. Returns zero for other durations.

@@ -34,8 +34,8 @@ fn is_empty_field(name: &str, value: &Value) -> bool {
             text.is_empty() || text == "default" && matches!(&*normalize_field_name(name), "namespace" | "partition")
         }
         Value::Array(items) => items.is_empty(),
-        // An empty object, `{}`, is not treated as absent, because the field could be the misspelled name of an
-        // operation that takes no parameters. Such a field must not be ignored.
+        // `{}` does not count as empty, because a request can use it to name an operation that takes no parameters. A
+        // misspelled operation name must be rejected, not ignored.
         Value::Object(members) => {
             !members.is_empty() && members.iter().all(|(name, value)| is_empty_field(name, value))
         }
@@ -77,17 +77,17 @@ impl<'a> Fields<'a> {
     /// Returns the error for a field whose value is not of type `go_type`.
     pub fn mismatch(&self, value: &Value, field: &str, go_type: &str) -> DecodeError {
         DecodeError::Shape(match self.source {
-            Source::Http => self.request_type_mismatch_message(value, field, go_type),
-            Source::File => self.file_type_mismatch_message(value, field, go_type),
+            Source::Http => self.format_request_type_error(value, field, go_type),
+            Source::File => self.format_config_type_error(value, field, go_type),
         })
     }
 
-    fn request_type_mismatch_message(&self, value: &Value, field: &str, go_type: &str) -> String {
+    fn format_request_type_error(&self, value: &Value, field: &str, go_type: &str) -> String {
         format_json_field_error(value, &format!("{}.{field}", self.owner), go_type)
     }
 
     /// Formats a type mismatch error for a configuration file. The message spells the field name as the file does.
-    fn file_type_mismatch_message(&self, value: &Value, field: &str, go_type: &str) -> String {
+    fn format_config_type_error(&self, value: &Value, field: &str, go_type: &str) -> String {
         let key = self.written(field);
         match go_type.starts_with("[]") {
             true => format!("'{key}': source data must be an array or slice, got {}", json_kind(value)),
@@ -173,7 +173,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Reads an unsigned 64-bit integer field, or zero if the field is absent.
+    /// Reads an unsigned 64-bit integer field, such as `ModifyIndex` or `Flags`. Returns zero if the field is absent.
     ///
     /// # Errors
     /// The field has another type.
@@ -184,7 +184,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Reads a field that holds a number of consecutive check results. Negative values become zero.
+    /// Reads a count field, such as `FailuresBeforeCritical`. Negative values become zero.
     ///
     /// # Errors
     /// The field has another type.

@@ -16,7 +16,7 @@ mod warnings;
 
 use agent_http::message::ApiError;
 
-pub use agent_core::health::fields::{decode_meta, tag_own_address};
+pub use agent_core::health::service_fields::{decode_meta, tag_own_address};
 pub use check::decode_check;
 pub use duration::{lacks_unit, milliseconds};
 pub use fields::Fields;
@@ -36,13 +36,13 @@ pub const DEREGISTER_MS_MIN: u64 = 60_000;
 /// The source of a definition, which determines its required fields and the wording of errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// The body of a request. Types are strict.
+    /// The body of a request. Each value must have exactly the expected JSON type.
     Http,
     /// A configuration file. A single-item list is accepted as an object, because HCL represents blocks that way.
     File,
 }
 
-/// Selects the defaults for fields that a definition omits.
+/// The defaults for fields that a definition omits. They depend on the definition's source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Defaults {
     /// The source of the definition.

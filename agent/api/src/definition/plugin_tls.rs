@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::plugin::tls::{ClientCertificate, PluginTls, Trust, parse_fingerprint};
+use agent_core::plugin::tls::{ClientCertificate, PluginTls, ServerTrust, parse_fingerprint};
 
 use super::{DecodeError, Fields, validation_error};
 
@@ -25,17 +25,17 @@ pub fn decode_plugin_tls(fields: &Fields<'_>) -> Result<Option<Arc<PluginTls>>, 
         }
         (cert_file, key_file) => (!cert_file.is_empty()).then_some(ClientCertificate { cert_file, key_file }),
     };
-    let tls = PluginTls { server_name: fields.string("TLSServerName")?, trust: decode_trust(fields)?, client };
+    let tls = PluginTls { server_name: fields.string("TLSServerName")?, trust: decode_tls_trust(fields)?, client };
     Ok((tls != PluginTls::default()).then(|| Arc::new(tls)))
 }
 
-fn decode_trust(fields: &Fields<'_>) -> Result<Trust, DecodeError> {
+fn decode_tls_trust(fields: &Fields<'_>) -> Result<ServerTrust, DecodeError> {
     let (pins, ca_file, ca_pem) = (decode_pins(fields)?, fields.string("TLSCAFile")?, decode_ca_pem(fields)?);
     let choices = [
-        (fields.flag("TLSSkipVerify")? == Some(true)).then_some(Trust::Any),
-        (!pins.is_empty()).then_some(Trust::Pins(pins)),
-        (!ca_file.is_empty()).then_some(Trust::CaFile(ca_file)),
-        (!ca_pem.is_empty()).then_some(Trust::CaPem(ca_pem)),
+        (fields.flag("TLSSkipVerify")? == Some(true)).then_some(ServerTrust::Any),
+        (!pins.is_empty()).then_some(ServerTrust::Pins(pins)),
+        (!ca_file.is_empty()).then_some(ServerTrust::CaFile(ca_file)),
+        (!ca_pem.is_empty()).then_some(ServerTrust::CaPem(ca_pem)),
     ];
     let mut chosen = choices.into_iter().flatten();
     match (chosen.next(), chosen.next()) {

@@ -3,7 +3,7 @@
 //! A proxy is stored as JSON text with canonical field names, so code that reads it need not handle the client's
 //! spelling.
 
-use agent_core::mesh::unsupported::check_extensions;
+use agent_core::mesh::unsupported::check_envoy_extensions;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -104,12 +104,13 @@ impl Proxy {
     /// Decodes the `Proxy` object of a service definition.
     ///
     /// # Errors
-    /// [`DecodeError`]: the value is malformed, or a restriction is not supported.
+    /// [`DecodeError`]: the value is malformed, or it restricts access in a way that lictor cannot enforce, for example
+    /// with an Envoy extension.
     pub fn decode(value: &Value, source: Source) -> Result<Proxy, DecodeError> {
         let fields = Fields::open(value, FIELDS, source, "structs.ConnectProxyConfig")?;
         fields
             .get("EnvoyExtensions")
-            .map_or(Ok(()), check_extensions)
+            .map_or(Ok(()), check_envoy_extensions)
             .map_err(|error| validation_error(error.to_string()))?;
         let upstreams = fields.list("Upstreams", "structs.Upstreams")?;
         Ok(Proxy {

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use agent_compat::go::error_list;
-use agent_core::health::fields::{decode_meta, tag_own_address};
+use agent_core::health::service_fields::{decode_meta, tag_own_address};
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
 use agent_core::origin::Origin;
-use agent_core::state::catalog::Listeners;
+use agent_core::state::catalog::ServiceListeners;
 use agent_core::state::tables::{Service, ServiceAddress, Weights};
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ pub(super) const FIELDS: &[&str] = &[
 ];
 
 /// The Go type that Consul's error messages use for a service in a request body.
-const GO_TYPE: &str = "struct { EnableTagOverrideSnake bool \"json:\\\"enable_tag_override\\\"\"; \
+const GO_SERVICE_TYPE_NAME: &str = "struct { EnableTagOverrideSnake bool \"json:\\\"enable_tag_override\\\"\"; \
     TaggedAddressesSnake map[string]structs.ServiceAddress \"json:\\\"tagged_addresses\\\"\"; *structs.Alias }";
 
 /// Decodes a service with its checks.
@@ -44,7 +44,7 @@ const GO_TYPE: &str = "struct { EnableTagOverrideSnake bool \"json:\\\"enable_ta
 /// Returns a [`DecodeError`] with Consul's message if the definition is invalid.
 pub fn decode_service(value: &Value, defaults: &Defaults) -> Result<ServiceSpec, DecodeError> {
     let source = defaults.source;
-    let fields = Fields::open(value, FIELDS, source, GO_TYPE)?;
+    let fields = Fields::open(value, FIELDS, source, GO_SERVICE_TYPE_NAME)?;
     let raw = RawService::from_fields(&fields, source)?;
     let token = fields.string("Token")?;
     raw.validate()?;
@@ -56,7 +56,7 @@ pub fn decode_service(value: &Value, defaults: &Defaults) -> Result<ServiceSpec,
 pub(super) struct RawService {
     pub(super) service: Service,
     pub(super) port: i64,
-    pub(super) listeners: Listeners,
+    pub(super) listeners: ServiceListeners,
     weights: Option<(i64, i64)>,
     pub(super) meta: BTreeMap<String, String>,
     pub(super) proxy: Proxy,
@@ -65,7 +65,7 @@ pub(super) struct RawService {
 
 impl RawService {
     pub(super) fn parse(value: &Value, source: Source) -> Result<RawService, DecodeError> {
-        RawService::from_fields(&Fields::open(value, FIELDS, source, GO_TYPE)?, source)
+        RawService::from_fields(&Fields::open(value, FIELDS, source, GO_SERVICE_TYPE_NAME)?, source)
     }
 
     fn from_fields(fields: &Fields<'_>, source: Source) -> Result<RawService, DecodeError> {

@@ -28,7 +28,7 @@ pub fn decode_services(value: &Value, defaults: &Defaults) -> Result<Vec<Service
 }
 
 /// Returns the error in a service's sidecar definition, if any.
-pub(super) fn sidecar_error(value: &Value, defaults: &Defaults) -> Option<DecodeError> {
+pub(super) fn find_sidecar_error(value: &Value, defaults: &Defaults) -> Option<DecodeError> {
     decode_sidecar(value, &decode_service(value, defaults).ok()?, defaults).err()
 }
 
@@ -52,7 +52,7 @@ fn decode_sidecar(
         return Err(one_mistake("A SidecarService cannot have a nested SidecarService"));
     }
     if !raw.listeners.ports.is_empty() {
-        return Err(super::listeners::proxy_with_ports_error());
+        return Err(super::listeners::ports_not_allowed_error());
     }
     let mut raw = raw;
     let parent = &service.service;
@@ -85,8 +85,8 @@ fn decode_sidecar(
         proxy.local_service_port = parent.port.into();
     }
     raw.service.proxy_json = Proxy::to_json(&raw.proxy);
-    // A sidecar without a port gets one later, when the ports in use are known. Use port 1 as a placeholder during
-    // validation.
+    // Port 0 means that a free port is assigned later, when the ports in use are known. In that case, validate with
+    // port 1 as a placeholder, and reset the port afterward.
     let is_free = raw.port == 0;
     raw.port += i64::from(is_free);
     raw.validate()?;

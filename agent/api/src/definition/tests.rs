@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 use super::{Defaults, Source, decode_check, decode_service, warnings_of};
 use super::{Proxy, decode_services};
 
-fn service_error_text(body: Value) -> String {
+fn error_text_for_service(body: Value) -> String {
     decode_service(&body, &Defaults::http()).map_or_else(|e| e.http_text(), |_| "accepted".to_owned())
 }
 
-fn check_error_text(body: Value) -> String {
+fn error_text_for_check(body: Value) -> String {
     decode_check(&body, &Defaults::http()).map_or_else(|e| e.http_text(), |_| "accepted".to_owned())
 }
 
@@ -54,7 +54,7 @@ fn invalid_services_are_rejected_with_consuls_messages() {
         (json!({"Name": "a", "Proxy": {"Foo": "x"}}), "Request decode failed: json: unknown field \"Foo\""),
     ];
     for (body, expected) in cases {
-        assert_eq!(service_error_text(body.clone()), expected, "{body}");
+        assert_eq!(error_text_for_service(body.clone()), expected, "{body}");
     }
 }
 
@@ -79,7 +79,7 @@ fn invalid_service_meta_is_rejected_with_consuls_messages() {
         ),
     ];
     for (body, expected) in cases {
-        assert_eq!(service_error_text(body.clone()), expected, "{body}");
+        assert_eq!(error_text_for_service(body.clone()), expected, "{body}");
     }
 }
 
@@ -119,22 +119,22 @@ fn invalid_service_checks_are_rejected_with_consuls_messages() {
         (json!({"Name": "a", "Check": {"TTL": "10s", "Foo": 1}}), "Request decode failed: json: unknown field \"Foo\""),
     ];
     for (body, expected) in cases {
-        assert_eq!(service_error_text(body.clone()), expected, "{body}");
+        assert_eq!(error_text_for_service(body.clone()), expected, "{body}");
     }
 }
 
 /// Empty unknown fields must be accepted, because newer clients send every field they know.
 #[test]
-fn empty_unknown_fields_are_ignored() {
+fn a_service_definition_may_contain_empty_unknown_fields() {
     let body = json!({"Name": "a", "A": null, "B": "", "C": 0, "D": false, "E": [], "F": {"G": {"H": 0.0}},
         "Namespace": "default", "Locality": {"Region": "eu", "Zone": "eu-1"}});
-    assert_eq!(service_error_text(body), "accepted");
+    assert_eq!(error_text_for_service(body), "accepted");
     for said in [json!("x"), json!(1), json!(true), json!([0]), json!({"G": {"H": 1}})] {
         let body = json!({"Name": "a", "F": said});
-        assert_eq!(service_error_text(body), "Request decode failed: json: unknown field \"F\"");
+        assert_eq!(error_text_for_service(body), "Request decode failed: json: unknown field \"F\"");
     }
     let namespace = json!({"Name": "a", "Namespace": "team"});
-    assert_eq!(service_error_text(namespace), "Request decode failed: json: unknown field \"Namespace\"");
+    assert_eq!(error_text_for_service(namespace), "Request decode failed: json: unknown field \"Namespace\"");
 }
 
 #[test]
@@ -157,13 +157,13 @@ fn invalid_checks_are_rejected_with_consuls_messages() {
         ),
     ];
     for (body, expected) in cases {
-        assert_eq!(check_error_text(body.clone()), expected, "{body}");
+        assert_eq!(error_text_for_check(body.clone()), expected, "{body}");
     }
 }
 
 #[test]
 fn the_error_for_an_unsupported_check_suggests_an_alternative() {
-    let service = check_error_text(json!({"Name": "x", "OSService": "c", "Interval": "10s"}));
+    let service = error_text_for_check(json!({"Name": "x", "OSService": "c", "Interval": "10s"}));
     assert_eq!(service, "Invalid check: OSService checks are not supported; use a script check (Args) instead");
 }
 
@@ -256,7 +256,7 @@ fn missing_tagged_addresses_default_to_the_ip_address_of_the_service() {
 }
 
 #[test]
-fn the_check_field_is_numbered_before_the_checks_list_in_a_request() {
+fn an_api_request_numbers_the_check_field_before_the_checks_list() {
     let body = json!({"Name": "m1", "Check": {"TTL": "20s"},
         "Checks": [{"TTL": "10s"}, {"TTL": "10s", "CheckID": "own"}, {"TTL": "10s", "Name": "named"}]});
     let spec = decode_service(&body, &Defaults::http()).expect("valid");
@@ -272,7 +272,7 @@ fn the_check_field_is_numbered_before_the_checks_list_in_a_request() {
 }
 
 #[test]
-fn the_check_field_is_numbered_after_the_checks_list_in_a_config_file() {
+fn a_config_file_numbers_the_check_field_after_the_checks_list() {
     let body = json!({"name": "m1", "check": [{"ttl": "20s", "name": "single"}], "checks": [{"ttl": "10s"}]});
     let spec = decode_service(&body, &Defaults::file()).expect("valid");
     let seen: Vec<_> = spec.checks.iter().map(|c| (c.id.as_str(), c.name.as_str())).collect();

@@ -24,7 +24,7 @@ const FIELDS_WITHOUT_SECRET_SUBSTITUTION: [&str; 11] = [
 
 /// Returns the warnings for these definitions. All invalid sidecars share one warning.
 pub fn warnings_of(services: &[Value], checks: &[Value], source: Source) -> Vec<String> {
-    let durations = services.iter().chain(checks).flat_map(|written| definition_check_warnings(written, source));
+    let durations = services.iter().chain(checks).flat_map(|written| warnings_for_all_checks(written, source));
     let kinds = services.iter().filter_map(|service| unknown_kind_warning(service, source));
     let proxies = services.iter().flat_map(|service| {
         report::registration_warnings(service)
@@ -47,11 +47,12 @@ fn unknown_kind_warning(service: &Value, source: Source) -> Option<String> {
     })
 }
 
-/// Returns the service ID and the error for each service in a file that has an invalid `sidecar_service`.
+/// Finds the services with an invalid `sidecar_service`, and returns the ID and the error of each. `services` must come
+/// from a configuration file.
 pub fn invalid_sidecars(services: &[Value]) -> Vec<(String, String)> {
     let defaults = super::Defaults::file();
     let invalid = |service: &Value| {
-        let error = super::sidecar::sidecar_error(service, &defaults)?.to_string();
+        let error = super::sidecar::find_sidecar_error(service, &defaults)?.to_string();
         Some((super::decode_service(service, &defaults).ok()?.service.id, error.trim_end().to_owned()))
     };
     services.iter().filter_map(invalid).collect()
@@ -60,7 +61,7 @@ pub fn invalid_sidecars(services: &[Value]) -> Vec<(String, String)> {
 fn invalid_sidecars_warning(services: &[Value], source: Source) -> Option<String> {
     let defaults = super::Defaults { source };
     let wrong = services.iter().filter_map(|service| {
-        let mistake = super::sidecar::sidecar_error(service, &defaults)?;
+        let mistake = super::sidecar::find_sidecar_error(service, &defaults)?;
         Some(format!("{}: {}", quoted_id_or_name(service, source), mistake.to_string().trim_end()))
     });
     let wrong: Vec<String> = wrong.collect();
@@ -72,17 +73,17 @@ fn invalid_sidecars_warning(services: &[Value], source: Source) -> Option<String
     })
 }
 
-fn definition_check_warnings(definition: &Value, source: Source) -> Vec<String> {
+fn warnings_for_all_checks(definition: &Value, source: Source) -> Vec<String> {
     let Ok(fields) = Fields::open_any(definition, source, "") else { return Vec::new() };
     let nested = ["Check", "Checks"].into_iter().filter_map(|name| fields.get(name)).flat_map(|found| match found {
         Value::Array(items) => items.as_slice(),
         one => std::slice::from_ref(one),
     });
     let owner = quoted_id_or_name(definition, source);
-    std::iter::once(definition).chain(nested).flat_map(|check| single_check_warnings(&owner, check, source)).collect()
+    std::iter::once(definition).chain(nested).flat_map(|check| warnings_for_check(&owner, check, source)).collect()
 }
 
-fn single_check_warnings(owner: &str, check: &Value, source: Source) -> Vec<String> {
+fn warnings_for_check(owner: &str, check: &Value, source: Source) -> Vec<String> {
     let Ok(fields) = Fields::open_any(check, source, "") else { return Vec::new() };
     let lacking = CHECK_DURATION_FIELDS.iter().filter_map(|name| {
         let value = fields.get(name).filter(|value| lacks_unit(value))?;

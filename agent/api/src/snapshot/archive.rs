@@ -19,7 +19,7 @@ use super::compress;
 const BLOCK_BYTES: usize = 512;
 
 /// The size limit of every file except the state, in bytes.
-const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
+const METADATA_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The maximum number of files in an archive.
 const FILES_MAX: usize = 64;
@@ -77,7 +77,7 @@ impl<W: Write> Write for DigestStream<W> {
 /// # Errors
 /// Writing to `out` failed, or the state is too large.
 pub fn pack(state: &State, term: u64, now_ms: u64, out: &mut dyn Write) -> io::Result<()> {
-    let size = snapshot::size(state);
+    let size = snapshot::encoded_size(state);
     if size > SAVED_STATE_BYTES_MAX {
         return Err(io::Error::other(format!(
             "the server state is too large for a snapshot ({size} bytes; the limit is {SAVED_STATE_BYTES_MAX})"
@@ -167,7 +167,7 @@ pub fn scan<T>(from: impl Read, read_state: impl FnOnce(&mut dyn Read, u64) -> T
             _ => {}
         }
     }
-    tar.into_inner().finish(SMALL_FILE_BYTES_MAX)?;
+    tar.into_inner().finish(METADATA_FILE_BYTES_MAX)?;
     let missing = |name: &str| format!("not a snapshot: {name} is missing from the archive");
     let meta = meta.ok_or_else(|| missing("meta.json"))?;
     let (state, state_digest) = state.ok_or_else(|| missing(STATE_FILE))?;
@@ -195,7 +195,7 @@ pub fn verify_checksums(from: impl Read) -> Result<Value, String> {
 /// The archive is damaged, or was saved by Consul or a newer version.
 pub fn verify(from: impl Read) -> Result<u64, String> {
     let archive = scan(from, |mut state, _| {
-        let records = snapshot::check(&mut state).map_err(|error| error.to_string())?;
+        let records = snapshot::validate_records(&mut state).map_err(|error| error.to_string())?;
         match discard(&mut state)? {
             0 => Ok(records),
             extra => Err(format!("could not read the snapshot: found {extra} unexpected bytes after the last record")),
@@ -213,7 +213,7 @@ pub fn verify(from: impl Read) -> Result<u64, String> {
 pub struct StateReader<R>(Take<Decompressor<R>>);
 
 impl<R: Read> StateReader<R> {
-    /// Skips to the state.
+    /// Opens an archive, and positions the reader at the start of `state.bin`.
     ///
     /// # Errors
     /// The archive cannot be read.
@@ -238,7 +238,7 @@ impl<R: Read> StateReader<R> {
         let mut part = vec![0; usize::try_from(self.remaining().min(bytes_max)).map_err(|error| error.to_string())?];
         self.0.read_exact(&mut part).map_err(describe_read_error)?;
         if self.remaining() == 0 {
-            self.0.get_mut().finish((FILES_MAX as u64 + 1) * SMALL_FILE_BYTES_MAX)?;
+            self.0.get_mut().finish((FILES_MAX as u64 + 1) * METADATA_FILE_BYTES_MAX)?;
         }
         Ok(part)
     }
@@ -257,7 +257,7 @@ fn archive_entries<R: Read>(
     Ok(tar.entries().map_err(describe_read_error)?.raw(true).enumerate().map(|(position, file)| {
         let file = file.map_err(describe_read_error)?;
         let name = String::from_utf8_lossy(&file.path_bytes()).trim_start_matches("./").to_owned();
-        let size_max = if name == STATE_FILE { SAVED_STATE_BYTES_MAX } else { SMALL_FILE_BYTES_MAX };
+        let size_max = if name == STATE_FILE { SAVED_STATE_BYTES_MAX } else { METADATA_FILE_BYTES_MAX };
         if position >= FILES_MAX || file.size() > size_max {
             return Err(format!("not a snapshot: unexpected file {name:?} of {} bytes in the archive", file.size()));
         }
@@ -265,8 +265,8 @@ fn archive_entries<R: Read>(
     }))
 }
 
-/// A gzip reader that returns an error instead of EOF. With a plain EOF, `tar` would accept an archive that is
-/// truncated between two files.
+/// A gzip reader that treats every read past the end of the data as an error. If the reader returned a normal EOF,
+/// `tar` would accept an archive that is truncated between two files.
 struct Decompressor<R> {
     gzip: MultiGzDecoder<BufReader<R>>,
     has_header: bool,
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_valid_gzip_stream_must_contain_exactly_one_whole_archive() {
+    fn a_truncated_overlong_or_invalid_tar_inside_valid_gzip_is_rejected() {
         let mut packed = Vec::new();
         pack(&State::default(), 1, 1, &mut packed).unwrap();
         let tar = read_all(MultiGzDecoder::new(&packed[..])).unwrap();

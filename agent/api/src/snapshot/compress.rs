@@ -52,8 +52,10 @@ pub fn compress(piece: &[u8], buffer: Vec<u8>) -> io::Result<Vec<u8>> {
     member.finish()
 }
 
-/// The input and output buffers for one chunk. The buffers are reused, because memory stays resident for a while if one
-/// thread allocates it and another thread frees it.
+/// The input and output buffers for one chunk.
+///
+/// The buffers are reused instead of freed, to keep memory use low. They are passed between threads, and memory stays
+/// resident for a while if one thread allocates it and another thread frees it.
 #[derive(Default)]
 struct ChunkJob {
     piece: Vec<u8>,
@@ -83,7 +85,7 @@ pub struct Compressor<'a> {
     job: ChunkJob,
     /// The number of chunks sent to workers.
     begun: usize,
-    /// The number of chunks written to the output.
+    /// The number of finished chunks, which have been written to the output.
     ended: usize,
     out: &'a mut dyn Write,
 }

@@ -92,7 +92,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// The number of sites in the stage, excluding untested sites.
+    /// The sum of all counts. The sum omits untested sites, because version 0.7 had no count for them.
     pub fn total(&self) -> u32 {
         self.updating + self.healthy + self.unhealthy + self.silent + self.failed
     }

@@ -29,7 +29,7 @@ fn assert_contains(current: &Value, old: &Value) {
 }
 
 #[test]
-fn a_version_0_7_rollout_request_with_all_fields_compiles_and_decodes_as_the_current_type() {
+fn a_version_0_7_rollout_request_can_be_decoded_with_the_current_type() {
     let request = RolloutRequest {
         revision: 2,
         base: 1,
@@ -57,7 +57,7 @@ fn current_rollout_responses_can_be_decoded_with_the_types_of_version_0_7() {
 }
 
 #[test]
-fn current_site_responses_can_be_decoded_with_the_types_of_version_0_7() {
+fn the_current_site_details_json_can_be_decoded_with_the_version_0_7_type() {
     let report = Some(ReportDetails { applied_revision: 3, can_revert: true, ..ReportDetails::default() });
     let current = SiteDetails { name: "shop".into(), bytes_this_month: Some(9), report, ..SiteDetails::default() };
     let old: SiteView = convert_via_json(&current);

@@ -118,8 +118,8 @@ impl HttpTarget {
         Ok(HttpTarget { url, method: method.unwrap_or_else(|| "POST".to_owned()), header, timeout, skip_verify })
     }
 
-    /// Builds the handler's request in the form of an HTTP health check that sends `body` to the target. A passing
-    /// check means that the body was delivered.
+    /// Builds the request that sends `body` to the target. The request is expressed as an HTTP health check, so that
+    /// the check code can send it. The check passes if the body was delivered.
     pub fn request(&self, index: u64, body: String) -> CheckSpec {
         let mut header = self.header.clone();
         header.insert("Content-Type".to_owned(), vec!["application/json".to_owned()]);
@@ -174,8 +174,8 @@ impl Script {
         let (mut output, mut errors) = (Vec::new(), Vec::new());
         let (status, (), ()) = tokio::join!(
             feed(&mut child, input),
-            drain_and_capture_prefix(stdout, &mut output),
-            drain_and_capture_prefix(stderr, &mut errors)
+            drain_and_capture_output(stdout, &mut output),
+            drain_and_capture_output(stderr, &mut errors)
         );
         group.detach();
         output.extend(errors);
@@ -193,7 +193,7 @@ impl Script {
             command.env("CONSUL_INDEX", index.to_string());
         }
         let child = command.stdin(Stdio::piped()).spawn().map_err(|error| self.explain(&error))?;
-        agent_runtime::open_files::restore_limit(child.id());
+        agent_runtime::open_files::restore_inherited_limit(child.id());
         Ok(child)
     }
 
@@ -218,7 +218,7 @@ impl Script {
             io::ErrorKind::NotFound if !program.contains('/') => {
                 format!("exec: {program:?}: executable file not found in $PATH")
             }
-            _ => format!("fork/exec {program}: {}", go::io_error(error)),
+            _ => format!("fork/exec {program}: {}", go::format_io_error(error)),
         }
     }
 }
@@ -240,7 +240,7 @@ pub async fn feed(child: &mut Child, input: &[u8]) -> io::Result<ExitStatus> {
 }
 
 /// Drains the output stream so that the script never blocks, and stores only the start of the output.
-async fn drain_and_capture_prefix(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
+async fn drain_and_capture_output(from: Option<impl AsyncRead + Unpin>, kept: &mut Vec<u8>) {
     let Some(mut from) = from else { return };
     let mut chunk = [0; 1024];
     while let Ok(size) = from.read(&mut chunk).await {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_script_receives_the_result_and_its_index() {
+    async fn a_handler_script_receives_the_watch_result_and_its_index() {
         let ran = shell_script("echo $CONSUL_INDEX; cat; echo oops >&2; exit 3").run(Some(7), b"news").await;
         let ran = ran.expect("sh is there");
         assert_eq!((ran.output.as_str(), ran.result()), ("7\nnewsoops\n", Err("exit status 3".to_owned())));

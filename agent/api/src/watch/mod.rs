@@ -13,7 +13,7 @@ pub use handler::{Handler, HttpTarget, Script, ScriptResult, feed};
 pub use plan::{Kind, Plan};
 pub use progress::WatchState;
 
-/// A watch of the agent.
+/// A watch that the agent runs, from a `watches` block of its configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Watch {
     /// The query to watch.
@@ -97,7 +97,7 @@ impl Fields {
         }
     }
 
-    /// Rejects the fields that were not read.
+    /// Rejects any fields that remain after parsing. Reading a field removes it, so the remaining fields are unknown.
     ///
     /// # Errors
     /// Some fields were not read. The message lists them in Consul's format.

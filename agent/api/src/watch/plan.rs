@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use agent_compat::go::escape_path;
-use agent_gossip::user_event::blocking_index_for_event_id;
+use agent_gossip::user_event::event_list_index;
 use serde_json::Value;
 
 use super::Fields;
@@ -185,7 +185,7 @@ impl Plan {
     pub fn query(&self, client: &Client) -> BlockingQuery<Value> {
         if let Kind::AgentService(_) = self.kind {
             let (client, call) = (client.clone(), self.call());
-            let fetch = move |hash, wait| Box::pin(fetch_by_hash(client.clone(), call.clone(), hash, wait)) as _;
+            let fetch = move |hash, wait| Box::pin(fetch_local_service(client.clone(), call.clone(), hash, wait)) as _;
             return BlockingQuery::from_fn(fetch).backoff(backoff);
         }
         let plan = self.clone();
@@ -196,7 +196,7 @@ impl Plan {
     fn decode(&self, raw: &RawResponse) -> Result<Value, Error> {
         match self.kind {
             Kind::Key(_) | Kind::KeyPrefix(_) => raw.optional().map(Option::unwrap_or_default),
-            Kind::Sites { .. } => raw.json().map(remove_report_ages),
+            Kind::Sites { .. } => raw.json().map(remove_age_from_reports),
             _ => raw.json(),
         }
     }
@@ -216,7 +216,12 @@ impl Plan {
 
 /// Fetches a service of the local agent. That endpoint has a 64-bit content hash instead of an index, so the hash
 /// serves as the index of the blocking query.
-async fn fetch_by_hash(client: Client, mut call: Call, hash: u64, wait: Duration) -> Result<Response<Value>, Error> {
+async fn fetch_local_service(
+    client: Client,
+    mut call: Call,
+    hash: u64,
+    wait: Duration,
+) -> Result<Response<Value>, Error> {
     if hash != 0 {
         call = call.with("hash", format!("{hash:016x}")).with("wait", format!("{}ms", wait.as_millis()));
         call.wait = Some(wait);
@@ -233,7 +238,7 @@ fn take_required_field(fields: &mut Fields, name: &str, missing: &str) -> Result
 
 /// Removes `AgeSeconds` from each site's report. The age differs in every response, so it would trigger the handler
 /// without any real change.
-fn remove_report_ages(mut sites: Value) -> Value {
+fn remove_age_from_reports(mut sites: Value) -> Value {
     let reports = sites.as_array_mut().into_iter().flatten().filter_map(|site| site.get_mut("Report")?.as_object_mut());
     reports.for_each(|report| report.retain(|field, _| field != "AgeSeconds"));
     sites
@@ -252,7 +257,7 @@ fn add_empty_session_field(mut entry: Value) -> Value {
 fn events_after_index(seen: u64, events: Vec<Value>) -> Value {
     let index = |event: &Value| {
         let id = event.get("ID").and_then(Value::as_str).and_then(|id| uuid::Uuid::parse_str(id).ok());
-        id.map(|id| blocking_index_for_event_id(id.as_u128()))
+        id.map(|id| event_list_index(id.as_u128()))
     };
     let known = events.iter().rposition(|event| index(event) == Some(seen));
     events.into_iter().skip(known.map_or(0, |known| known + 1)).collect()

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unchanged_result_is_not_reported() {
+    fn an_unchanged_watch_result_does_not_count_as_a_change() {
         let mut progress = WatchState::default();
         assert!(progress.record(5, Value::from(1)).is_some());
         assert!(progress.record(5, Value::from(2)).is_none(), "the wait ran out");
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_result_after_a_failure_is_always_reported() {
+    fn the_first_watch_result_after_a_failure_always_counts_as_a_change() {
         let mut progress = WatchState::default();
         progress.record(5, Value::from(1));
         progress.failed();

@@ -5,7 +5,7 @@ use agent_core::acl::record::api_field_names;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{LabeledLines, RecordKind, Verbosity};
+use super::show::{LabeledTextBuilder, RecordKind, Verbosity};
 use super::{DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag_value_or_empty, missing_flag_error};
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
@@ -13,13 +13,13 @@ use crate::options::RequestScope;
 
 const BINDING_RULE_KIND: RecordKind = RecordKind {
     name: "binding rule",
-    short: "rule",
+    short_name: "rule",
     one: "/v1/acl/binding-rule",
     all: "/v1/acl/binding-rules",
     id: "ID",
     order: api_field_names(Collection::BindingRule),
     lines: format_binding_rule,
-    complete: |_, _| {},
+    add_missing_fields: |_, _| {},
     has_space: true,
 };
 
@@ -35,7 +35,7 @@ const SELECTOR: FlagSpec = FlagSpec::value(
     "string",
     "Apply the rule only to logins that match this expression. The default is all logins.",
 );
-const RULE_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
+const RULE_COMMAND_DEFAULTS: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -55,7 +55,7 @@ pub(super) const COMMANDS: &[Command] = &[
             SELECTOR,
         ],
         run: Some(create),
-        ..RULE_COMMAND
+        ..RULE_COMMAND_DEFAULTS
     },
     Command {
         name: "acl binding-rule update",
@@ -63,7 +63,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Updates the specified fields of a binding rule and keeps the others.",
         flags: &[BIND_NAME, BIND_TYPE, DESCRIPTION, FORMAT, ID, META, NO_MERGE, SELECTOR],
         run: Some(update),
-        ..RULE_COMMAND
+        ..RULE_COMMAND_DEFAULTS
     },
     Command {
         name: "acl binding-rule read",
@@ -71,7 +71,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Shows a binding rule.",
         flags: &[FORMAT, ID, META],
         run: Some(read),
-        ..RULE_COMMAND
+        ..RULE_COMMAND_DEFAULTS
     },
     Command {
         name: "acl binding-rule list",
@@ -79,7 +79,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Lists all binding rules, or those of one auth method.",
         flags: &[FORMAT, META, FlagSpec::value("method", "string", "List only the rules of this auth method.")],
         run: Some(list_all),
-        ..RULE_COMMAND
+        ..RULE_COMMAND_DEFAULTS
     },
     Command {
         name: "acl binding-rule delete",
@@ -87,11 +87,11 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Deletes a binding rule. Tokens from earlier logins remain valid.",
         flags: &[ID],
         run: Some(delete),
-        ..RULE_COMMAND
+        ..RULE_COMMAND_DEFAULTS
     },
 ];
 
-const FLAG_TO_FIELD_NAMES: [(&str, &str); 5] = [
+const FIELD_NAMES_BY_FLAG: [(&str, &str); 5] = [
     ("method", "AuthMethod"),
     ("description", "Description"),
     ("bind-type", "BindType"),
@@ -100,7 +100,7 @@ const FLAG_TO_FIELD_NAMES: [(&str, &str); 5] = [
 ];
 
 fn format_binding_rule(rule: &Value, shown: Verbosity) -> String {
-    let mut lines = LabeledLines::new(if shown.listed { "   " } else { "" }, 14);
+    let mut lines = LabeledTextBuilder::new(if shown.listed { "   " } else { "" }, 14);
     match shown.listed {
         true => lines.text = format!("{}:\n", json_field_text(rule, "ID")),
         false => lines.append_row("ID", &json_field_text(rule, "ID")),
@@ -120,7 +120,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
     }
     let client = run.client()?;
     let mut body = json!({"BindType": "service"});
-    copy_flags_to_body(run, &mut body, &FLAG_TO_FIELD_NAMES);
+    copy_flags_to_body(run, &mut body, &FIELD_NAMES_BY_FLAG);
     BINDING_RULE_KIND.write(run, &client, "", &body)
 }
 
@@ -135,7 +135,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         true => json!({"AuthMethod": known["AuthMethod"]}),
         false => known,
     };
-    copy_flags_to_body(run, &mut body, &FLAG_TO_FIELD_NAMES);
+    copy_flags_to_body(run, &mut body, &FIELD_NAMES_BY_FLAG);
     BINDING_RULE_KIND.write(run, &client, &id, &body)
 }
 

@@ -3,11 +3,11 @@
 use agent_http::message::json;
 use serde_json::Value;
 
-use super::show::{LabeledLines, Verbosity};
+use super::show::{LabeledTextBuilder, Verbosity};
 use super::token::TOKEN_KIND;
 use crate::client::{Call, Client};
 use crate::command::{Failure, Invocation, json_array_items, json_field_text};
-use crate::ordered::OrderedJson;
+use crate::ordered_json::OrderedJson;
 
 pub(super) fn print(run: &mut Invocation, client: &Client, id: &str) -> Result<(), Failure> {
     let token = client.fetch_json(Call::get(format!("{}/{id}", TOKEN_KIND.one)).with("expanded", "true"));
@@ -29,14 +29,14 @@ pub(super) fn print(run: &mut Invocation, client: &Client, id: &str) -> Result<(
 fn format_expanded_token(token: &Value) -> String {
     let mut output = String::new();
     for role in json_array_items(&token["ExpandedRoles"]) {
-        let mut lines = LabeledLines::new("   ", 14);
+        let mut lines = LabeledTextBuilder::new("   ", 14);
         lines.append_row("ID", &json_field_text(role, "ID"));
         lines.append_row("Description", &json_field_text(role, "Description"));
         lines.append_policies_roles_and_identities(role);
         output += &format!("\nRole Name: {}\n{}", json_field_text(role, "Name"), lines.text);
     }
     for policy in json_array_items(&token["ExpandedPolicies"]) {
-        let mut lines = LabeledLines::new("   ", 14);
+        let mut lines = LabeledTextBuilder::new("   ", 14);
         lines.append_row("ID", &json_field_text(policy, "ID"));
         lines.append_row("Description", &json_field_text(policy, "Description"));
         let rules: String =

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use agent_compat::go::io_error;
+use agent_compat::go::format_io_error;
 use agent_compat::goflag::FlagSpec;
 use agent_runtime::durable_file::replace_secret;
 use serde_json::{Map, Value, json};
@@ -48,7 +48,8 @@ fn login(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("Missing required '-{name}' flag")));
     }
     let file = flag_value_or_empty(run, "bearer-token-file");
-    let proof = std::fs::read(file).map_err(|error| Failure::new(format!("open {file}: {}", io_error(&error))))?;
+    let proof =
+        std::fs::read(file).map_err(|error| Failure::new(format!("open {file}: {}", format_io_error(&error))))?;
     let proof = agent_compat::text::decode(&proof).map_err(|error| Failure::new(format!("{file}: {error}")))?;
     if proof.trim().is_empty() {
         return Err(Failure::new(format!("No bearer token found in {file}")));
@@ -60,7 +61,8 @@ fn login(run: &mut Invocation) -> Result<(), Failure> {
     let token = token.map_err(|error| Failure::new(format!("Error logging in: {error}")))?;
     let sink = flag_value_or_empty(run, "token-sink-file");
     let written = replace_secret(&Path::new(".").join(sink), json_field_text(&token, "SecretID").as_bytes());
-    written.map_err(|error| Failure::new(format!("Error writing token to file sink: {sink}: {}", io_error(&error))))
+    written
+        .map_err(|error| Failure::new(format!("Error writing token to file sink: {sink}: {}", format_io_error(&error))))
 }
 
 fn logout(run: &mut Invocation) -> Result<(), Failure> {

@@ -6,7 +6,7 @@ use agent_core::acl::record::api_field_names;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{LabeledLines, RecordKind, Verbosity};
+use super::show::{LabeledTextBuilder, RecordKind, Verbosity};
 use super::{
     DESCRIPTION, FORMAT, META, NO_MERGE, copy_flags_to_body, flag_value_or_empty, load_flag_value, missing_flag_error,
 };
@@ -16,13 +16,13 @@ use crate::options::RequestScope;
 
 const AUTH_METHOD_KIND: RecordKind = RecordKind {
     name: "auth method",
-    short: "auth method",
+    short_name: "auth method",
     one: "/v1/acl/auth-method",
     all: "/v1/acl/auth-methods",
     id: "Name",
     order: api_field_names(Collection::AuthMethod),
     lines: format_auth_method,
-    complete: |_, _| {},
+    add_missing_fields: |_, _| {},
     has_space: false,
 };
 
@@ -48,7 +48,8 @@ const KUBERNETES_JWT: FlagSpec = FlagSpec::value(
     "string",
     "Service account token with which the servers call the Kubernetes API. Pass the token itself or @FILE.",
 );
-const METHOD_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
+const AUTH_METHOD_COMMAND_DEFAULTS: Command =
+    Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -72,7 +73,7 @@ pub(super) const COMMANDS: &[Command] = &[
             FlagSpec::value("type", "string", "Type of the auth method: jwt or kubernetes."),
         ],
         run: Some(create),
-        ..METHOD_COMMAND
+        ..AUTH_METHOD_COMMAND_DEFAULTS
     },
     Command {
         name: "acl auth-method update",
@@ -93,7 +94,7 @@ pub(super) const COMMANDS: &[Command] = &[
             TOKEN_LOCALITY,
         ],
         run: Some(update),
-        ..METHOD_COMMAND
+        ..AUTH_METHOD_COMMAND_DEFAULTS
     },
     Command {
         name: "acl auth-method read",
@@ -101,7 +102,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Shows an auth method with its settings.",
         flags: &[FORMAT, META, NAME],
         run: Some(read),
-        ..METHOD_COMMAND
+        ..AUTH_METHOD_COMMAND_DEFAULTS
     },
     Command {
         name: "acl auth-method list",
@@ -109,7 +110,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Lists all auth methods, without their settings.",
         flags: &[FORMAT, META],
         run: Some(|run| AUTH_METHOD_KIND.list(run, Call::new("GET", AUTH_METHOD_KIND.all))),
-        ..METHOD_COMMAND
+        ..AUTH_METHOD_COMMAND_DEFAULTS
     },
     Command {
         name: "acl auth-method delete",
@@ -117,12 +118,12 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Deletes an auth method, its binding rules and the tokens that it issued.",
         flags: &[NAME],
         run: Some(delete),
-        ..METHOD_COMMAND
+        ..AUTH_METHOD_COMMAND_DEFAULTS
     },
 ];
 
 fn format_auth_method(method: &Value, shown: Verbosity) -> String {
-    let mut lines = if shown.listed { LabeledLines::new("   ", 14) } else { LabeledLines::new("", 15) };
+    let mut lines = if shown.listed { LabeledTextBuilder::new("   ", 14) } else { LabeledTextBuilder::new("", 15) };
     match shown.listed {
         true => lines.text = format!("{}:\n", json_field_text(method, "Name")),
         false => lines.append_row("Name", &json_field_text(method, "Name")),

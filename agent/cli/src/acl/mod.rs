@@ -9,24 +9,24 @@ mod login;
 mod method;
 mod policy;
 mod role;
+mod setup_commands;
 mod show;
 mod templated_policy;
 mod token;
-mod tools;
 
 use agent_compat::goflag::FlagSpec;
 use agent_core::acl::record::{READ_ONLY_POLICY_ID, built_in_policy_id};
 use serde_json::{Map, Value, json};
 
 use super::client::{Call, Client};
-use super::command::{Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text};
+use super::command::{COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text};
 use super::kv::load_argument_data;
 use show::RecordKind;
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[&[Command]] = &[
     GROUP_COMMANDS,
-    tools::COMMANDS,
+    setup_commands::COMMANDS,
     token::COMMANDS,
     policy::COMMANDS,
     role::COMMANDS,
@@ -46,43 +46,43 @@ const GROUP_COMMANDS: &[Command] = &[
             "acl policy create -name=web -rules=@web.hcl",
             "acl token create -policy-name=web",
         ],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "acl token",
         synopsis: "Manage tokens",
         about: "Manages ACL tokens. A token grants the permissions of its policies, roles and identities.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "acl policy",
         synopsis: "Manage policies",
         about: "Manages ACL policies. A policy is a named set of rules.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "acl role",
         synopsis: "Manage roles",
         about: "Manages ACL roles. A role is a set of policies and identities that tokens can share.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "acl auth-method",
         synopsis: "Manage auth methods",
         about: "Manages auth methods, which exchange external credentials for ACL tokens.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "acl binding-rule",
         synopsis: "Manage binding rules",
         about: "Manages binding rules, which determine the permissions that a login receives.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "acl templated-policy",
         synopsis: "Show templated policies",
         about: "Shows templated policies: built-in rules for common use cases.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
 ];
 
@@ -170,7 +170,7 @@ impl RecordKind {
         match (found.next(), found.next()) {
             (Some(id), None) => Ok(id),
             (Some(_), Some(_)) => Err(format!("Partial {} ID is not unique: use a longer prefix", self.name)),
-            (None, _) => Err(format!("No such {} ID with prefix: {prefix}", self.short)),
+            (None, _) => Err(format!("No such {} ID with prefix: {prefix}", self.short_name)),
         }
     }
 
@@ -225,13 +225,13 @@ impl RecordKind {
 }
 
 /// Returns the policies, roles and identities named by flags, as request body fields. Omits empty fields.
-fn link_fields_from_flags(run: &Invocation, client: &Client) -> Result<Map<String, Value>, Failure> {
-    link_fields_from_prefixed_flags(run, client, "")
+fn parse_permission_flags(run: &Invocation, client: &Client) -> Result<Map<String, Value>, Failure> {
+    parse_permission_flags_with_prefix(run, client, "")
 }
 
-/// Returns the policies, roles and identities named by one family of flags. `family` is the common prefix of those
-/// flags, such as `append-`. The result has the same format as the result of [`link_fields_from_flags`].
-fn link_fields_from_prefixed_flags(
+/// Like [`parse_permission_flags`], but reads the flags whose names start with the prefix `family`. For example,
+/// `append-` selects `-append-policy-name` instead of `-policy-name`.
+fn parse_permission_flags_with_prefix(
     run: &Invocation,
     client: &Client,
     family: &str,

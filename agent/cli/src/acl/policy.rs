@@ -6,7 +6,7 @@ use agent_core::acl::rules::unknown_resource_warning;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{LabeledLines, RecordKind, Verbosity, join_with_commas};
+use super::show::{LabeledTextBuilder, RecordKind, Verbosity, join_with_commas};
 use super::{
     DESCRIPTION, FORMAT, ID, META, NO_MERGE, copy_flags_to_body, flag_value_or_empty, load_flag_value,
     missing_flag_error,
@@ -17,13 +17,13 @@ use crate::options::RequestScope;
 
 pub(super) const POLICY_KIND: RecordKind = RecordKind {
     name: "policy",
-    short: "policy",
+    short_name: "policy",
     one: "/v1/acl/policy",
     all: "/v1/acl/policies",
     id: "ID",
     order: api_field_names(Collection::AclPolicy),
     lines: format_policy,
-    complete: |policy, _| {
+    add_missing_fields: |policy, _| {
         if policy["Datacenters"].is_null() {
             policy["Datacenters"] = Value::Null;
         }
@@ -34,14 +34,14 @@ pub(super) const POLICY_KIND: RecordKind = RecordKind {
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the policy.");
 const RULES: FlagSpec =
     FlagSpec::value("rules", "string", "The policy's rules. Pass the text itself, @FILE, or - for standard input.");
-const DATACENTER: FlagSpec = FlagSpec::value(
+const VALID_DATACENTER_FLAG: FlagSpec = FlagSpec::value(
     "valid-datacenter",
     "value",
     "A datacenter in which the policy applies. The default is all datacenters.",
 )
 .repeated();
 
-const POLICY_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
+const POLICY_COMMAND_DEFAULTS: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -62,19 +62,19 @@ pub(super) const COMMANDS: &[Command] = &[
             NAME,
             RULES,
             FlagSpec::bool("token-secret", "Treat the value of -from-token as a secret ID instead of an accessor ID."),
-            DATACENTER,
+            VALID_DATACENTER_FLAG,
         ],
         run: Some(create),
-        ..POLICY_COMMAND
+        ..POLICY_COMMAND_DEFAULTS
     },
     Command {
         name: "acl policy update",
         synopsis: "Update a policy",
         about: "Updates the specified fields of a policy and keeps the others.",
         examples: &["acl policy update -name=web -rules=@web.hcl"],
-        flags: &[DESCRIPTION, FORMAT, ID, META, NAME, NO_MERGE, RULES, DATACENTER],
+        flags: &[DESCRIPTION, FORMAT, ID, META, NAME, NO_MERGE, RULES, VALID_DATACENTER_FLAG],
         run: Some(update),
-        ..POLICY_COMMAND
+        ..POLICY_COMMAND_DEFAULTS
     },
     Command {
         name: "acl policy read",
@@ -82,7 +82,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Shows a policy with its rules.",
         flags: &[FORMAT, ID, META, NAME],
         run: Some(read),
-        ..POLICY_COMMAND
+        ..POLICY_COMMAND_DEFAULTS
     },
     Command {
         name: "acl policy list",
@@ -90,7 +90,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Lists all policies, without their rules.",
         flags: &[FORMAT, META],
         run: Some(|run| POLICY_KIND.list(run, Call::new("GET", POLICY_KIND.all))),
-        ..POLICY_COMMAND
+        ..POLICY_COMMAND_DEFAULTS
     },
     Command {
         name: "acl policy delete",
@@ -98,12 +98,12 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Deletes a policy. Tokens and roles that use the policy lose its permissions immediately.",
         flags: &[ID, NAME],
         run: Some(delete),
-        ..POLICY_COMMAND
+        ..POLICY_COMMAND_DEFAULTS
     },
 ];
 
 fn format_policy(policy: &Value, shown: Verbosity) -> String {
-    let mut lines = LabeledLines::new(if shown.listed { "   " } else { "" }, 14);
+    let mut lines = LabeledTextBuilder::new(if shown.listed { "   " } else { "" }, 14);
     if shown.listed {
         lines.text = format!("{}:\n", json_field_text(policy, "Name"));
     }

@@ -5,10 +5,10 @@ use agent_core::acl::record::api_field_names;
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{LabeledLines, RecordKind, Verbosity};
+use super::show::{LabeledTextBuilder, RecordKind, Verbosity};
 use super::{
     DESCRIPTION, FORMAT, ID, LINK_FIELDS, META, NO_MERGE, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY,
-    TEMPLATED_POLICY, VAR, append_unique_links, copy_flags_to_body, flag_value_or_empty, link_fields_from_flags,
+    TEMPLATED_POLICY, VAR, append_unique_links, copy_flags_to_body, flag_value_or_empty, parse_permission_flags,
 };
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
@@ -16,18 +16,18 @@ use crate::options::RequestScope;
 
 pub(super) const ROLE_KIND: RecordKind = RecordKind {
     name: "role",
-    short: "role",
+    short_name: "role",
     one: "/v1/acl/role",
     all: "/v1/acl/roles",
     id: "ID",
     order: api_field_names(Collection::AclRole),
     lines: format_role,
-    complete: |_, _| {},
+    add_missing_fields: |_, _| {},
     has_space: true,
 };
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the role.");
-const ROLE_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
+const ROLE_COMMAND_DEFAULTS: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -48,7 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
             VAR,
         ],
         run: Some(create),
-        ..ROLE_COMMAND
+        ..ROLE_COMMAND_DEFAULTS
     },
     Command {
         name: "acl role update",
@@ -69,7 +69,7 @@ pub(super) const COMMANDS: &[Command] = &[
             VAR,
         ],
         run: Some(update),
-        ..ROLE_COMMAND
+        ..ROLE_COMMAND_DEFAULTS
     },
     Command {
         name: "acl role read",
@@ -77,7 +77,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Shows a role.",
         flags: &[FORMAT, ID, META, NAME],
         run: Some(read),
-        ..ROLE_COMMAND
+        ..ROLE_COMMAND_DEFAULTS
     },
     Command {
         name: "acl role list",
@@ -85,7 +85,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Lists all roles.",
         flags: &[FORMAT, META],
         run: Some(|run| ROLE_KIND.list(run, Call::new("GET", ROLE_KIND.all))),
-        ..ROLE_COMMAND
+        ..ROLE_COMMAND_DEFAULTS
     },
     Command {
         name: "acl role delete",
@@ -93,12 +93,12 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Deletes a role. Tokens that use the role lose its permissions immediately.",
         flags: &[ID, NAME],
         run: Some(delete),
-        ..ROLE_COMMAND
+        ..ROLE_COMMAND_DEFAULTS
     },
 ];
 
 fn format_role(role: &Value, shown: Verbosity) -> String {
-    let mut lines = LabeledLines::new(if shown.listed { "   " } else { "" }, 14);
+    let mut lines = LabeledTextBuilder::new(if shown.listed { "   " } else { "" }, 14);
     if shown.listed {
         lines.text = format!("{}:\n", json_field_text(role, "Name"));
     }
@@ -119,7 +119,7 @@ fn create(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("Missing require '-name' flag\n{}", run.help)));
     }
     let client = run.client()?;
-    let links = link_fields_from_flags(run, &client)?;
+    let links = parse_permission_flags(run, &client)?;
     if links.is_empty() {
         return Err(Failure::new(
             "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity at least once",
@@ -136,7 +136,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
     }
     let client = run.client()?;
     let id = ROLE_KIND.selected_id(run, &client)?;
-    let links = link_fields_from_flags(run, &client)?;
+    let links = parse_permission_flags(run, &client)?;
     let known = ROLE_KIND.read(&client, &id)?;
     let mut body = match run.flags.bool("no-merge") {
         true => json!({"Name": known["Name"]}),

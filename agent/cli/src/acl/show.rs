@@ -7,26 +7,27 @@ use serde_json::Value;
 
 use super::flag_value_or_empty;
 use crate::command::{Failure, Invocation, json_array_items, json_field_text};
-use crate::ordered::OrderedJson;
+use crate::ordered_json::OrderedJson;
 
 /// A type of ACL record.
 pub(super) struct RecordKind {
     /// The name used in messages.
     pub name: &'static str,
-    /// The name used in the error for an unknown ID.
-    pub short: &'static str,
+    /// A short form of `name`, such as `rule` for `binding rule`. Used in the error for an unknown ID.
+    pub short_name: &'static str,
     /// The API path of one record, without the trailing `/ID`.
     pub one: &'static str,
     /// The API path that lists all records.
     pub all: &'static str,
-    /// The name of the ID field.
+    /// The name of the JSON field that holds a record's ID.
     pub id: &'static str,
     /// The fields in output order.
     pub order: &'static [&'static str],
     /// Formats a record as text, alone or as a list item.
     pub lines: fn(&Value, Verbosity) -> String,
-    /// Adds the fields that the output must show but the API omits.
-    pub complete: fn(&mut Value, listed: bool),
+    /// Adds missing fields to a record: the API omits some fields that the output must show. `listed` is true if the
+    /// record is printed as part of a list.
+    pub add_missing_fields: fn(&mut Value, listed: bool),
     /// Whether to print an empty line after a record that is not part of a list.
     pub has_space: bool,
 }
@@ -54,7 +55,7 @@ impl RecordKind {
     pub fn print(&self, run: &mut Invocation, record: &Value) -> Result<(), Failure> {
         if is_json_format(run)? {
             let mut record = record.clone();
-            (self.complete)(&mut record, false);
+            (self.add_missing_fields)(&mut record, false);
             run.print_escaped(&json::encode(&OrderedJson(&record, self.order), true));
             return Ok(());
         }
@@ -69,7 +70,7 @@ impl RecordKind {
     /// Prints a list.
     pub fn print_all(&self, run: &mut Invocation, records: &Value) -> Result<(), Failure> {
         let mut records = json_array_items(records).to_vec();
-        records.iter_mut().for_each(|record| (self.complete)(record, true));
+        records.iter_mut().for_each(|record| (self.add_missing_fields)(record, true));
         if is_json_format(run)? {
             run.print_escaped(&json::encode(&OrderedJson(&records.into(), self.order), true));
             return Ok(());
@@ -84,7 +85,7 @@ impl RecordKind {
 }
 
 /// A builder for labeled output lines.
-pub(super) struct LabeledLines {
+pub(super) struct LabeledTextBuilder {
     /// The output so far.
     pub text: String,
     /// The prefix of each line.
@@ -93,9 +94,9 @@ pub(super) struct LabeledLines {
     pub width: usize,
 }
 
-impl LabeledLines {
-    pub fn new(indent: &'static str, width: usize) -> LabeledLines {
-        LabeledLines { text: String::new(), indent, width }
+impl LabeledTextBuilder {
+    pub fn new(indent: &'static str, width: usize) -> LabeledTextBuilder {
+        LabeledTextBuilder { text: String::new(), indent, width }
     }
 
     /// Appends a labeled line.

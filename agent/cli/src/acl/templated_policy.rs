@@ -12,7 +12,8 @@ use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_
 use crate::options::RequestScope;
 
 const NAME: FlagSpec = FlagSpec::value("name", "string", "The name of the templated policy.");
-const TEMPLATED_POLICY_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
+const TEMPLATED_POLICY_COMMAND_DEFAULTS: Command =
+    Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -21,7 +22,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Lists the names of all templated policies.",
         flags: &[FORMAT],
         run: Some(list),
-        ..TEMPLATED_POLICY_COMMAND
+        ..TEMPLATED_POLICY_COMMAND_DEFAULTS
     },
     Command {
         name: "acl templated-policy read",
@@ -29,7 +30,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Shows a templated policy, with its rules.",
         flags: &[FORMAT, NAME],
         run: Some(read),
-        ..TEMPLATED_POLICY_COMMAND
+        ..TEMPLATED_POLICY_COMMAND_DEFAULTS
     },
     Command {
         name: "acl templated-policy preview",
@@ -47,7 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
             VAR,
         ],
         run: Some(preview),
-        ..TEMPLATED_POLICY_COMMAND
+        ..TEMPLATED_POLICY_COMMAND_DEFAULTS
     },
 ];
 
@@ -91,17 +92,17 @@ fn preview(run: &mut Invocation) -> Result<(), Failure> {
 fn read_templated_policy_file(file: &str) -> Result<(String, Value), Failure> {
     let document = hcl::parse(&load_argument_text(&format!("@{file}"), "-file")?);
     let document = document.map_err(|error| Failure::new(format!("could not parse {file}: {error}")))?;
-    let block = only_field(&document).filter(|(key, _)| key.eq_ignore_ascii_case("TemplatedPolicy"));
-    let (name, variables) = block.and_then(|(_, block)| only_field(block)).ok_or_else(|| {
+    let block = single_object_field(&document).filter(|(key, _)| key.eq_ignore_ascii_case("TemplatedPolicy"));
+    let (name, variables) = block.and_then(|(_, block)| single_object_field(block)).ok_or_else(|| {
         Failure::new(format!("{file} must contain exactly one block: TemplatedPolicy \"NAME\" {{ Name = \"VALUE\" }}"))
     })?;
-    Ok((name.clone(), only_field(variables).map_or_else(|| json!({}), |(key, value)| json!({key: value}))))
+    Ok((name.clone(), single_object_field(variables).map_or_else(|| json!({}), |(key, value)| json!({key: value}))))
 }
 
 /// The only field of an object. HCL may wrap an object in a list.
-fn only_field(value: &Value) -> Option<(&String, &Value)> {
+fn single_object_field(value: &Value) -> Option<(&String, &Value)> {
     match value {
-        Value::Array(items) if items.len() == 1 => only_field(&items[0]),
+        Value::Array(items) if items.len() == 1 => single_object_field(&items[0]),
         Value::Object(fields) if fields.len() == 1 => fields.iter().next(),
         _ => None,
     }

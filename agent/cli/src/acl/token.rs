@@ -1,15 +1,15 @@
 //! `acl token`: manages ACL tokens.
 
 use agent_compat::goflag::FlagSpec;
-use agent_core::acl::record::{ANONYMOUS_ID, api_field_names};
+use agent_core::acl::record::{ANONYMOUS_ACCESSOR_ID, api_field_names};
 use agent_core::state::tables::Collection;
 use serde_json::{Value, json};
 
-use super::show::{LabeledLines, RecordKind, Verbosity};
+use super::show::{LabeledTextBuilder, RecordKind, Verbosity};
 use super::{
     DESCRIPTION, FORMAT, ID, LINK_FIELDS, META, NODE_IDENTITY, POLICY_ID, POLICY_NAME, SERVICE_IDENTITY,
     TEMPLATED_POLICY, VAR, append_unique_links, copy_flags_to_body, expanded_token, flag_value_or_empty,
-    link_fields_from_flags, link_fields_from_prefixed_flags,
+    parse_permission_flags, parse_permission_flags_with_prefix,
 };
 use crate::client::{Call, Client};
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
@@ -17,13 +17,13 @@ use crate::options::RequestScope;
 
 pub(super) const TOKEN_KIND: RecordKind = RecordKind {
     name: "token",
-    short: "token",
+    short_name: "token",
     one: "/v1/acl/token",
     all: "/v1/acl/tokens",
     id: "AccessorID",
     order: api_field_names(Collection::AclToken),
     lines: format_token,
-    complete: |token, listed| {
+    add_missing_fields: |token, listed| {
         if listed && token["Legacy"].is_null() {
             token["Legacy"] = false.into();
         }
@@ -35,7 +35,7 @@ const ROLE_ID: FlagSpec = FlagSpec::value("role-id", "value", "The ID of a role,
 const ROLE_NAME: FlagSpec = FlagSpec::value("role-name", "value", "The name of a role.").repeated();
 const ACCESSOR_ID: FlagSpec =
     FlagSpec::value("accessor-id", "string", "The accessor ID of the token, or a unique prefix of it. Same as -id.");
-const TOKEN_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
+const TOKEN_COMMAND_DEFAULTS: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 pub(super) const COMMANDS: &[Command] = &[
     Command {
@@ -61,7 +61,7 @@ pub(super) const COMMANDS: &[Command] = &[
             VAR,
         ],
         run: Some(create),
-        ..TOKEN_COMMAND
+        ..TOKEN_COMMAND_DEFAULTS
     },
     Command {
         name: "acl token update",
@@ -105,15 +105,15 @@ pub(super) const COMMANDS: &[Command] = &[
             ),
         ],
         run: Some(update),
-        ..TOKEN_COMMAND
+        ..TOKEN_COMMAND_DEFAULTS
     },
     Command {
         name: "acl token clone",
         synopsis: "Copy a token",
         about: "Creates a token with the same permissions as an existing one.",
         flags: &[ACCESSOR_ID, DESCRIPTION, FORMAT, ID, META],
-        run: Some(clone),
-        ..TOKEN_COMMAND
+        run: Some(clone_token),
+        ..TOKEN_COMMAND_DEFAULTS
     },
     Command {
         name: "acl token read",
@@ -128,7 +128,7 @@ pub(super) const COMMANDS: &[Command] = &[
             FlagSpec::bool("self", "Show the token that you run this command with."),
         ],
         run: Some(read),
-        ..TOKEN_COMMAND
+        ..TOKEN_COMMAND_DEFAULTS
     },
     Command {
         name: "acl token list",
@@ -136,7 +136,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Lists all tokens, without their secrets.",
         flags: &[FORMAT, META],
         run: Some(|run| TOKEN_KIND.list(run, Call::new("GET", TOKEN_KIND.all))),
-        ..TOKEN_COMMAND
+        ..TOKEN_COMMAND_DEFAULTS
     },
     Command {
         name: "acl token delete",
@@ -144,7 +144,7 @@ pub(super) const COMMANDS: &[Command] = &[
         about: "Deletes a token. Its secret stops working immediately.",
         flags: &[ACCESSOR_ID, ID],
         run: Some(delete),
-        ..TOKEN_COMMAND
+        ..TOKEN_COMMAND_DEFAULTS
     },
 ];
 
@@ -158,7 +158,7 @@ fn format_timestamp_field(record: &Value, member: &str) -> String {
 }
 
 fn format_token(token: &Value, shown: Verbosity) -> String {
-    let mut lines = LabeledLines::new("", 18);
+    let mut lines = LabeledTextBuilder::new("", 18);
     lines.append_row("AccessorID", &json_field_text(token, "AccessorID"));
     if !shown.listed {
         lines.append_row("SecretID", &json_field_text(token, "SecretID"));
@@ -200,7 +200,7 @@ fn accessor_id_flag<'a>(run: &'a Invocation) -> &'a str {
 /// The full accessor ID that the flags select. `anonymous` selects the anonymous token.
 fn selected_accessor_id(run: &Invocation, client: &Client) -> Result<String, Failure> {
     match accessor_id_flag(run) {
-        "anonymous" => Ok(ANONYMOUS_ID.to_owned()),
+        "anonymous" => Ok(ANONYMOUS_ACCESSOR_ID.to_owned()),
         prefix => TOKEN_KIND
             .resolve_id_prefix(client, prefix)
             .map_err(|error| Failure::new(format!("Error determining token ID: {error}"))),
@@ -209,7 +209,7 @@ fn selected_accessor_id(run: &Invocation, client: &Client) -> Result<String, Fai
 
 fn create(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
-    let links = link_fields_from_flags(run, &client)?;
+    let links = parse_permission_flags(run, &client)?;
     if links.is_empty() {
         return Err(Failure::new(
             "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, or -node-identity at least once",
@@ -233,7 +233,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
     }
     let client = run.client()?;
     let id = selected_accessor_id(run, &client)?;
-    let links = link_fields_from_flags(run, &client)?;
+    let links = parse_permission_flags(run, &client)?;
     let known = TOKEN_KIND.read(&client, &id)?;
     if !json_field_text(&known, "Rules").is_empty() && !run.flags.bool("upgrade-legacy") {
         return Err(Failure::new("This token has legacy ACL rules: use -upgrade-legacy to replace them with policies"));
@@ -252,7 +252,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
         "merge-node-identities",
         "merge-templated-policies",
     ];
-    let appended = link_fields_from_prefixed_flags(run, &client, "append-")?;
+    let appended = parse_permission_flags_with_prefix(run, &client, "append-")?;
     // Earlier Consul versions remove any policies, roles and identities that the flags do not mention. Newer versions
     // keep them. Only the newer versions have the `-accessor-id` and `-append-*` flags, so using one of these flags
     // selects the newer behavior.
@@ -271,7 +271,7 @@ fn update(run: &mut Invocation) -> Result<(), Failure> {
     TOKEN_KIND.write(run, &client, &id, &body)
 }
 
-fn clone(run: &mut Invocation) -> Result<(), Failure> {
+fn clone_token(run: &mut Invocation) -> Result<(), Failure> {
     if accessor_id_flag(run).is_empty() {
         return Err(Failure::new("Cannot update a token without specifying the -id parameter"));
     }

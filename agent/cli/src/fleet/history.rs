@@ -5,7 +5,7 @@ use agent_compat::goflag::FlagSpec;
 
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
-use crate::fleet::site::{FORMAT, print, request_json, with_flag_as_query_parameter};
+use crate::fleet::site::{FORMAT, add_flag_to_query, print_in_selected_format, request_json};
 use crate::table::format_columns;
 
 /// The maximum number of sites that the table lists for one event. The limit does not apply if `-site` is set.
@@ -30,11 +30,11 @@ pub const COMMANDS: &[Command] = &[Command {
 
 fn list_events(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
-    let add_flag = |call, flag| with_flag_as_query_parameter(run, call, flag);
+    let add_flag = |call, flag| add_flag_to_query(run, call, flag);
     let call = ["limit", "revision", "site"].into_iter().fold(Call::get("/v1/fleet/history"), add_flag);
     let events: Vec<EventView> = request_json(run, "reading the fleet's history", call)?;
     let sites_max = if run.flags.is_set("site") { usize::MAX } else { SITES_SHOWN_MAX };
-    print(run, &events, |events| format_table(events, sites_max))
+    print_in_selected_format(run, &events, |events| format_table(events, sites_max))
 }
 
 fn format_table(events: &[EventView], sites_max: usize) -> String {

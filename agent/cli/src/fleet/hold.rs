@@ -1,5 +1,8 @@
-//! Shows the delivery hold that follows a restore of the hub, and implements `rollout confirm`, which ends the hold.
-//! The hold's plan is a table that shows how confirming would affect the sites.
+//! Shows the delivery hold, and implements `rollout confirm`, which ends it.
+//!
+//! After a hub is restored from a backup, it delivers no revisions to its sites until an operator acts. This state is
+//! the delivery hold. During the hold, `rollout status` shows which sites would change if the operator ran
+//! `rollout confirm`.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +14,10 @@ use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use crate::table::format_columns;
 
-/// The maximum number of site names in one row of the table that shows the effects of confirming.
+/// The maximum number of site names in one row of the table from `format_effects_table`.
 const NAMES_PER_ROW_MAX: usize = 5;
 
-/// The maximum number of sites whose lost labels are listed.
+/// The maximum number of sites that `format_commands_to_restore_labels` lists.
 const RELABELED_SITES_SHOWN_MAX: usize = 20;
 
 /// This module's entries in the command table.
@@ -25,11 +28,11 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "After a restore, a hub changes no site until you confirm the backup's stable revision or apply a\n\
         directory. Run `lictor rollout status` first: it shows the revision, and the sites that would change.",
     examples: &["rollout confirm 41"],
-    run: Some(confirm_named_revision),
+    run: Some(run_confirm_command),
     ..COMMAND_DEFAULTS
 }];
 
-/// Fetches the hold. Returns `None` if there is none.
+/// Fetches the delivery hold, which a hub starts when it is restored. Returns `None` if delivery is not on hold.
 ///
 /// # Errors
 /// The request failed.
@@ -40,25 +43,26 @@ pub fn fetch_delivery_hold(run: &Invocation) -> Result<Option<HoldView>, Failure
     hold.map_err(|error| Failure::new(format!("Error reading the hold on delivery: {error}")))
 }
 
-/// Ends the hold, and makes `revision` the target of all sites.
+/// Resumes delivery after a restore of the hub, and makes `revision` the target of all sites.
 ///
 /// # Errors
-/// There is no hold, or `revision` is not the stable revision.
-pub fn confirm(run: &mut Invocation, revision: RevisionId) -> Result<(), Failure> {
+/// Delivery is not on hold, or `revision` is not the stable revision.
+pub fn end_delivery_hold(run: &mut Invocation, revision: RevisionId) -> Result<(), Failure> {
     let call = Call::new("PUT", "/v1/fleet/rollout/confirm").with("revision", revision.to_string());
     request_json::<bool>(run, "confirming the revision", call)?;
     run.print_line(&format!("Delivery continues. All sites get revision {revision}."));
     Ok(())
 }
 
-fn confirm_named_revision(run: &mut Invocation) -> Result<(), Failure> {
+fn run_confirm_command(run: &mut Invocation) -> Result<(), Failure> {
     let text = only_positional_argument(run, "revision")?;
     let invalid =
         |_| Failure::new(format!("Invalid revision {text:?}: use the one that `lictor rollout status` shows"));
-    confirm(run, text.parse().map_err(invalid)?)
+    end_delivery_hold(run, text.parse().map_err(invalid)?)
 }
 
-/// Formats a hold, including its plan and the commands that end the hold.
+/// Formats a delivery hold: its cause, how `rollout confirm` would affect the sites, and the commands that end the
+/// hold.
 pub(super) fn format_hold(hold: &HoldView) -> String {
     let HoldView { since, stable, canceled, sites } = hold;
     let canceled = canceled.map(|revision| format!(" The restore canceled the rollout of revision {revision}."));
@@ -68,24 +72,27 @@ pub(super) fn format_hold(hold: &HoldView) -> String {
          {}\n\n{}\
          Apply the current directory with `lictor fleet apply`, or run `lictor rollout confirm {stable}`.",
         canceled.unwrap_or_default(),
-        format_confirmation_effects(sites).trim_end(),
-        format_lost_labels(sites).unwrap_or_default()
+        format_effects_table(sites).trim_end(),
+        format_commands_to_restore_labels(sites).unwrap_or_default()
     )
 }
 
-/// Lists the commands that reapply the label changes lost in the restore. Returns `None` if no changes were lost.
-fn format_lost_labels(sites: &[HeldSite]) -> Option<String> {
+/// Lists the `site label` commands that give the sites their lost labels back. A hub can lose label changes when it is
+/// restored. Returns `None` if no site is affected.
+fn format_commands_to_restore_labels(sites: &[HeldSite]) -> Option<String> {
     let relabeled: Vec<&HeldSite> = sites.iter().filter(|site| !site.lost_label_changes.is_empty()).collect();
     let mut lines =
         vec!["These sites had other labels than the hub has. If the restore lost them, first run:".to_owned()];
-    lines.extend(relabeled.iter().take(RELABELED_SITES_SHOWN_MAX).map(|site| format!("  {}", relabel_command(site))));
+    lines.extend(
+        relabeled.iter().take(RELABELED_SITES_SHOWN_MAX).map(|site| format!("  {}", command_to_restore_labels(site))),
+    );
     let more = relabeled.len().saturating_sub(RELABELED_SITES_SHOWN_MAX);
     lines.extend((more > 0).then(|| format!("  and {more} more, which `GET /v1/fleet/rollout/hold` lists")));
     (!relabeled.is_empty()).then(|| lines.join("\n") + "\n\n")
 }
 
 /// The shell command that gives a site the labels that it had before the restore.
-pub fn relabel_command(site: &HeldSite) -> String {
+pub fn command_to_restore_labels(site: &HeldSite) -> String {
     let argument = |(key, value): (&String, &String)| {
         let is_plain = value.chars().all(|character| character.is_alphanumeric() || "-_./:".contains(character));
         if is_plain { format!(" {key}={value}") } else { format!(" {key}='{}'", value.replace('\'', r"'\''")) }
@@ -93,8 +100,9 @@ pub fn relabel_command(site: &HeldSite) -> String {
     format!("lictor site label {}{}", site.name, site.lost_label_changes.iter().map(argument).collect::<String>())
 }
 
-/// Formats one row for each group of sites with the same effect, status and revision.
-fn format_confirmation_effects(sites: &[HeldSite]) -> String {
+/// Formats a table of how `rollout confirm` would affect the sites. Sites with the same effect, status and revision
+/// share a row.
+fn format_effects_table(sites: &[HeldSite]) -> String {
     let mut groups: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for site in sites {
         groups.entry((site.effect, site.status.name(), site.applied_revision)).or_default().push(&site.name);

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::acl::load_argument_text;
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use crate::fleet::site_clients::{self, NODE};
 
 pub(crate) const FORMAT: FlagSpec =
@@ -34,7 +34,7 @@ pub const COMMANDS: &[Command] = &[
         about: "A site is a remote datacenter that connects to a central datacenter, the hub. By default,\n\
             a site has no permissions in the hub.\n\
             Add sites with `lictor invite -site`.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "site approve",
@@ -45,9 +45,13 @@ pub const COMMANDS: &[Command] = &[
             With -node, approves a client agent of the site, in place of any device that has its name.",
         examples: &["site approve shop-17", "site approve -node=till-2 shop-17"],
         flags: &[FINGERPRINT, NODE],
-        run: Some(
-            |run| if run.flags.is_set("node") { site_clients::approve(run) } else { approve_device(run, "approve") },
-        ),
+        run: Some(|run| {
+            if run.flags.is_set("node") {
+                site_clients::approve(run)
+            } else {
+                approve_or_replace_device(run, "approve")
+            }
+        }),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
@@ -57,7 +61,7 @@ pub const COMMANDS: &[Command] = &[
                 device's access. The site keeps its labels and its client agents.",
         examples: &["site replace shop-17"],
         flags: &[FINGERPRINT],
-        run: Some(|run| approve_device(run, "replace")),
+        run: Some(|run| approve_or_replace_device(run, "replace")),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
@@ -96,7 +100,7 @@ pub const COMMANDS: &[Command] = &[
         name: "site policy",
         synopsis: "Manage what sites may access",
         about: "Site policies grant sites access to the hub or to other sites. They apply with or without ACLs.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "site policy write",
@@ -149,7 +153,7 @@ pub(crate) fn request_json<T: DeserializeOwned>(run: &Invocation, action: &str, 
 }
 
 /// Prints `value` in the format that the `-format` flag selects.
-pub(crate) fn print<T: Serialize>(
+pub(crate) fn print_in_selected_format<T: Serialize>(
     run: &mut Invocation,
     value: &T,
     pretty: impl FnOnce(&T) -> String,
@@ -186,21 +190,18 @@ pub(crate) fn format_labels(labels: &Labels) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
-pub(crate) fn call_with_escaped_name(method: &'static str, prefix: &str, name: &str) -> Call {
+pub(crate) fn build_call_with_name(method: &'static str, prefix: &str, name: &str) -> Call {
     Call::new(method, format!("{prefix}/{}", escape_path(name)))
 }
 
-pub(crate) fn with_flag_as_query_parameter(run: &Invocation, call: Call, flag: &'static str) -> Call {
+pub(crate) fn add_flag_to_query(run: &Invocation, call: Call, flag: &'static str) -> Call {
     run.flags.last(flag).into_iter().fold(call, |call, value| call.with(flag, value))
 }
 
-fn approve_device(run: &mut Invocation, action: &str) -> Result<(), Failure> {
+fn approve_or_replace_device(run: &mut Invocation, action: &str) -> Result<(), Failure> {
     let name = only_positional_argument(run, "site name")?;
-    let call = with_flag_as_query_parameter(
-        run,
-        call_with_escaped_name("PUT", &format!("/v1/sites/{action}"), &name),
-        "fingerprint",
-    );
+    let call =
+        add_flag_to_query(run, build_call_with_name("PUT", &format!("/v1/sites/{action}"), &name), "fingerprint");
     let site: SiteDetails = request_json(run, "approving the device", call)?;
     let fingerprint = site.device.map(|device| device.fingerprint).unwrap_or_default();
     run.print_line(&format!("Approved device {fingerprint} for site {name}"));
@@ -210,11 +211,11 @@ fn approve_device(run: &mut Invocation, action: &str) -> Result<(), Failure> {
 fn remove(run: &mut Invocation) -> Result<(), Failure> {
     let name = only_positional_argument(run, "site name")?;
     let site =
-        request_json::<SiteDetails>(run, "reading the site", call_with_escaped_name("GET", "/v1/site", &name)).ok();
+        request_json::<SiteDetails>(run, "reading the site", build_call_with_name("GET", "/v1/site", &name)).ok();
     request_json::<bool>(
         run,
         "removing the site",
-        with_flag_as_query_parameter(run, call_with_escaped_name("DELETE", "/v1/site", &name), "fingerprint"),
+        add_flag_to_query(run, build_call_with_name("DELETE", "/v1/site", &name), "fingerprint"),
     )?;
     if run.flags.is_set("fingerprint") {
         run.print_line(&format!("Rejected the pending device for site {name}"));
@@ -240,9 +241,8 @@ fn update_site_labels(run: &mut Invocation) -> Result<(), Failure> {
     let (name, changes) = run.args().split_first().filter(|(_, changes)| !changes.is_empty()).ok_or_else(usage)?;
     let changes: BTreeMap<_, _> =
         changes.iter().map(|pair| pair.split_once('=')).collect::<Option<_>>().ok_or_else(usage)?;
-    let call = call_with_escaped_name("PUT", "/v1/sites/labels", name).json(&json!(changes));
-    let site: SiteDetails =
-        request_json(run, "changing the labels", with_flag_as_query_parameter(run, call, "emergency"))?;
+    let call = build_call_with_name("PUT", "/v1/sites/labels", name).json(&json!(changes));
+    let site: SiteDetails = request_json(run, "changing the labels", add_flag_to_query(run, call, "emergency"))?;
     run.print_line(&format!("Labels of {}: {}", site.name, format_labels(&site.labels)));
     Ok(())
 }
@@ -252,7 +252,7 @@ fn convert_datacenter_to_site(run: &mut Invocation) -> Result<(), Failure> {
     request_json::<SiteDetails>(
         run,
         "converting the datacenter",
-        call_with_escaped_name("PUT", "/v1/sites/convert", &name),
+        build_call_with_name("PUT", "/v1/sites/convert", &name),
     )?;
     run.print_line(&format!("Converted {name} to a site"));
     run.eprint_line(&format!(
@@ -273,7 +273,7 @@ fn write_policy(run: &mut Invocation) -> Result<(), Failure> {
     request_json::<bool>(
         run,
         "writing the site policy",
-        call_with_escaped_name("PUT", "/v1/sites/policy", &name).json(&json!(policy)),
+        build_call_with_name("PUT", "/v1/sites/policy", &name).json(&json!(policy)),
     )?;
     run.print_line(&format!("Wrote site policy {name}"));
     Ok(())
@@ -291,16 +291,14 @@ fn list_policies(run: &mut Invocation) -> Result<(), Failure> {
         let lines: String = services.chain(policy.rules.lines().map(|line| format!("  {line}\n"))).collect();
         format!("{name}: from {from} to {to}\n{lines}")
     };
-    print(
-        run,
-        &policies,
-        |all| if all.is_empty() { "No site policies".to_owned() } else { all.iter().map(show).collect() },
-    )
+    print_in_selected_format(run, &policies, |all| {
+        if all.is_empty() { "No site policies".to_owned() } else { all.iter().map(show).collect() }
+    })
 }
 
 fn delete_policy(run: &mut Invocation) -> Result<(), Failure> {
     let name = only_positional_argument(run, "policy name")?;
-    request_json::<bool>(run, "deleting the site policy", call_with_escaped_name("DELETE", "/v1/sites/policy", &name))?;
+    request_json::<bool>(run, "deleting the site policy", build_call_with_name("DELETE", "/v1/sites/policy", &name))?;
     run.print_line(&format!("Deleted site policy {name}"));
     Ok(())
 }

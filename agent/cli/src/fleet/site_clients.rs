@@ -4,10 +4,10 @@ use agent_api::site::SiteClientView;
 use agent_compat::goflag::FlagSpec;
 
 use crate::command::{Failure, Invocation};
-use crate::fleet::site::{call_with_escaped_name, only_positional_argument, with_flag_as_query_parameter};
+use crate::fleet::site::{add_flag_to_query, build_call_with_name, only_positional_argument};
 use crate::table::format_columns;
 
-const PATH: &str = "/v1/sites/clients";
+const SITE_CLIENTS_PATH: &str = "/v1/sites/clients";
 
 pub(super) const NODE: FlagSpec =
     FlagSpec::value("node", "name", "Act on this client agent of the site instead of on the site itself.");
@@ -20,9 +20,9 @@ fn send_client_agent_change(
     action: &str,
 ) -> Result<(String, String, Vec<SiteClientView>), Failure> {
     let site = only_positional_argument(run, "site name")?;
-    let call = with_flag_as_query_parameter(run, call_with_escaped_name(method, PATH, &site), "node");
+    let call = add_flag_to_query(run, build_call_with_name(method, SITE_CLIENTS_PATH, &site), "node");
     let failure = |error: String| Failure::new(format!("Error {action}: {error}"));
-    let response = run.client()?.send(with_flag_as_query_parameter(run, call, "fingerprint")).map_err(failure)?;
+    let response = run.client()?.send(add_flag_to_query(run, call, "fingerprint")).map_err(failure)?;
     if response.status == 404 && response.body.is_empty() {
         return Err(failure("-node needs lictor 0.8 or later on the hub's servers".to_owned()));
     }
@@ -48,7 +48,7 @@ pub(super) fn remove(run: &mut Invocation) -> Result<(), Failure> {
 /// Reads the client agents of a site. Returns an empty list if the hub runs version 0.7, which lacks the endpoint.
 pub(super) fn list(run: &Invocation, site: &str) -> Result<Vec<SiteClientView>, Failure> {
     let failure = |error: String| Failure::new(format!("Error reading the site's client agents: {error}"));
-    let response = run.client()?.send(call_with_escaped_name("GET", PATH, site)).map_err(failure)?;
+    let response = run.client()?.send(build_call_with_name("GET", SITE_CLIENTS_PATH, site)).map_err(failure)?;
     match response.status {
         200 => serde_json::from_slice(&response.body).map_err(|error| failure(error.to_string())),
         404 => Ok(Vec::new()),

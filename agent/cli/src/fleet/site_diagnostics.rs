@@ -10,13 +10,14 @@ use crate::client::Call;
 use crate::command::{Command, Failure, Invocation};
 use crate::doctor::{self, EXIT_UNKNOWN};
 use crate::fleet::site::{
-    COMMAND_WITH_NAME_ARGUMENT, FORMAT, only_positional_argument, print, with_flag_as_query_parameter,
+    COMMAND_WITH_NAME_ARGUMENT, FORMAT, add_flag_to_query, only_positional_argument, print_in_selected_format,
 };
 
 const NODE: FlagSpec = FlagSpec::value("node", "name", "Query only this node of the site.");
 
-/// The start of the body that a hub returns for an unknown endpoint under `/v1/site/NAME/agent/`.
-const UNKNOWN_ENDPOINT_RESPONSE: &[u8] = b"a site offers only";
+/// The start of the error message that a hub returns if it does not know the requested site endpoint. These endpoints
+/// have the form `/v1/site/NAME/agent/...`.
+const UNKNOWN_ENDPOINT_ERROR_PREFIX: &[u8] = b"a site offers only";
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -43,7 +44,7 @@ pub const COMMANDS: &[Command] = &[
             Exits with 2 if a problem is critical. Otherwise, exits with 3 if a node could not be\n\
             checked, 1 if there are warnings, and 0 if there are no problems.",
         examples: &["site doctor shop-17", "site doctor -node=till-2 -skip=failure-tolerance shop-17"],
-        flags: &[NODE, FORMAT, doctor::SKIP],
+        flags: &[NODE, FORMAT, doctor::SKIP_CHECK_FLAG],
         flag_error_code: EXIT_UNKNOWN,
         run: Some(run_doctor),
         ..COMMAND_WITH_NAME_ARGUMENT
@@ -54,7 +55,7 @@ fn print_logs(run: &mut Invocation) -> Result<(), Failure> {
     let since = run.flags.last("since").unwrap_or("1h");
     duration::parse_ms(since).map_err(|error| Failure::new(format!("Invalid -since: {error}")))?;
     let nodes = fetch(run, site_diagnostics_call(run, "logs")?.with("max-age", since))?;
-    print(run, &nodes, |nodes| format_nodes(nodes, log_lines))?;
+    print_in_selected_format(run, &nodes, |nodes| format_nodes(nodes, format_log_lines))?;
     match nodes.iter().all(|node| node.error.is_empty()) {
         true => Ok(()),
         false => Err(Failure::new("")),
@@ -78,23 +79,19 @@ fn print_findings(run: &mut Invocation) -> Result<Vec<NodeDiagnostics>, Failure>
         node.problems.retain(|problem| !omitted.contains(&problem.check));
         node.skipped.retain(|skipped| !omitted.contains(&skipped.check));
     }
-    print(run, &nodes, |nodes| format_nodes(nodes, finding_lines))?;
+    print_in_selected_format(run, &nodes, |nodes| format_nodes(nodes, format_doctor_findings))?;
     Ok(nodes)
 }
 
 fn site_diagnostics_call(run: &Invocation, endpoint: &str) -> Result<Call, Failure> {
     let site = only_positional_argument(run, "site name")?;
-    Ok(with_flag_as_query_parameter(
-        run,
-        Call::get(format!("/v1/site/{}/agent/{endpoint}", escape_path(&site))),
-        "node",
-    ))
+    Ok(add_flag_to_query(run, Call::get(format!("/v1/site/{}/agent/{endpoint}", escape_path(&site))), "node"))
 }
 
 fn fetch(run: &Invocation, call: Call) -> Result<Vec<NodeDiagnostics>, Failure> {
     let failure = |error: String| Failure::new(format!("Error querying the site: {error}"));
     let response = run.client()?.send(call).map_err(failure)?;
-    if response.status == 404 && response.body.starts_with(UNKNOWN_ENDPOINT_RESPONSE) {
+    if response.status == 404 && response.body.starts_with(UNKNOWN_ENDPOINT_ERROR_PREFIX) {
         return Err(failure("this command needs lictor 0.8 or later on the hub's servers".to_owned()));
     }
     response.json().map_err(|error| failure(error.into()))
@@ -121,7 +118,7 @@ fn with_label_if_nonempty(label: &str, value: &str) -> String {
     if value.is_empty() { String::new() } else { format!("{label}{value}") }
 }
 
-fn log_lines(node: &NodeDiagnostics) -> Vec<String> {
+fn format_log_lines(node: &NodeDiagnostics) -> Vec<String> {
     let mut lines = Vec::new();
     for Crash { age_ms, version, reason, omitted, lines: last_lines } in &node.crashes {
         let (age, version) =
@@ -137,7 +134,7 @@ fn log_lines(node: &NodeDiagnostics) -> Vec<String> {
     lines
 }
 
-fn finding_lines(NodeDiagnostics { node, problems, skipped, .. }: &NodeDiagnostics) -> Vec<String> {
+fn format_doctor_findings(NodeDiagnostics { node, problems, skipped, .. }: &NodeDiagnostics) -> Vec<String> {
     let report = Report { node: node.clone(), problems: problems.clone(), skipped: skipped.clone() };
     doctor::format_report(&report).lines().map(str::to_owned).collect()
 }
@@ -156,6 +153,6 @@ mod tests {
         .unwrap();
         let expected = "==> a, lictor 0.8.0, release r2\nCRASH, restarted 1m1s ago: killed\n  | last\nx [2J ==> b\n\n\
             ==> b\nERROR: silent\n";
-        assert_eq!(format_nodes(&nodes, log_lines), expected);
+        assert_eq!(format_nodes(&nodes, format_log_lines), expected);
     }
 }

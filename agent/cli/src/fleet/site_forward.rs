@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use agent_api::Error;
 use agent_compat::goflag::FlagSpec;
-use agent_core::fleet::forward::{TIME_LIMIT_DEFAULT, Target, UPGRADE_PROTOCOL, parse_time_limit};
+use agent_core::fleet::forward::{CONNECTION_TIME_LIMIT_DEFAULT, Target, UPGRADE_PROTOCOL, parse_time_limit};
 use agent_runtime::env::Stream;
 use agent_runtime::task::spawn;
 use futures_util::StreamExt;
@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use super::site::call_with_escaped_name;
+use super::site::build_call_with_name;
 use crate::client::Client;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use crate::signals::Signals;
@@ -50,10 +50,14 @@ fn forward(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("Specify a site name and NODE:PORT.\n\n{}", run.help)));
     };
     let (site, target) = (site.clone(), target.parse::<Target>().map_err(Failure::new)?);
-    let limit = run.flags.last("time-limit").map_or(Ok(TIME_LIMIT_DEFAULT), parse_time_limit).map_err(Failure::new)?;
+    let limit = run
+        .flags
+        .last("time-limit")
+        .map_or(Ok(CONNECTION_TIME_LIMIT_DEFAULT), parse_time_limit)
+        .map_err(Failure::new)?;
     let (listen, client) = (listen_address(run)?, run.client()?);
     let forward = SiteForwarder { client: &client, site, target, deadline: Instant::now() + limit };
-    client.wait_for(async {
+    client.block_on(async {
         let work = async {
             match listen {
                 Some(address) => forward.serve_port(run, address).await,
@@ -95,10 +99,10 @@ struct SiteForwarder<'a> {
 }
 
 impl SiteForwarder<'_> {
-    /// Opens one connection to the target. The connection's time limit is the time that remains until the deadline.
+    /// Opens one connection to the target, and asks the hub to close it at `self.deadline`.
     async fn connect(&self) -> Result<Box<dyn Stream>, Failure> {
         let left = self.deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-        let call = call_with_escaped_name("PUT", "/v1/sites/forward", &self.site)
+        let call = build_call_with_name("PUT", "/v1/sites/forward", &self.site)
             .with("address", self.target.to_string())
             .with("time-limit", format!("{}ms", left.as_millis()));
         self.client.upgrade(call, UPGRADE_PROTOCOL).await.map_err(|error| {

@@ -11,8 +11,8 @@ use serde::Serialize;
 use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use crate::fleet::site::{
-    COMMAND_WITH_NAME_ARGUMENT, FORMAT, call_with_escaped_name, format_labels, only_positional_argument,
-    parse_label_flag, print, request_json, with_flag_as_query_parameter,
+    COMMAND_WITH_NAME_ARGUMENT, FORMAT, add_flag_to_query, build_call_with_name, format_labels,
+    only_positional_argument, parse_label_flag, print_in_selected_format, request_json,
 };
 use crate::fleet::site_clients;
 use crate::fleet::window::{describe_site_window, site_window_note};
@@ -91,7 +91,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Prints the log of a site's leader as it is written. The hub ends the stream after 1 hour or 16 MiB.",
         examples: &["site monitor -log-level=debug shop-17"],
         flags: monitor::FLAGS,
-        run: Some(|run| monitor::monitor(run, &site_agent_endpoint_path(run, "monitor")?)),
+        run: Some(|run| monitor::monitor(run, &site_agent_path(run, "monitor")?)),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
     Command {
@@ -116,7 +116,7 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let mut call = Call::get("/v1/sites");
     for flag in ["status", "cause", "filter", "search", "service"] {
-        call = with_flag_as_query_parameter(run, call, flag);
+        call = add_flag_to_query(run, call, flag);
     }
     for flag in ["failing", "behind"].into_iter().filter(|flag| run.flags.bool(flag)) {
         call = call.with(flag, "true");
@@ -127,7 +127,7 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
     let sites: Vec<SiteDetails> = request_json(run, "listing sites", call)?;
     let header = ["Site", "Status", "Since", "Health", "Revision", "Reported", "Address", "Version", "Labels", "Notes"];
     let header = header.map(String::from).to_vec();
-    print(run, &sites, |sites| {
+    print_in_selected_format(run, &sites, |sites| {
         format_columns(&[header].into_iter().chain(sites.iter().map(site_table_row)).collect::<Vec<_>>())
     })
 }
@@ -157,15 +157,19 @@ fn describe_problem(Problem { kind, node, service, name, .. }: &Problem) -> Stri
     }
 }
 
-/// Returns the revision that the site has rejected, unless the site first applied that revision and then reverted it.
+/// Returns the revision that the site has rejected without applying it.
+///
+/// A revision that the site applied and then reverted can also appear in `report.rejected`. Returns `None` for such a
+/// revision.
 fn rejection(report: &ReportDetails) -> Option<&RejectedRevision> {
     let reverted = report.reverted.as_ref().map(|reverted| reverted.revision);
     report.rejected.as_ref().filter(|rejected| Some(rejected.revision) != reverted)
 }
 
-/// Describes the revision that the site has reverted automatically. If the site still rejects that revision, the
-/// description uses the rejection's message, because that message also says whether the site will try the revision
-/// again.
+/// Describes the revision that the site has reverted automatically.
+///
+/// The report may list the same revision in `report.rejected`. That entry's message is preferred, because it also says
+/// whether the site will retry the revision.
 fn describe_revert(report: &ReportDetails) -> Option<String> {
     let reverted = report.reverted.as_ref()?;
     let held = report.rejected.as_ref().filter(|rejected| rejected.revision == reverted.revision);
@@ -213,10 +217,10 @@ fn read(run: &mut Invocation) -> Result<(), Failure> {
     let site: SiteDetails = request_json(
         run,
         "reading the site",
-        call_with_escaped_name("GET", "/v1/site", &only_positional_argument(run, "site name")?),
+        build_call_with_name("GET", "/v1/site", &only_positional_argument(run, "site name")?),
     )?;
     let clients = site_clients::list(run, &site.name)?;
-    print(run, &SiteWithClients { site, clients }, |SiteWithClients { site, clients }| {
+    print_in_selected_format(run, &SiteWithClients { site, clients }, |SiteWithClients { site, clients }| {
         let sections = [format_site_details(site)].into_iter().chain(site_clients::format_table(clients));
         let sections = sections.chain(site.report.iter().flat_map(report_sections));
         sections.map(|section| section.trim_end().to_owned()).collect::<Vec<_>>().join("\n\n")
@@ -276,7 +280,7 @@ fn report_sections(report: &ReportDetails) -> impl Iterator<Item = String> {
 fn print_fleet_summary(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let summary: FleetSummary = request_json(run, "summarizing the sites", Call::get("/v1/sites/summary"))?;
-    print(run, &summary, |summary| {
+    print_in_selected_format(run, &summary, |summary| {
         let FleetSummary { online, offline, pending, failing, warning, behind, .. } = summary;
         let revisions = summary.revisions.iter().map(|(revision, count)| format!("{revision} ({count})"));
         let versions = summary.versions.iter().map(|(version, count)| format!("{version} ({count})"));
@@ -296,14 +300,13 @@ fn print_fleet_summary(run: &mut Invocation) -> Result<(), Failure> {
     })
 }
 
-fn site_agent_endpoint_path(run: &Invocation, endpoint: &str) -> Result<String, Failure> {
+fn site_agent_path(run: &Invocation, endpoint: &str) -> Result<String, Failure> {
     Ok(format!("/v1/site/{}/agent/{endpoint}", escape_path(&only_positional_argument(run, "site name")?)))
 }
 
 /// Prints a site's response, from which the hub has already removed control characters.
 fn print_site_response(run: &mut Invocation, endpoint: &str, (name, value): (&str, &str)) -> Result<(), Failure> {
-    let response =
-        run.client()?.send_expecting_200(Call::get(site_agent_endpoint_path(run, endpoint)?).with(name, value));
+    let response = run.client()?.send_expecting_200(Call::get(site_agent_path(run, endpoint)?).with(name, value));
     let response = response.map_err(|error| Failure::new(format!("Error reading the site's {endpoint}: {error}")))?;
     run.print_line(String::from_utf8_lossy(&response.body).trim_end());
     Ok(())

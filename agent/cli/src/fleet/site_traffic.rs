@@ -6,7 +6,7 @@ use agent_api::site::{SiteDetails, format_megabytes};
 
 use crate::client::Call;
 use crate::command::{Failure, Invocation};
-use crate::fleet::site::{print, request_json};
+use crate::fleet::site::{print_in_selected_format, request_json};
 use crate::table::format_columns;
 
 pub(super) fn list_traffic(run: &mut Invocation) -> Result<(), Failure> {
@@ -15,7 +15,7 @@ pub(super) fn list_traffic(run: &mut Invocation) -> Result<(), Failure> {
     sites.retain(|site| site.device.is_some());
     sites.sort_by_key(|site| Reverse(site.bytes_this_month));
     let header = ["Site", "Status", "Transport", "Keepalive", "This month"].map(String::from).to_vec();
-    print(run, &sites, |sites| {
+    print_in_selected_format(run, &sites, |sites| {
         format_columns(&[header].into_iter().chain(sites.iter().map(traffic_table_row)).collect::<Vec<_>>())
     })
 }

@@ -8,10 +8,10 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::json;
 
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use crate::fleet::site::{
-    COMMAND_WITH_NAME_ARGUMENT, FORMAT, call_with_escaped_name, format_labels, only_positional_argument,
-    parse_label_flag, print, request_json,
+    COMMAND_WITH_NAME_ARGUMENT, FORMAT, build_call_with_name, format_labels, only_positional_argument,
+    parse_label_flag, print_in_selected_format, request_json,
 };
 use crate::table::format_columns;
 
@@ -24,7 +24,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Manage when sites may be changed",
         about: "A maintenance window limits the times at which the hub changes the desired state of a site.\n\
             A site that no window selects may be changed at any time.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "site window write",
@@ -85,18 +85,18 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
         time_zone: text("time-zone"),
         time_zone_label: text("time-zone-label"),
     };
-    let call = call_with_escaped_name("PUT", WINDOW_PATH, &name).json(&json!(window));
+    let call = build_call_with_name("PUT", WINDOW_PATH, &name).json(&json!(window));
     request_json::<bool>(run, "writing the maintenance window", call)?;
     run.print_line(&format!("Wrote maintenance window {name}"));
     let label = |call: Call, (key, value)| call.with("label", format!("{key}={value}"));
     let selected = request_json(run, "listing sites", window.sites.iter().fold(Call::get("/v1/sites"), label));
-    if let Some(warning) = selected.ok().and_then(|sites: Vec<SiteDetails>| warning_about_selected_sites(&sites)) {
+    if let Some(warning) = selected.ok().and_then(|sites: Vec<SiteDetails>| unusable_window_warning(&sites)) {
         run.eprint_line(&format!("Warning: {warning}"));
     }
     Ok(())
 }
 
-fn warning_about_selected_sites(sites: &[SiteDetails]) -> Option<String> {
+fn unusable_window_warning(sites: &[SiteDetails]) -> Option<String> {
     if sites.is_empty() {
         return Some("the window selects no site".to_owned());
     }
@@ -109,7 +109,7 @@ fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let windows: BTreeMap<String, Window> =
         request_json(run, "listing maintenance windows", Call::get("/v1/sites/windows"))?;
-    print(run, &windows, |windows| {
+    print_in_selected_format(run, &windows, |windows| {
         let header = ["Window", "Sites", "Days", "Hours", "Time zone"].map(String::from).to_vec();
         match windows.is_empty() {
             true => "No maintenance windows".to_owned(),
@@ -131,7 +131,7 @@ fn table_row((name, window): (&String, &Window)) -> Vec<String> {
 
 fn delete(run: &mut Invocation) -> Result<(), Failure> {
     let name = only_positional_argument(run, "window name")?;
-    request_json::<bool>(run, "deleting the maintenance window", call_with_escaped_name("DELETE", WINDOW_PATH, &name))?;
+    request_json::<bool>(run, "deleting the maintenance window", build_call_with_name("DELETE", WINDOW_PATH, &name))?;
     run.print_line(&format!("Deleted maintenance window {name}"));
     Ok(())
 }
@@ -151,8 +151,8 @@ pub(crate) fn site_window_note(window: &SiteWindowView) -> Option<String> {
     (window.waiting || window.error.is_some()).then(|| format!("{waiting}window {}", describe_site_window(window)))
 }
 
-/// Describes the sites that a rollout cannot change now.
-pub(crate) fn describe_window_wait(WindowWaitView { sites, invalid, next_opening }: &WindowWaitView) -> String {
+/// Describes the sites that a rollout cannot change yet, because their maintenance windows are closed.
+pub(crate) fn describe_waiting_sites(WindowWaitView { sites, invalid, next_opening }: &WindowWaitView) -> String {
     let subject = match sites {
         1 => "1 site waits for its maintenance window".to_owned(),
         _ => format!("{sites} sites wait for their maintenance windows"),

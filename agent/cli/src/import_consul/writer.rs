@@ -29,7 +29,7 @@ struct RecordKind {
     list_path: &'static str,
     path: &'static str,
     create_method: &'static str,
-    /// The field that identifies a record in a path.
+    /// The field whose value identifies a record in the URL path of an API request.
     id: &'static str,
     /// The fields used to match an imported record with an existing record when their IDs differ.
     unique: &'static [&'static str],
@@ -71,7 +71,8 @@ impl RecordKind {
 /// The messages about an import that are printed for the operator.
 #[derive(Default)]
 pub struct Report {
-    /// Differences that need no action.
+    /// Informational notes on where the imported data differs from the snapshot, such as a changed ID or a skipped
+    /// record.
     pub remarks: Vec<String>,
     /// Records that could not be imported.
     pub rejected: Vec<String>,
@@ -171,7 +172,7 @@ impl Writer<'_> {
         target: Option<&String>,
     ) -> Result<Option<String>, String> {
         let label = kind.describe_record(&record);
-        if let Err(missing) = self.resolve_links(&mut record, &label) {
+        if let Err(missing) = self.resolve_policy_and_role_links(&mut record, &label) {
             // A linked record was rejected, so reject this record too. The linked record may contain a deny rule, so
             // dropping the link could grant extra permissions.
             self.report.rejected.push(format!("Rejected {label}: it depends on {missing}, which was also rejected"));
@@ -191,7 +192,7 @@ impl Writer<'_> {
 
     /// Rewrites a record's links to policies and roles so that they use the IDs in this cluster. Drops links to deleted
     /// records. If a linked record was rejected, returns that record's name as the error.
-    fn resolve_links(&mut self, record: &mut Value, label: &str) -> Result<(), String> {
+    fn resolve_policy_and_role_links(&mut self, record: &mut Value, label: &str) -> Result<(), String> {
         for (field, kind) in [("Policies", POLICY), ("Roles", ROLE)] {
             let Some(links) = record.get_mut(field).and_then(Value::as_array_mut) else { continue };
             for link in std::mem::take(links) {
@@ -270,9 +271,9 @@ impl Writer<'_> {
                 self.progress.advance(batch.len());
                 continue;
             }
-            // Fall back to writing the keys one by one. This happens if the batch has a single key, which may be too
-            // large for a transaction. It also happens if the transaction failed, because a single key may have caused
-            // the failure.
+            // Write the keys one by one, without a transaction. This happens in two cases. Either the batch has only
+            // one key, which may be too large for a transaction. Or the transaction has failed, possibly because of
+            // just one bad key.
             for KvEntry { key, value, flags } in batch {
                 let call = Call::new("PUT", format!("/v1/kv/{}", escape_path(key))).with("flags", flags.to_string());
                 self.write(call.body(value.clone()), &format!("key {key:?}"))?;

@@ -1,4 +1,5 @@
-//! `kv get`, `put`, `delete`, `export` and `import`: the command rows, and the shared request and input handling.
+//! `kv get`, `put`, `delete`, `export` and `import`: their entries in the command table, and their shared request and
+//! input handling.
 
 mod delete;
 mod get;
@@ -12,7 +13,7 @@ use agent_api::kv::Kv;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 
-use super::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use super::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use super::options::RequestScope;
 use delete::delete;
 use get::get;
@@ -32,7 +33,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Read and write keys",
         about: "Reads and writes keys.",
         examples: &["kv put app/color blue", "kv get app/color", "kv get -keys app/"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "kv delete",
@@ -133,14 +134,14 @@ pub const COMMANDS: &[Command] = &[
 /// Sends a read.
 fn read<T: Send + 'static>(run: &Invocation, request: impl FnOnce(Kv) -> Request<T>) -> Result<T, Failure> {
     let client = run.client()?;
-    let response = client.wait_for(request(client.api().kv()));
+    let response = client.block_on(request(client.api().kv()));
     response.map_err(|error| Failure::new(format!("Error querying Consul agent: {error}")))
 }
 
 /// Sends a write. Returns whether it was applied.
 fn write(run: &Invocation, request: impl FnOnce(Kv) -> Request<bool>) -> Result<bool, String> {
     let client = run.client().map_err(|failure| failure.message)?;
-    Ok(client.wait_for(request(client.api().kv()))?)
+    Ok(client.block_on(request(client.api().kv()))?)
 }
 
 /// Returns an argument's data: a file's contents for `@file`, standard input for `-`, or else the argument itself.
@@ -148,7 +149,7 @@ pub(super) fn load_argument_data(argument: &str) -> Result<Vec<u8>, Failure> {
     let mut data = Vec::new();
     match argument.strip_prefix('@') {
         Some(path) => {
-            let failed = |error| format!("Error! Failed to read file: open {path}: {}", go::io_error(&error));
+            let failed = |error| format!("Error! Failed to read file: open {path}: {}", go::format_io_error(&error));
             data = std::fs::read(path).map_err(|error| Failure::new(failed(error)))?;
         }
         _ if argument == "-" => {

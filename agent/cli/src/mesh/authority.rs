@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::read_text_file;
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use crate::options::RequestScope;
-use crate::ordered::OrderedJson;
+use crate::ordered_json::OrderedJson;
 
 const CA_CONFIGURATION_PATH: &str = "/v1/connect/ca/configuration";
 
@@ -19,14 +19,14 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Manage the service mesh",
         about: "Manages the service mesh, in which services authenticate each other with mTLS.",
         examples: &["connect ca get-config"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "connect ca",
         synopsis: "Manage the mesh certificate authority (CA)",
         about: "Manages the CA that signs the leaf certificates of services.",
         examples: &["connect ca get-config", "connect ca set-config -config-file=ca.json"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "connect ca get-config",

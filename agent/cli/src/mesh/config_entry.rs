@@ -13,11 +13,11 @@ use serde_json::Value;
 use super::read_text_file;
 use crate::client::Call;
 use crate::command::{
-    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
 };
 use crate::kv::load_argument_data;
 use crate::options::RequestScope;
-use crate::ordered::OrderedJson;
+use crate::ordered_json::OrderedJson;
 
 const KIND: FlagSpec = FlagSpec::value("kind", "string", "The kind of entry, such as service-defaults.");
 const NAME: FlagSpec =
@@ -28,7 +28,8 @@ const MODIFY_INDEX: FlagSpec = FlagSpec::uint(
     "The ModifyIndex that -cas expects the entry to have. 0 means that the entry must not exist.",
 );
 
-const CONFIG_ENTRY_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
+const CONFIG_ENTRY_COMMAND_DEFAULTS: Command =
+    Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -37,7 +38,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Manage config entries",
         about: "Manages config entries, which control how mesh services are discovered and reached.",
         examples: &["config write web.hcl", "config read -kind=service-defaults -name=web"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "config write",
@@ -47,7 +48,7 @@ pub const COMMANDS: &[Command] = &[
                 Prints a warning for each field that is stored but has no effect.",
         flags: &[CAS, MODIFY_INDEX],
         run: Some(write),
-        ..CONFIG_ENTRY_COMMAND
+        ..CONFIG_ENTRY_COMMAND_DEFAULTS
     },
     Command {
         name: "config read",
@@ -55,7 +56,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Shows an entry as JSON, and prints its warnings to standard error.",
         flags: &[KIND, NAME],
         run: Some(read),
-        ..CONFIG_ENTRY_COMMAND
+        ..CONFIG_ENTRY_COMMAND_DEFAULTS
     },
     Command {
         name: "config list",
@@ -63,7 +64,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Lists the names of all entries of a kind.",
         flags: &[KIND, FlagSpec::value("filter", "string", "List only the entries that match this filter expression.")],
         run: Some(list_entry_names),
-        ..CONFIG_ENTRY_COMMAND
+        ..CONFIG_ENTRY_COMMAND_DEFAULTS
     },
     Command {
         name: "config delete",
@@ -77,7 +78,7 @@ pub const COMMANDS: &[Command] = &[
             MODIFY_INDEX,
         ],
         run: Some(delete),
-        ..CONFIG_ENTRY_COMMAND
+        ..CONFIG_ENTRY_COMMAND_DEFAULTS
     },
 ];
 
@@ -116,7 +117,7 @@ fn read_entry_file(file: &str) -> Result<(Value, Entry), Failure> {
     };
     let failed = |error: String| Failure::new(format!("Failed to decode config entry input: {error}"));
     let written = hcl::parse(&written).map_err(|error| failed(error.to_string()))?;
-    let entry = Entry::read(&written).map_err(|error| failed(error.to_string()))?;
+    let entry = Entry::decode(&written).map_err(|error| failed(error.to_string()))?;
     Ok((written, entry))
 }
 
@@ -148,7 +149,7 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
             run.print_line(&format!("Config entry written: {id}"));
             let sent = response_warnings(&response);
             // Compute the warnings locally if the server sent none, because version 0.6 never sends any.
-            warn(run, &if sent.is_empty() { report::standalone_entry_warnings(&entry) } else { sent });
+            warn(run, &if sent.is_empty() { report::single_entry_warnings(&entry) } else { sent });
             Ok(())
         }
     }

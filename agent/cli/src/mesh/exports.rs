@@ -23,7 +23,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("consumer-peers", "string", "Comma-separated names of the peers that may use the service."),
             FlagSpec::value("name", "string", "Name of the service."),
         ],
-        run: Some(export),
+        run: Some(export_service),
         ..COMMAND_DEFAULTS
     },
     Command {
@@ -41,7 +41,7 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-fn export(run: &mut Invocation) -> Result<(), Failure> {
+fn export_service(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let name = run.flags.last("name").unwrap_or_default().to_owned();
     let peers = run.flags.last("consumer-peers").unwrap_or_default().to_owned();

@@ -7,14 +7,15 @@ use serde_json::{Map, Value, json};
 use super::read_text_file;
 use crate::client::{Call, Client};
 use crate::command::{
-    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
 };
 use crate::options::RequestScope;
 use crate::table::format_columns;
 
 const INTENTIONS_PATH: &str = "/v1/connect/intentions";
 
-const INTENTION_COMMAND: Command = Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
+const INTENTION_COMMAND_DEFAULTS: Command =
+    Command { http: RequestScope::Servers, namespaced: true, ..COMMAND_DEFAULTS };
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
@@ -24,7 +25,7 @@ pub const COMMANDS: &[Command] = &[
         about: "An intention allows or denies connections from one service to another; * matches all\n\
             services. The most specific intention applies.",
         examples: &["intention create web db", "intention create -deny '*' db", "intention check web db"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "intention create",
@@ -39,7 +40,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("replace", "Replace an existing intention that has the same source and destination."),
         ],
         run: Some(create),
-        ..INTENTION_COMMAND
+        ..INTENTION_COMMAND_DEFAULTS
     },
     Command {
         name: "intention check",
@@ -47,7 +48,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] SOURCE DESTINATION",
         about: "Checks whether SOURCE may connect to DESTINATION. Exits with 0 if allowed and 1 if denied.",
         run: Some(check),
-        ..INTENTION_COMMAND
+        ..INTENTION_COMMAND_DEFAULTS
     },
     Command {
         name: "intention match",
@@ -59,7 +60,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("source", "Show the intentions for connections from SERVICE."),
         ],
         run: Some(match_intentions),
-        ..INTENTION_COMMAND
+        ..INTENTION_COMMAND_DEFAULTS
     },
     Command {
         name: "intention get",
@@ -67,14 +68,14 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] SOURCE DESTINATION | ID",
         about: "Shows an intention.",
         run: Some(get),
-        ..INTENTION_COMMAND
+        ..INTENTION_COMMAND_DEFAULTS
     },
     Command {
         name: "intention list",
         synopsis: "List all intentions",
         about: "Lists all intentions, the most specific first.",
         run: Some(list_intentions),
-        ..INTENTION_COMMAND
+        ..INTENTION_COMMAND_DEFAULTS
     },
     Command {
         name: "intention delete",
@@ -82,7 +83,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] SOURCE DESTINATION | ID",
         about: "Deletes an intention.",
         run: Some(delete),
-        ..INTENTION_COMMAND
+        ..INTENTION_COMMAND_DEFAULTS
     },
 ];
 

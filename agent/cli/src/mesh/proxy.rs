@@ -5,8 +5,8 @@ use std::sync::Arc;
 use agent_api::RawResponse;
 use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
-use agent_core::origin::{Policy, PortRanges};
-use agent_proxy::{HostDependencies, HttpSource, Inbound, ProxySpec, Upstream};
+use agent_core::origin::{OriginPolicy, PortRanges};
+use agent_proxy::{HttpSource, InboundListener, ProxyDependencies, ProxySpec, Upstream};
 use agent_runtime::env::{Env, SystemClock};
 use agent_runtime::telemetry::{Level, LogOptions, LogStream};
 use serde_json::{Value, json};
@@ -112,10 +112,10 @@ fn proxy_spec_from_flags(run: &Invocation, client: &Client) -> Result<ProxySpec,
                 "-service-addr must be specified with -listen so the proxy knows the backend service address.",
             ));
         }
-        (listen, local) => Some(Inbound {
+        (listen, local) => Some(InboundListener {
             listen: with_default_host(listen, "0.0.0.0"),
             local: with_default_host(local, "127.0.0.1"),
-            ..Inbound::default()
+            ..InboundListener::default()
         }),
     };
     let upstreams =
@@ -167,7 +167,7 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
     let shared_ports = PortRanges::parse(run.flags.all("shared-port"))
         .map_err(|error| config_error(format!("-shared-port: {error}")))?;
     if let Some(inbound) = &mut what.inbound {
-        inbound.policy = Arc::new(Policy { shared_ports, ..Policy::default() });
+        inbound.policy = Arc::new(OriginPolicy { shared_ports, ..OriginPolicy::default() });
     }
     let registration = build_registration(run, &what)?;
     let level = run.flags.last("log-level").filter(|level| !level.is_empty()).unwrap_or("info");
@@ -187,7 +187,7 @@ fn proxy(run: &mut Invocation) -> Result<(), Failure> {
         }
         let stop = async { _ = signals.next().await };
         let source = Arc::new(HttpSource(api.clone()));
-        let host = HostDependencies { env: Env::real(), source, dialer: None, metrics: Arc::default() };
+        let host = ProxyDependencies { env: Env::real(), source, dialer: None, metrics: Arc::default() };
         let ended = agent_proxy::run(&host, &what, stop).await;
         if let Some(service) = &registration {
             let path = format!("/v1/agent/service/deregister/{}", escape_path(&json_field_text(service, "ID")));

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::client::{Call, Client};
 use crate::command::{
-    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
 };
 use crate::options::RequestScope;
 
@@ -23,7 +23,7 @@ pub const COMMANDS: &[Command] = &[
             update its settings, which are replicated to all servers.",
         examples: &["operator autopilot get-config", "operator autopilot set-config -min-quorum=3"],
         arguments: "<subcommand> [options]",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "operator autopilot get-config",
@@ -85,7 +85,7 @@ pub const COMMANDS: &[Command] = &[
 const AUTOPILOT_CONFIG_PATH: &str = "/v1/operator/autopilot/configuration";
 
 /// The fields in output order.
-const FIELDS: [&str; 8] = [
+const CONFIG_FIELDS: [&str; 8] = [
     "CleanupDeadServers",
     "LastContactThreshold",
     "MaxTrailingLogs",
@@ -110,7 +110,7 @@ const FLAG_TO_FIELD_MAPPINGS: [(&str, &str, FlagArgument); 8] = [
 
 fn get_config(run: &mut Invocation) -> Result<(), Failure> {
     let config = fetch_config(&run.client()?)?;
-    for field in FIELDS {
+    for field in CONFIG_FIELDS {
         let shown = match field {
             "RedundancyZoneTag" | "UpgradeVersionTag" => quote(&json_field_text(&config, field)),
             _ => json_field_text(&config, field),

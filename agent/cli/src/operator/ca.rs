@@ -5,15 +5,15 @@ use agent_compat::go::escape_path;
 use agent_compat::goflag::FlagSpec;
 
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
-use crate::fleet::site::{FORMAT, only_positional_argument, print, request_json};
+use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
+use crate::fleet::site::{FORMAT, only_positional_argument, print_in_selected_format, request_json};
 use crate::table::format_columns;
 
 /// The maximum number of names in one line of output.
 const NAMES_PER_LINE_MAX: usize = 10;
 
 /// The instructions for replacing the secrets that remain at risk after a server's disk was exposed.
-const EXPOSED_SECRETS_INSTRUCTIONS: &str = "\
+const SECRET_ROTATION_INSTRUCTIONS: &str = "\
 The servers' data also contains the following secrets. Replace them now:
   ACL tokens    lictor acl token list, create and delete; agents replace their own node tokens
   Gossip key    lictor keyring -install=NEW, -use=NEW and -remove=OLD, once the stolen host cannot reach port 8301
@@ -30,7 +30,7 @@ pub const COMMANDS: &[Command] = &[
             certificates. For the CA of the service mesh, see `connect ca`.",
         examples: &["operator ca list"],
         arguments: "<subcommand> [options]",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "operator ca list",
@@ -71,7 +71,7 @@ pub const COMMANDS: &[Command] = &[
 fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let list: CaList = request_json(run, "listing the CAs", Call::get("/v1/operator/ca"))?;
-    print(run, &list, format_list)
+    print_in_selected_format(run, &list, format_list)
 }
 
 fn rotate(run: &mut Invocation) -> Result<(), Failure> {
@@ -103,7 +103,7 @@ pub(crate) fn report_rotation(run: &mut Invocation, list: &CaList, is_compromise
         let nodes = format_names(&list.unrecorded_nodes);
         run.print_line(&format!("Unless they use auto_encrypt, these nodes need a new invitation: {nodes}"));
     }
-    run.print_line(&format!("\n{EXPOSED_SECRETS_INSTRUCTIONS}"));
+    run.print_line(&format!("\n{SECRET_ROTATION_INSTRUCTIONS}"));
 }
 
 fn format_list(list: &CaList) -> String {

@@ -5,7 +5,7 @@ pub mod ca;
 pub mod raft;
 pub mod usage;
 
-use super::command::{Command, GROUP_DEFAULTS};
+use super::command::{COMMAND_GROUP_DEFAULTS, Command};
 
 /// The command table entry for `operator`, which only groups subcommands.
 pub const COMMANDS: &[Command] = &[Command {
@@ -13,5 +13,5 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Inspect and manage the server cluster",
     about: "Inspects and manages the cluster of servers.",
     arguments: "<subcommand> [options]",
-    ..GROUP_DEFAULTS
+    ..COMMAND_GROUP_DEFAULTS
 }];

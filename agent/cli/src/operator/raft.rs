@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::client::Call;
 use crate::command::{
-    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
 };
 use crate::options::RequestScope;
 use crate::table;
@@ -19,7 +19,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Lists and removes Raft peers, transfers leadership, and recovers from a loss of quorum.",
         examples: &["operator raft list-peers"],
         arguments: "<subcommand> [options]",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "operator raft list-peers",

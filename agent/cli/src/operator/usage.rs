@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use crate::client::{Call, Client};
 use crate::command::{
-    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
 };
 use crate::options::RequestScope;
 use crate::table;
@@ -18,7 +18,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Counts nodes, services and instances.",
         examples: &["operator usage instances"],
         arguments: "<subcommand> [options]",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "operator usage instances",
@@ -45,7 +45,7 @@ fn print_instance_usage(run: &mut Invocation) -> Result<(), Failure> {
             (true, false) => (&["Datacenter", "Billable instances"], |usage| {
                 vec![vec![json_field_text(usage, "BillableServiceInstances")]]
             }),
-            (false, true) => (&["Datacenter", "Type", "Instances"], mesh_rows),
+            (false, true) => (&["Datacenter", "Type", "Instances"], mesh_instance_rows),
             (false, false) => (&["Datacenter", "Nodes", "Services", "Instances", "Mesh instances"], summary_rows),
         };
     let usage = fetch_usage(&run.client()?, run.flags.bool("all-datacenters"));
@@ -78,7 +78,7 @@ fn mesh_instance_counts_by_kind(usage: &Value) -> impl Iterator<Item = (&String,
     kinds.map(|(kind, count)| (kind, count.as_u64().unwrap_or(0)))
 }
 
-fn mesh_rows(usage: &Value) -> Vec<Vec<String>> {
+fn mesh_instance_rows(usage: &Value) -> Vec<Vec<String>> {
     mesh_instance_counts_by_kind(usage).map(|(kind, count)| vec![kind.clone(), count.to_string()]).collect()
 }
 

@@ -14,7 +14,7 @@ use crate::table;
 
 const META_FIELDS: [&str; 5] = ["ID", "Size", "Index", "Term", "Version"];
 
-/// The number of records and their size in bytes, by name.
+/// The number of records and their size in bytes, for each record type or for each key prefix.
 #[derive(Default)]
 struct RecordTotals(BTreeMap<String, (u64, u64)>);
 
@@ -53,7 +53,7 @@ impl RecordTotals {
 fn verify_and_read_metadata(path: &str) -> Result<(Value, bool), Failure> {
     let file = open(path)?;
     let (progress, _line) = Progress::start_drawing();
-    let archive = archive::scan(progress.start_file_read_phase("Verifying", &file), |_, _| ());
+    let archive = archive::scan(progress.track_file_read("Verifying", &file), |_, _| ());
     let archive = archive.map_err(|error| Failure::new(format!("Error verifying snapshot: {error}")))?;
     let is_ours = archive.is_ours();
     Ok((archive.meta, is_ours))
@@ -65,7 +65,7 @@ fn read_records(path: &str, each: impl FnMut(&SnapshotRecord)) -> Result<(), Fai
     count.map(drop).map_err(|error| Failure::new(format!("Error decoding snapshot: {error}")))
 }
 
-fn consul_snapshot_error() -> Failure {
+fn saved_by_consul_error() -> Failure {
     Failure::new(
         "Error decoding snapshot: Consul saved this snapshot; use `lictor import-consul -dry-run` to see its content",
     )
@@ -78,10 +78,13 @@ pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
     }
     let (meta, is_ours) = verify_and_read_metadata(&path)?;
     if has_details && !is_ours {
-        return Err(consul_snapshot_error());
+        return Err(saved_by_consul_error());
     }
-    let (types, keys) =
-        if is_ours && (is_json || has_details) { compute_totals(run, &path)? } else { Default::default() };
+    let (types, keys) = if is_ours && (is_json || has_details) {
+        totals_by_type_and_key_prefix(run, &path)?
+    } else {
+        Default::default()
+    };
     if is_json {
         let meta: BTreeMap<_, _> = META_FIELDS.iter().map(|field| (field, &meta[field])).collect();
         let report = json!({
@@ -100,7 +103,7 @@ pub(super) fn inspect(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// Returns the totals by record type and the totals by key prefix. The latter are computed only with `-kvdetails`.
-fn compute_totals(run: &Invocation, path: &str) -> Result<(RecordTotals, RecordTotals), Failure> {
+fn totals_by_type_and_key_prefix(run: &Invocation, path: &str) -> Result<(RecordTotals, RecordTotals), Failure> {
     let depth = if run.flags.is_set("kvdepth") { run.flags.uint("kvdepth").max(1) } else { 2 };
     let depth = usize::try_from(depth).unwrap_or(usize::MAX);
     let (has_details, prefix) = (run.flags.bool("kvdetails"), run.flags.last("kvfilter").unwrap_or_default());
@@ -118,7 +121,7 @@ pub(super) fn decode(run: &mut Invocation) -> Result<(), Failure> {
     let path = file_argument(run)?;
     let (meta, is_ours) = verify_and_read_metadata(&path)?;
     if !is_ours {
-        return Err(consul_snapshot_error());
+        return Err(saved_by_consul_error());
     }
     run.print_line(&json!({"Type": "SnapshotHeader", "Data": meta}).to_string());
     read_records(&path, |record| {

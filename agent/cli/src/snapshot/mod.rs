@@ -9,11 +9,11 @@ use std::path::Path;
 use agent_api::snapshot::archive;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
-use agent_runtime::draft_file::Draft;
+use agent_runtime::draft_file::DraftFile;
 
 use super::client::{Call, Client};
 use super::command::{
-    COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
     too_many_arguments_error,
 };
 use super::options::RequestScope;
@@ -26,7 +26,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Save, restore and inspect snapshots",
         about: "A snapshot is a backup of all server state, including keys, services, sessions and tokens.",
         examples: &["snapshot save backup.snap", "snapshot restore backup.snap", "snapshot inspect backup.snap"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "snapshot save",
@@ -63,7 +63,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] FILE",
         about: "Verifies the checksums of a snapshot file and shows its metadata. No agent is required.",
         examples: &["snapshot inspect backup.snap"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         flags: &[
             FlagSpec::value("format", "string", "Output format: pretty or json. JSON includes the size of each type."),
             FlagSpec::uint("kvdepth", "Number of path segments by which -kvdetails groups keys. The default is 2."),
@@ -80,7 +80,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Verifies a snapshot file and prints one JSON object per record. The output contains ACL\n\
             tokens, private keys and KV values. No agent is required.",
         examples: &["snapshot decode backup.snap"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         run: Some(inspect::decode),
         ..COMMAND_DEFAULTS
     },
@@ -101,27 +101,29 @@ pub fn open(file: &str) -> Result<File, Failure> {
         true => Err(rustix::io::Errno::ISDIR.into()),
         false => File::open(file),
     };
-    opened.map_err(|error| Failure::new(format!("Error opening snapshot file: open {file}: {}", go::io_error(&error))))
+    opened.map_err(|error| {
+        Failure::new(format!("Error opening snapshot file: open {file}: {}", go::format_io_error(&error)))
+    })
 }
 
 fn save(run: &mut Invocation) -> Result<(), Failure> {
     let (mut file, client) = (file_argument(run)?, run.client()?);
     if let Some(parts) = run.flags.last("append-filename").filter(|parts| !parts.is_empty()) {
-        let suffix = name_suffix(&client, parts).map_err(|error| Failure::new(format!("-append-filename: {error}")))?;
+        let suffix = build_filename_suffix(&client, parts)
+            .map_err(|error| Failure::new(format!("-append-filename: {error}")))?;
         let extension = Path::new(&file).extension().map_or(0, |extension| extension.len() + 1);
         file.insert_str(file.len() - extension, &suffix);
     }
-    let unwritable =
-        |error: io::Error| Failure::new(format!("Error writing snapshot file: open {file}: {}", go::io_error(&error)));
-    let mut draft = Draft::create(Path::new(&file)).map_err(unwritable)?;
+    let unwritable = |error: io::Error| {
+        Failure::new(format!("Error writing snapshot file: open {file}: {}", go::format_io_error(&error)))
+    };
+    let mut draft = DraftFile::create(Path::new(&file)).map_err(unwritable)?;
     let (progress, line) = Progress::start_drawing();
     progress.start("Waiting for the servers", 0);
     let index = client.download(Call::new("GET", "/v1/snapshot"), draft.file(), &progress);
     let index = index.map_err(|error| Failure::new(format!("Error saving snapshot: {error}")))?;
-    archive::verify_checksums(
-        progress.start_file_read_phase("Verifying", draft.sync_and_rewind().map_err(unwritable)?),
-    )
-    .map_err(|error| Failure::new(format!("Error verifying snapshot file: {error}")))?;
+    archive::verify_checksums(progress.track_file_read("Verifying", draft.sync_and_rewind().map_err(unwritable)?))
+        .map_err(|error| Failure::new(format!("Error verifying snapshot file: {error}")))?;
     draft.commit().map_err(unwritable)?;
     drop(line);
     run.print_line(&format!("Saved and verified snapshot to index {index}"));
@@ -130,7 +132,7 @@ fn save(run: &mut Invocation) -> Result<(), Failure> {
 
 /// Builds the suffix that `-append-filename` adds, such as `-dc1-leader`. The values come from the agent that the
 /// command connects to.
-fn name_suffix(client: &Client, parts: &str) -> Result<String, String> {
+fn build_filename_suffix(client: &Client, parts: &str) -> Result<String, String> {
     const NAME_SUFFIX_PARTS: [&str; 4] = ["version", "dc", "node", "status"];
     let parts: Vec<&str> = parts.split(',').map(str::trim).collect();
     if let Some(unknown) = parts.iter().find(|part| !NAME_SUFFIX_PARTS.contains(part)) {

@@ -21,7 +21,7 @@ pub(super) struct ResolvedTokens {
 
 type Entry = (Box<str>, Arc<ResolvedToken>);
 
-fn secret_prefix_key(secret: &str) -> u64 {
+fn cache_key(secret: &str) -> u64 {
     secret.as_bytes().first_chunk().map_or(0, |bytes| u64::from_ne_bytes(*bytes))
 }
 
@@ -53,12 +53,12 @@ impl ResolvedTokens {
         }
         if bytes <= self.bytes_max {
             self.bytes += bytes;
-            self.found.entry(secret_prefix_key(secret)).or_default().push((secret.into(), resolved));
+            self.found.entry(cache_key(secret)).or_default().push((secret.into(), resolved));
         }
     }
 
     fn evict(&mut self, secret: &str) {
-        if let Some(entries) = self.found.get_mut(&secret_prefix_key(secret))
+        if let Some(entries) = self.found.get_mut(&cache_key(secret))
             && let Some(place) = entries.iter().position(|(known, ..)| **known == *secret)
         {
             let (_, resolved) = entries.swap_remove(place);
@@ -67,18 +67,18 @@ impl ResolvedTokens {
     }
 
     fn entry(&self, secret: &str) -> Option<&Entry> {
-        self.found.get(&secret_prefix_key(secret))?.iter().find(|(known, ..)| secrets_are_equal(known, secret))
+        self.found.get(&cache_key(secret))?.iter().find(|(known, ..)| secrets_are_equal(known, secret))
     }
 }
 
 fn entry_size_bytes(secret: &str, resolved: &ResolvedToken) -> usize {
-    ENTRY_OVERHEAD_BYTES + secret.len() + resolved.rights.size()
+    ENTRY_OVERHEAD_BYTES + secret.len() + resolved.rights.size_bytes()
 }
 
 #[cfg(test)]
 mod tests {
-    use agent_core::acl::Default;
-    use agent_core::acl::rules::{Grant, Kind, Rule};
+    use agent_core::acl::DefaultPolicy;
+    use agent_core::acl::rules::{Grant, ResourceKind, Rule};
 
     use super::*;
 
@@ -86,9 +86,9 @@ mod tests {
     fn the_cache_stays_within_its_byte_limit_with_ten_thousand_tokens() {
         let mut kept = ResolvedTokens::new(1 << 20);
         for number in 0..10_000 {
-            let rules = vec![Rule::exact(Kind::Key, &format!("app/{number}"), Grant::Write)];
+            let rules = vec![Rule::exact(ResourceKind::Key, &format!("app/{number}"), Grant::Write)];
             let secret = format!("{number:036}");
-            kept.insert(&secret, 1, Arc::new(ResolvedToken::new(rules, Default::Deny, "a")));
+            kept.insert(&secret, 1, Arc::new(ResolvedToken::new(rules, DefaultPolicy::Deny, "a")));
             assert!(kept.bytes <= 1 << 20 && kept.find(&secret, 1).is_some());
         }
         let really =

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_core::acl::ResolvedToken;
-use agent_core::acl::node_token::is_granted_by_hub;
+use agent_core::acl::node_token::has_permissions_from_hub;
 use agent_core::acl::record::Record;
 use agent_core::acl::resolve::{TokenResolutionContext, resolve};
-use agent_core::fleet::wire::{Caller, RuleSet};
-use agent_core::replication::records::is_local;
+use agent_core::fleet::wire::{AclRuleSet, Caller};
+use agent_core::replication::records::is_local_token;
 use agent_core::state::tables::{Collection, Index, UnixMs};
 use agent_core::store::Store;
 use parking_lot::MutexGuard;
@@ -24,57 +24,57 @@ use super::{AccessControl, TokenPermissions, UnknownToken};
 const DELEGATED_SECRET_PREFIX: &str = "lictor-delegated:";
 
 /// The prefix of a temporary token's secret if the request started at a site.
-const SITE_DELEGATED_SECRET_PREFIX: &str = "lictor-delegated:site:";
+const SITE_CALLER_SECRET_PREFIX: &str = "lictor-delegated:site:";
 
 /// Whether a token is a temporary token that represents a remote caller on a site connection.
-pub fn is_delegated(secret: &str) -> bool {
+pub fn is_delegated_token(secret: &str) -> bool {
     secret.starts_with(DELEGATED_SECRET_PREFIX)
 }
 
-/// Whether a token is a temporary token that represents a caller at a site.
-pub fn is_from_site(secret: &str) -> bool {
-    secret.starts_with(SITE_DELEGATED_SECRET_PREFIX)
+/// Whether `secret` is the temporary token of a request that a site sent to its hub.
+pub fn is_site_request_token(secret: &str) -> bool {
+    secret.starts_with(SITE_CALLER_SECRET_PREFIX)
 }
 
 /// A guard for a temporary token. The token is valid until the guard is dropped.
-pub(crate) struct Delegation<'a> {
+pub(crate) struct DelegatedTokenGuard<'a> {
     access: &'a AccessControl,
     secret: String,
 }
 
-impl Delegation<'_> {
+impl DelegatedTokenGuard<'_> {
     pub fn secret(&self) -> &str {
         &self.secret
     }
 }
 
-impl Drop for Delegation<'_> {
+impl Drop for DelegatedTokenGuard<'_> {
     fn drop(&mut self) {
-        self.access.delegations().remove(&self.secret);
+        self.access.delegated_tokens().remove(&self.secret);
     }
 }
 
 impl AccessControl {
     /// Whether a request with this token must be authorized.
     pub fn requires_authorization(&self, secret: &str) -> bool {
-        self.settings.enabled || is_delegated(secret)
+        self.settings.enabled || is_delegated_token(secret)
     }
 
     /// Creates a temporary token for a remote caller. `index` is the local index at which the caller's permissions last
     /// changed.
-    pub(crate) fn delegate(&self, caller: Caller, index: Index) -> Delegation<'_> {
+    pub(crate) fn create_delegated_token(&self, caller: Caller, index: Index) -> DelegatedTokenGuard<'_> {
         let secret = format!(
             "{}{}",
-            if caller.site.is_some() { SITE_DELEGATED_SECRET_PREFIX } else { DELEGATED_SECRET_PREFIX },
+            if caller.site.is_some() { SITE_CALLER_SECRET_PREFIX } else { DELEGATED_SECRET_PREFIX },
             self.env.uuid()
         );
-        let token = Arc::new(caller.resolve(index));
-        self.delegations().insert(secret.clone(), token);
-        Delegation { access: self, secret }
+        let token = Arc::new(caller.into_resolved_token(index));
+        self.delegated_tokens().insert(secret.clone(), token);
+        DelegatedTokenGuard { access: self, secret }
     }
 
     pub(super) fn resolve_delegated_token(&self, secret: &str) -> Result<TokenPermissions, UnknownToken> {
-        self.delegations().get(secret).cloned().map(Some).ok_or(UnknownToken)
+        self.delegated_tokens().get(secret).cloned().map(Some).ok_or(UnknownToken)
     }
 
     /// Resolves a token from this datacenter's state. Returns its permissions in `datacenter`, and its expiry time
@@ -85,11 +85,11 @@ impl AccessControl {
         secret: &str,
         datacenter: &str,
     ) -> Result<(Caller, UnixMs), UnknownToken> {
-        let Some(token) = self.token_in_datacenter(store, secret, datacenter)? else {
+        let Some(token) = self.resolve_token_for_datacenter(store, secret, datacenter)? else {
             return Ok((Caller::default(), 0));
         };
         Ok((
-            Caller { limits: vec![RuleSet::from(&token.rights)], accessor: token.accessor, site: None },
+            Caller { limits: vec![AclRuleSet::from(&token.rights)], accessor: token.accessor, site: None },
             token.expires_ms,
         ))
     }
@@ -99,14 +99,16 @@ impl AccessControl {
     ///
     /// # Errors
     /// The token is unknown, or may not be used over a site connection.
-    pub fn token_in_datacenter(
+    pub fn resolve_token_for_datacenter(
         &self,
         store: &Store,
         secret: &str,
         datacenter: &str,
     ) -> Result<Option<ResolvedToken>, UnknownToken> {
-        // A request that arrived over a site connection is not forwarded over another site connection.
-        if is_delegated(secret) || self.is_resolved_by_primary(store, secret) {
+        // Reject a delegated token: it has already crossed one site connection, and must not cross a second. Also
+        // reject a token that would have to be looked up in the primary datacenter, because this method reads only the
+        // local state.
+        if is_delegated_token(secret) || self.is_resolved_by_primary(store, secret) {
             return Err(UnknownToken);
         }
         if self.resolve_locally(store, secret)?.is_none() {
@@ -114,7 +116,7 @@ impl AccessControl {
         }
         let state = store.snapshot();
         if Record::by_name(&state, Collection::AclToken, secret)
-            .is_some_and(|token| is_local(&token) && !is_granted_by_hub(&token))
+            .is_some_and(|token| is_local_token(&token) && !has_permissions_from_hub(&token))
         {
             return Err(UnknownToken);
         }
@@ -122,7 +124,7 @@ impl AccessControl {
         resolve(&state, secret, self.env.clock.wall_ms(), &scope).map(Some).ok_or(UnknownToken)
     }
 
-    fn delegations(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ResolvedToken>>> {
+    fn delegated_tokens(&self) -> MutexGuard<'_, BTreeMap<String, Arc<ResolvedToken>>> {
         self.delegations.lock()
     }
 }

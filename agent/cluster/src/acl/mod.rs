@@ -16,12 +16,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use agent_core::acl::enforcement::{is_bootstrapped, is_unenforced_since_upgrade};
-use agent_core::acl::node_token::Purpose;
+use agent_core::acl::enforcement::{are_acls_unenforced_since_upgrade, is_bootstrapped};
+use agent_core::acl::node_token::NodeTokenPurpose;
 use agent_core::acl::resolve::{TokenResolutionContext, acl_state_index, resolve};
-use agent_core::acl::rules::{Grant, Kind, Rule};
+use agent_core::acl::rules::{Grant, ResourceKind, Rule};
 use agent_core::acl::token_cache::TokenCache;
-use agent_core::acl::{Default as ByDefault, ResolvedToken};
+use agent_core::acl::{DefaultPolicy as ByDefault, ResolvedToken};
 use agent_core::state::Command;
 use agent_core::state::command::Register;
 use agent_core::store::Store;
@@ -33,17 +33,17 @@ use tokio::sync::watch;
 use cache::ResolvedTokens;
 use node_tokens::NodeTokenState;
 
-pub use agent_core::acl::token_cache::{DownPolicy, Lookup};
+pub use agent_core::acl::token_cache::{DownPolicy, TokenLookupOutcome};
 pub use agent_core::secret::Secret;
 pub use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, TokenPermissions, UnknownToken};
-pub use delegation::{is_delegated, is_from_site};
-pub use node_tokens::NodeTokenRequestInputs;
+pub use delegation::{is_delegated_token, is_site_request_token};
+pub use node_tokens::NodeTokenRequestParams;
 pub use remote::PrimaryDatacenterClient;
-pub use tokens::{AgentTokens, TokenUse};
+pub use tokens::{AgentTokens, TokenPurpose};
 
-/// After an upgrade, the server determines whether the previous version enforced ACLs in this datacenter. A request
-/// waits at most this long for that decision.
-const ENFORCEMENT_DECISION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request waits while a newly upgraded server determines whether the previous version enforced ACLs in this
+/// datacenter.
+const ENFORCEMENT_DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The ACL settings of an agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,13 +102,15 @@ impl AccessSettings {
     }
 
     /// The name of the primary datacenter, if tokens that are not stored locally are resolved there.
-    pub fn token_resolution_datacenter(&self) -> Option<&str> {
+    pub fn token_lookup_datacenter(&self) -> Option<&str> {
         Some(self.primary.as_str()).filter(|primary| self.enabled && !self.copies && !primary.is_empty())
     }
 
-    /// Whether ACLs may stay unenforced after an upgrade from a version that did not enforce them. Returns false if the
-    /// datacenter has a configured or replicated management token, because any caller could read that token while ACLs
-    /// are not enforced.
+    /// Whether these settings permit a datacenter to keep running without ACL enforcement. Version 0.6 could run with
+    /// ACLs enabled but not enforced, and such a datacenter may stay that way after an upgrade.
+    ///
+    /// This is not permitted if a management token is configured or replicated from another datacenter. Without
+    /// enforcement, any caller could read that token.
     pub fn may_leave_acls_unenforced(&self) -> bool {
         self.enabled && self.first_secret.0.is_empty() && self.replication_source_datacenter().is_none()
     }
@@ -148,7 +150,7 @@ pub struct AccessControl {
     /// Whether this server was just upgraded and is still determining whether the previous version enforced ACLs.
     upgrading: watch::Sender<bool>,
     /// Whether ACLs are known to be bootstrapped. Once bootstrapped, ACLs are always enforced.
-    holds: AtomicBool,
+    is_known_bootstrapped: AtomicBool,
 }
 
 impl AccessControl {
@@ -157,8 +159,8 @@ impl AccessControl {
         &self.node
     }
 
-    /// Creates the resolver of `node`. `set` holds the tokens previously set through the API, and `kept_bytes_max`
-    /// bounds the cache.
+    /// Creates the token resolver for the agent named `node`. The `set` parameter holds the agent tokens that an
+    /// operator has assigned through the API. `kept_bytes_max` is the size limit of each token cache.
     pub fn new(
         settings: AccessSettings,
         set: AgentTokens,
@@ -179,31 +181,32 @@ impl AccessControl {
             delegations: Mutex::default(),
             primary: OnceLock::new(),
             upgrading: watch::Sender::new(false),
-            holds: AtomicBool::new(false),
+            is_known_bootstrapped: AtomicBool::new(false),
             settings,
         }
     }
 
-    /// A resolver with ACLs disabled.
+    /// Creates an `AccessControl` with ACLs disabled.
     pub fn with_acls_disabled(env: Env) -> Arc<AccessControl> {
         let settings = AccessSettings::default();
         Arc::new(AccessControl::new(settings, AgentTokens::default(), env, ("", ""), 0))
     }
 
-    /// The token to use for a purpose; empty for the anonymous token.
+    /// Returns the secret of the token that the agent uses for the purpose `wanted`. An empty string means the
+    /// anonymous token.
     ///
     /// For the agent's own work, the node token takes precedence over the default token, because the default token may
     /// lack some of the necessary permissions. For DNS, the default token takes precedence and decides what callers may
-    /// see. `TokenUse::Default` never returns a node token.
-    pub fn token(&self, wanted: TokenUse) -> String {
-        let issued = |purpose: Purpose| self.issued.tokens.load().get(&purpose).map(str::to_owned);
+    /// see. `TokenPurpose::Default` never returns a node token.
+    pub fn token(&self, wanted: TokenPurpose) -> String {
+        let issued = |purpose: NodeTokenPurpose| self.issued.tokens.load().get(&purpose).map(str::to_owned);
         let token = match wanted {
-            TokenUse::Agent => self
+            TokenPurpose::Agent => self
                 .token_without_default_fallback(wanted)
-                .or_else(|| issued(Purpose::Agent))
+                .or_else(|| issued(NodeTokenPurpose::Agent))
                 .or_else(|| self.configured_token(wanted)),
-            TokenUse::Dns => self.configured_token(wanted).or_else(|| issued(Purpose::Dns)),
-            TokenUse::Default | TokenUse::Recovery | TokenUse::Replication | TokenUse::Registration => {
+            TokenPurpose::Dns => self.configured_token(wanted).or_else(|| issued(NodeTokenPurpose::Dns)),
+            TokenPurpose::Default | TokenPurpose::Recovery | TokenPurpose::Replication | TokenPurpose::Registration => {
                 self.configured_token(wanted)
             }
         };
@@ -211,12 +214,13 @@ impl AccessControl {
     }
 
     /// The token that the operator has set for a purpose, or else the default token. Never a node token.
-    pub fn configured_token(&self, wanted: TokenUse) -> Option<String> {
-        self.token_without_default_fallback(wanted).or_else(|| self.token_without_default_fallback(TokenUse::Default))
+    pub fn configured_token(&self, wanted: TokenPurpose) -> Option<String> {
+        self.token_without_default_fallback(wanted)
+            .or_else(|| self.token_without_default_fallback(TokenPurpose::Default))
     }
 
     /// The token that the operator has set for a purpose, without the fallback to the default token.
-    pub fn token_without_default_fallback(&self, wanted: TokenUse) -> Option<String> {
+    pub fn token_without_default_fallback(&self, wanted: TokenPurpose) -> Option<String> {
         let (set, configured) = (self.set.load(), self.configured.load());
         set.get(wanted).or(configured.get(wanted)).filter(|token| !token.is_empty()).map(str::to_owned)
     }
@@ -227,8 +231,8 @@ impl AccessControl {
     /// A deregistration tries the agent token first, because a service's token may be deleted before the service is
     /// deregistered.
     pub fn candidate_tokens_for_command(&self, command: &Command, given: &str) -> Vec<String> {
-        let agent = self.token(TokenUse::Agent);
-        let own = if given.is_empty() { self.token(TokenUse::Default) } else { given.to_owned() };
+        let agent = self.token(TokenPurpose::Agent);
+        let own = if given.is_empty() { self.token(TokenPurpose::Default) } else { given.to_owned() };
         let is_of_node = |register: &Register| {
             register.service.is_none() && register.checks.iter().all(|check| check.service_id.is_empty())
         };
@@ -242,24 +246,25 @@ impl AccessControl {
     }
 
     /// Sets an agent token, and returns all tokens that were set through the API.
-    pub fn set_token(&self, wanted: TokenUse, token: &str) -> Arc<AgentTokens> {
+    pub fn set_token(&self, wanted: TokenPurpose, token: &str) -> Arc<AgentTokens> {
         let mut tokens = AgentTokens::clone(&self.set.load());
         tokens.set(wanted, token);
         let tokens = Arc::new(tokens);
         self.set.store(Arc::clone(&tokens));
-        self.signal_configured_tokens_changed();
+        self.notify_token_watchers();
         tokens
     }
 
     /// Applies the tokens of a reloaded configuration.
     pub fn reload(&self, tokens: AgentTokens) {
         self.configured.store(Arc::new(tokens));
-        self.signal_configured_tokens_changed();
+        self.notify_token_watchers();
     }
 
-    fn signal_configured_tokens_changed(&self) {
+    fn notify_token_watchers(&self) {
         self.tokens_changed.send_replace(());
-        // Wake the task that requests node tokens, because the configured tokens decide which node tokens are needed.
+        // Also wake the task that requests node tokens. The agent needs a node token only for a purpose that has no
+        // configured token, so the change may affect which node tokens it needs.
         self.issued.demand.send_modify(|_| {});
     }
 
@@ -269,17 +274,20 @@ impl AccessControl {
     }
 
     /// Returns a future that resolves when the agent's token for `wanted` changes from its current value.
-    pub fn token_changed(&self, wanted: TokenUse) -> impl Future<Output = ()> {
+    pub fn wait_for_token_change(&self, wanted: TokenPurpose) -> impl Future<Output = ()> {
         let (mut changes, before) = (self.tokens_changed.subscribe(), self.token(wanted));
         async move { while changes.changed().await.is_ok() && self.token(wanted) == before {} }
     }
 
     /// The permissions of the agent recovery token, if `secret` is that token.
-    pub fn recovery_permissions(&self, secret: &str) -> Option<Arc<ResolvedToken>> {
+    pub fn resolve_recovery_token(&self, secret: &str) -> Option<Arc<ResolvedToken>> {
         let is_it = self.settings.enabled
-            && self.token_without_default_fallback(TokenUse::Recovery).is_some_and(|token| token == secret);
+            && self.token_without_default_fallback(TokenPurpose::Recovery).is_some_and(|token| token == secret);
         is_it.then(|| {
-            let rules = vec![Rule::exact(Kind::Agent, &self.node, Grant::Write), Rule::all(Kind::Node, Grant::Read)];
+            let rules = vec![
+                Rule::exact(ResourceKind::Agent, &self.node, Grant::Write),
+                Rule::for_all_names(ResourceKind::Node, Grant::Read),
+            ];
             Arc::new(ResolvedToken::new(rules, ByDefault::Deny, "agent-recovery"))
         })
     }
@@ -291,15 +299,17 @@ impl AccessControl {
     /// Whether this server enforces ACLs.
     pub fn enforces_acls(&self, store: &Store) -> bool {
         self.settings.enabled
-            && (self.holds.load(Ordering::Relaxed) || {
-                self.holds.store(store.read(is_bootstrapped), Ordering::Relaxed);
-                !(self.settings.may_leave_acls_unenforced() && store.read(is_unenforced_since_upgrade))
+            && (self.is_known_bootstrapped.load(Ordering::Relaxed) || {
+                self.is_known_bootstrapped.store(store.read(is_bootstrapped), Ordering::Relaxed);
+                !(self.settings.may_leave_acls_unenforced() && store.read(are_acls_unenforced_since_upgrade))
             })
     }
 
-    /// Sets whether this server is still determining whether the previous version enforced ACLs. Requests wait while
-    /// `upgrading` is true.
-    pub fn set_enforcement_check_pending(&self, upgrading: bool) {
+    /// Marks the start or the end of the enforcement check after an upgrade.
+    ///
+    /// A newly upgraded server must find out whether its previous version enforced ACLs. Pass true when it starts to do
+    /// so, and false when it is done. In between, requests wait for the result.
+    pub fn set_detecting_acl_enforcement(&self, upgrading: bool) {
         self.upgrading.send_replace(upgrading);
     }
 
@@ -308,11 +318,12 @@ impl AccessControl {
     /// # Errors
     /// [`UnknownToken`].
     pub async fn resolve(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
-        if self.is_enforcement_undecided(store) {
+        if self.is_detecting_acl_enforcement(store) {
             let mut upgrading = self.upgrading.subscribe();
-            // If the wait times out, ACLs are enforced.
+            // This server is still detecting whether its previous version enforced ACLs, so wait for the result. After
+            // a timeout, ACLs are enforced.
             let _ = Box::pin(tokio::time::timeout(
-                ENFORCEMENT_DECISION_TIMEOUT,
+                ENFORCEMENT_DETECTION_TIMEOUT,
                 upgrading.wait_for(|upgrading| !upgrading),
             ))
             .await;
@@ -323,13 +334,15 @@ impl AccessControl {
         }
     }
 
-    fn is_enforcement_undecided(&self, store: &Store) -> bool {
-        !self.holds.load(Ordering::Relaxed) && *self.upgrading.borrow() && !store.read(is_bootstrapped)
+    fn is_detecting_acl_enforcement(&self, store: &Store) -> bool {
+        !self.is_known_bootstrapped.load(Ordering::Relaxed) && *self.upgrading.borrow() && !store.read(is_bootstrapped)
     }
 
-    /// Resolves a token as [`AccessControl::resolve`] does, but without waiting. For a token of the primary datacenter,
-    /// returns the result of the last lookup, regardless of its age. Call this method only after `resolve`, or when the
-    /// result is not used for authorization.
+    /// Resolves a token as [`AccessControl::resolve`] does, but without waiting. A token of the primary datacenter is
+    /// taken from the cache, however old the entry is.
+    ///
+    /// The result may therefore be outdated. Use it to authorize a request only after `resolve` has been called for
+    /// that request, which refreshes the cache.
     ///
     /// # Errors
     /// [`UnknownToken`].
@@ -342,10 +355,10 @@ impl AccessControl {
 
     /// Resolves a token from this datacenter's own state.
     fn resolve_locally(&self, store: &Store, secret: &str) -> Result<TokenPermissions, UnknownToken> {
-        if is_delegated(secret) {
+        if is_delegated_token(secret) {
             return self.resolve_delegated_token(secret);
         }
-        if self.settings.enabled && store.is_behind() {
+        if self.settings.enabled && store.is_behind_leader() {
             // This server's state is outdated and may still contain deleted tokens, so reject every token.
             return Err(UnknownToken);
         }
@@ -371,19 +384,19 @@ impl AccessControl {
     }
 
     /// Whether [`AccessControl::resolve_dns_tokens`] must run before [`AccessControl::dns_permissions`].
-    pub fn dns_tokens_need_resolving(&self, store: &Store, token: &str) -> bool {
+    pub fn must_resolve_dns_tokens(&self, store: &Store, token: &str) -> bool {
         let is_stale = |secret: &str| {
             self.is_resolved_by_primary(store, secret) && self.last_lookup(secret).is_none_or(|(_, is_fresh)| !is_fresh)
         };
         let falls_back =
-            || self.settings.token_resolution_datacenter().is_some() && self.resolve_cached(store, token).is_err();
+            || self.settings.token_lookup_datacenter().is_some() && self.resolve_cached(store, token).is_err();
         self.settings.enabled
-            && (self.is_enforcement_undecided(store) || is_stale(token) || falls_back() && is_stale(""))
+            && (self.is_detecting_acl_enforcement(store) || is_stale(token) || falls_back() && is_stale(""))
     }
 
     /// Resolves the tokens that [`AccessControl::dns_permissions`] uses.
     pub async fn resolve_dns_tokens(&self, store: &Store, token: &str) {
-        if self.dns_tokens_need_resolving(store, token) && self.resolve(store, token).await.is_err() {
+        if self.must_resolve_dns_tokens(store, token) && self.resolve(store, token).await.is_err() {
             // The result is ignored here, because `dns_permissions` reads it from the cache.
             let _ = self.resolve(store, "").await;
         }
@@ -407,13 +420,13 @@ mod tests {
     fn store_record(store: &Store, record: &Record) {
         let mut state = State::clone(&store.snapshot());
         let index = state.index + 1;
-        let command = Command::Documents(vec![record.check_and_set_op()]);
+        let command = Command::Documents(vec![record.conditional_put_op()]);
         let applied = apply(&mut state, index, &Proposal { id: 1, now_ms: 1, command });
         store.publish(state, &applied.changes);
     }
 
     #[test]
-    fn a_policy_change_applies_immediately() {
+    fn a_policy_change_takes_effect_immediately_for_a_cached_token() {
         let store = Store::new(State::default());
         let settings = AccessSettings { default: ByDefault::Deny, ..AccessSettings::default() };
         let control = access_control(settings, AgentTokens::default());
@@ -444,11 +457,12 @@ mod tests {
 
         let control = access_control(settings, AgentTokens::default());
         control.load_node_tokens().await;
-        let tokens = || [TokenUse::Default, TokenUse::Agent, TokenUse::Dns].map(|wanted| control.token(wanted));
+        let tokens =
+            || [TokenPurpose::Default, TokenPurpose::Agent, TokenPurpose::Dns].map(|wanted| control.token(wanted));
         assert_eq!(tokens(), ["", "a", "d"]);
-        control.set_token(TokenUse::Default, "default");
+        control.set_token(TokenPurpose::Default, "default");
         assert_eq!(tokens(), ["default", "a", "default"]);
-        control.set_token(TokenUse::Agent, "agent");
+        control.set_token(TokenPurpose::Agent, "agent");
         assert_eq!(tokens(), ["default", "agent", "default"]);
     }
 
@@ -457,12 +471,15 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let start = || {
             let mut settings = AccessSettings::default();
-            settings.tokens.set(TokenUse::Default, "from a file");
+            settings.tokens.set(TokenPurpose::Default, "from a file");
             access_control(settings, AgentTokens::load_from(folder.path()))
         };
         let control = start();
-        assert_eq!(control.token(TokenUse::Agent), "from a file");
-        control.set_token(TokenUse::Agent, "new").save_to(folder.path()).unwrap();
-        assert_eq!([TokenUse::Agent, TokenUse::Dns].map(|wanted| start().token(wanted)), ["new", "from a file"]);
+        assert_eq!(control.token(TokenPurpose::Agent), "from a file");
+        control.set_token(TokenPurpose::Agent, "new").save_to(folder.path()).unwrap();
+        assert_eq!(
+            [TokenPurpose::Agent, TokenPurpose::Dns].map(|wanted| start().token(wanted)),
+            ["new", "from a file"]
+        );
     }
 }

@@ -1,12 +1,13 @@
-//! This agent's node tokens. One task requests these tokens, and the tasks that use them communicate with it through
-//! the signals defined here. The rules for node tokens are in [`agent_core::acl::node_token`].
+//! This agent's node tokens. One task requests them from the servers. Other tasks use the channels in this module to
+//! ask that task for a refresh, and to wait for the result. The rules for node tokens are in
+//! [`agent_core::acl::node_token`].
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::acl::node_token::{HubGrants, Needs, NodeTokens};
+use agent_core::acl::node_token::{HubGrants, NodeTokenRequest, NodeTokens};
 use agent_core::fleet::Labels;
 use agent_core::state::tables::Index;
 use agent_runtime::durable_file;
@@ -14,7 +15,7 @@ use agent_runtime::task::spawn_blocking;
 use arc_swap::ArcSwap;
 use tokio::sync::{Mutex, watch};
 
-use super::{AccessControl, TokenUse};
+use super::{AccessControl, TokenPurpose};
 
 /// How long a caller waits for the node tokens to be refreshed. The caller then continues with the tokens that the
 /// agent already has.
@@ -22,17 +23,18 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The inputs of the task that requests node tokens. They come from the agent's configuration and from other tasks.
 #[derive(Clone, Debug, Default)]
-pub struct NodeTokenRequestInputs {
+pub struct NodeTokenRequestParams {
     labels: Labels,
     dns_policy: String,
-    /// The sequence number of the last requested refresh.
+    /// Counts the calls to `AccessControl::refresh_node_tokens`. Each caller uses the count to recognize when its own
+    /// refresh has finished.
     refresh: u64,
 }
 
 #[derive(Default)]
 pub(super) struct NodeTokenState {
     pub tokens: ArcSwap<NodeTokens>,
-    pub demand: watch::Sender<NodeTokenRequestInputs>,
+    pub demand: watch::Sender<NodeTokenRequestParams>,
     /// The sequence number of the last finished refresh.
     refreshed: watch::Sender<u64>,
     grants: Mutex<Option<(Index, Arc<HubGrants>)>>,
@@ -88,21 +90,23 @@ impl AccessControl {
         })
     }
 
-    /// Subscribes to the events after which the tokens must be requested again.
-    pub fn watch_node_token_request_inputs(&self) -> watch::Receiver<NodeTokenRequestInputs> {
+    /// Subscribes to the parameters of the request for node tokens, such as the node's labels. After each notification,
+    /// the node tokens must be requested again.
+    pub fn watch_node_token_params(&self) -> watch::Receiver<NodeTokenRequestParams> {
         self.issued.demand.subscribe()
     }
 
-    /// The tokens to request. A configured token makes the node token for the same purpose unnecessary.
-    pub fn needed_node_tokens(&self, demand: &NodeTokenRequestInputs) -> Needs {
+    /// Returns the node tokens that this agent must request. No node token is needed for a purpose that already has a
+    /// configured token.
+    pub fn build_node_token_request(&self, demand: &NodeTokenRequestParams) -> NodeTokenRequest {
         let lacks = |wanted| self.token_without_default_fallback(wanted).is_none();
-        let lacks_dns_token = lacks(TokenUse::Dns) && lacks(TokenUse::Default);
-        Needs {
+        let lacks_dns_token = lacks(TokenPurpose::Dns) && lacks(TokenPurpose::Default);
+        NodeTokenRequest {
             node: self.node.clone(),
             labels: demand.labels.clone(),
             dns_policy: if lacks_dns_token { demand.dns_policy.clone() } else { String::new() },
-            agent_token: lacks(TokenUse::Agent),
-            hub_token: lacks(TokenUse::Default),
+            agent_token: lacks(TokenPurpose::Agent),
+            hub_token: lacks(TokenPurpose::Default),
         }
     }
 
@@ -120,24 +124,36 @@ impl AccessControl {
         let _ = tokio::time::timeout(REFRESH_TIMEOUT, refreshed.wait_for(|ended| *ended >= number)).await;
     }
 
-    /// Wakes the callers of [`AccessControl::refresh_node_tokens`] whose refresh was requested before `demand` was
-    /// read.
-    pub fn finish_node_token_refresh(&self, demand: &NodeTokenRequestInputs) {
+    /// Reports that a request for node tokens has finished. `demand` holds the parameters with which that request was
+    /// sent.
+    ///
+    /// This wakes the tasks that called [`AccessControl::refresh_node_tokens`] before the request was sent. Tasks that
+    /// called it later keep waiting for the next request.
+    pub fn finish_node_token_refresh(&self, demand: &NodeTokenRequestParams) {
         self.issued.refreshed.send_replace(demand.refresh);
     }
 
     /// Whether the current agent token differs from `rejected`, the token that a server has rejected. Refreshes the
     /// node tokens first if needed.
     pub async fn has_newer_agent_token(&self, rejected: &str) -> bool {
-        if self.token(TokenUse::Agent) == rejected && self.token_without_default_fallback(TokenUse::Agent).is_none() {
+        if self.token(TokenPurpose::Agent) == rejected
+            && self.token_without_default_fallback(TokenPurpose::Agent).is_none()
+        {
             self.refresh_node_tokens().await;
         }
-        self.token(TokenUse::Agent) != rejected
+        self.token(TokenPurpose::Agent) != rejected
     }
 
-    /// On a server, returns the grants from the hub's bundle that was applied at `index`. The result of `derive` is
-    /// cached for that index, so that the requests of all nodes reuse the result.
-    pub async fn hub_grants(&self, index: Index, derive: impl Future<Output = HubGrants>) -> Arc<HubGrants> {
+    /// On a server, returns the permissions that nodes get from the hub's current bundle. `index` is the Raft index at
+    /// which the site applied that bundle.
+    ///
+    /// `derive` computes the permissions. The result is cached for `index`, so that the requests of all nodes share one
+    /// computation.
+    pub async fn get_or_derive_hub_grants(
+        &self,
+        index: Index,
+        derive: impl Future<Output = HubGrants>,
+    ) -> Arc<HubGrants> {
         let mut cached = self.issued.grants.lock().await;
         if let Some((_, grants)) = cached.as_ref().filter(|(cached_at, _)| *cached_at == index) {
             return Arc::clone(grants);

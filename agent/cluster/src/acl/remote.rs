@@ -12,16 +12,20 @@ use agent_core::store::Store;
 use agent_runtime::env::BoxFuture;
 use parking_lot::MutexGuard;
 
-use super::{AccessControl, Lookup, TokenPermissions, UnknownToken};
+use super::{AccessControl, TokenLookupOutcome, TokenPermissions, UnknownToken};
 
 /// The connection of a secondary datacenter's server to the primary.
 pub trait PrimaryDatacenterClient: Send + Sync {
     /// Resolves a token at the primary. `is_cached` says whether the token is in the cache, in which case the timeout
     /// is shorter.
-    fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, Lookup>;
+    fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, TokenLookupOutcome>;
 
-    /// Returns a local Raft index that no client has seen yet. When a token's permissions change, the token gets this
-    /// index as its modify index, so that blocking queries detect the change.
+    /// Advances this datacenter's Raft index, and returns the new index.
+    ///
+    /// Call this when a token's permissions have changed at the primary. Such a change writes nothing in this
+    /// datacenter, so the local index would stay the same. But clients of blocking queries notice a change only by a
+    /// higher index. The returned index is higher than any that a client has seen, so the caller uses it as the token's
+    /// `modify_index`.
     fn next_index(&self) -> BoxFuture<'_, Option<Index>>;
 }
 
@@ -38,7 +42,7 @@ impl AccessControl {
     /// Whether this token must be resolved at the primary datacenter. A secondary datacenter that has bootstrapped ACLs
     /// resolves its own tokens locally, including the anonymous token.
     pub fn is_resolved_by_primary(&self, store: &Store, secret: &str) -> bool {
-        self.settings.token_resolution_datacenter().is_some()
+        self.settings.token_lookup_datacenter().is_some()
             && self.enforces_acls(store)
             && if is_anonymous(secret) {
                 !store.read(is_bootstrapped)
@@ -52,13 +56,15 @@ impl AccessControl {
         store: &Store,
         secret: &str,
     ) -> Result<TokenPermissions, UnknownToken> {
-        let last = match self.fresh_lookup_or_last_permissions(secret) {
+        let last = match self.fresh_cached_lookup(secret) {
             Ok(fresh) => return self.permissions_from_lookup(fresh),
             Err(last) => last,
         };
-        let Some(primary) = self.primary.get() else { return self.permissions_from_lookup(Lookup::Unreachable) };
+        let Some(primary) = self.primary.get() else {
+            return self.permissions_from_lookup(TokenLookupOutcome::Unreachable);
+        };
         let lookup = match primary.lookup(secret, last.is_some()).await {
-            Lookup::Found(token) => {
+            TokenLookupOutcome::Found(token) => {
                 // Apply this datacenter's default policy instead of the primary's.
                 let local = ResolvedToken::new(token.rights.rules().collect(), self.settings.default, &token.accessor);
                 let index = match last {
@@ -67,15 +73,20 @@ impl AccessControl {
                     None => None,
                 };
                 let modify_index = index.unwrap_or_else(|| store.read(|state| state.index));
-                Lookup::Found(Arc::new(ResolvedToken { expires_ms: token.expires_ms, modify_index, ..local }))
+                TokenLookupOutcome::Found(Arc::new(ResolvedToken {
+                    expires_ms: token.expires_ms,
+                    modify_index,
+                    ..local
+                }))
             }
-            // The primary has ACLs disabled, or runs a version that does not resolve tokens for other datacenters.
-            Lookup::Unknown if is_anonymous(secret) => {
-                self.resolve_locally(store, secret)?.map_or(Lookup::Unknown, Lookup::Found)
+            // The primary has failed to resolve even the anonymous token. Either it has ACLs disabled, or its version
+            // does not resolve tokens for other datacenters. Resolve the token locally instead.
+            TokenLookupOutcome::Unknown if is_anonymous(secret) => {
+                self.resolve_locally(store, secret)?.map_or(TokenLookupOutcome::Unknown, TokenLookupOutcome::Found)
             }
-            failed @ (Lookup::Unknown | Lookup::Unreachable) => failed,
+            failed @ (TokenLookupOutcome::Unknown | TokenLookupOutcome::Unreachable) => failed,
         };
-        self.cache_lookup_and_get_permissions(secret, lookup)
+        self.record_lookup_result(secret, lookup)
     }
 
     /// Returns the cached lookup of a token if it needs no refresh. An unknown token is always looked up again, because
@@ -83,36 +94,37 @@ impl AccessControl {
     ///
     /// # Errors
     /// A new lookup is due. The error contains the token's last known permissions, if any.
-    pub fn fresh_lookup_or_last_permissions(&self, secret: &str) -> Result<Lookup, Option<Arc<ResolvedToken>>> {
+    pub fn fresh_cached_lookup(&self, secret: &str) -> Result<TokenLookupOutcome, Option<Arc<ResolvedToken>>> {
         match self.last_lookup(secret) {
-            Some((lookup @ (Lookup::Found(_) | Lookup::Unreachable), true)) => Ok(lookup),
-            Some((Lookup::Found(last), false)) => Err(Some(last)),
-            Some((Lookup::Unknown | Lookup::Unreachable, _)) | None => Err(None),
+            Some((lookup @ (TokenLookupOutcome::Found(_) | TokenLookupOutcome::Unreachable), true)) => Ok(lookup),
+            Some((TokenLookupOutcome::Found(last), false)) => Err(Some(last)),
+            Some((TokenLookupOutcome::Unknown | TokenLookupOutcome::Unreachable, _)) | None => Err(None),
         }
     }
 
-    /// Caches a lookup, and returns the permissions that result from the lookup and the down policy.
+    /// Caches the result of a remote token lookup, and returns the token's permissions. If no server was reachable, the
+    /// `down_policy` setting determines the permissions.
     ///
     /// # Errors
     /// [`UnknownToken`].
-    pub fn cache_lookup_and_get_permissions(
+    pub fn record_lookup_result(
         &self,
         secret: &str,
-        lookup: Lookup,
+        lookup: TokenLookupOutcome,
     ) -> Result<TokenPermissions, UnknownToken> {
         let lookup = self.remote_token_cache().record_lookup(self.env.now(), secret, lookup);
         self.permissions_from_lookup(lookup)
     }
 
-    /// Returns the permissions for a lookup result, applying the down policy.
+    /// Converts the result of a remote token lookup to permissions, applying the down policy.
     ///
     /// # Errors
     /// [`UnknownToken`].
-    pub fn permissions_from_lookup(&self, lookup: Lookup) -> Result<TokenPermissions, UnknownToken> {
+    pub fn permissions_from_lookup(&self, lookup: TokenLookupOutcome) -> Result<TokenPermissions, UnknownToken> {
         self.remote_token_cache().permissions(lookup, self.env.clock.wall_ms()).map(Some).ok_or(UnknownToken)
     }
 
-    pub(super) fn last_lookup(&self, secret: &str) -> Option<(Lookup, bool)> {
+    pub(super) fn last_lookup(&self, secret: &str) -> Option<(TokenLookupOutcome, bool)> {
         self.remote_token_cache().last_lookup(self.env.now(), secret)
     }
 

@@ -10,8 +10,8 @@ use serde_json::{Map, Value};
 
 /// The purpose of an agent token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TokenUse {
-    /// For requests without a token, and the fallback for the other purposes.
+pub enum TokenPurpose {
+    /// For requests without a token. Also used if another purpose has no token of its own.
     Default,
     /// For the agent's own registrations and reads.
     Agent,
@@ -26,34 +26,34 @@ pub enum TokenUse {
 }
 
 /// The names of each token. The first is the stored name; the others are legacy Consul names.
-const TOKEN_NAMES: [(TokenUse, &[&str]); 6] = [
-    (TokenUse::Default, &["default", "acl_token"]),
-    (TokenUse::Agent, &["agent", "acl_agent_token"]),
-    (TokenUse::Recovery, &["agent_recovery", "agent_master", "acl_agent_master_token"]),
-    (TokenUse::Replication, &["replication", "acl_replication_token"]),
-    (TokenUse::Dns, &["dns"]),
-    (TokenUse::Registration, &["config_file_service_registration", "config_file_registration"]),
+const TOKEN_NAMES: [(TokenPurpose, &[&str]); 6] = [
+    (TokenPurpose::Default, &["default", "acl_token"]),
+    (TokenPurpose::Agent, &["agent", "acl_agent_token"]),
+    (TokenPurpose::Recovery, &["agent_recovery", "agent_master", "acl_agent_master_token"]),
+    (TokenPurpose::Replication, &["replication", "acl_replication_token"]),
+    (TokenPurpose::Dns, &["dns"]),
+    (TokenPurpose::Registration, &["config_file_service_registration", "config_file_registration"]),
 ];
 
-impl TokenUse {
+impl TokenPurpose {
     /// Parses a token name, including Consul's legacy names.
-    pub fn parse(word: &str) -> Option<TokenUse> {
+    pub fn parse(word: &str) -> Option<TokenPurpose> {
         TOKEN_NAMES.iter().find(|(_, words)| words.contains(&word)).map(|(wanted, _)| *wanted)
     }
 }
 
 /// The agent's own tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AgentTokens(BTreeMap<TokenUse, Secret>);
+pub struct AgentTokens(BTreeMap<TokenPurpose, Secret>);
 
 impl AgentTokens {
     /// The token for a purpose, if set. An empty token means none.
-    pub fn get(&self, wanted: TokenUse) -> Option<&str> {
+    pub fn get(&self, wanted: TokenPurpose) -> Option<&str> {
         self.0.get(&wanted).map(|secret| secret.0.as_str())
     }
 
     /// Sets the token for a purpose. An empty token means none.
-    pub fn set(&mut self, wanted: TokenUse, token: &str) {
+    pub fn set(&mut self, wanted: TokenPurpose, token: &str) {
         self.0.insert(wanted, Secret(token.to_owned()));
     }
 
@@ -72,7 +72,7 @@ impl AgentTokens {
             Map::new()
         });
         for (word, token) in &kept {
-            if let (Some(wanted), Some(token)) = (TokenUse::parse(word), token.as_str()) {
+            if let (Some(wanted), Some(token)) = (TokenPurpose::parse(word), token.as_str()) {
                 tokens.set(wanted, token);
             }
         }
@@ -84,7 +84,7 @@ impl AgentTokens {
     /// # Errors
     /// The file can't be written.
     pub fn save_to(&self, folder: &Path) -> io::Result<()> {
-        let token = |(wanted, words): &(TokenUse, &[&str])| Some((words[0].to_owned(), self.get(*wanted)?.into()));
+        let token = |(wanted, words): &(TokenPurpose, &[&str])| Some((words[0].to_owned(), self.get(*wanted)?.into()));
         let kept: Map<String, Value> = TOKEN_NAMES.iter().filter_map(token).collect();
         mirrored::write(&token_file_path(folder), Value::Object(kept).to_string().as_bytes())
     }

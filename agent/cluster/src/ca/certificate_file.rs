@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use agent_runtime::mirrored;
 use agent_runtime::task::spawn_blocking;
-use agent_tls::{CaCoverage, IssuedCertificate};
+use agent_tls::{CaRolloutStatus, IssuedCertificate};
 
 /// The PEM header of a certificate.
 const PEM_CERTIFICATE_HEADER: &str = "-----BEGIN CERTIFICATE-----";
@@ -92,7 +92,7 @@ impl CertificateFile {
             key: part(&text[..chain]),
             chain: part(&text[chain..]),
             authority: part(&text[authority..]),
-            holders: CaCoverage::AllServers,
+            holders: CaRolloutStatus::AllServers,
         }))
     }
 
@@ -120,7 +120,8 @@ mod tests {
         let block = |label: &str| format!("-----BEGIN {label}-----\nAAAA\n-----END {label}-----\n");
         let (ours, authority) = (block("CERTIFICATE").replace("AAAA", "BBBB"), block("CERTIFICATE"));
         let chain = format!("{ours}{authority}");
-        let issued = IssuedCertificate { chain, key: block("PRIVATE KEY"), authority, holders: CaCoverage::AllServers };
+        let issued =
+            IssuedCertificate { chain, key: block("PRIVATE KEY"), authority, holders: CaRolloutStatus::AllServers };
         kept.store(&issued).expect("a folder");
         assert_eq!(kept.load().expect("a stored certificate"), Some(issued));
         fs::write(folder.path().join("tls/agent.pem"), "").expect("a folder");

@@ -2,8 +2,10 @@
 //!
 //! The CA is stored in a file, whose presence lets the server bootstrap the cluster once. The file is removed as soon
 //! as the CA is in the replicated state. Unlike the `bootstrap` setting, the file cannot cause a server to form a
-//! second cluster after the server's disk is replaced. A site's CA must exist before the site redeems its invitation,
-//! because the CA is also the site's identity at the hub.
+//! second cluster after the server's disk is replaced.
+//!
+//! At a site, the CA is also the site's identity at the hub. It must therefore be generated before the site redeems its
+//! invitation.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,32 +24,32 @@ use crate::Server;
 
 /// The CA of a cluster that has not started yet.
 #[derive(Clone)]
-pub struct FirstServer {
-    /// The CA.
+pub struct FirstServerCa {
+    /// The CA that `lictor init` generated.
     pub ca: AgentCa,
     path: PathBuf,
 }
 
-impl std::fmt::Debug for FirstServer {
+impl std::fmt::Debug for FirstServerCa {
     /// Omits the key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "the CA in {}", self.path.display())
     }
 }
 
-fn file_path(data_dir: &Path) -> PathBuf {
+fn ca_file_path(data_dir: &Path) -> PathBuf {
     data_dir.join("tls").join("first-server.json")
 }
 
-impl FirstServer {
+impl FirstServerCa {
     /// Reads the CA from a data directory. Returns `None` if there is none. Performs blocking I/O.
     ///
     /// # Errors
     /// The file cannot be read, or is invalid.
-    pub fn load(data_dir: &Path) -> io::Result<Option<FirstServer>> {
-        let path = file_path(data_dir);
+    pub fn load(data_dir: &Path) -> io::Result<Option<FirstServerCa>> {
+        let path = ca_file_path(data_dir);
         match mirrored::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-            Ok(ca) => Ok(Some(FirstServer { ca, path })),
+            Ok(ca) => Ok(Some(FirstServerCa { ca, path })),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(add_file_name_to_error(&path, &error)),
         }
@@ -57,17 +59,19 @@ impl FirstServer {
     ///
     /// # Errors
     /// The file cannot be read or written.
-    pub fn load_or_create(env: &Env, datacenter: &str, data_dir: &Path) -> io::Result<FirstServer> {
-        if let Some(stored) = FirstServer::load(data_dir)? {
+    pub fn load_or_create(env: &Env, datacenter: &str, data_dir: &Path) -> io::Result<FirstServerCa> {
+        if let Some(stored) = FirstServerCa::load(data_dir)? {
             return Ok(stored);
         }
-        let (ca, path) = (generate_ca(env, datacenter).map_err(io::Error::other)?, file_path(data_dir));
+        let (ca, path) = (generate_ca(env, datacenter).map_err(io::Error::other)?, ca_file_path(data_dir));
         mirrored::write(&path, &serde_json::to_vec(&ca)?).map_err(|error| add_file_name_to_error(&path, &error))?;
-        Ok(FirstServer { ca, path })
+        Ok(FirstServerCa { ca, path })
     }
 
-    /// Stores the CA in the replicated state, and then removes the file. `is_logged` is true if the Raft log already
-    /// contains a CA that is not applied yet. In that case, this method only removes the file.
+    /// Stores the CA in the replicated state, and then removes the CA's file from the data directory.
+    ///
+    /// After a restart, the Raft log may already contain a CA that has not reached the state yet. Pass true for
+    /// `is_logged` in that case. The method then only removes the file.
     pub async fn move_ca_to_replicated_state(self, server: Server<'_>, is_logged: bool) {
         while !is_logged && server.read(State::agent_ca).is_none() {
             if let Err(error) = store_unless_present(server, self.ca.clone()).await {
@@ -89,7 +93,7 @@ mod tests {
     #[tokio::test]
     async fn the_first_server_moves_its_generated_ca_from_a_file_into_the_cluster_state() {
         let (test, directory) = (TestServer::start().await, tempfile::tempdir().unwrap());
-        let create = || FirstServer::load_or_create(test.server().env, "dc1", directory.path()).unwrap();
+        let create = || FirstServerCa::load_or_create(test.server().env, "dc1", directory.path()).unwrap();
         let first = create();
         assert!(create().ca == first.ca, "a repeated init must keep the identity that the hub may know");
         first.clone().move_ca_to_replicated_state(test.server(), false).await;

@@ -11,8 +11,8 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_raft::ReadError;
 use agent_runtime::env::Env;
-use agent_tls::issue::{CertificateKeyPair, IssueError};
-use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, PinnedError, connect_with_pinned_ca};
+use agent_tls::issue::{CertificateKeyPair, IssuanceError};
+use agent_tls::{AgentTls, CaRolloutStatus, IssuedCertificate, PinnedCaError, connect_with_pinned_ca};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
@@ -30,10 +30,10 @@ const CLOCK_BEHIND_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// What to do if a server's certificate is not valid yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClockBehindPolicy {
+pub enum OnCertificateNotYetValid {
     /// Retry until the local clock is set.
     Wait,
-    /// Return the error.
+    /// Fail with the certificate error instead of retrying.
     Fail,
 }
 
@@ -66,7 +66,7 @@ pub struct Credentials {
 pub enum EnrollError {
     /// A key cannot be generated, parsed or used to sign.
     #[error(transparent)]
-    Key(#[from] IssueError),
+    Key(#[from] IssuanceError),
     /// The request cannot be encoded.
     #[error(transparent)]
     Encode(serde_json::Error),
@@ -100,7 +100,7 @@ pub async fn redeem_invitation(
     env: &Env,
     applicant: &Enrollee,
     invitation: &Invitation,
-    on_early_clock: ClockBehindPolicy,
+    on_early_clock: OnCertificateNotYetValid,
 ) -> Result<Credentials, EnrollError> {
     let key = CertificateKeyPair::generate()?;
     let request = EnrollRequest {
@@ -125,7 +125,7 @@ pub async fn redeem_invitation(
         .await
         {
             Err(error @ EnrollError::Unreachable { is_clock_behind: true, .. })
-                if on_early_clock == ClockBehindPolicy::Wait =>
+                if on_early_clock == OnCertificateNotYetValid::Wait =>
             {
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(
@@ -179,13 +179,13 @@ enum ServerVerification<'a> {
 ///
 /// # Errors
 /// A server rejected the request, or all servers failed.
-pub async fn renew(
+pub async fn renew_certificate(
     env: &Env,
     applicant: &Enrollee,
     servers: impl IntoIterator<Item = SocketAddr>,
     held: &IssuedCertificate,
 ) -> Result<Credentials, EnrollError> {
-    let key = CertificateKeyPair::of_pem(&held.key)?;
+    let key = CertificateKeyPair::from_pem(&held.key)?;
     let request = EnrollRequest {
         node: applicant.node.clone(),
         server: applicant.server,
@@ -216,7 +216,7 @@ enum ConnectError {
     #[error(transparent)]
     Network(#[from] io::Error),
     #[error(transparent)]
-    PinnedTls(#[from] PinnedError),
+    PinnedTls(#[from] PinnedCaError),
     #[error(transparent)]
     ConfiguredTls(#[from] agent_tls::ConnectError),
     #[error("the connection attempt timed out")]
@@ -248,7 +248,7 @@ async fn request_certificate_from_any_server(
         let answer = match stream {
             Ok(stream) => enroll(stream, request.clone().into()).await,
             Err(error) => {
-                is_clock_behind |= matches!(error, ConnectError::PinnedTls(PinnedError::ClockBehind(_)));
+                is_clock_behind |= matches!(error, ConnectError::PinnedTls(PinnedCaError::ClockBehind(_)));
                 Err(CallError::NotSent(error.to_string()))
             }
         };
@@ -271,17 +271,18 @@ async fn request_certificate_from_any_server(
 
 fn decode_credentials(answer: &[u8], key: &CertificateKeyPair) -> Result<Credentials, EnrollError> {
     let answer: EnrollResponse = serde_json::from_slice(answer).map_err(EnrollError::Decode)?;
-    // Check only that the CA in the response can be parsed. It may be a successor of the pinned CA, and the TLS
-    // handshake has already authenticated the server.
+    // Check only that the returned CA can be parsed. After a rotation, the returned CA may differ from the pinned CA.
+    // This is safe, because the TLS handshake has already authenticated the server.
     certificate_digest(&answer.authority)?;
     Ok(credentials_from_response(answer, key))
 }
 
-/// Combines a response from an authenticated server with the key of the request.
+/// Builds the agent's credentials from an enrollment response and `key`, the key pair for which the certificate was
+/// requested. The response must come from an authenticated server.
 pub(super) fn credentials_from_response(answer: EnrollResponse, key: &CertificateKeyPair) -> Credentials {
     let chain = format!("{}{}", answer.certificate, answer.authority);
     let issued =
-        IssuedCertificate { chain, key: key.pem(), authority: answer.authority, holders: CaCoverage::AllServers };
+        IssuedCertificate { chain, key: key.pem(), authority: answer.authority, holders: CaRolloutStatus::AllServers };
     let https = answer.https_chain.map(|chain| IssuedCertificate { chain, ..issued.clone() });
     Credentials { agent: issued, https, gossip_keys: answer.gossip_keys, hub_cas: answer.hub_cas }
 }

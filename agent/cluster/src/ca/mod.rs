@@ -40,7 +40,7 @@ use agent_core::ca::enrollment::AlternativeNames;
 use agent_core::ca::identity::Principal;
 use agent_core::ca::renewal::BACKDATING_MS;
 use agent_core::state::tables::UnixMs;
-use agent_tls::issue::{Names, Validity};
+use agent_tls::issue::{CertificateNames, Validity};
 use serde::{Deserialize, Serialize};
 
 pub use timer::RenewalTimer;
@@ -120,13 +120,13 @@ pub struct EnrollResponse {
 }
 
 /// Returns the names in an agent's certificate.
-pub fn agent_certificate_names(node: &str, is_server: bool, datacenter: &str, domain: &str) -> Names {
+pub fn agent_certificate_names(node: &str, is_server: bool, datacenter: &str, domain: &str) -> CertificateNames {
     let (role, who) = match is_server {
         true => ("server", Principal::Server { datacenter: datacenter.to_owned(), node: Some(node.to_owned()) }),
         false => ("client", Principal::Client { datacenter: datacenter.to_owned(), node: Some(node.to_owned()) }),
     };
     let common_name = format!("{role}.{datacenter}.{domain}");
-    Names {
+    CertificateNames {
         dns_names: vec![common_name.clone(), "localhost".to_owned()],
         addresses: vec![[127, 0, 0, 1].into()],
         uris: who.uri(domain).into_iter().collect(),

@@ -1,16 +1,16 @@
 //! Applies the revocations and the withdrawn CAs of the replicated state to a server's connections. The rules are in
 //! [`agent_core::ca::node_keys`].
 //!
-//! After a power cut, or while a new server replays the log, the replicated state can be older than the server's
-//! certificate. Such an outdated state might still trust a stolen CA, so the server uses a provisional state until the
-//! replicated state has caught up.
+//! A server's replicated state can be older than its certificate: after a power cut, or while a new server replays the
+//! log. An old state may predate the withdrawal of a stolen CA, and would still trust that CA. The server therefore
+//! checks certificates against a `ProvisionalCaState` until the replicated state has caught up.
 
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use agent_core::ca::identity::{Name, Principal};
-use agent_core::ca::node_keys::{CertificateRejection, IssuerTrust, NodeKey, node_topics};
+use agent_core::ca::identity::{Principal, SubjectAltName};
+use agent_core::ca::node_keys::{CaTrustStatus, CertificateRejection, NodeKey, node_topics};
 use agent_core::ca::rotation::current_ca_topic;
 use agent_core::state::State;
 use agent_core::store::Store;
@@ -19,7 +19,7 @@ use agent_raft::recover::SurvivingServer;
 use agent_runtime::env::{BoxFuture, Clock};
 use agent_tls::mesh::unverified_leaf_names;
 use agent_tls::sites::verify_ignoring_dates;
-use agent_tls::{AgentTls, CaCoverage, IssuedCertificate, PeerPolicy, public_key_digest};
+use agent_tls::{AgentTls, CaRolloutStatus, IssuedCertificate, PeerPolicy, public_key_digest};
 use arc_swap::ArcSwapOption;
 use rustls::pki_types::CertificateDer;
 
@@ -31,15 +31,18 @@ pub struct CertificatePolicy {
     clock: Arc<dyn Clock>,
     datacenter: String,
     domain: String,
-    provisional: ArcSwapOption<ProvisionalState>,
+    provisional: ArcSwapOption<ProvisionalCaState>,
 }
 
-/// The state that a server uses until the replicated state contains the server's CA.
-struct ProvisionalState {
-    /// The state after replaying the whole Raft log, including entries that may be uncommitted. If no such state is
-    /// usable, this is an empty state.
+/// A temporary source of CAs and revocations for certificate checks. A server uses it after startup, while its
+/// replicated state may be outdated. The server discards it once the replicated state contains the CA in the
+/// `awaited_ca` field.
+struct ProvisionalCaState {
+    /// The state that results from replaying the whole Raft log, including entries that may be uncommitted. If the log
+    /// cannot be used, this is an empty state.
     state: State,
-    /// The certificate of the CA that the replicated state lacks.
+    /// The certificate of the CA that this server waits for. The replicated state has caught up once it contains this
+    /// CA.
     awaited_ca: String,
 }
 
@@ -51,7 +54,7 @@ impl fmt::Debug for CertificatePolicy {
 
 impl CertificatePolicy {
     /// Creates the policy, and applies it to all connections of `tls`.
-    pub fn attach(tls: &AgentTls, store: Arc<Store>, clock: Arc<dyn Clock>) -> Arc<CertificatePolicy> {
+    pub fn install_on(tls: &AgentTls, store: Arc<Store>, clock: Arc<dyn Clock>) -> Arc<CertificatePolicy> {
         let (settings, provisional) = (tls.settings(), ArcSwapOption::empty());
         let (datacenter, domain) = (settings.datacenter, settings.domain);
         let policy = Arc::new(CertificatePolicy { store, clock, datacenter, domain, provisional });
@@ -59,8 +62,17 @@ impl CertificatePolicy {
         policy
     }
 
-    /// Sets up the provisional state if it is needed. Call once Raft has loaded the stored state.
-    pub async fn recover(&self, tls: &AgentTls, data_dir: Option<&Path>, disk: Arc<dyn Disk>, node_id: &str) {
+    /// Decides which state to check certificates against after startup. Call once Raft has loaded the stored state.
+    ///
+    /// The replicated state may be so old that it does not contain this server's CA yet. In that case, this method sets
+    /// up a `ProvisionalCaState`. Certificate checks use it until the replicated state has caught up.
+    pub async fn init_provisional_ca_state(
+        &self,
+        tls: &AgentTls,
+        data_dir: Option<&Path>,
+        disk: Arc<dyn Disk>,
+        node_id: &str,
+    ) {
         let stored = match data_dir {
             Some(data_dir) => CertificateFile::for_server(data_dir).load_or_warn().await,
             None => None,
@@ -73,61 +85,66 @@ impl CertificatePolicy {
         {
             return;
         }
-        let logged = match tls.settings().verifies_without_tls_files() {
-            true => read_raft_log(disk, node_id).await,
+        let logged = match tls.settings().has_verify_setting_without_files() {
+            true => state_from_raft_log(disk, node_id).await,
             false => None,
         };
-        // Ignore a Raft log that lacks the CA from this server's invitation. The CA in the log may never have been
-        // committed, so it must not override the CA of a later invitation.
+        // A server that was invited knows the cluster's CA from its invitation. Its Raft log may be older than the
+        // invitation, and contain a different CA that was never committed. So use the log only if it contains the
+        // invitation's CA.
         let logged =
             logged.filter(|state| tls.built_in_ca().is_none_or(|invited_by| state.is_current_or_past_ca(&invited_by)));
         // A server whose log was damaged has no CA in its state, so the server uses its stored certificate until it has
         // caught up.
-        if let Some(stored) = stored.filter(|_| !has_ca && self.store.is_behind())
-            && let Err(error) =
-                tls.install_issued(IssuedCertificate { holders: CaCoverage::InitialServers, ..stored }).await
+        if let Some(stored) = stored.filter(|_| !has_ca && self.store.is_behind_leader())
+            && let Err(error) = tls
+                .install_issued_certificate(IssuedCertificate { holders: CaRolloutStatus::InitialServers, ..stored })
+                .await
         {
             tracing::error!(%error, "could not use this server's stored certificate");
         }
         let provisional = match (logged.as_ref().and_then(State::agent_ca), tls.built_in_ca()) {
-            (Some(ca), _) => logged.map(|state| ProvisionalState { state, awaited_ca: ca.certificate }),
-            (None, Some(awaited_ca)) if !has_ca => Some(ProvisionalState { state: State::default(), awaited_ca }),
+            (Some(ca), _) => logged.map(|state| ProvisionalCaState { state, awaited_ca: ca.certificate }),
+            (None, Some(awaited_ca)) if !has_ca => Some(ProvisionalCaState { state: State::default(), awaited_ca }),
             (None, _) => None,
         };
         self.provisional.store(provisional.map(Arc::new));
     }
 
-    /// Reads the provisional state, or else the replicated state.
-    pub(super) fn read<T>(&self, query: impl FnOnce(&State) -> T) -> T {
-        match self.provisional_state() {
+    /// Runs `query` on the state that certificate checks use: the `ProvisionalCaState` until the replicated state has
+    /// caught up, and then the replicated state.
+    pub(super) fn read_state<T>(&self, query: impl FnOnce(&State) -> T) -> T {
+        match self.provisional_ca_state() {
             Some(provisional) => query(&provisional.state),
             None => self.store.read(query),
         }
     }
 
-    /// Whether the provisional state is in use.
-    pub fn is_provisional(&self) -> bool {
-        self.provisional_state().is_some()
+    /// Whether certificate checks still use the `ProvisionalCaState`, because the replicated state has not caught up.
+    pub fn uses_provisional_ca_state(&self) -> bool {
+        self.provisional_ca_state().is_some()
     }
 
-    /// Drops the provisional state, because a leader has confirmed that the replicated state is current.
-    pub(super) fn use_replicated_state(&self) {
+    /// Switches certificate checks to the replicated state, and discards the `ProvisionalCaState`. Call this method
+    /// after a leader has confirmed that the replicated state is current.
+    pub(super) fn switch_to_replicated_state(&self) {
         self.provisional.store(None);
     }
 
-    fn provisional_state(&self) -> Option<Arc<ProvisionalState>> {
+    fn provisional_ca_state(&self) -> Option<Arc<ProvisionalCaState>> {
         let provisional = self.provisional.load_full()?;
         if self.store.read(|state| state.is_current_or_past_ca(&provisional.awaited_ca)) {
-            self.use_replicated_state();
+            self.switch_to_replicated_state();
             return None;
         }
         Some(provisional)
     }
 
     /// Returns the node that a certificate names in this datacenter, and whether it is a server.
-    fn node_of(&self, chain: &[CertificateDer<'_>]) -> Option<(String, bool)> {
+    fn identify_node(&self, chain: &[CertificateDer<'_>]) -> Option<(String, bool)> {
         let names = unverified_leaf_names(chain);
-        let principal = Principal::of(names.iter().map(|name| Name::from(&**name)), &self.domain, &self.datacenter);
+        let principal =
+            Principal::of(names.iter().map(|name| SubjectAltName::from(&**name)), &self.domain, &self.datacenter);
         let (datacenter, node, is_server) = match principal {
             Principal::Client { datacenter, node } => (datacenter, node?, false),
             Principal::Server { datacenter, node } => (datacenter, node?, true),
@@ -139,33 +156,36 @@ impl CertificatePolicy {
 
 impl PeerPolicy for CertificatePolicy {
     fn check(&self, chain: &[CertificateDer<'_>], has_other_cas: bool) -> Result<(), CertificateRejection> {
-        let trusted = self.read(|state| state.trusted_cas(self.clock.wall_ms()));
+        let trusted = self.read_state(|state| state.trusted_cas(self.clock.wall_ms()));
         if trusted.is_empty() {
             return Ok(());
         }
         let issuer = match trusted.iter().any(|ca| verify_ignoring_dates(&ca.der().into(), chain).is_ok()) {
-            true => IssuerTrust::Trusted,
-            // Accept the certificate, because its issuer must be a CA other than the built-in CA. TLS has accepted the
-            // certificate, and a server with certificate files does not add withdrawn CAs to its TLS trust store.
+            true => CaTrustStatus::Trusted,
+            // The certificate passed the TLS handshake, so its CA is in the TLS trust store. But that CA is not a
+            // trusted built-in CA. It could be a withdrawn CA, or a CA from a file.
+            //
+            // An agent that uses CA files keeps withdrawn CAs out of its trust store. So here the CA must come from a
+            // file, and the certificate is accepted.
             false if has_other_cas => return Ok(()),
-            false => IssuerTrust::Withdrawn,
+            false => CaTrustStatus::Withdrawn,
         };
-        match (self.node_of(chain), chain.first().and_then(|leaf| public_key_digest(leaf))) {
+        match (self.identify_node(chain), chain.first().and_then(|leaf| public_key_digest(leaf))) {
             (Some((node, is_server)), Some(key)) => {
-                self.read(|state| state.check_node_key(NodeKey { node: &node, is_server, key }, issuer))
+                self.read_state(|state| state.check_node_key(NodeKey { node: &node, is_server, key }, issuer))
             }
-            _ if issuer == IssuerTrust::Trusted => Ok(()),
+            _ if issuer == CaTrustStatus::Trusted => Ok(()),
             _ => Err(CertificateRejection::WithdrawnCa),
         }
     }
 
     fn changed(&self, chain: &[CertificateDer<'_>]) -> BoxFuture<'static, ()> {
-        let of_node = self.node_of(chain).into_iter().flat_map(|(node, _)| node_topics(&node));
+        let of_node = self.identify_node(chain).into_iter().flat_map(|(node, _)| node_topics(&node));
         Box::pin(self.store.watch(&of_node.chain([current_ca_topic()]).collect::<Vec<_>>()))
     }
 }
 
-async fn read_raft_log(disk: Arc<dyn Disk>, node_id: &str) -> Option<State> {
+async fn state_from_raft_log(disk: Arc<dyn Disk>, node_id: &str) -> Option<State> {
     let examined = SurvivingServer::examine(disk, node_id).await;
     Some(examined.inspect_err(|error| tracing::debug!(%error, "found no built-in CA in the Raft log")).ok()?.state)
 }

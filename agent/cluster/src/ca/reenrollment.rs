@@ -1,9 +1,9 @@
 //! Enrolls a client agent again when its servers use a CA that the agent does not know, for example after the servers
 //! were replaced.
 //!
-//! The agent authenticates with a new invitation, or with its device key if it joined a site through the hub. The agent
-//! first checks a server's CA with a TLS handshake on the LAN. A mere outage of the servers therefore causes no uplink
-//! traffic and no write.
+//! The agent authenticates with a new invitation, or with its device key if it joined a site through the hub. It
+//! enrolls only after a TLS handshake on the LAN has shown that a server has another CA. If the servers are merely
+//! down, the agent therefore causes no uplink traffic and no write.
 
 mod catch_up;
 
@@ -15,24 +15,25 @@ use std::time::Duration;
 use agent_core::backoff::Backoff;
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
-use agent_core::leader::reconcile::Presence;
+use agent_core::leader::reconcile::GossipPresence;
 use agent_runtime::env::{BoxFuture, Env};
 use agent_tls::{AgentTls, IssuedCertificate};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::time::{sleep, timeout};
 
-use super::joining::{ClockBehindPolicy, Credentials, Enrollee, redeem_invitation};
+use super::joining::{Credentials, Enrollee, OnCertificateNotYetValid, redeem_invitation};
 use super::site_client::{
-    Answer, Applicant, ApplyError, Device, HubTrust, Membership, SERVERS_MAX, ServerConnection, on_blocking_thread,
-    store_credentials,
+    AdmissionDecision, Applicant, Device, HubTrust, SERVERS_MAX, ServerConnection, SiteAdmissionError, SiteMembership,
+    on_blocking_thread, store_credentials,
 };
 use crate::gossip::{GossipHandle, Roster, roster};
 
-/// The backoff after an attempt that has not used the uplink.
+/// The backoff after an enrollment attempt that failed without reaching the hub, and so used no uplink traffic.
 const LAN_ATTEMPT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The backoff after an attempt that has reached the hub, which costs about 1 kB on the uplink.
+/// The backoff after a failed enrollment attempt that reached the hub. Each such attempt costs about 1 kB on the
+/// uplink.
 const HUB_ATTEMPT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
 const RETRY_DELAY_AFTER_REJECTION: Duration = Duration::from_secs(900);
@@ -52,49 +53,56 @@ pub struct Reenrollment {
     pub domain: String,
     /// Where the credentials are stored.
     pub data_dir: PathBuf,
-    /// The configured invitation, if it [is for another CA](is_for_another_ca).
+    /// The configured invitation, or `None` if there is none or the agent already knows the invitation's CA.
+    /// [`is_for_another_ca`] makes that comparison.
     pub invitation: Option<Invitation>,
-    /// The device, if the agent has joined a site through the hub.
+    /// This agent's device key and site membership, if the agent has joined a site through the hub.
     pub device: Option<Device>,
     /// Finds the servers of the device's site.
     pub find_servers: FindServersFn,
 }
 
-/// Whether an invitation names a CA that is neither in the chain of `held` nor among the CAs that `held` trusts. Such
-/// an invitation is either new, or was issued before a CA rotation. Only the servers listed in the invitation can
-/// distinguish the two cases.
+/// Whether an invitation names a CA that the agent does not know. `held` holds the agent's current certificate chain
+/// and its trusted CAs. The agent knows every CA in either of them.
+///
+/// An unknown CA is not necessarily a new one. The invitation could also be an old one, issued before a CA rotation.
+/// Only the servers listed in the invitation can tell which it is.
 pub fn is_for_another_ca(invitation: &Invitation, held: &IssuedCertificate) -> bool {
     let known = [&held.chain, &held.authority].map(|pem| CertificateDer::pem_slice_iter(pem.as_bytes()));
     !known.into_iter().flatten().flatten().any(|ca| Digest::of(&ca) == invitation.authority)
 }
 
 /// Why an attempt to obtain a certificate failed.
-enum Failure {
-    /// The server at this address uses the CA that the agent already trusts.
+enum EnrollmentFailure {
+    /// No new certificate was requested, because the server at this address uses a CA that the agent already trusts.
     SameCa(SocketAddr),
-    /// No server was found, or the agent has no device key and so cannot apply for admission.
+    /// The agent could not ask any server for admission. Either it reached no server, or it has no device key.
     NoServer,
     /// The agent applied for admission through this server, and the application failed.
-    Apply(SocketAddr, ApplyError),
+    Apply(SocketAddr, SiteAdmissionError),
 }
 
-/// The delays between attempts, and the last reason that was logged.
-struct Retries {
+/// The delays between enrollment attempts, and the last failure message that was logged.
+struct EnrollmentRetries {
     lan: Backoff,
     hub: Backoff,
     logged: String,
 }
 
-impl Retries {
-    fn new() -> Retries {
-        Retries { lan: LAN_ATTEMPT_BACKOFF, hub: HUB_ATTEMPT_BACKOFF, logged: String::new() }
+impl EnrollmentRetries {
+    fn new() -> EnrollmentRetries {
+        EnrollmentRetries { lan: LAN_ATTEMPT_BACKOFF, hub: HUB_ATTEMPT_BACKOFF, logged: String::new() }
     }
 
-    fn delay_after(&mut self, failure: &Failure) -> Duration {
+    fn delay_after(&mut self, failure: &EnrollmentFailure) -> Duration {
         match failure {
-            Failure::Apply(_, ApplyError::Rejected(_)) => RETRY_DELAY_AFTER_REJECTION,
-            Failure::Apply(_, ApplyError::Pending | ApplyError::Unconfirmed(_)) => self.hub.next_delay(),
-            Failure::Apply(..) | Failure::SameCa(_) | Failure::NoServer => self.lan.next_delay(),
+            EnrollmentFailure::Apply(_, SiteAdmissionError::Rejected(_)) => RETRY_DELAY_AFTER_REJECTION,
+            EnrollmentFailure::Apply(_, SiteAdmissionError::Pending | SiteAdmissionError::Unconfirmed(_)) => {
+                self.hub.next_delay()
+            }
+            EnrollmentFailure::Apply(..) | EnrollmentFailure::SameCa(_) | EnrollmentFailure::NoServer => {
+                self.lan.next_delay()
+            }
         }
     }
 
@@ -111,11 +119,13 @@ impl Reenrollment {
     /// Returns at once if the agent has no device key.
     pub async fn wait_for_admission(&self) {
         let Some(device) = &self.device else { return };
-        let mut retries = Retries::new();
+        let mut retries = EnrollmentRetries::new();
         while let Err(failure) = self.try_admission_via_servers(Vec::new(), "").await {
             let reason = match &failure {
-                Failure::Apply(server, error) => format!("{server}: {error}"),
-                Failure::SameCa(_) | Failure::NoServer => "no server of the site responds on the LAN".to_owned(),
+                EnrollmentFailure::Apply(server, error) => format!("{server}: {error}"),
+                EnrollmentFailure::SameCa(_) | EnrollmentFailure::NoServer => {
+                    "no server of the site responds on the LAN".to_owned()
+                }
             };
             retries.warn_once(device, reason);
             sleep(retries.delay_after(&failure)).await;
@@ -125,23 +135,25 @@ impl Reenrollment {
     /// Resolves once the agent has stored new credentials: either a certificate from another CA, or the gossip keys
     /// from a key rotation that the agent missed. The agent must then restart.
     pub async fn wait_for_new_ca(mut self, gossip: GossipHandle, tls: Arc<AgentTls>) {
-        let (mut retries, mut is_first) = (Retries::new(), true);
-        while !self.try_invitation(std::mem::take(&mut is_first)).await {
+        let (mut retries, mut is_first) = (EnrollmentRetries::new(), true);
+        while !self.try_redeem_invitation(std::mem::take(&mut is_first)).await {
             let live = self.live_servers(&gossip.roster());
             let addresses = live.iter().map(|(_, address)| *address).collect();
             let Err(failure) = self.try_admission_via_servers(addresses, &tls.built_in_ca().unwrap_or_default()).await
             else {
                 return;
             };
-            if let (Failure::Apply(server, error), Some(device)) = (&failure, &self.device) {
+            if let (EnrollmentFailure::Apply(server, error), Some(device)) = (&failure, &self.device) {
                 retries.warn_once(device, format!("{server} has another CA: {error}"));
             }
             match failure {
-                Failure::SameCa(server) if live.is_empty() && self.fetch_missed_gossip_keys(server, &gossip).await => {
+                EnrollmentFailure::SameCa(server)
+                    if live.is_empty() && self.fetch_missed_gossip_keys(server, &gossip).await =>
+                {
                     return;
                 }
-                Failure::SameCa(server) if !live.is_empty() => {
-                    retries = Retries::new();
+                EnrollmentFailure::SameCa(server) if !live.is_empty() => {
+                    retries = EnrollmentRetries::new();
                     self.pin_rotated_hub_ca(server).await;
                     // A timeout is not an error here: the loop then checks the hub's CA again.
                     let _ = timeout(catch_up::HUB_CA_CHECK_INTERVAL, self.wait_for_live_servers_change(&gossip, &live))
@@ -156,23 +168,28 @@ impl Reenrollment {
     async fn wait_for_live_servers_change(&self, gossip: &GossipHandle, live: &[(String, SocketAddr)]) {
         let mut roster = gossip.roster();
         while self.live_servers(&roster) == live {
-            roster = gossip.roster_changed(roster.version).await;
+            roster = gossip.wait_for_roster_change(roster.version).await;
         }
     }
 
-    /// The IDs and RPC addresses of the live servers. Without gossip encryption, these servers may belong to a new
-    /// cluster.
+    /// The IDs and RPC addresses of the live servers.
+    ///
+    /// These are not necessarily the servers that the agent enrolled with. Without gossip encryption, the servers of a
+    /// new cluster can join the gossip pool too.
     fn live_servers(&self, roster: &Roster) -> Vec<(String, SocketAddr)> {
         let servers = roster::servers_in_datacenter(roster, &self.datacenter).into_iter().map(|found| found.server);
-        servers.filter(|server| server.presence == Presence::Alive).map(|server| (server.id, server.address)).collect()
+        servers
+            .filter(|server| server.presence == GossipPresence::Alive)
+            .map(|server| (server.id, server.address))
+            .collect()
     }
 
-    /// Returns whether the invitation was redeemed.
-    async fn try_invitation(&self, logs_failure: bool) -> bool {
+    /// Tries to redeem the configured invitation, and stores the new credentials. Returns whether that succeeded.
+    async fn try_redeem_invitation(&self, logs_failure: bool) -> bool {
         let Some(invitation) = &self.invitation else { return false };
-        match redeem_invitation(&self.env, &self.applicant, invitation, ClockBehindPolicy::Fail).await {
+        match redeem_invitation(&self.env, &self.applicant, invitation, OnCertificateNotYetValid::Fail).await {
             Ok(credentials) => {
-                self.store(None, credentials).await;
+                self.persist_credentials(None, credentials).await;
                 true
             }
             Err(error) if logs_failure => {
@@ -183,9 +200,16 @@ impl Reenrollment {
         }
     }
 
-    /// Applies for admission through each server in turn, until the hub admits the device. Skips servers whose
-    /// certificate is from a CA in `trusted`. Searches the LAN for servers if `servers` is empty.
-    async fn try_admission_via_servers(&self, mut servers: Vec<SocketAddr>, trusted: &str) -> Result<(), Failure> {
+    /// Asks the hub to admit the device, through each server in turn, until the hub does so. Searches the LAN for
+    /// servers if `servers` is empty.
+    ///
+    /// `trusted` holds the agent's current CAs as PEM text. A server that uses one of those CAs is skipped, because the
+    /// agent's certificate already works there.
+    async fn try_admission_via_servers(
+        &self,
+        mut servers: Vec<SocketAddr>,
+        trusted: &str,
+    ) -> Result<(), EnrollmentFailure> {
         if let Some(Device { membership, .. }) = self.device.as_ref().filter(|_| servers.is_empty()) {
             servers = (self.find_servers)(membership.hub.clone(), membership.site.clone()).await;
             servers.truncate(SERVERS_MAX);
@@ -193,35 +217,42 @@ impl Reenrollment {
                 servers.push(membership.server);
             }
         }
-        let mut failure = Failure::NoServer;
+        let mut failure = EnrollmentFailure::NoServer;
         for server in servers {
             let Ok(connection) = ServerConnection::open(&self.env, server).await else { continue };
             if connection.has_certificate_from(trusted) {
-                failure = Failure::SameCa(server);
+                failure = EnrollmentFailure::SameCa(server);
             } else if let Some(device) = &self.device {
-                match (self.apply(device, connection).await, &failure) {
+                match (self.apply_for_admission(device, connection).await, &failure) {
                     (Ok(()), _) => return Ok(()),
-                    // Keep the earlier failure. An error from a server that reached the hub is more informative, and
-                    // determines the retry delay.
-                    (Err(ApplyError::NotRelayed(_)), Failure::Apply(..)) => {}
-                    (Err(error), _) => failure = Failure::Apply(server, error),
+                    // This server did not relay the application to the hub, but an earlier server may have. Keep the
+                    // earlier server's failure: an error from the hub is more informative, and determines the retry
+                    // delay.
+                    (Err(SiteAdmissionError::NotRelayed(_)), EnrollmentFailure::Apply(..)) => {}
+                    (Err(error), _) => failure = EnrollmentFailure::Apply(server, error),
                 }
             }
         }
         Err(failure)
     }
 
-    async fn apply(&self, device: &Device, connection: ServerConnection) -> Result<(), ApplyError> {
+    async fn apply_for_admission(
+        &self,
+        device: &Device,
+        connection: ServerConnection,
+    ) -> Result<(), SiteAdmissionError> {
         let Device { key, membership } = device;
         let (node, domain, trust) = (&self.applicant.node, &self.domain, HubTrust::Pinned(&membership.hub_ca));
         let applicant = Applicant { node, domain, hub: &membership.hub, site: Some(&membership.site), key, trust };
-        let Answer { membership, credentials } = connection.apply(&self.env, &applicant).await?;
-        self.store(Some(membership), credentials.ok_or(ApplyError::Pending)?).await;
+        let AdmissionDecision { membership, credentials } =
+            connection.apply_for_admission(&self.env, &applicant).await?;
+        self.persist_credentials(Some(membership), credentials.ok_or(SiteAdmissionError::Pending)?).await;
         Ok(())
     }
 
-    /// Retries until the disk accepts the credentials, because an invitation cannot be redeemed twice.
-    async fn store(&self, membership: Option<Membership>, credentials: Credentials) {
+    /// Writes the credentials to disk, and retries until the write succeeds. Lost credentials could not be requested
+    /// again, because an invitation cannot be redeemed twice.
+    async fn persist_credentials(&self, membership: Option<SiteMembership>, credentials: Credentials) {
         let (enrolled, mut backoff) = (Arc::new((membership, credentials)), HUB_ATTEMPT_BACKOFF);
         loop {
             let enrolled = Arc::clone(&enrolled);

@@ -14,9 +14,9 @@ use agent_core::backoff::Backoff;
 use agent_core::ca::invitation::Invitation;
 use agent_core::ca::node_keys::CertificateRejection;
 use agent_core::ca::renewal::ValidityPeriod;
-use agent_core::ca::rotation::CA_TAG;
+use agent_core::ca::rotation::CA_GOSSIP_TAG;
 use agent_core::fleet::PinnedCa;
-use agent_core::leader::reconcile::Presence;
+use agent_core::leader::reconcile::GossipPresence;
 use agent_runtime::env::Env;
 use agent_tls::{AgentTls, ConfigError, IssuedCertificate, PortTls, validity_of};
 use rustls::pki_types::CertificateDer;
@@ -26,25 +26,26 @@ use tokio::time::sleep;
 use super::RenewalTimer;
 use super::certificate_file::CertificateFile;
 use super::joining::{
-    ClockBehindPolicy, Credentials, EnrollError, Enrollee, redeem_invitation, renew, request_auto_encrypt,
+    Credentials, EnrollError, Enrollee, OnCertificateNotYetValid, redeem_invitation, renew_certificate,
+    request_auto_encrypt,
 };
-use crate::acl::{AccessControl, TokenUse};
+use crate::acl::{AccessControl, TokenPurpose};
 use crate::gossip::{GossipHandle, Roster, roster};
 
 /// The backoff after a failed certificate request. The minimum backoff is also the shortest interval between renewals.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// The retry delay after a server issued a certificate for RPC but none for HTTPS.
-const HTTPS_RETRY_DELAY: Duration = Duration::from_secs(600);
+/// The delay before certificates are requested again, if a server issued one for RPC but none for HTTPS.
+const HTTPS_CERTIFICATE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// After a CA rotation, agents spread their renewals over this duration multiplied by the number of gossip members.
-const RENEWAL_SPREAD_PER_MEMBER: Duration = Duration::from_millis(5);
+const RENEWAL_JITTER_PER_MEMBER: Duration = Duration::from_millis(5);
 
 /// The dependencies of the renewal loop.
 pub struct Deps {
     /// The clock, network and random source.
     pub env: Env,
-    /// This agent's identity.
+    /// This agent, as it describes itself in certificate requests.
     pub applicant: Enrollee,
     /// The datacenter.
     pub datacenter: String,
@@ -52,7 +53,7 @@ pub struct Deps {
     pub gossip: GossipHandle,
     /// The TLS configuration that uses the certificate.
     pub tls: Arc<AgentTls>,
-    /// The HTTPS port, if `auto_encrypt` supplies its certificate.
+    /// The TLS configuration of the HTTPS port, if `auto_encrypt` supplies its certificate.
     pub https: Option<Arc<PortTls>>,
     /// The source of the agent token.
     pub access: Arc<AccessControl>,
@@ -72,7 +73,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
         .unwrap_or_default()
         .renewal_delay_at_startup(env.clock.wall_ms(), env.random.u64());
     if let Some(https) = &deps.https {
-        // Renew at once, because the configured names may have changed since the HTTPS certificate was issued. Use the
+        // Renew at once, because the stored HTTPS certificate may not cover the currently configured names. Use the
         // stored certificate until a server responds.
         wait = Duration::ZERO;
         if let Some(data_dir) = &deps.data_dir
@@ -88,21 +89,22 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
             biased;
             () = timer.wait(wait) => {}
             () = wait_for_new_ca(&deps, held.as_ref(), &announced) => {}
-            () = wait_for_rejection(&deps, held.as_ref()), if is_unchecked => {}
+            () = wait_for_certificate_rejection(&deps, held.as_ref()), if is_unchecked => {}
         }
         (timer, announced, is_unchecked) = (RenewalTimer::start(env), announced_cas(&deps.gossip.roster()), false);
         match request_certificate(&deps, held.as_ref()).await.and_then(|issued| check_dates(issued, env)) {
             Ok(issued) => {
-                install(&deps, &issued).await;
+                install_certificates(&deps, &issued).await;
                 let periods = issued.https.iter().chain([&issued.agent]).map(validity_period);
-                let due = periods.map(|period| period.delay_after_renewal(env.clock.wall_ms(), env.random.u64()));
+                let due =
+                    periods.map(|period| period.renewal_delay_after_issuance(env.clock.wall_ms(), env.random.u64()));
                 backoff.reset();
                 wait = due.min().unwrap_or_default().max(backoff.delay());
                 if deps.https.is_some() && issued.https.is_none() {
                     tracing::warn!(
                         "the server issued no HTTPS certificate for this agent: check the server's log and version"
                     );
-                    wait = wait.min(HTTPS_RETRY_DELAY);
+                    wait = wait.min(HTTPS_CERTIFICATE_RETRY_DELAY);
                 }
                 held = Some(issued.agent);
             }
@@ -116,7 +118,7 @@ pub async fn run(deps: Deps, mut held: Option<IssuedCertificate>) {
 
 /// Returns the fingerprints of the CAs that members advertise.
 fn announced_cas(roster: &Roster) -> BTreeSet<String> {
-    roster.members.iter().filter_map(|member| member.profile.tags.get(CA_TAG)).map(str::to_owned).collect()
+    roster.members.iter().filter_map(|member| member.profile.tags.get(CA_GOSSIP_TAG)).map(str::to_owned).collect()
 }
 
 /// Returns the fingerprint of the CA that issued a certificate.
@@ -124,24 +126,30 @@ fn issuer_fingerprint(held: Option<&IssuedCertificate>) -> Option<String> {
     Some(PinnedCa::new(&CertificateDer::from_pem_slice(held?.authority.as_bytes()).ok()?).fingerprint())
 }
 
-/// Waits until a member advertises a CA that is neither this agent's CA nor in `handled`.
+/// Waits until a gossip member's tags advertise a new CA: one that did not issue `held`, and is not in `handled`.
+/// `handled` holds the fingerprints of the CAs that were already advertised at the last renewal attempt.
 async fn wait_for_new_ca(deps: &Deps, held: Option<&IssuedCertificate>, handled: &BTreeSet<String>) {
     let (own, mut roster) = (issuer_fingerprint(held), deps.gossip.roster());
     while announced_cas(&roster).difference(handled).all(|ca| Some(ca) == own.as_ref()) {
-        roster = deps.gossip.roster_changed(roster.version).await;
+        roster = deps.gossip.wait_for_roster_change(roster.version).await;
     }
-    let spread = RENEWAL_SPREAD_PER_MEMBER * u32::try_from(roster.members.len()).unwrap_or(u32::MAX);
-    // Wait at least the minimum backoff, so that forged gossip tags cannot cause renewals at a high rate.
+    let spread = RENEWAL_JITTER_PER_MEMBER * u32::try_from(roster.members.len()).unwrap_or(u32::MAX);
+    // Each newly advertised CA triggers a renewal, and gossip tags can be forged. Wait at least the minimum backoff to
+    // limit the rate of renewals.
     sleep(BACKOFF.delay() + spread.mul_f64((deps.env.random.u64() % 1000) as f64 / 1000.0)).await;
 }
 
-/// Tests the stored certificate by requesting a renewal and discarding the result. Resolves if the servers reject the
-/// certificate or have a new CA. This test lets a revoked agent use its new invitation at once. If lictor 0.7 issued
-/// the certificate, the renewal request also lets the servers record the agent's key.
-async fn wait_for_rejection(deps: &Deps, held: Option<&IssuedCertificate>) {
+/// Tests whether the servers still accept this agent's stored certificate, `held`. The test is a renewal request, and
+/// any certificate that it returns is discarded. Resolves if the servers reject `held`, or if they have a new CA.
+/// Otherwise the future never resolves.
+///
+/// An operator may have revoked this agent, and then configured it with a new invitation. This test makes the agent use
+/// that invitation right after startup. If `held` comes from lictor 0.7, the request also lets the servers record the
+/// agent's key.
+async fn wait_for_certificate_rejection(deps: &Deps, held: Option<&IssuedCertificate>) {
     let mut backoff = BACKOFF;
     while let Some(held) = held {
-        match renew(&deps.env, &deps.applicant, wait_for_live_servers(deps, Some(held)).await, held).await {
+        match renew_certificate(&deps.env, &deps.applicant, wait_for_live_servers(deps, Some(held)).await, held).await {
             Ok(issued) if issued.agent.authority == held.authority => break,
             Ok(_) => return,
             Err(EnrollError::Rejected(reason)) if is_certificate_rejection(&reason) => return,
@@ -176,42 +184,45 @@ async fn request_certificate(deps: &Deps, held: Option<&IssuedCertificate>) -> R
     let (settings, mut errors) = (tls.settings(), Vec::new());
     if settings.asks_for_certificate {
         let https = deps.https.is_some().then_some(settings.alternative_names);
-        let token = deps.access.configured_token(TokenUse::Agent).unwrap_or_default();
+        let token = deps.access.configured_token(TokenPurpose::Agent).unwrap_or_default();
         match request_auto_encrypt(env, applicant, servers.clone(), tls, token, https).await {
             Ok(issued) => return Ok(issued),
             Err(error) => errors.push(error),
         }
     }
     if let Some(held) = held {
-        match renew(env, applicant, servers, held).await {
+        match renew_certificate(env, applicant, servers, held).await {
             Ok(issued) => return Ok(issued),
             Err(error) => errors.push(error),
         }
     }
     if let Some(invitation) = &deps.invitation
-        && let Ok(issued) = redeem_invitation(env, applicant, invitation, ClockBehindPolicy::Fail).await
+        && let Ok(issued) = redeem_invitation(env, applicant, invitation, OnCertificateNotYetValid::Fail).await
     {
         return Ok(issued);
     }
     Err(errors.into_iter().next().map_or(RenewalError::NoCredential, RenewalError::Request))
 }
 
-/// Waits until the gossip pool has a live server, and returns the addresses of the live servers. Servers that advertise
-/// a CA other than the issuer of `held` come first. The reason is that a server with the old CA may be revoked, and a
-/// revoked server never learns of the rotation.
+/// Waits until the gossip pool has a live server, and returns the addresses of the live servers.
+///
+/// Servers that advertise a different CA than the issuer of `held` come first. After a CA rotation, these servers are
+/// the better choice. A server that still advertises the old CA might have been revoked, because revoked servers never
+/// learn of a rotation.
 async fn wait_for_live_servers(deps: &Deps, held: Option<&IssuedCertificate>) -> Vec<SocketAddr> {
     let own = issuer_fingerprint(held);
     loop {
         let known = deps.gossip.roster();
         let servers = roster::servers_in_datacenter(&known, &deps.datacenter).into_iter().map(|found| found.server);
-        let mut alive: Vec<_> = servers.filter(|server| server.presence == Presence::Alive).collect();
-        let ca_of =
-            |name: &str| known.members.iter().find(|member| *member.profile.name == *name)?.profile.tags.get(CA_TAG);
+        let mut alive: Vec<_> = servers.filter(|server| server.presence == GossipPresence::Alive).collect();
+        let ca_of = |name: &str| {
+            known.members.iter().find(|member| *member.profile.name == *name)?.profile.tags.get(CA_GOSSIP_TAG)
+        };
         alive.sort_by_cached_key(|server| ca_of(&server.name).is_none_or(|ca| Some(ca) == own.as_deref()));
         if !alive.is_empty() {
             return alive.into_iter().map(|server| server.address).collect();
         }
-        deps.gossip.roster_changed(known.version).await;
+        deps.gossip.wait_for_roster_change(known.version).await;
     }
 }
 
@@ -231,14 +242,14 @@ fn check_dates(issued: Credentials, env: &Env) -> Result<Credentials, RenewalErr
 }
 
 /// Stores the certificates, and presents them from now on.
-async fn install(deps: &Deps, issued: &Credentials) {
+async fn install_certificates(deps: &Deps, issued: &Credentials) {
     if let Some(data_dir) = &deps.data_dir {
         CertificateFile::for_agent(data_dir).store_or_log_error(issued.agent.clone()).await;
         if let Some(https) = &issued.https {
             CertificateFile::for_https(data_dir).store_or_log_error(https.clone()).await;
         }
     }
-    log_install_error(deps.tls.install_issued(issued.agent.clone()).await);
+    log_install_error(deps.tls.install_issued_certificate(issued.agent.clone()).await);
     if let (Some(port), Some(https)) = (&deps.https, &issued.https) {
         log_install_error(port.install_issued(https.clone()).await);
     }

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use agent_core::acl::node_token;
 use agent_core::ca::enrollment::revoke_node_op;
-use agent_core::ca::node_keys::{QuorumError, check_quorum, expel_node};
-use agent_core::ca::rotation::{self, RotationError, check_rotation};
-use agent_core::leader::reconcile::Presence;
-use agent_core::level::SAFE_ROLLOUTS;
+use agent_core::ca::node_keys::{ServerRemovalError, check_quorum_after_removal, expel_node_ops};
+use agent_core::ca::rotation::{self, RotationError, check_can_rotate};
+use agent_core::leader::reconcile::GossipPresence;
+use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_core::state::State;
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::{DocumentOp, UnixMs};
 use agent_http::message::ApiError;
 use agent_raft::{Change, ChangeError};
 use agent_tls::AgentTls;
-use agent_tls::issue::IssueError;
+use agent_tls::issue::IssuanceError;
 use hyper::StatusCode;
 
 use super::creation::generate_ca;
@@ -24,30 +24,32 @@ use crate::leader::levels::OutdatedAgents;
 use crate::{Server, ServerError};
 
 /// How long a rotation waits for the leader to raise the feature level.
-const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
+const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a rotation or a revocation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CaOperationError {
-    /// The servers' certificates do not come from the built-in CA.
+    /// The servers use certificate files instead of the built-in CA.
     #[error("this datacenter uses certificate files, so lictor cannot replace its CA: install a new CA in ca_file")]
     CertificateFiles,
-    /// The state does not allow the change.
+    /// The CA cannot be replaced or removed at present, for example because a peer pins it.
     #[error(transparent)]
     Rotation(#[from] RotationError),
-    /// An outdated server would ignore the withdrawal of a CA.
+    /// Some agents run a version that is too old. An old server would ignore the withdrawal of a CA.
     #[error(transparent)]
     Outdated(#[from] OutdatedAgents),
     /// The server to be revoked is needed for the quorum.
     #[error("cannot revoke server {0}, because {1}")]
-    Quorum(String, QuorumError),
-    /// Withdrawing the former CAs would leave the servers unable to connect to each other.
+    Quorum(String, ServerRemovalError),
+    /// Withdrawing the CA now would leave the servers unable to connect to each other. After a withdrawal, the CA's
+    /// certificates work only for nodes that have recorded their public keys in the replicated state. Too few servers
+    /// are alive and have done so.
     #[error(
         "cannot withdraw the CA, because too few servers are alive and have recorded their keys: start the servers"
     )]
     TooFewServers,
-    /// A server was asked to revoke itself. It cannot do so, because the server that handles the request generates the
-    /// new CA key.
+    /// A server was asked to revoke itself. The server that handles a revocation generates the new CA key, and a
+    /// revoked server must not know that key.
     #[error("server {0} cannot revoke itself: send the request to another server with -http-addr")]
     OwnName(String),
     /// The server could not be removed from Raft.
@@ -55,7 +57,7 @@ pub enum CaOperationError {
     Membership(#[from] ChangeError),
     /// The new CA could not be generated.
     #[error(transparent)]
-    Issue(#[from] IssueError),
+    Issue(#[from] IssuanceError),
     /// The feature level was not raised in time.
     #[error("timed out waiting for the leader to enable CA rotation: repeat the command")]
     LevelTimeout,
@@ -80,7 +82,7 @@ impl From<CaOperationError> for ApiError {
 /// The server components that rotate the CA and revoke nodes. The caller must first authorize the request and wait for
 /// a read barrier.
 pub struct CaOperations<'a> {
-    /// The replicated state.
+    /// This server's access to the replicated state.
     pub server: Server<'a>,
     /// The server's TLS configuration.
     pub tls: &'a AgentTls,
@@ -91,9 +93,11 @@ pub struct CaOperations<'a> {
 }
 
 impl CaOperations<'_> {
-    /// Whether a node has, or had, a copy of the CA's key. Every server has a copy. To decide whether the node is a
-    /// server, this method prefers the node's record in the replicated state to the Raft membership, because any holder
-    /// of the gossip key can claim to be a server.
+    /// Whether a node has, or had, a copy of the CA's key. Every server has a copy.
+    ///
+    /// To tell whether the node is a server, this method reads the node's record in the replicated state. Only if there
+    /// is no record does it check Raft membership, which is less trustworthy. Servers are added to Raft based on
+    /// gossip, and any holder of the gossip key can claim to be a server there.
     pub fn has_ca_key(&self, node: &str) -> bool {
         let is_member = || self.server.consensus.servers().iter().any(|server| server.node.eq_ignore_ascii_case(node));
         self.server.read(|state| state.is_recorded_as_server(node)).unwrap_or_else(is_member)
@@ -109,8 +113,8 @@ impl CaOperations<'_> {
         if grace.is_none() {
             self.check_quorum_without("").map_err(|_| CaOperationError::TooFewServers)?;
         }
-        self.reach_feature_level().await?;
-        let Some(grace) = grace else { return self.replace_exposed_secrets().await };
+        self.reach_required_feature_level().await?;
+        let Some(grace) = grace else { return self.replace_ca_and_node_tokens().await };
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         self.replace_ca(self.server.env.clock.wall_ms().saturating_add(grace_ms)).await
     }
@@ -123,14 +127,16 @@ impl CaOperations<'_> {
         // Expel the node only if the datacenter uses invitations, because an expelled node can rejoin only with an
         // invitation.
         let uses_invitations = !self.tls.uses_certificate_files() && self.server.read(State::agent_ca).is_some();
-        self.write(|state| {
-            let revocation = if uses_invitations { expel_node(state, node, false) } else { vec![revoke_node_op(node)] };
-            Ok([revocation, node_token::delete_ops(state, node)].concat())
+        self.write_with_retries(|state| {
+            let revocation =
+                if uses_invitations { expel_node_ops(state, node, false) } else { vec![revoke_node_op(node)] };
+            Ok([revocation, node_token::delete_node_tokens_ops(state, node)].concat())
         })
         .await
     }
 
-    /// Removes a server from Raft, revokes it, and withdraws the CAs whose keys it has.
+    /// Removes a server from Raft, and revokes it. The server knows the private keys of the existing CAs, so this also
+    /// replaces the CA and stops trusting the old ones.
     ///
     /// # Errors
     /// See [`CaOperationError`]. An interrupted revocation can be repeated.
@@ -140,15 +146,15 @@ impl CaOperations<'_> {
         if node.eq_ignore_ascii_case(self.node_name) {
             return Err(CaOperationError::OwnName(node.to_owned()));
         }
-        self.reach_feature_level().await?;
+        self.reach_required_feature_level().await?;
         // Remove the server before revoking it, because the removal may need the server's vote. Remove it again
         // afterwards, because Autopilot may have added it back. The server must be gone before the new CA key is
         // written to the log.
         self.remove_from_raft(node).await?;
-        self.write(|state| Ok(expel_node(state, node, true))).await?;
+        self.write_with_retries(|state| Ok(expel_node_ops(state, node, true))).await?;
         self.remove_from_raft(node).await?;
-        self.replace_exposed_secrets().await?;
-        self.write(|state| Ok(expel_node(state, node, false))).await
+        self.replace_ca_and_node_tokens().await?;
+        self.write_with_retries(|state| Ok(expel_node_ops(state, node, false))).await
     }
 
     /// Deletes a former CA. `is_connected` says whether a site is connected now.
@@ -164,37 +170,38 @@ impl CaOperations<'_> {
             rotation::remove_former_ca(state, fingerprint, self.server.env.clock.wall_ms(), is_connected)
         };
         self.server.read(remove)?;
-        self.reach_feature_level().await?;
-        self.write(remove).await
+        self.reach_required_feature_level().await?;
+        self.write_with_retries(remove).await
     }
 
     fn check_rotation_allowed(&self) -> Result<(), CaOperationError> {
         if self.tls.uses_certificate_files() {
             return Err(CaOperationError::CertificateFiles);
         }
-        Ok(self.server.read(check_rotation)?)
+        Ok(self.server.read(check_can_rotate)?)
     }
 
-    async fn reach_feature_level(&self) -> Result<(), CaOperationError> {
-        let reached = tokio::time::timeout(FEATURE_LEVEL_TIMEOUT, self.server.levels.try_reach_level(SAFE_ROLLOUTS));
+    async fn reach_required_feature_level(&self) -> Result<(), CaOperationError> {
+        let reached =
+            tokio::time::timeout(FEATURE_LEVEL_WAIT_TIMEOUT, self.server.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL));
         Ok(reached.await.map_err(|_| CaOperationError::LevelTimeout)??)
     }
 
-    fn check_quorum_without(&self, node: &str) -> Result<(), QuorumError> {
+    fn check_quorum_without(&self, node: &str) -> Result<(), ServerRemovalError> {
         let known = roster::servers_in_datacenter(&self.gossip.roster(), self.server.datacenter);
         let works = |voter: &agent_raft::Server| {
-            known.iter().any(|found| found.server.id == voter.id && found.server.presence == Presence::Alive)
+            known.iter().any(|found| found.server.id == voter.id && found.server.presence == GossipPresence::Alive)
                 && self.server.read(|state| state.is_recorded_as_server(&voter.node)) == Some(true)
         };
         let servers = self.server.consensus.servers();
         let remaining = servers.iter().filter(|server| server.voter && !server.node.eq_ignore_ascii_case(node));
-        check_quorum(&remaining.map(works).collect::<Vec<_>>())
+        check_quorum_after_removal(&remaining.map(works).collect::<Vec<_>>())
     }
 
     async fn remove_from_raft(&self, node: &str) -> Result<(), ChangeError> {
-        for server in self.server.consensus.recorded_servers() {
+        for server in self.server.consensus.servers_as_recorded_in_log() {
             if server.node.eq_ignore_ascii_case(node) {
-                self.server.consensus.change(&Change::Remove(server.id)).await?;
+                self.server.consensus.change_membership(&Change::Remove(server.id)).await?;
             }
         }
         Ok(())
@@ -202,16 +209,18 @@ impl CaOperations<'_> {
 
     async fn replace_ca(&self, trusted_until_ms: UnixMs) -> Result<(), CaOperationError> {
         let (next, now_ms) = (generate_ca(self.server.env, self.server.datacenter)?, self.server.env.clock.wall_ms());
-        self.write(|state| rotation::rotate(state, next.clone(), now_ms, trusted_until_ms)).await?;
+        self.write_with_retries(|state| rotation::rotate(state, next.clone(), now_ms, trusted_until_ms)).await?;
         tracing::info!(fingerprint = next.fingerprint(), "replaced the built-in CA");
         Ok(())
     }
 
-    /// Replaces the CAs and the node tokens. These secrets are exposed in any copy of the replicated state, and can be
-    /// replaced without action from an operator.
-    async fn replace_exposed_secrets(&self) -> Result<(), CaOperationError> {
+    /// Replaces the CAs and the node tokens. Called when a copy of the replicated state may be in the wrong hands, for
+    /// example after a server is revoked. Such a copy reveals the CA keys and the tokens.
+    ///
+    /// The other secrets in the state are left unchanged, because replacing them requires an operator.
+    async fn replace_ca_and_node_tokens(&self) -> Result<(), CaOperationError> {
         self.replace_ca(0).await?;
-        for ops in self.server.read(node_token::delete_all_ops).chunks(OPS_MAX) {
+        for ops in self.server.read(node_token::delete_all_node_tokens_ops).chunks(OPS_MAX) {
             self.server.update_documents(ops.to_vec()).await?;
         }
         Ok(())
@@ -219,7 +228,7 @@ impl CaOperations<'_> {
 
     /// Writes the operations that `change` computes from the state. Calls `change` again and retries if a concurrent
     /// write conflicts.
-    async fn write(
+    async fn write_with_retries(
         &self,
         change: impl Fn(&State) -> Result<Vec<DocumentOp>, RotationError>,
     ) -> Result<(), CaOperationError> {

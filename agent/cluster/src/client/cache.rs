@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use agent_core::client::last_seen::StaleCache;
+use agent_core::client::last_seen::StaleResponseCache;
 use agent_http::message::Response;
 use agent_http::message::response::{Content, names};
 use agent_runtime::env::Env;
@@ -26,7 +26,7 @@ pub struct CachedResponse {
 /// A cache of the latest response to each query, bounded in bytes.
 pub struct SharedStaleCache<T> {
     env: Env,
-    entries: Mutex<StaleCache<T>>,
+    entries: Mutex<StaleResponseCache<T>>,
 }
 
 /// Cached HTTP responses.
@@ -38,10 +38,10 @@ pub type StaleDnsAnswers = SharedStaleCache<DnsAnswer>;
 impl<T: Clone> SharedStaleCache<T> {
     /// Creates an empty cache.
     pub fn new(env: Env, bytes_max: usize) -> SharedStaleCache<T> {
-        SharedStaleCache { env, entries: Mutex::new(StaleCache::new(bytes_max)) }
+        SharedStaleCache { env, entries: Mutex::new(StaleResponseCache::new(bytes_max)) }
     }
 
-    fn entries(&self) -> MutexGuard<'_, StaleCache<T>> {
+    fn entries(&self) -> MutexGuard<'_, StaleResponseCache<T>> {
         self.entries.lock()
     }
 
@@ -65,8 +65,12 @@ impl StaleResponses {
             return self.entries().evict(question.as_bytes());
         }
         let Some(cached) = CachedResponse::from_cacheable_response(response) else { return };
-        let size = cached.bytes();
-        let keep = if cached.is_negative() { StaleCache::insert_negative } else { StaleCache::insert };
+        let size = cached.size_bytes();
+        let keep = if cached.is_negative() {
+            StaleResponseCache::insert_negative_response
+        } else {
+            StaleResponseCache::insert
+        };
         keep(&mut self.entries(), self.env.now(), question.as_bytes(), cached, size);
     }
 
@@ -87,8 +91,10 @@ impl StaleResponses {
 }
 
 impl StaleDnsAnswers {
-    /// If `answered` is a DNS answer, caches and returns it. If `answered` is an error, returns the cached answer,
-    /// unless the callback `newer` supplies a more recent answer. The callback receives the age of the cached answer.
+    /// Caches and returns the answer to a forwarded DNS query. If the query failed, returns the cached answer instead.
+    ///
+    /// After a failure, the `newer` callback may supply a more recent answer than the cached one. The callback receives
+    /// the age of the cached answer.
     pub fn cache_or_fall_back<E: fmt::Display>(
         &self,
         cache_key: &[u8],
@@ -104,7 +110,8 @@ impl StaleDnsAnswers {
                 let size = answer.packet.len() + names_size + size_of::<DnsAnswer>();
                 // Bytes 6 and 7 of a DNS message count its answer records.
                 let has_records = !names.is_empty() || answer.packet.get(6..8).is_some_and(|count| count != [0, 0]);
-                let keep = if has_records { StaleCache::insert } else { StaleCache::insert_negative };
+                let keep =
+                    if has_records { StaleResponseCache::insert } else { StaleResponseCache::insert_negative_response };
                 keep(&mut self.entries(), self.env.now(), &key, answer.clone(), size);
                 Some(answer)
             }
@@ -122,17 +129,17 @@ impl CachedResponse {
     /// Copies a response, if it is cacheable.
     pub(crate) fn from_cacheable_response(response: &Response) -> Option<CachedResponse> {
         let is_cacheable = !response.status.is_server_error() && response.headers.contains_key(&names::INDEX);
-        is_cacheable.then(|| CachedResponse::from_complete_response(response))?
+        is_cacheable.then(|| CachedResponse::from_buffered_response(response))?
     }
 
-    /// Copies any response with a complete body.
-    pub fn from_complete_response(response: &Response) -> Option<CachedResponse> {
+    /// Copies a response, whether or not it is cacheable. Returns `None` unless its whole body is in memory.
+    pub fn from_buffered_response(response: &Response) -> Option<CachedResponse> {
         let Response { status, headers, body: Content::Whole(body) } = response else { return None };
         Some(CachedResponse { status: *status, headers: headers.clone(), body: body.clone() })
     }
 
     /// The approximate memory use of the response, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         let headers = self.headers.iter().map(|(name, value)| (name.as_str().len() + value.len()).max(64));
         self.body.len() + headers.sum::<usize>()
     }
@@ -156,7 +163,7 @@ impl CachedResponse {
         Some(CachedResponse { status, headers: header_map(&headers, bytes), body: bytes.slice_ref(body) })
     }
 
-    /// Whether the token that requested this response has expired.
+    /// Whether this response has expired. A response expires together with the ACL token that requested it.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         let expires_ms = self.headers.get(&names::TOKEN_EXPIRES).and_then(|ms| ms.to_str().ok()?.parse::<u64>().ok());
         expires_ms.is_some_and(|expires_ms| now_ms >= expires_ms)

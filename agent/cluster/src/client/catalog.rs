@@ -16,18 +16,18 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::{ForwardError, RetryPolicy, Servers};
-use crate::acl::{PERMISSION_DENIED_MESSAGE, TokenUse, UnknownToken};
-use crate::catalog::{Catalog, sync_result};
-use crate::rpc::{CatalogRequestHead, Lane, Pool, RequestHead};
+use crate::acl::{PERMISSION_DENIED_MESSAGE, TokenPurpose, UnknownToken};
+use crate::catalog::{Catalog, to_sync_result};
+use crate::rpc::{CatalogRequestHead, Pool, RequestHead, TrafficLane};
 
 /// The per-server timeout for a write or a non-blocking read. Both can take a long time, because a server holds
 /// requests while there is no leader.
 const CATALOG_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The catalog as a client agent accesses it, through the servers.
-pub struct CatalogViaServers(pub Arc<Servers>);
+pub struct ClientAgentCatalog(pub Arc<Servers>);
 
-impl CatalogViaServers {
+impl ClientAgentCatalog {
     async fn send_catalog_request<T: DeserializeOwned>(
         &self,
         token: &str,
@@ -37,33 +37,35 @@ impl CatalogViaServers {
     ) -> Result<T, ForwardError> {
         let servers = &self.0;
         // Retries are safe, because registrations are idempotent: they describe a state, not a change.
-        let patience = RetryPolicy { until: Instant::now() + servers.hold_time, repeatable: true, limit };
+        let patience =
+            RetryPolicy { until: Instant::now() + servers.hold_time, repeatable: true, per_server_timeout: limit };
         let send = |to| {
-            let (head, payload) = (head_with_token(servers.token_for_server(to, token), head.clone()), payload.clone());
-            async move { servers.pool.call_unary(to, Lane::Requests, &head, payload).await }
+            let (head, payload) =
+                (build_request_head(servers.token_for_server(to, token), head.clone()), payload.clone());
+            async move { servers.pool.call_unary(to, TrafficLane::Requests, &head, payload).await }
         };
-        let answer = servers.call_rate_limited(patience, send).await?;
+        let answer = servers.call_with_rate_limit(patience, send).await?;
         postcard::from_bytes(&answer).map_err(|error| ForwardError::Unknown(error.to_string()))
     }
 }
 
-fn head_with_token(token: &str, head: CatalogRequestHead) -> RequestHead<'_> {
+fn build_request_head(token: &str, head: CatalogRequestHead) -> RequestHead<'_> {
     if token.is_empty() { RequestHead::Catalog(head) } else { RequestHead::CatalogAs(token, head) }
 }
 
-impl CatalogViaServers {
+impl ClientAgentCatalog {
     /// Sends a blocking query to one server, and waits for as long as that server is alive.
     async fn send_blocking_query<T: DeserializeOwned>(&self, token: &str, head: CatalogRequestHead) -> Option<T> {
         let servers = &self.0;
-        let address = servers.list().order().next()?;
-        let head = head_with_token(servers.token_for_server(address, token), head);
-        let call = servers.pool.call_unary(address, Lane::Requests, &head, Bytes::new());
+        let address = servers.server_list().addresses_by_preference().next()?;
+        let head = build_request_head(servers.token_for_server(address, token), head);
+        let call = servers.pool.call_unary(address, TrafficLane::Requests, &head, Bytes::new());
         let answer = servers.call_server(address, None, call).await.ok()?;
         postcard::from_bytes(&answer).ok()
     }
 }
 
-impl Catalog for CatalogViaServers {
+impl Catalog for ClientAgentCatalog {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
         Box::pin(async move {
             let payload = postcard::to_allocvec(&command).expect("commands are serializable");
@@ -86,14 +88,15 @@ impl Catalog for CatalogViaServers {
 
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
         Box::pin(async move {
-            let token = self.0.access.token(TokenUse::Agent);
+            let token = self.0.access.token(TokenPurpose::Agent);
             let head = |past| CatalogRequestHead::Read { node: name.to_owned(), past };
             if past > 0
                 && let Some(Ok(answer)) = self.send_blocking_query::<Result<_, ReadError>>(&token, head(past)).await
             {
                 return Ok(answer);
             }
-            // Fall back to a non-blocking read, because the next server to respond may be new, with indexes that
+            // `past` is zero, or the blocking query has failed. Read without an index, so that the server responds at
+            // once. `past` may no longer be valid: the servers could have been replaced by a new cluster, whose indexes
             // restart from zero.
             self.send_catalog_request(&token, head(0), Bytes::new(), Some(CATALOG_CALL_TIMEOUT))
                 .await
@@ -129,7 +132,8 @@ impl RemoteCatalog<'_> {
         head: CatalogRequestHead,
         payload: Bytes,
     ) -> Option<T> {
-        let response = self.pool.call_unary(self.address, Lane::Requests, &head_with_token(token, head), payload).await;
+        let response =
+            self.pool.call_unary(self.address, TrafficLane::Requests, &build_request_head(token, head), payload).await;
         postcard::from_bytes(&response.ok()?).ok()
     }
 
@@ -163,6 +167,6 @@ fn sync_result_from_reply(reply: Result<Reply, WriteError>) -> SyncResult {
         {
             SyncResult::Blocked(message)
         }
-        other => sync_result(other),
+        other => to_sync_result(other),
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! gossip's roster ── run ──▶ agent_core::client::server_list ──▶ Servers::call_with_retries ── rpc::Pool ──▶ a server
 //!                                                                    ▲
-//!                    agent_endpoints::by_server  dns.rs  catalog.rs ─┘
+//!                   agent_endpoints::forwarding  dns.rs  catalog.rs ─┘
 //! ```
 //!
 //! This module decides how long a request is held while no server responds. A request with an unknown outcome is
@@ -11,8 +11,8 @@
 
 mod cache;
 mod catalog;
-mod count;
 mod dns;
+mod event_counter;
 mod poll;
 #[cfg(test)]
 mod tests;
@@ -27,7 +27,7 @@ use std::time::Duration;
 use agent_core::backoff::Backoff;
 use agent_core::client::retry::is_retryable_request;
 use agent_core::client::server_list::{Input, Output, ServerList};
-use agent_core::leader::reconcile::Presence;
+use agent_core::leader::reconcile::GossipPresence;
 use agent_gossip::Status;
 use agent_runtime::env::Env;
 use agent_runtime::task::spawn;
@@ -39,18 +39,18 @@ use crate::acl::AccessControl;
 use crate::gossip::{GossipHandle, roster};
 use crate::load_shedding::rate::{RateLimitKind, RateLimiter};
 use crate::rpc::{CallError, Pool};
-use count::EventCounter;
+use event_counter::EventCounter;
 
 pub use cache::{CachedResponse, StaleDnsAnswers, StaleResponses, set_staleness_headers};
-pub use catalog::{CatalogViaServers, RemoteCatalog};
-pub use dns::REMOTE_DNS_CACHE_FALLBACK_DELAY;
+pub use catalog::{ClientAgentCatalog, RemoteCatalog};
+pub use dns::DNS_CACHE_FALLBACK_DELAY;
 
 /// The backoff after all servers have failed. Its maximum is short, so that a recovered server is found even before
 /// gossip reports it.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+const ALL_SERVERS_FAILED_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The maximum number of servers that this agent announces itself to at once. Gossip informs the remaining servers.
-const ANNOUNCEMENT_RECIPIENTS_MAX: usize = 8;
+const SERVERS_TO_CONTACT_MAX: usize = 8;
 
 /// A client agent's list of servers, shared by all its requests.
 pub struct Servers {
@@ -64,25 +64,25 @@ pub struct Servers {
     /// The number of gossip members.
     members: AtomicUsize,
     /// Event counters that other tasks wait on.
-    happened: ServerEvents,
+    happened: ServerEventCounters,
     /// Responses that are served while no server is reachable.
     pub seen: StaleResponses,
     dns_cache: StaleDnsAnswers,
-    /// The agent's own tokens.
+    /// The source of the agent's own tokens.
     access: Arc<AccessControl>,
     rates: OnceLock<Arc<RateLimiter>>,
 }
 
-/// Counters of server list events.
+/// One counter for each kind of event that affects the server list.
 #[derive(Default)]
-struct ServerEvents {
+struct ServerEventCounters {
     /// Incremented when a server is added or removed.
     changed: EventCounter,
     /// Incremented when a server is added.
     appeared: EventCounter,
-    /// Incremented when a server fails, which changes the server list's deadline.
+    /// Incremented when a server fails. The task that retries failed servers must then recompute its deadline.
     failed: EventCounter,
-    /// Incremented when this agent must announce itself again, because the servers do not know it.
+    /// Incremented when the servers turn out not to know this agent. The agent then announces itself to them again.
     forgotten: EventCounter,
 }
 
@@ -93,8 +93,8 @@ pub struct RetryPolicy {
     pub until: Instant,
     /// Whether the request may be retried even if a server may have processed it.
     pub repeatable: bool,
-    /// The per-server timeout; `None` waits for as long as the server is alive.
-    pub limit: Option<Duration>,
+    /// How long to wait for the response of each server. `None` waits for as long as the server is alive.
+    pub per_server_timeout: Option<Duration>,
 }
 
 /// Why a forwarded request got no response.
@@ -114,8 +114,12 @@ pub enum ForwardError {
 }
 
 impl ForwardError {
-    /// Classifies a failed call. Returns `Unknown` if the call must not be retried.
-    pub fn of(error: CallError, reads: bool) -> ForwardError {
+    /// Converts the error of a failed call. Pass true for `reads` if executing the call twice is harmless, as for a
+    /// read.
+    ///
+    /// The result is `Unreachable`, which permits a retry, if the server did not process the call or if `reads` is
+    /// true. Otherwise the result is `Unknown`, because the server may already have processed the call.
+    pub fn from_call_error(error: CallError, reads: bool) -> ForwardError {
         let (may_be_done, why) = match error {
             CallError::NotSent(why) | CallError::Refused(why) => (false, why),
             CallError::Lost(why) => (true, why),
@@ -128,8 +132,8 @@ impl ForwardError {
 }
 
 impl Servers {
-    /// Creates an empty server list, which [`run`] fills. `seen_bytes_max` limits the size of cached responses, and DNS
-    /// answers get 20% of that limit.
+    /// Creates an empty server list, which [`run`] fills. `seen_bytes_max` is the total size limit of the caches: 80%
+    /// for HTTP responses, and 20% for DNS answers.
     pub fn new(
         env: Env,
         pool: Pool,
@@ -142,7 +146,7 @@ impl Servers {
         let seen = StaleResponses::new(env.clone(), seen_bytes_max - seen_bytes_max / 5);
         let dns_cache = StaleDnsAnswers::new(env.clone(), seen_bytes_max / 5);
         let members = AtomicUsize::new(1);
-        let happened = ServerEvents::default();
+        let happened = ServerEventCounters::default();
         Arc::new(Servers {
             env,
             pool,
@@ -158,14 +162,15 @@ impl Servers {
         })
     }
 
-    /// Applies `limits.rpc_rate` to DNS queries and anti-entropy. The HTTP API applies the limit to its own requests.
+    /// Applies `limits.rpc_rate` to DNS queries and anti-entropy. HTTP requests are not limited here, because the HTTP
+    /// API checks the limit itself.
     pub fn with_rate_limit(self: Arc<Self>, rates: Arc<RateLimiter>) -> Arc<Servers> {
         self.rates.get_or_init(|| rates);
         self
     }
 
     /// Checks `limits.rpc_rate`, and then sends the request with [`Servers::call_with_retries`].
-    async fn call_rate_limited<T, F>(
+    async fn call_with_rate_limit<T, F>(
         &self,
         patience: RetryPolicy,
         call: impl Fn(SocketAddr) -> F,
@@ -186,7 +191,7 @@ impl Servers {
 
     /// The number of servers that are alive in gossip.
     pub fn count(&self) -> usize {
-        self.list().alive_count()
+        self.server_list().alive_count()
     }
 
     /// Evicts all cached responses.
@@ -195,18 +200,21 @@ impl Servers {
         self.dns_cache.clear();
     }
 
-    /// Returns `token`, or an empty string if the server at `address` is too old to decode a request with a token. Call
-    /// this method for each attempt, because a request may start before any server is known.
+    /// Returns the token to send to the server at `address`. This is `token`, or an empty string if that server is too
+    /// old to decode a request with a token.
+    ///
+    /// Call this method for each attempt, not once per request. When a request starts, the server list may still be
+    /// empty, so the servers' versions are not known yet.
     fn token_for_server<'a>(&self, address: SocketAddr, token: &'a str) -> &'a str {
-        if self.list().lacks_acl_token_support(address) { "" } else { token }
+        if self.server_list().is_too_old_for_acl_tokens(address) { "" } else { token }
     }
 
-    fn list(&self) -> MutexGuard<'_, ServerList> {
+    fn server_list(&self) -> MutexGuard<'_, ServerList> {
         self.list.lock()
     }
 
-    fn step(&self, input: Input) {
-        let outputs = self.list().step(self.env.now(), input);
+    fn update_server_list(&self, input: Input) {
+        let outputs = self.server_list().step(self.env.now(), input);
         for output in &outputs {
             match output {
                 Output::Appeared(address) => {
@@ -226,7 +234,7 @@ impl Servers {
 
     /// Marks a server as failed, so that the next request goes to another server.
     pub fn mark_failed(&self, address: SocketAddr) {
-        self.step(Input::Failed(address));
+        self.update_server_list(Input::Failed(address));
         self.happened.failed.increment();
     }
 
@@ -239,8 +247,8 @@ impl Servers {
     where
         F: Future<Output = Result<T, CallError>>,
     {
-        self.metrics.count(Counter::Rpc);
-        let mut backoff = BACKOFF;
+        self.metrics.increment(Counter::Rpc);
+        let mut backoff = ALL_SERVERS_FAILED_BACKOFF;
         loop {
             let seen = self.happened.changed.get();
             let failure = match self.try_each_server(patience, &call).await {
@@ -248,7 +256,7 @@ impl Servers {
                 Err(failure) => failure,
             };
             if Instant::now() >= patience.until || matches!(failure, ForwardError::Unknown(_)) {
-                self.metrics.count(Counter::RpcFailed);
+                self.metrics.increment(Counter::RpcFailed);
                 return Err(failure);
             }
             tokio::select! {
@@ -259,7 +267,7 @@ impl Servers {
         }
     }
 
-    /// Tries each server at most once.
+    /// Runs `call` against the servers in turn, trying each at most once.
     async fn try_each_server<T, F>(
         &self,
         patience: RetryPolicy,
@@ -269,14 +277,14 @@ impl Servers {
         F: Future<Output = Result<T, CallError>>,
     {
         let mut failure = ForwardError::NoServers;
-        let order: Vec<SocketAddr> = self.list().order().collect();
+        let order: Vec<SocketAddr> = self.server_list().addresses_by_preference().collect();
         for address in order {
-            match self.call_server(address, patience.limit, call(address)).await {
+            match self.call_server(address, patience.per_server_timeout, call(address)).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => {
                     tracing::debug!(server = %address, %error, "RPC failed to server");
                     self.mark_failed(address);
-                    failure = ForwardError::of(error, patience.repeatable);
+                    failure = ForwardError::from_call_error(error, patience.repeatable);
                     if matches!(failure, ForwardError::Unknown(_)) {
                         return Err(failure);
                     }
@@ -311,10 +319,10 @@ impl Servers {
     /// the call, the future never resolves.
     async fn wait_until_server_not_alive(&self, address: SocketAddr) {
         let mut seen = self.happened.changed.get();
-        if !self.list().is_alive(address) {
+        if !self.server_list().is_alive(address) {
             std::future::pending::<()>().await;
         }
-        while self.list().is_alive(address) {
+        while self.server_list().is_alive(address) {
             seen = self.happened.changed.wait_for_change(seen).await;
         }
     }
@@ -339,25 +347,25 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
         servers.members.store(roster.members.len(), Ordering::Relaxed);
         let candidates = roster::servers_in_datacenter(&roster, &datacenter);
         let known = std::mem::replace(&mut clusters, candidates.iter().filter_map(|server| server.cluster).collect());
-        servers.step(Input::Servers(candidates));
+        servers.update_server_list(Input::Servers(candidates));
         if !known.is_empty() && !clusters.is_subset(&known) {
-            // The servers have started a new cluster at their old addresses. Report these servers as newly added,
-            // because a blocking query's index from the old cluster is not valid in the new cluster.
+            // The cluster ID is new, but the servers may have kept their addresses. Treat them as new servers anyway,
+            // so that blocking queries restart. An index from the old cluster is not valid in the new one.
             servers.happened.appeared.increment();
         }
         loop {
             let failed = servers.happened.failed.get();
-            let deadline = servers.list().deadline();
+            let deadline = servers.server_list().deadline();
             let due = async {
                 match deadline {
-                    Some((at, _)) => tokio::time::sleep_until(servers.env.deadline(at)).await,
+                    Some((at, _)) => tokio::time::sleep_until(servers.env.to_tokio_instant(at)).await,
                     None => std::future::pending().await,
                 }
             };
             let event = tokio::select! {
                 biased;
                 () = &mut stop => Event::Stop,
-                _ = pool.roster_changed(roster.version) => Event::Pool,
+                _ = pool.wait_for_roster_change(roster.version) => Event::Pool,
                 _ = servers.happened.failed.wait_for_change(failed) => Event::Failed,
                 count = servers.happened.forgotten.wait_for_change(forgotten) => {
                     forgotten = count;
@@ -370,7 +378,7 @@ pub async fn run(servers: Arc<Servers>, pool: GossipHandle, datacenter: String, 
                 Event::Pool => break,
                 Event::Failed => {}
                 Event::Forgotten => drop(spawn(announce_to_servers(pool.clone(), datacenter.clone()))),
-                Event::Due => servers.step(Input::Tick),
+                Event::Due => servers.update_server_list(Input::Tick),
             }
         }
     }
@@ -388,10 +396,10 @@ async fn announce_to_servers(pool: GossipHandle, datacenter: String) {
     let roster = pool.roster();
     let heard = roster::servers_in_datacenter(&roster, &datacenter).into_iter().map(|candidate| candidate.server);
     let heard: BTreeSet<String> =
-        heard.filter(|server| server.presence == Presence::Alive).map(|server| server.name).collect();
+        heard.filter(|server| server.presence == GossipPresence::Alive).map(|server| server.name).collect();
     let members = roster.members.iter().filter(|member| heard.contains(&*member.profile.name));
     let hosts: Vec<String> =
-        members.take(ANNOUNCEMENT_RECIPIENTS_MAX).map(|member| member.profile.address.to_string()).collect();
+        members.take(SERVERS_TO_CONTACT_MAX).map(|member| member.profile.address.to_string()).collect();
     if let Err(error) = pool.join(&hosts).await {
         tracing::debug!(%error, "could not contact the servers over gossip");
     }

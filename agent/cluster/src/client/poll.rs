@@ -10,18 +10,18 @@ use super::{ForwardError, Servers};
 use crate::rpc::{HttpHead, RequestHead};
 
 impl Servers {
-    /// Sends a poll request to one server. Does not fail over to another server, so that the materialized view learns
-    /// of a failure before another server is tried.
-    pub(crate) async fn poll(&self, request: &Request, limit: Duration) -> Result<Response, ForwardError> {
+    /// Sends a poll request for a materialized view to one server. If the request fails, no other server is tried. The
+    /// view's task retries by itself, because it must first record that the view is no longer current.
+    pub(crate) async fn poll_view(&self, request: &Request, limit: Duration) -> Result<Response, ForwardError> {
         self.check_rpc_rate_limit()?;
-        let address = self.list().order().next().ok_or(ForwardError::NoServers)?;
-        self.metrics.count(Counter::Rpc);
+        let address = self.server_list().addresses_by_preference().next().ok_or(ForwardError::NoServers)?;
+        self.metrics.increment(Counter::Rpc);
         let head = RequestHead::Http(HttpHead::of(request, ""));
         let call = self.pool.forward_http(address, &head, request.body.clone());
         let failure = match self.call_server(address, Some(limit), call).await {
             Ok(response) if request.has_parameter("dc") || !is_unavailable(&response) => return Ok(response),
             Ok(_) => ForwardError::Unreachable("the server has no leader".to_owned()),
-            Err(error) => ForwardError::of(error, true),
+            Err(error) => ForwardError::from_call_error(error, true),
         };
         self.mark_failed(address);
         Err(failure)

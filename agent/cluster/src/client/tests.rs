@@ -2,10 +2,10 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use agent_core::leader::autopilot::{Candidate, GossipServer};
-use agent_core::leader::reconcile::Presence;
+use agent_core::leader::autopilot::{CandidateServer, GossipServer};
+use agent_core::leader::reconcile::GossipPresence;
 use agent_http::message::Response;
-use agent_runtime::telemetry::Naming;
+use agent_runtime::telemetry::NamingConfig;
 use hyper::StatusCode;
 
 use super::*;
@@ -17,7 +17,7 @@ fn no_servers() -> Arc<Servers> {
     let env = Env::real();
     let identity =
         PeerIdentity { datacenter: "dc1".into(), node: "c1".into(), cluster: Arc::new(|| None), tls: Arc::default() };
-    let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), &[]));
+    let metrics = Arc::new(Metrics::new(env.clock.clone(), NamingConfig::default(), &[]));
     Servers::new(
         env.clone(),
         Pool::new(env.clone(), identity),
@@ -32,20 +32,22 @@ fn server_address(place: u8) -> SocketAddr {
     ([10, 0, 0, place], 8300).into()
 }
 
-fn server_candidate(place: u8, presence: Presence) -> Candidate {
+fn server_candidate(place: u8, presence: GossipPresence) -> CandidateServer {
     let server =
         GossipServer { id: format!("id-{place}"), name: format!("s{place}"), address: server_address(place), presence };
-    Candidate { server, expect: 3, bootstrap: false, cluster: Some(7), level: 1 }
+    CandidateServer { server, expect: 3, bootstrap: false, cluster: Some(7), level: 1 }
 }
 
 fn three_servers() -> Arc<Servers> {
     let servers = no_servers();
-    servers.step(Input::Servers((1..=3).map(|place| server_candidate(place, Presence::Alive)).collect()));
+    servers.update_server_list(Input::Servers(
+        (1..=3).map(|place| server_candidate(place, GossipPresence::Alive)).collect(),
+    ));
     servers
 }
 
 fn retry_policy(repeatable: bool) -> RetryPolicy {
-    RetryPolicy { until: Instant::now() + RPC_HOLD_TIMEOUT, repeatable, limit: None }
+    RetryPolicy { until: Instant::now() + RPC_HOLD_TIMEOUT, repeatable, per_server_timeout: None }
 }
 
 fn not_sent_error() -> CallError {
@@ -59,11 +61,11 @@ fn lost_response_error() -> CallError {
 #[tokio::test(start_paused = true)]
 async fn an_unreachable_server_is_skipped_and_moved_to_the_end_of_the_list() {
     let servers = three_servers();
-    let first = servers.list().order().next().expect("there are three");
+    let first = servers.server_list().addresses_by_preference().next().expect("there are three");
     let ask = async |to| if to == first { Err(not_sent_error()) } else { Ok(to) };
     let answered = servers.call_with_retries(retry_policy(false), ask).await;
     assert!(answered.is_ok_and(|by| by != first));
-    assert_eq!(servers.list().order().last(), Some(first));
+    assert_eq!(servers.server_list().addresses_by_preference().last(), Some(first));
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,14 +88,14 @@ async fn a_request_is_held_until_a_server_appears() {
     let (servers, started) = (no_servers(), Instant::now());
     let appears = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
-        servers.step(Input::Servers(vec![server_candidate(1, Presence::Alive)]));
+        servers.update_server_list(Input::Servers(vec![server_candidate(1, GossipPresence::Alive)]));
     };
     let (answered, ()) = tokio::join!(servers.call_with_retries(retry_policy(false), async |to| Ok(to)), appears);
     assert_eq!((answered, started.elapsed().as_secs()), (Ok(server_address(1)), 3));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_fails_if_no_server_is_reachable_within_the_hold_time() {
+async fn a_request_fails_if_no_server_is_reachable_within_the_rpc_hold_timeout() {
     let started = Instant::now();
     assert_eq!(
         no_servers().call_with_retries(retry_policy(true), async |_| Ok(())).await,
@@ -109,11 +111,14 @@ async fn a_request_fails_if_no_server_is_reachable_within_the_hold_time() {
 #[tokio::test(start_paused = true)]
 async fn a_request_fails_over_when_gossip_marks_its_server_failed() {
     let servers = three_servers();
-    let first = servers.list().order().next().expect("there are three");
+    let first = servers.server_list().addresses_by_preference().next().expect("there are three");
     let falls_silent = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let presence = |place| if server_address(place) == first { Presence::Failed } else { Presence::Alive };
-        servers.step(Input::Servers((1..=3).map(|place| server_candidate(place, presence(place))).collect()));
+        let presence =
+            |place| if server_address(place) == first { GossipPresence::Failed } else { GossipPresence::Alive };
+        servers.update_server_list(Input::Servers(
+            (1..=3).map(|place| server_candidate(place, presence(place))).collect(),
+        ));
     };
     let ask = async |to| match to == first {
         true => std::future::pending().await,
@@ -126,12 +131,12 @@ async fn a_request_fails_over_when_gossip_marks_its_server_failed() {
 #[tokio::test(start_paused = true)]
 async fn a_request_fails_over_when_its_server_times_out() {
     let servers = three_servers();
-    let first = servers.list().order().next().expect("there are three");
+    let first = servers.server_list().addresses_by_preference().next().expect("there are three");
     let ask = async |to| match to == first {
         true => std::future::pending().await,
         false => Ok(to),
     };
-    let patience = RetryPolicy { limit: Some(Duration::from_secs(2)), ..retry_policy(true) };
+    let patience = RetryPolicy { per_server_timeout: Some(Duration::from_secs(2)), ..retry_policy(true) };
     let started = Instant::now();
     assert!(servers.call_with_retries(patience, ask).await.is_ok());
     assert_eq!(started.elapsed().as_secs(), 2);
@@ -147,9 +152,14 @@ async fn server_errors_are_not_cached() {
 #[tokio::test(start_paused = true)]
 async fn a_token_is_withheld_only_from_servers_without_acl_support() {
     let servers = no_servers();
-    let current = |place, presence| Candidate { level: agent_core::level::ACLS, ..server_candidate(place, presence) };
-    let old = server_candidate(1, Presence::Alive);
-    servers.step(Input::Servers(vec![old, current(2, Presence::Alive), current(3, Presence::Failed)]));
+    let current =
+        |place, presence| CandidateServer { level: agent_core::level::ACLS_LEVEL, ..server_candidate(place, presence) };
+    let old = server_candidate(1, GossipPresence::Alive);
+    servers.update_server_list(Input::Servers(vec![
+        old,
+        current(2, GossipPresence::Alive),
+        current(3, GossipPresence::Failed),
+    ]));
     let tokens = [1, 2, 3, 4].map(|place| servers.token_for_server(server_address(place), "secret"));
     assert_eq!(tokens, ["", "secret", "secret", "secret"]);
 }

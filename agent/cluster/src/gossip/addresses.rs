@@ -19,7 +19,8 @@ pub async fn resolve(network: &dyn Network, hosts: &[String], default_port: u16)
             continue;
         }
         if let Some((key, _)) = host.split_once('=') {
-            // The entry may be a mistyped auto-join entry, so do not log it or send it to a DNS server.
+            // The entry may be a mistyped auto-join entry, which can contain credentials. Do not log it or send it to a
+            // DNS server.
             reasons.push(format!("Failed to resolve {key}=...: expected a host name, an address or provider=NAME"));
             continue;
         }

@@ -63,9 +63,9 @@ pub enum KeyringParseError {
     Empty,
 }
 
-/// The peers to rejoin at the next start.
+/// The members to rejoin at the next start, also called peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Peers {
+pub(super) struct MembersToRejoin {
     /// Whether this agent left gracefully.
     pub left: bool,
     /// The other live members.
@@ -80,7 +80,7 @@ pub(super) struct GossipFiles {
 }
 
 impl GossipFiles {
-    /// Returns the paths in this data directory.
+    /// Returns the paths of the keyring and the member list in `data_dir`.
     pub(super) fn in_data_dir(data_dir: &Path) -> GossipFiles {
         let folder = data_dir.join("serf");
         GossipFiles { keys: folder.join("local.keyring"), peers: folder.join("local.snapshot") }
@@ -152,7 +152,7 @@ impl GossipFiles {
 /// peers. The file is cleared when the agent leaves gracefully, unless `rejoin_after_leave` is set.
 pub(super) async fn persist_peers(
     files: GossipFiles,
-    mut changed: watch::Receiver<Arc<Peers>>,
+    mut changed: watch::Receiver<Arc<MembersToRejoin>>,
     rejoin_after_leave: bool,
 ) {
     let mut written = None;
@@ -197,7 +197,8 @@ pub fn save_keyring(data_dir: &Path, keys: &[String]) -> Result<(), KeyringError
     GossipFiles::in_data_dir(data_dir).store_keys(&KeyRing::new(keys))
 }
 
-/// Stores the gossip keys of another cluster, like [`save_keyring`]. An empty list removes the stored keys.
+/// Replaces the stored gossip keys, for example with those of a new cluster. Behaves like [`save_keyring`], except that
+/// an empty list removes the stored keys.
 ///
 /// # Errors
 /// A key is invalid, or the file cannot be written.
@@ -290,22 +291,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn peers_are_stored_until_the_agent_leaves() {
+    async fn the_saved_member_list_is_kept_until_the_agent_leaves() {
         let folder = tempfile::tempdir().expect("a folder");
         let files = GossipFiles::in_data_dir(folder.path());
         let (peers, changed) = watch::channel(Arc::default());
         let keeper = tokio::spawn(persist_peers(files.clone(), changed, false));
         let address: SocketAddr = "10.0.0.2:8301".parse().expect("an address");
-        peers.send_replace(Arc::new(Peers { left: false, living: vec![("b".into(), address)] }));
+        peers.send_replace(Arc::new(MembersToRejoin { left: false, living: vec![("b".into(), address)] }));
         tokio::time::sleep(PEERS_WRITE_DELAY * 2).await;
-        peers.send_replace(Arc::new(Peers::default()));
+        peers.send_replace(Arc::new(MembersToRejoin::default()));
         drop(peers);
         keeper.await.expect("it ends");
         assert_eq!(files.load_peers(), [address], "having lost everybody is no reason to forget them");
 
         let (peers, changed) = watch::channel(Arc::default());
         let keeper = tokio::spawn(persist_peers(files.clone(), changed, false));
-        peers.send_replace(Arc::new(Peers { left: true, living: Vec::new() }));
+        peers.send_replace(Arc::new(MembersToRejoin { left: true, living: Vec::new() }));
         drop(peers);
         keeper.await.expect("it ends");
         assert!(files.load_peers().is_empty());

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use agent_compat::go::error_list;
-use agent_gossip::{BoundedEvent, Gossip, KeyOperation, KeyReport, Member, Tags};
+use agent_gossip::{Gossip, KeyOperation, KeyOperationReport, Member, Tags, UserEventContent};
 use agent_http::message::ApiError;
 use agent_runtime::env::Network;
 use tokio::sync::{mpsc, oneshot};
 
 use super::addresses;
-use super::published::LatestValue;
-use super::streams::Limits;
+use super::latest_value::LatestValue;
+use super::streams::StreamLimits;
 use super::user_events::ReceivedEvents;
 
 /// A snapshot of the gossip members.
@@ -48,8 +48,8 @@ pub(super) enum Request {
     ForceLeave { name: String, prune: bool, reply: oneshot::Sender<bool> },
     Exclude { names: BTreeSet<String> },
     SetTags { tags: Tags },
-    Fire { fired: BoundedEvent, reply: oneshot::Sender<()> },
-    Keys { operation: KeyOperation, reply: oneshot::Sender<KeyReport> },
+    Fire { fired: UserEventContent, reply: oneshot::Sender<()> },
+    Keys { operation: KeyOperation, reply: oneshot::Sender<KeyOperationReport> },
 }
 
 /// Why a gossip operation failed.
@@ -80,7 +80,7 @@ pub struct GossipHandle {
     requests: mpsc::Sender<Request>,
     roster: LatestValue<Roster>,
     heard: LatestValue<ReceivedEvents>,
-    limits: Arc<Limits>,
+    limits: Arc<StreamLimits>,
     /// The network, for resolving host names.
     network: Arc<dyn Network>,
     port: u16,
@@ -91,7 +91,7 @@ impl GossipHandle {
         requests: mpsc::Sender<Request>,
         roster: LatestValue<Roster>,
         heard: LatestValue<ReceivedEvents>,
-        limits: Arc<Limits>,
+        limits: Arc<StreamLimits>,
         network: Arc<dyn Network>,
         port: u16,
     ) -> Self {
@@ -114,7 +114,7 @@ impl GossipHandle {
     }
 
     /// Waits for a roster with a version other than `seen`. Never resolves after the gossip task has stopped.
-    pub async fn roster_changed(&self, seen: u64) -> Arc<Roster> {
+    pub async fn wait_for_roster_change(&self, seen: u64) -> Arc<Roster> {
         self.roster.wait_for(|roster| roster.version != seen).await
     }
 
@@ -124,7 +124,7 @@ impl GossipHandle {
     }
 
     /// Waits until the events have a version other than `seen`. Never resolves after the gossip task has stopped.
-    pub async fn events_changed(&self, seen: u64) -> Arc<ReceivedEvents> {
+    pub async fn wait_for_new_events(&self, seen: u64) -> Arc<ReceivedEvents> {
         self.heard.wait_for(|heard| heard.version != seen).await
     }
 
@@ -184,7 +184,7 @@ impl GossipHandle {
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
-    pub async fn exclude(&self, names: BTreeSet<String>) -> Result<(), GossipError> {
+    pub async fn set_excluded_members(&self, names: BTreeSet<String>) -> Result<(), GossipError> {
         self.requests.send(Request::Exclude { names }).await.map_err(|_| GossipError::Stopped)
     }
 
@@ -196,12 +196,12 @@ impl GossipHandle {
         self.requests.send(Request::SetTags { tags }).await.map_err(|_| GossipError::Stopped)
     }
 
-    /// Fires a user event, which must be within the size limit ([`BoundedEvent::check_size_limit`]). This agent also
-    /// receives the event.
+    /// Fires a user event, which must be within the size limit ([`UserEventContent::check_size_limit`]). This agent
+    /// also receives the event.
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
-    pub async fn fire_user_event(&self, fired: BoundedEvent) -> Result<(), GossipError> {
+    pub async fn fire_user_event(&self, fired: UserEventContent) -> Result<(), GossipError> {
         self.send_request(|reply| Request::Fire { fired, reply }).await
     }
 
@@ -209,7 +209,7 @@ impl GossipHandle {
     ///
     /// # Errors
     /// [`GossipError::Stopped`].
-    pub async fn run_keyring_operation(&self, operation: KeyOperation) -> Result<KeyReport, GossipError> {
+    pub async fn run_keyring_operation(&self, operation: KeyOperation) -> Result<KeyOperationReport, GossipError> {
         self.send_request(|reply| Request::Keys { operation, reply }).await
     }
 

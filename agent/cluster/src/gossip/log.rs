@@ -25,8 +25,8 @@ fn name_and_ip(member: &Member) -> String {
     format!("{} {}", member.profile.name, member.profile.address.ip())
 }
 
-/// Logs a diagnostic note.
-pub(super) fn log_diagnostic_note(note: &Diagnostic) {
+/// Logs a diagnostic.
+pub(super) fn log_diagnostic(note: &Diagnostic) {
     match note {
         Diagnostic::OtherPool { from, label } => {
             tracing::warn!(

@@ -12,8 +12,8 @@
 mod addresses;
 mod files;
 mod handle;
+mod latest_value;
 mod log;
-mod published;
 mod rejoin;
 pub mod retry_join;
 pub mod roster;
@@ -30,14 +30,14 @@ use std::sync::Arc;
 
 use agent_core::local::LocalView;
 use agent_gossip::{Gossip, KeyRing};
-use agent_runtime::env::{Datagrams, Env, ListenAddress, Listener};
+use agent_runtime::env::{DatagramSocket, Env, ListenAddress, Listener};
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use self::published::LatestValue;
+use self::latest_value::LatestValue;
 
 pub use addresses::resolve;
 pub use files::{
@@ -57,7 +57,7 @@ const EPHEMERAL_PORT_ATTEMPTS: usize = 16;
 /// starts.
 pub struct GossipSockets {
     listener: Box<dyn Listener>,
-    socket: Box<dyn Datagrams>,
+    socket: Box<dyn DatagramSocket>,
     /// The address that both sockets are bound to.
     pub address: SocketAddr,
 }
@@ -147,7 +147,7 @@ pub async fn start(
     let (rosters, events) = (roster.clone(), heard.clone());
     let (peers, changed) = watch::channel(Arc::default());
     let port = bound.address.port();
-    let limits = Arc::new(streams::Limits::default());
+    let limits = Arc::new(streams::StreamLimits::default());
     let (arriving, arrivals) = streams::inbound_frame_channel();
     let network = Arc::clone(&env.network);
     tasks.spawn_boxed(streams::accept(bound.listener, arriving, Arc::clone(&limits), stop.clone()));
@@ -164,7 +164,7 @@ pub async fn start(
         limits: Arc::clone(&limits),
         keys,
     };
-    tasks.spawn_boxed(task::run(parts, task::Publishers { roster, heard, peers, interest }, stop.clone()));
+    tasks.spawn_boxed(task::run(parts, task::GossipPublishers { roster, heard, peers, interest }, stop.clone()));
     let handle = GossipHandle::new(requests, rosters, events, limits, network, port);
     tasks.spawn_boxed(rejoin::rejoin(handle.clone(), peers_before));
     Ok(handle)
@@ -187,7 +187,7 @@ async fn load_keys(settings: &PoolSettings, files: Option<files::GossipFiles>) -
     Ok(spawn_blocking(move || files.load_keys(configured)).await??)
 }
 
-/// Creates the state machine's random number generator, with a full-size seed.
+/// Creates the state machine's random number generator. All 32 bytes of its seed come from `env`.
 fn seeded_rng(env: &Env) -> StdRng {
     let mut seed = [0; 32];
     for chunk in seed.chunks_exact_mut(8) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use agent_core::auto_join::{Provider, provider_name};
 use agent_core::backoff::Backoff;
-use agent_core::leader::reconcile::Presence;
+use agent_core::leader::reconcile::GossipPresence;
 use agent_gossip::{Member, Status};
 use agent_runtime::env::BoxFuture;
 
@@ -22,7 +22,7 @@ const JOIN_BACKOFF_MIN: Duration = Duration::from_secs(1);
 pub type DiscoverFn = fn(Provider) -> BoxFuture<'static, Result<Vec<String>, String>>;
 
 /// A [`DiscoverFn`] that always fails. It is for agents that must not use the host's network, such as simulated agents.
-pub const DISCOVERY_DISABLED: DiscoverFn = |_| Box::pin(async { Err("auto-join providers are disabled".to_owned()) });
+pub const DISABLED_DISCOVER_FN: DiscoverFn = |_| Box::pin(async { Err("auto-join providers are disabled".to_owned()) });
 
 /// The limit on join attempts was reached. The message matches Consul's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,9 +48,10 @@ pub async fn maintain_membership(
     // `inspect` fails only after the agent has stopped.
     while let Ok(me) = pool.inspect(|machine| machine.me()).await {
         let roster = pool.roster();
-        if !has_lost_cluster(&me, &roster) || rejoin_cluster(&pool, &wanted, discover).await == RejoinOutcome::Pointless
+        if !has_lost_contact_with_cluster(&me, &roster)
+            || rejoin_cluster(&pool, &wanted, discover).await == RejoinOutcome::Pointless
         {
-            pool.roster_changed(roster.version).await;
+            pool.wait_for_roster_change(roster.version).await;
         }
     }
     Ok(())
@@ -80,7 +81,7 @@ async fn retry_initial_join(
 /// The outcome of rejoining.
 #[derive(Debug, PartialEq, Eq)]
 enum RejoinOutcome {
-    /// This agent has regained contact with the cluster, or is leaving.
+    /// No further rejoin attempt is needed, because this agent has regained contact with the cluster or is leaving it.
     Over,
     /// Rejoining cannot help, because all join addresses refer to this agent itself.
     Pointless,
@@ -93,11 +94,11 @@ async fn rejoin_cluster(pool: &GossipHandle, wanted: &RetryJoin, discover: Disco
     loop {
         tokio::time::sleep(backoff.next_delay()).await;
         let Ok(me) = pool.inspect(|machine| machine.me()).await else { return RejoinOutcome::Over };
-        if me.status != Status::Alive || !has_lost_cluster(&me, &pool.roster()) {
+        if me.status != Status::Alive || !has_lost_contact_with_cluster(&me, &pool.roster()) {
             return RejoinOutcome::Over;
         }
         tracing::info!(cluster = "LAN", "Lost the cluster, joining again...");
-        if join(pool, &wanted.addresses, discover).await && are_all_own_addresses(&me, &wanted.addresses) {
+        if join(pool, &wanted.addresses, discover).await && has_only_own_addresses(&me, &wanted.addresses) {
             return RejoinOutcome::Pointless;
         }
     }
@@ -145,10 +146,14 @@ async fn join(pool: &GossipHandle, entries: &[String], discover: DiscoverFn) -> 
     }
 }
 
-/// Whether this agent has lost contact with the cluster. A client agent has lost contact if no server is alive. A
-/// server has lost contact if two conditions hold. First, no other server is alive. Second, another server has failed
-/// or this server is the only live member.
-fn has_lost_cluster(me: &Member, roster: &Roster) -> bool {
+/// Whether this agent has lost contact with the cluster. A client agent has lost contact if no server is alive.
+///
+/// A server needs a stricter test, because it may be the cluster's only server. It has lost contact if no other server
+/// is alive, and one of these is also true:
+///
+/// - Another server is marked as failed.
+/// - This server is the only live member, counting client agents too.
+fn has_lost_contact_with_cluster(me: &Member, roster: &Roster) -> bool {
     let datacenter = me.profile.tags.get("dc").unwrap_or_default();
     let mut servers = roster::servers_in_datacenter(roster, datacenter);
     let id = me.profile.id.to_string();
@@ -157,12 +162,12 @@ fn has_lost_cluster(me: &Member, roster: &Roster) -> bool {
     let is_there = |presence| servers.iter().any(|candidate| candidate.server.presence == presence);
     let others = roster.members.iter().filter(|member| member.profile.name != me.profile.name);
     let is_alone = !others.map(|member| member.status).any(|status| matches!(status, Status::Alive | Status::Leaving));
-    !is_there(Presence::Alive) && (!is_server || is_alone || is_there(Presence::Failed))
+    !is_there(GossipPresence::Alive) && (!is_server || is_alone || is_there(GossipPresence::Failed))
 }
 
-/// Whether all addresses are this agent's own IP address. Host names do not qualify, because they may later resolve to
-/// other hosts.
-fn are_all_own_addresses(me: &Member, addresses: &[String]) -> bool {
+/// Whether every join address in `addresses` is this agent's own IP address. Host names do not qualify, because they
+/// may later resolve to other hosts.
+fn has_only_own_addresses(me: &Member, addresses: &[String]) -> bool {
     let here = me.profile.address;
     let is_here = |text: &String| match text.parse::<SocketAddr>() {
         Ok(address) => address == here,
@@ -178,18 +183,18 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use agent_core::local::LocalView;
-    use agent_gossip::{NodeId, Profile, Tags};
+    use agent_gossip::{MemberProfile, NodeId, Tags};
     use tokio::sync::watch;
     use tokio::task::JoinSet;
 
     use super::*;
     use crate::gossip::{Deps, MemberIdentity, PoolSettings, bind, start};
-    use agent_runtime::env::{Datagrams, Env, ListenAddress, Listener, Network, Stream};
+    use agent_runtime::env::{DatagramSocket, Env, ListenAddress, Listener, Network, Stream};
 
     fn test_member(number: u8, is_server: bool, status: Status) -> Member {
         let role = if is_server { "consul" } else { "node" };
         let tags = [("dc", "dc1"), ("role", role), ("port", "8300")].map(|(k, v)| (k.to_owned(), v.to_owned()));
-        let profile = Profile {
+        let profile = MemberProfile {
             name: format!("m{number}").into(),
             id: NodeId(number.into()),
             address: ([10, 0, 0, number], 8301).into(),
@@ -216,12 +221,12 @@ mod tests {
         ] {
             let me = test_member(0, is_server, alive);
             let roster = Roster { version: 1, members: [vec![me.clone()], others].concat() };
-            assert_eq!(has_lost_cluster(&me, &roster), expected, "{who}");
+            assert_eq!(has_lost_contact_with_cluster(&me, &roster), expected, "{who}");
         }
     }
 
     #[test]
-    fn only_ip_literals_are_treated_as_the_agents_own_address() {
+    fn the_agent_recognizes_its_own_ip_as_a_join_address() {
         for (addresses, expected) in [
             (vec!["10.0.0.7"], true),
             (vec!["10.0.0.7", "10.0.0.7:8301"], true),
@@ -230,7 +235,7 @@ mod tests {
             (vec!["servers.internal"], false),
         ] {
             let named: Vec<String> = addresses.iter().map(|address| (*address).to_owned()).collect();
-            assert_eq!(are_all_own_addresses(&test_member(7, true, Status::Alive), &named), expected, "{addresses:?}");
+            assert_eq!(has_only_own_addresses(&test_member(7, true, Status::Alive), &named), expected, "{addresses:?}");
         }
     }
 
@@ -249,7 +254,7 @@ mod tests {
             self.network.connect(to)
         }
 
-        fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>> {
+        fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
             self.network.datagrams(address)
         }
 
@@ -290,7 +295,7 @@ mod tests {
         tasks.spawn({
             let pool = client.clone();
             async move {
-                maintain_membership(pool, RetryJoin { addresses, interval, attempts_max: 1 }, DISCOVERY_DISABLED)
+                maintain_membership(pool, RetryJoin { addresses, interval, attempts_max: 1 }, DISABLED_DISCOVER_FN)
                     .await
                     .expect("it joined")
             }
@@ -298,7 +303,7 @@ mod tests {
         let sees = async |name: &str| {
             let mut roster = client.roster();
             while !roster.members.iter().any(|seen| *seen.profile.name == *name && seen.status == Status::Alive) {
-                roster = client.roster_changed(roster.version).await;
+                roster = client.wait_for_roster_change(roster.version).await;
             }
         };
         sees("s1").await;

@@ -5,9 +5,9 @@
 use std::net::SocketAddr;
 
 use agent_core::API_VERSION;
-use agent_core::ca::invitation::{SERVERS_MAX, ServerEndpoint};
-use agent_core::leader::autopilot::{CLUSTER_TAG, Candidate, GossipServer};
-use agent_core::leader::reconcile::{self, Presence, ServerTags};
+use agent_core::ca::invitation::{LISTED_SERVERS_MAX, ServerEndpoint};
+use agent_core::leader::autopilot::{CLUSTER_TAG, CandidateServer, GossipServer};
+use agent_core::leader::reconcile::{self, GossipPresence, ServerTags};
 use agent_core::level::{self, LEVEL_TAG, Level, REQUESTED_LEVEL_TAG};
 use agent_gossip::{Member, Status};
 
@@ -17,7 +17,7 @@ use crate::gossip::Roster;
 const SERVER_ROLE: &str = "consul";
 
 /// The metadata of a server's `consul` service.
-const SERVER_META: [(&str, &str); 6] = [
+const CONSUL_SERVICE_META: [(&str, &str); 6] = [
     ("non_voter", "false"),
     ("raft_version", "3"),
     ("serf_protocol_current", "2"),
@@ -37,18 +37,21 @@ pub(crate) fn agents_in_datacenter(roster: &Roster, datacenter: &str) -> Vec<rec
             presence: member.status.into(),
             server: rpc_port(member).map(|port| ServerTags {
                 port,
-                meta: SERVER_META.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
+                meta: CONSUL_SERVICE_META
+                    .iter()
+                    .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                    .collect(),
             }),
         })
         .collect()
 }
 
 /// The servers of `datacenter`, without duplicates: gossip also lists a renamed server under its old name.
-pub fn servers_in_datacenter(roster: &Roster, datacenter: &str) -> Vec<Candidate> {
+pub fn servers_in_datacenter(roster: &Roster, datacenter: &str) -> Vec<CandidateServer> {
     let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
     let candidate = |member: &Member| {
         let tag = |name| member.profile.tags.get(name);
-        Some(Candidate {
+        Some(CandidateServer {
             server: GossipServer {
                 id: member.profile.id.to_string(),
                 name: member.profile.name.to_string(),
@@ -58,37 +61,39 @@ pub fn servers_in_datacenter(roster: &Roster, datacenter: &str) -> Vec<Candidate
             expect: tag("expect").and_then(|text| text.parse().ok()).unwrap_or(0),
             bootstrap: tag("bootstrap") == Some("1"),
             cluster: tag(CLUSTER_TAG).and_then(|text| u128::from_str_radix(text, 16).ok()),
-            level: level_tag(member, LEVEL_TAG),
+            level: level_from_tag(member, LEVEL_TAG),
         })
     };
-    let all: Vec<Candidate> = of_ours.filter_map(candidate).collect();
-    let is_elsewhere = |old: &Candidate| {
-        let lives = |other: &Candidate| other.server.id == old.server.id && other.server.presence == Presence::Alive;
-        old.server.presence != Presence::Alive && all.iter().any(lives)
+    let all: Vec<CandidateServer> = of_ours.filter_map(candidate).collect();
+    let is_elsewhere = |old: &CandidateServer| {
+        let lives = |other: &CandidateServer| {
+            other.server.id == old.server.id && other.server.presence == GossipPresence::Alive
+        };
+        old.server.presence != GossipPresence::Alive && all.iter().any(lives)
     };
     all.iter().filter(|candidate| !is_elsewhere(candidate)).cloned().collect()
 }
 
 /// The feature levels of the agents of `datacenter`.
-pub(crate) fn agent_feature_levels(roster: &Roster, datacenter: &str) -> Vec<level::Agent> {
+pub(crate) fn agent_feature_levels(roster: &Roster, datacenter: &str) -> Vec<level::AgentFeatureLevels> {
     let of_ours = roster.members.iter().filter(|member| member.profile.tags.get("dc") == Some(datacenter));
-    let agent = |member: &Member| level::Agent {
+    let agent = |member: &Member| level::AgentFeatureLevels {
         id: member.profile.id.to_string(),
         name: member.profile.name.to_string(),
-        is_alive: Presence::from(member.status) == Presence::Alive,
-        level: level_tag(member, LEVEL_TAG),
-        wants: level_tag(member, REQUESTED_LEVEL_TAG),
+        is_alive: GossipPresence::from(member.status) == GossipPresence::Alive,
+        level: level_from_tag(member, LEVEL_TAG),
+        wants: level_from_tag(member, REQUESTED_LEVEL_TAG),
     };
     of_ours.map(agent).collect()
 }
 
-/// Whether any member is waiting for a feature level.
+/// Whether any member has asked the leader to raise the datacenter's feature level, and is still waiting for that.
 pub(crate) fn any_member_awaits_feature_level(roster: &Roster) -> bool {
-    roster.members.iter().any(|member| level_tag(member, REQUESTED_LEVEL_TAG) > 0)
+    roster.members.iter().any(|member| level_from_tag(member, REQUESTED_LEVEL_TAG) > 0)
 }
 
-/// The feature level in a tag; zero if the tag is missing, as on agents of the first release.
-fn level_tag(member: &Member, tag: &str) -> Level {
+/// Parses the feature level in a member's `tag`. Returns zero if the tag is missing, as on agents that run lictor 0.1.
+fn level_from_tag(member: &Member, tag: &str) -> Level {
     member.profile.tags.get(tag).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
@@ -100,7 +105,7 @@ pub fn server_addresses(roster: &Roster, datacenter: &str) -> Vec<ServerEndpoint
         let address = member.profile.address;
         Some(ServerEndpoint { address: address.ip(), server_port: rpc_port(member)?, gossip_port: address.port() })
     };
-    of_ours.filter_map(entrance).take(SERVERS_MAX).collect()
+    of_ours.filter_map(entrance).take(LISTED_SERVERS_MAX).collect()
 }
 
 /// The names and WAN addresses of the live servers of `datacenter` that accept WAN connections.
@@ -126,13 +131,13 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
-    use agent_gossip::{NodeId, Profile, Status, Tags};
+    use agent_gossip::{MemberProfile, NodeId, Status, Tags};
 
     use super::*;
 
     fn test_member(name: &str, tags: &[(&str, &str)], status: Status) -> Member {
         let tags: BTreeMap<_, _> = tags.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let profile = Profile {
+        let profile = MemberProfile {
             name: name.into(),
             id: NodeId(7),
             address: ([10, 0, 0, 1], 8301).into(),
@@ -155,7 +160,11 @@ mod tests {
 
         let agents = agents_in_datacenter(&roster, "dc1");
         let seen: Vec<_> = agents.iter().map(|agent| (&*agent.name, agent.presence, agent.server.is_some())).collect();
-        let expected = [("s", Presence::Alive, true), ("c", Presence::Failed, false), ("odd", Presence::Gone, false)];
+        let expected = [
+            ("s", GossipPresence::Alive, true),
+            ("c", GossipPresence::Failed, false),
+            ("odd", GossipPresence::Gone, false),
+        ];
         assert_eq!(seen, expected);
 
         let servers = servers_in_datacenter(&roster, "dc1");

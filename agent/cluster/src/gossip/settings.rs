@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
 use agent_core::API_VERSION;
-use agent_core::ca::rotation::CA_TAG;
-use agent_core::fleet::forward::UNUSUAL_PORTS_TAG;
+use agent_core::ca::rotation::CA_GOSSIP_TAG;
+use agent_core::fleet::forward::NON_DEFAULT_AGENT_PORTS_TAG;
 use agent_core::leader::autopilot::CLUSTER_TAG;
 use agent_core::level::{LEVEL_TAG, Level, REQUESTED_LEVEL_TAG};
 use agent_gossip::config::RECONNECT_TIMEOUT;
@@ -46,7 +46,8 @@ pub struct MemberIdentity {
     pub cluster: Option<u128>,
     /// The member's feature level: the commands and messages that it supports.
     pub level: Level,
-    /// The feature level that the member requests for the datacenter; zero for none.
+    /// The feature level that this member wants the datacenter to reach; zero for none. The leader acts on this
+    /// request.
     pub wants: Level,
     /// The port for WAN connections from other datacenters, once the member accepts such connections.
     pub wan_port: Option<u16>,
@@ -54,7 +55,8 @@ pub struct MemberIdentity {
     pub ca: Option<String>,
     /// The name of the release that the agent runs in place of its installed version.
     pub release: Option<String>,
-    /// The agent's own ports that differ from the defaults. A site does not forward connections to these ports.
+    /// The non-default ports on which this agent listens. `site forward` must not connect to an agent's ports, and the
+    /// site learns from this list which further ports to refuse.
     pub unusual_ports: BTreeSet<u16>,
 }
 
@@ -89,13 +91,13 @@ impl MemberIdentity {
             set("wan_join_port", port.to_string());
         }
         if let Some(ca) = &self.ca {
-            set(CA_TAG, ca.clone());
+            set(CA_GOSSIP_TAG, ca.clone());
         }
         if let Some(release) = &self.release {
             set("release", release.clone());
         }
         if !self.unusual_ports.is_empty() {
-            set(UNUSUAL_PORTS_TAG, Vec::from_iter(self.unusual_ports.iter().map(u16::to_string)).join(","));
+            set(NON_DEFAULT_AGENT_PORTS_TAG, Vec::from_iter(self.unusual_ports.iter().map(u16::to_string)).join(","));
         }
         if let Some(cluster) = self.cluster {
             set(CLUSTER_TAG, format!("{cluster:032x}"));
@@ -163,7 +165,7 @@ impl PoolSettings {
         }
     }
 
-    /// The paths of the gossip files.
+    /// The paths of the keyring file and the saved member list; `None` if there is no data directory.
     pub(super) fn files(&self) -> Option<GossipFiles> {
         self.data_dir.as_deref().map(GossipFiles::in_data_dir)
     }

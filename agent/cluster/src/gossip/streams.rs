@@ -37,7 +37,7 @@ const CONCURRENT_LARGE_FRAMES_MAX: usize = 4;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The result of reading an inbound stream.
-pub(super) enum StreamOutcome {
+pub(super) enum InboundFrame {
     /// A complete frame.
     Frame {
         /// The peer's address.
@@ -55,7 +55,7 @@ pub(super) enum StreamOutcome {
 }
 
 /// The limits and counters that all streams share.
-pub(super) struct Limits {
+pub(super) struct StreamLimits {
     /// The maximum size of an inbound request frame, in bytes.
     pub request_bytes_max: AtomicUsize,
     /// The number of streams that were rejected because too many were open.
@@ -63,9 +63,9 @@ pub(super) struct Limits {
     large: Semaphore,
 }
 
-impl Default for Limits {
+impl Default for StreamLimits {
     fn default() -> Self {
-        Limits {
+        StreamLimits {
             request_bytes_max: AtomicUsize::new(1 << 20),
             refused: AtomicU64::new(0),
             large: Semaphore::new(CONCURRENT_LARGE_FRAMES_MAX),
@@ -74,15 +74,15 @@ impl Default for Limits {
 }
 
 /// Creates the channel for inbound frames. Streams wait when the channel is full.
-pub(super) fn inbound_frame_channel() -> (mpsc::Sender<StreamOutcome>, mpsc::Receiver<StreamOutcome>) {
+pub(super) fn inbound_frame_channel() -> (mpsc::Sender<InboundFrame>, mpsc::Receiver<InboundFrame>) {
     mpsc::channel(INBOUND_STREAMS_MAX)
 }
 
 /// Accepts streams until the agent stops.
 pub(super) async fn accept(
     listener: Box<dyn Listener>,
-    arrivals: mpsc::Sender<StreamOutcome>,
-    limits: Arc<Limits>,
+    arrivals: mpsc::Sender<InboundFrame>,
+    limits: Arc<StreamLimits>,
     mut stop: watch::Receiver<bool>,
 ) {
     enum Event {
@@ -132,7 +132,12 @@ pub(super) async fn accept(
     }
 }
 
-async fn serve(mut stream: Box<dyn Stream>, from: SocketAddr, arrivals: mpsc::Sender<StreamOutcome>, limits: &Limits) {
+async fn serve(
+    mut stream: Box<dyn Stream>,
+    from: SocketAddr,
+    arrivals: mpsc::Sender<InboundFrame>,
+    limits: &StreamLimits,
+) {
     let end = tokio::time::Instant::now() + INBOUND_STREAM_TIMEOUT;
     let bytes_max = limits.request_bytes_max.load(Ordering::Relaxed);
     match tokio::time::timeout_at(end, next_frame(&mut stream, bytes_max, &limits.large)).await {
@@ -143,7 +148,7 @@ async fn serve(mut stream: Box<dyn Stream>, from: SocketAddr, arrivals: mpsc::Se
         // The peer closed the stream without sending a frame, so it only checked that the port is open.
         Ok(Ok(None)) => {}
         // Ignore the result, because the send fails only if the agent has stopped.
-        Ok(Err(_)) | Err(_) => drop(arrivals.send(StreamOutcome::Broken { from }).await),
+        Ok(Err(_)) | Err(_) => drop(arrivals.send(InboundFrame::Broken { from }).await),
     }
 }
 
@@ -151,10 +156,10 @@ async fn respond_to_frame(
     mut stream: Box<dyn Stream>,
     from: SocketAddr,
     bytes: Vec<u8>,
-    arrivals: mpsc::Sender<StreamOutcome>,
+    arrivals: mpsc::Sender<InboundFrame>,
 ) -> io::Result<()> {
     let (answer, answered) = oneshot::channel();
-    if arrivals.send(StreamOutcome::Frame { from, bytes, answer }).await.is_err() {
+    if arrivals.send(InboundFrame::Frame { from, bytes, answer }).await.is_err() {
         return Ok(());
     }
     // If there is no response, close the stream.
@@ -167,14 +172,14 @@ async fn respond_to_frame(
 ///
 /// # Errors
 /// The exchange failed. The message matches Go's, as Consul shows it.
-pub(super) async fn exchange(
+pub(super) async fn exchange_frames(
     env: Env,
     to: SocketAddr,
     frame: Vec<u8>,
     timeout: Duration,
-    limits: Arc<Limits>,
+    limits: Arc<StreamLimits>,
 ) -> Result<Vec<u8>, String> {
-    let dial_failed = |error: &io::Error| format!("dial tcp {to}: connect: {}", go::io_error(error));
+    let dial_failed = |error: &io::Error| format!("dial tcp {to}: connect: {}", go::format_io_error(error));
     let exchanged = async {
         let mut stream = env.network.connect(to).await.map_err(|error| dial_failed(&error))?;
         let answered = async {
@@ -184,7 +189,7 @@ pub(super) async fn exchange(
         };
         answered.await.map_err(|error: io::Error| match error.kind() {
             io::ErrorKind::UnexpectedEof => "EOF".to_owned(),
-            _ => go::io_error(&error),
+            _ => go::format_io_error(&error),
         })
     };
     match tokio::time::timeout(timeout, exchanged).await {

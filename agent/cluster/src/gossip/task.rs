@@ -7,17 +7,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use agent_gossip::{DATAGRAM_BYTES_MAX, Event, Gossip, Input, KeyReport, KeyRing, Output, RequestId, StreamId, Ticket};
-use agent_runtime::env::{Datagrams, Env};
+use agent_gossip::{
+    CommandTicket, DATAGRAM_BYTES_MAX, Event, Gossip, Input, KeyOperationReport, KeyRing, Output, RequestId, StreamId,
+};
+use agent_runtime::env::{DatagramSocket, Env};
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::files::{GossipFiles, Peers};
+use super::files::{GossipFiles, MembersToRejoin};
 use super::handle::{JoinOutcome, Request, Roster};
+use super::latest_value::LatestValue;
 use super::log;
-use super::published::LatestValue;
-use super::streams::{self, Limits, StreamOutcome};
+use super::streams::{self, InboundFrame, StreamLimits};
 use super::user_events::{ReceivedEvents, UserEventFilter};
 
 /// The size of the receive buffer. Valid datagrams are shorter, so a datagram that fills the buffer is rejected as
@@ -28,19 +30,20 @@ const BUFFER_BYTES: usize = DATAGRAM_BYTES_MAX + 1;
 pub(super) struct GossipTaskInputs {
     pub env: Env,
     pub machine: Gossip,
-    pub socket: Box<dyn Datagrams>,
-    pub arrivals: mpsc::Receiver<StreamOutcome>,
+    pub socket: Box<dyn DatagramSocket>,
+    pub arrivals: mpsc::Receiver<InboundFrame>,
     pub requests: mpsc::Receiver<Request>,
-    pub limits: Arc<Limits>,
+    pub limits: Arc<StreamLimits>,
     /// The files for storing the keyring; `None` disables persistence.
     pub keys: Option<GossipFiles>,
 }
 
-/// The task's published outputs, and the filter for user events.
-pub(super) struct Publishers {
+/// The channels through which the gossip task publishes its state, and the filter that selects the user events to
+/// publish.
+pub(super) struct GossipPublishers {
     pub roster: LatestValue<Roster>,
     pub heard: LatestValue<ReceivedEvents>,
-    pub peers: watch::Sender<Arc<Peers>>,
+    pub peers: watch::Sender<Arc<MembersToRejoin>>,
     pub interest: UserEventFilter,
 }
 
@@ -50,51 +53,51 @@ enum WakeEvent {
     Due,
     Asked(Request),
     Answered(StreamId, Result<Vec<u8>, String>),
-    Arrived(StreamOutcome),
+    Arrived(InboundFrame),
     Datagram(SocketAddr, Vec<u8>),
     Nothing,
 }
 
-/// The pending requests that await a reply.
+/// The reply channels of the requests that have not been answered yet.
 #[derive(Default)]
 struct PendingReplies {
     next_ticket: u64,
-    joins: BTreeMap<Ticket, oneshot::Sender<JoinOutcome>>,
-    keys: BTreeMap<Ticket, oneshot::Sender<KeyReport>>,
+    joins: BTreeMap<CommandTicket, oneshot::Sender<JoinOutcome>>,
+    keys: BTreeMap<CommandTicket, oneshot::Sender<KeyOperationReport>>,
     leaves: Vec<oneshot::Sender<()>>,
     next_request: u64,
     streams: BTreeMap<RequestId, oneshot::Sender<Vec<u8>>>,
 }
 
 impl PendingReplies {
-    fn next_ticket(&mut self) -> Ticket {
+    fn next_ticket(&mut self) -> CommandTicket {
         self.next_ticket += 1;
-        Ticket(self.next_ticket)
+        CommandTicket(self.next_ticket)
     }
 }
 
 struct Task {
     env: Env,
     machine: Gossip,
-    socket: Box<dyn Datagrams>,
-    limits: Arc<Limits>,
+    socket: Box<dyn DatagramSocket>,
+    limits: Arc<StreamLimits>,
     keys: Option<GossipFiles>,
-    published: Publishers,
+    published: GossipPublishers,
     dials: JoinSet<(StreamId, Result<Vec<u8>, String>)>,
     waiting: PendingReplies,
 }
 
 /// Runs until `stop` turns true.
-pub(super) async fn run(parts: GossipTaskInputs, published: Publishers, mut stop: watch::Receiver<bool>) {
+pub(super) async fn run(parts: GossipTaskInputs, published: GossipPublishers, mut stop: watch::Receiver<bool>) {
     let GossipTaskInputs { env, machine, socket, mut arrivals, mut requests, limits, keys } = parts;
     let (dials, waiting) = (JoinSet::new(), PendingReplies::default());
     let mut task = Task { env, machine, socket, limits, keys, published, dials, waiting };
     let mut buffer = [0; BUFFER_BYTES];
     loop {
-        let deadline = task.machine.deadline();
+        let deadline = task.machine.next_timer_deadline();
         let due = async {
             match deadline {
-                Some((at, _)) => tokio::time::sleep_until(task.env.deadline(at)).await,
+                Some((at, _)) => tokio::time::sleep_until(task.env.to_tokio_instant(at)).await,
                 None => std::future::pending().await,
             }
         };
@@ -128,8 +131,8 @@ pub(super) async fn run(parts: GossipTaskInputs, published: Publishers, mut stop
             WakeEvent::Asked(request) => task.handle_request(request).await,
             WakeEvent::Answered(stream, Ok(bytes)) => task.step(Input::StreamReply { stream, bytes }).await,
             WakeEvent::Answered(stream, Err(reason)) => task.step(Input::StreamFailed { stream, reason }).await,
-            WakeEvent::Arrived(StreamOutcome::Broken { from }) => task.step(Input::StreamBroken { from }).await,
-            WakeEvent::Arrived(StreamOutcome::Frame { from, bytes, answer }) => {
+            WakeEvent::Arrived(InboundFrame::Broken { from }) => task.step(Input::StreamBroken { from }).await,
+            WakeEvent::Arrived(InboundFrame::Frame { from, bytes, answer }) => {
                 task.waiting.next_request += 1;
                 let request = RequestId(task.waiting.next_request);
                 task.waiting.streams.insert(request, answer);
@@ -154,7 +157,7 @@ impl Task {
                 self.step(Input::Leave).await;
             }
             Request::ForceLeave { name, prune, reply } => {
-                // Force the leave even if the caller has dropped the receiver.
+                // Sending fails if the caller has dropped the receiver. Force the leave anyway.
                 let _ = reply.send(self.machine.member(&name).is_some());
                 self.step(Input::ForceLeave { name, prune }).await;
             }
@@ -180,7 +183,8 @@ impl Task {
             match output {
                 Output::Datagram { to, bytes } => self.send(to, &bytes).await,
                 Output::OpenStream { stream, to, bytes, timeout } => {
-                    let exchanged = streams::exchange(self.env.clone(), to, bytes, timeout, Arc::clone(&self.limits));
+                    let exchanged =
+                        streams::exchange_frames(self.env.clone(), to, bytes, timeout, Arc::clone(&self.limits));
                     self.dials.spawn_boxed(async move { (stream, exchanged.await) });
                 }
                 Output::Reply { request, bytes } => {
@@ -197,7 +201,7 @@ impl Task {
                     roster_changed |= is_membership_event(&event);
                     self.handle_event(event).await;
                 }
-                Output::Note(note) => log::log_diagnostic_note(&note),
+                Output::Note(note) => log::log_diagnostic(&note),
             }
         }
         if roster_changed {
@@ -236,7 +240,7 @@ impl Task {
                 }
             }
             Event::LeftPool => {
-                self.published.peers.send_replace(Arc::new(Peers { left: true, living: Vec::new() }));
+                self.published.peers.send_replace(Arc::new(MembersToRejoin { left: true, living: Vec::new() }));
                 for reply in self.waiting.leaves.drain(..) {
                     let _ = reply.send(());
                 }
@@ -267,7 +271,7 @@ impl Task {
         let left = self.published.peers.borrow().left;
         let mut living = self.machine.recent_peers();
         living.sort();
-        let peers = Peers { left, living };
+        let peers = MembersToRejoin { left, living };
         self.published.peers.send_if_modified(|known| {
             let is_news = **known != peers;
             if is_news {

@@ -40,7 +40,7 @@ async fn start_member(name: &str) -> TestMember {
 async fn wait_for_status(pool: &GossipHandle, name: &str, status: Status) -> Arc<Roster> {
     let mut roster = pool.roster();
     while !roster.members.iter().any(|member| *member.profile.name == *name && member.status == status) {
-        roster = pool.roster_changed(roster.version).await;
+        roster = pool.wait_for_roster_change(roster.version).await;
     }
     roster
 }
@@ -48,7 +48,7 @@ async fn wait_for_status(pool: &GossipHandle, name: &str, status: Status) -> Arc
 #[tokio::test]
 async fn a_lone_member_schedules_no_timer() {
     let alone = start_member("alone").await;
-    assert_eq!(alone.handle.inspect(|pool| pool.deadline()).await, Ok(None));
+    assert_eq!(alone.handle.inspect(|pool| pool.next_timer_deadline()).await, Ok(None));
     assert_eq!(alone.handle.roster().members.len(), 1);
 }
 
@@ -91,11 +91,11 @@ async fn an_oversized_frame_is_not_read() {
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.expect("it closes the stream");
     assert!(answer.is_empty());
-    wait_for_malformed_count(&one.handle, 1).await;
+    wait_for_malformed_messages(&one.handle, 1).await;
 }
 
 /// Waits until the count of malformed messages reaches `count`.
-async fn wait_for_malformed_count(pool: &GossipHandle, count: u64) {
+async fn wait_for_malformed_messages(pool: &GossipHandle, count: u64) {
     while pool.inspect(|pool| pool.counters().malformed).await.expect("it is running") < count {
         tokio::task::yield_now().await;
     }
@@ -112,7 +112,7 @@ async fn a_truncated_frame_is_counted_as_malformed_but_a_port_probe_is_not() {
         stream.read_to_end(&mut answer).await.expect("it closes the stream");
         assert!(answer.is_empty());
     }
-    wait_for_malformed_count(&one.handle, 2).await;
+    wait_for_malformed_messages(&one.handle, 2).await;
     assert_eq!(one.handle.inspect(|pool| pool.counters().malformed).await, Ok(2));
 }
 
@@ -124,17 +124,18 @@ async fn a_stalled_stream_times_out() {
     tokio::time::pause();
     let mut answer = Vec::new();
     silent.read_to_end(&mut answer).await.expect("it closes the stream");
-    wait_for_malformed_count(&one.handle, 1).await;
+    wait_for_malformed_messages(&one.handle, 1).await;
 }
 
 #[tokio::test]
 async fn an_oversized_datagram_is_rejected() {
     let one = start_member("one").await;
     let stranger = tokio::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
-    // Only part of the message is sent, so the datagram contains no complete message.
+    // Build a message with a body of 0xff00 bytes, and send only its first 9,000 bytes. The datagram therefore contains
+    // no complete message.
     let message = [b"L\x01\x00\x07lan.dc1\xff\x00".as_slice(), &[7; 0xff00]].concat();
     stranger.send_to(&message[..9000], one.address).await.expect("it is sent");
-    wait_for_malformed_count(&one.handle, 1).await;
+    wait_for_malformed_messages(&one.handle, 1).await;
 }
 
 #[tokio::test]

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use agent_compat::go;
 use agent_core::local::LocalView;
 use agent_gossip::user_event::RECENT_EVENTS_MAX;
-use agent_gossip::{BoundedEvent, UserEvent};
+use agent_gossip::{UserEvent, UserEventContent};
 
 /// The latest user events that apply to this agent.
 #[derive(Clone, Debug, Default)]
 pub struct ReceivedEvents {
-    /// The total number of events received.
+    /// The total number of events received. It increases with each event, so it serves as the version of `events`.
     pub version: u64,
     /// The latest events, oldest first, with the same limit as in Consul.
     pub events: VecDeque<Arc<UserEvent>>,
@@ -51,8 +51,8 @@ impl UserEventFilter {
     }
 
     /// Whether an event applies to this agent. An invalid filter matches no agent.
-    pub fn applies_to_this_agent(&self, fired: &BoundedEvent) -> bool {
-        let BoundedEvent { node_filter, service_filter, tag_filter, id: _, name: _, payload: _ } = fired;
+    pub fn applies_to_this_agent(&self, fired: &UserEventContent) -> bool {
+        let UserEventContent { node_filter, service_filter, tag_filter, id: _, name: _, payload: _ } = fired;
         if !node_filter.is_empty() && !matches_go_regex(node_filter, &self.node) {
             return false;
         }
@@ -76,8 +76,8 @@ fn matches_go_regex(pattern: &str, text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn event_with_filters(node: &str, service: &str) -> BoundedEvent {
-        BoundedEvent {
+    fn event_with_filters(node: &str, service: &str) -> UserEventContent {
+        UserEventContent {
             id: 1,
             name: "deploy".to_owned(),
             payload: Vec::new(),
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn the_event_index_is_computed_as_in_consul() {
         let id = uuid::Uuid::parse_str("20df50c3-4fcd-471d-5fe5-55ea84af4abb").expect("a UUID");
-        assert_eq!(agent_gossip::user_event::blocking_index_for_event_id(id.as_u128()), 9_167_645_668_530_064_806);
+        assert_eq!(agent_gossip::user_event::event_list_index(id.as_u128()), 9_167_645_668_530_064_806);
     }
 
     #[test]
@@ -111,7 +111,7 @@ mod tests {
         let event = |id| {
             Arc::new(UserEvent {
                 time: agent_gossip::LamportTime(1),
-                fired: BoundedEvent { id, ..event_with_filters("", "") },
+                fired: UserEventContent { id, ..event_with_filters("", "") },
             })
         };
         let heard = (0..300).fold(ReceivedEvents::default(), |heard, id| heard.with_event(event(id)));

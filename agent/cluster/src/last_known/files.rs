@@ -2,13 +2,13 @@
 //!
 //! ```text
 //! name:    the key in hexadecimal
-//! content: format version (1 byte), CRC-32 of the rest (4 bytes), the record in postcard
+//! content: format version (1 byte), CRC-32 of the rest (4 bytes), the saved result in postcard
 //! ```
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use agent_core::last_known::Record;
+use agent_core::last_known::SavedResult;
 use agent_runtime::durable_file::{add_file_name_to_error, checksum, read_bounded, remove_durably, replace_secret};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::task::spawn_blocking;
@@ -17,7 +17,7 @@ const DIRECTORY_NAME: &str = "last-known";
 const VERSION: u8 = 1;
 
 /// A directory of small files. A change is on disk when its future resolves.
-pub trait Files: Send + Sync {
+pub trait SavedResultFiles: Send + Sync {
     /// Lists the names of the files.
     fn list(&self) -> BoxFuture<'_, io::Result<Vec<String>>>;
 
@@ -32,12 +32,12 @@ pub trait Files: Send + Sync {
 }
 
 /// The files in an agent's data directory.
-pub struct SystemFiles(PathBuf);
+pub struct DataDirFiles(PathBuf);
 
-impl SystemFiles {
+impl DataDirFiles {
     /// Refers to the files below `data_dir`. The first write creates their directory.
-    pub fn new(data_dir: &Path) -> SystemFiles {
-        SystemFiles(data_dir.join(DIRECTORY_NAME))
+    pub fn new(data_dir: &Path) -> DataDirFiles {
+        DataDirFiles(data_dir.join(DIRECTORY_NAME))
     }
 }
 
@@ -48,7 +48,7 @@ fn run_blocking<T: Send + 'static>(
     Box::pin(async move { spawn_blocking(move || operation(&path)).await? })
 }
 
-impl Files for SystemFiles {
+impl SavedResultFiles for DataDirFiles {
     fn list(&self) -> BoxFuture<'_, io::Result<Vec<String>>> {
         run_blocking(self.0.clone(), |directory| match fs::read_dir(directory) {
             Ok(entries) => entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),
@@ -72,12 +72,12 @@ impl Files for SystemFiles {
     }
 }
 
-pub(super) fn encode(record: &Record) -> Vec<u8> {
+pub(super) fn encode(record: &SavedResult) -> Vec<u8> {
     let body = postcard::to_allocvec(record).expect("records can be serialized");
     [&[VERSION][..], &checksum(&body).to_be_bytes(), &body].concat()
 }
 
-pub(super) fn decode(bytes: &[u8]) -> io::Result<Record> {
+pub(super) fn decode(bytes: &[u8]) -> io::Result<SavedResult> {
     match bytes.split_first_chunk::<5>() {
         Some(([VERSION, sum @ ..], body)) if *sum == checksum(body).to_be_bytes() => {
             postcard::from_bytes(body).map_err(io::Error::other)

@@ -6,42 +6,42 @@ use std::path::{Path, PathBuf};
 
 use super::*;
 
-const NAME: &[&str] = &["intentions"];
+const RESULT_KEY: &[&str] = &["intentions"];
 
-async fn start_store_and_open_slot(data_dir: &Path) -> Slot {
-    let store = LastKnownResults::load(Env::real(), Arc::new(SystemFiles::new(data_dir))).await;
+async fn start_store_and_get_handle(data_dir: &Path) -> SavedResultHandle {
+    let store = LastKnownResults::load(Env::real(), Arc::new(DataDirFiles::new(data_dir))).await;
     tokio::spawn(Arc::clone(&store).run());
-    store.slot(Class::Restriction, NAME)
+    store.handle_for(SavedResultKind::Restriction, RESULT_KEY)
 }
 
-async fn save(slot: &Slot, value: &str) {
-    let order = ResponseOrder { requested: slot.store().revision(), index: 1 };
+async fn save(slot: &SavedResultHandle, value: &str) {
+    let order = ResponseOrder { updates_at_request: slot.all_results().current_update_count(), index: 1 };
     slot.set(digest_of(&[]), Some(value.into()), order).await;
     // Wait for the write, because `set` may time out first on a busy disk.
     slot.wait_until_written().await;
 }
 
 async fn value_after_restart(data_dir: &Path) -> Option<Vec<u8>> {
-    start_store_and_open_slot(data_dir).await.get(&digest_of(&[])).map(|record| record.value.clone())
+    start_store_and_get_handle(data_dir).await.get(&digest_of(&[])).map(|record| record.value.clone())
 }
 
-fn file_path(data_dir: &Path) -> PathBuf {
-    data_dir.join("last-known").join(digest_of(NAME).hex())
+fn result_file_path(data_dir: &Path) -> PathBuf {
+    data_dir.join("last-known").join(digest_of(RESULT_KEY).hex())
 }
 
 #[tokio::test]
-async fn a_result_is_stored_in_a_private_file_and_survives_a_restart() {
+async fn a_saved_query_result_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
-    save(&start_store_and_open_slot(directory.path()).await, "allow").await;
+    save(&start_store_and_get_handle(directory.path()).await, "allow").await;
     assert_eq!(value_after_restart(directory.path()).await.unwrap(), b"allow");
-    assert_eq!(fs::metadata(file_path(directory.path())).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(fs::metadata(result_file_path(directory.path())).unwrap().permissions().mode() & 0o777, 0o600);
 }
 
 #[tokio::test]
 async fn a_damaged_file_is_removed() {
     let directory = tempfile::tempdir().unwrap();
-    save(&start_store_and_open_slot(directory.path()).await, "allow").await;
-    let path = file_path(directory.path());
+    save(&start_store_and_get_handle(directory.path()).await, "allow").await;
+    let path = result_file_path(directory.path());
     let mut bytes = fs::read(&path).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     fs::write(&path, bytes).unwrap();
@@ -50,12 +50,12 @@ async fn a_damaged_file_is_removed() {
 }
 
 #[tokio::test]
-async fn the_stored_allow_result_is_removed_if_a_deny_result_cannot_be_written() {
+async fn a_failed_save_does_not_leave_the_previous_value_on_disk() {
     let directory = tempfile::tempdir().unwrap();
-    let slot = start_store_and_open_slot(directory.path()).await;
+    let slot = start_store_and_get_handle(directory.path()).await;
     save(&slot, "allow").await;
     // A directory in place of the temporary file makes the write fail.
-    fs::create_dir(file_path(directory.path()).with_extension("tmp")).unwrap();
+    fs::create_dir(result_file_path(directory.path()).with_extension("tmp")).unwrap();
     save(&slot, "deny").await;
     assert_eq!(value_after_restart(directory.path()).await, None);
 }

@@ -1,14 +1,17 @@
-//! The datacenter's feature level: whether a level is reached, requested, or blocked by older agents.
+//! Tracks the datacenter's feature level, and lets a server request a higher one. Agents that run older versions can
+//! block a request.
 //!
 //! The rules are in [`agent_core::level`]. Only the leader raises the level. It does so in the same loop that adds
-//! servers, so an older server cannot join while the level is being raised. A server requests a level with a gossip
-//! tag. A leader that runs an older version ignores the tag, but the tag remains visible to the next leader. Nothing is
-//! written until a level is requested.
+//! servers, so an older server cannot join while the level is being raised.
+//!
+//! A server that needs a higher level asks for it with a gossip tag. A leader that runs an older version ignores the
+//! tag, but the tag remains visible to the next leader. No level is written to the Raft log until a server asks for
+//! one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use agent_core::level::{DOCUMENT_ID, Level, View, first_release_with_level};
+use agent_core::level::{DOCUMENT_ID, DatacenterAgents, Level, first_release_with_level};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
 use agent_core::store::Store;
@@ -20,11 +23,11 @@ use tokio::sync::Notify;
 pub struct FeatureLevels {
     store: Arc<Store>,
     wanted: AtomicU32,
-    /// The minimum level that this server advertises in its gossip tags.
+    /// This server advertises at least this level in its gossip tags. Set by `advertise_level`.
     advertised: AtomicU32,
     wished: Notify,
-    /// The agents' levels as last observed. Set only after a level has been requested.
-    view: ArcSwapOption<View>,
+    /// The level that each agent supports, as last observed. `None` until some server requests a higher level.
+    view: ArcSwapOption<DatacenterAgents>,
     looked: Notify,
 }
 
@@ -39,12 +42,12 @@ pub struct FeatureLevels {
 pub struct OutdatedAgents {
     /// The requested level.
     pub level: Level,
-    /// The names of the agents that block the level.
+    /// The names of the agents that do not support the level, or have not reported their version.
     pub agents: Vec<String>,
 }
 
 impl FeatureLevels {
-    /// Creates a view of the level in `store`.
+    /// Creates a tracker that reads the datacenter's feature level from `store`.
     pub fn new(store: Arc<Store>) -> FeatureLevels {
         let (wanted, view) = (AtomicU32::new(0), ArcSwapOption::empty());
         FeatureLevels {
@@ -70,7 +73,8 @@ impl FeatureLevels {
     /// Requests `level`. The leader raises the datacenter to that level once all agents support it.
     pub fn request_level(&self, level: Level) {
         if self.wanted.fetch_max(level, Ordering::Relaxed) < level {
-            // Discard the view of the agents' levels, because it was built for an earlier request and may be outdated.
+            // Discard the cached list of the levels that the agents support. It was collected when a lower level was
+            // requested, and may be outdated by now.
             self.view.store(None);
             self.wished.notify_one();
         }
@@ -108,14 +112,14 @@ impl FeatureLevels {
         tokio::select! {
             biased;
             () = self.wait_for_level(level) => Ok(()),
-            older = self.wait_for_outdated_agents(level) => Err(older),
+            older = self.detect_outdated_agents(level) => Err(older),
         }
     }
 
-    async fn wait_for_outdated_agents(&self, level: Level) -> OutdatedAgents {
+    async fn detect_outdated_agents(&self, level: Level) -> OutdatedAgents {
         loop {
             let mut looked = std::pin::pin!(self.looked.notified());
-            // Register before reading the view, so that no update is missed.
+            // Register as a waiter before reading the agents' levels, so that no update is missed.
             looked.as_mut().enable();
             if let Some(view) = &*self.view.load() {
                 let agents: Vec<String> = view.agents_below_level(level).into_iter().map(str::to_owned).collect();
@@ -133,18 +137,19 @@ impl FeatureLevels {
     }
 
     /// The level that this server has requested and is waiting for; zero for none.
-    pub(crate) fn pending_level(&self) -> Level {
+    pub(crate) fn pending_requested_level(&self) -> Level {
         let wanted = self.wanted.load(Ordering::Relaxed);
         if wanted == 0 || self.has_reached(wanted) { 0 } else { wanted }
     }
 
-    /// Resolves when this server requests or advertises a higher level than before.
-    pub(crate) async fn wait_for_level_request(&self) {
+    /// Resolves when this server may have to update the feature levels in its gossip tags. That happens when the server
+    /// requests a higher level, or calls `advertise_level`.
+    pub(crate) async fn wait_for_level_tag_change(&self) {
         self.wished.notified().await;
     }
 
     /// Records the agents' current levels and wakes waiters.
-    pub(crate) fn set_agent_levels_view(&self, view: View) {
+    pub(crate) fn set_agent_levels(&self, view: DatacenterAgents) {
         self.view.store(Some(Arc::new(view)));
         self.looked.notify_waiters();
     }
@@ -152,20 +157,20 @@ impl FeatureLevels {
 
 #[cfg(test)]
 mod tests {
-    use agent_core::level::{Agent, raise_level_command};
+    use agent_core::level::{AgentFeatureLevels, raise_level_command};
     use agent_core::state::{Proposal, apply};
 
     use super::*;
 
-    fn view_of_agent_levels(levels: &[(&str, Level)]) -> View {
-        let agent = |(name, level): &(&str, Level)| Agent {
+    fn agents_with_levels(levels: &[(&str, Level)]) -> DatacenterAgents {
+        let agent = |(name, level): &(&str, Level)| AgentFeatureLevels {
             id: (*name).to_owned(),
             name: (*name).to_owned(),
             is_alive: true,
             level: *level,
             wants: 0,
         };
-        View { agents: levels.iter().map(agent).collect(), servers: Vec::new() }
+        DatacenterAgents { agents: levels.iter().map(agent).collect(), servers: Vec::new() }
     }
 
     fn raise_to(store: &Store, level: Level) {
@@ -177,32 +182,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_for_a_feature_level_returns_only_after_the_level_is_committed() {
+    async fn try_reach_level_returns_only_after_the_level_is_committed() {
         let store = Arc::new(Store::new(State::default()));
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let waits = tokio::spawn({
             let levels = Arc::clone(&levels);
             async move { levels.try_reach_level(1).await }
         });
-        levels.wait_for_level_request().await;
-        assert_eq!((levels.pending_level(), levels.has_reached(1)), (1, false));
-        levels.set_agent_levels_view(view_of_agent_levels(&[("n1", 1), ("n2", 1)]));
+        levels.wait_for_level_tag_change().await;
+        assert_eq!((levels.pending_requested_level(), levels.has_reached(1)), (1, false));
+        levels.set_agent_levels(agents_with_levels(&[("n1", 1), ("n2", 1)]));
         raise_to(&store, 1);
         assert_eq!(waits.await.unwrap(), Ok(()));
-        assert_eq!((levels.pending_level(), levels.has_reached(1)), (0, true));
+        assert_eq!((levels.pending_requested_level(), levels.has_reached(1)), (0, true));
     }
 
     #[tokio::test]
     async fn the_error_for_an_unavailable_feature_level_lists_the_outdated_agents() {
         let levels = FeatureLevels::new(Arc::new(Store::new(State::default())));
         levels.request_level(1);
-        levels.set_agent_levels_view(view_of_agent_levels(&[("n1", 1), ("n2", 0), ("n3", 0)]));
+        levels.set_agent_levels(agents_with_levels(&[("n1", 1), ("n2", 0), ("n3", 0)]));
         let older = levels.try_reach_level(1).await.unwrap_err();
         assert_eq!(
             older.to_string(),
             "this operation requires lictor 0.2 or later on every agent; the following agents run an older version \
             or have not reported their version: n2, n3"
         );
-        assert_eq!(levels.pending_level(), 1);
+        assert_eq!(levels.pending_requested_level(), 1);
     }
 }

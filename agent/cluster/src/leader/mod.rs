@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::leader::document_timer::{self, DocumentTimer};
+use agent_core::leader::document_timer::{self, DocumentExpiryTimer};
 use agent_core::leader::reconcile;
-use agent_core::leader::session_timer::{self, Lease, SessionTimer};
+use agent_core::leader::session_timer::{self, SessionLease, SessionTimer};
 use agent_core::leader::tombstone_timer::{self, TombstoneTimer};
 use agent_core::state::Command;
 use agent_core::state::tables::{Collection, Session, SessionId};
@@ -30,12 +30,13 @@ use tokio::sync::mpsc;
 use crate::gossip::{GossipHandle, roster};
 use crate::leader::levels::FeatureLevels;
 
-/// How often the leader reconciles the catalog with the members and checks for deleted keys.
-const RECONCILE_INTERVAL: Duration = tombstone_timer::REAP_SCHEDULING_INTERVAL;
+/// How often the leader reconciles the catalog with the gossip members, and schedules the tombstones of deleted keys
+/// for reaping.
+const RECONCILE_INTERVAL: Duration = tombstone_timer::TOMBSTONE_BATCH_INTERVAL;
 
 /// The delay between a change to a catalog node and the next reconciliation. If the node of a live agent was removed,
 /// that reconciliation restores the node and its health.
-const NODE_CHANGE_RECONCILE_DELAY: Duration = Duration::from_secs(1);
+const RECONCILE_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a new leader waits before it deregisters nodes that are missing from its gossip pool. Their agents need
 /// time to find the new leader.
@@ -76,7 +77,8 @@ enum Event {
     Look,
 }
 
-/// Runs until `stop` resolves.
+/// Runs the leader loop until `stop` resolves. The loop performs the leader's duties whenever this server is the
+/// leader.
 pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     let mut duties = LeaderDuties::default();
     let mut seen = deps.consensus.leadership();
@@ -96,7 +98,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
         let deadline = deadlines.into_iter().flatten().min();
         let due = async {
             match deadline {
-                Some((at, _)) => tokio::time::sleep_until(deps.env.deadline(at)).await,
+                Some((at, _)) => tokio::time::sleep_until(deps.env.to_tokio_instant(at)).await,
                 None => std::future::pending().await,
             }
         };
@@ -108,7 +110,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
             () = &mut sessions_changed => Event::SessionsChanged,
             () = &mut expiries_changed, if seen.is_self => Event::ExpiriesChanged,
             () = due => Event::Due,
-            _ = deps.gossip.roster_changed(duties.members), if seen.is_self => Event::MembersChanged,
+            _ = deps.gossip.wait_for_roster_change(duties.members), if seen.is_self => Event::MembersChanged,
             _ = look.tick(), if seen.is_self => Event::Look,
             () = &mut nodes_changed, if seen.is_self && !looks_soon => Event::NodesChanged,
         };
@@ -129,7 +131,7 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
             Event::Due => duties.tick_timers(&deps).await,
             Event::NodesChanged => {
                 looks_soon = true;
-                look.reset_after(NODE_CHANGE_RECONCILE_DELAY);
+                look.reset_after(RECONCILE_DELAY);
             }
             Event::MembersChanged => run_timed(&deps, Timer::LeaderReconcile, duties.reconcile_catalog(&deps)).await,
             Event::Look => {
@@ -151,11 +153,11 @@ fn log_new_leader(leadership: &Leadership) {
 struct LeaderDuties {
     sessions: SessionTimer,
     tombstones: TombstoneTimer,
-    documents: DocumentTimer,
+    documents: DocumentExpiryTimer,
     /// The sessions that the session timer tracks. This field holds only the sessions, because a snapshot of the whole
     /// state would keep deleted keys in memory.
     known: OrdMap<SessionId, Arc<Session>>,
-    /// The roster version of the last reconciliation.
+    /// The version of the gossip member list that the last reconciliation used.
     members: u64,
     /// When this server became the leader.
     leads_since: Instant,
@@ -164,10 +166,10 @@ struct LeaderDuties {
 impl LeaderDuties {
     async fn on_leadership_acquired(&mut self, deps: &Deps) {
         tracing::info!("cluster leadership acquired");
-        deps.metrics.count(Counter::RaftLeader);
+        deps.metrics.increment(Counter::RaftLeader);
         self.leads_since = deps.env.now();
         self.known = deps.store.read(|state| state.sessions.clone());
-        let leases = self.known.values().map(|session| Lease::of(session)).collect();
+        let leases = self.known.values().map(|session| SessionLease::of(session)).collect();
         self.step_session_timer(deps, session_timer::Input::BecameLeader(leases)).await;
         // Wait until the previous leader's last writes are applied. One of those writes may record the failure of a
         // node that has since recovered. Without the wait, the node would stay marked as failed until the next periodic
@@ -187,15 +189,15 @@ impl LeaderDuties {
         drop(self.documents.step(now, document_timer::Input::LostLeadership));
     }
 
-    /// Notifies the timer of created and destroyed sessions. Diffing two snapshots takes time proportional to the
-    /// changes.
+    /// Notifies the session timer of the sessions that were created or destroyed since the last call. The cost depends
+    /// on the number of changed sessions, not on the total.
     async fn sync_session_timer(&mut self, deps: &Deps) {
         let now = deps.store.read(|state| state.sessions.clone());
         let inputs: Vec<session_timer::Input> = self
             .known
             .diff(&now)
             .filter_map(|change| match change {
-                DiffItem::Add(_, session) => Some(session_timer::Input::SessionSeen(Lease::of(session))),
+                DiffItem::Add(_, session) => Some(session_timer::Input::SessionSeen(SessionLease::of(session))),
                 DiffItem::Remove(id, _) => Some(session_timer::Input::Gone(id.clone())),
                 DiffItem::Update { .. } => None,
             })

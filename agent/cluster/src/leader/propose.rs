@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 
 use crate::leader::levels::FeatureLevels;
 
-/// How long a command waits for the leader to raise the datacenter's feature level. The request for the level reaches
-/// the leader by gossip.
-const LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a command waits for the leader to raise the datacenter's feature level to the one that the command needs.
+/// This server asks the leader for that level through gossip.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Proposes a command with [`Consensus::write`], and records metrics. Rejects the command if any agent is too old to
 /// read it.
@@ -34,9 +34,9 @@ pub async fn propose(
     metrics: &Metrics,
     command: Command,
 ) -> Result<ApplyResult, WriteError> {
-    let level = command.level();
+    let level = command.required_feature_level();
     if level > 0 && !levels.has_reached(level) {
-        let reached = tokio::time::timeout(LEVEL_RAISE_TIMEOUT, levels.try_reach_level(level)).await;
+        let reached = tokio::time::timeout(FEATURE_LEVEL_TIMEOUT, levels.try_reach_level(level)).await;
         if let Err(older) = reached.map_err(|_| WriteError::NoLeader)? {
             let reply = Reply::Refused(Refusal::Other(older.to_string()));
             return Ok(ApplyResult {
@@ -66,8 +66,8 @@ pub async fn raise_feature_level(
 async fn write(consensus: &Consensus, metrics: &Metrics, command: Command) -> Result<ApplyResult, WriteError> {
     let family = timer_metric_for(&command);
     let started = tokio::time::Instant::now();
-    metrics.count(Counter::Rpc);
-    metrics.count(Counter::RaftApply);
+    metrics.increment(Counter::Rpc);
+    metrics.increment(Counter::RaftApply);
     let applied = consensus.write(command).await;
     let ms = started.elapsed().as_secs_f64() * 1000.0;
     if applied.is_ok() {
@@ -100,14 +100,14 @@ fn timer_metric_for(command: &Command) -> Option<Timer> {
 
 /// Returns a function that generates the ID and timestamp of each proposal. While a lock delay is active, the timestamp
 /// ignores jumps of the wall clock.
-pub fn proposal_id_and_time_generator(env: Env, store: Arc<Store>) -> ProposalStampFn {
+pub fn id_and_timestamp_generator(env: Env, store: Arc<Store>) -> ProposalStampFn {
     let time = Mutex::new(ProposalTime::default());
     Arc::new(move || {
         // Put the request ID in the upper 64 bits of the proposal ID, because every server logs those bits as the
         // request ID.
         let request = RequestId::current().unwrap_or(RequestId(env.random.u64()));
         let id = (u128::from(request.0) << 64) | u128::from(env.random.u64());
-        let matters = |now_ms| store.read(|state| state.has_lock_delay(now_ms));
+        let matters = |now_ms| store.read(|state| state.has_any_lock_delay(now_ms));
         let mut time = time.lock();
         (id, time.timestamp(env.now(), env.clock.wall_ms(), matters))
     })
@@ -139,7 +139,7 @@ mod tests {
         let env = Env::new(clock.clone(), real.random, real.network);
         let mut state = State::default();
         state.lock_delays.insert("key".to_owned(), 20_000);
-        let stamp = proposal_id_and_time_generator(env, Arc::new(Store::new(state)));
+        let stamp = id_and_timestamp_generator(env, Arc::new(Store::new(state)));
         assert_eq!(stamp().1, 5_000);
 
         clock.0.store(TODAY_MS, Ordering::Relaxed);

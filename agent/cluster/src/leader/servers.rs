@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::ca::rotation::current_ca_topic;
-use agent_core::leader::autopilot::{self, Autopilot, GossipServer, MembershipChange, View};
+use agent_core::leader::autopilot::{self, Autopilot, ClusterView, GossipServer, MembershipChange};
 use agent_core::state::{Command, State};
 use agent_core::store::Store;
 use agent_gossip::Tags;
@@ -58,13 +58,13 @@ pub struct Deps {
 }
 
 /// An event that wakes the loop.
-enum Event {
+enum WakeEvent {
     Stop,
     Changed,
     Look,
 }
 
-/// Runs until `stop` resolves.
+/// Runs the bootstrap and autopilot loop until `stop` resolves.
 pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
     let mut autopilot = Autopilot::default();
     let mut stop = std::pin::pin!(stop);
@@ -82,8 +82,11 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
         level::update_feature_level(&deps, &known, leadership.is_self).await;
         let candidates = roster::servers_in_datacenter(&known, &deps.identity.datacenter);
         if leadership.is_self {
-            let mut ours =
-                autopilot::managed_servers(deps.consensus.cluster_id(), deps.levels.current_level(), &candidates);
+            let mut ours = autopilot::servers_managed_by_leader(
+                deps.consensus.cluster_id(),
+                deps.levels.current_level(),
+                &candidates,
+            );
             ours.retain(|server| !deps.store.read(|state| state.is_expelled(&server.name)));
             level::warn_about_outdated_servers(&deps, &candidates, &mut warned_of_old);
             init_autopilot_config(&deps).await;
@@ -97,17 +100,17 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
         let has_company = candidates.len() > 1 || deps.consensus.servers().len() > 1;
         let event = tokio::select! {
             biased;
-            () = &mut stop => Event::Stop,
-            _ = deps.consensus.wait_for_leadership_change(&leadership) => Event::Changed,
-            _ = deps.gossip.roster_changed(known.version) => Event::Changed,
-            () = deps.levels.wait_for_level_request() => Event::Changed,
-            Ok(()) = deps.wan_port.changed() => Event::Changed,
-            () = &mut ca_changed => Event::Changed,
-            _ = look.tick(), if has_company => Event::Look,
+            () = &mut stop => WakeEvent::Stop,
+            _ = deps.consensus.wait_for_leadership_change(&leadership) => WakeEvent::Changed,
+            _ = deps.gossip.wait_for_roster_change(known.version) => WakeEvent::Changed,
+            () = deps.levels.wait_for_level_tag_change() => WakeEvent::Changed,
+            Ok(()) = deps.wan_port.changed() => WakeEvent::Changed,
+            () = &mut ca_changed => WakeEvent::Changed,
+            _ = look.tick(), if has_company => WakeEvent::Look,
         };
         match event {
-            Event::Stop => return,
-            Event::Changed | Event::Look => {}
+            WakeEvent::Stop => return,
+            WakeEvent::Changed | WakeEvent::Look => {}
         }
     }
 }
@@ -115,9 +118,9 @@ pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
 /// Records Raft metrics. Counts an election if this server has campaigned in a term later than `counted_term`, and
 /// samples the time since the last contact with each follower.
 fn record_metrics(deps: &Deps, counted_term: &mut u64) {
-    if let Some(term) = deps.consensus.current_term_if_campaigned().filter(|term| term > counted_term) {
+    if let Some(term) = deps.consensus.current_term_if_voted_for_self().filter(|term| term > counted_term) {
         *counted_term = term;
-        deps.metrics.count(Counter::RaftCandidate);
+        deps.metrics.increment(Counter::RaftCandidate);
     }
     for silence in deps.consensus.followers().iter().filter_map(|follower| follower.last_contact) {
         deps.metrics.record_duration(Timer::RaftLastContact, silence.as_secs_f64() * 1000.0);
@@ -131,8 +134,8 @@ async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
         // Ignore the error if the ID is already set, because the cluster ID never changes.
         let _ = deps.cluster.set(cluster);
     }
-    let now = (deps.cluster.get().copied(), deps.levels.pending_level(), *deps.wan_port.borrow());
-    let ca = deps.store.read(State::advertised_ca_fingerprint);
+    let now = (deps.cluster.get().copied(), deps.levels.pending_requested_level(), *deps.wan_port.borrow());
+    let ca = deps.store.read(State::ca_gossip_tag);
     let level = told.level.max(deps.levels.advertised_level());
     if now == (told.cluster, told.wants, told.wan_port) && ca == told.ca && level == told.level {
         return;
@@ -152,7 +155,7 @@ async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
 /// Bootstraps a cluster once the expected number of servers is present. All servers must agree on that number.
 async fn maybe_bootstrap(
     deps: &Deps,
-    candidates: &[autopilot::Candidate],
+    candidates: &[autopilot::CandidateServer],
     warned: &mut Option<autopilot::BootstrapConflict>,
 ) {
     if deps.expect < 2 || !deps.consensus.servers().is_empty() {
@@ -197,7 +200,7 @@ async fn apply_autopilot_steps(deps: &Deps, autopilot: &mut Autopilot, known: &[
     loop {
         let peers = health::raft_peers(&deps.consensus);
         let settings = deps.server_health.settings(&deps.store.snapshot());
-        let view = View { own_id: &deps.identity.id, known, peers: &peers };
+        let view = ClusterView { own_id: &deps.identity.id, known, peers: &peers };
         let Some(step) = autopilot.evaluate(deps.env.now(), &settings, view) else { return };
         if last.as_ref() == Some(&step) {
             return;
@@ -208,7 +211,7 @@ async fn apply_autopilot_steps(deps: &Deps, autopilot: &mut Autopilot, known: &[
             MembershipChange::Remove(id) => ("Removing server", Change::Remove(id.clone())),
         };
         tracing::info!(change = ?change, "{what}");
-        if let Err(error) = deps.consensus.change(&change).await {
+        if let Err(error) = deps.consensus.change_membership(&change).await {
             tracing::warn!(change = ?change, error = %error, "could not add, promote or remove a Raft server: will retry");
             return;
         }

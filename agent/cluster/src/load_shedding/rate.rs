@@ -15,8 +15,8 @@ const BURST_SECONDS: f64 = 10.0;
 
 /// What a server does with requests above `limits.request_limits`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Mode {
-    /// Serves the excess requests.
+pub enum RateLimitMode {
+    /// Does not apply the limits: excess requests are served, without being counted or logged.
     #[default]
     Disabled,
     /// Counts, logs and serves the excess requests.
@@ -29,7 +29,7 @@ pub enum Mode {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RateLimits {
     /// `limits.request_limits.mode`.
-    pub mode: Mode,
+    pub mode: RateLimitMode,
     /// `limits.request_limits.read_rate`.
     pub read_rate: Option<f64>,
     /// `limits.request_limits.write_rate`.
@@ -77,7 +77,7 @@ impl RateLimiter {
         let with_burst = |per_second: f64| Rate { per_second, burst: (per_second * BURST_SECONDS).ceil() };
         match budget {
             RateLimitKind::Rpc => rpc_rate.map(|per_second| Rate { per_second, burst: rpc_burst }),
-            _ if mode == Mode::Disabled => None,
+            _ if mode == RateLimitMode::Disabled => None,
             RateLimitKind::Read | RateLimitKind::Tunnel => read_rate.map(with_burst),
             RateLimitKind::Write => write_rate.map(with_burst),
         }
@@ -95,10 +95,10 @@ impl RateLimiter {
         let (counter, enforced) = match budget {
             RateLimitKind::Rpc => (Counter::RpcExceeded, true),
             RateLimitKind::Read | RateLimitKind::Write | RateLimitKind::Tunnel => {
-                (Counter::RateLimitExceeded, self.limits.mode == Mode::Enforcing)
+                (Counter::RateLimitExceeded, self.limits.mode == RateLimitMode::Enforcing)
             }
         };
-        metrics.count(counter);
+        metrics.increment(counter);
         tracing::debug!(?budget, enforced, "request exceeded a rate limit");
         if enforced { Err(RateExceeded(budget)) } else { Ok(()) }
     }
@@ -120,7 +120,8 @@ impl From<RateExceeded> for ApiError {
     fn from(error: RateExceeded) -> ApiError {
         let status = match error.0 {
             RateLimitKind::Rpc | RateLimitKind::Read | RateLimitKind::Tunnel => StatusCode::TOO_MANY_REQUESTS,
-            // Consul uses 503 for requests that only the leader can serve.
+            // Consul responds with 503 instead of 429 if only the leader can serve the request, as is the case for
+            // writes.
             RateLimitKind::Write => StatusCode::SERVICE_UNAVAILABLE,
         };
         ApiError::new(status, error.to_string())

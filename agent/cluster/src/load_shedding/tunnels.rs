@@ -16,9 +16,14 @@ use super::{LoadShedding, low_memory_error};
 /// A tunnel with a stalled reader buffers about half of the budget.
 const MEMORY_BUDGET_PER_TUNNEL_BYTES: u64 = 256 << 10;
 
-/// The maximum number of tunnels is divided by this number to get the share of protected tunnels (25%). Load shedding
-/// closes a protected tunnel only at the level at which a gateway disconnects its clients. The other tunnels are closed
-/// as soon as the server starts to reject new data, because the rejected data may belong to a rollout.
+/// The maximum number of tunnels, divided by this number, is the threshold for protecting a tunnel: a tunnel is
+/// protected if it opens while less than 25% of the maximum are open.
+///
+/// A protected tunnel stays open longer when memory runs low. It is closed only at the highest shedding level, when
+/// gateways also disconnect their clients.
+///
+/// The other tunnels are closed as soon as low memory makes the server reject writes that add data. Closing them frees
+/// memory for those writes, which matter more because they may belong to a rollout.
 const PROTECTED_TUNNELS_DIVISOR: usize = 4;
 
 /// The number of tunnels that fit in a memory limit.
@@ -48,7 +53,7 @@ struct TunnelReservation {
 
 impl TunnelSlot {
     /// Holds the slot, and resolves when memory is so low that the tunnel must be closed.
-    pub async fn until_out_of_memory(self) {
+    pub async fn wait_for_memory_pressure(self) {
         let Some(mut share) = self.0 else { return std::future::pending().await };
         let must_close = share.must_close;
         // Ignore the result, because an error only means that the agent is stopping.
@@ -99,18 +104,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unprotected_tunnels_are_closed_first_under_memory_pressure() {
+    async fn moderate_memory_pressure_closes_only_some_tunnels() {
         let (shedding, wait) = (LoadShedding::with_limit(4 * MEMORY_BUDGET_PER_TUNNEL_BYTES), Duration::from_secs(1));
         let (first, second) = (shedding.admit_tunnel().unwrap(), shedding.admit_tunnel().unwrap());
         shedding.set_shedding_level(Level::Caches);
-        assert!(timeout(wait, second.until_out_of_memory()).await.is_ok() && shedding.admit_tunnel().is_err());
-        assert!(timeout(wait, first.until_out_of_memory()).await.is_err() && shedding.admit_tunnel().is_ok());
+        assert!(timeout(wait, second.wait_for_memory_pressure()).await.is_ok() && shedding.admit_tunnel().is_err());
+        assert!(timeout(wait, first.wait_for_memory_pressure()).await.is_err() && shedding.admit_tunnel().is_ok());
     }
 
     #[tokio::test(start_paused = true)]
     async fn memory_pressure_rejects_new_tunnels_and_then_closes_open_ones() {
         let (shedding, wait) = (LoadShedding::with_limit(64 << 20), Duration::from_secs(1));
-        let mut closed = pin!(shedding.admit_tunnel().unwrap().until_out_of_memory());
+        let mut closed = pin!(shedding.admit_tunnel().unwrap().wait_for_memory_pressure());
         shedding.set_shedding_level(Level::BlockingQueries);
         assert!(shedding.admit_tunnel().is_err() && timeout(wait, &mut closed).await.is_err());
         shedding.set_shedding_level(Level::Requests);

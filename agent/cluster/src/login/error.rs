@@ -1,7 +1,7 @@
 //! The errors of auth method validation and of logins.
 
 use agent_core::acl::jwt::{JwtError, SettingsError};
-use agent_core::acl::kubernetes::{ApiServerError, ReviewError};
+use agent_core::acl::kubernetes::{ApiServerError, TokenReviewError};
 use agent_tls::fetch::{InvalidCaError, UrlError};
 use tokio::task::JoinError;
 
@@ -40,7 +40,7 @@ pub enum LoginError {
     JwtRejected(#[from] JwtError),
     /// The token review does not identify a service account.
     #[error(transparent)]
-    ReviewRejected(ReviewError),
+    ReviewRejected(TokenReviewError),
     /// The issuer of the named auth method is unavailable. The cause is only logged.
     #[error("could not fetch the signing keys of auth method {0:?}: see the server's log")]
     IssuerUnavailable(String),

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::acl::jwt::{Jwt, RemoteKeys};
-use agent_core::acl::key_cache::{FRESH_KEYS_AGE_MAX, KeyCache};
+use agent_core::acl::jwt::{Jwt, RemoteKeySource};
+use agent_core::acl::key_cache::{KEY_CACHE_TTL_DEFAULT, KeyCache};
 use agent_core::acl::key_set::{KeySet, KeySetError, OidcDiscoveryDocument};
 use agent_runtime::env::Env;
 use agent_runtime::task::spawn;
@@ -32,7 +32,7 @@ enum KeyFetchError {
 }
 
 pub(super) struct Issuer {
-    source: RemoteKeys,
+    source: RemoteKeySource,
     url: Url,
     client: Client,
     cache: Mutex<KeyCache>,
@@ -41,7 +41,7 @@ pub(super) struct Issuer {
 }
 
 impl Issuer {
-    pub(super) fn new(source: RemoteKeys) -> Result<Issuer, MethodError> {
+    pub(super) fn new(source: RemoteKeySource) -> Result<Issuer, MethodError> {
         let [url_setting, ca_setting] = source.setting_names();
         let url =
             parse_url(&source.url, false).map_err(|error| MethodError::InvalidUrl { setting: url_setting, error })?;
@@ -54,7 +54,7 @@ impl Issuer {
             source,
             url,
             client,
-            cache: Mutex::new(KeyCache::new(FRESH_KEYS_AGE_MAX)),
+            cache: Mutex::new(KeyCache::new(KEY_CACHE_TTL_DEFAULT)),
             fetching: Arc::default(),
         })
     }
@@ -82,7 +82,7 @@ impl Issuer {
         let due = self.cache().next_fetch_time(arrived, env.now());
         if let Some(due) = due {
             // Fetch in a separate task. Otherwise a client could cancel the fetch by disconnecting, and so evade the
-            // backoff.
+            // key cache's backoff between fetches.
             let (issuer, env, method) = (Arc::clone(&self), env.clone(), method.to_owned());
             let refresh = spawn(async move {
                 issuer.refresh(&env, &method, due).await;
@@ -92,7 +92,7 @@ impl Issuer {
         }
         let (keys, is_failing) = {
             let cache = self.cache();
-            (cache.usable_keys(env.now()), cache.is_failing())
+            (cache.usable_keys(env.now()), cache.has_last_fetch_failed())
         };
         keys.filter(|keys| !is_failing || token.is_signed_by(keys))
             .ok_or_else(|| LoginError::IssuerUnavailable(method.to_owned()))
@@ -103,7 +103,7 @@ impl Issuer {
     }
 
     async fn refresh(&self, env: &Env, method: &str, due: Instant) {
-        tokio::time::sleep_until(env.deadline(due)).await;
+        tokio::time::sleep_until(env.to_tokio_instant(due)).await;
         let started = env.now();
         let fetched = tokio::time::timeout(FETCH_TIMEOUT, self.fetch(env)).await;
         let fetched = fetched.unwrap_or(Err(KeyFetchError::Timeout));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_core::acl::kubernetes::{
-    ApiServer, ReviewError, ServiceAccount, TOKEN_REVIEW_PATH, token_review_request_body,
+    ApiServer, ServiceAccount, TOKEN_REVIEW_PATH, TokenReviewError, token_review_request_body,
 };
 use agent_runtime::env::Env;
 use agent_tls::fetch::{Client, append_path, parse_url};
@@ -17,7 +17,7 @@ use url::Url;
 use super::{LoginError, MethodError};
 
 /// The time limit of a token review, including any wait caused by the limit on concurrent reviews.
-const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
+const TOKEN_REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of token reviews in flight for one auth method.
 const CONCURRENT_TOKEN_REVIEWS_MAX: usize = 8;
@@ -27,7 +27,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 enum Failure {
     /// The token is invalid. The client receives the reason.
-    Rejected(ReviewError),
+    Rejected(TokenReviewError),
     /// The API server gave no decision about the token. The reason is logged.
     Unavailable(String),
 }
@@ -56,11 +56,11 @@ impl TokenReviewer {
 
     /// The service account that `token` belongs to.
     pub(super) async fn review(&self, env: &Env, method: &str, token: &str) -> Result<ServiceAccount, LoginError> {
-        let error = match tokio::time::timeout(REVIEW_TIMEOUT, self.look_up_service_account(env, token)).await {
+        let error = match tokio::time::timeout(TOKEN_REVIEW_TIMEOUT, self.look_up_service_account(env, token)).await {
             Ok(Ok(account)) => return Ok(account),
             Ok(Err(Failure::Rejected(reason))) => return Err(LoginError::ReviewRejected(reason)),
             Ok(Err(Failure::Unavailable(error))) => error,
-            Err(_) => format!("the API server did not respond within {REVIEW_TIMEOUT:?}"),
+            Err(_) => format!("the API server did not respond within {TOKEN_REVIEW_TIMEOUT:?}"),
         };
         let mut next_warning = self.next_warning.lock();
         if *next_warning <= env.now() {

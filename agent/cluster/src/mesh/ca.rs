@@ -5,14 +5,14 @@ use std::time::Duration;
 use agent_core::mesh::authority::{MeshCaRecord, StoredCa, put_mesh_ca_op};
 use agent_core::mesh::ca_config;
 use agent_core::mesh::leaf::{LeafTemplate, SignedLeaf};
-use agent_core::mesh::rotation::{REPLACE_ROOT_HINT, RootError, RootSource, timestamp};
+use agent_core::mesh::rotation::{REPLACE_ROOT_HINT, RootCertError, RootSource, timestamp};
 use agent_core::mesh::{Entry, Kind, gateway};
 use agent_core::state::State;
-use agent_core::state::document::Content;
+use agent_core::state::document::DocumentBody;
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::watch::Topic;
 use agent_http::message::ApiError;
-use agent_tls::issue::{self, Names, Validity};
+use agent_tls::issue::{self, CertificateNames, Validity};
 use hyper::StatusCode;
 use serde_json::{Map, Value};
 
@@ -32,17 +32,17 @@ pub enum CaError {
     Disabled,
     /// No root certificate could be created from the agent's configuration.
     #[error("could not create the mesh root certificate from connect.ca_config: {0}")]
-    InitialConfig(RootError),
+    InitialConfig(RootCertError),
     /// New settings were rejected.
     #[error("error configuring provider: {0}")]
     Config(String),
     /// The root cannot sign or be renewed.
     #[error(transparent)]
-    Root(#[from] RootError),
+    Root(#[from] RootCertError),
     /// The public key or service name cannot be put in a certificate.
     #[error("{0}")]
     InvalidRequest(String),
-    /// The named signing limit is reached.
+    /// A limit on certificate signing is reached. The string names the setting, such as `CSRMaxPerSecond`.
     #[error("Rate limit reached, try again later ({0})")]
     RateLimited(&'static str),
     /// The state could not be read or written.
@@ -64,13 +64,13 @@ impl From<CaError> for ApiError {
 /// The mesh CA on one server.
 #[derive(Clone, Copy)]
 pub struct MeshCa<'a> {
-    /// The replicated state.
+    /// This server's access to the replicated state.
     pub server: Server<'a>,
     /// `connect.ca_config` as JSON; `None` if this server does not create a CA.
     pub initial_config: Option<&'a str>,
     /// Whether `connect.enabled` is false, which also disables an existing CA.
     pub disabled: bool,
-    /// This server's recent signing activity.
+    /// This server's limiter for the rate and concurrency of certificate signing.
     pub limits: &'a SigningLimits,
 }
 
@@ -83,22 +83,22 @@ impl MeshCa<'_> {
         if self.disabled {
             return Err(CaError::Disabled);
         }
-        if let Some(stored) = self.server.read(State::mesh_ca_record) {
+        if let Some(stored) = self.server.read(State::stored_mesh_ca) {
             return Ok(stored);
         }
         let ca =
             self.generate_ca_record(self.initial_config.ok_or(CaError::Disabled)?).map_err(CaError::InitialConfig)?;
         // If several servers try at once, the first write wins.
-        self.server.write_documents(vec![put_mesh_ca_op(&Content::new(ca), 0)]).await?;
+        self.server.write_documents(vec![put_mesh_ca_op(&DocumentBody::new(ca), 0)]).await?;
         self.read_stored_ca()
     }
 
-    fn generate_ca_record(&self, config: &str) -> Result<MeshCaRecord, RootError> {
+    fn generate_ca_record(&self, config: &str) -> Result<MeshCaRecord, RootCertError> {
         let mut config: Map<String, Value> = serde_json::from_str(config).unwrap_or_default();
         let cluster_id = config.remove("ClusterID").and_then(|id| Some(id.as_str()?.to_ascii_lowercase()));
         let trust_domain = format!("{}.consul", cluster_id.unwrap_or_else(|| self.server.env.uuid()));
         let mut ca = MeshCaRecord { trust_domain, ..MeshCaRecord::default() };
-        ca.activate(new_root(&ca, RootSource::of(&config)?, &config, self.now_ms())?, self.now_ms());
+        ca.activate(new_root(&ca, RootSource::from_config(&config)?, &config, self.now_ms())?, self.now_ms());
         ca.set_config(config);
         Ok(ca)
     }
@@ -109,10 +109,10 @@ impl MeshCa<'_> {
     /// # Errors
     /// The settings are invalid or could not be stored.
     pub async fn configure(self, config: Map<String, Value>, cluster_id: Option<String>) -> Result<(), CaError> {
-        let invalid = |error: RootError| CaError::Config(error.to_string());
+        let invalid = |error: RootCertError| CaError::Config(error.to_string());
         ca_config::check(&config).map_err(|error| CaError::Config(error.to_string()))?;
         let StoredCa { mut content, modify_index, .. } = self.get_or_create().await?;
-        let (ca, source) = (&mut content.known, RootSource::of(&config).map_err(invalid)?);
+        let (ca, source) = (&mut content.known, RootSource::from_config(&config).map_err(invalid)?);
         if source != RootSource::Generated {
             if let Some(cluster_id) = cluster_id {
                 ca.trust_domain = format!("{cluster_id}.consul");
@@ -134,16 +134,16 @@ impl MeshCa<'_> {
         let (ca, now_ms) = (&stored.content.known, self.now_ms());
         let LeafTemplate { root, common_name, uri, valid_ms } =
             ca.leaf_template(self.server.datacenter, service, now_ms)?;
-        let _permit = self.limits.admit(&ca.config, self.server.env.now())?;
+        let _permit = self.limits.try_acquire_permit(&ca.config, self.server.env.now())?;
         let signer = issue::SigningCa::read(root.certificate.as_bytes(), root.private_key.as_bytes())
-            .map_err(|error| RootError::Unusable(error.to_string()))?;
+            .map_err(|error| RootCertError::Unusable(error.to_string()))?;
         // Add DNS names to the leaf certificate of an ingress gateway, because clients outside the mesh verify a DNS
         // name.
         let ingress = self.server.read(|state| Entry::find(state, Kind::IngressGateway, service));
         let ingress = ingress.filter(|entry| entry.name.eq_ignore_ascii_case(service));
         let dns_names =
             ingress.map_or_else(Vec::new, |entry| gateway::certificate_names(&entry, self.server.datacenter));
-        let names = Names { common_name, dns_names, uris: vec![uri.clone()], ..Names::default() };
+        let names = CertificateNames { common_name, dns_names, uris: vec![uri.clone()], ..CertificateNames::default() };
         let (from_ms, until_ms) = (valid_ms.start, valid_ms.end);
         let certificate = signer
             .sign(public_key, &names, Validity { from_ms, until_ms })
@@ -156,7 +156,7 @@ impl MeshCa<'_> {
     pub async fn maintain(self) {
         loop {
             let changed = self.server.store.watch(&[Topic::documents(Collection::MeshAuthority)]);
-            if let Some(stored) = self.server.read(State::mesh_ca_record).filter(|_| !self.disabled) {
+            if let Some(stored) = self.server.read(State::stored_mesh_ca).filter(|_| !self.disabled) {
                 match self.renew_if_due(stored).await {
                     Ok(current) => warn_of_expiry(&current.content.known, self.now_ms()),
                     Err(error) => tracing::warn!(%error, "could not renew the mesh root certificate"),
@@ -169,7 +169,7 @@ impl MeshCa<'_> {
 
     async fn renew_if_due(self, mut stored: StoredCa) -> Result<StoredCa, CaError> {
         let (ca, now_ms) = (&mut stored.content.known, self.now_ms());
-        let Some(source) = ca.root_source_if_renewal_due(now_ms, issue::mesh::common_name) else { return Ok(stored) };
+        let Some(source) = ca.root_renewal_if_due(now_ms, issue::mesh::common_name) else { return Ok(stored) };
         let next = new_root(ca, source, &ca.config, now_ms)?;
         ca.activate(next, now_ms);
         // If several servers try at once, the check-and-set lets only one of them succeed.
@@ -182,7 +182,7 @@ impl MeshCa<'_> {
     /// Reads the CA after a write has stored it. The CA is missing only if a concurrent snapshot restore has removed
     /// it.
     fn read_stored_ca(&self) -> Result<StoredCa, CaError> {
-        self.server.read(State::mesh_ca_record).ok_or(CaError::Server(ServerError::Conflict))
+        self.server.read(State::stored_mesh_ca).ok_or(CaError::Server(ServerError::Conflict))
     }
 
     fn now_ms(&self) -> UnixMs {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use agent_compat::go::format_time;
 use agent_core::level;
-use agent_core::mesh::{Entry, Kind, chain, check, intention, report};
+use agent_core::mesh::{Entry, Kind, chain, check_entry, intention, report};
 use agent_core::state::Refusal;
 use agent_core::state::tables::Index;
 use agent_http::message::ApiError;
@@ -14,10 +14,10 @@ use serde_json::Value;
 use crate::{Server, ServerError};
 
 /// The retry interval while there is no leader.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const NO_LEADER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a write waits for the leader to raise the feature level.
-const FEATURE_LEVEL_RAISE_TIMEOUT: Duration = Duration::from_secs(10);
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a config entry was not changed.
 #[derive(Debug, thiserror::Error)]
@@ -52,30 +52,31 @@ pub async fn put(server: Server<'_>, mut entry: Entry, cas: Option<Index>) -> Re
     }
     validate_discovery_chains(server, &entry, Some(&entry))?;
     require_entry_feature_level(server, &entry).await?;
-    let is_written = server.write_documents(vec![entry.put(cas)]).await?;
+    let is_written = server.write_documents(vec![entry.put_op(cas)]).await?;
     if is_written {
         log_warnings(server, &entry);
     }
     Ok(is_written)
 }
 
-/// Rejects a config entry that an older agent would ignore. Entries replicated from another datacenter skip this
-/// feature level check, because holding back one entry would also delay every intention replicated after it.
+/// Rejects a config entry if an agent in this datacenter is too old to support it, and would ignore it.
+///
+/// Replication from another datacenter does not call this function, because one blocked entry would also delay every
+/// intention replicated after it.
 async fn require_entry_feature_level(server: Server<'_>, entry: &Entry) -> Result<(), ServerError> {
-    if entry.required_feature_level() <= level::MESH || server.levels.has_reached(entry.required_feature_level()) {
+    if entry.required_feature_level() <= level::MESH_LEVEL || server.levels.has_reached(entry.required_feature_level())
+    {
         return Ok(());
     }
-    let reached = tokio::time::timeout(
-        FEATURE_LEVEL_RAISE_TIMEOUT,
-        server.levels.try_reach_level(entry.required_feature_level()),
-    )
-    .await;
+    let reached =
+        tokio::time::timeout(FEATURE_LEVEL_TIMEOUT, server.levels.try_reach_level(entry.required_feature_level()))
+            .await;
     reached.map_err(|_| WriteError::NoLeader)?.map_err(|older| ServerError::Refused(Refusal::Other(older.to_string())))
 }
 
 /// Returns a warning for each part of a config entry that will not have its configured effect.
 pub fn entry_warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
-    let mut warnings = server.read(|state| report::warnings_in_state(entry, state));
+    let mut warnings = server.read(|state| report::all_entry_warnings(entry, state));
     let validity =
         (entry.kind == Kind::InlineCertificate).then(|| agent_tls::validity_of(entry.string_field("Certificate")));
     if validity.flatten().is_some_and(|(from_ms, until_ms)| !(from_ms..until_ms).contains(&server.env.clock.wall_ms()))
@@ -92,16 +93,17 @@ pub fn entry_warnings(server: Server<'_>, entry: &Entry) -> Vec<String> {
 pub async fn delete(server: Server<'_>, kind: Kind, name: &str, cas: Option<Index>) -> Result<bool, EntryError> {
     let entry = server.read(|state| Entry::find(state, kind, name)).unwrap_or_else(|| Entry::new(kind, name));
     validate_discovery_chains(server, &entry, None)?;
-    Ok(server.write_documents(vec![entry.delete(cas)]).await?)
+    Ok(server.write_documents(vec![entry.delete_op(cas)]).await?)
 }
 
 /// Creates each entry of `config_entries.bootstrap` that does not exist yet.
-pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
+pub async fn create_bootstrap_entries(server: Server<'_>, configured: &[Value]) {
     if configured.is_empty() {
         return;
     }
     // Skip invalid entries silently, because they were already reported when the configuration was loaded.
-    let read = |written| Entry::read(written).ok().and_then(|mut entry| check(&mut entry).is_ok().then_some(entry));
+    let read =
+        |written| Entry::decode(written).ok().and_then(|mut entry| check_entry(&mut entry).is_ok().then_some(entry));
     let mut entries: Vec<Entry> = configured.iter().filter_map(read).collect();
     // Store the proxy and service defaults first, because they set the protocol that all other entries depend on. Store
     // resolvers before the routers and splitters that depend on them.
@@ -120,7 +122,7 @@ pub async fn bootstrap(server: Server<'_>, configured: &[Value]) {
                 tracing::warn!(kind = entry.kind.name(), name = entry.name, %error, "could not write a config entry from config_entries.bootstrap");
                 break;
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(NO_LEADER_RETRY_INTERVAL).await;
         }
     }
 }
@@ -134,9 +136,9 @@ async fn create_if_missing(server: Server<'_>, entry: &Entry) -> Result<(), Entr
 }
 
 /// Waits until this server's state is current, and then logs a warning for each stored entry with unsupported fields.
-pub async fn log_stored_entry_warnings(server: Server<'_>) {
+pub async fn warn_about_unsupported_fields(server: Server<'_>) {
     while server.barrier().await.is_err() {
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        tokio::time::sleep(NO_LEADER_RETRY_INTERVAL).await;
     }
     server.read(|state| Entry::list(state, None)).iter().for_each(|entry| log_warnings(server, entry));
 }

@@ -5,12 +5,12 @@
 
 mod ca;
 pub mod config_entry;
-mod leaves;
+mod leaf_certificates;
 mod root;
 mod signing_limits;
 
 pub use ca::{CaError, MeshCa};
-pub use leaves::{LeafCertificates, LeafIssuer};
+pub use leaf_certificates::{LeafCertificates, LeafIssuer};
 pub use signing_limits::SigningLimits;
 
 #[cfg(test)]

@@ -1,23 +1,24 @@
 //! Generates, verifies and cross-signs root certificates of the mesh CA.
 
 use agent_core::mesh::authority::{MeshCaRecord, Root};
-use agent_core::mesh::rotation::{RootError, RootSource, RootTemplate, check_validity};
+use agent_core::mesh::rotation::{RootCertError, RootSource, RootTemplate, check_validity};
 use agent_core::state::tables::UnixMs;
 use agent_tls::issue::mesh::{check_root, create_mesh_root, cross_sign_root};
-use agent_tls::issue::{CertificateWithKey, IssueError, Validity};
+use agent_tls::issue::{CertificateWithKey, IssuanceError, Validity};
 use agent_tls::validity_of;
 use serde_json::{Map, Value};
 
-/// Builds the next root certificate of a CA. If the certificate is generated, `config` determines its lifetime.
+/// Builds the next root certificate of a CA. Unless `source` supplies a certificate, one is generated with the lifetime
+/// from `config`.
 pub(super) fn new_root(
     ca: &MeshCaRecord,
     source: RootSource<'_>,
     config: &Map<String, Value>,
     now_ms: UnixMs,
-) -> Result<Root, RootError> {
+) -> Result<Root, RootCertError> {
     let RootTemplate { serial, common_name, valid_ms, cross_signer } = ca.root_template(config, now_ms);
     let validity = Validity { from_ms: valid_ms.start, until_ms: valid_ms.end };
-    let unusable = |error: IssueError| RootError::Unusable(error.to_string());
+    let unusable = |error: IssuanceError| RootCertError::Unusable(error.to_string());
     let generate = |key| create_mesh_root(&common_name, &ca.trust_domain, serial, key, validity).map_err(unusable);
     let issued = match source {
         RootSource::Generated => generate(None)?,
@@ -27,7 +28,7 @@ pub(super) fn new_root(
         }
     };
     let (from_ms, until_ms) = validity_of(&issued.certificate)
-        .ok_or_else(|| RootError::Unusable("RootCert is not a valid PEM certificate".to_owned()))?;
+        .ok_or_else(|| RootCertError::Unusable("RootCert is not a valid PEM certificate".to_owned()))?;
     check_validity(from_ms..until_ms, now_ms)?;
     check_root(&issued, Validity { from_ms: now_ms, until_ms }).map_err(unusable)?;
     let cross_signed = cross_signer.map(|previous| {

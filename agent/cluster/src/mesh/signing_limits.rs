@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::CaError;
 
-/// The recent and current signing activity.
+/// Limits the rate and concurrency of leaf certificate signing, by tracking the recent and running operations.
 #[derive(Default)]
 pub struct SigningLimits {
     bucket: Mutex<TokenBucket>,
@@ -25,7 +25,7 @@ impl SigningLimits {
     ///
     /// # Errors
     /// A limit is reached.
-    pub(super) fn admit(&self, config: &Map<String, Value>, now: Instant) -> Result<Arc<()>, CaError> {
+    pub(super) fn try_acquire_permit(&self, config: &Map<String, Value>, now: Instant) -> Result<Arc<()>, CaError> {
         let limit = |name| numeric_setting(config, name).ok().flatten();
         let mut bucket = self.bucket.lock();
         if limit("CSRMaxConcurrent").is_some_and(|max| Arc::strong_count(&self.in_flight) as f64 > max) {
@@ -48,7 +48,9 @@ mod tests {
     #[test]
     fn signing_is_limited_by_both_concurrency_and_rate() {
         let (limits, config) = (SigningLimits::default(), json!({"CSRMaxConcurrent": 1, "CSRMaxPerSecond": 2}));
-        let admit = || limits.admit(config.as_object().unwrap(), Instant::START).map_err(|error| error.to_string());
+        let admit = || {
+            limits.try_acquire_permit(config.as_object().unwrap(), Instant::START).map_err(|error| error.to_string())
+        };
         let permit = admit().unwrap();
         assert!(admit().unwrap_err().contains("CSRMaxConcurrent"));
         drop(permit);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use agent_core::mesh::authority::MeshCaRecord;
 use agent_core::mesh::leaf::SignedLeaf;
-use agent_core::mesh::rotation::RootError;
+use agent_core::mesh::rotation::RootCertError;
 use agent_http::message::ApiError;
 use agent_tls::issue::{self, CertificateKeyPair, Validity};
 use serde_json::{Value, json};
@@ -42,7 +42,8 @@ impl TestMesh {
 }
 
 impl LeafIssuer for TestMesh {
-    /// Advances the wall clock instead of waiting.
+    /// Returns the index of the CA roots at once. Instead of blocking for `wait`, advances the test's wall clock by
+    /// that time.
     async fn roots_index(&self, _: u64, wait: Duration) -> Result<u64, ApiError> {
         self.test.advance_minutes(wait.as_secs() / 60);
         Ok(self.ca().get_or_create().await?.modify_index)
@@ -54,7 +55,7 @@ impl LeafIssuer for TestMesh {
 }
 
 #[tokio::test]
-async fn a_blocking_query_renews_a_one_hour_leaf_after_thirty_minutes() {
+async fn a_blocking_query_renews_a_leaf_certificate_at_half_its_lifetime() {
     let mesh = TestMesh::start().await;
     let first = mesh.leaf(0).await;
     assert_eq!(mesh.leaf(0).await, first);
@@ -72,7 +73,7 @@ async fn exactly_one_ca_is_created_when_the_mesh_is_enabled() {
 }
 
 #[tokio::test]
-async fn a_new_key_causes_exactly_one_root_rotation() {
+async fn configuring_a_new_ca_private_key_rotates_the_root_exactly_once() {
     let mesh = TestMesh::start().await;
     assert_eq!(mesh.leaf(0).await.chain.matches("BEGIN").count(), 1);
     let key = CertificateKeyPair::generate().unwrap().pem();
@@ -107,5 +108,5 @@ async fn a_user_supplied_root_signs_only_until_it_expires() {
     }
     assert_eq!(mesh.leaf(0).await.until_ms, until_ms);
     mesh.test.advance_minutes(1);
-    assert_eq!(mesh.ca().sign("web", &other.public_key_der()).await, Err(RootError::Expired(until_ms).into()));
+    assert_eq!(mesh.ca().sign("web", &other.public_key_der()).await, Err(RootCertError::Expired(until_ms).into()));
 }

@@ -9,9 +9,9 @@ mod supervisor;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::alert::repetition::RepeatResult;
+use agent_core::alert::repetition::RepeatAlertsResult;
 use agent_core::alert::settings::{NotifierDeclarations, NotifierSettings};
-use agent_core::alert::status::{NotifierStatus, Progress, notifier_statuses};
+use agent_core::alert::status::{DeliveryProgress, NotifierStatus, notifier_statuses};
 use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert};
 use agent_core::state::State;
 use agent_runtime::env::BoxFuture;
@@ -31,14 +31,14 @@ pub trait NotificationSender: Send + Sync {
         notification: &'a Notification,
     ) -> BoxFuture<'a, Result<(), DeliveryError>>;
 
-    /// Makes one attempt to send the open alerts again, if the notifier's receiver needs them to be repeated. As with
-    /// `send`, the attempt has a bounded duration, and a returned error contains no secrets.
+    /// Makes one attempt to resend the open alerts, if the notifier's receiver needs periodic repeats. As with `send`,
+    /// the attempt has a bounded duration, and a returned error contains no secrets.
     fn repeat<'a>(
         &'a self,
         name: &'a str,
         settings: &'a NotifierSettings,
         alerts: &'a [RepeatedAlert],
-    ) -> BoxFuture<'a, RepeatResult>;
+    ) -> BoxFuture<'a, RepeatAlertsResult>;
 
     /// Checks the settings without sending anything. Returns a reason if every delivery is certain to fail. The reason
     /// contains no secrets.
@@ -59,9 +59,9 @@ pub struct DeliveryAttempts {
 #[derive(Default)]
 struct NotifierActivity {
     /// The progress of each notifier, by name. Empty on a follower.
-    progress: BTreeMap<String, Progress>,
+    progress: BTreeMap<String, DeliveryProgress>,
     attempts: BTreeMap<String, DeliveryAttempts>,
-    /// Why no notifier can run yet.
+    /// The reason why all notifiers are prevented from starting, if they are.
     blocked: Option<String>,
 }
 
@@ -79,7 +79,8 @@ impl Notifiers {
         Notifiers { declared: watch::Sender::new(Arc::new(declared)), sender, activity: Mutex::default() }
     }
 
-    /// Applies a reloaded configuration. Failed deliveries are retried at once, even if no block has changed.
+    /// Applies the `notify` blocks of a reloaded configuration. Notifications that could not be delivered are retried
+    /// at once, even if the blocks are unchanged.
     pub fn reload_declarations(&self, declared: NotifierDeclarations) {
         self.activity().attempts.retain(|name, _| declared.contains_key(name));
         self.declared.send_replace(Arc::new(declared));
@@ -99,7 +100,7 @@ impl Notifiers {
         sender.send(name, &settings, notification).await
     }
 
-    async fn repeat(&self, name: &str, alerts: &[RepeatedAlert]) -> RepeatResult {
+    async fn repeat_alerts(&self, name: &str, alerts: &[RepeatedAlert]) -> RepeatAlertsResult {
         let (sender, settings) = self.sender_and_settings(name)?;
         sender.repeat(name, &settings, alerts).await
     }
@@ -121,7 +122,7 @@ impl Notifiers {
             let activity = self.activity();
             let progress = activity.progress.get(name).cloned().unwrap_or_default();
             let last_error = activity.blocked.clone().or(problem).unwrap_or(progress.last_error);
-            Progress { last_error, ..progress }
+            DeliveryProgress { last_error, ..progress }
         })
     }
 

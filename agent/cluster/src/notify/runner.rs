@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::alert::Notifier;
-use agent_core::alert::repetition::RepeatResult;
+use agent_core::alert::repetition::RepeatAlertsResult;
 use agent_core::alert::settings::NotifierSettings;
-use agent_core::level::{self, SAFE_ROLLOUTS};
-use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert, Retry};
+use agent_core::level::{self, SAFE_ROLLOUTS_LEVEL};
+use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAlert, RetryTiming};
 use agent_core::state::tables::Collection;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::supervisor::{Deps, STATE_ACCESS_RETRY_DELAY};
+use super::supervisor::{Deps, RAFT_RETRY_DELAY};
 
 /// The minimum time between two passes over all sites.
 const SITE_SCAN_INTERVAL_MIN: Duration = Duration::from_secs(2);
@@ -28,7 +28,7 @@ const TASK_FAILED_MESSAGE: &str = "the delivery ended with an internal error";
 
 /// Resolves at or after `earliest`, once a site's record, connection or report has changed. The future is safe to
 /// cancel.
-async fn sites_changed(sites: &mut watch::Receiver<u64>, records: &mut Watch, earliest: Instant) {
+async fn wait_for_site_change(sites: &mut watch::Receiver<u64>, records: &mut Watch, earliest: Instant) {
     sleep_until(earliest).await;
     tokio::select! {
         biased;
@@ -37,7 +37,8 @@ async fn sites_changed(sites: &mut watch::Receiver<u64>, records: &mut Watch, ea
     }
 }
 
-/// Runs until the task is aborted. `leadership` is the term in which this server is the leader.
+/// Runs the notifier `name` on the leader until the task is aborted. `leadership` is the term in which this server is
+/// the leader.
 pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSettings, leadership: Leadership) {
     let mut reloaded = deps.notifiers.declared.subscribe();
     // Read the current settings, because a reload may have happened since this task was spawned.
@@ -55,42 +56,42 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
     loop {
         let next_sites = *sites_read_at.get_or_insert_with(|| {
             if has_sites {
-                deps.levels.request_level(SAFE_ROLLOUTS);
+                deps.levels.request_level(SAFE_ROLLOUTS_LEVEL);
             }
-            machine.set_sites(if has_sites { deps.fleet.site_states() } else { Vec::new() });
+            machine.set_sites(if has_sites { deps.fleet.site_overviews() } else { Vec::new() });
             Instant::now()
         }) + SITE_SCAN_INTERVAL_MIN;
         let (now, state) = (deps.env.now(), deps.store.snapshot());
-        let ops = machine.plan(now, deps.env.clock.wall_ms(), &state);
+        let ops = machine.plan_alert_updates(now, deps.env.clock.wall_ms(), &state);
         if let Some(message) = machine.start_delivery(now, &state) {
             delivery.spawn_boxed(deliver(Arc::clone(&deps), name.clone(), leadership.clone(), message));
         }
-        if let Some(alerts) = machine.start_repeat(now, &state) {
-            repetition.spawn_boxed(repeat(Arc::clone(&deps), name.clone(), leadership.clone(), alerts));
+        if let Some(alerts) = machine.start_alert_repetition(now, &state) {
+            repetition.spawn_boxed(repeat_alerts(Arc::clone(&deps), name.clone(), leadership.clone(), alerts));
         }
         drop(state);
-        deps.notifiers.activity().progress.insert(name.clone(), machine.progress());
+        deps.notifiers.activity().progress.insert(name.clone(), machine.delivery_progress());
         let mut deadline = machine.deadline();
         if !ops.is_empty() {
-            if let Err(error) = deps.server().write_documents(ops).await {
+            if let Err(error) = deps.as_server().write_documents(ops).await {
                 tracing::warn!(notifier = %name, %error, "could not update the notification queue; retrying");
-                sleep(STATE_ACCESS_RETRY_DELAY).await;
+                sleep(RAFT_RETRY_DELAY).await;
             }
             deadline = Some(now);
         }
         tokio::select! {
             biased;
             Some(result) = delivery.join_next() => finish_delivery(&deps, &name, &mut machine, result),
-            Some(result) = repetition.join_next() => finish_repeat(&deps, &name, &mut machine, result),
+            Some(result) = repetition.join_next() => finish_alert_repetition(&deps, &name, &mut machine, result),
             Ok(()) = reloaded.changed() => {
                 if let Some(settings) = reloaded.borrow_and_update().get(&name) {
                     machine.configure(settings);
                     (has_sites, sites_read_at) = (settings.sources.watches_sites(), None);
                 }
             }
-            () = sites_changed(&mut sites, &mut records, next_sites), if has_sites => sites_read_at = None,
+            () = wait_for_site_change(&mut sites, &mut records, next_sites), if has_sites => sites_read_at = None,
             () = &mut changed => {}
-            () = sleep_until(deps.env.deadline(deadline.unwrap_or(now))), if deadline.is_some() => {}
+            () = sleep_until(deps.env.to_tokio_instant(deadline.unwrap_or(now))), if deadline.is_some() => {}
         }
     }
 }
@@ -114,7 +115,7 @@ async fn deliver(
     let (result, Notification { id, title, .. }) = (deps.notifiers.send(&name, &message).await, &message);
     match &result {
         Ok(()) => tracing::info!(notifier = %name, %id, %title, "delivered a notification"),
-        Err(error) if error.retry == Retry::Never => {
+        Err(error) if error.retry == RetryTiming::Never => {
             tracing::error!(notifier = %name, %id, %title, %error, "dropped a notification that the receiver rejected");
         }
         Err(_) => {}
@@ -122,9 +123,14 @@ async fn deliver(
     result
 }
 
-async fn repeat(deps: Arc<Deps>, name: String, leadership: Leadership, alerts: Vec<RepeatedAlert>) -> RepeatResult {
+async fn repeat_alerts(
+    deps: Arc<Deps>,
+    name: String,
+    leadership: Leadership,
+    alerts: Vec<RepeatedAlert>,
+) -> RepeatAlertsResult {
     confirm_leadership(&deps, &leadership).await?;
-    deps.notifiers.repeat(&name, &alerts).await
+    deps.notifiers.repeat_alerts(&name, &alerts).await
 }
 
 fn finish_delivery(
@@ -135,8 +141,8 @@ fn finish_delivery(
 ) {
     let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED_MESSAGE)));
     if let Err(error) = &result
-        && error.retry != Retry::Never
-        && error.message != machine.progress().last_error
+        && error.retry != RetryTiming::Never
+        && error.message != machine.delivery_progress().last_error
     {
         tracing::warn!(notifier = %name, %error, "could not deliver a notification; it stays queued and is retried");
     }
@@ -147,12 +153,17 @@ fn finish_delivery(
     machine.finish_delivery(deps.env.now(), result);
 }
 
-fn finish_repeat(deps: &Deps, name: &str, machine: &mut Notifier, task: Result<RepeatResult, JoinError>) {
+fn finish_alert_repetition(
+    deps: &Deps,
+    name: &str,
+    machine: &mut Notifier,
+    task: Result<RepeatAlertsResult, JoinError>,
+) {
     let result = task.unwrap_or_else(|_| Err(DeliveryError::temporary(TASK_FAILED_MESSAGE)));
     deps.notifiers.activity().attempts.entry(name.to_owned()).or_default().failed += u64::from(result.is_err());
-    let previous_error = machine.progress().last_error;
-    machine.finish_repeat(deps.env.now(), result);
-    let error = machine.progress().last_error;
+    let previous_error = machine.delivery_progress().last_error;
+    machine.finish_alert_repetition(deps.env.now(), result);
+    let error = machine.delivery_progress().last_error;
     if !error.is_empty() && error != previous_error {
         tracing::warn!(notifier = %name, "{error}");
     }

@@ -9,7 +9,7 @@ use agent_api::Call;
 use agent_core::digest::Digest;
 use agent_core::plugin::release;
 use agent_core::plugin::signature::{self, Signature};
-use agent_core::replication::keys::Rule;
+use agent_core::replication::keys::KeyReplicationRule;
 use agent_core::state::plugin::{CHUNK_BYTES, FILE_BYTES_MAX, check_name};
 use agent_core::state::tables::{Collection, Document, DocumentOp, PluginVersion};
 use agent_core::state::{Command, Refusal, Reply};
@@ -21,7 +21,7 @@ use crate::leader::propose::propose;
 
 /// The ID prefix of the documents that mark a plugin as replicated. Replication removes only plugins with such a
 /// marker.
-const REPLICATED_PLUGIN_MARKER_PREFIX: &str = "replicated-plugin/";
+const REPLICATED_PLUGIN_ID_PREFIX: &str = "replicated-plugin/";
 
 /// An element of `/v1/plugins`.
 #[derive(Deserialize)]
@@ -51,13 +51,14 @@ enum PluginReplicationError {
 }
 
 /// Makes the plugin store match `listing`, the source's response to `/v1/plugins`.
-pub(super) async fn replicate_plugins(deps: &Deps, rule: &Rule, listing: &[u8]) -> Result<(), String> {
+pub(super) async fn replicate_plugins(deps: &Deps, rule: &KeyReplicationRule, listing: &[u8]) -> Result<(), String> {
     let mut plugins: Vec<RemotePlugin> = serde_json::from_slice(listing).map_err(|_| DECODE_ERROR)?;
-    plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.replicates_version_key_of(&plugin.name));
-    // Iterate in reverse, so that a plugin's precompiled release is copied before its WebAssembly component. An agent
-    // without the plugin compiler needs the release as soon as the component becomes the selected version.
+    plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.replicates_plugin_version_key(&plugin.name));
+    // Copy a plugin's precompiled files before the plugin itself. Otherwise an agent without the plugin compiler could
+    // switch to a new version that it cannot run yet. The precompiled files are stored under the plugin's name plus a
+    // suffix, so the listing normally has them after the plugin. Iterating in reverse puts them first.
     for plugin in plugins.iter().rev() {
-        let component = plugins.iter().find(|other| release::store_name(&other.name) == plugin.name);
+        let component = plugins.iter().find(|other| release::storage_name_for_releases(&other.name) == plugin.name);
         let component = component.and_then(|component| Some(Digest::parse(&component.digest).ok()?.hex()));
         let release = plugin.versions.iter().find(|version| Some(&version.version) == component.as_ref());
         let selected = release.or_else(|| plugin.versions.iter().find(|version| version.digest == plugin.digest));
@@ -82,13 +83,13 @@ pub(super) async fn replicate_plugins(deps: &Deps, rule: &Rule, listing: &[u8]) 
 
 async fn replicate_plugin_version(
     deps: &Deps,
-    rule: &Rule,
+    rule: &KeyReplicationRule,
     name: &str,
     remote: &RemoteVersion,
 ) -> Result<(), PluginReplicationError> {
     let digest = Digest::parse(&remote.digest).map_err(|error| PluginReplicationError::Rejected(error.to_string()))?;
     let signature = Signature::from_base64(&remote.key, &remote.signature);
-    if signature::check(&digest, signature.as_ref(), &deps.plugin_trust).is_err() {
+    if signature::check_file_signature(&digest, signature.as_ref(), &deps.plugin_trust).is_err() {
         return Err(PluginReplicationError::Rejected(
             "the file has no valid signature by a key in plugin_trust".to_owned(),
         ));
@@ -97,7 +98,8 @@ async fn replicate_plugin_version(
     let version = PluginVersion { digest, version, summary, size, signature, publish_index: 0 };
     let stored = deps.store.read(|state| state.plugins.get(name).cloned());
     let mut stored = stored.iter().flat_map(|plugin| &plugin.versions);
-    // Skip a version that is already stored. The replicated key determines which stored version is used.
+    // If this version is already stored, there is nothing to write, even if another version is currently active. The
+    // active version is selected by a key below `lictor/plugins/`, which is replicated separately.
     if stored.any(|stored| PluginVersion { publish_index: 0, ..stored.clone() } == version) {
         return Ok(());
     }
@@ -116,9 +118,11 @@ async fn replicate_plugin_version(
         write(deps, Command::PluginChunk { digest, size, offset, bytes: bytes[..].into() }).await?;
     }
     let document =
-        Box::new(Document::new(Collection::Applied, &format!("{REPLICATED_PLUGIN_MARKER_PREFIX}{name}"), "{}".into()));
-    // Ignore a rejection of this write, because servers that run lictor 0.6 cannot store the document that marks a
-    // plugin as replicated. Without that marker, this datacenter keeps the plugin when the source removes it.
+        Box::new(Document::new(Collection::Applied, &format!("{REPLICATED_PLUGIN_ID_PREFIX}{name}"), "{}".into()));
+    // Mark the plugin as replicated, so that it is removed here when the source removes it.
+    //
+    // Servers that run lictor 0.6 cannot store this mark, so ignore a rejection. The plugin then stays after the source
+    // removes it.
     if let Err(error @ PluginReplicationError::Failed(_)) =
         write(deps, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await
     {
@@ -129,23 +133,27 @@ async fn replicate_plugin_version(
 
 /// Removes the replicated plugins that the source no longer lists. The listing omits plugins that the token cannot
 /// read, so the source must confirm each removal.
-async fn remove_plugins_deleted_at_source(deps: &Deps, rule: &Rule, listed: BTreeSet<&str>) -> Result<(), String> {
+async fn remove_plugins_deleted_at_source(
+    deps: &Deps,
+    rule: &KeyReplicationRule,
+    listed: BTreeSet<&str>,
+) -> Result<(), String> {
     let state = deps.store.snapshot();
     let marked = state
-        .documents_with_id_prefix(Collection::Applied, REPLICATED_PLUGIN_MARKER_PREFIX)
+        .documents_with_id_prefix(Collection::Applied, REPLICATED_PLUGIN_ID_PREFIX)
         .map(|(name, _)| name.to_owned());
     let unlisted: Vec<_> =
-        marked.filter(|name| rule.replicates_version_key_of(name) && !listed.contains(name.as_str())).collect();
+        marked.filter(|name| rule.replicates_plugin_version_key(name) && !listed.contains(name.as_str())).collect();
     for name in unlisted {
         let response = get_from_source(deps, &rule.datacenter, &Call::get(format!("/v1/plugin/name/{name}"))).await?;
         if response.status == StatusCode::NOT_FOUND {
             let marker = DocumentOp::Delete {
                 collection: Collection::Applied,
-                id: format!("{REPLICATED_PLUGIN_MARKER_PREFIX}{name}"),
+                id: format!("{REPLICATED_PLUGIN_ID_PREFIX}{name}"),
                 cas: None,
             };
-            super::write(deps, Command::PluginRemove { name }).await?;
-            super::write(deps, Command::Documents(vec![marker])).await?;
+            super::write_command(deps, Command::PluginRemove { name }).await?;
+            super::write_command(deps, Command::Documents(vec![marker])).await?;
         }
     }
     Ok(())

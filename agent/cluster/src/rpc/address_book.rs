@@ -8,24 +8,24 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-use agent_core::leader::reconcile::Presence;
+use agent_core::leader::reconcile::GossipPresence;
 use arc_swap::ArcSwap;
 
 use crate::gossip::{GossipHandle, Roster, roster};
 
-/// The addresses of the datacenter's servers. The book is empty until `open` is called.
+/// The addresses of the datacenter's servers, by node ID. Empty until `set_gossip_source` has supplied the gossip pool.
 #[derive(Default)]
 pub struct AddressBook {
-    source: OnceLock<Source>,
+    source: OnceLock<GossipSource>,
     page: ArcSwap<CachedAddresses>,
 }
 
-struct Source {
+struct GossipSource {
     gossip: GossipHandle,
     datacenter: String,
 }
 
-/// The server addresses from one roster version.
+/// The server addresses from one version of the gossip member list.
 #[derive(Default)]
 struct CachedAddresses {
     /// The roster's version.
@@ -37,7 +37,7 @@ impl CachedAddresses {
     fn of(roster: &Roster, datacenter: &str) -> CachedAddresses {
         let servers = roster::servers_in_datacenter(roster, datacenter).into_iter().map(|candidate| candidate.server);
         // Include only servers that are alive in gossip, because any other server may have changed its address.
-        let heard = servers.filter(|server| server.presence == Presence::Alive);
+        let heard = servers.filter(|server| server.presence == GossipPresence::Alive);
         CachedAddresses {
             version: roster.version,
             addresses: heard.map(|server| (server.id, server.address)).collect(),
@@ -47,14 +47,14 @@ impl CachedAddresses {
 
 impl AddressBook {
     /// Sets the gossip pool whose roster supplies the addresses.
-    pub fn open(&self, gossip: GossipHandle, datacenter: String) {
-        // `set` cannot fail, because `open` is called only once, at startup.
-        let _ = self.source.set(Source { gossip, datacenter });
+    pub fn set_gossip_source(&self, gossip: GossipHandle, datacenter: String) {
+        // `set` cannot fail, because this method is called only once, at startup.
+        let _ = self.source.set(GossipSource { gossip, datacenter });
     }
 
     /// The address of the server with this node ID, if it is alive in gossip.
     pub fn address_of(&self, node_id: &str) -> Option<SocketAddr> {
-        let Source { gossip, datacenter } = self.source.get()?;
+        let GossipSource { gossip, datacenter } = self.source.get()?;
         let roster = gossip.roster();
         if self.page.load().version != roster.version {
             self.page.store(Arc::new(CachedAddresses::of(&roster, datacenter)));

@@ -14,7 +14,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
-use super::link::{CancelOutcome, FrameHandler, Link, State};
+use super::link::{CancelOutcome, FrameHandler, Link, LinkState};
 use super::pool::CallError;
 use super::serving::{CHUNKS_IN_FLIGHT_MAX, REQUESTS_PER_CONNECTION_MAX};
 use super::wire::{BODY_BYTES_MAX, Frame, FrameKind, PartialMessage};
@@ -36,10 +36,10 @@ impl RpcResponse {
         &self.message
     }
 
-    /// The head and the payload.
+    /// Splits the response into its decoded `ReplyHead` and its payload.
     ///
     /// # Errors
-    /// The message cannot be decoded. The peer may have processed the request.
+    /// The response cannot be decoded. In that case, it is unknown whether the peer processed the request.
     pub fn head_and_payload(&self) -> Result<(ReplyHead<'_>, Bytes), CallError> {
         let (head, payload) =
             frame::split_head_and_payload(&self.message).map_err(|error| CallError::Lost(error.to_string()))?;
@@ -64,7 +64,10 @@ impl RpcResponse {
 
 /// The state of a pending call.
 enum PendingCall {
-    /// Awaiting the response. The `u64` is the value of the send queue's batch counter when the request was queued.
+    /// Awaiting the response.
+    ///
+    /// The `u64` is the send queue's `batch_count` at the time when the request was queued. If the queue's count is
+    /// still the same when the connection ends, the request was certainly not sent.
     Answer(oneshot::Sender<Result<RpcResponse, CallError>>, u64),
     /// Awaiting the remaining frames of the response.
     Rest(oneshot::Sender<Result<RpcResponse, CallError>>, PartialMessage),
@@ -80,15 +83,16 @@ struct PendingCalls {
     is_closing: bool,
 }
 
-struct Shared {
+struct ConnectionState {
     link: Link<PendingCalls>,
-    /// A copy of [`PendingCalls::is_closing`] that needs no lock.
+    /// Whether the connection is closing or closed. This is a copy of [`PendingCalls::is_closing`] that can be read
+    /// without the lock.
     is_closed: AtomicBool,
 }
 
 /// An open connection. It closes when the last reference is dropped.
 pub(super) struct ClientConnection {
-    shared: Arc<Shared>,
+    shared: Arc<ConnectionState>,
     /// One permit for each concurrent request that the peer accepts.
     places: Semaphore,
 }
@@ -97,7 +101,7 @@ impl ClientConnection {
     /// Starts a connection over `stream`, driven by its own task.
     pub fn start(stream: Box<dyn Stream>) -> Arc<ClientConnection> {
         let calls = PendingCalls { last_id: 0, waiting: BTreeMap::new(), is_closing: false };
-        let shared = Arc::new(Shared { link: Link::new(calls), is_closed: AtomicBool::new(false) });
+        let shared = Arc::new(ConnectionState { link: Link::new(calls), is_closed: AtomicBool::new(false) });
         spawn(drive_connection(shared.clone(), stream));
         Arc::new(ClientConnection { shared, places: Semaphore::new(REQUESTS_PER_CONNECTION_MAX) })
     }
@@ -129,11 +133,11 @@ impl ClientConnection {
 
 impl Drop for ClientConnection {
     fn drop(&mut self) {
-        self.shared.link.with_state(State::<PendingCalls>::stop_accepting_requests);
+        self.shared.link.with_state(LinkState::<PendingCalls>::stop_accepting_requests);
     }
 }
 
-impl State<PendingCalls> {
+impl LinkState<PendingCalls> {
     /// Queues a request and registers `sender` for its response.
     fn enqueue_request(
         &mut self,
@@ -144,7 +148,7 @@ impl State<PendingCalls> {
         if self.side.is_closing {
             return Err(CallError::NotSent("the RPC connection was closed".to_owned()));
         }
-        if self.out.bytes() > QUEUE_BYTES_MAX {
+        if self.out.size_bytes() > QUEUE_BYTES_MAX {
             return Err(CallError::NotSent(
                 "the request was not sent because the send queue to the server is full".to_owned(),
             ));
@@ -245,8 +249,8 @@ impl ChunkStream {
 }
 
 /// Drives a connection until it ends, and then fails all pending calls.
-async fn drive_connection(shared: Arc<Shared>, stream: Box<dyn Stream>) {
-    let mut side = ClientSide { shared: shared.clone() };
+async fn drive_connection(shared: Arc<ConnectionState>, stream: Box<dyn Stream>) {
+    let mut side = ResponseFrameHandler { shared: shared.clone() };
     let ended = shared.link.run(stream, &mut side).await;
     shared.is_closed.store(true, Ordering::Release);
     let why = ended.err().map_or_else(|| "the RPC connection was closed".to_owned(), |error| error.to_string());
@@ -256,11 +260,11 @@ async fn drive_connection(shared: Arc<Shared>, stream: Box<dyn Stream>) {
     }
 }
 
-struct ClientSide {
-    shared: Arc<Shared>,
+struct ResponseFrameHandler {
+    shared: Arc<ConnectionState>,
 }
 
-impl FrameHandler for ClientSide {
+impl FrameHandler for ResponseFrameHandler {
     type Shared = PendingCalls;
 
     fn body_max(&self) -> usize {
@@ -278,13 +282,13 @@ impl FrameHandler for ClientSide {
                 self.complete_call(id, Ok(RpcResponse { message: Bytes::copy_from_slice(body), pieces: None }))
             }
             FrameKind::Begin => self.on_begin_frame(id, body)?,
-            FrameKind::More => self.on_more_frame(id, body)?,
+            FrameKind::More => self.on_continuation_frame(id, body)?,
             FrameKind::Stream => self.on_stream_frame(id, body),
             FrameKind::Chunk => self.on_chunk_frame(id, body)?,
             FrameKind::End => drop(self.shared.link.with_state(|state| state.remove_pending(id))),
             FrameKind::Closing => {
                 self.shared.is_closed.store(true, Ordering::Release);
-                self.shared.link.with_state(State::<PendingCalls>::stop_accepting_requests);
+                self.shared.link.with_state(LinkState::<PendingCalls>::stop_accepting_requests);
             }
             FrameKind::Unprocessed => {
                 self.complete_call(id, Err(CallError::NotSent("the server is shutting down".to_owned())))
@@ -299,7 +303,7 @@ impl FrameHandler for ClientSide {
     }
 }
 
-impl ClientSide {
+impl ResponseFrameHandler {
     fn complete_call(&self, id: u64, answer: Result<RpcResponse, CallError>) {
         if let Some(PendingCall::Answer(sender, _)) = self.shared.link.with_state(|state| state.remove_pending(id)) {
             // Ignore a failed send, because the caller may have dropped the receiver.
@@ -317,7 +321,7 @@ impl ClientSide {
         Ok(())
     }
 
-    fn on_more_frame(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
+    fn on_continuation_frame(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
         let whole = self.shared.link.with_state(|state| {
             let Some(PendingCall::Rest(_, partial)) = state.side.waiting.get_mut(&id) else { return Ok(None) };
             partial.add(body)?;

@@ -11,7 +11,7 @@ use agent_core::state::{Command, State};
 use agent_core::store::Store;
 use agent_http::message::Response;
 use agent_raft::disk::memory::MemoryDisk;
-use agent_raft::{Change, Config, Consensus, ReadMode, Rpc, RpcRejection, Server, Timing};
+use agent_raft::{Change, Config, Consensus, RaftTiming, ReadMode, Rpc, RpcRejection, Server};
 use agent_runtime::env::{BoxFuture, Env, ListenAddress};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -21,7 +21,7 @@ use super::*;
 
 /// Raft timing with long election timeouts, so that a brief stall of the host does not start an election. An election
 /// would leave the outcome of an in-flight write unknown.
-const TIMING: Timing = Timing {
+const TIMING: RaftTiming = RaftTiming {
     heartbeat: Duration::from_millis(100),
     election_min: Duration::from_secs(1),
     election_max: Duration::from_secs(2),
@@ -158,9 +158,9 @@ async fn a_fourth_server_is_added_promoted_and_made_leader() {
     let (fourth, started) = start_test_server(3, Env::real().network.listen(&any).await.unwrap()).await;
     let asked = &running["n1"].consensus;
 
-    asked.change(&Change::Add(fourth.clone())).await.unwrap();
-    asked.change(&Change::Promote(fourth.id.clone())).await.unwrap();
-    asked.change(&Change::Transfer(Some(fourth.id.clone()))).await.unwrap();
+    asked.change_membership(&Change::Add(fourth.clone())).await.unwrap();
+    asked.change_membership(&Change::Promote(fourth.id.clone())).await.unwrap();
+    asked.change_membership(&Change::Transfer(Some(fourth.id.clone()))).await.unwrap();
 
     started.consensus.write(kv_put_command("k")).await.unwrap();
     assert!(started.consensus.leadership().is_self);

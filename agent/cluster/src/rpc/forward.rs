@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use super::calls::ChunkStream;
 use super::frame::{DnsAnswer, DnsQuestion, HttpHead, ReplyHead, RequestHead};
-use super::pool::{CallError, Lane, Pool};
+use super::pool::{CallError, Pool, TrafficLane};
 
 /// The maximum number of response chunks buffered for the client.
 const BUFFERED_CHUNKS_MAX: usize = 8;
@@ -98,7 +98,7 @@ impl Pool {
         body: Bytes,
     ) -> Result<Response, CallError> {
         tracing::debug!(server = %to, "forwarding to a server");
-        let mut answer = self.call(to, Lane::Requests, head, body).await?;
+        let mut answer = self.call(to, TrafficLane::Requests, head, body).await?;
         let pieces = answer.pieces.take();
         let (status, headers, body) = match answer.head_and_payload()? {
             (ReplyHead::Http { status, headers }, body) => (status, header_map(&headers, answer.message()), body),
@@ -132,7 +132,7 @@ impl Pool {
         let DnsQuestion { head, packet } = question;
         let head = if token.is_empty() { RequestHead::Dns(head) } else { RequestHead::DnsAs(token, head) };
         tracing::debug!(server = %to, "forwarding to a server");
-        let answer = self.call(to, Lane::Requests, &head, packet).await?;
+        let answer = self.call(to, TrafficLane::Requests, &head, packet).await?;
         match answer.head_and_payload()? {
             (ReplyHead::Dns(_), packet) if packet.len() > MESSAGE_BYTES_MAX => {
                 Err(CallError::Lost("the server's response exceeds the maximum DNS message size".to_owned()))
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_id_changes_neither_the_path_nor_the_query() {
+    async fn adding_a_request_id_does_not_change_the_forwarded_path_or_query() {
         for uri in ["/v1/kv/a", "/v1/kv/a%23ff", "/v1/kv/a?recurse", "/v1/kv/?separator=%23ff"] {
             let sent = Request::new(Method::GET, &uri.parse().unwrap(), &HeaderMap::new(), Bytes::new(), None).unwrap();
             assert_eq!(HttpHead::of(&sent, "n").request_id(), None);

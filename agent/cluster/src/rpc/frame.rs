@@ -40,7 +40,7 @@ pub enum RequestHead<'a> {
     Enroll,
     /// A DNS question with a token.
     DnsAs(&'a str, DnsHead),
-    /// A request for an agent's own catalog records, with a token.
+    /// Like `Catalog`, but authorized with the ACL token in the first field.
     CatalogAs(&'a str, CatalogRequestHead),
     /// A request for node tokens. The caller's certificate identifies the node.
     NodeTokens,
@@ -84,7 +84,7 @@ pub struct ProxyAddress<'a> {
     pub host: Cow<'a, str>,
     /// The proxy's port.
     pub port: u16,
-    /// The caller's token; empty for none.
+    /// The ACL token that authorizes the caller to open the tunnel; empty for none.
     #[serde(borrow)]
     pub token: Cow<'a, str>,
 }
@@ -125,8 +125,8 @@ pub enum CatalogRequestHead {
         /// Whether a server has already forwarded the request. A request must not be forwarded twice.
         is_forwarded: bool,
     },
-    /// Sends the leader a node's reply to the previous diagnostic query, if the node has one. The leader's response
-    /// contains the next query for the node.
+    /// Polls the leader for the node's next diagnostic query, which arrives in the response. The request also delivers
+    /// the node's reply to the previous query, if there is one.
     Diagnostics {
         /// The node.
         node: String,
@@ -135,18 +135,21 @@ pub enum CatalogRequestHead {
     },
 }
 
-/// The transport and policy of a DNS question that a client agent forwards. The payload is the packet.
+/// The parameters of a DNS question that a client agent forwards: the transport, and the agent's DNS settings. The
+/// payload is the DNS packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsHead {
     /// Whether the question arrived over TCP, which allows a longer answer.
     pub tcp: bool,
-    /// The client agent's DNS answer policy, as encoded by `agent_dns::policy`.
+    /// The client agent's DNS settings that affect the answer, as encoded by `agent_dns::policy`.
     pub policy: Arc<[u8]>,
-    /// The names that the client agent resolved after a [`DnsReply::Resolve`]. Used only for this answer.
+    /// The results of the external lookups, if the client agent is repeating its question after a
+    /// [`DnsReply::Resolve`]. The server uses these results only for its answer to this one question.
     pub resolved: Option<RecursorResponses>,
 }
 
-/// The responses that a client agent received from its recursors when it resolved the external names in a DNS answer.
+/// The responses from a client agent's recursors. A server's DNS answer can refer to external names. The client agent
+/// resolves those names, and sends these responses to the server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecursorResponses {
     /// The random seed that ordered the service instances in the server's partial answer. The server uses the seed to
@@ -159,16 +162,17 @@ pub struct RecursorResponses {
 /// The type of a server's response to a DNS question.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DnsReply {
-    /// The payload is the answer. If it is empty, no answer is sent.
+    /// The response's payload is the complete DNS answer. If it is empty, the client agent sends no answer.
     Whole,
     /// The name is not in the catalog, so the client agent should query its recursors. There is no payload.
     Recurse,
-    /// The answer refers to names outside the domain, and the payload is the partial answer without those names. The
-    /// client agent should query its recursors, and repeat the question with the recursors' responses.
+    /// The answer is incomplete, because it refers to names outside the domain. The payload is the partial answer. The
+    /// client agent should resolve the names with its recursors, and repeat the question with their responses.
     Resolve {
-        /// The names for the client agent to resolve.
+        /// The external names that the client agent should look up with its recursors to complete the answer.
         names: Vec<String>,
-        /// The seed to send back in [`RecursorResponses::seed`].
+        /// The random seed with which the server shuffled the service instances in its answer. Send it back in
+        /// [`RecursorResponses::seed`], so that the server can repeat that order.
         seed: u64,
     },
 }
@@ -188,14 +192,15 @@ pub enum ReplyHead<'a> {
         /// The headers.
         headers: Vec<(&'a str, &'a [u8])>,
     },
-    /// A DNS answer; the reply type describes the payload.
+    /// A response to a DNS question. The `DnsReply` variant says whether the payload is a complete answer, a partial
+    /// answer or absent.
     Dns(DnsReply),
 }
 
 /// A DNS question for a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsQuestion {
-    /// The question's transport and answer policy.
+    /// The question's transport, and the client agent's DNS settings that affect the answer.
     pub head: DnsHead,
     /// The DNS packet. The first 2 bytes are the ID, which may differ between equivalent packets.
     pub packet: Bytes,

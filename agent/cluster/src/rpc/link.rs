@@ -34,9 +34,9 @@ const READ_PAUSE_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// The maximum size of a payload that is copied into the send buffer. Larger payloads are written from their own
 /// buffers.
-const COPIED_PAYLOAD_BYTES_MAX: usize = 16 << 10;
+const SMALL_PAYLOAD_BYTES_MAX: usize = 16 << 10;
 
-/// The maximum number of frames that large messages may add to one batch. The limit keeps large messages from delaying
+/// The maximum number of frames from large messages in one write batch. The limit keeps large messages from delaying
 /// small ones.
 const LARGE_FRAMES_PER_BATCH: usize = 4;
 
@@ -46,7 +46,8 @@ const RETAINED_BUFFER_BYTES: usize = 64 << 10;
 /// The initial size of the read buffer.
 const READ_BUFFER_INITIAL_BYTES: usize = 8 << 10;
 
-/// The maximum growth of the read buffer in one step, in bytes. It is enough for one frame and the data that follows.
+/// The maximum number of bytes by which the read buffer grows at a time. This is about twice the maximum size of a
+/// frame, so one read can get a whole frame and the start of the next.
 const READ_BUFFER_GROWTH_BYTES_MAX: usize = 128 << 10;
 
 /// The send queue.
@@ -60,16 +61,17 @@ pub(super) struct SendQueue {
     taken: u64,
     is_pong_due: bool,
     /// Whether the connection closes once the queue is empty.
-    is_last: bool,
+    closes_when_drained: bool,
     writer: Option<Waker>,
-    /// Whether another task woke the writer. If so, more tasks may be about to send.
+    /// Set when a newly queued message wakes the idle writer, `Link::write`. The writer then yields once before it
+    /// writes. That gives other tasks a chance to queue their messages, so that all are sent in one write.
     is_woken: bool,
     reader: Option<Waker>,
     is_paused: bool,
     heard_at: Instant,
 }
 
-/// A message that is written from its own buffers, in several frames if necessary.
+/// A queued message that is too large to copy into the send buffer. It is split into several frames if necessary.
 struct LargeMessage {
     kind: FrameKind,
     id: u64,
@@ -78,20 +80,21 @@ struct LargeMessage {
     payload: Bytes,
 }
 
-/// The result of withdrawing a message.
+/// The result of removing a canceled message from the send queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CancelOutcome {
     /// No part of the message was sent.
     Unsent,
     /// Part of the message was sent, and the rest is discarded.
     PartlySent,
-    /// The message was already sent, or is too small to be withdrawn.
-    Gone,
+    /// The queue of large messages has no message with this ID. Either the message was already sent, or it is a small
+    /// message. Small messages share one buffer, and cannot be removed from it.
+    NotFound,
 }
 
-/// The data for one round of writes.
+/// The data that the writer takes from the send queue and writes before one flush.
 #[derive(Default)]
-struct Batch {
+struct WriteBatch {
     small: Vec<u8>,
     frames: Vec<([u8; HEADER_BYTES + LENGTH_PREFIX_BYTES], usize, Bytes, Bytes)>,
 }
@@ -105,7 +108,7 @@ impl SendQueue {
             leaving_bytes: 0,
             taken: 0,
             is_pong_due: false,
-            is_last: false,
+            closes_when_drained: false,
             writer: None,
             is_woken: false,
             reader: None,
@@ -121,7 +124,7 @@ impl SendQueue {
         let encoded = postcard::to_extend(head, std::mem::take(&mut self.small));
         self.small = encoded.expect("RPC headers are serializable");
         let size = self.small.len() - begin - HEADER_BYTES;
-        if payload.len() <= COPIED_PAYLOAD_BYTES_MAX && size + payload.len() <= BODY_BYTES_MAX {
+        if payload.len() <= SMALL_PAYLOAD_BYTES_MAX && size + payload.len() <= BODY_BYTES_MAX {
             self.small.extend_from_slice(&payload);
             self.small[begin..begin + HEADER_BYTES].copy_from_slice(&wire::encode_header(
                 kind,
@@ -149,7 +152,7 @@ impl SendQueue {
 
     /// Closes the connection once the queue is drained.
     pub fn close_when_drained(&mut self) {
-        self.is_last = true;
+        self.closes_when_drained = true;
     }
 
     /// The number of batches taken from the queue for writing. If this number has not changed since a message was
@@ -159,13 +162,13 @@ impl SendQueue {
     }
 
     /// The number of bytes queued or being written.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         self.small.len() + self.large_bytes + self.leaving_bytes
     }
 
     /// Removes the unsent part of a large message.
     pub fn cancel_large_message(&mut self, id: u64) -> CancelOutcome {
-        let Some(place) = self.large.iter().position(|large| large.id == id) else { return CancelOutcome::Gone };
+        let Some(place) = self.large.iter().position(|large| large.id == id) else { return CancelOutcome::NotFound };
         let large = self.large.remove(place).expect("the position was just found in the queue");
         self.large_bytes -= large.head.len() + large.payload.len();
         if large.is_begun { CancelOutcome::PartlySent } else { CancelOutcome::Unsent }
@@ -176,7 +179,7 @@ impl SendQueue {
     }
 
     /// Moves the next data to send into `batch`, reusing its buffers.
-    fn fill_next_batch(&mut self, batch: &mut Batch) {
+    fn fill_next_batch(&mut self, batch: &mut WriteBatch) {
         if std::mem::take(&mut self.is_pong_due) {
             self.queue_frame(FrameKind::Pong, 0, &[]);
         }
@@ -194,7 +197,7 @@ impl SendQueue {
     }
 
     /// Adds the next frame of a large message to `batch`.
-    fn push_large_frame(&mut self, mut large: LargeMessage, batch: &mut Batch) {
+    fn push_large_frame(&mut self, mut large: LargeMessage, batch: &mut WriteBatch) {
         let size = large.head.len() + large.payload.len();
         let (kind, extra) = match large.is_begun {
             false if size <= BODY_BYTES_MAX => (large.kind, 0),
@@ -217,13 +220,13 @@ impl SendQueue {
     }
 }
 
-/// A connection's state: the send queue and this side's request state.
+/// A connection's state: the send queue, and `T`, in which the client or server side tracks its requests.
 pub(super) struct Link<T> {
-    state: Mutex<State<T>>,
+    state: Mutex<LinkState<T>>,
 }
 
 /// The locked state of a [`Link`].
-pub(super) struct State<T> {
+pub(super) struct LinkState<T> {
     pub out: SendQueue,
     pub side: T,
 }
@@ -245,20 +248,20 @@ pub(super) trait FrameHandler: Send {
 
 impl<T: Send> Link<T> {
     pub fn new(side: T) -> Self {
-        Link { state: Mutex::new(State { out: SendQueue::new(), side }) }
+        Link { state: Mutex::new(LinkState { out: SendQueue::new(), side }) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
+    fn lock(&self) -> MutexGuard<'_, LinkState<T>> {
         self.state.lock()
     }
 
     /// Updates the state, and wakes the writer if the writer has work.
-    pub(crate) fn with_state<R>(&self, change: impl FnOnce(&mut State<T>) -> R) -> R {
+    pub(crate) fn with_state<R>(&self, change: impl FnOnce(&mut LinkState<T>) -> R) -> R {
         let (result, writer) = {
             let mut state = self.lock();
             let result = change(&mut state);
             let out = &mut state.out;
-            let writer = if out.is_empty() && !out.is_last { None } else { out.writer.take() };
+            let writer = if out.is_empty() && !out.closes_when_drained { None } else { out.writer.take() };
             out.is_woken |= writer.is_some();
             (result, writer)
         };
@@ -268,24 +271,28 @@ impl<T: Send> Link<T> {
         result
     }
 
-    /// Records the time of a read. Does not wake the writer, because the writer is always polled after input is
-    /// handled.
-    fn record_read(&self) {
+    /// Records the time at which data was received from the peer.
+    ///
+    /// Also clears the writer's waker, so that frames queued in response cause no needless wakeup. The reader and the
+    /// writer run in the same task, which polls the writer right after the reader anyway.
+    fn record_receive_time(&self) {
         let mut state = self.lock();
         state.out.heard_at = Instant::now();
         state.out.writer = None;
     }
 
-    /// Waits until the queue has data to write, then returns whether another task woke the writer. Returns `None` once
-    /// the queue is empty and the connection is closing.
-    async fn wait_for_output(&self) -> Option<bool> {
+    /// Waits until the send queue has data. Returns `None` once the queue is empty and the connection is closing.
+    ///
+    /// Returns `Some(true)` if the writer was idle and another task has just woken it. More frames may then follow
+    /// shortly. Returns `Some(false)` otherwise, for example if the data was queued during the previous write.
+    async fn wait_for_queued_data(&self) -> Option<bool> {
         poll_fn(|context| {
             let mut state = self.lock();
             let out = &mut state.out;
             if !out.is_empty() {
                 return Poll::Ready(Some(std::mem::take(&mut out.is_woken)));
             }
-            if out.is_last {
+            if out.closes_when_drained {
                 return Poll::Ready(None);
             }
             out.writer = Some(context.waker().clone());
@@ -297,8 +304,8 @@ impl<T: Send> Link<T> {
     /// Writes queued data until the queue is empty and the connection is closing.
     async fn write(&self, mut stream: impl AsyncWrite + Unpin) -> Result<(), FrameError> {
         let broken = |error: std::io::Error| FrameError::Broken(error.to_string());
-        let mut batch = Batch::default();
-        while let Some(is_woken) = self.wait_for_output().await {
+        let mut batch = WriteBatch::default();
+        while let Some(is_woken) = self.wait_for_queued_data().await {
             if is_woken {
                 // Let other ready tasks queue their frames first, so that all are sent in one write.
                 tokio::task::yield_now().await;
@@ -311,7 +318,7 @@ impl<T: Send> Link<T> {
             }
             // Flush, because TLS may have buffered some of the data.
             stream.flush().await.map_err(broken)?;
-            let reader = self.finish_batch();
+            let reader = self.finish_write_batch();
             if let Some(reader) = reader {
                 reader.wake();
             }
@@ -321,24 +328,25 @@ impl<T: Send> Link<T> {
         Ok(())
     }
 
-    /// Records that the batch was written. Returns the reader's waker if reading can now resume.
-    fn finish_batch(&self) -> Option<Waker> {
+    /// Records that the current batch was written. Returns the paused reader's waker if the send queue is no longer
+    /// full.
+    fn finish_write_batch(&self) -> Option<Waker> {
         let mut state = self.lock();
         let out = &mut state.out;
         out.leaving_bytes = 0;
-        if out.bytes() <= READ_PAUSE_THRESHOLD_BYTES { out.reader.take() } else { None }
+        if out.size_bytes() <= READ_PAUSE_THRESHOLD_BYTES { out.reader.take() } else { None }
     }
 
     /// Waits while the send queue is full.
     async fn wait_for_capacity(&self) -> Result<(), FrameError> {
-        if self.lock().out.bytes() <= READ_PAUSE_THRESHOLD_BYTES {
+        if self.lock().out.size_bytes() <= READ_PAUSE_THRESHOLD_BYTES {
             return Ok(());
         }
         self.lock().out.is_paused = true;
         let mut taken = self.lock().out.taken;
         let mut room = pin!(poll_fn(|context| {
             let mut state = self.lock();
-            if state.out.bytes() <= READ_PAUSE_THRESHOLD_BYTES {
+            if state.out.size_bytes() <= READ_PAUSE_THRESHOLD_BYTES {
                 return Poll::Ready(());
             }
             state.out.reader = Some(context.waker().clone());
@@ -358,7 +366,7 @@ impl<T: Send> Link<T> {
         Ok(())
     }
 
-    /// Passes received frames to `side` until the stream ends.
+    /// Reads frames until the stream ends, and passes them to the frame handler `side`.
     async fn read<S>(&self, mut stream: impl AsyncRead + Unpin, side: &mut S) -> Result<(), FrameError>
     where
         S: FrameHandler<Shared = T>,
@@ -378,7 +386,7 @@ impl<T: Send> Link<T> {
             buffer.reserve(room);
             match stream.read_buf(&mut buffer).await {
                 Ok(0) => return Ok(()),
-                Ok(_) => self.record_read(),
+                Ok(_) => self.record_receive_time(),
                 Err(error) => return Err(FrameError::Broken(error.to_string())),
             }
             if !is_greeted {
@@ -403,7 +411,7 @@ impl<T: Send> Link<T> {
     }
 
     /// Pings an idle peer. Resolves when the peer does not respond.
-    async fn keep_alive(&self) -> FrameError {
+    async fn ping_until_peer_is_silent(&self) -> FrameError {
         loop {
             let heard_at = self.lock().out.heard_at;
             sleep_until(heard_at + KEEP_ALIVE_INTERVAL).await;
@@ -414,7 +422,8 @@ impl<T: Send> Link<T> {
             if is_silent() {
                 self.with_state(|state| state.out.queue_frame(FrameKind::Ping, 0, &[]));
             }
-            // If the peer has sent data in the meantime, restart the idle timer.
+            // If nothing has arrived during the interval, give the peer time to answer the ping. If data has arrived,
+            // the peer is alive, and the loop starts the next interval at once.
             if self.lock().out.heard_at == heard_at {
                 sleep(KEEP_ALIVE_TIMEOUT).await;
             }
@@ -435,7 +444,7 @@ impl<T: Send> Link<T> {
         let (reading, writing) = tokio::io::split(stream);
         let mut read = pin!(self.read(reading, side));
         let mut write = pin!(self.write(writing));
-        let mut watch = pin!(self.keep_alive());
+        let mut watch = pin!(self.ping_until_peer_is_silent());
         poll_fn(|context| {
             let read = read.as_mut().poll(context);
             // Always poll the writer after the reader, because the reader may have queued responses or a message that

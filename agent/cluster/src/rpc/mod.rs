@@ -32,7 +32,7 @@ use std::sync::Arc;
 
 pub use address_book::AddressBook;
 pub use frame::{CatalogRequestHead, DnsHead, DnsReply, HttpHead, RequestHead};
-pub use pool::{CallError, Lane, Pool, enroll};
+pub use pool::{CallError, Pool, TrafficLane, enroll};
 pub use server::{RpcCounters, RpcHandlers, serve};
 pub use transport::RpcTransport;
 

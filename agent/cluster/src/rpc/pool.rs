@@ -33,29 +33,29 @@ const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The delay after a failed connection. The maximum is short, because a restarted server must be reached before the
 /// other voters consider it failed.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The maximum number of tracked peers. It exceeds the number of servers in a datacenter.
 const PEERS_MAX: usize = 64;
 
 /// The traffic class of a request, which selects one of a peer's connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lane {
+pub enum TrafficLane {
     /// Small, latency-sensitive messages.
     Urgent,
     /// Log entries and snapshots.
     Bulk,
-    /// Client requests.
+    /// All other requests, such as forwarded HTTP requests, forwarded writes and catalog updates.
     Requests,
 }
 
-impl Lane {
+impl TrafficLane {
     /// The lane of a Raft message.
-    pub fn of(rpc: Rpc) -> Lane {
+    pub fn for_raft_rpc(rpc: Rpc) -> TrafficLane {
         match rpc {
-            Rpc::Append | Rpc::Snapshot => Lane::Bulk,
-            Rpc::Forward | Rpc::Change => Lane::Requests,
-            Rpc::Heartbeat | Rpc::Vote | Rpc::PreVote | Rpc::TransferLeader | Rpc::ReadIndex => Lane::Urgent,
+            Rpc::Append | Rpc::Snapshot => TrafficLane::Bulk,
+            Rpc::Forward | Rpc::Change => TrafficLane::Requests,
+            Rpc::Heartbeat | Rpc::Vote | Rpc::PreVote | Rpc::TransferLeader | Rpc::ReadIndex => TrafficLane::Urgent,
         }
     }
 }
@@ -97,11 +97,11 @@ pub struct Pool {
 
 #[derive(Default)]
 struct Peer {
-    /// The peer's connections: one urgent, one bulk, and two for requests. Requests get two connections because a
-    /// connection's task uses only one core.
+    /// The peer's connections: one for urgent messages, one for bulk data, and two for requests. Requests get two
+    /// connections because a connection's task uses only one core.
     lines: [ConnectionSlot; 4],
     /// The number of in-flight requests on each of the two request connections.
-    waiting: [AtomicUsize; 2],
+    in_flight: [AtomicUsize; 2],
     /// Whether a failure was logged. Further failures are not logged until the peer responds.
     is_told: AtomicBool,
 }
@@ -109,22 +109,23 @@ struct Peer {
 /// The load difference above which the pool uses the second request connection. The difference is the number of
 /// in-flight requests on the first connection minus the number on the second. A light load therefore needs only one
 /// connection.
-const SECOND_CONNECTION_THRESHOLD: usize = 16;
+const LOAD_IMBALANCE_THRESHOLD: usize = 16;
 
-/// A guard that counts an in-flight request on one of the two request connections until the guard is dropped.
+/// Counts one request as in flight on its connection, until this guard is dropped.
 struct InFlightGuard<'a>(&'a AtomicUsize);
 
 impl Peer {
-    /// Selects the connection for a message. For the request lane, also returns the in-flight guard.
-    fn choose_connection(&self, lane: Lane) -> (&ConnectionSlot, Option<InFlightGuard<'_>>) {
+    /// Selects the connection for a message. For `TrafficLane::Requests`, also returns a guard that counts the request
+    /// as in flight.
+    fn choose_connection(&self, lane: TrafficLane) -> (&ConnectionSlot, Option<InFlightGuard<'_>>) {
         match lane {
-            Lane::Urgent => (&self.lines[0], None),
-            Lane::Bulk => (&self.lines[1], None),
-            Lane::Requests => {
-                let [first, second] = self.waiting.each_ref().map(|waiting| waiting.load(Ordering::Relaxed));
-                let place = usize::from(first > second + SECOND_CONNECTION_THRESHOLD);
-                self.waiting[place].fetch_add(1, Ordering::Relaxed);
-                (&self.lines[2 + place], Some(InFlightGuard(&self.waiting[place])))
+            TrafficLane::Urgent => (&self.lines[0], None),
+            TrafficLane::Bulk => (&self.lines[1], None),
+            TrafficLane::Requests => {
+                let [first, second] = self.in_flight.each_ref().map(|waiting| waiting.load(Ordering::Relaxed));
+                let place = usize::from(first > second + LOAD_IMBALANCE_THRESHOLD);
+                self.in_flight[place].fetch_add(1, Ordering::Relaxed);
+                (&self.lines[2 + place], Some(InFlightGuard(&self.in_flight[place])))
             }
         }
     }
@@ -188,7 +189,7 @@ impl Pool {
     pub async fn call(
         &self,
         to: SocketAddr,
-        lane: Lane,
+        lane: TrafficLane,
         head: &RequestHead<'_>,
         payload: Bytes,
     ) -> Result<RpcResponse, CallError> {
@@ -222,7 +223,7 @@ impl Pool {
     pub async fn call_unary(
         &self,
         to: SocketAddr,
-        lane: Lane,
+        lane: TrafficLane,
         head: &RequestHead<'_>,
         payload: Bytes,
     ) -> Result<Bytes, CallError> {
@@ -252,14 +253,15 @@ impl Pool {
     /// Counts a failed call to a peer. Of consecutive failures, only the first is logged.
     fn record_failed_call(&self, peer: &Peer, to: SocketAddr, why: &dyn fmt::Display) {
         if let Some(metrics) = &self.metrics {
-            metrics.count(Counter::RpcUnanswered);
+            metrics.increment(Counter::RpcUnanswered);
         }
         if !peer.is_told.swap(true, Ordering::Relaxed) {
             tracing::warn!(server = %to, "an RPC to a server failed: {why}");
         }
     }
 
-    /// Returns the connection, opening it if necessary. Fails during the backoff.
+    /// Returns the connection, opening it if necessary. Fails at once during the backoff after a failed connection
+    /// attempt.
     async fn get_or_connect(
         &self,
         peer: &Peer,
@@ -288,7 +290,7 @@ impl Pool {
                 Ok(calling)
             }
             Err(why) => {
-                let pause = BACKOFF.delay_after_doublings(opening.failures);
+                let pause = RECONNECT_BACKOFF.delay_after_doublings(opening.failures);
                 opening.failures += 1;
                 opening.not_before = Some(Instant::now() + pause);
                 opening.why.clone_from(&why);
@@ -311,7 +313,7 @@ impl Pool {
 
     /// Opens a connection and performs the RPC handshake.
     async fn connect_and_handshake(&self, to: SocketAddr) -> Result<OpenConnection, String> {
-        let changes = self.identity.tls.changes();
+        let changes = self.identity.tls.subscribe_to_changes();
         let calling = ClientConnection::start(self.dial(to).await?);
         let answer =
             calling.call(&RequestHead::Hello(self.hello()), Bytes::new()).await.map_err(|error| error.to_string())?;
@@ -333,12 +335,13 @@ mod tests {
     fn the_pool_uses_a_second_connection_for_requests_only_under_load() {
         let peer = Peer::default();
         let is_second = |choice: &(&ConnectionSlot, Option<InFlightGuard<'_>>)| std::ptr::eq(choice.0, &peer.lines[3]);
-        let few: Vec<_> = (0..=SECOND_CONNECTION_THRESHOLD).map(|_| peer.choose_connection(Lane::Requests)).collect();
+        let few: Vec<_> =
+            (0..=LOAD_IMBALANCE_THRESHOLD).map(|_| peer.choose_connection(TrafficLane::Requests)).collect();
         assert!(!few.iter().any(is_second));
-        let many: Vec<_> = (0..100).map(|_| peer.choose_connection(Lane::Requests)).collect();
+        let many: Vec<_> = (0..100).map(|_| peer.choose_connection(TrafficLane::Requests)).collect();
         assert!(many.iter().filter(|choice| is_second(choice)).count() > 40);
         drop((few, many));
-        assert!(!is_second(&peer.choose_connection(Lane::Requests)));
-        assert!(peer.choose_connection(Lane::Urgent).1.is_none());
+        assert!(!is_second(&peer.choose_connection(TrafficLane::Requests)));
+        assert!(peer.choose_connection(TrafficLane::Urgent).1.is_none());
     }
 }

@@ -50,7 +50,7 @@ pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The error for a request sent before the handshake.
-pub(super) const NO_HANDSHAKE_ERROR: &str =
+pub(super) const HANDSHAKE_REQUIRED_ERROR: &str =
     "the calling agent sent an RPC request before identifying itself in the RPC handshake";
 
 /// The maximum number of distinct rejections that are logged. Further rejections are only counted.
@@ -71,8 +71,8 @@ pub trait RpcHandlers: Send + Sync + 'static {
     /// Handles a forwarded HTTP request like a local request. The future is dropped if the caller disconnects.
     fn http(&self, head: HttpHead<'_>, body: Bytes) -> BoxFuture<'static, Response>;
 
-    /// Handles an HTTP request from another datacenter, or from the cluster peer named `_peer`. Requests from another
-    /// datacenter have restricted access, and a peer sees only exported services.
+    /// Handles an HTTP request from another datacenter or from a cluster peer. For a peer, `_peer` holds the peer's
+    /// name. Another datacenter has restricted access, and a peer sees only exported services.
     fn handle_http_from_remote(
         &self,
         _peer: Option<Arc<str>>,
@@ -99,8 +99,8 @@ pub trait RpcHandlers: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("this server does not issue certificates".to_owned())))
     }
 
-    /// Waits until a client agent's node tokens change, and returns them. `node` is the node whose tokens the caller is
-    /// authorized to receive.
+    /// Waits until a client agent's node tokens change, and returns them. `node` is the node name in the caller's
+    /// certificate, if that certificate authorizes the caller to receive node tokens.
     fn node_tokens(&self, _node: Option<&str>, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         Box::pin(std::future::ready(Err("this server does not issue node tokens".to_owned())))
     }
@@ -206,7 +206,7 @@ pub(super) struct RequestHandler {
 pub(super) struct Caller {
     pub(super) peer: Option<SocketAddr>,
     /// Whether the caller has completed the handshake.
-    is_known: AtomicBool,
+    has_completed_handshake: AtomicBool,
     /// Whether the caller has requested a certificate. Such a caller gets more time, because issuing a certificate
     /// takes longer than a handshake.
     is_enrolling: AtomicBool,
@@ -218,7 +218,7 @@ pub(super) struct Caller {
 
 impl Caller {
     pub(super) fn has_completed_handshake(&self) -> bool {
-        self.is_known.load(Ordering::Acquire)
+        self.has_completed_handshake.load(Ordering::Acquire)
     }
 }
 
@@ -232,9 +232,9 @@ pub(super) enum Reply {
     Http(Response),
 }
 
-/// An in-flight request.
+/// The future response to a dispatched request.
 pub(super) enum PendingResponse {
-    /// A completed request.
+    /// The response is already available.
     Ready(Option<Reply>),
     /// A Raft message.
     Raft(BoxFuture<'static, Result<Vec<u8>, RpcRejection>>),
@@ -247,7 +247,7 @@ pub(super) enum PendingResponse {
     },
     /// A catalog request.
     Catalog {
-        /// Whether the request is a write. A read may block until the data changes.
+        /// Whether the request is a write. If not, it is a read, which may be a blocking query.
         writes: bool,
         /// The pending response.
         answer: BoxFuture<'static, Result<Vec<u8>, String>>,
@@ -328,7 +328,7 @@ pub async fn serve(
     };
     let stop = async {
         stop.await;
-        // From now on, new requests are rejected as unprocessed, so their callers try another server.
+        // From now on, new requests get an `Unprocessed` frame, so their callers try another server.
         closing.send_replace(true);
     };
     accept::accept_connections(listener, "an rpc connection", admit, stop, WRITE_DRAIN_TIMEOUT).await;
@@ -341,7 +341,7 @@ async fn serve_connection(
     mut closing: watch::Receiver<bool>,
 ) {
     let tls = &handler.identity.tls;
-    let mut certificates = tls.changes();
+    let mut certificates = tls.subscribe_to_changes();
     let (stream, proof) = tls.accept(stream);
     let handshake = tokio::time::sleep(tls.limits().handshake_timeout);
     let Some((stream, slot)) = Box::pin(super::tunnel::serve_if_tunnel(
@@ -357,8 +357,13 @@ async fn serve_connection(
         return;
     };
     let _counted = slot;
-    let caller =
-        Arc::new(Caller { peer, is_known: false.into(), is_enrolling: false.into(), proof, who: OnceLock::new() });
+    let caller = Arc::new(Caller {
+        peer,
+        has_completed_handshake: false.into(),
+        is_enrolling: false.into(),
+        proof,
+        who: OnceLock::new(),
+    });
     let link = Arc::new(Link::new(RunningRequests::default()));
     let mut serving = ServerConnection::new(handler.clone(), caller.clone(), link.clone());
     let mut served = std::pin::pin!(link.run(stream, &mut serving));
@@ -384,13 +389,13 @@ async fn serve_connection(
     let mut drained = std::pin::pin!(drained);
     let mut is_drained = false;
     let mut rejected = Box::pin(async {
-        // If the caller's certificate already fails the check and the RPC handshake is not complete yet, wait before
-        // closing the connection. The delay lets the caller receive the reason for the rejection in the handshake
-        // response.
+        // When this future resolves, the connection is closed. A caller can connect with a certificate that is already
+        // rejected, for example a revoked one. Closing at once would leave that caller without an explanation. So first
+        // allow time for the RPC handshake, whose response tells the caller the reason.
         if tls.check_peer(caller.proof.chain()).is_err() && !caller.has_completed_handshake() {
             tokio::time::sleep(DRAIN_TIMEOUT).await;
         }
-        tls.until_peer_is_rejected(caller.proof.chain()).await
+        tls.wait_until_peer_is_rejected(caller.proof.chain()).await
     });
     loop {
         tokio::select! {
@@ -414,7 +419,7 @@ async fn serve_connection(
                 link.with_state(|state| state.close_after_queued_responses());
             }
             // Close gracefully, so that the next connection uses the new certificates.
-            () = certificates.next(), if !is_closing => is_closing = true,
+            () = certificates.changed(), if !is_closing => is_closing = true,
         }
         link.with_state(|state| state.announce_closing());
     }
@@ -462,7 +467,7 @@ impl RequestHandler {
                 );
             }
             (RequestHead::Hello(_) | RequestHead::Enroll, false) => {}
-            (_, false) => return refused(NO_HANDSHAKE_ERROR.to_owned()),
+            (_, false) => return refused(HANDSHAKE_REQUIRED_ERROR.to_owned()),
             (_, true) => {
                 self.counts.served.fetch_add(1, Ordering::Relaxed);
                 self.serve.counted(Counter::RpcRequest);
@@ -471,8 +476,8 @@ impl RequestHandler {
         let asks = match &head {
             RequestHead::Hello(_) | RequestHead::Enroll => None,
             RequestHead::Raft(_) => Some(RpcOperation::Raft),
-            // This authorization check treats all of these requests as queries. For a catalog write, the catalog
-            // handler later checks whether the caller may write the node's records.
+            // All of these requests need only the `RpcOperation::Query` permission here. For a catalog write, the
+            // catalog handler later checks whether the caller may write the node's records.
             RequestHead::Http(_)
             | RequestHead::Dns(_)
             | RequestHead::DnsAs(..)
@@ -492,7 +497,7 @@ impl RequestHandler {
                         // `set` cannot fail, because a connection has only one handshake.
                         let _ = caller.who.set(who);
                     }
-                    caller.is_known.store(true, Ordering::Release);
+                    caller.has_completed_handshake.store(true, Ordering::Release);
                     PendingResponse::Ready(Some(Reply::Whole(ReplyHead::Done, Bytes::new())))
                 }
                 Err(why) => refused(why),
@@ -506,7 +511,7 @@ impl RequestHandler {
             RequestHead::CatalogAs(token, head) => self.dispatch_catalog_request(caller, token, head, payload),
             RequestHead::NodeTokens => {
                 let names = caller.proof.names().unwrap_or_default();
-                let node = caller.who.get().and_then(|who| node_token::certified_node(who, names));
+                let node = caller.who.get().and_then(|who| node_token::node_name_from_certificate(who, names));
                 PendingResponse::Catalog { writes: false, answer: self.serve.node_tokens(node, payload) }
             }
             RequestHead::Enroll => PendingResponse::Enroll(self.serve.enroll(payload)),
@@ -525,8 +530,10 @@ impl RequestHandler {
         }))
     }
 
-    /// Validates a caller's handshake, and checks that the caller is authorized to send queries. Returns the caller's
-    /// identity if the TLS settings restrict callers by identity.
+    /// Validates a caller's handshake.
+    ///
+    /// Returns the caller's identity if the TLS settings limit what this caller may do, and `None` if the caller is
+    /// unrestricted. A restricted caller is rejected unless it is authorized to send queries.
     pub(super) fn check_handshake(&self, hello: &Hello, proof: &VerifiedNames) -> Result<Option<Principal>, String> {
         let Hello { datacenter, node, cluster } = hello;
         let who = self.identity.tls.principal(proof);

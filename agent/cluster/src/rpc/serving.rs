@@ -19,8 +19,8 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
-use super::link::{FrameHandler, Link, SendQueue, State};
-use super::server::{Caller, NO_HANDSHAKE_ERROR, PendingResponse, Reply, RequestHandler};
+use super::link::{FrameHandler, Link, LinkState, SendQueue};
+use super::server::{Caller, HANDSHAKE_REQUIRED_ERROR, PendingResponse, Reply, RequestHandler};
 use super::wire::{BODY_BYTES_MAX, Frame, FrameKind, PartialMessage};
 
 /// The maximum number of concurrent requests on one connection. Most of them are blocking queries.
@@ -81,7 +81,7 @@ impl RunningRequests {
     }
 }
 
-impl State<RunningRequests> {
+impl LinkState<RunningRequests> {
     /// Closes the connection once the queued responses are sent.
     pub fn close_after_queued_responses(&mut self) {
         self.out.close_when_drained();
@@ -112,13 +112,13 @@ fn queue_response(out: &mut SendQueue, id: u64, reply: Result<(ReplyHead<'_>, By
 }
 
 /// The response headers in wire format.
-fn wire_headers(response: &Response) -> Vec<(&str, &[u8])> {
+fn headers_in_wire_format(response: &Response) -> Vec<(&str, &[u8])> {
     let mut headers = Vec::with_capacity(response.headers.len());
     headers.extend(response.headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())));
     headers
 }
 
-/// The requests of one connection.
+/// The server side of one RPC connection, which receives and dispatches requests.
 pub(super) struct ServerConnection {
     handler: Arc<RequestHandler>,
     caller: Arc<Caller>,
@@ -158,7 +158,7 @@ impl FrameHandler for ServerConnection {
                 self.handle_request(id, body, None, permit).await?;
             }
             FrameKind::Begin | FrameKind::More if !self.caller.has_completed_handshake() => {
-                self.refuse(id, NO_HANDSHAKE_ERROR.to_owned())
+                self.refuse(id, HANDSHAKE_REQUIRED_ERROR.to_owned())
             }
             FrameKind::Begin => {
                 if self.partial.contains_key(&id) {
@@ -239,8 +239,10 @@ impl ServerConnection {
         }
     }
 
-    /// Responds to a request immediately, or spawns a task for it. For a large request, `whole` is the buffer that
-    /// holds `message`, so the payload need not be copied.
+    /// Responds to a request immediately, or spawns a task for it.
+    ///
+    /// If the request arrived in several frames, `whole` is the buffer in which they were reassembled, and `message`
+    /// points into it. The request's payload can then be taken from that buffer without copying.
     async fn handle_request(
         &self,
         id: u64,
@@ -248,7 +250,7 @@ impl ServerConnection {
         whole: Option<&Bytes>,
         permit: OwnedSemaphorePermit,
     ) -> Result<(), FrameError> {
-        let is_full = self.link.with_state(|State { out, side }| match side {
+        let is_full = self.link.with_state(|LinkState { out, side }| match side {
             RunningRequests { is_closing: true, .. } => {
                 out.queue_frame(FrameKind::Unprocessed, id, &[]);
                 Ok(None)
@@ -274,15 +276,16 @@ impl ServerConnection {
         let (head, payload) = match frame::split_head_and_payload::<RequestHead<'_>>(message) {
             Ok(opened) => opened,
             Err(error) if self.caller.has_completed_handshake() => return self.refuse(id, error.to_string()),
-            Err(_) => return self.refuse(id, NO_HANDSHAKE_ERROR.to_owned()),
+            Err(_) => return self.refuse(id, HANDSHAKE_REQUIRED_ERROR.to_owned()),
         };
         let payload = whole.map_or_else(|| Bytes::copy_from_slice(payload), |whole| whole.slice_ref(payload));
         let mut work = self.handler.dispatch_request(&self.caller, head, payload);
         match poll_fn(|context| Poll::Ready(Pin::new(&mut work).poll(context))).await {
             Poll::Ready(reply) => self.reply(id, reply),
             Poll::Pending => {
-                // Release the memory reservation of a blocking query, because the query lasts for minutes and its body
-                // is tiny.
+                // Decide whether the request keeps its memory reservation while it runs. A Raft message, the only kind
+                // that cannot be canceled, keeps it. Any other request releases it now, because it may be a blocking
+                // query, which lasts for minutes and has a tiny body.
                 let permit = if work.is_cancelable() { None } else { Some(permit) };
                 self.spawn_request(id, work, permit);
             }
@@ -360,7 +363,7 @@ fn duplicate_id_error(id: u64) -> FrameError {
 
 fn queue_http_response(out: &mut SendQueue, id: u64, response: &Response) {
     let Content::Whole(body) = &response.body else { return };
-    let head = ReplyHead::Http { status: response.status.as_u16(), headers: wire_headers(response) };
+    let head = ReplyHead::Http { status: response.status.as_u16(), headers: headers_in_wire_format(response) };
     queue_response(out, id, Ok((head, body.clone())));
 }
 
@@ -408,7 +411,7 @@ async fn stream_response_body(
     mut pieces: Chunks,
     credit: &Semaphore,
 ) {
-    let headers = wire_headers(response);
+    let headers = headers_in_wire_format(response);
     let is_long = headers.iter().map(|(name, value)| name.len() + value.len() + 8).sum::<usize>() > CHUNK_BYTES_MAX;
     let head =
         ReplyHead::Http { status: response.status.as_u16(), headers: if is_long { Vec::new() } else { headers } };

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::frame::{
     DnsAnswer, DnsQuestion, HEAD_BYTES_MAX, Hello, PAYLOAD_BYTES_MAX, RecursorResponses, ReplyHead, RequestHead,
 };
-use super::pool::Lane;
+use super::pool::TrafficLane;
 use super::serving::CHUNKS_IN_FLIGHT_MAX;
 use super::wire::{FrameKind, PREAMBLE, encode_header, parse};
 use super::*;
@@ -150,7 +150,7 @@ fn client_pool() -> Pool {
     Pool::new(Env::real(), peer_identity("dc1", None))
 }
 
-fn http_get_head(uri: &str) -> RequestHead<'_> {
+fn head_of_get_request(uri: &str) -> RequestHead<'_> {
     RequestHead::Http(HttpHead { method: "GET", uri: uri.into(), ..HttpHead::default() })
 }
 
@@ -178,7 +178,7 @@ async fn messages_of_every_size_round_trip() {
     let around = |size: usize| [size - 3, size - 2, size - 1, size, size + 1];
     for size in [0, 1].into_iter().chain(around(16 << 10)).chain(around(frame)).chain(around(3 * frame)) {
         let bytes: Bytes = (0..size).map(|place| (place % 251) as u8).collect();
-        let answer = pool.call_unary(address, Lane::Bulk, &RequestHead::Raft(Rpc::Append), bytes.clone()).await;
+        let answer = pool.call_unary(address, TrafficLane::Bulk, &RequestHead::Raft(Rpc::Append), bytes.clone()).await;
         assert!(answer == Ok(bytes), "{size}");
     }
 }
@@ -210,7 +210,7 @@ async fn a_streamed_response_arrives_in_chunks() {
     let (address, _) =
         start_echo_server(EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() }).await;
 
-    let response = client_pool().forward_http(address, &http_get_head("/"), Bytes::new()).await.unwrap();
+    let response = client_pool().forward_http(address, &head_of_get_request("/"), Bytes::new()).await.unwrap();
     let Content::Stream(mut stream) = response.body else { panic!("it is streamed") };
 
     for piece in ["one", "two"] {
@@ -227,7 +227,8 @@ async fn a_canceled_query_is_dropped_at_the_server() {
     let (address, counts) =
         start_echo_server(EchoHandlers { dropped: Mutex::new(Some(sender)), ..EchoHandlers::default() }).await;
     let pool = client_pool();
-    let query = tokio::spawn(async move { pool.forward_http(address, &http_get_head("/blocks"), Bytes::new()).await });
+    let query =
+        tokio::spawn(async move { pool.forward_http(address, &head_of_get_request("/blocks"), Bytes::new()).await });
     while counts.served.load(Ordering::Relaxed) == 0 {
         tokio::task::yield_now().await;
     }
@@ -244,8 +245,9 @@ async fn a_thousand_blocking_queries_share_a_connection_with_other_requests() {
     let mut blocked = tokio::task::JoinSet::new();
     for _ in 0..1000 {
         let pool = pool.clone();
-        blocked
-            .spawn(async move { pool.forward_http(address, &http_get_head("/blocks"), Bytes::new()).await.map(drop) });
+        blocked.spawn(async move {
+            pool.forward_http(address, &head_of_get_request("/blocks"), Bytes::new()).await.map(drop)
+        });
     }
     while counts.served.load(Ordering::Relaxed) < 1000 {
         tokio::task::yield_now().await;
@@ -373,12 +375,12 @@ async fn a_stopping_server_rejects_new_requests_and_finishes_running_ones() {
     let echo = EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() };
     let (address, _) = start_server_with_stop_signal(echo, async { drop(stopped.await) }).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
-    raw.send(FrameKind::Whole, 2, &encode(&http_get_head("/"))).await;
+    raw.send(FrameKind::Whole, 2, &encode(&head_of_get_request("/"))).await;
     assert_eq!(raw.next().await.map(|(kind, id, _)| (kind, id)), Some((FrameKind::Stream, 2)));
 
     stop.send(()).unwrap();
     assert_eq!(raw.next().await, Some((FrameKind::Closing, 0, Vec::new())));
-    raw.send(FrameKind::Whole, 3, &encode(&http_get_head("/"))).await;
+    raw.send(FrameKind::Whole, 3, &encode(&head_of_get_request("/"))).await;
 
     assert_eq!(raw.next().await, Some((FrameKind::Unprocessed, 3, Vec::new())));
     drop(sender);
@@ -412,7 +414,7 @@ async fn an_unread_stream_does_not_block_other_requests() {
     let (address, _) =
         start_echo_server(EchoHandlers { pieces: Mutex::new(Some(pieces)), ..EchoHandlers::default() }).await;
     let mut raw = RawConnection::open_with_handshake(address).await;
-    raw.send(FrameKind::Whole, 2, &encode(&http_get_head("/"))).await;
+    raw.send(FrameKind::Whole, 2, &encode(&head_of_get_request("/"))).await;
     let sent = tokio::spawn(async move {
         for _ in 0..2 * CHUNKS_IN_FLIGHT_MAX {
             sender.send(Bytes::from_static(b"a")).await.unwrap();
@@ -440,7 +442,7 @@ async fn the_remaining_queries_are_unaffected_when_many_queries_are_canceled() {
     let pool = client_pool();
     let ask = |uri: &'static str| {
         let pool = pool.clone();
-        tokio::spawn(async move { pool.forward_http(address, &http_get_head(uri), Bytes::new()).await })
+        tokio::spawn(async move { pool.forward_http(address, &head_of_get_request(uri), Bytes::new()).await })
     };
     let stays = ask("/blocks");
     let given_up: Vec<_> = (0..1_000).map(|_| ask("/blocks")).collect();
@@ -479,7 +481,7 @@ async fn the_remaining_queries_are_unaffected_when_queries_are_canceled_during_a
     let pool = client_pool();
     let ask = |uri: &'static str| {
         let pool = pool.clone();
-        tokio::spawn(async move { pool.forward_http(address, &http_get_head(uri), Bytes::new()).await })
+        tokio::spawn(async move { pool.forward_http(address, &head_of_get_request(uri), Bytes::new()).await })
     };
     let stays = ask("/blocks");
     let stalling = ask("/stalls");

@@ -7,7 +7,7 @@ use agent_raft::{ResponseFuture, Rpc, Server, Transport, TransportError};
 
 use super::address_book::AddressBook;
 use super::frame::RequestHead;
-use super::pool::{CallError, Lane, Pool};
+use super::pool::{CallError, Pool, TrafficLane};
 
 /// Sends Raft messages to other servers.
 pub struct RpcTransport {
@@ -26,7 +26,11 @@ impl RpcTransport {
 impl Transport for RpcTransport {
     fn call<'a>(&'a self, target: &'a Server, rpc: Rpc, body: Vec<u8>) -> ResponseFuture<'a> {
         Box::pin(async move {
-            match self.pool.call_unary(target.address, Lane::of(rpc), &RequestHead::Raft(rpc), body.into()).await {
+            match self
+                .pool
+                .call_unary(target.address, TrafficLane::for_raft_rpc(rpc), &RequestHead::Raft(rpc), body.into())
+                .await
+            {
                 Ok(answer) => Ok(answer.into()),
                 Err(CallError::NotSent(why)) => Err(TransportError::Unreachable(why)),
                 Err(CallError::Refused(why)) => Err(TransportError::Refused(why)),

@@ -29,7 +29,7 @@ const TUNNEL_PREAMBLE: [u8; 8] = [b'l', b'i', b'c', b't', b'o', b'r', b'\n', b't
 /// The maximum size of the tunnel request and response, in bytes.
 const MESSAGE_BYTES_MAX: u32 = 16 << 10;
 
-/// The timeout for a server to open the remote connection.
+/// The timeout for opening a tunnel, including the server's connection to the tunnel's target.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The size of the copy buffer in each direction.
@@ -42,8 +42,9 @@ pub enum TunnelTarget {
     Datacenter(String),
     /// The peer cluster with this name.
     Peer(String),
-    /// A port at a fleet site. For this target, only the token in the request's [`ProxyAddress`] is used. The tunnel's
-    /// data starts with a reply; read it with [`crate::wan::fleet::forward::read_reply`].
+    /// A port at a fleet site. The tunnel request still contains a [`ProxyAddress`], but the server ignores all of its
+    /// fields except the token. The tunnel's data starts with a reply; read it with
+    /// [`crate::wan::fleet::forward::read_reply`].
     Forward(PortForwardRequest),
 }
 
@@ -52,7 +53,7 @@ pub enum TunnelTarget {
 pub struct PortForwardRequest {
     /// The name of the site.
     pub site: String,
-    /// The port at the site.
+    /// The host and port to connect to at the site.
     pub target: Target,
     /// The time after which the connection is closed.
     pub time_limit: Duration,
@@ -177,7 +178,7 @@ async fn serve_tunnel(
         tokio::select! {
             biased;
             copied = copy_bidirectional_with_sizes(&mut stream, &mut far, BUFFER_BYTES, BUFFER_BYTES) => return copied.map(drop),
-            rejection = handler.identity.tls.until_peer_is_rejected(proof.chain()) => return Err(io::Error::other(rejection)),
+            rejection = handler.identity.tls.wait_until_peer_is_rejected(proof.chain()) => return Err(io::Error::other(rejection)),
         }
     }
     Ok(())

@@ -138,14 +138,15 @@ impl PartialMessage {
     /// Reads the total message length from the body of a [`FrameKind::Begin`] frame.
     ///
     /// # Errors
-    /// The length is missing, exceeds `max` bytes, or would fit in one frame.
+    /// The length is missing or exceeds `max` bytes, or the message is so small that it must be sent as a single frame.
     pub fn parse_declared_length(body: &[u8], max: usize) -> Result<usize, FrameError> {
         let Some((size, _)) = body.split_first_chunk::<LENGTH_PREFIX_BYTES>() else {
             return Err(FrameError::Damaged("received a malformed RPC message (its length is missing)".to_owned()));
         };
         match usize::try_from(u32::from_be_bytes(*size)).unwrap_or(usize::MAX) {
-            // Reject a multi-frame message that would fit in one frame. This rule gives every partial message a minimum
-            // size, so the memory budget also limits the number of partial messages.
+            // Reject a multi-frame message that would fit in one frame. Each partial message is charged to the memory
+            // budget by its declared length. With tiny lengths, a peer could start a huge number of partial messages
+            // and still stay within the budget.
             ..=BODY_BYTES_MAX => Err(FrameError::Damaged(
                 "received a malformed RPC message (invalid length for a multipart message)".to_owned(),
             )),

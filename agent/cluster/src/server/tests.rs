@@ -7,10 +7,10 @@ use std::time::Duration;
 use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_core::mesh::{Entry, Kind};
 use agent_raft::disk::memory::MemoryDisk;
-use agent_raft::network::NoPeers;
-use agent_raft::{Config, Timing};
+use agent_raft::network::NoPeersTransport;
+use agent_raft::{Config, RaftTiming};
 use agent_runtime::env::Clock;
-use agent_runtime::telemetry::Naming;
+use agent_runtime::telemetry::NamingConfig;
 
 use super::*;
 
@@ -44,17 +44,17 @@ impl TestServer {
                 voter: true,
             },
             bootstrap: true,
-            timing: Timing::default(),
+            timing: RaftTiming::default(),
             hold_time: Duration::from_secs(7),
             disk: Arc::new(MemoryDisk::new()),
-            transport: Arc::new(NoPeers),
+            transport: Arc::new(NoPeersTransport),
             store: Arc::clone(&store),
             stamp: Arc::new(move || (u128::from(counter.fetch_add(1, Ordering::Relaxed)), 1_000)),
         })
         .await
         .unwrap();
         consensus.write(raise_level_command(&store.snapshot(), HIGHEST_SUPPORTED_LEVEL)).await.unwrap();
-        let metrics = Metrics::new(clock.clone(), Naming::default(), &[]);
+        let metrics = Metrics::new(clock.clone(), NamingConfig::default(), &[]);
         TestServer { levels: FeatureLevels::new(Arc::clone(&store)), clock, env, store, consensus, metrics }
     }
 
@@ -71,7 +71,7 @@ impl TestServer {
 #[tokio::test]
 async fn a_document_update_returns_a_conflict_error_if_its_cas_index_does_not_match() {
     let test = TestServer::start().await;
-    let create = || vec![Entry::new(Kind::ServiceDefaults, "web").put(Some(0))];
+    let create = || vec![Entry::new(Kind::ServiceDefaults, "web").put_op(Some(0))];
     assert_eq!(test.server().update_documents(create()).await, Ok(()));
     assert_eq!(test.server().write_documents(create()).await, Ok(false));
     assert_eq!(test.server().update_documents(create()).await, Err(ServerError::Conflict));

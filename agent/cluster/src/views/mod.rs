@@ -24,7 +24,7 @@ use agent_core::Instant;
 use agent_core::digest::Digest;
 use agent_core::state::tables::{Index, UnixMs};
 use agent_core::subscription::Subject;
-use agent_core::subscription::status::{Decision, Query, Status, SubscriptionState};
+use agent_core::subscription::status::{QueryAction, SubscriptionState, SubscriptionStatus, ViewQuery};
 use agent_core::subscription::view::View;
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics};
@@ -37,15 +37,15 @@ use crate::client::CachedResponse;
 use poller::Poller;
 pub use upstream::Upstream;
 
-/// The memory budgeted for each view, in bytes. The maximum number of views is the total size limit divided by this
+/// The estimated memory use of each view, in bytes. The maximum number of views is the total size limit divided by this
 /// value.
-const BUDGETED_BYTES_PER_VIEW: usize = 64 << 10;
+const ESTIMATED_BYTES_PER_VIEW: usize = 64 << 10;
 
 /// The maximum number of subscriptions to one remote datacenter. Each subscription occupies one stream of a site
 /// connection.
 const REMOTE_SUBSCRIPTIONS_MAX: usize = 32;
 
-/// The data that a view copies.
+/// Selects the remote data that a view subscribes to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ViewSource {
     /// The instances of a service, which are updated by deltas.
@@ -59,47 +59,49 @@ pub enum ViewSource {
 pub struct ViewKey {
     /// On a server, the remote datacenter that holds the data. Empty on a client agent.
     pub datacenter: String,
-    /// The data.
+    /// The remote data that the view subscribes to.
     pub source: ViewSource,
     /// The secret of the ACL token.
     pub token: String,
-    /// A digest of the token's permissions on the subscribing server, and the index of those permissions. They are part
-    /// of the view's key because a fleet hub cannot detect changes to a site's token.
+    /// The token's permissions on this server, as a digest and a modify index.
+    ///
+    /// When a site subscribes to data at its hub, the hub never sees the token itself, so it cannot notice that the
+    /// token's permissions have changed. With the permissions in the key, such a change leads to a new view.
     pub local_permissions: Option<(Digest, Index)>,
 }
 
 /// The data of a view.
 pub enum ViewData {
-    /// For [`ViewSource::Instances`].
+    /// The service instances of a [`ViewSource::Instances`] view.
     Instances(Box<View>),
-    /// For [`ViewSource::Response`].
+    /// The latest HTTP response of a [`ViewSource::Response`] view.
     Response(CachedResponse),
 }
 
 /// One version of a view.
 pub struct ViewContents {
-    /// The data.
+    /// The service instances or the HTTP response.
     pub data: ViewData,
     /// The `X-Consul-Index` of the data.
     pub index: Index,
-    /// When the token expires.
+    /// When the subscription's ACL token expires.
     pub expires_ms: Option<UnixMs>,
 }
 
 impl ViewContents {
     /// The instances, if this is a view of instances.
-    pub fn instances(&self) -> Option<&View> {
+    pub fn as_instances_view(&self) -> Option<&View> {
         if let ViewData::Instances(view) = &self.data { Some(view) } else { None }
     }
 
     fn permissions_digest(&self) -> Option<Digest> {
-        self.instances()?.cursor.permissions
+        self.as_instances_view()?.cursor.permissions
     }
 
-    /// Whether the data has not changed since `index`. This can be true even if the view's own index is higher than
-    /// `index`.
+    /// Whether the service instances have not changed since `index`. This can be true even if the view has a higher
+    /// index, because an update may advance the index without changing any instance.
     fn is_unchanged_since(&self, index: Index) -> bool {
-        self.instances().is_some_and(|view| (view.changed_index..=view.index).contains(&index))
+        self.as_instances_view().is_some_and(|view| (view.changed_index..=view.index).contains(&index))
     }
 
     fn is_empty_or_not_found(&self) -> bool {
@@ -109,24 +111,24 @@ impl ViewContents {
         }
     }
 
-    fn bytes(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         match &self.data {
-            ViewData::Instances(view) => view.bytes(),
-            ViewData::Response(response) => response.bytes(),
+            ViewData::Instances(view) => view.memory_bytes(),
+            ViewData::Response(response) => response.size_bytes(),
         }
     }
 }
 
 /// The contents of a view at one moment.
 pub struct ViewSnapshot {
-    /// The contents.
+    /// The latest version of the view that this agent has received.
     pub contents: Arc<ViewContents>,
     /// How long the contents may have been out of date; `None` if they are current.
     pub outdated: Option<Duration>,
 }
 
 struct ViewSlot {
-    status: Status,
+    status: SubscriptionStatus,
     contents: Option<Arc<ViewContents>>,
     used: Instant,
     /// The notifier that wakes the view's [`Subscription`]s, each of which holds one reference to it.
@@ -147,8 +149,8 @@ impl ViewSlot {
         !matches!(self.status.link, SubscriptionState::Idle | SubscriptionState::Rejected)
     }
 
-    fn bytes(&self) -> usize {
-        self.contents.as_ref().map_or(0, |contents| contents.bytes())
+    fn size_bytes(&self) -> usize {
+        self.contents.as_ref().map_or(0, |contents| contents.size_bytes())
     }
 }
 
@@ -168,12 +170,12 @@ struct ViewTable {
 
 impl ViewTable {
     fn remove(&mut self, key: &ViewKey) {
-        self.bytes -= self.slots.remove(key).map_or(0, |slot| slot.bytes());
+        self.bytes -= self.slots.remove(key).map_or(0, |slot| slot.size_bytes());
     }
 
     fn retain(&mut self, keeps: impl Fn(&ViewKey, &ViewSlot) -> bool) {
         self.slots.retain(|key, slot| keeps(key, slot));
-        self.bytes = self.slots.values().map(ViewSlot::bytes).sum();
+        self.bytes = self.slots.values().map(ViewSlot::size_bytes).sum();
     }
 
     /// Evicts the least recently used view for which `selects` returns true. Returns whether a view was evicted. A view
@@ -185,7 +187,7 @@ impl ViewTable {
         oldest.map(|key| self.remove(&key)).is_some()
     }
 
-    fn try_make_subscription_capacity(&mut self, datacenter: &str) -> bool {
+    fn make_room_for_subscription(&mut self, datacenter: &str) -> bool {
         let competes = |key: &ViewKey, slot: &ViewSlot| key.datacenter == datacenter && slot.is_polling();
         datacenter.is_empty()
             || self.slots.iter().filter(|(key, slot)| competes(key, slot)).count() < REMOTE_SUBSCRIPTIONS_MAX
@@ -229,7 +231,7 @@ impl Views {
         self.table.lock()
     }
 
-    /// The size limit for all views.
+    /// The limit on the total size of all views.
     pub fn bytes_max(&self) -> usize {
         self.bytes_max
     }
@@ -242,16 +244,22 @@ impl Views {
         let (key, link) = known.map_or_else(|| (Arc::new(key), None), |(key, link)| (key, Some(link)));
         let start = |changed: &Arc<Notify>| Poller::spawn(self, &key, changed, upstream);
         if matches!(link, None | Some(SubscriptionState::Idle))
-            && (table.is_closed || !table.try_make_subscription_capacity(&key.datacenter))
+            && (table.is_closed || !table.make_room_for_subscription(&key.datacenter))
         {
             return None;
         }
         if link.is_none() {
-            if table.slots.len() >= self.bytes_max / BUDGETED_BYTES_PER_VIEW && !table.evict_one(|_, _| true) {
+            if table.slots.len() >= self.bytes_max / ESTIMATED_BYTES_PER_VIEW && !table.evict_one(|_, _| true) {
                 return None;
             }
             let changed = Arc::new(Notify::new());
-            let slot = ViewSlot { status: Status::new(now), contents: None, used: now, task: start(&changed), changed };
+            let slot = ViewSlot {
+                status: SubscriptionStatus::new(now),
+                contents: None,
+                used: now,
+                task: start(&changed),
+                changed,
+            };
             table.slots.insert(Arc::clone(&key), slot);
         }
         let slot = table.slots.get_mut(&*key)?;
@@ -271,7 +279,7 @@ impl Views {
     fn snapshot_of_slot(&self, slot: &ViewSlot) -> Option<ViewSnapshot> {
         let is_valid =
             |contents: &Arc<ViewContents>| contents.expires_ms.is_none_or(|ms| self.env.clock.wall_ms() < ms);
-        let outdated = (slot.status.link != SubscriptionState::Live).then(|| slot.status.age(self.env.now()));
+        let outdated = (slot.status.link != SubscriptionState::Live).then(|| slot.status.view_age(self.env.now()));
         Some(ViewSnapshot { contents: slot.contents.clone().filter(is_valid)?, outdated })
     }
 
@@ -335,13 +343,13 @@ impl Subscription {
     }
 
     /// Counts a response that was served from this view, for metrics.
-    pub fn count_hit(&self) {
-        self.views.metrics.count(Counter::ViewHit);
+    pub fn count_view_hit(&self) {
+        self.views.metrics.increment(Counter::ViewHit);
     }
 
-    /// Waits until the view can answer a query for an index above `index`, the token's permissions change, or the
-    /// `deadline` passes. Returns `None` if the query must be forwarded.
-    pub async fn wait(
+    /// Runs a blocking query: waits until the view can serve data newer than `index`. The wait also ends when the
+    /// token's permissions change or `deadline` passes. Returns `None` if the query must be forwarded.
+    pub async fn wait_for_newer_data(
         &self,
         index: Index,
         deadline: tokio::time::Instant,
@@ -358,23 +366,24 @@ impl Subscription {
             let current = reading.as_ref().map(|reading| reading.contents.permissions_digest());
             let is_rebuilt = current.is_some_and(|current| *permissions.get_or_insert(current) != current);
             let is_due = now >= deadline;
-            let query = Query {
+            let query = ViewQuery {
                 index,
                 accepts_outdated,
                 is_due: is_due || is_rebuilt,
                 is_impatient: grace_ends.is_some_and(|ends| now >= ends) || index > 0 && is_due,
             };
-            // A query that is already blocked keeps waiting if the index has advanced but the data is unchanged.
-            // Servers behave the same way.
+            // The view's index can advance although its data has not changed. A server would not wake a waiting query
+            // for that, so the view must not either. So if this query is already waiting and the data is unchanged,
+            // pretend that the view is still at the query's `index`.
             let contents = reading.as_ref().map(|reading| &reading.contents);
             let position =
                 contents.map(|data| if is_blocked && data.is_unchanged_since(index) { index } else { data.index });
             is_blocked = position == Some(index);
-            match status.decide(position, query) {
-                Decision::Serve => return reading,
-                Decision::Forward => return None,
+            match status.action_for_query(position, query) {
+                QueryAction::Serve => return reading,
+                QueryAction::Forward => return None,
                 // Drop the snapshot, so that a waiting query does not keep an old version of the view in memory.
-                Decision::Wait => drop(reading),
+                QueryAction::Wait => drop(reading),
             }
             let wakes = [Some(deadline), grace_ends].into_iter().flatten().filter(|at| *at > now).min();
             tokio::select! {

@@ -8,7 +8,7 @@ use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::subscription::cache_control::CACHE_TTL;
 use agent_core::subscription::status::SubscriptionState;
 use agent_core::subscription::view::{UpdateError, View};
-use agent_core::subscription::{Base, Poll, Subject};
+use agent_core::subscription::{PollRequest, Subject, UpdateBase};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::response::{Content, names};
 use agent_http::message::{Request, Response};
@@ -29,23 +29,25 @@ use crate::client::CachedResponse;
 const POLL_WAIT: Duration = Duration::from_secs(5 * 60);
 
 /// The shortest time between two polls that bring no change.
-const UNCHANGED_POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const IDLE_POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The backoff after the second consecutive failed poll. The backoff doubles with each further failure.
+/// The delay before the second retry of a failed poll. The first retry is immediate. The delay doubles with each
+/// further failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The divisor that derives the size limit of one view from the total size limit. One view may use 50% of the total.
+/// The size limit of one view is the size limit of all views together, divided by this number.
 const VIEW_SIZE_LIMIT_DIVISOR: usize = 2;
 
-/// The divisor that derives the size limit of one encoded update from the total size limit. One update may use 12.5% of
-/// the total. The share is small because records grow several times larger when they are decoded.
+/// The size limit of one encoded update is the size limit of all views together, divided by this number. The limit is
+/// low because records grow several times larger when they are decoded.
 const UPDATE_SIZE_LIMIT_DIVISOR: usize = 8;
 
 pub(super) struct Poller {
     views: Arc<Views>,
     key: Arc<ViewKey>,
-    /// The identity of the view's slot. The key is not enough, because a slot may be evicted and created again under
-    /// the same key.
+    /// Identifies the `ViewTable` entry that this poller belongs to. The key is not enough, because an entry may be
+    /// evicted and created again under the same key. Each entry has its own `Notify`, so comparing that pointer tells
+    /// the two entries apart.
     slot: Weak<Notify>,
     upstream: Upstream,
 }
@@ -56,12 +58,12 @@ impl Poller {
         spawn(Poller { views, key, slot: Arc::downgrade(slot), upstream }.run()).abort_handle()
     }
 
-    fn slot<'a>(&self, table: &'a mut ViewTable) -> Option<&'a mut ViewSlot> {
+    fn view_slot<'a>(&self, table: &'a mut ViewTable) -> Option<&'a mut ViewSlot> {
         table.slots.get_mut(&*self.key).filter(|slot| Arc::as_ptr(&slot.changed) == self.slot.as_ptr())
     }
 
     fn update_slot<T>(&self, act: impl FnOnce(&mut ViewSlot, agent_core::Instant) -> T) -> Option<T> {
-        self.slot(&mut self.views.table()).map(|slot| act(slot, self.views.env.now()))
+        self.view_slot(&mut self.views.table()).map(|slot| act(slot, self.views.env.now()))
     }
 
     async fn run(self) {
@@ -72,7 +74,7 @@ impl Poller {
         };
         sleep(retention).await;
         let mut table = self.views.table();
-        if self.slot(&mut table).is_some_and(|slot| !slot.is_polling()) {
+        if self.view_slot(&mut table).is_some_and(|slot| !slot.is_polling()) {
             table.remove(&self.key);
         }
     }
@@ -82,7 +84,7 @@ impl Poller {
         let remaining = |slot: &mut ViewSlot, now: agent_core::Instant| {
             let remaining = if slot.has_users() { linger } else { (slot.used + linger).saturating_since(now) };
             if remaining.is_zero() {
-                slot.status.suspend(now);
+                slot.status.mark_idle(now);
             }
             remaining
         };
@@ -102,7 +104,7 @@ impl Poller {
                 Ok(index) => {
                     failures = 0;
                     let is_unchanged = link == SubscriptionState::Live && Some(index) == old_index;
-                    let next = started + if is_unchanged { UNCHANGED_POLL_INTERVAL_MIN } else { timing.interval };
+                    let next = started + if is_unchanged { IDLE_POLL_INTERVAL_MIN } else { timing.interval };
                     if next > Instant::now() {
                         sleep_until(next).await;
                     }
@@ -133,16 +135,16 @@ impl Poller {
 
     /// Replaces the contents, and returns their index.
     fn publish(&self, contents: ViewContents) -> Result<u64, PollError> {
-        let (index, bytes) = (contents.index, contents.bytes());
+        let (index, bytes) = (contents.index, contents.size_bytes());
         let mut table = self.views.table();
-        let Some(old_bytes) = self.slot(&mut table).map(|slot| slot.bytes()) else { return Ok(index) };
+        let Some(old_bytes) = self.view_slot(&mut table).map(|slot| slot.size_bytes()) else { return Ok(index) };
         while table.bytes - old_bytes + bytes > self.views.bytes_max {
             if !table.evict_one(|key, slot| *key != *self.key && slot.contents.is_some()) {
                 return Err(PollError::lasting_rejection("the views in use have reached their size limit"));
             }
         }
         table.bytes = table.bytes - old_bytes + bytes;
-        if let Some(slot) = self.slot(&mut table) {
+        if let Some(slot) = self.view_slot(&mut table) {
             slot.contents = Some(Arc::new(contents));
             slot.status.record_update(self.views.env.now());
             slot.changed.notify_waiters();
@@ -152,14 +154,14 @@ impl Poller {
 
     fn discard_view_contents(&self) {
         let mut table = self.views.table();
-        let Some(slot) = self.slot(&mut table) else { return };
-        let bytes = slot.bytes();
+        let Some(slot) = self.view_slot(&mut table) else { return };
+        let bytes = slot.size_bytes();
         (slot.contents, slot.status.link) = (None, SubscriptionState::Rejected);
         slot.changed.notify_waiters();
         table.bytes -= bytes;
     }
 
-    /// Fetches the next contents. If `blocks` is false, the server responds at once.
+    /// Fetches the next version of the view. If `blocks` is false, the server responds at once.
     async fn poll(&self, old: Option<Arc<ViewContents>>, blocks: bool) -> Result<ViewContents, PollError> {
         let index = old.as_ref().filter(|_| blocks).map(|old| old.index);
         let (data, headers) = match &self.key.source {
@@ -172,7 +174,7 @@ impl Poller {
                 let response = Response { status, headers, body: Content::Whole(body) };
                 let cached = CachedResponse::from_cacheable_response(&response)
                     .ok_or_else(|| PollError::temporary_rejection(status))?;
-                self.views.metrics.count(Counter::ViewSnapshot);
+                self.views.metrics.increment(Counter::ViewSnapshot);
                 (ViewData::Response(cached), response.headers)
             }
         };
@@ -194,10 +196,11 @@ impl Poller {
     ) -> Result<(View, HeaderMap), PollError> {
         let had_contents = old.is_some();
         loop {
-            let cursor = old.as_ref().and_then(|old| Some(old.instances()?.cursor.clone()));
-            let poll =
-                postcard::to_allocvec(&Poll { subject: subject.clone(), cursor }).expect("polls can be serialized");
-            let (status, headers, message) = self.fetch(wire::PATH, poll.into(), index.take(), had_contents).await?;
+            let cursor = old.as_ref().and_then(|old| Some(old.as_instances_view()?.cursor.clone()));
+            let poll = postcard::to_allocvec(&PollRequest { subject: subject.clone(), cursor })
+                .expect("polls can be serialized");
+            let (status, headers, message) =
+                self.fetch(wire::VIEW_POLL_PATH, poll.into(), index.take(), had_contents).await?;
             if status == StatusCode::NOT_FOUND {
                 return Err(PollError::lasting_rejection("the server does not support subscriptions"));
             }
@@ -269,9 +272,9 @@ fn decode_and_apply_update(
 ) -> Result<Option<View>, PollError> {
     let update =
         wire::decode(message, views.bytes_max / UPDATE_SIZE_LIMIT_DIVISOR).map_err(PollError::lasting_rejection)?;
-    views.metrics.count(if update.base == Base::Empty { Counter::ViewSnapshot } else { Counter::ViewDelta });
+    views.metrics.increment(if update.base == UpdateBase::Empty { Counter::ViewSnapshot } else { Counter::ViewDelta });
     match View::with_update_applied(
-        old.and_then(ViewContents::instances),
+        old.and_then(ViewContents::as_instances_view),
         subject,
         update,
         views.bytes_max / VIEW_SIZE_LIMIT_DIVISOR,

@@ -1,7 +1,7 @@
 //! The limits and the lifetime of views, on virtual time and without servers.
 
 use agent_core::subscription::cache_control::CACHE_TTL;
-use agent_runtime::telemetry::Naming;
+use agent_runtime::telemetry::NamingConfig;
 use tokio::time::sleep;
 
 use super::*;
@@ -14,10 +14,10 @@ fn views_with_capacity(count_max: usize) -> (Arc<Views>, impl Fn(&str) -> Option
     let env = Env::real();
     let identity =
         PeerIdentity { datacenter: "dc1".into(), node: "c1".into(), cluster: Arc::new(|| None), tls: Arc::default() };
-    let metrics = Arc::new(Metrics::new(env.clock.clone(), Naming::default(), &[]));
+    let metrics = Arc::new(Metrics::new(env.clock.clone(), NamingConfig::default(), &[]));
     let (pool, access) = (Pool::new(env.clone(), identity), AccessControl::with_acls_disabled(env.clone()));
     let upstream = Upstream::Servers(Servers::new(env.clone(), pool, Arc::clone(&metrics), access, Duration::ZERO, 0));
-    let views = Views::new(env, metrics, "c1", count_max * BUDGETED_BYTES_PER_VIEW);
+    let views = Views::new(env, metrics, "c1", count_max * ESTIMATED_BYTES_PER_VIEW);
     (Arc::clone(&views), move |name: &str| {
         let source = ViewSource::Instances(Subject::Service(name.to_owned()));
         views.subscribe(
@@ -64,10 +64,10 @@ async fn queries_for_nonexistent_names_do_not_evict_populated_views() {
     let (_views, subscribe) = views_with_capacity(4);
     let fill = |name: &str, body: &'static str| {
         let response = agent_http::message::Response::text(hyper::StatusCode::OK, body);
-        let data = ViewData::Response(CachedResponse::from_complete_response(&response).unwrap());
+        let data = ViewData::Response(CachedResponse::from_buffered_response(&response).unwrap());
         let contents = Arc::new(ViewContents { data, index: 1, expires_ms: None });
         let subscription = subscribe(name).unwrap();
-        subscription.views.table().bytes += contents.bytes();
+        subscription.views.table().bytes += contents.size_bytes();
         subscription.with_view_slot(|slot| slot.contents = Some(contents));
     };
     fill("web", "[{}]");

@@ -14,15 +14,15 @@ use crate::wan::{RemoteError, Wan};
 pub enum Upstream {
     /// The servers of the local datacenter. Used on a client agent.
     Servers(Arc<Servers>),
-    /// The remote datacenter that is named in the view's key.
+    /// The remote datacenter that `ViewKey::datacenter` names.
     Wan(Arc<Wan>),
 }
 
 /// The timers of a subscription.
-pub(super) struct Timing {
+pub(super) struct SubscriptionTiming {
     /// How long a request waits for the subscription to connect before the request is forwarded.
     pub connect_grace: Duration,
-    /// The margin that is added to a poll's blocking time to get the poll's timeout.
+    /// The extra time that a poll gets before it times out, on top of the time for which the server may block it.
     pub timeout: Duration,
     /// The minimum time between two polls. Changes within that time are merged into one update.
     pub interval: Duration,
@@ -32,7 +32,7 @@ pub(super) struct Timing {
     pub linger: Duration,
 }
 
-const LAN_TIMING: Timing = Timing {
+const LAN_TIMING: SubscriptionTiming = SubscriptionTiming {
     connect_grace: Duration::from_secs(1),
     timeout: Duration::from_secs(15),
     interval: Duration::ZERO,
@@ -42,7 +42,7 @@ const LAN_TIMING: Timing = Timing {
 
 /// The timers for subscriptions to a remote datacenter. WAN connections may be slow and metered, and a site has a
 /// request quota.
-const WAN_TIMING: Timing = Timing {
+const WAN_TIMING: SubscriptionTiming = SubscriptionTiming {
     connect_grace: Duration::from_secs(3),
     timeout: Duration::from_secs(120),
     interval: Duration::from_millis(100),
@@ -53,7 +53,7 @@ const WAN_TIMING: Timing = Timing {
 /// Why a poll produced no update.
 #[derive(Debug)]
 pub(super) enum PollError {
-    /// The poll is retried, and the view keeps its contents.
+    /// The poll failed and is retried. The view keeps its contents.
     Failed(String),
     /// The poll was rejected. The view's contents are discarded, and polling pauses for the given duration.
     Rejected(String, Duration),
@@ -72,7 +72,7 @@ impl PollError {
 }
 
 impl Upstream {
-    pub(super) fn timing(&self) -> &'static Timing {
+    pub(super) fn timing(&self) -> &'static SubscriptionTiming {
         match self {
             Upstream::Servers(_) => &LAN_TIMING,
             Upstream::Wan(_) => &WAN_TIMING,
@@ -87,7 +87,7 @@ impl Upstream {
     ) -> Result<Response, PollError> {
         match self {
             Upstream::Servers(servers) => {
-                servers.poll(request, limit).await.map_err(|error| PollError::Failed(error.to_string()))
+                servers.poll_view(request, limit).await.map_err(|error| PollError::Failed(error.to_string()))
             }
             Upstream::Wan(wan) => {
                 match wan.send_remote_http(RemoteTarget::Datacenter(datacenter), request, false).await {

@@ -7,8 +7,9 @@ use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 
-/// The route that serves polls. The request body is a [`agent_core::subscription::Poll`].
-pub const PATH: &str = "/v1/internal/view";
+/// The HTTP route that a subscriber polls for updates of a view. The request body is an
+/// [`agent_core::subscription::PollRequest`].
+pub const VIEW_POLL_PATH: &str = "/v1/internal/view";
 
 /// The query parameter that makes a blocking query fail when its server has lost the leader.
 pub const NEEDS_LEADER_PARAMETER: &str = "needs-leader";
@@ -19,8 +20,8 @@ const DEFLATE_MARKER: u8 = 1;
 
 /// The maximum size of an update that is sent uncompressed on the LAN, in bytes. On the LAN, saving CPU time matters
 /// more than saving a few hundred bytes.
-const LAN_UNCOMPRESSED_BYTES_MAX: usize = 1024;
-const WAN_UNCOMPRESSED_BYTES_MAX: usize = 256;
+const LAN_COMPRESSION_THRESHOLD_BYTES: usize = 1024;
+const WAN_COMPRESSION_THRESHOLD_BYTES: usize = 256;
 
 /// Why an update could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,8 +36,8 @@ pub(super) enum DecodeError {
 pub fn encode(update: &Update, is_remote: bool) -> Vec<u8> {
     let plain = postcard::to_extend(update, vec![UNCOMPRESSED_MARKER]).expect("updates can be serialized");
     let (plain_bytes_max, level) = match is_remote {
-        true => (WAN_UNCOMPRESSED_BYTES_MAX, Compression::default()),
-        false => (LAN_UNCOMPRESSED_BYTES_MAX, Compression::fast()),
+        true => (WAN_COMPRESSION_THRESHOLD_BYTES, Compression::default()),
+        false => (LAN_COMPRESSION_THRESHOLD_BYTES, Compression::fast()),
     };
     if plain.len() <= plain_bytes_max {
         return plain;
@@ -47,7 +48,7 @@ pub fn encode(update: &Update, is_remote: bool) -> Vec<u8> {
 
 /// Whether an update is small and uncompressed, and therefore quick to decode.
 pub(super) fn is_small_and_uncompressed(message: &[u8]) -> bool {
-    message.len() <= LAN_UNCOMPRESSED_BYTES_MAX && message.first() == Some(&UNCOMPRESSED_MARKER)
+    message.len() <= LAN_COMPRESSION_THRESHOLD_BYTES && message.first() == Some(&UNCOMPRESSED_MARKER)
 }
 
 /// Decodes an update of at most `bytes_max` uncompressed bytes.
@@ -70,14 +71,14 @@ pub(super) fn decode(message: &[u8], bytes_max: usize) -> Result<Update, DecodeE
 
 #[cfg(test)]
 mod tests {
-    use agent_core::subscription::{Base, Cursor};
+    use agent_core::subscription::{Cursor, UpdateBase};
 
     use super::*;
 
     #[test]
     fn large_updates_are_compressed_and_their_decoded_size_is_limited() {
         let cursor = Cursor { publisher: 1, version: 2, state_index: 3, permissions: None, is_filtered: false };
-        let base = Base::Delta { removed: vec![("node".to_owned(), "web".to_owned()); 10_000] };
+        let base = UpdateBase::Delta { removed: vec![("node".to_owned(), "web".to_owned()); 10_000] };
         let update = Update { cursor, index: 2, pretty: false, base, instances: Vec::new() };
         let message = encode(&update, true);
         assert!(message.len() < 1000, "{}", message.len());

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter, trust_inviting_datacenter_op};
+use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter, trust_inviter_ca_op};
 use agent_core::digest::Digest;
 use agent_core::wan::pool::Status;
 use agent_uplink::Uplink;
@@ -16,7 +16,7 @@ use super::exchange::{Handshake, WanInvitation};
 use super::links::Links;
 use super::trust::{VerifiedServer, identify_server_by_ca_digest};
 
-/// The delay before retrying a write of the inviting datacenter's CA.
+/// The retry delay after a failed attempt to store another datacenter's CA certificate.
 pub(super) const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Authenticates a remote server that has connected to this server. `trusted` is the result of verifying the remote
@@ -31,7 +31,7 @@ pub(super) async fn admit(
     let is_trusted = trusted.is_ok();
     let verified =
         trusted.or_else(|_| identify_server_by_ca_digest(&uplink.chain, Digest::of(&invitation.authority), links))?;
-    let is_member = is_trusted && links.exclusion(&verified.datacenter).is_none();
+    let is_member = is_trusted && links.pool_exclusion_reason(&verified.datacenter).is_none();
     let stored = links.deps.store.read(|state| state.invitation(invitation.id)).map(|record| record.content.known);
     let is_unused =
         stored.is_some_and(|stored| stored.used_by.is_none() && links.env.clock.wall_ms() <= stored.until_ms);
@@ -86,13 +86,12 @@ async fn redeem_invitation(
     }
 }
 
-/// Stores the CA of the datacenter that invited this datacenter. Retries for as long as the connection to the inviter
-/// is open.
+/// Stores the CA of the inviting datacenter. Retries for as long as the connection to that datacenter is open.
 pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacenter: Arc<str>, ca: Digest) {
     let Some(ca) = uplink.chain.iter().find(|certificate| Digest::of(certificate) == ca) else { return };
     let (server, ca) = (local_server(&links), STANDARD.encode(ca));
     while let Some(op) =
-        server.read(|state| trust_inviting_datacenter_op(state, &datacenter, &ca)).filter(|_| !uplink.has_ended())
+        server.read(|state| trust_inviter_ca_op(state, &datacenter, &ca)).filter(|_| !uplink.has_ended())
     {
         match server.update_documents(vec![op]).await {
             Ok(()) => {
@@ -112,7 +111,7 @@ pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacent
     }
 }
 
-/// Returns this server's access to the replicated state.
+/// Returns the handle through which this server reads and writes the replicated state.
 pub(super) fn local_server(links: &Links) -> crate::Server<'_> {
     let Deps { store, consensus, levels, metrics, .. } = &links.deps;
     crate::Server { datacenter: &links.identity.datacenter, env: &links.env, store, consensus, levels, metrics }

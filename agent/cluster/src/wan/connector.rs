@@ -10,7 +10,7 @@ use agent_core::ca::invitation::{Invitation, InvitationError};
 use agent_core::fleet::handshake_limit::HandshakeLimit;
 use agent_core::fleet::wire::UPLINK_TEST_CLOSE_REASON;
 use agent_core::wan::pool::Status;
-use agent_core::wan::{DialReason, DialSchedule, Outcome, Server, Target};
+use agent_core::wan::{DialOutcome, DialReason, DialSchedule, DialTarget, Server};
 use agent_runtime::accept::{ConnectionSlot, ConnectionsPerAddress};
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_tls::{ConfigError, WanTls};
@@ -21,11 +21,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::admission::store_inviter_ca;
-use super::handshake::{self, ConnectError, DIAL_TIMEOUT, InboundPeer, OutboundPeer};
-use super::links::{Direction, Links};
+use super::ca_rotation::wait_until_certificate_rejected;
+use super::handshake::{self, ConnectError, INBOUND_QUIC_TIMEOUT, InboundPeer, OutboundPeer};
+use super::links::{LinkDirection, Links};
 use super::serving::serve;
 use super::site_connections::SiteConnections;
-use super::succession::wait_until_certificate_rejected;
 use super::tcp_port::{self, TcpPort};
 use super::{Deps, Wan};
 use crate::gossip::{JoinError, roster};
@@ -112,14 +112,14 @@ pub(super) async fn run(
     fleet: Arc<dyn SiteConnections>,
     mut joins: mpsc::Receiver<JoinRequest>,
 ) -> Result<(), StartError> {
-    let mut certificates = deps.tls.changes();
+    let mut certificates = deps.tls.subscribe_to_changes();
     let mut connector = Connector::start(wan, deps, Arc::clone(&fleet)).await?;
     let mut changed = connector.links.changed.subscribe();
     let mut sync_at = Instant::now() + SYNC_INTERVAL;
     let (mut becomes_hub, mut is_hub) = (fleet.until_hub(), false);
     let mut tcp_port = TcpPort::new(&wan.settings, &connector.links);
     loop {
-        tcp_port.update(&connector.links, &mut connector.quic).await;
+        tcp_port.open_or_close_as_needed(&connector.links, &mut connector.quic).await;
         while connector.tasks.try_join_next().is_some() {}
         let roster_version = connector.links.deps.gossip.roster().version;
         let next = connector.dial_due_targets().map_or(sync_at, |due| due.min(sync_at));
@@ -142,9 +142,9 @@ pub(super) async fn run(
             // `changed` cannot fail, because `links` owns the sender.
             _ = changed.changed() => {}
             // Wake up when the LAN members change, because LAN gossip is how this server finds the other local servers.
-            _ = connector.links.deps.gossip.roster_changed(roster_version) => {}
+            _ = connector.links.deps.gossip.wait_for_roster_change(roster_version) => {}
             () = &mut tcp_port.changed, if !is_hub => {}
-            () = certificates.next() => connector.reload_certificate().await,
+            () = certificates.changed() => connector.reload_certificate().await,
             () = sleep_until(next) => if Instant::now() >= sync_at {
                 sync_at = Instant::now() + SYNC_INTERVAL;
                 connector.sync_with_random_neighbor();
@@ -156,11 +156,11 @@ pub(super) async fn run(
 impl Connector {
     /// Waits for a certificate, and opens the port.
     async fn start(wan: &Arc<Wan>, deps: Deps, fleet: Arc<dyn SiteConnections>) -> Result<Connector, StartError> {
-        let mut certificates = deps.tls.changes();
+        let mut certificates = deps.tls.subscribe_to_changes();
         let tls = loop {
             match deps.tls.build_wan_tls().await? {
                 Some(tls) => break Arc::new(tls),
-                None => certificates.next().await,
+                None => certificates.changed().await,
             }
         };
         let settings = &wan.settings;
@@ -173,7 +173,7 @@ impl Connector {
         let links = Links::new(wan, deps, fleet);
         let mut schedule = DialSchedule::new(settings.retry_interval, wan.env.random.u64());
         for text in settings.join.iter().filter(|text| Invitation::parse_site_invitation(text).is_none()) {
-            schedule.add(text, DialReason::Configured)?;
+            schedule.add_address_or_invitation(text, DialReason::Configured)?;
         }
         links.peers.set_dialer(quic.dialer(), Arc::clone(&tls));
         links.fleet.set_dialer(quic.dialer(), Arc::clone(&tls));
@@ -182,7 +182,7 @@ impl Connector {
         wan.opened.send_replace(Some(settings.bind.port()));
         let mut tasks = JoinSet::new();
         tasks.spawn_boxed(Arc::clone(&links).run_timers());
-        tasks.spawn_boxed(Arc::clone(wan).enforce_exclusions(Arc::clone(&links)));
+        tasks.spawn_boxed(Arc::clone(wan).enforce_pool_exclusions(Arc::clone(&links)));
         tasks.spawn_boxed(Arc::clone(&links.fleet).run(Arc::clone(&links)));
         if settings.peering_enabled {
             tasks.spawn_boxed(super::peers::maintain_peer_connections(Arc::clone(&links)));
@@ -206,18 +206,18 @@ impl Connector {
     /// Dials the targets that are due. Returns the time at which the next target is due.
     fn dial_due_targets(&mut self) -> Option<Instant> {
         self.schedule.set_members(&local_servers_to_dial(&self.links), &remote_servers(&self.links));
-        let is_excluded = |datacenter: &str| self.links.exclusion(datacenter).is_some();
+        let is_excluded = |datacenter: &str| self.links.pool_exclusion_reason(datacenter).is_some();
         for target in self.schedule.take_due_targets(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
             self.dials.spawn_boxed(dial(Arc::clone(&self.links), self.quic.dialer(), Arc::clone(&self.tls), target));
         }
         self.links.failures.store(Arc::new(self.schedule.failures()));
-        self.schedule.deadline().map(|at| self.links.env.deadline(at))
+        self.schedule.deadline().map(|at| self.links.env.to_tokio_instant(at))
     }
 
     /// Handles the result of an outbound attempt.
     fn finish_dial(&mut self, (address, result): DialResult) {
         let outcome = match &result {
-            Ok((peer, _)) => Outcome::Connected(Arc::clone(&peer.server.name)),
+            Ok((peer, _)) => DialOutcome::Connected(Arc::clone(&peer.server.name)),
             Err(error) => error.outcome(),
         };
         let is_new_error = self.schedule.record_outcome(self.links.env.now(), &address, outcome);
@@ -247,7 +247,7 @@ impl Connector {
                         ca,
                     ));
                 }
-                self.serve_pool_connection(&server, uplink, Direction::Outbound);
+                self.serve_federation_connection(&server, uplink, LinkDirection::Outbound);
             }
             Err(cause) if is_new_error => tracing::warn!(address, "could not open a WAN connection: {cause}"),
             Err(_) => {}
@@ -260,7 +260,7 @@ impl Connector {
             InboundPeer::Site(serving) => _ = self.sites.spawn_boxed(serving),
             _ if self.tasks.len() >= LINKS_MAX => uplink.close("this server has too many WAN connections"),
             InboundPeer::Server(server, cluster) => {
-                self.serve_pool_connection(&server, uplink, Direction::Inbound(cluster))
+                self.serve_federation_connection(&server, uplink, LinkDirection::Inbound(cluster))
             }
             InboundPeer::Peer(name, peering) => {
                 let links = Arc::clone(&self.links);
@@ -274,12 +274,12 @@ impl Connector {
         }
     }
 
-    /// Serves a pool connection until it closes.
-    fn serve_pool_connection(&mut self, server: &Server, uplink: Uplink, direction: Direction) {
+    /// Serves a connection to another server of the WAN federation, until the connection closes.
+    fn serve_federation_connection(&mut self, server: &Server, uplink: Uplink, direction: LinkDirection) {
         self.links.add(server, uplink.clone(), direction);
-        if server.is_legacy() {
+        if server.is_version_0_6_or_older() {
             self.tasks
-                .spawn_boxed(Arc::clone(&self.links).poll_legacy_neighbor(Arc::clone(&server.name), uplink.clone()));
+                .spawn_boxed(Arc::clone(&self.links).poll_old_version_server(Arc::clone(&server.name), uplink.clone()));
         }
         if *server.datacenter == self.links.identity.datacenter {
             self.tasks.spawn_boxed(Arc::clone(&self.links.fleet).track_sibling_site_connections(uplink.clone()));
@@ -299,18 +299,18 @@ impl Connector {
             };
             let cause = match direction {
                 // Only the dialing side keeps the NAT mapping open, because only that side can be behind NAT.
-                Direction::Outbound => tokio::select! {
+                LinkDirection::Outbound => tokio::select! {
                     biased;
                     cause = serving => cause,
                     never = uplink.keep_nat_open() => match never {},
                     never = uplink.send_heartbeats(HEARTBEAT_INTERVAL) => match never {},
                 },
-                Direction::Inbound(_) => serving.await,
+                LinkDirection::Inbound(_) => serving.await,
             };
-            if direction == Direction::Outbound {
-                links.transports.record_end(&uplink, since.elapsed());
+            if direction == LinkDirection::Outbound {
+                links.transports.record_disconnected(&uplink, since.elapsed());
             }
-            links.remove_closed(&name, &cause);
+            links.remove_closed_links(&name, &cause);
         });
     }
 
@@ -331,12 +331,13 @@ impl Connector {
                     slot,
                 ))
             }
-            None => incoming.postpone(),
+            None => incoming.ignore_attempt(),
         }
     }
 
     fn join(&mut self, JoinRequest { address, reply }: JoinRequest) {
-        match self.schedule.add(&address, DialReason::Operator).map_err(|error| error.to_string()) {
+        match self.schedule.add_address_or_invitation(&address, DialReason::Operator).map_err(|error| error.to_string())
+        {
             Ok(addresses) if addresses.iter().any(|address| self.schedule.is_connected(address)) => {
                 _ = reply.send(Ok(()))
             }
@@ -355,9 +356,11 @@ impl Connector {
     /// Uses the current certificate for new connections.
     async fn reload_certificate(&mut self) {
         let renewed = match self.links.deps.tls.build_wan_tls().await {
-            Ok(Some(tls)) => self.quic.renew(&tls).map_err(|error| error.to_string()).map(|()| {
+            Ok(Some(tls)) => self.quic.replace_certificate(&tls).map_err(|error| error.to_string()).map(|()| {
                 if tls.authority != self.tls.authority && !self.links.deps.tls.uses_certificate_files() {
-                    self.links.close_remote("the datacenter has a new CA, which the next connection presents");
+                    self.links.close_links_to_remote_datacenters(
+                        "the datacenter has a new CA, which the next connection presents",
+                    );
                 }
                 self.tls = Arc::new(tls);
                 self.schedule.retry_now();
@@ -377,7 +380,7 @@ impl Connector {
         let servers: Vec<_> = self.links.neighbors().into_iter().collect();
         if !servers.is_empty() {
             let position = (self.links.env.random.u64() % servers.len() as u64) as usize;
-            self.tasks.spawn_boxed(Arc::clone(&self.links).sync(Arc::clone(&servers[position])));
+            self.tasks.spawn_boxed(Arc::clone(&self.links).sync_membership_with(Arc::clone(&servers[position])));
         }
     }
 }
@@ -388,7 +391,7 @@ async fn accept_and_authenticate(
     incoming: IncomingConnection,
     _slot: ConnectionSlot,
 ) -> Option<(InboundPeer, Uplink)> {
-    let uplink = match timeout(DIAL_TIMEOUT, incoming.accept()).await {
+    let uplink = match timeout(INBOUND_QUIC_TIMEOUT, incoming.accept()).await {
         Ok(Ok(uplink)) => uplink,
         Ok(Err(_)) | Err(_) => return None,
     };
@@ -405,7 +408,7 @@ async fn accept_and_authenticate(
     }
 }
 
-async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<WanTls>, target: Target) -> DialResult {
+async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<WanTls>, target: DialTarget) -> DialResult {
     if links.fleet.is_hub_target(&target.address, target.invitation.as_ref()) {
         return (target.address, Err(ConnectError::Hub));
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::ca::invitation::Invitation;
-use agent_core::fleet::WanPoolExclusion;
+use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::wan::Input;
@@ -17,13 +17,13 @@ use tokio::time::sleep;
 use super::Wan;
 use super::links::Links;
 
-/// The minimum time between two checks for datacenters that are excluded from the WAN pool. Each change of the site
-/// registry triggers a check, and a busy registry changes often.
-const EXCLUSION_ENFORCEMENT_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// The minimum time between two checks for datacenters that are excluded from the WAN pool. Every change to the site
+/// registry triggers such a check, and a busy registry changes often.
+const EXCLUSION_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 impl Wan {
     /// Whether there may be any remote datacenter or peer. This is cheap enough for every DNS query.
-    pub fn may_have_remotes(&self) -> bool {
+    pub fn may_have_remote_datacenters_or_peers(&self) -> bool {
         *self.is_wanted.borrow() || !self.settings.sources.is_empty() || self.cache.has_datacenters()
     }
 
@@ -38,25 +38,25 @@ impl Wan {
         // datacenter exists.
         self.store.get().is_none()
             || self.is_in_pool(datacenter)
-            || self.is_in_fleet(datacenter)
-            || (is_configured() && self.exclusion(datacenter).is_none())
+            || self.has_fleet_route_to(datacenter)
+            || (is_configured() && self.pool_exclusion_reason(datacenter).is_none())
     }
 
-    /// Whether `datacenter` is a federated datacenter of the WAN pool, even if it has been unreachable since this
+    /// Whether `datacenter` is a member of the WAN pool. A member counts even if it has been unreachable since this
     /// server started.
     pub(super) fn is_in_pool(&self, datacenter: &str) -> bool {
         let is_known = self.cache.datacenter_link_kind(datacenter) == Some(DatacenterLinkKind::Pool)
             || self.links_if_running().is_some_and(|links| links.has_members_in(datacenter))
             || self.read_state(|state| state.datacenter_ca(datacenter)).is_some();
-        is_known && self.exclusion(datacenter).is_none()
+        is_known && self.pool_exclusion_reason(datacenter).is_none()
     }
 
-    pub(super) fn is_in_fleet(&self, datacenter: &str) -> bool {
-        self.fleet_route_to(RemoteTarget::Datacenter(datacenter)).is_some()
+    pub(super) fn has_fleet_route_to(&self, datacenter: &str) -> bool {
+        self.site_route_to(RemoteTarget::Datacenter(datacenter)).is_some()
     }
 
-    fn exclusion(&self, datacenter: &str) -> Option<WanPoolExclusion> {
-        self.read_state(|state| state.pool_exclusion(datacenter))
+    fn pool_exclusion_reason(&self, datacenter: &str) -> Option<WanPoolExclusionReason> {
+        self.read_state(|state| state.wan_pool_exclusion_reason(datacenter))
     }
 
     fn read_state<T>(&self, query: impl FnOnce(&State) -> Option<T>) -> Option<T> {
@@ -71,7 +71,8 @@ impl Wan {
             let best = nearest.entry(server.datacenter.to_string()).or_default();
             *best = [*best, rtt].into_iter().flatten().min();
         }
-        let mut listed: Vec<_> = nearest.into_iter().filter(|(name, _)| self.exclusion(name).is_none()).collect();
+        let mut listed: Vec<_> =
+            nearest.into_iter().filter(|(name, _)| self.pool_exclusion_reason(name).is_none()).collect();
         listed.sort_by_key(|(_, rtt)| rtt.unwrap_or(Duration::MAX));
         listed
     }
@@ -81,8 +82,10 @@ impl Wan {
     pub fn force_leave(&self, name: &str, prune: bool) -> bool {
         match (self.links_if_running(), name.rsplit_once('.')) {
             (Some(links), Some((_, datacenter))) if links.has_members_in(datacenter) => links.force_leave(name, prune),
-            // After a restart, this server may know only the datacenter's name and none of its servers.
-            (_, Some((_, datacenter))) => prune && self.cache.remove_pool_datacenter(datacenter),
+            // The WAN pool has no member in that datacenter. After a restart, the datacenter may still be in the WAN
+            // cache. The cache knows only the datacenter, and not its individual servers. So `prune` removes the whole
+            // datacenter from the cache, whichever server `name` refers to.
+            (_, Some((_, datacenter))) => prune && self.cache.remove_federated_datacenter(datacenter),
             (_, None) => false,
         }
     }
@@ -90,42 +93,46 @@ impl Wan {
     /// Evicts a nonexistent datacenter from the cache. Does nothing if this server's replicated state is too outdated
     /// to be trusted.
     pub(super) fn evict_nonexistent_datacenter(&self, datacenter: &str) {
-        if self.store.get().is_some_and(|store| store.is_ready()) {
+        if self.store.get().is_some_and(|store| store.is_ready_for_stale_reads()) {
             self.cache.update(|cache, now| cache.remove_datacenter(now, datacenter));
         }
     }
 
     /// Whenever the site registry changes, drops the datacenters that are excluded from the WAN pool: closes their
     /// connections, and removes them from the pool and the cache.
-    pub(super) async fn enforce_exclusions(self: Arc<Self>, links: Arc<Links>) {
+    pub(super) async fn enforce_pool_exclusions(self: Arc<Self>, links: Arc<Links>) {
         loop {
             let changed = links.deps.store.watch(&[Topic::documents(Collection::Site)]);
             self.drop_excluded_datacenters(&links);
-            sleep(EXCLUSION_ENFORCEMENT_INTERVAL_MIN).await;
+            sleep(EXCLUSION_CHECK_INTERVAL_MIN).await;
             changed.await;
         }
     }
 
     fn drop_excluded_datacenters(&self, links: &Arc<Links>) {
         let equal = self.cache.datacenters(DatacenterLinkKind::Pool);
-        links.close_excluded();
-        links.step(Input::ExclusionsChanged);
-        // If this datacenter was converted to a site, also remove the pool members that were reachable only through the
-        // new hub.
-        let is_converted = equal.iter().any(|name| links.exclusion(name) == Some(WanPoolExclusion::Hub));
+        links.close_links_to_excluded_datacenters();
+        links.handle_gossip_input(Input::ExclusionsChanged);
+        // Check whether this datacenter has been converted to a site: one of the datacenters that it was federated with
+        // is now its hub. If so, also remove the pool members that it could reach only through that datacenter.
+        let is_converted =
+            equal.iter().any(|name| links.pool_exclusion_reason(name) == Some(WanPoolExclusionReason::Hub));
         if is_converted {
             for (server, _) in links.remote_members().into_iter().filter(|(_, rtt)| rtt.is_none()) {
                 links.force_leave(&server.name, true);
             }
         }
-        for name in
-            equal.iter().filter(|name| links.exclusion(name).is_some() || (is_converted && !links.has_members_in(name)))
+        for name in equal
+            .iter()
+            .filter(|name| links.pool_exclusion_reason(name).is_some() || (is_converted && !links.has_members_in(name)))
         {
-            self.cache.remove_pool_datacenter(name);
+            self.cache.remove_federated_datacenter(name);
         }
-        for name in self.cache.datacenters(DatacenterLinkKind::Fleet).iter().filter(|name| !self.is_in_fleet(name)) {
+        for name in
+            self.cache.datacenters(DatacenterLinkKind::Fleet).iter().filter(|name| !self.has_fleet_route_to(name))
+        {
             self.evict_nonexistent_datacenter(name);
         }
-        links.notify();
+        links.notify_change_subscribers();
     }
 }

@@ -8,7 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use agent_core::fleet::release::transfer::{ChunkRequest, ChunkScope};
+use agent_core::fleet::release::transfer::{ChunkLookupScope, ChunkRequest};
 use agent_core::peering::PeerHandshake;
 use agent_core::wan::Server;
 use bytes::Bytes;
@@ -18,16 +18,16 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use crate::rpc::frame::{FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, split_head_and_payload};
 use crate::rpc::{DnsHead, HttpHead};
 
-/// The maximum number of servers in an envelope: one for each hop of a route.
+/// The maximum number of servers in `RequestEnvelope::through`: one for each hop of a route.
 pub(crate) const ROUTE_HOPS_MAX: usize = agent_core::wan::directory::ROUTE_HOPS_MAX;
 
 /// The first message of a stream.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Envelope<'a> {
+pub struct RequestEnvelope<'a> {
     /// The remaining servers on the route, ending with the server that responds. If the list is empty, the receiver
     /// responds.
     pub through: Vec<Arc<str>>,
-    /// The request.
+    /// What the sender asks the responding server to do.
     #[serde(borrow)]
     pub asks: WanRequest<'a>,
 }
@@ -40,14 +40,14 @@ pub enum WanRequest<'a> {
     Handshake(Box<Handshake>),
     /// The sender's full pool state. The response is the receiver's full pool state.
     Exchange,
-    /// A pool message, which has no response.
+    /// A gossip message of the WAN pool. It has no response.
     Pool,
     /// An HTTP request to the target datacenter; the payload is its body.
     #[serde(borrow)]
     Http(HttpHead<'a>),
     /// A DNS question about the target datacenter; the payload is the packet.
     Dns {
-        /// The question's transport and answer policy.
+        /// Whether the question arrived over TCP, and the DNS settings that affect the answer.
         head: DnsHead,
         /// Whether to return the addresses tagged `wan` (`translate_wan_addrs`).
         wan_addresses: bool,
@@ -64,7 +64,7 @@ pub enum WanRequest<'a> {
 
 impl WanRequest<'_> {
     /// Whether the request is made on behalf of a client rather than a server.
-    pub(crate) fn is_client_request(&self) -> bool {
+    pub(crate) fn is_on_behalf_of_client(&self) -> bool {
         matches!(self, WanRequest::Http(_) | WanRequest::Dns { .. } | WanRequest::Proxy(_))
     }
 }
@@ -72,39 +72,41 @@ impl WanRequest<'_> {
 /// A request from another server of this datacenter. New variants must be appended at the end.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum SiblingRequest {
-    /// Streams the receiver's site connections: first all current connections, then each change.
+    /// Subscribes to the list of site connections that the responding server holds. That server sends the current list,
+    /// and then each change.
     Subscribe,
     /// Asks the receiver to open a new stream to the named site or hub, and to relay the rest of this stream over it.
     Relay(String),
-    /// Asks the receiver to check its connection to a site. The receiver closes that connection if the connection is
-    /// dead.
-    Challenge(Challenge),
-    /// Streams site reports: first all reports that the receiver has, then each new report.
+    /// Asks the receiver to check its connection to a site, and to close it if it is dead.
+    Challenge(DuplicateConnectionCheck),
+    /// Subscribes to site reports. The responding server sends all reports that it has, and then each new report.
     Reports,
     /// Asks the receiver to fetch and return a new report from a site that is connected to the receiver.
     RefreshReport(String),
-    /// Streams site values: first all values that the receiver has, then each new batch.
+    /// Subscribes to site values. The responding server sends all values that it has, and then each new batch.
     Values,
     /// Requests a chunk of a release file.
-    ReleaseChunk(ChunkRequest, ChunkScope),
+    ReleaseChunk(ChunkRequest, ChunkLookupScope),
 }
 
-/// A request to check whether a site's second connection is a duplicate. It is sent to the server that holds the first
-/// connection.
+/// A request to check whether a site's new connection to the hub is a duplicate.
+///
+/// It is sent to the hub server that holds the site's older connection. The new connection is a duplicate if the older
+/// one belongs to another process and still works.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Challenge {
+pub struct DuplicateConnectionCheck {
     /// The name of the site.
     pub site: String,
-    /// The ID of the process that opened the second connection.
+    /// The random ID of the process that opened the site's new connection.
     pub instance: u64,
-    /// The source address of the second connection.
+    /// The source address of the site's new connection.
     pub address: SocketAddr,
 }
 
 /// The identity of the server that opened a WAN connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Handshake {
-    /// The server.
+    /// The server that opened the connection.
     pub server: Server,
     /// The server's cluster ID.
     pub cluster: Option<u128>,
@@ -130,8 +132,8 @@ impl std::fmt::Debug for WanInvitation {
     }
 }
 
-/// Writes a head and its payload.
-pub async fn write<T: Serialize>(
+/// Writes a message that consists of the header `head` and `payload`.
+pub async fn write_message<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     head: &T,
     payload: &[u8],
@@ -139,7 +141,8 @@ pub async fn write<T: Serialize>(
     write_message_with_data(stream, encode_message_head(head, payload.len())?, payload).await
 }
 
-/// Writes a head without a payload, and then the first bytes of the stream's data.
+/// Writes `head` as a message without a payload, and then the first bytes of the stream's raw data. Those bytes are
+/// passed in `follows`.
 pub(crate) async fn write_stream_head<T: Serialize>(
     stream: &mut (impl AsyncWrite + Unpin + ?Sized),
     head: &T,
@@ -171,13 +174,13 @@ async fn write_message_with_data(
     stream.write_all(more).await
 }
 
-/// Reads a message written by [`write()`], from an authenticated server.
-pub async fn read(stream: &mut (impl AsyncRead + Unpin + ?Sized)) -> io::Result<Bytes> {
-    read_up_to(stream, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX).await
+/// Reads a message written by [`write_message()`], from an authenticated server.
+pub async fn read_message(stream: &mut (impl AsyncRead + Unpin + ?Sized)) -> io::Result<Bytes> {
+    read_message_up_to(stream, HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX).await
 }
 
 /// Reads a message of at most `bytes_max` bytes.
-pub async fn read_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), bytes_max: usize) -> io::Result<Bytes> {
+pub async fn read_message_up_to(stream: &mut (impl AsyncRead + Unpin + ?Sized), bytes_max: usize) -> io::Result<Bytes> {
     let length = stream.read_u32().await? as usize;
     if length > bytes_max {
         return Err(io::Error::other("the WAN message is too large"));

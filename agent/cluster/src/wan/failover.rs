@@ -19,7 +19,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::Wan;
-use crate::acl::is_delegated;
+use crate::acl::is_delegated_token;
 
 /// How long to wait for a response from one datacenter before trying the next datacenter.
 const PER_DATACENTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,11 +70,11 @@ impl Wan {
     async fn execute_remotely(&self, query: &Query, token: &str, datacenter: &str) -> Result<Vec<Value>, ApiError> {
         let failed = |why: String| ApiError::internal(why);
         let (mut sent, mut token) = (query.clone(), token);
-        if self.fleet_route_to(RemoteTarget::Datacenter(datacenter)).is_some() {
+        if self.site_route_to(RemoteTarget::Datacenter(datacenter)).is_some() {
             // Send only the service definition, because the query's token and ID must not cross a site connection. The
             // ID is a secret too: any client that knows the ID can execute the query.
             sent = Query { service: sent.service, ..Query::default() };
-            token = if query.token.is_empty() || is_delegated(token) { token } else { &query.token };
+            token = if query.token.is_empty() || is_delegated_token(token) { token } else { &query.token };
         }
         let body = serde_json::to_vec(&sent).map_err(|error| failed(error.to_string()))?;
         let uri = Uri::from_static("/v1/internal/query");
@@ -118,10 +118,12 @@ impl Wan {
         found.retain(|one| one.checks.iter().all(|check| check.status <= worst));
         for one in &mut found {
             if self.settings.wan_addresses {
-                (one.node, one.service) = (one.node.at_wan_address(), one.service.at_wan_address());
+                (one.node, one.service) = (one.node.with_wan_address(), one.service.with_wan_address());
             }
-            // Put the instance's address into the service record, because DNS in this datacenter cannot resolve a
-            // peer's node names. It can resolve names that are derived from addresses.
+            // Copy the instance's address into the service record. If the service had no address of its own, an SRV
+            // answer would point to the node's name, and this datacenter's DNS cannot resolve a peer's node names. With
+            // an IP address in the service record, the answer points to a name that encodes that address
+            // (`HEX.addr...`).
             let address = one.address().to_owned();
             Arc::make_mut(&mut one.service).address = address;
         }

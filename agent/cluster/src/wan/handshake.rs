@@ -9,28 +9,30 @@ use std::time::Duration;
 use agent_core::ca::enrollment::AdmissionError;
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
-use agent_core::fleet::WanPoolExclusion;
+use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::wan::pool::Status;
-use agent_core::wan::{Outcome, Server};
+use agent_core::wan::{DialOutcome, Server};
 use agent_tls::WanTls;
-use agent_uplink::{Dialer, Stalled, Transport, Uplink};
+use agent_uplink::{Dialer, StallError, Transport, Uplink};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::PORT;
 use super::admission::admit;
 use super::exchange::{
-    Envelope, Handshake, WanInvitation, WanRequest, read, read_up_to, refusal_head, split_message, write,
+    Handshake, RequestEnvelope, WanInvitation, WanRequest, read_message, read_message_up_to, refusal_head,
+    split_message, write_message,
 };
 use super::links::{InvalidPoolState, Links};
 use super::peers::PeeringIdentity;
-use super::site_connections::ServeSiteFuture;
+use super::site_connections::SiteConnectionFuture;
 use super::trust::{VerifiedServer, identify_server_by_ca_digest, identify_server_by_certificate};
 use crate::gossip::resolve;
 use crate::rpc::frame::{FrameError, ReplyHead};
 
-/// The time limit for an inbound QUIC handshake.
-pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
+/// The time limit for accepting an inbound connection: the dialing server must complete the QUIC handshake within this
+/// time.
+pub(super) const INBOUND_QUIC_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The size limit of a handshake, in bytes. It is enough to list thousands of servers and their connections.
 const HANDSHAKE_BYTES_MAX: usize = 4 << 20;
@@ -53,7 +55,7 @@ pub(super) enum ConnectError {
     Hub,
     /// This datacenter has excluded the remote one.
     #[error("datacenter {0} {1}")]
-    Excluded(String, WanPoolExclusion),
+    Excluded(String, WanPoolExclusionReason),
     /// The handshake was rejected.
     #[error("{0}")]
     Rejected(String),
@@ -76,13 +78,13 @@ impl ConnectError {
     }
 
     /// Returns the effect of this error on the dial schedule.
-    pub fn outcome(&self) -> Outcome {
+    pub fn outcome(&self) -> DialOutcome {
         match self {
-            ConnectError::OwnAddress | ConnectError::Hub => Outcome::OwnAddress,
-            ConnectError::Excluded(datacenter, _) => Outcome::Excluded(datacenter.clone()),
-            ConnectError::Rejected(cause) => Outcome::Rejected(cause.clone()),
+            ConnectError::OwnAddress | ConnectError::Hub => DialOutcome::OwnAddress,
+            ConnectError::Excluded(datacenter, _) => DialOutcome::Excluded(datacenter.clone()),
+            ConnectError::Rejected(cause) => DialOutcome::Rejected(cause.clone()),
             ConnectError::Malformed(_) | ConnectError::InvalidPoolState(_) | ConnectError::Failed(_) => {
-                Outcome::Failed(self.to_string())
+                DialOutcome::Failed(self.to_string())
             }
         }
     }
@@ -112,7 +114,7 @@ where
     let mut failure = E::from(reasons.into_iter().next().unwrap_or_default());
     for address in resolved {
         let mut result = attempt_connection(dialer, address, links.transports.preferred(address), &handshake).await;
-        if let Err(Stalled(transport)) = result {
+        if let Err(StallError(transport)) = result {
             result = attempt_connection(dialer, address, transport.other(), &handshake).await;
         }
         match result {
@@ -134,7 +136,7 @@ async fn attempt_connection<T, E, F>(
     address: SocketAddr,
     prefer: Transport,
     handshake: &impl Fn(Uplink) -> F,
-) -> Result<Result<(T, Uplink), E>, Stalled>
+) -> Result<Result<(T, Uplink), E>, StallError>
 where
     E: From<String> + Display,
     F: Future<Output = Result<T, E>>,
@@ -143,14 +145,15 @@ where
         Ok(uplink) => uplink,
         Err(error) => return Ok(Err(error.to_string().into())),
     };
-    let result = uplink.unless_stalled(Box::pin(handshake(uplink.clone()))).await?;
+    let result = uplink.run_with_stall_detection(Box::pin(handshake(uplink.clone()))).await?;
     Ok(result.inspect_err(|error| uplink.close(&error.to_string())).map(|remote| (remote, uplink)))
 }
 
 /// The authenticated remote end of an outbound connection.
 pub(super) struct OutboundPeer {
     pub server: Server,
-    /// The remote server's CA, if that CA is trusted only because of the invitation.
+    /// The digest of the remote server's CA, if that CA is new. A new CA is not stored yet, and is trusted only because
+    /// of a WAN invitation.
     pub new_ca: Option<Digest>,
 }
 
@@ -174,7 +177,7 @@ pub(super) async fn initiate(
         Some(invitation) => verify_inviter(links, uplink, invitation, trusted.is_ok())?,
         None => trusted?,
     };
-    check_not_excluded(links, &verified.datacenter)?;
+    check_not_excluded_from_pool(links, &verified.datacenter)?;
     let handshake = Handshake {
         server: links.own_member_record(),
         cluster: (links.deps.cluster)(),
@@ -185,12 +188,12 @@ pub(super) async fn initiate(
         }),
     };
     let request = async {
-        let mut stream = uplink.open().await.map_err(|error| error.to_string())?;
-        let envelope = Envelope { through: Vec::new(), asks: WanRequest::Handshake(Box::new(handshake)) };
-        write(&mut stream, &envelope, &links.full_pool_state().encode(None))
+        let mut stream = uplink.open_stream().await.map_err(|error| error.to_string())?;
+        let envelope = RequestEnvelope { through: Vec::new(), asks: WanRequest::Handshake(Box::new(handshake)) };
+        write_message(&mut stream, &envelope, &links.membership_snapshot().encode(None))
             .await
             .map_err(|error| error.to_string())?;
-        read(&mut stream).await.map_err(|error| error.to_string())
+        read_message(&mut stream).await.map_err(|error| error.to_string())
     };
     let response = timeout(HANDSHAKE_TIMEOUT, request).await.map_err(|_| handshake_timeout_error())??;
     let (server, view) = match split_message::<ReplyHead<'_>>(&response)? {
@@ -199,7 +202,7 @@ pub(super) async fn initiate(
         _ => return Err("unexpected response to the WAN handshake".to_owned().into()),
     };
     check_identity(links, &verified, &server)?;
-    links.merge(&view)?;
+    links.merge_pool_state(&view)?;
     Ok(OutboundPeer { server, new_ca })
 }
 
@@ -240,10 +243,10 @@ fn handshake_timeout_error() -> ConnectError {
 pub(super) enum InboundPeer {
     /// A member of the pool, and its cluster ID.
     Server(Box<Server>, Option<u128>),
-    /// A server of a cluster peer: the name and the identity of the peering.
+    /// A server of a cluster peer. Holds the peer's name and the `PeeringIdentity`.
     Peer(String, PeeringIdentity),
     /// A site, with the future that serves its connection.
-    Site(ServeSiteFuture),
+    Site(SiteConnectionFuture),
 }
 
 /// Performs the handshake on an inbound connection.
@@ -254,7 +257,8 @@ pub(super) async fn accept(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) ->
     if uplink.is_site_to_hub() {
         return Ok(InboundPeer::Site(Arc::clone(&links.fleet).accept(links, uplink, tls).await?));
     }
-    // Box the future of `respond`, so that a site's handshake does not reserve memory for that future.
+    // Box the `respond` future. Otherwise it would be stored inside this function's future, which would then be large
+    // even for site connections, although they never call `respond`.
     timeout(HANDSHAKE_TIMEOUT, Box::pin(respond(links, uplink, tls))).await.map_err(|_| handshake_timeout_error())?
 }
 
@@ -262,8 +266,8 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
     let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
     let trusted = identify_server_by_certificate(&uplink.chain, tls, links);
     let bytes_max = if trusted.is_ok() { HANDSHAKE_BYTES_MAX } else { UNTRUSTED_HANDSHAKE_BYTES_MAX };
-    let message = read_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
-    let (Envelope { asks, .. }, view) = split_message(&message)?;
+    let message = read_message_up_to(&mut stream, bytes_max).await.map_err(|error| error.to_string())?;
+    let (RequestEnvelope { asks, .. }, view) = split_message(&message)?;
     let handshake = match asks {
         WanRequest::Handshake(handshake) => handshake,
         WanRequest::Peer(peer) => {
@@ -272,14 +276,16 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
         }
         _ => return Err("the connection did not start with a WAN handshake".to_owned().into()),
     };
-    let decision = authorize(links, uplink, trusted, &handshake).await.and_then(|()| Ok(links.merge(&view)?));
+    let decision = authorize_inbound_server(links, uplink, trusted, &handshake)
+        .await
+        .and_then(|()| Ok(links.merge_pool_state(&view)?));
     let written = match &decision {
         Ok(_) => {
-            let payload = postcard::to_allocvec(&(links.own_member_record(), links.full_pool_state()))
+            let payload = postcard::to_allocvec(&(links.own_member_record(), links.membership_snapshot()))
                 .map_err(|error| error.to_string())?;
-            write(&mut stream, &ReplyHead::Done, &payload).await
+            write_message(&mut stream, &ReplyHead::Done, &payload).await
         }
-        Err(error) => write(&mut stream, &refusal_head(error.to_string()), &[]).await,
+        Err(error) => write_message(&mut stream, &refusal_head(error.to_string()), &[]).await,
     };
     written.map_err(|error| error.to_string())?;
     // Wait for the remote server to end the stream, because closing the connection would discard a response that has
@@ -289,7 +295,7 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
     decision.map(|_| InboundPeer::Server(Box::new(handshake.server), handshake.cluster))
 }
 
-async fn authorize(
+async fn authorize_inbound_server(
     links: &Links,
     uplink: &Uplink,
     trusted: Result<VerifiedServer, String>,
@@ -298,7 +304,8 @@ async fn authorize(
     let server = &handshake.server;
     let is_duplicate = |cluster| match *server.datacenter == links.identity.datacenter {
         true => (links.deps.cluster)().is_some_and(|own| own != cluster),
-        // With a shared CA, only the cluster ID distinguishes two datacenters with the same name.
+        // The server belongs to a remote datacenter. Check that no other cluster already uses that datacenter's name.
+        // The certificate does not settle this, because two clusters may share a CA, so compare the cluster IDs.
         false => trusted.is_ok() && links.has_cluster_id_conflict(server, cluster),
     };
     if handshake.cluster.is_some_and(is_duplicate) {
@@ -308,9 +315,9 @@ async fn authorize(
     check_identity(links, &admit(links, uplink, trusted, handshake).await?, server)
 }
 
-fn check_not_excluded(links: &Links, datacenter: &str) -> Result<(), ConnectError> {
+fn check_not_excluded_from_pool(links: &Links, datacenter: &str) -> Result<(), ConnectError> {
     links
-        .exclusion(datacenter)
+        .pool_exclusion_reason(datacenter)
         .map_or(Ok(()), |exclusion| Err(ConnectError::Excluded(datacenter.to_owned(), exclusion)))
 }
 
@@ -319,7 +326,7 @@ fn check_identity(links: &Links, verified: &VerifiedServer, server: &Server) -> 
     if !verified.matches_claim(&server.name, &server.datacenter) {
         return Err(format!("the remote server's certificate is not valid for {}", server.name).into());
     }
-    check_not_excluded(links, &server.datacenter)?;
+    check_not_excluded_from_pool(links, &server.datacenter)?;
     let me = links.own_member_record();
     if server.id == me.id {
         return Err(ConnectError::OwnAddress);
@@ -327,9 +334,10 @@ fn check_identity(links: &Links, verified: &VerifiedServer, server: &Server) -> 
     let is_namesake = |(known, status): &(Server, Status)| {
         known.name == server.name && known.id != server.id && *status == Status::Alive
     };
-    // Two servers conflict only if the existing member with that name is reachable. Otherwise the joining server
-    // replaces that member.
-    if server.name == me.name || (links.members().iter().any(is_namesake) && links.path(&server.name).is_some()) {
+    // Reject a server that has this server's name, or the name of another live member that is reachable. If that member
+    // is unreachable, the joining server replaces it.
+    if server.name == me.name || (links.members().iter().any(is_namesake) && links.best_path_to(&server.name).is_some())
+    {
         return Err(
             format!("another server named {} is already in the WAN pool: rename one of them", server.name).into()
         );

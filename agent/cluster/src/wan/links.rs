@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::fleet::WanPoolExclusion;
+use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::state::tables::Index;
 use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::pool::Status;
@@ -22,25 +22,25 @@ use tokio::time::Instant;
 pub(super) use gossip::InvalidPoolState;
 
 use super::cache::SharedRemoteCache;
-use super::exchange::{Envelope, WanRequest, write};
+use super::exchange::{RequestEnvelope, WanRequest, write_message};
 use super::peers::Peers;
 use super::site_connections::SiteConnections;
-use super::transports::Transports;
-use super::{Deps, FailureView, Identity, LinkView, Wan};
+use super::transports::TransportChoices;
+use super::{Deps, DialFailureView, LinkView, ServerIdentity, Wan};
 
 /// A server's name: `n1.dc1`.
 pub(super) type ServerName = Arc<str>;
 
 /// A path to a server: the connection to the first hop, and the rest of the route.
 #[derive(Clone)]
-pub(super) struct Path {
+pub(super) struct ServerPath {
     pub uplink: Uplink,
     /// The servers after the first hop, with the destination last.
     pub behind: Vec<ServerName>,
     pub rtt_us: u64,
 }
 
-/// Why a request could not be sent on a path.
+/// Why a request could not be sent to another server.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpenError {
     #[error(transparent)]
@@ -49,25 +49,25 @@ pub(super) enum OpenError {
     Write(#[from] io::Error),
 }
 
-impl Path {
+impl ServerPath {
     /// Opens a stream and sends a request on it.
     pub async fn open(&self, request: WanRequest<'_>, payload: &[u8]) -> Result<Box<dyn Stream>, OpenError> {
-        if request.is_client_request() {
-            self.uplink.record_request();
+        if request.is_on_behalf_of_client() {
+            self.uplink.record_request_activity();
         }
-        let (mut stream, class) = self.uplink.open_with_class().await?;
+        let (mut stream, class) = self.uplink.open_stream_with_class().await?;
         if matches!(request, WanRequest::Proxy(_)) {
             class.mark_as_tunnel();
         }
-        let envelope = Envelope { through: self.behind.clone(), asks: request };
-        write(&mut stream, &envelope, payload).await?;
+        let envelope = RequestEnvelope { through: self.behind.clone(), asks: request };
+        write_message(&mut stream, &envelope, payload).await?;
         Ok(stream)
     }
 }
 
 /// Which side dialed a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Direction {
+pub(super) enum LinkDirection {
     Outbound,
     /// The remote server dialed. The value is its cluster ID, if it has one.
     Inbound(Option<u128>),
@@ -78,15 +78,16 @@ struct Link {
     uplink: Uplink,
     datacenter: Arc<str>,
     since: Instant,
-    direction: Direction,
-    /// The value of [`Links::site_record_modify_index`] at the time the connection was opened.
+    direction: LinkDirection,
+    /// The modify index of the datacenter's registry record when the connection was opened, from
+    /// [`Links::site_registry_modify_index`]. The connection is closed if that index changes.
     registry_index: Option<Index>,
 }
 
 /// The WAN gossip pool, and this server's open connections to its members.
 pub(super) struct Links {
     pub env: Env,
-    pub identity: Identity,
+    pub identity: ServerIdentity,
     pub deps: Deps,
     pub fleet: Arc<dyn SiteConnections>,
     cache: Arc<SharedRemoteCache>,
@@ -96,14 +97,15 @@ pub(super) struct Links {
     open: Mutex<BTreeMap<ServerName, Vec<Link>>>,
     /// The last dial error, by address.
     pub failures: ArcSwap<BTreeMap<String, String>>,
-    /// A counter that is incremented when the connections, the members or the exclusions change.
+    /// A counter that is incremented when a connection or a pool member changes, or when the set of excluded
+    /// datacenters may have changed.
     pub changed: watch::Sender<u64>,
     /// Limits the gossip messages in flight: each message holds a permit.
     messages: Arc<Semaphore>,
     /// The connections to cluster peers, which are not members of the pool.
     pub peers: Peers,
     /// The transport to try first for each dialed address.
-    pub transports: Transports,
+    pub transports: TransportChoices,
 }
 
 impl Links {
@@ -121,7 +123,7 @@ impl Links {
             changed: watch::Sender::default(),
             messages: Arc::new(Semaphore::new(gossip::MESSAGES_IN_FLIGHT_MAX as usize)),
             peers: Peers::default(),
-            transports: Transports::default(),
+            transports: TransportChoices::default(),
         })
     }
 
@@ -146,30 +148,30 @@ impl Links {
     }
 
     /// Returns the reason why a datacenter is excluded from the pool, or `None` if it is not excluded.
-    pub fn exclusion(&self, datacenter: &str) -> Option<WanPoolExclusion> {
+    pub fn pool_exclusion_reason(&self, datacenter: &str) -> Option<WanPoolExclusionReason> {
         self.deps
             .store
-            .read(|state| state.pool_exclusion(datacenter))
+            .read(|state| state.wan_pool_exclusion_reason(datacenter))
             .filter(|_| datacenter != self.identity.datacenter)
     }
 
     /// The reachable servers of a datacenter, nearest first.
-    pub fn paths(&self, datacenter: &str) -> Vec<(ServerName, Path)> {
+    pub fn paths(&self, datacenter: &str) -> Vec<(ServerName, ServerPath)> {
         let matches =
             |(server, status): &(&Server, Status)| *status == Status::Alive && *server.datacenter == *datacenter;
         let names: Vec<ServerName> =
             self.pool().members().filter(matches).map(|(server, _)| server.name.clone()).collect();
         let mut paths: Vec<_> =
-            names.into_iter().filter_map(|name| self.path(&name).map(|path| (name, path))).collect();
+            names.into_iter().filter_map(|name| self.best_path_to(&name).map(|path| (name, path))).collect();
         paths.sort_by_key(|(_, path)| path.rtt_us);
         paths
     }
 
     /// The best path to a server.
-    pub fn path(&self, name: &str) -> Option<Path> {
+    pub fn best_path_to(&self, name: &str) -> Option<ServerPath> {
         let route = self.pool().route(name)?;
         let (first, behind) = route.through.split_first()?;
-        Some(Path { uplink: self.link(first)?, behind: behind.to_vec(), rtt_us: route.rtt_us })
+        Some(ServerPath { uplink: self.connection_to(first)?, behind: behind.to_vec(), rtt_us: route.rtt_us })
     }
 
     /// Whether the pool has a member in `datacenter`, other than this server.
@@ -178,7 +180,7 @@ impl Links {
     }
 
     /// Whether `datacenter` belongs to the WAN pool, even if it has been unreachable since this server started.
-    pub(crate) fn is_pool_datacenter(&self, datacenter: &str) -> bool {
+    pub(crate) fn is_in_wan_pool(&self, datacenter: &str) -> bool {
         self.cache.datacenter_link_kind(datacenter) == Some(DatacenterLinkKind::Pool) || self.has_members_in(datacenter)
     }
 
@@ -198,20 +200,22 @@ impl Links {
     /// The open connections.
     pub fn connection_views(&self) -> Vec<LinkView> {
         let view = |name: &ServerName, Link { uplink, datacenter, since, direction, .. }: &Link| {
-            LinkView::new(name.clone(), datacenter.clone(), uplink, *since, *direction == Direction::Outbound)
+            LinkView::new(name.clone(), datacenter.clone(), uplink, *since, *direction == LinkDirection::Outbound)
         };
         self.lock_open_links().iter().flat_map(|(name, links)| links.iter().map(move |link| view(name, link))).collect()
     }
 
     /// The addresses whose last connection attempt failed.
-    pub(crate) fn failure_views(&self) -> Vec<FailureView> {
-        let view =
-            |(address, error): (&String, &String)| FailureView { address: address.clone(), last_error: error.clone() };
+    pub(crate) fn connection_failures(&self) -> Vec<DialFailureView> {
+        let view = |(address, error): (&String, &String)| DialFailureView {
+            address: address.clone(),
+            last_error: error.clone(),
+        };
         self.failures.load().iter().map(view).collect()
     }
 
     /// The newest connection to a server.
-    pub fn link(&self, name: &str) -> Option<Uplink> {
+    pub fn connection_to(&self, name: &str) -> Option<Uplink> {
         self.lock_open_links()
             .get(name)?
             .iter()
@@ -221,29 +225,32 @@ impl Links {
             .cloned()
     }
 
-    /// Whether a request may be relayed through these servers. Returns false if any of them is in an excluded
-    /// datacenter.
+    /// Whether a request may be relayed through these servers. Returns false if any of them is in a datacenter that is
+    /// excluded from the WAN pool.
     pub(crate) fn may_relay(&self, route: &[ServerName]) -> bool {
         route
             .iter()
             .filter_map(|name| name.rsplit_once('.'))
-            .all(|(_, datacenter)| self.exclusion(datacenter).is_none())
+            .all(|(_, datacenter)| self.pool_exclusion_reason(datacenter).is_none())
     }
 
     /// Whether a server of this datacenter is at the other end of a connection.
-    pub(crate) fn is_sibling(&self, uplink: &Uplink) -> bool {
+    pub(crate) fn is_within_own_datacenter(&self, uplink: &Uplink) -> bool {
         let matches = |link: &Link| {
             *link.datacenter == self.identity.datacenter && Arc::ptr_eq(&link.uplink.chain, &uplink.chain)
         };
         self.lock_open_links().values().flatten().any(matches)
     }
 
-    /// Whether a different server from the same datacenter as `server` has an open inbound connection with a cluster ID
-    /// other than `cluster`.
+    /// Whether a different cluster already uses the datacenter name of `server`. `cluster` is the cluster ID of
+    /// `server`.
+    ///
+    /// A server that dials this one reports its cluster ID. There is a conflict if another server with the same
+    /// datacenter name has reported a different ID, and is still connected.
     pub(crate) fn has_cluster_id_conflict(&self, server: &Server, cluster: u128) -> bool {
         let conflicts = |link: &Link| {
             link.datacenter == server.datacenter
-                && matches!(link.direction, Direction::Inbound(Some(id)) if id != cluster)
+                && matches!(link.direction, LinkDirection::Inbound(Some(id)) if id != cluster)
         };
         self.lock_open_links().iter().any(|(name, links)| *name != server.name && links.iter().any(conflicts))
     }
@@ -254,9 +261,9 @@ impl Links {
     }
 
     /// Adds a connection to an authenticated server.
-    pub fn add(self: &Arc<Self>, server: &Server, uplink: Uplink, direction: Direction) {
+    pub fn add(self: &Arc<Self>, server: &Server, uplink: Uplink, direction: LinkDirection) {
         tracing::info!(server = %server.name, address = %uplink.address(), "WAN connection established");
-        let registry_index = self.site_record_modify_index(&server.datacenter);
+        let registry_index = self.site_registry_modify_index(&server.datacenter);
         let link = Link {
             uplink,
             datacenter: Arc::clone(&server.datacenter),
@@ -266,24 +273,25 @@ impl Links {
         };
         self.lock_open_links().entry(Arc::clone(&server.name)).or_default().push(link);
         // Check the exclusions again, because the datacenter may have been excluded since the handshake.
-        self.close_excluded();
-        self.announce_connections_to_pool();
+        self.close_links_to_excluded_datacenters();
+        self.report_links_to_pool();
     }
 
-    /// Returns the Raft index at which a datacenter name was last removed or readmitted.
-    fn site_record_modify_index(&self, datacenter: &str) -> Option<Index> {
+    /// Returns the modify index of a datacenter's record in the site registry. The record changes when the datacenter
+    /// is removed or readmitted.
+    fn site_registry_modify_index(&self, datacenter: &str) -> Option<Index> {
         let document = self.deps.store.read(|state| state.site_document(&datacenter.to_ascii_lowercase()));
         document.map(|document| document.modify_index)
     }
 
     /// Closes the connections to excluded datacenters.
-    pub(crate) fn close_excluded(&self) {
+    pub(crate) fn close_links_to_excluded_datacenters(&self) {
         for link in self.lock_open_links().values().flatten() {
-            if let Some(exclusion) = self.exclusion(&link.datacenter) {
+            if let Some(exclusion) = self.pool_exclusion_reason(&link.datacenter) {
                 link.uplink.close(&format!("datacenter {} {exclusion}", link.datacenter));
-            } else if link.registry_index != self.site_record_modify_index(&link.datacenter) {
-                // The datacenter's registry record has changed. Close the connection, because the datacenter may have
-                // been removed since the last call, and another datacenter may have reused its name.
+            } else if link.registry_index != self.site_registry_modify_index(&link.datacenter) {
+                // The datacenter's record in the site registry has changed since this connection opened. The name may
+                // now belong to a different datacenter, so close the connection.
                 link.uplink.close(
                     "the WAN connection was closed because the datacenter was removed from the federation (it may \
                      have rejoined since)",
@@ -293,14 +301,14 @@ impl Links {
     }
 
     /// Closes the connections to all other datacenters.
-    pub(crate) fn close_remote(&self, reason: &str) {
+    pub(crate) fn close_links_to_remote_datacenters(&self, reason: &str) {
         let open = self.lock_open_links();
         let remote = open.values().flatten().filter(|link| *link.datacenter != self.identity.datacenter);
         remote.for_each(|link| link.uplink.close(reason));
     }
 
     /// Removes the closed connections to a server.
-    pub(crate) fn remove_closed(self: &Arc<Self>, name: &str, cause: &str) {
+    pub(crate) fn remove_closed_links(self: &Arc<Self>, name: &str, cause: &str) {
         let mut open = self.lock_open_links();
         if let Some(links) = open.get_mut(name) {
             links.retain(|link| !link.uplink.has_ended());
@@ -310,21 +318,22 @@ impl Links {
             }
         }
         drop(open);
-        self.announce_connections_to_pool();
+        self.report_links_to_pool();
     }
 
-    /// Reports the current connections to the pool.
-    fn announce_connections_to_pool(self: &Arc<Self>) {
+    /// Passes the list of open connections to the state machine of the WAN gossip pool.
+    fn report_links_to_pool(self: &Arc<Self>) {
         let rtt_us = |links: &Vec<Link>| links.last().map_or(0, |link| link.uplink.rtt_us());
-        // Read the connections under the pool's lock, so that an older list cannot overtake a newer list.
-        self.step_pool_with_lazy_input(|| {
+        // Read the connections under the pool's lock. Otherwise two concurrent calls could pass their lists out of
+        // order, and leave the pool with the older list.
+        self.handle_lazy_gossip_input(|| {
             Input::Links(self.lock_open_links().iter().map(|(name, links)| (name.clone(), rtt_us(links))).collect())
         });
-        self.notify();
+        self.notify_change_subscribers();
     }
 
     /// Wakes the subscribers of [`Links::changed`].
-    pub fn notify(&self) {
+    pub fn notify_change_subscribers(&self) {
         self.changed.send_modify(|count| *count += 1);
     }
 }

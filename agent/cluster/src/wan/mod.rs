@@ -8,8 +8,8 @@
 //! transports.rs        whether QUIC or TCP works for each dialed address
 //! tcp_port.rs          whether the port also accepts TCP
 //! links.rs             open connections and the WAN gossip pool
-//! views.rs             connections in the API and the metrics
-//! datacenters.rs       known, removed and converted datacenters
+//! views.rs             describes connections for the HTTP API and for metrics
+//! datacenters.rs       which datacenters are known; drops those that were removed or became sites
 //! exchange.rs          the wire format
 //! remote.rs            requests to a datacenter or a peer
 //! cache/               the last responses of other datacenters, also on disk
@@ -30,6 +30,7 @@
 //! until federation or peering is configured.
 
 mod admission;
+mod ca_rotation;
 mod cache;
 mod connector;
 mod datacenters;
@@ -43,7 +44,6 @@ mod peers;
 mod remote;
 mod serving;
 mod site_connections;
-mod succession;
 mod tcp_port;
 mod transports;
 mod trust;
@@ -60,7 +60,7 @@ use agent_compat::cidr::Cidr;
 use agent_core::ca::invitation::Invitation;
 use agent_core::store::Store;
 use agent_core::wan::Server;
-use agent_core::wan::cache::RemoteCache;
+use agent_core::wan::cache::RemoteDatacenterCache;
 use agent_core::wan::pool::Status;
 use agent_raft::Consensus;
 use agent_runtime::env::Env;
@@ -80,10 +80,10 @@ use connector::JoinRequest;
 pub use connector::StartError;
 use links::Links;
 pub use names::RemoteQueryResult;
-pub use peers::{FORWARDED_QUERY_PARAMETERS, RedeemError};
+pub use peers::{FORWARDED_QUERY_PARAMETERS, PeeringRedeemError};
 pub use remote::RemoteError;
 use site_connections::SiteConnections;
-pub use views::{FailureView, LinkView};
+pub use views::{DialFailureView, LinkView};
 
 /// The memory limit for cached responses of cluster peers, in bytes.
 const PEER_CACHE_BYTES_MAX: usize = 1 << 20;
@@ -108,9 +108,9 @@ pub struct WanSettings {
     pub join: Vec<String>,
     /// The other datacenters that are named in the configuration: the primary, and the sources of `replicate` blocks.
     pub sources: Vec<String>,
-    /// The longest delay after an unanswered connection attempt.
+    /// `retry_interval_wan`: the maximum delay before redialing a server that did not respond.
     pub retry_interval: Duration,
-    /// Whether to listen even if `join` is empty.
+    /// Whether to open the WAN port at startup even if `join` lists no address.
     pub is_open: bool,
     /// The data directory, if there is one.
     pub data_dir: Option<PathBuf>,
@@ -142,7 +142,7 @@ impl Default for WanSettings {
 
 /// This server's identity.
 #[derive(Clone, Debug)]
-pub struct Identity {
+pub struct ServerIdentity {
     /// The node name.
     pub node: String,
     /// The datacenter.
@@ -155,7 +155,7 @@ pub struct Identity {
     pub tags: BTreeMap<String, String>,
 }
 
-impl Identity {
+impl ServerIdentity {
     /// Returns the DNS name that this datacenter's server certificates contain.
     pub fn server_name(&self) -> String {
         format!("server.{}.{}", self.datacenter, self.domain.trim_matches('.')).to_lowercase()
@@ -163,13 +163,13 @@ impl Identity {
 }
 
 /// A function that returns the CA certificates of other datacenters as base64-encoded DER, keyed by datacenter name.
-pub type DatacenterCaProvider = Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>;
+pub type DatacenterCaLookup = Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>;
 
 /// The WAN connections of one server.
 pub struct Wan {
     env: Env,
     settings: WanSettings,
-    identity: Identity,
+    identity: ServerIdentity,
     /// The WAN pool and its connections. Set when the port is open.
     links: OnceLock<Weak<Links>>,
     /// The connections between a hub and its sites. Set before the server accepts requests.
@@ -180,7 +180,8 @@ pub struct Wan {
     /// The last responses of cluster peers.
     pub peer_cache: StaleResponses,
     cache: Arc<SharedRemoteCache>,
-    /// The replicated state. This field is set right after the `fleet` field.
+    /// The replicated state. Empty until the Raft node is running. `attach_site_connections` then sets `fleet` first,
+    /// and this field second.
     store: OnceLock<Arc<Store>>,
     joins: mpsc::Sender<JoinRequest>,
     to_join: Mutex<Option<mpsc::Receiver<JoinRequest>>>,
@@ -196,17 +197,17 @@ impl fmt::Debug for Wan {
 pub struct Deps {
     /// The TLS certificates for connections between agents.
     pub tls: Arc<AgentTls>,
-    /// The CAs of admitted datacenters.
-    pub sites: DatacenterCaProvider,
+    /// Provides the CA certificates of the other datacenters that have been admitted to the federation.
+    pub datacenter_cas: DatacenterCaLookup,
     /// The replicated state, which lists the cluster peers.
     pub store: Arc<Store>,
     /// The LAN pool, which lists the other servers of this datacenter.
     pub gossip: GossipHandle,
     /// The Raft node, which stores the CAs of admitted datacenters.
     pub consensus: Consensus,
-    /// The feature level.
+    /// Tracks the cluster's feature level.
     pub levels: Arc<FeatureLevels>,
-    /// The metrics registry, which counts writes.
+    /// The metrics registry, which counts Raft writes.
     pub metrics: Arc<Metrics>,
     /// Serves remote requests.
     pub serve: Arc<dyn RpcHandlers>,
@@ -224,8 +225,8 @@ impl Wan {
         self.links.get()?.upgrade()
     }
 
-    /// Creates the WAN state with the port closed.
-    pub fn new(env: Env, settings: WanSettings, identity: Identity) -> Arc<Wan> {
+    /// Creates a `Wan`. Does not open the WAN port yet.
+    pub fn new(env: Env, settings: WanSettings, identity: ServerIdentity) -> Arc<Wan> {
         let (joins, to_join) = mpsc::channel(PENDING_JOINS_MAX);
         let is_wanted = watch::Sender::new(settings.is_open || !settings.join.is_empty());
         let (to_join, opened) = (Mutex::new(Some(to_join)), watch::Sender::default());
@@ -263,7 +264,7 @@ impl Wan {
 
     /// Creates the WAN state with the port disabled, for tests.
     pub fn disabled(env: Env) -> Arc<Wan> {
-        let identity = Identity {
+        let identity = ServerIdentity {
             node: String::new(),
             datacenter: String::new(),
             domain: String::new(),
@@ -281,12 +282,12 @@ impl Wan {
     /// Evicts all cached responses.
     pub fn clear_caches(&self) {
         self.peer_cache.clear();
-        self.cache.update(RemoteCache::clear);
+        self.cache.update(RemoteDatacenterCache::clear);
     }
 
     /// Returns the member record that this server advertises to the WAN pool.
     fn advertised_member_record(&self) -> Server {
-        let Identity { node, datacenter, id, tags, .. } = &self.identity;
+        let ServerIdentity { node, datacenter, id, tags, .. } = &self.identity;
         Server {
             name: format!("{node}.{datacenter}").into(),
             life: self.env.clock.wall_ms(),
@@ -304,19 +305,20 @@ impl Wan {
     }
 
     /// Returns a receiver that holds the WAN port number once the port is open.
-    pub fn watch_open_port(&self) -> watch::Receiver<Option<u16>> {
+    pub fn watch_listening_port(&self) -> watch::Receiver<Option<u16>> {
         self.opened.subscribe()
     }
 
-    /// Requests that the port be opened.
-    pub fn request_port_opening(&self) {
+    /// Asks the WAN task to open the WAN port. Does nothing if the port is disabled.
+    pub fn ask_to_open_port(&self) {
         if self.port() > 0 {
             self.is_wanted.send_if_modified(|is_wanted| !std::mem::replace(is_wanted, true));
         }
     }
 
-    /// Resolves when the port is needed.
-    pub(crate) async fn wait_for_port_open_request(&self) {
+    /// Resolves when the WAN port must be opened, because of the settings or a call to `ask_to_open_port`. Never
+    /// resolves if the port is disabled.
+    pub(crate) async fn wait_until_port_requested(&self) {
         // An error means that the server is shutting down.
         if self.port() == 0 || self.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await.is_err() {
             std::future::pending::<()>().await;
@@ -332,7 +334,7 @@ impl Wan {
         if self.port() == 0 {
             return Err(refused(PORT_DISABLED_ERROR));
         }
-        self.request_port_opening();
+        self.ask_to_open_port();
         if let Some((fleet, invitation)) = self.fleet.get().zip(Invitation::parse_site_invitation(address)) {
             return fleet.join(&invitation).await.map_err(|cause| refused(&cause));
         }
@@ -347,7 +349,7 @@ impl Wan {
     /// # Errors
     /// The listener cannot start.
     pub async fn run(self: Arc<Self>, deps: Deps) -> Result<(), StartError> {
-        self.wait_for_port_open_request().await;
+        self.wait_until_port_requested().await;
         let joins = self.to_join.lock().take();
         let joins = joins.ok_or(StartError::AlreadyRunning)?;
         let fleet = self.fleet.get().cloned().expect("a server attaches its fleet before it starts its tasks");
@@ -360,8 +362,10 @@ impl Wan {
             .map_or_else(|| vec![(self.advertised_member_record(), Status::Alive)], |links| links.members())
     }
 
-    /// Returns the node IDs of a datacenter's known servers, including failed servers. If the datacenter is a site or a
-    /// hub, returns the cluster ID of that datacenter.
+    /// Returns the node IDs of a datacenter's known servers, including failed ones.
+    ///
+    /// The servers of a site or a hub are not members of the WAN pool. For such a datacenter, returns its cluster ID
+    /// instead.
     pub(crate) fn server_ids(&self, datacenter: &str) -> BTreeSet<Arc<str>> {
         let cluster = self.fleet.get().and_then(|fleet| fleet.cluster_id_of(datacenter));
         let servers = self.members().into_iter().map(|(server, _)| server);
@@ -380,9 +384,9 @@ impl Wan {
     }
 
     /// The addresses whose last connection attempt failed.
-    pub fn failures(&self) -> Vec<FailureView> {
+    pub fn failures(&self) -> Vec<DialFailureView> {
         self.links_if_running()
-            .map(|links| [links.fleet.failures(), links.failure_views()].concat())
+            .map(|links| [links.fleet.failures(), links.connection_failures()].concat())
             .unwrap_or_default()
     }
 

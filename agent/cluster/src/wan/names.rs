@@ -13,14 +13,14 @@ pub struct RemoteQueryResult {
     pub datacenter: String,
     /// The service instances. The list is never empty.
     pub instances: Vec<HealthInstance>,
-    /// Whether to return the addresses tagged `wan`.
+    /// Whether the DNS answer must use the addresses tagged `wan`.
     pub wan_addresses: bool,
 }
 
 impl Wan {
     /// Runs a prepared query in its failover datacenters or at its cluster peer. Returns `None` if no instances are
     /// found there.
-    pub async fn execute_for_dns(&self, query: &Query, token: &str) -> Option<RemoteQueryResult> {
+    pub async fn execute_remote_prepared_query(&self, query: &Query, token: &str) -> Option<RemoteQueryResult> {
         if !query.service.failover.peer.is_empty() {
             let (instances, datacenter) = (self.peer_instances(query).await, self.identity.datacenter.clone());
             return Some(RemoteQueryResult { datacenter, instances, wan_addresses: false })

@@ -30,9 +30,9 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::exchange::{Envelope, WanRequest, read_up_to, refusal_head, split_message, write};
+use super::exchange::{RequestEnvelope, WanRequest, read_message_up_to, refusal_head, split_message, write_message};
 use super::handshake;
-use super::links::{Links, Path, ServerName};
+use super::links::{Links, ServerName, ServerPath};
 use super::serving::serve;
 use super::trust::verify_peer_server;
 use super::{PORT_DISABLED_ERROR, Wan};
@@ -47,8 +47,8 @@ const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a handshake response.
 const PEER_HANDSHAKE_BYTES_MAX: usize = 16 << 10;
 
-/// How long this server may take to open its port for the first peer.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the redemption of a peering token waits for this server's WAN port to open.
+const PORT_OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The limit on concurrent connections to one peer.
 const LINKS_MAX: usize = 64;
@@ -64,13 +64,15 @@ pub(super) fn peer_request_target(request: &Request) -> String {
     format!("{}{}{query}", escape_path(&request.path), if query.is_empty() { "" } else { "?" })
 }
 
-/// Identifies both ends of a peering. The peer's name is not enough, because another peering token may reassign the
-/// name to another cluster, or to a cluster that was rebuilt at the same addresses.
+/// Identifies both ends of a peering.
+///
+/// The peer's name is not enough, because another peering token can give that name to a different cluster. A cluster
+/// that was rebuilt at the same addresses also counts as a different cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PeeringIdentity {
     /// The ID of the peering in this cluster.
     id: String,
-    /// The ID of the peering in the other cluster.
+    /// The ID under which the other cluster stores this peering.
     peer_id: String,
     /// The CA certificate of the other cluster.
     authority: Vec<u8>,
@@ -105,7 +107,9 @@ struct PeerConnection {
     peering: PeeringIdentity,
     server: ServerName,
     uplink: Uplink,
-    /// How many bytes this connection had received when the most recent connection to the same peer opened.
+    /// The number of bytes that this connection had received when a newer connection to the same peer last opened. A
+    /// keep-alive was sent on this connection at that moment. If the current byte count still equals this number,
+    /// nothing came back, and this connection may be dead.
     received_before_newer: Option<u64>,
 }
 
@@ -140,8 +144,8 @@ pub(super) struct Peers {
     failures: Mutex<BTreeMap<String, DisconnectReason>>,
     /// Signals that a connection opened or closed.
     changed: watch::Sender<()>,
-    /// The dialer and the current certificates.
-    dialling: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
+    /// The dialer and the current certificates for new connections. `None` until `set_dialer` is called.
+    dialer_and_tls: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
 }
 
 impl Peers {
@@ -151,16 +155,16 @@ impl Peers {
 
     /// Sets the dialer and certificates for new connections.
     pub(crate) fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>) {
-        self.dialling.send_replace(Some((dialer, tls)));
+        self.dialer_and_tls.send_replace(Some((dialer, tls)));
     }
 
     /// The connected servers of a peer, nearest first. Connections that may be dead come last.
-    pub fn paths(&self, name: &str) -> Vec<(ServerName, Path)> {
+    pub fn paths_to_peer(&self, name: &str) -> Vec<(ServerName, ServerPath)> {
         let open = self.lock_open_connections();
         let alive = open.get(&name.to_lowercase()).into_iter().flatten().filter(|open| !open.uplink.has_ended());
         let path = |open: &PeerConnection| {
             let (uplink, rtt_us) = (open.uplink.clone(), open.uplink.rtt_us().into());
-            (Arc::clone(&open.server), Path { uplink, behind: Vec::new(), rtt_us })
+            (Arc::clone(&open.server), ServerPath { uplink, behind: Vec::new(), rtt_us })
         };
         let mut alive: Vec<_> = alive.collect();
         alive.sort_by_cached_key(|open| (open.may_be_dead(), open.uplink.rtt_us()));
@@ -256,7 +260,7 @@ async fn maintain_connection(links: Arc<Links>, target: PeerDialTarget) {
             Err(why) => DisconnectReason::from_wire(why),
         };
         // Record the failure only if no other connection to the peer is open.
-        if links.peers.paths(&target.name).is_empty() {
+        if links.peers.paths_to_peer(&target.name).is_empty() {
             links.peers.record_failure(&target.name, why);
         }
         let jitter = Duration::from_millis(links.env.random.u64() % 500);
@@ -266,10 +270,10 @@ async fn maintain_connection(links: Arc<Links>, target: PeerDialTarget) {
 
 /// Connects to a server of an established peering, and stores the datacenter and trust domain that the peer reports.
 async fn connect_to_target(links: &Arc<Links>, target: &PeerDialTarget) -> Result<Uplink, String> {
-    let mut dialling = links.peers.dialling.subscribe();
+    let mut dialling = links.peers.dialer_and_tls.subscribe();
     // This cannot fail, because `links` owns the sender.
     let _ = dialling.wait_for(Option::is_some).await;
-    let (dialer, tls) = dialling.borrow().clone().ok_or_else(|| RedeemError::NoCertificate.to_string())?;
+    let (dialer, tls) = dialling.borrow().clone().ok_or_else(|| PeeringRedeemError::NoCertificate.to_string())?;
     let (about, uplink) = connect_to_peer(links, &dialer, &tls, target, "").await?;
     if let Err(error) = links.deps.serve.record_peer_info(target.name.clone(), about).await {
         tracing::debug!(peer = target.name, error, "could not store the peer's datacenter and trust domain");
@@ -293,25 +297,26 @@ async fn serve_with_spare_connection(
         let spare = tokio::select! {
             biased;
             why = &mut serving => return why,
-            spare = Box::pin(connect_when_unresponsive(links, target, &uplink)) => spare,
+            spare = Box::pin(open_spare_connection(links, target, &uplink)) => spare,
         };
         let mut serving_spare = serve_dialed(&spare);
         tokio::select! {
             biased;
             _ = &mut serving => (uplink, serving) = (spare, serving_spare),
-            () = uplink.until_next_acknowledgment() => spare.close("the previous connection works again"),
+            () = uplink.wait_for_next_acknowledgment() => spare.close("the previous connection works again"),
             _ = &mut serving_spare => {}
         }
     }
 }
 
-/// Returns a new connection that was opened while `current` was unresponsive.
-async fn connect_when_unresponsive(links: &Arc<Links>, target: &PeerDialTarget, current: &Uplink) -> Uplink {
+/// Waits until `current` becomes unresponsive, then opens and returns a new connection to `target`. Goes back to
+/// waiting if `current` recovers first or the attempt fails.
+async fn open_spare_connection(links: &Arc<Links>, target: &PeerDialTarget, current: &Uplink) -> Uplink {
     loop {
-        current.until_unresponsive().await;
+        current.wait_until_unresponsive().await;
         tokio::select! {
             biased;
-            () = current.until_next_acknowledgment() => {}
+            () = current.wait_for_next_acknowledgment() => {}
             connected = connect_to_target(links, target) => match connected {
                 Ok(uplink) => return uplink,
                 Err(error) => tracing::debug!(peer = target.name, error, "could not open a spare connection"),
@@ -359,20 +364,20 @@ pub(super) async fn serve_peer_connection(
         false => serving.await,
     };
     if is_ours {
-        links.transports.record_end(&uplink, since.elapsed());
+        links.transports.record_disconnected(&uplink, since.elapsed());
     }
     DisconnectReason::from_wire(why)
 }
 
 /// Records why an inbound peer connection closed.
 pub(super) fn record_disconnect(links: &Links, name: &str, why: DisconnectReason) {
-    if links.peers.paths(name).is_empty() && why != DisconnectReason::Introduced {
+    if links.peers.paths_to_peer(name).is_empty() && why != DisconnectReason::Introduced {
         links.peers.record_failure(name, why);
     }
 }
 
 fn local_peer_info(links: &Links) -> PeerInfo {
-    let ours = links.deps.store.read(State::mesh_ca_record);
+    let ours = links.deps.store.read(State::stored_mesh_ca);
     let trust_domain = ours.map(|ours| ours.content.known.trust_domain).unwrap_or_default();
     PeerInfo { datacenter: links.identity.datacenter.clone(), trust_domain }
 }
@@ -409,10 +414,10 @@ async fn send_peer_handshake(
         server_name: links.identity.server_name(),
         about: local_peer_info(links),
     };
-    let mut stream = uplink.open().await.map_err(|error| error.to_string())?;
-    let envelope = Envelope { through: Vec::new(), asks: WanRequest::Peer(Box::new(who)) };
-    write(&mut stream, &envelope, &[]).await.map_err(|error| error.to_string())?;
-    let answer = read_up_to(&mut stream, PEER_HANDSHAKE_BYTES_MAX).await.map_err(|error| error.to_string())?;
+    let mut stream = uplink.open_stream().await.map_err(|error| error.to_string())?;
+    let envelope = RequestEnvelope { through: Vec::new(), asks: WanRequest::Peer(Box::new(who)) };
+    write_message(&mut stream, &envelope, &[]).await.map_err(|error| error.to_string())?;
+    let answer = read_message_up_to(&mut stream, PEER_HANDSHAKE_BYTES_MAX).await.map_err(|error| error.to_string())?;
     match split_message::<ReplyHead<'_>>(&answer).map_err(|error| error.to_string())? {
         (ReplyHead::Done, said) => Ok(split_message::<PeerInfo>(&said).map_err(|error| error.to_string())?.0),
         (ReplyHead::Refused(why), _) => Err(why.into_owned()),
@@ -420,7 +425,8 @@ async fn send_peer_handshake(
     }
 }
 
-/// Responds to an inbound peering handshake. Returns the peer's name and the identity of the peering.
+/// Responds to an inbound peering handshake. Returns the peer's name, and the `PeeringIdentity` that the peer
+/// presented.
 ///
 /// # Errors
 /// The reason for the rejection.
@@ -438,12 +444,13 @@ pub(super) async fn accept_peer_handshake(
     let written = match &judged {
         Ok(_) => {
             let said = postcard::to_allocvec(&local_peer_info(links)).expect("it has no type that is refused");
-            write(&mut stream, &ReplyHead::Done, &said).await
+            write_message(&mut stream, &ReplyHead::Done, &said).await
         }
-        Err(why) => write(&mut stream, &refusal_head(why.clone()), &[]).await,
+        Err(why) => write_message(&mut stream, &refusal_head(why.clone()), &[]).await,
     };
     written.map_err(|error| error.to_string())?;
-    // Wait for the peer to end the stream, because the response must be delivered before the connection is closed.
+    // End this side of the stream, and then wait for the peer to end its side. The response must be delivered before
+    // the connection is closed.
     let _ = tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
     let _ = tokio::io::AsyncReadExt::read(&mut stream, &mut [0]).await;
     judged.map(|name| (name, peering))
@@ -452,11 +459,11 @@ pub(super) async fn accept_peer_handshake(
 /// Why a peering token could not be redeemed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
-pub enum RedeemError {
+pub enum PeeringRedeemError {
     /// The WAN port is disabled.
     #[error("{PORT_DISABLED_ERROR}")]
     PortDisabled,
-    /// The WAN port with this number did not open in time.
+    /// The WAN port did not open in time. The value is the port number.
     #[error("this server is not listening on WAN port {0} yet: try again")]
     NotListening(u16),
     /// The agent is shutting down.
@@ -487,18 +494,20 @@ impl Wan {
         token: &Token,
         authority: &[u8],
         from: &str,
-    ) -> Result<PeerInfo, RedeemError> {
+    ) -> Result<PeerInfo, PeeringRedeemError> {
         if self.port() == 0 {
-            return Err(RedeemError::PortDisabled);
+            return Err(PeeringRedeemError::PortDisabled);
         }
-        self.request_port_opening();
-        let mut opened = self.watch_open_port();
-        let is_open = timeout(OPEN_TIMEOUT, opened.wait_for(Option::is_some)).await;
-        is_open.map_err(|_| RedeemError::NotListening(self.port()))?.map_err(|_| RedeemError::ShuttingDown)?;
-        let links = self.links_if_running().ok_or(RedeemError::NotStarted)?;
-        let dialling = links.peers.dialling.borrow().clone();
-        let (dialer, tls) = dialling.ok_or(RedeemError::NoCertificate)?;
-        let mut failure = RedeemError::NoAddress;
+        self.ask_to_open_port();
+        let mut opened = self.watch_listening_port();
+        let is_open = timeout(PORT_OPEN_TIMEOUT, opened.wait_for(Option::is_some)).await;
+        is_open
+            .map_err(|_| PeeringRedeemError::NotListening(self.port()))?
+            .map_err(|_| PeeringRedeemError::ShuttingDown)?;
+        let links = self.links_if_running().ok_or(PeeringRedeemError::NotStarted)?;
+        let dialling = links.peers.dialer_and_tls.borrow().clone();
+        let (dialer, tls) = dialling.ok_or(PeeringRedeemError::NoCertificate)?;
+        let mut failure = PeeringRedeemError::NoAddress;
         for address in &token.server_addresses {
             let target = PeerDialTarget {
                 name: String::new(),
@@ -515,7 +524,7 @@ impl Wan {
                     uplink.close(DisconnectReason::Introduced.to_wire());
                     return Ok(about);
                 }
-                Err(cause) => failure = RedeemError::Handshake { address: address.clone(), cause },
+                Err(cause) => failure = PeeringRedeemError::Handshake { address: address.clone(), cause },
             }
         }
         Err(failure)
@@ -525,7 +534,7 @@ impl Wan {
     pub fn peer_connection_status(&self, name: &str) -> PeerStatus {
         let Some(links) = self.links_if_running() else { return PeerStatus::default() };
         let failures = links.peers.failures.lock();
-        PeerStatus { open: links.peers.paths(name).len(), failure: failures.get(name).cloned() }
+        PeerStatus { open: links.peers.paths_to_peer(name).len(), failure: failures.get(name).cloned() }
     }
 
     /// Waits up to `longest` for a connection to a peer.
@@ -535,7 +544,7 @@ impl Wan {
         // mistake them for connections of the new peering.
         links.peers.retain_peers(&links.deps.store.read(State::peers));
         let mut changed = links.peers.changed.subscribe();
-        let linked = async { while links.peers.paths(name).is_empty() && changed.changed().await.is_ok() {} };
+        let linked = async { while links.peers.paths_to_peer(name).is_empty() && changed.changed().await.is_ok() {} };
         // Connection attempts continue after the timeout.
         let _ = timeout(longest, linked).await;
     }

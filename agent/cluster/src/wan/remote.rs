@@ -19,10 +19,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Wan;
-use super::exchange::{WanRequest, read, split_message};
-use super::links::{Links, Path, ServerName};
+use super::exchange::{WanRequest, read_message, split_message};
+use super::links::{Links, ServerName, ServerPath};
 use super::site_connections::{SiteConnections, SiteRoute};
-use crate::acl::is_delegated;
+use crate::acl::is_delegated_token;
 use crate::client::ForwardError;
 use crate::rpc::forward::header_map;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply, ProxyAddress, ReplyHead};
@@ -46,7 +46,7 @@ const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
 /// How long a request waits for a route.
 const ROUTE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval between checks for a route.
+/// How often a waiting request checks whether a route to its destination is available.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The size threshold for streaming a response body, in bytes. Smaller bodies are read whole.
@@ -54,7 +54,7 @@ const UNSTREAMED_BODY_BYTES_MAX: usize = 256 << 10;
 
 /// The answer to a DNS query whose token was rejected: an empty packet, which an agent turns into SERVFAIL. Returning
 /// an error instead would make a client agent fall back to its cache.
-pub(super) const DENIED_DNS_ANSWER: DnsAnswer = DnsAnswer { head: DnsReply::Whole, packet: Bytes::new() };
+pub(super) const DNS_ANSWER_FOR_REJECTED_TOKEN: DnsAnswer = DnsAnswer { head: DnsReply::Whole, packet: Bytes::new() };
 
 /// Why a remote request got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,10 +81,10 @@ fn no_route_error(to: RemoteTarget<'_>) -> ForwardError {
     ForwardError::Unreachable(format!("no route to {to}"))
 }
 
-fn available_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(ServerName, Path)> {
+fn available_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(ServerName, ServerPath)> {
     match to {
         RemoteTarget::Datacenter(name) => links.paths(name),
-        RemoteTarget::Peer(name) => links.peers.paths(name),
+        RemoteTarget::Peer(name) => links.peers.paths_to_peer(name),
     }
 }
 
@@ -112,23 +112,24 @@ impl Wan {
         has_cached: bool,
     ) -> Result<Response, RemoteError> {
         // A request that came over a site connection is not forwarded again.
-        if is_delegated(request.authorizer.token()) {
+        if is_delegated_token(request.authorizer.token()) {
             return Err(RemoteError::NoPath);
         }
         let reads = matches!(request.method, Method::GET | Method::HEAD);
         let waits = request.parameter("index").is_some_and(|index| !matches!(index, "" | "0"));
-        // A write has no time limit, because a timeout would leave the write's outcome unknown.
+        // Only a non-blocking read gets a timeout. The timeout is shorter if the caller has a cached response to fall
+        // back on. A write gets no timeout, because its outcome would then be unknown.
         let limit = match has_cached {
             true => READ_TIMEOUT_WITH_CACHE,
             false => READ_TIMEOUT,
         };
         let limit = (reads && !waits).then_some(limit);
-        if let Some((fleet, route)) = self.fleet_route_to(to) {
+        if let Some((fleet, route)) = self.site_route_to(to) {
             return fleet.http(route, request, limit).await;
         }
         let links = self.links_for_target(to)?;
         let head = remote_request_head(to, request, &self.identity.node);
-        let ask = |path: Path| http_via_path(path, &head, &request.body, limit.is_some());
+        let ask = |path: ServerPath| send_http_via_path(path, &head, &request.body, limit.is_some());
         try_servers(&links, to, reads, limit, ask).await
     }
 
@@ -142,14 +143,14 @@ impl Wan {
         question: &DnsQuestion,
         token: &str,
     ) -> Result<DnsAnswer, RemoteError> {
-        if let Some((fleet, route)) = self.fleet_route_to(RemoteTarget::Datacenter(datacenter)) {
-            let failed = |error| RemoteError::NoResponse(ForwardError::of(error, true));
+        if let Some((fleet, route)) = self.site_route_to(RemoteTarget::Datacenter(datacenter)) {
+            let failed = |error| RemoteError::NoResponse(ForwardError::from_call_error(error, true));
             let request = self.dns_request(question, token).map_err(failed)?;
             let response = timeout(DNS_TIMEOUT, fleet.http(route, &request, None)).await;
             let answer = decode_dns_answer(&response.map_err(|elapsed| failed(connection_lost_error(elapsed)))??)
                 .map_err(failed)?;
             let is_hub = fleet.hubs().iter().any(|hub| hub == datacenter);
-            return if is_hub { Ok(answer) } else { refuse_recursion_request(answer).map_err(failed) };
+            return if is_hub { Ok(answer) } else { forbid_dns_recursion(answer).map_err(failed) };
         }
         let to = RemoteTarget::Datacenter(datacenter);
         // For DNS, report a configured datacenter as unreachable rather than unknown, even if it has never been
@@ -157,7 +158,7 @@ impl Wan {
         let links = self.links_for_target(to).map_err(|error| {
             if self.datacenter_may_exist(datacenter) { RemoteError::NoResponse(no_route_error(to)) } else { error }
         })?;
-        let ask = |path: Path| self.dns_via_path(path, question, token);
+        let ask = |path: ServerPath| self.query_dns_via_path(path, question, token);
         try_servers(&links, to, true, Some(DNS_TIMEOUT), ask).await
     }
 
@@ -170,11 +171,11 @@ impl Wan {
         target: RemoteTarget<'_>,
         to: &ProxyAddress<'_>,
     ) -> Result<Box<dyn Stream>, RemoteError> {
-        if let Some((fleet, route)) = self.fleet_route_to(target) {
+        if let Some((fleet, route)) = self.site_route_to(target) {
             return fleet.tunnel(route, to).await;
         }
         let links = self.links_for_target(target)?;
-        let ask = |path: Path| async move {
+        let ask = |path: ServerPath| async move {
             let (answer, stream) = send_and_read_head(&path, WanRequest::Proxy(to.clone()), &[]).await?;
             match split_message::<ReplyHead<'_>>(&answer).map_err(connection_lost_error)?.0 {
                 ReplyHead::Done => Ok(stream),
@@ -189,16 +190,18 @@ impl Wan {
         try_servers(&links, target, true, Some(READ_TIMEOUT), ask).await
     }
 
-    /// Sends a DNS query with a token, as an HTTP request. A server that runs version 0.6 either relays that request or
-    /// responds with 404. After a 404, the result is `None`.
+    /// Sends a DNS query together with an ACL token. To carry the token, the query is wrapped in an HTTP request.
+    ///
+    /// Returns `None` if the destination responds with 404, as a version 0.6 server does. Only the destination's
+    /// version matters: a version 0.6 server in the middle of the route still relays the request.
     async fn query_dns_with_token(
         &self,
-        path: Path,
+        path: ServerPath,
         question: &DnsQuestion,
         token: &str,
     ) -> Result<Option<DnsAnswer>, CallError> {
         let request = self.dns_request(question, token)?;
-        let response = http_via_path(path, &HttpHead::of(&request, ""), &request.body, true).await?;
+        let response = send_http_via_path(path, &HttpHead::of(&request, ""), &request.body, true).await?;
         (response.status != StatusCode::NOT_FOUND).then(|| decode_dns_answer(&response)).transpose()
     }
 
@@ -211,7 +214,12 @@ impl Wan {
         Ok(Request { authorizer: Authorizer::new(token.to_owned()), ..request })
     }
 
-    async fn dns_via_path(&self, path: Path, question: &DnsQuestion, token: &str) -> Result<DnsAnswer, CallError> {
+    async fn query_dns_via_path(
+        &self,
+        path: ServerPath,
+        question: &DnsQuestion,
+        token: &str,
+    ) -> Result<DnsAnswer, CallError> {
         if !token.is_empty()
             && let Some(answer) = self.query_dns_with_token(path.clone(), question, token).await?
         {
@@ -244,9 +252,9 @@ impl Wan {
         }
     }
 
-    /// Returns the site connections that lead to a target, or `None` if the target is not reached over a site
-    /// connection.
-    pub(super) fn fleet_route_to<'a>(
+    /// Finds a route over site connections to the datacenter `to`. Returns the `SiteConnections` that sends the
+    /// request, and the route to pass to it. Returns `None` if `to` is not reached over a site connection.
+    pub(super) fn site_route_to<'a>(
         &'a self,
         to: RemoteTarget<'a>,
     ) -> Option<(&'a dyn SiteConnections, SiteRoute<'a>)> {
@@ -256,8 +264,11 @@ impl Wan {
     }
 }
 
-/// Filters a site's DNS answer, so that the site cannot make this datacenter query its DNS recursors.
-fn refuse_recursion_request(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
+/// Prevents a site's DNS answer from making this datacenter query its DNS recursors.
+///
+/// Two kinds of reply ask for that. `Recurse` becomes an error. `Resolve` is a partial answer with external names to
+/// look up: the names are dropped, and the answer is treated as complete.
+fn forbid_dns_recursion(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
     match answer.head {
         DnsReply::Whole | DnsReply::Resolve { .. } => Ok(DnsAnswer { head: DnsReply::Whole, ..answer }),
         DnsReply::Recurse => {
@@ -268,13 +279,13 @@ fn refuse_recursion_request(answer: DnsAnswer) -> Result<DnsAnswer, CallError> {
 
 fn decode_dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
     if response.status == StatusCode::FORBIDDEN {
-        return Ok(DENIED_DNS_ANSWER);
+        return Ok(DNS_ANSWER_FOR_REJECTED_TOKEN);
     }
     if response.status != StatusCode::OK {
         return Err(CallError::Refused(format!("the DNS query failed with status {}", response.status)));
     }
-    // Allow twice the size of a DNS message, because the response holds both a packet and the names that remain to be
-    // resolved.
+    // The body holds a DNS packet, and may also list external names for the recursors to resolve. It may therefore be
+    // up to twice as large as a DNS message.
     if response.body_bytes().len() > 2 * MESSAGE_BYTES_MAX {
         return Err(connection_lost_error("the DNS response is too large"));
     }
@@ -291,7 +302,7 @@ async fn try_servers<T, F>(
     to: RemoteTarget<'_>,
     reads: bool,
     limit: Option<Duration>,
-    ask: impl Fn(Path) -> F,
+    ask: impl Fn(ServerPath) -> F,
 ) -> Result<T, RemoteError>
 where
     F: Future<Output = Result<T, CallError>>,
@@ -311,7 +322,7 @@ where
             Ok(answer) => return Ok(answer),
             Err(error) => {
                 tracing::debug!(%server, %error, "request to a remote server failed");
-                failure = ForwardError::of(error, reads);
+                failure = ForwardError::from_call_error(error, reads);
                 if matches!(failure, ForwardError::Unknown(_)) {
                     break;
                 }
@@ -323,18 +334,18 @@ where
 
 /// Sends a request and reads the head of its response. The body follows on the stream.
 async fn send_and_read_head(
-    path: &Path,
+    path: &ServerPath,
     asks: WanRequest<'_>,
     payload: &[u8],
 ) -> Result<(Bytes, Box<dyn Stream>), CallError> {
     let mut stream = path.open(asks, payload).await.map_err(|error| CallError::NotSent(error.to_string()))?;
-    let answer = read(&mut stream).await.map_err(connection_lost_error)?;
+    let answer = read_message(&mut stream).await.map_err(connection_lost_error)?;
     Ok((answer, stream))
 }
 
-/// Sends a read request. On a lossy connection, sends the request again if the response has not started after one round
-/// trip, because it is unlikely that both copies are lost.
-async fn send_hedged_read<T, F>(path: &Path, ask: impl Fn() -> F) -> Result<T, CallError>
+/// Sends a read request. On a lossy connection, sends a second copy if the response has not started after one round
+/// trip. It is unlikely that the connection loses both copies.
+async fn send_hedged_read<T, F>(path: &ServerPath, ask: impl Fn() -> F) -> Result<T, CallError>
 where
     F: Future<Output = Result<T, CallError>>,
 {
@@ -355,7 +366,7 @@ where
 }
 
 /// Returns the paths to a target. Waits briefly if there are none, because a closed connection may be about to reopen.
-async fn wait_for_paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(ServerName, Path)> {
+async fn wait_for_paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(ServerName, ServerPath)> {
     let until = Instant::now() + ROUTE_WAIT_TIMEOUT;
     loop {
         let paths = available_paths(to, links);
@@ -370,8 +381,8 @@ fn connection_lost_error(error: impl fmt::Display) -> CallError {
     CallError::Lost(error.to_string())
 }
 
-async fn http_via_path(
-    path: Path,
+async fn send_http_via_path(
+    path: ServerPath,
     head: &HttpHead<'_>,
     body: &Bytes,
     is_answered_soon: bool,
@@ -394,7 +405,8 @@ async fn http_via_path(
     }
 }
 
-/// Reads the rest of a stream as a body, which is streamed if it is long.
+/// Reads the rest of `stream` as a response body. A short body is returned whole, and a long body in chunks as it
+/// arrives.
 pub(super) async fn read_body(mut stream: Box<dyn Stream>) -> io::Result<Content> {
     let mut whole = Vec::new();
     (&mut stream).take(UNSTREAMED_BODY_BYTES_MAX as u64).read_to_end(&mut whole).await?;
@@ -426,7 +438,7 @@ mod tests {
     fn a_site_cannot_use_the_dns_recursors_of_this_datacenter() {
         let answer = |head| DnsAnswer { head, packet: Bytes::from_static(b"packet") };
         let resolve = DnsReply::Resolve { names: vec!["internal.example".to_owned()], seed: 0 };
-        assert_eq!(refuse_recursion_request(answer(resolve)).ok(), Some(answer(DnsReply::Whole)));
-        assert!(refuse_recursion_request(answer(DnsReply::Recurse)).is_err());
+        assert_eq!(forbid_dns_recursion(answer(resolve)).ok(), Some(answer(DnsReply::Whole)));
+        assert!(forbid_dns_recursion(answer(DnsReply::Recurse)).is_err());
     }
 }

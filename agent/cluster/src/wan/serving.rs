@@ -9,13 +9,14 @@ use agent_http::message::Response;
 use agent_http::message::response::Content;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::RequestId;
-use agent_uplink::{POOL_INITIAL_STREAM_LIMIT, TrafficClass, Uplink};
+use agent_uplink::{TrafficClass, Uplink, WAN_POOL_INITIAL_STREAM_LIMIT};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::exchange::{
-    Envelope, ROUTE_HOPS_MAX, WanRequest, read_up_to, refusal_head, split_message, write, write_stream_head,
+    ROUTE_HOPS_MAX, RequestEnvelope, WanRequest, read_message_up_to, refusal_head, split_message, write_message,
+    write_stream_head,
 };
 use super::links::Links;
 use crate::load_shedding::TunnelSlot;
@@ -28,8 +29,8 @@ const STREAMS_PER_SERVER_MAX: u32 = 16_384;
 /// The maximum number of concurrent requests from one server of a peer.
 const PEER_STREAMS_MAX: u32 = 1_024;
 
-/// The maximum number of mesh tunnels on a connection, in both directions. The flow control windows of all these
-/// tunnels must fit in 4 GiB.
+/// The maximum number of mesh tunnels on the connection to one server, whichever side opened them. Each tunnel enlarges
+/// the connection's flow control window. That window is a `u32`, so it cannot grow beyond 4 GiB.
 const TUNNELS_PER_SERVER_MAX: u32 = 12_288;
 const PEER_TUNNELS_MAX: u32 = 2_048;
 
@@ -44,11 +45,11 @@ const BUFFER_BYTES: usize = 16 << 10;
 pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<str>>) -> String {
     let requests_max = if peer.is_some() { PEER_STREAMS_MAX } else { STREAMS_PER_SERVER_MAX };
     uplink.raise_receive_window();
-    uplink.set_stream_limit(POOL_INITIAL_STREAM_LIMIT);
+    uplink.set_stream_limit(WAN_POOL_INITIAL_STREAM_LIMIT);
     let mut streams = JoinSet::new();
-    let mut allowed = POOL_INITIAL_STREAM_LIMIT;
+    let mut allowed = WAN_POOL_INITIAL_STREAM_LIMIT;
     loop {
-        let stream = match uplink.accept_with_class().await {
+        let stream = match uplink.accept_stream_with_class().await {
             Ok(stream) => stream,
             Err(error) => return error.to_string(),
         };
@@ -60,9 +61,9 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
                 tracing::debug!(%error, "could not serve a WAN request");
             }
         });
-        // Raise the stream limit before the requester reaches it, because the requester needs a round trip to learn
-        // that a stream has closed.
-        let streams_max = requests_max + uplink.open_tunnel_count();
+        // Double the stream limit once more than 25% of it is in use. This margin is needed because the requester sees
+        // more open streams than this server does: it learns that a stream has closed one round trip later.
+        let streams_max = requests_max + uplink.tunnel_count();
         if streams.len() * 4 > allowed as usize && allowed < streams_max {
             allowed = (allowed * 2).min(streams_max);
             uplink.set_stream_limit(allowed);
@@ -70,41 +71,41 @@ pub(super) async fn serve(links: Arc<Links>, uplink: Uplink, peer: Option<Arc<st
     }
 }
 
-/// The remaining work after a request was read and dispatched.
+/// The outcome of dispatching a WAN request, which determines the work that remains.
 enum DispatchOutcome {
     /// The request was answered, or needs no response.
     Done,
     /// The request was relayed to another server. The first stream leads to the requester, and the second to that
     /// server.
-    Passed(Box<dyn Stream>, Box<dyn Stream>),
+    Relayed(Box<dyn Stream>, Box<dyn Stream>),
     /// The request opened a tunnel, whose data must be copied between the two streams.
-    Joined(Box<dyn Stream>, Box<dyn Stream>, TunnelSlot),
+    Tunnel(Box<dyn Stream>, Box<dyn Stream>, TunnelSlot),
     /// This server handles the request itself. The future produces the response, which must be sent on the stream.
-    Asked(Box<dyn Stream>, BoxFuture<'static, Response>),
+    HandledLocally(Box<dyn Stream>, BoxFuture<'static, Response>),
 }
 
-/// Serves one request. Thousands of requests may block at once, so short-lived state is boxed, and each box is freed
-/// before the request blocks.
+/// Serves one request. Thousands of requests may block at once, so this future must stay small. Short-lived state is
+/// therefore boxed, and freed before the request blocks.
 async fn serve_request(
     links: &Arc<Links>,
     uplink: &Uplink,
     peer: Option<Arc<str>>,
     stream: (Box<dyn Stream>, TrafficClass),
 ) -> Result<(), String> {
-    match Box::pin(read_and_dispatch(links, uplink, peer, stream)).await? {
+    match Box::pin(read_and_dispatch_request(links, uplink, peer, stream)).await? {
         DispatchOutcome::Done => {}
-        DispatchOutcome::Passed(asking, answering) => Box::pin(relay(asking, answering)).await,
-        DispatchOutcome::Joined(asking, answering, memory) => {
+        DispatchOutcome::Relayed(asking, answering) => Box::pin(relay(asking, answering)).await,
+        DispatchOutcome::Tunnel(asking, answering, memory) => {
             Box::pin(copy_tunnel_data(asking, answering, memory)).await
         }
-        DispatchOutcome::Asked(stream, responding) => {
+        DispatchOutcome::HandledLocally(stream, responding) => {
             let (mut from, mut to) = tokio::io::split(stream);
             tokio::select! {
                 biased;
                 // The requester has canceled the request.
                 () = until_closed(&mut from) => {}
-                // Box the response, because the `response` variable takes up space in the task's future even while the
-                // request is still blocked.
+                // Box the response to keep the future of `serve_request` small. An unboxed `response` would take up
+                // space even while the request is blocked.
                 response = async { Box::new(responding.await) } => {
                     Box::pin(respond(&mut to, response)).await.map_err(io_error_text)?;
                 }
@@ -118,15 +119,16 @@ async fn serve_request(
 async fn copy_tunnel_data(mut asking: Box<dyn Stream>, mut answering: Box<dyn Stream>, memory: TunnelSlot) {
     tokio::select! {
         biased;
-        () = memory.until_out_of_memory() => {}
+        () = memory.wait_for_memory_pressure() => {}
         _ = copy_bidirectional_with_sizes(&mut asking, &mut answering, BUFFER_BYTES, BUFFER_BYTES) => {}
     }
 }
 
-/// Admits a tunnel that ends at this server or passes through it.
+/// Checks the connection's tunnel limit and reserves memory for a new tunnel, which may end at this server or pass
+/// through it.
 fn admit_tunnel(links: &Links, uplink: &Uplink, is_peer: bool) -> Result<TunnelSlot, String> {
     let tunnels_max = if is_peer { PEER_TUNNELS_MAX } else { TUNNELS_PER_SERVER_MAX };
-    if uplink.open_tunnel_count() >= tunnels_max {
+    if uplink.tunnel_count() >= tunnels_max {
         return Err(format!("the WAN connection has reached its limit of {tunnels_max} mesh connections"));
     }
     links.deps.serve.admit_tunnel().map_err(|error| error.to_string())
@@ -142,7 +144,8 @@ async fn connect_tunnel(
     Ok((links.deps.serve.open_proxy_connection_for_remote(peer, to).await?, memory))
 }
 
-/// Opens the stream on which a request is relayed to the next server of its route. A tunnel also gets a slot.
+/// Opens the stream on which a request is relayed to the next server of its route. For a tunnel request, also reserves
+/// the tunnel's memory.
 async fn open_onward_stream(
     links: &Links,
     (from, from_class): (&Uplink, TrafficClass),
@@ -150,7 +153,7 @@ async fn open_onward_stream(
     request: &WanRequest<'_>,
 ) -> Result<(Box<dyn Stream>, Option<TunnelSlot>), String> {
     let memory = matches!(request, WanRequest::Proxy(_)).then(|| admit_tunnel(links, from, false)).transpose()?;
-    let (onward, class) = to.open_with_class().await.map_err(|error| error.to_string())?;
+    let (onward, class) = to.open_stream_with_class().await.map_err(|error| error.to_string())?;
     if memory.is_some() {
         from_class.mark_as_tunnel();
         class.mark_as_tunnel();
@@ -173,54 +176,56 @@ fn log_relay(next: &str, request: &WanRequest<'_>, payload: &[u8]) {
     }
 }
 
-async fn read_and_dispatch(
+async fn read_and_dispatch_request(
     links: &Arc<Links>,
     uplink: &Uplink,
     peer: Option<Arc<str>>,
     (mut stream, class): (Box<dyn Stream>, TrafficClass),
 ) -> Result<DispatchOutcome, String> {
-    // Peers send only reads, which have no payload.
+    // A peered cluster sends only reads, which have no payload.
     let bytes_max = if peer.is_some() { HEAD_BYTES_MAX } else { HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX };
-    let reading = timeout(READ_TIMEOUT, read_up_to(&mut stream, bytes_max));
+    let reading = timeout(READ_TIMEOUT, read_message_up_to(&mut stream, bytes_max));
     let message = reading.await.map_err(|error| error.to_string())?.map_err(io_error_text)?;
-    let (Envelope { through, asks }, payload) = split_message(&message).map_err(|error| error.to_string())?;
-    if asks.is_client_request() {
-        uplink.record_request();
+    let (RequestEnvelope { through, asks }, payload) = split_message(&message).map_err(|error| error.to_string())?;
+    if asks.is_on_behalf_of_client() {
+        uplink.record_request_activity();
     }
     if peer.is_some() && (!through.is_empty() || !matches!(asks, WanRequest::Http(_) | WanRequest::Proxy(_))) {
         let why = "request denied: a peered cluster may only access the services that are exported to it".to_owned();
-        return write(&mut stream, &refusal_head(why), &[])
+        return write_message(&mut stream, &refusal_head(why), &[])
             .await
             .map(|()| DispatchOutcome::Done)
             .map_err(io_error_text);
     }
-    if matches!(asks, WanRequest::Sibling(_)) && !(through.is_empty() && links.is_sibling(uplink)) {
+    if matches!(asks, WanRequest::Sibling(_)) && !(through.is_empty() && links.is_within_own_datacenter(uplink)) {
         return Err(
             "refused to forward a request to a site because the sender is not a server of this datacenter".to_owned()
         );
     }
     if let Some((next, rest)) = through.split_first() {
         log_relay(next, &asks, &payload);
-        let passed = match links.link(next).filter(|_| rest.len() < ROUTE_HOPS_MAX && links.may_relay(&through)) {
-            Some(to) => open_onward_stream(links, (uplink, class), &to, &asks).await,
-            None => Err(format!(
-                "could not forward the request: no WAN connection from {} to {next}",
-                links.own_member_record().name
-            )),
-        };
+        let passed =
+            match links.connection_to(next).filter(|_| rest.len() < ROUTE_HOPS_MAX && links.may_relay(&through)) {
+                Some(to) => open_onward_stream(links, (uplink, class), &to, &asks).await,
+                None => Err(format!(
+                    "could not forward the request: no WAN connection from {} to {next}",
+                    links.own_member_record().name
+                )),
+            };
         return match passed {
             Ok((mut onward, tunnel)) => {
-                write(&mut onward, &Envelope { through: rest.to_vec(), asks }, &payload)
+                write_message(&mut onward, &RequestEnvelope { through: rest.to_vec(), asks }, &payload)
                     .await
                     .map_err(io_error_text)?;
                 Ok(match tunnel {
-                    Some(memory) => DispatchOutcome::Joined(stream, onward, memory),
-                    None => DispatchOutcome::Passed(stream, onward),
+                    Some(memory) => DispatchOutcome::Tunnel(stream, onward, memory),
+                    None => DispatchOutcome::Relayed(stream, onward),
                 })
             }
-            Err(why) => {
-                write(&mut stream, &refusal_head(why), &[]).await.map(|()| DispatchOutcome::Done).map_err(io_error_text)
-            }
+            Err(why) => write_message(&mut stream, &refusal_head(why), &[])
+                .await
+                .map(|()| DispatchOutcome::Done)
+                .map_err(io_error_text),
         };
     }
     match asks {
@@ -233,28 +238,31 @@ async fn read_and_dispatch(
         WanRequest::Sibling(request) => {
             links.fleet.serve_sibling(request, stream, class).await.map_err(io_error_text)?
         }
-        WanRequest::Pool => links.step(Input::Message(payload.to_vec())),
+        WanRequest::Pool => links.handle_gossip_input(Input::Message(payload.to_vec())),
         WanRequest::Exchange => {
-            let view = links.respond_to_sync(&payload).map_err(|error| error.to_string())?;
-            write(&mut stream, &ReplyHead::Done, &view).await.map_err(io_error_text)?;
+            let view = links.respond_to_state_sync(&payload).map_err(|error| error.to_string())?;
+            write_message(&mut stream, &ReplyHead::Done, &view).await.map_err(io_error_text)?;
         }
         WanRequest::Dns { head, wan_addresses } => {
             let answer = match links.deps.serve.handle_dns_from_remote(head, payload, wan_addresses).await {
-                Ok(answer) => write(&mut stream, &ReplyHead::Dns(answer.head), &answer.packet).await,
-                Err(why) => write(&mut stream, &refusal_head(why), &[]).await,
+                Ok(answer) => write_message(&mut stream, &ReplyHead::Dns(answer.head), &answer.packet).await,
+                Err(why) => write_message(&mut stream, &refusal_head(why), &[]).await,
             };
             answer.map_err(io_error_text)?;
         }
         WanRequest::Proxy(to) => match connect_tunnel(links, uplink, peer, to).await {
             Ok((proxy, memory)) => {
                 class.mark_as_tunnel();
-                write(&mut stream, &ReplyHead::Done, &[]).await.map_err(io_error_text)?;
-                return Ok(DispatchOutcome::Joined(stream, proxy, memory));
+                write_message(&mut stream, &ReplyHead::Done, &[]).await.map_err(io_error_text)?;
+                return Ok(DispatchOutcome::Tunnel(stream, proxy, memory));
             }
-            Err(why) => write(&mut stream, &refusal_head(why), &[]).await.map_err(io_error_text)?,
+            Err(why) => write_message(&mut stream, &refusal_head(why), &[]).await.map_err(io_error_text)?,
         },
         WanRequest::Http(head) => {
-            return Ok(DispatchOutcome::Asked(stream, links.deps.serve.handle_http_from_remote(peer, head, payload)));
+            return Ok(DispatchOutcome::HandledLocally(
+                stream,
+                links.deps.serve.handle_http_from_remote(peer, head, payload),
+            ));
         }
     }
     Ok(DispatchOutcome::Done)
@@ -272,7 +280,7 @@ async fn respond(to: &mut (impl AsyncWrite + Unpin), response: Box<Response>) ->
     match body {
         Content::Whole(bytes) => write_stream_head(to, &head, &bytes).await?,
         Content::Stream(mut pieces) => {
-            write(to, &head, &[]).await?;
+            write_message(to, &head, &[]).await?;
             while let Some(piece) = pieces.recv().await {
                 to.write_all(&piece).await?;
             }
@@ -287,7 +295,8 @@ async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
     let (mut reply, mut to_server) = tokio::io::split(answering);
     let there = async {
         until_closed(&mut question).await;
-        // The request was already relayed, so only the cancellation remains to be forwarded.
+        // The requester has canceled. Forward the cancellation by closing the stream to the next server. Nothing else
+        // needs to be sent, because the request was already relayed.
         let _ = to_server.shutdown().await;
     };
     let back = async {

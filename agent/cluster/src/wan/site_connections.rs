@@ -15,13 +15,14 @@ use agent_uplink::{Dialer, TrafficClass, Uplink};
 
 use super::exchange::SiblingRequest;
 use super::links::Links;
-use super::{FailureView, RemoteError};
+use super::{DialFailureView, RemoteError};
 use crate::rpc::frame::ProxyAddress;
 
 /// A future that serves an accepted site connection until the connection ends.
-pub(super) type ServeSiteFuture = BoxFuture<'static, ()>;
+pub(super) type SiteConnectionFuture = BoxFuture<'static, ()>;
 
-/// The destination of a request: a datacenter, and the sites or hubs whose connections may lead to that datacenter.
+/// The route of a request over site connections: the destination datacenter, and the sites or hubs to try as the next
+/// hop.
 pub(super) struct SiteRoute<'a> {
     pub datacenter: &'a str,
     pub next_hops: Vec<String>,
@@ -35,7 +36,8 @@ pub(super) trait SiteConnections: Send + Sync {
     /// Sets the endpoint and the certificate for new connections.
     fn set_dialer(&self, dialer: Dialer, tls: Arc<WanTls>);
 
-    /// Resolves once this datacenter is a hub. Returns the TCP port to listen on in addition to the WAN port, if any.
+    /// Waits until this datacenter is a hub. Returns the hub's extra TCP port, if it has one. The hub listens on that
+    /// port as well as on the WAN port.
     fn until_hub(&self) -> BoxFuture<'_, Option<u16>>;
 
     /// Performs the hub's side of a site's handshake. An error is the reason for closing the connection.
@@ -44,7 +46,7 @@ pub(super) trait SiteConnections: Send + Sync {
         links: &'a Arc<Links>,
         uplink: &'a Uplink,
         tls: &'a WanTls,
-    ) -> BoxFuture<'a, Result<ServeSiteFuture, String>>;
+    ) -> BoxFuture<'a, Result<SiteConnectionFuture, String>>;
 
     /// Stores a hub's invitation, and waits for the connection to that hub.
     fn join<'a>(&'a self, invitation: &'a Invitation) -> BoxFuture<'a, Result<(), String>>;
@@ -74,9 +76,10 @@ pub(super) trait SiteConnections: Send + Sync {
     fn cluster_id_of(&self, name: &str) -> Option<Arc<str>>;
 
     /// The errors that keep this server from connecting to its hubs.
-    fn failures(&self) -> Vec<FailureView>;
+    fn failures(&self) -> Vec<DialFailureView>;
 
-    /// The sites or hubs whose connections may lead to `datacenter`.
+    /// The sites or hubs to try as the next hop to `datacenter`. `is_in_pool` returns whether `datacenter` is in this
+    /// server's WAN pool.
     fn next_hops(&self, datacenter: &str, is_in_pool: &dyn Fn() -> bool) -> Vec<String>;
 
     /// Sends an HTTP request. `limit` bounds the wait for the start of the response.

@@ -18,15 +18,16 @@ use super::links::Links;
 /// The TCP side of the WAN port.
 pub(super) struct TcpPort {
     address: SocketAddr,
-    /// Whether `retry_join_wan` contains a site invitation. That invitation is not necessarily in the state store yet.
+    /// Whether the configuration makes this datacenter a site. That is the case if `retry_join_wan` contains a site
+    /// invitation. The invitation may not be in the state store yet.
     is_configured_as_site: bool,
     is_wanted: bool,
-    /// Resolves when [`TcpPort::update`] may have something to do.
+    /// Resolves when [`TcpPort::open_or_close_as_needed`] may have something to do.
     pub changed: Watch,
 }
 
 impl TcpPort {
-    /// Starts with the port closed.
+    /// Creates a `TcpPort` that is not listening yet.
     pub fn new(settings: &WanSettings, links: &Links) -> TcpPort {
         let topics = [Collection::Authority, Collection::Invitation, Collection::Site].map(Topic::documents);
         TcpPort {
@@ -37,8 +38,9 @@ impl TcpPort {
         }
     }
 
-    /// Opens or closes the port if the role of this datacenter has changed. Existing connections are not affected.
-    pub async fn update(&mut self, links: &Links, quic: &mut QuicEndpoint) {
+    /// Closes the port if this datacenter is a site that accepts no inbound connections, and opens the port otherwise.
+    /// Does nothing if the decision is the same as in the previous call. Existing connections are not affected.
+    pub async fn open_or_close_as_needed(&mut self, links: &Links, quic: &mut QuicEndpoint) {
         let is_wanted = !links.deps.store.read(|state| self.is_outbound_only_site(state, links.env.clock.wall_ms()))
             || !links.remote_members().is_empty();
         match (std::mem::replace(&mut self.is_wanted, is_wanted), is_wanted) {
@@ -49,7 +51,7 @@ impl TcpPort {
     }
 
     fn is_outbound_only_site(&self, state: &State, now_ms: u64) -> bool {
-        (self.is_configured_as_site || state.hubs().next().is_some()) && !state.may_be_dialed_over_wan(now_ms)
+        (self.is_configured_as_site || state.hubs().next().is_some()) && !state.expects_inbound_wan_connections(now_ms)
     }
 }
 

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use agent_uplink::{POOL_KEEP_ALIVE, Transport, TransportChoice, Uplink};
+use agent_uplink::{Transport, TransportChoice, Uplink, WAN_POOL_KEEP_ALIVE};
 use parking_lot::Mutex;
 
 /// The maximum number of addresses whose transport is remembered. Any other address is tried over QUIC first.
-const ADDRESSES_MAX: usize = 1_024;
+const REMEMBERED_ADDRESSES_MAX: usize = 1_024;
 
-/// The transport choices that differ from the default, by dialed address.
+/// Maps each dialed address to its transport choice. An address with the default choice has no entry.
 #[derive(Default)]
-pub(super) struct Transports(Mutex<BTreeMap<SocketAddr, TransportChoice>>);
+pub(super) struct TransportChoices(Mutex<BTreeMap<SocketAddr, TransportChoice>>);
 
-impl Transports {
+impl TransportChoices {
     /// The transport to try first.
     pub fn preferred(&self, address: SocketAddr) -> Transport {
         self.0.lock().get(&address).copied().unwrap_or_default().preferred()
@@ -26,8 +26,10 @@ impl Transports {
     }
 
     /// Records that an outbound connection has ended.
-    pub fn record_end(&self, uplink: &Uplink, lasted: Duration) {
-        self.update(uplink.address(), |choice| choice.record_end(uplink.describe_end(lasted, POOL_KEEP_ALIVE)));
+    pub fn record_disconnected(&self, uplink: &Uplink, lasted: Duration) {
+        self.update(uplink.address(), |choice| {
+            choice.record_outcome(uplink.connection_outcome(lasted, WAN_POOL_KEEP_ALIVE))
+        });
     }
 
     fn update(&self, address: SocketAddr, change: impl FnOnce(&mut TransportChoice)) {
@@ -35,7 +37,7 @@ impl Transports {
         let mut choice = choices.remove(&address).unwrap_or_default();
         change(&mut choice);
         if choice != TransportChoice::default() {
-            if choices.len() == ADDRESSES_MAX {
+            if choices.len() == REMEMBERED_ADDRESSES_MAX {
                 choices.pop_first();
             }
             choices.insert(address, choice);

@@ -1,15 +1,15 @@
 //! Verifies a remote server's certificate and extracts its identity.
 
-use agent_core::ca::identity::{Name, Principal};
+use agent_core::ca::identity::{Principal, SubjectAltName};
 use agent_core::digest::Digest;
 use agent_runtime::env::Clock;
 use agent_tls::WanTls;
-use agent_tls::sites::{verify_ignoring_dates, verify_with_ca};
+use agent_tls::sites::{verify_chain_with_ca, verify_ignoring_dates};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::CertificateDer;
 
-use super::Identity;
+use super::ServerIdentity;
 use super::links::Links;
 
 /// The verified identity of a server: its datacenter, and its node if the certificate names one.
@@ -27,8 +27,8 @@ impl VerifiedServer {
     }
 }
 
-fn server_from_names(names: &[String], ours: &Identity) -> Result<VerifiedServer, String> {
-    let names = names.iter().map(|name| Name::from(&**name));
+fn server_from_names(names: &[String], ours: &ServerIdentity) -> Result<VerifiedServer, String> {
+    let names = names.iter().map(|name| SubjectAltName::from(&**name));
     match Principal::of(names, &ours.domain, &ours.datacenter) {
         Principal::Server { datacenter, node } => Ok(VerifiedServer { datacenter, node }),
         other => Err(format!("the remote certificate was rejected because it identifies {other} instead of a server")),
@@ -49,9 +49,9 @@ pub(super) fn identify_server_by_certificate(
         .and_then(|names| links.deps.tls.check_peer(chain).map(|()| names).map_err(|error| error.to_string()))
         .and_then(|names| server_from_names(&names, ours));
     let Err(why) = by_ours else { return by_ours };
-    for (datacenter, authority) in (links.deps.sites)() {
+    for (datacenter, authority) in (links.deps.datacenter_cas)() {
         let Ok(authority) = STANDARD.decode(authority) else { continue };
-        let proven = verify_with_ca(&authority.into(), chain, clock).map(|names| server_from_names(&names, ours));
+        let proven = verify_chain_with_ca(&authority.into(), chain, clock).map(|names| server_from_names(&names, ours));
         if let Ok(Ok(proven)) = proven
             && proven.datacenter == datacenter
         {
@@ -69,7 +69,8 @@ pub(super) fn verify_peer_server(
     server_name: &str,
     clock: &dyn Clock,
 ) -> Result<(), String> {
-    let names = verify_with_ca(&CertificateDer::from(authority), chain, clock).map_err(|error| error.to_string())?;
+    let names =
+        verify_chain_with_ca(&CertificateDer::from(authority), chain, clock).map_err(|error| error.to_string())?;
     let below = format!(".{server_name}");
     let wildcard = server_name.replacen("server.", "*.", 1);
     let is_it = |name: &String| {
@@ -93,7 +94,7 @@ pub(super) fn identify_server_by_ca_digest(
     let sent = chain.iter().find(|certificate| Digest::of(certificate) == authority);
     let sent = sent.ok_or("the server's certificate is not signed by the CA in the invitation")?;
     server_from_names(
-        &verify_with_ca(sent, chain, &*links.env.clock).map_err(|error| error.to_string())?,
+        &verify_chain_with_ca(sent, chain, &*links.env.clock).map_err(|error| error.to_string())?,
         &links.identity,
     )
 }
@@ -104,11 +105,11 @@ pub(super) fn verify_against_pinned_ca(
     ca: &[u8],
     chain: &[CertificateDer<'_>],
     datacenter: &str,
-    ours: &Identity,
+    ours: &ServerIdentity,
 ) -> Result<std::ops::Range<u64>, String> {
     let (names, validity) =
         verify_ignoring_dates(&CertificateDer::from(ca), chain).map_err(|error| error.to_string())?;
-    match Principal::of(names.iter().map(|name| Name::from(&**name)), &ours.domain, datacenter) {
+    match Principal::of(names.iter().map(|name| SubjectAltName::from(&**name)), &ours.domain, datacenter) {
         Principal::Server { datacenter: named, .. } if named.eq_ignore_ascii_case(datacenter) => Ok(validity),
         other => Err(format!("the certificate identifies {other}; expected a server of the remote datacenter")),
     }

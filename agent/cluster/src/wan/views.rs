@@ -62,7 +62,7 @@ impl LinkView {
 /// An address whose last connection attempt failed.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct FailureView {
+pub struct DialFailureView {
     /// The address that was dialed.
     pub address: String,
     /// Why the last attempt failed.

@@ -5,7 +5,7 @@
 pub enum Notation {
     /// `1.5e+06`
     Exponent,
-    /// `1500000`
+    /// Decimal notation without an exponent, such as `1500000`.
     Plain,
     /// The shorter of `Exponent` and `Plain`: very large and very small numbers get an exponent.
     Shorter,
@@ -50,8 +50,12 @@ pub fn format_float(number: f64, notation: Notation, precision: Option<usize>) -
             let (digits, exponent) = written.split_once('e').unwrap_or((&written, "0"));
             let exponent: i32 = exponent.parse().unwrap_or(0);
             let count = digits.bytes().filter(u8::is_ascii_digit).count();
-            // Go uses exponent notation for exponents of `limit` or more. Without a precision, the limit is 6. With a
-            // precision, the limit is never below the digit count.
+            // Go uses exponent notation if the exponent is at least `limit`, which is:
+            //
+            // - 6, if no precision is given.
+            // - `count`, the number of significant digits, if it is below the precision and those digits reach the
+            //   decimal point. They do in 12.5 (3 significant digits), but not in 1200 (2 significant digits).
+            // - The precision, in all other cases.
             let limit = match precision {
                 None => 6,
                 Some(precision)

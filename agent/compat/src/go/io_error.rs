@@ -2,9 +2,9 @@
 
 use std::io::{Error, ErrorKind};
 
-/// Formats an error as Go does, without the operation.
+/// Formats an I/O error as Go does, but without Go's prefix that names the failed operation, such as `open`.
 #[must_use]
-pub fn io_error(error: &Error) -> String {
+pub fn format_io_error(error: &Error) -> String {
     match error.kind() {
         ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         ErrorKind::NotFound => "no such file or directory".to_owned(),
@@ -28,7 +28,7 @@ mod tests {
             (28, "no space left on device"),
             (111, "connection refused"),
         ] {
-            assert_eq!(io_error(&Error::from_raw_os_error(number)), expected);
+            assert_eq!(format_io_error(&Error::from_raw_os_error(number)), expected);
         }
     }
 }

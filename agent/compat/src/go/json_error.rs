@@ -115,7 +115,8 @@ fn quote_character(found: char) -> String {
 mod tests {
     use super::*;
 
-    /// `consul kv import` of Consul 1.8.7 prints the same messages, except for the byte order mark.
+    /// The expected messages are those of `consul kv import` in Consul 1.8.7, except for the input with a byte order
+    /// mark.
     #[test]
     fn syntax_error_messages_are_the_same_as_in_go() {
         for (json, expected) in [

@@ -20,7 +20,7 @@ pub use boolean::parse_bool;
 pub use error_list::error_list;
 pub use float::{Notation, format_float};
 pub use glob::matches;
-pub use io_error::io_error;
+pub use io_error::format_io_error;
 pub use json_error::{format_json_field_error, json_error, json_kind, json_type_error};
 pub use number::{StrconvError, atoi, parse_int_literal, parse_uint, parse_uint_literal, strconv_error};
 pub use path::{clean_path, join_path};

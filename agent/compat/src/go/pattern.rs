@@ -15,17 +15,19 @@ use regex_syntax::ast::{
     Flag, Flags, Span, Visitor,
 };
 
-/// The cost of case-folding all of Unicode, in code points.
+/// The estimated cost of case-folding all of Unicode. One cost unit is the work of case-folding one code point.
 const UNICODE_CASE_FOLD_COST: u64 = char::MAX as u64;
 
-/// The limit on the total cost of the patterns that one [`RegexCompiler`] compiles.
-const CLASS_EXPANSION_COST_MAX: u64 = 32 * UNICODE_CASE_FOLD_COST;
+/// The limit on the estimated cost of expanding and case-folding character classes. It applies to all the patterns of
+/// one [`RegexCompiler`] together.
+const CHAR_CLASS_COST_MAX: u64 = 32 * UNICODE_CASE_FOLD_COST;
 
-/// The cost of expanding one Unicode class. An expanded class occupies several kilobytes.
-const UNICODE_CLASS_COST: u64 = CLASS_EXPANSION_COST_MAX / 1024;
+/// The estimated cost of expanding one Unicode class, such as `\p{Greek}`, into its code point ranges. The ranges
+/// occupy several kilobytes.
+const UNICODE_CLASS_COST: u64 = CHAR_CLASS_COST_MAX / 1024;
 
-/// The default limits of the `regex` crate.
-const DEFAULT_BYTES_MAX: usize = 10 << 20;
+/// The `regex` crate's default limits: the size of a compiled pattern, and the nesting depth.
+const DEFAULT_COMPILED_BYTES_MAX: usize = 10 << 20;
 const DEFAULT_DEPTH_MAX: u32 = 250;
 
 /// The reason why a pattern was rejected, in one line.
@@ -38,10 +40,11 @@ pub struct RegexError(String);
 /// # Errors
 /// The pattern is invalid or exceeds a limit.
 pub fn regex(pattern: &str) -> Result<Regex, RegexError> {
-    RegexCompiler::new(DEFAULT_BYTES_MAX).compile(pattern)
+    RegexCompiler::new(DEFAULT_COMPILED_BYTES_MAX).compile(pattern)
 }
 
-/// Compiles the patterns of one input, such as a filter. The patterns share one cost budget for character classes.
+/// Compiles related patterns, such as all those of one filter. The patterns share one limit on the work of compiling
+/// character classes.
 #[derive(Debug)]
 pub struct RegexCompiler {
     bytes_max: usize,
@@ -68,9 +71,9 @@ impl RegexCompiler {
     pub fn compile(&mut self, pattern: &str) -> Result<Regex, RegexError> {
         let parsed = ParserBuilder::new().nest_limit(self.depth_max).build().parse(pattern);
         let parsed = parsed.map_err(|error| RegexError(error.kind().to_string()))?;
-        let Ok((rewritten, cost)) = ast::visit(&parsed, Rewriter { pattern, ..Rewriter::default() });
+        let Ok((rewritten, cost)) = ast::visit(&parsed, GoPatternRewriter { pattern, ..GoPatternRewriter::default() });
         self.cost = self.cost.saturating_add(cost);
-        if self.cost > CLASS_EXPANSION_COST_MAX {
+        if self.cost > CHAR_CLASS_COST_MAX {
             return Err(RegexError("the regular expression has too many large character classes".to_owned()));
         }
         RegexBuilder::new(&rewritten).size_limit(self.bytes_max).nest_limit(self.depth_max).build().map_err(|error| {
@@ -82,21 +85,22 @@ impl RegexCompiler {
 
 /// Translates a pattern and estimates its cost.
 #[derive(Default)]
-struct Rewriter<'a> {
+struct GoPatternRewriter<'a> {
     pattern: &'a str,
     /// The number of leading bytes of `pattern` that have been translated into `output`.
     copied: usize,
     output: String,
-    /// Whether `(?i)` has occurred in the pattern so far. The flag's scope is ignored, which can only overestimate the
-    /// cost.
+    /// Whether `(?i)` has occurred in the pattern so far. The flag is assumed to apply to the whole rest of the
+    /// pattern. At worst, this overestimates the cost of compiling the pattern.
     folds_case: bool,
-    /// The number of nested classes and set operations that enclose the current position. Each level case-folds its
-    /// contents again.
+    /// How many character classes and set operations enclose the current position. Classes can be nested, as in
+    /// `[a[b-z]]`. With `(?i)`, `regex` case-folds the inner class again for each level around it, so deeper nesting
+    /// costs more.
     class_depth: u64,
     cost: u64,
 }
 
-impl Rewriter<'_> {
+impl GoPatternRewriter<'_> {
     fn replace(&mut self, span: Span, replacement: &str) {
         self.output.push_str(&self.pattern[self.copied..span.start.offset]);
         self.output.push_str(replacement);
@@ -134,7 +138,7 @@ impl Rewriter<'_> {
     }
 }
 
-impl Visitor for Rewriter<'_> {
+impl Visitor for GoPatternRewriter<'_> {
     type Output = (String, u64);
     type Err = Infallible;
 

@@ -25,8 +25,11 @@ pub fn quote(text: &str) -> String {
     out
 }
 
-/// Whether a character is printable. The only printable whitespace is the ASCII space. Rust's `escape_debug` uses the
-/// same rule, but treats the first character of a string differently. This function therefore puts an `a` before `c`.
+/// Whether a character is printable. The only printable whitespace is the ASCII space.
+///
+/// Rust's `escape_debug` leaves printable characters unchanged, so this function uses it as the test. However,
+/// `escape_debug` is stricter with the first character of a string, where it also escapes combining marks. The dummy
+/// `a` keeps `c` out of that position.
 fn is_printable(c: char) -> bool {
     matches!(c, ' '..='~') || ['a', c].iter().collect::<String>().escape_debug().eq(['a', c])
 }
@@ -104,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    /// `consul kv put -flags` of Consul 1.8.7 quotes this string the same way.
+    /// The expected text matches the output of `consul kv put -flags` in Consul 1.8.7.
     #[test]
     fn unprintable_characters_are_escaped() {
         let text = "a\u{301}b\u{200b}c\u{a0}d\u{7f}\u{1}\u{e000}\u{1f600}\u{e0001}'\"\n";

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use super::time_parse::{Field, LayoutElement};
+use super::time_parse::{LayoutElement, TimeField};
 
 /// The layout elements, each with its `strftime` format and its parser. If one element is a prefix of another, the
 /// longer element comes first.
@@ -18,17 +18,17 @@ const LAYOUT_ELEMENTS: &[(&str, &str, LayoutElement)] = &[
     ("Monday", "%A", LayoutElement::Weekday { is_short: false }),
     ("Mon", "%a", LayoutElement::Weekday { is_short: true }),
     ("MST", "UTC", LayoutElement::Zone),
-    ("2006", "%Y", LayoutElement::Number(Field::Year, 4, 4)),
-    ("__2", "%_j", LayoutElement::Number(Field::DayOfYear, 1, 3)),
-    ("_2", "%e", LayoutElement::Number(Field::Day, 1, 2)),
-    ("002", "%j", LayoutElement::Number(Field::DayOfYear, 3, 3)),
-    ("01", "%m", LayoutElement::Number(Field::Month, 2, 2)),
-    ("02", "%d", LayoutElement::Number(Field::Day, 2, 2)),
-    ("03", "%I", LayoutElement::Number(Field::Hour, 2, 2)),
-    ("04", "%M", LayoutElement::Number(Field::Minute, 2, 2)),
-    ("05", "%S", LayoutElement::Number(Field::Second, 2, 2)),
+    ("2006", "%Y", LayoutElement::Number(TimeField::Year, 4, 4)),
+    ("__2", "%_j", LayoutElement::Number(TimeField::DayOfYear, 1, 3)),
+    ("_2", "%e", LayoutElement::Number(TimeField::Day, 1, 2)),
+    ("002", "%j", LayoutElement::Number(TimeField::DayOfYear, 3, 3)),
+    ("01", "%m", LayoutElement::Number(TimeField::Month, 2, 2)),
+    ("02", "%d", LayoutElement::Number(TimeField::Day, 2, 2)),
+    ("03", "%I", LayoutElement::Number(TimeField::Hour, 2, 2)),
+    ("04", "%M", LayoutElement::Number(TimeField::Minute, 2, 2)),
+    ("05", "%S", LayoutElement::Number(TimeField::Second, 2, 2)),
     ("06", "%y", LayoutElement::ShortYear),
-    ("15", "%H", LayoutElement::Number(Field::Hour, 1, 2)),
+    ("15", "%H", LayoutElement::Number(TimeField::Hour, 1, 2)),
     ("PM", "%p", LayoutElement::HalfOfDay { is_upper: true }),
     ("pm", "%P", LayoutElement::HalfOfDay { is_upper: false }),
     ("-07:00:00", "+00:00:00", LayoutElement::Offset),
@@ -41,14 +41,15 @@ const LAYOUT_ELEMENTS: &[(&str, &str, LayoutElement)] = &[
     ("Z070000", "Z", LayoutElement::Offset),
     ("Z0700", "Z", LayoutElement::Offset),
     ("Z07", "Z", LayoutElement::Offset),
-    ("1", "%-m", LayoutElement::Number(Field::Month, 1, 2)),
-    ("2", "%-d", LayoutElement::Number(Field::Day, 1, 2)),
-    ("3", "%-I", LayoutElement::Number(Field::Hour, 1, 2)),
-    ("4", "%-M", LayoutElement::Number(Field::Minute, 1, 2)),
-    ("5", "%-S", LayoutElement::Number(Field::Second, 1, 2)),
+    ("1", "%-m", LayoutElement::Number(TimeField::Month, 1, 2)),
+    ("2", "%-d", LayoutElement::Number(TimeField::Day, 1, 2)),
+    ("3", "%-I", LayoutElement::Number(TimeField::Hour, 1, 2)),
+    ("4", "%-M", LayoutElement::Number(TimeField::Minute, 1, 2)),
+    ("5", "%-S", LayoutElement::Number(TimeField::Second, 1, 2)),
 ];
 
-/// Returns the element at the start of a layout. Does not recognize the fractional seconds element.
+/// Returns the element, such as `2006` or `Jan`, at the start of the Go time layout `example`. Does not recognize
+/// fractional seconds.
 pub(super) fn leading_layout_element(example: &str) -> Option<&'static (&'static str, &'static str, LayoutElement)> {
     let first = example.as_bytes().first();
     LAYOUT_ELEMENTS.iter().filter(|(part, ..)| part.as_bytes().first() == first).find(|(part, ..)| {
@@ -61,7 +62,7 @@ pub(super) fn leading_layout_element(example: &str) -> Option<&'static (&'static
 
 /// Returns the fractional seconds element at the start of a layout: `.000` for 3 digits, or `.999` to omit trailing
 /// zeros.
-pub(super) fn leading_fraction_element(example: &str) -> Option<&str> {
+pub(super) fn leading_fractional_seconds(example: &str) -> Option<&str> {
     let digits = example.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|digit| matches!(digit, '0' | '9'))?;
     let behind = digits.trim_start_matches(digit);
@@ -81,14 +82,14 @@ pub fn try_parse_time(text: &str) -> Option<i64> {
     text.parse().ok().map(Timestamp::as_millisecond)
 }
 
-/// Formats a Unix time in milliseconds with the Go layout `example`.
+/// Formats a Unix time in milliseconds. `example` is a Go time layout, such as `2006-01-02`.
 #[must_use]
 pub fn format_time(unix_ms: i64, example: &str) -> String {
     let at = TimeZone::UTC.to_datetime(Timestamp::from_millisecond(unix_ms).unwrap_or(Timestamp::UNIX_EPOCH));
     let mut out = String::new();
     let mut rest = example;
     while let Some(first) = rest.chars().next() {
-        if let Some(written) = leading_fraction_element(rest) {
+        if let Some(written) = leading_fractional_seconds(rest) {
             out.push_str(&format_fraction(written, at));
             rest = &rest[written.len()..];
             continue;
@@ -108,7 +109,8 @@ pub fn format_time(unix_ms: i64, example: &str) -> String {
     out
 }
 
-/// Formats fractional seconds with the element that [`leading_fraction_element`] returned.
+/// Formats the fractional seconds of `at`. `written` is a layout element from [`leading_fractional_seconds`], such as
+/// `.000`.
 fn format_fraction(written: &str, at: DateTime) -> String {
     let digits: String = format!("{:03}000000", at.millisecond()).chars().take(written.len() - 1).collect();
     let digits = if written.ends_with('9') { digits.trim_end_matches('0') } else { &digits };

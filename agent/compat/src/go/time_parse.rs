@@ -4,7 +4,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 use super::quote;
-use super::time_layout::{leading_fraction_element, leading_layout_element};
+use super::time_layout::{leading_fractional_seconds, leading_layout_element};
 
 const MONTHS: &[&str] = &[
     "January",
@@ -27,7 +27,7 @@ const DAYS: &[&str] = &["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", 
 #[derive(Clone, Copy)]
 pub(super) enum LayoutElement {
     /// A number, with its minimum and maximum digit counts.
-    Number(Field, usize, usize),
+    Number(TimeField, usize, usize),
     /// A 2-digit year, which stands for a year from 1969 to 2068.
     ShortYear,
     /// A month name; the short form has 3 letters.
@@ -43,7 +43,7 @@ pub(super) enum LayoutElement {
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Field {
+pub(super) enum TimeField {
     Year,
     Month,
     Day,
@@ -65,20 +65,22 @@ pub fn parse_time_with_layout(example: &str, text: &str) -> Result<i64, String> 
     let mut time = ParsedTimeFields::default();
     let (mut wanted, mut rest) = (example, text);
     while !wanted.is_empty() {
-        if let Some(written) = leading_fraction_element(wanted) {
-            rest = time.parse_layout_fraction(written, rest).ok_or_else(|| mismatch(rest, written))?;
+        if let Some(written) = leading_fractional_seconds(wanted) {
+            rest = time.parse_fraction_by_layout(written, rest).ok_or_else(|| mismatch(rest, written))?;
             wanted = &wanted[written.len()..];
         } else if let Some((written, _, part)) = leading_layout_element(wanted) {
             rest = time.parse_layout_element(*part, written, rest).ok_or_else(|| mismatch(rest, written))?;
             wanted = &wanted[written.len()..];
             // Accept fractional seconds in the input even if the layout has no element for them.
-            if matches!(part, LayoutElement::Number(Field::Second, ..)) && leading_fraction_element(wanted).is_none() {
+            if matches!(part, LayoutElement::Number(TimeField::Second, ..))
+                && leading_fractional_seconds(wanted).is_none()
+            {
                 rest = time.parse_fraction(rest, None).unwrap_or(rest);
             }
         } else {
             let end = wanted.char_indices().find(|(place, _)| {
                 let behind = &wanted[*place..];
-                leading_layout_element(behind).is_some() || leading_fraction_element(behind).is_some()
+                leading_layout_element(behind).is_some() || leading_fractional_seconds(behind).is_some()
             });
             let (literal, behind) = wanted.split_at(end.map_or(wanted.len(), |(place, _)| place));
             rest = strip_literal(literal, rest).map_err(|rest| mismatch(rest, literal))?;
@@ -135,13 +137,13 @@ impl ParsedTimeFields {
                 let text = if written.starts_with('_') { text.trim_start_matches(' ') } else { text };
                 let (number, rest) = parse_leading_number(text, least, most)?;
                 match field {
-                    Field::Year => self.year = number,
-                    Field::Month => self.month = Some(number),
-                    Field::Day => self.day = Some(number),
-                    Field::DayOfYear => self.day_of_year = Some(number),
-                    Field::Hour => self.hour = number,
-                    Field::Minute => self.minute = number,
-                    Field::Second => self.second = number,
+                    TimeField::Year => self.year = number,
+                    TimeField::Month => self.month = Some(number),
+                    TimeField::Day => self.day = Some(number),
+                    TimeField::DayOfYear => self.day_of_year = Some(number),
+                    TimeField::Hour => self.hour = number,
+                    TimeField::Minute => self.minute = number,
+                    TimeField::Second => self.second = number,
                 }
                 Some(rest)
             }
@@ -167,7 +169,7 @@ impl ParsedTimeFields {
                 }
                 let sign = if text.starts_with('-') { -1 } else { 1 };
                 let mut rest = text.strip_prefix(['+', '-'])?;
-                // The number of seconds per unit of the offset's next field. The fields are hours, then minutes, then
+                // The offset's fields are hours, minutes and seconds, in that order. `unit` converts the next field to
                 // seconds.
                 let mut unit = 3_600;
                 for _ in written[1..].split(':').flat_map(|digits| digits.as_bytes().chunks(2)) {
@@ -189,7 +191,7 @@ impl ParsedTimeFields {
 
     /// Parses fractional seconds. A layout such as `.000` requires one digit per zero, and a layout such as `.999`
     /// accepts any number of digits.
-    fn parse_layout_fraction<'t>(&mut self, written: &str, text: &'t str) -> Option<&'t str> {
+    fn parse_fraction_by_layout<'t>(&mut self, written: &str, text: &'t str) -> Option<&'t str> {
         match written.ends_with('0') {
             true => self.parse_fraction(text, Some(written.len() - 1)),
             false => Some(self.parse_fraction(text, None).unwrap_or(text)),

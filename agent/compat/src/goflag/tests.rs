@@ -53,7 +53,7 @@ fn only_a_repeatable_flag_keeps_every_value() {
 }
 
 #[test]
-fn a_value_may_look_like_a_flag_or_be_empty() {
+fn a_flag_value_may_be_empty_or_look_like_another_flag() {
     assert_eq!(parse_command_line("-name -b").unwrap().last("name"), Some("-b"));
     assert_eq!(parse_command_line("-name=").unwrap().last("name"), Some(""));
     assert_eq!(parse_command_line("-name=a=b").unwrap().last("name"), Some("a=b"));

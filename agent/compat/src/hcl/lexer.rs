@@ -91,7 +91,7 @@ impl<'a> Lexer<'a> {
         self.rest.chars().next()
     }
 
-    fn bump(&mut self) -> Option<char> {
+    fn consume_char(&mut self) -> Option<char> {
         let next = self.peek()?;
         self.rest = &self.rest[next.len_utf8()..];
         if next == '\n' {
@@ -102,31 +102,31 @@ impl<'a> Lexer<'a> {
         Some(next)
     }
 
-    fn bump_while(&mut self, wanted: impl Fn(char) -> bool) -> &'a str {
+    fn consume_while(&mut self, wanted: impl Fn(char) -> bool) -> &'a str {
         let before = self.rest;
         while self.peek().is_some_and(&wanted) {
-            self.bump();
+            self.consume_char();
         }
         &before[..before.len() - self.rest.len()]
     }
 
     fn consume_one_char_token(&mut self, token: Token) -> Token {
-        self.bump();
+        self.consume_char();
         token
     }
 
     /// Skips whitespace and all three kinds of comments.
     fn skip_whitespace_and_comments(&mut self) -> Result<(), ParseError> {
         loop {
-            self.bump_while(is_blank);
+            self.consume_while(is_blank);
             if self.rest.starts_with('#') || self.rest.starts_with("//") {
-                self.bump_while(|next| next != '\n');
+                self.consume_while(|next| next != '\n');
             } else if self.rest.starts_with("/*") {
                 let place = self.place;
                 let length = self.rest[2..].find("*/").ok_or_else(|| place.error("comment not terminated"))? + 4;
                 let end = self.rest.len() - length;
                 while self.rest.len() > end {
-                    self.bump();
+                    self.consume_char();
                 }
             } else {
                 return Ok(());
@@ -135,7 +135,7 @@ impl<'a> Lexer<'a> {
     }
 
     fn read_word(&mut self) -> Token {
-        match self.bump_while(|next| next == '_' || next == '-' || next == '.' || next.is_alphanumeric()) {
+        match self.consume_while(|next| next == '_' || next == '-' || next == '.' || next.is_alphanumeric()) {
             "true" => Token::Bool(true),
             "false" => Token::Bool(false),
             name => Token::Identifier(name.to_owned()),
@@ -144,7 +144,7 @@ impl<'a> Lexer<'a> {
 
     /// Reads a decimal, hexadecimal (`0x`), octal (leading zero) or floating-point number.
     fn read_number(&mut self, place: Position) -> Result<Number, ParseError> {
-        let text = self.bump_while(|next| matches!(next, '-' | '+' | '.') || next.is_ascii_alphanumeric());
+        let text = self.consume_while(|next| matches!(next, '-' | '+' | '.') || next.is_ascii_alphanumeric());
         let malformed = || place.error(format!("malformed number {text:?}"));
         let (negative, digits) = match text.strip_prefix('-') {
             Some(digits) => (true, digits),
@@ -171,18 +171,18 @@ impl<'a> Lexer<'a> {
 
     /// Reads a quoted string. Text between `${` and `}` is kept verbatim, including quotes.
     fn read_quoted_string(&mut self, start: Position) -> Result<String, ParseError> {
-        self.bump();
+        self.consume_char();
         let mut text = String::new();
         let mut braces = 0usize;
         loop {
             let place = self.place;
-            match self.bump() {
+            match self.consume_char() {
                 None => return Err(place.error("literal not terminated")),
                 Some('"') if braces == 0 => return Ok(text),
                 Some('\n') if braces == 0 => return Err(place.error("literal not terminated")),
                 Some('\\') if braces == 0 => text.push(self.read_escape(place)?),
                 Some('$') if braces == 0 && self.rest.starts_with('{') => {
-                    self.bump();
+                    self.consume_char();
                     text.push_str("${");
                     braces = 1;
                 }
@@ -204,7 +204,7 @@ impl<'a> Lexer<'a> {
     /// Reads the escape sequence after a backslash.
     fn read_escape(&mut self, place: Position) -> Result<char, ParseError> {
         let illegal = || place.error("illegal escape in a string");
-        let kind = self.bump().ok_or_else(illegal)?;
+        let kind = self.consume_char().ok_or_else(illegal)?;
         let (radix, length) = match kind {
             'a' => return Ok('\u{7}'),
             'b' => return Ok('\u{8}'),
@@ -222,7 +222,7 @@ impl<'a> Lexer<'a> {
         };
         let mut code = if radix == 8 { kind.to_digit(8).ok_or_else(illegal)? } else { 0 };
         for _ in 0..length {
-            let digit = self.bump().and_then(|digit| digit.to_digit(radix)).ok_or_else(illegal)?;
+            let digit = self.consume_char().and_then(|digit| digit.to_digit(radix)).ok_or_else(illegal)?;
             code = code.checked_mul(radix).and_then(|code| code.checked_add(digit)).ok_or_else(illegal)?;
         }
         char::from_u32(code).ok_or_else(illegal)
@@ -233,15 +233,15 @@ impl<'a> Lexer<'a> {
         if !self.rest.starts_with("<<") {
             return Err(illegal_character_error('<', start));
         }
-        self.bump();
-        self.bump();
+        self.consume_char();
+        self.consume_char();
         let indented = self.rest.starts_with('-');
         if indented {
-            self.bump();
+            self.consume_char();
         }
-        let marker = self.bump_while(|next| next == '_' || next.is_alphanumeric());
-        self.bump_while(|next| next == '\r');
-        if marker.is_empty() || self.bump() != Some('\n') {
+        let marker = self.consume_while(|next| next == '_' || next.is_alphanumeric());
+        self.consume_while(|next| next == '\r');
+        if marker.is_empty() || self.consume_char() != Some('\n') {
             return Err(start.error("a heredoc must start with a marker such as <<EOF, followed by a newline"));
         }
         let mut lines = Vec::new();
@@ -249,7 +249,7 @@ impl<'a> Lexer<'a> {
             if self.rest.is_empty() {
                 return Err(start.error("heredoc not terminated"));
             }
-            let line = self.bump_while(|next| next != '\n');
+            let line = self.consume_while(|next| next != '\n');
             let trimmed = line.trim_matches([' ', '\t', '\r']);
             // The newline after the marker is not consumed, because the parser does not depend on newlines.
             if trimmed == marker {
@@ -257,7 +257,7 @@ impl<'a> Lexer<'a> {
                 return Ok(join_heredoc_lines(&lines, if indented { indent } else { "" }));
             }
             lines.push(line);
-            self.bump();
+            self.consume_char();
         }
     }
 }

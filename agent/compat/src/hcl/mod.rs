@@ -11,7 +11,7 @@
 mod lexer;
 pub mod outline;
 mod parser;
-mod repeats;
+mod repeated_keys;
 
 use serde_json::Value;
 
@@ -58,7 +58,7 @@ pub fn parse_keeping_repeated_keys(text: &str) -> Result<serde_json::Map<String,
     let mut document = parse(text)?;
     if text.trim_start().starts_with('{') {
         document =
-            repeats::from_json(text).map_err(|error| error_without_position(format!("invalid JSON: {error}")))?;
+            repeated_keys::from_json(text).map_err(|error| error_without_position(format!("invalid JSON: {error}")))?;
     }
     Ok(document.as_object_mut().map(std::mem::take).unwrap_or_default())
 }

@@ -11,12 +11,12 @@ pub struct Node {
     /// The line number of the value's key. For a list item, the line number of the item itself. The first line is 1.
     pub line: usize,
     /// The value.
-    pub content: Content,
+    pub content: NodeContent,
 }
 
 /// The value of a [`Node`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum Content {
+pub enum NodeContent {
     /// A block or an object, with its fields in the order of the document.
     Object(Vec<(String, Node)>),
     /// A list.
@@ -29,15 +29,15 @@ pub enum Content {
 impl From<Node> for Value {
     fn from(node: Node) -> Value {
         match node.content {
-            Content::Object(fields) => {
+            NodeContent::Object(fields) => {
                 let mut object = Map::new();
                 for (key, value) in fields {
                     parser::insert_or_merge_field(&mut object, key, value.into());
                 }
                 Value::Object(object)
             }
-            Content::List(items) => items.into_iter().map(Value::from).collect(),
-            Content::Scalar(value) => value,
+            NodeContent::List(items) => items.into_iter().map(Value::from).collect(),
+            NodeContent::Scalar(value) => value,
         }
     }
 }
@@ -63,7 +63,7 @@ pub fn from_json(text: &str) -> Result<Node, ParseError> {
     parse_json(text)?;
     let mut scanner = Scanner { rest: text, line: 1 };
     match text.trim().is_empty() {
-        true => Ok(Node { line: 1, content: Content::Object(Vec::new()) }),
+        true => Ok(Node { line: 1, content: NodeContent::Object(Vec::new()) }),
         false => scanner.parse_node().ok_or_else(|| error_without_position("invalid JSON".to_owned())),
     }
 }
@@ -102,15 +102,15 @@ impl Scanner<'_> {
                 let (line, key) = (self.line, self.parse_scalar()?.as_str()?.to_owned());
                 fields.push((key, Node { line, ..self.parse_node()? }));
             }
-            Content::Object(fields)
+            NodeContent::Object(fields)
         } else if self.consume_bracket('[') {
             let mut items = Vec::new();
             while !self.consume_bracket(']') {
                 items.push(self.parse_node()?);
             }
-            Content::List(items)
+            NodeContent::List(items)
         } else {
-            Content::Scalar(self.parse_scalar()?)
+            NodeContent::Scalar(self.parse_scalar()?)
         };
         Some(Node { line, content })
     }
@@ -122,9 +122,9 @@ mod tests {
 
     fn line_numbers(node: &Node) -> Vec<usize> {
         let inner: Vec<usize> = match &node.content {
-            Content::Object(fields) => fields.iter().flat_map(|(_, node)| line_numbers(node)).collect(),
-            Content::List(items) => items.iter().flat_map(line_numbers).collect(),
-            Content::Scalar(_) => Vec::new(),
+            NodeContent::Object(fields) => fields.iter().flat_map(|(_, node)| line_numbers(node)).collect(),
+            NodeContent::List(items) => items.iter().flat_map(line_numbers).collect(),
+            NodeContent::Scalar(_) => Vec::new(),
         };
         [vec![node.line], inner].concat()
     }

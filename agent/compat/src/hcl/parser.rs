@@ -5,7 +5,7 @@
 use serde_json::{Map, Value};
 
 use super::lexer::{Lexer, Position, Token};
-use super::outline::{Content, Node};
+use super::outline::{Node, NodeContent};
 use super::{DEPTH_MAX, ParseError};
 
 /// Parses a whole document.
@@ -14,7 +14,7 @@ pub(super) fn parse_document(text: &str) -> Result<Node, ParseError> {
     let (token, place) = lexer.next()?;
     let mut parser = Parser { lexer, token, place };
     let members = parser.parse_fields(&Token::End, 1)?;
-    Ok(Node { line: 1, content: Content::Object(members) })
+    Ok(Node { line: 1, content: NodeContent::Object(members) })
 }
 
 /// The parser state. It has one token of lookahead, which is enough for HCL 1.
@@ -81,19 +81,20 @@ impl Parser<'_> {
             }
         };
         let node = |content| Node { line: place.line, content };
-        let labeled = labels.into_iter().rev().fold(block, |inner, label| Content::Object(vec![(label, node(inner))]));
+        let labeled =
+            labels.into_iter().rev().fold(block, |inner, label| NodeContent::Object(vec![(label, node(inner))]));
         Ok((key, node(labeled)))
     }
 
     /// Parses `{ ... }`. The current token must be the opening brace.
-    fn parse_object(&mut self, depth: usize) -> Result<Content, ParseError> {
+    fn parse_object(&mut self, depth: usize) -> Result<NodeContent, ParseError> {
         self.advance()?;
         let members = self.parse_fields(&Token::BraceClose, depth + 1)?;
         self.advance()?;
-        Ok(Content::Object(members))
+        Ok(NodeContent::Object(members))
     }
 
-    fn parse_value(&mut self, depth: usize) -> Result<Content, ParseError> {
+    fn parse_value(&mut self, depth: usize) -> Result<NodeContent, ParseError> {
         if self.token == Token::BraceOpen {
             return self.parse_object(depth);
         }
@@ -102,9 +103,9 @@ impl Parser<'_> {
         }
         let place = self.place;
         match self.advance()? {
-            Token::Text(text) => Ok(Content::Scalar(Value::String(text))),
-            Token::Number(number) => Ok(Content::Scalar(Value::Number(number))),
-            Token::Bool(bool) => Ok(Content::Scalar(Value::Bool(bool))),
+            Token::Text(text) => Ok(NodeContent::Scalar(Value::String(text))),
+            Token::Number(number) => Ok(NodeContent::Scalar(Value::Number(number))),
+            Token::Bool(bool) => Ok(NodeContent::Scalar(Value::Bool(bool))),
             Token::Identifier(name) => {
                 Err(place.error(format!("Unknown token: {}:{} IDENT {name}", place.line, place.column)))
             }
@@ -113,7 +114,7 @@ impl Parser<'_> {
     }
 
     /// Parses `[ ... ]`. Commas are required between items, and a trailing comma is allowed.
-    fn parse_list(&mut self, depth: usize) -> Result<Content, ParseError> {
+    fn parse_list(&mut self, depth: usize) -> Result<NodeContent, ParseError> {
         self.check_depth(depth)?;
         self.advance()?;
         let mut items = Vec::new();
@@ -127,7 +128,7 @@ impl Parser<'_> {
             }
         }
         self.advance()?;
-        Ok(Content::List(items))
+        Ok(NodeContent::List(items))
     }
 
     fn check_depth(&self, depth: usize) -> Result<(), ParseError> {

@@ -9,7 +9,7 @@ fn parse_valid(text: &str) -> Value {
     parse(text).unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
-fn parse_error_message(text: &str) -> String {
+fn expect_parse_error(text: &str) -> String {
     parse(text).expect_err(text).to_string()
 }
 
@@ -95,7 +95,7 @@ fn errors_include_the_position() {
         ("a = <<EOF\nx", "At 1:5: heredoc not terminated"),
         ("/* x", "At 1:1: comment not terminated"),
     ] {
-        assert_eq!(parse_error_message(text), expected);
+        assert_eq!(expect_parse_error(text), expected);
     }
 }
 
@@ -113,7 +113,7 @@ fn nesting_depth_and_document_size_are_limited() {
 }
 
 #[test]
-fn json_must_be_an_object() {
+fn a_json_document_must_be_an_object_at_the_top_level() {
     assert!(parse_json("[]").is_err());
     assert_eq!(parse_json(" "), Ok(json!({})));
 }

@@ -8,7 +8,7 @@
 #[cfg(test)]
 mod tests;
 
-use super::rules::Kind;
+use super::rules::ResourceKind;
 use super::{Access, Permissions, Resource};
 use crate::health::spec::{CheckKind, CheckSpec};
 use crate::local::{Input, LocalView};
@@ -26,7 +26,7 @@ use crate::state::{Command, Proposal, State, apply};
 )]
 pub struct MissingPermission {
     access: Access,
-    kind: Kind,
+    kind: ResourceKind,
     name: String,
 }
 
@@ -56,11 +56,11 @@ impl<'a> WriteAuthorizer<'a> {
         match command {
             Command::Register(register) => self.authorize_registration(state, register),
             Command::Deregister { node, service_id, check_id } => self.require_node_write(node).or_else(|missing| {
-                let records = NodeRecords::Catalog(state, node);
+                let records = NodeRecordSource::Catalog(state, node);
                 match (service_id, check_id) {
                     (Some(id), _) => self.require_service_or_node_write(records, id),
                     (None, Some(id)) => {
-                        self.require_service_or_node_write(records, &records.check(id).ok_or(missing)?.service_id)
+                        self.require_service_or_node_write(records, &records.find_check(id).ok_or(missing)?.service_id)
                     }
                     (None, None) => Err(missing),
                 }
@@ -69,8 +69,8 @@ impl<'a> WriteAuthorizer<'a> {
             Command::SessionCreate(session) => self.require(Access::Write, Resource::Session(&session.node)),
             Command::SessionDestroy { id } => self.authorize_session_write(state, id),
             Command::Txn(ops) => self.authorize_transaction(state, ops).into_iter().collect(),
-            // These commands come from the servers themselves, or from endpoints that check their own permissions.
-            // Require `acl:write` here, because these commands could change anything if another endpoint accepted them.
+            // Require `acl:write` as a safeguard, because these commands can change anything. Normally they come from
+            // the servers themselves, or from endpoints that do their own authorization.
             Command::TombstoneReap { .. }
             | Command::Autopilot { .. }
             | Command::PluginChunk { .. }
@@ -89,7 +89,7 @@ impl<'a> WriteAuthorizer<'a> {
         let mut draft = state.clone();
         let decide = |op: &TxnOp| {
             self.authorize_txn_op(&draft, op)?;
-            if let Some(op) = unconditional_catalog_write(op) {
+            if let Some(op) = to_unconditional_catalog_write(op) {
                 apply(&mut draft, state.index + 1, &Proposal { id: 0, now_ms: 0, command: Command::Txn(vec![op]) });
             }
             Ok(())
@@ -102,7 +102,7 @@ impl<'a> WriteAuthorizer<'a> {
     /// # Errors
     /// Returns the first permission that the sender lacks.
     pub fn authorize_local_change(&self, view: &LocalView, node: &str, input: &Input) -> Decision {
-        let records = NodeRecords::Agent(view, node);
+        let records = NodeRecordSource::Agent(view, node);
         match input {
             Input::AddService { spec, .. } => {
                 self.authorize_service_write(records, &spec.service)?;
@@ -114,12 +114,12 @@ impl<'a> WriteAuthorizer<'a> {
             }
             Input::RemoveService { id } => {
                 self.authorize_existing_service(records, id)?;
-                // Removing a service also removes its sidecar. Write access to the sidecar's destination service is
-                // sufficient to remove the sidecar.
+                // Removing a service also removes its sidecar. To remove the sidecar, the token needs write access to
+                // the sidecar's destination service or to the sidecar itself.
                 let Some(sidecar) = view.sidecar_of(id) else { return Ok(()) };
                 let destination = sidecar.proxy_destination().unwrap_or_default();
-                self.require_service_name_write(records, &destination)
-                    .or_else(|_| self.require_service_name_write(records, &sidecar.name))
+                self.require_write_by_service_name(records, &destination)
+                    .or_else(|_| self.require_write_by_service_name(records, &sidecar.name))
             }
             Input::ServiceMaintenance { id, .. } => {
                 self.authorize_existing_service(records, id)?;
@@ -158,14 +158,14 @@ impl<'a> WriteAuthorizer<'a> {
             // log.
             self.require_node_write(&node.name)?;
         }
-        let records = NodeRecords::Catalog(state, &node.name);
+        let records = NodeRecordSource::Catalog(state, &node.name);
         service.iter().try_for_each(|service| self.authorize_service_write(records, service))?;
         let included = service.as_ref().map(|service| id_or_name(&service.id, &service.name));
         checks.iter().try_for_each(|check| {
             if included != Some(&check.service_id) {
                 self.require_service_or_node_write(records, &check.service_id)?;
             }
-            self.authorize_check_id(records, id_or_name(&check.id, &check.name), included)
+            self.authorize_check_write(records, id_or_name(&check.id, &check.name), included)
         })
     }
 
@@ -183,17 +183,18 @@ impl<'a> WriteAuthorizer<'a> {
             | TxnOp::Check { verb: CatalogVerb::Get, .. } => Ok(()),
             TxnOp::Node { node, .. } => self.authorize_node_write(state, node),
             TxnOp::Service { service, .. } => {
-                self.authorize_service_write(NodeRecords::Catalog(state, &service.node), service)
+                self.authorize_service_write(NodeRecordSource::Catalog(state, &service.node), service)
             }
             TxnOp::Check { check, .. } => {
-                let records = NodeRecords::Catalog(state, &check.node);
+                let records = NodeRecordSource::Catalog(state, &check.node);
                 self.require_service_or_node_write(records, &check.service_id)?;
-                // The stored check takes its service name from the service instance, not from the request. However,
-                // Consul requires write access to the service name in the request, so check that name too.
+                // The request may name the check's service in `service_name`. That name is not stored, because a check
+                // takes the name from its service instance. Consul still requires write access to the name in the
+                // request, so do the same.
                 if !check.service_id.is_empty() && !check.service_name.is_empty() {
-                    self.require_service_name_write(records, &check.service_name)?;
+                    self.require_write_by_service_name(records, &check.service_name)?;
                 }
-                self.authorize_check_id(records, id_or_name(&check.id, &check.name), None)
+                self.authorize_check_write(records, id_or_name(&check.id, &check.name), None)
             }
             TxnOp::SessionDelete { id } => self.authorize_session_write(state, id),
         }
@@ -209,57 +210,64 @@ impl<'a> WriteAuthorizer<'a> {
 
     /// Authorizes a service write. A proxy receives the traffic of its destination service, so registering a proxy also
     /// requires write access to the destination.
-    fn authorize_service_write(&self, records: NodeRecords<'_>, service: &Service) -> Decision {
-        self.require_service_name_write(records, &service.name)?;
+    fn authorize_service_write(&self, records: NodeRecordSource<'_>, service: &Service) -> Decision {
+        self.require_write_by_service_name(records, &service.name)?;
         let id = id_or_name(&service.id, &service.name);
         self.authorize_existing_service(records, id)?;
         if id == SERVER_SERVICE {
-            self.require_service_name_write(records, SERVER_SERVICE)?;
+            self.require_write_by_service_name(records, SERVER_SERVICE)?;
         }
         service.proxy_destination().map_or(Ok(()), |name| self.require(Access::Write, Resource::Service(&name)))
     }
 
     /// Authorizes a check on an agent. An alias check copies the status and output of its target, so the target must be
     /// readable.
-    fn authorize_local_check(&self, records: NodeRecords<'_>, spec: &CheckSpec) -> Decision {
-        self.authorize_check_id(records, &spec.id, None)?;
+    fn authorize_local_check(&self, records: NodeRecordSource<'_>, spec: &CheckSpec) -> Decision {
+        self.authorize_check_write(records, &spec.id, None)?;
         let CheckKind::Alias { node, service } = &spec.kind else { return Ok(()) };
-        match records.service(service) {
+        match records.find_service(service) {
             _ if !node.is_empty() => self.require(Access::Read, Resource::Node(node)),
             Some(target) => self.require(Access::Read, Resource::Service(&target.name)),
             None => Ok(()),
         }
     }
 
-    /// Authorizes the use of a check ID. The ID of a built-in check belongs to a node or a service even if the check
-    /// does not exist. If an already authorized service is being registered together with the check, `included` is that
-    /// service's ID.
-    fn authorize_check_id(&self, records: NodeRecords<'_>, id: &str, included: Option<&str>) -> Decision {
+    /// Authorizes a write to the check with the ID `id`.
+    ///
+    /// Some check IDs are reserved for built-in checks: `serfHealth` and the maintenance checks. To write such a check,
+    /// the token needs write access to the node or service that the check is for. This applies even if the check does
+    /// not exist yet.
+    ///
+    /// `included` is the ID of the service that the same request registers, if any. That service is already authorized.
+    fn authorize_check_write(&self, records: NodeRecordSource<'_>, id: &str, included: Option<&str>) -> Decision {
         self.authorize_existing_check(records, id)?;
         match id.strip_prefix(SERVICE_MAINTENANCE_PREFIX) {
             Some(service_id) if included != Some(service_id) => self.require_service_or_node_write(records, service_id),
-            None if id == SERF_HEALTH || id == NODE_MAINTENANCE_ID => self.require_node_write(records.node()),
+            None if id == SERF_HEALTH || id == NODE_MAINTENANCE_ID => self.require_node_write(records.node_name()),
             Some(_) | None => Ok(()),
         }
     }
 
-    fn authorize_existing_check(&self, records: NodeRecords<'_>, id: &str) -> Decision {
-        records.check(id).map_or(Ok(()), |check| self.require_service_or_node_write(records, &check.service_id))
+    fn authorize_existing_check(&self, records: NodeRecordSource<'_>, id: &str) -> Decision {
+        records.find_check(id).map_or(Ok(()), |check| self.require_service_or_node_write(records, &check.service_id))
     }
 
-    fn authorize_existing_service(&self, records: NodeRecords<'_>, id: &str) -> Decision {
-        records.service(id).map_or(Ok(()), |service| self.require_service_name_write(records, &service.name))
+    fn authorize_existing_service(&self, records: NodeRecordSource<'_>, id: &str) -> Decision {
+        records.find_service(id).map_or(Ok(()), |service| self.require_write_by_service_name(records, &service.name))
     }
 
-    /// Requires write access to the service name of the instance whose ID is `service_id`. If there is no such
-    /// instance, requires write access to the node.
-    fn require_service_or_node_write(&self, records: NodeRecords<'_>, service_id: &str) -> Decision {
-        self.require_service_name_write(records, records.service(service_id).map_or("", |service| &service.name))
+    /// Requires write access to the service that the instance `service_id` belongs to. If there is no such instance,
+    /// requires write access to the node.
+    fn require_service_or_node_write(&self, records: NodeRecordSource<'_>, service_id: &str) -> Decision {
+        self.require_write_by_service_name(
+            records,
+            records.find_service(service_id).map_or("", |service| &service.name),
+        )
     }
 
-    fn require_service_name_write(&self, records: NodeRecords<'_>, name: &str) -> Decision {
+    fn require_write_by_service_name(&self, records: NodeRecordSource<'_>, name: &str) -> Decision {
         match name {
-            "" => self.require_node_write(records.node()),
+            "" => self.require_node_write(records.node_name()),
             name => self.require(Access::Write, Resource::Service(name)),
         }
     }
@@ -295,34 +303,35 @@ impl<'a> WriteAuthorizer<'a> {
     }
 }
 
-/// The services and checks of one node before a write, with the node's name.
+/// Where to look up a node's services and checks, as they are before a write: in the catalog or at the agent. The
+/// string is the node's name.
 #[derive(Clone, Copy)]
-enum NodeRecords<'a> {
+enum NodeRecordSource<'a> {
     Catalog(&'a State, &'a str),
     Agent(&'a LocalView, &'a str),
 }
 
-impl<'a> NodeRecords<'a> {
-    fn node(self) -> &'a str {
-        let (NodeRecords::Catalog(_, node) | NodeRecords::Agent(_, node)) = self;
+impl<'a> NodeRecordSource<'a> {
+    fn node_name(self) -> &'a str {
+        let (NodeRecordSource::Catalog(_, node) | NodeRecordSource::Agent(_, node)) = self;
         node
     }
 
-    fn service(self, id: &str) -> Option<&'a Service> {
+    fn find_service(self, id: &str) -> Option<&'a Service> {
         match self {
-            NodeRecords::Catalog(state, node) => {
+            NodeRecordSource::Catalog(state, node) => {
                 state.services.get(&(fold_case(node), id.to_owned())).map(|found| &**found)
             }
-            NodeRecords::Agent(view, _) => view.services.get(id).map(|local| &local.service),
+            NodeRecordSource::Agent(view, _) => view.services.get(id).map(|local| &local.service),
         }
     }
 
-    fn check(self, id: &str) -> Option<&'a Check> {
+    fn find_check(self, id: &str) -> Option<&'a Check> {
         match self {
-            NodeRecords::Catalog(state, node) => {
+            NodeRecordSource::Catalog(state, node) => {
                 state.checks.get(&(fold_case(node), id.to_owned())).map(|found| &**found)
             }
-            NodeRecords::Agent(view, _) => view.checks.get(id).map(|local| &local.check),
+            NodeRecordSource::Agent(view, _) => view.checks.get(id).map(|local| &local.check),
         }
     }
 }
@@ -338,9 +347,11 @@ fn is_same_node(known: &Node, node: &Node) -> bool {
         == (&node.id, &node.name, &node.address, &node.tagged_addresses, &node.meta)
 }
 
-/// Returns a catalog write without its check-and-set condition. The condition can be dropped because a transaction
-/// takes effect only if every condition holds.
-fn unconditional_catalog_write(op: &TxnOp) -> Option<TxnOp> {
+/// Converts a catalog write to the same write without its check-and-set condition. Returns `None` for other operations.
+///
+/// `authorize_transaction` applies each write to a copy of the state, so that it can check the next operation against
+/// the result. It can assume that every condition holds: if one fails, the real transaction changes nothing.
+fn to_unconditional_catalog_write(op: &TxnOp) -> Option<TxnOp> {
     let mut op = op.clone();
     let (TxnOp::Node { verb, .. } | TxnOp::Service { verb, .. } | TxnOp::Check { verb, .. }) = &mut op else {
         return None;

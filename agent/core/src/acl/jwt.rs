@@ -18,8 +18,11 @@ pub use error::{ClaimError, JwtError, SettingsError};
 /// The maximum token size in bytes.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// The default lifetime, in seconds, that is assumed when a token lacks either its start time or its expiration time.
-const DEFAULT_LIFETIME_S: u64 = 150;
+/// The default, in seconds, of the settings `ExpirationLeeway` and `NotBeforeLeeway`.
+///
+/// A token may lack an expiration time or a start time. `check_times` then computes the missing time from the other
+/// one, and uses these settings as the token's assumed lifetime.
+const DEFAULT_TOKEN_LIFETIME_S: u64 = 150;
 
 /// The default tolerance for the issuer's clock skew, in seconds.
 const DEFAULT_CLOCK_SKEW_S: u64 = 60;
@@ -44,15 +47,15 @@ pub(crate) const JWT_SETTING_NAMES: [&str; 13] = [
 /// The origin of an auth method's public keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeySource {
-    /// `JWTValidationPubKeys`.
+    /// Fixed keys, which are listed in the `JWTValidationPubKeys` setting.
     Static(KeySet),
     /// `JWKSURL` or `OIDCDiscoveryURL`.
-    Remote(RemoteKeys),
+    Remote(RemoteKeySource),
 }
 
 /// The location of an issuer's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RemoteKeys {
+pub struct RemoteKeySource {
     /// The URL of the key set, or the issuer's URL if `is_discovered`.
     pub url: String,
     /// The CAs to trust, in PEM format; empty for the system's CAs.
@@ -61,8 +64,9 @@ pub struct RemoteKeys {
     pub is_discovered: bool,
 }
 
-impl RemoteKeys {
-    /// The names of the settings that hold the URL and the CAs.
+impl RemoteKeySource {
+    /// The names of the auth method settings that hold the URL and the CA certificates, such as `JWKSURL` and
+    /// `JWKSCACert`.
     #[must_use]
     pub fn setting_names(&self) -> [&'static str; 2] {
         if self.is_discovered { DISCOVERY_SETTING_NAMES } else { JWKS_SETTING_NAMES }
@@ -96,7 +100,7 @@ pub fn key_source(settings: &Map<String, Value>) -> Result<KeySource, SettingsEr
             if is_set(other_ca) {
                 return Err(SettingsError::MisplacedCa { unused_ca: other_ca, unset_url: other_url, ca });
             }
-            Ok(KeySource::Remote(RemoteKeys {
+            Ok(KeySource::Remote(RemoteKeySource {
                 url: string(url),
                 ca_pem: string(ca),
                 is_discovered: names != JWKS_SETTING_NAMES,
@@ -127,7 +131,7 @@ fn check_setting_types(settings: &Map<String, Value>) -> Result<(), SettingsErro
             "BoundIssuer" | "JWKSURL" | "OIDCDiscoveryURL" => (value.is_string(), "a string"),
             "JWKSCACert" | "OIDCDiscoveryCACert" => (value.is_string(), "a string"),
             "BoundAudiences" | "JWTSupportedAlgs" | "JWTValidationPubKeys" => {
-                (list_items(Some(value)).iter().all(Value::is_string), "a list of strings")
+                (as_value_list(Some(value)).iter().all(Value::is_string), "a list of strings")
             }
             "ClaimMappings" | "ListClaimMappings" => {
                 (value.as_object().is_some_and(|names| names.values().all(Value::is_string)), "a map of strings")
@@ -142,7 +146,7 @@ fn check_setting_types(settings: &Map<String, Value>) -> Result<(), SettingsErro
 }
 
 /// Returns the items of a list. A single value is treated as a list with one item.
-fn list_items(value: Option<&Value>) -> &[Value] {
+fn as_value_list(value: Option<&Value>) -> &[Value] {
     match value {
         Some(Value::Array(items)) => items,
         None | Some(Value::Null) => &[],
@@ -152,7 +156,7 @@ fn list_items(value: Option<&Value>) -> &[Value] {
 
 /// Converts a single value or a list to strings.
 fn as_string_list(value: Option<&Value>) -> Vec<String> {
-    list_items(value).iter().filter_map(scalar_to_string).collect()
+    as_value_list(value).iter().filter_map(scalar_to_string).collect()
 }
 
 fn scalar_to_string(value: &Value) -> Option<String> {
@@ -254,7 +258,7 @@ fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_
     for (name, value) in claims.iter().filter(|(_, value)| !value.is_null()) {
         let (is_valid, expected) = match name.as_str() {
             "iss" | "sub" | "jti" => (value.is_string(), "a string"),
-            "aud" => (list_items(Some(value)).iter().all(Value::is_string), "a string or a list of strings"),
+            "aud" => (as_value_list(Some(value)).iter().all(Value::is_string), "a string or a list of strings"),
             "exp" | "nbf" | "iat" => (value.as_f64().is_some_and(|seconds| seconds >= 0.0), "a non-negative number"),
             _ => continue,
         };
@@ -276,7 +280,10 @@ fn check_claims(claims: &Map<String, Value>, settings: &Map<String, Value>, now_
     check_times(claims, settings, now_s)
 }
 
-/// Checks that a token is currently valid. A missing expiration time is derived from the start time, and vice versa.
+/// Checks that a token is currently valid.
+///
+/// A token without an expiration time expires `ExpirationLeeway` after it starts. A token without a start time starts
+/// at its issue time. If the issue time is missing too, the token starts `NotBeforeLeeway` before it expires.
 fn check_times(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s: u64) -> Result<(), ClaimError> {
     let time = |name: &str| claims.get(name).and_then(Value::as_f64).map_or(0, |seconds| seconds as u64);
     let (issued, from, until) = (time("iat"), time("nbf"), time("exp"));
@@ -284,11 +291,11 @@ fn check_times(claims: &Map<String, Value>, settings: &Map<String, Value>, now_s
         return Err(ClaimError::NoTime);
     }
     let until = match until {
-        0 => issued.max(from).saturating_add(leeway_s(settings, "ExpirationLeeway", DEFAULT_LIFETIME_S)?),
+        0 => issued.max(from).saturating_add(leeway_s(settings, "ExpirationLeeway", DEFAULT_TOKEN_LIFETIME_S)?),
         until => until,
     };
     let from = match (from, issued) {
-        (0, 0) => until.saturating_sub(leeway_s(settings, "NotBeforeLeeway", DEFAULT_LIFETIME_S)?),
+        (0, 0) => until.saturating_sub(leeway_s(settings, "NotBeforeLeeway", DEFAULT_TOKEN_LIFETIME_S)?),
         (0, issued) => issued,
         (from, _) => from,
     };
@@ -334,7 +341,7 @@ fn identity_from_claims(claims: &Value, settings: &Map<String, Value>) -> Result
         values.insert(name, scalar_to_string(value).ok_or_else(|| wrong_type(path, "a string"))?);
     }
     for (path, name, value) in mapped("ListClaimMappings") {
-        let list: Option<Vec<String>> = list_items(Some(value)).iter().map(scalar_to_string).collect();
+        let list: Option<Vec<String>> = as_value_list(Some(value)).iter().map(scalar_to_string).collect();
         lists.insert(name, list.ok_or_else(|| wrong_type(path, "a list of strings"))?);
     }
     Ok(Identity { values, lists, service_account: None })

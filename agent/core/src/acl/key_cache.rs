@@ -12,16 +12,17 @@ use crate::Instant;
 use crate::backoff::Backoff;
 
 /// How long cached keys are used without a fetch, by default.
-pub const FRESH_KEYS_AGE_MAX: Duration = Duration::from_secs(5 * 60);
+pub const KEY_CACHE_TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);
 
 /// The maximum age of cached keys while the issuer is unreachable. The age is measured from the last successful fetch.
 pub(crate) const STALE_KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The time between fetches that bring no new keys.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+/// The growing delay between fetches that fail or return the same keys.
+const FETCH_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The maximum time to wait for the backoff to end while verifying a token.
-const BACKOFF_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The longest time that a login waits for the next key fetch to start. If the backoff lasts longer, the token is
+/// verified without a fetch.
+const LOGIN_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
 struct FetchAttempt {
@@ -52,7 +53,10 @@ impl KeyCache {
         self.keys_younger_than(self.max_age, now)
     }
 
-    /// Returns the keys to use after a fetch was attempted or skipped. If the result is `None`, tokens are rejected.
+    /// Returns the cached keys, even if they are stale. This is the fallback when `fresh_keys` cannot verify a token,
+    /// so first fetch new keys if `next_fetch_time` allows it.
+    ///
+    /// Returns `None` if the keys are missing or too old to use. Tokens are then rejected.
     #[must_use]
     pub fn usable_keys(&self, now: Instant) -> Option<Arc<KeySet>> {
         self.keys_younger_than(STALE_KEYS_AGE_MAX.max(self.max_age), now)
@@ -64,31 +68,40 @@ impl KeyCache {
 
     /// Whether the most recent fetch failed.
     #[must_use]
-    pub fn is_failing(&self) -> bool {
+    pub fn has_last_fetch_failed(&self) -> bool {
         self.last.is_some_and(|last| last.has_failed)
     }
 
-    /// Returns the time at which to fetch keys, for a token that the fresh keys could not verify. `None` means that the
-    /// token must be verified without a fetch. `arrived` is the token's arrival time.
+    /// Returns when to fetch the keys again. Call this when a login's token cannot be verified with `fresh_keys`.
+    /// `arrived` is when that login request arrived.
+    ///
+    /// Returns `None` if a new fetch would be pointless, or if the backoff would delay the login for too long. The
+    /// caller must then make do with `usable_keys`.
     #[must_use]
     pub fn next_fetch_time(&self, arrived: Instant, now: Instant) -> Option<Instant> {
         let Some(last) = self.last else { return Some(now) };
-        // A successful fetch makes another fetch unnecessary only if the successful fetch began after the token
-        // arrived. An earlier fetch may have run before the issuer published the token's key.
+        // Logins take turns, so another login may have fetched the keys while this one was waiting. Do not fetch again
+        // if that fetch:
+        //
+        // - failed after this login arrived, or
+        // - started after this login arrived, and succeeded. A fetch that started earlier is not enough, because the
+        //   issuer may have added the token's key since.
         let is_answered = arrived < if last.has_failed { last.ended } else { last.started };
         let allowed = now.max(last.ended + last.backoff.delay());
-        (!is_answered && allowed <= now + BACKOFF_WAIT_MAX).then_some(allowed)
+        (!is_answered && allowed <= now + LOGIN_WAIT_MAX).then_some(allowed)
     }
 
     /// Records the result of a fetch: the new keys, which replace all cached keys, or `None` for a failure.
     pub fn record_fetch(&mut self, started: Instant, ended: Instant, fetched: Option<KeySet>) {
         let is_new = fetched.as_ref().is_some_and(|new| self.keys.as_ref().is_none_or(|(old, _)| **old != *new));
         let backoff = match self.last {
-            Some(FetchAttempt { ended, mut backoff, .. }) if !is_new && started < ended + BACKOFF.maximum() * 2 => {
+            Some(FetchAttempt { ended, mut backoff, .. })
+                if !is_new && started < ended + FETCH_BACKOFF.maximum() * 2 =>
+            {
                 backoff.next_delay();
                 backoff
             }
-            _ => BACKOFF,
+            _ => FETCH_BACKOFF,
         };
         self.last = Some(FetchAttempt { started, ended, has_failed: fetched.is_none(), backoff });
         if let Some(keys) = fetched {
@@ -111,7 +124,7 @@ mod tests {
 
     #[test]
     fn cached_keys_stay_usable_for_a_day_during_an_issuer_outage() {
-        let mut cache = KeyCache::new(FRESH_KEYS_AGE_MAX);
+        let mut cache = KeyCache::new(KEY_CACHE_TTL_DEFAULT);
         assert_eq!(
             (
                 cache.usable_keys(instant_at_seconds(0)),
@@ -125,7 +138,7 @@ mod tests {
         );
         cache.record_fetch(instant_at_seconds(300), instant_at_seconds(305), None);
         assert!(
-            cache.is_failing()
+            cache.has_last_fetch_failed()
                 && cache.usable_keys(instant_at_seconds(86_399)).is_some()
                 && cache.usable_keys(instant_at_seconds(86_400)).is_none()
         );
@@ -134,9 +147,9 @@ mod tests {
     }
 
     #[test]
-    fn unknown_signing_keys_cause_at_most_about_two_fetches_per_minute() {
+    fn logins_with_unknown_signing_keys_cause_about_two_fetches_per_minute() {
         for result in [key_set_of_issuer("a"), None] {
-            let (mut cache, mut fetches) = (KeyCache::new(FRESH_KEYS_AGE_MAX), 0);
+            let (mut cache, mut fetches) = (KeyCache::new(KEY_CACHE_TTL_DEFAULT), 0);
             for second in 0..3600 {
                 if cache.next_fetch_time(instant_at_seconds(second), instant_at_seconds(second))
                     == Some(instant_at_seconds(second))
@@ -156,8 +169,8 @@ mod tests {
     }
 
     #[test]
-    fn a_login_reuses_the_result_of_a_key_fetch_only_if_the_fetch_is_recent_enough() {
-        let mut cache = KeyCache::new(FRESH_KEYS_AGE_MAX);
+    fn concurrent_logins_share_one_key_fetch() {
+        let mut cache = KeyCache::new(KEY_CACHE_TTL_DEFAULT);
         cache.record_fetch(instant_at_seconds(10), instant_at_seconds(12), key_set_of_issuer("a"));
         assert_eq!(cache.next_fetch_time(instant_at_seconds(9), instant_at_seconds(12)), None);
         assert_eq!(cache.next_fetch_time(instant_at_seconds(11), instant_at_seconds(12)), Some(instant_at_seconds(13)));

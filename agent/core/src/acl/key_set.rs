@@ -28,7 +28,7 @@ impl KeyMaterial {
 
     /// Whether `signed` is a valid signature of `message`. Each algorithm belongs to one key type, so a token cannot
     /// choose how a key is interpreted.
-    fn verifies(&self, algorithm: &str, message: &[u8], signed: &[u8]) -> bool {
+    fn is_valid_signature(&self, algorithm: &str, message: &[u8], signed: &[u8]) -> bool {
         let (verifier, key): (&'static dyn VerificationAlgorithm, _) = match (self, algorithm) {
             (KeyMaterial::P256(point), "ES256") => (&signature::ECDSA_P256_SHA256_FIXED, point),
             (KeyMaterial::P384(point), "ES384") => (&signature::ECDSA_P384_SHA384_FIXED, point),
@@ -201,7 +201,7 @@ impl KeySet {
         self.keys.iter().any(|key| {
             key.id.as_deref().zip(key_id).is_none_or(|(id, wanted)| id == wanted)
                 && key.algorithm.as_deref().is_none_or(|allowed| allowed == algorithm)
-                && key.material.verifies(algorithm, message, signature)
+                && key.material.is_valid_signature(algorithm, message, signature)
         })
     }
 }

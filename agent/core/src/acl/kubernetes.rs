@@ -82,7 +82,7 @@ pub struct ServiceAccount {
 
 /// Why the API server's responses do not identify a service account.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReviewError {
+pub enum TokenReviewError {
     /// The response to the token review is malformed.
     #[error("lookup failed: the token review is not JSON")]
     Malformed,
@@ -102,11 +102,11 @@ impl ServiceAccount {
     ///
     /// # Errors
     /// The token is invalid, or belongs to something other than a service account.
-    pub fn from_review(json: &[u8]) -> Result<ServiceAccount, ReviewError> {
-        let review: Value = serde_json::from_slice(json).map_err(|_| ReviewError::Malformed)?;
+    pub fn from_review(json: &[u8]) -> Result<ServiceAccount, TokenReviewError> {
+        let review: Value = serde_json::from_slice(json).map_err(|_| TokenReviewError::Malformed)?;
         let status = &review["status"];
         if status["authenticated"] != true || status["error"].as_str().is_some_and(|error| !error.is_empty()) {
-            return Err(ReviewError::InvalidToken);
+            return Err(TokenReviewError::InvalidToken);
         }
         let user = |field: &str| status["user"][field].as_str().unwrap_or_default();
         let names = user("username").strip_prefix("system:serviceaccount:").and_then(|names| names.split_once(':'));
@@ -114,7 +114,7 @@ impl ServiceAccount {
             Some((namespace, name)) if is_object_name(namespace) && is_object_name(name) => {
                 Ok(ServiceAccount { namespace: namespace.to_owned(), name: name.to_owned(), uid: user("uid").into() })
             }
-            _ => Err(ReviewError::NotAServiceAccount),
+            _ => Err(TokenReviewError::NotAServiceAccount),
         }
     }
 
@@ -128,10 +128,10 @@ impl ServiceAccount {
     ///
     /// # Errors
     /// The object does not describe the account that the token review returned.
-    pub fn with_annotations(self, json: &[u8]) -> Result<ServiceAccount, ReviewError> {
+    pub fn with_annotations(self, json: &[u8]) -> Result<ServiceAccount, TokenReviewError> {
         let object: Value = serde_json::from_slice(json).unwrap_or_default();
         if object["metadata"]["uid"] != self.uid {
-            return Err(ReviewError::UidMismatch);
+            return Err(TokenReviewError::UidMismatch);
         }
         match object["metadata"]["annotations"][NAME_ANNOTATION].as_str() {
             None | Some("") => Ok(self),

@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 
 use super::kubernetes::ServiceAccount;
 use super::record::Record;
-use super::templated::Template;
-use crate::filter::{self, Filter, RecordKind, Selectable};
+use super::templated::PolicyTemplate;
+use crate::filter::{self, Filter, Filterable, RecordKind};
 use crate::interpolation::{self, InterpolationError};
 use crate::state::State;
 use crate::state::tables::Collection;
@@ -15,16 +15,18 @@ use crate::state::tables::Collection;
 /// The attributes of a credential that an auth method has verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// The `value.` variables of selectors and bind names.
+    /// The single-valued attributes by name. Selectors and bind names refer to them as `value.NAME`.
     pub values: BTreeMap<String, String>,
-    /// The `list.` variables of selectors.
+    /// The list-valued attributes by name. Selectors refer to them as `list.NAME`.
     pub lists: BTreeMap<String, Vec<String>>,
-    /// The `serviceaccount.` variables of selectors and bind names. Only a `kubernetes` auth method sets them.
+    /// The Kubernetes service account. Selectors and bind names refer to its attributes as `serviceaccount.NAME`. Only
+    /// a `kubernetes` auth method sets this field.
     pub service_account: Option<ServiceAccount>,
 }
 
 impl Identity {
-    /// Returns the record kind that determines which selectors a binding rule may use for this identity.
+    /// Returns the `RecordKind` to use when compiling a binding rule's selector for this identity. The kind determines
+    /// which variables the selector may use.
     #[must_use]
     pub fn selector_record_kind(&self) -> RecordKind {
         if self.service_account.is_some() { RecordKind::KubernetesLogin } else { RecordKind::Login }
@@ -39,10 +41,10 @@ impl Identity {
     }
 }
 
-impl Selectable for Identity {
+impl Filterable for Identity {
     fn select(&self, path: &[String]) -> filter::Value<'_> {
-        // Return an empty value for an absent claim. `Missing` would be unsafe, because it satisfies every `matches`
-        // selector.
+        // Treat an absent claim as an empty value, not as `filter::Value::Missing`. Every `matches` expression is true
+        // for `Missing`, so a binding rule could match a login that lacks the claim.
         match path {
             [kind] if kind == "value" => filter::Value::TextMap(&self.values),
             [kind, name] if kind == "value" => self.values.get(name).map_or("", String::as_str).into(),
@@ -72,10 +74,10 @@ pub fn is_valid_bind_name(name: &str) -> bool {
 /// The `BindType` of binding rules that grant a templated policy.
 pub const TEMPLATED_POLICY_BIND_TYPE: &str = "templated-policy";
 
-/// Returns a templated policy in the form that tokens and roles store.
+/// Builds one entry of the `TemplatedPolicies` list of a token or role.
 #[must_use]
 pub fn templated_policy_link(template: &str, name: &str) -> Value {
-    match Template::named(template).is_some_and(Template::needs_name) {
+    match PolicyTemplate::named(template).is_some_and(PolicyTemplate::needs_name) {
         true => json!({"TemplateName": template, "TemplateVariables": {"Name": name}}),
         false => json!({"TemplateName": template}),
     }
@@ -96,7 +98,9 @@ pub fn granted_token_fields(state: &State, method: &str, identity: &Identity, da
         }
         let kind = rule.string_field("BindType");
         let name = match kind {
-            // The bind name is ignored if the template takes no name.
+            // For a templated policy, the name is `BindVars.Name`. That variable may be missing, because some templates
+            // take no name. Use the dummy name `-` then, which those templates ignore. An empty name would fail the
+            // validation below, and the rule would be skipped.
             TEMPLATED_POLICY_BIND_TYPE => {
                 rule.members.get("BindVars").and_then(|all| all["Name"].as_str()).unwrap_or("-")
             }
@@ -139,7 +143,7 @@ mod tests {
         let mut state = State::default();
         let mut put = |record: &Record| {
             let index = state.index + 1;
-            let command = Command::Documents(vec![record.check_and_set_op()]);
+            let command = Command::Documents(vec![record.conditional_put_op()]);
             apply(&mut state, index, &Proposal { id: 1, now_ms: 1, command });
         };
         put(&Record::new(Collection::AclRole, "id of r1", "r1"));

@@ -14,7 +14,7 @@ pub const JWT: &str = "jwt";
 pub const KUBERNETES: &str = "kubernetes";
 
 /// The supported auth method types.
-pub const TYPES: [&str; 2] = [JWT, KUBERNETES];
+pub const SUPPORTED_TYPES: [&str; 2] = [JWT, KUBERNETES];
 
 /// The error for an auth method setting that appears twice, in different letter case.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -24,8 +24,8 @@ pub mod token;
 pub mod token_cache;
 
 pub use resolve::ResolvedToken;
-pub use rights::{Default, Permissions};
-use rules::Kind;
+pub use rights::{DefaultPolicy, Permissions};
+use rules::ResourceKind;
 
 /// The permissions of a request. Code that filters results by permission uses this trait.
 pub trait Authorize: Sync {
@@ -86,24 +86,24 @@ pub enum Resource<'a> {
 
 impl<'a> Resource<'a> {
     /// Returns the applicable rule kind and the resource name, which is empty for a kind without names.
-    fn rule_kind_and_name(self) -> (Kind, &'a str) {
+    fn rule_kind_and_name(self) -> (ResourceKind, &'a str) {
         match self {
-            Resource::Acl => (Kind::Acl, ""),
-            Resource::Fleet => (Kind::Fleet, ""),
-            Resource::Forward => (Kind::Forward, ""),
-            Resource::Rollout => (Kind::Rollout, ""),
-            Resource::Keyring => (Kind::Keyring, ""),
-            Resource::Mesh => (Kind::Mesh, ""),
-            Resource::Operator => (Kind::Operator, ""),
-            Resource::Peering => (Kind::Peering, ""),
-            Resource::Key(name) | Resource::KeyPrefix(name) => (Kind::Key, name),
-            Resource::Agent(name) => (Kind::Agent, name),
-            Resource::Event(name) => (Kind::Event, name),
-            Resource::Intention(name) => (Kind::Intention, name),
-            Resource::Node(name) => (Kind::Node, name),
-            Resource::Query(name) => (Kind::Query, name),
-            Resource::Service(name) => (Kind::Service, name),
-            Resource::Session(name) => (Kind::Session, name),
+            Resource::Acl => (ResourceKind::Acl, ""),
+            Resource::Fleet => (ResourceKind::Fleet, ""),
+            Resource::Forward => (ResourceKind::Forward, ""),
+            Resource::Rollout => (ResourceKind::Rollout, ""),
+            Resource::Keyring => (ResourceKind::Keyring, ""),
+            Resource::Mesh => (ResourceKind::Mesh, ""),
+            Resource::Operator => (ResourceKind::Operator, ""),
+            Resource::Peering => (ResourceKind::Peering, ""),
+            Resource::Key(name) | Resource::KeyPrefix(name) => (ResourceKind::Key, name),
+            Resource::Agent(name) => (ResourceKind::Agent, name),
+            Resource::Event(name) => (ResourceKind::Event, name),
+            Resource::Intention(name) => (ResourceKind::Intention, name),
+            Resource::Node(name) => (ResourceKind::Node, name),
+            Resource::Query(name) => (ResourceKind::Query, name),
+            Resource::Service(name) => (ResourceKind::Service, name),
+            Resource::Session(name) => (ResourceKind::Session, name),
         }
     }
 }

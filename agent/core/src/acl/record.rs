@@ -17,7 +17,7 @@ pub const MANAGEMENT_POLICY_ID: &str = "00000000-0000-0000-0000-000000000001";
 pub const READ_ONLY_POLICY_ID: &str = "00000000-0000-0000-0000-000000000002";
 
 /// The anonymous token, used for requests without a token. It cannot be deleted.
-pub const ANONYMOUS_ID: &str = "00000000-0000-0000-0000-000000000002";
+pub const ANONYMOUS_ACCESSOR_ID: &str = "00000000-0000-0000-0000-000000000002";
 
 /// The anonymous token's secret, which clients need not send.
 pub const ANONYMOUS_SECRET: &str = "anonymous";
@@ -65,36 +65,36 @@ service_prefix "" { policy = "read" intentions = "read" }
 session_prefix "" { policy = "read" }"#;
 
 /// A built-in record, which exists even if no document is stored for it.
-struct BuiltIn {
+struct BuiltInRecord {
     collection: Collection,
     id: &'static str,
     name: &'static str,
     fields: &'static [(&'static str, &'static str)],
 }
 
-const BUILT_IN_RECORDS: &[BuiltIn] = &[
-    BuiltIn {
+const BUILT_IN_RECORDS: &[BuiltInRecord] = &[
+    BuiltInRecord {
         collection: Collection::AclPolicy,
         id: MANAGEMENT_POLICY_ID,
         name: "global-management",
         fields: &[("Description", "Builtin Policy that grants unlimited access"), ("Rules", MANAGEMENT_RULES)],
     },
-    BuiltIn {
+    BuiltInRecord {
         collection: Collection::AclPolicy,
         id: READ_ONLY_POLICY_ID,
         name: "builtin/global-read-only",
         fields: &[("Description", "Builtin Policy that grants read access to everything"), ("Rules", READ_ONLY_RULES)],
     },
-    BuiltIn {
+    BuiltInRecord {
         collection: Collection::AclToken,
-        id: ANONYMOUS_ID,
+        id: ANONYMOUS_ACCESSOR_ID,
         name: ANONYMOUS_SECRET,
         fields: &[("Description", "Anonymous Token")],
     },
 ];
 
-impl BuiltIn {
-    fn in_collection(collection: Collection) -> impl Iterator<Item = &'static BuiltIn> {
+impl BuiltInRecord {
+    fn all_in_collection(collection: Collection) -> impl Iterator<Item = &'static BuiltInRecord> {
         BUILT_IN_RECORDS.iter().filter(move |built_in| built_in.collection == collection)
     }
 
@@ -104,16 +104,16 @@ impl BuiltIn {
     }
 }
 
-/// The original name of the built-in policy with this ID.
+/// The default name of the built-in policy with this ID, even if the policy has been renamed.
 #[must_use]
 pub fn built_in_policy_name(id: &str) -> Option<&'static str> {
-    BuiltIn::in_collection(Collection::AclPolicy).find(|policy| policy.id == id).map(|policy| policy.name)
+    BuiltInRecord::all_in_collection(Collection::AclPolicy).find(|policy| policy.id == id).map(|policy| policy.name)
 }
 
-/// The ID of the built-in policy with this original name.
+/// The ID of the built-in policy whose default name is `name`, even if the policy has been renamed.
 #[must_use]
 pub fn built_in_policy_id(name: &str) -> Option<&'static str> {
-    BuiltIn::in_collection(Collection::AclPolicy).find(|policy| policy.name == name).map(|policy| policy.id)
+    BuiltInRecord::all_in_collection(Collection::AclPolicy).find(|policy| policy.name == name).map(|policy| policy.id)
 }
 
 /// Returns the fields of a record in Consul's API, in Consul's order.
@@ -191,7 +191,7 @@ pub const fn api_field_names(collection: Collection) -> &'static [&'static str] 
     }
 }
 
-/// An ACL record. It does not implement `Debug`, because a token's name is its secret.
+/// An ACL record. It does not implement `Debug`, because the `name` field of a token holds the token's secret.
 #[derive(Clone, PartialEq)]
 pub struct Record {
     /// The record type.
@@ -200,7 +200,8 @@ pub struct Record {
     pub id: String,
     /// The secondary lookup key: the name, or a token's secret. Empty for binding rules.
     pub name: String,
-    /// The remaining fields, named as in Consul's API. Fields added by later versions are preserved.
+    /// The API fields that have no field of their own in this struct, named as in Consul's API. Fields added by later
+    /// versions are preserved.
     pub members: Map<String, Value>,
     /// The expiration time; zero if the record never expires.
     pub expires_ms: UnixMs,
@@ -233,7 +234,7 @@ impl Record {
 
     /// Encodes the record as a document.
     #[must_use]
-    pub fn document(&self) -> Document {
+    pub fn to_document(&self) -> Document {
         let text = Value::Object(self.members.clone()).to_string();
         let names = [&self.name].into_iter().filter(|name| !name.is_empty()).cloned().collect();
         Document { names, expires_ms: self.expires_ms, ..Document::new(self.collection, &self.id, text.into()) }
@@ -241,26 +242,28 @@ impl Record {
 
     /// Returns a check-and-set write, which fails if the record has changed since it was read.
     #[must_use]
-    pub fn check_and_set_op(&self) -> DocumentOp {
-        DocumentOp::Put { document: Box::new(self.document()), cas: Some(self.modify_index) }
+    pub fn conditional_put_op(&self) -> DocumentOp {
+        DocumentOp::Put { document: Box::new(self.to_document()), cas: Some(self.modify_index) }
     }
 
     /// Looks up a record by ID.
     #[must_use]
     pub fn by_id(state: &State, collection: Collection, id: &str) -> Option<Record> {
         let document = state.document(collection, id).value;
-        let built_in = || BuiltIn::in_collection(collection).find(|built_in| built_in.id == id).map(BuiltIn::record);
+        let built_in = || {
+            BuiltInRecord::all_in_collection(collection).find(|built_in| built_in.id == id).map(BuiltInRecord::record)
+        };
         document.as_deref().map(Record::from_document).or_else(built_in)
     }
 
     /// Looks up a record by name, or a token by secret.
     #[must_use]
     pub fn by_name(state: &State, collection: Collection, name: &str) -> Option<Record> {
-        let document = state.document_named(collection, name).value;
-        // A built-in record may have been renamed if it is stored as a document. Therefore, match its original name
-        // only if there is no such document.
+        let document = state.document_by_name(collection, name).value;
+        // If no stored record has this name, try the built-in records. Skip a built-in record that has been modified:
+        // its stored version replaces the default one, and may have been renamed.
         let built_in = || {
-            let record = BuiltIn::in_collection(collection).find(|built_in| built_in.name == name)?.record();
+            let record = BuiltInRecord::all_in_collection(collection).find(|built_in| built_in.name == name)?.record();
             state.document(collection, &record.id).value.is_none().then_some(record)
         };
         document.as_deref().map(Record::from_document).or_else(built_in)
@@ -271,7 +274,7 @@ impl Record {
     pub fn all(state: &State, collection: Collection) -> Vec<Record> {
         let mut all: Vec<Record> =
             state.document_list(collection).value.iter().map(|document| Record::from_document(document)).collect();
-        for built_in in BuiltIn::in_collection(collection) {
+        for built_in in BuiltInRecord::all_in_collection(collection) {
             if let Err(place) = all.binary_search_by(|record| record.id.as_str().cmp(built_in.id)) {
                 all.insert(place, built_in.record());
             }
@@ -281,7 +284,7 @@ impl Record {
 
     /// Whether the record has not expired at `now_ms`.
     #[must_use]
-    pub fn is_live(&self, now_ms: UnixMs) -> bool {
+    pub fn is_unexpired(&self, now_ms: UnixMs) -> bool {
         self.expires_ms == 0 || now_ms < self.expires_ms
     }
 
@@ -328,7 +331,7 @@ mod tests {
         record.members = json!({"Since": "2031", "Description": "d"}).as_object().expect("an object").clone();
         record.set("Policies", json!(["p"]));
         record.set("Roles", json!([]));
-        let read = Record::from_document(&record.document());
+        let read = Record::from_document(&record.to_document());
         assert!(read == record, "{:?}", read.members);
         assert_eq!(
             (read.string_field("Since"), read.string_list_field("Policies").collect::<Vec<_>>()),

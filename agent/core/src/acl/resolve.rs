@@ -7,21 +7,22 @@ use serde_json::Value;
 
 use super::node_token;
 use super::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
-use super::rights::{Default, Permissions};
-use super::rules::{Grant, Kind, Rule, RuleSyntax, parse};
+use super::rights::{DefaultPolicy, Permissions};
+use super::rules::{Grant, ResourceKind, Rule, RuleSyntax, parse};
 use super::templated::{NODE_TEMPLATE_NAME, SERVICE_TEMPLATE_NAME, rules_of};
 use crate::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{Collection, Index, UnixMs};
 use crate::watch::Topic;
 
-/// The datacenter context in which a token is resolved.
+/// The datacenter's settings that affect how a token is resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenResolutionContext {
-    /// The datacenter.
+    /// The datacenter in which the token is used. Policies and identities that are restricted to other datacenters
+    /// grant nothing.
     pub datacenter: String,
     /// The default policy, which applies if no rule matches.
-    pub default: Default,
+    pub default: DefaultPolicy,
 }
 
 /// A resolved token and its permissions.
@@ -44,7 +45,7 @@ pub struct ResolvedToken {
 impl ResolvedToken {
     /// Creates a resolved token that never expires.
     #[must_use]
-    pub fn new(rules: Vec<Rule>, default: Default, accessor: &str) -> ResolvedToken {
+    pub fn new(rules: Vec<Rule>, default: DefaultPolicy, accessor: &str) -> ResolvedToken {
         let rights = Permissions::new(rules, default);
         let mark = Digest::of(&postcard::to_allocvec(&rights).unwrap_or_default());
         ResolvedToken { rights, mark, accessor: accessor.to_owned(), expires_ms: 0, modify_index: 0 }
@@ -52,7 +53,7 @@ impl ResolvedToken {
 
     /// Returns the permissions that the down policy gives to a token that could not be resolved.
     #[must_use]
-    pub fn from_down_policy(default: Default) -> ResolvedToken {
+    pub fn from_down_policy(default: DefaultPolicy) -> ResolvedToken {
         ResolvedToken::new(Vec::new(), default, "")
     }
 
@@ -64,13 +65,13 @@ impl ResolvedToken {
 
     /// Whether the token could not be resolved and the down policy grants nothing.
     #[must_use]
-    pub fn is_unresolved(&self) -> bool {
+    pub fn is_denied_by_down_policy(&self) -> bool {
         self.is_from_down_policy() && self.rights.denies_everything()
     }
 
     /// Whether the token has not expired.
     #[must_use]
-    pub fn is_live(&self, now_ms: UnixMs) -> bool {
+    pub fn is_unexpired(&self, now_ms: UnixMs) -> bool {
         self.expires_ms == 0 || now_ms < self.expires_ms
     }
 }
@@ -78,7 +79,7 @@ impl ResolvedToken {
 /// Returns the index of the last change to anything that permissions depend on.
 #[must_use]
 pub fn acl_state_index(state: &State) -> Index {
-    state.permissions_index()
+    state.last_permission_change_index()
 }
 
 /// Returns the topics that signal a change to a token's permissions. Without an accessor ID, the topics cover all
@@ -94,14 +95,14 @@ pub fn permission_change_topics(accessor: Option<&str>) -> [Topic; 3] {
 #[must_use]
 pub fn resolve(state: &State, secret: &str, now_ms: UnixMs, place: &TokenResolutionContext) -> Option<ResolvedToken> {
     let secret = if secret.is_empty() { ANONYMOUS_SECRET } else { secret };
-    let token = Record::by_name(state, Collection::AclToken, secret).filter(|token| token.is_live(now_ms))?;
+    let token = Record::by_name(state, Collection::AclToken, secret).filter(|token| token.is_unexpired(now_ms))?;
     let mut modify_index = token.modify_index;
     let resolved = match token_rules(state, &token, &place.datacenter, &mut modify_index) {
         Some(rules) => ResolvedToken::new(rules, place.default, &token.id),
         // Deny everything, because a rule that this version cannot parse may be a restriction.
         None => {
             let denied = management_rules().into_iter().map(|rule| Rule { grant: Grant::Deny, ..rule });
-            ResolvedToken::new(denied.collect(), Default::Deny, &token.id)
+            ResolvedToken::new(denied.collect(), DefaultPolicy::Deny, &token.id)
         }
     };
     Some(ResolvedToken { expires_ms: token.expires_ms, modify_index, ..resolved })
@@ -121,7 +122,7 @@ fn token_rules(state: &State, token: &Record, datacenter: &str, modify_index: &m
     };
     let roles = token.string_list_field("Roles").filter_map(|id| linked(Collection::AclRole, id));
     let holders: Vec<Record> = roles.chain([token.clone()]).collect();
-    let mut rules = node_token::own_rules(token)?;
+    let mut rules = node_token::embedded_rules(token)?;
     let policies: BTreeSet<&str> = holders.iter().flat_map(|holder| holder.string_list_field("Policies")).collect();
     for id in policies {
         if id == MANAGEMENT_POLICY_ID {
@@ -146,8 +147,8 @@ fn token_rules(state: &State, token: &Record, datacenter: &str, modify_index: &m
     Some(rules)
 }
 
-/// Whether a service identity or templated policy applies in a datacenter. Handles every JSON type, because the record
-/// may have been stored before these fields were validated.
+/// Whether a service identity or templated policy applies in `datacenter`. Its `Datacenters` and `Datacenter` fields
+/// can have any JSON type, because older records were stored before these fields were validated.
 fn link_applies_in_datacenter(link: &Value, datacenter: &str) -> bool {
     ["Datacenters", "Datacenter"].into_iter().all(|field| match &link[field] {
         Value::Null => true,
@@ -164,26 +165,34 @@ fn applies_in_datacenter(named: &[Value], datacenter: &str) -> bool {
 /// Returns the rules that allow everything.
 fn management_rules() -> Vec<Rule> {
     let whole = [
-        Kind::Acl,
-        Kind::Keyring,
-        Kind::Operator,
-        Kind::Mesh,
-        Kind::Peering,
-        Kind::Fleet,
-        Kind::Rollout,
-        Kind::Forward,
+        ResourceKind::Acl,
+        ResourceKind::Keyring,
+        ResourceKind::Operator,
+        ResourceKind::Mesh,
+        ResourceKind::Peering,
+        ResourceKind::Fleet,
+        ResourceKind::Rollout,
+        ResourceKind::Forward,
     ]
     .map(|kind| Rule::exact(kind, "", Grant::Write));
-    let named =
-        [Kind::Agent, Kind::Event, Kind::Key, Kind::Node, Kind::Query, Kind::Service, Kind::Intention, Kind::Session];
-    whole.into_iter().chain(named.map(|kind| Rule::all(kind, Grant::Write))).collect()
+    let named = [
+        ResourceKind::Agent,
+        ResourceKind::Event,
+        ResourceKind::Key,
+        ResourceKind::Node,
+        ResourceKind::Query,
+        ResourceKind::Service,
+        ResourceKind::Intention,
+        ResourceKind::Session,
+    ];
+    whole.into_iter().chain(named.map(|kind| Rule::for_all_names(kind, Grant::Write))).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
-    use super::super::record::ANONYMOUS_ID;
+    use super::super::record::ANONYMOUS_ACCESSOR_ID;
     use super::super::{Access, Resource};
     use super::*;
     use crate::state::command::DocumentOp;
@@ -199,10 +208,10 @@ mod tests {
         let mut record = Record::by_id(state, collection, id).unwrap_or(Record::new(collection, id, name));
         record.members = members.as_object().expect("an object").clone();
         record.expires_ms = if id == "t1" { 100 } else { 0 };
-        apply_command(state, Command::Documents(vec![record.check_and_set_op()]));
+        apply_command(state, Command::Documents(vec![record.conditional_put_op()]));
     }
 
-    fn token_scope(default: Default) -> TokenResolutionContext {
+    fn resolution_context(default: DefaultPolicy) -> TokenResolutionContext {
         TokenResolutionContext { datacenter: "dc1".to_owned(), default }
     }
 
@@ -230,7 +239,7 @@ mod tests {
             "NodeIdentities": [{"NodeName": "n1", "Datacenter": "dc1"}, {"NodeName": "n2", "Datacenter": "dc2"}],
         });
         store_acl_record(&mut state, Collection::AclToken, "t1", "secret", token);
-        let resolved = resolve(&state, "secret", 99, &token_scope(Default::Deny)).expect("it is there");
+        let resolved = resolve(&state, "secret", 99, &resolution_context(DefaultPolicy::Deny)).expect("it is there");
         for (access, resource, expected) in [
             (Access::Read, Resource::Key("a"), true),
             (Access::Write, Resource::Key("a"), false),
@@ -245,13 +254,17 @@ mod tests {
             assert_eq!(resolved.rights.allows(access, resource), expected, "{access:?} {resource:?}");
         }
         assert_eq!((resolved.accessor.as_str(), resolved.expires_ms), ("t1", 100));
-        assert_eq!(resolve(&state, "secret", 100, &token_scope(Default::Deny)), None, "it has expired");
-        assert_eq!(resolve(&state, "t1", 99, &token_scope(Default::Deny)), None, "an accessor is no secret");
+        assert_eq!(resolve(&state, "secret", 100, &resolution_context(DefaultPolicy::Deny)), None, "it has expired");
+        assert_eq!(
+            resolve(&state, "t1", 99, &resolution_context(DefaultPolicy::Deny)),
+            None,
+            "an accessor is no secret"
+        );
         assert_eq!(acl_state_index(&state), state.index);
     }
 
     #[test]
-    fn a_datacenter_restriction_is_enforced_in_every_stored_format() {
+    fn a_malformed_datacenter_restriction_is_still_enforced() {
         for (field, value, expected) in [
             ("Datacenters", json!("dc1"), true),
             ("Datacenters", json!("dc2"), false),
@@ -269,7 +282,7 @@ mod tests {
                 "TemplatedPolicies": [{"TemplateName": SERVICE_TEMPLATE_NAME, "TemplateVariables": {"Name": "db"}, field: value}],
             });
             store_acl_record(&mut state, Collection::AclToken, "t", "secret", token);
-            let rights = resolve(&state, "secret", 1, &token_scope(Default::Deny)).unwrap().rights;
+            let rights = resolve(&state, "secret", 1, &resolution_context(DefaultPolicy::Deny)).unwrap().rights;
             let allowed = ["web", "db"].map(|name| rights.allows(Access::Write, Resource::Service(name)));
             assert_eq!(allowed, [expected; 2], "{field}: {value}");
         }
@@ -278,8 +291,8 @@ mod tests {
     #[test]
     fn an_empty_secret_resolves_to_the_anonymous_token() {
         let mut state = State::default();
-        for (default, expected) in [(Default::Allow, true), (Default::Deny, false)] {
-            let resolved = resolve(&state, "", 1, &token_scope(default)).expect("it is built in");
+        for (default, expected) in [(DefaultPolicy::Allow, true), (DefaultPolicy::Deny, false)] {
+            let resolved = resolve(&state, "", 1, &resolution_context(default)).expect("it is built in");
             assert_eq!(resolved.rights.allows(Access::Write, Resource::Key("a")), expected);
         }
         store_acl_record(
@@ -289,32 +302,38 @@ mod tests {
             "p1",
             json!({"Rules": "key \"a\" { policy = \"write\" }"}),
         );
-        store_acl_record(&mut state, Collection::AclToken, ANONYMOUS_ID, "", json!({"Policies": ["p1"]}));
+        store_acl_record(&mut state, Collection::AclToken, ANONYMOUS_ACCESSOR_ID, "", json!({"Policies": ["p1"]}));
         for secret in ["", ANONYMOUS_SECRET] {
-            let resolved = resolve(&state, secret, 1, &token_scope(Default::Deny)).expect("it is there");
+            let resolved = resolve(&state, secret, 1, &resolution_context(DefaultPolicy::Deny)).expect("it is there");
             assert!(resolved.rights.allows(Access::Write, Resource::Key("a")));
         }
     }
 
     #[test]
-    fn management_tokens_allow_everything_and_legacy_rules_match_prefixes() {
-        let rights = Permissions::new(management_rules(), Default::Deny);
+    fn legacy_management_and_client_tokens_keep_their_permissions() {
+        let rights = Permissions::new(management_rules(), DefaultPolicy::Deny);
         let mut state = State::default();
         let built_in = Record::by_id(&state, Collection::AclPolicy, MANAGEMENT_POLICY_ID).expect("it is built in");
         let mut read = parse(built_in.string_field("Rules"), RuleSyntax::Current).expect("they are right");
-        // The text of the management policy omits the 4 rule kinds below, so add them before the comparison. The rules
-        // in the text already imply these 4 permissions, unless the token has another policy with a narrower rule.
+        // This test compares `management_rules` with the parsed text of the built-in management policy. The text has no
+        // rules for these 4 kinds, because its `operator` and `acl` rules imply them. Add them here so that both sides
+        // match.
+        //
+        // `management_rules` lists them explicitly because a token can have a second policy. That policy's rule, such
+        // as `mesh = "read"`, would override a permission that is merely implied.
         read.extend(
-            [Kind::Mesh, Kind::Peering, Kind::Fleet, Kind::Rollout].map(|kind| Rule::exact(kind, "", Grant::Write)),
+            [ResourceKind::Mesh, ResourceKind::Peering, ResourceKind::Fleet, ResourceKind::Rollout]
+                .map(|kind| Rule::exact(kind, "", Grant::Write)),
         );
-        // Add the `forward` rule too. The policy text omits it in order to match Consul, which has no such rule.
-        read.push(Rule::exact(Kind::Forward, "", Grant::Write));
-        assert_eq!(rights, Permissions::new(read, Default::Deny), "what people read is what holds");
+        // Add a `forward` rule too. `management_rules` has one, but the policy text does not, because it matches
+        // Consul, and Consul has no `forward` rules.
+        read.push(Rule::exact(ResourceKind::Forward, "", Grant::Write));
+        assert_eq!(rights, Permissions::new(read, DefaultPolicy::Deny), "what people read is what holds");
         store_acl_record(&mut state, Collection::AclToken, "a", "old", json!({"Type": "management"}));
         let rules = json!({"Type": "client", "Rules": "key \"a\" { policy = \"read\" }"});
         store_acl_record(&mut state, Collection::AclToken, "b", "older", rules);
         let may_read = |secret: &str, key: &str| {
-            let resolved = resolve(&state, secret, 1, &token_scope(Default::Deny)).expect("it is there");
+            let resolved = resolve(&state, secret, 1, &resolution_context(DefaultPolicy::Deny)).expect("it is there");
             resolved.rights.allows(Access::Read, Resource::Key(key))
         };
         assert_eq!([("old", "x"), ("older", "ab"), ("older", "x")].map(|(a, b)| may_read(a, b)), [true, true, false]);
@@ -338,13 +357,16 @@ mod tests {
             json!({"Rules": "key \"a\" { policy = \"never\" }"}),
         );
         store_acl_record(&mut state, Collection::AclToken, "t", "secret", json!({"Policies": ["p1", "p2"]}));
-        assert!(resolve(&state, "secret", 1, &token_scope(Default::Allow)).unwrap().rights.denies_everything());
+        assert!(
+            resolve(&state, "secret", 1, &resolution_context(DefaultPolicy::Allow)).unwrap().rights.denies_everything()
+        );
     }
 
     #[test]
     fn the_modify_index_of_a_resolved_token_is_not_affected_by_unrelated_policies() {
         let mut state = State::default();
-        let index = |state: &State| resolve(state, "secret", 1, &token_scope(Default::Deny)).unwrap().modify_index;
+        let index =
+            |state: &State| resolve(state, "secret", 1, &resolution_context(DefaultPolicy::Deny)).unwrap().modify_index;
         store_acl_record(&mut state, Collection::AclToken, "t", "secret", json!({"Roles": ["r"]}));
         store_acl_record(&mut state, Collection::AclRole, "r", "r", json!({"Policies": ["p"]}));
         store_acl_record(&mut state, Collection::AclPolicy, "p", "p", json!({}));
@@ -356,9 +378,9 @@ mod tests {
     }
 
     #[test]
-    fn a_token_counts_as_unresolved_only_if_the_down_policy_denies_access() {
-        assert!(ResolvedToken::from_down_policy(Default::Deny).is_unresolved());
-        assert!(!ResolvedToken::from_down_policy(Default::Allow).is_unresolved());
-        assert!(!ResolvedToken::new(Vec::new(), Default::Deny, "accessor").is_unresolved());
+    fn the_down_policy_decides_whether_a_failed_token_lookup_is_denied() {
+        assert!(ResolvedToken::from_down_policy(DefaultPolicy::Deny).is_denied_by_down_policy());
+        assert!(!ResolvedToken::from_down_policy(DefaultPolicy::Allow).is_denied_by_down_policy());
+        assert!(!ResolvedToken::new(Vec::new(), DefaultPolicy::Deny, "accessor").is_denied_by_down_policy());
     }
 }

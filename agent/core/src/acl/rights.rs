@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::rule_table::RuleTable;
-use super::rules::{Grant, Kind, Rule};
+use super::rules::{Grant, ResourceKind, Rule};
 use super::{Access, Resource};
 use crate::state::tables::fold_case;
 
 /// The default policy, which applies when no rule matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Default {
+pub enum DefaultPolicy {
     /// Nothing is allowed.
     Deny,
     /// Everything is allowed, except for access to the ACL system and port forwarding to sites.
@@ -18,14 +18,20 @@ pub enum Default {
 
 /// The permissions of a token. An exact name takes precedence over a prefix, and a longer prefix over a shorter prefix.
 ///
-/// The catalog, certificates and intentions treat `db` and `DB` as one name. A request is therefore checked twice, once
-/// as written and once ignoring case, and both checks must allow it. As a result, a grant applies only to the exact
-/// letter case in its rule, but a restriction applies in any letter case.
+/// Grants are case-sensitive, but restrictions are not. A rule that allows `db` does not allow `DB`. A rule that denies
+/// `db` also denies `DB`.
+///
+/// The reason is that the catalog, certificates and intentions treat `db` and `DB` as one name. Each request is
+/// therefore checked twice: once as written, and once ignoring case. Both checks must allow it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "RuleTable")]
 pub struct Permissions {
     written: RuleTable,
-    /// The rules with lowercase names, if any name differs from its lowercase form.
+    /// A copy of the rules with all names in lowercase, for checking a request while ignoring case. It includes only
+    /// the resource kinds whose names ignore case, such as services.
+    ///
+    /// `None` if those names are lowercase already. The original rules, in the `written` field, then serve for both
+    /// checks.
     #[serde(skip)]
     folded: Option<Box<RuleTable>>,
     /// The permission sets that must all allow a request. See [`Permissions::intersection`].
@@ -49,27 +55,29 @@ impl Permissions {
     /// Merges rules. Among rules for the same name, `deny` takes precedence. If none of those rules is `deny`, the
     /// widest grant applies.
     #[must_use]
-    pub fn new(rules: impl IntoIterator<Item = Rule>, default: Default) -> Permissions {
+    pub fn new(rules: impl IntoIterator<Item = Rule>, default: DefaultPolicy) -> Permissions {
         RuleTable::new(rules, default, Grant::max).into()
     }
 
-    /// Returns permissions that allow a request only if every entry in `limits` allows it. The result has no rules of
-    /// its own, so it grants nothing if it is serialized.
+    /// Returns permissions that allow a request only if every entry in `limits` allows it.
+    ///
+    /// The result does not survive serialization: a deserialized copy denies everything.
     #[must_use]
     pub fn intersection(limits: Vec<Permissions>) -> Permissions {
-        Permissions { all_of: Some(limits.into()), ..Permissions::new([], Default::Deny) }
+        Permissions { all_of: Some(limits.into()), ..Permissions::new([], DefaultPolicy::Deny) }
     }
 
-    /// Whether these permissions are an intersection. A caller gets an intersection if its request arrives over a site
-    /// connection. Such permissions must never be widened.
+    /// Whether these permissions were combined from other sets by `intersection`. That is the case for a request that
+    /// arrives over a site connection. Such permissions must never be widened.
     #[must_use]
     pub fn is_intersection(&self) -> bool {
         self.all_of.is_some()
     }
 
-    /// The permission sets that must all allow a request: the parts of an intersection, or else this set itself.
+    /// Returns the permission sets that must all allow a request. For an intersection, these are its parts. For
+    /// ordinary permissions, the only set is `self`.
     #[must_use]
-    pub fn limits(&self) -> &[Permissions] {
+    pub fn intersection_parts(&self) -> &[Permissions] {
         self.all_of.as_deref().unwrap_or(std::slice::from_ref(self))
     }
 
@@ -90,55 +98,59 @@ impl Permissions {
 
     /// Whether `access` is allowed for every name of a resource type.
     #[must_use]
-    pub fn allows_all(&self, access: Access, resource: fn(&str) -> Resource<'_>) -> bool {
+    pub fn allows_all_names(&self, access: Access, resource: fn(&str) -> Resource<'_>) -> bool {
         if let Some(limits) = &self.all_of {
-            return limits.iter().all(|limit| limit.allows_all(access, resource));
+            return limits.iter().all(|limit| limit.allows_all_names(access, resource));
         }
-        // Checking two names per rule is enough to cover all possible names. The first is the rule's own name. The
-        // second is that name with a NUL appended, and stands for all longer names that have no more specific rule.
+        // It is impossible to try every name, so try two samples for each rule. For a rule about `web`, the first
+        // sample is `web` itself. The second is `web` plus a NUL character. It represents every longer name that starts
+        // with `web` and has no more specific rule.
         let names = self.rules().map(|rule| rule.name).chain([String::new()]);
         names.flat_map(|name| [format!("{name}\0"), name]).all(|name| self.allows(access, resource(&name)))
     }
 
-    /// Whether there is a rule of this kind. If there is, the fallback for a kind without rules does not apply.
+    /// Whether there is a rule of this kind. If there is none, access may fall back to other rules, as `mesh` falls
+    /// back to `operator`.
     #[must_use]
-    pub fn has_rule(&self, kind: Kind) -> bool {
+    pub fn has_rule(&self, kind: ResourceKind) -> bool {
         self.written.entries().any(|(known, ..)| *known == kind)
     }
 
     /// Returns a copy without the rule kinds that older agents cannot decode.
     #[must_use]
-    pub fn without_newer_rule_kinds(&self) -> Permissions {
-        Permissions::new(self.rules().filter(|rule| rule.kind <= Kind::Session), self.default())
+    pub fn for_older_agents(&self) -> Permissions {
+        Permissions::new(self.rules().filter(|rule| rule.kind <= ResourceKind::Session), self.default_policy())
     }
 
     /// The policy that applies when no rule matches.
     #[must_use]
-    pub fn default(&self) -> Default {
+    pub fn default_policy(&self) -> DefaultPolicy {
         self.written.default
     }
 
     /// Whether every request is denied.
     #[must_use]
     pub fn denies_everything(&self) -> bool {
-        self.default() == Default::Deny && self.written.entries().all(|(_, _, grant)| *grant == Grant::Deny)
+        self.default_policy() == DefaultPolicy::Deny
+            && self.written.entries().all(|(_, _, grant)| *grant == Grant::Deny)
     }
 
     /// Whether every write is denied.
     #[must_use]
-    pub fn are_read_only(&self) -> bool {
-        self.default() == Default::Deny && self.written.entries().all(|(_, _, grant)| *grant != Grant::Write)
+    pub fn is_read_only(&self) -> bool {
+        self.default_policy() == DefaultPolicy::Deny
+            && self.written.entries().all(|(_, _, grant)| *grant != Grant::Write)
     }
 
-    /// The merged rules.
+    /// The token's rules, after merging the rules that have the same kind and name.
     pub fn rules(&self) -> impl Iterator<Item = Rule> {
         self.written.rules()
     }
 
     /// Approximate memory use in bytes.
     #[must_use]
-    pub fn size(&self) -> usize {
-        self.written.size() + self.folded.as_ref().map_or(0, |folded| folded.size())
+    pub fn size_bytes(&self) -> usize {
+        self.written.size_bytes() + self.folded.as_ref().map_or(0, |folded| folded.size_bytes())
     }
 }
 
@@ -154,7 +166,7 @@ mod tests {
     use crate::acl::rule_table::grant_allows;
     use crate::acl::rules::{RuleSyntax, parse};
 
-    fn parse_permissions(text: &str, default: Default) -> Permissions {
+    fn parse_permissions(text: &str, default: DefaultPolicy) -> Permissions {
         Permissions::new(parse(text, RuleSyntax::Current).expect("they are right"), default)
     }
 
@@ -167,7 +179,7 @@ mod tests {
             key_prefix "a/l/" { policy = "read" }
             key "b" { policy = "read" }
             key "b" { policy = "write" }"#,
-            Default::Deny,
+            DefaultPolicy::Deny,
         );
         for (key, expected) in [
             ("a/b", [false, false]),
@@ -192,7 +204,7 @@ mod tests {
             service_prefix "db" { policy = "read" intentions = "write" }
             service "db-secret" { policy = "deny" }
             service "log" { policy = "read" intentions = "deny" }"#,
-            Default::Deny,
+            DefaultPolicy::Deny,
         );
         for (service, expected) in [
             ("web", [true, false]),
@@ -205,26 +217,28 @@ mod tests {
             let may = [Access::Read, Access::Write].map(|access| rights.allows(access, Resource::Intention(service)));
             assert_eq!(may, expected, "{service}");
         }
-        let all =
-            self::parse_permissions(r#"service_prefix "" { policy = "write" intentions = "write" }"#, Default::Deny);
+        let all = self::parse_permissions(
+            r#"service_prefix "" { policy = "write" intentions = "write" }"#,
+            DefaultPolicy::Deny,
+        );
         assert!(all.allows(Access::Write, Resource::Intention("*")));
-        assert!(all.without_newer_rule_kinds().rules().all(|rule| rule.kind == Kind::Service));
+        assert!(all.for_older_agents().rules().all(|rule| rule.kind == ResourceKind::Service));
     }
 
     #[test]
     fn the_default_policy_applies_without_a_rule_but_never_grants_acl_access() {
-        for (default, expected) in [(Default::Allow, true), (Default::Deny, false)] {
+        for (default, expected) in [(DefaultPolicy::Allow, true), (DefaultPolicy::Deny, false)] {
             let rights = parse_permissions("node \"x\" { policy = \"deny\" }", default);
             assert_eq!(rights.allows(Access::Write, Resource::Operator), expected);
             assert_eq!(rights.allows(Access::Write, Resource::KeyPrefix("")), expected);
-            assert_eq!(rights.denies_everything(), default == Default::Deny);
+            assert_eq!(rights.denies_everything(), default == DefaultPolicy::Deny);
             assert!(!rights.allows(Access::Read, Resource::Acl));
             assert!(!rights.allows(Access::Read, Resource::Node("x")));
         }
     }
 
     #[test]
-    fn only_restrictive_service_and_node_rules_are_case_insensitive() {
+    fn service_and_node_rules_ignore_case_when_denying_but_not_when_granting() {
         let text = r#"service_prefix "" { policy = "write" intentions = "write" }
             service "db" { policy = "deny" }
             service_prefix "Pay" { policy = "read" }
@@ -233,7 +247,7 @@ mod tests {
             node "n1" { policy = "write" }
             key_prefix "" { policy = "write" }
             key "a" { policy = "deny" }"#;
-        let sent = postcard::to_allocvec(&parse_permissions(text, Default::Deny)).unwrap();
+        let sent = postcard::to_allocvec(&parse_permissions(text, DefaultPolicy::Deny)).unwrap();
         let rights: Permissions = postcard::from_bytes(&sent).unwrap();
         for (resource, expected) in [
             (Resource::Service("DB"), [false, false]),
@@ -255,10 +269,10 @@ mod tests {
     #[test]
     fn an_asterisk_in_a_rule_is_not_a_wildcard() {
         for (text, default, expected) in [
-            (r#"service "*" { policy = "write" intentions = "write" }"#, Default::Deny, [true, false]),
-            (r#"service "" { policy = "write" intentions = "write" }"#, Default::Deny, [true, false]),
-            (r#"service_prefix "*" { policy = "deny" }"#, Default::Allow, [true, false]),
-            (r#"service_prefix "" { policy = "deny" }"#, Default::Allow, [false, false]),
+            (r#"service "*" { policy = "write" intentions = "write" }"#, DefaultPolicy::Deny, [true, false]),
+            (r#"service "" { policy = "write" intentions = "write" }"#, DefaultPolicy::Deny, [true, false]),
+            (r#"service_prefix "*" { policy = "deny" }"#, DefaultPolicy::Allow, [true, false]),
+            (r#"service_prefix "" { policy = "deny" }"#, DefaultPolicy::Allow, [false, false]),
         ] {
             let rights = parse_permissions(text, default);
             let allowed = [Access::Read, Access::Write].map(|access| rights.allows(access, Resource::Intention("*")));
@@ -274,7 +288,7 @@ mod tests {
             (r#"operator = "write" peering = "read""#, [true, false]),
             (r#"operator = "deny" mesh = "write""#, [true, false]),
         ] {
-            let rights = parse_permissions(text, Default::Deny);
+            let rights = parse_permissions(text, DefaultPolicy::Deny);
             assert_eq!(
                 [Resource::Mesh, Resource::Peering].map(|one| rights.allows(Access::Write, one)),
                 expected,
@@ -286,12 +300,12 @@ mod tests {
     #[test]
     fn fleet_access_falls_back_to_the_operator_and_acl_rules_if_there_is_no_fleet_rule() {
         for (text, default, expected) in [
-            ("", Default::Allow, [false, false]),
-            (r#"acl = "write""#, Default::Deny, [false, false]),
-            (r#"operator = "write" acl = "read""#, Default::Deny, [true, false]),
-            (r#"operator = "write" acl = "write""#, Default::Deny, [true, true]),
-            (r#"operator = "write" acl = "write" fleet = "deny""#, Default::Deny, [false, false]),
-            (r#"fleet = "write""#, Default::Deny, [true, true]),
+            ("", DefaultPolicy::Allow, [false, false]),
+            (r#"acl = "write""#, DefaultPolicy::Deny, [false, false]),
+            (r#"operator = "write" acl = "read""#, DefaultPolicy::Deny, [true, false]),
+            (r#"operator = "write" acl = "write""#, DefaultPolicy::Deny, [true, true]),
+            (r#"operator = "write" acl = "write" fleet = "deny""#, DefaultPolicy::Deny, [false, false]),
+            (r#"fleet = "write""#, DefaultPolicy::Deny, [true, true]),
         ] {
             let rights = parse_permissions(text, default);
             assert_eq!(
@@ -303,17 +317,17 @@ mod tests {
     }
 
     #[test]
-    fn fleet_and_rollout_rules_are_not_sent_to_other_agents() {
-        use crate::fleet::wire::RuleSet;
-        let rights = parse_permissions(r#"fleet = "write" rollout = "write""#, Default::Deny);
-        assert_eq!(rights.without_newer_rule_kinds().rules().count(), 0);
-        assert!(RuleSet::from(&rights).rules.is_empty());
-        assert!(RuleSet::deny_by_default(rights.rules().collect()).rules.is_empty());
+    fn permissions_are_sent_to_other_agents_without_fleet_and_rollout_rules() {
+        use crate::fleet::wire::AclRuleSet;
+        let rights = parse_permissions(r#"fleet = "write" rollout = "write""#, DefaultPolicy::Deny);
+        assert_eq!(rights.for_older_agents().rules().count(), 0);
+        assert!(AclRuleSet::from(&rights).rules.is_empty());
+        assert!(AclRuleSet::deny_by_default(rights.rules().collect()).rules.is_empty());
     }
 
     #[test]
     fn the_default_policy_decides_intention_access_if_no_service_rule_matches() {
-        for (default, expected) in [(Default::Allow, true), (Default::Deny, false)] {
+        for (default, expected) in [(DefaultPolicy::Allow, true), (DefaultPolicy::Deny, false)] {
             let rights = parse_permissions(r#"service "db" { policy = "read" }"#, default);
             assert_eq!(rights.allows(Access::Write, Resource::Intention("web")), expected);
         }
@@ -329,7 +343,7 @@ mod tests {
             (r#"key "b" { policy = "deny" }"#, true),
             (r#"service "a/b" { policy = "deny" }"#, true),
         ] {
-            let rights = parse_permissions(narrower, Default::Allow);
+            let rights = parse_permissions(narrower, DefaultPolicy::Allow);
             assert_eq!(rights.allows(Access::Write, Resource::KeyPrefix("a/")), expected, "{narrower}");
         }
     }
@@ -337,7 +351,10 @@ mod tests {
     #[test]
     fn an_intersection_of_permission_sets_allows_access_only_if_every_set_does() {
         let limit = |prefix| {
-            Permissions::new([Rule { is_prefix: true, ..Rule::exact(Kind::Key, prefix, Grant::Write) }], Default::Deny)
+            Permissions::new(
+                [Rule { is_prefix: true, ..Rule::exact(ResourceKind::Key, prefix, Grant::Write) }],
+                DefaultPolicy::Deny,
+            )
         };
         let both = Permissions::intersection(vec![limit("a"), limit("ab")]);
         assert_eq!(["abc", "ac", "b"].map(|key| both.allows(Access::Write, Resource::Key(key))), [true, false, false]);
@@ -345,20 +362,20 @@ mod tests {
     }
 
     #[test]
-    fn deny_all_and_read_only_permissions_are_recognized() {
+    fn permissions_report_whether_they_deny_everything_or_are_read_only() {
         for (policy, default, expected) in [
-            ("deny", Default::Deny, [true, true]),
-            ("list", Default::Deny, [false, true]),
-            ("write", Default::Deny, [false, false]),
-            ("deny", Default::Allow, [false, false]),
+            ("deny", DefaultPolicy::Deny, [true, true]),
+            ("list", DefaultPolicy::Deny, [false, true]),
+            ("write", DefaultPolicy::Deny, [false, false]),
+            ("deny", DefaultPolicy::Allow, [false, false]),
         ] {
             let rights = parse_permissions(&format!(r#"key_prefix "a" {{ policy = "{policy}" }}"#), default);
-            assert_eq!([rights.denies_everything(), rights.are_read_only()], expected, "{policy} {default:?}");
+            assert_eq!([rights.denies_everything(), rights.is_read_only()], expected, "{policy} {default:?}");
         }
     }
 
     /// A reference implementation that scans all rules.
-    fn reference_allows(rules: &[Rule], access: Access, name: &str) -> bool {
+    fn allows_by_linear_scan(rules: &[Rule], access: Access, name: &str) -> bool {
         let matches = |rule: &&Rule| if rule.is_prefix { name.starts_with(&rule.name) } else { name == rule.name };
         let best = rules.iter().filter(matches).max_by_key(|rule| (!rule.is_prefix, rule.name.len(), rule.grant));
         best.is_some_and(|rule| grant_allows(rule.grant, access))
@@ -366,21 +383,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lookups_match_a_naive_reference_implementation(
+        fn key_permissions_match_a_linear_scan_of_the_rules(
             rules in prop::collection::vec(("[ab]{0,4}", any::<bool>(), 0..4_usize), 0..12),
             names in prop::collection::vec("[abc]{0,5}", 1..8),
         ) {
             let grants = [Grant::Read, Grant::List, Grant::Write, Grant::Deny];
-            let rule = |(name, is_prefix, grant)| Rule { kind: Kind::Key, name, is_prefix, grant: grants[grant] };
+            let rule = |(name, is_prefix, grant)| Rule { kind: ResourceKind::Key, name, is_prefix, grant: grants[grant] };
             let rules: Vec<Rule> = rules.into_iter().map(rule).collect();
-            let rights = Permissions::new(rules.clone(), Default::Deny);
+            let rights = Permissions::new(rules.clone(), DefaultPolicy::Deny);
             for name in names {
                 for access in [Access::Read, Access::List, Access::Write] {
-                    prop_assert_eq!(rights.allows(access, Resource::Key(&name)), reference_allows(&rules, access, &name), "{}", name);
+                    prop_assert_eq!(rights.allows(access, Resource::Key(&name)), allows_by_linear_scan(&rules, access, &name), "{}", name);
                 }
                 let all = ["", "a", "b", "ab", "ba", "aaaaaa"].map(|end| format!("{name}{end}"));
                 if rights.allows(Access::Write, Resource::KeyPrefix(&name)) {
-                    prop_assert!(all.iter().all(|key| reference_allows(&rules, Access::Write, key)), "{}", name);
+                    prop_assert!(all.iter().all(|key| allows_by_linear_scan(&rules, Access::Write, key)), "{}", name);
                 }
             }
         }

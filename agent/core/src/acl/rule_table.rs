@@ -3,26 +3,26 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::rules::{Grant, Kind, Rule};
-use super::{Access, Default};
+use super::rules::{Grant, ResourceKind, Rule};
+use super::{Access, DefaultPolicy};
 
 /// The merged rules of a token. The table is sent to client agents, so its layout must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RuleTable {
-    pub(super) default: Default,
+    pub(super) default: DefaultPolicy,
     /// The exact-match rules, sorted by kind and name.
     exact: Vec<Entry>,
     /// The prefix rules, sorted by kind and prefix.
     prefixes: Vec<Entry>,
 }
 
-type Entry = (Kind, Box<str>, Grant);
+type Entry = (ResourceKind, Box<str>, Grant);
 
 impl RuleTable {
     /// Builds the table. `merge` combines the grants of rules for the same name.
     pub(super) fn new(
         rules: impl IntoIterator<Item = Rule>,
-        default: Default,
+        default: DefaultPolicy,
         merge: fn(Grant, Grant) -> Grant,
     ) -> Self {
         let (mut exact, mut prefixes) = (Vec::new(), Vec::new());
@@ -44,19 +44,19 @@ impl RuleTable {
         RuleTable { default, exact, prefixes }
     }
 
-    pub(super) fn allows(&self, access: Access, kind: Kind, name: &str) -> bool {
-        if kind == Kind::Intention {
+    pub(super) fn allows(&self, access: Access, kind: ResourceKind, name: &str) -> bool {
+        if kind == ResourceKind::Intention {
             return self.allows_intention(access, name);
         }
         match self.exact_match_grant(kind, name).or_else(|| self.longest_prefix_grant(kind, name)) {
             Some(grant) => grant_allows(grant, access),
-            None if matches!(kind, Kind::Mesh | Kind::Peering | Kind::Rollout) => {
-                self.allows(access, Kind::Operator, "")
+            None if matches!(kind, ResourceKind::Mesh | ResourceKind::Peering | ResourceKind::Rollout) => {
+                self.allows(access, ResourceKind::Operator, "")
             }
-            None if kind == Kind::Fleet => {
-                self.allows(access, Kind::Operator, "") && self.allows(access, Kind::Acl, "")
+            None if kind == ResourceKind::Fleet => {
+                self.allows(access, ResourceKind::Operator, "") && self.allows(access, ResourceKind::Acl, "")
             }
-            None => self.default == Default::Allow && !matches!(kind, Kind::Acl | Kind::Forward),
+            None => self.default == DefaultPolicy::Allow && !matches!(kind, ResourceKind::Acl | ResourceKind::Forward),
         }
     }
 
@@ -65,18 +65,20 @@ impl RuleTable {
         if service == "*" {
             return self.allows_wildcard_intention(access);
         }
-        let by_prefix = || intention_grant(&self.prefixes, self.longest_prefix(Kind::Service, service)?.0);
+        let by_prefix = || intention_grant(&self.prefixes, self.longest_prefix(ResourceKind::Service, service)?.0);
         let grant = intention_grant(&self.exact, service).or_else(by_prefix);
-        grant.map_or(self.default == Default::Allow, |grant| grant_allows(grant, access))
+        grant.map_or(self.default == DefaultPolicy::Allow, |grant| grant_allows(grant, access))
     }
 
     /// Authorizes access to a wildcard intention. A read requires read access for at least one service, and a write
     /// requires write access for all services.
     fn allows_wildcard_intention(&self, access: Access) -> bool {
-        let unmatched =
-            self.longest_prefix_grant(Kind::Service, "").is_none().then_some(self.default == Default::Allow);
+        let unmatched = self
+            .longest_prefix_grant(ResourceKind::Service, "")
+            .is_none()
+            .then_some(self.default == DefaultPolicy::Allow);
         let grants = [&self.exact, &self.prefixes].into_iter().flat_map(|table| {
-            let services = table.iter().filter(|(kind, ..)| *kind == Kind::Service);
+            let services = table.iter().filter(|(kind, ..)| *kind == ResourceKind::Service);
             services.filter_map(move |(_, name, _)| intention_grant(table, name))
         });
         let mut decisions = grants.map(|grant| grant_allows(grant, access)).chain(unmatched);
@@ -88,29 +90,30 @@ impl RuleTable {
 
     /// Whether every key under a prefix is writable, including keys that do not exist yet.
     pub(super) fn allows_key_prefix_write(&self, prefix: &str) -> bool {
-        let above = match self.longest_prefix_grant(Kind::Key, prefix) {
+        let above = match self.longest_prefix_grant(ResourceKind::Key, prefix) {
             Some(grant) => grant == Grant::Write,
-            None => self.default == Default::Allow,
+            None => self.default == DefaultPolicy::Allow,
         };
         let below = |table: &[Entry]| {
-            let from = table.partition_point(|(kind, name, _)| (*kind, &**name) < (Kind::Key, prefix));
-            let entries =
-                table[from..].iter().take_while(|(kind, name, _)| *kind == Kind::Key && name.starts_with(prefix));
+            let from = table.partition_point(|(kind, name, _)| (*kind, &**name) < (ResourceKind::Key, prefix));
+            let entries = table[from..]
+                .iter()
+                .take_while(|(kind, name, _)| *kind == ResourceKind::Key && name.starts_with(prefix));
             entries.into_iter().all(|(_, _, grant)| *grant == Grant::Write)
         };
         above && below(&self.exact) && below(&self.prefixes)
     }
 
-    fn exact_match_grant(&self, kind: Kind, name: &str) -> Option<Grant> {
+    fn exact_match_grant(&self, kind: ResourceKind, name: &str) -> Option<Grant> {
         find_grant(&self.exact, kind, name)
     }
 
     /// Returns the grant of the longest prefix rule that matches `name`.
-    fn longest_prefix_grant(&self, kind: Kind, name: &str) -> Option<Grant> {
+    fn longest_prefix_grant(&self, kind: ResourceKind, name: &str) -> Option<Grant> {
         self.longest_prefix(kind, name).map(|(_, grant)| grant)
     }
 
-    fn longest_prefix(&self, kind: Kind, name: &str) -> Option<(&str, Grant)> {
+    fn longest_prefix(&self, kind: ResourceKind, name: &str) -> Option<(&str, Grant)> {
         let mut longest = name.as_bytes();
         loop {
             let end = self.prefixes.partition_point(|(of, known, _)| (*of, known.as_bytes()) <= (kind, longest));
@@ -121,8 +124,11 @@ impl RuleTable {
             if name.starts_with(&**found) {
                 return Some((found, *grant));
             }
-            // `found` does not match `name`. Any prefix that does match sorts before `found`, so it must also be a
-            // prefix of `found`. Therefore, search again with the common prefix of `name` and `found`.
+            // `found` is not a prefix of `name`, so search again with the prefix that the two share. For example, if
+            // `name` is `app/x` and `found` is `app/db`, search for `app/`.
+            //
+            // This skips no match. A longer prefix of `name` would sort after `found`, so the search would already have
+            // returned it.
             let common = name.bytes().zip(found.bytes()).take_while(|(one, other)| one == other).count();
             longest = &name.as_bytes()[..common];
         }
@@ -140,12 +146,12 @@ impl RuleTable {
     }
 
     /// Approximate memory use in bytes.
-    pub(super) fn size(&self) -> usize {
+    pub(super) fn size_bytes(&self) -> usize {
         size_of::<Self>() + self.entries().map(|(_, name, _)| size_of::<Entry>() + name.len()).sum::<usize>()
     }
 }
 
-fn find_grant(table: &[Entry], kind: Kind, name: &str) -> Option<Grant> {
+fn find_grant(table: &[Entry], kind: ResourceKind, name: &str) -> Option<Grant> {
     let position = table.binary_search_by(|(of, known, _)| (*of, &**known).cmp(&(kind, name)));
     position.ok().map(|position| table[position].2)
 }
@@ -153,8 +159,8 @@ fn find_grant(table: &[Entry], kind: Kind, name: &str) -> Option<Grant> {
 /// Returns the grant in the `intentions` field of a service rule. Without that field, the intentions are readable if
 /// the service is readable.
 fn intention_grant(table: &[Entry], name: &str) -> Option<Grant> {
-    find_grant(table, Kind::Intention, name)
-        .or_else(|| Some(find_grant(table, Kind::Service, name)?.stricter(Grant::Read)))
+    find_grant(table, ResourceKind::Intention, name)
+        .or_else(|| Some(find_grant(table, ResourceKind::Service, name)?.stricter(Grant::Read)))
 }
 
 pub(super) fn grant_allows(grant: Grant, access: Access) -> bool {

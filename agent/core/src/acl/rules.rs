@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 /// The resource type of a rule. It is sent between agents, so new variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Kind {
+pub enum ResourceKind {
     /// Tokens, policies and roles.
     Acl,
     /// The gossip keys.
@@ -37,7 +37,7 @@ pub enum Kind {
     /// Cluster peerings.
     Peering,
     /// The revisions on a hub. Version 0.7 cannot decode this variant or the variants after it. See
-    /// `Kind::can_be_sent_over_site_connection`.
+    /// `ResourceKind::is_known_to_version_0_7`.
     Fleet,
     /// Pausing and undoing a hub's rollouts.
     Rollout,
@@ -57,54 +57,62 @@ pub enum RulesError {
     MissingBlock { resource: String },
     /// A rule for a resource type without names, such as `operator`, has an invalid policy.
     #[error("Invalid {resource} policy: {value}: use {}", allowed_grants(*.kind))]
-    InvalidPolicy { kind: Kind, resource: String, value: Value },
+    InvalidPolicy { kind: ResourceKind, resource: String, value: Value },
     /// The policy in a named block is missing or invalid.
     #[error("Invalid {resource} policy: {value} for {name:?}: use {}", allowed_grants(*.kind))]
-    InvalidBlockPolicy { kind: Kind, resource: String, name: String, value: Value },
+    InvalidBlockPolicy { kind: ResourceKind, resource: String, name: String, value: Value },
     /// The rules contain a restriction that would not be enforced.
     #[error("Invalid ACL rules: {word:?} is not supported here. Check its spelling and nesting.")]
     Unenforced { word: String },
 }
 
-/// Lists the valid policies of a resource type, for error messages.
-fn allowed_grants(kind: Kind) -> &'static str {
+/// Lists the valid `policy` values for a rule of this kind, for error messages.
+fn allowed_grants(kind: ResourceKind) -> &'static str {
     match kind {
-        Kind::Key => r#""read", "list", "write" or "deny""#,
+        ResourceKind::Key => r#""read", "list", "write" or "deny""#,
         _ => r#""read", "write" or "deny""#,
     }
 }
 
-impl Kind {
+impl ResourceKind {
     /// Whether rules of this kind apply to names or prefixes, rather than to the resource as a whole.
     #[must_use]
-    pub fn has_names(self) -> bool {
+    pub fn has_named_resources(self) -> bool {
         !matches!(
             self,
-            Kind::Acl
-                | Kind::Keyring
-                | Kind::Operator
-                | Kind::Mesh
-                | Kind::Peering
-                | Kind::Fleet
-                | Kind::Rollout
-                | Kind::Forward
+            ResourceKind::Acl
+                | ResourceKind::Keyring
+                | ResourceKind::Operator
+                | ResourceKind::Mesh
+                | ResourceKind::Peering
+                | ResourceKind::Fleet
+                | ResourceKind::Rollout
+                | ResourceKind::Forward
         )
     }
 
-    /// Whether rules of this kind may be sent over a site connection. The other end of the connection may run version
-    /// 0.7.
-    pub(crate) fn can_be_sent_over_site_connection(self) -> bool {
-        self <= Kind::Peering
+    /// Whether version 0.7 can decode rules of this kind. Only such rules may be sent over a site connection, because
+    /// the other end may run that version.
+    pub(crate) fn is_known_to_version_0_7(self) -> bool {
+        self <= ResourceKind::Peering
     }
 
     /// Whether names that differ only in case identify the same record.
     pub(super) fn ignores_case(self) -> bool {
-        matches!(self, Kind::Agent | Kind::Node | Kind::Query | Kind::Service | Kind::Session | Kind::Intention)
+        matches!(
+            self,
+            ResourceKind::Agent
+                | ResourceKind::Node
+                | ResourceKind::Query
+                | ResourceKind::Service
+                | ResourceKind::Session
+                | ResourceKind::Intention
+        )
     }
 
     /// Parses a resource keyword.
     #[must_use]
-    pub fn parse(word: &str) -> Option<Kind> {
+    pub fn parse(word: &str) -> Option<ResourceKind> {
         KINDS_BY_KEYWORD.iter().find(|(known, _)| *known == word).map(|(_, kind)| *kind)
     }
 
@@ -116,23 +124,23 @@ impl Kind {
 }
 
 /// The keyword of each kind.
-const KINDS_BY_KEYWORD: [(&str, Kind); 16] = [
-    ("acl", Kind::Acl),
-    ("keyring", Kind::Keyring),
-    ("operator", Kind::Operator),
-    ("agent", Kind::Agent),
-    ("event", Kind::Event),
-    ("key", Kind::Key),
-    ("node", Kind::Node),
-    ("query", Kind::Query),
-    ("service", Kind::Service),
-    ("session", Kind::Session),
-    ("intention", Kind::Intention),
-    ("mesh", Kind::Mesh),
-    ("peering", Kind::Peering),
-    ("fleet", Kind::Fleet),
-    ("rollout", Kind::Rollout),
-    ("forward", Kind::Forward),
+const KINDS_BY_KEYWORD: [(&str, ResourceKind); 16] = [
+    ("acl", ResourceKind::Acl),
+    ("keyring", ResourceKind::Keyring),
+    ("operator", ResourceKind::Operator),
+    ("agent", ResourceKind::Agent),
+    ("event", ResourceKind::Event),
+    ("key", ResourceKind::Key),
+    ("node", ResourceKind::Node),
+    ("query", ResourceKind::Query),
+    ("service", ResourceKind::Service),
+    ("session", ResourceKind::Session),
+    ("intention", ResourceKind::Intention),
+    ("mesh", ResourceKind::Mesh),
+    ("peering", ResourceKind::Peering),
+    ("fleet", ResourceKind::Fleet),
+    ("rollout", ResourceKind::Rollout),
+    ("forward", ResourceKind::Forward),
 ];
 
 /// The policy of a rule. If several rules are written for the same name or the same prefix, the variant that is
@@ -171,7 +179,7 @@ impl Grant {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
     /// The resource type.
-    pub kind: Kind,
+    pub kind: ResourceKind,
     /// The resource name; empty for a kind without names.
     pub name: String,
     /// Whether `name` is matched as a prefix.
@@ -183,13 +191,13 @@ pub struct Rule {
 impl Rule {
     /// A rule for one name.
     #[must_use]
-    pub fn exact(kind: Kind, name: &str, grant: Grant) -> Rule {
+    pub fn exact(kind: ResourceKind, name: &str, grant: Grant) -> Rule {
         Rule { kind, name: name.to_owned(), is_prefix: false, grant }
     }
 
     /// A rule for all names.
     #[must_use]
-    pub fn all(kind: Kind, grant: Grant) -> Rule {
+    pub fn for_all_names(kind: ResourceKind, grant: Grant) -> Rule {
         Rule { kind, name: String::new(), is_prefix: true, grant }
     }
 }
@@ -222,7 +230,7 @@ pub fn validate(text: &str, notation: RuleSyntax) -> Result<(), RulesError> {
     for (word, value) in &document {
         match parse_resource_keyword(word, notation) {
             None if contains_deny(value) => return unenforced(word),
-            Some((kind, _)) if kind.has_names() => {
+            Some((kind, _)) if kind.has_named_resources() => {
                 let mut settings = named_blocks(word, value)?.into_iter().flat_map(|(_, settings)| settings);
                 if let Some((name, _)) = settings.find(|(name, value)| is_unenforced_restriction(kind, name, value)) {
                     return unenforced(name);
@@ -252,11 +260,12 @@ pub fn unknown_resource_warning(text: &str) -> Option<String> {
     }
 }
 
-/// Whether a field of a rule contains a restriction that [`parse`] ignores.
-fn is_unenforced_restriction(kind: Kind, field: &str, value: &Value) -> bool {
+/// Whether a field of a rule would restrict access but is ignored by [`parse`]: a `sentinel` block, or an unsupported
+/// field that contains `deny`.
+fn is_unenforced_restriction(kind: ResourceKind, field: &str, value: &Value) -> bool {
     match field.to_ascii_lowercase().as_str() {
         "policy" => false,
-        "intentions" if kind == Kind::Service => false,
+        "intentions" if kind == ResourceKind::Service => false,
         "sentinel" => true,
         _ => contains_deny(value),
     }
@@ -277,20 +286,20 @@ fn parse_document(text: &str) -> Result<Map<String, Value>, RulesError> {
 }
 
 /// Returns the kind for a top-level keyword, and whether the keyword's rules match prefixes.
-fn parse_resource_keyword(word: &str, notation: RuleSyntax) -> Option<(Kind, bool)> {
+fn parse_resource_keyword(word: &str, notation: RuleSyntax) -> Option<(ResourceKind, bool)> {
     let word = word.to_ascii_lowercase();
     let found = match word.strip_suffix("_prefix") {
-        Some(singular) => (Kind::parse(singular).filter(|kind| kind.has_names())?, true),
-        None => (Kind::parse(&word)?, notation == RuleSyntax::Legacy),
+        Some(singular) => (ResourceKind::parse(singular).filter(|kind| kind.has_named_resources())?, true),
+        None => (ResourceKind::parse(&word)?, notation == RuleSyntax::Legacy),
     };
-    (found.0 != Kind::Intention).then_some(found)
+    (found.0 != ResourceKind::Intention).then_some(found)
 }
 
 fn rules_of(document: &Map<String, Value>, notation: RuleSyntax) -> Result<Vec<Rule>, RulesError> {
     let mut rules = Vec::new();
     for (word, value) in document {
         let Some((kind, is_prefix)) = parse_resource_keyword(word, notation) else { continue };
-        if !kind.has_names() {
+        if !kind.has_named_resources() {
             let grant = grant_of(document, word, kind);
             let grant = grant.map_err(|value| RulesError::InvalidPolicy {
                 kind,
@@ -310,11 +319,11 @@ fn rules_of(document: &Map<String, Value>, notation: RuleSyntax) -> Result<Vec<R
             let grant = grant_of(settings, "policy", kind).map_err(|value| wrong(word, value))?;
             let grant = grant.ok_or_else(|| wrong(word, &"".into()))?;
             rules.push(Rule { kind, name: name.to_owned(), is_prefix, grant });
-            if kind == Kind::Service {
+            if kind == ResourceKind::Service {
                 let grant =
                     grant_of(settings, "intentions", kind).map_err(|value| wrong("service intentions", value))?;
                 rules.extend(grant.map(|grant| Rule {
-                    kind: Kind::Intention,
+                    kind: ResourceKind::Intention,
                     name: name.to_owned(),
                     is_prefix,
                     grant,
@@ -333,7 +342,7 @@ fn field_values<'a>(block: &'a Map<String, Value>, name: &str) -> impl Iterator<
 /// Returns the strictest grant in the field `name`. The field may occur several times, because its name is
 /// case-insensitive. Returns `None` if the field is absent or empty. If a value is invalid, returns that value as the
 /// error.
-fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result<Option<Grant>, &'a Value> {
+fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: ResourceKind) -> Result<Option<Grant>, &'a Value> {
     let mut strictest: Option<Grant> = None;
     for value in field_values(block, name).filter(|value| **value != "") {
         let found = value.as_str().and_then(|text| parse_grant(text, kind)).ok_or(value)?;
@@ -347,14 +356,14 @@ fn grant_of<'a>(block: &'a Map<String, Value>, name: &str, kind: Kind) -> Result
 fn named_blocks<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Map<String, Value>)>, RulesError> {
     let wrong = || RulesError::MissingBlock { resource: word.to_owned() };
     let mut found = Vec::new();
-    for block in list_items(value) {
+    for block in as_value_list(value) {
         let block = block.as_object().ok_or_else(wrong)?;
         if field_values(block, "policy").any(Value::is_string) {
             found.push(("", block));
             continue;
         }
         for (name, settings) in block {
-            for settings in list_items(settings) {
+            for settings in as_value_list(settings) {
                 found.push((name.as_str(), settings.as_object().ok_or_else(wrong)?));
             }
         }
@@ -363,16 +372,16 @@ fn named_blocks<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Ma
 }
 
 /// Returns the items of a list, or a single value as a list with one item. Repeated blocks are parsed as a list.
-fn list_items(value: &Value) -> &[Value] {
+fn as_value_list(value: &Value) -> &[Value] {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
 }
 
-fn parse_grant(said: &str, kind: Kind) -> Option<Grant> {
+fn parse_grant(said: &str, kind: ResourceKind) -> Option<Grant> {
     match said.to_ascii_lowercase().as_str() {
         "read" => Some(Grant::Read),
         "write" => Some(Grant::Write),
         "deny" => Some(Grant::Deny),
-        "list" if kind == Kind::Key => Some(Grant::List),
+        "list" if kind == ResourceKind::Key => Some(Grant::List),
         _ => None,
     }
 }
@@ -385,11 +394,11 @@ pub(crate) fn format_rules(rules: &[Rule]) -> String {
         let (word, grant) = (kind.resource_keyword(), grant.policy_keyword());
         // An intention rule comes directly after its service rule in `rules`, and is written inside that service's
         // block.
-        let intentions = rules.next_if(|next| next.kind == Kind::Intention);
+        let intentions = rules.next_if(|next| next.kind == ResourceKind::Intention);
         let intentions =
             intentions.map(|rule| format!("  intentions = {:?}\n", rule.grant.policy_keyword())).unwrap_or_default();
         let (suffix, name) = (if *is_prefix { "_prefix" } else { "" }, hcl::quote(name));
-        written.push(match kind.has_names() {
+        written.push(match kind.has_named_resources() {
             false => format!("{word} = {grant:?}"),
             true => format!("{word}{suffix} {name} {{\n  policy = {grant:?}\n{intentions}}}"),
         });
@@ -409,29 +418,29 @@ pub fn translate_legacy_rules(text: &str) -> Result<String, RulesError> {
 mod tests {
     use super::*;
 
-    fn parse_current_rules(text: &str) -> Result<Vec<Rule>, RulesError> {
+    fn parse_with_current_syntax(text: &str) -> Result<Vec<Rule>, RulesError> {
         parse(text, RuleSyntax::Current)
     }
 
     #[test]
     fn rules_are_read_from_hcl_and_json() {
         let expected = vec![
-            Rule { is_prefix: true, ..Rule::exact(Kind::Key, "a/", Grant::List) },
-            Rule::exact(Kind::Operator, "", Grant::Read),
-            Rule::exact(Kind::Service, "web", Grant::Write),
-            Rule::exact(Kind::Intention, "web", Grant::Read),
-            Rule::exact(Kind::Service, "db", Grant::Deny),
+            Rule { is_prefix: true, ..Rule::exact(ResourceKind::Key, "a/", Grant::List) },
+            Rule::exact(ResourceKind::Operator, "", Grant::Read),
+            Rule::exact(ResourceKind::Service, "web", Grant::Write),
+            Rule::exact(ResourceKind::Intention, "web", Grant::Read),
+            Rule::exact(ResourceKind::Service, "db", Grant::Deny),
         ];
         let hcl = "key_prefix \"a/\" { policy = \"list\" }\noperator = \"read\"\nservice \"web\" { policy = \"write\" intentions = \"read\" }\nservice \"db\" { policy = \"deny\" }";
         let json = r#"{"key_prefix": {"a/": {"policy": "list"}}, "operator": "read",
             "service": [{"web": {"policy": "write", "intentions": "read"}}, {"db": [{"policy": "deny"}]}], "partition": {"x": {}}}"#;
-        assert_eq!(parse_current_rules(hcl).as_ref(), Ok(&expected));
-        assert_eq!(parse_current_rules(json).as_ref(), Ok(&expected));
+        assert_eq!(parse_with_current_syntax(hcl).as_ref(), Ok(&expected));
+        assert_eq!(parse_with_current_syntax(json).as_ref(), Ok(&expected));
         assert_eq!(
-            parse_current_rules("node_prefix { policy = \"read\" }"),
-            Ok(vec![Rule::all(Kind::Node, Grant::Read)])
+            parse_with_current_syntax("node_prefix { policy = \"read\" }"),
+            Ok(vec![Rule::for_all_names(ResourceKind::Node, Grant::Read)])
         );
-        assert_eq!(parse_current_rules(""), Ok(Vec::new()));
+        assert_eq!(parse_with_current_syntax(""), Ok(Vec::new()));
     }
 
     #[test]
@@ -446,13 +455,13 @@ mod tests {
             ("acl = \"list\"", "Invalid acl policy: \"list\""),
             ("agent = \"read\"", "agent needs a block, such as agent \"name\" { policy = \"read\" }"),
         ] {
-            let reason = parse_current_rules(text).expect_err(text);
+            let reason = parse_with_current_syntax(text).expect_err(text);
             assert!(reason.to_string().contains(part), "{text}: {reason}");
         }
     }
 
     #[test]
-    fn keywords_are_case_insensitive_and_empty_values_are_accepted() {
+    fn rule_keywords_and_policy_values_are_case_insensitive() {
         for (text, same) in [
             (r#"Key_Prefix "A/" { Policy = "DENY" }"#, r#"key_prefix "A/" { policy = "deny" }"#),
             (r#"{"KEY": {"a": {"Policy": "read"}}}"#, r#"key "a" { policy = "read" }"#),
@@ -460,7 +469,11 @@ mod tests {
             (r#"key "a" { policy = "write" Policy = "read" }"#, r#"key "a" { policy = "read" }"#),
             (r#"Operator = "write" operator = "read""#, r#"operator = "read""#),
         ] {
-            assert_eq!(parse_current_rules(text).expect(text), parse_current_rules(same).expect(same), "{text}");
+            assert_eq!(
+                parse_with_current_syntax(text).expect(text),
+                parse_with_current_syntax(same).expect(same),
+                "{text}"
+            );
         }
     }
 
@@ -469,8 +482,8 @@ mod tests {
         let text = r#"{"key": {"a": {"policy": "deny"}, "a": {"policy": "read"}}, "key": {"b": {"policy": "read"}}}"#;
         let expected = [("a", Grant::Deny), ("a", Grant::Read), ("b", Grant::Read)];
         assert_eq!(
-            parse_current_rules(text),
-            Ok(expected.map(|(name, grant)| Rule::exact(Kind::Key, name, grant)).to_vec())
+            parse_with_current_syntax(text),
+            Ok(expected.map(|(name, grant)| Rule::exact(ResourceKind::Key, name, grant)).to_vec())
         );
     }
 
@@ -490,19 +503,22 @@ mod tests {
     }
 
     #[test]
-    fn legacy_rules_match_prefixes() {
+    fn a_legacy_key_rule_is_translated_to_a_key_prefix_rule() {
         let text = "key \"a\" { policy = \"read\" }\noperator = \"write\"";
         let translated = translate_legacy_rules(text).expect("they are right");
         assert_eq!(translated, "key_prefix \"a\" {\n  policy = \"read\"\n}\noperator = \"write\"");
-        assert_eq!(parse_current_rules(&translated), parse(text, RuleSyntax::Legacy));
+        assert_eq!(parse_with_current_syntax(&translated), parse(text, RuleSyntax::Legacy));
     }
 
     #[test]
-    fn legacy_rule_translation_preserves_names_that_look_like_interpolations() {
+    fn legacy_rule_translation_preserves_names_that_contain_hcl_interpolation_syntax() {
         for name in ["${a}", "${\u{1}}", r"${a\b}", r#"${"}"#, "${"] {
             let text = serde_json::json!({"key": {name: {"policy": "deny"}}}).to_string();
-            let expected = Rule { is_prefix: true, ..Rule::exact(Kind::Key, name, Grant::Deny) };
-            assert_eq!(parse_current_rules(&translate_legacy_rules(&text).expect("valid rules")), Ok(vec![expected]));
+            let expected = Rule { is_prefix: true, ..Rule::exact(ResourceKind::Key, name, Grant::Deny) };
+            assert_eq!(
+                parse_with_current_syntax(&translate_legacy_rules(&text).expect("valid rules")),
+                Ok(vec![expected])
+            );
         }
     }
 
@@ -510,7 +526,7 @@ mod tests {
     fn legacy_rule_translation_preserves_intention_rules() {
         let text = r#"service "a" { policy = "write" intentions = "deny" } service "b" { policy = "read" }"#;
         assert_eq!(
-            parse_current_rules(&translate_legacy_rules(text).expect("valid rules")),
+            parse_with_current_syntax(&translate_legacy_rules(text).expect("valid rules")),
             parse(text, RuleSyntax::Legacy)
         );
     }

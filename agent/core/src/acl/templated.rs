@@ -1,6 +1,6 @@
 //! Templated policies: built-in rules for common cases. Most take a name as a variable.
 
-use super::rules::{Grant, Kind, Rule, format_rules};
+use super::rules::{Grant, ResourceKind, Rule, format_rules};
 use Grant::{Read, Write};
 
 /// The name placeholder, as in Consul's templates.
@@ -9,14 +9,14 @@ const NAME_PLACEHOLDER: &str = "{{.Name}}";
 /// The empty prefix, which matches every resource name.
 const MATCH_ALL_PREFIX: &str = "";
 
-/// A built-in template.
+/// A built-in ACL policy template, such as `builtin/service`.
 #[derive(Debug)]
-pub struct Template {
+pub struct PolicyTemplate {
     /// The name by which tokens, roles and binding rules refer to the template.
     pub name: &'static str,
     /// A description of the template's purpose.
     pub about: &'static str,
-    rules: &'static [(Kind, &'static str, Grant)],
+    rules: &'static [(ResourceKind, &'static str, Grant)],
 }
 
 /// The name of the template that provides the rules for service identities.
@@ -26,66 +26,66 @@ pub(crate) const SERVICE_TEMPLATE_NAME: &str = "builtin/service";
 pub(crate) const NODE_TEMPLATE_NAME: &str = "builtin/node";
 
 /// All templates, sorted by name.
-pub const TEMPLATES: [Template; 6] = [
-    Template {
+pub const TEMPLATES: [PolicyTemplate; 6] = [
+    PolicyTemplate {
         name: "builtin/api-gateway",
         about: "Allows an API gateway to register itself and discover its backends",
         rules: &[
-            (Kind::Node, MATCH_ALL_PREFIX, Read),
-            (Kind::Service, MATCH_ALL_PREFIX, Read),
-            (Kind::Service, NAME_PLACEHOLDER, Write),
+            (ResourceKind::Node, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Service, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Service, NAME_PLACEHOLDER, Write),
         ],
     },
-    Template {
+    PolicyTemplate {
         name: "builtin/dns",
         about: "Allows DNS lookups, including prepared queries",
         rules: &[
-            (Kind::Node, MATCH_ALL_PREFIX, Read),
-            (Kind::Service, MATCH_ALL_PREFIX, Read),
-            (Kind::Query, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Node, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Service, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Query, MATCH_ALL_PREFIX, Read),
         ],
     },
-    Template {
+    PolicyTemplate {
         name: NODE_TEMPLATE_NAME,
         about: "Allows an agent to register its node and discover services",
-        rules: &[(Kind::Node, NAME_PLACEHOLDER, Write), (Kind::Service, MATCH_ALL_PREFIX, Read)],
+        rules: &[(ResourceKind::Node, NAME_PLACEHOLDER, Write), (ResourceKind::Service, MATCH_ALL_PREFIX, Read)],
     },
-    Template {
+    PolicyTemplate {
         name: "builtin/nomad-client",
         about: "Allows a Nomad client to register the services of its jobs",
         rules: &[
-            (Kind::Agent, MATCH_ALL_PREFIX, Read),
-            (Kind::Node, MATCH_ALL_PREFIX, Read),
-            (Kind::Service, MATCH_ALL_PREFIX, Write),
-            (Kind::Key, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Agent, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Node, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Service, MATCH_ALL_PREFIX, Write),
+            (ResourceKind::Key, MATCH_ALL_PREFIX, Read),
         ],
     },
-    Template {
+    PolicyTemplate {
         name: "builtin/nomad-server",
         about: "Allows a Nomad server to create tokens for its jobs",
         rules: &[
-            (Kind::Acl, MATCH_ALL_PREFIX, Write),
-            (Kind::Agent, MATCH_ALL_PREFIX, Read),
-            (Kind::Node, MATCH_ALL_PREFIX, Read),
-            (Kind::Service, MATCH_ALL_PREFIX, Write),
+            (ResourceKind::Acl, MATCH_ALL_PREFIX, Write),
+            (ResourceKind::Agent, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Node, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Service, MATCH_ALL_PREFIX, Write),
         ],
     },
-    Template {
+    PolicyTemplate {
         name: SERVICE_TEMPLATE_NAME,
         about: "Allows a service to register itself and its proxy, and to discover other services",
         rules: &[
-            (Kind::Service, NAME_PLACEHOLDER, Write),
-            (Kind::Service, "{{.Name}}-sidecar-proxy", Write),
-            (Kind::Service, MATCH_ALL_PREFIX, Read),
-            (Kind::Node, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Service, NAME_PLACEHOLDER, Write),
+            (ResourceKind::Service, "{{.Name}}-sidecar-proxy", Write),
+            (ResourceKind::Service, MATCH_ALL_PREFIX, Read),
+            (ResourceKind::Node, MATCH_ALL_PREFIX, Read),
         ],
     },
 ];
 
-impl Template {
+impl PolicyTemplate {
     /// Looks up a template by name.
     #[must_use]
-    pub fn named(name: &str) -> Option<&'static Template> {
+    pub fn named(name: &str) -> Option<&'static PolicyTemplate> {
         TEMPLATES.iter().find(|template| template.name == name)
     }
 
@@ -96,8 +96,8 @@ impl Template {
     }
 
     fn rules(&self, name: &str) -> Vec<Rule> {
-        let rule = |(kind, about, grant): &(Kind, &str, Grant)| match *about {
-            MATCH_ALL_PREFIX if kind.has_names() => Rule::all(*kind, *grant),
+        let rule = |(kind, about, grant): &(ResourceKind, &str, Grant)| match *about {
+            MATCH_ALL_PREFIX if kind.has_named_resources() => Rule::for_all_names(*kind, *grant),
             about => Rule::exact(*kind, &about.replace(NAME_PLACEHOLDER, name), *grant),
         };
         self.rules.iter().map(rule).collect()
@@ -109,9 +109,9 @@ impl Template {
         format_rules(&self.rules(name))
     }
 
-    /// Renders the rules as HCL, keeping the name placeholder.
+    /// Renders the rules as HCL, with the literal text `{{.Name}}` in place of the name variable.
     #[must_use]
-    pub fn render_with_placeholder(&self) -> String {
+    pub fn render_with_name_placeholder(&self) -> String {
         self.render_for_name(NAME_PLACEHOLDER)
     }
 }
@@ -119,24 +119,24 @@ impl Template {
 /// Returns a template's rules for `name`. An unknown template, such as one from a later version, grants nothing.
 #[must_use]
 pub(crate) fn rules_of(template: &str, name: &str) -> Vec<Rule> {
-    Template::named(template).map(|template| template.rules(name)).unwrap_or_default()
+    PolicyTemplate::named(template).map(|template| template.rules(name)).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::rules::{RuleSyntax, parse};
-    use super::super::{Default, Permissions};
+    use super::super::{DefaultPolicy, Permissions};
     use super::*;
 
     #[test]
     fn the_displayed_rules_of_a_templated_policy_match_its_enforced_rules() {
         for template in &TEMPLATES {
-            let rights = |rules| Permissions::new(rules, Default::Deny);
+            let rights = |rules| Permissions::new(rules, DefaultPolicy::Deny);
             let shown = parse(&template.render_for_name("web"), RuleSyntax::Current).expect(template.name);
             assert_eq!(rights(shown), rights(template.rules("web")), "{}", template.name);
             assert_eq!(
                 template.needs_name(),
-                template.render_with_placeholder().contains("\"{{.Name}}\""),
+                template.render_with_name_placeholder().contains("\"{{.Name}}\""),
                 "{}",
                 template.name
             );
@@ -145,8 +145,9 @@ mod tests {
     }
 
     #[test]
-    fn the_node_template_grants_node_write_and_service_read() {
-        let expected = vec![Rule::exact(Kind::Node, "n1", Write), Rule::all(Kind::Service, Read)];
+    fn the_builtin_node_policy_template_grants_node_write_and_service_read() {
+        let expected =
+            vec![Rule::exact(ResourceKind::Node, "n1", Write), Rule::for_all_names(ResourceKind::Service, Read)];
         assert_eq!(rules_of(NODE_TEMPLATE_NAME, "n1"), expected);
         assert_eq!(rules_of("builtin/later", "n1"), Vec::new());
     }

@@ -9,14 +9,15 @@ use super::record::Record;
 use crate::state::State;
 use crate::state::tables::{Collection, UnixMs};
 
-/// The minimum and maximum lifetime of a token that expires.
+/// The minimum lifetime of a token that expires. `TTL_MAX_MS` is the maximum.
 const TTL_MIN_MS: u64 = 60_000;
 const TTL_MAX_MS: u64 = 24 * 3600 * 1000;
 
 /// The ID prefix of built-in records.
-const RESERVED_PREFIX: &str = "00000000-0000-0000-0000-0000000000";
+const RESERVED_ID_PREFIX: &str = "00000000-0000-0000-0000-0000000000";
 
-/// The fields of a token write, except links and identities. An empty string means that the field is unset.
+/// The fields of a request to create or update a token, except its policies, roles and identities. An empty string
+/// means that the field is unset.
 ///
 /// This type does not implement `Debug`, because it contains the secret.
 #[derive(Clone, Default)]
@@ -49,7 +50,7 @@ pub enum TokenError {
     #[error("Invalid Token: {0} is not a valid UUID")]
     InvalidId(&'static str),
     /// An ID is in the range that is reserved for built-in records.
-    #[error("Invalid Token: UUIDs with the prefix {RESERVED_PREFIX:?} are reserved")]
+    #[error("Invalid Token: UUIDs with the prefix {RESERVED_ID_PREFIX:?} are reserved")]
     ReservedId,
     /// The value of the named field is already the accessor ID or secret of another token.
     #[error("Invalid Token: {0} is already in use")]
@@ -103,7 +104,7 @@ pub enum TokenError {
 
 /// The token with this accessor, unless it has expired.
 pub fn find(state: &State, accessor: &str, now_ms: UnixMs) -> Option<Record> {
-    Record::by_id(state, Collection::AclToken, accessor).filter(|token| token.is_live(now_ms))
+    Record::by_id(state, Collection::AclToken, accessor).filter(|token| token.is_unexpired(now_ms))
 }
 
 /// Builds a new token. `uuid` generates the IDs that the request omits.
@@ -131,7 +132,7 @@ pub fn create(
     }
     token.set("CreateTime", timestamp_value(now_ms));
     token.set("Local", request.local.into());
-    with_mutable_fields(token, request)
+    set_updatable_fields(token, request)
 }
 
 /// Builds the updated version of a token. A legacy token loses its rules and becomes an ordinary token.
@@ -160,7 +161,7 @@ pub fn update(state: &State, accessor: &str, request: &TokenRequest, now_ms: Uni
     for field in ["Type", "Rules"] {
         token.members.remove(field);
     }
-    with_mutable_fields(token, request)
+    set_updatable_fields(token, request)
 }
 
 /// Builds a copy of a token with new IDs and the same permissions and expiration time. If `description` is empty, the
@@ -168,7 +169,7 @@ pub fn update(state: &State, accessor: &str, request: &TokenRequest, now_ms: Uni
 ///
 /// # Errors
 /// The original is a legacy token or a node token.
-pub fn clone(
+pub fn clone_token(
     original: Record,
     description: &str,
     now_ms: UnixMs,
@@ -207,7 +208,7 @@ fn validate_requested_id(state: &State, id: &str, field: &'static str) -> Result
     if uuid_error(id).is_some() {
         return Err(TokenError::InvalidId(field));
     }
-    if id.starts_with(RESERVED_PREFIX) {
+    if id.starts_with(RESERVED_ID_PREFIX) {
         return Err(TokenError::ReservedId);
     }
     match Record::by_id(state, Collection::AclToken, id).or_else(|| Record::by_name(state, Collection::AclToken, id)) {
@@ -232,7 +233,7 @@ fn requested_expiration_ms(request: &TokenRequest, now_ms: UnixMs) -> Result<Opt
     }
 }
 
-fn with_mutable_fields(mut token: Record, request: &TokenRequest) -> Result<Record, TokenError> {
+fn set_updatable_fields(mut token: Record, request: &TokenRequest) -> Result<Record, TokenError> {
     if !request.rules.is_empty() {
         return Err(TokenError::RulesSet);
     }

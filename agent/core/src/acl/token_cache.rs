@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Default as DefaultPolicy, ResolvedToken};
+use super::{DefaultPolicy, ResolvedToken};
 use crate::Instant;
-use crate::client::last_seen::StaleCache;
+use crate::client::last_seen::StaleResponseCache;
 use crate::state::tables::UnixMs;
 
 /// The delay before a failed lookup is retried. The down policy applies in the meantime.
@@ -18,9 +18,9 @@ const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The permissions of a token while it cannot be resolved (`acl.down_policy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DownPolicy {
-    /// Everything except managing ACLs.
+    /// The token is allowed everything except managing ACLs and forwarding ports to sites.
     Allow,
-    /// Nothing.
+    /// The token has no permissions.
     Deny,
     /// The token's last known permissions, or no permissions if the token is not cached.
     ExtendCache,
@@ -28,7 +28,7 @@ pub enum DownPolicy {
 
 /// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lookup {
+pub enum TokenLookupOutcome {
     /// The token's permissions.
     Found(Arc<ResolvedToken>),
     /// There is no such token.
@@ -41,38 +41,45 @@ pub enum Lookup {
 pub struct TokenCache {
     ttl: Duration,
     down_policy: DownPolicy,
-    found: StaleCache<Lookup>,
+    found: StaleResponseCache<TokenLookupOutcome>,
     /// The unsuccessful lookups. They are cached separately, so that invalid secrets cannot evict valid tokens during
     /// an outage.
-    failed: StaleCache<Lookup>,
+    failed: StaleResponseCache<TokenLookupOutcome>,
 }
 
 impl TokenCache {
     /// An empty cache whose entries are fresh for `ttl`.
     #[must_use]
     pub fn new(ttl: Duration, down_policy: DownPolicy, bytes_max: usize) -> TokenCache {
-        TokenCache { ttl, down_policy, found: StaleCache::new(bytes_max), failed: StaleCache::new(bytes_max / 8) }
+        TokenCache {
+            ttl,
+            down_policy,
+            found: StaleResponseCache::new(bytes_max),
+            failed: StaleResponseCache::new(bytes_max / 8),
+        }
     }
 
     /// The last lookup of a token, and whether it is still fresh.
-    pub fn last_lookup(&mut self, now: Instant, secret: &str) -> Option<(Lookup, bool)> {
+    pub fn last_lookup(&mut self, now: Instant, secret: &str) -> Option<(TokenLookupOutcome, bool)> {
         let (lookup, at) = self.found.find(secret.as_bytes()).or_else(|| self.failed.find(secret.as_bytes()))?;
-        let ttl = if lookup == Lookup::Unreachable { LOOKUP_RETRY_DELAY.min(self.ttl) } else { self.ttl };
+        let ttl = if lookup == TokenLookupOutcome::Unreachable { LOOKUP_RETRY_DELAY.min(self.ttl) } else { self.ttl };
         Some((lookup, now.saturating_since(at) < ttl))
     }
 
     /// Stores a lookup result, and returns the result that the caller must use. If the lookup got no response and the
     /// down policy is `extend-cache`, this method renews the token's cached entry and returns that entry instead.
-    pub fn record_lookup(&mut self, now: Instant, secret: &str, mut lookup: Lookup) -> Lookup {
+    pub fn record_lookup(&mut self, now: Instant, secret: &str, mut lookup: TokenLookupOutcome) -> TokenLookupOutcome {
         let key = secret.as_bytes();
-        if lookup == Lookup::Unreachable && self.down_policy == DownPolicy::ExtendCache {
+        if lookup == TokenLookupOutcome::Unreachable && self.down_policy == DownPolicy::ExtendCache {
             lookup = self.found.find(key).map_or(lookup, |(cached, _)| cached);
         }
         self.found.evict(key);
         self.failed.evict(key);
         match &lookup {
-            Lookup::Found(token) => self.found.insert(now, key, lookup.clone(), token.rights.size()),
-            Lookup::Unknown | Lookup::Unreachable => self.failed.insert(now, key, lookup.clone(), 0),
+            TokenLookupOutcome::Found(token) => self.found.insert(now, key, lookup.clone(), token.rights.size_bytes()),
+            TokenLookupOutcome::Unknown | TokenLookupOutcome::Unreachable => {
+                self.failed.insert(now, key, lookup.clone(), 0)
+            }
         }
         lookup
     }
@@ -84,12 +91,12 @@ impl TokenCache {
 
     /// Returns the permissions for a lookup result, or `None` for an unknown or expired token.
     #[must_use]
-    pub fn permissions(&self, lookup: Lookup, now_ms: UnixMs) -> Option<Arc<ResolvedToken>> {
+    pub fn permissions(&self, lookup: TokenLookupOutcome, now_ms: UnixMs) -> Option<Arc<ResolvedToken>> {
         let default = match (lookup, self.down_policy) {
-            (Lookup::Found(token), _) => return token.is_live(now_ms).then_some(token),
-            (Lookup::Unknown, _) => return None,
-            (Lookup::Unreachable, DownPolicy::Allow) => DefaultPolicy::Allow,
-            (Lookup::Unreachable, DownPolicy::Deny | DownPolicy::ExtendCache) => DefaultPolicy::Deny,
+            (TokenLookupOutcome::Found(token), _) => return token.is_unexpired(now_ms).then_some(token),
+            (TokenLookupOutcome::Unknown, _) => return None,
+            (TokenLookupOutcome::Unreachable, DownPolicy::Allow) => DefaultPolicy::Allow,
+            (TokenLookupOutcome::Unreachable, DownPolicy::Deny | DownPolicy::ExtendCache) => DefaultPolicy::Deny,
         };
         Some(Arc::new(ResolvedToken::from_down_policy(default)))
     }
@@ -98,14 +105,18 @@ impl TokenCache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::acl::rules::{Grant, Kind, Rule};
+    use crate::acl::rules::{Grant, ResourceKind, Rule};
     use crate::acl::{Access, Resource};
 
     const TTL: Duration = Duration::from_secs(30);
 
-    fn lookup_of_read_only_token() -> Lookup {
-        let token = ResolvedToken::new(vec![Rule::all(Kind::Key, Grant::Read)], DefaultPolicy::Deny, "accessor");
-        Lookup::Found(Arc::new(ResolvedToken { expires_ms: 100, ..token }))
+    fn lookup_of_read_only_token() -> TokenLookupOutcome {
+        let token = ResolvedToken::new(
+            vec![Rule::for_all_names(ResourceKind::Key, Grant::Read)],
+            DefaultPolicy::Deny,
+            "accessor",
+        );
+        TokenLookupOutcome::Found(Arc::new(ResolvedToken { expires_ms: 100, ..token }))
     }
 
     #[test]
@@ -116,7 +127,7 @@ mod tests {
             cache.record_lookup(start, "cached", lookup_of_read_only_token());
             assert_eq!(cache.last_lookup(start + TTL, "cached"), Some((lookup_of_read_only_token(), false)));
             let allowed = ["cached", "other"].map(|secret| {
-                let lookup = cache.record_lookup(start + TTL, secret, Lookup::Unreachable);
+                let lookup = cache.record_lookup(start + TTL, secret, TokenLookupOutcome::Unreachable);
                 assert_eq!(
                     cache.last_lookup(start + TTL, secret),
                     Some((lookup.clone(), true)),
@@ -134,16 +145,20 @@ mod tests {
     fn deleted_and_expired_tokens_stay_invalid_during_an_outage() {
         let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
         cache.record_lookup(now, "deleted", lookup_of_read_only_token());
-        cache.record_lookup(now, "deleted", Lookup::Unknown);
-        assert_eq!(cache.record_lookup(now, "deleted", Lookup::Unreachable), Lookup::Unreachable);
+        cache.record_lookup(now, "deleted", TokenLookupOutcome::Unknown);
+        assert_eq!(
+            cache.record_lookup(now, "deleted", TokenLookupOutcome::Unreachable),
+            TokenLookupOutcome::Unreachable
+        );
         assert_eq!(cache.permissions(lookup_of_read_only_token(), 100), None);
     }
 
     #[test]
-    fn invalid_secrets_do_not_evict_valid_tokens() {
+    fn failed_lookups_do_not_evict_valid_tokens_from_the_cache() {
         let (mut cache, now) = (TokenCache::new(TTL, DownPolicy::ExtendCache, 64 << 10), Instant::default());
         cache.record_lookup(now, "valid", lookup_of_read_only_token());
-        (0..5_000).for_each(|number| drop(cache.record_lookup(now, &number.to_string(), Lookup::Unreachable)));
+        (0..5_000)
+            .for_each(|number| drop(cache.record_lookup(now, &number.to_string(), TokenLookupOutcome::Unreachable)));
         assert_eq!(cache.last_lookup(now, "valid"), Some((lookup_of_read_only_token(), true)));
     }
 }

@@ -1,14 +1,13 @@
-//! The alert source for health checks. An alert is raised for one subject, and this source treats each check in the
-//! catalog as a separate subject.
+//! The alert source for health checks. Each check in the catalog can have its own alert.
 //!
-//! An unreachable node raises only one alert, through its `serfHealth` check. That check represents all selected checks
-//! of the node. The node's other checks are silenced, because their results are stale. Maintenance mode silences the
-//! checks of a node or a service.
+//! An unreachable node raises only one alert, through its `serfHealth` check. That alert covers all checks of the node
+//! that match the notifier's filter. The node's other checks are silenced, because their results are stale. Maintenance
+//! mode silences the checks of a node or a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::settings::CheckFilter;
-use super::tracker::{Condition, Observation};
+use super::tracker::{AlertCondition, AlertObservation};
 use super::truncate_with_marker;
 use crate::digest::Digest;
 use crate::plugin::notification::{AffectedCheck, Severity};
@@ -27,19 +26,19 @@ const LISTED_SERVICES_MAX: usize = 20;
 
 type CheckKey = (NodeName, CheckId);
 
-/// Reports the checks whose condition may have changed.
-pub struct CheckSource {
+/// Watches the health checks in the catalog, and tells the alert tracker which ones may have changed.
+pub struct CheckAlertSource {
     datacenter: String,
     filter: CheckFilter,
-    /// The checks as they were at the time of the last report.
+    /// The checks as they were at the last call to `observe`.
     known: NodeTable<Check>,
     needs_rescan: bool,
 }
 
-impl CheckSource {
-    /// Creates a source whose first report covers all checks.
-    pub fn new(datacenter: &str, filter: CheckFilter) -> CheckSource {
-        CheckSource { datacenter: datacenter.to_owned(), filter, known: NodeTable::default(), needs_rescan: false }
+impl CheckAlertSource {
+    /// Creates the alert source. The first call to `observe` reports all checks.
+    pub fn new(datacenter: &str, filter: CheckFilter) -> CheckAlertSource {
+        CheckAlertSource { datacenter: datacenter.to_owned(), filter, known: NodeTable::default(), needs_rescan: false }
     }
 
     /// Replaces the filter.
@@ -48,14 +47,14 @@ impl CheckSource {
         self.filter = filter;
     }
 
-    /// Makes the next report cover all checks.
-    pub fn rescan(&mut self) {
+    /// Makes the next call to `observe` report all checks, even unchanged ones.
+    pub fn request_rescan(&mut self) {
         self.needs_rescan = true;
     }
 
-    /// Reports the subjects affected by state changes since the last call. The cost is proportional to the number of
-    /// changes.
-    pub fn observe(&mut self, state: &State, mut report: impl FnMut(String, Observation)) {
+    /// Calls `report` with the alert key and current state of each check that is affected by changes since the last
+    /// call. The cost is proportional to the number of changes.
+    pub fn observe(&mut self, state: &State, mut report: impl FnMut(String, AlertObservation)) {
         let before = std::mem::replace(&mut self.known, state.checks.clone());
         let key_of = |check: &Check| (fold_case(&check.node), check.id.clone());
         let changed = before.diff(&state.checks).filter_map(|(old, new)| new.or(old));
@@ -71,27 +70,28 @@ impl CheckSource {
         }
         for key @ (node, id) in affected.iter().filter(|(_, id)| !is_maintenance(id)) {
             let check = state.checks.get(key);
-            let observation = check.map_or_else(Observation::removed, |check| self.observation(state, node, check));
+            let observation =
+                check.map_or_else(AlertObservation::for_removed_item, |check| self.observe_check(state, node, check));
             // Hash the names, because their length is unbounded but the length of a document ID is limited.
             let digest = Digest::of(format!("{}/{node}/{id}", node.len()).as_bytes());
             report(format!("check/{}", digest.hex()), observation);
         }
     }
 
-    fn observation(&self, state: &State, node: &str, check: &Check) -> Observation {
+    fn observe_check(&self, state: &State, node: &str, check: &Check) -> AlertObservation {
         let mut output = check.output.clone();
         let condition = if is_in_maintenance(state, node, check) {
-            Condition::Silenced
+            AlertCondition::Silenced
         } else if !is_unreachable(state, node) {
             match check.status {
-                Status::Warning if self.filter.matches(check) => Condition::Failing(Severity::Warning),
-                Status::Critical if self.filter.matches(check) => Condition::Failing(Severity::Critical),
-                _ => Condition::Clear,
+                Status::Warning if self.filter.matches(check) => AlertCondition::Failing(Severity::Warning),
+                Status::Critical if self.filter.matches(check) => AlertCondition::Failing(Severity::Critical),
+                _ => AlertCondition::Clear,
             }
         } else if check.id == SERF_HEALTH {
             self.unreachable_node_condition(state, node, &mut output)
         } else {
-            Condition::Silenced
+            AlertCondition::Silenced
         };
         let [node, id, name, service] = [&check.node, &check.id, &check.name, &check.service_name]
             .map(|name| truncate_with_marker(name, NAME_BYTES_MAX));
@@ -104,9 +104,9 @@ impl CheckSource {
         let labels = [("datacenter", &self.datacenter), ("node", &node), ("check", &id), ("service", &service)];
         let labels = labels.into_iter().filter(|(_, value)| !value.is_empty());
         let labels: BTreeMap<_, _> = labels.map(|(label, value)| (label.to_owned(), value.clone())).collect();
-        let is_deselected = condition == Condition::Clear && check.status != Status::Passing;
+        let is_deselected = condition == AlertCondition::Clear && check.status != Status::Passing;
         let (status, output) = (check.status.as_str().to_owned(), truncate_with_marker(&output, OUTPUT_BYTES_MAX));
-        Observation {
+        AlertObservation {
             condition,
             subject: subject.replace(char::is_control, " "),
             remark: is_deselected.then_some("no longer matches the filter"),
@@ -115,11 +115,15 @@ impl CheckSource {
         }
     }
 
-    /// Returns the alert condition of an unreachable node. Applies the filter to each of the node's checks as if the
-    /// check were critical. The condition is `Failing` if at least one check matches the filter and is not in
-    /// maintenance mode. In that case, appends the service names of those checks to `output`. At most
-    /// `LISTED_SERVICES_MAX` names are listed, followed by the number of remaining names.
-    fn unreachable_node_condition(&self, state: &State, node: &str, output: &mut String) -> Condition {
+    /// Decides whether an unreachable node raises an alert.
+    ///
+    /// The stored results of the node's checks are stale. This function therefore pretends that every check is
+    /// critical, and tests each one against the notifier's filter. The result is `Failing` if any check matches. Checks
+    /// in maintenance mode do not count.
+    ///
+    /// Appends the service names of the matching checks to `output`. At most `LISTED_SERVICES_MAX` names are listed,
+    /// followed by the number of remaining names.
+    fn unreachable_node_condition(&self, state: &State, node: &str, output: &mut String) -> AlertCondition {
         let is_selected = |check: &&Check| {
             !is_maintenance(&check.id)
                 && self.filter.matches(&Check { status: Status::Critical, ..Check::clone(check) })
@@ -127,7 +131,7 @@ impl CheckSource {
         let selected = state.checks.records_on_node(node).map(|check| &**check).filter(is_selected);
         let (silenced, failing): (Vec<_>, Vec<_>) = selected.partition(|check| is_in_maintenance(state, node, check));
         if failing.is_empty() {
-            return if silenced.is_empty() { Condition::Clear } else { Condition::Silenced };
+            return if silenced.is_empty() { AlertCondition::Clear } else { AlertCondition::Silenced };
         }
         let services: BTreeSet<&str> =
             failing.iter().map(|check| check.service_name.as_str()).filter(|name| !name.is_empty()).collect();
@@ -138,7 +142,7 @@ impl CheckSource {
         if services.len() > LISTED_SERVICES_MAX {
             output.push_str(&format!(" and {} more", services.len() - LISTED_SERVICES_MAX));
         }
-        Condition::Failing(Severity::Critical)
+        AlertCondition::Failing(Severity::Critical)
     }
 }
 

@@ -7,106 +7,112 @@ use std::time::Duration;
 use super::queue::{self, Queue};
 use crate::Instant;
 use crate::backoff::Backoff;
-use crate::plugin::notification::{DeliveryError, Notification, Retry};
+use crate::plugin::notification::{DeliveryError, Notification, RetryTiming};
 use crate::state::tables::{Document, DocumentOp};
 
-/// The maximum backoff during roughly the first hour of an outage.
+/// The maximum backoff during roughly the first hour of an outage. After that, `LONG_OUTAGE_BACKOFF` applies.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// The number of failed attempts after which [`LONG_OUTAGE_BACKOFF`] applies. The longer backoff reduces traffic on
 /// metered connections.
-const LONG_OUTAGE_THRESHOLD_ATTEMPTS: u32 = 65;
+const ATTEMPTS_BEFORE_LONG_BACKOFF: u32 = 65;
 const LONG_OUTAGE_BACKOFF: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
-enum Phase {
+enum DeliveryPhase {
     #[default]
     Ready,
     Sending(Arc<Document>),
     Backoff(Instant),
-    /// The receiver has accepted or rejected the message. The message may still be in the queue.
+    /// The receiver has accepted or rejected the message. The write that removes it from the queue may not have been
+    /// applied yet.
     Done(Arc<Document>),
 }
 
 /// The delivery state of one notifier.
 #[derive(Default)]
-pub struct Delivery {
-    phase: Phase,
+pub struct DeliveryState {
+    phase: DeliveryPhase,
     failed_attempts: u32,
     last_error: String,
     /// Why the last message was dropped. The reason is kept while the queue is empty, so that an operator can see it.
     rejection: String,
 }
 
-impl Delivery {
+impl DeliveryState {
     /// Returns the message to send now, if any.
-    pub fn start(&mut self, now: Instant, queue: &Queue<'_>) -> Option<Notification> {
+    pub fn start_attempt(&mut self, now: Instant, queue: &Queue<'_>) -> Option<Notification> {
         let front = queue.oldest_message_document();
         match &self.phase {
-            Phase::Sending(_) => return None,
-            Phase::Backoff(until) if now < *until => return None,
-            Phase::Done(message) if front == Some(message) => return None,
-            Phase::Ready | Phase::Backoff(_) | Phase::Done(_) => self.phase = Phase::Ready,
+            DeliveryPhase::Sending(_) => return None,
+            DeliveryPhase::Backoff(until) if now < *until => return None,
+            DeliveryPhase::Done(message) if front == Some(message) => return None,
+            DeliveryPhase::Ready | DeliveryPhase::Backoff(_) | DeliveryPhase::Done(_) => {
+                self.phase = DeliveryPhase::Ready
+            }
         }
         let Some(front) = front else {
-            *self = Delivery { rejection: std::mem::take(&mut self.rejection), ..Delivery::default() };
+            *self = DeliveryState { rejection: std::mem::take(&mut self.rejection), ..DeliveryState::default() };
             return None;
         };
-        self.phase = Phase::Sending(Arc::clone(front));
+        self.phase = DeliveryPhase::Sending(Arc::clone(front));
         let message = queue.oldest();
         if message.is_none() {
             let error = "the oldest queued message cannot be decoded: upgrade this server, or rename the notify block";
-            self.finish(now, Err(DeliveryError::temporary(error)));
+            self.finish_attempt(now, Err(DeliveryError::temporary(error)));
         }
         Some(message?.notification)
     }
 
     /// Records the result of the attempt in flight.
-    pub fn finish(&mut self, now: Instant, result: Result<(), DeliveryError>) {
-        let Phase::Sending(sent) = &self.phase else { return };
-        let done = Delivery { phase: Phase::Done(Arc::clone(sent)), ..Delivery::default() };
+    pub fn finish_attempt(&mut self, now: Instant, result: Result<(), DeliveryError>) {
+        let DeliveryPhase::Sending(sent) = &self.phase else { return };
+        let done = DeliveryState { phase: DeliveryPhase::Done(Arc::clone(sent)), ..DeliveryState::default() };
         match result {
             Ok(()) => *self = done,
-            Err(DeliveryError { message, retry: Retry::Never }) => {
-                *self = Delivery { rejection: format!("the last message was dropped: {message}"), ..done };
+            Err(DeliveryError { message, retry: RetryTiming::Never }) => {
+                *self = DeliveryState { rejection: format!("the last message was dropped: {message}"), ..done };
             }
             Err(DeliveryError { message, retry }) => {
                 let backoff = match self.failed_attempts {
-                    LONG_OUTAGE_THRESHOLD_ATTEMPTS.. => LONG_OUTAGE_BACKOFF,
+                    ATTEMPTS_BEFORE_LONG_BACKOFF.. => LONG_OUTAGE_BACKOFF,
                     attempts => Backoff::new(Duration::from_secs(1), BACKOFF_MAX).delay_after_doublings(attempts),
                 };
-                self.phase = Phase::Backoff(now + backoff.max(retry.minimum_delay()));
+                self.phase = DeliveryPhase::Backoff(now + backoff.max(retry.minimum_delay()));
                 self.failed_attempts = self.failed_attempts.saturating_add(1);
                 self.last_error = message;
             }
         }
     }
 
-    /// The operation that removes an accepted or rejected message from the queue.
-    pub fn dequeue_delivered_op(&self, queue: &Queue<'_>) -> Option<DocumentOp> {
+    /// Returns the operation that removes the oldest message from the queue, if the receiver has accepted or
+    /// permanently rejected that message.
+    pub fn dequeue_op(&self, queue: &Queue<'_>) -> Option<DocumentOp> {
         match &self.phase {
-            Phase::Done(message) if queue.oldest_message_document() == Some(message) => Some(queue::delete(message)),
+            DeliveryPhase::Done(message) if queue.oldest_message_document() == Some(message) => {
+                Some(queue::delete(message))
+            }
             _ => None,
         }
     }
 
     /// Whether no message is queued or being sent.
     pub fn is_idle(&self, queue: &Queue<'_>) -> bool {
-        matches!(self.phase, Phase::Ready) && queue.oldest_message_document().is_none()
+        matches!(self.phase, DeliveryPhase::Ready) && queue.oldest_message_document().is_none()
     }
 
-    /// Ends the current backoff, and forgets the last rejection.
+    /// Ends the current backoff, and clears the error about the last message that the receiver rejected.
     pub fn retry_now(&mut self) {
         self.rejection.clear();
-        if let Phase::Backoff(_) = self.phase {
-            self.phase = Phase::Ready;
+        if let DeliveryPhase::Backoff(_) = self.phase {
+            self.phase = DeliveryPhase::Ready;
         }
     }
 
     /// When the backoff ends.
     pub fn deadline(&self) -> Option<Instant> {
         match self.phase {
-            Phase::Backoff(until) => Some(until),
+            DeliveryPhase::Backoff(until) => Some(until),
             _ => None,
         }
     }

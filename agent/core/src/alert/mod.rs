@@ -2,18 +2,18 @@
 //!
 //! The leader runs one [`Notifier`] for each `notify` block. A notifier has three stages:
 //!
-//! 1. A source turns changes of the state into [`tracker::Observation`]s. [`checks`] is the source for health checks,
-//!    and [`sites`] is the source for a hub's fleet. The later stages do not depend on the kind of source.
+//! 1. A source turns changes of the state into [`tracker::AlertObservation`]s. [`checks`] is the source for health
+//!    checks, and [`sites`] is the source for a hub's fleet. The later stages do not depend on the kind of source.
 //! 2. The [`tracker`] applies the `for` delay and flap suppression, and decides which messages to add to the [`queue`].
 //! 3. [`delivery`] sends the oldest message, retries it if necessary, and then removes it from the queue. While the
 //!    queue is empty, [`repetition`] sends the open alerts again, for receivers that require repeats.
 //!
 //! Open alerts and queued messages are replicated, and change together in one write. Timers are monotonic and exist
 //! only in the leader's memory: a clock step does not affect them, a flapping check causes no writes, and a new leader
-//! restarts the timers. [`declarations`] decides when the state of a removed notifier is deleted.
+//! restarts the timers. [`declared_notifiers`] decides when the state of a removed notifier is deleted.
 
 pub mod checks;
-pub mod declarations;
+pub mod declared_notifiers;
 pub mod delivery;
 pub mod queue;
 pub mod repetition;
@@ -25,26 +25,26 @@ mod tests;
 pub mod tracker;
 
 use crate::Instant;
-use crate::fleet::report::SiteState;
-use crate::plugin::notification::{DeliveryError, Notification, RepeatedAlert, Retry};
+use crate::fleet::report::SiteOverview;
+use crate::plugin::notification::{DeliveryError, Notification, RepeatedAlert, RetryTiming};
 use crate::state::State;
 use crate::state::tables::{DocumentOp, UnixMs};
-use checks::CheckSource;
-use delivery::Delivery;
+use checks::CheckAlertSource;
+use delivery::DeliveryState;
 use queue::Queue;
-use repetition::{RepeatResult, RepeatSchedule};
+use repetition::{RepeatAlertsResult, RepeatSchedule};
 use settings::NotifierSettings;
-use sites::FleetSource;
-use status::Progress;
-use tracker::Tracker;
+use sites::FleetAlertSource;
+use status::DeliveryProgress;
+use tracker::AlertTracker;
 
 /// The leader's state machine for one notifier.
 pub struct Notifier {
     name: String,
-    checks: CheckSource,
-    fleet: FleetSource,
-    tracker: Tracker,
-    delivery: Delivery,
+    checks: CheckAlertSource,
+    fleet: FleetAlertSource,
+    tracker: AlertTracker,
+    delivery: DeliveryState,
     repetition: RepeatSchedule,
 }
 
@@ -53,17 +53,17 @@ impl Notifier {
     pub fn new(name: &str, datacenter: &str, settings: &NotifierSettings, seed: u64) -> Notifier {
         Notifier {
             name: name.to_owned(),
-            checks: CheckSource::new(datacenter, settings.check_filter()),
-            fleet: FleetSource::new(datacenter, settings.sources, settings.policy.offline_after),
-            tracker: Tracker::new(settings.policy, seed),
-            delivery: Delivery::default(),
+            checks: CheckAlertSource::new(datacenter, settings.effective_filter()),
+            fleet: FleetAlertSource::new(datacenter, settings.sources, settings.policy.offline_after),
+            tracker: AlertTracker::new(settings.policy, seed),
+            delivery: DeliveryState::default(),
             repetition: RepeatSchedule::default(),
         }
     }
 
     /// Applies reloaded settings. Running timers continue, and a failed delivery is retried at once.
     pub fn configure(&mut self, settings: &NotifierSettings) {
-        self.checks.set_filter(settings.check_filter());
+        self.checks.set_filter(settings.effective_filter());
         self.fleet.configure(settings.sources, settings.policy.offline_after);
         self.tracker.set_policy(settings.policy);
         self.delivery.retry_now();
@@ -71,57 +71,59 @@ impl Notifier {
     }
 
     /// Replaces the notifier's list of the hub's sites. If the notifier watches sites, call this method before the
-    /// first [`Notifier::plan`].
-    pub fn set_sites(&mut self, sites: Vec<SiteState>) {
+    /// first [`Notifier::plan_alert_updates`].
+    pub fn set_sites(&mut self, sites: Vec<SiteOverview>) {
         self.fleet.set_sites(sites);
     }
 
-    /// Reads the changes since the last call, and returns the next write, which may be empty.
+    /// Processes the changes to checks, sites and rollouts since the last call. Returns the operations that update the
+    /// open alerts and the queue, or an empty list if there is nothing to write.
     ///
     /// Call this method again after the write, whatever the outcome: the state machine learns the outcome only from the
     /// replicated state.
-    pub fn plan(&mut self, now: Instant, wall_ms: UnixMs, state: &State) -> Vec<DocumentOp> {
+    pub fn plan_alert_updates(&mut self, now: Instant, wall_ms: UnixMs, state: &State) -> Vec<DocumentOp> {
         let queue = Queue::new(state, &self.name);
-        if self.tracker.sync_open_alerts(now, &queue) {
-            self.checks.rescan();
-            self.fleet.rescan();
+        if self.tracker.load_changed_alerts(now, &queue) {
+            self.checks.request_rescan();
+            self.fleet.request_rescan();
         }
         self.checks.observe(state, |key, observation| self.tracker.observe(now, key, observation));
         self.fleet.observe(now, wall_ms, state, &queue, |key, observation| self.tracker.observe(now, key, observation));
-        let mut ops = self.tracker.plan(now, wall_ms, &queue);
-        ops.extend(self.delivery.dequeue_delivered_op(&queue));
+        let mut ops = self.tracker.plan_due_messages(now, wall_ms, &queue);
+        ops.extend(self.delivery.dequeue_op(&queue));
         ops
     }
 
     /// Returns the message to send now, if any. Report the result to [`Notifier::finish_delivery`].
     pub fn start_delivery(&mut self, now: Instant, state: &State) -> Option<Notification> {
-        if self.repetition.is_sending() {
+        if self.repetition.has_batch_in_flight() {
             return None;
         }
-        self.delivery.start(now, &Queue::new(state, &self.name))
+        self.delivery.start_attempt(now, &Queue::new(state, &self.name))
     }
 
     /// Records the result of the delivery attempt in flight.
     pub fn finish_delivery(&mut self, now: Instant, result: Result<(), DeliveryError>) {
-        if result.as_ref().is_err_and(|error| error.retry == Retry::Never) {
-            self.tracker.count_rejection(now);
+        if result.as_ref().is_err_and(|error| error.retry == RetryTiming::Never) {
+            self.tracker.count_rejected_message(now);
         }
-        self.delivery.finish(now, result);
+        self.delivery.finish_attempt(now, result);
     }
 
     /// Returns the open alerts to send again now, if any. Call this method after [`Notifier::start_delivery`], and
-    /// report the result to [`Notifier::finish_repeat`].
-    pub fn start_repeat(&mut self, now: Instant, state: &State) -> Option<Vec<RepeatedAlert>> {
+    /// report the result to [`Notifier::finish_alert_repetition`].
+    pub fn start_alert_repetition(&mut self, now: Instant, state: &State) -> Option<Vec<RepeatedAlert>> {
         let queue = Queue::new(state, &self.name);
-        self.repetition.start(now, self.delivery.is_idle(&queue), &queue, &self.tracker)
+        self.repetition.start_batch(now, self.delivery.is_idle(&queue), &queue, &self.tracker)
     }
 
-    /// Records the result of the repeat in flight.
-    pub fn finish_repeat(&mut self, now: Instant, result: RepeatResult) {
-        self.repetition.finish(now, result);
+    /// Records the result of sending the open alerts that `start_alert_repetition` returned.
+    pub fn finish_alert_repetition(&mut self, now: Instant, result: RepeatAlertsResult) {
+        self.repetition.finish_batch(now, result);
     }
 
-    /// When to call [`Notifier::plan`] and the `start_` methods again if the state does not change.
+    /// When to call [`Notifier::plan_alert_updates`], `start_delivery` and `start_alert_repetition` again if the state
+    /// does not change.
     pub fn deadline(&self) -> Option<Instant> {
         let deadlines =
             [self.tracker.deadline(), self.delivery.deadline(), self.repetition.deadline(), self.fleet.deadline()];
@@ -129,12 +131,12 @@ impl Notifier {
     }
 
     /// Returns the part of the notifier's status that is not replicated.
-    pub fn progress(&self) -> Progress {
+    pub fn delivery_progress(&self) -> DeliveryProgress {
         let errors = [self.delivery.last_error(), self.repetition.last_error()];
-        Progress {
+        DeliveryProgress {
             failed_attempts: self.delivery.failed_attempts(),
             last_error: errors.into_iter().find(|error| !error.is_empty()).unwrap_or_default().to_owned(),
-            unsaved_drops: self.tracker.unsaved_drops(),
+            unsaved_drops: self.tracker.unsaved_dropped_message_count(),
         }
     }
 }

@@ -6,9 +6,9 @@
 //! | `alert/NAME/KEY` | An [`OpenAlert`] |
 //! | `message/NAME/SEQUENCE` | A [`QueuedMessage`] |
 //!
-//! Every `Batch` is a check-and-set on the `queue/NAME` document. A message therefore cannot be queued twice, even if a
-//! former leader is still writing or if a write is retried because its outcome is unknown. Messages are removed only
-//! from the front of the queue.
+//! Every `WriteBatch` is a check-and-set on the `queue/NAME` document. A message therefore cannot be queued twice, even
+//! if a former leader is still writing or if a write is retried because its outcome is unknown. Messages are removed
+//! only from the front of the queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,17 +18,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::plugin::notification::{Event, Notification, Severity};
 use crate::state::State;
-use crate::state::document::{Content, OPS_MAX, TEXT_BYTES_MAX};
+use crate::state::document::{DocumentBody, OPS_MAX, TEXT_BYTES_MAX};
 use crate::state::tables::{Collection, Document, DocumentOp, Documents, UnixMs};
 
-const HEADER_PREFIX: &str = "queue/";
+const QUEUE_HEADER_ID_PREFIX: &str = "queue/";
 
 /// An alert that has not ended: its failure message has been queued or delivered, but its recovery message has not been
 /// queued yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct OpenAlert {
-    /// The ID in the alert's messages.
+    /// The alert's ID, which is included in each message about the alert.
     #[serde(rename = "ID")]
     pub id: String,
     /// A description of the failure, such as `node n1 is unreachable`.
@@ -66,14 +66,15 @@ pub struct Queue<'a> {
 }
 
 impl<'a> Queue<'a> {
-    /// The state of the notifier `name`; empty if it has never queued a message.
+    /// Creates a view of the queue and the open alerts of the notifier `name`. Both are empty if the notifier has never
+    /// queued a message.
     pub fn new(state: &'a State, name: &'a str) -> Queue<'a> {
         Queue { state, name }
     }
 
-    /// The names of the notifiers that have state.
+    /// The names of the notifiers that have a `queue/NAME` document.
     pub fn notifier_names(state: &State) -> BTreeSet<&str> {
-        state.documents_with_id_prefix(Collection::Alert, HEADER_PREFIX).map(|(name, _)| name).collect()
+        state.documents_with_id_prefix(Collection::Alert, QUEUE_HEADER_ID_PREFIX).map(|(name, _)| name).collect()
     }
 
     /// The number of queued messages.
@@ -83,7 +84,7 @@ impl<'a> Queue<'a> {
     }
 
     /// The number of messages that were dropped because the queue was full or the receiver rejected them.
-    pub fn dropped_failure_count(&self) -> u64 {
+    pub fn dropped_message_count(&self) -> u64 {
         self.header().known.dropped
     }
 
@@ -118,19 +119,20 @@ impl<'a> Queue<'a> {
         self.state.document(Collection::Alert, &self.alert_id(key)).value.is_some()
     }
 
-    pub(super) fn alert(&self, key: &str) -> Option<Content<OpenAlert>> {
+    pub(super) fn alert(&self, key: &str) -> Option<DocumentBody<OpenAlert>> {
         parse(&*self.state.document(Collection::Alert, &self.alert_id(key)).value?)
     }
 
-    /// Returns the keys of the alerts that differ from the alerts in `known`. Replaces `known` with the current
-    /// documents.
+    /// Returns the keys of the alerts that have changed since `known`, which is an earlier snapshot of the state's
+    /// documents. Then updates `known` to the current snapshot.
     pub(super) fn changed_alerts(&self, known: &mut Documents) -> Vec<String> {
         let (prefix, before) = (self.alert_id(""), std::mem::replace(known, self.state.documents.clone()));
         let changed = before.changed_ids(&self.state.documents, Collection::Alert);
         changed.filter_map(|id| Some(id.strip_prefix(&prefix)?.to_owned())).collect()
     }
 
-    /// Returns all documents of this notifier, in an order in which they can be deleted.
+    /// Returns all documents of this notifier in deletion order. The `queue/NAME` document comes last, so that
+    /// `notifier_names` still finds a partly deleted notifier.
     pub(crate) fn documents(&self) -> impl Iterator<Item = Arc<Document>> {
         let records = self.alert_documents().chain(self.messages()).map(|(_, document)| Arc::clone(document));
         records.chain(self.header_document())
@@ -148,31 +150,31 @@ impl<'a> Queue<'a> {
         self.state.documents_with_id_prefix(Collection::Alert, format!("message/{}/", self.name))
     }
 
-    fn header_id(&self) -> String {
-        format!("{HEADER_PREFIX}{}", self.name)
+    fn header_document_id(&self) -> String {
+        format!("{QUEUE_HEADER_ID_PREFIX}{}", self.name)
     }
 
     fn header_document(&self) -> Option<Arc<Document>> {
-        self.state.document(Collection::Alert, &self.header_id()).value
+        self.state.document(Collection::Alert, &self.header_document_id()).value
     }
 
-    fn header(&self) -> Content<QueueHeader> {
+    fn header(&self) -> DocumentBody<QueueHeader> {
         self.header_document().and_then(|document| parse(&document)).unwrap_or_default()
     }
 }
 
 /// One atomic write that opens, updates or closes alerts, and queues their messages.
-pub(super) struct Batch<'a> {
+pub(super) struct WriteBatch<'a> {
     queue: Queue<'a>,
-    header: Content<QueueHeader>,
+    header: DocumentBody<QueueHeader>,
     length: u64,
     text_bytes: usize,
     ops: Vec<DocumentOp>,
 }
 
-impl<'a> Batch<'a> {
-    pub(super) fn new(queue: Queue<'a>) -> Batch<'a> {
-        Batch { queue, header: queue.header(), length: queue.length(), text_bytes: 0, ops: Vec::new() }
+impl<'a> WriteBatch<'a> {
+    pub(super) fn new(queue: Queue<'a>) -> WriteBatch<'a> {
+        WriteBatch { queue, header: queue.header(), length: queue.length(), text_bytes: 0, ops: Vec::new() }
     }
 
     /// The length of the queue after this write.
@@ -186,8 +188,9 @@ impl<'a> Batch<'a> {
         self.ops.len() + 4 <= OPS_MAX && self.text_bytes < TEXT_BYTES_MAX / 2
     }
 
-    /// Queues a message. A recovery message deletes the alert, and any other message stores the alert.
-    pub(super) fn push(&mut self, key: &str, alert: &Content<OpenAlert>, message: &QueuedMessage) {
+    /// Queues a message. A recovery message also deletes the open alert `key`. Any other message stores `alert` under
+    /// `key`.
+    pub(super) fn push(&mut self, key: &str, alert: &DocumentBody<OpenAlert>, message: &QueuedMessage) {
         let id = self.queue.alert_id(key);
         match message.notification.event {
             Event::Recovery => self.ops.push(DocumentOp::Delete { collection: Collection::Alert, id, cas: None }),
@@ -198,13 +201,15 @@ impl<'a> Batch<'a> {
         self.length += 1;
     }
 
-    /// Returns the batch's operations, including one that stores `dropped` as the new count of dropped messages. If the
-    /// batch has no message and `saves_count` is false, returns no operations.
+    /// Returns the batch's operations, followed by one that updates the queue header. `dropped` is the total number of
+    /// dropped messages, which the header stores.
+    ///
+    /// If the batch has no messages, the result is normally empty. Set `saves_count` to update the header anyway.
     pub(super) fn finish(mut self, dropped: u64, saves_count: bool) -> Vec<DocumentOp> {
         if !self.ops.is_empty() || saves_count {
             self.header.known.dropped = dropped;
             let cas = self.queue.header_document().map_or(0, |document| document.modify_index);
-            let document = Box::new(encode_document(&self.queue.header_id(), &self.header));
+            let document = Box::new(encode_document(&self.queue.header_document_id(), &self.header));
             self.ops.push(DocumentOp::Put { document, cas: Some(cas) });
         }
         self.ops
@@ -217,8 +222,8 @@ impl<'a> Batch<'a> {
     }
 }
 
-pub(super) fn parse<T: DeserializeOwned>(document: &Document) -> Option<Content<T>> {
-    Content::parse(&document.text).ok()
+pub(super) fn parse<T: DeserializeOwned>(document: &Document) -> Option<DocumentBody<T>> {
+    DocumentBody::parse(&document.text).ok()
 }
 
 pub(super) fn encode_document(id: &str, content: &impl Serialize) -> Document {

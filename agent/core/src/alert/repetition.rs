@@ -4,42 +4,43 @@
 //! repeats cause no Raft writes. The plugin's reply sets the interval between rounds. A new leader does not know the
 //! interval, and therefore starts a round at once.
 //!
-//! Alerts are repeated only while the queue is empty, and no message is sent during a repeat. A repeat therefore never
-//! contradicts a message.
+//! A batch is sent only while the message queue is empty, and newly queued messages wait until that batch has been
+//! sent. A repeated alert therefore never contradicts a queued message, such as a recovery.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::queue::Queue;
-use super::tracker::Tracker;
+use super::tracker::AlertTracker;
 use crate::Instant;
 use crate::backoff::Backoff;
-use crate::plugin::notification::{DeliveryError, RepeatedAlert, Retry};
+use crate::plugin::notification::{DeliveryError, RepeatedAlert, RetryTiming};
 
-/// The maximum number of alerts in one run of the plugin. The batch is small so that the run stays within the default
-/// CPU limit.
+/// The maximum number of alerts in one run of the notifier's plugin. The batch is small so that the run stays within
+/// the default CPU limit.
 pub(super) const BATCH_ALERTS_MAX: usize = 16;
 
-const INTERVAL_MIN: Duration = Duration::from_secs(1);
+const REPEAT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The backoff between rounds until the plugin has returned a repeat interval. The backoff is needed because the first
-/// round can fail while the plugin is still loading.
-const BACKOFF: Backoff = Backoff::new(INTERVAL_MIN, Duration::from_secs(60));
+/// The delay between rounds while the repeat interval is unknown. The interval comes from the plugin's first successful
+/// reply. Earlier attempts can fail, for example because the plugin is still loading.
+const BACKOFF: Backoff = Backoff::new(REPEAT_INTERVAL_MIN, Duration::from_secs(60));
 
-/// The delay before the next round if the plugin has declined to repeat alerts. The plugin is asked again because it
-/// may have been updated in the meantime.
-const RETRY_DELAY_AFTER_DECLINE: Duration = Duration::from_secs(600);
+/// How long to wait after the plugin replies that its receiver needs no repeated alerts. The plugin is then asked
+/// again, because it may have been updated in the meantime.
+const PLUGIN_RECHECK_DELAY: Duration = Duration::from_secs(600);
 
-/// The result of repeating a batch: the time until the next round, or `None` if the receiver needs no repeats.
-pub type RepeatResult = Result<Option<Duration>, DeliveryError>;
+/// The plugin's reply to a batch of repeated alerts: how often to repeat the open alerts, or `None` if the receiver
+/// needs no repeats.
+pub type RepeatAlertsResult = Result<Option<Duration>, DeliveryError>;
 
 /// The schedule on which one notifier repeats its open alerts.
 #[derive(Default)]
 pub(super) struct RepeatSchedule {
     interval: Option<Duration>,
-    /// When the next batch is due. `None` if there are no open alerts, or directly after a reload.
+    /// When to send the next batch of open alerts. `None` if there are no open alerts, or directly after a reload.
     due: Option<Instant>,
-    /// The keys of the alerts that the current round has not sent yet.
+    /// The keys of the alerts that are still to be sent in the current round. A round sends every open alert once.
     remaining: VecDeque<String>,
     batches_sent: u32,
     is_sending: bool,
@@ -48,13 +49,14 @@ pub(super) struct RepeatSchedule {
 }
 
 impl RepeatSchedule {
-    /// Returns the batch to send now, if any. `is_idle` must be true only if no message is queued or being sent.
-    pub(super) fn start(
+    /// Returns the batch of open alerts to send now, if any. `is_idle` means that the notifier has no message that is
+    /// queued or being sent.
+    pub(super) fn start_batch(
         &mut self,
         now: Instant,
         is_idle: bool,
         queue: &Queue<'_>,
-        tracker: &Tracker,
+        tracker: &AlertTracker,
     ) -> Option<Vec<RepeatedAlert>> {
         self.waits_for_queue = !is_idle;
         if self.is_sending {
@@ -72,7 +74,8 @@ impl RepeatSchedule {
             self.remaining = queue.alert_keys("").map(str::to_owned).collect();
         }
         let keys = std::iter::from_fn(|| self.remaining.pop_front());
-        let batch: Vec<_> = keys.filter_map(|key| tracker.repeated_alert(queue, &key)).take(BATCH_ALERTS_MAX).collect();
+        let batch: Vec<_> =
+            keys.filter_map(|key| tracker.build_repeated_alert(queue, &key)).take(BATCH_ALERTS_MAX).collect();
         if batch.is_empty() {
             self.due = Some(now + self.interval.unwrap_or(BACKOFF.maximum()));
             return None;
@@ -81,9 +84,11 @@ impl RepeatSchedule {
         Some(batch)
     }
 
-    /// Records the result of the batch in flight. A failed batch is not retried until the next round, so that it cannot
-    /// block the other batches.
-    pub(super) fn finish(&mut self, now: Instant, result: RepeatResult) {
+    /// Records the result of sending a batch of open alerts.
+    ///
+    /// If the batch failed, its alerts are skipped until all open alerts are due to be repeated again. A batch that
+    /// always fails therefore cannot keep the remaining batches from being sent.
+    pub(super) fn finish_batch(&mut self, now: Instant, result: RepeatAlertsResult) {
         self.is_sending = false;
         if self.due.is_none() {
             // Ignore the result, because the settings were reloaded while the batch was in flight.
@@ -94,7 +99,7 @@ impl RepeatSchedule {
                 if interval.is_none() {
                     self.remaining.clear();
                 }
-                self.interval = Some(interval.unwrap_or(RETRY_DELAY_AFTER_DECLINE).max(INTERVAL_MIN));
+                self.interval = Some(interval.unwrap_or(PLUGIN_RECHECK_DELAY).max(REPEAT_INTERVAL_MIN));
                 self.last_error.clear();
                 None
             }
@@ -106,18 +111,19 @@ impl RepeatSchedule {
         let interval = self.interval.unwrap_or(BACKOFF.delay_after_doublings(self.batches_sent));
         self.batches_sent = self.batches_sent.saturating_add(1);
         self.due = Some(match retry {
-            None | Some(Retry::Never) if !self.remaining.is_empty() => now,
+            None | Some(RetryTiming::Never) if !self.remaining.is_empty() => now,
             None => now + interval,
             Some(retry) => now + interval.max(retry.minimum_delay()),
         });
     }
 
-    /// Starts a new round at once, because the receiver or the interval may have changed.
+    /// Resets the schedule, so that all open alerts are sent again at once. New settings may have changed the alerts'
+    /// receiver or the repeat interval.
     pub(super) fn restart(&mut self) {
         *self = RepeatSchedule { is_sending: self.is_sending, ..RepeatSchedule::default() };
     }
 
-    pub(super) fn is_sending(&self) -> bool {
+    pub(super) fn has_batch_in_flight(&self) -> bool {
         self.is_sending
     }
 

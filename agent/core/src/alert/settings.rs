@@ -1,4 +1,5 @@
-//! The validated contents of a `notify` block, and the removal of its secrets from error messages.
+//! The validated settings of a `notify` block. This module also redacts the secrets in those settings from error
+//! messages.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,9 +13,11 @@ use crate::plugin::tls::PluginTls;
 use crate::secret::HIDDEN;
 use crate::state::tables::Check;
 
-/// The length from which a config value is treated as a secret and redacted. A shorter value may also occur in ordinary
-/// words, so it is redacted only if its key indicates a credential.
-const REDACTED_VALUE_BYTES_MIN: usize = 6;
+/// A config value with at least this many bytes is assumed to be a secret, and is redacted from error messages.
+///
+/// Redacting a short value, such as `on`, would also blank out parts of ordinary words. A shorter value is therefore
+/// redacted only if its key suggests a credential, such as `password`.
+const SECRET_VALUE_BYTES_MIN: usize = 6;
 
 /// The notifiers of one server, by name.
 pub type NotifierDeclarations = BTreeMap<String, NotifierSettings>;
@@ -25,28 +28,28 @@ pub struct NotifierSettings {
     /// The name of the plugin that delivers the messages.
     pub plugin: String,
     /// The plugin's config.
-    pub config: SecretConfig,
+    pub config: SensitivePluginConfig,
     /// The TLS settings of the plugin's connections; `None` for the defaults.
     pub tls: Option<Arc<PluginTls>>,
-    /// The kinds of subjects that the notifier watches.
-    pub sources: Sources,
+    /// What the notifier watches: health checks, sites or rollouts.
+    pub sources: AlertSources,
     /// The filter that selects the checks.
     pub filter: CheckFilter,
     /// The delays and the queue size.
-    pub policy: Policy,
+    pub policy: AlertPolicy,
 }
 
 impl NotifierSettings {
     /// Returns the filter for the checks that the notifier watches. The filter selects no checks if the `checks` source
     /// is disabled.
-    pub(super) fn check_filter(&self) -> CheckFilter {
+    pub(super) fn effective_filter(&self) -> CheckFilter {
         if self.sources.checks { self.filter.clone() } else { CheckFilter(None) }
     }
 }
 
-/// The subjects that a notifier watches.
+/// The kinds of problems for which a notifier raises alerts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sources {
+pub struct AlertSources {
     /// Whether to watch the health checks of this datacenter.
     pub checks: bool,
     /// Whether to watch for sites that are not connected to this hub.
@@ -60,9 +63,9 @@ pub struct Sources {
     pub traffic_budget_bytes: Option<u64>,
 }
 
-impl Default for Sources {
-    fn default() -> Sources {
-        Sources {
+impl Default for AlertSources {
+    fn default() -> AlertSources {
+        AlertSources {
             checks: true,
             offline_sites: false,
             unhealthy_sites: false,
@@ -77,32 +80,33 @@ const SOURCE_NAMES: [&str; 5] = ["checks", "offline-sites", "unhealthy-sites", "
 
 /// Why the `sources` setting is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidSources {
-    /// The list is empty or has an unknown name.
+pub enum AlertSourcesError {
+    /// The `sources` list is empty or contains an unknown name.
     #[error("sources must list one or more of {}", SOURCE_NAMES.join(", "))]
-    Names,
+    EmptyOrUnknown,
     /// The `site-traffic` source is listed without `traffic_budget_mb`, or `traffic_budget_mb` is set without that
     /// source.
     #[error("the source \"site-traffic\" and traffic_budget_mb need each other: set both or neither")]
     TrafficBudget,
 }
 
-impl Sources {
+impl AlertSources {
     /// Reads the `sources` and `traffic_budget_mb` settings.
     ///
     /// # Errors
-    /// The list is empty, has an unknown name, or is inconsistent with `traffic_budget_mb`. See [`InvalidSources`].
-    pub fn parse(names: &[String], traffic_budget_mb: Option<u64>) -> Result<Sources, InvalidSources> {
+    /// The list is empty, has an unknown name, or is inconsistent with `traffic_budget_mb`. See
+    /// [`AlertSourcesError`].
+    pub fn parse(names: &[String], traffic_budget_mb: Option<u64>) -> Result<AlertSources, AlertSourcesError> {
         if names.is_empty() || names.iter().any(|name| !SOURCE_NAMES.contains(&name.as_str())) {
-            return Err(InvalidSources::Names);
+            return Err(AlertSourcesError::EmptyOrUnknown);
         }
         let [checks, offline_sites, unhealthy_sites, rollouts, site_traffic] =
             SOURCE_NAMES.map(|known| names.iter().any(|name| name == known));
         if site_traffic != traffic_budget_mb.is_some() {
-            return Err(InvalidSources::TrafficBudget);
+            return Err(AlertSourcesError::TrafficBudget);
         }
         let traffic_budget_bytes = traffic_budget_mb.map(|megabytes| megabytes.saturating_mul(1_000_000));
-        Ok(Sources { checks, offline_sites, unhealthy_sites, rollouts, traffic_budget_bytes })
+        Ok(AlertSources { checks, offline_sites, unhealthy_sites, rollouts, traffic_budget_bytes })
     }
 
     /// Whether the notifier needs the state of the sites.
@@ -113,10 +117,11 @@ impl Sources {
 
 /// The settings that decide when messages are queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Policy {
+pub struct AlertPolicy {
     /// How long a failure must last before it is reported (`for`).
     pub delay: Duration,
-    /// How long an improvement must last before it is reported.
+    /// How long a recovery or a drop in severity must last before it is reported. This delay suppresses messages about
+    /// flapping.
     pub flap_window: Duration,
     /// The capacity of the queue, in messages. A full queue still accepts recovery messages, but no other messages.
     pub queue_size: u64,
@@ -125,9 +130,9 @@ pub struct Policy {
     pub offline_after: Duration,
 }
 
-impl Default for Policy {
-    fn default() -> Policy {
-        Policy {
+impl Default for AlertPolicy {
+    fn default() -> AlertPolicy {
+        AlertPolicy {
             delay: Duration::from_secs(30),
             flap_window: Duration::from_secs(120),
             queue_size: 1000,
@@ -163,18 +168,18 @@ impl PartialEq for CheckFilter {
 
 /// A plugin config that may contain secrets. `Debug` does not show it.
 #[derive(Clone, Default, PartialEq)]
-pub struct SecretConfig(Map<String, Value>);
+pub struct SensitivePluginConfig(Map<String, Value>);
 
-impl fmt::Debug for SecretConfig {
+impl fmt::Debug for SensitivePluginConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(HIDDEN)
     }
 }
 
-impl SecretConfig {
+impl SensitivePluginConfig {
     /// Wraps the fields of a config.
-    pub fn new(fields: Map<String, Value>) -> SecretConfig {
-        SecretConfig(fields)
+    pub fn new(fields: Map<String, Value>) -> SensitivePluginConfig {
+        SensitivePluginConfig(fields)
     }
 
     /// The config as JSON, for the plugin.
@@ -198,7 +203,8 @@ impl SecretConfig {
 
 fn collect_secrets_from_json<'a>(key: &str, value: &'a Value, secrets: &mut Vec<&'a str>) {
     match value {
-        // Do not redact these values, because an operator needs them to understand an error.
+        // Addresses, formats and names of environment variables are not treated as secrets, because an operator needs
+        // them to understand an error.
         Value::String(_) if matches!(key, "address" | "format") || key.ends_with("_env") => {}
         Value::String(text) => collect_secrets(key, text, secrets),
         Value::Array(items) => items.iter().for_each(|item| collect_secrets_from_json(key, item, secrets)),
@@ -214,12 +220,12 @@ fn collect_secrets<'a>(key: &str, text: &'a str, secrets: &mut Vec<&'a str>) {
         let (authority, path) = split_authority(rest);
         let credentials = authority.rsplit_once('@').map_or("", |(credentials, _)| credentials);
         let parts = credentials.split(':').chain(path.split(['/', '?', '&', '=', '#'])).chain([path]);
-        secrets.extend(parts.filter(|part| part.len() >= REDACTED_VALUE_BYTES_MIN));
+        secrets.extend(parts.filter(|part| part.len() >= SECRET_VALUE_BYTES_MIN));
         return;
     }
     let key = key.to_ascii_lowercase();
     let is_credential = ["password", "token", "secret", "key"].iter().any(|word| key.contains(word));
-    if text.len() >= REDACTED_VALUE_BYTES_MIN || is_credential && !text.is_empty() {
+    if text.len() >= SECRET_VALUE_BYTES_MIN || is_credential && !text.is_empty() {
         secrets.push(text);
     }
 }
@@ -246,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redaction_removes_secrets_from_an_error_but_keeps_its_cause() {
+    fn redaction_removes_secrets_from_an_error_and_keeps_the_rest_of_the_text() {
         let config = json!({
             "url": "https://user:hunter22@hooks.example.com/services/T01/XXSECRETXX?sig=abcdefgh",
             "password": "pw1",
@@ -254,7 +260,7 @@ mod tests {
             "address": "10.0.0.1:1883",
             "headers": [{"x-auth": "long-value"}],
         });
-        let config = SecretConfig::new(config.as_object().unwrap().clone());
+        let config = SensitivePluginConfig::new(config.as_object().unwrap().clone());
         let environment = [("NTFY_TOKEN".to_owned(), "tk_123".to_owned())];
         for (error, expected) in [
             (

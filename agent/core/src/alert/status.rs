@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::declarations::servers_by_notifier;
+use super::declared_notifiers::servers_declaring_each_notifier;
 use super::queue::{OpenAlert, Queue};
 use super::settings::NotifierDeclarations;
 use crate::state::State;
@@ -12,12 +12,12 @@ use crate::state::tables::UnixMs;
 
 /// The part of a notifier's status that only the leader has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct DeliveryProgress {
     /// The number of consecutive failed delivery attempts.
     pub failed_attempts: u32,
     /// The error of the last delivery attempt; empty if the attempt succeeded.
     pub last_error: String,
-    /// The number of dropped messages that the replicated count does not include yet.
+    /// The number of recently dropped messages that have not been added to the count in the state store yet.
     pub unsaved_drops: u64,
 }
 
@@ -45,34 +45,36 @@ pub struct NotifierStatus {
     pub last_error: String,
     /// The number of open alerts.
     pub open_alerts: usize,
-    /// The open alerts that the caller may read. [`notifier_statuses`] leaves this list empty.
+    /// The open alerts that the API client may read. [`notifier_statuses`] does not check permissions, so it leaves
+    /// this list for its caller to fill.
     pub alerts: Vec<OpenAlert>,
 }
 
 /// The result of sending a sample message with one notifier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct TestResult {
+pub struct TestMessageResult {
     /// The name of the `notify` block.
     pub name: String,
-    /// The server that sent the sample.
+    /// The server that sent the test message.
     pub server: String,
-    /// Why the sample was not delivered.
+    /// Why the test message was not delivered.
     pub error: Option<String>,
 }
 
-/// Returns the status of every notifier that is in `declared`, is declared on another server, or has replicated state.
+/// Returns the status of every known notifier. That includes the notifiers of this server (`declared`), those of the
+/// other servers, and any others that still have a queue in the replicated state.
 pub fn notifier_statuses(
     state: &State,
     declared: &NotifierDeclarations,
-    progress: impl Fn(&str) -> Progress,
+    progress: impl Fn(&str) -> DeliveryProgress,
 ) -> Vec<NotifierStatus> {
-    let servers = servers_by_notifier(state);
+    let servers = servers_declaring_each_notifier(state);
     let names: BTreeSet<&str> =
         declared.keys().chain(servers.keys()).map(String::as_str).chain(Queue::notifier_names(state)).collect();
     let status = |name: &str| {
         let (queue, settings) = (Queue::new(state, name), declared.get(name));
-        let Progress { failed_attempts, last_error, unsaved_drops } = progress(name);
+        let DeliveryProgress { failed_attempts, last_error, unsaved_drops } = progress(name);
         NotifierStatus {
             name: name.to_owned(),
             plugin: settings.map(|settings| settings.plugin.clone()),
@@ -80,7 +82,7 @@ pub fn notifier_statuses(
             queued: queue.length(),
             is_full: settings.is_some_and(|settings| queue.length() >= settings.policy.queue_size),
             oldest_queued_at_ms: queue.oldest().map(|message| message.queued_at_ms),
-            dropped: queue.dropped_failure_count() + unsaved_drops,
+            dropped: queue.dropped_message_count() + unsaved_drops,
             failed_attempts,
             last_error,
             open_alerts: queue.alert_count(),

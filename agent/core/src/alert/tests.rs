@@ -9,22 +9,22 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::declarations::{
-    DEPARTED_SERVER_RETENTION, UnusedNotifierCleanup, alert_documents_after_restore, declare_notifiers_op,
+use super::declared_notifiers::{
+    DEPARTED_SERVER_GRACE_PERIOD, UnusedNotifierCleanup, alert_documents_after_restore, declare_notifiers_op,
 };
-use super::settings::{CheckFilter, Policy, SecretConfig, Sources};
-use super::tracker::Condition;
+use super::settings::{AlertPolicy, AlertSources, CheckFilter, SensitivePluginConfig};
+use super::tracker::AlertCondition;
 use super::*;
 use crate::plugin::notification::Event;
 use crate::split_mix::SplitMix64;
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::Status::{self, Critical, Passing, Warning};
 use crate::state::tables::{Check, Collection, Document};
-use crate::state::trial::{StateHarness, check, node, registration, service};
+use crate::state::test_harness::{StateHarness, health_check, node, registration, service};
 use crate::state::{Command, Reply};
 
 const NOTIFIER_NAME: &str = "ops";
-const DELAY_S: u64 = 30;
+const ALERT_DELAY_S: u64 = 30;
 const FLAP_WINDOW_S: u64 = 120;
 const WEB_CHECK_SUBJECT: &str = "check \"web\" of service web on node n1";
 
@@ -36,9 +36,10 @@ struct NotifierHarness {
     wall_ms: UnixMs,
     is_online: bool,
     /// When to retry a delivery that failed because the receiver is offline.
-    retry: Retry,
-    /// The reply to each repeat; `None` if the test does not run repeats.
-    repeat_result: Option<RepeatResult>,
+    retry: RetryTiming,
+    /// The result that the fake receiver returns for each batch of repeated alerts. If `None`, the harness does not
+    /// repeat alerts.
+    repeat_result: Option<RepeatAlertsResult>,
     repeated: Vec<Vec<RepeatedAlert>>,
     received: Vec<Notification>,
     attempts: usize,
@@ -47,18 +48,18 @@ struct NotifierHarness {
 
 impl NotifierHarness {
     fn new(filter: &str, delay_s: u64, queue_size: u64) -> NotifierHarness {
-        let policy = Policy {
+        let policy = AlertPolicy {
             delay: Duration::from_secs(delay_s),
             flap_window: Duration::from_secs(FLAP_WINDOW_S),
             queue_size,
-            ..Policy::default()
+            ..AlertPolicy::default()
         };
         let filter = CheckFilter::compile(filter).unwrap();
         let settings = NotifierSettings {
             plugin: "webhook".into(),
-            config: SecretConfig::default(),
+            config: SensitivePluginConfig::default(),
             tls: None,
-            sources: Sources::default(),
+            sources: AlertSources::default(),
             filter,
             policy,
         };
@@ -69,7 +70,7 @@ impl NotifierHarness {
             now: Instant::START,
             wall_ms: 1_800_000_000_000,
             is_online: true,
-            retry: Retry::Soon,
+            retry: RetryTiming::Soon,
             repeat_result: None,
             repeated: Vec::new(),
             received: Vec::new(),
@@ -79,7 +80,7 @@ impl NotifierHarness {
     }
 
     fn with_default_settings() -> NotifierHarness {
-        NotifierHarness::new("", DELAY_S, 1000)
+        NotifierHarness::new("", ALERT_DELAY_S, 1000)
     }
 
     /// Registers the service `name` on `n1`, with a check of the same name that has `status`.
@@ -87,13 +88,13 @@ impl NotifierHarness {
         self.trial.register_successfully(registration(
             node("n1"),
             Some(service(name, name)),
-            vec![check(name, name, status)],
+            vec![health_check(name, name, status)],
         ));
         self.run_until_idle();
     }
 
     fn set_check(&mut self, id: &str, service: &str, status: Status) {
-        self.trial.register_successfully(registration(node("n1"), None, vec![check(id, service, status)]));
+        self.trial.register_successfully(registration(node("n1"), None, vec![health_check(id, service, status)]));
         self.run_until_idle();
     }
 
@@ -114,16 +115,16 @@ impl NotifierHarness {
 
     fn run_until_idle(&mut self) {
         loop {
-            let ops = self.notifier.plan(self.now, self.wall_ms, &self.trial.state);
+            let ops = self.notifier.plan_alert_updates(self.now, self.wall_ms, &self.trial.state);
             if !ops.is_empty() {
                 self.write(ops);
                 continue;
             }
             let Some(message) = self.notifier.start_delivery(self.now, &self.trial.state) else {
                 let Some(result) = self.repeat_result.clone() else { return };
-                let Some(alerts) = self.notifier.start_repeat(self.now, &self.trial.state) else { return };
+                let Some(alerts) = self.notifier.start_alert_repetition(self.now, &self.trial.state) else { return };
                 self.repeated.push(alerts);
-                self.notifier.finish_repeat(self.now, result);
+                self.notifier.finish_alert_repetition(self.now, result);
                 continue;
             };
             self.attempts += 1;
@@ -157,11 +158,11 @@ impl NotifierHarness {
 }
 
 #[test]
-fn a_failure_is_reported_after_the_delay_and_a_recovery_is_reported_after_the_flap_window() {
+fn failure_and_recovery_messages_are_each_sent_after_their_configured_delay() {
     let mut world = NotifierHarness::with_default_settings();
     let started_ms = world.wall_ms;
     world.set_service_status("web", Critical);
-    world.wait(DELAY_S - 1);
+    world.wait(ALERT_DELAY_S - 1);
     assert_eq!((world.received.len(), world.writes), (0, 0));
     world.wait(1);
     assert_eq!(world.titles(), ["CRITICAL: web"]);
@@ -173,22 +174,22 @@ fn a_failure_is_reported_after_the_delay_and_a_recovery_is_reported_after_the_fl
     let [failure, recovery] = &world.received[..] else { unreachable!() };
     assert_eq!((&failure.alert_id, &failure.labels), (&recovery.alert_id, &recovery.labels));
     assert_ne!(failure.id, recovery.id);
-    assert_eq!((recovery.started_at_ms, recovery.occurred_at_ms), (started_ms, started_ms + DELAY_S * 1000));
+    assert_eq!((recovery.started_at_ms, recovery.occurred_at_ms), (started_ms, started_ms + ALERT_DELAY_S * 1000));
     assert_eq!((world.queue().length(), world.queue().alert_count(), world.notifier.deadline()), (0, 0, None));
 }
 
 #[test]
-fn brief_failures_and_unchanged_failures_cause_no_raft_writes() {
+fn brief_or_already_reported_check_failures_cause_no_raft_writes() {
     let mut world = NotifierHarness::with_default_settings();
     for status in [Critical, Passing, Warning, Passing] {
         world.set_service_status("web", status);
-        world.wait(DELAY_S - 1);
+        world.wait(ALERT_DELAY_S - 1);
     }
     assert_eq!(world.writes, 0);
     world.set_service_status("web", Critical);
-    world.wait(DELAY_S);
+    world.wait(ALERT_DELAY_S);
     let writes = world.writes;
-    let changed = Check { output: "another error".into(), ..check("web", "web", Critical) };
+    let changed = Check { output: "another error".into(), ..health_check("web", "web", Critical) };
     world.trial.register_successfully(registration(node("n1"), None, vec![changed]));
     world.elect_new_leader();
     world.wait(86_400);
@@ -209,9 +210,9 @@ fn a_change_of_severity_updates_the_alert() {
 }
 
 #[test]
-fn an_unreachable_node_raises_one_alert_if_the_filter_selects_any_of_its_checks() {
+fn an_unreachable_node_raises_one_alert_if_any_check_matches_the_notifier_filter() {
     for (filter, count) in [("", 2), (r#"ServiceName == web and Status == critical"#, 2), ("ServiceName == other", 0)] {
-        let mut world = NotifierHarness::new(filter, DELAY_S, 1000);
+        let mut world = NotifierHarness::new(filter, ALERT_DELAY_S, 1000);
         world.set_service_status("web", Passing);
         world.set_service_status("db", Critical);
         world.set_check(SERF_HEALTH, "", Critical);
@@ -255,7 +256,7 @@ fn service_maintenance_does_not_silence_other_services() {
 }
 
 #[test]
-fn an_alert_ends_when_its_check_is_deregistered_or_deselected() {
+fn an_alert_ends_when_its_check_is_deregistered_or_no_longer_matches_the_filter() {
     let mut world = NotifierHarness::new("", 0, 1000);
     world.set_service_status("web", Critical);
     world.deregister_check("web");
@@ -279,7 +280,7 @@ fn a_new_leader_delivers_queued_messages_in_order_after_an_outage() {
     world.set_service_status("web", Passing);
     world.wait(86_400);
     assert!((300..400).contains(&world.attempts), "{}", world.attempts);
-    assert_eq!((world.writes, world.notifier.progress().last_error.as_str()), (2, "offline"));
+    assert_eq!((world.writes, world.notifier.delivery_progress().last_error.as_str()), (2, "offline"));
     world.is_online = true;
     world.elect_new_leader();
     assert_eq!(world.titles(), ["CRITICAL: web", "RESOLVED: web"]);
@@ -287,10 +288,10 @@ fn a_new_leader_delivers_queued_messages_in_order_after_an_outage() {
 }
 
 #[test]
-fn a_repeated_write_does_not_queue_a_message_twice() {
+fn a_late_write_from_a_former_leader_does_not_queue_a_message_twice() {
     let mut world = NotifierHarness::new("", 0, 1000);
-    world.trial.register_successfully(registration(node("n1"), None, vec![check("disk", "", Critical)]));
-    let late = world.notifier.plan(world.now, world.wall_ms, &world.trial.state);
+    world.trial.register_successfully(registration(node("n1"), None, vec![health_check("disk", "", Critical)]));
+    let late = world.notifier.plan_alert_updates(world.now, world.wall_ms, &world.trial.state);
     world.elect_new_leader();
     assert_eq!(world.trial.apply(Command::Documents(late)), Reply::Bool(false));
     world.wait(3600);
@@ -298,7 +299,7 @@ fn a_repeated_write_does_not_queue_a_message_twice() {
 }
 
 #[test]
-fn a_full_queue_drops_brief_failures_but_still_reports_a_later_recovery() {
+fn a_full_queue_still_accepts_recovery_messages() {
     let mut world = NotifierHarness::new("", 0, 1);
     world.set_service_status("web", Critical);
     world.is_online = false;
@@ -312,8 +313,8 @@ fn a_full_queue_drops_brief_failures_but_still_reports_a_later_recovery() {
     }
     world.set_service_status("web", Passing);
     world.wait(FLAP_WINDOW_S);
-    assert_eq!((world.queue().length(), world.queue().dropped_failure_count(), world.writes - writes), (2, 50, 2));
-    assert_eq!(world.notifier.progress().unsaved_drops, 0);
+    assert_eq!((world.queue().length(), world.queue().dropped_message_count(), world.writes - writes), (2, 50, 2));
+    assert_eq!(world.notifier.delivery_progress().unsaved_drops, 0);
     world.is_online = true;
     world.wait(60);
     let order: Vec<_> = world.received.iter().map(|message| (message.event, &*message.labels["check"])).collect();
@@ -322,13 +323,13 @@ fn a_full_queue_drops_brief_failures_but_still_reports_a_later_recovery() {
 }
 
 #[test]
-fn a_wall_clock_jump_does_not_change_the_timing_or_order_of_messages() {
+fn a_wall_clock_jump_does_not_change_the_timing_or_order_of_alert_messages() {
     let mut world = NotifierHarness::with_default_settings();
     world.set_service_status("web", Critical);
     world.wall_ms += 86_400_000;
     world.run_until_idle();
     assert_eq!(world.received.len(), 0);
-    world.wait(DELAY_S);
+    world.wait(ALERT_DELAY_S);
     world.set_service_status("web", Passing);
     world.wall_ms = 0;
     world.wait(FLAP_WINDOW_S);
@@ -336,11 +337,11 @@ fn a_wall_clock_jump_does_not_change_the_timing_or_order_of_messages() {
 }
 
 #[test]
-fn many_failures_with_huge_fields_are_split_into_several_writes() {
+fn a_large_burst_of_failing_checks_opens_an_alert_for_each_check() {
     let mut world = NotifierHarness::new("", 0, 1000);
     let huge = "\u{1}".repeat(5000);
-    let large = |number| Check { output: huge.clone(), ..check(&format!("{number}{huge}"), "", Critical) };
-    let small = |number: u32| check(&number.to_string(), "", Critical);
+    let large = |number| Check { output: huge.clone(), ..health_check(&format!("{number}{huge}"), "", Critical) };
+    let small = |number: u32| health_check(&number.to_string(), "", Critical);
     world.trial.register_successfully(registration(
         node("n1"),
         None,
@@ -351,30 +352,30 @@ fn many_failures_with_huge_fields_are_split_into_several_writes() {
 }
 
 #[test]
-fn only_the_changed_check_is_evaluated_again() {
+fn only_changed_checks_are_evaluated_again_for_alerts() {
     let mut trial = StateHarness::new();
     trial.register_successfully(registration(
         node("n1"),
         None,
-        (0..500).map(|id| check(&id.to_string(), "", Passing)).collect(),
+        (0..500).map(|id| health_check(&id.to_string(), "", Passing)).collect(),
     ));
-    let mut source = CheckSource::new("dc1", CheckFilter::compile("").unwrap());
+    let mut source = CheckAlertSource::new("dc1", CheckFilter::compile("").unwrap());
     let mut count = |state: &State| {
         let mut count = 0;
         source.observe(state, |_, _| count += 1);
         count
     };
     assert_eq!((count(&trial.state), count(&trial.state)), (500, 0));
-    trial.register_successfully(registration(node("n1"), None, vec![check("7", "", Critical)]));
+    trial.register_successfully(registration(node("n1"), None, vec![health_check("7", "", Critical)]));
     assert_eq!(count(&trial.state), 1);
 }
 
-/// `CheckSource` finds changes by comparing persistent maps, and the comparison skips shared subtrees. If the
+/// `CheckAlertSource` finds changes by comparing persistent maps, and the comparison skips shared subtrees. If the
 /// comparison missed a change, an alert would be lost.
 #[test]
-fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
+fn alerts_track_every_check_change_in_a_large_catalog() {
     let (mut trial, mut random) = (StateHarness::new(), SplitMix64::new(1));
-    let mut source = CheckSource::new("dc1", CheckFilter::compile("").unwrap());
+    let mut source = CheckAlertSource::new("dc1", CheckFilter::compile("").unwrap());
     let mut failing = BTreeMap::new();
     for round in 0..600 {
         for _ in 0..=random.next_u64() % 40 {
@@ -382,11 +383,13 @@ fn no_change_is_missed_while_a_large_catalog_grows_and_shrinks() {
             let status = [Passing, Critical][random.next_u64() as usize % 2];
             match random.next_u64() % 600 < round {
                 true => trial.deregister("n1", None, Some(&id)),
-                false => trial.register_successfully(registration(node("n1"), None, vec![check(&id, "", status)])),
+                false => {
+                    trial.register_successfully(registration(node("n1"), None, vec![health_check(&id, "", status)]))
+                }
             }
         }
         source.observe(&trial.state, |key, observation| match observation.condition {
-            Condition::Failing(_) => _ = failing.insert(key, observation.checks[0].id.clone()),
+            AlertCondition::Failing(_) => _ = failing.insert(key, observation.checks[0].id.clone()),
             _ => _ = failing.remove(&key),
         });
         let critical = trial.state.checks.values().filter(|check| check.status == Critical).map(|check| &check.id);
@@ -412,7 +415,8 @@ fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
     let (mut world, mut cleanup) = (harness_with_declared_notifier(), UnusedNotifierCleanup::default());
     let mut clean = |world: &mut NotifierHarness, after: Duration, members: &[&str]| {
         let members: BTreeSet<String> = members.iter().map(|id| (*id).to_owned()).collect();
-        while let ops @ [_, ..] = &cleanup.plan(Instant::from_start(after), &world.trial.state, &members)[..] {
+        while let ops @ [_, ..] = &cleanup.plan_next_step(Instant::from_start(after), &world.trial.state, &members)[..]
+        {
             world.write(ops.to_vec());
         }
         world.queue().length()
@@ -420,14 +424,14 @@ fn notifier_state_is_deleted_only_when_no_server_declares_the_notifier() {
     let op = declare_notifiers_op(&world.trial.state, "s1", "s1", BTreeSet::new()).unwrap();
     world.write(vec![op]);
     assert_eq!(clean(&mut world, Duration::ZERO, &["s1", "s2"]), 1);
-    assert_eq!(clean(&mut world, DEPARTED_SERVER_RETENTION * 5, &["s1", "s2"]), 1);
-    assert_eq!(clean(&mut world, DEPARTED_SERVER_RETENTION * 6, &["s1"]), 1);
-    assert_eq!(clean(&mut world, DEPARTED_SERVER_RETENTION * 7, &["s1"]), 0);
+    assert_eq!(clean(&mut world, DEPARTED_SERVER_GRACE_PERIOD * 5, &["s1", "s2"]), 1);
+    assert_eq!(clean(&mut world, DEPARTED_SERVER_GRACE_PERIOD * 6, &["s1"]), 1);
+    assert_eq!(clean(&mut world, DEPARTED_SERVER_GRACE_PERIOD * 7, &["s1"]), 0);
     assert_eq!(world.trial.state.document_list(Collection::Alert).value, []);
 }
 
 #[test]
-fn a_restore_takes_alerts_from_the_snapshot_only_if_the_cluster_has_no_alert_state() {
+fn a_restore_keeps_the_alert_queue_of_the_running_cluster() {
     let mut world = harness_with_declared_notifier();
     let saved = world.trial.state.clone();
     world.is_online = true;
@@ -447,7 +451,7 @@ fn any_status() -> impl Strategy<Value = Status> {
 
 /// Returns each check's status, as a receiver would infer it from the messages. Panics if the messages are
 /// inconsistent.
-fn inferred_statuses(received: &[Notification]) -> BTreeMap<&str, &str> {
+fn infer_check_statuses(received: &[Notification]) -> BTreeMap<&str, &str> {
     let mut open: BTreeMap<&str, &Notification> = BTreeMap::new();
     for message in received {
         let before = open.remove(&*message.labels["check"]);
@@ -478,12 +482,12 @@ proptest! {
         }
         world.wait(2 * FLAP_WINDOW_S);
         prop_assert!(world.received.len() <= 3 && world.writes <= 6, "{:?}", world.titles());
-        let reported = inferred_statuses(&world.received).get("web").copied().unwrap_or("passing");
+        let reported = infer_check_statuses(&world.received).get("web").copied().unwrap_or("passing");
         prop_assert_eq!(reported, statuses[position].as_str());
     }
 
     #[test]
-    fn the_receiver_learns_the_final_status_despite_outages_and_full_queues_and_elections(
+    fn the_receiver_learns_the_final_status_of_every_check_despite_outages(
         steps in prop::collection::vec((0..5_u8, any_status(), 0..200_u64, 0..10_u8), 1..80),
     ) {
         let mut world = NotifierHarness::new("", 10, 2);
@@ -502,6 +506,6 @@ proptest! {
         world.wait(3600);
         let failing = world.trial.state.checks.values().filter(|check| check.status != Passing);
         let failing: BTreeMap<&str, &str> = failing.map(|check| (&*check.id, check.status.as_str())).collect();
-        prop_assert_eq!(inferred_statuses(&world.received), failing);
+        prop_assert_eq!(infer_check_statuses(&world.received), failing);
     }
 }

@@ -76,7 +76,7 @@ pub enum ProviderError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
 pub enum ArgumentError {
-    /// The entry is not a list of pairs.
+    /// The `retry_join` entry is not a list of `key=value` pairs.
     #[error("expected key=value pairs; put a value that contains spaces in double quotes")]
     Syntax,
     /// A value is not quoted correctly.
@@ -91,7 +91,7 @@ pub enum ArgumentError {
     /// A value is not a Boolean.
     #[error("{key} must be true or false")]
     NotABoolean { key: String },
-    /// The timeout is not a duration.
+    /// The `timeout` argument is not a duration.
     #[error("timeout: {0}")]
     Timeout(duration::DurationError),
     /// An argument violates a rule of the provider.
@@ -173,7 +173,8 @@ impl Arguments {
         while !rest.is_empty() {
             let pair = rest.split_once('=').map(|(key, after)| (key.trim_end(), after.trim_start()));
             let (key, after) = pair.filter(|(key, _)| is_dns_label(key, "-_")).ok_or(ArgumentError::Syntax)?;
-            let (value, after) = split_value(after).ok_or_else(|| ArgumentError::Quoting { key: key.to_owned() })?;
+            let (value, after) =
+                split_leading_value(after).ok_or_else(|| ArgumentError::Quoting { key: key.to_owned() })?;
             if pairs.insert(key.to_owned(), value).is_some() {
                 return Err(ArgumentError::Duplicate { key: key.to_owned() });
             }
@@ -199,7 +200,7 @@ impl Arguments {
 }
 
 /// The value at the start of `text`, and the text after it.
-fn split_value(text: &str) -> Option<(String, &str)> {
+fn split_leading_value(text: &str) -> Option<(String, &str)> {
     if !text.starts_with('"') {
         let (value, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
         return Some((value.to_owned(), rest));
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_have_defaults_and_may_be_quoted() {
+    fn provider_arguments_have_defaults_and_may_be_quoted() {
         let mdns = MdnsQuery { name: "_a._tcp.local.".to_owned(), timeout: MDNS_TIMEOUT_DEFAULT, v4: true, v6: false };
         assert_eq!(Provider::parse("service=_a._tcp provider = \"mdns\" v6=false"), Some(Ok(Provider::Mdns(mdns))));
         let pods = PodQuery {

@@ -10,17 +10,17 @@ const PORT_ANNOTATION: &str = "consul.hashicorp.com/auto-join-port";
 /// Returns the addresses of the running pods that are not marked as unready. An address has a port only if its pod has
 /// the port annotation.
 pub fn pod_join_addresses(pod_list: &Value, host_network: bool) -> impl Iterator<Item = String> {
-    list_items(&pod_list["items"]).filter_map(move |pod| pod_join_address(pod, host_network))
+    array_elements(&pod_list["items"]).filter_map(move |pod| pod_join_address(pod, host_network))
 }
 
-fn list_items(list: &Value) -> impl Iterator<Item = &Value> {
+fn array_elements(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
 fn pod_join_address(pod: &Value, host_network: bool) -> Option<String> {
     let status = &pod["status"];
     let is_unready = |condition: &Value| condition["type"] == "Ready" && condition["status"] != "True";
-    if status["phase"] != "Running" || list_items(&status["conditions"]).any(is_unready) {
+    if status["phase"] != "Running" || array_elements(&status["conditions"]).any(is_unready) {
         return None;
     }
     let ip: IpAddr = status[if host_network { "hostIP" } else { "podIP" }].as_str()?.parse().ok()?;
@@ -28,7 +28,7 @@ fn pod_join_address(pod: &Value, host_network: bool) -> Option<String> {
     if annotation.is_empty() {
         return Some(ip.to_string());
     }
-    let ports = list_items(&pod["spec"]["containers"]).flat_map(|container| list_items(&container["ports"]));
+    let ports = array_elements(&pod["spec"]["containers"]).flat_map(|container| array_elements(&container["ports"]));
     let field = if host_network { "hostPort" } else { "containerPort" };
     let mut named = ports.filter(|port| port["name"] == annotation).filter_map(|port| port[field].as_u64());
     let port = named.find(|port| *port != 0).or_else(|| annotation.parse().ok())?;

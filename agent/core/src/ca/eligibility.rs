@@ -1,13 +1,13 @@
 //! Decides which agent may get which certificate from the built-in CA.
 //!
-//! | Credential | Certificate |
+//! | The agent presents | The agent gets |
 //! |---|---|
-//! | An invitation | The role that the invitation names, for one node |
-//! | The signature of an invited client's certificate | The same client |
-//! | `auto_encrypt`, with `node:write` if ACLs are enabled | A client, and optionally an HTTPS certificate |
+//! | An invitation | A certificate for one node, with the role that the invitation names |
+//! | A signature by the key of a client certificate that came from an invitation | A renewal of that certificate |
+//! | `auto_encrypt`, with `node:write` if ACLs are enabled | A client certificate, and optionally one for HTTPS |
 
 use super::enrollment::{AlternativeNames, NameError, check_node_name};
-use super::identity::{Name, Principal};
+use super::identity::{Principal, SubjectAltName};
 use crate::acl::rights::Permissions;
 use crate::acl::{Access, Resource};
 
@@ -81,8 +81,8 @@ impl IssuingPolicy<'_> {
         server_names: impl IntoIterator<Item = &'a str>,
     ) -> Result<(), EligibilityError> {
         check_node_name(node)?;
-        // A request for a server certificate always needs an invitation. Renewals need no exception, because a server
-        // renews its own certificate without sending a request.
+        // A request for a server certificate always needs an invitation. Renewals never reach this check: a server has
+        // access to the CA, and issues its next certificate itself.
         if is_server && !has_invitation {
             return Err(EligibilityError::ServerNeedsInvitation);
         }
@@ -92,20 +92,32 @@ impl IssuingPolicy<'_> {
         Ok(https.map_or(Ok(()), |names| names.check(self.datacenter, self.domain))?)
     }
 
-    /// Whether a certificate with these names authorizes its own renewal. If not, the renewal needs `auto_encrypt`.
+    /// Whether the agent's current certificate is sufficient to authorize a renewal. `certificate_names` are the names
+    /// in that certificate. If the result is false, the renewal must be authorized like a new `auto_encrypt` request.
     ///
     /// # Errors
     /// The certificate was not issued to the client agent `node`.
-    pub fn authorizes_renewal(&self, node: &str, certificate_names: &[String]) -> Result<bool, EligibilityError> {
-        let owner =
-            Principal::of(certificate_names.iter().map(|name| Name::from(&**name)), self.domain, self.datacenter);
+    pub fn can_renew_with_certificate(
+        &self,
+        node: &str,
+        certificate_names: &[String],
+    ) -> Result<bool, EligibilityError> {
+        let owner = Principal::of(
+            certificate_names.iter().map(|name| SubjectAltName::from(&**name)),
+            self.domain,
+            self.datacenter,
+        );
         if owner
             != (Principal::Client { datacenter: self.datacenter.to_ascii_lowercase(), node: Some(node.to_owned()) })
         {
             return Err(EligibilityError::OtherOwner(node.to_owned()));
         }
-        // Certificates from lictor 0.6 lack `AUTO_ENCRYPT_URI`, even if they came from `auto_encrypt`. A server with a
-        // `cert_file` issues no invitations, so it assumes that every client certificate came from `auto_encrypt`.
+        // A certificate from `auto_encrypt` cannot authorize its own renewal. Such a certificate is recognized in two
+        // ways:
+        //
+        // - It contains `AUTO_ENCRYPT_URI`. Version 0.6 did not add that name, so this test is not enough.
+        // - This server has a `cert_file`. Such a server issues no invitations, so it assumes that every client
+        //   certificate came from `auto_encrypt`.
         Ok(!self.has_certificate_file && !certificate_names.iter().any(|name| name == AUTO_ENCRYPT_URI))
     }
 
@@ -113,7 +125,7 @@ impl IssuingPolicy<'_> {
     ///
     /// # Errors
     /// `auto_encrypt` is disabled.
-    pub fn check_auto_encrypt(&self) -> Result<(), EligibilityError> {
+    pub fn check_auto_encrypt_enabled(&self) -> Result<(), EligibilityError> {
         if self.allows_auto_encrypt { Ok(()) } else { Err(EligibilityError::NeedsInvitation) }
     }
 }
@@ -164,9 +176,12 @@ mod tests {
 
     #[test]
     fn a_certificate_authorizes_a_renewal_only_for_its_own_node_and_datacenter() {
-        assert_eq!(POLICY.authorizes_renewal("till", &client_certificate_names("dc1", "till")), Ok(true));
+        assert_eq!(POLICY.can_renew_with_certificate("till", &client_certificate_names("dc1", "till")), Ok(true));
         for names in [client_certificate_names("dc1", "other"), client_certificate_names("dc2", "till")] {
-            assert_eq!(POLICY.authorizes_renewal("till", &names), Err(EligibilityError::OtherOwner("till".to_owned())));
+            assert_eq!(
+                POLICY.can_renew_with_certificate("till", &names),
+                Err(EligibilityError::OtherOwner("till".to_owned()))
+            );
         }
     }
 
@@ -174,20 +189,20 @@ mod tests {
     fn a_certificate_from_auto_encrypt_does_not_authorize_its_own_renewal() {
         let mut names = client_certificate_names("dc1", "till");
         assert_eq!(
-            IssuingPolicy { has_certificate_file: true, ..POLICY }.authorizes_renewal("till", &names),
+            IssuingPolicy { has_certificate_file: true, ..POLICY }.can_renew_with_certificate("till", &names),
             Ok(false)
         );
         names.push(AUTO_ENCRYPT_URI.to_owned());
-        assert_eq!(POLICY.authorizes_renewal("till", &names), Ok(false));
+        assert_eq!(POLICY.can_renew_with_certificate("till", &names), Ok(false));
     }
 
     #[test]
-    fn auto_encrypt_must_be_enabled_and_requires_node_write_if_acls_are_enabled() {
-        assert_eq!(POLICY.check_auto_encrypt(), Err(EligibilityError::NeedsInvitation));
-        assert_eq!(IssuingPolicy { allows_auto_encrypt: true, ..POLICY }.check_auto_encrypt(), Ok(()));
+    fn auto_encrypt_requires_node_write_if_acls_are_enabled() {
+        assert_eq!(POLICY.check_auto_encrypt_enabled(), Err(EligibilityError::NeedsInvitation));
+        assert_eq!(IssuingPolicy { allows_auto_encrypt: true, ..POLICY }.check_auto_encrypt_enabled(), Ok(()));
         let token = Permissions::new(
             rules::parse(r#"node "till" { policy = "write" }"#, rules::RuleSyntax::Current).unwrap(),
-            rights::Default::Deny,
+            rights::DefaultPolicy::Deny,
         );
         assert_eq!([None, Some(&token)].map(|token| check_auto_encrypt_token("till", token)), [Ok(()), Ok(())]);
         let denied = Err(EligibilityError::NeedsNodeWrite("other".to_owned()));

@@ -13,21 +13,22 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use datacenters::{
-    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, replace_datacenter_ca_op, trust_datacenter_op,
-    trust_inviting_datacenter_op,
+    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, replace_datacenter_ca_op,
+    trust_datacenter_ca_op, trust_inviter_ca_op,
 };
 pub use names::{AlternativeNames, NameError, check_node_name};
 
 use crate::digest::Digest;
 use crate::peering::PEER_PREFIX;
 use crate::state::State;
-use crate::state::document::Content;
+use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
 /// The document ID of the signing CA. The former CAs are in [`super::rotation`].
 pub const SIGNING_CA_DOCUMENT_ID: &str = "current";
 
-/// The ID prefix of other datacenters' CAs.
+/// The ID prefix of the documents that store other datacenters' CAs. Despite the word `site` in the prefix, these are
+/// federated datacenters, not a hub's sites.
 const DATACENTER_CA_ID_PREFIX: &str = "site/";
 
 /// How long an expired invitation is retained, so that an agent that still presents it gets an expiration error.
@@ -51,7 +52,8 @@ pub struct StoredInvitation {
     pub secret: Digest,
     /// Whether the invitation is for a server.
     pub server: bool,
-    /// Whether the invitation is for another datacenter rather than a member of this datacenter.
+    /// If true, the invitation lets another datacenter join the WAN federation. If false, it lets an agent join this
+    /// datacenter. Despite its name, this field has nothing to do with a hub's sites.
     #[serde(default)]
     pub site: bool,
     /// The expiration time.
@@ -80,10 +82,10 @@ pub enum Refusal {
         /// Whether the invitation is for a server.
         server: bool,
     },
-    /// An agent presented an invitation for a datacenter, or a datacenter presented an invitation for an agent.
-    Guest {
+    /// The invitation is of the wrong kind: an agent presented one that admits a datacenter, or vice versa.
+    WrongKind {
         /// Whether the invitation is for a datacenter.
-        site: bool,
+        is_for_datacenter: bool,
     },
 }
 
@@ -101,10 +103,10 @@ impl fmt::Display for Refusal {
                 "the invitation is for a client agent, but the joining agent is a server: invite a server \
                  with `lictor invite -server`"
             }
-            Refusal::Guest { site: true } => {
+            Refusal::WrongKind { is_for_datacenter: true } => {
                 "the invitation is for WAN federation: pass it to the joining datacenter's servers with -retry-join-wan"
             }
-            Refusal::Guest { site: false } => {
+            Refusal::WrongKind { is_for_datacenter: false } => {
                 "the invitation is for a single agent, not for WAN federation: invite a datacenter with \
                  `lictor invite -wan`"
             }
@@ -126,7 +128,7 @@ impl StoredInvitation {
         now_ms: UnixMs,
     ) -> Result<Option<StoredInvitation>, Refusal> {
         if self.site {
-            return Err(Refusal::Guest { site: true });
+            return Err(Refusal::WrongKind { is_for_datacenter: true });
         }
         if self.server != is_server && self.secret == Digest::of(secret) {
             return Err(Refusal::Role { server: self.server });
@@ -150,7 +152,7 @@ impl StoredInvitation {
         now_ms: UnixMs,
     ) -> Result<Option<StoredInvitation>, Refusal> {
         if !self.site {
-            return Err(Refusal::Guest { site: false });
+            return Err(Refusal::WrongKind { is_for_datacenter: false });
         }
         self.redeem_with_key(secret, authority, now_ms)
     }
@@ -170,9 +172,9 @@ impl StoredInvitation {
 
 /// A typed record and its modify index.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Record<T> {
+pub struct VersionedRecord<T> {
     /// The content, including fields added by later versions.
-    pub content: Content<T>,
+    pub content: DocumentBody<T>,
     /// The modify index, for check-and-set updates.
     pub index: Index,
 }
@@ -181,38 +183,38 @@ impl State {
     /// Returns this datacenter's CA, if it has been created.
     pub fn agent_ca(&self) -> Option<AgentCa> {
         let document = self.document(Collection::Authority, SIGNING_CA_DOCUMENT_ID).value?;
-        Content::parse(&document.text).ok().map(|content| content.known)
+        DocumentBody::parse(&document.text).ok().map(|content| content.known)
     }
 
     /// Looks up an invitation by ID.
-    pub fn invitation(&self, id: u64) -> Option<Record<StoredInvitation>> {
+    pub fn invitation(&self, id: u64) -> Option<VersionedRecord<StoredInvitation>> {
         let document = self.document(Collection::Invitation, &invitation_id(id)).value?;
-        Some(Record { content: Content::parse(&document.text).ok()?, index: document.modify_index })
+        Some(VersionedRecord { content: DocumentBody::parse(&document.text).ok()?, index: document.modify_index })
     }
 
     /// Returns the invitations for agents and for WAN-federated datacenters, with their IDs in hexadecimal.
     pub fn invitations(&self) -> impl Iterator<Item = (&str, StoredInvitation)> {
         let documents = self.documents_with_id_prefix(Collection::Invitation, "");
-        documents.filter_map(|(id, document)| Some((id, Content::parse(&document.text).ok()?.known)))
+        documents.filter_map(|(id, document)| Some((id, DocumentBody::parse(&document.text).ok()?.known)))
     }
 
     /// Returns the CAs of other datacenters as base64 DER, keyed by datacenter name.
     pub fn datacenter_cas(&self) -> BTreeMap<String, String> {
         let documents = self.documents_with_id_prefix(Collection::Authority, DATACENTER_CA_ID_PREFIX);
-        let parse = |text: &str| Content::<DatacenterCa>::parse(text).ok();
+        let parse = |text: &str| DocumentBody::<DatacenterCa>::parse(text).ok();
         documents.filter_map(|(name, found)| Some((name.to_owned(), parse(&found.text)?.known.authority))).collect()
     }
 
     /// Whether there are other datacenters or peers, or unexpired invitations for them.
-    pub fn has_remote_clusters(&self, now_ms: UnixMs) -> bool {
-        self.hubs().next().is_some() || self.may_be_dialed_over_wan(now_ms)
+    pub fn has_other_datacenters_or_peers(&self, now_ms: UnixMs) -> bool {
+        self.hubs().next().is_some() || self.expects_inbound_wan_connections(now_ms)
     }
 
     /// Whether a remote cluster may dial this datacenter. If this datacenter is a site, its hub does not count as such
     /// a cluster, because a hub never dials its sites.
-    pub fn may_be_dialed_over_wan(&self, now_ms: UnixMs) -> bool {
+    pub fn expects_inbound_wan_connections(&self, now_ms: UnixMs) -> bool {
         let is_for_site = |document: &Arc<Document>| {
-            Content::<StoredInvitation>::parse(&document.text)
+            DocumentBody::<StoredInvitation>::parse(&document.text)
                 .is_ok_and(|found| found.known.site && found.known.until_ms > now_ms)
         };
         let has_any = |prefix| self.documents_with_id_prefix(Collection::Authority, prefix).next().is_some();
@@ -231,19 +233,19 @@ fn invitation_id(id: u64) -> String {
     format!("{id:016x}")
 }
 
-pub(super) fn encode_content<T: Serialize>(content: &Content<T>) -> Arc<str> {
+pub(super) fn encode_content<T: Serialize>(content: &DocumentBody<T>) -> Arc<str> {
     content.to_json().expect("a struct is an object")
 }
 
 /// Returns the operation that stores the CA, unless a CA already exists.
 pub fn store_initial_ca_op(authority: AgentCa) -> DocumentOp {
     let document =
-        Document::new(Collection::Authority, SIGNING_CA_DOCUMENT_ID, encode_content(&Content::new(authority)));
+        Document::new(Collection::Authority, SIGNING_CA_DOCUMENT_ID, encode_content(&DocumentBody::new(authority)));
     DocumentOp::Put { document: Box::new(document), cas: Some(0) }
 }
 
 /// Deletes the CA of another datacenter.
-pub(crate) fn distrust_datacenter_op(datacenter: &str) -> DocumentOp {
+pub(crate) fn delete_datacenter_ca_op(datacenter: &str) -> DocumentOp {
     DocumentOp::Delete {
         collection: Collection::Authority,
         id: format!("{DATACENTER_CA_ID_PREFIX}{datacenter}"),
@@ -253,20 +255,20 @@ pub(crate) fn distrust_datacenter_op(datacenter: &str) -> DocumentOp {
 
 /// Returns the operation that stores an invitation. For an update, `index` is the index at which the invitation was
 /// read.
-pub fn store_invitation_op(id: u64, invited: &Content<StoredInvitation>, index: Index) -> DocumentOp {
+pub fn store_invitation_op(id: u64, invited: &DocumentBody<StoredInvitation>, index: Index) -> DocumentOp {
     let mut document = Document::new(Collection::Invitation, &invitation_id(id), encode_content(invited));
     document.expires_ms = invited.known.until_ms.saturating_add(INVITATION_RETENTION_MS);
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }
 
-/// Revokes a node's name. See also [`super::node_keys::expel_node`].
+/// Revokes a node's name. See also [`super::node_keys::expel_node_ops`].
 pub fn revoke_node_op(node: &str) -> DocumentOp {
     let document = Document::new(Collection::Revocation, &node.to_lowercase(), "{}".into());
     DocumentOp::Put { document: Box::new(document), cas: None }
 }
 
 /// Removes a node's revocation.
-pub fn unrevoke_node_op(node: &str) -> DocumentOp {
+pub fn lift_revocation_op(node: &str) -> DocumentOp {
     DocumentOp::Delete { collection: Collection::Revocation, id: node.to_lowercase(), cas: None }
 }
 
@@ -301,16 +303,19 @@ mod tests {
     }
 
     #[test]
-    fn a_datacenter_invitation_can_be_reused_with_the_same_ca_but_is_not_valid_for_an_agent() {
+    fn a_used_datacenter_invitation_is_accepted_again_only_with_the_same_ca() {
         let (theirs, other) = (Digest::of(b"their authority"), Digest::of(b"another authority"));
         let for_site = StoredInvitation { site: true, ..stored_invitation() };
         let used = for_site.redeem_for_datacenter(SECRET, theirs, 1000).unwrap().expect("it is used now");
         assert_eq!(used.redeem_for_datacenter(SECRET, theirs, 9000), Ok(None));
         assert_eq!(used.redeem_for_datacenter(SECRET, other, 1000), Err(Refusal::Used));
-        assert_eq!(for_site.redeem(SECRET, ("n1", theirs), false, 1000), Err(Refusal::Guest { site: true }));
+        assert_eq!(
+            for_site.redeem(SECRET, ("n1", theirs), false, 1000),
+            Err(Refusal::WrongKind { is_for_datacenter: true })
+        );
         assert_eq!(
             stored_invitation().redeem_for_datacenter(SECRET, theirs, 1000),
-            Err(Refusal::Guest { site: false })
+            Err(Refusal::WrongKind { is_for_datacenter: false })
         );
     }
 }

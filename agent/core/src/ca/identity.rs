@@ -9,21 +9,21 @@ use agent_compat::go::{escape_path, unescape_path};
 
 /// The DNS labels that select a kind of lookup when they come directly before the domain, such as `service` in
 /// `web.service.consul`.
-const LOOKUP_LABELS: [&str; 8] = ["service", "node", "query", "connect", "virtual", "ingress", "addr", "peer"];
+const DNS_LOOKUP_LABELS: [&str; 8] = ["service", "node", "query", "connect", "virtual", "ingress", "addr", "peer"];
 
 /// A name that a certificate is valid for (a "subject alternative name").
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Name<'a> {
+pub enum SubjectAltName<'a> {
     /// `server.dc1.consul` or `client.dc1.consul`, optionally prefixed with a node name: `n1.server.dc1.consul`.
     Dns(&'a str),
     /// `spiffe://consul/agent/client/dc/dc1/id/n1`, or the same with `server`.
     Uri(&'a str),
 }
 
-impl<'a> From<&'a str> for Name<'a> {
+impl<'a> From<&'a str> for SubjectAltName<'a> {
     /// Treats a string with a colon as a URI, since a DNS name contains no colon.
-    fn from(text: &'a str) -> Name<'a> {
-        if text.contains(':') { Name::Uri(text) } else { Name::Dns(text) }
+    fn from(text: &'a str) -> SubjectAltName<'a> {
+        if text.contains(':') { SubjectAltName::Uri(text) } else { SubjectAltName::Dns(text) }
     }
 }
 
@@ -81,15 +81,19 @@ impl Principal {
     /// If the certificate names several datacenters, or both a server and a client, the highest-ranking identity is
     /// used: members of `our_datacenter` rank first, and servers rank above clients. If the certificate names several
     /// nodes, the first node is used, so that extra names add no permissions.
-    pub fn of<'a>(names: impl IntoIterator<Item = Name<'a>>, domain: &str, our_datacenter: &str) -> Principal {
+    pub fn of<'a>(
+        names: impl IntoIterator<Item = SubjectAltName<'a>>,
+        domain: &str,
+        our_datacenter: &str,
+    ) -> Principal {
         let mut found = Principal::Anonymous;
         for name in names {
             let other = match name {
-                Name::Dns(name) => principal_from_dns_name(name, domain),
-                Name::Uri(uri) => principal_from_uri(uri, domain),
+                SubjectAltName::Dns(name) => principal_from_dns_name(name, domain),
+                SubjectAltName::Uri(uri) => principal_from_uri(uri, domain),
             };
             let Some(other) = other else { continue };
-            if other.rank(our_datacenter) > found.rank(our_datacenter) {
+            if other.privilege_rank(our_datacenter) > found.privilege_rank(our_datacenter) {
                 found = other;
             } else {
                 found.fill_missing_node_name(other);
@@ -102,7 +106,7 @@ impl Principal {
     /// example, it names only a hostname), the caller is treated as a client agent of this datacenter. However, a
     /// caller with the certificate of a mesh service is treated as anonymous.
     pub fn of_caller<'a>(
-        names: impl Iterator<Item = Name<'a>> + Clone,
+        names: impl Iterator<Item = SubjectAltName<'a>> + Clone,
         domain: &str,
         our_datacenter: &str,
     ) -> Principal {
@@ -115,7 +119,8 @@ impl Principal {
         }
     }
 
-    /// Returns the URI of a single-node certificate; `None` for [`Principal::Anonymous`] or if there is no node name.
+    /// Returns the SPIFFE URI that names this node in its certificate. Returns `None` for [`Principal::Anonymous`] or
+    /// if there is no node name.
     pub fn uri(&self, domain: &str) -> Option<String> {
         let (role, datacenter, node) = match self {
             Principal::Anonymous => return None,
@@ -125,8 +130,9 @@ impl Principal {
         Some(format!("spiffe://{domain}/agent/{role}/dc/{datacenter}/id/{}", escape_path(node)))
     }
 
-    /// Ranks identities: members of `our_datacenter` above all others, then servers above clients.
-    fn rank(&self, our_datacenter: &str) -> (bool, u8) {
+    /// Returns a sort key for choosing the most privileged identity. Members of `our_datacenter` rank highest. Among
+    /// members, and among non-members, servers rank above clients.
+    fn privilege_rank(&self, our_datacenter: &str) -> (bool, u8) {
         match self {
             Principal::Anonymous => (false, 0),
             Principal::Client { datacenter, .. } => (eq_ignoring_case(datacenter, our_datacenter), 1),
@@ -146,8 +152,9 @@ impl Principal {
     }
 }
 
-/// Whether the caller `who` is authorized for the operation `asks`. This function assumes that the server that receives
-/// the request is in `our_datacenter` and requires certificates.
+/// Whether a caller is authorized for an RPC operation. `who` is the caller, `asks` is the operation, and
+/// `our_datacenter` is the datacenter of the receiving server. Assumes that this server requires callers to have
+/// certificates.
 pub fn is_rpc_authorized(who: &Principal, asks: RpcOperation<'_>, our_datacenter: &str) -> bool {
     match (who, asks) {
         (Principal::Anonymous, RpcOperation::Query | RpcOperation::Records { .. } | RpcOperation::Raft) => false,
@@ -166,9 +173,9 @@ pub fn is_rpc_authorized(who: &Principal, asks: RpcOperation<'_>, our_datacenter
 
 /// Whether a certificate was issued to a client agent or a mesh service. Few permissions are needed to obtain such a
 /// certificate, so it is never accepted as a server certificate, even without `verify_server_hostname`.
-pub fn is_client_or_mesh_certificate<'a>(names: impl IntoIterator<Item = Name<'a>>) -> bool {
+pub fn is_client_or_mesh_certificate<'a>(names: impl IntoIterator<Item = SubjectAltName<'a>>) -> bool {
     names.into_iter().any(|name| {
-        let Name::Uri(uri) = name else { return false };
+        let SubjectAltName::Uri(uri) = name else { return false };
         let Some((_, path)) = uri.strip_prefix("spiffe://").and_then(|rest| rest.split_once('/')) else { return false };
         path.starts_with("agent/client/") || path.starts_with("ns/") && path.contains("/svc/")
     })
@@ -185,7 +192,7 @@ fn principal_from_dns_name(name: &str, domain: &str) -> Option<Principal> {
     match (node, role) {
         // A wildcard such as `*.dc1.consul` identifies a server, because it matches `server.dc1.consul`. A wildcard
         // such as `*.service.consul` does not, because `service` is a lookup label and not a datacenter.
-        (None, "*") if !LOOKUP_LABELS.iter().any(|label| eq_ignoring_case(label, datacenter)) => {
+        (None, "*") if !DNS_LOOKUP_LABELS.iter().any(|label| eq_ignoring_case(label, datacenter)) => {
             principal_for_role("server", datacenter, None)
         }
         _ => principal_for_role(role, datacenter, node.filter(|node| *node != "*")),

@@ -12,11 +12,15 @@ use serde::{Deserialize, Serialize};
 use crate::digest::Digest;
 
 /// The prefix of every invitation.
-pub const PREFIX: &str = "lictor-invitation:";
+pub const INVITATION_PREFIX: &str = "lictor-invitation:";
 
-/// The newest format version. An invitation stores its version in the first byte after the prefix. Format 2 appends the
-/// fields `is_site` and `addresses`. It is used only if one of those fields is set, because lictor 0.6 reads only
-/// format 1. In both formats, [`Membership`] is encoded after all other fields, so older lictor versions ignore it.
+/// The newest version of the invitation format. An invitation stores its version in the first byte after the prefix.
+///
+/// Format 2 adds the fields `is_site` and `addresses`. An invitation that sets neither uses format 1, the only format
+/// that lictor 0.6 reads.
+///
+/// [`InviteeSettings`] needs no new format. It follows all other fields in both formats, so older lictor versions
+/// ignore it.
 const VERSION: u8 = 2;
 
 /// The maximum number of hub addresses.
@@ -26,7 +30,7 @@ pub const ADDRESSES_MAX: usize = 8;
 const CHECKSUM_BYTES: usize = 4;
 
 /// The maximum number of servers listed in an invitation. A new agent needs only one server that responds.
-pub const SERVERS_MAX: usize = 5;
+pub const LISTED_SERVERS_MAX: usize = 5;
 
 /// Whether a join address is meant as an invitation, even if it is malformed. Such an address must never be logged.
 pub fn looks_like_invitation(text: &str) -> bool {
@@ -91,7 +95,7 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), AddressError> {
 /// Why a datacenter cannot be a site of a hub.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
-pub enum SiteError {
+pub enum SiteEligibilityError {
     /// The datacenter has the same name as the hub.
     #[error("the site and its hub are both named {hub}: set the site's -datacenter to a different name")]
     SameName { hub: String },
@@ -110,20 +114,25 @@ pub enum SiteError {
 ///
 /// # Errors
 /// The datacenter cannot be a site of `hub`. The message names the setting to change.
-pub fn check_site_eligibility(hub: &str, datacenter: &str, primary_datacenter: &str) -> Result<(), SiteError> {
+pub fn check_site_eligibility(
+    hub: &str,
+    datacenter: &str,
+    primary_datacenter: &str,
+) -> Result<(), SiteEligibilityError> {
     if hub.eq_ignore_ascii_case(datacenter) {
-        return Err(SiteError::SameName { hub: hub.to_owned() });
+        return Err(SiteEligibilityError::SameName { hub: hub.to_owned() });
     }
     if hub.eq_ignore_ascii_case(primary_datacenter) {
-        return Err(SiteError::HubIsPrimary { hub: hub.to_owned() });
+        return Err(SiteEligibilityError::HubIsPrimary { hub: hub.to_owned() });
     }
     match crate::fleet::is_valid_name(&datacenter.to_ascii_lowercase()) {
         true => Ok(()),
-        false => Err(SiteError::InvalidName),
+        false => Err(SiteEligibilityError::InvalidName),
     }
 }
 
-/// The role that an invitation grants to its holder. Site invitations (`is_site`) do not use this type.
+/// The kind of member that an invitation is for. An invitation can also be for a hub's site. That case has no variant
+/// here, and is marked by `Invitation::is_site` instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Invitee {
     /// A client agent of the inviting datacenter.
@@ -134,14 +143,15 @@ pub enum Invitee {
     Datacenter,
 }
 
-/// The information that `lictor init` needs to configure the invitee. The servers do not rely on this information.
+/// The part of an invitation from which `lictor init` configures the new agent. The servers do not rely on it when they
+/// admit the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Membership {
+pub struct InviteeSettings {
     /// The role of the invitee.
     pub invitee: Invitee,
     /// Whether the datacenter has its own default-deny ACLs, and requires certificates.
     pub is_secured: bool,
-    /// Whether the datacenter is a site of a hub.
+    /// Whether the inviting datacenter is a site of a hub.
     pub is_at_site: bool,
     /// The datacenter's `wan.addresses`, if the invitee is a server.
     pub wan_addresses: Vec<String>,
@@ -166,9 +176,10 @@ pub struct Invitation {
     /// The host names or addresses to dial instead of `servers`.
     #[serde(skip)]
     pub addresses: Vec<String>,
-    /// The invitee's role. `None` in a site invitation, and in an invitation created by lictor 0.7.
+    /// The settings that `lictor init` needs, including the invitee's role. `None` in a site invitation, and in an
+    /// invitation created by lictor 0.7.
     #[serde(skip)]
-    pub membership: Option<Membership>,
+    pub membership: Option<InviteeSettings>,
 }
 
 impl fmt::Debug for Invitation {
@@ -193,17 +204,17 @@ impl fmt::Display for Invitation {
         let body = body.expect("postcard supports every type in an invitation");
         let digest = Digest::of(&body);
         let check = &digest.as_bytes()[..CHECKSUM_BYTES];
-        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode([&[version], check, &body].concat()))
+        write!(f, "{INVITATION_PREFIX}{}", URL_SAFE_NO_PAD.encode([&[version], check, &body].concat()))
     }
 }
 
 /// Why a line is not a valid invitation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvitationError {
-    /// The line does not start with [`PREFIX`].
-    #[error("an invitation must start with {PREFIX}")]
+    /// The line does not start with [`INVITATION_PREFIX`].
+    #[error("an invitation must start with {INVITATION_PREFIX}")]
     MissingPrefix,
-    /// The line is truncated or corrupted.
+    /// The invitation text is truncated or corrupted.
     #[error("the invitation is truncated or corrupted: copy the whole line that `lictor invite` printed")]
     Corrupted,
     /// The invitation has a newer format.
@@ -238,7 +249,7 @@ impl Invitation {
     pub fn parse(line: &str) -> Result<Invitation, InvitationError> {
         let line: String =
             line.chars().filter(|letter| !letter.is_whitespace() && !"\"'`“”‘’".contains(*letter)).collect();
-        let digits = line.strip_prefix(PREFIX).ok_or(InvitationError::MissingPrefix)?;
+        let digits = line.strip_prefix(INVITATION_PREFIX).ok_or(InvitationError::MissingPrefix)?;
         let bytes = URL_SAFE_NO_PAD.decode(digits).map_err(|_| InvitationError::Corrupted)?;
         match bytes.split_first() {
             Some((&version @ 1..=VERSION, rest)) if rest.len() > CHECKSUM_BYTES => {
@@ -291,11 +302,11 @@ mod tests {
     }
 
     #[test]
-    fn line_breaks_are_ignored_and_truncation_is_detected() {
+    fn line_breaks_in_an_invitation_are_ignored_but_truncation_is_an_error() {
         let line = sample_invitation().to_string();
         let (first, second) = line.split_at(80);
         assert_eq!(Invitation::parse(&format!("{first}\r\n   {second}\n")), Ok(sample_invitation()));
-        for length in PREFIX.len()..line.len() {
+        for length in INVITATION_PREFIX.len()..line.len() {
             let refused = Invitation::parse(&line[..length]).unwrap_err();
             assert!(refused.to_string().contains("truncated"), "{length}: {refused}");
         }
@@ -305,21 +316,24 @@ mod tests {
     }
 
     #[test]
-    fn format_2_is_used_only_for_site_invitations_and_explicit_addresses() {
+    fn an_invitation_is_encoded_in_the_oldest_format_version_possible() {
         let site = Invitation { is_site: true, ..sample_invitation() };
         let named = Invitation { addresses: vec!["hub.example.com:443".into()], ..sample_invitation() };
         for (invitation, version) in [(sample_invitation(), 1), (site, 2), (named, 2)] {
             let line = invitation.to_string();
-            assert_eq!(URL_SAFE_NO_PAD.decode(&line[PREFIX.len()..]).unwrap()[0], version);
+            assert_eq!(URL_SAFE_NO_PAD.decode(&line[INVITATION_PREFIX.len()..]).unwrap()[0], version);
             assert_eq!(Invitation::parse(&line), Ok(invitation));
         }
     }
 
     #[test]
-    fn the_membership_field_is_appended_to_an_invitation_without_changing_the_older_fields() {
+    fn settings_for_lictor_init_are_encoded_at_the_end_of_an_invitation() {
         let wan_addresses = vec!["hub.example.com".to_owned()];
-        let membership = Membership { invitee: Invitee::Server, is_secured: true, is_at_site: false, wan_addresses };
-        let bytes = |invitation: &Invitation| URL_SAFE_NO_PAD.decode(&invitation.to_string()[PREFIX.len()..]).unwrap();
+        let membership =
+            InviteeSettings { invitee: Invitee::Server, is_secured: true, is_at_site: false, wan_addresses };
+        let bytes = |invitation: &Invitation| {
+            URL_SAFE_NO_PAD.decode(&invitation.to_string()[INVITATION_PREFIX.len()..]).unwrap()
+        };
         for older in [sample_invitation(), Invitation { addresses: vec!["dc1".into()], ..sample_invitation() }] {
             let newer = Invitation { membership: Some(membership.clone()), ..older.clone() };
             assert_eq!(bytes(&newer)[0], bytes(&older)[0]);
@@ -330,15 +344,15 @@ mod tests {
 
     #[test]
     fn the_error_for_an_invitation_in_a_newer_format_mentions_a_newer_lictor() {
-        let line = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode([VERSION + 1, 1, 2, 3]));
+        let line = format!("{INVITATION_PREFIX}{}", URL_SAFE_NO_PAD.encode([VERSION + 1, 1, 2, 3]));
         assert!(Invitation::parse(&line).unwrap_err().to_string().contains("newer lictor"));
     }
 
     proptest! {
         #[test]
-        fn any_changed_character_is_detected(at in 0..100_usize, letter in "[a-zA-Z0-9_-]") {
+        fn an_invitation_with_any_changed_character_is_rejected(at in 0..100_usize, letter in "[a-zA-Z0-9_-]") {
             let line = sample_invitation().to_string();
-            let at = PREFIX.len() + at;
+            let at = INVITATION_PREFIX.len() + at;
             let changed = format!("{}{letter}{}", &line[..at], &line[at + 1..]);
             prop_assert!(changed == line || Invitation::parse(&changed).is_err());
         }

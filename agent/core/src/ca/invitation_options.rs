@@ -13,9 +13,10 @@ const TTL_DEFAULT: Duration = Duration::from_secs(3600);
 const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The maximum lifetime of a site invitation. A site's device may stay in a warehouse for years before it is used.
-const SITE_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const SITE_INVITATION_TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// The options of a new invitation. Without `server`, `wan` and `site`, the invitation is for a client agent.
+/// The options of a new invitation. If the `server`, `wan` and `site` fields are all false, the invitation is for a
+/// client agent.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InvitationOptions<'a> {
     /// Whether the invitation is for a server of this datacenter.
@@ -55,7 +56,7 @@ impl InvitationOptions<'_> {
     ///
     /// # Errors
     /// The options conflict, or an address or the lifetime is invalid.
-    pub fn validate(self) -> Result<Duration, OptionsError> {
+    pub fn validate_and_parse_ttl(self) -> Result<Duration, OptionsError> {
         let InvitationOptions { server, wan, site, has_site_options, addresses, ttl } = self;
         if server && (wan || site) {
             return Err(OptionsError::ServerWithDatacenter);
@@ -73,7 +74,7 @@ impl InvitationOptions<'_> {
         if ttl.is_empty() {
             return Ok(TTL_DEFAULT);
         }
-        let max = if site { SITE_TTL_MAX } else { TTL_MAX };
+        let max = if site { SITE_INVITATION_TTL_MAX } else { TTL_MAX };
         let parsed = duration::parse(ttl).ok().and_then(|nanoseconds| u64::try_from(nanoseconds).ok());
         let valid = parsed.map(Duration::from_nanos).filter(|ttl| (Duration::from_secs(1)..=max).contains(ttl));
         valid.ok_or_else(|| OptionsError::Ttl { text: ttl.to_owned(), max })
@@ -93,19 +94,20 @@ mod tests {
             (InvitationOptions { wan: true, has_site_options: true, ..client }, OptionsError::SiteOptionsWithoutSite),
             (InvitationOptions { addresses: &addresses, ..client }, OptionsError::AddressWithoutDatacenter),
         ] {
-            assert_eq!(options.validate(), Err(error));
+            assert_eq!(options.validate_and_parse_ttl(), Err(error));
         }
         let site = InvitationOptions { site: true, has_site_options: true, addresses: &addresses, ..client };
-        assert_eq!(site.validate(), Ok(TTL_DEFAULT));
+        assert_eq!(site.validate_and_parse_ttl(), Ok(TTL_DEFAULT));
     }
 
     #[test]
     fn only_a_site_invitation_can_be_valid_for_more_than_30_days() {
-        let lifetime = |site, ttl| InvitationOptions { site, ttl, ..InvitationOptions::default() }.validate().ok();
+        let lifetime =
+            |site, ttl| InvitationOptions { site, ttl, ..InvitationOptions::default() }.validate_and_parse_ttl().ok();
         assert_eq!(
             ["720h", "721h", "0s", "-1h", "x"].map(|ttl| lifetime(false, ttl)),
             [Some(TTL_MAX), None, None, None, None]
         );
-        assert_eq!(["87600h", "87601h"].map(|ttl| lifetime(true, ttl)), [Some(SITE_TTL_MAX), None]);
+        assert_eq!(["87600h", "87601h"].map(|ttl| lifetime(true, ttl)), [Some(SITE_INVITATION_TTL_MAX), None]);
     }
 }

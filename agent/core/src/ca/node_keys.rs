@@ -13,12 +13,12 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::enrollment::{AgentCa, Record, SIGNING_CA_DOCUMENT_ID, revoke_node_op, unrevoke_node_op};
-use super::rotation::put;
+use super::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID, VersionedRecord, lift_revocation_op, revoke_node_op};
+use super::rotation::put_document_op;
 use crate::digest::Digest;
 use crate::state::State;
 use crate::state::catalog::SERF_HEALTH;
-use crate::state::document::Content;
+use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, DocumentOp, UnixMs};
 use crate::watch::Topic;
 
@@ -53,10 +53,10 @@ pub struct NodeKey<'a> {
 
 /// Whether the CA that issued a certificate is still trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IssuerTrust {
+pub enum CaTrustStatus {
     /// The current CA, or a former CA within its grace period.
     Trusted,
-    /// Any other CA.
+    /// A CA that is not trusted, such as a former CA whose grace period has ended.
     Withdrawn,
 }
 
@@ -66,42 +66,45 @@ pub enum CertificateRejection {
     /// The node or this key was revoked.
     #[error("the node's certificate was revoked: invite the node again")]
     Revoked,
-    /// The CA was withdrawn, and the key is not recorded.
+    /// The issuing CA was withdrawn, and the certificate does not have the key and role that are recorded for the node.
     #[error("the certificate was issued by a CA that was withdrawn: invite the node again")]
     WithdrawnCa,
 }
 
 /// The verified certificate with which a node requests a renewal.
 #[derive(Clone, Copy, Debug)]
-pub struct EarlierCertificate {
+pub struct CertificateToRenew {
     /// The digest of the `SubjectPublicKeyInfo`.
     pub key: Digest,
     /// The digest of the issuing CA's certificate.
     pub issuer: Digest,
 }
 
-/// The authorization of a certificate request.
+/// What entitles a node to the certificate that it requests.
 #[derive(Clone, Copy, Debug)]
-pub enum Grant {
-    /// The node has redeemed an invitation with this key, now or in an earlier request.
+pub enum RequestCredential {
+    /// The node has redeemed an invitation for the public key that it wants a certificate for. It may have done so in
+    /// an earlier request.
     Invitation,
     /// The node has signed the request with the key of an earlier certificate.
-    Renewal(EarlierCertificate),
-    /// The node has an ACL token for `auto_encrypt`. The node can request a new certificate with the token at any time,
-    /// so its key normally does not need to be recorded.
+    Renewal(CertificateToRenew),
+    /// The node has an ACL token for `auto_encrypt`.
+    ///
+    /// The servers normally do not record such a node's public key. If the CA is withdrawn, the node can simply use its
+    /// token to get a new certificate.
     Token,
     /// An operator has approved the node without an invitation. An approval does not lift a revocation.
     Approval,
 }
 
-impl Grant {
+impl RequestCredential {
     /// The kind of credential, for the log.
     pub fn name(self) -> &'static str {
         match self {
-            Grant::Invitation => "Invitation",
-            Grant::Renewal(_) => "Certificate",
-            Grant::Token => "AutoEncrypt",
-            Grant::Approval => "Approval",
+            RequestCredential::Invitation => "Invitation",
+            RequestCredential::Renewal(_) => "Certificate",
+            RequestCredential::Token => "AutoEncrypt",
+            RequestCredential::Approval => "Approval",
         }
     }
 }
@@ -111,21 +114,25 @@ impl State {
     ///
     /// # Errors
     /// See [`CertificateRejection`].
-    pub fn check_node_key(&self, presented: NodeKey<'_>, issuer: IssuerTrust) -> Result<(), CertificateRejection> {
+    pub fn check_node_key(&self, presented: NodeKey<'_>, issuer: CaTrustStatus) -> Result<(), CertificateRejection> {
         let NodeKey { node, is_server, key } = presented;
         let record = load(self, node).content.known;
-        // Reject a revoked server only if it is also expelled, because version 0.7 could store a revocation for the
-        // name of a server that kept working.
+        // Revoking a server normally stores a revocation and also deletes the server's recorded keys. `is_expelled`
+        // tests for both. But version 0.7 could store just the revocation, and leave the server in use. Such a server
+        // must keep working, so a revocation alone rejects only a client.
         if self.is_expelled(node) || !is_server && self.is_revoked(node) {
             return Err(CertificateRejection::Revoked);
         }
         match issuer {
             _ if record.server == is_server && record.keys.contains(&key) => Ok(()),
-            IssuerTrust::Withdrawn => Err(CertificateRejection::WithdrawnCa),
-            // A reinvited client must present its recorded key. Servers are exempt, because a server records its own
-            // key, and revoking a server withdraws the CA that issued the revoked certificate.
-            IssuerTrust::Trusted if record.reinvited && !is_server => Err(CertificateRejection::Revoked),
-            IssuerTrust::Trusted => Ok(()),
+            CaTrustStatus::Withdrawn => Err(CertificateRejection::WithdrawnCa),
+            // This client was once revoked and then invited again, so only its recorded key is accepted. The presented
+            // key is a different one. It could be the old, revoked key, in the hands of a thief.
+            //
+            // Servers need no such check. A server records its own key. Revoking a server also withdraws the CA, so its
+            // old certificate fails with `WithdrawnCa`.
+            CaTrustStatus::Trusted if record.reinvited && !is_server => Err(CertificateRejection::Revoked),
+            CaTrustStatus::Trusted => Ok(()),
         }
     }
 
@@ -137,8 +144,8 @@ impl State {
         }
     }
 
-    /// The lowercase names for which [`State::is_expelled`] is true. To learn of changes, watch the `documents` topic
-    /// of [`Collection::Revocation`].
+    /// The lowercase names of the nodes that are kept out of the cluster (see [`State::is_expelled`]). To learn of
+    /// changes, watch the documents in [`Collection::Revocation`].
     pub fn expelled_nodes(&self) -> BTreeSet<String> {
         let revoked = self.documents_with_id_prefix(Collection::Revocation, "").map(|(node, _)| node);
         revoked.filter(|node| self.is_expelled(node)).map(str::to_owned).collect()
@@ -153,7 +160,8 @@ impl State {
     /// The nodes whose latest certificate comes from this CA.
     pub fn nodes_with_certificate_from(&self, ca: &AgentCa) -> Vec<String> {
         let fingerprint = ca.fingerprint();
-        let is_from_ca = |text: &str| Content::<NodeKeys>::parse(text).is_ok_and(|found| found.known.ca == fingerprint);
+        let is_from_ca =
+            |text: &str| DocumentBody::<NodeKeys>::parse(text).is_ok_and(|found| found.known.ca == fingerprint);
         let records = self.documents_with_id_prefix(Collection::Authority, ID_PREFIX);
         records.filter(|(_, document)| is_from_ca(&document.text)).map(|(node, _)| node.to_owned()).collect()
     }
@@ -168,86 +176,95 @@ impl State {
 /// Returns the topics that signal a change to a node's record or revocation.
 pub fn node_topics(node: &str) -> [Topic; 2] {
     [
-        Topic::document(Collection::Authority, &id_of(node)),
+        Topic::document(Collection::Authority, &node_document_id(node)),
         Topic::document(Collection::Revocation, &node.to_lowercase()),
     ]
 }
 
 /// Returns the operations that admit a node when its invitation is first used. The operations also lift any revocation
 /// of the node.
-pub fn admit_invited_node(state: &State, node: NodeKey<'_>, ca: &AgentCa) -> Vec<DocumentOp> {
+pub fn admit_node_ops(state: &State, node: NodeKey<'_>, ca: &AgentCa) -> Vec<DocumentOp> {
     let is_revoked = state.is_revoked(node.node);
-    let record = update(state, node.node, |record| {
+    let record = update_node_record_op(state, node.node, |record| {
         record.reinvited |= is_revoked;
         (record.server, record.keys, record.ca) = (node.is_server, vec![node.key], ca.fingerprint());
     });
-    record.into_iter().chain([unrevoke_node_op(node.node)]).collect()
+    record.into_iter().chain([lift_revocation_op(node.node)]).collect()
 }
 
 /// Returns the operations that allow new certificates for the name of an expelled client agent. The agent's earlier
 /// certificates stay revoked.
-pub fn readmit_node(state: &State, node: &str) -> Vec<DocumentOp> {
-    update(state, node, |record| record.reinvited = true).into_iter().chain([unrevoke_node_op(node)]).collect()
+pub fn readmit_node_ops(state: &State, node: &str) -> Vec<DocumentOp> {
+    update_node_record_op(state, node, |record| record.reinvited = true)
+        .into_iter()
+        .chain([lift_revocation_op(node)])
+        .collect()
 }
 
-/// Returns the operations that must be written before `ca` issues a certificate to `node`; often none.
+/// Returns the operations that record the key of `node`. Write them before `ca` issues the certificate. The list is
+/// often empty, for example if the key and the CA are unchanged.
 ///
 /// # Errors
-/// The node or its earlier certificate is not accepted.
+/// The node or its key is revoked, or the certificate that it wants to renew is no longer accepted.
 pub fn certificate_issuance_ops(
     state: &State,
     node: NodeKey<'_>,
     ca: &AgentCa,
-    grant: Grant,
+    grant: RequestCredential,
     now_ms: UnixMs,
 ) -> Result<Vec<DocumentOp>, CertificateRejection> {
     if state.is_revoked(node.node) {
         return Err(CertificateRejection::Revoked);
     }
-    let Record { content: Content { known: before, .. }, index } = load(state, node.node);
+    let VersionedRecord { content: DocumentBody { known: before, .. }, index } = load(state, node.node);
     let earlier = match grant {
-        // Reject a key that is not in the node's record. The invitation alone is not sufficient, because a disk stolen
-        // from a revoked node contains both the used invitation and the key that redeemed it.
-        Grant::Invitation if index > 0 && !before.keys.contains(&node.key) => {
+        // A thief who has a revoked node's disk has both the node's key and the invitation that was redeemed for that
+        // key. So also require the key to be among the node's recorded keys. Revoking a node deletes those.
+        RequestCredential::Invitation if index > 0 && !before.keys.contains(&node.key) => {
             return Err(CertificateRejection::Revoked);
         }
-        Grant::Invitation | Grant::Approval => None,
-        Grant::Renewal(EarlierCertificate { key, issuer }) => {
+        RequestCredential::Invitation | RequestCredential::Approval => None,
+        RequestCredential::Renewal(CertificateToRenew { key, issuer }) => {
             let is_trusted = state.trusted_cas(now_ms).iter().any(|ca| Digest::of(&ca.der()) == issuer);
-            let issuer = if is_trusted { IssuerTrust::Trusted } else { IssuerTrust::Withdrawn };
+            let issuer = if is_trusted { CaTrustStatus::Trusted } else { CaTrustStatus::Withdrawn };
             state.check_node_key(NodeKey { key, ..node }, issuer).map(|()| Some(key))?
         }
-        Grant::Token if index == 0 => return Ok(Vec::new()),
-        Grant::Token => before.keys.last().copied(),
+        RequestCredential::Token if index == 0 => return Ok(Vec::new()),
+        RequestCredential::Token => before.keys.last().copied(),
     };
     let keys = earlier.filter(|key| *key != node.key).into_iter().chain([node.key]).collect();
     let change = |record: &mut NodeKeys| {
         (record.server, record.keys, record.ca) = (node.is_server, keys, ca.fingerprint());
     };
-    // Make the write fail if the signing CA has changed since this request was checked, because a rotation may withdraw
-    // the CA that issued the node's earlier certificate.
+    // Make the write fail if the CA has been rotated since the checks above. The rotation may have withdrawn the CA of
+    // the certificate that authorized this renewal.
     let (collection, id) = (Collection::Authority, SIGNING_CA_DOCUMENT_ID.to_owned());
     let same_ca = DocumentOp::Expect { index: state.document(collection, &id).index, collection, id };
-    Ok(update(state, node.node, change).map(|op| vec![op, same_ca]).unwrap_or_default())
+    Ok(update_node_record_op(state, node.node, change).map(|op| vec![op, same_ca]).unwrap_or_default())
 }
 
 /// Returns the operation with which a server records its own key, or `None` if there is nothing to write.
-pub fn record_own_key(state: &State, node: &str, key: Digest) -> Option<DocumentOp> {
+pub fn record_server_key_op(state: &State, node: &str, key: Digest) -> Option<DocumentOp> {
     let ca = state.agent_ca().filter(|_| !state.is_expelled(node))?;
-    update(state, node, |record| (record.server, record.keys, record.ca) = (true, vec![key], ca.fingerprint()))
+    update_node_record_op(state, node, |record| {
+        (record.server, record.keys, record.ca) = (true, vec![key], ca.fingerprint())
+    })
 }
 
-/// Returns the operations that revoke and expel a node. If `has_ca_key` is true, the node stays recorded as a server.
-/// This allows the revocation to be repeated if it is interrupted before the CA has been replaced.
-pub fn expel_node(state: &State, node: &str, has_ca_key: bool) -> Vec<DocumentOp> {
-    let Record { mut content, index } = load(state, node);
+/// Returns the operations that revoke a node and delete its recorded keys. This keeps the node out of the cluster.
+///
+/// `has_ca_key` says whether the node still knows the private key of the current CA. To revoke a server, first pass
+/// true, then replace the CA, and then call this again with false. The node stays recorded as a server in between. So
+/// if the procedure is interrupted, the next attempt knows that it must still replace the CA.
+pub fn expel_node_ops(state: &State, node: &str, has_ca_key: bool) -> Vec<DocumentOp> {
+    let VersionedRecord { mut content, index } = load(state, node);
     content.known = NodeKeys { server: has_ca_key, ..NodeKeys::default() };
-    vec![put(&id_of(node), &content, index), revoke_node_op(node)]
+    vec![put_document_op(&node_document_id(node), &content, index), revoke_node_op(node)]
 }
 
 /// Why a server cannot be removed from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum QuorumError {
+pub enum ServerRemovalError {
     /// No voter would remain.
     #[error("no other server is a voter: add a server with `lictor invite -server` first")]
     OnlyServer,
@@ -256,35 +273,40 @@ pub enum QuorumError {
     NoQuorum,
 }
 
-/// Checks that the remaining voters have a quorum. `remaining_voters` has one element per voter. An element is true if
-/// that voter is alive and has a recorded key.
+/// Checks that Raft would still have a quorum after a server is revoked and removed.
+///
+/// `remaining_voters` has one element for each other voter. An element is true if that voter is alive and has a
+/// recorded key. The key matters because revoking a server also withdraws the CA. After that, a voter's certificate is
+/// accepted only if its key is recorded.
 ///
 /// # Errors
-/// See [`QuorumError`].
-pub fn check_quorum(remaining_voters: &[bool]) -> Result<(), QuorumError> {
+/// See [`ServerRemovalError`].
+pub fn check_quorum_after_removal(remaining_voters: &[bool]) -> Result<(), ServerRemovalError> {
     match remaining_voters.iter().filter(|works| **works).count() {
-        _ if remaining_voters.is_empty() => Err(QuorumError::OnlyServer),
-        working if working <= remaining_voters.len() / 2 => Err(QuorumError::NoQuorum),
+        _ if remaining_voters.is_empty() => Err(ServerRemovalError::OnlyServer),
+        working if working <= remaining_voters.len() / 2 => Err(ServerRemovalError::NoQuorum),
         _ => Ok(()),
     }
 }
 
-fn id_of(node: &str) -> String {
+fn node_document_id(node: &str) -> String {
     format!("{ID_PREFIX}{}", node.to_lowercase())
 }
 
 /// Returns a node's record. A missing record has no keys and the index zero.
-fn load(state: &State, node: &str) -> Record<NodeKeys> {
-    match state.document(Collection::Authority, &id_of(node)).value {
-        Some(found) => Record { content: Content::parse(&found.text).unwrap_or_default(), index: found.modify_index },
-        None => Record { content: Content::default(), index: 0 },
+fn load(state: &State, node: &str) -> VersionedRecord<NodeKeys> {
+    match state.document(Collection::Authority, &node_document_id(node)).value {
+        Some(found) => {
+            VersionedRecord { content: DocumentBody::parse(&found.text).unwrap_or_default(), index: found.modify_index }
+        }
+        None => VersionedRecord { content: DocumentBody::default(), index: 0 },
     }
 }
 
 /// Returns the operation that changes a node's record, or `None` if `change` leaves the record unchanged.
-fn update(state: &State, node: &str, change: impl FnOnce(&mut NodeKeys)) -> Option<DocumentOp> {
-    let Record { mut content, index } = load(state, node);
+fn update_node_record_op(state: &State, node: &str, change: impl FnOnce(&mut NodeKeys)) -> Option<DocumentOp> {
+    let VersionedRecord { mut content, index } = load(state, node);
     let before = content.known.clone();
     change(&mut content.known);
-    (content.known != before).then(|| put(&id_of(node), &content, index))
+    (content.known != before).then(|| put_document_op(&node_document_id(node), &content, index))
 }

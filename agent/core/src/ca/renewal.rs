@@ -1,7 +1,7 @@
 //! Decides when an agent renews its certificate.
 //!
 //! Timers run on the monotonic clock, but validity is in wall time. An agent therefore also renews when its wall clock
-//! steps: a host without a real-time clock boots in 1970, and NTP corrects it later.
+//! jumps: a host without a real-time clock boots in 1970, and NTP corrects it later.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub const EARLIEST_PLAUSIBLE_TIME_MS: UnixMs = 1_767_225_600_000;
 /// The validity of a certificate from the built-in CA.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ValidityPeriod {
-    /// The start, including the backdating.
+    /// The start of the validity. It is `BACKDATING_MS` before the issue time, to allow for clock skew.
     pub from_ms: UnixMs,
     /// The expiry.
     pub until_ms: UnixMs,
@@ -28,18 +28,18 @@ impl ValidityPeriod {
         (self.from_ms..self.until_ms).contains(&now_ms)
     }
 
-    /// Returns the time until a stored certificate has reached half its lifetime, or zero if the certificate is not
-    /// valid.
+    /// Returns how long to wait after startup before renewing a stored certificate. The renewal is due at about half of
+    /// the certificate's lifetime. `random` adds jitter. Returns zero if the certificate is not valid now.
     pub fn renewal_delay_at_startup(self, now_ms: UnixMs, random: u64) -> Duration {
         let age = self.lifetime().saturating_sub(self.remaining(now_ms));
-        jittered_half(self.lifetime(), random).saturating_sub(age)
+        jittered_half_lifetime(self.lifetime(), random).saturating_sub(age)
     }
 
     /// Returns the time until a newly issued certificate is due for renewal. The delay is based on the remaining
     /// validity rather than on the certificate's age. If it were based on the age, a client whose clock is ahead of the
     /// server's would renew every new certificate at once.
-    pub fn delay_after_renewal(self, now_ms: UnixMs, random: u64) -> Duration {
-        jittered_half(self.lifetime().min(self.remaining(now_ms)), random)
+    pub fn renewal_delay_after_issuance(self, now_ms: UnixMs, random: u64) -> Duration {
+        jittered_half_lifetime(self.lifetime().min(self.remaining(now_ms)), random)
     }
 
     fn lifetime(self) -> Duration {
@@ -56,13 +56,14 @@ impl ValidityPeriod {
 
 /// Returns a random duration between 45% and 55% of `lifetime`, so that agents that started together do not renew
 /// together.
-pub fn jittered_half(lifetime: Duration, random: u64) -> Duration {
+pub fn jittered_half_lifetime(lifetime: Duration, random: u64) -> Duration {
     lifetime.mul_f64(0.45 + 0.1 * (random >> 32) as f64 / f64::from(u32::MAX))
 }
 
-/// Returns how far the wall clock may jump, in either direction, without making the certificate invalid before its
-/// renewal. The result includes a safety margin. `delay` is the scheduled time until that renewal.
-pub fn clock_step_tolerance(delay: Duration) -> Duration {
+/// Returns how far the wall clock may jump, forward or backward, before the certificate must be renewed early. After a
+/// smaller jump, the certificate stays valid until its scheduled renewal, with a safety margin. `delay` is the time
+/// until that renewal.
+pub fn clock_jump_tolerance(delay: Duration) -> Duration {
     (delay / 4).min(Duration::from_millis(BACKDATING_MS / 2))
 }
 
@@ -72,7 +73,7 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    /// The validity of a certificate that was issued at hour 1000, for 100 hours.
+    /// The validity of a certificate that was issued at hour 1000 for 100 hours. Its start is backdated by one hour.
     const PERIOD: ValidityPeriod = ValidityPeriod { from_ms: 999 * HOUR_MS, until_ms: 1100 * HOUR_MS };
 
     fn as_hours(delay: Duration) -> f64 {
@@ -88,9 +89,9 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_causes_no_renewal_loop() {
-        assert_eq!(as_hours(PERIOD.delay_after_renewal(1000 * HOUR_MS, u64::MAX)), 55.0);
-        assert_eq!(as_hours(PERIOD.delay_after_renewal(1080 * HOUR_MS, 0)), 9.0);
+        assert_eq!(as_hours(PERIOD.renewal_delay_after_issuance(1000 * HOUR_MS, u64::MAX)), 55.0);
+        assert_eq!(as_hours(PERIOD.renewal_delay_after_issuance(1080 * HOUR_MS, 0)), 9.0);
         let in_1970 = ValidityPeriod { from_ms: 0, until_ms: 70_000 };
-        assert!(in_1970.delay_after_renewal(10_000, 0) > Duration::from_secs(26));
+        assert!(in_1970.renewal_delay_after_issuance(10_000, 0) > Duration::from_secs(26));
     }
 }

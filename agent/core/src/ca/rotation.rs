@@ -10,12 +10,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use super::enrollment::{AgentCa, Record, SIGNING_CA_DOCUMENT_ID, encode_content};
+use super::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID, VersionedRecord, encode_content};
 use crate::digest::Digest;
 use crate::fleet::PinnedCa;
 use crate::fleet::registry::Site;
 use crate::state::State;
-use crate::state::document::Content;
+use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 use crate::watch::Topic;
 
@@ -24,13 +24,16 @@ pub const FORMER_CAS_MAX: usize = 10;
 
 /// The gossip tag with the fingerprint of a server's CA. The tag is set only if there are former CAs, and tells client
 /// agents to renew their certificates. Consul has no such tag.
-pub const CA_TAG: &str = "ca";
+pub const CA_GOSSIP_TAG: &str = "ca";
 
-/// The ID prefix of a CA that a rotation or a restore replaced.
+/// The document ID prefix for CAs that a rotation or a restore has replaced.
 pub(crate) const FORMER_CA_ID_PREFIX: &str = "former/";
 
-/// The ID prefix of the marker document that remains after a former CA is removed. The marker lets a restore recognize
-/// the cluster's own backups.
+/// The ID prefix of the marker document that remains after a former CA is removed. The ID ends with the digest of the
+/// CA's certificate.
+///
+/// An old backup may still contain the removed CA. When that backup is restored, the marker shows that the CA once
+/// belonged to this cluster.
 const REMOVED_CA_ID_PREFIX: &str = "removed/";
 
 /// A CA that a rotation or a restore replaced. This type does not implement `Debug`, because it contains a private key.
@@ -42,7 +45,10 @@ pub struct FormerCa {
     /// When a rotation replaced the CA; zero if a restore replaced it.
     #[serde(default)]
     pub replaced_ms: UnixMs,
-    /// The end of the grace period. `None` after a restore, until the next rotation.
+    /// The time until which this CA is still trusted: the end of its grace period.
+    ///
+    /// A rotation sets this time, but a restore does not. A CA that a restore replaced therefore has `None`, and is
+    /// trusted without a time limit until the next rotation.
     #[serde(default)]
     pub trusted_until_ms: Option<UnixMs>,
     /// The IDs of the invitations that pin this CA.
@@ -69,7 +75,8 @@ impl AgentCa {
         STANDARD.decode(digits).unwrap_or_default()
     }
 
-    /// The fingerprint by which operators identify the CA. A hub shows the same fingerprint for a site's device.
+    /// The fingerprint by which operators identify the CA. If this datacenter is a site, its hub shows the same value
+    /// as the fingerprint of the site's device, because the hub recognizes the device by this CA.
     pub fn fingerprint(&self) -> String {
         PinnedCa::new(&self.der()).fingerprint()
     }
@@ -77,11 +84,11 @@ impl AgentCa {
 
 /// The nodes, sites and invitations that still depend on a former CA. They are locked out if the CA is removed.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Dependents {
-    /// The nodes whose latest certificate comes from the former CA. Also includes each client agent that runs at a site
-    /// and pins the former CA.
+pub struct CaDependents {
+    /// The nodes whose latest certificate comes from the former CA. At a hub, the list also has the sites' client
+    /// agents that pin the former CA.
     pub nodes: Vec<String>,
-    /// The offline sites that may not have connected since the CA was replaced.
+    /// The offline sites that may have missed the replacement of the CA.
     pub sites: Vec<String>,
     /// The IDs of the usable invitations that pin the CA.
     pub invitations: Vec<String>,
@@ -90,7 +97,7 @@ pub struct Dependents {
 /// Why the CAs were not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RotationError {
-    /// There is nothing to replace.
+    /// The datacenter has no built-in CA to replace.
     #[error("this datacenter has no built-in CA")]
     NoCa,
     /// A peer identifies this cluster by its exact CA.
@@ -108,7 +115,7 @@ pub enum RotationError {
     /// No former CA has this fingerprint.
     #[error("no former CA has the fingerprint {0:?}: list the CAs with `lictor operator ca list`")]
     Unknown(String),
-    /// The former CA has [`Dependents`].
+    /// The former CA has [`CaDependents`].
     #[error(
         "cannot remove the CA, because nodes, sites or invitations still need it: list them with `lictor operator ca \
          list`, and then reconnect, revoke, remove or cancel them"
@@ -125,7 +132,7 @@ impl State {
         all
     }
 
-    /// Returns the certificates and keys of [`State::former_ca_records`].
+    /// Returns the certificate and private key of each former CA, in the order of [`State::former_ca_records`].
     pub fn former_cas(&self) -> Vec<AgentCa> {
         self.former_ca_records().iter().map(FormerCa::ca).collect()
     }
@@ -139,28 +146,35 @@ impl State {
     /// Whether this PEM certificate is or was the datacenter's CA.
     pub fn is_current_or_past_ca(&self, certificate: &str) -> bool {
         self.agent_ca().into_iter().chain(self.former_cas()).any(|ca| ca.certificate == certificate)
-            || self.document(Collection::Authority, &id_of(REMOVED_CA_ID_PREFIX, certificate)).value.is_some()
+            || self.document(Collection::Authority, &ca_document_id(REMOVED_CA_ID_PREFIX, certificate)).value.is_some()
     }
 
-    /// Returns the value of [`CA_TAG`]. To learn of changes, watch [`current_ca_topic`].
-    pub fn advertised_ca_fingerprint(&self) -> Option<String> {
+    /// Returns the value of [`CA_GOSSIP_TAG`]. To learn of changes, watch [`current_ca_topic`].
+    pub fn ca_gossip_tag(&self) -> Option<String> {
         self.documents_with_id_prefix(Collection::Authority, FORMER_CA_ID_PREFIX).next()?;
         Some(self.agent_ca()?.fingerprint())
     }
 
     /// Returns the nodes, sites and invitations that still depend on a former CA. `is_connected` returns whether a site
     /// is currently connected.
-    pub fn dependents_of(&self, former: &FormerCa, now_ms: UnixMs, is_connected: &dyn Fn(&str) -> bool) -> Dependents {
-        // Include a site whose `offline_since_ms` is unset, because it may also have missed the rotation. The hub does
-        // not set that field until the site has been offline for some minutes.
+    pub fn dependents_of_former_ca(
+        &self,
+        former: &FormerCa,
+        now_ms: UnixMs,
+        is_connected: &dyn Fn(&str) -> bool,
+    ) -> CaDependents {
+        // A site has missed the rotation if it went offline before the CA was replaced. But the hub sets
+        // `offline_since_ms` only after a site has been offline for some minutes. If an offline site lacks that time,
+        // assume that the site may have missed the rotation.
         let may_have_missed_rotation = |site: Site| {
             site.device.is_some() && site.offline_since_ms.is_none_or(|since_ms| since_ms <= former.replaced_ms)
         };
         let offline = self.site_documents().filter(|(name, _)| !is_connected(name));
         let sites = offline.filter(|(_, site)| Site::decode(site).is_some_and(may_have_missed_rotation));
         let ca = former.ca();
-        Dependents {
-            nodes: [self.nodes_with_certificate_from(&ca), self.site_clients_pinning_ca(&ca.fingerprint())].concat(),
+        CaDependents {
+            nodes: [self.nodes_with_certificate_from(&ca), self.site_clients_with_pinned_ca(&ca.fingerprint())]
+                .concat(),
             sites: sites.map(|(name, _)| name.to_owned()).collect(),
             invitations: usable_invitations(self, now_ms).intersection(&former.invitations).cloned().collect(),
         }
@@ -176,7 +190,7 @@ pub fn current_ca_topic() -> Topic {
 ///
 /// # Errors
 /// See [`RotationError`].
-pub fn check_rotation(state: &State) -> Result<(), RotationError> {
+pub fn check_can_rotate(state: &State) -> Result<(), RotationError> {
     state.agent_ca().ok_or(RotationError::NoCa)?;
     if let Some(peer) = state.peers().into_iter().next() {
         return Err(RotationError::Peered(peer.name));
@@ -188,26 +202,29 @@ pub fn check_rotation(state: &State) -> Result<(), RotationError> {
 /// `trusted_until_ms`. Pass zero for that time if the CAs' private keys were exposed.
 ///
 /// # Errors
-/// Returns the same errors as [`check_rotation`].
+/// Returns the same errors as [`check_can_rotate`].
 pub fn rotate(
     state: &State,
     next: AgentCa,
     now_ms: UnixMs,
     trusted_until_ms: UnixMs,
 ) -> Result<Vec<DocumentOp>, RotationError> {
-    check_rotation(state)?;
+    check_can_rotate(state)?;
     let AgentCa { certificate, private_key } = state.agent_ca().ok_or(RotationError::NoCa)?;
     let (mut ops, mut invitations) = (Vec::new(), usable_invitations(state, now_ms));
-    for (id, Record { mut content, index }) in former_ca_documents(state) {
+    for (id, VersionedRecord { mut content, index }) in former_ca_documents(state) {
         let former = &mut content.known;
         former.trusted_until_ms = Some(former.trusted_until_ms.unwrap_or(UnixMs::MAX).min(trusted_until_ms));
         invitations.retain(|invitation| !former.invitations.contains(invitation));
-        ops.push(put(id, &content, index));
+        ops.push(put_document_op(id, &content, index));
     }
-    let (id, trusted_until_ms) = (id_of(FORMER_CA_ID_PREFIX, &certificate), Some(trusted_until_ms));
+    let (id, trusted_until_ms) = (ca_document_id(FORMER_CA_ID_PREFIX, &certificate), Some(trusted_until_ms));
     let former = FormerCa { certificate, private_key, replaced_ms: now_ms, trusted_until_ms, invitations };
     let current_index = state.document(Collection::Authority, SIGNING_CA_DOCUMENT_ID).index;
-    ops.extend([put(&id, &Content::new(former), 0), put(SIGNING_CA_DOCUMENT_ID, &Content::new(next), current_index)]);
+    ops.extend([
+        put_document_op(&id, &DocumentBody::new(former), 0),
+        put_document_op(SIGNING_CA_DOCUMENT_ID, &DocumentBody::new(next), current_index),
+    ]);
     Ok(ops)
 }
 
@@ -222,12 +239,16 @@ pub fn remove_former_ca(
     is_connected: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<DocumentOp>, RotationError> {
     let found = former_ca_documents(state).find(|(_, record)| record.content.known.ca().fingerprint() == fingerprint);
-    let (id, Record { content, index }) = found.ok_or_else(|| RotationError::Unknown(fingerprint.to_owned()))?;
-    if state.dependents_of(&content.known, now_ms, is_connected) != Dependents::default() {
+    let (id, VersionedRecord { content, index }) =
+        found.ok_or_else(|| RotationError::Unknown(fingerprint.to_owned()))?;
+    if state.dependents_of_former_ca(&content.known, now_ms, is_connected) != CaDependents::default() {
         return Err(RotationError::InUse);
     }
-    let marker =
-        Document::new(Collection::Authority, &id_of(REMOVED_CA_ID_PREFIX, &content.known.certificate), "{}".into());
+    let marker = Document::new(
+        Collection::Authority,
+        &ca_document_id(REMOVED_CA_ID_PREFIX, &content.known.certificate),
+        "{}".into(),
+    );
     Ok(vec![
         DocumentOp::Delete { collection: Collection::Authority, id: id.to_owned(), cas: Some(index) },
         DocumentOp::Put { document: Box::new(marker), cas: None },
@@ -243,18 +264,18 @@ fn usable_invitations(state: &State, now_ms: UnixMs) -> BTreeSet<String> {
 }
 
 /// Returns the former CAs with their document IDs.
-fn former_ca_documents(state: &State) -> impl Iterator<Item = (&str, Record<FormerCa>)> {
+fn former_ca_documents(state: &State) -> impl Iterator<Item = (&str, VersionedRecord<FormerCa>)> {
     state.documents_with_id_prefix(Collection::Authority, FORMER_CA_ID_PREFIX).filter_map(|(_, document)| {
-        let content = Content::parse(&document.text).ok()?;
-        Some((document.id.as_str(), Record { content, index: document.modify_index }))
+        let content = DocumentBody::parse(&document.text).ok()?;
+        Some((document.id.as_str(), VersionedRecord { content, index: document.modify_index }))
     })
 }
 
-fn id_of(prefix: &str, certificate: &str) -> String {
+fn ca_document_id(prefix: &str, certificate: &str) -> String {
     format!("{prefix}{}", Digest::of(certificate.as_bytes()).hex())
 }
 
-pub(super) fn put<T: Serialize>(id: &str, content: &Content<T>, index: u64) -> DocumentOp {
+pub(super) fn put_document_op<T: Serialize>(id: &str, content: &DocumentBody<T>, index: u64) -> DocumentOp {
     let document = Document::new(Collection::Authority, id, encode_content(content));
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
 }

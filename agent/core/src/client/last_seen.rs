@@ -9,33 +9,33 @@ use crate::Instant;
 
 /// Responses keyed by request, bounded in bytes.
 #[derive(Clone, Debug)]
-pub struct StaleCache<V> {
+pub struct StaleResponseCache<V> {
     bytes_max: usize,
     bytes: usize,
     /// A counter that increases each time an entry is used. Each entry stores the counter value of its last use, so the
     /// least recently used entry has the smallest value.
     clock: u64,
-    answers: BTreeMap<Box<[u8]>, StaleCacheEntry<V>>,
+    answers: BTreeMap<Box<[u8]>, StaleResponseEntry<V>>,
     by_use: BTreeMap<u64, Box<[u8]>>,
-    /// The keys in `by_use` whose entries are negative answers.
+    /// The entries that are negative answers. Each is identified by the `clock` value of its last use, as in `by_use`.
     negative: BTreeSet<u64>,
 }
 
 #[derive(Clone, Debug)]
-struct StaleCacheEntry<V> {
+struct StaleResponseEntry<V> {
     value: V,
     bytes: usize,
     used: u64,
     since: Instant,
 }
 
-/// The per-entry overhead of the two maps.
-const OVERHEAD_BYTES: usize = 192;
+/// The estimated memory that `answers` and `by_use` need for each entry, in addition to its key and value.
+const ENTRY_OVERHEAD_BYTES: usize = 192;
 
-impl<V: Clone> StaleCache<V> {
+impl<V: Clone> StaleResponseCache<V> {
     /// Creates a cache that holds at most `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        StaleCache {
+        StaleResponseCache {
             bytes_max,
             bytes: 0,
             clock: 0,
@@ -49,7 +49,7 @@ impl<V: Clone> StaleCache<V> {
     /// quarter of the capacity is not cached, but still evicts the older response.
     pub fn insert(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
         self.evict(question);
-        let bytes = size.saturating_add(2 * question.len()).saturating_add(OVERHEAD_BYTES);
+        let bytes = size.saturating_add(2 * question.len()).saturating_add(ENTRY_OVERHEAD_BYTES);
         if bytes > self.bytes_max / 4 {
             return;
         }
@@ -61,11 +61,12 @@ impl<V: Clone> StaleCache<V> {
         self.clock += 1;
         self.bytes += bytes;
         self.by_use.insert(self.clock, question.into());
-        self.answers.insert(question.into(), StaleCacheEntry { value, bytes, used: self.clock, since: now });
+        self.answers.insert(question.into(), StaleResponseEntry { value, bytes, used: self.clock, since: now });
     }
 
-    /// Caches a negative response, which reports that the requested data does not exist. See [`StaleCache::insert`].
-    pub fn insert_negative(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
+    /// Caches a negative response, which reports that the requested data does not exist. See
+    /// [`StaleResponseCache::insert`].
+    pub fn insert_negative_response(&mut self, now: Instant, question: &[u8], value: V, size: usize) {
         self.insert(now, question, value, size);
         self.negative.extend(self.answers.get(question).map(|kept| kept.used));
     }
@@ -100,7 +101,7 @@ impl<V: Clone> StaleCache<V> {
 
     /// Evicts all entries.
     pub fn clear(&mut self) {
-        *self = StaleCache::new(self.bytes_max);
+        *self = StaleResponseCache::new(self.bytes_max);
     }
 
     /// Evicts all entries whose keys end with `suffix`.
@@ -127,18 +128,18 @@ mod tests {
 
     #[test]
     fn negative_answers_are_evicted_first() {
-        let mut cache = StaleCache::new(10_000);
+        let mut cache = StaleResponseCache::new(10_000);
         cache.insert(Instant::START, b"web", 1, 100);
         for name in 0..400u32 {
-            cache.insert_negative(Instant::START, &name.to_be_bytes(), 0, 100);
+            cache.insert_negative_response(Instant::START, &name.to_be_bytes(), 0, 100);
             assert!(cache.find(&name.to_be_bytes()).is_some());
         }
         assert!(cache.contains(b"web") && cache.bytes() <= 10_000);
     }
 
     #[test]
-    fn a_lookup_returns_the_latest_response_and_its_insertion_time() {
-        let mut seen = StaleCache::new(10_000);
+    fn the_cache_returns_the_latest_response_and_the_time_when_it_was_stored() {
+        let mut seen = StaleResponseCache::new(10_000);
         let later = Instant::START + Duration::from_secs(5);
         seen.insert(Instant::START, b"q", 1, 10);
         seen.insert(later, b"q", 2, 10);
@@ -148,7 +149,7 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_entry_is_evicted() {
-        let mut seen = StaleCache::new(10_000);
+        let mut seen = StaleResponseCache::new(10_000);
         for number in 0..20_u8 {
             seen.insert(Instant::START, &[number], number, 1_000);
             // Entry 0 is read in every iteration, so it is never evicted.
@@ -160,7 +161,7 @@ mod tests {
 
     #[test]
     fn an_oversized_response_is_not_cached_and_the_previous_response_is_evicted() {
-        let mut seen = StaleCache::new(10_000);
+        let mut seen = StaleResponseCache::new(10_000);
         seen.insert(Instant::START, b"q", 1, 10);
         seen.insert(Instant::START, b"q", 2, 5_000);
         assert_eq!((seen.find(b"q"), seen.bytes()), (None, 0));
@@ -168,7 +169,7 @@ mod tests {
 
     #[test]
     fn eviction_removes_an_entry_from_both_the_cache_and_its_lru_index() {
-        let mut seen = StaleCache::new(4_000);
+        let mut seen = StaleResponseCache::new(4_000);
         for number in 0..1_000_u16 {
             seen.insert(Instant::START, &number.to_be_bytes(), number, 300);
         }

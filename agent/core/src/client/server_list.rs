@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::Instant;
-use crate::leader::autopilot::Candidate;
-use crate::leader::reconcile::Presence;
+use crate::leader::autopilot::CandidateServer;
+use crate::leader::reconcile::GossipPresence;
 use crate::level::{self, Level};
 use crate::split_mix::mix_bits;
 
@@ -21,7 +21,7 @@ pub(crate) const REBALANCE_INTERVAL: Duration = Duration::from_secs(120);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// The servers of the local datacenter, as known to gossip.
-    Servers(Vec<Candidate>),
+    Servers(Vec<CandidateServer>),
     /// This server was unreachable or could not handle a request.
     Failed(SocketAddr),
     /// Time has passed.
@@ -37,7 +37,7 @@ pub enum Output {
     Gone(SocketAddr),
 }
 
-/// The servers of a datacenter, in one client's order.
+/// The servers of a datacenter, in the order in which this client agent tries them.
 #[derive(Clone, Debug)]
 pub struct ServerList {
     seed: u64,
@@ -51,9 +51,9 @@ struct Entry {
     address: SocketAddr,
     /// Whether gossip reports the server as alive.
     is_alive: bool,
-    /// Whether the server has the most common cluster ID among the servers. Only a server with that ID can handle
+    /// Whether the server reports the same cluster ID as the largest group of servers. Only such a server can handle
     /// requests.
-    is_member: bool,
+    is_in_largest_cluster: bool,
     has_failed: bool,
     /// The highest feature level that the server supports.
     level: Level,
@@ -62,11 +62,11 @@ struct Entry {
 }
 
 impl Entry {
-    /// The sort key. It puts alive servers first. Ties are broken in favor of cluster members, and then in favor of
+    /// The sort key. Alive servers come first. Ties go to servers that have the most common cluster ID, and then to
     /// servers that have not failed.
     fn rank(&self) -> (bool, bool, bool, u64, SocketAddr) {
-        let Entry { address, is_alive, is_member, has_failed, level: _, place } = self;
-        (!is_alive, !is_member, *has_failed, *place, *address)
+        let Entry { address, is_alive, is_in_largest_cluster, has_failed, level: _, place } = self;
+        (!is_alive, !is_in_largest_cluster, *has_failed, *place, *address)
     }
 }
 
@@ -101,7 +101,7 @@ impl ServerList {
     }
 
     /// Returns the servers in the order to try them. Servers that gossip does not report as alive come last.
-    pub fn order(&self) -> impl Iterator<Item = SocketAddr> + '_ {
+    pub fn addresses_by_preference(&self) -> impl Iterator<Item = SocketAddr> + '_ {
         self.order.iter().map(|entry| entry.address)
     }
 
@@ -111,8 +111,8 @@ impl ServerList {
     }
 
     /// Whether this server is known to be too old to decode a request that carries a token.
-    pub fn lacks_acl_token_support(&self, address: SocketAddr) -> bool {
-        self.order.iter().any(|entry| entry.address == address && entry.level < level::ACLS)
+    pub fn is_too_old_for_acl_tokens(&self, address: SocketAddr) -> bool {
+        self.order.iter().any(|entry| entry.address == address && entry.level < level::ACLS_LEVEL)
     }
 
     /// Returns the number of servers that gossip reports as alive.
@@ -120,17 +120,17 @@ impl ServerList {
         self.order.iter().filter(|entry| entry.is_alive).count()
     }
 
-    fn replace_servers(&mut self, candidates: &[Candidate]) -> Vec<Output> {
+    fn replace_servers(&mut self, candidates: &[CandidateServer]) -> Vec<Output> {
         let cluster = most_common_cluster(candidates);
-        let staying = candidates.iter().filter(|candidate| candidate.server.presence != Presence::Gone);
+        let staying = candidates.iter().filter(|candidate| candidate.server.presence != GossipPresence::Gone);
         let old = std::mem::take(&mut self.order);
         self.order = staying
             .map(|candidate| {
                 let address = candidate.server.address;
                 Entry {
                     address,
-                    is_alive: candidate.server.presence == Presence::Alive,
-                    is_member: candidate.cluster.is_some() && candidate.cluster == cluster,
+                    is_alive: candidate.server.presence == GossipPresence::Alive,
+                    is_in_largest_cluster: candidate.cluster.is_some() && candidate.cluster == cluster,
                     has_failed: old.iter().any(|entry| entry.address == address && entry.has_failed),
                     level: candidate.level,
                     place: rendezvous_hash(self.seed, &candidate.server.id),
@@ -139,9 +139,10 @@ impl ServerList {
             .collect();
         self.sort();
         let is_in = |list: &[Entry], wanted: &Entry| {
-            list.iter().any(|entry| entry.address == wanted.address && entry.is_alive && entry.is_member)
+            list.iter().any(|entry| entry.address == wanted.address && entry.is_alive && entry.is_in_largest_cluster)
         };
-        let appeared = self.order.iter().filter(|entry| entry.is_alive && entry.is_member && !is_in(&old, entry));
+        let appeared =
+            self.order.iter().filter(|entry| entry.is_alive && entry.is_in_largest_cluster && !is_in(&old, entry));
         let alive =
             |list: &[Entry], wanted: &Entry| list.iter().any(|entry| entry.address == wanted.address && entry.is_alive);
         let gone = old.iter().filter(|entry| entry.is_alive && !alive(&self.order, entry));
@@ -169,7 +170,7 @@ impl ServerList {
 
 /// Returns the most common cluster ID among the servers. A gossip pool contains two clusters only during a temporary
 /// fault.
-fn most_common_cluster(candidates: &[Candidate]) -> Option<u128> {
+fn most_common_cluster(candidates: &[CandidateServer]) -> Option<u128> {
     let count = |cluster: u128| candidates.iter().filter(|candidate| candidate.cluster == Some(cluster)).count();
     candidates.iter().filter_map(|candidate| candidate.cluster).max_by_key(|cluster| (count(*cluster), *cluster))
 }
@@ -189,18 +190,18 @@ mod tests {
         ([10, 0, 0, place], 8300).into()
     }
 
-    fn server_candidate(place: u8, presence: Presence, cluster: Option<u128>) -> Candidate {
+    fn server_candidate(place: u8, presence: GossipPresence, cluster: Option<u128>) -> CandidateServer {
         let (id, name) = (format!("id-{place}"), format!("s{place}"));
         let server = GossipServer { id, name, address: server_address(place), presence };
-        Candidate { server, expect: 3, bootstrap: false, cluster, level: 1 }
+        CandidateServer { server, expect: 3, bootstrap: false, cluster, level: 1 }
     }
 
-    fn three_servers() -> Vec<Candidate> {
-        (1..=3).map(|place| server_candidate(place, Presence::Alive, Some(7))).collect()
+    fn three_servers() -> Vec<CandidateServer> {
+        (1..=3).map(|place| server_candidate(place, GossipPresence::Alive, Some(7))).collect()
     }
 
     fn order(list: &ServerList) -> Vec<SocketAddr> {
-        list.order().collect()
+        list.addresses_by_preference().collect()
     }
 
     #[test]
@@ -250,7 +251,7 @@ mod tests {
         let first = order(&list)[0];
         let mut servers = three_servers();
         let silent = servers.iter_mut().find(|known| known.server.address == first).expect("it is one of them");
-        silent.server.presence = Presence::Failed;
+        silent.server.presence = GossipPresence::Failed;
 
         let outputs = list.step(Instant::START, Input::Servers(servers.clone()));
         assert_eq!(outputs, [Output::Gone(first)]);
@@ -262,11 +263,11 @@ mod tests {
     }
 
     #[test]
-    fn servers_of_the_largest_cluster_are_tried_first() {
+    fn servers_with_the_most_common_cluster_id_are_tried_first() {
         let mut list = ServerList::new(1);
         let mut servers = three_servers();
-        servers.push(server_candidate(4, Presence::Alive, Some(9)));
-        servers.push(server_candidate(5, Presence::Alive, None));
+        servers.push(server_candidate(4, GossipPresence::Alive, Some(9)));
+        servers.push(server_candidate(5, GossipPresence::Alive, None));
         let appeared = list.step(Instant::START, Input::Servers(servers));
         assert_eq!(appeared.len(), 3, "{appeared:?}");
         let last: std::collections::BTreeSet<_> = order(&list).into_iter().skip(3).collect();

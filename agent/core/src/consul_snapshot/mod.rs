@@ -92,9 +92,9 @@ mod kind {
     pub const BINDING_RULE: u8 = 25;
     pub const AUTH_METHOD: u8 = 27;
     /// Tombstones, coordinates, indexes and other data that a cluster derives for itself.
-    pub const INTERNAL: [u8; 9] = [5, 6, 11, 16, 21, 29, 30, 31, 34];
-    pub const VIRTUAL_IP: [u8; 3] = [32, 33, 43];
-    pub const PEERING: [u8; 3] = [35, 38, 40];
+    pub const INTERNAL_RECORD_TYPES: [u8; 9] = [5, 6, 11, 16, 21, 29, 30, 31, 34];
+    pub const VIRTUAL_IP_RECORD_TYPES: [u8; 3] = [32, 33, 43];
+    pub const PEERING_RECORD_TYPES: [u8; 3] = [35, 38, 40];
 }
 
 /// Why the state in a Consul snapshot cannot be read.
@@ -136,17 +136,18 @@ pub fn read(state: &[u8]) -> Result<ConsulState, ReadError> {
 impl ConsulState {
     fn import_record(&mut self, kind: u8, record: &Item) {
         if let Some((reason, name_field)) = skip_reason(kind, record) {
-            return self.record_skipped(reason, record.text(name_field));
+            return self.report_as_skipped(reason, record.string_field(name_field));
         }
         match kind {
             kind::REGISTRATION => self.registrations.extend(convert_registration(record)),
             kind::KEY => self.keys.push(decode_kv_entry(record)),
             kind::QUERY => self.queries.push(json_without_fields(record, &[])),
-            kind::TOKEN if record.text("AccessorID").starts_with(BUILT_IN_ID_PREFIX) && has_no_links(record) => {}
+            kind::TOKEN
+                if record.string_field("AccessorID").starts_with(BUILT_IN_ID_PREFIX) && has_no_grants(record) => {}
             kind::TOKEN => {
                 self.tokens.push(json_without_fields(record, &["Hash", "CreateTime", "ExpirationTTL", "Type", "Rules"]))
             }
-            kind::POLICY if built_in_policy_name(&record.text("ID")).is_some() => {}
+            kind::POLICY if built_in_policy_name(&record.string_field("ID")).is_some() => {}
             kind::POLICY => self.policies.push(json_without_fields(record, &["Hash", "Syntax"])),
             kind::ROLE => self.roles.push(json_without_fields(record, &["Hash"])),
             kind::BINDING_RULE => self.binding_rules.push(json_without_fields(record, &[])),
@@ -156,33 +157,34 @@ impl ConsulState {
             }
             kind::CONFIG_ENTRY => match decode_config_entry(record) {
                 Some(entry) => self.entries.push(entry),
-                None => self.record_skipped("unreadable config entries", entry_kind(record).unwrap_or_default()),
+                None => self.report_as_skipped("unreadable config entries", entry_kind(record).unwrap_or_default()),
             },
-            _ => self.record_skipped(&format!("records of unknown type {kind}"), String::new()),
+            _ => self.report_as_skipped(&format!("records of unknown type {kind}"), String::new()),
         }
     }
 
     fn import_mesh_ca(&mut self, records: &[(u8, Item)]) {
         let of = |wanted| records.iter().filter(move |(kind, _)| *kind == wanted).map(|(_, record)| record);
         for root in of(kind::CA_ROOT) {
-            let certificate = root.text("RootCert");
+            let certificate = root.string_field("RootCert");
             // Ignore a provider that has an intermediate certificate, as in a secondary datacenter. Its private key
             // belongs to the intermediate certificate, not to the root.
             let has_key = |provider: &&Item| {
-                provider.text("RootCert").trim() == certificate.trim() && provider.text("IntermediateCert").is_empty()
+                provider.string_field("RootCert").trim() == certificate.trim()
+                    && provider.string_field("IntermediateCert").is_empty()
             };
             match (root.get("Active"), of(kind::CA_PROVIDER).find(has_key).zip(of(kind::CA_CONFIG).next())) {
                 (Some(Item::Bool(true)), Some((provider, settings))) => {
-                    let config = settings.get("Config").map(|config| non_default_fields(config, &[]));
+                    let config = settings.get("Config").map(|config| json_without_defaults(config, &[]));
                     let mut config = config.filter(Value::is_object).unwrap_or_default();
                     config["RootCert"] = certificate.into();
-                    config["PrivateKey"] = provider.text("PrivateKey").into();
-                    self.mesh_ca = Some(MeshCa { cluster_id: settings.text("ClusterID"), config });
+                    config["PrivateKey"] = provider.string_field("PrivateKey").into();
+                    self.mesh_ca = Some(MeshCa { cluster_id: settings.string_field("ClusterID"), config });
                 }
                 (Some(Item::Bool(true)), None) => {
-                    self.record_skipped("mesh CA roots without a private key", root.text("ID"))
+                    self.report_as_skipped("mesh CA roots without a private key", root.string_field("ID"))
                 }
-                _ => self.record_skipped("inactive mesh CA roots", root.text("ID")),
+                _ => self.report_as_skipped("inactive mesh CA roots", root.string_field("ID")),
             }
         }
     }
@@ -191,7 +193,7 @@ impl ConsulState {
         for rule in std::mem::take(&mut self.binding_rules) {
             match self.auth_methods.iter().any(|method| method["Name"] == rule["AuthMethod"]) {
                 true => self.binding_rules.push(rule),
-                false => self.record_skipped(
+                false => self.report_as_skipped(
                     "binding rules whose auth method was not imported",
                     rule["ID"].as_str().unwrap_or("").into(),
                 ),
@@ -199,14 +201,14 @@ impl ConsulState {
         }
     }
 
-    fn record_skipped(&mut self, reason: &str, name: String) {
+    fn report_as_skipped(&mut self, reason: &str, name: String) {
         self.skipped.entry(reason.to_owned()).or_default().push(name);
     }
 }
 
 /// Returns the reason why a record is skipped, and the field that holds the record's name.
 fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> {
-    let has = |field| !record.text(field).is_empty();
+    let has = |field| !record.string_field(field).is_empty();
     let is_binary = |field| matches!(record.get(field), Some(Item::Bytes(bytes)) if str::from_utf8(bytes).is_err());
     Some(match kind {
         kind::REGISTRATION if has("PeerName") => ("nodes, services and checks that belong to peered clusters", "Node"),
@@ -217,19 +219,19 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
         kind::TOKEN if has("ExpirationTime") => ("tokens that expire", "AccessorID"),
         kind::TOKEN if has("Rules") => ("legacy tokens", "AccessorID"),
         kind::TOKEN
-            if !record.text("AccessorID").starts_with(BUILT_IN_ID_PREFIX)
-                && uuid_error(&record.text("SecretID")).is_some() =>
+            if !record.string_field("AccessorID").starts_with(BUILT_IN_ID_PREFIX)
+                && uuid_error(&record.string_field("SecretID")).is_some() =>
         {
             ("tokens whose secret is not a UUID", "AccessorID")
         }
         kind::LEGACY_TOKEN => ("legacy tokens", "Name"),
-        kind::AUTH_METHOD if !crate::acl::method::TYPES.contains(&record.text("Type").as_str()) => {
+        kind::AUTH_METHOD if !crate::acl::method::SUPPORTED_TYPES.contains(&record.string_field("Type").as_str()) => {
             ("auth methods of unsupported types", "Name")
         }
         kind::AUTOPILOT => ("autopilot settings", ""),
-        _ if kind::INTERNAL.contains(&kind) => ("internal records", ""),
-        _ if kind::VIRTUAL_IP.contains(&kind) => ("virtual IPs", ""),
-        _ if kind::PEERING.contains(&kind) => ("peering records", "Name"),
+        _ if kind::INTERNAL_RECORD_TYPES.contains(&kind) => ("internal records", ""),
+        _ if kind::VIRTUAL_IP_RECORD_TYPES.contains(&kind) => ("virtual IPs", ""),
+        _ if kind::PEERING_RECORD_TYPES.contains(&kind) => ("peering records", "Name"),
         _ => return None,
     })
 }
@@ -244,7 +246,7 @@ fn decode_kv_entry(record: &Item) -> KvEntry {
         Some(Item::Bytes(value)) => value.clone(),
         _ => Vec::new(),
     };
-    KvEntry { key: record.text("Key"), value, flags: number("Flags") }
+    KvEntry { key: record.string_field("Key"), value, flags: number("Flags") }
 }
 
 /// Decodes a config entry. The record contains a second layer of MessagePack, which holds the entry's kind followed by
@@ -257,7 +259,7 @@ fn decode_config_entry(record: &Item) -> Option<Value> {
         _ => return None,
     };
     let mut entry = match reader.read_item()?.get("Entry")? {
-        // `proxy-defaults` has a third layer of encoding.
+        // A `proxy-defaults` entry is itself a byte string of MessagePack, so decode it again.
         Item::Bytes(packed) => json_without_fields(&Reader::new(packed).read_item()?, &["Hash"]),
         entry => json_without_fields(entry, &["Hash"]),
     };
@@ -290,7 +292,7 @@ fn remove_nulls(value: &mut Value) {
 }
 
 /// Whether a token links to no policies, roles or identities.
-fn has_no_links(token: &Item) -> bool {
+fn has_no_grants(token: &Item) -> bool {
     let links = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies"];
     links.iter().all(|name| !matches!(token.get(name), Some(Item::List(links)) if !links.is_empty()))
 }
@@ -299,21 +301,21 @@ fn has_no_links(token: &Item) -> bool {
 /// because they describe the old cluster's members. Node IDs are omitted, because the next agent with the same node
 /// name supplies its own ID.
 fn convert_registration(record: &Item) -> Option<Value> {
-    let mut wanted = json!({"Node": record.text("Node"), "Address": record.text("Address")});
+    let mut wanted = json!({"Node": record.string_field("Node"), "Address": record.string_field("Address")});
     for name in ["TaggedAddresses", "NodeMeta"] {
         wanted[name] = record.get(name).map(Item::json).unwrap_or_default();
     }
     if let Some(service @ Item::Map(_)) = record.get("Service") {
-        if service.text("Service") == CONSUL_SERVICE_NAME {
+        if service.string_field("Service") == CONSUL_SERVICE_NAME {
             return None;
         }
-        wanted["Service"] = non_default_fields(service, &["Proxy", "Connect", "Expose", "MeshGateway"]);
+        wanted["Service"] = json_without_defaults(service, &["Proxy", "Connect", "Expose", "MeshGateway"]);
     }
     if let Some(check @ Item::Map(_)) = record.get("Check") {
-        if check.text("CheckID") == SERF_HEALTH_CHECK_ID {
+        if check.string_field("CheckID") == SERF_HEALTH_CHECK_ID {
             return None;
         }
-        wanted["Check"] = non_default_fields(check, &["Definition"]);
+        wanted["Check"] = json_without_defaults(check, &["Definition"]);
         for name in ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"] {
             if let Some(nanoseconds) = wanted["Check"]["Definition"].get(name).and_then(Value::as_i64) {
                 wanted["Check"]["Definition"][name] = format!("{nanoseconds}ns").into();
@@ -325,11 +327,11 @@ fn convert_registration(record: &Item) -> Option<Value> {
 
 /// Returns the fields that have non-default values. The fields named in `within` are filtered recursively. Raft indexes
 /// are dropped, because they have no meaning in another cluster.
-fn non_default_fields(record: &Item, within: &[&str]) -> Value {
+fn json_without_defaults(record: &Item, within: &[&str]) -> Value {
     let Item::Map(fields) = record else { return record.json() };
     let fields = fields.iter().filter(|(name, _)| !matches!(name.as_str(), "CreateIndex" | "ModifyIndex"));
     let fields = fields.map(|(name, item)| {
-        (name.clone(), if within.contains(&name.as_str()) { non_default_fields(item, within) } else { item.json() })
+        (name.clone(), if within.contains(&name.as_str()) { json_without_defaults(item, within) } else { item.json() })
     });
     let says = |value: &Value| match value {
         Value::Null | Value::Bool(false) => false,
@@ -344,7 +346,7 @@ fn non_default_fields(record: &Item, within: &[&str]) -> Value {
 
 /// Converts a record, omitting its indexes and the `left_out` fields.
 fn json_without_fields(record: &Item, left_out: &[&str]) -> Value {
-    let mut record = non_default_fields(record, &[]);
+    let mut record = json_without_defaults(record, &[]);
     if let Value::Object(fields) = &mut record {
         fields.retain(|name, _| !left_out.iter().chain(&["RaftIndex", "EnterpriseMeta"]).any(|field| field == name));
     }

@@ -1,4 +1,4 @@
-//! Reads Consul's MessagePack, which encodes strings and byte arrays alike.
+//! Reads Consul's MessagePack, which does not distinguish between strings and byte arrays.
 
 use std::collections::BTreeMap;
 
@@ -31,9 +31,9 @@ pub enum Item {
 }
 
 impl Item {
-    fn convert(value: rmpv::Value, depth: usize) -> Option<Item> {
+    fn from_rmpv(value: rmpv::Value, depth: usize) -> Option<Item> {
         let depth = depth.checked_sub(1)?;
-        let convert = |value| Item::convert(value, depth);
+        let convert = |value| Item::from_rmpv(value, depth);
         let field = |(name, value)| match convert(name)? {
             Item::Bytes(name) => Some((String::from_utf8_lossy(&name).into_owned(), convert(value)?)),
             // Discard a field whose key is a list or a map. JSON cannot represent such a key, and converting nested
@@ -63,7 +63,7 @@ impl Item {
     }
 
     /// Returns a string field; empty if it is absent.
-    pub fn text(&self, name: &str) -> String {
+    pub fn string_field(&self, name: &str) -> String {
         match self.get(name) {
             Some(Item::Bytes(bytes)) => String::from_utf8_lossy(bytes).into_owned(),
             _ => String::new(),
@@ -77,8 +77,8 @@ impl Item {
             Item::Bool(value) => (*value).into(),
             Item::Int(value) => (*value).into(),
             Item::Large(value) => (*value).into(),
-            // Convert a whole float to an integer, because Consul stores all numbers in a free-form `Config` as floats,
-            // even ports.
+            // Convert a float without a fractional part to an integer. In the untyped `Config` maps, Consul stores
+            // every number as a float, even a port.
             Item::Float(value) if value.fract() == 0.0 && value.abs() < i64::MAX as f64 => (*value as i64).into(),
             Item::Float(value) => (*value).into(),
             Item::Bytes(bytes) => match std::str::from_utf8(bytes) {
@@ -114,7 +114,7 @@ impl<'a> Reader<'a> {
     /// The next value, or `None` if it is truncated or nested too deeply.
     pub fn read_item(&mut self) -> Option<Item> {
         // Give rmpv a higher depth limit, because it counts two levels for each list or map, and three for a string.
-        Item::convert(rmpv::decode::read_value_with_max_depth(&mut self.bytes, 2 * DEPTH_MAX + 1).ok()?, DEPTH_MAX)
+        Item::from_rmpv(rmpv::decode::read_value_with_max_depth(&mut self.bytes, 2 * DEPTH_MAX + 1).ok()?, DEPTH_MAX)
     }
 }
 

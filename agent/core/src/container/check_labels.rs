@@ -6,7 +6,8 @@ use agent_compat::spelling::closest;
 
 use super::Container;
 
-/// The check labels, without a port number.
+/// The labels that configure a check, in the form that applies to all ports: `SERVICE_CHECK_TCP`, not
+/// `SERVICE_80_CHECK_TCP`.
 const CHECK_LABELS: [&str; 15] = [
     "SERVICE_CHECK_HTTP",
     "SERVICE_CHECK_HTTP_METHOD",
@@ -28,12 +29,12 @@ const CHECK_LABELS: [&str; 15] = [
 /// The maximum number of mistakes that are reported for one container.
 const LABEL_ERRORS_MAX: usize = 16;
 
-/// The maximum length of a name that is examined, in bytes.
+/// Labels and environment variables with a longer name than this, in bytes, are not checked for mistakes.
 const NAME_BYTES_MAX: usize = 128;
 
 impl Container {
-    /// Describes each check label or variable that is ignored, with the remedy. Values are omitted, because they may
-    /// contain secrets.
+    /// Describes each label or environment variable that is meant to configure a check but is ignored, and how to fix
+    /// it. Values are omitted, because they may contain secrets.
     pub fn describe_ignored_check_labels(&self) -> Vec<String> {
         let exposed = self.config.exposed_ports.iter().flatten().map(|(port, _)| port);
         let published = self.network_settings.ports.iter().flatten().map(|(port, _)| port);
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_check_label_is_reported_only_if_it_has_no_effect() {
+    fn an_invalid_check_label_is_reported_with_a_remedy() {
         let describe = |name: &str| describe_label_error(name, &BTreeSet::from(["80"]));
         for name in CHECK_LABELS.into_iter().chain(["SERVICE_80_check_tcp", "SERVICE_REGION", "SERVICE_CHECKOUT_URL"]) {
             assert_eq!(describe(name), None);

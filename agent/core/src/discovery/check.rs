@@ -4,13 +4,13 @@ use serde_json::Value;
 
 use crate::health::spec::{CheckKind, CheckSpec};
 use crate::interpolation::{InterpolationError, interpolate_variables};
-use crate::local::{LocalCheck, Source};
+use crate::local::{DefinitionSource, LocalCheck};
 use crate::origin::Origin;
-use crate::secret::reference::{self, Part};
+use crate::secret::reference::{self, TextOrReference};
 use crate::state::tables::Service;
 
 /// The separator between a service's ID and the number of an attached check.
-const ID_INFIX: &str = ":check:";
+const CHECK_ID_INFIX: &str = ":check:";
 
 /// A check whose target contains `${address}` and `${port}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,8 @@ pub struct CheckTemplate(CheckSpec);
 /// Why a check definition cannot be used for discovered services.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckTemplateError {
-    /// The check type either has no target or runs a command.
+    /// The check type is not allowed. Either it runs a command, or it has no target address, so it cannot be pointed at
+    /// a discovered service.
     #[error("set one of http, tcp, udp, grpc, h2ping or plugin")]
     UnsupportedType,
     /// The config of a plugin check is not JSON.
@@ -39,7 +40,7 @@ impl CheckTemplate {
     /// # Errors
     /// The type of check is not supported, or a variable is unknown.
     pub fn new(spec: CheckSpec) -> Result<CheckTemplate, CheckTemplateError> {
-        substitute(&spec.kind, "192.0.2.1", 1)?;
+        substitute_address_and_port(&spec.kind, "192.0.2.1", 1)?;
         Ok(CheckTemplate(spec))
     }
 
@@ -55,21 +56,22 @@ impl CheckTemplate {
     pub(super) fn instantiate_for_service(&self, service: &Service, number: usize) -> CheckSpec {
         let CheckTemplate(spec) = self;
         CheckSpec {
-            id: format!("{}{ID_INFIX}{number}", service.id),
+            id: format!("{}{CHECK_ID_INFIX}{number}", service.id),
             name: if spec.name.is_empty() { format!("Service '{}' check", service.name) } else { spec.name.clone() },
             service_id: service.id.clone(),
             origin: Origin::Discoverer,
-            kind: substitute(&spec.kind, &service.address, service.port).expect("`new` validated the template"),
+            kind: substitute_address_and_port(&spec.kind, &service.address, service.port)
+                .expect("`new` validated the template"),
             ..spec.clone()
         }
     }
 }
 
-/// Whether a check comes from a template. A discovered service may also have checks that the operator registered
-/// directly.
+/// Whether a check was created from a `CheckTemplate` in a `discover` block. A discovered service may also have checks
+/// that the operator registered directly.
 pub(super) fn is_from_template(local: &LocalCheck) -> bool {
     let suffix = local.check.id.strip_prefix(&local.check.service_id);
-    local.source == Source::Api && suffix.is_some_and(|suffix| suffix.starts_with(ID_INFIX))
+    local.source == DefinitionSource::Api && suffix.is_some_and(|suffix| suffix.starts_with(CHECK_ID_INFIX))
 }
 
 /// Whether a registered check matches its definition, except in the fields that the agent sets.
@@ -78,7 +80,7 @@ pub(super) fn is_unchanged(known: &CheckSpec, wanted: &CheckSpec) -> bool {
     *known == CheckSpec { initial_status: known.initial_status, output_bytes_max, ..wanted.clone() }
 }
 
-fn substitute(kind: &CheckKind, address: &str, port: u16) -> Result<CheckKind, CheckTemplateError> {
+fn substitute_address_and_port(kind: &CheckKind, address: &str, port: u16) -> Result<CheckKind, CheckTemplateError> {
     let mut kind = kind.clone();
     match &mut kind {
         CheckKind::Http { url: target, .. }
@@ -117,8 +119,8 @@ fn substitute_json(value: &mut Value, address: &str, port: u16) -> Result<(), Ch
 /// the check runs.
 fn substitute_text(template: &str, address: &str, port: u16) -> Result<String, CheckTemplateError> {
     let substitute = |part| match part {
-        Part::Text(text) => substitute_variables(text, address, port),
-        Part::Reference(name) => Ok(reference::format_reference(name)),
+        TextOrReference::Text(text) => substitute_variables(text, address, port),
+        TextOrReference::Reference(name) => Ok(reference::format_reference(name)),
     };
     reference::split_at_references(template).into_iter().map(substitute).collect()
 }

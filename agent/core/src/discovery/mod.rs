@@ -10,20 +10,22 @@ mod reconcile;
 
 pub use check::CheckTemplate;
 pub use policy::{AddressRule, Policy, Rejection};
-pub use reconcile::{Plan, Reconciler, undeclared_discoverer_removals};
+pub use reconcile::{Plan, Reconciler, plan_orphaned_service_removals};
 
-use crate::local::{ExternalSource, Input, LocalService, LocalView, Refusal, Source};
+use crate::local::{DefinitionSource, ExternalServiceSource, Input, LocalService, LocalView, Refusal};
 
 /// Returns the ID prefix of a discoverer's services and checks.
 fn id_prefix(discoverer: &str) -> String {
     format!("discover:{discoverer}:")
 }
 
-/// Returns the name of the discoverer that registered a service. Matching metadata is not enough: a service has no
-/// owner if its ID lacks the discoverer's prefix or if it comes from a configuration file.
+/// Returns the name of the discoverer that registered a service.
+///
+/// The name comes from the service's metadata, but the metadata alone is not enough. The service's ID must also have
+/// the discoverer's prefix. A service from a configuration file never belongs to a discoverer.
 fn owning_discoverer(local: &LocalService) -> Option<&str> {
-    let name = ExternalSource::DISCOVERERS.owner(&local.service)?;
-    (local.source == Source::Api && local.service.id.starts_with(&id_prefix(name))).then_some(name)
+    let name = ExternalServiceSource::DISCOVERERS.owner_from_meta(&local.service)?;
+    (local.source == DefinitionSource::Api && local.service.id.starts_with(&id_prefix(name))).then_some(name)
 }
 
 /// The services that a discoverer has registered, sorted by ID.

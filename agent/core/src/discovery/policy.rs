@@ -9,8 +9,8 @@ use agent_compat::go;
 
 use super::{CheckTemplate, id_prefix};
 use crate::digest::Digest;
-use crate::health::fields::{META_PAIRS_MAX, decode_meta, tag_own_address};
-use crate::local::ExternalSource;
+use crate::health::service_fields::{META_PAIRS_MAX, decode_meta, tag_own_address};
+use crate::local::ExternalServiceSource;
 use crate::plugin::discovery::DiscoveredService;
 use crate::state::tables::{Service, ServiceId};
 
@@ -27,7 +27,7 @@ const DEVICE_TEXT_CHARS_MAX: usize = 64;
 /// The rules of one `discover` block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// The block's name.
+    /// The name of the `discover` block.
     pub name: String,
     /// Patterns of the allowed service names, in lowercase. `None` allows all names.
     pub services: Option<Vec<String>>,
@@ -35,11 +35,11 @@ pub struct Policy {
     pub addresses: Option<Vec<AddressRule>>,
     /// Tags for every service.
     pub tags: Vec<String>,
-    /// Checks for every service.
+    /// The health checks that are attached to every discovered service.
     pub checks: Vec<CheckTemplate>,
     /// How long a missing service stays registered.
     pub grace_period: Duration,
-    /// The maximum number of registered services, including services in their grace period.
+    /// The maximum number of registered services, including missing services that stay registered for `grace_period`.
     pub services_max: usize,
 }
 
@@ -77,7 +77,7 @@ impl AddressRule {
     }
 }
 
-/// Why a discovered service is not registered. Text from a device is truncated and quoted.
+/// Why a discovered service is not registered. The error messages truncate and quote any text that comes from a device.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// The ID is empty or too long.
@@ -127,12 +127,12 @@ impl Policy {
             name: found.name.to_ascii_lowercase(),
             address,
             port: found.port,
-            tags: self.tags(&found.tags).into(),
+            tags: self.merge_tags(&found.tags).into(),
             meta: filter_valid_metadata(&found.meta).into(),
             ..Service::default()
         };
         self.check_name_and_address(&service)?;
-        ExternalSource::DISCOVERERS.record_owner(&mut service.meta, &self.name);
+        ExternalServiceSource::DISCOVERERS.set_owner_in_meta(&mut service.meta, &self.name);
         tag_own_address(&mut service);
         Ok(service)
     }
@@ -140,7 +140,7 @@ impl Policy {
     /// Checks the restrictions on a service's name and address.
     pub(super) fn check_name_and_address(&self, Service { name, address, .. }: &Service) -> Result<(), Rejection> {
         if !is_label(name) {
-            return Err(Rejection::InvalidName(truncate(name)));
+            return Err(Rejection::InvalidName(truncate_device_text(name)));
         }
         if name == "consul" {
             return Err(Rejection::ReservedName);
@@ -150,13 +150,13 @@ impl Policy {
         }
         let ip = address.parse::<IpAddr>().ok();
         if !ip.map_or_else(|| is_host_name(address), is_unicast) {
-            return Err(Rejection::InvalidAddress(truncate(address)));
+            return Err(Rejection::InvalidAddress(truncate_device_text(address)));
         }
         let is_allowed = match &self.addresses {
             Some(rules) => rules.iter().any(|rule| rule.allows(address)),
             None => ip.is_some_and(is_private),
         };
-        if is_allowed { Ok(()) } else { Err(Rejection::ForbiddenAddress(truncate(address))) }
+        if is_allowed { Ok(()) } else { Err(Rejection::ForbiddenAddress(truncate_device_text(address))) }
     }
 
     /// Derives a service ID that is safe in URLs and commands, by replacing unsafe characters. A digest distinguishes
@@ -174,7 +174,7 @@ impl Policy {
 
     /// Returns the device's valid tags and the operator's tags. The tags are sorted, so that a different order does not
     /// count as a change.
-    fn tags(&self, found: &[String]) -> Vec<String> {
+    fn merge_tags(&self, found: &[String]) -> Vec<String> {
         let is_valid = |tag: &&String| (1..=TAG_BYTES_MAX).contains(&tag.len()) && !tag.contains(char::is_control);
         let mut tags: Vec<String> = found.iter().filter(is_valid).take(TAGS_MAX).chain(&self.tags).cloned().collect();
         tags.sort();
@@ -202,7 +202,7 @@ fn filter_valid_metadata(found: &[(String, String)]) -> BTreeMap<String, String>
     meta
 }
 
-pub(super) fn truncate(text: &str) -> String {
+pub(super) fn truncate_device_text(text: &str) -> String {
     text.chars().take(DEVICE_TEXT_CHARS_MAX).collect()
 }
 

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::policy::truncate;
+use super::policy::truncate_device_text;
 use super::{Policy, Rejection, check, owning_discoverer, services_of_discoverer};
 use crate::Instant;
 use crate::health::spec::ServiceSpec;
-use crate::local::{Input, LocalView, Source};
+use crate::local::{DefinitionSource, Input, LocalView};
 use crate::origin::Origin;
 use crate::plugin::discovery::DiscoveredService;
 use crate::state::tables::{Service, ServiceId, fold_case};
@@ -19,7 +19,7 @@ pub struct Reconciler {
     missing_since: BTreeMap<ServiceId, Instant>,
 }
 
-/// The changes that a run requires.
+/// The changes to the registered services after a run of a discoverer plugin, or after a change of its policy.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// Inputs for the local state, each with the ID of its service. Removals come first.
@@ -35,14 +35,15 @@ impl Reconciler {
         self.missing_since.len()
     }
 
-    /// Applies a new policy and token to the registered services, without waiting for a successful run.
-    pub fn configure(&mut self, policy: &Policy, token: &str, view: &LocalView) -> Plan {
+    /// Returns the changes that a new `policy` and `token` require for the services that are already registered. The
+    /// caller thus need not wait for the discoverer plugin's next successful run.
+    pub fn plan_policy_change(&mut self, policy: &Policy, token: &str, view: &LocalView) -> Plan {
         let allowed = services_of_discoverer(view, &policy.name)
             .filter(|local| policy.check_name_and_address(&local.service).is_ok());
         let wanted = allowed.take(policy.services_max).map(|local| (local.service.id.clone(), local.service.clone()));
         let wanted: BTreeMap<_, _> = wanted.collect();
         self.missing_since.retain(|id, _| wanted.contains_key(id));
-        Plan { changes: required_changes(policy, token, view, wanted), rejected: Vec::new() }
+        Plan { changes: plan_service_changes(policy, token, view, wanted), rejected: Vec::new() }
     }
 
     /// Processes the results of a successful run. There is no method for a failed run, because a failed run changes
@@ -55,7 +56,7 @@ impl Reconciler {
         view: &LocalView,
         results: &[DiscoveredService],
     ) -> Plan {
-        let (mut admitted, mut rejected) = admit_results(policy, view, results);
+        let (mut admitted, mut rejected) = validate_discovered_services(policy, view, results);
         // Fill `wanted` with the registered services first, so that a flood of new IDs cannot displace them.
         let (mut wanted, mut missing_since) = (BTreeMap::new(), BTreeMap::new());
         for known in services_of_discoverer(view, &policy.name).map(|local| &local.service) {
@@ -75,14 +76,15 @@ impl Reconciler {
                 rejected.push((reported_id, Rejection::TooMany(policy.services_max)));
             }
         }
-        Plan { changes: required_changes(policy, token, view, wanted), rejected }
+        Plan { changes: plan_service_changes(policy, token, view, wanted), rejected }
     }
 }
 
-/// The valid results by service ID, each with the ID that the plugin returned.
+/// The discovered services that passed validation, keyed by the ID under which they are registered. Each value also has
+/// the plugin's own ID for the service.
 type AdmittedServices = BTreeMap<ServiceId, (String, Service)>;
 
-fn admit_results(
+fn validate_discovered_services(
     policy: &Policy,
     view: &LocalView,
     results: &[DiscoveredService],
@@ -95,7 +97,7 @@ fn admit_results(
     in_use.retain(|name| !policy.services.iter().flatten().any(|listed| listed == name));
     let (mut admitted, mut rejected) = (AdmittedServices::new(), Vec::new());
     for found in results {
-        let id = truncate(&found.id);
+        let id = truncate_device_text(&found.id);
         match policy.validate_and_convert(found) {
             Ok(service) if in_use.contains(&service.name) => rejected.push((id, Rejection::NameInUse(service.name))),
             Ok(service) if admitted.contains_key(&service.id) => rejected.push((id, Rejection::Duplicate)),
@@ -106,14 +108,15 @@ fn admit_results(
     (admitted, rejected)
 }
 
-/// Returns the inputs that make the registered services match `wanted` exactly. An unchanged service needs no input.
-fn required_changes(
+/// Returns the changes to the agent's local state that make the discoverer's registered services match `wanted`
+/// exactly. Unchanged services are omitted.
+fn plan_service_changes(
     policy: &Policy,
     token: &str,
     view: &LocalView,
     wanted: BTreeMap<ServiceId, Service>,
 ) -> Vec<(ServiceId, Input)> {
-    let change = |id: &ServiceId, input| (id.clone(), discoverer_input(&policy.name, input));
+    let change = |id: &ServiceId, input| (id.clone(), wrap_discoverer_input(&policy.name, input));
     let removed = services_of_discoverer(view, &policy.name)
         .map(|local| &local.service.id)
         .filter(|id| !wanted.contains_key(*id));
@@ -135,22 +138,27 @@ fn required_changes(
             .iter()
             .all(|wanted| view.checks.get(&wanted.id).is_some_and(|known| check::is_unchanged(&known.spec, wanted)));
         if !has_checks || !view.has_service(&spec) {
-            let add = Input::AddService { spec: Box::new(spec), source: Source::Api, replace_existing_checks: false };
+            let add = Input::AddService {
+                spec: Box::new(spec),
+                source: DefinitionSource::Api,
+                replace_existing_checks: false,
+            };
             changes.push(change(&id, add));
         }
     }
     changes
 }
 
-/// Returns the inputs that remove a discoverer's services if its `discover` block is not in the configuration.
-pub fn undeclared_discoverer_removals(view: &LocalView, is_declared: impl Fn(&str) -> bool) -> Vec<Input> {
+/// Returns the changes to the agent's local state that remove orphaned services. A service is orphaned if the
+/// configuration has no `discover` block for its discoverer.
+pub fn plan_orphaned_service_removals(view: &LocalView, is_declared: impl Fn(&str) -> bool) -> Vec<Input> {
     let removals = view.services.iter().filter_map(|(id, local)| {
         let discoverer = owning_discoverer(local).filter(|name| !is_declared(name))?;
-        Some(discoverer_input(discoverer, Input::RemoveService { id: id.clone() }))
+        Some(wrap_discoverer_input(discoverer, Input::RemoveService { id: id.clone() }))
     });
     removals.collect()
 }
 
-fn discoverer_input(discoverer: &str, input: Input) -> Input {
+fn wrap_discoverer_input(discoverer: &str, input: Input) -> Input {
     Input::Discovered { discoverer: discoverer.to_owned(), input: Box::new(input) }
 }

@@ -1,22 +1,23 @@
 //! Answers a question from a state snapshot.
 //!
-//! The functions are pure: the same view gives the same answer. An answer may point to names outside the domain, which
+//! The functions are pure: the same inputs give the same answer. An answer may point to names outside the domain, which
 //! only recursors can resolve. [`Answer::unresolved`] lists those names. To add their records to the answer, call the
-//! function again with the records in [`View::resolved`].
+//! function again with the records in [`AnswerInputs::resolved`].
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::config::DnsConfig;
 use super::name::{Question, parse, strip_domain};
-use super::record::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
+use super::record::{Answer, OwnerName, QueryType, Record, RecordData, ResponseCode};
 use super::service;
 use super::trim::SizeLimit;
 use crate::acl::{Access, Permissions, Resource};
 use crate::state::State;
 use crate::state::tables::Node;
 
-/// The maximum length of a chain of in-domain names that is followed to build an answer.
+/// The maximum depth of nested lookups for one answer. A lookup is nested when a CNAME or SRV record points to another
+/// name in this server's own domains.
 const CNAME_DEPTH_MAX: usize = 3;
 
 /// The maximum number of name servers listed.
@@ -24,10 +25,10 @@ const NAME_SERVERS_MAX: usize = 3;
 
 /// The inputs of an answer, other than the question.
 #[derive(Clone, Copy, Debug)]
-pub struct View<'a> {
+pub struct AnswerInputs<'a> {
     /// The catalog.
     pub state: &'a State,
-    /// The operator's policy.
+    /// The DNS settings.
     pub config: &'a DnsConfig,
     /// The catalog's datacenter.
     pub datacenter: &'a str,
@@ -41,7 +42,7 @@ pub struct View<'a> {
     pub rights: Option<&'a Permissions>,
 }
 
-impl View<'_> {
+impl AnswerInputs<'_> {
     /// Whether the client is authorized to read a node or service.
     pub(super) fn can_read(&self, resource: Resource<'_>) -> bool {
         self.rights.is_none_or(|rights| rights.allows(Access::Read, resource))
@@ -50,10 +51,10 @@ impl View<'_> {
 
 /// The parameters and limits of one lookup.
 #[derive(Clone, Copy)]
-pub(super) struct LookupScope {
+pub(super) struct LookupParameters {
     /// The requested record type.
-    pub kind: Kind,
-    /// The number of names that were followed to reach this lookup.
+    pub kind: QueryType,
+    /// The nesting depth: the number of CNAME or SRV targets that were followed to reach this lookup.
     pub depth: usize,
     /// The maximum number of service records needed.
     pub answers_max: usize,
@@ -61,7 +62,7 @@ pub(super) struct LookupScope {
 
 /// The decision on how to handle a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Decision {
+pub enum AnswerDecision {
     /// Respond with this answer.
     Answer(Answer),
     /// Forward to the recursors, or refuse if there are none.
@@ -75,28 +76,33 @@ pub enum Decision {
     Remote {
         /// The datacenter name.
         datacenter: String,
-        /// The answer to use if the datacenter is unknown.
+        /// The NXDOMAIN answer to send if this agent does not know `datacenter`.
         otherwise: Answer,
     },
 }
 
 /// Answers the question for `name`, which must be lowercase and have no trailing dot.
-pub fn answer(view: &View<'_>, name: &str, kind: Kind) -> Decision {
+pub fn answer_question(view: &AnswerInputs<'_>, name: &str, kind: QueryType) -> AnswerDecision {
     answer_with_size_limit(view, name, kind, SizeLimit::tcp())
 }
 
-/// Answers a question as [`answer`] does, for a client with a size limit. Does not build the records that
+/// Answers a question as [`answer_question`] does, for a client with a size limit. Does not build the records that
 /// [`super::trim::trim`] would certainly drop.
-pub fn answer_with_size_limit(view: &View<'_>, name: &str, kind: Kind, limit: SizeLimit) -> Decision {
+pub fn answer_with_size_limit(
+    view: &AnswerInputs<'_>,
+    name: &str,
+    kind: QueryType,
+    limit: SizeLimit,
+) -> AnswerDecision {
     // Build one record more than can fit, so that `trim` detects that the answer is incomplete.
-    let scope = LookupScope { kind, depth: 0, answers_max: limit.records_max() + 1 };
+    let scope = LookupParameters { kind, depth: 0, answers_max: limit.records_max() + 1 };
     let question = parse(name, kind, view.config);
     if question == Question::Foreign {
-        return Decision::Recurse;
+        return AnswerDecision::Recurse;
     }
     if let Question::Reverse(ip) = question {
         return reverse_lookup_answer(view, ip, kind)
-            .map_or_else(|| Decision::RecurseReverse { otherwise: nxdomain(view) }, Decision::Answer);
+            .map_or_else(|| AnswerDecision::RecurseReverse { otherwise: nxdomain(view) }, AnswerDecision::Answer);
     }
     if let Question::Node { datacenter: Some(named), .. }
     | Question::Service { datacenter: Some(named), .. }
@@ -104,38 +110,42 @@ pub fn answer_with_size_limit(view: &View<'_>, name: &str, kind: Kind, limit: Si
     | Question::Ingress { datacenter: Some(named), .. }
     | Question::Query { datacenter: Some(named), .. } = question
         && !is_local_datacenter(view, Some(named))
-        && !matches!(kind, Kind::Axfr | Kind::Soa | Kind::Ns)
+        && !matches!(kind, QueryType::Axfr | QueryType::Soa | QueryType::Ns)
     {
         let mut otherwise = nxdomain(view);
         rewrite_to_alt_domain(view.config, name, &mut otherwise);
-        return Decision::Remote { datacenter: named.to_owned(), otherwise };
+        return AnswerDecision::Remote { datacenter: named.to_owned(), otherwise };
     }
     let mut answer = match kind {
-        Kind::Axfr => Answer::empty(ResponseCode::NotImp),
-        Kind::Soa => soa_answer(view),
-        Kind::Ns => name_server_answer(view),
-        Kind::A | Kind::Aaaa | Kind::Any | Kind::Srv | Kind::Txt | Kind::Other => lookup(view, question, scope),
+        QueryType::Axfr => Answer::empty(ResponseCode::NotImp),
+        QueryType::Soa => answer_soa_question(view),
+        QueryType::Ns => answer_ns_question(view),
+        QueryType::A | QueryType::Aaaa | QueryType::Any | QueryType::Srv | QueryType::Txt | QueryType::Other => {
+            lookup(view, question, scope)
+        }
     };
     rewrite_to_alt_domain(view.config, name, &mut answer);
-    Decision::Answer(answer)
+    AnswerDecision::Answer(answer)
 }
 
-/// If `name` is in the alternate domain, gives each record that is named after the main domain the alternate domain as
-/// its owner name. Resolvers reject records that are not in the question's domain.
+/// Adapts `answer` to a question in the alternate domain. Does nothing if `name` is in another domain.
+///
+/// Some records, such as SOA and NS, have the main domain itself as their owner name. They get the alternate domain
+/// instead, because resolvers reject records outside the question's domain.
 pub(super) fn rewrite_to_alt_domain(config: &DnsConfig, name: &str, answer: &mut Answer) {
     let (main, second) = (&config.domain, &config.alt_domain);
     if strip_domain(name, main).is_some() || strip_domain(name, second).is_none() {
         return;
     }
     for record in answer.answers.iter_mut().chain(&mut answer.authorities) {
-        if matches!(&record.owner, Owner::Name(owner) if owner == main) {
-            record.owner = Owner::Name(second.clone());
+        if matches!(&record.owner, OwnerName::Name(owner) if owner == main) {
+            record.owner = OwnerName::Name(second.clone());
         }
     }
 }
 
-fn lookup(view: &View<'_>, question: Question<'_>, scope: LookupScope) -> Answer {
-    let LookupScope { kind, depth, .. } = scope;
+fn lookup(view: &AnswerInputs<'_>, question: Question<'_>, scope: LookupParameters) -> Answer {
+    let LookupParameters { kind, depth, .. } = scope;
     match question {
         Question::Node { name, datacenter } if is_local_datacenter(view, datacenter) => {
             node_answer(view, name, kind, depth)
@@ -147,7 +157,7 @@ fn lookup(view: &View<'_>, question: Question<'_>, scope: LookupScope) -> Answer
             service::answer(view, name, tag, scope)
         }
         Question::Connect { name, datacenter } if is_local_datacenter(view, datacenter) => {
-            service::connect_answer(view, name, scope)
+            service::mesh_answer(view, name, scope)
         }
         Question::Ingress { name, datacenter } if is_local_datacenter(view, datacenter) => {
             service::ingress_answer(view, name, scope)
@@ -177,23 +187,23 @@ fn lookup(view: &View<'_>, question: Question<'_>, scope: LookupScope) -> Answer
 }
 
 /// Whether a question is for the local datacenter.
-pub(super) fn is_local_datacenter(view: &View<'_>, datacenter: Option<&str>) -> bool {
+pub(super) fn is_local_datacenter(view: &AnswerInputs<'_>, datacenter: Option<&str>) -> bool {
     datacenter.is_none_or(|named| named.eq_ignore_ascii_case(view.datacenter))
 }
 
 /// Returns a record whose owner is the queried name.
 pub(super) fn record_for_queried_name(ttl_s: u32, data: RecordData) -> Record {
-    Record { owner: Owner::Question, ttl_s, data }
+    Record { owner: OwnerName::Question, ttl_s, data }
 }
 
 /// Returns an NXDOMAIN answer.
-pub(super) fn nxdomain(view: &View<'_>) -> Answer {
+pub(super) fn nxdomain(view: &AnswerInputs<'_>) -> Answer {
     let mut answer = Answer::empty(ResponseCode::NxDomain);
     answer.authorities.push(soa_record(view));
     answer
 }
 
-pub(super) fn soa_record(view: &View<'_>) -> Record {
+pub(super) fn soa_record(view: &AnswerInputs<'_>) -> Record {
     let domain = &view.config.domain;
     let timers = view.config.soa;
     let data = RecordData::Soa {
@@ -202,56 +212,56 @@ pub(super) fn soa_record(view: &View<'_>) -> Record {
         serial: view.unix_s,
         timers_s: [timers.refresh_s, timers.retry_s, timers.expire_s, timers.min_ttl_s],
     };
-    Record { owner: Owner::Name(domain.clone()), ttl_s: timers.min_ttl_s, data }
+    Record { owner: OwnerName::Name(domain.clone()), ttl_s: timers.min_ttl_s, data }
 }
 
-fn soa_answer(view: &View<'_>) -> Answer {
+fn answer_soa_question(view: &AnswerInputs<'_>) -> Answer {
     let mut answer = Answer::empty(ResponseCode::NoError);
-    let servers = name_server_answer(view);
+    let servers = answer_ns_question(view);
     answer.answers.push(soa_record(view));
     answer.authorities = servers.answers;
     answer.additionals = servers.additionals;
     answer
 }
 
-fn name_server_answer(view: &View<'_>) -> Answer {
+fn answer_ns_question(view: &AnswerInputs<'_>) -> Answer {
     let mut answer = Answer::empty(ResponseCode::NoError);
     let ttl_s = view.config.node_ttl_s;
     for instance in service::healthy_instances(view, "consul", None).take(NAME_SERVERS_MAX) {
         let name = node_dns_name(view, &instance.node);
-        let owner = Owner::Name(view.config.domain.clone());
+        let owner = OwnerName::Name(view.config.domain.clone());
         answer.answers.push(Record { owner, ttl_s, data: RecordData::Ns(name.clone()) });
         if let Ok(ip) = instance.node.address.parse::<IpAddr>() {
-            answer.additionals.push(Record { owner: Owner::Name(name), ttl_s, data: RecordData::address(ip) });
+            answer.additionals.push(Record { owner: OwnerName::Name(name), ttl_s, data: RecordData::address(ip) });
         }
     }
     answer
 }
 
 /// The full name of a node, always in the main domain.
-pub(super) fn node_dns_name(view: &View<'_>, node: &Node) -> String {
+pub(super) fn node_dns_name(view: &AnswerInputs<'_>, node: &Node) -> String {
     format!("{}.node.{}.{}", node.name, view.datacenter, view.config.domain)
 }
 
-fn node_answer(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer {
+fn node_answer(view: &AnswerInputs<'_>, name: &str, kind: QueryType, depth: usize) -> Answer {
     let node = view.state.node(name).value.filter(|node| view.can_read(Resource::Node(&node.name)));
     let Some(mut node) = node else { return nxdomain(view) };
     if view.config.wan_addresses {
-        node = node.at_wan_address();
+        node = node.with_wan_address();
     }
     let mut answer = Answer::empty(ResponseCode::NoError);
-    if !matches!(kind, Kind::A | Kind::Aaaa | Kind::Any | Kind::Txt) {
+    if !matches!(kind, QueryType::A | QueryType::Aaaa | QueryType::Any | QueryType::Txt) {
         return answer;
     }
     let ttl_s = view.config.node_ttl_s;
     match node.address.parse::<IpAddr>() {
         Ok(ip) => {
-            let wanted = if ip.is_ipv4() { Kind::A } else { Kind::Aaaa };
-            if kind == wanted || kind == Kind::Any {
+            let wanted = if ip.is_ipv4() { QueryType::A } else { QueryType::Aaaa };
+            if kind == wanted || kind == QueryType::Any {
                 answer.answers.push(record_for_queried_name(ttl_s, RecordData::address(ip)));
             }
         }
-        Err(_) if kind != Kind::Txt => {
+        Err(_) if kind != QueryType::Txt => {
             answer.answers.push(record_for_queried_name(
                 ttl_s,
                 RecordData::Cname(without_trailing_dot(&node.address).to_owned()),
@@ -262,9 +272,11 @@ fn node_answer(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer 
         Err(_) => {}
     }
     match kind {
-        Kind::Txt | Kind::Any => answer.answers.extend(metadata_txt_records(&node, &Owner::Question, ttl_s)),
+        QueryType::Txt | QueryType::Any => {
+            answer.answers.extend(metadata_txt_records(&node, &OwnerName::Question, ttl_s))
+        }
         _ if view.config.node_meta_txt => {
-            answer.additionals.extend(metadata_txt_records(&node, &Owner::Question, ttl_s));
+            answer.additionals.extend(metadata_txt_records(&node, &OwnerName::Question, ttl_s));
         }
         _ => {}
     }
@@ -272,7 +284,7 @@ fn node_answer(view: &View<'_>, name: &str, kind: Kind, depth: usize) -> Answer 
 }
 
 /// Returns a node's metadata as TXT records. RFC 1464 reserves the first `=` as the separator.
-pub(super) fn metadata_txt_records(node: &Node, owner: &Owner, ttl_s: u32) -> impl Iterator<Item = Record> {
+pub(super) fn metadata_txt_records(node: &Node, owner: &OwnerName, ttl_s: u32) -> impl Iterator<Item = Record> {
     node.meta.iter().map(move |(key, value)| {
         let text = if key.to_ascii_lowercase().starts_with("rfc1035-") {
             value.clone()
@@ -289,7 +301,12 @@ pub(super) fn without_trailing_dot(name: &str) -> &str {
 
 /// Resolves a host name that an answer points to: locally if it is in a served domain, otherwise from the recursors'
 /// records.
-pub(super) fn resolve_target(view: &View<'_>, target: &str, depth: usize, unresolved: &mut Vec<String>) -> Vec<Record> {
+pub(super) fn resolve_target(
+    view: &AnswerInputs<'_>,
+    target: &str,
+    depth: usize,
+    unresolved: &mut Vec<String>,
+) -> Vec<Record> {
     let target = without_trailing_dot(target);
     let folded = target.to_ascii_lowercase();
     let ours = [&view.config.domain, &view.config.alt_domain]
@@ -299,41 +316,45 @@ pub(super) fn resolve_target(view: &View<'_>, target: &str, depth: usize, unreso
         if depth >= CNAME_DEPTH_MAX {
             return Vec::new();
         }
-        let scope = LookupScope { kind: Kind::Any, depth: depth + 1, answers_max: usize::MAX };
-        let found = lookup(view, parse(&folded, Kind::Any, view.config), scope);
+        let scope = LookupParameters { kind: QueryType::Any, depth: depth + 1, answers_max: usize::MAX };
+        let found = lookup(view, parse(&folded, QueryType::Any, view.config), scope);
         for name in found.unresolved {
-            add_unresolved(unresolved, name);
+            add_unresolved_name(unresolved, name);
         }
         let points = found.answers.into_iter().filter(|record| !matches!(record.data, RecordData::Txt(_)));
-        return points.map(|record| with_explicit_owner(record, target)).collect();
+        return points.map(|record| with_owner_name(record, target)).collect();
     }
     match view.resolved.get(&folded) {
-        Some(records) => records.iter().cloned().map(|record| with_explicit_owner(record, target)).collect(),
+        Some(records) => records.iter().cloned().map(|record| with_owner_name(record, target)).collect(),
         None => {
-            add_unresolved(unresolved, folded);
+            add_unresolved_name(unresolved, folded);
             Vec::new()
         }
     }
 }
 
-fn add_unresolved(unresolved: &mut Vec<String>, name: String) {
+fn add_unresolved_name(unresolved: &mut Vec<String>, name: String) {
     if !unresolved.contains(&name) {
         unresolved.push(name);
     }
 }
 
-/// Makes `asked` the explicit owner name of a record from a nested lookup, unless the record already has an explicit
-/// owner. Otherwise the record would appear to belong to the name in the outer question.
-fn with_explicit_owner(record: Record, asked: &str) -> Record {
+/// Prepares a record from a nested lookup, such as that of a CNAME's target, for use in the final answer. `asked` is
+/// the name that the nested lookup was for.
+///
+/// A record's owner can be `OwnerName::Question`, which means "the name in the question". In the final answer, that
+/// would be the client's question instead of `asked`. This function therefore replaces it with `asked`. Any other owner
+/// is unchanged.
+fn with_owner_name(record: Record, asked: &str) -> Record {
     match record.owner {
-        Owner::Question => Record { owner: Owner::Name(asked.to_owned()), ..record },
-        Owner::Name(_) => record,
+        OwnerName::Question => Record { owner: OwnerName::Name(asked.to_owned()), ..record },
+        OwnerName::Name(_) => record,
     }
 }
 
 /// Answers a reverse lookup with the first node, in name order, that has the address `ip`. If no node has that address,
 /// uses the first service that has it.
-fn reverse_lookup_answer(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Option<Answer> {
+fn reverse_lookup_answer(view: &AnswerInputs<'_>, ip: Option<IpAddr>, kind: QueryType) -> Option<Answer> {
     let ip = ip?;
     let same = |address: &str| address.parse::<IpAddr>() == Ok(ip);
     let mut nodes = view.state.nodes.values();
@@ -349,7 +370,7 @@ fn reverse_lookup_answer(view: &View<'_>, ip: Option<IpAddr>, kind: Kind) -> Opt
     })?;
     let mut answer = Answer::empty(ResponseCode::NoError);
     answer.answers.push(record_for_queried_name(0, RecordData::Ptr(name)));
-    if kind == Kind::Soa {
+    if kind == QueryType::Soa {
         answer.authorities.push(soa_record(view));
     }
     Some(answer)

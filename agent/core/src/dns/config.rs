@@ -9,7 +9,8 @@ use super::recursor::Recursor;
 pub struct DnsConfig {
     /// The served domain, in lowercase, without leading or trailing dots.
     pub domain: String,
-    /// An alternate served domain; empty for none. The target names in answers are still in `domain`.
+    /// An alternate domain that is also served; empty for none. Answers still point to names in `domain`, for example
+    /// in SRV records.
     pub alt_domain: String,
     /// Whether to also exclude instances with warnings.
     pub only_passing: bool,

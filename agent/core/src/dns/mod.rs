@@ -1,31 +1,31 @@
 //! DNS: names, lookups and policy, without sockets or packets.
 //!
 //! [`name`] parses a question, [`mod@answer`] answers it from a state snapshot, and [`trim`] applies the client's size
-//! limit. [`share`] holds the cacheable parts of service answers. [`recursor`] tracks upstream server addresses.
-//! `agent-dns` handles packets, sockets and recursion. Behavior matches Consul 1.8. The caller seeds all random
-//! choices.
+//! limit. [`cacheable_answer`] holds the cacheable parts of service answers. [`recursor`] tracks upstream server
+//! addresses. `agent-dns` handles packets, sockets and recursion. Behavior matches Consul 1.8. The caller seeds all
+//! random choices.
 //!
 //! ```text
-//! question -> name::parse -> Question -> answer::answer(View) -> Answer -> trim -> packet
-//!                              foreign or unknown reverse name -> Decision::Recurse -> recursors
+//! question -> name::parse -> Question -> answer_question(AnswerInputs) -> Answer -> trim -> packet
+//!                              foreign or unknown reverse name -> AnswerDecision::Recurse -> recursors
 //! ```
 
 pub mod answer;
+pub mod cacheable_answer;
 pub mod config;
+mod lazy_shuffle;
 pub mod name;
 pub mod record;
 pub mod recursor;
-mod sample;
 mod service;
-pub mod share;
 pub mod trim;
 
-pub use answer::{Decision, View, answer, answer_with_size_limit};
+pub use answer::{AnswerDecision, AnswerInputs, answer_question, answer_with_size_limit};
+pub use cacheable_answer::{CacheableAnswer, InstanceRecords, UncacheableAnswer, try_build_cacheable_answer};
 pub use config::DnsConfig;
-pub use record::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
+pub use record::{Answer, OwnerName, QueryType, Record, RecordData, ResponseCode};
 pub use recursor::Recursor;
 pub use service::remote_query_answer;
-pub use share::{CacheableAnswer, InstanceRecords, UncacheableAnswer, cacheable_answer};
 
 /// The maximum size of a DNS message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 65_535;

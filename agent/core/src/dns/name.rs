@@ -13,7 +13,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::config::DnsConfig;
-use super::record::Kind;
+use super::record::QueryType;
 
 /// The lookup that a name encodes. Names are lowercase, as passed to [`parse`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub enum Question<'n> {
     },
     /// The results of a prepared query.
     Query {
-        /// The query name.
+        /// The name of the prepared query.
         name: &'n str,
         /// The datacenter, if one was named.
         datacenter: Option<&'n str>,
@@ -82,7 +82,7 @@ pub enum Question<'n> {
 }
 
 /// Parses `name`, which must be lowercase and have no trailing dot.
-pub fn parse<'n>(name: &'n str, kind: Kind, config: &DnsConfig) -> Question<'n> {
+pub fn parse<'n>(name: &'n str, kind: QueryType, config: &DnsConfig) -> Question<'n> {
     if let Some(reversed) = strip_domain(name, "in-addr.arpa") {
         return Question::Reverse(parse_reversed_ipv4(reversed));
     }
@@ -105,7 +105,7 @@ pub(super) fn strip_domain<'n>(name: &'n str, domain: &str) -> Option<&'n str> {
     if front.is_empty() { Some(front) } else { front.strip_suffix('.') }
 }
 
-fn parse_name_in_domain(inside: &str, kind: Kind) -> Question<'_> {
+fn parse_name_in_domain(inside: &str, kind: QueryType) -> Question<'_> {
     // Scan the labels from right to left. The rightmost keyword selects the lookup type, so node names and tags may
     // contain keywords.
     let mut end = inside.len();
@@ -119,10 +119,10 @@ fn parse_name_in_domain(inside: &str, kind: Kind) -> Question<'_> {
             "service" => return parse_service_with_port(front, back),
             "addr" => return parse_location_suffix(back, |_| parse_address_question(front)),
             "query" => return parse_location_suffix(back, |datacenter| prepared_query_question(front, datacenter)),
-            "connect" => return parse_location_suffix(back, |datacenter| connect_question(front, datacenter)),
+            "connect" => return parse_location_suffix(back, |datacenter| mesh_question(front, datacenter)),
             "ingress" => return parse_location_suffix(back, |datacenter| ingress_question(front, datacenter)),
             // The word `service` may be left out of an RFC 2782 name.
-            _ if kind == Kind::Srv && label.starts_with('_') => {
+            _ if kind == QueryType::Srv && label.starts_with('_') => {
                 return parse_service_with_port(&inside[..end], back);
             }
             _ if start == 0 => return Question::Unknown,
@@ -131,8 +131,8 @@ fn parse_name_in_domain(inside: &str, kind: Kind) -> Question<'_> {
     }
 }
 
-/// Parses a service lookup. In `back`, the datacenter may be preceded by `NAME.port`, which selects a named port of the
-/// service.
+/// Parses a service lookup, which may select a named port. For example, `web.service.admin.port` selects the port
+/// `admin` of the service `web`. `front` and `back` are the labels before and after the `service` keyword.
 fn parse_service_with_port<'n>(front: &'n str, back: &'n str) -> Question<'n> {
     let mut labels = back.splitn(3, '.');
     let (port, back) = match (labels.next(), labels.next()) {
@@ -164,7 +164,7 @@ fn node_question<'n>(name: &'n str, datacenter: Option<&'n str>) -> Question<'n>
 }
 
 /// Parses a `connect` lookup. Tags are ignored.
-fn connect_question<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
+fn mesh_question<'n>(front: &'n str, datacenter: Option<&'n str>) -> Question<'n> {
     let name = front.rsplit('.').next().unwrap_or_default();
     if name.is_empty() { Question::Unknown } else { Question::Connect { name, datacenter } }
 }
@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_parsed_into_lookups() {
+    fn dns_names_are_parsed_into_the_expected_questions() {
         let config = DnsConfig { alt_domain: "alt.example".to_owned(), ..DnsConfig::default() };
         let node = |name, datacenter| Question::Node { name, datacenter };
         let service = |name, tag, datacenter| Question::Service { name, tag, port: None, datacenter };
@@ -241,53 +241,53 @@ mod tests {
         let v4 = |text: &str| Question::Address(text.parse().expect("an address"));
         let reverse = |text: &str| Question::Reverse(Some(text.parse().expect("an address")));
         for (name, kind, expected) in [
-            ("n1.node.consul", Kind::A, node("n1", None)),
-            ("n1.node.dc1.consul", Kind::A, node("n1", Some("dc1"))),
-            ("n1.node.dc1.dc.consul", Kind::A, node("n1", Some("dc1"))),
-            ("n1.node.alt.example", Kind::A, node("n1", None)),
-            ("foo.bar.node.consul", Kind::A, node("foo.bar", None)),
-            ("a.service.node.consul", Kind::A, node("a.service", None)),
-            ("node.consul", Kind::A, Question::Unknown),
-            ("n1.node.dc1.foo.consul", Kind::A, Question::Unknown),
-            ("web.service.consul", Kind::A, service("web", None, None)),
-            ("v1.web.service.dc2.consul", Kind::A, service("web", Some("v1"), Some("dc2"))),
-            ("a.b.web.service.consul", Kind::A, service("web", Some("a.b"), None)),
-            ("_web._tcp.service.consul", Kind::A, service("web", None, None)),
-            ("_web._v1.service.consul", Kind::Srv, service("web", Some("v1"), None)),
-            ("_web._tcp.consul", Kind::Srv, service("web", None, None)),
-            ("_web._v1.dc1.consul", Kind::Srv, service("web", Some("v1"), Some("dc1"))),
-            ("_web._tcp.consul", Kind::A, Question::Unknown),
-            ("_web.service.consul", Kind::Srv, service("_web", None, None)),
-            ("web.service.http.port.consul", Kind::Srv, port(None, None)),
-            ("v1.web.service.http.port.dc2.dc.consul", Kind::A, port(Some("v1"), Some("dc2"))),
-            ("_web._tcp.http.port.consul", Kind::Srv, port(None, None)),
-            ("web.service.port.consul", Kind::A, service("web", None, Some("port"))),
-            ("web.service.http.port.x.peer.consul", Kind::Srv, Question::Unknown),
-            ("service.consul", Kind::A, Question::Unknown),
-            ("consul", Kind::A, Question::Unknown),
-            ("a.b.c.consul", Kind::A, Question::Unknown),
-            ("x.y.query.consul", Kind::A, Question::Query { name: "x.y", datacenter: None }),
-            ("v1.x.connect.dc2.consul", Kind::A, Question::Connect { name: "x", datacenter: Some("dc2") }),
-            ("connect.consul", Kind::A, Question::Unknown),
-            ("v1.web.service.x.peer.consul", Kind::A, of_peer("web", Some("v1"), false)),
-            ("_web._tcp.service.x.peer.consul", Kind::Srv, of_peer("web", None, false)),
-            ("web.connect.x.peer.consul", Kind::A, of_peer("web", None, true)),
-            ("n1.node.x.peer.consul", Kind::A, Question::Unknown),
-            ("web.service.x.y.peer.consul", Kind::A, Question::Unknown),
-            ("web.service.peer.consul", Kind::A, service("web", None, Some("peer"))),
-            ("0a090001.addr.consul", Kind::A, v4("10.9.0.1")),
-            ("0a090001.addr.dc9.consul", Kind::A, v4("10.9.0.1")),
-            ("fd000000000000000000000000000001.addr.consul", Kind::A, v4("fd00::1")),
-            ("gg000000.addr.consul", Kind::A, Question::Unknown),
-            ("+a000000.addr.consul", Kind::A, Question::Unknown),
-            ("zz.addr.consul", Kind::A, Question::NoAddress),
-            ("x.0a090001.addr.consul", Kind::A, Question::Unknown),
-            ("1.0.1.10.in-addr.arpa", Kind::Other, reverse("10.1.0.1")),
-            ("1.10.in-addr.arpa", Kind::Other, Question::Reverse(None)),
-            ("in-addr.arpa", Kind::Other, Question::Reverse(None)),
-            ("example.org", Kind::A, Question::Foreign),
-            ("xconsul", Kind::A, Question::Foreign),
-            ("", Kind::Ns, Question::Foreign),
+            ("n1.node.consul", QueryType::A, node("n1", None)),
+            ("n1.node.dc1.consul", QueryType::A, node("n1", Some("dc1"))),
+            ("n1.node.dc1.dc.consul", QueryType::A, node("n1", Some("dc1"))),
+            ("n1.node.alt.example", QueryType::A, node("n1", None)),
+            ("foo.bar.node.consul", QueryType::A, node("foo.bar", None)),
+            ("a.service.node.consul", QueryType::A, node("a.service", None)),
+            ("node.consul", QueryType::A, Question::Unknown),
+            ("n1.node.dc1.foo.consul", QueryType::A, Question::Unknown),
+            ("web.service.consul", QueryType::A, service("web", None, None)),
+            ("v1.web.service.dc2.consul", QueryType::A, service("web", Some("v1"), Some("dc2"))),
+            ("a.b.web.service.consul", QueryType::A, service("web", Some("a.b"), None)),
+            ("_web._tcp.service.consul", QueryType::A, service("web", None, None)),
+            ("_web._v1.service.consul", QueryType::Srv, service("web", Some("v1"), None)),
+            ("_web._tcp.consul", QueryType::Srv, service("web", None, None)),
+            ("_web._v1.dc1.consul", QueryType::Srv, service("web", Some("v1"), Some("dc1"))),
+            ("_web._tcp.consul", QueryType::A, Question::Unknown),
+            ("_web.service.consul", QueryType::Srv, service("_web", None, None)),
+            ("web.service.http.port.consul", QueryType::Srv, port(None, None)),
+            ("v1.web.service.http.port.dc2.dc.consul", QueryType::A, port(Some("v1"), Some("dc2"))),
+            ("_web._tcp.http.port.consul", QueryType::Srv, port(None, None)),
+            ("web.service.port.consul", QueryType::A, service("web", None, Some("port"))),
+            ("web.service.http.port.x.peer.consul", QueryType::Srv, Question::Unknown),
+            ("service.consul", QueryType::A, Question::Unknown),
+            ("consul", QueryType::A, Question::Unknown),
+            ("a.b.c.consul", QueryType::A, Question::Unknown),
+            ("x.y.query.consul", QueryType::A, Question::Query { name: "x.y", datacenter: None }),
+            ("v1.x.connect.dc2.consul", QueryType::A, Question::Connect { name: "x", datacenter: Some("dc2") }),
+            ("connect.consul", QueryType::A, Question::Unknown),
+            ("v1.web.service.x.peer.consul", QueryType::A, of_peer("web", Some("v1"), false)),
+            ("_web._tcp.service.x.peer.consul", QueryType::Srv, of_peer("web", None, false)),
+            ("web.connect.x.peer.consul", QueryType::A, of_peer("web", None, true)),
+            ("n1.node.x.peer.consul", QueryType::A, Question::Unknown),
+            ("web.service.x.y.peer.consul", QueryType::A, Question::Unknown),
+            ("web.service.peer.consul", QueryType::A, service("web", None, Some("peer"))),
+            ("0a090001.addr.consul", QueryType::A, v4("10.9.0.1")),
+            ("0a090001.addr.dc9.consul", QueryType::A, v4("10.9.0.1")),
+            ("fd000000000000000000000000000001.addr.consul", QueryType::A, v4("fd00::1")),
+            ("gg000000.addr.consul", QueryType::A, Question::Unknown),
+            ("+a000000.addr.consul", QueryType::A, Question::Unknown),
+            ("zz.addr.consul", QueryType::A, Question::NoAddress),
+            ("x.0a090001.addr.consul", QueryType::A, Question::Unknown),
+            ("1.0.1.10.in-addr.arpa", QueryType::Other, reverse("10.1.0.1")),
+            ("1.10.in-addr.arpa", QueryType::Other, Question::Reverse(None)),
+            ("in-addr.arpa", QueryType::Other, Question::Reverse(None)),
+            ("example.org", QueryType::A, Question::Foreign),
+            ("xconsul", QueryType::A, Question::Foreign),
+            ("", QueryType::Ns, Question::Foreign),
         ] {
             assert_eq!(parse(name, kind, &config), expected, "{name}");
         }
@@ -297,7 +297,7 @@ mod tests {
     fn reversed_ipv6_addresses_are_read_nibble_by_nibble() {
         let name = format!("9.9{}.d.f.ip6.arpa", ".0".repeat(28));
         assert_eq!(
-            parse(&name, Kind::Other, &DnsConfig::default()),
+            parse(&name, QueryType::Other, &DnsConfig::default()),
             Question::Reverse(Some("fd00::99".parse().expect("an address")))
         );
     }

@@ -8,7 +8,7 @@ use crate::query::Query;
 
 /// The query types that affect an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum QueryType {
     /// IPv4 addresses.
     A,
     /// IPv6 addresses.
@@ -46,10 +46,10 @@ pub enum ResponseCode {
 
 /// The owner name of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Owner {
+pub enum OwnerName {
     /// The name in the question, with its original case.
     Question,
-    /// Another name.
+    /// An explicit name, independent of the question.
     Name(String),
 }
 
@@ -57,7 +57,7 @@ pub enum Owner {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The owner name.
-    pub owner: Owner,
+    pub owner: OwnerName,
     /// The TTL in seconds.
     pub ttl_s: u32,
     /// The record data.
@@ -90,7 +90,7 @@ pub enum RecordData {
     Soa {
         /// Primary name server.
         primary: String,
-        /// Mailbox in name form.
+        /// The administrator's email address, written as a domain name, such as `hostmaster.consul`.
         mailbox: String,
         /// Serial number.
         serial: u32,
@@ -111,7 +111,7 @@ impl RecordData {
     }
 }
 
-/// An answer.
+/// The response to a DNS question, before encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     /// The response code.
@@ -130,7 +130,10 @@ pub struct Answer {
     pub additionals: Vec<Record>,
     /// The names outside the domain that the answer's records point to. Only a recursor can resolve these names.
     pub unresolved: Vec<String>,
-    /// The requested prepared query, if it has no local results and has failover targets.
+    /// A query that the caller must run in another datacenter or a peer. It is set in two cases:
+    ///
+    /// - The requested prepared query has no local results, but has failover targets.
+    /// - The question is for a peer's service. Such a lookup is expressed as a prepared query.
     pub failover: Option<Box<Query>>,
 }
 

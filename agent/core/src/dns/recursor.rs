@@ -9,10 +9,10 @@ use std::time::Duration;
 use crate::Instant;
 
 /// How long a responsive recursor's addresses are used before its name is resolved again.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const ADDRESS_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The delay before a recursor's name is resolved again if the recursor is unresponsive or has no address.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The maximum number of addresses used per recursor.
 pub const ADDRESSES_MAX: usize = 4;
@@ -47,10 +47,9 @@ impl fmt::Display for Recursor {
 }
 
 impl Recursor {
-    /// Whether a question for `name` (lowercase, no trailing dot) may be the system resolver's attempt to resolve this
-    /// recursor's host name. `name` may be the host name itself or the host name followed by a domain, because the
-    /// system resolver may append a search domain.
-    pub fn may_be_lookup_of_recursor_host(&self, name: &str) -> bool {
+    /// Whether `name` (lowercase, no trailing dot) matches this recursor's host name. The system resolver may append a
+    /// search domain, so `dns.example.corp.test` also matches the host `dns.example`.
+    pub fn matches_host_name(&self, name: &str) -> bool {
         let Recursor::Name { host, .. } = self else { return false };
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         name.strip_prefix(&host).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
@@ -59,14 +58,15 @@ impl Recursor {
 
 /// A recursor's resolved addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KnownAddresses {
+pub struct ResolvedAddresses {
     addresses: Vec<SocketAddr>,
     looked_up: Option<Instant>,
-    /// Whether the recursor did not respond, or its name could not be resolved.
+    /// Whether the addresses are unreliable: the recursor did not respond, or a lookup of its host name failed while no
+    /// address was known.
     in_doubt: bool,
 }
 
-impl KnownAddresses {
+impl ResolvedAddresses {
     /// Returns the addresses, starting with the address that responded most recently.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
@@ -74,18 +74,22 @@ impl KnownAddresses {
 
     /// Whether the name should be resolved again.
     pub fn is_lookup_due(&self, now: Instant) -> bool {
-        let lasts = if self.is_usable_during_lookup() { REFRESH_INTERVAL } else { RETRY_INTERVAL };
+        let lasts = if self.is_usable_without_lookup() { ADDRESS_REFRESH_INTERVAL } else { LOOKUP_RETRY_INTERVAL };
         self.looked_up.is_none_or(|at| now >= at + lasts)
     }
 
-    /// Whether the current addresses, which may be empty, can still be used while the name is resolved again.
-    pub fn is_usable_during_lookup(&self) -> bool {
+    /// Whether a query can use the resolved addresses at once, without waiting for a new lookup of the recursor's host
+    /// name. A result of true does not guarantee that there is any address.
+    pub fn is_usable_without_lookup(&self) -> bool {
         self.looked_up.is_some() && !self.in_doubt
     }
 
-    /// Returns how long a query should wait for an in-flight name lookup. Before the first lookup has finished, the
-    /// wait is `limit`. Afterward, the wait is zero if the known addresses are reliable. If they are in doubt, the wait
-    /// is a fraction of `limit`, because the system resolver may hang while other recursors could answer.
+    /// Returns how long a query should wait for the recursor's host name to be resolved:
+    ///
+    /// - If no lookup has finished yet, the full `limit`.
+    /// - If the recursor did not respond, or failed lookups have left it without an address, a fraction of `limit`. The
+    ///   system resolver may hang, and another recursor could answer in the meantime.
+    /// - Otherwise zero, because the resolved addresses can be used.
     pub fn lookup_timeout(&self, limit: Duration) -> Duration {
         match self.looked_up {
             None => limit,
@@ -111,14 +115,14 @@ impl KnownAddresses {
     }
 
     /// Records a response from this address.
-    pub fn record_response(&mut self, address: SocketAddr) {
+    pub fn record_response_from(&mut self, address: SocketAddr) {
         self.in_doubt = false;
         if let Some(place) = self.addresses.iter().position(|known| *known == address) {
             self.addresses[..=place].rotate_right(1);
         }
     }
 
-    /// Records that no address responded.
+    /// Records that the recursor did not respond at any of its addresses.
     pub fn record_no_response(&mut self) {
         self.in_doubt = true;
     }
@@ -152,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_recursor_hostname_is_resolved_more_often_while_queries_get_no_response() {
-        let mut place = KnownAddresses::default();
+        let mut place = ResolvedAddresses::default();
         assert!(place.is_lookup_due(instant_at_second(0)));
 
         place.record_lookup(instant_at_second(0), Some(vec![address("10.0.0.1:53")]));
@@ -170,7 +174,7 @@ mod tests {
         place.record_lookup(instant_at_second(1), Some(vec![address("10.0.0.2:53")]));
         assert_eq!(
             (
-                place.is_usable_during_lookup(),
+                place.is_usable_without_lookup(),
                 place.is_lookup_due(instant_at_second(30)),
                 place.is_lookup_due(instant_at_second(31))
             ),
@@ -179,9 +183,9 @@ mod tests {
     }
 
     #[test]
-    fn the_timeout_for_resolving_a_recursor_is_shorter_after_the_first_lookup_fails() {
+    fn a_failed_lookup_of_a_recursor_shortens_the_next_lookup_timeout() {
         let limit = Duration::from_secs(8);
-        let mut place = KnownAddresses::default();
+        let mut place = ResolvedAddresses::default();
         assert_eq!(place.lookup_timeout(limit), limit);
 
         place.record_lookup(instant_at_second(0), None);
@@ -192,20 +196,20 @@ mod tests {
     }
 
     #[test]
-    fn a_recursor_stays_marked_as_unresponsive_if_a_new_lookup_returns_the_same_address() {
-        let mut place = KnownAddresses::default();
+    fn an_unresponsive_recursor_needs_new_lookups_until_it_responds() {
+        let mut place = ResolvedAddresses::default();
         place.record_lookup(instant_at_second(0), Some(vec![address("10.0.0.1:53")]));
         place.record_no_response();
         place.record_lookup(instant_at_second(1), Some(vec![address("10.0.0.1:53")]));
-        assert!(!place.is_usable_during_lookup());
+        assert!(!place.is_usable_without_lookup());
 
-        place.record_response(address("10.0.0.1:53"));
-        assert!(place.is_usable_during_lookup());
+        place.record_response_from(address("10.0.0.1:53"));
+        assert!(place.is_usable_without_lookup());
     }
 
     #[test]
-    fn a_failed_lookup_keeps_the_previous_addresses() {
-        let mut place = KnownAddresses::default();
+    fn a_recursor_keeps_its_addresses_if_its_host_name_fails_to_resolve() {
+        let mut place = ResolvedAddresses::default();
         place.record_lookup(instant_at_second(0), None);
         assert_eq!(
             (place.addresses(), place.is_lookup_due(instant_at_second(0)), place.is_lookup_due(instant_at_second(1))),
@@ -218,11 +222,11 @@ mod tests {
     }
 
     #[test]
-    fn the_address_with_the_most_recent_response_is_tried_first() {
+    fn the_recursor_address_that_responded_last_is_tried_first() {
         let all: Vec<SocketAddr> = (1..=9).map(|last| SocketAddr::from(([10, 0, 0, last], 53))).collect();
-        let mut place = KnownAddresses::default();
+        let mut place = ResolvedAddresses::default();
         place.record_lookup(instant_at_second(0), Some(all.clone()));
-        place.record_response(all[2]);
+        place.record_response_from(all[2]);
         let expected = [all[2], all[0], all[1], all[3]];
         assert_eq!(place.addresses(), expected);
 
@@ -231,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recursor_recognizes_a_question_for_its_own_host_name() {
+    fn a_recursor_host_name_is_recognized_with_or_without_a_search_domain() {
         let recursor = Recursor::Name { host: "Dns.example.".to_owned(), port: 53 };
         for (name, expected) in [
             ("dns.example", true),
@@ -240,9 +244,9 @@ mod tests {
             ("www.dns.example", false),
             ("", false),
         ] {
-            assert_eq!(recursor.may_be_lookup_of_recursor_host(name), expected, "{name}");
+            assert_eq!(recursor.matches_host_name(name), expected, "{name}");
         }
-        assert!(!Recursor::from(([127, 0, 0, 1], 53)).may_be_lookup_of_recursor_host("127.0.0.1"));
+        assert!(!Recursor::from(([127, 0, 0, 1], 53)).matches_host_name("127.0.0.1"));
     }
 
     #[test]

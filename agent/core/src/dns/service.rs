@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::answer::{
-    LookupScope, View, metadata_txt_records, node_dns_name, nxdomain, record_for_queried_name, resolve_target,
-    soa_record, without_trailing_dot,
+    AnswerInputs, LookupParameters, metadata_txt_records, node_dns_name, nxdomain, record_for_queried_name,
+    resolve_target, soa_record, without_trailing_dot,
 };
-use super::record::{Answer, Kind, Owner, Record, RecordData, ResponseCode};
-use super::sample::in_random_order;
+use super::lazy_shuffle::in_random_order;
+use super::record::{Answer, OwnerName, QueryType, Record, RecordData, ResponseCode};
 use crate::acl::resolve::{TokenResolutionContext, resolve};
 use crate::acl::{Permissions, Resource};
 use crate::query::{Failover, Query, ServiceQuery};
@@ -18,18 +18,18 @@ use crate::split_mix::shuffle;
 use crate::state::catalog::{HealthInstance, has_all_tags};
 use crate::state::tables::{Status, fold_case};
 
-/// Builds the answer for a service, with at most `answers_max` records.
-pub(super) fn answer(view: &View<'_>, name: &str, tag: Option<&str>, scope: LookupScope) -> Answer {
-    instances_answer(view, healthy_instances(view, name, tag), view.config.service_ttl_s(name), scope)
+/// Builds the answer for the service `name`, from at most `scope.answers_max` instances.
+pub(super) fn answer(view: &AnswerInputs<'_>, name: &str, tag: Option<&str>, scope: LookupParameters) -> Answer {
+    answer_from_instances(view, healthy_instances(view, name, tag), view.config.service_ttl_s(name), scope)
 }
 
 /// The answer for one port of a multi-port service. Instances without that port are omitted.
 pub(super) fn named_port_answer(
-    view: &View<'_>,
+    view: &AnswerInputs<'_>,
     name: &str,
     tag: Option<&str>,
     port_name: &str,
-    scope: LookupScope,
+    scope: LookupParameters,
 ) -> Answer {
     let instances = healthy_instances(view, name, tag).filter_map(|instance| {
         let number = instance.service.named_port(port_name)?;
@@ -37,35 +37,40 @@ pub(super) fn named_port_answer(
         Arc::make_mut(&mut instance.service).port = number;
         Some(instance)
     });
-    instances_answer(view, instances, view.config.service_ttl_s(name), scope)
+    answer_from_instances(view, instances, view.config.service_ttl_s(name), scope)
 }
 
 /// Answers with a service's mesh-capable instances.
-pub(super) fn connect_answer(view: &View<'_>, name: &str, scope: LookupScope) -> Answer {
-    proxy_answer(view, name, view.state.mesh_instances(name), scope)
+pub(super) fn mesh_answer(view: &AnswerInputs<'_>, name: &str, scope: LookupParameters) -> Answer {
+    answer_with_proxy_instances(view, name, view.state.mesh_instances(name), scope)
 }
 
 /// Answers with a service's ingress gateways.
-pub(super) fn ingress_answer(view: &View<'_>, name: &str, scope: LookupScope) -> Answer {
-    proxy_answer(view, name, view.state.ingress_instances(name), scope)
+pub(super) fn ingress_answer(view: &AnswerInputs<'_>, name: &str, scope: LookupParameters) -> Answer {
+    answer_with_proxy_instances(view, name, view.state.ingress_instances(name), scope)
 }
 
 /// Answers with the given proxies or gateways of a service.
-fn proxy_answer(view: &View<'_>, name: &str, mut instances: Vec<HealthInstance>, scope: LookupScope) -> Answer {
+fn answer_with_proxy_instances(
+    view: &AnswerInputs<'_>,
+    name: &str,
+    mut instances: Vec<HealthInstance>,
+    scope: LookupParameters,
+) -> Answer {
     if !view.can_read(Resource::Service(name)) {
         return nxdomain(view);
     }
     instances.retain(|instance| is_healthy(view, instance));
-    instances_answer(view, visible_instances(view, instances), view.config.service_ttl_s(name), scope)
+    answer_from_instances(view, visible_instances(view, instances), view.config.service_ttl_s(name), scope)
 }
 
 /// Answers a prepared query.
-pub(super) fn prepared_query_answer(view: &View<'_>, name: &str, scope: LookupScope) -> Answer {
+pub(super) fn prepared_query_answer(view: &AnswerInputs<'_>, name: &str, scope: LookupParameters) -> Answer {
     let Ok(Some(query)) = Query::find(view.state, name) else { return nxdomain(view) };
-    let Some(rights) = query_token_permissions(view, &query.token) else { return nxdomain(view) };
-    let view = &View { rights: rights.as_ref().or(view.rights), ..*view };
+    let Some(rights) = stored_token_permissions(view, &query.token) else { return nxdomain(view) };
+    let view = &AnswerInputs { rights: rights.as_ref().or(view.rights), ..*view };
     let instances = visible_instances(view, query.instances(view.state));
-    let mut answer = instances_answer(view, &instances, query_ttl_s(view, &query), scope);
+    let mut answer = answer_from_instances(view, &instances, query_ttl_s(view, &query), scope);
     if instances.is_empty() && query.has_failover_targets() {
         answer.failover = Some(Box::new(query));
     }
@@ -75,7 +80,7 @@ pub(super) fn prepared_query_answer(view: &View<'_>, name: &str, scope: LookupSc
 /// Answers a lookup of a peer's service. The instances are not stored locally, so the lookup is forwarded in the same
 /// way as a prepared query that fails over to the peer.
 pub(super) fn peer_service_answer(
-    view: &View<'_>,
+    view: &AnswerInputs<'_>,
     peer: &str,
     (name, tag): (&str, Option<&str>),
     connect: bool,
@@ -97,35 +102,40 @@ pub(super) fn peer_service_answer(
 
 /// Answers a prepared query with instances from another datacenter. `view` describes that datacenter.
 #[must_use]
-pub fn remote_query_answer(view: &View<'_>, query: &Query, kind: Kind, instances: Vec<HealthInstance>) -> Answer {
-    instances_answer(
+pub fn remote_query_answer(
+    view: &AnswerInputs<'_>,
+    query: &Query,
+    kind: QueryType,
+    instances: Vec<HealthInstance>,
+) -> Answer {
+    answer_from_instances(
         view,
         visible_instances(view, instances),
         query_ttl_s(view, query),
-        LookupScope { kind, depth: 0, answers_max: usize::MAX },
+        LookupParameters { kind, depth: 0, answers_max: usize::MAX },
     )
 }
 
-fn query_ttl_s(view: &View<'_>, query: &Query) -> u32 {
+fn query_ttl_s(view: &AnswerInputs<'_>, query: &Query) -> u32 {
     query.ttl_s().unwrap_or_else(|| view.config.service_ttl_s(&query.service.service))
 }
 
 /// Returns the permissions of `token`, which is stored in a prepared query. These permissions override the client's.
 /// Returns `Some(None)` if the client's own permissions apply, and `None` if the token is unknown.
-fn query_token_permissions(view: &View<'_>, token: &str) -> Option<Option<Permissions>> {
+fn stored_token_permissions(view: &AnswerInputs<'_>, token: &str) -> Option<Option<Permissions>> {
     let Some(asker) = view.rights.filter(|asker| !token.is_empty() && !asker.is_intersection()) else {
         return Some(None);
     };
-    let place = TokenResolutionContext { datacenter: view.datacenter.to_owned(), default: asker.default() };
+    let place = TokenResolutionContext { datacenter: view.datacenter.to_owned(), default: asker.default_policy() };
     let resolved = resolve(view.state, token, u64::from(view.unix_s) * 1000, &place)?;
     Some(Some(resolved.rights))
 }
 
-fn instances_answer(
-    view: &View<'_>,
+fn answer_from_instances(
+    view: &AnswerInputs<'_>,
     instances: impl IntoIterator<Item: Borrow<HealthInstance>>,
     ttl_s: u32,
-    scope: LookupScope,
+    scope: LookupParameters,
 ) -> Answer {
     let mut instances = instances.into_iter().peekable();
     if instances.peek().is_none() {
@@ -134,8 +144,15 @@ fn instances_answer(
     let mut answer = Answer::empty(ResponseCode::NoError);
     answer.trims = true;
     match scope.kind {
-        Kind::Srv => add_srv_records(view, instances, ttl_s, scope, &mut answer),
-        Kind::A | Kind::Aaaa | Kind::Any | Kind::Txt | Kind::Ns | Kind::Soa | Kind::Axfr | Kind::Other => {
+        QueryType::Srv => add_srv_records(view, instances, ttl_s, scope, &mut answer),
+        QueryType::A
+        | QueryType::Aaaa
+        | QueryType::Any
+        | QueryType::Txt
+        | QueryType::Ns
+        | QueryType::Soa
+        | QueryType::Axfr
+        | QueryType::Other => {
             add_address_records(view, instances, ttl_s, scope, &mut answer);
         }
     }
@@ -145,51 +162,51 @@ fn instances_answer(
     answer
 }
 
-/// Returns the eligible instances, shuffled by the view's seed. Each instance is examined only when the caller consumes
-/// it.
+/// Returns the healthy instances of the service `name` that have `tag` and that the client may read, shuffled with
+/// `view.seed`. Each instance is examined only when the caller consumes it.
 pub(super) fn healthy_instances<'a>(
-    view: &'a View<'_>,
+    view: &'a AnswerInputs<'_>,
     name: &str,
     tag: Option<&str>,
 ) -> impl Iterator<Item = Cow<'a, HealthInstance>> {
     let tags: Vec<String> = tag.map(str::to_owned).into_iter().collect();
     let instances = view.state.instances(&fold_case(name)).map(|instances| instances.iter().collect::<Vec<_>>());
     let shuffled = in_random_order(instances.unwrap_or_default(), view.seed);
-    let selected = shuffled.filter(move |instance| is_eligible(view, instance, &tags));
-    selected.map(|instance| with_wan_addresses_if_required(view, instance))
+    let selected = shuffled.filter(move |instance| is_eligible_for_answer(view, instance, &tags));
+    selected.map(|instance| with_wan_addresses_if_enabled(view, instance))
 }
 
 /// Whether an instance is in the answer to a question with these tags.
-pub(super) fn is_eligible(view: &View<'_>, instance: &HealthInstance, tags: &[String]) -> bool {
+pub(super) fn is_eligible_for_answer(view: &AnswerInputs<'_>, instance: &HealthInstance, tags: &[String]) -> bool {
     has_all_tags(&instance.service, tags) && is_healthy(view, instance) && is_visible(view, instance)
 }
 
-fn is_healthy(view: &View<'_>, instance: &HealthInstance) -> bool {
+fn is_healthy(view: &AnswerInputs<'_>, instance: &HealthInstance) -> bool {
     worst_status(instance) <= if view.config.only_passing { Status::Passing } else { Status::Warning }
 }
 
-fn is_visible(view: &View<'_>, instance: &HealthInstance) -> bool {
+fn is_visible(view: &AnswerInputs<'_>, instance: &HealthInstance) -> bool {
     view.can_read(Resource::Node(&instance.node.name)) && view.can_read(Resource::Service(&instance.service.name))
 }
 
-/// Returns the instance with its WAN addresses if the view requires them.
-pub(super) fn with_wan_addresses_if_required<'a>(
-    view: &View<'_>,
+/// Returns the instance with its WAN addresses if `view.config.wan_addresses` is set, and unchanged otherwise.
+pub(super) fn with_wan_addresses_if_enabled<'a>(
+    view: &AnswerInputs<'_>,
     instance: &'a HealthInstance,
 ) -> Cow<'a, HealthInstance> {
     if !view.config.wan_addresses {
         return Cow::Borrowed(instance);
     }
-    let (node, service) = (instance.node.at_wan_address(), instance.service.at_wan_address());
+    let (node, service) = (instance.node.with_wan_address(), instance.service.with_wan_address());
     Cow::Owned(HealthInstance { node, service, checks: instance.checks.clone() })
 }
 
-/// Returns the instances that the client may read, shuffled by the view's seed.
-fn visible_instances(view: &View<'_>, mut instances: Vec<HealthInstance>) -> Vec<HealthInstance> {
+/// Returns the instances that the client may read, shuffled with `view.seed`.
+fn visible_instances(view: &AnswerInputs<'_>, mut instances: Vec<HealthInstance>) -> Vec<HealthInstance> {
     instances.retain(|instance| is_visible(view, instance));
     if view.config.wan_addresses {
         instances =
-            instances.iter().map(|instance| with_wan_addresses_if_required(view, instance).into_owned()).collect();
+            instances.iter().map(|instance| with_wan_addresses_if_enabled(view, instance).into_owned()).collect();
     }
     shuffle(&mut instances, view.seed);
     instances
@@ -200,10 +217,10 @@ fn worst_status(instance: &HealthInstance) -> Status {
 }
 
 fn add_address_records(
-    view: &View<'_>,
+    view: &AnswerInputs<'_>,
     instances: impl Iterator<Item: Borrow<HealthInstance>>,
     ttl_s: u32,
-    LookupScope { kind, depth, answers_max }: LookupScope,
+    LookupParameters { kind, depth, answers_max }: LookupParameters,
     answer: &mut Answer,
 ) {
     let mut seen = BTreeSet::new();
@@ -237,20 +254,20 @@ fn add_address_records(
 
 /// Whether the answer to a question of this kind includes `ip`. As in Consul, the answer to a TXT question includes
 /// addresses.
-pub(super) fn matches_address_type(kind: Kind, ip: IpAddr) -> bool {
+pub(super) fn matches_address_type(kind: QueryType, ip: IpAddr) -> bool {
     match kind {
-        Kind::A => ip.is_ipv4(),
-        Kind::Aaaa => ip.is_ipv6(),
-        Kind::Any | Kind::Txt => true,
-        Kind::Srv | Kind::Ns | Kind::Soa | Kind::Axfr | Kind::Other => false,
+        QueryType::A => ip.is_ipv4(),
+        QueryType::Aaaa => ip.is_ipv6(),
+        QueryType::Any | QueryType::Txt => true,
+        QueryType::Srv | QueryType::Ns | QueryType::Soa | QueryType::Axfr | QueryType::Other => false,
     }
 }
 
 fn add_srv_records(
-    view: &View<'_>,
+    view: &AnswerInputs<'_>,
     instances: impl Iterator<Item: Borrow<HealthInstance>>,
     ttl_s: u32,
-    LookupScope { depth, answers_max, .. }: LookupScope,
+    LookupParameters { depth, answers_max, .. }: LookupParameters,
     answer: &mut Answer,
 ) {
     let mut seen = BTreeSet::new();
@@ -269,7 +286,7 @@ fn add_srv_records(
 
 /// Returns an instance's SRV record and the additional records for its target.
 pub(super) fn srv_records(
-    view: &View<'_>,
+    view: &AnswerInputs<'_>,
     instance: &HealthInstance,
     ttl_s: u32,
     depth: usize,
@@ -283,21 +300,21 @@ pub(super) fn srv_records(
     let (target, mut behind) = match address.parse::<IpAddr>() {
         Ok(ip) => {
             let own = !service.address.is_empty();
-            let target = if own { hex_addr_dns_name(view, ip) } else { node_dns_name(view, node) };
-            let owner = Owner::Name(target.clone());
+            let target = if own { dns_name_for_ip(view, ip) } else { node_dns_name(view, node) };
+            let owner = OwnerName::Name(target.clone());
             (target, vec![Record { owner, ttl_s, data: RecordData::address(ip) }])
         }
         Err(_) => (without_trailing_dot(address).to_owned(), resolve_target(view, address, depth, unresolved)),
     };
     behind.iter_mut().for_each(|record| record.ttl_s = ttl_s);
     if view.config.node_meta_txt && !node.meta.is_empty() {
-        behind.extend(metadata_txt_records(node, &Owner::Name(node_dns_name(view, node)), ttl_s));
+        behind.extend(metadata_txt_records(node, &OwnerName::Name(node_dns_name(view, node)), ttl_s));
     }
     (record_for_queried_name(ttl_s, RecordData::Srv { weight, port: service.port, target }), behind)
 }
 
-/// Returns the `addr` name that encodes an IP address in hexadecimal.
-fn hex_addr_dns_name(view: &View<'_>, ip: IpAddr) -> String {
+/// Returns the DNS name `HEX.addr.DATACENTER.DOMAIN`, where `HEX` is `ip` in hexadecimal.
+fn dns_name_for_ip(view: &AnswerInputs<'_>, ip: IpAddr) -> String {
     let digits = match ip {
         IpAddr::V4(ip) => format!("{:08x}", ip.to_bits()),
         IpAddr::V6(ip) => format!("{:032x}", ip.to_bits()),

@@ -2,13 +2,15 @@
 //!
 //! The records of an answer are in random order, so the excess records are dropped from the end. An additional record
 //! is also dropped if only dropped records refer to it. As in Consul, a trimmed answer has one additional record per
-//! name. CNAMEs that precede addresses do not count toward the limit on answers. If a CNAME chain is trimmed, the
-//! client is told to retry over TCP, because an incomplete chain is useless.
+//! name.
+//!
+//! CNAME records at the start of the answer section do not count toward `SizeLimit::answers_max`. If a CNAME chain is
+//! trimmed, the client is told to retry over TCP, because an incomplete chain is useless.
 
 use std::collections::BTreeMap;
 
 use super::config::DnsConfig;
-use super::record::{Answer, Owner, Record, RecordData};
+use super::record::{Answer, OwnerName, Record, RecordData};
 
 /// The cap on `udp_answer_limit`, the number of answers sent over UDP without EDNS.
 pub const UDP_ANSWERS_MAX: usize = 8;
@@ -88,7 +90,7 @@ fn keep_first_answers(answer: &Answer, count: usize) -> Answer {
     // the target's own record.
     let mut behind: BTreeMap<String, &Record> = BTreeMap::new();
     for record in &answer.additionals {
-        if let Owner::Name(name) = &record.owner {
+        if let OwnerName::Name(name) = &record.owner {
             behind.entry(name.to_ascii_lowercase()).or_insert(record);
         }
     }
@@ -136,11 +138,11 @@ mod tests {
     const TEST_RECORD_BYTES: usize = 40;
 
     fn cname_record(owner: &str, to: &str) -> Record {
-        Record { owner: Owner::Name(owner.to_owned()), ttl_s: 0, data: RecordData::Cname(to.to_owned()) }
+        Record { owner: OwnerName::Name(owner.to_owned()), ttl_s: 0, data: RecordData::Cname(to.to_owned()) }
     }
 
     fn a_record(owner: &str, last: u8) -> Record {
-        Record { owner: Owner::Name(owner.to_owned()), ttl_s: 0, data: RecordData::A([10, 0, 0, last].into()) }
+        Record { owner: OwnerName::Name(owner.to_owned()), ttl_s: 0, data: RecordData::A([10, 0, 0, last].into()) }
     }
 
     /// A service with an external name: a chain of 3 CNAMEs followed by 4 addresses.
@@ -176,9 +178,9 @@ mod tests {
     }
 
     #[test]
-    fn additional_records_are_matched_case_insensitively() {
+    fn trimming_matches_additional_records_to_targets_case_insensitively() {
         let srv = RecordData::Srv { weight: 1, port: 80, target: "www.News.test".to_owned() };
-        let answers = vec![Record { owner: Owner::Question, ttl_s: 0, data: srv }; 2];
+        let answers = vec![Record { owner: OwnerName::Question, ttl_s: 0, data: srv }; 2];
         let additionals = vec![cname_record("www.news.test", "edge.CDN.test"), a_record("Edge.cdn.test", 1)];
         let mut answer = Answer { trims: true, answers, additionals, ..Answer::empty(ResponseCode::NoError) };
 

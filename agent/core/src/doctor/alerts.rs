@@ -2,7 +2,7 @@
 //! on this server.
 
 use super::Severity::{Critical, Warning};
-use super::{Facts, Findings, approximate_duration, join_first_names};
+use super::{Facts, Findings, format_rounded_duration, format_truncated_list};
 use crate::alert::status::NotifierStatus;
 
 /// A queue counts as stuck if its oldest message is older than this.
@@ -14,7 +14,7 @@ pub(super) fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
         if status.plugin.is_none() && !servers.is_empty() {
             findings.add(
                 Warning,
-                format!("Notifier {name} is configured on {}, but not on this server.", join_first_names(servers)),
+                format!("Notifier {name} is configured on {}, but not on this server.", format_truncated_list(servers)),
                 "Give all servers the same notify blocks, and run `lictor reload`. A leader without the block sends \
                  no messages for it.",
             );
@@ -23,7 +23,7 @@ pub(super) fn check_notifiers(facts: &Facts, findings: &mut Findings<'_>) {
         let (severity, problem) = if status.is_full {
             (Critical, format!("The queue of notifier {name} is full ({queued} messages)"))
         } else if age_ms > STUCK_QUEUE_AGE_MS {
-            let age = approximate_duration(age_ms);
+            let age = format_rounded_duration(age_ms);
             (Critical, format!("The queue of notifier {name} is stuck: its oldest message has waited for {age}"))
         } else if !last_error.is_empty() {
             (Warning, format!("Notifier {name} cannot deliver messages ({queued} queued)"))

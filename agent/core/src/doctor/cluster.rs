@@ -1,13 +1,15 @@
 //! Checks that involve other agents: quorum, connectivity, federation and clock skew.
 
 use super::Severity::{Critical, Warning};
-use super::{Facts, Failure, Findings, ServerProbe, ServerStatus, approximate_duration, join_first_names};
+use super::{
+    ComponentFailure, Facts, Findings, ServerProbeResult, ServerStatus, format_rounded_duration, format_truncated_list,
+};
 
 /// The clock skew above which NTP is assumed not to work.
-const SKEW_WARNING_MS: u64 = 5000;
+const SKEW_WARNING_THRESHOLD_MS: u64 = 5000;
 
 /// The clock skew above which short-lived tokens and logins break.
-const SKEW_CRITICAL_MS: u64 = 5 * 60_000;
+const SKEW_CRITICAL_THRESHOLD_MS: u64 = 5 * 60_000;
 
 /// The earliest plausible time, 2026-01-01. An earlier time predates this software, so the clock was never set.
 const EARLIEST_PLAUSIBLE_TIME_MS: u64 = 1_767_225_600_000;
@@ -15,7 +17,7 @@ const EARLIEST_PLAUSIBLE_TIME_MS: u64 = 1_767_225_600_000;
 const MISSING_OPERATOR_READ_MESSAGE: &str = "The ACL token lacks the operator:read permission.";
 
 /// The status of a server that is reachable and has a leader.
-fn healthy_status(server: &ServerProbe) -> Option<&ServerStatus> {
+fn status_if_healthy(server: &ServerProbeResult) -> Option<&ServerStatus> {
     server.status.as_ref().ok().filter(|status| status.has_leader)
 }
 
@@ -40,7 +42,7 @@ pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
             "The cluster has no leader: writes fail until a quorum of the servers can reach each other.",
             "Start or reconnect the missing servers. If they are permanently lost, see `lictor operator raft recover -h`.",
         )
-    } else if facts.servers.iter().any(|server| server.is_self && healthy_status(server).is_none()) {
+    } else if facts.servers.iter().any(|server| server.is_self && status_if_healthy(server).is_none()) {
         (
             "The cluster has a leader, but this server is not in contact with it.",
             "Allow inbound TCP on this server's RPC port (8300 by default), and check the leader's log.",
@@ -53,14 +55,14 @@ pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
 
 pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>) {
     // If there is no leader, the quorum check has already reported that more serious problem.
-    let Some(ServerStatus { voters, is_site, .. }) = facts.servers.iter().find_map(healthy_status) else { return };
+    let Some(ServerStatus { voters, is_site, .. }) = facts.servers.iter().find_map(status_if_healthy) else { return };
     // Do not warn about a site with a single server. That is the usual setup, and the hub restores the desired state on
     // a replacement server.
     if *is_site && voters.len() == 1 {
         return;
     }
     let healthy_voters =
-        facts.servers.iter().filter(|server| voters.contains(&server.address)).filter_map(healthy_status).count();
+        facts.servers.iter().filter(|server| voters.contains(&server.address)).filter_map(status_if_healthy).count();
     let quorum = voters.len() / 2 + 1;
     if healthy_voters > quorum {
         return;
@@ -77,7 +79,7 @@ pub(super) fn check_failure_tolerance(facts: &Facts, findings: &mut Findings<'_>
 }
 
 pub(super) fn check_rpc(facts: &Facts, findings: &mut Findings<'_>) {
-    for ServerProbe { address, status, .. } in &facts.servers {
+    for ServerProbeResult { address, status, .. } in &facts.servers {
         if let Err(cause) = status {
             let remedy = format!(
                 "Check that the server is running and that TCP port {} is open. Both agents also need matching \
@@ -94,7 +96,10 @@ pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
     if !gossip.failed.is_empty() {
         findings.add(
             Warning,
-            format!("These members stopped responding and are marked as failed: {}.", join_first_names(&gossip.failed)),
+            format!(
+                "These members stopped responding and are marked as failed: {}.",
+                format_truncated_list(&gossip.failed)
+            ),
             "Start the failed members, or open their gossip port for TCP and UDP. Remove a retired node with \
              `lictor force-leave`.",
         );
@@ -104,7 +109,7 @@ pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
             Critical,
             format!(
                 "These servers are too old for features that the datacenter uses: {}.",
-                join_first_names(&gossip.outdated_servers)
+                format_truncated_list(&gossip.outdated_servers)
             ),
             "Upgrade these servers now. An old server cannot join, or ignores features such as maintenance windows \
              and node tokens. `lictor members -versions` shows the versions.",
@@ -114,7 +119,7 @@ pub(super) fn check_gossip(facts: &Facts, findings: &mut Findings<'_>) {
         if !members.is_empty() {
             findings.add(
                 Warning,
-                format!("Gossip over {protocol} is blocked between this agent and {}.", join_first_names(members)),
+                format!("Gossip over {protocol} is blocked between this agent and {}.", format_truncated_list(members)),
                 format!("Allow {protocol} on the gossip port (8301 by default) in both directions."),
             );
         }
@@ -133,13 +138,13 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
              server rejects this datacenter, create a new invitation with `lictor invite -wan`."
         }
     };
-    for Failure { subject, cause } in &federation.unreachable {
+    for ComponentFailure { subject, cause } in &federation.unreachable {
         findings.add(Warning, format!("There is no WAN connection to {subject}: {cause}"), remedy);
     }
     if !federation.offline_sites.is_empty() {
         findings.add(
             Warning,
-            format!("These sites are offline: {}.", join_first_names(&federation.offline_sites)),
+            format!("These sites are offline: {}.", format_truncated_list(&federation.offline_sites)),
             "Run `lictor doctor` at each offline site. Remove a retired site with `lictor site remove`.",
         );
     }
@@ -153,7 +158,7 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
     if !federation.pending_clients.is_empty() {
         findings.add(
             Warning,
-            format!("These client agents of sites are waiting for approval: {}.", join_first_names(&federation.pending_clients)),
+            format!("These client agents of sites are waiting for approval: {}.", format_truncated_list(&federation.pending_clients)),
             "Run `lictor site read SITE`, then `lictor site approve -node=NODE SITE` for each device that you recognize.",
         );
     }
@@ -169,7 +174,7 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
 
 pub(super) fn check_replication(facts: &Facts, findings: &mut Findings<'_>) {
     let Some(federation) = &facts.federation else { return findings.skip(MISSING_OPERATOR_READ_MESSAGE) };
-    for Failure { subject, cause } in &federation.replication {
+    for ComponentFailure { subject, cause } in &federation.replication {
         findings.add(
             Warning,
             format!("Replication of {subject} is failing: {cause}"),
@@ -183,21 +188,21 @@ pub(super) fn check_clock(facts: &Facts, findings: &mut Findings<'_>) {
     if facts.now_ms < EARLIEST_PLAUSIBLE_TIME_MS {
         return findings.add(Critical, "This host's clock is not set.", "Set the clock, and enable NTP.");
     }
-    for ServerProbe { address, status, .. } in &facts.servers {
+    for ServerProbeResult { address, status, .. } in &facts.servers {
         let Ok(status) = status else { continue };
         let Some(offset) = &status.clock_offset_ms else {
             findings.skip(format!("Server {address} is older than 0.7 and does not report its time."));
             continue;
         };
-        // Use the offset in the measured range that is closest to zero, so that a slow response is not mistaken for
-        // skew.
+        // The offset is a range, because the round-trip time makes it uncertain. Use the value closest to zero, so that
+        // a slow response is not mistaken for skew.
         let offset_ms = 0.max(*offset.start()).min(*offset.end());
         let skew_ms = offset_ms.unsigned_abs();
-        if skew_ms > SKEW_WARNING_MS {
+        if skew_ms > SKEW_WARNING_THRESHOLD_MS {
             let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
             findings.add(
-                if skew_ms > SKEW_CRITICAL_MS { Critical } else { Warning },
-                format!("Clock skew: this host is {} {direction} server {address}.", approximate_duration(skew_ms)),
+                if skew_ms > SKEW_CRITICAL_THRESHOLD_MS { Critical } else { Warning },
+                format!("Clock skew: this host is {} {direction} server {address}.", format_rounded_duration(skew_ms)),
                 "Synchronize both hosts with NTP. Clock skew makes certificates, tokens and invitations expire early or late.",
             );
         }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::alert::status::NotifierStatus;
-use crate::shortage::Shortage;
+use crate::shortage::ResourceShortage;
 use crate::state::tables::UnixMs;
 
 /// The state of one agent at one moment.
@@ -19,11 +19,11 @@ pub struct Facts {
     /// The relevant parts of the configuration.
     pub config: ConfigSummary,
     /// The servers of the datacenter, including this agent if it is a server.
-    pub servers: Vec<ServerProbe>,
+    pub servers: Vec<ServerProbeResult>,
     /// The LAN gossip pool.
-    pub gossip: Gossip,
+    pub gossip: GossipFacts,
     /// The state of WAN federation; `None` if the caller lacks `operator:read`.
-    pub federation: Option<Federation>,
+    pub federation: Option<FederationFacts>,
     /// The certificates in use.
     pub certificates: Vec<Certificate>,
     /// Whether HTTPS or encrypted DNS is enabled without a usable certificate.
@@ -31,30 +31,31 @@ pub struct Facts {
     /// The extent to which ACLs protect the API.
     pub acl: AclState,
     /// The services and checks that could not be registered or updated, because ACLs denied the request.
-    pub denied_registrations: Vec<Failure>,
-    /// The node update and the deregistrations that failed because the agent token lacks permission.
-    pub denied_agent_updates: Vec<Failure>,
+    pub denied_registrations: Vec<ComponentFailure>,
+    /// The catalog writes that failed because the agent token lacks permission: updates of this node, and
+    /// deregistrations of services and checks.
+    pub denied_agent_updates: Vec<ComponentFailure>,
     /// The failing services that the agent has withdrawn from the catalog, because ACLs prevent the agent from updating
     /// their catalog entries.
     pub withdrawn_services: Vec<String>,
     /// Whether RPC peers are authenticated with TLS.
     pub verifies_rpc: bool,
     /// The file systems that the agent writes to.
-    pub disks: Vec<Result<Disk, Failure>>,
+    pub disks: Vec<Result<Disk, ComponentFailure>>,
     /// The resources that are running low.
-    pub shortages: Vec<Shortage>,
+    pub shortages: Vec<ResourceShortage>,
     /// The state of scheduled backups, if they are configured.
-    pub backup: Option<Backup>,
+    pub backup: Option<BackupFacts>,
     /// The templates whose last rendering failed.
-    pub failed_templates: Vec<Failure>,
+    pub failed_templates: Vec<ComponentFailure>,
     /// The templates that have never been rendered, each with the data that the template is waiting for.
-    pub waiting_templates: Vec<WaitingTemplate>,
+    pub waiting_templates: Vec<UnrenderedTemplate>,
     /// The templates whose data cannot be read.
-    pub template_data_errors: Vec<(Failure, DataFault)>,
+    pub template_data_errors: Vec<(ComponentFailure, TemplateReadFailure)>,
     /// The `discover` blocks.
-    pub discoverers: Vec<Discoverer>,
+    pub discoverers: Vec<DiscovererFacts>,
     /// The declared plugins.
-    pub plugins: Vec<Plugin>,
+    pub plugins: Vec<PluginFacts>,
     /// The notifiers. Empty on a client agent.
     pub notifiers: Vec<NotifierStatus>,
 }
@@ -86,7 +87,7 @@ pub struct ConfigSummary {
 
 /// The result of contacting one server.
 #[derive(Clone, Debug)]
-pub struct ServerProbe {
+pub struct ServerProbeResult {
     /// The server's RPC address.
     pub address: SocketAddr,
     /// Whether the server is this agent.
@@ -111,7 +112,7 @@ pub struct ServerStatus {
 
 /// The state of the LAN gossip pool.
 #[derive(Clone, Debug, Default)]
-pub struct Gossip {
+pub struct GossipFacts {
     /// Whether a gossip key is installed.
     pub is_encrypted: bool,
     /// The members that are marked as failed.
@@ -126,11 +127,11 @@ pub struct Gossip {
 
 /// The state of WAN federation. Empty on a client agent.
 #[derive(Clone, Debug, Default)]
-pub struct Federation {
+pub struct FederationFacts {
     /// The remote servers to which there is neither a connection nor a relayed route.
-    pub unreachable: Vec<Failure>,
+    pub unreachable: Vec<ComponentFailure>,
     /// The replication tasks whose last attempt failed.
-    pub replication: Vec<Failure>,
+    pub replication: Vec<ComponentFailure>,
     /// Whether this datacenter is a site of some hub.
     pub is_site: bool,
     /// This hub's sites that are not connected.
@@ -146,8 +147,8 @@ pub struct Federation {
 
 /// A failed component and the cause.
 #[derive(Clone, Debug)]
-pub struct Failure {
-    /// The component's name or address.
+pub struct ComponentFailure {
+    /// The name or address of the component that failed, such as a server, a template or a service.
     pub subject: String,
     /// The reported cause.
     pub cause: String,
@@ -155,7 +156,7 @@ pub struct Failure {
 
 /// A template that has never been rendered.
 #[derive(Clone, Debug)]
-pub struct WaitingTemplate {
+pub struct UnrenderedTemplate {
     /// The template's output file.
     pub destination: String,
     /// The data that the template is waiting for.
@@ -166,10 +167,10 @@ pub struct WaitingTemplate {
 
 /// Why a template's data cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DataFault {
+pub enum TemplateReadFailure {
     /// ACLs reject the query.
     Denied,
-    /// The servers are unreachable, or fail the query.
+    /// The servers are unreachable, or respond with an error.
     Unavailable,
     /// A request to Vault fails, or the secret does not exist.
     Vault,
@@ -188,17 +189,18 @@ pub struct Certificate {
     pub source: CertificateSource,
 }
 
-/// How a certificate is replaced.
+/// Where a certificate comes from, which determines how it is replaced.
 #[derive(Clone, Copy, Debug)]
 pub enum CertificateSource {
-    /// The operator replaces a file.
+    /// The certificate comes from a file, which the operator must replace.
     File,
-    /// The agent renews the certificate halfway through its lifetime.
+    /// The built-in CA issued the certificate. The agent renews it halfway through its lifetime.
     BuiltInCa {
-        /// The validity period, including the time by which the CA backdates the certificate.
+        /// The length of the certificate's validity period. The CA backdates the start, and that extra time is
+        /// included.
         validity_ms: u64,
     },
-    /// The operator rotates the root of the mesh CA.
+    /// The certificate is the mesh CA's root certificate. The operator must rotate it.
     MeshCa,
 }
 
@@ -208,7 +210,7 @@ pub enum AclState {
     /// `acl.enabled` is off.
     #[default]
     Disabled,
-    /// The first caller of the bootstrap endpoint gets a management token.
+    /// ACLs are enabled but not bootstrapped, so the first caller of the bootstrap endpoint gets a management token.
     NotBootstrapped,
     /// Requests are allowed unless a rule denies them.
     DefaultAllow,
@@ -231,8 +233,9 @@ pub struct Disk {
 
 /// The state of scheduled backups.
 #[derive(Clone, Copy, Debug)]
-pub struct Backup {
-    /// The time since the newest backup was last known to be up to date.
+pub struct BackupFacts {
+    /// The time since the last successful backup run, or since the backup task started if no run has succeeded. A run
+    /// that finds nothing new to save also counts as successful.
     pub age: Duration,
     /// The number of consecutive failed runs.
     pub failures: u32,
@@ -240,8 +243,8 @@ pub struct Backup {
 
 /// A `discover` block.
 #[derive(Clone, Debug)]
-pub struct Discoverer {
-    /// The block's name.
+pub struct DiscovererFacts {
+    /// The name of the `discover` block.
     pub name: String,
     /// The error of the last run; `None` if there was no error.
     pub error: Option<String>,
@@ -249,13 +252,13 @@ pub struct Discoverer {
     pub blocked: usize,
     /// The number of results that were not registered.
     pub rejected: usize,
-    /// The first result that was not registered.
-    pub first_rejection: Option<Failure>,
+    /// The ID of the first discovery result that was rejected instead of registered, and the reason.
+    pub first_rejection: Option<ComponentFailure>,
 }
 
 /// A declared plugin.
 #[derive(Clone, Debug)]
-pub struct Plugin {
+pub struct PluginFacts {
     /// The plugin's name in the configuration.
     pub name: String,
     /// Whether any version is loaded.

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::Severity::{Critical, Warning};
 use super::{
-    Backup, DataFault, Discoverer, Disk, Facts, Failure, Findings, Plugin, WaitingTemplate, approximate_duration,
-    join_first_names,
+    BackupFacts, ComponentFailure, DiscovererFacts, Disk, Facts, Findings, PluginFacts, TemplateReadFailure,
+    UnrenderedTemplate, format_rounded_duration, format_truncated_list,
 };
-use crate::shortage::{Resource, Shortage};
+use crate::shortage::{Resource, ResourceShortage};
 
 /// The extra time allowed for a backup to complete, so that a short backup interval causes no false alarm.
-const BACKUP_GRACE: Duration = Duration::from_secs(60);
+const BACKUP_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 pub(super) fn check_settings(facts: &Facts, findings: &mut Findings<'_>) {
     for key in &facts.config.ignored {
@@ -24,7 +24,7 @@ pub(super) fn check_settings(facts: &Facts, findings: &mut Findings<'_>) {
     if !pending.is_empty() {
         let message = format!(
             "The changes to {} require a restart, so the last reload did not apply them.",
-            join_first_names(pending)
+            format_truncated_list(pending)
         );
         findings.add(Warning, message, "Restart the agent.");
     }
@@ -33,7 +33,7 @@ pub(super) fn check_settings(facts: &Facts, findings: &mut Findings<'_>) {
 pub(super) fn check_disks(facts: &Facts, findings: &mut Findings<'_>) {
     for disk in &facts.disks {
         match disk {
-            Err(Failure { subject, cause }) => findings.skip(format!("Could not examine {subject}: {cause}")),
+            Err(ComponentFailure { subject, cause }) => findings.skip(format!("Could not examine {subject}: {cause}")),
             Ok(Disk { path, is_read_only: true, .. }) => findings.add(
                 Critical,
                 format!("The file system of {path} is read-only."),
@@ -54,18 +54,18 @@ pub(super) fn check_disks(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn check_shortages(facts: &Facts, findings: &mut Findings<'_>) {
-    for Shortage { resource, detail } in &facts.shortages {
+    for ResourceShortage { resource, detail } in &facts.shortages {
         let severity = if *resource == Resource::PluginMemory { Warning } else { Critical };
         findings.add(severity, format!("Resource shortage ({}): {detail}.", resource.name()), resource.remedy());
     }
 }
 
 pub(super) fn check_backups(facts: &Facts, findings: &mut Findings<'_>) {
-    let Some(Backup { age, failures }) = facts.backup else { return };
+    let Some(BackupFacts { age, failures }) = facts.backup else { return };
     let remedy = "Look for the cause in the agent's log. Backups need a writable backup.directory, a cluster leader, and a \
      working backup.command if one is set.";
-    if age.saturating_sub(BACKUP_GRACE) / 2 > facts.config.backup_interval {
-        let age = approximate_duration(age.as_secs().saturating_mul(1000));
+    if age.saturating_sub(BACKUP_GRACE_PERIOD) / 2 > facts.config.backup_interval {
+        let age = format_rounded_duration(age.as_secs().saturating_mul(1000));
         findings.add(Critical, format!("No scheduled backup has succeeded for {age}."), remedy);
     } else if failures > 0 {
         findings.add(Warning, "The last scheduled backup failed.", remedy);
@@ -73,7 +73,7 @@ pub(super) fn check_backups(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn check_discovery(facts: &Facts, findings: &mut Findings<'_>) {
-    for Discoverer { name, error, blocked, rejected, first_rejection } in &facts.discoverers {
+    for DiscovererFacts { name, error, blocked, rejected, first_rejection } in &facts.discoverers {
         if *blocked > 0 {
             findings.add(
                 Warning,
@@ -87,7 +87,7 @@ pub(super) fn check_discovery(facts: &Facts, findings: &mut Findings<'_>) {
                 format!("Discoverer {name} failed, so its services are not being updated: {cause}"),
                 "Check the config in the discover block and the grants in the plugin block, and run `lictor reload`.",
             );
-        } else if let Some(Failure { subject, cause }) = first_rejection {
+        } else if let Some(ComponentFailure { subject, cause }) = first_rejection {
             findings.add(
                 Warning,
                 format!("Discoverer {name} did not register {rejected} of its results, such as {subject:?}: {cause}"),
@@ -101,23 +101,27 @@ const VAULT_REMEDY: &str = "Check that Vault is reachable and unsealed, that the
                             is valid and has a policy for that path.";
 
 pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
-    for Failure { subject, cause } in &facts.failed_templates {
+    for ComponentFailure { subject, cause } in &facts.failed_templates {
         findings.add(
             Critical,
             format!("The template for {subject} failed: {cause}"),
             "Fix the template, its destination or its command, and run `lictor reload`.",
         );
     }
-    for (Failure { subject, cause }, fault) in &facts.template_data_errors {
+    for (ComponentFailure { subject, cause }, fault) in &facts.template_data_errors {
         let remedy = match fault {
-            DataFault::Denied => "Set a default token (acl.tokens.default) that has read access to that data.",
-            DataFault::Unavailable => "Check that the datacenter that has the data is reachable and has a leader.",
-            DataFault::Vault => VAULT_REMEDY,
-            DataFault::File => "Create the file, and make it readable by the agent.",
+            TemplateReadFailure::Denied => {
+                "Set a default token (acl.tokens.default) that has read access to that data."
+            }
+            TemplateReadFailure::Unavailable => {
+                "Check that the datacenter that has the data is reachable and has a leader."
+            }
+            TemplateReadFailure::Vault => VAULT_REMEDY,
+            TemplateReadFailure::File => "Create the file, and make it readable by the agent.",
         };
         findings.add(Critical, format!("The template for {subject} cannot read its data: {cause}"), remedy);
     }
-    for WaitingTemplate { destination, data, needs_vault } in &facts.waiting_templates {
+    for UnrenderedTemplate { destination, data, needs_vault } in &facts.waiting_templates {
         let remedy = "Create the data that the template is waiting for, or give the default token \
                       (acl.tokens.default) read access to that data.";
         findings.add(
@@ -129,7 +133,7 @@ pub(super) fn check_templates(facts: &Facts, findings: &mut Findings<'_>) {
 }
 
 pub(super) fn check_plugins(facts: &Facts, findings: &mut Findings<'_>) {
-    for Plugin { name, is_running, error } in &facts.plugins {
+    for PluginFacts { name, is_running, error } in &facts.plugins {
         let remedy = &format!(
             "Fix the cause, or install or publish a working version. `lictor plugin retry {name}` tests a rejected version \
              again."

@@ -15,8 +15,9 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 pub use facts::{
-    AclState, Backup, Certificate, CertificateSource, ConfigSummary, DataFault, Discoverer, Disk, Facts, Failure,
-    Federation, Gossip, Plugin, ServerProbe, ServerStatus, WaitingTemplate,
+    AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, DiscovererFacts, Disk,
+    Facts, FederationFacts, GossipFacts, PluginFacts, ServerProbeResult, ServerStatus, TemplateReadFailure,
+    UnrenderedTemplate,
 };
 
 /// The maximum number of names that one message lists.
@@ -62,7 +63,7 @@ pub struct Report {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Problem {
-    /// The check that found the problem. A newer agent may have checks that are not in [`check_names`].
+    /// The check that found the problem. A newer agent may have checks that are not in [`all_check_names`].
     pub check: String,
     /// How urgent the problem is.
     pub severity: Severity,
@@ -78,7 +79,7 @@ pub struct Problem {
 pub enum Severity {
     /// The agent works, but is degraded or at risk.
     Warning,
-    /// A function has failed, or the API is unprotected.
+    /// A feature of the agent or the cluster does not work, or the API is unprotected.
     Critical,
 }
 
@@ -93,7 +94,7 @@ pub struct SkippedCheck {
 }
 
 /// The names of all checks.
-pub fn check_names() -> Vec<&'static str> {
+pub fn all_check_names() -> Vec<&'static str> {
     CHECKS.iter().map(|(name, _)| *name).collect()
 }
 
@@ -125,7 +126,7 @@ impl Findings<'_> {
 }
 
 /// Joins the first few names, and appends the number of omitted names.
-fn join_first_names(names: &[String]) -> String {
+fn format_truncated_list(names: &[String]) -> String {
     match names.len().saturating_sub(LISTED_NAMES_MAX) {
         0 => names.join(", "),
         more => format!("{} and {more} more", names[..LISTED_NAMES_MAX].join(", ")),
@@ -133,7 +134,7 @@ fn join_first_names(names: &[String]) -> String {
 }
 
 /// Formats a duration in the largest unit that gives a value of at least 2.
-fn approximate_duration(ms: u64) -> String {
+fn format_rounded_duration(ms: u64) -> String {
     let units = [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes"), (1000, "seconds")];
     let (unit, name) = units.into_iter().find(|(unit, _)| ms >= 2 * unit).unwrap_or((1, "ms"));
     format!("{} {name}", ms.saturating_add(unit / 2) / unit)

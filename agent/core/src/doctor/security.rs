@@ -2,14 +2,15 @@
 
 use super::Severity::{Critical, Warning};
 use super::{
-    AclState, Certificate, CertificateSource, Facts, Failure, Findings, approximate_duration, join_first_names,
+    AclState, Certificate, CertificateSource, ComponentFailure, Facts, Findings, format_rounded_duration,
+    format_truncated_list,
 };
 
 /// How far in advance the operator is warned about the expiration of a certificate that must be replaced manually.
 const EXPIRY_WARNING_MS: u64 = 30 * 24 * 3_600_000;
 
 /// How far the built-in CA backdates a certificate.
-const BACKDATE_MS: u64 = 3_600_000;
+const CERTIFICATE_BACKDATE_MS: u64 = 3_600_000;
 
 pub(super) fn check_certificates(facts: &Facts, findings: &mut Findings<'_>) {
     if facts.lacks_https_certificate {
@@ -26,34 +27,34 @@ pub(super) fn check_certificates(facts: &Facts, findings: &mut Findings<'_>) {
                 (EXPIRY_WARNING_MS, "Rotate the mesh root certificate with `lictor connect ca set-config`.")
             }
             CertificateSource::BuiltInCa { validity_ms } => (
-                validity_ms.saturating_sub(BACKDATE_MS) / 4,
+                validity_ms.saturating_sub(CERTIFICATE_BACKDATE_MS) / 4,
                 "The certificate was not renewed on time. Check the agent's log and its connection to the servers. \
                  If this node was revoked with `lictor revoke`, join again with a new invitation.",
             ),
         };
         let distance_ms = until_ms.abs_diff(facts.now_ms);
         if *until_ms <= facts.now_ms {
-            findings.add(Critical, format!("The {name} expired {} ago.", approximate_duration(distance_ms)), remedy);
+            findings.add(Critical, format!("The {name} expired {} ago.", format_rounded_duration(distance_ms)), remedy);
         } else if distance_ms < notice_ms {
-            findings.add(Warning, format!("The {name} expires in {}.", approximate_duration(distance_ms)), remedy);
+            findings.add(Warning, format!("The {name} expires in {}.", format_rounded_duration(distance_ms)), remedy);
         }
     }
 }
 
 pub(super) fn check_acls(facts: &Facts, findings: &mut Findings<'_>) {
     check_api_protection(facts, findings);
-    check_denied_updates(facts, findings);
+    check_denied_catalog_writes(facts, findings);
 }
 
-fn check_denied_updates(facts: &Facts, findings: &mut Findings<'_>) {
-    let list = |denials: &[Failure]| {
-        let described = denials.iter().map(|Failure { subject, cause }| format!("{subject} ({cause})"));
-        join_first_names(&described.collect::<Vec<_>>())
+fn check_denied_catalog_writes(facts: &Facts, findings: &mut Findings<'_>) {
+    let list = |denials: &[ComponentFailure]| {
+        let described = denials.iter().map(|ComponentFailure { subject, cause }| format!("{subject} ({cause})"));
+        format_truncated_list(&described.collect::<Vec<_>>())
     };
     if !facts.denied_registrations.is_empty() {
         let mut message = format!("ACLs deny the catalog update of {}.", list(&facts.denied_registrations));
         if !facts.withdrawn_services.is_empty() {
-            let services = join_first_names(&facts.withdrawn_services);
+            let services = format_truncated_list(&facts.withdrawn_services);
             message += &format!(" After a failed check, the agent keeps {services} out of the catalog.");
         }
         findings.add(
@@ -91,7 +92,7 @@ fn check_api_protection(facts: &Facts, findings: &mut Findings<'_>) {
         };
         findings.add(
             Critical,
-            format!("The HTTP API is exposed on {} {gap}.{scripts}", join_first_names(&config.exposed_api)),
+            format!("The HTTP API is exposed on {} {gap}.{scripts}", format_truncated_list(&config.exposed_api)),
             "Set acl.enabled = true and acl.default_policy = \"deny\", or bind the API to 127.0.0.1 with client_addr.",
         );
     }

@@ -10,13 +10,13 @@ use crate::alert::status::NotifierStatus;
 const NOW_MS: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
 
-fn healthy_server_probes(count: u8) -> Vec<ServerProbe> {
+fn healthy_server_probes(count: u8) -> Vec<ServerProbeResult> {
     let voters: Vec<_> = (1..=count).map(|host| SocketAddr::from(([10, 0, 0, host], 8300))).collect();
     let status =
         ServerStatus { has_leader: true, is_site: false, voters: voters.clone(), clock_offset_ms: Some(0..=0) };
     voters
         .iter()
-        .map(|&address| ServerProbe { address, is_self: address == voters[0], status: Ok(status.clone()) })
+        .map(|&address| ServerProbeResult { address, is_self: address == voters[0], status: Ok(status.clone()) })
         .collect()
 }
 
@@ -35,8 +35,8 @@ fn expect_problems(expected: &[(&str, Severity)], change: impl FnOnce(&mut Facts
             ..ConfigSummary::default()
         },
         servers: healthy_server_probes(3),
-        gossip: Gossip { is_encrypted: true, ..Gossip::default() },
-        federation: Some(Federation::default()),
+        gossip: GossipFacts { is_encrypted: true, ..GossipFacts::default() },
+        federation: Some(FederationFacts::default()),
         acl: AclState::DefaultDeny,
         verifies_rpc: true,
         ..Facts::default()
@@ -77,7 +77,7 @@ fn a_site_gets_a_failure_tolerance_warning_with_two_servers_but_not_with_a_singl
 }
 
 #[test]
-fn a_slow_response_is_not_clock_skew() {
+fn a_slow_response_is_not_mistaken_for_clock_skew() {
     expect_problems(&[], |facts| server_status_mut(facts, 1).clock_offset_ms = Some(-20..=60_000));
     expect_problems(&[], |facts| server_status_mut(facts, 1).clock_offset_ms = Some(-60_000..=-5000));
     let report = expect_problems(&[("clock", Warning)], |facts| {
@@ -91,7 +91,7 @@ fn a_slow_response_is_not_clock_skew() {
 }
 
 #[test]
-fn checks_without_data_are_listed_as_skipped() {
+fn doctor_checks_that_lack_their_input_are_listed_as_skipped() {
     let report = expect_problems(&[], |facts| {
         facts.federation = None;
         server_status_mut(facts, 1).clock_offset_ms = None;
@@ -103,7 +103,7 @@ fn checks_without_data_are_listed_as_skipped() {
 }
 
 #[test]
-fn an_auto_renewed_certificate_is_reported_only_when_renewal_is_overdue() {
+fn an_auto_renewed_certificate_causes_a_warning_only_when_renewal_is_overdue() {
     let built_in = |lifetime_ms| CertificateSource::BuiltInCa { validity_ms: lifetime_ms + HOUR_MS };
     for (source, remaining_ms, severity) in [
         (CertificateSource::File, 30 * 24 * HOUR_MS, None),
@@ -133,7 +133,7 @@ fn missing_security_settings_are_reported_unless_the_agent_is_on_loopback() {
 }
 
 #[test]
-fn disk_thresholds_suit_small_and_large_file_systems() {
+fn the_low_disk_space_threshold_depends_on_the_file_system_size() {
     for (free_mib, total_mib, is_read_only, severity) in [
         (20, 64, false, None),
         (5, 64, false, Some(Warning)),
@@ -149,15 +149,15 @@ fn disk_thresholds_suit_small_and_large_file_systems() {
 }
 
 #[test]
-fn a_backup_is_overdue_after_two_intervals() {
+fn no_successful_backup_for_two_backup_intervals_is_a_critical_problem() {
     for (minutes, failures, severity) in [(120, 0, None), (61, 1, Some(Warning)), (122, 0, Some(Critical))] {
-        let backup = Backup { age: Duration::from_secs(minutes * 60), failures };
+        let backup = BackupFacts { age: Duration::from_secs(minutes * 60), failures };
         expect_problems(severity.map(|severity| ("backups", severity)).as_slice(), |facts| facts.backup = Some(backup));
     }
 }
 
 #[test]
-fn the_report_names_a_server_that_is_below_the_feature_level() {
+fn the_report_names_a_server_that_is_too_old_for_the_datacenter_feature_level() {
     let report = expect_problems(&[("gossip", Critical)], |facts| facts.gossip.outdated_servers = vec!["s2".into()]);
     assert!(report.problems[0].message.ends_with("uses: s2."));
 }
@@ -169,7 +169,7 @@ fn a_large_outage_is_reported_as_one_problem_with_a_short_message() {
 }
 
 #[test]
-fn a_notifier_is_reported_if_it_fails_or_is_stuck_or_is_missing_on_this_server() {
+fn a_failing_stuck_or_missing_notifier_is_reported_as_a_problem() {
     let busy = NotifierStatus {
         plugin: Some("webhook".to_owned()),
         servers: vec!["s2".to_owned()],
@@ -190,22 +190,23 @@ fn a_notifier_is_reported_if_it_fails_or_is_stuck_or_is_missing_on_this_server()
 
 #[test]
 fn the_remedy_mentions_the_vault_token_if_a_template_is_waiting_for_vault() {
-    let waiting = WaitingTemplate { destination: "out".into(), data: "vault.read(a)".into(), needs_vault: true };
+    let waiting = UnrenderedTemplate { destination: "out".into(), data: "vault.read(a)".into(), needs_vault: true };
     let report = expect_problems(&[("templates", Warning)], |facts| facts.waiting_templates.push(waiting));
     assert!(report.problems[0].remedy.contains("Vault token"), "{report:#?}");
 }
 
 #[test]
-fn a_plugin_that_is_not_running_is_critical_only_after_an_error() {
+fn a_stopped_plugin_is_a_warning_and_a_failed_plugin_is_critical() {
     for (error, severity) in [(None, Warning), (Some("no such file".to_owned()), Critical)] {
-        let plugin = Plugin { name: "redis".to_owned(), is_running: false, error };
+        let plugin = PluginFacts { name: "redis".to_owned(), is_running: false, error };
         expect_problems(&[("plugins", severity)], |facts| facts.plugins.push(plugin));
     }
 }
 
 #[test]
 fn a_resource_shortage_is_reported_with_its_cause() {
-    let shortage = crate::shortage::Shortage { resource: crate::shortage::Resource::Disk, detail: "no space".into() };
+    let shortage =
+        crate::shortage::ResourceShortage { resource: crate::shortage::Resource::Disk, detail: "no space".into() };
     let report = expect_problems(&[("shortages", Critical)], |facts| facts.shortages.push(shortage));
     assert_eq!(report.problems[0].message, "Resource shortage (disk): no space.");
 }

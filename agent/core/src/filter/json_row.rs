@@ -2,22 +2,24 @@
 
 use serde_json::Value as Json;
 
-use super::{Selectable, Value};
+use super::{Filterable, Value};
 
 /// A record in the form that the API returns.
 #[derive(Clone, Copy, Debug)]
 pub struct JsonRow<'a>(pub &'a Json);
 
-impl Selectable for JsonRow<'_> {
+impl Filterable for JsonRow<'_> {
     fn select(&self, path: &[String]) -> Value<'_> {
-        select(self.0, path)
+        select_json_field(self.0, path)
     }
 }
 
-fn select<'a>(json: &'a Json, path: &[String]) -> Value<'a> {
+fn select_json_field<'a>(json: &'a Json, path: &[String]) -> Value<'a> {
     match (json, path.split_first()) {
-        (Json::Object(fields), Some((name, rest))) => fields.get(name).map_or(Value::Unset, |one| select(one, rest)),
-        (Json::Array(items), Some(_)) => Value::Each(items.iter().map(|item| select(item, path)).collect()),
+        (Json::Object(fields), Some((name, rest))) => {
+            fields.get(name).map_or(Value::Unset, |one| select_json_field(one, rest))
+        }
+        (Json::Array(items), Some(_)) => Value::Each(items.iter().map(|item| select_json_field(item, path)).collect()),
         (Json::Object(fields), None) => Value::Names(fields.keys().map(String::as_str).collect()),
         (Json::Array(items), None) => {
             let strings: Option<Vec<&str>> = items.iter().map(Json::as_str).collect();

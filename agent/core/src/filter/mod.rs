@@ -27,7 +27,7 @@ use parser::{Expression, Match, Operator};
 use schema::Shape;
 
 /// The maximum length of a filter, in bytes.
-pub const TEXT_BYTES_MAX: usize = 16 * 1024;
+pub const FILTER_BYTES_MAX: usize = 16 * 1024;
 
 /// The maximum nesting depth of parentheses and `not`.
 pub const DEPTH_MAX: usize = 64;
@@ -47,7 +47,7 @@ pub enum FilterError {
 }
 
 /// A record that can be filtered.
-pub trait Selectable {
+pub trait Filterable {
     /// Returns the value of the selector `path`, which must be valid for the record's [`RecordKind`].
     fn select(&self, path: &[String]) -> Value<'_>;
 }
@@ -71,7 +71,8 @@ pub enum Value<'a> {
     AddressMap(&'a BTreeMap<String, ServiceAddress>),
     /// A list of records, of which only the length matters.
     Count(usize),
-    /// The values of one selector, one for each record in a list. The filter passes if any value matches.
+    /// One value for each record in a list, such as the status of each check for `Checks.Status`. A comparison is true
+    /// if it is true for any of the values.
     Each(Vec<Value<'a>>),
     /// A field that is not set: empty, zero or false.
     Unset,
@@ -85,7 +86,7 @@ impl<'a> From<&'a str> for Value<'a> {
     }
 }
 
-/// A filter that has been validated against a record family. The default filter matches every record.
+/// A filter that has been validated against the schema of one `RecordKind`. The default filter matches every record.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
     root: Option<CompiledExpression>,
@@ -120,12 +121,12 @@ impl Filter {
         if text.is_empty() {
             return Ok(Filter { root: None });
         }
-        if text.len() > TEXT_BYTES_MAX {
-            return Err(FilterError::Malformed(format!("the expression is longer than {TEXT_BYTES_MAX} bytes")));
+        if text.len() > FILTER_BYTES_MAX {
+            return Err(FilterError::Malformed(format!("the expression is longer than {FILTER_BYTES_MAX} bytes")));
         }
         let expression = parser::parse(text).map_err(FilterError::Malformed)?;
         let mut regexes = RegexCompiler::new(REGEX_BYTES_MAX).with_depth_max(DEPTH_MAX as u32);
-        compile_expression(expression, family.shape(), &mut regexes)
+        compile_expression(expression, family.record_shape(), &mut regexes)
             .map(|root| Filter { root: Some(root) })
             .map_err(FilterError::SchemaMismatch)
     }
@@ -140,9 +141,10 @@ impl Filter {
         self.root.iter().flat_map(CompiledExpression::fields).collect()
     }
 
-    /// Whether `record` passes the filter. The record must belong to the family that the filter was compiled for.
-    pub fn matches(&self, record: &dyn Selectable) -> bool {
-        self.root.as_ref().is_none_or(|test| test.passes(record))
+    /// Whether `record` matches the filter. The record must be of the `RecordKind` that was passed to
+    /// `Filter::compile`.
+    pub fn matches(&self, record: &dyn Filterable) -> bool {
+        self.root.as_ref().is_none_or(|test| test.matches(record))
     }
 }
 
@@ -210,21 +212,21 @@ impl CompiledExpression {
         }
     }
 
-    fn passes(&self, record: &dyn Selectable) -> bool {
+    fn matches(&self, record: &dyn Filterable) -> bool {
         match self {
-            CompiledExpression::Not(inner) => !inner.passes(record),
-            CompiledExpression::All(list) => list.iter().all(|test| test.passes(record)),
-            CompiledExpression::Any(list) => list.iter().any(|test| test.passes(record)),
+            CompiledExpression::Not(inner) => !inner.matches(record),
+            CompiledExpression::All(list) => list.iter().all(|test| test.matches(record)),
+            CompiledExpression::Any(list) => list.iter().any(|test| test.matches(record)),
             CompiledExpression::Field { path, operator, operand } => {
-                value_passes(&record.select(path), *operator, operand)
+                value_matches(&record.select(path), *operator, operand)
             }
         }
     }
 }
 
-fn value_passes(value: &Value<'_>, operator: Operator, operand: &Operand) -> bool {
+fn value_matches(value: &Value<'_>, operator: Operator, operand: &Operand) -> bool {
     match value {
-        Value::Each(values) => return values.iter().any(|value| value_passes(value, operator, operand)),
+        Value::Each(values) => return values.iter().any(|value| value_matches(value, operator, operand)),
         Value::Missing => return operator.matches_missing_key(),
         Value::Text(_)
         | Value::Int(_)
@@ -243,8 +245,8 @@ fn value_passes(value: &Value<'_>, operator: Operator, operand: &Operand) -> boo
         Operator::NotIn => !contains(value, operand),
         Operator::IsEmpty => is_empty(value),
         Operator::IsNotEmpty => !is_empty(value),
-        Operator::Matches => is_match(value, operand),
-        Operator::NotMatches => !is_match(value, operand),
+        Operator::Matches => matches_regex(value, operand),
+        Operator::NotMatches => !matches_regex(value, operand),
     }
 }
 
@@ -291,7 +293,7 @@ fn is_empty(value: &Value<'_>) -> bool {
     }
 }
 
-fn is_match(value: &Value<'_>, operand: &Operand) -> bool {
+fn matches_regex(value: &Value<'_>, operand: &Operand) -> bool {
     let Operand::Pattern(pattern) = operand else { return false };
     match value {
         Value::Text(text) => pattern.is_match(text),

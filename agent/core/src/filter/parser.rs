@@ -154,8 +154,9 @@ impl Parser<'_> {
                 return None;
             }
         }
-        // The word `not` may also be a selector name. If the text after the last `not` does not parse, retry with that
-        // `not` as part of the operand, and continue backward one `not` at a time.
+        // A field can be named `not`, as in `not == "x"`, so the loop above may have consumed too much. First try to
+        // parse the operand after the last `not`. If that fails, step back over one `not` at a time, and try again from
+        // there.
         while let Some(start) = starts.pop() {
             if let Some((mut expression, after)) = self.parse_group(start) {
                 for _ in &starts {
@@ -233,7 +234,7 @@ impl Parser<'_> {
             .map(|after| (Operator::IsNotEmpty, after))
     }
 
-    /// Parses an operator between a value and a selector.
+    /// Parses the operator `in` or `not in`.
     fn parse_membership_operator(&mut self, at: usize) -> ParseResult<Operator> {
         if let Some(after) = self.match_keywords(at, &[r#""in""#], true) {
             return Some((Operator::In, after));
@@ -241,7 +242,8 @@ impl Parser<'_> {
         self.match_keywords(at, &[r#""not""#, r#""in""#], true).map(|after| (Operator::NotIn, after))
     }
 
-    /// Matches keywords with whitespace before each keyword, and after the last keyword if `trailing` is true.
+    /// Matches `words` in order, each preceded by whitespace. If `trailing` is true, whitespace must also follow the
+    /// last word.
     fn match_keywords(&mut self, at: usize, words: &[&'static str], trailing: bool) -> Option<usize> {
         let mut at = at;
         for word in words {
@@ -369,7 +371,7 @@ impl Parser<'_> {
         if self.text[at..].starts_with(literal) {
             return Some(at + literal.len());
         }
-        self.record_expected(at, shown);
+        self.record_expected_token(at, shown);
         None
     }
 
@@ -382,7 +384,7 @@ impl Parser<'_> {
         match self.text[at..].chars().next() {
             Some(c) if member(c) => Some(at + c.len_utf8()),
             _ => {
-                self.record_expected(at, shown);
+                self.record_expected_token(at, shown);
                 None
             }
         }
@@ -390,12 +392,12 @@ impl Parser<'_> {
 
     fn match_end_of_input(&mut self, at: usize) -> bool {
         if at < self.text.len() {
-            self.record_expected(at, "EOF");
+            self.record_expected_token(at, "EOF");
         }
         at == self.text.len()
     }
 
-    fn record_expected(&mut self, at: usize, shown: &'static str) {
+    fn record_expected_token(&mut self, at: usize, shown: &'static str) {
         if at > self.furthest {
             self.furthest = at;
             self.expected.clear();
@@ -407,7 +409,7 @@ impl Parser<'_> {
 
     fn record_error(&mut self, at: usize, rule: Option<&str>, why: &str) {
         let rule = rule.map(|rule| format!("rule \"{rule}\": ")).unwrap_or_default();
-        let text = format!("{}: {rule}{why}", self.position(at));
+        let text = format!("{}: {rule}{why}", self.format_position(at));
         if !self.errors.contains(&text) {
             self.errors.push(text);
         }
@@ -424,11 +426,12 @@ impl Parser<'_> {
             Some((last, rest)) => format!("{} or {last}", rest.join(", ")),
             None => String::new(),
         };
-        format!("{}: no match found, expected: {shown}", self.position(self.furthest))
+        format!("{}: no match found, expected: {shown}", self.format_position(self.furthest))
     }
 
-    /// Formats `line:column (offset)`. Columns count characters; a line feed is column 0 of the line that it starts.
-    fn position(&self, at: usize) -> String {
+    /// Formats the byte offset `at` as `line:column (offset)`. The column is in characters, not bytes. If `at` points
+    /// to a line feed, the result is column 0 of the following line.
+    fn format_position(&self, at: usize) -> String {
         let through = self.text[at..].chars().next().map_or(at, |c| at + c.len_utf8());
         let seen = &self.text[..through];
         let line = 1 + seen.matches('\n').count();

@@ -1,7 +1,7 @@
-//! Reads selector values from the records of [`crate::state::tables`].
+//! Reads field values for filters from the records of [`crate::state::tables`].
 //!
-//! Records do not store their datacenter, so the row types add it. Paths have been validated against [`super::schema`];
-//! an unknown path reads as unset.
+//! Records do not store their datacenter, so wrappers such as `NodeRow` add it. Selector paths have been validated
+//! against [`super::schema`]. An unknown path reads as `Value::Unset`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::{Selectable, Value};
+use super::{Filterable, Value};
 use crate::state::tables::{Check, Node, Service, ServiceAddress, Weights};
 
 /// A node as `/v1/catalog/nodes` lists it.
@@ -45,19 +45,19 @@ pub struct HealthRow<'a> {
     pub datacenter: &'a str,
 }
 
-impl Selectable for NodeRow<'_> {
+impl Filterable for NodeRow<'_> {
     fn select(&self, path: &[String]) -> Value<'_> {
-        select_node(self.node, self.datacenter, path)
+        select_node_field(self.node, self.datacenter, path)
     }
 }
 
-impl Selectable for Service {
+impl Filterable for Service {
     fn select(&self, path: &[String]) -> Value<'_> {
-        select_service(self, path)
+        select_service_field(self, path)
     }
 }
 
-impl Selectable for Check {
+impl Filterable for Check {
     fn select(&self, path: &[String]) -> Value<'_> {
         let Some((head, _)) = path.split_first() else { return Value::Unset };
         match head.as_str() {
@@ -76,37 +76,37 @@ impl Selectable for Check {
     }
 }
 
-impl Selectable for InstanceRow<'_> {
+impl Filterable for InstanceRow<'_> {
     fn select(&self, path: &[String]) -> Value<'_> {
         let Some((head, rest)) = path.split_first() else { return Value::Unset };
         let service = self.service;
         match head.as_str() {
-            "NodeMeta" => select_in_text_map(&self.node.meta, rest),
+            "NodeMeta" => select_text_map_entry(&self.node.meta, rest),
             "ServiceKind" => service.kind.as_str().into(),
             "ServiceID" => service.id.as_str().into(),
             "ServiceName" => service.name.as_str().into(),
             "ServiceTags" => Value::Strings(&service.tags),
             "ServiceAddress" => service.address.as_str().into(),
-            "ServiceTaggedAddresses" => select_in_address_map(&service.tagged_addresses, rest),
-            "ServiceWeights" => select_in_weights(service.weights, rest),
-            "ServiceMeta" => select_in_text_map(&service.meta, rest),
+            "ServiceTaggedAddresses" => select_address_map_entry(&service.tagged_addresses, rest),
+            "ServiceWeights" => select_weights_field(service.weights, rest),
+            "ServiceMeta" => select_text_map_entry(&service.meta, rest),
             "ServicePort" => Value::Int(i64::from(service.port)),
-            "ServicePorts" => select_in_ports(service, rest),
+            "ServicePorts" => select_ports_field(service, rest),
             "ServiceSocketPath" => Value::Text(service.listeners().socket_path.into()),
             "ServiceEnableTagOverride" => Value::Bool(service.enable_tag_override),
-            "ServiceProxy" => select_in_proxy(service, rest),
+            "ServiceProxy" => select_proxy_field(service, rest),
             "ServiceConnect" => Value::Bool(service.connect_native),
-            _ => select_node(self.node, self.datacenter, path),
+            _ => select_node_field(self.node, self.datacenter, path),
         }
     }
 }
 
-impl Selectable for HealthRow<'_> {
+impl Filterable for HealthRow<'_> {
     fn select(&self, path: &[String]) -> Value<'_> {
         let Some((head, rest)) = path.split_first() else { return Value::Unset };
         match (head.as_str(), rest) {
-            ("Node", rest) => select_node(self.node, self.datacenter, rest),
-            ("Service", rest) => select_service(self.service, rest),
+            ("Node", rest) => select_node_field(self.node, self.datacenter, rest),
+            ("Service", rest) => select_service_field(self.service, rest),
             ("Checks", []) => Value::Count(self.checks.len()),
             ("Checks", rest) => Value::Each(self.checks.iter().map(|check| check.select(rest)).collect()),
             _ => Value::Unset,
@@ -114,20 +114,20 @@ impl Selectable for HealthRow<'_> {
     }
 }
 
-fn select_node<'a>(node: &'a Node, datacenter: &'a str, path: &[String]) -> Value<'a> {
+fn select_node_field<'a>(node: &'a Node, datacenter: &'a str, path: &[String]) -> Value<'a> {
     let Some((head, rest)) = path.split_first() else { return Value::Unset };
     match head.as_str() {
         "ID" => node.id.as_str().into(),
         "Node" => node.name.as_str().into(),
         "Address" => node.address.as_str().into(),
         "Datacenter" => datacenter.into(),
-        "TaggedAddresses" => select_in_text_map(&node.tagged_addresses, rest),
-        "Meta" => select_in_text_map(&node.meta, rest),
+        "TaggedAddresses" => select_text_map_entry(&node.tagged_addresses, rest),
+        "Meta" => select_text_map_entry(&node.meta, rest),
         _ => Value::Unset,
     }
 }
 
-fn select_service<'a>(service: &'a Service, path: &[String]) -> Value<'a> {
+fn select_service_field<'a>(service: &'a Service, path: &[String]) -> Value<'a> {
     let Some((head, rest)) = path.split_first() else { return Value::Unset };
     match head.as_str() {
         "Kind" => service.kind.as_str().into(),
@@ -135,27 +135,27 @@ fn select_service<'a>(service: &'a Service, path: &[String]) -> Value<'a> {
         "Service" => service.name.as_str().into(),
         "Tags" => Value::Strings(&service.tags),
         "Address" => service.address.as_str().into(),
-        "TaggedAddresses" => select_in_address_map(&service.tagged_addresses, rest),
-        "Meta" => select_in_text_map(&service.meta, rest),
+        "TaggedAddresses" => select_address_map_entry(&service.tagged_addresses, rest),
+        "Meta" => select_text_map_entry(&service.meta, rest),
         "Port" => Value::Int(i64::from(service.port)),
-        "Ports" => select_in_ports(service, rest),
+        "Ports" => select_ports_field(service, rest),
         "SocketPath" => Value::Text(service.listeners().socket_path.into()),
-        "Weights" => select_in_weights(service.weights, rest),
+        "Weights" => select_weights_field(service.weights, rest),
         "EnableTagOverride" => Value::Bool(service.enable_tag_override),
-        "Proxy" => select_in_proxy(service, rest),
+        "Proxy" => select_proxy_field(service, rest),
         "Connect" => Value::Bool(service.connect_native),
         _ => Value::Unset,
     }
 }
 
-fn select_in_text_map<'a>(map: &'a BTreeMap<String, String>, rest: &[String]) -> Value<'a> {
+fn select_text_map_entry<'a>(map: &'a BTreeMap<String, String>, rest: &[String]) -> Value<'a> {
     match rest.first() {
         None => Value::TextMap(map),
         Some(key) => map.get(key).map_or(Value::Missing, |value| value.as_str().into()),
     }
 }
 
-fn select_in_address_map<'a>(map: &'a BTreeMap<String, ServiceAddress>, rest: &[String]) -> Value<'a> {
+fn select_address_map_entry<'a>(map: &'a BTreeMap<String, ServiceAddress>, rest: &[String]) -> Value<'a> {
     let Some((key, field)) = rest.split_first() else { return Value::AddressMap(map) };
     let Some(found) = map.get(key) else { return Value::Missing };
     match field.first().map(String::as_str) {
@@ -165,7 +165,7 @@ fn select_in_address_map<'a>(map: &'a BTreeMap<String, ServiceAddress>, rest: &[
     }
 }
 
-fn select_in_weights<'a>(weights: Weights, rest: &[String]) -> Value<'a> {
+fn select_weights_field<'a>(weights: Weights, rest: &[String]) -> Value<'a> {
     match rest.first().map(String::as_str) {
         Some("Passing") => Value::Int(i64::from(weights.passing)),
         Some("Warning") => Value::Int(i64::from(weights.warning)),
@@ -173,36 +173,44 @@ fn select_in_weights<'a>(weights: Weights, rest: &[String]) -> Value<'a> {
     }
 }
 
-fn select_in_ports<'a>(service: &Service, rest: &[String]) -> Value<'a> {
+fn select_ports_field<'a>(service: &Service, rest: &[String]) -> Value<'a> {
     select_json(&serde_json::json!(service.listeners().ports), rest)
 }
 
-/// Reads a selector below `Proxy`. That field is stored as the client sent it, so it is parsed on demand.
-fn select_in_proxy<'a>(service: &Service, rest: &[String]) -> Value<'a> {
+/// Reads the field at the path `rest` within the service's `Proxy` object. That object is stored as the JSON that the
+/// client sent, so it is parsed on demand.
+fn select_proxy_field<'a>(service: &Service, rest: &[String]) -> Value<'a> {
     if service.proxy_json.is_empty() {
-        return unset_value(rest);
+        return value_of_unset_field(rest);
     }
-    serde_json::from_str(&service.proxy_json).map_or_else(|_| unset_value(rest), |json| select_json(&json, rest))
+    serde_json::from_str(&service.proxy_json)
+        .map_or_else(|_| value_of_unset_field(rest), |json| select_json(&json, rest))
 }
 
 fn select_json<'a>(json: &Json, path: &[String]) -> Value<'a> {
     match (json, path.split_first()) {
         (Json::Array(list), None) => Value::Count(list.len()),
         (Json::Array(list), Some(_)) => Value::Each(list.iter().map(|one| select_json(one, path)).collect()),
-        (Json::Object(map), Some((head, rest))) => match map.iter().find(|(key, _)| same_key(key, head)) {
-            Some((_, value)) => select_json(value, rest),
-            None => unset_value(path),
-        },
+        (Json::Object(map), Some((head, rest))) => {
+            match map.iter().find(|(key, _)| key_matches_field_name(key, head)) {
+                Some((_, value)) => select_json(value, rest),
+                None => value_of_unset_field(path),
+            }
+        }
         (Json::String(text), None) => Value::Text(Cow::Owned(text.clone())),
         (Json::Bool(flag), None) => Value::Bool(*flag),
         (Json::Number(number), None) => number.as_i64().map_or(Value::Unset, Value::Int),
-        (Json::Null | Json::String(_) | Json::Bool(_) | Json::Number(_) | Json::Object(_), _) => unset_value(path),
+        (Json::Null | Json::String(_) | Json::Bool(_) | Json::Number(_) | Json::Object(_), _) => {
+            value_of_unset_field(path)
+        }
     }
 }
 
-/// Returns the value of an unset field. For a field inside an absent list, the result is an empty list of values, so
-/// that no comparison is true.
-fn unset_value<'a>(path: &[String]) -> Value<'a> {
+/// Returns the value of the field at `path` when that field is not set. This is normally `Value::Unset`.
+///
+/// A field inside a missing list, such as `Upstreams.Datacenter`, has no values at all. Every comparison with such a
+/// field is false.
+fn value_of_unset_field<'a>(path: &[String]) -> Value<'a> {
     let inside_list = matches!(path, [.., list, _] if list == "Upstreams" || list == "Paths");
     if inside_list || path.first().is_some_and(|head| head == "Upstreams" && path.len() > 1) {
         return Value::Each(Vec::new());
@@ -212,7 +220,7 @@ fn unset_value<'a>(path: &[String]) -> Value<'a> {
 
 /// Whether the client-supplied key `written` refers to the field `name`. The comparison ignores letter case and
 /// underscores, because clients may use any case, including snake_case.
-fn same_key(written: &str, name: &str) -> bool {
+fn key_matches_field_name(written: &str, name: &str) -> bool {
     written
         .bytes()
         .filter(|byte| *byte != b'_')

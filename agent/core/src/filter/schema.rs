@@ -20,15 +20,15 @@ pub enum RecordKind {
     Checks,
     /// `/v1/health/service/:name`: [`super::HealthRow`].
     Health,
-    /// Binding rules: [`crate::acl::login::Identity`].
+    /// The identity that the selector of a binding rule is evaluated against: [`crate::acl::login::Identity`].
     Login,
     /// Binding rules of a `kubernetes` auth method: [`crate::acl::login::Identity`].
     KubernetesLogin,
     /// `/v1/connect/intentions`: [`crate::mesh::intention::Intention`].
     Intentions,
-    /// `/v1/sites`: [`crate::fleet::report::SiteState`].
+    /// `/v1/sites`: [`crate::fleet::report::SiteOverview`].
     Sites,
-    /// `/v1/agent/members`: [`super::JsonRow`].
+    /// The gossip members that `/v1/agent/members` lists, each as a [`super::JsonRow`].
     Members,
     /// `/v1/config/:kind`: [`super::JsonRow`]. The fields depend on the kind, so the caller validates
     /// [`super::Filter::fields`].
@@ -36,24 +36,24 @@ pub enum RecordKind {
 }
 
 impl RecordKind {
-    pub(super) fn shape(self) -> &'static Shape {
+    pub(super) fn record_shape(self) -> &'static Shape {
         match self {
-            RecordKind::Nodes => &NODE,
-            RecordKind::Instances => &INSTANCE,
-            RecordKind::Services => &SERVICE,
-            RecordKind::Checks => &CHECK,
-            RecordKind::Health => &HEALTH,
-            RecordKind::Login => &LOGIN,
-            RecordKind::KubernetesLogin => &KUBERNETES_LOGIN,
-            RecordKind::Intentions => &INTENTION,
-            RecordKind::Sites => &SITE,
-            RecordKind::Members => &MEMBER,
+            RecordKind::Nodes => &NODE_SHAPE,
+            RecordKind::Instances => &INSTANCE_SHAPE,
+            RecordKind::Services => &SERVICE_SHAPE,
+            RecordKind::Checks => &CHECK_SHAPE,
+            RecordKind::Health => &HEALTH_SHAPE,
+            RecordKind::Login => &LOGIN_SHAPE,
+            RecordKind::KubernetesLogin => &KUBERNETES_LOGIN_SHAPE,
+            RecordKind::Intentions => &INTENTION_SHAPE,
+            RecordKind::Sites => &SITE_SHAPE,
+            RecordKind::Members => &MEMBER_SHAPE,
             RecordKind::ConfigEntries => &Shape::Untyped,
         }
     }
 }
 
-/// The type of a selector.
+/// The type of a record, or of a field that a filter can select.
 #[derive(Debug)]
 pub(super) enum Shape {
     Text,
@@ -69,10 +69,10 @@ pub(super) enum Shape {
 }
 
 impl Shape {
-    /// Returns the type of the selector `path`.
+    /// Returns the type of the field that the selector `path` names.
     ///
     /// # Errors
-    /// The length of the shortest invalid prefix of `path`.
+    /// `path` is invalid. The error value is the number of segments up to and including the first invalid one.
     pub(super) fn resolve(&self, path: &[String]) -> Result<&Shape, usize> {
         let Some((head, rest)) = path.split_first() else { return Ok(self) };
         let found = match self {
@@ -103,15 +103,15 @@ impl Shape {
 const TEXT: &Shape = &Shape::Text;
 const INT: &Shape = &Shape::Int;
 const BOOL: &Shape = &Shape::Bool;
-const TEXTS: &Shape = &Shape::Strings;
+const TEXT_LIST: &Shape = &Shape::Strings;
 const TEXT_MAP: &Shape = &Shape::Map(TEXT);
 const ADDRESS_MAP: &Shape = &Shape::Map(&Shape::Record(&[("Address", TEXT), ("Port", INT)]));
-const WEIGHTS: &Shape = &Shape::Record(&[("Passing", INT), ("Warning", INT)]);
-const CONNECT: &Shape = &Shape::Record(&[("Native", BOOL)]);
-const PORTS: &Shape = &Shape::Records(&Shape::Record(&[("Name", TEXT), ("Port", INT), ("Default", BOOL)]));
-const MESH_GATEWAY: &Shape = &Shape::Record(&[("Mode", TEXT)]);
+const WEIGHTS_SHAPE: &Shape = &Shape::Record(&[("Passing", INT), ("Warning", INT)]);
+const CONNECT_SHAPE: &Shape = &Shape::Record(&[("Native", BOOL)]);
+const PORTS_SHAPE: &Shape = &Shape::Records(&Shape::Record(&[("Name", TEXT), ("Port", INT), ("Default", BOOL)]));
+const MESH_GATEWAY_SHAPE: &Shape = &Shape::Record(&[("Mode", TEXT)]);
 
-const PROXY: &Shape = &Shape::Record(&[
+const PROXY_SHAPE: &Shape = &Shape::Record(&[
     ("DestinationServiceName", TEXT),
     ("DestinationServiceID", TEXT),
     ("LocalServiceAddress", TEXT),
@@ -127,10 +127,10 @@ const PROXY: &Shape = &Shape::Record(&[
             ("Datacenter", TEXT),
             ("LocalBindAddress", TEXT),
             ("LocalBindPort", INT),
-            ("MeshGateway", MESH_GATEWAY),
+            ("MeshGateway", MESH_GATEWAY_SHAPE),
         ])),
     ),
-    ("MeshGateway", MESH_GATEWAY),
+    ("MeshGateway", MESH_GATEWAY_SHAPE),
     (
         "Expose",
         &Shape::Record(&[
@@ -149,7 +149,7 @@ const PROXY: &Shape = &Shape::Record(&[
     ),
 ]);
 
-const NODE: Shape = Shape::Record(&[
+const NODE_SHAPE: Shape = Shape::Record(&[
     ("ID", TEXT),
     ("Node", TEXT),
     ("Address", TEXT),
@@ -158,24 +158,24 @@ const NODE: Shape = Shape::Record(&[
     ("Meta", TEXT_MAP),
 ]);
 
-const SERVICE: Shape = Shape::Record(&[
+const SERVICE_SHAPE: Shape = Shape::Record(&[
     ("Kind", TEXT),
     ("ID", TEXT),
     ("Service", TEXT),
-    ("Tags", TEXTS),
+    ("Tags", TEXT_LIST),
     ("Address", TEXT),
     ("TaggedAddresses", ADDRESS_MAP),
     ("Meta", TEXT_MAP),
     ("Port", INT),
-    ("Ports", PORTS),
+    ("Ports", PORTS_SHAPE),
     ("SocketPath", TEXT),
-    ("Weights", WEIGHTS),
+    ("Weights", WEIGHTS_SHAPE),
     ("EnableTagOverride", BOOL),
-    ("Proxy", PROXY),
-    ("Connect", CONNECT),
+    ("Proxy", PROXY_SHAPE),
+    ("Connect", CONNECT_SHAPE),
 ]);
 
-const INSTANCE: Shape = Shape::Record(&[
+const INSTANCE_SHAPE: Shape = Shape::Record(&[
     ("ID", TEXT),
     ("Node", TEXT),
     ("Address", TEXT),
@@ -185,20 +185,20 @@ const INSTANCE: Shape = Shape::Record(&[
     ("ServiceKind", TEXT),
     ("ServiceID", TEXT),
     ("ServiceName", TEXT),
-    ("ServiceTags", TEXTS),
+    ("ServiceTags", TEXT_LIST),
     ("ServiceAddress", TEXT),
     ("ServiceTaggedAddresses", ADDRESS_MAP),
-    ("ServiceWeights", WEIGHTS),
+    ("ServiceWeights", WEIGHTS_SHAPE),
     ("ServiceMeta", TEXT_MAP),
     ("ServicePort", INT),
-    ("ServicePorts", PORTS),
+    ("ServicePorts", PORTS_SHAPE),
     ("ServiceSocketPath", TEXT),
     ("ServiceEnableTagOverride", BOOL),
-    ("ServiceProxy", PROXY),
-    ("ServiceConnect", CONNECT),
+    ("ServiceProxy", PROXY_SHAPE),
+    ("ServiceConnect", CONNECT_SHAPE),
 ]);
 
-const CHECK: Shape = Shape::Record(&[
+const CHECK_SHAPE: Shape = Shape::Record(&[
     ("Node", TEXT),
     ("CheckID", TEXT),
     ("Name", TEXT),
@@ -207,11 +207,11 @@ const CHECK: Shape = Shape::Record(&[
     ("Output", TEXT),
     ("ServiceID", TEXT),
     ("ServiceName", TEXT),
-    ("ServiceTags", TEXTS),
+    ("ServiceTags", TEXT_LIST),
     ("Type", TEXT),
 ]);
 
-const MEMBER: Shape = Shape::Record(&[
+const MEMBER_SHAPE: Shape = Shape::Record(&[
     ("Name", TEXT),
     ("Addr", TEXT),
     ("Port", INT),
@@ -225,12 +225,12 @@ const MEMBER: Shape = Shape::Record(&[
     ("DelegateCur", INT),
 ]);
 
-const LOGIN: Shape = Shape::Record(&[("value", TEXT_MAP), ("list", &Shape::Map(TEXTS))]);
+const LOGIN_SHAPE: Shape = Shape::Record(&[("value", TEXT_MAP), ("list", &Shape::Map(TEXT_LIST))]);
 
-const KUBERNETES_LOGIN: Shape =
+const KUBERNETES_LOGIN_SHAPE: Shape =
     Shape::Record(&[("serviceaccount", &Shape::Record(&[("namespace", TEXT), ("name", TEXT), ("uid", TEXT)]))]);
 
-const INTENTION: Shape = Shape::Record(&[
+const INTENTION_SHAPE: Shape = Shape::Record(&[
     ("ID", TEXT),
     ("Description", TEXT),
     ("SourceNS", TEXT),
@@ -243,7 +243,7 @@ const INTENTION: Shape = Shape::Record(&[
     ("Meta", TEXT_MAP),
 ]);
 
-const SITE: Shape = Shape::Record(&[
+const SITE_SHAPE: Shape = Shape::Record(&[
     ("Name", TEXT),
     ("Status", TEXT),
     ("Health", TEXT),
@@ -253,10 +253,10 @@ const SITE: Shape = Shape::Record(&[
     ("HubServer", TEXT),
     ("Transport", TEXT),
     ("Device", &Shape::Record(&[("Node", TEXT), ("Version", TEXT)])),
-    ("Report", &SITE_REPORT),
+    ("Report", &SITE_REPORT_SHAPE),
 ]);
 
-const SITE_REPORT: Shape = Shape::Record(&[
+const SITE_REPORT_SHAPE: Shape = Shape::Record(&[
     ("AppliedRevision", INT),
     ("Converged", BOOL),
     ("Rejected", &Shape::Record(&[("Revision", INT), ("Error", TEXT)])),
@@ -265,13 +265,15 @@ const SITE_REPORT: Shape = Shape::Record(&[
     ("ChecksCritical", INT),
     ("ServiceCount", INT),
     ("ProblemCount", INT),
-    ("Services", &Shape::Records(&SITE_SERVICE)),
-    ("Problems", &Shape::Records(&SITE_PROBLEM)),
+    ("Services", &Shape::Records(&SITE_SERVICE_SHAPE)),
+    ("Problems", &Shape::Records(&SITE_PROBLEM_SHAPE)),
 ]);
 
-const SITE_SERVICE: Shape = Shape::Record(&[("Name", TEXT), ("Passing", INT), ("Warning", INT), ("Critical", INT)]);
+const SITE_SERVICE_SHAPE: Shape =
+    Shape::Record(&[("Name", TEXT), ("Passing", INT), ("Warning", INT), ("Critical", INT)]);
 
-const SITE_PROBLEM: Shape =
+const SITE_PROBLEM_SHAPE: Shape =
     Shape::Record(&[("Kind", TEXT), ("Node", TEXT), ("Service", TEXT), ("Name", TEXT), ("Detail", TEXT)]);
 
-const HEALTH: Shape = Shape::Record(&[("Node", &NODE), ("Service", &SERVICE), ("Checks", &Shape::Records(&CHECK))]);
+const HEALTH_SHAPE: Shape =
+    Shape::Record(&[("Node", &NODE_SHAPE), ("Service", &SERVICE_SHAPE), ("Checks", &Shape::Records(&CHECK_SHAPE))]);

@@ -47,9 +47,9 @@ fn a_regular_expression_that_does_not_compile_is_rejected() {
 }
 
 #[test]
-fn length_depth_and_regex_size_are_bounded() {
+fn a_filter_that_is_too_long_too_deep_or_has_a_huge_regex_is_rejected() {
     for text in [
-        "x".repeat(TEXT_BYTES_MAX + 1),
+        "x".repeat(FILTER_BYTES_MAX + 1),
         "(".repeat(5_000) + "Name == x" + &")".repeat(5_000),
         "not ".repeat(4_000) + "Name == x",
         format!("Name matches `{}`", "(a{1,500}){1,500}"),
@@ -91,32 +91,32 @@ fn a_filter_on_proxy_fields_is_evaluated_against_the_raw_proxy_json() {
         ("Proxy.Expose.Paths.Path != x", false),
         ("Proxy.MeshGateway.Mode == ``", true),
     ] {
-        assert_eq!(passes(RecordKind::Services, text, &service), expected, "{text}");
+        assert_eq!(filter_matches(RecordKind::Services, text, &service), expected, "{text}");
     }
 }
 
 #[test]
-fn node_service_and_check_fields_are_selectable() {
+fn filters_can_select_the_fields_of_nodes_services_and_checks() {
     let world = RecordedCatalog::new();
     let node = NodeRow { node: &world.nodes[0], datacenter: "dc1" };
     for text in [
         "Node == n1 and Address == `10.1.0.1` and Datacenter == dc1 and ID == ``",
         "Meta.env == prod and TaggedAddresses.wan == `1.2.3.4` and wan in TaggedAddresses",
     ] {
-        assert!(passes(RecordKind::Nodes, text, &node), "{text}");
+        assert!(filter_matches(RecordKind::Nodes, text, &node), "{text}");
     }
     for text in [
         "ID == web1 and Service == web and Port == 8080 and Kind == `` and Address == `10.9.0.1`",
         "v1 in Tags and Meta.ver == 3 and Weights.Warning == 2 and TaggedAddresses.lan.Port == 8080",
         "EnableTagOverride == false and Connect.Native == false",
     ] {
-        assert!(passes(RecordKind::Services, text, &*world.services[0]), "{text}");
+        assert!(filter_matches(RecordKind::Services, text, &*world.services[0]), "{text}");
     }
     for text in [
         "CheckID == c1 and Name == `C one` and Status == passing and Notes == nn and Output == fine and Type == ``",
         "Node == n1 and ServiceID == web1 and ServiceName == web and primary in ServiceTags",
     ] {
-        assert!(passes(RecordKind::Checks, text, &*world.checks[0][0]), "{text}");
+        assert!(filter_matches(RecordKind::Checks, text, &*world.checks[0][0]), "{text}");
     }
 }
 
@@ -203,12 +203,12 @@ impl RecordedCatalog {
             let (node, service) = (&*self.nodes[*at], &*self.services[*at]);
             let health = HealthRow { node, service, checks: &self.checks[*at], datacenter: "dc1" };
             let instance = InstanceRow { node, service, datacenter: "dc1" };
-            filter.matches(if family == RecordKind::Health { &health as &dyn Selectable } else { &instance })
+            filter.matches(if family == RecordKind::Health { &health as &dyn Filterable } else { &instance })
         });
         format!("={}", passing.count())
     }
 }
 
-fn passes(family: RecordKind, text: &str, record: &dyn Selectable) -> bool {
+fn filter_matches(family: RecordKind, text: &str, record: &dyn Filterable) -> bool {
     Filter::compile(family, text).unwrap_or_else(|refused| panic!("{text}: {refused}")).matches(record)
 }

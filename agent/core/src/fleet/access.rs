@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::blob::BlobRef;
 use super::desired::plan::changed_assignments;
 use super::desired::{Assignment, Item, ItemKind, Revision};
-use crate::acl::node_token::POLICY_TOKEN_FUNCTION;
+use crate::acl::node_token::POLICY_TOKEN_FUNCTION_NAME;
 use crate::acl::{Access, Permissions, Resource};
 use crate::digest::Digest;
 use crate::state::State;
 use crate::state::plugin::plugin_version_key;
 
-/// A permission that an item needs.
+/// A permission that a token needs to read or change an item of a revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum RequiredPermission {
@@ -48,10 +48,12 @@ impl RequiredPermission {
             RequiredPermission::WriteKey(key) => token.allows(Access::Write, Resource::Key(key)),
             RequiredPermission::WriteKeyPrefix(prefix) => token.allows(Access::Write, Resource::KeyPrefix(prefix)),
             RequiredPermission::WriteService(name) => token.allows(Access::Write, Resource::Service(name)),
-            RequiredPermission::ReadAllKeys => token.allows_all(Access::Read, |name| Resource::Key(name)),
-            RequiredPermission::ReadAllServices => token.allows_all(Access::Read, |name| Resource::Service(name)),
-            RequiredPermission::WriteAllServices => token.allows_all(Access::Write, |name| Resource::Service(name)),
-            RequiredPermission::WriteAllNodes => token.allows_all(Access::Write, |name| Resource::Node(name)),
+            RequiredPermission::ReadAllKeys => token.allows_all_names(Access::Read, |name| Resource::Key(name)),
+            RequiredPermission::ReadAllServices => token.allows_all_names(Access::Read, |name| Resource::Service(name)),
+            RequiredPermission::WriteAllServices => {
+                token.allows_all_names(Access::Write, |name| Resource::Service(name))
+            }
+            RequiredPermission::WriteAllNodes => token.allows_all_names(Access::Write, |name| Resource::Node(name)),
             RequiredPermission::ReadAcls => token.allows(Access::Read, Resource::Acl),
             RequiredPermission::WriteAcls => token.allows(Access::Write, Resource::Acl),
         }
@@ -61,7 +63,7 @@ impl RequiredPermission {
 /// Why a token may not store or roll out a revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
-pub enum ItemDenied {
+pub enum ItemAccessError {
     #[error("changing the {} {name:?} needs {need}", .kind.name())]
     Change { kind: ItemKind, name: String, need: RequiredPermission },
     #[error(
@@ -72,8 +74,8 @@ pub enum ItemDenied {
     CopiedContent { kind: ItemKind, name: String },
 }
 
-/// Authorizes one token's access to items.
-pub struct ItemAuthorizer<'a> {
+/// Authorizes one token's access to the items of revisions, such as keys, policies and templates.
+pub struct RevisionItemAuthorizer<'a> {
     /// The hub's state, which has the content of the items.
     pub state: &'a State,
     /// The token's permissions.
@@ -83,25 +85,27 @@ pub struct ItemAuthorizer<'a> {
     pub definition_needs: fn(ItemKind, &[u8]) -> Vec<RequiredPermission>,
 }
 
-impl ItemAuthorizer<'_> {
+impl RevisionItemAuthorizer<'_> {
     /// Authorizes the replacement of one revision with another.
     ///
     /// # Errors
     /// The first changed item for which the token lacks a permission.
-    pub fn require_change(&self, old: &Revision, new: &Revision) -> Result<(), ItemDenied> {
-        changed_items(old, new).try_for_each(|item| match self.unmet_need(item, Access::Write) {
-            Some(need) => Err(ItemDenied::Change { kind: item.kind, name: item.name.clone(), need }),
+    pub fn authorize_change(&self, old: &Revision, new: &Revision) -> Result<(), ItemAccessError> {
+        changed_items(old, new).try_for_each(|item| match self.missing_permission(item, Access::Write) {
+            Some(need) => Err(ItemAccessError::Change { kind: item.kind, name: item.name.clone(), need }),
             None => Ok(()),
         })
     }
 
-    /// Checks that the token may use the content that a new revision refers to. Items share content by digest, so
-    /// without this check a token could copy a secret into an item that the token may read.
+    /// Checks that the token may read the stored content that the revision `new` refers to.
+    ///
+    /// Items refer to their content by digest. Without this check, a token could put the digest of a secret into one of
+    /// its own items, and then read the secret there.
     ///
     /// # Errors
-    /// The content of a new item is already stored, but the token may not read any of the stored items that have this
-    /// content. The error names the first such new item.
-    pub fn authorize_content_reuse(&self, new: &Revision) -> Result<(), ItemDenied> {
+    /// A new item refers to stored content that appears only in items that the token cannot read. The error names the
+    /// first such new item.
+    pub fn authorize_content_references(&self, new: &Revision) -> Result<(), ItemAccessError> {
         let mut new_items: BTreeSet<_> =
             new.items().map(|item| (item.content.digest, item.kind, item.name.clone())).collect();
         let wanted: BTreeSet<Digest> = new.items().map(|item| item.content.digest).collect();
@@ -114,7 +118,7 @@ impl ItemAuthorizer<'_> {
             }
         }
         match new_items.into_iter().find(|(digest, ..)| is_readable.get(digest) == Some(&false)) {
-            Some((_, kind, name)) => Err(ItemDenied::CopiedContent { kind, name }),
+            Some((_, kind, name)) => Err(ItemAccessError::CopiedContent { kind, name }),
             None => Ok(()),
         }
     }
@@ -131,20 +135,21 @@ impl ItemAuthorizer<'_> {
     }
 
     fn may_read(&self, item: &Item) -> bool {
-        item.content.size == 0 || self.unmet_need(item, Access::Read).is_none()
+        item.content.size == 0 || self.missing_permission(item, Access::Read).is_none()
     }
 
-    /// Whether the template in `content` might render an ACL token that is linked to one of the hub's policies. Such a
-    /// template would expose that token to nodes.
-    fn may_render_tokens(&self, content: &BlobRef) -> bool {
-        // Parse and re-encode the JSON before searching it, because an escape sequence could hide the function's name.
+    /// Whether the template in `content` might call `policyToken`. That function renders an ACL token for one of the
+    /// hub's policies, and thereby exposes the token on the nodes.
+    fn might_expose_acl_token(&self, content: &BlobRef) -> bool {
+        // Parse and re-encode the JSON before searching it, because an escape sequence could hide the name
+        // `policyToken`.
         let json = self.state.blob(content).and_then(|bytes| serde_json::from_slice::<serde_json::Value>(&bytes).ok());
-        json.is_none_or(|json| json.to_string().contains(POLICY_TOKEN_FUNCTION))
+        json.is_none_or(|json| json.to_string().contains(POLICY_TOKEN_FUNCTION_NAME))
     }
 
     /// Returns the first permission that the token lacks for reading or writing the item, if any. Reading a definition
     /// needs the same permissions as changing it, because definitions can contain credentials.
-    fn unmet_need(&self, Item { kind, name, content }: &Item, access: Access) -> Option<RequiredPermission> {
+    fn missing_permission(&self, Item { kind, name, content }: &Item, access: Access) -> Option<RequiredPermission> {
         let needs = match (kind, access) {
             (ItemKind::Prefix, _) => vec![RequiredPermission::WriteKeyPrefix(name.clone())],
             (ItemKind::Key, Access::Write) => vec![RequiredPermission::WriteKey(name.clone())],
@@ -154,11 +159,11 @@ impl ItemAuthorizer<'_> {
             (ItemKind::Plugin | ItemKind::PluginFile | ItemKind::PluginSignature, _) => {
                 vec![RequiredPermission::WriteKey(plugin_version_key(name))]
             }
-            (ItemKind::Template, Access::Write) if self.may_render_tokens(content) => {
+            (ItemKind::Template, Access::Write) if self.might_expose_acl_token(content) => {
                 vec![RequiredPermission::WriteAcls]
             }
-            // A template needs these broad permissions, because it reads data with the node's token, and passes the
-            // data to a file and a command on the node.
+            // A template reads keys and services with the node's token, writes a file on the node, and runs a command
+            // there. It therefore needs these broad permissions.
             (ItemKind::Template, _) => vec![
                 RequiredPermission::ReadAllKeys,
                 RequiredPermission::ReadAllServices,
@@ -174,13 +179,15 @@ impl ItemAuthorizer<'_> {
 }
 
 /// Whether replacing one revision with another can change an ACL policy at some site.
-pub fn changes_policies(old: &Revision, new: &Revision) -> bool {
+pub fn has_policy_changes(old: &Revision, new: &Revision) -> bool {
     changed_items(old, new).any(|item| item.kind == ItemKind::Policy)
 }
 
-/// Finds the items that can differ between two revisions at some site, and returns all versions of those items. The
-/// result includes the versions in unchanged assignments, because a change to an overriding assignment can make a site
-/// start or stop using such a version.
+/// Finds the items that can differ between `old` and `new` at some site.
+///
+/// Several assignments can define an item with the same kind and name, such as a default and an override. If one of
+/// these definitions changes, all of them are returned, from both revisions. For example, if the override is removed,
+/// sites start to use the default, although the default itself has not changed.
 fn changed_items<'a>(old: &'a Revision, new: &'a Revision) -> impl Iterator<Item = &'a Item> {
     let mut changed = BTreeSet::new();
     for pair in changed_assignments(old, new) {
@@ -200,24 +207,26 @@ fn changed_items<'a>(old: &'a Revision, new: &'a Revision) -> impl Iterator<Item
 fn item_versions(assignment: Option<&Assignment>) -> BTreeSet<(ItemKind, &str, Digest, bool)> {
     let Some(assignment) = assignment else { return BTreeSet::new() };
     let items = assignment.items.iter();
-    items.map(|item| (item.kind, item.name.as_str(), item.content.digest, assignment.expands(item))).collect()
+    items
+        .map(|item| (item.kind, item.name.as_str(), item.content.digest, assignment.has_placeholders_in(item)))
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::acl::Default as DefaultPolicy;
+    use crate::acl::DefaultPolicy;
     use crate::acl::rules::{RuleSyntax, parse};
     use crate::fleet::Labels;
-    use crate::fleet::blob::put_single_chunk_blob;
-    use crate::fleet::desired::{ExpandedItem, Tier};
+    use crate::fleet::blob::ops_to_put_single_chunk_blob;
+    use crate::fleet::desired::{AssignmentTier, ExpandedItem};
     use crate::state::Command;
     use crate::state::tables::DocumentOp;
-    use crate::state::trial::StateHarness;
+    use crate::state::test_harness::StateHarness;
 
-    const APP_KEYS: &str = r#"key_prefix "app/" { policy = "write" }"#;
+    const APP_KEYS_WRITE_RULE: &str = r#"key_prefix "app/" { policy = "write" }"#;
     const PLAIN_TEMPLATE: &str = r#"{"Body": {"contents": "text"}}"#;
-    const TOKEN_TEMPLATE: &str = r#"{"Body": {"contents": "{{ \u0070olicyToken `admin` }}"}}"#;
+    const POLICY_TOKEN_TEMPLATE: &str = r#"{"Body": {"contents": "{{ \u0070olicyToken `admin` }}"}}"#;
 
     fn assignment(name: &str, items: &[(ItemKind, &str, &str)]) -> Assignment {
         let item = |(kind, name, content): &(ItemKind, &str, &str)| Item {
@@ -229,88 +238,97 @@ mod tests {
     }
 
     /// Runs `work` for a token with these rules, at a hub that has stored `stored`.
-    fn with_authorizer<T>(rules: &str, stored: &Revision, work: impl FnOnce(ItemAuthorizer<'_>) -> T) -> T {
+    fn with_authorizer<T>(rules: &str, stored: &Revision, work: impl FnOnce(RevisionItemAuthorizer<'_>) -> T) -> T {
         let mut hub = StateHarness::new();
         let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };
         hub.apply(Command::Documents(stored.documents().into_iter().map(put).collect()));
-        for template in [PLAIN_TEMPLATE, TOKEN_TEMPLATE] {
-            hub.apply(Command::Documents(put_single_chunk_blob(template.as_bytes(), 1)));
+        for template in [PLAIN_TEMPLATE, POLICY_TOKEN_TEMPLATE] {
+            hub.apply(Command::Documents(ops_to_put_single_chunk_blob(template.as_bytes(), 1)));
         }
         let token = Permissions::new(parse(rules, RuleSyntax::Current).unwrap(), DefaultPolicy::Deny);
-        work(ItemAuthorizer { state: &hub.state, token: &token, definition_needs: |_, _| Vec::new() })
+        work(RevisionItemAuthorizer { state: &hub.state, token: &token, definition_needs: |_, _| Vec::new() })
     }
 
-    fn unmet_need(rules: &str, old: Vec<Assignment>, new: Vec<Assignment>) -> Option<RequiredPermission> {
+    fn missing_permission(rules: &str, old: Vec<Assignment>, new: Vec<Assignment>) -> Option<RequiredPermission> {
         let (old, new) = (Revision::new(1, old), Revision::new(2, new));
-        match with_authorizer(rules, &old, |authorizer| authorizer.require_change(&old, &new)) {
-            Err(ItemDenied::Change { need, .. }) => Some(need),
+        match with_authorizer(rules, &old, |authorizer| authorizer.authorize_change(&old, &new)) {
+            Err(ItemAccessError::Change { need, .. }) => Some(need),
             _ => None,
         }
     }
 
     #[test]
-    fn permissions_are_required_only_for_changed_items() {
+    fn a_new_revision_requires_permissions_only_for_the_items_that_it_changes() {
         let with =
             |value, rules| vec![assignment("all", &[(ItemKind::Key, "app/a", value), (ItemKind::Policy, "p", rules)])];
-        assert_eq!(unmet_need(APP_KEYS, with("1", "old"), with("2", "old")), None);
+        assert_eq!(missing_permission(APP_KEYS_WRITE_RULE, with("1", "old"), with("2", "old")), None);
         assert_eq!(
-            unmet_need("", with("1", "old"), with("2", "old")),
+            missing_permission("", with("1", "old"), with("2", "old")),
             Some(RequiredPermission::WriteKey("app/a".into()))
         );
-        assert_eq!(unmet_need(APP_KEYS, with("1", "old"), with("1", "new")), Some(RequiredPermission::WriteAcls));
+        assert_eq!(
+            missing_permission(APP_KEYS_WRITE_RULE, with("1", "old"), with("1", "new")),
+            Some(RequiredPermission::WriteAcls)
+        );
     }
 
     #[test]
-    fn moving_or_removing_an_assignment_requires_write_access_to_its_items() {
+    fn changing_which_sites_get_a_policy_requires_acl_write() {
         let old = assignment("all", &[(ItemKind::Policy, "p", "rules")]);
         for new in [
             vec![Assignment { sites: Labels::from([("ring".into(), "0".into())]), ..old.clone() }],
-            vec![Assignment { tier: Tier::Override, ..old.clone() }],
+            vec![Assignment { tier: AssignmentTier::Override, ..old.clone() }],
             vec![Assignment { name: "renamed".into(), ..old.clone() }],
             Vec::new(),
         ] {
-            assert_eq!(unmet_need(APP_KEYS, vec![old.clone()], new), Some(RequiredPermission::WriteAcls));
+            assert_eq!(
+                missing_permission(APP_KEYS_WRITE_RULE, vec![old.clone()], new),
+                Some(RequiredPermission::WriteAcls)
+            );
         }
     }
 
     #[test]
-    fn write_access_to_a_key_is_required_to_enable_its_placeholders() {
+    fn enabling_placeholder_expansion_for_a_key_requires_write_access_to_the_key() {
         let old = assignment("all", &[(ItemKind::Key, "db/host", "${site}")]);
         let new = Assignment { expanded: vec![ExpandedItem::new(ItemKind::Key, "db/host".into())], ..old.clone() };
-        assert_eq!(unmet_need(APP_KEYS, vec![old], vec![new]), Some(RequiredPermission::WriteKey("db/host".into())));
+        assert_eq!(
+            missing_permission(APP_KEYS_WRITE_RULE, vec![old], vec![new]),
+            Some(RequiredPermission::WriteKey("db/host".into()))
+        );
     }
 
     #[test]
-    fn a_template_needs_read_access_to_every_key() {
+    fn adding_a_template_requires_read_access_to_the_whole_kv_store() {
         let all = r#"key_prefix "" { policy = "read" } service_prefix "" { policy = "read" } node_prefix "" { policy = "write" }"#;
         let new = || vec![assignment("all", &[(ItemKind::Template, "/etc/a", PLAIN_TEMPLATE)])];
-        assert_eq!(unmet_need(all, Vec::new(), new()), None);
+        assert_eq!(missing_permission(all, Vec::new(), new()), None);
         let with_exception = format!(r#"{all} key "secret" {{ policy = "deny" }}"#);
-        assert_eq!(unmet_need(&with_exception, Vec::new(), new()), Some(RequiredPermission::ReadAllKeys));
+        assert_eq!(missing_permission(&with_exception, Vec::new(), new()), Some(RequiredPermission::ReadAllKeys));
     }
 
     #[test]
     fn a_template_that_renders_a_token_needs_acl_write() {
-        let new = vec![assignment("all", &[(ItemKind::Template, "/etc/a", TOKEN_TEMPLATE)])];
-        assert_eq!(unmet_need("", Vec::new(), new), Some(RequiredPermission::WriteAcls));
+        let new = vec![assignment("all", &[(ItemKind::Template, "/etc/a", POLICY_TOKEN_TEMPLATE)])];
+        assert_eq!(missing_permission("", Vec::new(), new), Some(RequiredPermission::WriteAcls));
     }
 
     #[test]
-    fn a_token_may_leave_an_unreadable_item_in_a_revision_but_may_not_copy_the_content() {
+    fn a_token_cannot_copy_a_secret_key_into_a_key_that_it_can_read() {
         let with = |value| {
             Revision::new(
                 1,
                 vec![assignment("all", &[(ItemKind::Key, "app/a", value), (ItemKind::Key, "db/password", "secret")])],
             )
         };
-        with_authorizer(APP_KEYS, &with("1"), |authorizer| {
+        with_authorizer(APP_KEYS_WRITE_RULE, &with("1"), |authorizer| {
             assert_eq!(
                 ["1", "secret"].map(|text| authorizer.may_read_content(&Digest::of(text.as_bytes()))),
                 [true, false]
             );
-            assert_eq!(authorizer.authorize_content_reuse(&with("2")), Ok(()));
-            let denied = ItemDenied::CopiedContent { kind: ItemKind::Key, name: "app/a".into() };
-            assert_eq!(authorizer.authorize_content_reuse(&with("secret")), Err(denied));
+            assert_eq!(authorizer.authorize_content_references(&with("2")), Ok(()));
+            let denied = ItemAccessError::CopiedContent { kind: ItemKind::Key, name: "app/a".into() };
+            assert_eq!(authorizer.authorize_content_references(&with("secret")), Err(denied));
         });
     }
 }

@@ -1,14 +1,15 @@
 //! Decides whether a device may connect as a site.
 //!
 //! An invitation alone is never enough to claim a site name that is or was in use, because every device of a fleet may
-//! hold the same invitation. A request causes a write only if it has a valid invitation or ticket.
+//! hold the same invitation. A device can cause a Raft write only if it has a valid invitation or ticket. A ticket is
+//! the hub's signed statement that it has admitted the site before.
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::registry::{Device, LostLabels, PendingDevice, Site, load_or_new, save};
-use super::wire::{Credential, Hello};
+use super::registry::{Device, PendingDevice, PreRestoreLabels, Site, load_or_new, save_site_op};
+use super::wire::{Hello, SiteInvitationCredential};
 use super::{Labels, PinnedCa, invitation};
 use crate::digest::Digest;
 use crate::state::State;
@@ -24,7 +25,7 @@ pub enum Rejection {
     /// The site's name or description is invalid.
     #[error("a site's name must have 1 to 63 lowercase letters, digits, dashes or underscores: change -datacenter")]
     Malformed,
-    /// The TLS chain does not authenticate the name.
+    /// The TLS certificate chain is not valid for the site name.
     #[error("the hub rejected the site's certificate: it has expired or was not issued to a server of this site")]
     Certificate,
     /// The site has no record at the hub, no invitation and no ticket.
@@ -45,7 +46,8 @@ pub enum Rejection {
     /// The site name is already used by the hub or by a WAN-federated datacenter.
     #[error("the site's name is already used by the hub or a federated datacenter: choose another with -datacenter")]
     NameReserved,
-    /// The device was renamed, or cloned after its first start.
+    /// The device's key is registered under another site name. The device was renamed, or was cloned after its first
+    /// start.
     #[error(
         "this device's key is already registered at the hub under another site name: start the device with an \
          empty data directory"
@@ -80,14 +82,15 @@ pub struct Applicant<'a> {
     pub ca: &'a PinnedCa,
     /// The device's address.
     pub address: SocketAddr,
-    /// Whether the site name belongs to another datacenter. The replicated state may have no record of that datacenter.
+    /// Whether another datacenter already uses the site name. The replicated state does not list every datacenter, so
+    /// the caller must check this.
     pub is_name_reserved: bool,
 }
 
 /// The next step for an applicant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The device is registered.
+    /// The hub has already admitted this device for the site, so the device may connect.
     Accept,
     /// The device must wait for an operator's approval.
     Wait,
@@ -95,32 +98,34 @@ pub enum Decision {
     Write(Vec<DocumentOp>),
 }
 
-/// The terms on which an invitation or a ticket admits a device.
+/// What follows from the invitation or ticket that a device presents: the site's labels, whether an operator must
+/// approve the device, and the write that updates the invitation.
 struct AdmissionTerms {
-    /// The site's labels. `None` if the site had labels that are now unknown.
+    /// The labels to give the site. `None` if they are unknown, because the device presented a ticket that contains no
+    /// labels.
     labels: Option<Labels>,
     needs_approval: bool,
     invitation_update: Option<DocumentOp>,
 }
 
-/// Decides whether an applicant is admitted.
+/// Decides whether the device `applicant` may connect as a site.
 ///
 /// # Errors
-/// Why the applicant is rejected.
+/// Why the device is rejected.
 pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result<Decision, Rejection> {
     let Applicant { hello, ca, address, is_name_reserved } = applicant;
     let mut record = load_or_new(state, &hello.site);
     let site = &mut record.content.known;
-    if site.admits(ca) {
-        let Some(lost) = detect_lost_labels(state, site, applicant) else { return Ok(Decision::Accept) };
+    if site.admits_device(ca) {
+        let Some(lost) = detect_labels_lost_in_restore(state, site, applicant) else { return Ok(Decision::Accept) };
         site.lost_labels = Some(lost);
-        return Ok(Decision::Write(vec![save(&hello.site, &record)]));
+        return Ok(Decision::Write(vec![save_site_op(&hello.site, &record)]));
     }
-    if site.is_pending(ca) {
+    if site.has_pending_device(ca) {
         return Ok(Decision::Wait);
     }
     let invitation = hello.invitation.map(|credential| credential.id);
-    if site.rejects(ca, invitation) {
+    if site.is_device_revoked(ca, invitation) {
         return Err(Rejection::Revoked);
     }
     if state.site_with_ca(ca).is_some() {
@@ -128,7 +133,7 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     }
     let AdmissionTerms { labels, needs_approval, invitation_update } = match hello.invitation {
         Some(credential) => redeem_invitation(state, &hello.site, site, credential, now_ms)?,
-        None => redeem_ticket(state, hello, ca)?,
+        None => redeem_admission_ticket(state, hello, ca)?,
     };
     if is_name_reserved || state.hub(&hello.site).is_some() || state.datacenter_cas().contains_key(&hello.site) {
         return Err(Rejection::NameReserved);
@@ -147,24 +152,28 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
     } else {
         return Err(Rejection::TooManyPending);
     }
-    Ok(Decision::Write([save(&hello.site, &record)].into_iter().chain(invitation_update).collect()))
+    Ok(Decision::Write([save_site_op(&hello.site, &record)].into_iter().chain(invitation_update).collect()))
 }
 
-/// Detects labels that were lost when the hub was restored. Returns the labels in the site's ticket if they differ from
-/// the site's stored labels. Only the first handshake after the restore can reveal a difference, because each handshake
-/// replaces the ticket.
-fn detect_lost_labels(state: &State, site: &Site, applicant: Applicant<'_>) -> Option<LostLabels> {
+/// Detects site labels that were lost when the hub was restored from an old backup. Returns the lost labels, if any.
+///
+/// At each handshake, the hub gives the site a ticket that contains the site's current labels. After a restore, the
+/// site still holds a ticket from before the restore. If the labels in that ticket differ from the stored ones, the
+/// restore has lost a change.
+///
+/// This works only at the first handshake after the restore, because that handshake replaces the ticket.
+fn detect_labels_lost_in_restore(state: &State, site: &Site, applicant: Applicant<'_>) -> Option<PreRestoreLabels> {
     let restored_ms = state.delivery_hold()?.since_ms;
-    let labels = state.verify_site_ticket(&applicant.hello.site, applicant.ca, &applicant.hello.ticket)?.labels?;
-    let is_new = labels != site.labels && site.labels_before_restore(restored_ms).is_none();
-    is_new.then_some(LostLabels { restored_ms, labels })
+    let labels = state.verify_admission_ticket(&applicant.hello.site, applicant.ca, &applicant.hello.ticket)?.labels?;
+    let is_new = labels != site.labels && site.labels_lost_in_restore(restored_ms).is_none();
+    is_new.then_some(PreRestoreLabels { restored_ms, labels })
 }
 
 fn redeem_invitation(
     state: &State,
     name: &str,
     site: &Site,
-    Credential { id, secret }: Credential,
+    SiteInvitationCredential { id, secret }: SiteInvitationCredential,
     now_ms: UnixMs,
 ) -> Result<AdmissionTerms, Rejection> {
     let found = state.site_invitation(id).filter(|record| record.content.known.secret == Digest::of(&secret));
@@ -176,7 +185,8 @@ fn redeem_invitation(
     if !agent_compat::go::matches(&invitation.names, name) {
         return Err(Rejection::NameNotAllowed);
     }
-    // A replacement device that was flashed from the same image does not count as another use of the invitation.
+    // Each site consumes only one of the invitation's uses. A broken device may be replaced by one that was flashed
+    // with the same invitation, and that must not consume another use.
     let devices = site.device.iter().chain(site.pending.iter().map(|pending| &pending.device));
     let mut counted = devices.map(|device| device.invitation).chain(site.revoked.iter().map(|old| old.invitation));
     if !counted.any(|counted| counted == Some(id)) {
@@ -186,15 +196,17 @@ fn redeem_invitation(
         invitation.used += 1;
     }
     let (labels, needs_approval) = (Some(invitation.labels.clone()), invitation.approve);
-    // The invitation is written even if it is unchanged, so that the check-and-set fails if the invitation is canceled
-    // concurrently.
-    Ok(AdmissionTerms { labels, needs_approval, invitation_update: Some(invitation::update(id, &record)) })
+    // Write the invitation even if it is unchanged. The write is a check-and-set, so the admission fails if the
+    // invitation is canceled concurrently.
+    Ok(AdmissionTerms { labels, needs_approval, invitation_update: Some(invitation::put_invitation_op(id, &record)) })
 }
 
-/// Validates an admission ticket. A site needs its ticket if the hub was restored from a backup that predates the
-/// site's admission. A site that relies on its ticket for admission always needs approval, because the site may have
-/// been removed after that backup.
-fn redeem_ticket(state: &State, hello: &Hello, ca: &PinnedCa) -> Result<AdmissionTerms, Rejection> {
-    let ticket = state.verify_site_ticket(&hello.site, ca, &hello.ticket).ok_or(Rejection::NotInvited)?;
+/// Validates a site's ticket, which proves that the hub has admitted the site before.
+///
+/// A hub can be restored from an old backup that lacks the site. The ticket then lets the site apply again without an
+/// invitation. However, the site may have been removed after the ticket was issued, and the restored hub cannot tell.
+/// An operator must therefore always approve the site.
+fn redeem_admission_ticket(state: &State, hello: &Hello, ca: &PinnedCa) -> Result<AdmissionTerms, Rejection> {
+    let ticket = state.verify_admission_ticket(&hello.site, ca, &hello.ticket).ok_or(Rejection::NotInvited)?;
     Ok(AdmissionTerms { labels: ticket.labels, needs_approval: true, invitation_update: None })
 }

@@ -1,7 +1,7 @@
 //! Content-addressed storage for the keys, definitions and plugin files of revisions.
 //!
-//! A blob is stored as chunks, so an interrupted transfer continues at the first missing chunk. A seal document marks
-//! a blob whose digest has been verified. Readers see only sealed blobs.
+//! A blob is stored as chunks, so an interrupted transfer continues at the first missing chunk. A blob is *complete*
+//! once its digest has been verified and a completion marker has been stored. Readers see only complete blobs.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -76,16 +76,16 @@ struct Chunk {
 /// Marks a blob as complete and verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Seal {
+pub struct CompletionMarker {
     /// The size in bytes.
     pub size: u64,
-    /// When the blob was sealed.
+    /// When the blob was verified and marked as complete.
     pub sealed_ms: UnixMs,
 }
 
-/// Why a blob cannot be sealed.
+/// Why a blob cannot be marked as complete and verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SealError {
+pub enum BlobVerificationError {
     /// A chunk has not been stored.
     #[error("chunk {0} is missing")]
     Missing(u32),
@@ -103,35 +103,40 @@ fn put_document_op(id: &str, value: &impl Serialize) -> DocumentOp {
     DocumentOp::Put { document: Box::new(Document::new(Collection::Blob, id, text.into())), cas: None }
 }
 
-/// Stores a chunk, unless the blob is sealed: the content of a sealed blob never changes.
-pub(crate) fn put_chunk(digest: &Digest, number: u32, data: &[u8]) -> [DocumentOp; 2] {
+/// Stores a chunk, unless the blob is marked as complete: the content of a complete blob never changes.
+pub(crate) fn ops_to_put_chunk(digest: &Digest, number: u32, data: &[u8]) -> [DocumentOp; 2] {
     let unsealed = DocumentOp::Expect { collection: Collection::Blob, id: digest.hex(), index: 0 };
     [unsealed, put_document_op(&chunk_id(digest, number), &Chunk { data: STANDARD.encode(data) })]
 }
 
-/// Stores and seals a blob of at most [`CHUNK_BYTES`].
-pub(crate) fn put_single_chunk_blob(content: &[u8], now_ms: UnixMs) -> Vec<DocumentOp> {
+/// Returns the operations that store a blob of at most [`CHUNK_BYTES`] and mark it as complete.
+pub(crate) fn ops_to_put_single_chunk_blob(content: &[u8], now_ms: UnixMs) -> Vec<DocumentOp> {
     let BlobRef { digest, size } = BlobRef::of(content);
     let chunk = (size > 0).then(|| put_document_op(&chunk_id(&digest, 0), &Chunk { data: STANDARD.encode(content) }));
-    chunk.into_iter().chain([put_document_op(&digest.hex(), &Seal { size, sealed_ms: now_ms })]).collect()
+    chunk.into_iter().chain([put_document_op(&digest.hex(), &CompletionMarker { size, sealed_ms: now_ms })]).collect()
 }
 
-/// Verifies the stored chunks and seals the blob. This function hashes the whole blob, so do not call it on an async
-/// runtime thread. The caller must not write or delete chunks of the blob until the operation has been applied.
+/// Verifies the stored chunks, and returns the operation that marks the blob as complete by storing its
+/// `CompletionMarker`. The caller must not write or delete chunks of the blob until that operation has been applied.
+/// This function hashes the whole blob, so do not call it on an async runtime thread.
 ///
 /// # Errors
 /// A chunk is missing or wrong.
-pub fn seal(state: &State, blob: &BlobRef, now_ms: UnixMs) -> Result<DocumentOp, SealError> {
+pub fn verify_and_mark_complete(
+    state: &State,
+    blob: &BlobRef,
+    now_ms: UnixMs,
+) -> Result<DocumentOp, BlobVerificationError> {
     let content = state.joined_chunks(blob)?;
     if BlobRef::of(&content) != *blob {
-        return Err(SealError::Mismatch);
+        return Err(BlobVerificationError::Mismatch);
     }
-    Ok(put_document_op(&blob.digest.hex(), &Seal { size: blob.size, sealed_ms: now_ms }))
+    Ok(put_document_op(&blob.digest.hex(), &CompletionMarker { size: blob.size, sealed_ms: now_ms }))
 }
 
-/// Returns the operations that delete a blob, starting with its seal. Write the operations in order, in as many
-/// commands as necessary.
-pub fn delete(state: &State, digest: &Digest) -> Vec<DocumentOp> {
+/// Returns the operations that delete a blob, starting with the `CompletionMarker` that marks it as complete. Write the
+/// operations in order, in as many commands as necessary.
+pub fn ops_to_delete_blob(state: &State, digest: &Digest) -> Vec<DocumentOp> {
     let documents = state.documents_with_id_prefix(Collection::Blob, digest.hex());
     documents
         .map(|(_, document)| DocumentOp::Delete {
@@ -143,14 +148,14 @@ pub fn delete(state: &State, digest: &Digest) -> Vec<DocumentOp> {
 }
 
 impl State {
-    /// The seal of a complete blob.
-    pub fn blob_seal(&self, digest: &Digest) -> Option<Seal> {
+    /// Returns the record that marks a blob as complete and verified, or `None` if the blob has none.
+    pub fn blob_completion_marker(&self, digest: &Digest) -> Option<CompletionMarker> {
         serde_json::from_str(&self.document(Collection::Blob, &digest.hex()).value?.text).ok()
     }
 
     /// Whether the blob is stored completely.
     pub fn has_blob(&self, blob: &BlobRef) -> bool {
-        self.blob_seal(&blob.digest).is_some_and(|seal| seal.size == blob.size)
+        self.blob_completion_marker(&blob.digest).is_some_and(|seal| seal.size == blob.size)
     }
 
     /// The content of a complete blob.
@@ -176,10 +181,10 @@ impl State {
         ids.filter_map(|id| Digest::parse(id).ok()).collect()
     }
 
-    fn joined_chunks(&self, blob: &BlobRef) -> Result<Vec<u8>, SealError> {
+    fn joined_chunks(&self, blob: &BlobRef) -> Result<Vec<u8>, BlobVerificationError> {
         let mut content = Vec::new();
         for number in 0..blob.chunk_count() {
-            content.extend(self.blob_chunk(&blob.digest, number).ok_or(SealError::Missing(number))?);
+            content.extend(self.blob_chunk(&blob.digest, number).ok_or(BlobVerificationError::Missing(number))?);
         }
         Ok(content)
     }

@@ -1,7 +1,7 @@
 //! The messages that deliver a site's desired state.
 //!
-//! The site opens one stream with its [`BundleVersion`]. The hub responds with an [`Update`], and sends another update
-//! whenever the site's bundle changes. Each update is the difference from the previous bundle, and needs no
+//! The site opens one stream with its [`BundleVersion`]. The hub responds with a [`BundleUpdate`], and sends another
+//! update whenever the site's bundle changes. Each update is the difference from the previous bundle, and needs no
 //! acknowledgment. The content of small items is inlined in the update. The site requests larger contents by
 //! [`ChunkId`] on other streams.
 
@@ -14,18 +14,19 @@ use super::desired::{Bundle, ItemKind, Items, RevisionId};
 use super::trailer::is_default;
 use crate::digest::Digest;
 
-/// The maximum size of an encoded [`Update`].
+/// The maximum size of an encoded [`BundleUpdate`].
 pub const UPDATE_BYTES_MAX: usize = 16 << 20;
 
-/// The size limits for inlined content: per item, and for all items in one update.
-const INLINE_BYTES_MAX: u64 = 4 << 10;
-const INLINE_TOTAL_BYTES_MAX: u64 = 64 << 10;
+/// The maximum size of an item whose content is sent inside a `BundleUpdate` instead of being fetched separately.
+/// `INLINE_BYTES_PER_UPDATE_MAX` limits the sum of such contents in one update.
+const INLINE_ITEM_BYTES_MAX: u64 = 4 << 10;
+const INLINE_BYTES_PER_UPDATE_MAX: u64 = 64 << 10;
 
-/// The maximum number of chunks in one fetch request. This limit and `FETCH_BYTES_MAX` ensure that the response fits
-/// into one Raft command.
-pub const FETCH_CHUNKS_MAX: usize = 30;
-/// The maximum total size of the chunks in one fetch request. See [`FETCH_CHUNKS_MAX`].
-pub const FETCH_BYTES_MAX: usize = 256 << 10;
+/// The maximum number of chunks in one fetch request. This limit and `BYTES_PER_FETCH_MAX` ensure that the response
+/// fits into one Raft command.
+pub const CHUNKS_PER_FETCH_MAX: usize = 30;
+/// The maximum total size of the chunks in one fetch request. See [`CHUNKS_PER_FETCH_MAX`].
+pub const BYTES_PER_FETCH_MAX: usize = 256 << 10;
 
 /// The item contents that were inlined in an update, by digest.
 pub type InlineContents = BTreeMap<Digest, Vec<u8>>;
@@ -34,7 +35,7 @@ pub type InlineContents = BTreeMap<Digest, Vec<u8>>;
 /// restored hub of version 0.7 reuses revision numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BundleVersion {
-    /// The revision.
+    /// The revision that the bundle comes from.
     pub revision: RevisionId,
     /// The digest of the list of items.
     pub items: Digest,
@@ -49,56 +50,58 @@ impl BundleVersion {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Content {
+enum ItemContent {
     Inline(Vec<u8>),
     Blob(BlobRef),
 }
 
 /// The change from one bundle to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Update {
+pub struct BundleUpdate {
     target: BundleVersion,
-    /// The removed items. `None` removes all previous items.
+    /// The items to remove. `None` means that the update replaces the whole bundle, so `changed` lists every item.
     removed: Option<Vec<(ItemKind, String)>>,
-    changed: Vec<(ItemKind, String, Content)>,
+    changed: Vec<(ItemKind, String, ItemContent)>,
 }
 
 /// The error for an update that was computed against a different bundle than the site has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the hub's update does not match the desired state that this site has")]
-pub struct UpdateMismatch;
+pub struct BaseBundleMismatch;
 
-impl Update {
-    /// The difference between two bundles. `read` returns the content of a small blob.
+impl BundleUpdate {
+    /// Returns the update that turns `base` into `target`. `read` returns the content of a small blob.
     ///
-    /// Without a `base`, the update lists every item but inlines no contents, because the site may already have most of
-    /// the contents.
-    pub fn between(base: Option<&Items>, target: &Bundle, read: impl Fn(&BlobRef) -> Option<Vec<u8>>) -> Update {
-        let mut budget = INLINE_TOTAL_BYTES_MAX;
+    /// If `base` is `None`, the update lists every item by digest only. The site may already have most of the content,
+    /// and fetches the rest separately.
+    pub fn between(base: Option<&Items>, target: &Bundle, read: impl Fn(&BlobRef) -> Option<Vec<u8>>) -> BundleUpdate {
+        let mut budget = INLINE_BYTES_PER_UPDATE_MAX;
         let mut content = |blob: &BlobRef| {
-            let fits = base.is_some() && blob.size <= INLINE_BYTES_MAX.min(budget);
-            let Some(bytes) = fits.then(|| read(blob)).flatten() else { return Content::Blob(*blob) };
+            let fits = base.is_some() && blob.size <= INLINE_ITEM_BYTES_MAX.min(budget);
+            let Some(bytes) = fits.then(|| read(blob)).flatten() else { return ItemContent::Blob(*blob) };
             budget -= blob.size;
-            Content::Inline(bytes)
+            ItemContent::Inline(bytes)
         };
         let changed = target.items.iter().filter(|(key, blob)| base.and_then(|base| base.get(key)) != Some(blob));
-        Update {
+        BundleUpdate {
             target: BundleVersion::of(target),
             removed: base.map(|base| base.keys().filter(|key| !target.items.contains_key(key)).cloned().collect()),
             changed: changed.map(|((kind, name), blob)| (*kind, name.clone(), content(blob))).collect(),
         }
     }
 
-    /// An update that only carries new [`Terms`]. The bundle stays at `version`.
-    pub fn unchanged(version: BundleVersion) -> Update {
-        Update { target: version, removed: Some(Vec::new()), changed: Vec::new() }
+    /// Returns an update that leaves the bundle at `version`. The hub uses it to send new [`BundleApplyOptions`], such
+    /// as a rollout ID or blobs to prefetch.
+    pub fn unchanged(version: BundleVersion) -> BundleUpdate {
+        BundleUpdate { target: version, removed: Some(Vec::new()), changed: Vec::new() }
     }
 
-    /// Applies the update to the previous bundle in place, and returns the inlined contents.
+    /// Applies the update to the previous `bundle` in place. Returns the item contents that were sent inside the
+    /// update.
     ///
     /// # Errors
     /// The resulting bundle differs from the hub's bundle. The caller must discard `bundle`.
-    pub fn apply_to(self, bundle: &mut Bundle) -> Result<InlineContents, UpdateMismatch> {
+    pub fn apply_to(self, bundle: &mut Bundle) -> Result<InlineContents, BaseBundleMismatch> {
         match &self.removed {
             Some(removed) => removed.iter().for_each(|key| _ = bundle.items.remove(key)),
             None => bundle.items.clear(),
@@ -106,9 +109,11 @@ impl Update {
         let mut inline = InlineContents::new();
         for (kind, name, content) in self.changed {
             let blob = match content {
-                Content::Blob(blob) => blob,
-                Content::Inline(bytes) if bytes.len() as u64 > INLINE_BYTES_MAX => return Err(UpdateMismatch),
-                Content::Inline(bytes) => {
+                ItemContent::Blob(blob) => blob,
+                ItemContent::Inline(bytes) if bytes.len() as u64 > INLINE_ITEM_BYTES_MAX => {
+                    return Err(BaseBundleMismatch);
+                }
+                ItemContent::Inline(bytes) => {
                     let blob = BlobRef::of(&bytes);
                     inline.insert(blob.digest, bytes);
                     blob
@@ -117,15 +122,15 @@ impl Update {
             bundle.items.insert((kind, name), blob);
         }
         bundle.revision = self.target.revision;
-        if BundleVersion::of(bundle) == self.target { Ok(inline) } else { Err(UpdateMismatch) }
+        if BundleVersion::of(bundle) == self.target { Ok(inline) } else { Err(BaseBundleMismatch) }
     }
 }
 
-/// The terms on which a site applies an [`Update`]. They travel in the update's [trailer](super::trailer). The default
-/// describes a hub of version 0.7.
+/// The parameters with which a site applies a [`BundleUpdate`]. They follow the update as a JSON
+/// [trailer](super::trailer). A hub of version 0.7 sends none, so the site then uses the default values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Terms {
+pub struct BundleApplyOptions {
     /// The ID of the rollout that assigns the bundle, or zero. If a site has given up on a bundle, the site tries that
     /// bundle again when a different rollout assigns it.
     #[serde(skip_serializing_if = "is_default")]
@@ -137,7 +142,8 @@ pub struct Terms {
     /// The blobs of an upcoming bundle, which the site stores ahead of its maintenance window.
     #[serde(skip_serializing_if = "is_default")]
     pub prefetch: Vec<BlobRef>,
-    /// The revisions that the hub has undone. A site reverts to one of them only as a last resort.
+    /// The revisions that the hub has rolled back. If a new bundle fails, the site reverts to one of these only as a
+    /// last resort.
     #[serde(skip_serializing_if = "is_default")]
     pub undone: Vec<RevisionId>,
 }
@@ -151,9 +157,9 @@ pub struct ChunkId {
     pub number: u32,
 }
 
-/// The response to a request for chunks. New variants must be appended at the end.
+/// The hub's response to a site's request for blob chunks. New variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FetchReply {
+pub enum ChunkFetchReply {
     /// The payload has the chunks, in the requested order.
     Chunks,
     /// A chunk is not part of the site's current bundle, or the request exceeds a limit.

@@ -14,16 +14,16 @@ use agent_gossip::{Member, Status};
 use serde::{Deserialize, Serialize};
 
 use crate::acl::rules::Rule;
-use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
+use crate::acl::{Access, DefaultPolicy, Permissions, Resource};
 
 /// The protocol in the `Upgrade` header of the HTTP request.
 pub const UPGRADE_PROTOCOL: &str = "lictor-forward";
 
 /// The time limit for a request that does not specify one.
-pub const TIME_LIMIT_DEFAULT: Duration = Duration::from_secs(3600);
+pub const CONNECTION_TIME_LIMIT_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// The longest time for which a connection stays open.
-const TIME_LIMIT_MAX: Duration = Duration::from_secs(12 * 3600);
+const CONNECTION_TIME_LIMIT_MAX: Duration = Duration::from_secs(12 * 3600);
 
 /// The maximum number of open forwarded connections to one site.
 pub const CONNECTIONS_PER_SITE_MAX: u32 = 32;
@@ -32,10 +32,11 @@ pub const CONNECTIONS_PER_SITE_MAX: u32 = 32;
 const DEFAULT_AGENT_PORTS: [u16; 8] = [8300, 8301, 8302, 8500, 8501, 8502, 8503, 8600];
 
 /// The gossip tags in which an agent advertises ports.
-const PORT_TAGS: [&str; 3] = ["port", "wan_join_port", UNUSUAL_PORTS_TAG];
+const PORT_TAGS: [&str; 3] = ["port", "wan_join_port", NON_DEFAULT_AGENT_PORTS_TAG];
 
-/// The gossip tag that lists an agent's other ports, separated by commas. See [`unusual_ports`].
-pub const UNUSUAL_PORTS_TAG: &str = "ports";
+/// The gossip tag that lists the non-default ports on which an agent listens, separated by commas. See
+/// [`non_default_agent_ports`].
+pub const NON_DEFAULT_AGENT_PORTS_TAG: &str = "ports";
 
 const HOST_BYTES_MAX: usize = 255;
 
@@ -95,11 +96,11 @@ pub struct InvalidTimeLimit;
 /// [`InvalidTimeLimit`].
 pub fn parse_time_limit(text: &str) -> Result<Duration, InvalidTimeLimit> {
     let limit = agent_compat::duration::parse_ms(text).ok().map(Duration::from_millis);
-    limit.filter(|limit| !limit.is_zero() && *limit <= TIME_LIMIT_MAX).ok_or(InvalidTimeLimit)
+    limit.filter(|limit| !limit.is_zero() && *limit <= CONNECTION_TIME_LIMIT_MAX).ok_or(InvalidTimeLimit)
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Host {
+enum TargetHost {
     /// A node name in lowercase, because OpenSSH lowercases host names.
     Node(String),
     Address(IpAddr),
@@ -109,7 +110,7 @@ enum Host {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Target {
-    host: Host,
+    host: TargetHost,
     port: u16,
 }
 
@@ -120,13 +121,13 @@ impl Target {
         let (host, port) = text.rsplit_once(':')?;
         let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
         if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
-            return Some(Target { host: Host::Address(address.to_canonical()), port });
+            return Some(Target { host: TargetHost::Address(address.to_canonical()), port });
         }
         let is_name = (1..=HOST_BYTES_MAX).contains(&host.len())
             && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte));
         // Reject a name such as `192.168.1.*`, which looks like a network but would match no address.
         let is_network = host.contains('.') && host.bytes().all(|byte| byte.is_ascii_digit() || b".*".contains(&byte));
-        (is_name && !is_network).then(|| Target { host: Host::Node(host.to_ascii_lowercase()), port })
+        (is_name && !is_network).then(|| Target { host: TargetHost::Node(host.to_ascii_lowercase()), port })
     }
 }
 
@@ -155,8 +156,8 @@ impl From<Target> for String {
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.host {
-            Host::Node(name) => write!(f, "{name}:{}", self.port),
-            Host::Address(address) => write!(f, "{}", SocketAddr::new(*address, self.port)),
+            TargetHost::Node(name) => write!(f, "{name}:{}", self.port),
+            TargetHost::Address(address) => write!(f, "{}", SocketAddr::new(*address, self.port)),
         }
     }
 }
@@ -177,18 +178,18 @@ impl TargetPattern {
     fn matches(&self, target: &Target) -> bool {
         self.0.port == target.port
             && match (&self.0.host, &target.host) {
-                (Host::Node(pattern), Host::Node(name)) => agent_compat::go::matches(pattern, name),
+                (TargetHost::Node(pattern), TargetHost::Node(name)) => agent_compat::go::matches(pattern, name),
                 (listed, host) => listed == host,
             }
     }
 }
 
-/// A hub's request for a connection. The hub has already authorized the token.
+/// A hub's request to connect to a TCP port at a site. The hub has already authorized the operator's token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardRequest {
     /// The accessor ID of the operator's token; empty if the hub has no ACLs.
     pub accessor: String,
-    /// The port to connect to.
+    /// The host and port to connect to.
     pub target: Target,
     /// The time limit that the operator asked for.
     pub requested_time_limit: Duration,
@@ -197,7 +198,7 @@ pub struct ForwardRequest {
 impl ForwardRequest {
     /// The time after which the connection is closed.
     pub fn time_limit(&self) -> Duration {
-        self.requested_time_limit.min(TIME_LIMIT_MAX)
+        self.requested_time_limit.min(CONNECTION_TIME_LIMIT_MAX)
     }
 
     /// Authorizes the request at the site. `hub_policy` is the site's `wan.hub_policy` setting.
@@ -216,15 +217,15 @@ impl ForwardRequest {
 /// The settings that determine which targets a site's server may connect to. The default allows no target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForwardPolicy {
-    /// `fleet.forward`.
+    /// The allowed targets, from the `fleet.forward` setting.
     pub listed: Vec<TargetPattern>,
     /// The ports on which this agent listens.
     pub agent_ports: Vec<u16>,
 }
 
 impl ForwardPolicy {
-    /// Whether `fleet.forward` lists a target.
-    pub fn lists(&self, target: &Target) -> bool {
+    /// Whether `target` matches an entry of the `fleet.forward` setting.
+    pub fn lists_target(&self, target: &Target) -> bool {
         self.listed.iter().any(|pattern| pattern.matches(target))
     }
 
@@ -233,26 +234,31 @@ impl ForwardPolicy {
     ///
     /// # Errors
     /// The target is not listed, is unknown, or may be a port of an agent.
-    pub fn resolve(
+    pub fn resolve_target(
         &self,
         target: &Target,
         own_name: &str,
         members: &[Member],
         is_local: fn(IpAddr) -> bool,
     ) -> Result<Vec<SocketAddr>, Refusal> {
-        if !self.lists(target) {
+        if !self.lists_target(target) {
             return Err(Refusal::NotListed);
         }
         let (address, is_own_name) = match &target.host {
-            Host::Node(name) => (address_of_node(name, members)?, name.eq_ignore_ascii_case(own_name)),
-            Host::Address(address) => (*address, false),
+            TargetHost::Node(name) => (address_of_node(name, members)?, name.eq_ignore_ascii_case(own_name)),
+            TargetHost::Address(address) => (*address, false),
         };
         let port = target.port;
         let is_node = members.iter().any(|member| address_of(member) == address);
-        // Another agent on this host may listen on any of the host's addresses.
+        // Whether `agent` may be listening at the target address. An agent on this host may listen on any of the host's
+        // addresses.
         let is_at_target =
             |agent: &Member| address_of(agent) == address || is_local(address) && is_local(address_of(agent));
-        // Agents of version 0.7 do not advertise their API ports, so assume that they use the same ports as this agent.
+        // The hub must not reach an agent through a forwarded port. Refuse the default agent ports, and the ports that
+        // an agent at the target advertises.
+        //
+        // An agent of version 0.7 does not advertise its API ports, but it may well use the same ones as this agent. So
+        // also refuse this agent's own ports on every node.
         if DEFAULT_AGENT_PORTS.contains(&port)
             || members.iter().any(|agent| advertises_port(agent, port) && is_at_target(agent))
             || self.agent_ports.contains(&port) && (is_node || is_local(address))
@@ -287,9 +293,9 @@ fn advertises_port(member: &Member, port: u16) -> bool {
     member.profile.address.port() == port || lists.any(|list| list.split(',').any(|listed| listed == text))
 }
 
-/// Returns the non-default ports in `ports`. An agent must advertise these ports so that no connection is forwarded to
-/// them.
-pub fn unusual_ports(ports: impl IntoIterator<Item = u16>) -> BTreeSet<u16> {
+/// Returns the non-default ports in `ports`. An agent must advertise these ports through gossip, so that the site's
+/// servers recognize them as agent ports and refuse to forward connections to them.
+pub fn non_default_agent_ports(ports: impl IntoIterator<Item = u16>) -> BTreeSet<u16> {
     ports.into_iter().filter(|port| *port != 0 && !DEFAULT_AGENT_PORTS.contains(port)).collect()
 }
 

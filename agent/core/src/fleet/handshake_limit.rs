@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::Instant;
 
-/// At this rate, 20,000 sites need 40 seconds to reconnect.
+/// The handshake limit per second for all addresses together. At this rate, 20,000 sites need 40 seconds to reconnect.
 const HANDSHAKES_PER_SECOND_MAX: u32 = 500;
 
 /// The handshake limit per second for one IP address. One address cannot use up the total rate, but thousands of sites

@@ -7,24 +7,24 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use super::wire::Welcome;
-use super::{PinnedCa, decode, load, new_record, store};
-use crate::ca::enrollment::{Record, distrust_datacenter_op};
+use super::{PinnedCa, decode, load_record, new_record, store_record_op};
+use crate::ca::enrollment::{VersionedRecord, delete_datacenter_ca_op};
 use crate::ca::invitation::{ADDRESSES_MAX, Invitation};
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
 
-const PREFIX: &str = "hub/";
+const HUB_DOCUMENT_PREFIX: &str = "hub/";
 
-/// `passed_ms` is stored again only if it has changed by more than this amount, so that a reconnection normally causes
-/// no write.
-const PASSED_TIME_WRITE_THRESHOLD_MS: u64 = 24 * 3600 * 1000;
+/// How far the timestamp in `Hub::passed_ms` may be off before a handshake with the hub updates it. Without this
+/// tolerance, every reconnection would cause a write.
+const STORED_TIME_TOLERANCE_MS: u64 = 24 * 3600 * 1000;
 
 const SEEN_INVITATIONS_MAX: usize = 32;
 
-/// A site's relation to a hub.
+/// How far this datacenter has come in joining or leaving a hub's fleet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stage {
-    /// Requests for the hub use the site connection.
+pub enum FleetMembership {
+    /// The site belongs to the hub. Requests to the hub use the site connection.
     #[default]
     Joined,
     /// `site convert` has started. Requests use the WAN pool until the hub accepts the site connection.
@@ -37,11 +37,12 @@ pub enum Stage {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Hub {
-    /// The site's relation to the hub.
-    pub stage: Stage,
-    /// The invitation, until the hub has accepted the site.
+    /// The state of the site's membership in the hub's fleet.
+    pub stage: FleetMembership,
+    /// The invitation with which the site joins. It is cleared when the hub accepts the site.
     invitation: Option<String>,
-    /// The IDs of earlier invitations. Such an invitation is ignored if it is still in the configuration.
+    /// The IDs of the invitations that this site has already received. The site ignores these invitations if it finds
+    /// them in its configuration again.
     seen_invitations: Vec<u64>,
     /// The CAs that authenticate the hub.
     #[serde(rename = "CAs")]
@@ -50,9 +51,12 @@ pub struct Hub {
     initial_addresses: Vec<String>,
     /// The addresses that the hub has announced.
     announced_addresses: Vec<String>,
-    /// The hub's proof of admission.
+    /// The admission ticket: the hub's signed statement that it has admitted this site.
     pub ticket: String,
-    /// A lower bound on the current time: both the hub's clock and the site's clock have passed this time.
+    /// A timestamp that is known to be in the past: the approximate time of the last handshake with the hub.
+    ///
+    /// The site's clock may go wrong later. Whatever it says, a hub certificate that ended before this timestamp has
+    /// certainly expired.
     passed_ms: UnixMs,
 }
 
@@ -75,33 +79,40 @@ impl Hub {
 
     /// Updates the record from the hub's handshake, which arrived from `address` with the CA `ca`.
     pub fn update_from_handshake(&mut self, welcome: &Welcome, ca: PinnedCa, address: SocketAddr, now_ms: UnixMs) {
-        (self.stage, self.invitation) = (Stage::Joined, None);
+        (self.stage, self.invitation) = (FleetMembership::Joined, None);
         self.ticket.clone_from(&welcome.ticket);
-        // During a rolling change of the CA, the servers that have switched announce the old CA as `next_ca`.
+        // While the hub changes its CA, some of its servers use the new CA and some still use the old one. `ca` is the
+        // CA of this server. `next_ca` is a second CA that the operator may have configured, normally the new one.
+        // Trust both, so that the site can connect to servers with either CA.
         self.cas = [ca].into_iter().chain(welcome.next_ca.clone()).collect();
         if welcome.configured_addresses.is_empty() {
             self.learn_server_addresses(&welcome.server_addresses, address);
         } else {
             self.announced_addresses = welcome.configured_addresses.iter().take(ADDRESSES_MAX).cloned().collect();
         }
-        // Use the earlier of the hub's time and the site's time. Otherwise, one clock that is far ahead would make
-        // every later certificate look expired.
+        // The site treats hub certificates that ended before `passed_ms` as expired. If `passed_ms` were in the future,
+        // valid certificates would look expired. Either the hub's or the site's clock may be far ahead, so take the
+        // earlier of the two times.
+        //
+        // The site's clock may also have jumped back. The `max` keeps that from lowering the stored value.
         let passed_ms = welcome.wall_ms.min(now_ms.max(self.passed_ms));
-        if passed_ms.abs_diff(self.passed_ms) > PASSED_TIME_WRITE_THRESHOLD_MS {
+        if passed_ms.abs_diff(self.passed_ms) > STORED_TIME_TOLERANCE_MS {
             self.passed_ms = passed_ms;
         }
     }
 
-    /// Trusts the CA that the hub has announced after a rotation, and stops trusting the CA from the handshake.
+    /// Stores `ca` as the hub's current CA, after the hub has announced a rotation. This replaces the CA that the hub
+    /// presented when the site connected, so the site stops trusting that one.
     pub fn replace_ca(&mut self, ca: PinnedCa) {
         self.cas = [ca].into_iter().chain(self.cas.iter().skip(1).cloned()).collect();
     }
 
-    /// Adds the addresses of the hub's live servers. Previously announced addresses are kept up to the size limit of
-    /// the list, because their servers may return.
+    /// Adds the addresses of the hub's live servers. Previously announced addresses stay in the list while there is
+    /// space, because their servers may return.
     ///
-    /// `servers` is ignored unless it includes `dialed`, the address at which this site has reached the hub. A list
-    /// without `dialed` means that the hub is behind port forwarding, so this site cannot use the listed addresses.
+    /// A hub may be behind port forwarding, where sites cannot reach the servers' own addresses. The site detects this
+    /// with `dialed`, the address at which it has reached the hub. If `servers` does not include `dialed`, the whole
+    /// list is ignored.
     pub fn learn_server_addresses(&mut self, servers: &[String], dialed: SocketAddr) {
         let live = &servers[..servers.len().min(ADDRESSES_MAX)];
         let is_known = |address: &String| self.addresses().any(|known| known == address);
@@ -116,70 +127,71 @@ impl Hub {
 
 impl State {
     /// Returns the record of a hub, even if the site has left that hub.
-    pub fn hub(&self, name: &str) -> Option<Record<Hub>> {
-        load(self, &format!("{PREFIX}{name}"))
+    pub fn hub(&self, name: &str) -> Option<VersionedRecord<Hub>> {
+        load_record(self, &format!("{HUB_DOCUMENT_PREFIX}{name}"))
     }
 
-    /// The index at which the site first joined a hub.
-    pub(super) fn hub_create_index(&self, name: &str) -> Option<Index> {
-        Some(self.document(Collection::Site, &format!("{PREFIX}{name}")).value?.create_index)
+    /// The Raft index at which this site first joined the hub `name`.
+    pub(super) fn hub_join_index(&self, name: &str) -> Option<Index> {
+        Some(self.document(Collection::Site, &format!("{HUB_DOCUMENT_PREFIX}{name}")).value?.create_index)
     }
 
     /// Whether this datacenter was a site, and no longer is.
     pub(super) fn has_left_all_hubs(&self) -> bool {
-        self.documents_with_id_prefix(Collection::Site, PREFIX).next().is_some() && self.hubs().next().is_none()
+        self.documents_with_id_prefix(Collection::Site, HUB_DOCUMENT_PREFIX).next().is_some()
+            && self.hubs().next().is_none()
     }
 
     /// The hubs that this datacenter connects to.
     pub fn hubs(&self) -> impl Iterator<Item = (&str, Hub)> {
-        let documents = self.documents_with_id_prefix(Collection::Site, PREFIX);
+        let documents = self.documents_with_id_prefix(Collection::Site, HUB_DOCUMENT_PREFIX);
         let hubs = documents.filter_map(|(name, document)| Some((name, decode::<Hub>(document)?.content.known)));
-        hubs.filter(|(_, hub)| hub.stage != Stage::Left)
+        hubs.filter(|(_, hub)| hub.stage != FleetMembership::Left)
     }
 }
 
 /// Changes the record of a hub, or creates the record. Returns `None` if `change` leaves the record unchanged.
-pub fn update(state: &State, name: &str, change: impl FnOnce(&mut Hub)) -> Option<DocumentOp> {
+pub fn update_hub_op(state: &State, name: &str, change: impl FnOnce(&mut Hub)) -> Option<DocumentOp> {
     let mut record = state.hub(name).unwrap_or_else(|| new_record(Hub::default()));
     let before = record.content.known.clone();
     change(&mut record.content.known);
-    (record.content.known != before).then(|| store(&format!("{PREFIX}{name}"), &record))
+    (record.content.known != before).then(|| store_record_op(&format!("{HUB_DOCUMENT_PREFIX}{name}"), &record))
 }
 
-/// Stores an invitation that a hub has issued. An invitation that was stored before is ignored unless `again` is true,
-/// which means that an operator has supplied the invitation again.
-pub fn join(state: &State, invitation: &Invitation, again: bool) -> Option<DocumentOp> {
-    update(state, &invitation.datacenter, |hub| {
+/// Returns the operation that stores `invitation`, so that the site joins the hub that issued it. An invitation that
+/// was stored before is ignored, unless `again` is true. Set `again` when an operator has resubmitted the invitation.
+pub fn join_hub_op(state: &State, invitation: &Invitation, again: bool) -> Option<DocumentOp> {
+    update_hub_op(state, &invitation.datacenter, |hub| {
         if !hub.seen_invitations.contains(&invitation.id) {
             hub.seen_invitations.insert(0, invitation.id);
             hub.seen_invitations.truncate(SEEN_INVITATIONS_MAX);
         } else if !again {
             return;
         }
-        (hub.stage, hub.invitation) = (Stage::Joined, Some(invitation.to_string()));
+        (hub.stage, hub.invitation) = (FleetMembership::Joined, Some(invitation.to_string()));
         hub.initial_addresses = invitation.wan_addresses();
     })
 }
 
 /// Prepares this WAN-federated datacenter to become a site of the hub `name`.
-pub fn convert_to_site_op(
+pub fn start_conversion_to_site_op(
     state: &State,
     name: &str,
     ca: PinnedCa,
     initial_addresses: Vec<String>,
 ) -> Option<DocumentOp> {
-    update(state, name, |hub| {
-        (hub.stage, hub.cas, hub.initial_addresses) = (Stage::Converting, vec![ca], initial_addresses)
+    update_hub_op(state, name, |hub| {
+        (hub.stage, hub.cas, hub.initial_addresses) = (FleetMembership::Converting, vec![ca], initial_addresses)
     })
 }
 
 /// Disconnects from a hub and stops trusting it.
-pub fn leave(state: &State, name: &str) -> Vec<DocumentOp> {
-    let left = update(state, name, |hub| {
+pub fn leave_hub_ops(state: &State, name: &str) -> Vec<DocumentOp> {
+    let left = update_hub_op(state, name, |hub| {
         let seen_invitations = std::mem::take(&mut hub.seen_invitations);
-        *hub = Hub { stage: Stage::Left, seen_invitations, ..Hub::default() };
+        *hub = Hub { stage: FleetMembership::Left, seen_invitations, ..Hub::default() };
     });
-    left.into_iter().chain([distrust_datacenter_op(name)]).collect()
+    left.into_iter().chain([delete_datacenter_ca_op(name)]).collect()
 }
 
 #[cfg(test)]
@@ -190,26 +202,26 @@ mod tests {
         SocketAddr::from(([192, 0, 2, host], 8302))
     }
 
-    fn learn_hosts(hub: &mut Hub, hosts: &[u8], dialed: u8) {
+    fn learn_hub_servers(hub: &mut Hub, hosts: &[u8], dialed: u8) {
         let servers: Vec<_> = hosts.iter().map(|host| address(*host).to_string()).collect();
         hub.learn_server_addresses(&servers, address(dialed));
     }
 
     #[test]
-    fn the_address_of_a_live_hub_server_is_kept_while_other_servers_are_replaced() {
+    fn a_live_hub_server_is_not_evicted_when_the_address_list_overflows() {
         let mut hub = Hub::default();
-        (2..30).for_each(|newest| learn_hosts(&mut hub, &[1, newest], 1));
+        (2..30).for_each(|newest| learn_hub_servers(&mut hub, &[1, newest], 1));
         assert_eq!(hub.addresses().count(), ADDRESSES_MAX);
         assert!([1, 28, 29].iter().all(|host| hub.addresses().any(|known| *known == address(*host).to_string())));
     }
 
     #[test]
-    fn the_hub_record_does_not_change_when_a_site_learns_only_known_or_unusable_addresses() {
+    fn a_site_ignores_hub_addresses_that_are_already_known_or_unusable() {
         let mut hub = Hub::default();
-        learn_hosts(&mut hub, &[1, 2, 3], 1);
+        learn_hub_servers(&mut hub, &[1, 2, 3], 1);
         let before = hub.clone();
-        learn_hosts(&mut hub, &[3, 1], 3);
-        learn_hosts(&mut hub, &[4, 5], 9);
+        learn_hub_servers(&mut hub, &[3, 1], 3);
+        learn_hub_servers(&mut hub, &[4, 5], 9);
         assert!(hub == before);
     }
 }

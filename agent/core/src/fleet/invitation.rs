@@ -3,15 +3,15 @@
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use super::{LabelError, Labels, check_labels, decode, encode, is_name_byte, load, new_record, store};
-use crate::ca::enrollment::{INVITATION_RETENTION_MS, Record};
+use super::{LabelError, Labels, check_labels, decode, encode, is_name_byte, load_record, new_record, store_record_op};
+use crate::ca::enrollment::{INVITATION_RETENTION_MS, VersionedRecord};
 use crate::digest::Digest;
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, UnixMs};
 use crate::watch::Topic;
 
-const PREFIX: &str = "invitation/";
-const TICKET_KEY_DOCUMENT_ID: &str = "ticket-key";
+const INVITATION_DOCUMENT_PREFIX: &str = "invitation/";
+const ADMISSION_KEY_DOCUMENT_ID: &str = "ticket-key";
 const USES_MAX: u32 = 100_000;
 const CLIENTS_MAX: u32 = 200;
 
@@ -47,7 +47,7 @@ pub enum InvalidInvitation {
     /// The number of client agents is out of range.
     #[error("Clients must be from 0 to {CLIENTS_MAX}")]
     Clients,
-    /// The pattern for site names is invalid.
+    /// The `Names` field is not a valid pattern for site names.
     #[error(
         "Names must be a pattern such as shop-*. It may contain lowercase letters, digits, dashes, underscores \
          and the wildcards * and ?"
@@ -63,7 +63,7 @@ impl SiteInvitation {
     ///
     /// # Errors
     /// A field is invalid. The message names the field.
-    pub fn check(&self) -> Result<(), InvalidInvitation> {
+    pub fn validate(&self) -> Result<(), InvalidInvitation> {
         if !(1..=USES_MAX).contains(&self.uses) {
             return Err(InvalidInvitation::Uses);
         }
@@ -79,23 +79,23 @@ impl SiteInvitation {
     }
 
     /// Stores a new invitation.
-    pub fn create(self, id: u64) -> DocumentOp {
-        update(id, &new_record(self))
+    pub fn into_put_op(self, id: u64) -> DocumentOp {
+        put_invitation_op(id, &new_record(self))
     }
 }
 
 pub(super) fn document_id(id: u64) -> String {
-    format!("{PREFIX}{id:016x}")
+    format!("{INVITATION_DOCUMENT_PREFIX}{id:016x}")
 }
 
-pub(super) fn update(id: u64, record: &Record<SiteInvitation>) -> DocumentOp {
+pub(super) fn put_invitation_op(id: u64, record: &VersionedRecord<SiteInvitation>) -> DocumentOp {
     let mut document = encode(&document_id(id), record);
     document.expires_ms = record.content.known.until_ms.saturating_add(INVITATION_RETENTION_MS);
     DocumentOp::Put { document: Box::new(document), cas: Some(record.index) }
 }
 
 /// Deletes an invitation of any kind. Returns `None` if no invitation has this ID.
-pub fn cancel(state: &State, id: u64) -> Option<DocumentOp> {
+pub fn cancel_invitation_op(state: &State, id: u64) -> Option<DocumentOp> {
     let candidates = [(Collection::Site, document_id(id)), (Collection::Invitation, format!("{id:016x}"))];
     let (collection, id) = candidates.into_iter().find(|(of, id)| state.document(*of, id).value.is_some())?;
     Some(DocumentOp::Delete { collection, id, cas: None })
@@ -103,40 +103,49 @@ pub fn cancel(state: &State, id: u64) -> Option<DocumentOp> {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct TicketKey {
+struct AdmissionSigningKey {
     key: [u64; 4],
 }
 
-/// Makes this datacenter a hub by creating its ticket key. Returns `None` if the datacenter is already a hub.
-pub fn become_hub(state: &State, random: [u64; 4]) -> Option<DocumentOp> {
-    (!state.is_hub()).then(|| store(TICKET_KEY_DOCUMENT_ID, &new_record(TicketKey { key: random })))
+/// Makes this datacenter a hub by creating the key that signs its sites' admission tickets. Returns `None` if the
+/// datacenter is already a hub.
+pub fn become_hub_op(state: &State, random: [u64; 4]) -> Option<DocumentOp> {
+    (!state.is_hub())
+        .then(|| store_record_op(ADMISSION_KEY_DOCUMENT_ID, &new_record(AdmissionSigningKey { key: random })))
 }
 
 /// Returns the topic that signals a change of [`State::is_hub`].
-pub fn hub_topic() -> Topic {
-    Topic::document(Collection::Site, TICKET_KEY_DOCUMENT_ID)
+pub fn became_hub_topic() -> Topic {
+    Topic::document(Collection::Site, ADMISSION_KEY_DOCUMENT_ID)
 }
 
 impl State {
-    /// Whether this datacenter has ever invited or converted a site.
+    /// Whether this datacenter has ever invited a site, or run `site convert` to turn a federated datacenter into a
+    /// site.
     pub fn is_hub(&self) -> bool {
-        self.document(Collection::Site, TICKET_KEY_DOCUMENT_ID).value.is_some()
+        self.document(Collection::Site, ADMISSION_KEY_DOCUMENT_ID).value.is_some()
     }
 
     /// A site invitation.
-    pub fn site_invitation(&self, id: u64) -> Option<Record<SiteInvitation>> {
-        load(self, &document_id(id))
+    pub fn site_invitation(&self, id: u64) -> Option<VersionedRecord<SiteInvitation>> {
+        load_record(self, &document_id(id))
     }
 
     /// All site invitations with their IDs in hexadecimal.
     pub fn site_invitations(&self) -> impl Iterator<Item = (&str, SiteInvitation)> {
-        let documents = self.documents_with_id_prefix(Collection::Site, PREFIX);
+        let documents = self.documents_with_id_prefix(Collection::Site, INVITATION_DOCUMENT_PREFIX);
         documents.filter_map(|(id, document)| Some((id, decode(document)?.content.known)))
     }
 
-    /// The key that signs admission tickets. `None` unless this datacenter is a hub.
-    pub(super) fn ticket_key(&self) -> Option<hmac::Key> {
-        let key = load::<TicketKey>(self, TICKET_KEY_DOCUMENT_ID)?.content.known.key.map(u64::to_be_bytes).concat();
+    /// The key that signs admission tickets, with which sites prove that this hub has admitted them. `None` unless this
+    /// datacenter is a hub.
+    pub(super) fn admission_signing_key(&self) -> Option<hmac::Key> {
+        let key = load_record::<AdmissionSigningKey>(self, ADMISSION_KEY_DOCUMENT_ID)?
+            .content
+            .known
+            .key
+            .map(u64::to_be_bytes)
+            .concat();
         Some(hmac::Key::new(hmac::HMAC_SHA256, &key))
     }
 }

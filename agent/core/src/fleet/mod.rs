@@ -3,14 +3,16 @@
 //! A site is a datacenter with one connection to its hub. A site is not a member of the WAN gossip pool, so its traffic
 //! does not depend on the number of sites. The hub grants a site only the permissions that [`policy`] defines.
 //!
-//! The registry and the site policies are documents of [`Collection::Site`]. The WAN pool never reads CAs from that
-//! collection, so a site cannot authenticate as a member of the pool.
+//! The registry and the site policies are documents of [`Collection::Site`]. The registry holds each site's certificate
+//! authority (CA). The WAN pool does not trust the CAs in that collection, so a site cannot authenticate as a member of
+//! the pool.
 
 pub mod access;
 pub mod admission;
 pub mod applied;
 pub mod batches;
 pub mod blob;
+pub mod ca_rotation;
 pub mod clients;
 pub mod delivery;
 pub mod desired;
@@ -23,14 +25,13 @@ pub mod handshake_limit;
 pub mod history;
 pub mod hub;
 pub mod invitation;
+pub mod issued_ids;
 pub mod keep_alive;
-pub mod numbering;
 pub mod policy;
 pub mod registry;
 pub mod release;
 pub mod report;
 pub mod rollout;
-pub mod succession;
 #[cfg(test)]
 mod tests;
 pub mod ticket;
@@ -47,10 +48,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::ca::enrollment::Record;
+use crate::ca::enrollment::VersionedRecord;
 use crate::digest::Digest;
 use crate::state::State;
-use crate::state::document::Content;
+use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp};
 
 /// The labels of a site. Only the hub's operator sets them.
@@ -116,7 +117,7 @@ fn check_selector(labels: &Labels) -> Result<(), LabelError> {
 }
 
 /// Whether a site has every label of `selector`. Values are glob patterns, and the key `name` matches the site's name.
-pub fn selects(selector: &Labels, name: &str, labels: &Labels) -> bool {
+pub fn matches_selector(selector: &Labels, name: &str, labels: &Labels) -> bool {
     selector.iter().all(|(key, pattern)| {
         let value = if key == NAME_LABEL { Some(name) } else { labels.get(key).map(String::as_str) };
         value.is_some_and(|value| agent_compat::go::matches(pattern, value))
@@ -139,16 +140,17 @@ impl PinnedCa {
         STANDARD.decode(&self.0).unwrap_or_default()
     }
 
-    /// The first 80 bits of the certificate's SHA-256 digest, by which operators tell devices apart.
+    /// The first 80 bits of the certificate's SHA-256 digest. Operators identify a site's device by this fingerprint of
+    /// its CA.
     pub fn fingerprint(&self) -> String {
         Digest::of(&self.der()).hex()[..20].to_owned()
     }
 }
 
-/// Why a datacenter may not be a member of the WAN gossip pool.
+/// Why a datacenter is not allowed to be a member of the WAN gossip pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WanPoolExclusion {
-    /// `site remove` was run for the datacenter.
+pub enum WanPoolExclusionReason {
+    /// An operator has removed the datacenter with `lictor site remove`.
     #[error("was removed from the federation: create a new invitation with `lictor invite -wan`")]
     Removed,
     /// The remote datacenter is a site of the local datacenter.
@@ -160,38 +162,38 @@ pub enum WanPoolExclusion {
 }
 
 impl State {
-    /// Returns the reason why `datacenter` is excluded from the WAN pool, or `None` if it is not excluded. Changes are
-    /// signaled on the `documents` topic of [`Collection::Site`].
-    pub fn pool_exclusion(&self, datacenter: &str) -> Option<WanPoolExclusion> {
+    /// Returns the reason why `datacenter` is excluded from the WAN pool, or `None` if it is not excluded. To watch for
+    /// changes, subscribe to `Topic::documents` for [`Collection::Site`].
+    pub fn wan_pool_exclusion_reason(&self, datacenter: &str) -> Option<WanPoolExclusionReason> {
         let name = datacenter.to_ascii_lowercase();
         match self.site(&name).map(|record| record.content.known) {
-            Some(site) if site.device.is_some() => Some(WanPoolExclusion::Site),
-            Some(site) if site.removed => Some(WanPoolExclusion::Removed),
+            Some(site) if site.device.is_some() => Some(WanPoolExclusionReason::Site),
+            Some(site) if site.removed => Some(WanPoolExclusionReason::Removed),
             _ => self
                 .hub(&name)
-                .filter(|hub| hub.content.known.stage == hub::Stage::Joined)
-                .map(|_| WanPoolExclusion::Hub),
+                .filter(|hub| hub.content.known.stage == hub::FleetMembership::Joined)
+                .map(|_| WanPoolExclusionReason::Hub),
         }
     }
 }
 
-fn decode<T: DeserializeOwned>(document: &Document) -> Option<Record<T>> {
-    Some(Record { content: Content::parse(&document.text).ok()?, index: document.modify_index })
+fn decode<T: DeserializeOwned>(document: &Document) -> Option<VersionedRecord<T>> {
+    Some(VersionedRecord { content: DocumentBody::parse(&document.text).ok()?, index: document.modify_index })
 }
 
-fn load<T: DeserializeOwned>(state: &State, id: &str) -> Option<Record<T>> {
+fn load_record<T: DeserializeOwned>(state: &State, id: &str) -> Option<VersionedRecord<T>> {
     decode(&*state.document(Collection::Site, id).value?)
 }
 
-fn new_record<T>(known: T) -> Record<T> {
-    Record { content: Content::new(known), index: 0 }
+fn new_record<T>(known: T) -> VersionedRecord<T> {
+    VersionedRecord { content: DocumentBody::new(known), index: 0 }
 }
 
-fn encode<T: Serialize>(id: &str, record: &Record<T>) -> Document {
+fn encode<T: Serialize>(id: &str, record: &VersionedRecord<T>) -> Document {
     Document::new(Collection::Site, id, record.content.to_json().expect("a struct serializes to a JSON object"))
 }
 
 /// Writes a record unless it has changed since it was read.
-fn store<T: Serialize>(id: &str, record: &Record<T>) -> DocumentOp {
+fn store_record_op<T: Serialize>(id: &str, record: &VersionedRecord<T>) -> DocumentOp {
     DocumentOp::Put { document: Box::new(encode(id, record)), cas: Some(record.index) }
 }

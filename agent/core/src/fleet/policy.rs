@@ -7,11 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::registry::Site;
-use super::wire::{Caller, RuleSet};
-use super::{LabelError, Labels, check_selector, is_name_byte, is_valid_name, load, new_record, selects, store};
-use crate::acl::rules::{Grant, Kind, Rule, RuleSyntax, RulesError, parse, validate};
+use super::wire::{AclRuleSet, Caller};
+use super::{
+    LabelError, Labels, check_selector, is_name_byte, is_valid_name, load_record, matches_selector, new_record,
+    store_record_op,
+};
+use crate::acl::rules::{Grant, ResourceKind, Rule, RuleSyntax, RulesError, parse, validate};
 use crate::acl::{Permissions, ResolvedToken};
-use crate::ca::enrollment::Record;
+use crate::ca::enrollment::VersionedRecord;
 use crate::digest::Digest;
 use crate::state::State;
 use crate::state::plugin::KEY_PREFIX;
@@ -31,7 +34,8 @@ const RULES_BYTES_MAX: usize = 32 << 10;
 pub struct SitePolicy {
     /// Selects the requesting sites; empty for all.
     pub from: Labels,
-    /// Selects the sites at which the policy applies; empty for the hub.
+    /// Selects the sites to which the policy gives access. If the selector is empty, the policy gives access to the hub
+    /// instead. Unlike in `from`, empty does not mean all sites.
     pub to: Labels,
     /// Services that may be discovered and reached through the mesh.
     pub services: Vec<String>,
@@ -69,7 +73,7 @@ pub enum PolicyError {
         "{}:{} is not supported in Rules. A site policy can grant only key access, node:read and service:read",
          .kind.resource_keyword(), .grant.policy_keyword()
     )]
-    UnsupportedRule { kind: Kind, grant: Grant },
+    UnsupportedRule { kind: ResourceKind, grant: Grant },
     /// The name in a rule has an unknown variable.
     #[error("{name:?} in Rules has an unknown variable: only {SITE_NAME_PLACEHOLDER} is supported")]
     UnknownVariable { name: String },
@@ -86,9 +90,9 @@ impl SitePolicy {
         let mut rules = parse(&self.rules, RuleSyntax::Current)?;
         for service in &self.services {
             let names = [service.clone(), format!("{service}-sidecar-proxy")];
-            rules.extend(names.map(|name| Rule::exact(Kind::Service, &name, Grant::Read)));
+            rules.extend(names.map(|name| Rule::exact(ResourceKind::Service, &name, Grant::Read)));
             // Reading a service instance also requires read access to its node.
-            rules.push(Rule::all(Kind::Node, Grant::Read));
+            rules.push(Rule::for_all_names(ResourceKind::Node, Grant::Read));
         }
         Ok(rules)
     }
@@ -113,9 +117,10 @@ impl SitePolicy {
 
 fn check_rule(rule: &Rule) -> Result<(), PolicyError> {
     let is_supported = match rule.kind {
-        Kind::Key => true,
-        // Accept intention rules too, because a service rule implies an intention rule.
-        Kind::Node | Kind::Service | Kind::Intention => rule.grant != Grant::Write,
+        ResourceKind::Key => true,
+        // These kinds of rule may not grant write access. `Intention` is listed because every service rule implies an
+        // intention rule.
+        ResourceKind::Node | ResourceKind::Service | ResourceKind::Intention => rule.grant != Grant::Write,
         _ => false,
     };
     if !is_supported {
@@ -138,8 +143,8 @@ struct StoredPolicies {
     policies: BTreeMap<String, SitePolicy>,
 }
 
-fn load_stored_policies(state: &State) -> Record<StoredPolicies> {
-    load(state, DOCUMENT_ID).unwrap_or_else(|| new_record(StoredPolicies::default()))
+fn load_stored_policies(state: &State) -> VersionedRecord<StoredPolicies> {
+    load_record(state, DOCUMENT_ID).unwrap_or_else(|| new_record(StoredPolicies::default()))
 }
 
 /// All policies by name.
@@ -151,95 +156,103 @@ pub fn list(state: &State) -> BTreeMap<String, SitePolicy> {
 ///
 /// # Errors
 /// A field is invalid. The message names the field.
-pub fn write(state: &State, name: &str, policy: SitePolicy) -> Result<DocumentOp, PolicyError> {
+pub fn write_policy_op(state: &State, name: &str, policy: SitePolicy) -> Result<DocumentOp, PolicyError> {
     if !is_valid_name(name) {
         return Err(PolicyError::InvalidName);
     }
     policy.check()?;
     let mut record = load_stored_policies(state);
     record.content.known.policies.insert(name.to_owned(), policy);
-    Ok(store(DOCUMENT_ID, &record))
+    Ok(store_record_op(DOCUMENT_ID, &record))
 }
 
 /// Deletes a policy. Returns `None` if it does not exist.
-pub fn delete(state: &State, name: &str) -> Option<DocumentOp> {
+pub fn delete_policy_op(state: &State, name: &str) -> Option<DocumentOp> {
     let mut record = load_stored_policies(state);
     record.content.known.policies.remove(name)?;
-    Some(store(DOCUMENT_ID, &record))
+    Some(store_record_op(DOCUMENT_ID, &record))
 }
 
 /// Returns the topic that signals a change to any policy.
-pub fn topic() -> Topic {
+pub fn policies_topic() -> Topic {
     Topic::document(Collection::Site, DOCUMENT_ID)
 }
 
 /// Returns the index of the last change to a policy, or zero if no policy was ever written.
-pub fn index(state: &State) -> Index {
+pub fn last_change_index(state: &State) -> Index {
     state.document(Collection::Site, DOCUMENT_ID).value.map_or(0, |document| document.modify_index)
 }
 
 /// All policies with their rules parsed.
 #[derive(Debug, Default)]
-pub struct Policies(Vec<(SitePolicy, Vec<Rule>)>);
+pub struct CompiledPolicies(Vec<(SitePolicy, Vec<Rule>)>);
 
-impl Policies {
+impl CompiledPolicies {
     /// Parses the stored policies. If any policy cannot be parsed, no policy applies, because the unparsable policy may
     /// contain a restriction.
-    pub fn compile(state: &State) -> Policies {
+    pub fn compile(state: &State) -> CompiledPolicies {
         let compiled = list(state).into_values().map(|policy| policy.compile().map(|rules| (policy, rules)));
-        Policies(compiled.collect::<Result<_, _>>().unwrap_or_default())
+        CompiledPolicies(compiled.collect::<Result<_, _>>().unwrap_or_default())
     }
 
     /// Returns a site's permissions at the hub. Every site may download published plugins.
-    pub fn permissions_at_hub(&self, from: (&str, &Labels)) -> RuleSet {
+    pub fn site_to_hub_permissions(&self, from: (&str, &Labels)) -> AclRuleSet {
         let mut rules = self.rules(from, Labels::is_empty);
-        rules.push(Rule { kind: Kind::Key, name: KEY_PREFIX.to_owned(), is_prefix: true, grant: Grant::List });
-        RuleSet::deny_by_default(rules)
+        rules.push(Rule { kind: ResourceKind::Key, name: KEY_PREFIX.to_owned(), is_prefix: true, grant: Grant::List });
+        AclRuleSet::deny_by_default(rules)
     }
 
-    /// Returns the permissions of the site `from` at the site `to`, or `None` if `from` may not learn that `to` exists.
-    pub fn permissions_at_site(&self, from: (&str, &Labels), to: (&str, &Labels)) -> Option<RuleSet> {
-        let rules = self.rules(from, |selector| !selector.is_empty() && selects(selector, to.0, to.1));
-        (from.0 != to.0 && rules.iter().any(|rule| rule.grant != Grant::Deny)).then(|| RuleSet::deny_by_default(rules))
+    /// Returns the permissions that the requesting site `from` has at the destination site `to`. Returns `None` if the
+    /// requesting site is not allowed to know that the destination exists.
+    pub fn site_to_site_permissions(&self, from: (&str, &Labels), to: (&str, &Labels)) -> Option<AclRuleSet> {
+        let rules = self.rules(from, |selector| !selector.is_empty() && matches_selector(selector, to.0, to.1));
+        (from.0 != to.0 && rules.iter().any(|rule| rule.grant != Grant::Deny))
+            .then(|| AclRuleSet::deny_by_default(rules))
     }
 
     fn rules(&self, (name, labels): (&str, &Labels), applies_to: impl Fn(&Labels) -> bool) -> Vec<Rule> {
         let applying =
-            self.0.iter().filter(|(policy, _)| applies_to(&policy.to) && selects(&policy.from, name, labels));
+            self.0.iter().filter(|(policy, _)| applies_to(&policy.to) && matches_selector(&policy.from, name, labels));
         let rules = applying.flat_map(|(_, rules)| rules);
         rules.map(|rule| Rule { name: rule.name.replace(SITE_NAME_PLACEHOLDER, name), ..*rule }).collect()
     }
 }
 
-/// Whether the registry forbids connections from the services of `datacenter` to `service` at this hub. Intentions are
-/// not enough, because a site issues its own mesh certificates and can therefore claim any service name that an
-/// intention allows.
-pub fn forbids_connection(state: &State, datacenter: &str, service: &str) -> bool {
+/// Whether the hub must reject mesh connections from the site `datacenter` to `service`. This is the case if the site
+/// was removed, or if no site policy lets it use `service`.
+///
+/// Intentions alone cannot restrict a site. A site issues its own mesh certificates, so it can claim any service name
+/// that an intention allows.
+pub fn is_mesh_connection_forbidden(state: &State, datacenter: &str, service: &str) -> bool {
     let name = datacenter.to_ascii_lowercase();
-    state
-        .site(&name)
-        .is_some_and(|record| is_forbidden(&Policies::compile(state), &name, &record.content.known, service))
+    state.site(&name).is_some_and(|record| {
+        is_site_barred_from_service(&CompiledPolicies::compile(state), &name, &record.content.known, service)
+    })
 }
 
-/// Returns every site for which [`forbids_connection`] is true.
-pub(crate) fn forbidden_sites(state: &State, service: &str) -> BTreeSet<String> {
-    let policies = Policies::compile(state);
+/// Returns every site for which [`is_mesh_connection_forbidden`] is true.
+pub(crate) fn sites_barred_from_service(state: &State, service: &str) -> BTreeSet<String> {
+    let policies = CompiledPolicies::compile(state);
     let forbids = |name: &&str| {
-        state.site(name).is_some_and(|record| is_forbidden(&policies, name, &record.content.known, service))
+        state
+            .site(name)
+            .is_some_and(|record| is_site_barred_from_service(&policies, name, &record.content.known, service))
     };
     state.site_documents().map(|(name, _)| name).filter(forbids).map(str::to_owned).collect()
 }
 
-fn is_forbidden(policies: &Policies, name: &str, site: &Site, service: &str) -> bool {
-    site.removed || site.device.is_some() && !policies.permissions_at_hub((name, &site.labels)).exports(service)
+fn is_site_barred_from_service(policies: &CompiledPolicies, name: &str, site: &Site, service: &str) -> bool {
+    site.removed
+        || site.device.is_some()
+            && !policies.site_to_hub_permissions((name, &site.labels)).can_connect_to_service(service)
 }
 
 impl Caller {
-    /// Resolves the caller to the intersection of the rule sets in its `limits`. `modify_index` is the local index at
-    /// which the permissions last changed.
-    pub fn resolve(self, modify_index: Index) -> ResolvedToken {
+    /// Converts the caller to an ACL token that allows only what every rule set in `self.limits` allows. `modify_index`
+    /// is the Raft index in this datacenter at which those permissions last changed.
+    pub fn into_resolved_token(self, modify_index: Index) -> ResolvedToken {
         let encoded = postcard::to_allocvec(&self.limits).expect("postcard supports every type in a rule");
-        let limits = self.limits.into_iter().map(|RuleSet { rules, default }| Permissions::new(rules, default));
+        let limits = self.limits.into_iter().map(|AclRuleSet { rules, default }| Permissions::new(rules, default));
         ResolvedToken {
             rights: Permissions::intersection(limits.collect()),
             mark: Digest::of_chunks([&b"intersection"[..], &encoded]),

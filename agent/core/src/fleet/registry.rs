@@ -6,15 +6,15 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::trailer::is_default;
-use super::window::EmergencyRelabeling;
+use super::window::EmergencyLabelChange;
 use super::wire::ServerInfo;
-use super::{LabelError, Labels, PinnedCa, check_labels, decode, encode, load, new_record};
-use crate::ca::enrollment::{Record, distrust_datacenter_op};
+use super::{LabelError, Labels, PinnedCa, check_labels, decode, encode, load_record, new_record};
+use crate::ca::enrollment::{VersionedRecord, delete_datacenter_ca_op};
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 use crate::watch::Topic;
 
-const PREFIX: &str = "site/";
+const SITE_DOCUMENT_PREFIX: &str = "site/";
 
 /// The maximum number of revoked keys that are recorded for a site name. If a device's key is evicted from this list,
 /// the hub treats the device as new, so the device needs approval.
@@ -27,14 +27,14 @@ pub struct Device {
     /// The CA of the site's servers.
     #[serde(rename = "CA")]
     pub ca: PinnedCa,
-    /// Whether the CA comes from `ca_file`, in which case other sites may share the CA.
+    /// Whether `ca` comes from the site's `ca_file` setting. Several sites may share such a CA.
     #[serde(rename = "ExternalCA")]
     pub external_ca: bool,
     /// The ID of the invitation that the device presented.
     pub invitation: Option<u64>,
-    /// The server that connected.
+    /// The site's server that connected to the hub.
     pub server: ServerInfo,
-    /// The address from which the server connected.
+    /// The address from which the site's server connected to the hub.
     pub address: SocketAddr,
     /// When the device was admitted, or began to wait for approval.
     pub since_ms: UnixMs,
@@ -48,8 +48,10 @@ pub struct PendingDevice {
     pub device: Device,
     /// The labels from the device's invitation or ticket.
     pub labels: Labels,
-    /// Whether the device presented a ticket without labels. In that case, the hub does not know which bundle the
-    /// device has.
+    /// True if the device's labels are unknown. Without them, the hub cannot tell which bundle the site should get.
+    ///
+    /// This can happen when the hub is restored from a backup that does not contain the site. The hub normally recovers
+    /// the labels from the admission ticket that the device presents, but this device's ticket has none.
     #[serde(default, skip_serializing_if = "is_default")]
     pub needs_labels: bool,
 }
@@ -60,22 +62,27 @@ pub struct PendingDevice {
 pub struct RevokedDevice {
     /// The fingerprint of the device's CA.
     pub fingerprint: String,
-    /// The ID of the invitation that is stored on the device. That invitation cannot be used to readmit the device.
+    /// The ID of the invitation that the device joined with and still holds. That invitation cannot be used to readmit
+    /// the device.
     pub invitation: Option<u64>,
 }
 
-/// The labels in the ticket that a site presented to a restored hub. The hub does not adopt them, because an operator
-/// may have changed them since the ticket was issued.
+/// Site labels that the hub lost when it was restored from a backup. The hub learns them from the site's admission
+/// ticket, a signed statement that the hub gave the site earlier.
+///
+/// The hub does not apply these labels automatically, because an operator may have changed them since the ticket was
+/// issued.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct LostLabels {
-    /// When the hub was restored.
+pub struct PreRestoreLabels {
+    /// When the hub was restored from the backup.
     pub restored_ms: UnixMs,
-    /// The labels.
+    /// The labels that the site had before the hub was restored from the backup.
     pub labels: Labels,
 }
 
-/// The hub's record of one site name.
+/// The hub's record of a site. The record belongs to the site's name, so it remains when the device is replaced or
+/// removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Site {
@@ -83,13 +90,18 @@ pub struct Site {
     pub device: Option<Device>,
     /// The site's labels.
     pub labels: Labels,
-    /// The labels that the site had before the hub was restored, if the backup had other labels.
+    /// All labels that the site had before the hub was restored from a backup. A restore loses any label changes that
+    /// were made after the backup was taken.
+    ///
+    /// The site presents these labels when it reconnects, in a ticket that the hub signed before the restore. This
+    /// field is set only if they differ from the labels in the backup.
     #[serde(skip_serializing_if = "is_default")]
-    pub lost_labels: Option<LostLabels>,
-    /// Set if the latest change of the labels ignores maintenance windows.
+    pub lost_labels: Option<PreRestoreLabels>,
+    /// Set if the operator marked the latest label change as an emergency. Such a change takes effect without waiting
+    /// for a maintenance window.
     #[serde(skip_serializing_if = "is_default")]
-    pub emergency_relabeling: Option<EmergencyRelabeling>,
-    /// The time at which the site went offline, as recorded by the last [`store_observation_if_changed`].
+    pub emergency_relabeling: Option<EmergencyLabelChange>,
+    /// The time at which the site went offline, as recorded by the last [`store_site_status_if_changed`].
     pub offline_since_ms: Option<UnixMs>,
     /// The devices that have requested this name.
     pub pending: Vec<PendingDevice>,
@@ -102,7 +114,7 @@ pub struct Site {
 
 /// Why an operator's change was not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeError {
+pub enum SiteChangeError {
     /// The name is not registered.
     #[error("there is no site named {0:?}: list the sites with `lictor site list`")]
     Unknown(String),
@@ -112,17 +124,19 @@ pub enum ChangeError {
     /// Several pending devices match.
     #[error("several devices are waiting for approval as site {0}: select one with -fingerprint")]
     Ambiguous(String),
-    /// `approve` would displace a device.
+    /// `site approve` was run, but the site already has a registered device.
     #[error("another device is registered as {0}: run `lictor site replace {0}` to replace it with the new device")]
     Occupied(String),
-    /// `replace` found no device to displace.
+    /// The operator ran `site replace` for a site without a registered device, or `site label` for a site with neither
+    /// a registered nor a pending device.
     #[error("site {0} has no registered device to replace: run `lictor site approve {0}` instead")]
     Vacant(String),
-    /// The device has since been admitted under another name.
+    /// The device is already registered as another site, whose name is the value. This happens if a device is admitted
+    /// under one name while it still waits for approval under another.
     #[error("this device's key is already registered as site {0}: remove that site first")]
     KeyInUse(String),
-    /// The site's labels were lost. Approving the site would give it the desired state that is meant for unlabeled
-    /// sites.
+    /// The site cannot be approved, because the hub lost its labels in a restore from a backup. Without its labels, the
+    /// site could get the wrong desired state.
     #[error(
         "the labels of site {0} were lost in a restore, and they select its desired state: first run `lictor site \
          label {0} KEY=VALUE...`, with an empty value if the site has no labels"
@@ -137,17 +151,19 @@ pub enum ChangeError {
 }
 
 impl Site {
-    /// Returns the changes to pass to [`relabel`] so that the site regains its labels from before the hub's restore at
-    /// `restored_ms`.
-    pub fn lost_label_changes(&self, restored_ms: UnixMs) -> Labels {
-        let Some(before) = self.labels_before_restore(restored_ms) else { return Labels::new() };
+    /// Returns the label changes that give the site back the labels that it had before a hub restore. Pass the result
+    /// to [`relabel`].
+    ///
+    /// `restored_ms` is the time of that restore. The result is empty if no labels were lost in it.
+    pub fn label_changes_to_undo_restore(&self, restored_ms: UnixMs) -> Labels {
+        let Some(before) = self.labels_lost_in_restore(restored_ms) else { return Labels::new() };
         let mut changes: Labels = self.labels.keys().map(|key| (key.clone(), String::new())).collect();
         changes.extend(before.clone());
         changes.retain(|key, value| self.labels.get(key) != Some(&*value));
         changes
     }
 
-    pub(super) fn labels_before_restore(&self, restored_ms: UnixMs) -> Option<&Labels> {
+    pub(super) fn labels_lost_in_restore(&self, restored_ms: UnixMs) -> Option<&Labels> {
         self.lost_labels.as_ref().filter(|lost| lost.restored_ms == restored_ms).map(|lost| &lost.labels)
     }
 
@@ -156,19 +172,21 @@ impl Site {
         decode(document).map(|record| record.content.known)
     }
 
-    /// Whether the device with this CA may connect.
-    pub fn admits(&self, ca: &PinnedCa) -> bool {
+    /// Whether the site admits the device that has the CA `ca`. Only the site's registered device is admitted.
+    pub fn admits_device(&self, ca: &PinnedCa) -> bool {
         self.device.as_ref().is_some_and(|device| device.ca == *ca)
     }
 
-    /// Whether the device with this CA waits for approval.
-    pub fn is_pending(&self, ca: &PinnedCa) -> bool {
+    /// Whether the device identified by `ca` is waiting for approval.
+    pub fn has_pending_device(&self, ca: &PinnedCa) -> bool {
         self.pending.iter().any(|pending| pending.device.ca == *ca)
     }
 
-    /// Whether the device with this CA was revoked and presents no new invitation. The invitation that the device had
-    /// at its revocation does not count as new.
-    pub(super) fn rejects(&self, ca: &PinnedCa, invitation: Option<u64>) -> bool {
+    /// Whether the hub must reject the device with the CA `ca`, because that device was revoked.
+    ///
+    /// An operator can let a revoked device return by giving it a new invitation. So the result is false if the device
+    /// presents an `invitation` other than the one that it held when it was revoked.
+    pub(super) fn is_device_revoked(&self, ca: &PinnedCa, invitation: Option<u64>) -> bool {
         let fingerprint = ca.fingerprint();
         let mut revocations = self.revoked.iter().filter(|revoked| revoked.fingerprint == fingerprint);
         revocations.any(|revoked| invitation.is_none() || revoked.invitation == invitation)
@@ -179,21 +197,22 @@ impl Site {
         self.revoked.drain(..self.revoked.len().saturating_sub(REVOKED_KEYS_MAX));
     }
 
-    /// Takes the pending device whose fingerprint starts with `prefix`.
-    fn take_pending(&mut self, name: &str, prefix: &str) -> Result<PendingDevice, ChangeError> {
+    /// Removes the device whose fingerprint starts with `prefix` from `pending`, and returns it.
+    fn take_pending_device(&mut self, name: &str, prefix: &str) -> Result<PendingDevice, SiteChangeError> {
         let mut matching = self.pending.extract_if(.., |pending| pending.device.ca.fingerprint().starts_with(prefix));
         match (matching.next(), matching.next()) {
             (Some(pending), None) => Ok(pending),
-            (Some(_), Some(_)) => Err(ChangeError::Ambiguous(name.to_owned())),
-            (None, _) => Err(ChangeError::NotPending(name.to_owned())),
+            (Some(_), Some(_)) => Err(SiteChangeError::Ambiguous(name.to_owned())),
+            (None, _) => Err(SiteChangeError::NotPending(name.to_owned())),
         }
     }
 }
 
 impl State {
-    /// Returns the record of a site, even if the site is pending or removed. Changes are signaled on [`topic`].
-    pub fn site(&self, name: &str) -> Option<Record<Site>> {
-        load(self, &document_id(name))
+    /// Returns the record of a site, even if the site is pending or removed. Changes are signaled on
+    /// [`site_record_topic`].
+    pub fn site(&self, name: &str) -> Option<VersionedRecord<Site>> {
+        load_record(self, &document_id(name))
     }
 
     /// Returns the undecoded record of a site.
@@ -201,97 +220,103 @@ impl State {
         self.document(Collection::Site, &document_id(name)).value
     }
 
-    /// All undecoded records, sorted by name.
+    /// The undecoded records of all sites, sorted by site name.
     pub fn site_documents(&self) -> impl Iterator<Item = (&str, &Arc<Document>)> {
-        self.documents_with_id_prefix(Collection::Site, PREFIX)
+        self.documents_with_id_prefix(Collection::Site, SITE_DOCUMENT_PREFIX)
     }
 
-    /// The site whose device has this built-in CA.
+    /// Returns the name of the site whose device has the CA `ca`. The lookup ignores CAs that come from a site's
+    /// `ca_file` setting, because several sites may share such a CA.
     pub(super) fn site_with_ca(&self, ca: &PinnedCa) -> Option<String> {
-        let document = self.document_named(Collection::Site, &ca.fingerprint()).value?;
-        document.id.strip_prefix(PREFIX).map(str::to_owned)
+        let document = self.document_by_name(Collection::Site, &ca.fingerprint()).value?;
+        document.id.strip_prefix(SITE_DOCUMENT_PREFIX).map(str::to_owned)
     }
 }
 
 /// Returns the topic that signals a change to the record of a site.
-pub fn topic(name: &str) -> Topic {
+pub fn site_record_topic(name: &str) -> Topic {
     Topic::document(Collection::Site, &document_id(name))
 }
 
 fn document_id(name: &str) -> String {
-    format!("{PREFIX}{name}")
+    format!("{SITE_DOCUMENT_PREFIX}{name}")
 }
 
-pub(super) fn load_or_new(state: &State, name: &str) -> Record<Site> {
+pub(super) fn load_or_new(state: &State, name: &str) -> VersionedRecord<Site> {
     state.site(name).unwrap_or_else(|| new_record(Site::default()))
 }
 
-fn load_existing(state: &State, name: &str) -> Result<Record<Site>, ChangeError> {
-    state.site(name).ok_or_else(|| ChangeError::Unknown(name.to_owned()))
+fn load_existing(state: &State, name: &str) -> Result<VersionedRecord<Site>, SiteChangeError> {
+    state.site(name).ok_or_else(|| SiteChangeError::Unknown(name.to_owned()))
 }
 
-/// Writes a site's record. The CA fingerprint is stored as the document's name, and document names must be unique, so
-/// one built-in CA cannot be registered for two sites.
-pub(super) fn save(name: &str, record: &Record<Site>) -> DocumentOp {
+/// Returns the operation that writes the record of the site `name`.
+///
+/// The hub identifies a site's device by its CA. If the device has generated that CA itself, no other site may use it.
+/// The operation enforces this by putting the CA's fingerprint into `Document::names`, whose values must be unique. It
+/// does not do so for a CA from the `ca_file` setting, because several sites may share that CA.
+pub(super) fn save_site_op(name: &str, record: &VersionedRecord<Site>) -> DocumentOp {
     let own_ca = record.content.known.device.iter().filter(|device| !device.external_ca);
     let names = own_ca.map(|device| device.ca.fingerprint()).collect();
     let document = Document { names, ..encode(&document_id(name), record) };
     DocumentOp::Put { document: Box::new(document), cas: Some(record.index) }
 }
 
-/// Admits the pending device whose fingerprint starts with `fingerprint`. With `replace`, the registered device is
-/// revoked and the site keeps its labels.
+/// Admits the pending device whose fingerprint starts with `fingerprint`. If `replace` is true, the site's current
+/// device is revoked and the site keeps its labels.
 ///
 /// # Errors
-/// See [`ChangeError`].
-pub fn approve(
+/// See [`SiteChangeError`].
+pub fn approve_device_op(
     state: &State,
     name: &str,
     fingerprint: &str,
     replace: bool,
     now_ms: UnixMs,
-) -> Result<DocumentOp, ChangeError> {
+) -> Result<DocumentOp, SiteChangeError> {
     let mut record = load_existing(state, name)?;
     let site = &mut record.content.known;
-    let PendingDevice { device, labels, needs_labels } = site.take_pending(name, fingerprint)?;
+    let PendingDevice { device, labels, needs_labels } = site.take_pending_device(name, fingerprint)?;
     if let Some(other) = state.site_with_ca(&device.ca) {
-        return Err(ChangeError::KeyInUse(other));
+        return Err(SiteChangeError::KeyInUse(other));
     }
     if state.datacenter_cas().contains_key(name) {
-        return Err(ChangeError::Invalid(format!(
+        return Err(SiteChangeError::Invalid(format!(
             "the name {name} is already used by a federated datacenter: rename the site"
         )));
     }
     match (site.device.take(), replace) {
         (Some(old), true) => site.revoke(&old),
         (None, false) if needs_labels && state.rollout_head().is_some() => {
-            return Err(ChangeError::LabelsLost(name.to_owned()));
+            return Err(SiteChangeError::LabelsLost(name.to_owned()));
         }
         (None, false) => site.labels = labels,
-        (Some(_), false) => return Err(ChangeError::Occupied(name.to_owned())),
-        (None, true) => return Err(ChangeError::Vacant(name.to_owned())),
+        (Some(_), false) => return Err(SiteChangeError::Occupied(name.to_owned())),
+        (None, true) => return Err(SiteChangeError::Vacant(name.to_owned())),
     }
     (site.device, site.removed, site.offline_since_ms) = (Some(Device { since_ms: now_ms, ..device }), false, None);
-    Ok(save(name, &record))
+    Ok(save_site_op(name, &record))
 }
 
-/// Revokes one pending device and leaves the rest of the site's record unchanged.
+/// Rejects one pending device by moving it to the site's revoked devices. The rest of the site's record is unchanged.
 ///
 /// # Errors
-/// No single pending device has a fingerprint that starts with `fingerprint`.
-pub fn reject(state: &State, name: &str, fingerprint: &str) -> Result<DocumentOp, ChangeError> {
+/// `fingerprint` is not the fingerprint prefix of exactly one pending device.
+pub fn reject_device_op(state: &State, name: &str, fingerprint: &str) -> Result<DocumentOp, SiteChangeError> {
     let mut record = load_existing(state, name)?;
-    let pending = record.content.known.take_pending(name, fingerprint)?;
+    let pending = record.content.known.take_pending_device(name, fingerprint)?;
     record.content.known.revoke(&pending.device);
-    Ok(save(name, &record))
+    Ok(save_site_op(name, &record))
 }
 
-/// Removes either a site and its pending devices, or a WAN-federated datacenter. A federated datacenter with a shared
-/// CA has no record, so the caller passes `is_in_pool` to indicate that `name` is a member of the WAN pool.
+/// Removes the site or WAN-federated datacenter `name`. A site's pending devices are removed too.
+///
+/// `is_in_pool` is whether `name` is a member of the WAN pool. The caller must supply this, because `state` knows only
+/// the federated datacenters that have their own CA.
 ///
 /// # Errors
 /// The name is unknown.
-pub fn remove(state: &State, name: &str, is_in_pool: bool) -> Result<Vec<DocumentOp>, ChangeError> {
+pub fn remove_datacenter_ops(state: &State, name: &str, is_in_pool: bool) -> Result<Vec<DocumentOp>, SiteChangeError> {
     let is_equal = is_in_pool || state.datacenter_cas().contains_key(name);
     let mut record = if is_equal { load_or_new(state, name) } else { load_existing(state, name)? };
     let site = &mut record.content.known;
@@ -300,67 +325,70 @@ pub fn remove(state: &State, name: &str, is_in_pool: bool) -> Result<Vec<Documen
         site.revoke(&device);
     }
     (site.removed, site.offline_since_ms) = (true, None);
-    Ok(vec![save(name, &record), distrust_datacenter_op(name)])
+    Ok(vec![save_site_op(name, &record), delete_datacenter_ca_op(name)])
 }
 
 /// Lets a removed datacenter join the WAN pool again. Returns `None` unless the datacenter was removed.
-pub fn readmit(state: &State, name: &str) -> Option<DocumentOp> {
+pub fn readmit_datacenter_op(state: &State, name: &str) -> Option<DocumentOp> {
     let mut record = state.site(name).filter(|record| record.content.known.removed)?;
     record.content.known.removed = false;
-    Some(save(name, &record))
+    Some(save_site_op(name, &record))
 }
 
 /// Turns a WAN-federated datacenter into a site.
 pub fn convert_datacenter_to_site(state: &State, name: &str, device: Device) -> Vec<DocumentOp> {
     let mut record = load_or_new(state, name);
     record.content.known.device = Some(device);
-    vec![save(name, &record), distrust_datacenter_op(name)]
+    vec![save_site_op(name, &record), delete_datacenter_ca_op(name)]
 }
 
-/// Sets labels. An empty value deletes its label. If the site has only pending devices, the device that is later
-/// approved gets the resulting labels. If `is_emergency` is true, the site does not wait for its maintenance window to
-/// get the items that match its new labels.
+/// Applies `changes` to a site's labels. An empty value deletes its label. If the site has only pending devices, the
+/// resulting labels apply once one of them is approved. If `is_emergency` is true, the site gets the desired state for
+/// its new labels without waiting for its maintenance window.
 ///
 /// # Errors
-/// The site has no device, or a label is invalid.
-pub fn relabel(state: &State, name: &str, changes: &Labels, is_emergency: bool) -> Result<DocumentOp, ChangeError> {
+/// The site has no registered or pending device, or a label is invalid.
+pub fn relabel(state: &State, name: &str, changes: &Labels, is_emergency: bool) -> Result<DocumentOp, SiteChangeError> {
     let mut record = load_existing(state, name)?;
     let site = &mut record.content.known;
     if site.device.is_none() && site.pending.is_empty() {
-        return Err(ChangeError::Vacant(name.to_owned()));
+        return Err(SiteChangeError::Vacant(name.to_owned()));
     }
     let before = site.labels.clone();
     site.labels.extend(changes.clone());
     site.labels.retain(|_, value| !value.is_empty());
-    check_labels(&site.labels).map_err(ChangeError::InvalidLabels)?;
+    check_labels(&site.labels).map_err(SiteChangeError::InvalidLabels)?;
     if is_emergency || site.labels != before {
-        site.emergency_relabeling = is_emergency.then(|| EmergencyRelabeling::new(state, name)).flatten();
+        site.emergency_relabeling = is_emergency.then(|| EmergencyLabelChange::new(state, name)).flatten();
     }
     for pending in site.pending.iter_mut().filter(|_| site.device.is_none()) {
         (pending.labels, pending.needs_labels) = (site.labels.clone(), false);
     }
-    Ok(save(name, &record))
+    Ok(save_site_op(name, &record))
 }
 
 /// A site's state as the hub's leader sees it.
 #[derive(Clone, Debug)]
-pub enum Observation {
+pub enum ObservedSiteStatus {
     /// This server of the site is connected from this address.
     Online(ServerInfo, SocketAddr),
     /// The site has been offline since this time.
     Offline(UnixMs),
 }
 
-/// Stores an observation if the site's status or server has changed. A change of only the address causes no write.
-pub fn store_observation_if_changed(
+/// Returns the operation that stores `observed`, or `None` if no write is needed. A write is needed if the site's
+/// online status or the `ServerInfo` of its connected server has changed. A new network address alone causes no write.
+pub fn store_site_status_if_changed(
     state: &State,
     name: &str,
     site: &Site,
-    observed: Observation,
+    observed: ObservedSiteStatus,
 ) -> Option<DocumentOp> {
     let is_current = match &observed {
-        Observation::Online(server, _) => site.offline_since_ms.is_none() && site.device.as_ref()?.server == *server,
-        Observation::Offline(since_ms) => site.offline_since_ms == Some(*since_ms),
+        ObservedSiteStatus::Online(server, _) => {
+            site.offline_since_ms.is_none() && site.device.as_ref()?.server == *server
+        }
+        ObservedSiteStatus::Offline(since_ms) => site.offline_since_ms == Some(*since_ms),
     };
     if is_current {
         return None;
@@ -369,10 +397,10 @@ pub fn store_observation_if_changed(
     let site = &mut record.content.known;
     let device = site.device.as_mut()?;
     match observed {
-        Observation::Online(server, address) => {
+        ObservedSiteStatus::Online(server, address) => {
             (device.server, device.address, site.offline_since_ms) = (server, address, None);
         }
-        Observation::Offline(since_ms) => site.offline_since_ms = Some(since_ms),
+        ObservedSiteStatus::Offline(since_ms) => site.offline_since_ms = Some(since_ms),
     }
-    Some(save(name, &record))
+    Some(save_site_op(name, &record))
 }

@@ -1,4 +1,5 @@
-//! Admission tickets. A ticket is the hub's signed record of a site. The site stores the ticket on the hub's behalf.
+//! Admission tickets. A ticket is the hub's signed record that it has admitted a site. The site stores the ticket, so
+//! the record survives if the hub loses it.
 //!
 //! A site presents its ticket if the hub was restored from a backup that predates the site's admission. A ticket is a
 //! signature, followed by a space and the site's labels in JSON. The labels are absent if they are too large, or if
@@ -11,34 +12,36 @@ use ring::hmac;
 use super::{Labels, PinnedCa};
 use crate::state::State;
 
-/// The maximum size of a ticket. The site's handshake must stay below the 4 KiB that a hub accepts.
-pub const TICKET_BYTES_MAX: usize = 3 << 10;
+/// The maximum size of an admission ticket. The site sends the ticket in its handshake, which must stay below the 4 KiB
+/// that a hub accepts.
+pub const ADMISSION_TICKET_BYTES_MAX: usize = 3 << 10;
 
-/// The content of a valid ticket.
-pub(super) struct Ticket {
-    /// The site's labels when the ticket was issued, if the ticket has them.
+/// The content of a verified admission ticket, which is the hub's signed record that it has admitted a site.
+pub(super) struct AdmissionTicket {
+    /// The site's labels when the ticket was issued. `None` if they were too large, or if version 0.7 issued the
+    /// ticket.
     pub labels: Option<Labels>,
 }
 
 impl State {
-    /// Issues a ticket, which proves that `site` was admitted with this CA and has these labels. Returns `None` unless
-    /// this datacenter is a hub.
-    pub fn site_ticket(&self, site: &str, ca: &PinnedCa, labels: &Labels) -> Option<String> {
-        let key = self.ticket_key()?;
-        let sign = |suffix: &str| STANDARD.encode(hmac::sign(&key, signed_text(site, ca, suffix).as_bytes())) + suffix;
+    /// Issues an admission ticket: a signed statement that the hub has admitted `site`, that `ca` identifies the site,
+    /// and that the site has `labels`. Returns `None` unless this datacenter is a hub.
+    pub fn issue_admission_ticket(&self, site: &str, ca: &PinnedCa, labels: &Labels) -> Option<String> {
+        let key = self.admission_signing_key()?;
+        let sign = |suffix: &str| STANDARD.encode(hmac::sign(&key, text_to_sign(site, ca, suffix).as_bytes())) + suffix;
         let ticket = sign(&format!(" {}", serde_json::to_string(labels).ok()?));
-        Some(if ticket.len() <= TICKET_BYTES_MAX { ticket } else { sign("") })
+        Some(if ticket.len() <= ADMISSION_TICKET_BYTES_MAX { ticket } else { sign("") })
     }
 
-    /// Returns the content of a ticket if this hub issued it to `site` with this CA.
-    pub(super) fn verify_site_ticket(&self, site: &str, ca: &PinnedCa, ticket: &str) -> Option<Ticket> {
+    /// Verifies that this hub issued the admission `ticket` for `site` and `ca`, and returns the ticket's content.
+    pub(super) fn verify_admission_ticket(&self, site: &str, ca: &PinnedCa, ticket: &str) -> Option<AdmissionTicket> {
         let (signature, suffix) = ticket.split_at(ticket.find(' ').unwrap_or(ticket.len()));
-        let text = signed_text(site, ca, suffix);
-        hmac::verify(&self.ticket_key()?, text.as_bytes(), &STANDARD.decode(signature).ok()?).ok()?;
-        Some(Ticket { labels: serde_json::from_str(suffix).ok() })
+        let text = text_to_sign(site, ca, suffix);
+        hmac::verify(&self.admission_signing_key()?, text.as_bytes(), &STANDARD.decode(signature).ok()?).ok()?;
+        Some(AdmissionTicket { labels: serde_json::from_str(suffix).ok() })
     }
 }
 
-fn signed_text(site: &str, ca: &PinnedCa, suffix: &str) -> String {
+fn text_to_sign(site: &str, ca: &PinnedCa, suffix: &str) -> String {
     format!("{site} {}{suffix}", ca.0)
 }

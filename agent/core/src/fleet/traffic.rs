@@ -9,15 +9,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::tables::UnixMs;
 
-/// The minimum growth of a traffic count that triggers a write to Raft. The count must also have grown by at least
-/// `1 / UNSAVED_FRACTION_DIVISOR` of the saved count.
-const UNSAVED_BYTES_MIN: u64 = 1_000_000;
-const UNSAVED_FRACTION_DIVISOR: u64 = 20;
+/// A site's byte count is saved to Raft again once it has grown by this much. For a large count, the threshold is
+/// higher: the saved value divided by `RELATIVE_SAVE_THRESHOLD_DIVISOR`, which is 5% of it.
+const SAVE_THRESHOLD_BYTES: u64 = 1_000_000;
+const RELATIVE_SAVE_THRESHOLD_DIVISOR: u64 = 20;
 
-/// January 2020. An earlier date shows that the clock has not been set yet.
-const PLAUSIBLE_MONTH_MIN: u32 = 2020 * 12;
+/// January 2020, in months since the year 0. An earlier date shows that the clock has not been set yet.
+const EARLIEST_PLAUSIBLE_MONTH: u32 = 2020 * 12;
 
-/// The bytes that a site has exchanged with its hub in one month. A later count compares as greater.
+/// The bytes that a site has exchanged with its hub in one month.
+///
+/// Values are ordered by month and then by bytes, so the greater of two values is the more recent one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct MonthlyTraffic {
@@ -26,29 +28,34 @@ pub struct MonthlyTraffic {
     bytes: u64,
 }
 
-fn month_at(unix_ms: UnixMs) -> u32 {
+fn months_since_year_zero(unix_ms: UnixMs) -> u32 {
     let time = i64::try_from(unix_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     let date = Offset::UTC.to_datetime(time.unwrap_or(Timestamp::MAX));
     u32::from(date.year().unsigned_abs()) * 12 + u32::from(date.month().unsigned_abs()) - 1
 }
 
 impl MonthlyTraffic {
-    /// Returns the count for the month of `now_ms`. The count is not reset if the clock is unset, or if the clock lags
-    /// behind another server's clock at the turn of the month.
-    fn rolled_over_if_new_month(self, now_ms: UnixMs) -> MonthlyTraffic {
-        let month = month_at(now_ms);
-        let is_current = month < PLAUSIBLE_MONTH_MIN || (month..=month + 1).contains(&self.month);
+    /// Returns the count for the month of `now_ms`. If `self` is the count of a different month, the result starts at
+    /// zero.
+    ///
+    /// There are two exceptions, in which `self` is returned unchanged:
+    ///
+    /// - This server's clock is not set, so `now_ms` is meaningless.
+    /// - `self` is for the month after `now_ms`. The clock of another hub server has reached that month first.
+    fn for_current_month(self, now_ms: UnixMs) -> MonthlyTraffic {
+        let month = months_since_year_zero(now_ms);
+        let is_current = month < EARLIEST_PLAUSIBLE_MONTH || (month..=month + 1).contains(&self.month);
         if is_current { self } else { MonthlyTraffic { month, bytes: 0 } }
     }
 
-    /// The bytes in the month of `now_ms`.
+    /// The bytes that the site has exchanged with its hub in the month of `now_ms`.
     pub fn bytes_this_month(self, now_ms: UnixMs) -> u64 {
-        self.rolled_over_if_new_month(now_ms).bytes
+        self.for_current_month(now_ms).bytes
     }
 
     /// Adds bytes to the month of `now_ms`.
-    pub fn count(&mut self, bytes: u64, now_ms: UnixMs) {
-        *self = self.rolled_over_if_new_month(now_ms);
+    pub fn add_bytes(&mut self, bytes: u64, now_ms: UnixMs) {
+        *self = self.for_current_month(now_ms);
         self.bytes = self.bytes.saturating_add(bytes);
     }
 
@@ -56,7 +63,8 @@ impl MonthlyTraffic {
     /// month. A site that transfers a gigabyte per month causes about 100 writes.
     pub fn is_worth_saving(self, saved: MonthlyTraffic) -> bool {
         let saved_bytes = if saved.month == self.month { saved.bytes } else { 0 };
-        self.bytes.saturating_sub(saved_bytes) >= UNSAVED_BYTES_MIN.max(saved_bytes / UNSAVED_FRACTION_DIVISOR)
+        self.bytes.saturating_sub(saved_bytes)
+            >= SAVE_THRESHOLD_BYTES.max(saved_bytes / RELATIVE_SAVE_THRESHOLD_DIVISOR)
     }
 }
 
@@ -75,26 +83,26 @@ mod tests {
     #[test]
     fn the_traffic_counter_is_reset_each_month() {
         let mut traffic = MonthlyTraffic::default();
-        traffic.count(5, NEW_YEAR_MS - 2);
-        traffic.count(6, NEW_YEAR_MS - 1);
+        traffic.add_bytes(5, NEW_YEAR_MS - 2);
+        traffic.add_bytes(6, NEW_YEAR_MS - 1);
         assert_eq!([NEW_YEAR_MS - 1, NEW_YEAR_MS].map(|now_ms| traffic.bytes_this_month(now_ms)), [11, 0]);
-        traffic.count(7, NEW_YEAR_MS);
+        traffic.add_bytes(7, NEW_YEAR_MS);
         assert_eq!(traffic.bytes_this_month(NEW_YEAR_MS), 7);
     }
 
     #[test]
-    fn an_unset_or_lagging_clock_does_not_reset_the_count() {
+    fn an_unset_or_lagging_clock_does_not_reset_the_monthly_traffic() {
         let mut traffic = MonthlyTraffic::default();
-        [NEW_YEAR_MS, 0, NEW_YEAR_MS - 1].into_iter().for_each(|now_ms| traffic.count(1, now_ms));
+        [NEW_YEAR_MS, 0, NEW_YEAR_MS - 1].into_iter().for_each(|now_ms| traffic.add_bytes(1, now_ms));
         assert_eq!(traffic.bytes_this_month(NEW_YEAR_MS), 3);
     }
 
     #[test]
-    fn the_number_of_writes_grows_much_more_slowly_than_the_traffic() {
+    fn the_number_of_raft_writes_grows_much_more_slowly_than_the_counted_traffic() {
         let writes = [13, 1000].map(|megabytes| {
             let (mut traffic, mut saved, mut writes) = (MonthlyTraffic::default(), MonthlyTraffic::default(), 0);
             for _ in 0..megabytes * 10 {
-                traffic.count(100_000, NEW_YEAR_MS);
+                traffic.add_bytes(100_000, NEW_YEAR_MS);
                 if traffic.is_worth_saving(saved) {
                     (saved, writes) = (traffic, writes + 1);
                 }

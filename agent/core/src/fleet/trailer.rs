@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[error("the message has an invalid trailer: {0}")]
 pub struct InvalidTrailer(#[from] serde_json::Error);
 
-/// Encodes a trailer.
+/// Encodes `value` as a trailer: the JSON that follows a postcard message.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("strings and numbers can be serialized")
 }
@@ -31,7 +31,8 @@ pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// A serde adapter for a field that is sent in a trailer. JSON includes the field, but postcard writes no bytes for it.
+/// A serde adapter that includes a field in JSON, but leaves it out of the postcard encoding. The postcard message thus
+/// stays readable for older versions. The sender must put the field into the message's JSON trailer.
 pub(super) mod json_only {
     use super::{Deserialize, Deserializer, Serialize, Serializer};
 

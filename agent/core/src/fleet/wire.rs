@@ -1,7 +1,7 @@
 //! The messages of a site connection, encoded with postcard. New enum variants must be appended at the end.
 //!
-//! The site sends [`Hello`] on the first stream, and the hub responds with a [`Verdict`]. Every later stream, in either
-//! direction, starts with a [`SiteRequest`]. No message has a field for an ACL token.
+//! The site sends [`Hello`] on the first stream, and the hub responds with a [`HandshakeResponse`]. Every later stream,
+//! in either direction, starts with a [`SiteRequest`]. No message has a field for an ACL token.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use super::admission::Rejection;
 use super::delivery::{BundleVersion, ChunkId};
 use super::forward::ForwardRequest;
 use crate::acl::rules::Rule;
-use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
+use crate::acl::{Access, DefaultPolicy, Permissions, Resource};
 use crate::digest::Digest;
 use crate::state::tables::UnixMs;
 
@@ -41,16 +41,16 @@ impl ServerInfo {
     }
 }
 
-/// The part of an invitation that a new site presents.
+/// The ID and secret of an invitation, which a new site presents to the hub.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Credential {
+pub struct SiteInvitationCredential {
     /// The invitation ID.
     pub id: u64,
     /// The invitation secret.
     pub secret: [u8; 16],
 }
 
-impl fmt::Debug for Credential {
+impl fmt::Debug for SiteInvitationCredential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "invitation {:016x}", self.id)
     }
@@ -63,24 +63,25 @@ pub struct Hello {
     pub site: String,
     /// The connecting server.
     pub server: ServerInfo,
-    /// A random ID of the connecting process. It distinguishes a reconnection from a cloned disk.
+    /// A random ID of the connecting process. It stays the same when the process reconnects. A second device that runs
+    /// a clone of the site's disk has another ID, so the hub can detect the clone.
     pub instance: u64,
     /// The digest of the site's CA certificate, which is part of its TLS chain.
     pub ca: Digest,
     /// Whether the CA comes from `ca_file`, in which case other sites may share the CA.
     pub external_ca: bool,
     /// The invitation, until the site has been admitted.
-    pub invitation: Option<Credential>,
+    pub invitation: Option<SiteInvitationCredential>,
     /// The last [`Welcome::ticket`], or empty.
     pub ticket: String,
     /// The site's clock.
     pub wall_ms: UnixMs,
 }
 
-/// The hub's half of the handshake.
+/// The hub's response to a site's `Hello`, which says whether the site is admitted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
-    /// The connection now carries requests.
+pub enum HandshakeResponse {
+    /// The site is admitted, and the connection can now be used for requests.
     Accepted(Box<Welcome>),
     /// An operator must approve the site. The hub closes the connection once the operator has decided.
     Pending,
@@ -103,19 +104,21 @@ pub struct Welcome {
     pub server_addresses: Vec<String>,
     /// The digest of the hub's CA certificate, which is part of its TLS chain.
     pub ca: Digest,
-    /// The CA that the hub will use next (`wan.next_ca_file`).
+    /// A CA that the site must trust in addition to `ca`, from this server's `wan.next_ca_file` setting. It is normally
+    /// the CA that the hub will use next.
     pub next_ca: Option<PinnedCa>,
-    /// A ticket that the site presents if the hub is later restored from a backup that predates this admission. The
-    /// ticket is useless without the site's key.
+    /// The admission ticket: the hub's signed record that it has admitted the site. A hub can forget the site when it
+    /// is restored from an old backup. The site then presents this ticket. The ticket is useless without the site's
+    /// key.
     pub ticket: String,
 }
 
-/// The parts of a [`Welcome`] that have changed during the connection. The hub sends this update as the
-/// [trailer](super::trailer) of a ping.
+/// New values for those fields of the hub's [`Welcome`] that have changed since the handshake. The hub sends this
+/// update as a JSON [trailer](super::trailer) after a ping.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct HubUpdate {
-    /// A new ticket.
+pub struct UpdateFromHub {
+    /// A new version of the hub's signed record that it has admitted the site. It replaces `Welcome::ticket`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ticket: Option<String>,
     /// The advertised addresses of the hub's servers; empty if the site already has them.
@@ -126,18 +129,19 @@ pub struct HubUpdate {
     pub ca: Option<PinnedCa>,
 }
 
-/// The trailer of the response to a [`HubUpdate`]. A site of version 0.7 responds without a trailer.
+/// A site's acknowledgment of an [`UpdateFromHub`]. The hub appends the update to a ping message, and the site appends
+/// this to its response, as JSON. A site of version 0.7 sends no acknowledgment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HubUpdateReceipt {}
+pub struct HubUpdateAck {}
 
-/// The first message of a stream. Its payload is the body of an HTTP request.
+/// The first message of a stream. For an HTTP request, the request body follows as the message's payload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiteRequest {
-    /// Tests whether the other end is alive. A hub may append a [`HubUpdate`]. A site may append a
-    /// [`super::keep_alive::Probe`] or a [`super::values::wire::OpenValueStream`].
+    /// Tests whether the other end is alive. A JSON trailer may follow the ping: an [`UpdateFromHub`] from a hub, or a
+    /// [`super::keep_alive::NatProbe`] or a [`super::values::wire::ValueStreamRequest`] from a site.
     Ping,
-    /// A request of a client.
-    Call(Call),
+    /// A client's request, forwarded to another datacenter.
+    Call(RemoteCall),
     /// Opens the site's stream of reports. [`super::report::ReportUpdate`] messages follow for as long as the
     /// connection lasts.
     Reports,
@@ -151,7 +155,7 @@ pub enum SiteRequest {
 
 /// A client's request for another datacenter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Call {
+pub struct RemoteCall {
     /// The datacenter that serves the request.
     pub to: String,
     /// The client's permissions.
@@ -165,7 +169,7 @@ pub struct Call {
 pub enum Operation {
     /// An HTTP request.
     Http {
-        /// The method.
+        /// The HTTP method.
         method: String,
         /// The path and query.
         uri: String,
@@ -189,36 +193,36 @@ pub struct Caller {
     /// The site at which the request started. Only the hub sets this field.
     pub site: Option<String>,
     /// The rule sets that limit the request. Every rule set must allow the request.
-    pub limits: Vec<RuleSet>,
+    pub limits: Vec<AclRuleSet>,
 }
 
 /// ACL rules with their default policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RuleSet {
+pub struct AclRuleSet {
     /// The rules.
     pub rules: Vec<Rule>,
     /// The policy that applies when no rule matches.
     pub default: DefaultPolicy,
 }
 
-impl RuleSet {
+impl AclRuleSet {
     /// Creates a rule set that denies everything that `rules` do not grant.
-    pub fn deny_by_default(mut rules: Vec<Rule>) -> RuleSet {
-        rules.retain(|rule| rule.kind.can_be_sent_over_site_connection());
-        RuleSet { rules, default: DefaultPolicy::Deny }
+    pub fn deny_by_default(mut rules: Vec<Rule>) -> AclRuleSet {
+        rules.retain(|rule| rule.kind.is_known_to_version_0_7());
+        AclRuleSet { rules, default: DefaultPolicy::Deny }
     }
 
-    /// Whether a site with these rules may connect to a service through the mesh.
-    pub fn exports(&self, service: &str) -> bool {
+    /// Whether these rules allow mesh connections to `service`. A site needs read access to a service to connect to it.
+    pub fn can_connect_to_service(&self, service: &str) -> bool {
         Permissions::new(self.rules.iter().cloned(), self.default).allows(Access::Read, Resource::Service(service))
     }
 }
 
-impl From<&Permissions> for RuleSet {
-    fn from(permissions: &Permissions) -> RuleSet {
-        RuleSet {
-            rules: permissions.rules().filter(|rule| rule.kind.can_be_sent_over_site_connection()).collect(),
-            default: permissions.default(),
+impl From<&Permissions> for AclRuleSet {
+    fn from(permissions: &Permissions) -> AclRuleSet {
+        AclRuleSet {
+            rules: permissions.rules().filter(|rule| rule.kind.is_known_to_version_0_7()).collect(),
+            default: permissions.default_policy(),
         }
     }
 }

@@ -3,28 +3,28 @@
 //! A service alias covers the checks of the service and its node. A node alias covers the node's checks. The node's own
 //! alias checks are excluded, because two aliases that cover each other would never leave their initial critical state.
 
-use crate::health::spec::Outcome;
+use crate::health::spec::CheckOutcome;
 use crate::state::tables::{Check, Status};
 
 /// The check type of an alias check.
-pub const KIND: &str = "alias";
+pub const ALIAS_CHECK_KIND: &str = "alias";
 
 /// Computes the result of the alias check `own_id`. The alias targets the service `service_id` on `node`, or the node
 /// itself if `service_id` is empty. `checks` must contain all checks of that node.
-pub fn evaluate<'a>(
+pub fn compute_outcome<'a>(
     own_id: &str,
     node: &str,
     service_id: &str,
     service_exists: bool,
     copies_output: bool,
     checks: impl Iterator<Item = &'a Check>,
-) -> Outcome {
+) -> CheckOutcome {
     if !service_id.is_empty() && !service_exists {
         let output = format!("Service {service_id} could not be found on node {node}");
-        return Outcome { status: Status::Critical, output };
+        return CheckOutcome { status: Status::Critical, output };
     }
     let mut worst: Option<&Check> = None;
-    for check in checks.filter(|c| is_target_check(own_id, service_id, c)) {
+    for check in checks.filter(|c| is_aliased_check(own_id, service_id, c)) {
         if worst.is_none_or(|worst| check.status > worst.status) {
             worst = Some(check);
         }
@@ -35,11 +35,11 @@ pub fn evaluate<'a>(
         Some(check) if copies_output => format!("Aliased check {:?} failing: {}", check.name, check.output),
         Some(check) => format!("Aliased check {:?} failing", check.name),
     };
-    Outcome { status: worst.map_or(Status::Passing, |worst| worst.status), output }
+    CheckOutcome { status: worst.map_or(Status::Passing, |worst| worst.status), output }
 }
 
-fn is_target_check(own_id: &str, service_id: &str, check: &Check) -> bool {
-    let of_node = check.service_id.is_empty() && check.kind != KIND;
+fn is_aliased_check(own_id: &str, service_id: &str, check: &Check) -> bool {
+    let of_node = check.service_id.is_empty() && check.kind != ALIAS_CHECK_KIND;
     let of_service = !service_id.is_empty() && check.service_id == service_id && check.id != own_id;
     of_node || of_service
 }
@@ -74,22 +74,22 @@ mod tests {
             ("nosvc", false, Status::Critical, "Service nosvc could not be found on node n1"),
         ];
         for (service, exists, status, output) in cases {
-            let outcome = evaluate("a", "n1", service, exists, true, checks.iter());
-            assert_eq!(outcome, Outcome { status, output: output.into() }, "{service}");
+            let outcome = compute_outcome("a", "n1", service, exists, true, checks.iter());
+            assert_eq!(outcome, CheckOutcome { status, output: output.into() }, "{service}");
         }
     }
 
     #[test]
     fn an_alias_check_is_passing_if_its_target_has_no_checks() {
         let checks = [check("db", "db", Status::Critical)];
-        let expected = Outcome { status: Status::Passing, output: "No checks found.".into() };
-        assert_eq!(evaluate("a", "n1", "bare", true, true, checks.iter()), expected);
+        let expected = CheckOutcome { status: Status::Passing, output: "No checks found.".into() };
+        assert_eq!(compute_outcome("a", "n1", "bare", true, true, checks.iter()), expected);
     }
 
     #[test]
-    fn two_node_aliases_do_not_keep_each_other_critical() {
-        let mirror = |id: &str| Check { kind: KIND.into(), ..check(id, "", Status::Critical) };
+    fn two_alias_checks_of_the_same_node_do_not_keep_each_other_critical() {
+        let mirror = |id: &str| Check { kind: ALIAS_CHECK_KIND.into(), ..check(id, "", Status::Critical) };
         let checks = [mirror("a"), mirror("b")];
-        assert_eq!(evaluate("a", "n1", "", true, true, checks.iter()).status, Status::Passing);
+        assert_eq!(compute_outcome("a", "n1", "", true, true, checks.iter()).status, Status::Passing);
     }
 }

@@ -18,11 +18,14 @@ const UNIT_BYTES_MAX: usize = 16;
 
 /// A value of the performance data, converted to its base unit.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Value {
+pub struct PerfDataValue {
     /// A valid metric name, which ends with the unit if the unit is known.
     pub name: String,
-    /// The metric labels. The key `label` holds the label that the script printed, and is omitted if `name` starts with
-    /// that text. The key `unit` holds the unit, and is present only if the unit is unknown.
+    /// The metric labels, of which there are at most two:
+    ///
+    /// - `label`: the value's name as the script printed it, such as `Free space` or `/var`. Present only if that text
+    ///   had to be changed or replaced to form `name`.
+    /// - `unit`: the unit as the script printed it. Present only if the unit is unknown.
     pub labels: Vec<(String, String)>,
     /// The value, which is always finite.
     pub value: f64,
@@ -30,11 +33,11 @@ pub struct Value {
 
 /// Returns the first [`SERIES_MAX`] values in `output`. If `is_truncated` is true, the last word of the output is
 /// ignored, because that word may end in the middle of a number.
-pub fn parse(output: &str, is_truncated: bool) -> Vec<Value> {
+pub fn parse(output: &str, is_truncated: bool) -> Vec<PerfDataValue> {
     let output = if is_truncated { output.trim_end_matches(|c: char| !c.is_whitespace()) } else { output };
     let (first_line, later_lines) = output.split_once('\n').unwrap_or((output, ""));
     let sections = [first_line, later_lines].into_iter().filter_map(|part| Some(part.split_once('|')?.1));
-    sections.flat_map(str::lines).flat_map(words).filter_map(parse_word).take(SERIES_MAX).collect()
+    sections.flat_map(str::lines).flat_map(words).filter_map(parse_perf_value).take(SERIES_MAX).collect()
 }
 
 /// Splits a line at whitespace and at `|` characters, except inside single quotes.
@@ -47,7 +50,7 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Parses `label=NUMBER[UNIT][;thresholds]`.
-fn parse_word(word: &str) -> Option<Value> {
+fn parse_perf_value(word: &str) -> Option<PerfDataValue> {
     let (label, fields) = word.rsplit_once('=')?;
     let quoted = label.strip_prefix('\'').and_then(|label| label.strip_suffix('\''));
     let label = quoted.map_or_else(|| label.to_owned(), |label| label.replace("''", "'"));
@@ -64,7 +67,7 @@ fn parse_word(word: &str) -> Option<Value> {
     if !name.ends_with(suffix) {
         name.push_str(suffix);
     }
-    value.is_finite().then_some(Value { name, labels, value })
+    value.is_finite().then_some(PerfDataValue { name, labels, value })
 }
 
 /// Splits text such as `1.5ms` into the number and the unit. Scripts in some locales print a decimal comma.
@@ -74,7 +77,9 @@ fn split_number(text: &str) -> Option<(f64, &str)> {
     Some((number.replace(',', ".").parse().ok().filter(|_| is_unit)?, unit))
 }
 
-/// Returns the metric name for a label. A label that is not made of words, such as a path, gets the name `value`.
+/// Derives a metric name from the `label` that the script printed. A suitable label is short, starts with a letter, and
+/// has only letters, digits, spaces, `_`, `-` and `.`. Any other label, such as a path, gets the fallback name
+/// `"value"`.
 fn metric_name_for_label(label: &str) -> String {
     let is_words = label.starts_with(|c: char| c.is_ascii_alphabetic())
         && label.chars().all(|c| c.is_ascii_alphanumeric() || " _-.".contains(c));
@@ -84,7 +89,8 @@ fn metric_name_for_label(label: &str) -> String {
     }
 }
 
-/// Returns the name's suffix and the value in the base unit, or `None` if the unit is unknown.
+/// Converts `number` to the base unit of `unit`. Returns the suffix for the metric name and the converted number, or
+/// `None` if the unit is unknown.
 fn to_base_unit(number: f64, unit: &str) -> Option<(&'static str, f64)> {
     let bytes = |power: i32| ("_bytes", number * 1024_f64.powi(power));
     Some(match unit {
@@ -108,8 +114,8 @@ fn to_base_unit(number: f64, unit: &str) -> Option<(&'static str, f64)> {
 mod tests {
     use super::*;
 
-    fn describe(values: Vec<Value>) -> Vec<String> {
-        let line = |Value { name, labels, value }| {
+    fn describe(values: Vec<PerfDataValue>) -> Vec<String> {
+        let line = |PerfDataValue { name, labels, value }| {
             labels.iter().fold(format!("{name} {value}"), |line, (label, text)| format!("{line} {label}={text}"))
         };
         values.into_iter().map(line).collect()
@@ -136,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_or_unit_becomes_a_metric_label_if_it_is_not_part_of_the_metric_name() {
+    fn unusual_value_names_and_unknown_units_are_kept_as_metric_labels() {
         assert_eq!(
             parse_and_describe("OK | /=1B /var=2B 'Free space'=3% 'it''s a=b'=4 input=230V"),
             [
@@ -150,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn performance_data_continues_after_a_pipe_character_in_a_later_line() {
+    fn performance_data_is_also_read_after_a_pipe_character_on_a_later_output_line() {
         assert_eq!(parse_and_describe("OK x=9 | a=1\r\ny=9\nz=9 | b=2\nc=3\n"), ["a 1", "b 2", "c 3"]);
         assert_eq!(parse_and_describe("a warning on stderr\nOK | a=1\n"), ["a 1"]);
     }
@@ -169,19 +175,19 @@ mod tests {
     }
 
     #[test]
-    fn a_word_without_a_finite_number_is_skipped() {
+    fn an_entry_of_performance_data_is_skipped_unless_its_value_is_a_finite_number() {
         let output = "OK | a=U b= =1 c=1.2.3 d=NaN e=1e999 f=1e308TB g=12:30 h=5) word good=1";
         assert_eq!(parse_and_describe(output), ["good 1"]);
         assert!(parse_and_describe("a=1 b=2\n").is_empty());
     }
 
     #[test]
-    fn the_last_word_of_truncated_output_is_ignored() {
+    fn the_last_entry_of_performance_data_is_ignored_if_the_output_was_truncated() {
         assert_eq!(describe(parse("OK | a=1 b=12", true)), ["a 1"]);
     }
 
     #[test]
-    fn the_number_of_values_is_bounded() {
+    fn the_number_of_values_read_from_performance_data_is_bounded() {
         assert_eq!(parse(&format!("OK |{}", " a=1".repeat(100)), false).len(), SERIES_MAX);
     }
 }

@@ -14,8 +14,8 @@ use crate::state::tables::CheckId;
 /// wakeup costs several times as much as a short check. No run is shifted by more than half a tick.
 const SCHEDULER_TICK: Duration = Duration::from_millis(100);
 
-/// The shortest check interval for which runs are aligned to a tick.
-const ALIGNED_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The shortest check interval for which runs are aligned to `SCHEDULER_TICK`.
+const TICK_ALIGNED_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 enum Phase {
@@ -24,7 +24,7 @@ enum Phase {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Entry {
+struct ScheduledCheck {
     interval: Duration,
     phase: Phase,
 }
@@ -32,7 +32,7 @@ struct Entry {
 /// The schedule of all periodic checks.
 #[derive(Debug, Default)]
 pub struct Schedule {
-    entries: BTreeMap<CheckId, Entry>,
+    entries: BTreeMap<CheckId, ScheduledCheck>,
     waiting: BTreeSet<(Instant, CheckId)>,
     last_run: RunId,
 }
@@ -44,7 +44,7 @@ impl Schedule {
         let called_off = self.stop(id);
         let until = align_to_tick(now + stagger, interval);
         self.waiting.insert((until, id.to_owned()));
-        self.entries.insert(id.to_owned(), Entry { interval, phase: Phase::Waiting { until } });
+        self.entries.insert(id.to_owned(), ScheduledCheck { interval, phase: Phase::Waiting { until } });
         called_off
     }
 
@@ -60,7 +60,7 @@ impl Schedule {
     }
 
     /// Returns the next due check, which counts as running until [`Schedule::finish_run`].
-    pub fn next_due(&mut self, now: Instant) -> Option<(CheckId, RunId)> {
+    pub fn start_next_due_check(&mut self, now: Instant) -> Option<(CheckId, RunId)> {
         if self.waiting.first().is_none_or(|(at, _)| *at > now) {
             return None;
         }
@@ -93,9 +93,10 @@ impl Schedule {
     }
 }
 
-/// Rounds `at` to the nearest tick, unless the interval is so short that the shift would matter.
+/// Rounds `at` to the nearest multiple of `SCHEDULER_TICK`. Leaves `at` unchanged if `interval` is below
+/// `TICK_ALIGNED_INTERVAL_MIN`, because rounding would distort such a short interval.
 fn align_to_tick(at: Instant, interval: Duration) -> Instant {
-    if interval < ALIGNED_INTERVAL_MIN {
+    if interval < TICK_ALIGNED_INTERVAL_MIN {
         return at;
     }
     let since_start = at.since_start() + SCHEDULER_TICK / 2;
@@ -120,8 +121,8 @@ mod tests {
     fn the_interval_is_measured_from_the_end_of_the_previous_run() {
         let mut schedule = Schedule::default();
         schedule.start(instant_at(0), "web", 10 * SECOND, 3 * SECOND);
-        assert_eq!(schedule.next_due(instant_at(2)), None);
-        let (id, run) = schedule.next_due(instant_at(3)).unwrap();
+        assert_eq!(schedule.start_next_due_check(instant_at(2)), None);
+        let (id, run) = schedule.start_next_due_check(instant_at(3)).unwrap();
         assert_eq!(schedule.deadline(), None, "one run at a time");
         assert!(schedule.finish_run(instant_at(9), &id, run));
         assert_eq!(schedule.deadline(), Some(instant_at(19)));
@@ -135,22 +136,22 @@ mod tests {
         schedule.start(instant_at(0), "b", SECOND, Duration::from_millis(340));
         schedule.start(instant_at(0), "often", SECOND / 2, Duration::from_millis(333));
         assert_eq!(schedule.deadline(), Some(ms(300)));
-        let (a, b) = (schedule.next_due(ms(300)).unwrap(), schedule.next_due(ms(300)).unwrap());
-        assert_eq!(schedule.next_due(ms(333)).unwrap().0, "often");
+        let (a, b) = (schedule.start_next_due_check(ms(300)).unwrap(), schedule.start_next_due_check(ms(300)).unwrap());
+        assert_eq!(schedule.start_next_due_check(ms(333)).unwrap().0, "often");
         assert!(schedule.finish_run(ms(304), &a.0, a.1) && schedule.finish_run(ms(349), &b.0, b.1));
         assert_eq!(schedule.deadline(), Some(ms(1300)));
-        assert!(schedule.next_due(ms(1300)).is_some() && schedule.next_due(ms(1300)).is_some());
+        assert!(schedule.start_next_due_check(ms(1300)).is_some() && schedule.start_next_due_check(ms(1300)).is_some());
     }
 
     #[test]
     fn the_result_of_a_canceled_run_is_discarded() {
         let mut schedule = Schedule::default();
         schedule.start(instant_at(0), "web", 10 * SECOND, Duration::ZERO);
-        let (_, run) = schedule.next_due(instant_at(0)).unwrap();
+        let (_, run) = schedule.start_next_due_check(instant_at(0)).unwrap();
         assert_eq!(schedule.start(instant_at(1), "web", 10 * SECOND, SECOND), Some(run));
         assert!(!schedule.finish_run(instant_at(1), "web", run));
         assert_eq!(schedule.deadline(), Some(instant_at(2)));
         assert_eq!(schedule.stop("web"), None);
-        assert_eq!(schedule.next_due(instant_at(60)), None);
+        assert_eq!(schedule.start_next_due_check(instant_at(60)), None);
     }
 }

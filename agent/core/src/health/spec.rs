@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::origin::{Origin, Permit};
+use crate::origin::{CheckRunPermissions, Origin};
 use crate::plugin::tls::PluginTls;
 use crate::state::tables::{CheckId, Service, ServiceId, Status};
 
@@ -33,7 +33,7 @@ pub enum CheckKind {
         method: String,
         /// Headers.
         header: BTreeMap<String, Vec<String>>,
-        /// Body.
+        /// The request body.
         body: String,
         /// Evaluate a redirect response instead of following it.
         disable_redirects: bool,
@@ -173,7 +173,7 @@ pub struct CheckSpec {
     pub origin: Origin,
     /// The limits that apply to one run of the check. They are derived from `origin` when the run starts.
     #[serde(skip)]
-    pub permit: Permit,
+    pub permit: CheckRunPermissions,
 }
 
 /// Formats the check without its token and parameters, which may contain credentials.
@@ -222,7 +222,7 @@ impl fmt::Debug for ServiceSpec {
 
 /// The result of one probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outcome {
+pub struct CheckOutcome {
     /// The resulting status.
     pub status: Status,
     /// The check output.

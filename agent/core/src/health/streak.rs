@@ -1,19 +1,19 @@
 //! Thresholds of consecutive results that change a check's status.
 //!
-//! As in Consul, both passing and warning results count as successes. Until enough consecutive results have reached the
-//! threshold, neither the check's status nor its output changes.
+//! As in Consul, both passing and warning results count as successes. A check keeps its status and its output until the
+//! number of consecutive results reaches a threshold.
 
 use crate::health::spec::CheckSpec;
 use crate::state::tables::Status;
 
 /// Consecutive results of one check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Streak {
+pub struct ResultStreak {
     successes: u32,
     failures: u32,
 }
 
-impl Streak {
+impl ResultStreak {
     /// Whether the latest result was a success.
     pub fn is_succeeding(&self) -> bool {
         self.successes > 0
@@ -92,7 +92,7 @@ mod tests {
             ),
         ];
         for (name, spec, results, expected) in cases {
-            let mut streak = Streak::default();
+            let mut streak = ResultStreak::default();
             let judged: Vec<_> = results.iter().map(|r| streak.record(&spec, *r)).collect();
             assert_eq!(judged, expected, "{name}");
         }

@@ -7,7 +7,7 @@ use agent_compat::duration;
 /// The default limit on stored output, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 4096;
 
-/// Returns the output of an expired TTL check. `last_output` is the note of the check's latest update.
+/// Returns the output of an expired TTL check. `last_output` is the text that was sent with the check's latest update.
 pub(crate) fn ttl_expired_output(last_output: &str) -> String {
     if last_output.is_empty() {
         "TTL expired".to_owned()

@@ -11,13 +11,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::Instant;
-use crate::leader::reconcile::Presence;
+use crate::leader::reconcile::GossipPresence;
 use crate::level::Level;
 use crate::state::tables::AutopilotConfig;
 
 mod report;
 
-pub use report::{Report, ServerReport, report};
+pub use report::{Report, ServerReport, build_health_report};
 
 /// How long a server must be unknown to gossip and silent in Raft before it counts as dead. This is long enough for a
 /// restarted gossip pool to converge.
@@ -69,7 +69,7 @@ pub struct GossipServer {
     /// The RPC address.
     pub address: SocketAddr,
     /// The server's liveness in gossip.
-    pub presence: Presence,
+    pub presence: GossipPresence,
 }
 
 /// A server in the Raft membership, as the leader sees it.
@@ -103,7 +103,7 @@ pub enum MembershipChange {
 
 /// The leader's current view of the servers.
 #[derive(Clone, Copy, Debug)]
-pub struct View<'a> {
+pub struct ClusterView<'a> {
     /// The ID of this server, which is the leader.
     pub own_id: &'a str,
     /// The servers in the gossip pool.
@@ -130,13 +130,13 @@ pub struct Autopilot {
 impl Autopilot {
     /// Evaluates the servers and returns the next membership change, if a change is due. Call this method again after
     /// the change is applied or rejected.
-    pub fn evaluate(&mut self, now: Instant, settings: &Settings, view: View<'_>) -> Option<MembershipChange> {
+    pub fn evaluate(&mut self, now: Instant, settings: &Settings, view: ClusterView<'_>) -> Option<MembershipChange> {
         self.update_health(now, settings, view);
-        plan_replaced_server_removal(view)
-            .or_else(|| plan_missing_server_addition(view))
-            .or_else(|| plan_left_server_removal(view))
-            .or_else(|| self.plan_stable_server_promotion(now, settings, view))
-            .or_else(|| self.plan_dead_server_removal(now, settings, view))
+        plan_removal_of_replaced_server(view)
+            .or_else(|| plan_addition_of_missing_server(view))
+            .or_else(|| plan_removal_of_departed_server(view))
+            .or_else(|| self.plan_promotion(now, settings, view))
+            .or_else(|| self.plan_removal_of_dead_server(now, settings, view))
     }
 
     /// Returns each Raft server's health at the last evaluation, keyed by ID.
@@ -144,7 +144,7 @@ impl Autopilot {
         &self.health
     }
 
-    fn update_health(&mut self, now: Instant, settings: &Settings, view: View<'_>) {
+    fn update_health(&mut self, now: Instant, settings: &Settings, view: ClusterView<'_>) {
         self.health.retain(|id, _| view.peers.iter().any(|peer| peer.id == *id));
         for peer in view.peers {
             let healthy = is_healthy(peer, settings, view);
@@ -156,12 +156,7 @@ impl Autopilot {
     }
 
     /// Promotes a non-voter that has been healthy for long enough.
-    fn plan_stable_server_promotion(
-        &self,
-        now: Instant,
-        settings: &Settings,
-        view: View<'_>,
-    ) -> Option<MembershipChange> {
+    fn plan_promotion(&self, now: Instant, settings: &Settings, view: ClusterView<'_>) -> Option<MembershipChange> {
         let is_stable = |peer: &&Peer| {
             let health = self.health.get(&peer.id).filter(|health| health.healthy);
             health.is_some_and(|health| now.saturating_since(health.since) >= settings.stabilization)
@@ -170,9 +165,19 @@ impl Autopilot {
         followers.filter(is_stable).map(|peer| MembershipChange::Promote(peer.id.clone())).next()
     }
 
-    /// Removes a dead server. A voter is removed only if the number of dead voters is below half the number of voters
-    /// (rounded down), and at least `quorum_min` voters remain.
-    fn plan_dead_server_removal(&self, now: Instant, settings: &Settings, view: View<'_>) -> Option<MembershipChange> {
+    /// Picks a dead server to remove from Raft, if one may be removed.
+    ///
+    /// A dead non-voter can always be removed. A dead voter is removed only if both of these hold:
+    ///
+    /// - Fewer than half of the voters are dead, with the half rounded down. For example, with 4 or 5 voters, only one
+    ///   may be dead.
+    /// - At least `quorum_min` voters are not dead.
+    fn plan_removal_of_dead_server(
+        &self,
+        now: Instant,
+        settings: &Settings,
+        view: ClusterView<'_>,
+    ) -> Option<MembershipChange> {
         if !settings.cleanup_dead_servers {
             return None;
         }
@@ -189,62 +194,68 @@ impl Autopilot {
 
     /// Whether a server counts as dead. A server is dead if gossip reports it as failed. A server that is unknown to
     /// gossip, possibly because it was reaped, is dead once it has been silent in Raft for a long time.
-    fn is_dead(&self, now: Instant, settings: &Settings, peer: &Peer, view: View<'_>) -> bool {
+    fn is_dead(&self, now: Instant, settings: &Settings, peer: &Peer, view: ClusterView<'_>) -> bool {
         let is_silent = peer.silence.is_none_or(|silence| silence > settings.last_contact_max);
         let is_missed = || {
             let health = self.health.get(&peer.id).filter(|health| !health.healthy);
             health.is_some_and(|health| now.saturating_since(health.since) >= MISSING_SERVER_TIMEOUT)
         };
         match find_gossip_server(&peer.id, view) {
-            Some(known) => known.presence == Presence::Failed,
+            Some(known) => known.presence == GossipPresence::Failed,
             None => is_silent && is_missed(),
         }
     }
 }
 
-fn is_healthy(peer: &Peer, settings: &Settings, view: View<'_>) -> bool {
+fn is_healthy(peer: &Peer, settings: &Settings, view: ClusterView<'_>) -> bool {
     peer.id == view.own_id
-        || (presence(&peer.id, view) == Presence::Alive
+        || (gossip_presence(&peer.id, view) == GossipPresence::Alive
             && peer.silence.is_some_and(|silence| silence <= settings.last_contact_max)
             && peer.behind <= settings.trailing_logs_max)
 }
 
-fn find_gossip_server<'a>(id: &str, view: View<'a>) -> Option<&'a GossipServer> {
+fn find_gossip_server<'a>(id: &str, view: ClusterView<'a>) -> Option<&'a GossipServer> {
     view.known.iter().find(|known| known.id == id)
 }
 
-fn presence(id: &str, view: View<'_>) -> Presence {
-    find_gossip_server(id, view).map_or(Presence::Gone, |known| known.presence)
+fn gossip_presence(id: &str, view: ClusterView<'_>) -> GossipPresence {
+    find_gossip_server(id, view).map_or(GossipPresence::Gone, |known| known.presence)
 }
 
 /// Removes a server whose name now belongs to another server. The old server lost its disk or its host, and will not
 /// return.
-fn plan_replaced_server_removal(view: View<'_>) -> Option<MembershipChange> {
+fn plan_removal_of_replaced_server(view: ClusterView<'_>) -> Option<MembershipChange> {
     let has_heir = |peer: &&Peer| {
-        let is_heir =
-            |known: &GossipServer| known.presence == Presence::Alive && known.name == peer.name && known.id != peer.id;
-        peer.id != view.own_id && presence(&peer.id, view) != Presence::Alive && view.known.iter().any(is_heir)
+        let is_heir = |known: &GossipServer| {
+            known.presence == GossipPresence::Alive && known.name == peer.name && known.id != peer.id
+        };
+        peer.id != view.own_id
+            && gossip_presence(&peer.id, view) != GossipPresence::Alive
+            && view.known.iter().any(is_heir)
     };
     view.peers.iter().find(has_heir).map(|peer| MembershipChange::Remove(peer.id.clone()))
 }
 
-/// Adds a live server that is not in the Raft membership, or whose name or address has changed. A lone leader does not
-/// update its own entry, since no other server needs that entry.
-fn plan_missing_server_addition(view: View<'_>) -> Option<MembershipChange> {
+/// Returns the change that adds a live server to the Raft membership. The same change also updates the name or address
+/// of an existing member, if gossip reports a different one.
+///
+/// A leader that is the only member does not update its own name or address, because no other server needs them.
+fn plan_addition_of_missing_server(view: ClusterView<'_>) -> Option<MembershipChange> {
     let is_as_known = |peer: &Peer, known: &GossipServer| {
         peer.id == known.id && peer.address == known.address && peer.name == known.name
     };
     let is_alone = view.peers.len() == 1;
-    let living = view.known.iter().filter(|known| known.presence == Presence::Alive);
+    let living = view.known.iter().filter(|known| known.presence == GossipPresence::Alive);
     let mut missing = living.filter(|known| !view.peers.iter().any(|peer| is_as_known(peer, known)));
     missing.find(|known| known.id != view.own_id || !is_alone).map(|known| MembershipChange::Add(known.clone()))
 }
 
 /// Removes a server that left. A server that is unknown to gossip is kept, because a restarted leader may not have
 /// discovered the other servers yet.
-fn plan_left_server_removal(view: View<'_>) -> Option<MembershipChange> {
+fn plan_removal_of_departed_server(view: ClusterView<'_>) -> Option<MembershipChange> {
     let left = |peer: &&Peer| {
-        view.known.iter().any(|known| known.id == peer.id && known.presence == Presence::Gone) && peer.id != view.own_id
+        view.known.iter().any(|known| known.id == peer.id && known.presence == GossipPresence::Gone)
+            && peer.id != view.own_id
     };
     view.peers.iter().find(left).map(|peer| MembershipChange::Remove(peer.id.clone()))
 }
@@ -276,9 +287,9 @@ pub enum BootstrapConflict {
 /// The servers' settings conflict, so waiting will not help. The message is meant for the log.
 pub fn select_bootstrap_servers(
     expect: usize,
-    candidates: &[Candidate],
+    candidates: &[CandidateServer],
 ) -> Result<Option<Vec<GossipServer>>, BootstrapConflict> {
-    let living = || candidates.iter().filter(|candidate| candidate.server.presence == Presence::Alive);
+    let living = || candidates.iter().filter(|candidate| candidate.server.presence == GossipPresence::Alive);
     if let Some(other) = living().find(|candidate| candidate.expect != 0 && candidate.expect != expect) {
         return Err(BootstrapConflict::Expect { member: other.server.name.clone(), expect: other.expect });
     }
@@ -295,25 +306,36 @@ pub fn select_bootstrap_servers(
 
 /// Returns the servers that the leader of `cluster` manages. The result excludes members of another cluster. It also
 /// excludes servers below the datacenter's feature `level`, because they would be unable to read the log.
-pub fn managed_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<GossipServer> {
-    let ours = candidates.iter().filter(|candidate| candidate.can_belong_to(cluster) && candidate.level >= level);
+pub fn servers_managed_by_leader(
+    cluster: Option<u128>,
+    level: Level,
+    candidates: &[CandidateServer],
+) -> Vec<GossipServer> {
+    let ours =
+        candidates.iter().filter(|candidate| candidate.can_belong_to_cluster(cluster) && candidate.level >= level);
     ours.map(|candidate| candidate.server.clone()).collect()
 }
 
-/// Returns the live servers that `managed_servers` excludes only because they are below the datacenter's feature level.
-pub fn outdated_servers(cluster: Option<u128>, level: Level, candidates: &[Candidate]) -> Vec<&GossipServer> {
-    let is_there =
-        |candidate: &&Candidate| candidate.server.presence == Presence::Alive && candidate.can_belong_to(cluster);
+/// Returns the live servers that are below the datacenter's feature `level`, and so cannot read its Raft log. These are
+/// left out by `servers_managed_by_leader`. Members of another cluster are omitted.
+pub fn servers_below_feature_level(
+    cluster: Option<u128>,
+    level: Level,
+    candidates: &[CandidateServer],
+) -> Vec<&GossipServer> {
+    let is_there = |candidate: &&CandidateServer| {
+        candidate.server.presence == GossipPresence::Alive && candidate.can_belong_to_cluster(cluster)
+    };
     let old = candidates.iter().filter(is_there).filter(|candidate| candidate.level < level);
     old.map(|candidate| &candidate.server).collect()
 }
 
-/// The gossip tag that holds a server's [`Candidate::cluster`] in hexadecimal. Consul has no such tag.
+/// The gossip tag that holds a server's [`CandidateServer::cluster`] in hexadecimal. Consul has no such tag.
 pub const CLUSTER_TAG: &str = "cluster";
 
 /// A server that may help to form a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub struct CandidateServer {
     /// The server.
     pub server: GossipServer,
     /// The server's `bootstrap_expect`; zero if it is unset.
@@ -326,9 +348,9 @@ pub struct Candidate {
     pub level: Level,
 }
 
-impl Candidate {
+impl CandidateServer {
     /// Whether the server belongs to `cluster`, or to no cluster yet.
-    fn can_belong_to(&self, cluster: Option<u128>) -> bool {
+    fn can_belong_to_cluster(&self, cluster: Option<u128>) -> bool {
         self.cluster.is_none() || self.cluster == cluster
     }
 }

@@ -37,11 +37,11 @@ pub enum Output {
 
 /// The timer for document expiration. It stores the deadline of the next expiration check.
 #[derive(Debug, Default)]
-pub struct DocumentTimer {
+pub struct DocumentExpiryTimer {
     next: Option<Instant>,
 }
 
-impl DocumentTimer {
+impl DocumentExpiryTimer {
     /// Handles one input and returns the action that is due, if any.
     pub fn step(&mut self, now: Instant, input: Input<'_>) -> Option<Output> {
         let Input::BecameLeader(state, wall_ms) = input else {
@@ -65,7 +65,7 @@ impl DocumentTimer {
         None
     }
 
-    /// Returns the latest time at which to call [`DocumentTimer::step`] again, and the reason for that deadline.
+    /// Returns the latest time at which to call [`DocumentExpiryTimer::step`] again, and the reason for that deadline.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
         self.next.map(|at| (at, "waiting to remove the next expired record"))
     }
@@ -94,7 +94,7 @@ mod tests {
         state
     }
 
-    fn expire_output(ids: &[&str]) -> Option<Output> {
+    fn expected_expiry(ids: &[&str]) -> Option<Output> {
         let removal =
             |id: &&str| DocumentOp::Delete { collection: Collection::Invitation, id: (*id).to_string(), cas: Some(1) };
         Some(Output::Expire(Command::Documents(ids.iter().map(removal).collect())))
@@ -103,17 +103,17 @@ mod tests {
     #[test]
     fn the_timer_sleeps_until_the_earliest_expiration() {
         let (mut timer, state) = (
-            DocumentTimer::default(),
+            DocumentExpiryTimer::default(),
             state_with_expiring_documents(&[("late", 9_000), ("soon", 3_000), ("never", 0)]),
         );
         assert_eq!(timer.step(instant_at(10), Input::BecameLeader(&state, 1_000)), None);
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(12)));
-        assert_eq!(timer.step(instant_at(12), Input::BecameLeader(&state, 3_000)), expire_output(&["soon"]));
+        assert_eq!(timer.step(instant_at(12), Input::BecameLeader(&state, 3_000)), expected_expiry(&["soon"]));
     }
 
     #[test]
     fn there_is_no_deadline_if_no_document_expires() {
-        let mut timer = DocumentTimer::default();
+        let mut timer = DocumentExpiryTimer::default();
         assert_eq!(
             timer.step(instant_at(1), Input::BecameLeader(&state_with_expiring_documents(&[("never", 0)]), 5_000)),
             None
@@ -122,16 +122,16 @@ mod tests {
     }
 
     #[test]
-    fn deletion_is_retried_while_expired_documents_remain() {
-        let (mut timer, state) = (DocumentTimer::default(), state_with_expiring_documents(&[("b", 2), ("a", 1)]));
-        assert_eq!(timer.step(instant_at(1), Input::BecameLeader(&state, 5)), expire_output(&["a", "b"]));
+    fn the_leader_retries_the_deletion_of_expired_documents_while_they_remain() {
+        let (mut timer, state) = (DocumentExpiryTimer::default(), state_with_expiring_documents(&[("b", 2), ("a", 1)]));
+        assert_eq!(timer.step(instant_at(1), Input::BecameLeader(&state, 5)), expected_expiry(&["a", "b"]));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(1) + DELETE_RETRY_DELAY));
-        assert_eq!(timer.step(instant_at(2), Input::BecameLeader(&state, 5)), expire_output(&["a", "b"]));
+        assert_eq!(timer.step(instant_at(2), Input::BecameLeader(&state, 5)), expected_expiry(&["a", "b"]));
     }
 
     #[test]
     fn a_follower_deletes_no_expired_documents() {
-        let (mut timer, state) = (DocumentTimer::default(), state_with_expiring_documents(&[("a", UnixMs::MAX)]));
+        let (mut timer, state) = (DocumentExpiryTimer::default(), state_with_expiring_documents(&[("a", UnixMs::MAX)]));
         timer.step(instant_at(1), Input::BecameLeader(&state, 5));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(1) + SLEEP_MAX));
         assert_eq!((timer.step(instant_at(2), Input::LostLeadership), timer.deadline()), (None, None));

@@ -18,7 +18,7 @@ pub(crate) const SERF_FAILED_OUTPUT: &str = "Agent not live or unreachable";
 
 /// An agent's liveness in gossip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presence {
+pub enum GossipPresence {
     /// The agent is responsive.
     Alive,
     /// The agent stopped responding.
@@ -27,13 +27,13 @@ pub enum Presence {
     Gone,
 }
 
-impl From<gossip::Status> for Presence {
+impl From<gossip::Status> for GossipPresence {
     /// Converts a gossip status. A leaving member counts as alive until it has left.
-    fn from(status: gossip::Status) -> Presence {
+    fn from(status: gossip::Status) -> GossipPresence {
         match status {
-            gossip::Status::Alive | gossip::Status::Leaving => Presence::Alive,
-            gossip::Status::Failed => Presence::Failed,
-            gossip::Status::Left => Presence::Gone,
+            gossip::Status::Alive | gossip::Status::Leaving => GossipPresence::Alive,
+            gossip::Status::Failed => GossipPresence::Failed,
+            gossip::Status::Left => GossipPresence::Gone,
         }
     }
 }
@@ -48,7 +48,7 @@ pub struct Member {
     /// The advertised address.
     pub address: String,
     /// The agent's liveness in gossip.
-    pub presence: Presence,
+    pub presence: GossipPresence,
     /// For servers: the RPC port and the metadata of the `consul` service.
     pub server: Option<ServerTags>,
 }
@@ -69,14 +69,16 @@ pub struct ServerTags {
 /// discover all members.
 pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &State) -> Vec<Command> {
     let own = fold_case(own_name);
-    let living = members.iter().filter(|member| member.presence == Presence::Alive);
+    let living = members.iter().filter(|member| member.presence == GossipPresence::Alive);
     let living: BTreeSet<&str> = living.map(|member| member.id.as_str()).collect();
     let one_by_one = |member: &Member| {
         // If a live member has the ID of a failed member, the agent was renamed. Treat the member with the old name as
         // if it had left.
-        let is_renamed = member.presence == Presence::Failed && living.contains(member.id.as_str());
-        let presence = if is_renamed { Presence::Gone } else { member.presence };
-        [update_existing_node(member, state), reconcile_member(member, presence, &own, state)].into_iter().flatten()
+        let is_renamed = member.presence == GossipPresence::Failed && living.contains(member.id.as_str());
+        let presence = if is_renamed { GossipPresence::Gone } else { member.presence };
+        [plan_existing_node_update(member, state), reconcile_member(member, presence, &own, state)]
+            .into_iter()
+            .flatten()
     };
     let mut expelled = state.expelled_nodes();
     expelled.remove(&own_name.to_lowercase());
@@ -95,14 +97,15 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
     commands
 }
 
-/// Returns the command, if any, that updates or removes a live member's existing catalog node. The command must precede
-/// the member's registration.
+/// Returns the command, if any, that fixes the catalog node with the same name as `member`. Applies only to a live
+/// member. The command must precede the member's registration.
 ///
-/// If the catalog has the member's name under another ID, the old host was replaced or lost its disk. The old node is
-/// then deregistered with its sessions and services, because the services are gone from the old address. A host that
-/// only changed its address keeps its sessions and services.
-fn update_existing_node(member: &Member, state: &State) -> Option<Command> {
-    let known = state.nodes.get(&fold_case(&member.name)).filter(|_| member.presence == Presence::Alive)?;
+/// If the node has another ID, the old host was replaced or lost its disk. Its services no longer run at the old
+/// address, so the node is deregistered with its sessions and services.
+///
+/// If only the address has changed, the node is updated. It keeps its sessions and services.
+fn plan_existing_node_update(member: &Member, state: &State) -> Option<Command> {
+    let known = state.nodes.get(&fold_case(&member.name)).filter(|_| member.presence == GossipPresence::Alive)?;
     if !belongs_to_member(known, member) {
         return Some(deregister_node_command(&known.name));
     }
@@ -121,23 +124,25 @@ fn belongs_to_member(node: &Node, member: &Member) -> bool {
     node.id.is_empty() || digits(&node.id) == digits(&member.id)
 }
 
-/// Returns the command that brings the catalog up to date for one member, if any.
-fn reconcile_member(member: &Member, presence: Presence, own: &str, state: &State) -> Option<Command> {
+/// Returns the command that brings the catalog up to date for `member`, or `None` if nothing needs to change.
+fn reconcile_member(member: &Member, presence: GossipPresence, own: &str, state: &State) -> Option<Command> {
     let folded = fold_case(&member.name);
     let node = state.nodes.get(&folded);
     match presence {
-        Presence::Alive if !is_registered(member, state) => Some(register_member_command(member, Status::Passing)),
+        GossipPresence::Alive if !is_registered(member, state) => {
+            Some(register_member_command(member, Status::Passing))
+        }
         // Do not report a failure for a node that is not in the catalog, or whose name now belongs to another agent.
-        Presence::Failed
+        GossipPresence::Failed
             if node.is_some_and(|node| belongs_to_member(node, member))
                 && !has_serf_health_status(member, Status::Critical, state) =>
         {
             Some(register_member_command(member, Status::Critical))
         }
-        Presence::Gone if folded != own && node.is_some_and(|node| belongs_to_member(node, member)) => {
+        GossipPresence::Gone if folded != own && node.is_some_and(|node| belongs_to_member(node, member)) => {
             Some(deregister_node_command(&member.name))
         }
-        Presence::Alive | Presence::Failed | Presence::Gone => None,
+        GossipPresence::Alive | GossipPresence::Failed | GossipPresence::Gone => None,
     }
 }
 
@@ -195,12 +200,12 @@ mod tests {
             id: "0b6b2f4c-0000-4000-8000-000000000001".to_owned(),
             name: "Alpha".to_owned(),
             address: "127.0.0.1".to_owned(),
-            presence: Presence::Alive,
+            presence: GossipPresence::Alive,
             server: Some(ServerTags { port: 8300, meta }),
         }
     }
 
-    fn client_member(presence: Presence) -> Member {
+    fn client_member(presence: GossipPresence) -> Member {
         let id = "0b6b2f4c-0000-4000-8000-000000000002".to_owned();
         Member { id, name: "beta".to_owned(), presence, server: None, ..server_member() }
     }
@@ -213,27 +218,27 @@ mod tests {
     }
 
     /// Returns the commands that the leader, the node `alpha`, plans for these members.
-    fn leader_plan(members: &[Member], state: &State) -> Vec<Command> {
+    fn plan_as_leader(members: &[Member], state: &State) -> Vec<Command> {
         plan(members, "alpha", false, state)
     }
 
     fn state_with_members(members: &[Member]) -> State {
         let mut state = State::default();
-        apply_commands(leader_plan(members, &state), &mut state);
+        apply_commands(plan_as_leader(members, &state), &mut state);
         state
     }
 
     #[test]
     fn members_are_added_to_an_empty_catalog_and_are_not_registered_twice() {
-        let members = [server_member(), client_member(Presence::Alive)];
+        let members = [server_member(), client_member(GossipPresence::Alive)];
         let state = state_with_members(&members);
         assert_eq!(state.nodes.len(), 2);
-        assert_eq!(leader_plan(&members, &state), Vec::new());
+        assert_eq!(plan_as_leader(&members, &state), Vec::new());
     }
 
     /// Registers records on the node `beta`, as that node's agent would.
     fn register_web(state: &mut State) {
-        let Member { id, name, address, .. } = client_member(Presence::Alive);
+        let Member { id, name, address, .. } = client_member(GossipPresence::Alive);
         let tagged_addresses = [("lan", &*address), ("wan", "1.2.3.4")].map(|(k, v)| (k.to_owned(), v.to_owned()));
         let meta = BTreeMap::from([("rack".to_owned(), "1".to_owned())]);
         let node = Node { id, name, address, tagged_addresses: tagged_addresses.into(), meta, ..Node::default() };
@@ -243,30 +248,31 @@ mod tests {
 
     #[test]
     fn an_agent_with_a_new_address_keeps_its_catalog_records() {
-        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
+        let mut state = state_with_members(&[server_member(), client_member(GossipPresence::Alive)]);
         register_web(&mut state);
-        let moved = [server_member(), Member { address: "127.0.0.2".to_owned(), ..client_member(Presence::Alive) }];
-        apply_commands(leader_plan(&moved, &state), &mut state);
+        let moved =
+            [server_member(), Member { address: "127.0.0.2".to_owned(), ..client_member(GossipPresence::Alive) }];
+        apply_commands(plan_as_leader(&moved, &state), &mut state);
         let node = &state.nodes["beta"];
         let tagged: Vec<&str> = node.tagged_addresses.values().map(String::as_str).collect();
         assert_eq!((&*node.address, tagged, &*node.meta["rack"]), ("127.0.0.2", vec!["127.0.0.2", "1.2.3.4"], "1"));
         assert!(state.services.contains_key(&("beta".to_owned(), "web".to_owned())));
-        assert_eq!(leader_plan(&moved, &state), Vec::new());
+        assert_eq!(plan_as_leader(&moved, &state), Vec::new());
     }
 
     #[test]
-    fn a_replaced_host_is_deregistered_with_its_services() {
-        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
+    fn a_new_node_id_under_an_existing_name_removes_the_old_node_and_its_services() {
+        let mut state = state_with_members(&[server_member(), client_member(GossipPresence::Alive)]);
         register_web(&mut state);
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
-        let new = Member { id, address: "127.0.0.9".to_owned(), ..client_member(Presence::Alive) };
+        let new = Member { id, address: "127.0.0.9".to_owned(), ..client_member(GossipPresence::Alive) };
         let members = [server_member(), new.clone()];
-        apply_commands(leader_plan(&members, &state), &mut state);
+        apply_commands(plan_as_leader(&members, &state), &mut state);
         let health = state.checks.find("beta", SERF_HEALTH).unwrap();
         assert_eq!((&state.nodes["beta"].id, health.status), (&new.id, Status::Passing));
         assert_eq!(state.nodes["beta"].address, new.address);
         assert!(!state.services.contains_key(&("beta".to_owned(), "web".to_owned())));
-        assert_eq!(leader_plan(&members, &state), Vec::new());
+        assert_eq!(plan_as_leader(&members, &state), Vec::new());
     }
 
     #[test]
@@ -275,77 +281,77 @@ mod tests {
         let node = Node { id: id.replace('-', ""), name, address, ..Node::default() };
         let mut state = State::default();
         apply_commands(vec![Command::Register(Box::new(Register { node, ..Register::default() }))], &mut state);
-        apply_commands(leader_plan(&[server_member()], &state), &mut state);
-        assert_eq!((state.nodes["alpha"].id.len(), leader_plan(&[server_member()], &state)), (32, Vec::new()));
+        apply_commands(plan_as_leader(&[server_member()], &state), &mut state);
+        assert_eq!((state.nodes["alpha"].id.len(), plan_as_leader(&[server_member()], &state)), (32, Vec::new()));
     }
 
     #[test]
-    fn a_new_host_is_not_affected_when_its_predecessor_is_marked_as_failed() {
-        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
+    fn a_failed_agent_does_not_affect_a_node_with_the_same_name_and_another_id() {
+        let mut state = state_with_members(&[server_member(), client_member(GossipPresence::Alive)]);
         let id = "0b6b2f4c-0000-4000-8000-000000000009".to_owned();
-        let old = Member { id, ..client_member(Presence::Failed) };
+        let old = Member { id, ..client_member(GossipPresence::Failed) };
         let before = state.checks.clone();
-        apply_commands(leader_plan(&[server_member(), old], &state), &mut state);
+        apply_commands(plan_as_leader(&[server_member(), old], &state), &mut state);
         assert_eq!(state.checks, before);
     }
 
     #[test]
     fn a_renamed_agent_is_registered_only_under_its_new_name() {
         for (name, presence) in [
-            ("alef", Presence::Gone),
-            ("gamma", Presence::Gone),
-            ("alef", Presence::Failed),
-            ("gamma", Presence::Failed),
+            ("alef", GossipPresence::Gone),
+            ("gamma", GossipPresence::Gone),
+            ("alef", GossipPresence::Failed),
+            ("gamma", GossipPresence::Failed),
         ] {
-            let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
-            let renamed = Member { name: name.to_owned(), ..client_member(Presence::Alive) };
+            let mut state = state_with_members(&[server_member(), client_member(GossipPresence::Alive)]);
+            let renamed = Member { name: name.to_owned(), ..client_member(GossipPresence::Alive) };
             let mut members = [server_member(), client_member(presence), renamed];
             members.sort_by(|a, b| a.name.cmp(&b.name));
-            apply_commands(leader_plan(&members, &state), &mut state);
+            apply_commands(plan_as_leader(&members, &state), &mut state);
             assert!(state.nodes.len() == 2 && state.nodes.contains_key(name), "{name}: {:?}", state.nodes);
-            assert_eq!(leader_plan(&members, &state), Vec::new());
+            assert_eq!(plan_as_leader(&members, &state), Vec::new());
         }
     }
 
     #[test]
     fn a_failed_agent_is_marked_critical_once_and_is_marked_passing_when_it_recovers() {
-        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
+        let mut state = state_with_members(&[server_member(), client_member(GossipPresence::Alive)]);
         let health = |state: &State| {
             let check = state.checks.find("beta", SERF_HEALTH).unwrap();
             (check.status, check.output.clone())
         };
-        apply_commands(leader_plan(&[client_member(Presence::Failed)], &state), &mut state);
+        apply_commands(plan_as_leader(&[client_member(GossipPresence::Failed)], &state), &mut state);
         assert_eq!(health(&state), (Status::Critical, SERF_FAILED_OUTPUT.to_owned()));
-        assert_eq!(leader_plan(&[client_member(Presence::Failed)], &state), Vec::new());
+        assert_eq!(plan_as_leader(&[client_member(GossipPresence::Failed)], &state), Vec::new());
 
-        apply_commands(leader_plan(&[client_member(Presence::Alive)], &state), &mut state);
+        apply_commands(plan_as_leader(&[client_member(GossipPresence::Alive)], &state), &mut state);
         assert_eq!(health(&state), (Status::Passing, SERF_ALIVE_OUTPUT.to_owned()));
     }
 
     #[test]
-    fn a_failed_agent_is_not_registered_if_it_is_absent_from_the_catalog() {
-        assert_eq!(leader_plan(&[client_member(Presence::Failed)], &State::default()), Vec::new());
+    fn a_failed_gossip_member_is_not_added_to_the_catalog() {
+        assert_eq!(plan_as_leader(&[client_member(GossipPresence::Failed)], &State::default()), Vec::new());
     }
 
     #[test]
-    fn a_departed_agent_is_deregistered_unless_it_is_the_leader_or_its_node_id_differs() {
-        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
-        let leader = Member { presence: Presence::Gone, ..server_member() };
+    fn a_departed_agent_is_deregistered_unless_it_is_the_leader_or_its_name_was_reused() {
+        let mut state = state_with_members(&[server_member(), client_member(GossipPresence::Alive)]);
+        let leader = Member { presence: GossipPresence::Gone, ..server_member() };
         let namesake =
-            Member { id: "0b6b2f4c-0000-4000-8000-000000000003".to_owned(), ..client_member(Presence::Gone) };
-        assert_eq!(leader_plan(&[leader, namesake], &state), Vec::new());
+            Member { id: "0b6b2f4c-0000-4000-8000-000000000003".to_owned(), ..client_member(GossipPresence::Gone) };
+        assert_eq!(plan_as_leader(&[leader, namesake], &state), Vec::new());
 
-        apply_commands(leader_plan(&[client_member(Presence::Gone)], &state), &mut state);
+        apply_commands(plan_as_leader(&[client_member(GossipPresence::Gone)], &state), &mut state);
         assert_eq!(state.nodes.keys().collect::<Vec<_>>(), ["alpha"]);
     }
 
     #[test]
-    fn nodes_of_agents_unknown_to_gossip_are_removed_only_if_the_forget_unknown_flag_is_set() {
-        let mut state = state_with_members(&[server_member(), client_member(Presence::Alive)]);
+    fn the_leader_can_deregister_agents_that_are_missing_from_gossip() {
+        let mut state = state_with_members(&[server_member(), client_member(GossipPresence::Alive)]);
         let external =
             Register { node: Node { name: "external".to_owned(), ..Node::default() }, ..Register::default() };
         apply_commands(vec![Command::Register(Box::new(external))], &mut state);
-        assert_eq!(leader_plan(&[server_member()], &state), Vec::new());
+        assert_eq!(plan_as_leader(&[server_member()], &state), Vec::new());
 
         let steps = plan(&[server_member()], "alpha", true, &state);
         assert_eq!(steps, [deregister_node_command("beta")]);

@@ -18,17 +18,17 @@ const TTL_MULTIPLIER: u32 = 2;
 
 /// A session and its TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lease {
+pub struct SessionLease {
     /// The session.
     pub id: SessionId,
     /// The TTL in milliseconds; zero means that the session never expires.
     pub ttl_ms: u64,
 }
 
-impl Lease {
+impl SessionLease {
     /// Returns a session's ID and TTL.
-    pub fn of(session: &Session) -> Lease {
-        Lease { id: session.id.clone(), ttl_ms: session.ttl_ms }
+    pub fn of(session: &Session) -> SessionLease {
+        SessionLease { id: session.id.clone(), ttl_ms: session.ttl_ms }
     }
 }
 
@@ -36,14 +36,15 @@ impl Lease {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// This server became the leader. Carries all sessions.
-    BecameLeader(Vec<Lease>),
+    BecameLeader(Vec<SessionLease>),
     /// This server is no longer the leader, so it expires nothing.
     LostLeadership,
     /// The full current list of sessions, for callers that do not know which sessions changed. Unlisted sessions are
     /// dropped, and known sessions keep their deadlines.
-    Sessions(Vec<Lease>),
-    /// A session exists. If the timer already knows the session, the deadline is unchanged.
-    SessionSeen(Lease),
+    Sessions(Vec<SessionLease>),
+    /// The leader has observed a session. The timer starts tracking the session, or keeps its deadline if it tracks the
+    /// session already.
+    SessionSeen(SessionLease),
     /// A client renewed a session.
     Renewed(SessionId),
     /// A session was destroyed.
@@ -103,14 +104,14 @@ impl SessionTimer {
         self.due.first().map(|(at, _)| (*at, "waiting for the next session TTL to expire"))
     }
 
-    fn track(&mut self, now: Instant, lease: Lease) {
+    fn track(&mut self, now: Instant, lease: SessionLease) {
         if self.leading && lease.ttl_ms > 0 && !self.sessions.contains_key(&lease.id) {
             let grace = Duration::from_millis(lease.ttl_ms).saturating_mul(TTL_MULTIPLIER);
             self.arm(lease.id, Timer { grace, at: now + grace });
         }
     }
 
-    fn track_all(&mut self, now: Instant, leases: Vec<Lease>) {
+    fn track_all(&mut self, now: Instant, leases: Vec<SessionLease>) {
         let living: BTreeSet<&SessionId> = leases.iter().map(|lease| &lease.id).collect();
         let gone: Vec<SessionId> = self.sessions.keys().filter(|id| !living.contains(id)).cloned().collect();
         for id in gone {
@@ -155,17 +156,17 @@ mod tests {
         Instant::from_start(Duration::from_secs(seconds))
     }
 
-    fn lease(id: &str, ttl_seconds: u64) -> Lease {
-        Lease { id: id.to_string(), ttl_ms: ttl_seconds * 1000 }
+    fn lease(id: &str, ttl_seconds: u64) -> SessionLease {
+        SessionLease { id: id.to_string(), ttl_ms: ttl_seconds * 1000 }
     }
 
-    fn leader_timer_with_leases(leases: &[Lease]) -> SessionTimer {
+    fn leader_timer_with_leases(leases: &[SessionLease]) -> SessionTimer {
         let mut timer = SessionTimer::default();
         assert_eq!(timer.step(instant_at(0), Input::BecameLeader(leases.to_vec())), []);
         timer
     }
 
-    fn expire_outputs(id: &str) -> Vec<Output> {
+    fn expected_expiry(id: &str) -> Vec<Output> {
         vec![Output::Expire(id.to_string())]
     }
 
@@ -174,7 +175,7 @@ mod tests {
         let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(20)));
         assert_eq!(timer.step(instant_at(19), Input::Tick), []);
-        assert_eq!(timer.step(instant_at(20), Input::Tick), expire_outputs("a"));
+        assert_eq!(timer.step(instant_at(20), Input::Tick), expected_expiry("a"));
     }
 
     #[test]
@@ -182,21 +183,21 @@ mod tests {
         let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(15), Input::Renewed("a".to_string()));
         assert_eq!(timer.step(instant_at(34), Input::Tick), []);
-        assert_eq!(timer.step(instant_at(35), Input::Tick), expire_outputs("a"));
+        assert_eq!(timer.step(instant_at(35), Input::Tick), expected_expiry("a"));
     }
 
     #[test]
-    fn a_session_deadline_is_not_extended_when_the_session_is_seen_again() {
+    fn observing_a_known_session_again_does_not_extend_its_deadline() {
         let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(15), Input::SessionSeen(lease("a", 10)));
         assert_eq!(timer.deadline().map(|(at, _)| at), Some(instant_at(20)));
     }
 
     #[test]
-    fn expiration_is_retried_until_the_session_is_destroyed() {
+    fn destroying_an_expired_session_is_retried_until_the_session_is_gone() {
         let mut timer = leader_timer_with_leases(&[lease("a", 10)]);
         timer.step(instant_at(20), Input::Tick);
-        assert_eq!(timer.step(instant_at(21), Input::Tick), expire_outputs("a"));
+        assert_eq!(timer.step(instant_at(21), Input::Tick), expected_expiry("a"));
         timer.step(instant_at(21), Input::Gone("a".to_string()));
         assert_eq!(timer.deadline(), None);
     }
@@ -205,7 +206,7 @@ mod tests {
     fn a_new_session_list_replaces_the_tracked_sessions() {
         let mut timer = leader_timer_with_leases(&[lease("a", 10), lease("b", 20)]);
         timer.step(instant_at(5), Input::Sessions(vec![lease("b", 20), lease("c", 10)]));
-        assert_eq!(timer.step(instant_at(40), Input::Tick), [expire_outputs("c"), expire_outputs("b")].concat());
+        assert_eq!(timer.step(instant_at(40), Input::Tick), [expected_expiry("c"), expected_expiry("b")].concat());
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The leader's timer for reaping KV tombstones.
 //!
-//! A tombstone preserves the index of a deletion for blocking queries and can be reaped after [`TTL`]. The timer fires
-//! every [`REAP_SCHEDULING_INTERVAL`], and only while tombstones exist, so it never wakes an idle leader. Both
-//! durations are Consul's defaults.
+//! A tombstone preserves the index of a deletion for blocking queries and can be reaped after [`TOMBSTONE_TTL`]. The
+//! timer fires every [`TOMBSTONE_BATCH_INTERVAL`], and only while tombstones exist, so it never wakes an idle leader.
+//! Both durations are Consul's defaults.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,26 +11,29 @@ use crate::Instant;
 use crate::state::tables::Index;
 
 /// The minimum time for which a tombstone is retained.
-pub const TTL: Duration = Duration::from_secs(15 * 60);
+pub const TOMBSTONE_TTL: Duration = Duration::from_secs(15 * 60);
 
-/// How often the timer schedules the newest deletion for reaping.
-pub const REAP_SCHEDULING_INTERVAL: Duration = Duration::from_secs(30);
+/// How long the timer collects KV deletions into one batch. The tombstones of a batch are reaped together,
+/// `TOMBSTONE_TTL` after the batch is closed.
+pub const TOMBSTONE_BATCH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The leader's schedule for reaping tombstones.
 #[derive(Debug, Default)]
 pub struct TombstoneTimer {
-    /// The index of the newest deletion, if that deletion is not yet scheduled for reaping in `noted`.
+    /// The index of the newest KV deletion in the current batch. `None` if no batch is open.
     newest: Option<Index>,
-    /// When to move `newest` to `noted`.
-    note_at: Option<Instant>,
-    /// Reap deadlines, each with the highest index that can be reaped then.
-    noted: VecDeque<(Instant, Index)>,
+    /// When the current batch of deletions is closed. Its tombstones are then scheduled for removal.
+    close_batch_at: Option<Instant>,
+    /// The timer groups deletions into batches, one for each `TOMBSTONE_BATCH_INTERVAL`. This queue has an item for
+    /// each finished batch: the time to remove its tombstones, and its highest tombstone index.
+    reap_deadlines: VecDeque<(Instant, Index)>,
 }
 
 /// An event that the leader reports to the timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// The newest tombstone has this index.
+    /// Keys have been deleted, and their tombstones still exist. The index is at least as high as the index of the
+    /// newest tombstone.
     Deleted(Index),
     /// This server is no longer the leader.
     LostLeadership,
@@ -51,20 +54,20 @@ impl TombstoneTimer {
         match input {
             Input::Deleted(index) if self.newest_deletion_index() < Some(index) => {
                 self.newest = Some(index);
-                self.note_at.get_or_insert(now + REAP_SCHEDULING_INTERVAL);
+                self.close_batch_at.get_or_insert(now + TOMBSTONE_BATCH_INTERVAL);
             }
             Input::Deleted(_) | Input::Tick => {}
             Input::LostLeadership => *self = TombstoneTimer::default(),
         }
-        if self.note_at.is_some_and(|at| at <= now) {
-            self.note_at = None;
-            self.noted.extend(self.newest.take().map(|index| (now + TTL, index)));
+        if self.close_batch_at.is_some_and(|at| at <= now) {
+            self.close_batch_at = None;
+            self.reap_deadlines.extend(self.newest.take().map(|index| (now + TOMBSTONE_TTL, index)));
         }
         let mut due = None;
-        while let Some((at, index)) = self.noted.front().copied()
+        while let Some((at, index)) = self.reap_deadlines.front().copied()
             && at <= now
         {
-            self.noted.pop_front();
+            self.reap_deadlines.pop_front();
             due = Some(Output::Reap(index));
         }
         due.into_iter().collect()
@@ -72,13 +75,13 @@ impl TombstoneTimer {
 
     /// Returns the time of the next step and the reason for that deadline.
     pub fn deadline(&self) -> Option<(Instant, &'static str)> {
-        let note = self.note_at.map(|at| (at, "waiting to schedule the cleanup of deleted keys"));
-        let reap = self.noted.front().map(|(at, _)| (*at, "waiting to reap tombstones of deleted keys"));
+        let note = self.close_batch_at.map(|at| (at, "waiting to schedule the cleanup of deleted keys"));
+        let reap = self.reap_deadlines.front().map(|(at, _)| (*at, "waiting to reap tombstones of deleted keys"));
         note.into_iter().chain(reap).min()
     }
 
     fn newest_deletion_index(&self) -> Option<Index> {
-        self.newest.or(self.noted.back().map(|(_, index)| *index))
+        self.newest.or(self.reap_deadlines.back().map(|(_, index)| *index))
     }
 }
 
@@ -120,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn losing_leadership_clears_the_schedule() {
+    fn losing_leadership_cancels_the_scheduled_reaping_of_tombstones() {
         let mut timer = TombstoneTimer::default();
         timer.step(instant_at(0), Input::Deleted(1));
         assert_eq!(timer.step(instant_at(2000), Input::LostLeadership), []);

@@ -1,6 +1,7 @@
 //! Anti-entropy: makes the catalog's records for this node match the agent's local state.
 //!
-//! [`compare`] finds the differences, and [`plan`] returns the writes that fix them. The catalog is authoritative only
+//! [`compare_with_catalog`] finds the differences, and [`plan_sync_commands`] returns the writes that fix them. The
+//! catalog is authoritative only
 //! for the tags of services with `enable_tag_override`. The records that the leader owns (the `consul` service and the
 //! `serfHealth` check) are never modified.
 
@@ -9,7 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::denials::FallbackWrite;
+use super::denials::AclFallbackWrite;
 use super::view::{LocalCheck, LocalService, LocalView};
 use crate::state::Command;
 use crate::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
@@ -43,11 +44,11 @@ impl CatalogNodeRecords {
 /// The records that are out of sync with the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnsyncedRecords {
-    /// Whether the node record differs.
+    /// Whether the node record differs from the catalog.
     pub node: bool,
-    /// Services that differ.
+    /// Services that are missing from the catalog, or differ from it.
     pub services: BTreeSet<ServiceId>,
-    /// Checks that differ.
+    /// Checks that are missing from the catalog, or differ from it.
     pub checks: BTreeSet<CheckId>,
     /// Services to remove from the catalog.
     pub gone_services: BTreeSet<ServiceId>,
@@ -65,7 +66,7 @@ impl UnsyncedRecords {
 
 /// The records that one command syncs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SyncedRecords {
+pub enum RecordToSync {
     /// The node record.
     Node(Box<Node>),
     /// A service record.
@@ -76,11 +77,12 @@ pub enum SyncedRecords {
     GoneService(ServiceId),
     /// The removal of a check.
     GoneCheck(CheckId),
-    /// A write that is sent in place of a check update that ACLs denied.
-    Fallback(FallbackWrite),
+    /// ACLs denied a check update, so the agent sends this write instead, using the agent token. For a service check,
+    /// the write removes the failed service from the catalog. For a node check, it updates the check's status.
+    Fallback(AclFallbackWrite),
 }
 
-/// The differences that a comparison found.
+/// The differences between this agent's local state and the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Drift {
     /// The records to write.
@@ -96,9 +98,9 @@ impl Drift {
     }
 }
 
-/// Finds the differences between the local state (`node` and `view`) and the catalog. A difference in output is ignored
-/// for the checks that `is_deferred` selects, because their output is synced later.
-pub fn compare(
+/// Finds the differences between the local state (`node` and `view`) and the catalog. If `is_deferred` returns true for
+/// a check's ID, that check's output text is not compared, because it is synced later.
+pub fn compare_with_catalog(
     node: &Node,
     view: &LocalView,
     is_deferred: impl Fn(&str) -> bool,
@@ -138,11 +140,15 @@ pub fn compare(
 
 /// Returns the commands that sync `pending`, each with the records that it covers. The node's command comes first; the
 /// other commands may be applied in any order.
-pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Command, Vec<SyncedRecords>)> {
+pub fn plan_sync_commands(
+    node: &Node,
+    view: &LocalView,
+    pending: &UnsyncedRecords,
+) -> Vec<(Command, Vec<RecordToSync>)> {
     let mut commands = Vec::new();
     if pending.node {
         let register = Register { node: node.clone(), ..Register::default() };
-        commands.push((Command::Register(Box::new(register)), vec![SyncedRecords::Node(Box::new(node.clone()))]));
+        commands.push((Command::Register(Box::new(register)), vec![RecordToSync::Node(Box::new(node.clone()))]));
     }
     commands.extend(plan_deregistrations(node, pending));
     let mut checks: BTreeMap<&str, Vec<Arc<LocalCheck>>> = BTreeMap::new();
@@ -151,38 +157,38 @@ pub fn plan(node: &Node, view: &LocalView, pending: &UnsyncedRecords) -> Vec<(Co
     }
     for service in pending.services.iter().filter_map(|id| view.services.get(id)) {
         let own = checks.remove(service.service.id.as_str()).unwrap_or_default();
-        commands.push(register_command(node, Some(service.clone()), own));
+        commands.push(build_register_command(node, Some(service.clone()), own));
     }
     for mut own in checks.into_values() {
         // Send a separate command for each token. A command has only one token, and if ACLs deny that token, the checks
         // that use other tokens must still be synced.
         own.sort_by(|a, b| a.spec.token.cmp(&b.spec.token));
         let by_token = own.chunk_by(|a, b| a.spec.token == b.spec.token);
-        commands.extend(by_token.map(|checks| register_command(node, None, checks.to_vec())));
+        commands.extend(by_token.map(|checks| build_register_command(node, None, checks.to_vec())));
     }
     commands
 }
 
-fn plan_deregistrations(node: &Node, pending: &UnsyncedRecords) -> Vec<(Command, Vec<SyncedRecords>)> {
-    let mut of_gone_services: BTreeMap<&str, Vec<SyncedRecords>> = BTreeMap::new();
+fn plan_deregistrations(node: &Node, pending: &UnsyncedRecords) -> Vec<(Command, Vec<RecordToSync>)> {
+    let mut of_gone_services: BTreeMap<&str, Vec<RecordToSync>> = BTreeMap::new();
     let mut commands = Vec::new();
     for (id, service_id) in &pending.gone_checks {
         // When the catalog removes a service, it also removes the service's checks.
         if pending.gone_services.contains(service_id) {
-            of_gone_services.entry(service_id).or_default().push(SyncedRecords::GoneCheck(id.clone()));
+            of_gone_services.entry(service_id).or_default().push(RecordToSync::GoneCheck(id.clone()));
         } else {
-            commands.push((deregister_command(node, None, Some(id)), vec![SyncedRecords::GoneCheck(id.clone())]));
+            commands.push((build_deregister_command(node, None, Some(id)), vec![RecordToSync::GoneCheck(id.clone())]));
         }
     }
     for id in &pending.gone_services {
         let mut covered = of_gone_services.remove(id.as_str()).unwrap_or_default();
-        covered.push(SyncedRecords::GoneService(id.clone()));
-        commands.push((deregister_command(node, Some(id), None), covered));
+        covered.push(RecordToSync::GoneService(id.clone()));
+        commands.push((build_deregister_command(node, Some(id), None), covered));
     }
     commands
 }
 
-pub(super) fn deregister_command(node: &Node, service_id: Option<&str>, check_id: Option<&str>) -> Command {
+pub(super) fn build_deregister_command(node: &Node, service_id: Option<&str>, check_id: Option<&str>) -> Command {
     Command::Deregister {
         node: node.name.clone(),
         service_id: service_id.map(str::to_owned),
@@ -190,11 +196,11 @@ pub(super) fn deregister_command(node: &Node, service_id: Option<&str>, check_id
     }
 }
 
-pub(super) fn register_command(
+pub(super) fn build_register_command(
     node: &Node,
     service: Option<Arc<LocalService>>,
     checks: Vec<Arc<LocalCheck>>,
-) -> (Command, Vec<SyncedRecords>) {
+) -> (Command, Vec<RecordToSync>) {
     let register = Register {
         node: node.clone(),
         skip_node_update: true,
@@ -202,7 +208,7 @@ pub(super) fn register_command(
         checks: checks.iter().map(|c| c.check.clone()).collect(),
     };
     let covered =
-        service.map(SyncedRecords::Service).into_iter().chain(checks.into_iter().map(SyncedRecords::Check)).collect();
+        service.map(RecordToSync::Service).into_iter().chain(checks.into_iter().map(RecordToSync::Check)).collect();
     (Command::Register(Box::new(register)), covered)
 }
 

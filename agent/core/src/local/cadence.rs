@@ -8,34 +8,37 @@
 
 use std::time::Duration;
 
-use super::anti_entropy::SyncedRecords;
+use super::anti_entropy::RecordToSync;
 use super::input::SyncId;
 use crate::Instant;
 use crate::backoff::Backoff;
 
-/// The base delay before a failed sync is retried. It is also the unit of the retry's jitter.
+/// The base delay before a failed sync is retried. A random jitter is added, of up to this duration times
+/// `jitter_multiplier`.
 const SYNC_RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// The unit of the jitter that delays a full sync after the servers change. In a cluster of up to
-/// [`SMALL_CLUSTER_MEMBERS_MAX`] members, there is no jitter and the sync starts immediately. Each doubling of the
-/// cluster beyond that size adds one unit of jitter.
-const SERVERS_CHANGED_JITTER: Duration = Duration::from_secs(3);
+/// Spreads out the full syncs of a large cluster after its servers change. Each agent first waits for a random time.
+///
+/// In a cluster of up to [`SMALL_CLUSTER_MEMBERS_MAX`] members, agents do not wait. Each doubling of that size adds
+/// this duration to the longest wait: 3 s at 256 members, 6 s at 512.
+const JITTER_AFTER_SERVER_CHANGE: Duration = Duration::from_secs(3);
 
 /// The minimum delay before a full sync after an external catalog change.
-const RECHECK_DELAY_MIN: Duration = Duration::from_secs(1);
+const RESYNC_DELAY_MIN: Duration = Duration::from_secs(1);
 
-/// The jitter added to `RECHECK_DELAY_MIN` in a cluster of up to [`SMALL_CLUSTER_MEMBERS_MAX`] members.
-const RECHECK_JITTER: Duration = Duration::from_secs(2);
+/// The maximum random delay that is added to `RESYNC_DELAY_MIN` after an external catalog change. In a cluster of more
+/// than [`SMALL_CLUSTER_MEMBERS_MAX`] members, it is scaled by `jitter_multiplier`.
+const RESYNC_JITTER: Duration = Duration::from_secs(2);
 
-/// The largest cluster size at which the sync jitter is one sync interval. Each doubling of the cluster beyond this
-/// size adds another interval.
+/// In a cluster of up to this many members, a full sync is randomly delayed by at most one sync interval. Each doubling
+/// of the cluster beyond this size adds another interval to that maximum.
 const SMALL_CLUSTER_MEMBERS_MAX: usize = 128;
 
 #[derive(Debug)]
-enum Phase {
+enum SyncPhase {
     Idle,
     Reading,
-    Writing { id: SyncId, covered: Vec<Vec<SyncedRecords>> },
+    Writing { id: SyncId, covered: Vec<Vec<RecordToSync>> },
 }
 
 /// The next sync action.
@@ -43,7 +46,7 @@ enum Phase {
 pub(super) enum SyncAction {
     /// Do nothing, or wait for the request in flight.
     Rest,
-    /// Compare with the catalog.
+    /// Read this node's records from the catalog, and compare them with the local state.
     Compare,
     /// Write the pending changes.
     Write,
@@ -54,19 +57,20 @@ pub(super) enum SyncAction {
 pub(super) struct SyncSchedule {
     interval: Duration,
     cluster_size: usize,
-    phase: Phase,
+    phase: SyncPhase,
     full_at: Instant,
-    /// The time of the full sync triggered by an external catalog change.
-    recheck_at: Option<Instant>,
-    /// The backoff that delays the full sync after the next external catalog change.
-    recheck: Backoff,
+    /// When to run an extra full sync. Set after an external change to this node's records in the catalog, or if the
+    /// latest read of the catalog may be outdated.
+    resync_at: Option<Instant>,
+    /// The backoff for the extra full syncs that follow external catalog changes. The delay grows with each such sync.
+    resync_backoff: Backoff,
     /// Whether a change notification has shown that the catalog differs from the local state. The flag is cleared when
     /// a comparison finds the catalog in sync.
     is_different: bool,
     may_write: bool,
-    /// Whether the servers or the catalog changed while a request was in flight. If the request fails, that change may
-    /// already have removed the cause of the failure.
-    is_hopeful: bool,
+    /// Whether the servers or the catalog changed during the current read or write of the catalog. If that request
+    /// fails, it is retried early, because it may succeed under the new conditions.
+    has_changed_in_flight: bool,
     last_id: SyncId,
 }
 
@@ -76,13 +80,13 @@ impl SyncSchedule {
         SyncSchedule {
             interval,
             cluster_size: 1,
-            phase: Phase::Idle,
+            phase: SyncPhase::Idle,
             full_at: Instant::START,
-            recheck_at: None,
-            recheck: Backoff::new(RECHECK_DELAY_MIN, interval.max(RECHECK_DELAY_MIN)),
+            resync_at: None,
+            resync_backoff: Backoff::new(RESYNC_DELAY_MIN, interval.max(RESYNC_DELAY_MIN)),
             is_different: false,
             may_write: false,
-            is_hopeful: false,
+            has_changed_in_flight: false,
             last_id: 0,
         }
     }
@@ -94,52 +98,52 @@ impl SyncSchedule {
     /// Returns the action that is due. `pending` is true if there are changes to write.
     pub(super) fn next_action(&self, now: Instant, pending: bool) -> SyncAction {
         match self.phase {
-            Phase::Reading | Phase::Writing { .. } => SyncAction::Rest,
-            Phase::Idle if now >= self.next_comparison_time() => SyncAction::Compare,
-            Phase::Idle if pending && self.may_write => SyncAction::Write,
-            Phase::Idle => SyncAction::Rest,
+            SyncPhase::Reading | SyncPhase::Writing { .. } => SyncAction::Rest,
+            SyncPhase::Idle if now >= self.next_full_sync_time() => SyncAction::Compare,
+            SyncPhase::Idle if pending && self.may_write => SyncAction::Write,
+            SyncPhase::Idle => SyncAction::Rest,
         }
     }
 
-    fn next_comparison_time(&self) -> Instant {
-        self.recheck_at.map_or(self.full_at, |at| at.min(self.full_at))
+    fn next_full_sync_time(&self) -> Instant {
+        self.resync_at.map_or(self.full_at, |at| at.min(self.full_at))
     }
 
-    pub(super) fn start_read(&mut self) {
-        self.phase = Phase::Reading;
-        self.recheck_at = None;
-        self.is_hopeful = false;
+    pub(super) fn start_catalog_read(&mut self) {
+        self.phase = SyncPhase::Reading;
+        self.resync_at = None;
+        self.has_changed_in_flight = false;
     }
 
-    /// Records a completed comparison. `agrees` is true if the catalog was in sync.
-    pub(super) fn finish_comparison(&mut self, now: Instant, random: u64, agrees: bool) {
-        self.phase = Phase::Idle;
+    /// Records that the local state has been compared with the catalog. `agrees` is true if the catalog was in sync.
+    pub(super) fn finish_catalog_comparison(&mut self, now: Instant, random: u64, agrees: bool) {
+        self.phase = SyncPhase::Idle;
         self.may_write = true;
         if agrees {
-            self.recheck.reset();
+            self.resync_backoff.reset();
             self.is_different = false;
         }
-        if self.is_hopeful {
-            // The servers or the agent's token changed while the catalog was being read. Compare again, because the
-            // result of that read may be outdated.
-            self.schedule_recheck(now, random);
+        if self.has_changed_in_flight {
+            // Something changed while the catalog was being read: either the set of servers, or the agent token. The
+            // result of that read may be outdated, so compare again.
+            self.schedule_resync(now, random);
         }
         self.full_at =
-            now + self.interval + random_fraction(self.interval * jitter_multiplier(self.cluster_size), random);
+            now + self.interval + random_duration_up_to(self.interval * jitter_multiplier(self.cluster_size), random);
     }
 
-    pub(super) fn start_write(&mut self, covered: Vec<Vec<SyncedRecords>>) -> SyncId {
+    pub(super) fn start_write_batch(&mut self, covered: Vec<Vec<RecordToSync>>) -> SyncId {
         self.last_id += 1;
-        self.is_hopeful = false;
-        self.phase = Phase::Writing { id: self.last_id, covered };
+        self.has_changed_in_flight = false;
+        self.phase = SyncPhase::Writing { id: self.last_id, covered };
         self.last_id
     }
 
-    /// Completes a batch of writes and returns the records that each command covered; `None` if `id` is not the batch
-    /// in flight.
-    pub(super) fn finish_write(&mut self, id: SyncId) -> Option<Vec<Vec<SyncedRecords>>> {
-        match std::mem::replace(&mut self.phase, Phase::Idle) {
-            Phase::Writing { id: current, covered } if current == id => Some(covered),
+    /// Ends the batch of catalog writes with this `id`. Returns one list for each command in the batch, with the
+    /// records that the command covers. Returns `None` if `id` is not the batch in flight.
+    pub(super) fn finish_write_batch(&mut self, id: SyncId) -> Option<Vec<Vec<RecordToSync>>> {
+        match std::mem::replace(&mut self.phase, SyncPhase::Idle) {
+            SyncPhase::Writing { id: current, covered } if current == id => Some(covered),
             other => {
                 self.phase = other;
                 None
@@ -147,69 +151,71 @@ impl SyncSchedule {
         }
     }
 
-    /// Records a failed read or write. Nothing more is written before the next comparison.
+    /// Records a failed read or write of the catalog. Nothing more is written before the next full sync.
     pub(super) fn record_sync_failure(&mut self, now: Instant, random: u64) {
-        self.phase = Phase::Idle;
+        self.phase = SyncPhase::Idle;
         self.may_write = false;
-        let retry = SYNC_RETRY_DELAY + random_fraction(SYNC_RETRY_DELAY * jitter_multiplier(self.cluster_size), random);
-        let wait = if std::mem::take(&mut self.is_hopeful) {
-            self.servers_changed_jitter(random)
+        let retry =
+            SYNC_RETRY_DELAY + random_duration_up_to(SYNC_RETRY_DELAY * jitter_multiplier(self.cluster_size), random);
+        let wait = if std::mem::take(&mut self.has_changed_in_flight) {
+            self.delay_after_server_change(random)
         } else if self.is_different {
-            // The catalog is known to be out of sync. Retry sooner than usual, because the sync may have failed when
-            // newly started servers did not have a leader yet.
-            self.next_recheck_delay(random).min(retry)
+            // The catalog is known to be out of sync, so retry sooner than usual. The failure may have been brief, as
+            // when newly started servers have no leader yet.
+            self.next_resync_delay(random).min(retry)
         } else {
             retry
         };
         self.full_at = now + wait;
     }
 
-    /// Schedules an early comparison because the servers changed.
+    /// Schedules an early full sync because the servers changed.
     pub(super) fn on_servers_changed(&mut self, now: Instant, random: u64) {
-        self.is_hopeful = !matches!(self.phase, Phase::Idle);
-        self.full_at = self.full_at.min(now + self.servers_changed_jitter(random));
+        self.has_changed_in_flight = !matches!(self.phase, SyncPhase::Idle);
+        self.full_at = self.full_at.min(now + self.delay_after_server_change(random));
     }
 
-    /// Schedules an early comparison because the catalog was changed externally, or because the servers are new and
-    /// lack this node's records.
+    /// Schedules an early full sync because the catalog was changed externally, or because the servers are new and lack
+    /// this node's records.
     pub(super) fn on_catalog_drift(&mut self, now: Instant, random: u64) {
         self.is_different = true;
-        // If a write is in flight, remember that the catalog changed. If the servers reject the write, an early retry
-        // may succeed, because the catalog change may have removed the cause of the rejection.
-        self.is_hopeful |= matches!(self.phase, Phase::Writing { .. });
-        // Schedule a comparison even if a write is in flight. If that write leaves the catalog unchanged, no further
-        // change notification arrives to trigger the comparison.
-        self.schedule_recheck(now, random);
+        // A write that is in flight now may fail only because it reached the catalog before this change. Remember the
+        // change, so that such a write is retried sooner than usual.
+        self.has_changed_in_flight |= matches!(self.phase, SyncPhase::Writing { .. });
+        // Do not rely on a write in flight to trigger another comparison. If the write changes nothing in the catalog,
+        // no further notification arrives. So always schedule a full sync here.
+        self.schedule_resync(now, random);
     }
 
-    fn schedule_recheck(&mut self, now: Instant, random: u64) {
-        if self.recheck_at.is_none() {
-            self.recheck_at = Some(now + self.next_recheck_delay(random));
+    fn schedule_resync(&mut self, now: Instant, random: u64) {
+        if self.resync_at.is_none() {
+            self.resync_at = Some(now + self.next_resync_delay(random));
         }
     }
 
-    /// Returns the delay before the next early comparison. The delay doubles with each call until the catalog is in
-    /// sync.
-    fn next_recheck_delay(&mut self, random: u64) -> Duration {
-        self.recheck.next_delay() + random_fraction(RECHECK_JITTER * jitter_multiplier(self.cluster_size), random)
+    /// Returns the delay before the next attempt to resync the catalog. The delay doubles with each call, and is reset
+    /// once the catalog is in sync.
+    fn next_resync_delay(&mut self, random: u64) -> Duration {
+        self.resync_backoff.next_delay()
+            + random_duration_up_to(RESYNC_JITTER * jitter_multiplier(self.cluster_size), random)
     }
 
     /// Returns the random delay between a server change and the next full sync. The delay prevents the agents of a
     /// large cluster from all syncing at once.
-    fn servers_changed_jitter(&self, random: u64) -> Duration {
-        random_fraction(SERVERS_CHANGED_JITTER * (jitter_multiplier(self.cluster_size) - 1), random)
+    fn delay_after_server_change(&self, random: u64) -> Duration {
+        random_duration_up_to(JITTER_AFTER_SERVER_CHANGE * (jitter_multiplier(self.cluster_size) - 1), random)
     }
 
     pub(super) fn deadline(&self) -> Option<(Instant, &'static str)> {
         match self.phase {
-            Phase::Idle => Some((self.next_comparison_time(), "waiting for the next full catalog sync")),
-            Phase::Reading | Phase::Writing { .. } => None,
+            SyncPhase::Idle => Some((self.next_full_sync_time(), "waiting for the next full catalog sync")),
+            SyncPhase::Reading | SyncPhase::Writing { .. } => None,
         }
     }
 }
 
 /// Scales `span` by `random` as a fraction of the `u64` range, giving a duration from zero up to `span`.
-pub(super) fn random_fraction(span: Duration, random: u64) -> Duration {
+pub(super) fn random_duration_up_to(span: Duration, random: u64) -> Duration {
     let nanos = u128::from(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX));
     let share = (u128::from(random) * nanos) >> 64;
     Duration::from_nanos(u64::try_from(share).expect("a fraction of a u64 fits in a u64"))
@@ -225,12 +231,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_change_triggers_an_immediate_sync_unless_the_cluster_is_large() {
+    fn a_change_of_the_server_list_triggers_an_immediate_sync_only_in_a_small_cluster() {
         let wait = |members| {
             let mut cadence = SyncSchedule::new(Duration::from_secs(60));
             cadence.set_cluster_size(members);
-            cadence.start_read();
-            cadence.finish_comparison(Instant::START, 0, true);
+            cadence.start_catalog_read();
+            cadence.finish_catalog_comparison(Instant::START, 0, true);
             cadence.on_servers_changed(Instant::START, u64::MAX);
             cadence.deadline().map(|(at, _)| at.since_start().as_secs_f64().round())
         };
@@ -238,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn the_jitter_grows_with_every_doubling_of_the_cluster() {
+    fn the_sync_jitter_grows_with_every_doubling_of_the_cluster() {
         for (members, expected) in [(0, 1), (1, 1), (128, 1), (129, 2), (256, 2), (257, 3), (512, 3), (5000, 7)] {
             assert_eq!(jitter_multiplier(members), expected, "{members} members");
         }

@@ -1,19 +1,22 @@
-//! Tracks the catalog updates that ACLs deny. If a denied update reports that a service or node has failed, this module
-//! still keeps traffic away from that service or node.
+//! Tracks the catalog updates that ACLs deny. Keeps traffic away from a failed service or node even if ACLs deny the
+//! update that reports the failure.
 //!
 //! The token of a service or check can expire or lose its permissions, which would freeze the status of that service or
-//! check in the catalog. The agent then uses the agent token for two kinds of fallback write: withdrawing a failed
-//! service from the catalog, and updating the status of a node check. `node:write` already allows both writes, so
-//! servers of any version accept them. A withdrawn service stays registered with the agent, and returns to the catalog
-//! once the service's own token is authorized to register it.
+//! check in the catalog. The agent then sends a *fallback write* with the agent token instead. There are two kinds:
+//!
+//! - Withdrawing a failed service, which removes it from the catalog. The service stays registered with the agent, and
+//!   returns to the catalog once its own token is authorized to register it.
+//! - Updating the status of a node check.
+//!
+//! `node:write` already allows both writes, so servers of any version accept them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::anti_entropy::{self, CatalogNodeRecords, SyncedRecords};
+use super::anti_entropy::{self, CatalogNodeRecords, RecordToSync};
 use super::input::{LogLine, LogSeverity};
-use super::machine::Local;
-use super::view::{DeniedUpdate, LocalCheck, Source};
+use super::machine::LocalState;
+use super::view::{DefinitionSource, DeniedUpdate, LocalCheck};
 use crate::health::spec::CheckKind;
 use crate::state::Command;
 use crate::state::catalog::SERF_HEALTH;
@@ -21,30 +24,32 @@ use crate::state::tables::{CheckId, ServiceId, Status};
 
 /// A write that the agent sends with the agent token, in place of a check update that was denied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FallbackWrite {
+pub enum AclFallbackWrite {
     /// Removes a failed service from the catalog.
     Withdraw(ServiceId),
     /// Updates a node check that is already in the catalog.
     NodeCheck(Arc<LocalCheck>),
 }
 
-/// The state from which fallback writes are planned.
+/// The check updates that ACLs have denied, and the check statuses that the catalog shows. The agent uses both to
+/// decide which fallback writes (`AclFallbackWrite`) to send.
 #[derive(Debug, Default)]
-pub(super) struct Fallback {
-    /// The checks whose updates were denied since the last plan.
+pub(super) struct AclFallbackState {
+    /// The checks whose updates were denied since the last call to `plan_acl_fallback_writes`.
     denied_checks: BTreeSet<CheckId>,
-    /// The services that have a critical check in the catalog, and so get no traffic.
+    /// The services that the catalog already shows as critical. They get no traffic, so there is no need to remove them
+    /// from the catalog when ACLs deny a check update.
     critical_services: BTreeSet<ServiceId>,
     /// The statuses of the node checks in the catalog.
     node_checks: BTreeMap<CheckId, Status>,
 }
 
-impl Fallback {
-    pub(super) fn is_due(&self) -> bool {
+impl AclFallbackState {
+    pub(super) fn has_denied_check_updates(&self) -> bool {
         !self.denied_checks.is_empty()
     }
 
-    pub(super) fn observe_catalog(&mut self, remote: &CatalogNodeRecords) {
+    pub(super) fn record_catalog_statuses(&mut self, remote: &CatalogNodeRecords) {
         let checks = || remote.checks.values().filter(|check| check.id != SERF_HEALTH);
         let critical = checks().filter(|check| check.status == Status::Critical);
         self.critical_services = critical.map(|check| check.service_id.clone()).collect();
@@ -53,22 +58,22 @@ impl Fallback {
     }
 }
 
-impl Local {
+impl LocalState {
     /// Records the result of writing `record`. `denial` is the reason why ACLs denied the write, or `None` if the write
     /// succeeded.
-    pub(super) fn track_denial(&mut self, record: &SyncedRecords, denial: Option<&str>) {
+    pub(super) fn track_denial(&mut self, record: &RecordToSync, denial: Option<&str>) {
         let update = match record {
-            SyncedRecords::Node(_) => DeniedUpdate::Node,
-            SyncedRecords::Service(sent) => DeniedUpdate::Service(sent.service.id.clone()),
-            SyncedRecords::Check(sent) => DeniedUpdate::Check(sent.check.id.clone()),
-            SyncedRecords::GoneService(id) => DeniedUpdate::ServiceRemoval(id.clone()),
-            SyncedRecords::GoneCheck(id) => DeniedUpdate::CheckRemoval(id.clone()),
-            SyncedRecords::Fallback(write) if denial.is_none() => return self.finish_fallback_write(write),
-            SyncedRecords::Fallback(_) => return,
+            RecordToSync::Node(_) => DeniedUpdate::Node,
+            RecordToSync::Service(sent) => DeniedUpdate::Service(sent.service.id.clone()),
+            RecordToSync::Check(sent) => DeniedUpdate::Check(sent.check.id.clone()),
+            RecordToSync::GoneService(id) => DeniedUpdate::ServiceRemoval(id.clone()),
+            RecordToSync::GoneCheck(id) => DeniedUpdate::CheckRemoval(id.clone()),
+            RecordToSync::Fallback(write) if denial.is_none() => return self.finish_acl_fallback_write(write),
+            RecordToSync::Fallback(_) => return,
         };
         match (&update, denial) {
             (DeniedUpdate::Check(id), Some(_)) => _ = self.fallback.denied_checks.insert(id.clone()),
-            (DeniedUpdate::Service(id), None) => self.clear_withdrawn_mark(id),
+            (DeniedUpdate::Service(id), None) => self.remove_from_withdrawn_services(id),
             _ => {}
         }
         if self.view.denied.get(&update).map(String::as_str) != denial {
@@ -80,7 +85,10 @@ impl Local {
         }
     }
 
-    /// Removes the recorded denials and withdrawals that no longer apply, according to a comparison with the catalog.
+    /// Forgets the ACL denials that no longer matter. Called after a new comparison with the catalog.
+    ///
+    /// Removes an update from the `denied` map if its record now matches the catalog. Removes a service from the
+    /// `withdrawn` set if the service is back in the catalog.
     pub(super) fn forget_resolved_denials(&mut self, remote: &CatalogNodeRecords) {
         let is_pending = |update: &DeniedUpdate| match update {
             DeniedUpdate::Node => self.pending.node,
@@ -96,13 +104,18 @@ impl Local {
         }
         let listed: Vec<_> =
             self.view.withdrawn.iter().filter(|id| remote.services.contains_key(*id)).cloned().collect();
-        listed.iter().for_each(|id| self.clear_withdrawn_mark(id));
+        listed.iter().for_each(|id| self.remove_from_withdrawn_services(id));
     }
 
-    /// Adds related services and checks to `pending`, so that they are written together with the pending changes.
-    /// Without these records, a withdrawn service could return to the catalog without its failing checks, and a check
-    /// could be sent for a service that is missing from the catalog.
-    pub(super) fn add_denied_records_to_pending(&mut self) {
+    /// Adds more records to `pending`, the set of records to write, so that a service and its checks are written
+    /// together.
+    ///
+    /// After ACLs deny a check update, the agent may remove the failed service from the catalog and list it in
+    /// `withdrawn`. To write one of that service's checks, the agent must then write the service too.
+    ///
+    /// A service must also not reach the catalog without its failing checks. So a withdrawn service is written with all
+    /// its checks, and any other service with the checks whose updates were denied.
+    pub(super) fn mark_related_records_pending(&mut self) {
         let (view, pending) = (&self.view, &mut self.pending);
         let service_of = |id: &CheckId| view.checks.get(id).map(|local| &local.check.service_id);
         let withdrawn = pending.checks.iter().filter_map(service_of).filter(|id| view.withdrawn.contains(*id));
@@ -121,64 +134,75 @@ impl Local {
         }
     }
 
-    /// Returns the fallback writes for the check updates that were denied since the last call.
-    pub(super) fn plan_fallback_writes(&mut self) -> Vec<(Command, Vec<SyncedRecords>)> {
+    /// Returns the writes to send with the agent token, in place of the check updates that ACLs have denied since the
+    /// last call. Each write removes a failed service from the catalog, or updates a node check.
+    pub(super) fn plan_acl_fallback_writes(&mut self) -> Vec<(Command, Vec<RecordToSync>)> {
         let denied = std::mem::take(&mut self.fallback.denied_checks);
         let (mut failed_services, mut writes) = (BTreeSet::new(), Vec::new());
         let checks = denied.iter().filter_map(|id| self.view.checks.get(id));
         for local in checks.filter(|local| !self.awaits_first_result(local)) {
             let check = &local.check;
             if check.service_id.is_empty() {
-                // No fallback write is sent for a node check that the hub assigned. If the site has revoked the hub's
-                // permission to mark the node as failing, the agent token must not bypass that decision.
+                // This is a node check. If its status in the catalog is outdated, write the new one with the agent
+                // token.
+                //
+                // Never do this for a check from the hub. The site may have deliberately revoked the hub's permission
+                // to mark the node as failing, and the agent token would bypass that restriction.
                 let differs = self.fallback.node_checks.get(&check.id).is_some_and(|listed| *listed != check.status);
-                if differs && !local.spec.token.is_empty() && local.source != Source::Hub {
-                    writes.push(FallbackWrite::NodeCheck(Arc::clone(local)));
+                if differs && !local.spec.token.is_empty() && local.source != DefinitionSource::Hub {
+                    writes.push(AclFallbackWrite::NodeCheck(Arc::clone(local)));
                 }
             } else if check.status == Status::Critical {
                 failed_services.insert(&check.service_id);
             }
         }
-        // A failed service is withdrawn even if the last catalog read did not list it, because ACLs may hide the
-        // service from the agent token.
+        // Remove the failed services from the catalog. Skip those that get no traffic anyway, because they are already
+        // removed or the catalog shows them as critical. Do not skip a service just because it was missing from the
+        // last catalog read: ACLs may hide it from the agent token.
         failed_services
             .retain(|id| !self.view.withdrawn.contains(*id) && !self.fallback.critical_services.contains(*id));
-        writes.extend(failed_services.into_iter().cloned().map(FallbackWrite::Withdraw));
+        writes.extend(failed_services.into_iter().cloned().map(AclFallbackWrite::Withdraw));
         let node = &self.settings.node;
-        let with_command = |write: FallbackWrite| {
+        let with_command = |write: AclFallbackWrite| {
             let command = match &write {
-                FallbackWrite::Withdraw(id) => anti_entropy::deregister_command(node, Some(id), None),
-                FallbackWrite::NodeCheck(local) => anti_entropy::register_command(node, None, vec![local.clone()]).0,
+                AclFallbackWrite::Withdraw(id) => anti_entropy::build_deregister_command(node, Some(id), None),
+                AclFallbackWrite::NodeCheck(local) => {
+                    anti_entropy::build_register_command(node, None, vec![local.clone()]).0
+                }
             };
-            (command, vec![SyncedRecords::Fallback(write)])
+            (command, vec![RecordToSync::Fallback(write)])
         };
         writes.into_iter().map(with_command).collect()
     }
 
-    fn finish_fallback_write(&mut self, write: &FallbackWrite) {
+    fn finish_acl_fallback_write(&mut self, write: &AclFallbackWrite) {
         match write {
-            FallbackWrite::Withdraw(id) if self.view.services.contains_key(id) => {
+            AclFallbackWrite::Withdraw(id) if self.view.services.contains_key(id) => {
                 let message = "Failed service is kept out of the catalog until ACLs allow its registration";
-                self.log(LogLine::new(LogSeverity::Warn, message).service(id));
+                self.log(LogLine::new(LogSeverity::Warn, message).with_service(id));
                 self.view.withdrawn.insert(id.clone());
                 self.mark_view_changed();
             }
-            FallbackWrite::Withdraw(_) => {}
-            FallbackWrite::NodeCheck(sent) => {
-                self.log(LogLine::new(LogSeverity::Info, "Synced check with the agent token").check(&sent.check.id));
+            AclFallbackWrite::Withdraw(_) => {}
+            AclFallbackWrite::NodeCheck(sent) => {
+                self.log(
+                    LogLine::new(LogSeverity::Info, "Synced check with the agent token").with_check(&sent.check.id),
+                );
                 self.fallback.node_checks.insert(sent.check.id.clone(), sent.check.status);
             }
         }
     }
 
-    fn clear_withdrawn_mark(&mut self, id: &str) {
+    fn remove_from_withdrawn_services(&mut self, id: &str) {
         if self.view.withdrawn.remove(id).is_some() {
             self.mark_view_changed();
         }
     }
 
-    /// Whether the check may be critical merely because it has not produced its first result yet. For an alias check
-    /// whose target is on this node, this function examines the target's checks instead.
+    /// Whether the check has no result yet, so that its critical status may be just the initial one.
+    ///
+    /// An alias check mirrors other checks. If those run on this node, this returns whether any of them has no result
+    /// yet.
     fn awaits_first_result(&self, local: &LocalCheck) -> bool {
         let has_no_result = |local: &LocalCheck| {
             local.check.status == Status::Critical

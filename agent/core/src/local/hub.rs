@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::input::{Definitions, Refusal};
-use super::machine::Local;
-use super::view::Source;
+use super::machine::LocalState;
+use super::view::DefinitionSource;
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use crate::origin::Origin;
@@ -21,16 +21,18 @@ const CHECK_RERUN_JITTER: Duration = Duration::from_millis(500);
 
 /// The state of the definitions from the hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HubStatus {
-    /// Whether every check has run since the last [`super::Input::Recheck`] and its result has reached the catalog.
+pub struct HubDefinitionsStatus {
+    /// Whether the catalog has fresh results for the hub's checks. After the node applies a revision,
+    /// [`super::Input::Recheck`] runs those checks again and clears this flag. It is set once all the new results have
+    /// reached the catalog.
     pub is_settled: bool,
     /// The services and checks whose registration was refused, each with its ID and the reason.
     pub refused: Vec<(String, Refusal)>,
-    /// The checks whose last registration in the catalog was denied by ACLs.
+    /// The checks from the hub whose latest catalog write was denied by ACLs.
     pub blocked_checks: BTreeSet<CheckId>,
 }
 
-impl Local {
+impl LocalState {
     /// Registers and deregisters services and checks to match the definitions that the hub assigned. Unchanged checks
     /// are not touched.
     pub(super) fn apply_hub_definitions(&mut self, now: Instant) {
@@ -38,7 +40,7 @@ impl Local {
         let (mut services, mut checks, mut refused) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         let mut nested = Vec::new();
         for spec in &assigned.services {
-            match self.put_hub_service(now, spec.clone()) {
+            match self.put_service_from_hub(now, spec.clone()) {
                 Ok(of_service) => {
                     services.insert(spec.service.id.clone());
                     nested.extend(of_service);
@@ -46,22 +48,33 @@ impl Local {
                 Err(refusal) => refused.push((spec.service.id.clone(), refusal)),
             }
         }
-        let gone =
-            self.view.services.iter().filter(|(id, found)| found.source == Source::Hub && !services.contains(*id));
+        let gone = self
+            .view
+            .services
+            .iter()
+            .filter(|(id, found)| found.source == DefinitionSource::Hub && !services.contains(*id));
         gone.map(|(id, _)| id.clone()).collect::<Vec<_>>().iter().for_each(|id| self.remove_service(id));
         for spec in nested.into_iter().chain(assigned.checks.iter().cloned()) {
             let id = spec.id.clone();
             let result =
-                if checks.contains(&id) { Err(Refusal::DuplicateCheck) } else { self.put_hub_check(now, spec) };
+                if checks.contains(&id) { Err(Refusal::DuplicateCheck) } else { self.put_check_from_hub(now, spec) };
             match result {
                 Ok(()) => _ = checks.insert(id),
                 Err(refusal) => refused.push((id, refusal)),
             }
         }
-        let gone = self.view.checks.iter().filter(|(id, found)| found.source == Source::Hub && !checks.contains(*id));
+        let gone = self
+            .view
+            .checks
+            .iter()
+            .filter(|(id, found)| found.source == DefinitionSource::Hub && !checks.contains(*id));
         gone.map(|(id, _)| id.clone()).collect::<Vec<_>>().iter().for_each(|id| self.remove_check(id));
         let blocked_checks = self.view.hub.blocked_checks.intersection(&checks).cloned().collect();
-        self.set_hub_status(HubStatus { refused, blocked_checks, is_settled: self.view.hub.is_settled });
+        self.set_hub_definitions_status(HubDefinitionsStatus {
+            refused,
+            blocked_checks,
+            is_settled: self.view.hub.is_settled,
+        });
     }
 
     /// Applies the hub's definitions again, because a local definition with the same ID may have appeared or
@@ -73,9 +86,9 @@ impl Local {
     }
 
     /// Registers a service from the hub without its checks, and returns those checks.
-    fn put_hub_service(&mut self, now: Instant, mut spec: ServiceSpec) -> Result<Vec<CheckSpec>, Refusal> {
+    fn put_service_from_hub(&mut self, now: Instant, mut spec: ServiceSpec) -> Result<Vec<CheckSpec>, Refusal> {
         let registered = self.view.services.get(&spec.service.id).cloned();
-        if registered.as_ref().is_some_and(|found| found.source != Source::Hub) {
+        if registered.as_ref().is_some_and(|found| found.source != DefinitionSource::Hub) {
             return Err(Refusal::DefinedLocally);
         }
         self.assign_sidecar_port(&mut spec)?;
@@ -84,19 +97,19 @@ impl Local {
         if let Some(registered) = registered.filter(|_| spec.service.enable_tag_override) {
             spec.service.tags.clone_from(&registered.service.tags);
         }
-        self.add_service(now, spec, Source::Hub, false).map(|()| checks)
+        self.add_service(now, spec, DefinitionSource::Hub, false).map(|()| checks)
     }
 
-    fn put_hub_check(&mut self, now: Instant, mut spec: CheckSpec) -> Result<(), Refusal> {
+    fn put_check_from_hub(&mut self, now: Instant, mut spec: CheckSpec) -> Result<(), Refusal> {
         self.apply_check_defaults(&mut spec);
         spec.origin = Origin::Hub;
         match self.view.checks.get(&spec.id) {
-            Some(found) if found.source != Source::Hub => return Err(Refusal::DefinedLocally),
+            Some(found) if found.source != DefinitionSource::Hub => return Err(Refusal::DefinedLocally),
             Some(found) if *found.spec == spec => return Ok(()),
             _ => {}
         }
         let id = spec.id.clone();
-        self.add_check(now, spec, Source::Hub)?;
+        self.add_check(now, spec, DefinitionSource::Hub)?;
         self.awaited.insert(id);
         Ok(())
     }
@@ -107,27 +120,34 @@ impl Local {
         let uses_plugin =
             |spec: &CheckSpec| matches!(&spec.kind, CheckKind::Plugin { plugin, .. } if plugins.contains(plugin));
         let affected =
-            self.view.checks.values().filter(|check| check.source == Source::Hub || uses_plugin(&check.spec));
+            self.view.checks.values().filter(|check| check.source == DefinitionSource::Hub || uses_plugin(&check.spec));
         let probed = affected.map(|check| Arc::clone(&check.spec)).filter(|spec| spec.kind.is_probed());
         for spec in probed.collect::<Vec<_>>() {
             self.schedule_probe_within(now, &spec, CHECK_RERUN_JITTER);
             self.awaited.insert(spec.id.clone());
         }
         self.is_rechecking = true;
-        self.set_hub_status(HubStatus { is_settled: false, ..HubStatus::clone(&self.view.hub) });
+        self.set_hub_definitions_status(HubDefinitionsStatus {
+            is_settled: false,
+            ..HubDefinitionsStatus::clone(&self.view.hub)
+        });
     }
 
-    /// Sets `is_settled` once the results of the rerun checks have reached the catalog. Later status changes do not
-    /// reset the flag.
-    pub(super) fn mark_hub_settled_if_synced(&mut self) {
+    /// `schedule_check_reruns` makes checks run again, for example after a new revision from the hub. This method sets
+    /// `HubDefinitionsStatus::is_settled` when all their new results are in the catalog. A later change of a check's
+    /// status does not clear the flag.
+    pub(super) fn finish_check_reruns_if_synced(&mut self) {
         if self.is_rechecking && self.awaited.is_empty() && self.pending.is_empty() {
             self.is_rechecking = false;
-            self.set_hub_status(HubStatus { is_settled: true, ..HubStatus::clone(&self.view.hub) });
+            self.set_hub_definitions_status(HubDefinitionsStatus {
+                is_settled: true,
+                ..HubDefinitionsStatus::clone(&self.view.hub)
+            });
         }
     }
 
     /// Records whether ACLs denied the registration of a check from the hub.
-    pub(super) fn note_hub_check_blocked(&mut self, id: &CheckId, is_blocked: bool) {
+    pub(super) fn set_hub_check_blocked(&mut self, id: &CheckId, is_blocked: bool) {
         if self.view.hub.blocked_checks.contains(id) != is_blocked {
             let blocked = &mut Arc::make_mut(&mut self.view.hub).blocked_checks;
             _ = if is_blocked { blocked.insert(id.clone()) } else { blocked.remove(id) };
@@ -135,7 +155,7 @@ impl Local {
         }
     }
 
-    fn set_hub_status(&mut self, status: HubStatus) {
+    fn set_hub_definitions_status(&mut self, status: HubDefinitionsStatus) {
         if *self.view.hub != status {
             self.view.hub = Arc::new(status);
             self.mark_view_changed();

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::anti_entropy::CatalogNodeRecords;
-use super::view::Source;
+use super::view::DefinitionSource;
 use crate::acl::ResolvedToken;
 use crate::acl::effect::MissingPermission;
-use crate::health::spec::{CheckSpec, Outcome, ServiceSpec};
-use crate::origin::{Denial, Policy};
+use crate::health::spec::{CheckOutcome, CheckSpec, ServiceSpec};
+use crate::origin::{Denial, OriginPolicy};
 use crate::plugin::Schema;
 use crate::secret::Secret;
 use crate::state::Command;
@@ -43,42 +43,42 @@ pub struct PersistedState {
     /// Checks registered over HTTP.
     pub checks: Vec<CheckSpec>,
     /// The unexpired results of TTL checks.
-    pub ttl: BTreeMap<CheckId, TtlState>,
+    pub ttl: BTreeMap<CheckId, TtlCheckUpdate>,
 }
 
 /// The latest update of a TTL check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TtlState {
+pub struct TtlCheckUpdate {
     /// The reported status.
     pub status: Status,
-    /// The reported note.
+    /// The output text that the client sent with the update.
     pub output: String,
 }
 
 /// The declared plugins, each with the config schema of its active version, or `None` if no version is active.
-pub type Plugins = BTreeMap<String, Option<Arc<Schema>>>;
+pub type PluginSchemas = BTreeMap<String, Option<Arc<Schema>>>;
 
-/// An input to the local state. A variant marked *Replies* yields exactly one [`Output::Reply`].
+/// An input to the local state. A variant that is documented to produce a reply yields exactly one [`Output::Reply`].
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// An input from a token with limited permissions. The input is authorized and applied in the same step, so the
-    /// owner of a record cannot change after the authorization. *Replies.*
+    /// Applies `input` if the caller's ACL token permits it. Both happen in one step, so the affected record cannot get
+    /// a different owner in between. Produces a reply.
     Restricted {
         /// The token's permissions.
         token: Arc<ResolvedToken>,
-        /// The input to apply, which must be a variant marked *Replies*.
+        /// The input to apply. It must be a variant that produces a reply.
         input: Box<Input>,
     },
     /// A change on behalf of a discoverer. The change is rejected if it affects a record that the discoverer does not
-    /// own. *Replies.*
+    /// own. Produces a reply.
     Discovered {
         /// The name of the `discover` block.
         discoverer: String,
-        /// [`Input::AddService`], [`Input::RemoveService`] or [`Input::RemoveCheck`].
+        /// The change to apply: [`Input::AddService`], [`Input::RemoveService`] or [`Input::RemoveCheck`].
         input: Box<Input>,
     },
     /// Loads the configured and persisted definitions at startup. Configuration files override persisted records with
-    /// the same ID. A refused definition does not prevent the others from being registered. *Replies* with the first
+    /// the same ID. If a definition is refused, the others are still registered. Produces a reply with the first
     /// refusal, if any.
     Load {
         /// The definitions from configuration files.
@@ -87,56 +87,60 @@ pub enum Input {
         persisted: PersistedState,
     },
     /// Reloads the configuration. Definitions from files are replaced. Definitions from the API and all check statuses
-    /// are kept. A refused definition does not prevent the others from being registered. *Replies* with the first
-    /// refusal, if any.
+    /// are kept. If a definition is refused, the others are still registered. Produces a reply with the first refusal,
+    /// if any.
     Reload(Definitions),
-    /// Replaces the services and checks from the hub. [`super::HubStatus`] lists the refused definitions.
+    /// Replaces the set of services and checks that the hub has assigned to this node. [`super::HubDefinitionsStatus`]
+    /// lists the refused definitions.
     Hub(Arc<Definitions>),
-    /// Reruns the hub's checks, and all checks that use one of the named plugins. See [`super::HubStatus::is_settled`].
+    /// Reruns the checks that the hub has assigned. Also reruns every check that uses a plugin in this set of plugin
+    /// names.
+    ///
+    /// [`super::HubDefinitionsStatus::is_settled`] is false until the new results have reached the catalog.
     Recheck(BTreeSet<String>),
-    /// Registers or replaces a service with its checks. Existing checks keep their status. *Replies.*
+    /// Registers or replaces a service with its checks. Existing checks keep their status. Produces a reply.
     AddService {
         /// The definition.
         spec: Box<ServiceSpec>,
         /// The source of the definition.
-        source: Source,
+        source: DefinitionSource,
         /// Whether to remove the service's checks that are not in `spec`.
         replace_existing_checks: bool,
     },
-    /// Removes a service and its checks. As in Consul, an unknown service is not an error. *Replies.*
+    /// Removes a service and its checks. As in Consul, an unknown service is not an error. Produces a reply.
     RemoveService {
         /// The service.
         id: ServiceId,
     },
-    /// Registers a check, or replaces it. *Replies.*
+    /// Registers or replaces a check. Produces a reply.
     AddCheck {
         /// The definition.
         spec: Box<CheckSpec>,
         /// The source of the definition.
-        source: Source,
+        source: DefinitionSource,
     },
-    /// Removes a check. As in Consul, an unknown check is not an error. *Replies.*
+    /// Removes a check. As in Consul, an unknown check is not an error. Produces a reply.
     RemoveCheck {
         /// The check.
         id: CheckId,
     },
-    /// Updates a TTL check. *Replies.*
+    /// Updates a TTL check. Produces a reply.
     TtlUpdate {
         /// The check.
         id: CheckId,
         /// The new status.
         status: Status,
-        /// The note.
+        /// The check's new output text.
         output: String,
     },
-    /// Enables or disables maintenance mode for the node. *Replies.*
+    /// Enables or disables maintenance mode for the node. Produces a reply.
     NodeMaintenance {
         /// Whether to enable maintenance mode.
         enable: bool,
         /// The reason; empty for Consul's default text.
         reason: String,
     },
-    /// Enables or disables maintenance mode for a service. *Replies.*
+    /// Enables or disables maintenance mode for a service. Produces a reply.
     ServiceMaintenance {
         /// The service.
         id: ServiceId,
@@ -149,32 +153,32 @@ pub enum Input {
     ProbeDone {
         /// The check.
         id: CheckId,
-        /// The run.
+        /// The ID of the run, from `Output::Run`.
         run: RunId,
-        /// The result.
-        outcome: Outcome,
+        /// The status and output that the run produced.
+        outcome: CheckOutcome,
     },
     /// The catalog's records of a node that is the target of alias checks.
     AliasNode {
         /// The node name, as written in the alias check.
         node: NodeName,
-        /// The node's records.
+        /// The catalog's records of `node`.
         remote: Box<CatalogNodeRecords>,
     },
-    /// Updates the settings that can change at runtime. Checks keep their current output. *Replies.*
+    /// Updates the settings that can change at runtime. The current output of each check is kept. Produces a reply.
     Adjust {
         /// The node's metadata.
         node_meta: BTreeMap<String, String>,
         /// Whether to discard all check output from now on.
         discard_check_output: bool,
     },
-    /// Replaces the set of declared plugins. Registered checks are kept. *Replies.*
-    Plugins(Plugins),
-    /// Replaces the origin policy. Registered checks that the new policy denies become critical at their next run.
-    /// *Replies.*
-    Policy(Arc<Policy>),
-    /// Reports that this token has `agent:write`. The stored registrations that were made with the token then get the
-    /// origin `Administrator`. *Replies.*
+    /// Replaces the set of declared plugins. Registered checks are kept. Produces an `Output::Reply`.
+    Plugins(PluginSchemas),
+    /// Replaces the policy that limits what a definition may do, depending on its `Origin`. Registered checks that the
+    /// new policy denies become critical at their next run. Produces a reply.
+    Policy(Arc<OriginPolicy>),
+    /// Reports that this token has `agent:write`. The stored services and checks that were registered with the token
+    /// get the more privileged `Origin::Administrator`. Produces a reply.
     Promote(Secret),
     /// The number of cluster members, which scales the jitter of full syncs.
     ClusterSize(usize),
@@ -184,14 +188,14 @@ pub enum Input {
     RemoteView(Result<Box<CatalogNodeRecords>, String>),
     /// The catalog's records of this node, sent after every change by any writer.
     RemoteChanged(Box<CatalogNodeRecords>),
-    /// A batch of [`Output::Sync`] ended: one result for each of its commands, in order.
+    /// The response to [`Output::Sync`], with one result for each of its commands, in order.
     SyncDone {
-        /// The batch.
+        /// The ID from the `Output::Sync`.
         id: SyncId,
         /// The result of each command.
         results: Vec<SyncResult>,
     },
-    /// The time returned by [`super::Local::deadline`] has been reached.
+    /// The time returned by [`super::LocalState::deadline`] has been reached.
     Tick,
 }
 
@@ -211,7 +215,7 @@ pub enum SyncResult {
 
 /// A record to persist in the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
+pub enum PersistedRecord {
     /// A service, without its checks.
     Service(Box<ServiceSpec>),
     /// A check.
@@ -221,8 +225,8 @@ pub enum Record {
         /// The check.
         id: CheckId,
         /// The reported status and note.
-        state: TtlState,
-        /// How long the update is valid, in milliseconds.
+        state: TtlCheckUpdate,
+        /// How long `state` stays valid, in milliseconds.
         ttl_ms: u64,
     },
 }
@@ -234,14 +238,14 @@ pub enum Output {
     Run {
         /// The check.
         spec: Arc<CheckSpec>,
-        /// The run.
+        /// The ID of this run, to return in `Input::ProbeDone`.
         run: RunId,
     },
     /// Cancel a run, because its check was removed or changed.
     Cancel {
         /// The check.
         id: CheckId,
-        /// The run.
+        /// The ID of the run to cancel.
         run: RunId,
     },
     /// Read the catalog's records of this node and respond with [`Input::RemoteView`].
@@ -249,7 +253,7 @@ pub enum Output {
     /// Write these commands to the catalog and respond with [`Input::SyncDone`]. The first command must be applied
     /// first; the other commands may be applied in any order.
     Sync {
-        /// The batch.
+        /// The ID of this batch of commands, to return in `Input::SyncDone`.
         id: SyncId,
         /// The commands to write.
         commands: Vec<Command>,
@@ -260,7 +264,7 @@ pub enum Output {
     /// know any gossip members.
     Introduce,
     /// Store this record in the data directory.
-    Persist(Record),
+    Persist(PersistedRecord),
     /// Remove a service from the data directory.
     ForgetService(ServiceId),
     /// Remove a check and its TTL state from the data directory.
@@ -290,7 +294,7 @@ pub enum LogSeverity {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogLine {
     /// The severity.
-    pub weight: LogSeverity,
+    pub severity: LogSeverity,
     /// The message.
     pub message: &'static str,
     /// The affected service.
@@ -299,28 +303,28 @@ pub struct LogLine {
     pub check: Option<CheckId>,
     /// The check's status.
     pub status: Option<Status>,
-    /// The error.
+    /// The message of the error that the line reports, if any.
     pub error: Option<String>,
 }
 
 impl LogLine {
     /// Creates a line with only a message.
-    pub fn new(weight: LogSeverity, message: &'static str) -> Self {
-        LogLine { weight, message, ..LogLine::default() }
+    pub fn new(severity: LogSeverity, message: &'static str) -> Self {
+        LogLine { severity, message, ..LogLine::default() }
     }
 
     /// Sets the affected service.
-    pub fn service(self, id: &str) -> Self {
+    pub fn with_service(self, id: &str) -> Self {
         LogLine { service: Some(id.to_owned()), ..self }
     }
 
     /// Sets the affected check.
-    pub fn check(self, id: &str) -> Self {
+    pub fn with_check(self, id: &str) -> Self {
         LogLine { check: Some(id.to_owned()), ..self }
     }
 
     /// Sets the error.
-    pub fn error(self, why: impl fmt::Display) -> Self {
+    pub fn with_error(self, why: impl fmt::Display) -> Self {
         LogLine { error: Some(why.to_string()), ..self }
     }
 }
@@ -331,7 +335,7 @@ pub enum Refusal {
     /// The token lacks a permission.
     #[error(transparent)]
     Denied(MissingPermission),
-    /// The definition would have an effect that the policy does not permit for the definition's origin.
+    /// The definition would cause a privileged action that the policy does not permit for the definition's origin.
     #[error(transparent)]
     NotPermitted(Denial),
     /// A container tried to replace an existing service that does not belong to any container.
@@ -351,14 +355,14 @@ pub enum Refusal {
     MissingService(ServiceId),
     /// Script checks are not enabled for the definition's source.
     #[error("Scripts are disabled on this agent{}", enable_scripts_hint(*.0))]
-    ScriptsDisabled(Source),
+    ScriptsDisabled(DefinitionSource),
     /// A check uses a plugin that is not declared here.
     #[error("Plugin {0:?} is not declared on this agent; declare it with a plugin block in the agent's configuration")]
     UnknownPlugin(String),
     /// A check's config does not match its plugin's schema.
     #[error("Invalid check: Config does not match the schema of plugin {plugin:?}: {}", .mistakes.join("; "))]
     PluginConfig {
-        /// The plugin.
+        /// The name of the plugin that the check uses.
         plugin: String,
         /// The errors, one per field.
         mistakes: Vec<String>,
@@ -369,9 +373,9 @@ pub enum Refusal {
     /// All sidecar proxy ports are in use.
     #[error("no free sidecar proxy port from {first} to {last}; raise 'ports.sidecar_max_port'")]
     NoSidecarPort {
-        /// The first port of the range.
+        /// The first port of the configured range for sidecar proxies.
         first: u16,
-        /// The last port of the range.
+        /// The last port of the configured range for sidecar proxies.
         last: u16,
     },
     /// A definition from the hub has the same ID as a local definition.
@@ -382,15 +386,15 @@ pub enum Refusal {
     DuplicateCheck,
     /// A service from a configuration file was rejected.
     #[error("Failed to register service {name:?}: {why}")]
-    DefinedService {
+    ServiceFromConfig {
         /// The service name.
         name: String,
-        /// The cause.
+        /// Why the service was rejected.
         why: Box<Refusal>,
     },
     /// A check from a configuration file was rejected.
     #[error("Failed to register check '{name}': {why}")]
-    DefinedCheck {
+    CheckFromConfig {
         /// The check name.
         name: String,
         /// The cause.
@@ -398,10 +402,10 @@ pub enum Refusal {
     },
 }
 
-fn enable_scripts_hint(source: Source) -> &'static str {
+fn enable_scripts_hint(source: DefinitionSource) -> &'static str {
     match source {
-        Source::Api => " from remote calls; to enable, configure 'enable_script_checks' to true",
-        Source::Config | Source::Hub => {
+        DefinitionSource::Api => " from remote calls; to enable, configure 'enable_script_checks' to true",
+        DefinitionSource::Config | DefinitionSource::Hub => {
             "; to enable, configure 'enable_script_checks' or 'enable_local_script_checks' to true"
         }
     }

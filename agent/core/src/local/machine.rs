@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::anti_entropy::{CatalogNodeRecords, UnsyncedRecords};
-use super::cadence::{SyncSchedule, random_fraction};
-use super::denials::Fallback;
-use super::input::{Definitions, Input, LogLine, Output, Plugins, Refusal, TtlState};
+use super::cadence::{SyncSchedule, random_duration_up_to};
+use super::denials::AclFallbackState;
+use super::input::{Definitions, Input, LogLine, Output, PluginSchemas, Refusal, TtlCheckUpdate};
 use super::timers::Timers;
 use super::view::LocalView;
 use crate::Instant;
 use crate::acl::effect::WriteAuthorizer;
 use crate::discovery::verify_ownership;
 use crate::health::schedule::Schedule;
-use crate::health::streak::Streak;
+use crate::health::streak::ResultStreak;
 use crate::health::text::OUTPUT_BYTES_MAX;
-use crate::origin::Policy;
+use crate::origin::OriginPolicy;
 use crate::split_mix::SplitMix64;
 use crate::state::tables::{CheckId, Node, NodeName, ServiceId, Status};
 
@@ -27,9 +27,9 @@ pub struct Settings {
     /// This node's catalog record. Its indexes are ignored.
     pub node: Node,
     /// The initial policy that limits what service and check definitions may do. `LocalView` has the current policy.
-    pub policy: Arc<Policy>,
+    pub policy: Arc<OriginPolicy>,
     /// The plugins available to checks.
-    pub plugins: Plugins,
+    pub plugins: PluginSchemas,
     /// The services and checks from the hub. The caller has validated them against the site's limits.
     pub hub: Arc<Definitions>,
     /// The inclusive port range for sidecar proxies.
@@ -53,7 +53,7 @@ impl Settings {
         Settings {
             node,
             policy: Arc::default(),
-            plugins: Plugins::new(),
+            plugins: PluginSchemas::new(),
             hub: Arc::default(),
             sidecar_ports: (21000, 21255),
             check_update_interval: Duration::from_secs(300),
@@ -68,7 +68,7 @@ impl Settings {
 /// The parts of a check's runtime state that are not stored in the check's catalog record.
 #[derive(Debug, Default)]
 pub(super) struct CheckTracker {
-    pub(super) streak: Streak,
+    pub(super) streak: ResultStreak,
     /// The time at which a check result made the check critical. The critical status that a check starts with does not
     /// set this field.
     pub(super) critical_since: Option<Instant>,
@@ -82,7 +82,7 @@ pub(super) struct CheckTracker {
 
 /// The services and checks registered with this agent.
 #[derive(Debug)]
-pub struct Local {
+pub struct LocalState {
     pub(super) settings: Settings,
     pub(super) view: LocalView,
     pub(super) tracks: BTreeMap<CheckId, CheckTracker>,
@@ -91,13 +91,15 @@ pub struct Local {
     pub(super) cadence: SyncSchedule,
     /// The changes not yet synced to the catalog.
     pub(super) pending: UnsyncedRecords,
-    pub(super) fallback: Fallback,
-    /// The tokens of locally deregistered services, retained until the catalog has removed the services too.
-    pub(super) parting_services: BTreeMap<ServiceId, String>,
-    /// The tokens of locally deregistered checks, retained until the catalog has removed the checks too.
-    pub(super) parting_checks: BTreeMap<CheckId, String>,
-    /// Whether this node was in the catalog at the last read of the catalog.
-    pub(super) was_there: bool,
+    pub(super) fallback: AclFallbackState,
+    /// The ACL token for removing each locally deregistered service from the catalog, if the service had its own token.
+    /// An entry is kept until the removal has succeeded or been skipped, for example after an ACL denial.
+    pub(super) service_removal_tokens: BTreeMap<ServiceId, String>,
+    /// The ACL token for removing each locally deregistered check from the catalog, if the check or its service had a
+    /// token. An entry is kept until the removal has succeeded or been skipped, for example after an ACL denial.
+    pub(super) check_removal_tokens: BTreeMap<CheckId, String>,
+    /// Whether this node was in the catalog, according to the latest read or write.
+    pub(super) was_in_catalog: bool,
     /// Whether the local state has been compared with the catalog since startup.
     pub(super) has_compared: bool,
     /// The checks loaded at startup that have no result yet.
@@ -112,10 +114,11 @@ pub struct Local {
     /// node.
     pub(super) touched: BTreeSet<(NodeName, ServiceId)>,
     /// TTL check results from before the restart, retained until their checks are registered.
-    pub(super) restored: BTreeMap<CheckId, TtlState>,
-    /// Proxy ports from before the restart, reserved until the proxies are registered.
+    pub(super) restored: BTreeMap<CheckId, TtlCheckUpdate>,
+    /// The ports that proxies had before the agent restarted, reserved until the proxies are registered.
     pub(super) kept_ports: Vec<(ServiceId, u16)>,
-    /// The checks that have had no result since the hub changed their definition or their plugin.
+    /// The checks that are waiting for a new result, because the hub has changed their definition or `Input::Recheck`
+    /// has scheduled them to run again.
     pub(super) awaited: BTreeSet<CheckId>,
     /// Whether the results of the last [`Input::Recheck`] have yet to reach the catalog.
     pub(super) is_rechecking: bool,
@@ -123,20 +126,20 @@ pub struct Local {
     out: Vec<Output>,
 }
 
-impl Local {
+impl LocalState {
     /// Creates a state machine with no services or checks.
     pub fn new(settings: Settings) -> Self {
-        Local {
+        LocalState {
             view: LocalView { policy: Arc::clone(&settings.policy), ..LocalView::default() },
             tracks: BTreeMap::new(),
             schedule: Schedule::default(),
             timers: Timers::default(),
             cadence: SyncSchedule::new(settings.sync_interval),
             pending: UnsyncedRecords::default(),
-            fallback: Fallback::default(),
-            parting_services: BTreeMap::new(),
-            parting_checks: BTreeMap::new(),
-            was_there: false,
+            fallback: AclFallbackState::default(),
+            service_removal_tokens: BTreeMap::new(),
+            check_removal_tokens: BTreeMap::new(),
+            was_in_catalog: false,
             has_compared: false,
             unprobed: BTreeSet::new(),
             aliases: BTreeSet::new(),
@@ -186,7 +189,7 @@ impl Local {
                 Err(refusal) => self.reply(Err(refusal)),
             },
             Input::Load { config, persisted } => {
-                let result = self.load(now, config, persisted);
+                let result = self.load_definitions(now, config, persisted);
                 self.reply(result);
             }
             Input::Reload(definitions) => {
@@ -229,7 +232,7 @@ impl Local {
             }
             Input::Recheck(plugins) => self.schedule_check_reruns(now, &plugins),
             Input::ProbeDone { id, run, outcome } => self.apply_probe_result(now, &id, run, outcome),
-            Input::AliasNode { node, remote } => self.set_mirrored_node(node, *remote),
+            Input::AliasNode { node, remote } => self.set_alias_target_records(node, *remote),
             Input::Plugins(plugins) => {
                 self.settings.plugins = plugins;
                 self.reply(Ok(()));
@@ -240,7 +243,7 @@ impl Local {
                 self.reply(Ok(()));
             }
             Input::Promote(token) => {
-                self.set_administrator_origin_for_token(now, &token.0);
+                self.promote_to_administrator_origin(now, &token.0);
                 self.reply(Ok(()));
             }
             Input::Adjust { node_meta, discard_check_output } => {
@@ -250,7 +253,7 @@ impl Local {
             }
             Input::ClusterSize(members) => self.cadence.set_cluster_size(members),
             Input::ServersChanged => self.handle_servers_changed(now),
-            Input::RemoteView(remote) => self.handle_remote_view(now, remote),
+            Input::RemoteView(remote) => self.handle_catalog_read_result(now, remote),
             Input::RemoteChanged(remote) => self.on_catalog_records_changed(now, &remote),
             Input::SyncDone { id, results } => self.handle_sync_done(now, id, results),
             Input::Tick => {}
@@ -258,7 +261,7 @@ impl Local {
         if changes_definitions {
             self.reapply_hub_definitions(now);
         }
-        self.finish_step(now);
+        self.run_due_work(now);
         std::mem::take(&mut self.out)
     }
 
@@ -280,7 +283,7 @@ impl Local {
         self.emit(Output::Reply(result));
     }
 
-    /// Marks the view as changed since it was last published.
+    /// Marks the `LocalView` as changed since it was last published.
     pub(super) fn mark_view_changed(&mut self) {
         self.view.version += 1;
     }
@@ -288,6 +291,6 @@ impl Local {
     /// Returns a random duration from zero up to `span`.
     pub(super) fn random_duration(&mut self, span: Duration) -> Duration {
         let random = self.random.next_u64();
-        random_fraction(span, random)
+        random_duration_up_to(span, random)
     }
 }

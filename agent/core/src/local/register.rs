@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::input::{Definitions, LogLine, LogSeverity, Output, PersistedState, Record, Refusal};
-use super::machine::{CheckTracker, Local};
-use super::permits::ProxyAddresses;
+use super::input::{Definitions, LogLine, LogSeverity, Output, PersistedRecord, PersistedState, Refusal};
+use super::machine::{CheckTracker, LocalState};
+use super::origin_authorization::ProxyAddresses;
 use super::sidecar::PROXY_SERVICE_KIND;
-use super::timers::Alarm;
-use super::view::{DeniedUpdate, LocalCheck, LocalService, Source};
-use super::{CHECKS_MAX, ExternalSource, SERVICES_MAX};
+use super::timers::TimerId;
+use super::view::{DefinitionSource, DeniedUpdate, LocalCheck, LocalService};
+use super::{CHECKS_MAX, ExternalServiceSource, SERVICES_MAX};
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
 use crate::origin::{Denial, Origin};
@@ -24,11 +24,16 @@ use crate::state::tables::{Check, Service, Status};
 const CHECK_INTERVAL_MIN_MS: u64 = 1_000;
 
 /// The minimum time a check must be critical before its service is deregistered, in milliseconds.
-const DEREGISTER_CRITICAL_AFTER_MIN_MS: u64 = 60_000;
+const AUTO_DEREGISTER_DELAY_MIN_MS: u64 = 60_000;
 
-impl Local {
+impl LocalState {
     /// Loads the configured and persisted definitions at startup.
-    pub(super) fn load(&mut self, now: Instant, config: Definitions, persisted: PersistedState) -> Result<(), Refusal> {
+    pub(super) fn load_definitions(
+        &mut self,
+        now: Instant,
+        config: Definitions,
+        persisted: PersistedState,
+    ) -> Result<(), Refusal> {
         self.restored = persisted.ttl;
         let kept =
             persisted.services.iter().map(|spec| &spec.service).filter(|service| service.kind == PROXY_SERVICE_KIND);
@@ -41,8 +46,8 @@ impl Local {
             } else if let Err(refusal) = self.restore_service(now, spec) {
                 self.log(
                     LogLine::new(LogSeverity::Warn, "could not restore a service registration from the data directory")
-                        .service(&id)
-                        .error(refusal),
+                        .with_service(&id)
+                        .with_error(refusal),
                 );
             }
         }
@@ -53,28 +58,28 @@ impl Local {
             // status.
             spec.initial_status = None;
             let service_is_gone = !spec.service_id.is_empty() && !self.view.services.contains_key(&spec.service_id);
-            if self.view.checks.get(&id).is_some_and(|check| check.source != Source::Hub) || service_is_gone {
+            if self.view.checks.get(&id).is_some_and(|check| check.source != DefinitionSource::Hub) || service_is_gone {
                 self.emit(Output::ForgetCheck(id));
             } else if let Err(refusal) = self.restore_check(now, spec) {
                 self.log(
                     LogLine::new(LogSeverity::Warn, "could not restore a check registration from the data directory")
-                        .check(&id)
-                        .error(refusal),
+                        .with_check(&id)
+                        .with_error(refusal),
                 );
             }
         }
         self.reapply_hub_definitions(now);
         self.restored.clear();
         self.kept_ports.clear();
-        self.begin_startup(now);
+        self.schedule_first_probes(now);
         result
     }
 
     /// Registers a persisted service. A proxy that is no longer permitted stays registered, and
     /// [`super::LocalView::authorize_proxy_target`] decides whether the proxy runs.
     fn restore_service(&mut self, now: Instant, spec: ServiceSpec) -> Result<(), Refusal> {
-        match self.add_service(now, spec.clone(), Source::Api, false) {
-            Err(Refusal::NotPermitted(_)) => self.put_service(spec, Source::Api),
+        match self.add_service(now, spec.clone(), DefinitionSource::Api, false) {
+            Err(Refusal::NotPermitted(_)) => self.put_service(spec, DefinitionSource::Api),
             result => result?,
         }
         Ok(())
@@ -83,8 +88,8 @@ impl Local {
     /// Registers a persisted check. If the policy no longer permits the check, the check stays registered and reports a
     /// failure. Without the check, its service would appear healthy without being checked.
     fn restore_check(&mut self, now: Instant, spec: CheckSpec) -> Result<(), Refusal> {
-        match self.add_check(now, spec.clone(), Source::Api) {
-            Err(Refusal::NotPermitted(_)) => self.put_check(now, spec, Source::Api),
+        match self.add_check(now, spec.clone(), DefinitionSource::Api) {
+            Err(Refusal::NotPermitted(_)) => self.put_check(now, spec, DefinitionSource::Api),
             result => result?,
         }
         Ok(())
@@ -95,7 +100,8 @@ impl Local {
         let services: BTreeSet<_> = definitions.services.iter().map(|s| s.service.id.clone()).collect();
         let of_services = definitions.services.iter().flat_map(|s| &s.checks);
         let checks: BTreeSet<_> = of_services.chain(&definitions.checks).map(|c| c.id.clone()).collect();
-        let is_left_out = |source: Source, is_defined: bool| source == Source::Config && !is_defined;
+        let is_left_out =
+            |source: DefinitionSource, is_defined: bool| source == DefinitionSource::Config && !is_defined;
         let gone_services: Vec<_> = self
             .view
             .services
@@ -127,16 +133,22 @@ impl Local {
         let mut first = Ok(());
         for spec in definitions.services {
             let (id, name) = (spec.service.id.clone(), spec.service.name.clone());
-            if let Err(refusal) = self.add_service(now, spec, Source::Config, false) {
-                self.log(LogLine::new(LogSeverity::Warn, "could not register a service").service(&id).error(&refusal));
-                first = first.and(Err(Refusal::DefinedService { name, why: Box::new(refusal) }));
+            if let Err(refusal) = self.add_service(now, spec, DefinitionSource::Config, false) {
+                self.log(
+                    LogLine::new(LogSeverity::Warn, "could not register a service")
+                        .with_service(&id)
+                        .with_error(&refusal),
+                );
+                first = first.and(Err(Refusal::ServiceFromConfig { name, why: Box::new(refusal) }));
             }
         }
         for spec in definitions.checks {
             let (id, name) = (spec.id.clone(), spec.name.clone());
-            if let Err(refusal) = self.add_check(now, spec, Source::Config) {
-                self.log(LogLine::new(LogSeverity::Warn, "could not register a check").check(&id).error(&refusal));
-                first = first.and(Err(Refusal::DefinedCheck { name, why: Box::new(refusal) }));
+            if let Err(refusal) = self.add_check(now, spec, DefinitionSource::Config) {
+                self.log(
+                    LogLine::new(LogSeverity::Warn, "could not register a check").with_check(&id).with_error(&refusal),
+                );
+                first = first.and(Err(Refusal::CheckFromConfig { name, why: Box::new(refusal) }));
             }
         }
         first
@@ -146,11 +158,11 @@ impl Local {
         &mut self,
         now: Instant,
         mut spec: ServiceSpec,
-        source: Source,
+        source: DefinitionSource,
         replace: bool,
     ) -> Result<(), Refusal> {
         let id = spec.service.id.clone();
-        spec.origin = source.origin(spec.origin);
+        spec.origin = source.effective_origin(spec.origin);
         self.admit_service(&spec)?;
         self.assign_sidecar_port(&mut spec)?;
         for check in &mut spec.checks {
@@ -176,7 +188,8 @@ impl Local {
     fn admit_service(&self, ServiceSpec { service, origin, .. }: &ServiceSpec) -> Result<(), Refusal> {
         let is_foreign = |(id, known): (&String, &Arc<LocalService>)| {
             id.eq_ignore_ascii_case(&service.id)
-                && (known.source != Source::Api || ExternalSource::CONTAINERS.owner(&known.service).is_none())
+                && (known.source != DefinitionSource::Api
+                    || ExternalServiceSource::CONTAINERS.owner_from_meta(&known.service).is_none())
         };
         if *origin == Origin::Container && self.view.services.iter().any(is_foreign) {
             return Err(Refusal::NotOfContainer(service.id.clone()));
@@ -184,25 +197,37 @@ impl Local {
         self.view.authorize_service(service, *origin).map_err(Refusal::NotPermitted)
     }
 
-    pub(super) fn add_check(&mut self, now: Instant, mut spec: CheckSpec, source: Source) -> Result<(), Refusal> {
+    pub(super) fn add_check(
+        &mut self,
+        now: Instant,
+        mut spec: CheckSpec,
+        source: DefinitionSource,
+    ) -> Result<(), Refusal> {
         let service = self.view.services.get(&spec.service_id).map(|local| &local.service);
         if !spec.service_id.is_empty() && service.is_none() {
             return Err(Refusal::MissingService(spec.service_id));
         }
-        spec.origin = source.origin(spec.origin);
+        spec.origin = source.effective_origin(spec.origin);
         self.admit_check(&spec, service, source)?;
         self.put_check(now, spec, source);
         Ok(())
     }
 
-    fn admit_check(&self, spec: &CheckSpec, service: Option<&Service>, source: Source) -> Result<(), Refusal> {
+    fn admit_check(
+        &self,
+        spec: &CheckSpec,
+        service: Option<&Service>,
+        source: DefinitionSource,
+    ) -> Result<(), Refusal> {
         self.view.authorize_new_check(spec, service).map_err(|denial| match denial {
             Denial::Command => Refusal::ScriptsDisabled(source),
             denial => Refusal::NotPermitted(denial),
         })?;
         // Do not validate the plugin config of a check from the hub, because the check may need a plugin version that
         // is not active yet. Each run validates the config.
-        if let (CheckKind::Plugin { plugin, config }, Source::Api | Source::Config) = (&spec.kind, source) {
+        if let (CheckKind::Plugin { plugin, config }, DefinitionSource::Api | DefinitionSource::Config) =
+            (&spec.kind, source)
+        {
             self.validate_plugin_config(plugin, config)?;
         }
         if !self.view.checks.contains_key(&spec.id) && self.view.checks.len() >= CHECKS_MAX {
@@ -223,26 +248,28 @@ impl Local {
     pub(super) fn put_service(
         &mut self,
         ServiceSpec { service, token, origin, checks: _ }: ServiceSpec,
-        source: Source,
+        source: DefinitionSource,
     ) {
         let service = Service { node: self.settings.node.name.clone(), create_index: 0, modify_index: 0, ..service };
         let id = service.id.clone();
         match source {
-            Source::Api => {
+            DefinitionSource::Api => {
                 let spec = ServiceSpec { service: service.clone(), checks: Vec::new(), token: token.clone(), origin };
-                self.emit(Output::Persist(Record::Service(Box::new(spec))));
+                self.emit(Output::Persist(PersistedRecord::Service(Box::new(spec))));
             }
-            Source::Config if self.view.services.get(&id).is_some_and(|s| s.source == Source::Api) => {
+            DefinitionSource::Config
+                if self.view.services.get(&id).is_some_and(|s| s.source == DefinitionSource::Api) =>
+            {
                 self.emit(Output::ForgetService(id.clone()));
             }
-            Source::Config | Source::Hub => {}
+            DefinitionSource::Config | DefinitionSource::Hub => {}
         }
         let local = LocalService { service, token, source, origin };
         if self.view.services.get(&id).is_some_and(|known| **known == local) {
             return;
         }
         self.copy_service_fields_to_checks(&local.service);
-        match ProxyAddresses::of(&local.service, origin).filter(|_| self.view.policy.runs_proxies) {
+        match ProxyAddresses::from_service(&local.service, origin).filter(|_| self.view.policy.runs_proxies) {
             Some(target) => self.view.proxies.insert(id.clone(), target),
             None => self.view.proxies.remove(&id),
         };
@@ -265,18 +292,18 @@ impl Local {
         }
     }
 
-    pub(super) fn put_check(&mut self, now: Instant, mut spec: CheckSpec, source: Source) {
+    pub(super) fn put_check(&mut self, now: Instant, mut spec: CheckSpec, source: DefinitionSource) {
         self.apply_check_defaults(&mut spec);
         let id = spec.id.clone();
         let previous = self.view.checks.get(&id).cloned();
         match source {
-            Source::Api => self.emit(Output::Persist(Record::Check(Box::new(spec.clone())))),
-            Source::Config if previous.as_ref().is_some_and(|p| p.source == Source::Api) => {
+            DefinitionSource::Api => self.emit(Output::Persist(PersistedRecord::Check(Box::new(spec.clone())))),
+            DefinitionSource::Config if previous.as_ref().is_some_and(|p| p.source == DefinitionSource::Api) => {
                 self.emit(Output::ForgetCheck(id.clone()));
             }
-            Source::Config | Source::Hub => {}
+            DefinitionSource::Config | DefinitionSource::Hub => {}
         }
-        let check = self.catalog_record(&spec, previous.as_deref());
+        let check = self.build_catalog_check(&spec, previous.as_deref());
         let starts_over = previous.as_ref().is_none_or(|p| *p.spec != spec);
         if let Some(previous) = &previous {
             self.mark_alias_target_changed(&previous.check.service_id);
@@ -299,14 +326,14 @@ impl Local {
         }
         if spec.deregister_critical_service_after_ms > 0 {
             spec.deregister_critical_service_after_ms =
-                spec.deregister_critical_service_after_ms.max(DEREGISTER_CRITICAL_AFTER_MIN_MS);
+                spec.deregister_critical_service_after_ms.max(AUTO_DEREGISTER_DELAY_MIN_MS);
         }
         if spec.output_bytes_max == 0 {
             spec.output_bytes_max = self.settings.output_bytes_max;
         }
     }
 
-    fn catalog_record(&self, spec: &CheckSpec, previous: Option<&LocalCheck>) -> Check {
+    fn build_catalog_check(&self, spec: &CheckSpec, previous: Option<&LocalCheck>) -> Check {
         let restored = self.restored.get(&spec.id).filter(|_| matches!(spec.kind, CheckKind::Ttl { .. }));
         let (status, output) = match (previous, restored) {
             // A container's `Fixed` check never runs. It marks the container's service as unavailable, and its notes
@@ -345,7 +372,7 @@ impl Local {
         }
         match &spec.kind {
             CheckKind::Ttl { ttl_ms } => {
-                self.timers.set(Alarm::Expire(spec.id.clone()), now + Duration::from_millis(*ttl_ms));
+                self.timers.set(TimerId::Expire(spec.id.clone()), now + Duration::from_millis(*ttl_ms));
             }
             CheckKind::Alias { .. } => {
                 self.aliases.insert(spec.id.clone());
@@ -366,7 +393,7 @@ impl Local {
                 }
             }
         }
-        self.update_watched_nodes();
+        self.watch_alias_target_nodes();
     }
 
     /// Moves the next run of a probed check to a random time within `spread`, or within the check's interval if the
@@ -383,7 +410,7 @@ impl Local {
         if let Some(run) = self.schedule.stop(id) {
             self.emit(Output::Cancel { id: id.to_owned(), run });
         }
-        self.timers.cancel(&Alarm::Expire(id.to_owned()));
+        self.timers.cancel(&TimerId::Expire(id.to_owned()));
         self.aliases.remove(id);
         self.unprobed.remove(id);
     }
@@ -392,7 +419,7 @@ impl Local {
         let Some(service) = self.view.services.remove(id) else { return };
         let checks: Vec<_> = self.view.checks_of(id).map(|c| c.check.id.clone()).collect();
         checks.iter().for_each(|check_id| self.remove_check(check_id));
-        if service.source == Source::Api {
+        if service.source == DefinitionSource::Api {
             self.emit(Output::ForgetService(id.to_owned()));
         }
         self.view.blocked.remove(id);
@@ -402,33 +429,33 @@ impl Local {
         self.pending.services.remove(id);
         self.pending.gone_services.insert(id.to_owned());
         if !service.token.is_empty() {
-            self.parting_services.insert(id.to_owned(), service.token.clone());
+            self.service_removal_tokens.insert(id.to_owned(), service.token.clone());
         }
         self.mark_alias_target_changed(id);
         self.mark_view_changed();
-        self.log(LogLine::new(LogSeverity::Debug, "removed service").service(id));
+        self.log(LogLine::new(LogSeverity::Debug, "removed service").with_service(id));
     }
 
     pub(super) fn remove_check(&mut self, id: &str) {
         let Some(check) = self.view.checks.remove(id) else { return };
         self.unschedule_check(id);
-        self.update_watched_nodes();
-        self.timers.cancel(&Alarm::Flush(id.to_owned()));
+        self.watch_alias_target_nodes();
+        self.timers.cancel(&TimerId::Flush(id.to_owned()));
         self.view.denied.remove(&DeniedUpdate::Check(id.to_owned()));
         self.tracks.remove(id);
         self.awaited.remove(id);
-        if check.source == Source::Api || matches!(check.spec.kind, CheckKind::Ttl { .. }) {
+        if check.source == DefinitionSource::Api || matches!(check.spec.kind, CheckKind::Ttl { .. }) {
             self.emit(Output::ForgetCheck(id.to_owned()));
         }
         self.mark_alias_target_changed(&check.check.service_id);
         self.pending.checks.remove(id);
         let token = self.token_of_check(&check).to_owned();
         if !token.is_empty() {
-            self.parting_checks.insert(id.to_owned(), token);
+            self.check_removal_tokens.insert(id.to_owned(), token);
         }
         self.pending.gone_checks.insert(id.to_owned(), check.check.service_id.clone());
         self.mark_view_changed();
-        self.log(LogLine::new(LogSeverity::Debug, "removed check").check(id));
+        self.log(LogLine::new(LogSeverity::Debug, "removed check").with_check(id));
     }
 
     pub(super) fn set_node_maintenance(&mut self, now: Instant, enable: bool, reason: String) -> Result<(), Refusal> {
@@ -467,7 +494,7 @@ impl Local {
         }
         let service_id = spec.service_id.clone();
         if enable {
-            self.add_check(now, spec, Source::Api)?;
+            self.add_check(now, spec, DefinitionSource::Api)?;
         } else {
             self.remove_check(&spec.id);
         }
@@ -475,8 +502,8 @@ impl Local {
         self.log(match (service_id.as_str(), enable) {
             ("", true) => line("Node entered maintenance mode"),
             ("", false) => line("Node left maintenance mode"),
-            (id, true) => line("Service entered maintenance mode").service(id),
-            (id, false) => line("Service left maintenance mode").service(id),
+            (id, true) => line("Service entered maintenance mode").with_service(id),
+            (id, false) => line("Service left maintenance mode").with_service(id),
         });
         Ok(())
     }

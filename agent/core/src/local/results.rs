@@ -6,18 +6,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::input::{LogLine, LogSeverity, Output, Record, Refusal, RunId, TtlState};
-use super::machine::Local;
-use super::timers::Alarm;
+use super::input::{LogLine, LogSeverity, Output, PersistedRecord, Refusal, RunId, TtlCheckUpdate};
+use super::machine::LocalState;
+use super::timers::TimerId;
 use crate::Instant;
-use crate::health::spec::{CheckKind, Outcome};
+use crate::health::spec::{CheckKind, CheckOutcome};
 use crate::health::text;
 use crate::state::tables::{CheckId, Status};
 
 /// The interval between scans for services that have been critical for too long.
 const REAP_INTERVAL: Duration = Duration::from_secs(30);
 
-impl Local {
+impl LocalState {
     pub(super) fn apply_ttl_update(
         &mut self,
         now: Instant,
@@ -32,22 +32,22 @@ impl Local {
         if let Some(track) = self.tracks.get_mut(id) {
             track.note.clone_from(&output);
         }
-        self.timers.set(Alarm::Expire(id.to_owned()), now + Duration::from_millis(ttl_ms));
-        let state = TtlState { status, output: output.clone() };
-        self.emit(Output::Persist(Record::Ttl { id: id.to_owned(), state, ttl_ms }));
-        self.log(status_updated_line(id, status));
-        self.set_result(now, id, Outcome { status, output });
+        self.timers.set(TimerId::Expire(id.to_owned()), now + Duration::from_millis(ttl_ms));
+        let state = TtlCheckUpdate { status, output: output.clone() };
+        self.emit(Output::Persist(PersistedRecord::Ttl { id: id.to_owned(), state, ttl_ms }));
+        self.log(status_update_log_line(id, status));
+        self.set_result(now, id, CheckOutcome { status, output });
         Ok(())
     }
 
     pub(super) fn expire_ttl_check(&mut self, now: Instant, id: &str) {
         let note = self.tracks.get(id).map(|t| t.note.as_str()).unwrap_or_default();
         let output = text::ttl_expired_output(note);
-        self.log(LogLine::new(LogSeverity::Warn, "Check missed TTL, is now critical").check(id));
-        self.set_result(now, id, Outcome { status: Status::Critical, output });
+        self.log(LogLine::new(LogSeverity::Warn, "Check missed TTL, is now critical").with_check(id));
+        self.set_result(now, id, CheckOutcome { status: Status::Critical, output });
     }
 
-    pub(super) fn apply_probe_result(&mut self, now: Instant, id: &str, run: RunId, outcome: Outcome) {
+    pub(super) fn apply_probe_result(&mut self, now: Instant, id: &str, run: RunId, outcome: CheckOutcome) {
         if !self.schedule.finish_run(now, id, run) {
             return;
         }
@@ -56,8 +56,9 @@ impl Local {
         let status = track.streak.record(&local.spec, outcome.status);
         let failed_at_once = std::mem::take(&mut track.is_resumed) && outcome.status == Status::Critical;
         if let Some(status) = if failed_at_once { Some(Status::Critical) } else { status } {
-            // Sync the output of a check's first failure immediately. A new check starts as critical, so this failure
-            // would otherwise count as an output-only change, and the sync that reports its cause would be deferred.
+            // A new check starts as critical, so its first failure may change only the output. Changes of the output
+            // are normally synced with a delay. Sync this one immediately, so that the catalog shows why the check
+            // fails.
             if track.logged.is_none()
                 && status != Status::Passing
                 && !self.settings.discard_check_output
@@ -65,24 +66,25 @@ impl Local {
             {
                 self.pending.checks.insert(id.to_owned());
             }
-            // Keep the check in `awaited` until the reported status equals the probe's status. The two can differ,
-            // because a failing check reports an interim warning until its failure count reaches
-            // `failures_before_critical`.
+            // `awaited` lists the checks that need a fresh result, for example because the hub has changed their
+            // definition. One probe is not always enough, because the status can lag behind: a failing check only has
+            // the warning status until it has failed `failures_before_critical` times. So keep the check in the list
+            // until its status matches the probe.
             if status == outcome.status {
                 self.awaited.remove(id);
             }
             self.log_status(id, status);
-            self.set_result(now, id, Outcome { status, output: outcome.output });
+            self.set_result(now, id, CheckOutcome { status, output: outcome.output });
         }
     }
 
     /// Records a check's latest result.
-    pub(super) fn set_result(&mut self, now: Instant, id: &str, outcome: Outcome) {
-        let Outcome { status, mut output } = outcome;
+    pub(super) fn set_result(&mut self, now: Instant, id: &str, outcome: CheckOutcome) {
+        let CheckOutcome { status, mut output } = outcome;
         if self.settings.discard_check_output {
             output.clear();
         }
-        self.track_critical_since(now, id, status);
+        self.track_critical_duration(now, id, status);
         let Some(local) = self.view.checks.get_mut(id) else { return };
         if !local.spec.kind.is_probed() {
             self.awaited.remove(id);
@@ -111,27 +113,27 @@ impl Local {
             return;
         }
         self.log(match status {
-            Status::Critical => LogLine::new(LogSeverity::Warn, "Check is now critical").check(id),
-            Status::Warning => LogLine::new(LogSeverity::Warn, "Check is now warning").check(id),
-            Status::Passing => status_updated_line(id, status),
+            Status::Critical => LogLine::new(LogSeverity::Warn, "Check is now critical").with_check(id),
+            Status::Warning => LogLine::new(LogSeverity::Warn, "Check is now warning").with_check(id),
+            Status::Passing => status_update_log_line(id, status),
         });
     }
 
-    fn track_critical_since(&mut self, now: Instant, id: &str, status: Status) {
+    fn track_critical_duration(&mut self, now: Instant, id: &str, status: Status) {
         let (Some(track), Some(local)) = (self.tracks.get_mut(id), self.view.checks.get(id)) else { return };
         if status != Status::Critical {
             track.critical_since = None;
             return;
         }
         track.critical_since.get_or_insert(now);
-        if local.spec.deregister_critical_service_after_ms > 0 && !self.timers.is_set(&Alarm::Reap) {
-            self.timers.set(Alarm::Reap, now + REAP_INTERVAL);
+        if local.spec.deregister_critical_service_after_ms > 0 && !self.timers.is_set(&TimerId::Reap) {
+            self.timers.set(TimerId::Reap, now + REAP_INTERVAL);
         }
     }
 
     /// Defers the sync of an output-only change by 0.5 to 1.5 times `check_update_interval`.
     fn defer_output_sync(&mut self, now: Instant, id: &str) {
-        let alarm = Alarm::Flush(id.to_owned());
+        let alarm = TimerId::Flush(id.to_owned());
         if self.timers.is_set(&alarm) || self.pending.checks.contains(id) {
             return;
         }
@@ -160,17 +162,18 @@ impl Local {
         for (id, service_id) in overdue {
             if self.view.services.contains_key(&service_id) {
                 let message = "Check for service has been critical for too long; deregistered service";
-                self.log(LogLine::new(LogSeverity::Warn, message).service(&service_id).check(&id));
+                self.log(LogLine::new(LogSeverity::Warn, message).with_service(&service_id).with_check(&id));
                 self.remove_service(&service_id);
             }
         }
         if is_waiting {
-            self.timers.set(Alarm::Reap, now + REAP_INTERVAL);
+            self.timers.set(TimerId::Reap, now + REAP_INTERVAL);
         }
     }
 }
 
-/// Returns the debug log line for a passing status or a TTL update.
-fn status_updated_line(id: &str, status: Status) -> LogLine {
-    LogLine { status: Some(status), ..LogLine::new(LogSeverity::Debug, "Check status updated").check(id) }
+/// Returns the debug log line "Check status updated". It is logged for a passing result, and also for an update of a
+/// TTL check.
+fn status_update_log_line(id: &str, status: Status) -> LogLine {
+    LogLine { status: Some(status), ..LogLine::new(LogSeverity::Debug, "Check status updated").with_check(id) }
 }

@@ -14,26 +14,26 @@
 use std::time::Duration;
 
 use super::anti_entropy::{CatalogNodeRecords, Drift};
-use super::machine::Local;
-use super::timers::Alarm;
+use super::machine::LocalState;
+use super::timers::TimerId;
 use super::view::LocalCheck;
 use crate::Instant;
-use crate::health::spec::Outcome;
+use crate::health::spec::CheckOutcome;
 use crate::state::tables::Status;
 
 /// The minimum period over which the first probes after a start are spread.
 const FIRST_PROBE_WINDOW_MIN: Duration = Duration::from_secs(2);
 
-/// The period over which the first probes are spread grows by this much for each check. With a fixed period, a large
-/// number of probes could overload the host and time out.
+/// The first probes after a start are spread over a period that grows by this much for each check. With a fixed period,
+/// a large number of probes could overload the host and time out.
 const FIRST_PROBE_WINDOW_PER_CHECK: Duration = Duration::from_millis(10);
 
 /// The maximum duration of the agent's startup phase. The limit is needed because the servers may be unreachable.
-const STARTUP_PHASE_TIMEOUT: Duration = Duration::from_secs(10);
+const AGENT_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Local {
+impl LocalState {
     /// Schedules an early first probe for each check that was loaded at startup.
-    pub(super) fn begin_startup(&mut self, now: Instant) {
+    pub(super) fn schedule_first_probes(&mut self, now: Instant) {
         let unknown = self.view.checks.values().filter(|local| self.has_default_status(local));
         let specs: Vec<_> = unknown.map(|local| local.spec.clone()).collect();
         if specs.is_empty() {
@@ -45,24 +45,25 @@ impl Local {
             self.schedule_probe_within(now, &spec, spread);
             self.unprobed.insert(spec.id.clone());
         }
-        self.timers.set(Alarm::Startup, now + STARTUP_PHASE_TIMEOUT);
+        self.timers.set(TimerId::Startup, now + AGENT_STARTUP_TIMEOUT);
         self.view.is_starting = true;
         self.mark_view_changed();
     }
 
     /// Applies the statuses in the catalog to the checks that have no result yet. Call this only for the first
     /// comparison with the catalog.
-    pub(super) fn restore_catalog_statuses(&mut self, now: Instant, remote: &CatalogNodeRecords, drift: &Drift) {
+    pub(super) fn restore_statuses_from_catalog(&mut self, now: Instant, remote: &CatalogNodeRecords, drift: &Drift) {
         let resumed = self.view.checks.iter().filter_map(|(id, local)| {
             let (known, check) = (remote.checks.get(id)?, &local.check);
             let is_same = known.kind == check.kind
                 && known.service_id == check.service_id
                 && !drift.pending.services.contains(&check.service_id);
-            // Restore a status only if a probe will confirm it soon. A check that was registered after startup may not
-            // run for a whole interval.
+            // The status in the catalog dates from before the restart, so it may be wrong. Restore it only if an early
+            // probe will verify it soon, or if the latest probe has already succeeded. A check that was registered
+            // after startup gets no early probe, and could keep a wrong status for a whole interval.
             let is_confirmed_soon = self.unprobed.contains(id) || self.tracks.get(id)?.streak.is_succeeding();
             (is_same && is_confirmed_soon && known.status != Status::Critical && self.has_default_status(local))
-                .then(|| (id.clone(), Outcome { status: known.status, output: known.output.clone() }))
+                .then(|| (id.clone(), CheckOutcome { status: known.status, output: known.output.clone() }))
         });
         for (id, outcome) in resumed.collect::<Vec<_>>() {
             self.set_result(now, &id, outcome);
@@ -70,18 +71,19 @@ impl Local {
         }
     }
 
-    /// Ends the startup phase once the catalog has a real result, rather than the default status, for every check. Also
-    /// ends the phase once the startup timeout has passed.
-    pub(super) fn end_startup_if_synced(&mut self) {
+    /// Ends the startup phase once every check has a real result in the catalog. The default status does not count as a
+    /// result. Also ends the phase once the startup timeout has passed.
+    pub(super) fn end_startup_if_due(&mut self) {
         let is_synced = self.has_compared && self.unprobed.is_empty() && self.pending.is_empty();
-        if self.view.is_starting && (is_synced || !self.timers.is_set(&Alarm::Startup)) {
-            self.timers.cancel(&Alarm::Startup);
+        if self.view.is_starting && (is_synced || !self.timers.is_set(&TimerId::Startup)) {
+            self.timers.cancel(&TimerId::Startup);
             self.view.is_starting = false;
             self.mark_view_changed();
         }
     }
 
-    /// Whether a probed check is critical only because critical is the default status.
+    /// Whether a periodic check still has its default status, critical, because no result or initial status has
+    /// replaced it.
     fn has_default_status(&self, local: &LocalCheck) -> bool {
         local.spec.kind.is_probed()
             && local.spec.initial_status.is_none()

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde::Deserialize;
 
 use super::input::Refusal;
-use super::machine::Local;
+use super::machine::LocalState;
 use super::view::LocalView;
 use crate::health::spec::{CheckKind, ServiceSpec};
 use crate::state::tables::Service;
@@ -22,12 +22,12 @@ const PROXY_PORT_PLACEHOLDER: &str = ":0";
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Proxy {
+struct ProxyDestination {
     #[serde(rename = "DestinationServiceID")]
     destination_service_id: String,
 }
 
-impl Local {
+impl LocalState {
     /// Assigns a port to a proxy that has no port: the proxy's previous port, or else the first free port.
     pub(super) fn assign_sidecar_port(&self, spec: &mut ServiceSpec) -> Result<(), Refusal> {
         let service = &mut spec.service;
@@ -60,7 +60,7 @@ impl LocalView {
     /// Returns a service's sidecar proxy.
     pub(crate) fn sidecar_of(&self, id: &str) -> Option<&Service> {
         let sidecar = &self.services.get(&format!("{id}{SIDECAR_ID_SUFFIX}"))?.service;
-        let proxy: Proxy = serde_json::from_str(&sidecar.proxy_json).unwrap_or_default();
+        let proxy: ProxyDestination = serde_json::from_str(&sidecar.proxy_json).unwrap_or_default();
         (sidecar.kind == PROXY_SERVICE_KIND && proxy.destination_service_id == id).then_some(sidecar)
     }
 }

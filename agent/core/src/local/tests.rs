@@ -6,27 +6,27 @@ use std::time::Duration;
 use super::anti_entropy::CatalogNodeRecords;
 use super::*;
 use crate::Instant;
-use crate::health::spec::{CheckKind, CheckSpec, Outcome, ServiceSpec};
+use crate::health::spec::{CheckKind, CheckOutcome, CheckSpec, ServiceSpec};
 use crate::state::command::Register;
 use crate::state::tables::{Check, Node, Service, State, Status};
 use crate::state::{Command, Proposal, Reply, apply};
 
 use Status::{Critical, Passing, Warning};
 
+mod check_status;
 mod denials;
 mod discovering;
 mod hub;
 mod log;
 mod origins;
 mod registering;
-mod running;
 mod syncing;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// An agent with a catalog that responds immediately.
 struct World {
-    local: Local,
+    local: LocalState,
     now: Instant,
     catalog: State,
     /// Whether the catalog can be read and written.
@@ -52,7 +52,7 @@ impl World {
         let mut settings = Settings::new(node, 7);
         change(&mut settings);
         World {
-            local: Local::new(settings),
+            local: LocalState::new(settings),
             now: Instant::START,
             catalog: State::default(),
             is_reachable: true,
@@ -76,11 +76,11 @@ impl World {
                 match output {
                     Output::Run { spec, run } => self.runs.push((spec.id.clone(), run)),
                     Output::Cancel { run, .. } => self.cancelled.push(run),
-                    Output::ReadRemote => inputs.push(Input::RemoteView(self.read())),
+                    Output::ReadRemote => inputs.push(Input::RemoteView(self.read_catalog())),
                     Output::Sync { id, commands, tokens } => {
                         let write = |(command, token): (_, String)| match self.denied_tokens.contains(&token.as_str()) {
                             true => SyncResult::Blocked("ACL not found".to_owned()),
-                            false => self.write(command),
+                            false => self.write_catalog(command),
                         };
                         let results = commands.into_iter().zip(tokens).map(write).collect();
                         inputs.push(Input::SyncDone { id, results });
@@ -91,7 +91,7 @@ impl World {
                     Output::WatchNodes(nodes) => self.watched = nodes,
                     Output::Introduce => self.introductions += 1,
                     Output::Reply(result) => reply = Some(result),
-                    Output::Log(line) if line.weight == LogSeverity::Debug => {}
+                    Output::Log(line) if line.severity == LogSeverity::Debug => {}
                     Output::Log(line) => self.log.push(format_log_line(&line)),
                 }
             }
@@ -99,12 +99,12 @@ impl World {
         reply
     }
 
-    fn read(&self) -> Result<Box<CatalogNodeRecords>, String> {
+    fn read_catalog(&self) -> Result<Box<CatalogNodeRecords>, String> {
         let remote = || Box::new(CatalogNodeRecords::of(&self.catalog, "n1"));
         self.is_reachable.then(remote).ok_or_else(|| "No cluster leader".to_owned())
     }
 
-    fn write(&mut self, command: Command) -> SyncResult {
+    fn write_catalog(&mut self, command: Command) -> SyncResult {
         if !self.is_reachable {
             return SyncResult::Failed("No cluster leader".to_owned());
         }
@@ -132,7 +132,7 @@ impl World {
 
     fn finish_run(&mut self, status: Status, output: &str) {
         let (id, run) = self.runs.pop().expect("a run is in flight");
-        self.step(Input::ProbeDone { id, run, outcome: Outcome { status, output: output.into() } });
+        self.step(Input::ProbeDone { id, run, outcome: CheckOutcome { status, output: output.into() } });
     }
 
     fn add_service(&mut self, id: &str, checks: Vec<CheckSpec>) {
@@ -141,14 +141,14 @@ impl World {
     }
 
     fn add_check(&mut self, spec: CheckSpec) -> Option<Result<(), Refusal>> {
-        self.step(Input::AddCheck { spec: Box::new(spec), source: Source::Api })
+        self.step(Input::AddCheck { spec: Box::new(spec), source: DefinitionSource::Api })
     }
 
     fn update_ttl_check(&mut self, id: &str, status: Status, output: &str) -> Option<Result<(), Refusal>> {
         self.step(Input::TtlUpdate { id: id.into(), status, output: output.into() })
     }
 
-    fn check_status_and_output(&self, id: &str) -> (Status, String) {
+    fn status_and_output_of_check(&self, id: &str) -> (Status, String) {
         let check = &self.local.view().checks[id].check;
         (check.status, check.output.clone())
     }
@@ -164,18 +164,18 @@ impl World {
 }
 
 fn format_log_line(line: &LogLine) -> String {
-    let LogLine { weight, message, service, check, status: _, error } = line;
+    let LogLine { severity, message, service, check, status: _, error } = line;
     let fields = [("service", service), ("check", check), ("error", error)];
     let fields = fields.iter().filter_map(|(name, value)| Some(format!(" {name}={}", value.as_ref()?)));
     let fields: String = fields.collect();
-    format!("{weight:?} {message}{}{fields}", if fields.is_empty() { "" } else { ":" })
+    format!("{severity:?} {message}{}{fields}", if fields.is_empty() { "" } else { ":" })
 }
 
-fn describe_persisted_record(record: &Record) -> String {
+fn describe_persisted_record(record: &PersistedRecord) -> String {
     match record {
-        Record::Service(spec) => format!("+service {}", spec.service.id),
-        Record::Check(spec) => format!("+check {}", spec.id),
-        Record::Ttl { id, .. } => format!("+ttl {id}"),
+        PersistedRecord::Service(spec) => format!("+service {}", spec.service.id),
+        PersistedRecord::Check(spec) => format!("+check {}", spec.id),
+        PersistedRecord::Ttl { id, .. } => format!("+ttl {id}"),
     }
 }
 
@@ -190,7 +190,7 @@ fn service(id: &str, tags: &[&str]) -> Service {
 
 fn add_service_input(id: &str, tags: &[&str], checks: Vec<CheckSpec>) -> Input {
     let spec = Box::new(ServiceSpec::new(service(id, tags), checks));
-    Input::AddService { spec, source: Source::Api, replace_existing_checks: false }
+    Input::AddService { spec, source: DefinitionSource::Api, replace_existing_checks: false }
 }
 
 fn ttl_check_spec(id: &str, seconds: u64) -> CheckSpec {

@@ -7,10 +7,10 @@ use crate::state::tables::CheckId;
 
 /// The name of a timer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Alarm {
+pub(super) enum TimerId {
     /// A TTL check expires.
     Expire(CheckId),
-    /// A deferred output-only change is due to be synced.
+    /// A check is due to be synced. Its sync was deferred because only its output changed.
     Flush(CheckId),
     /// A scan for services that have been critical for too long is due.
     Reap,
@@ -18,32 +18,32 @@ pub(super) enum Alarm {
     Startup,
 }
 
-/// The pending alarms.
+/// The timers that are set, with their deadlines.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    by_time: BTreeSet<(Instant, Alarm)>,
-    by_alarm: BTreeMap<Alarm, Instant>,
+    by_time: BTreeSet<(Instant, TimerId)>,
+    by_alarm: BTreeMap<TimerId, Instant>,
 }
 
 impl Timers {
-    pub(super) fn set(&mut self, alarm: Alarm, at: Instant) {
+    pub(super) fn set(&mut self, alarm: TimerId, at: Instant) {
         self.cancel(&alarm);
         self.by_alarm.insert(alarm.clone(), at);
         self.by_time.insert((at, alarm));
     }
 
-    pub(super) fn cancel(&mut self, alarm: &Alarm) {
+    pub(super) fn cancel(&mut self, alarm: &TimerId) {
         if let Some(at) = self.by_alarm.remove(alarm) {
             self.by_time.remove(&(at, alarm.clone()));
         }
     }
 
-    pub(super) fn is_set(&self, alarm: &Alarm) -> bool {
+    pub(super) fn is_set(&self, alarm: &TimerId) -> bool {
         self.by_alarm.contains_key(alarm)
     }
 
-    /// Removes and returns the next alarm that is due.
-    pub(super) fn next_due(&mut self, now: Instant) -> Option<Alarm> {
+    /// Removes and returns the next timer that is due.
+    pub(super) fn next_due(&mut self, now: Instant) -> Option<TimerId> {
         if self.by_time.first()?.0 > now {
             return None;
         }
@@ -55,10 +55,10 @@ impl Timers {
     pub(super) fn deadline(&self) -> Option<(Instant, &'static str)> {
         let (at, alarm) = self.by_time.first()?;
         let reason = match alarm {
-            Alarm::Expire(_) => "waiting for the next update of a TTL check",
-            Alarm::Flush(_) => "waiting to write changed check output to the catalog",
-            Alarm::Reap => "waiting to deregister services that stay critical for too long",
-            Alarm::Startup => "waiting for the first results of its checks",
+            TimerId::Expire(_) => "waiting for the next update of a TTL check",
+            TimerId::Flush(_) => "waiting to write changed check output to the catalog",
+            TimerId::Reap => "waiting to deregister services that stay critical for too long",
+            TimerId::Startup => "waiting for the first results of its checks",
         };
         Some((*at, reason))
     }

@@ -7,15 +7,15 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use super::hub::HubStatus;
-use super::permits::ProxyAddresses;
+use super::hub::HubDefinitionsStatus;
+use super::origin_authorization::ProxyAddresses;
 use crate::health::spec::CheckSpec;
-use crate::origin::{Origin, Policy};
+use crate::origin::{Origin, OriginPolicy};
 use crate::state::tables::{Check, CheckId, Service, ServiceId};
 
-/// Where a definition is stored. This determines which operations replace and remove the definition.
+/// Where a definition comes from. This determines which operations replace and remove the definition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum DefinitionSource {
     /// The HTTP API. The definition is persisted in the data directory and survives a restart.
     Api,
     /// A configuration file, which is read at every start and reload.
@@ -24,14 +24,14 @@ pub enum Source {
     Hub,
 }
 
-impl Source {
-    /// Returns the origin of a definition from this source. An API registration has the origin that the caller passes
-    /// as `named`. Every other source has one fixed origin.
-    pub(super) fn origin(self, named: Origin) -> Origin {
+impl DefinitionSource {
+    /// Returns the `Origin` to use for a definition from this source. A definition from the API keeps `named`, the
+    /// value of its own `origin` field. A definition from a file or a hub always gets `Origin::File` or `Origin::Hub`.
+    pub(super) fn effective_origin(self, named: Origin) -> Origin {
         match self {
-            Source::Api => named,
-            Source::Config => Origin::File,
-            Source::Hub => Origin::Hub,
+            DefinitionSource::Api => named,
+            DefinitionSource::Config => Origin::File,
+            DefinitionSource::Hub => Origin::Hub,
         }
     }
 }
@@ -43,8 +43,8 @@ pub struct LocalService {
     pub service: Service,
     /// The ACL token to sync with. If empty, the agent's token is used.
     pub token: String,
-    /// Where the definition is stored.
-    pub source: Source,
+    /// Where the definition comes from: the API, a configuration file or a hub.
+    pub source: DefinitionSource,
     /// The author of the definition.
     pub origin: Origin,
 }
@@ -64,7 +64,7 @@ pub struct LocalCheck {
     /// The catalog record, with the latest status and output. Its indexes are zero.
     pub check: Check,
     /// Where the definition is stored.
-    pub source: Source,
+    pub source: DefinitionSource,
 }
 
 /// A catalog update that ACLs denied.
@@ -95,15 +95,19 @@ pub struct LocalView {
     pub blocked: OrdSet<ServiceId>,
     /// The catalog updates that ACLs denied at the last attempt, each with the reason.
     pub denied: OrdMap<DeniedUpdate, String>,
-    /// The services that the agent keeps out of the catalog, because a check failed and ACLs denied the check's update.
-    /// A service stays in this set until it is back in the catalog, even if its checks pass again.
+    /// The services that the agent has withdrawn from the catalog. The agent does this when a check fails and ACLs deny
+    /// the check's update.
+    ///
+    /// A service stays in this set until it is back in the catalog or is deregistered. Passing checks alone do not
+    /// remove it from the set.
     pub withdrawn: OrdSet<ServiceId>,
     /// The state of the definitions from the hub.
-    pub hub: Arc<HubStatus>,
-    /// Whether the first results of the checks loaded at startup have yet to reach the catalog.
+    pub hub: Arc<HubDefinitionsStatus>,
+    /// Whether the agent is still waiting for the checks loaded at startup to run once and be synced to the catalog.
+    /// The wait has a timeout.
     pub is_starting: bool,
     /// The policy that limits what service and check definitions may do.
-    pub policy: Arc<Policy>,
+    pub policy: Arc<OriginPolicy>,
     /// The addresses of the proxies that this agent runs, by the proxy's ID.
     pub proxies: OrdMap<ServiceId, ProxyAddresses>,
 }

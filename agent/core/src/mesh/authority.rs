@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::ca_config::{CaConfigError, ROOT_TTL_MS, root_ttl_ms};
 use crate::state::State;
-use crate::state::document::Content;
+use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
 /// The ID of the document that stores the mesh CA.
@@ -19,13 +19,14 @@ pub(crate) const MESH_CA_DOCUMENT_ID: &str = "current";
 /// The default lifetime of a leaf certificate.
 const LEAF_TTL_MS: u64 = 72 * 3600 * 1000;
 
-/// The minimum and maximum of `LeafCertTTL`.
+/// The lower limit of `LeafCertTTL`. `LEAF_TTL_MS_MAX` is the upper limit.
 const LEAF_TTL_MS_MIN: u64 = 3600 * 1000;
 const LEAF_TTL_MS_MAX: u64 = 365 * 24 * 3600 * 1000;
 
-/// The safety margin for root renewal. When a root is close to expiry, the CA must shorten the lifetime of the leaf
-/// certificates that the root signs. The root is renewed this long before the CA would have to start shortening those
-/// lifetimes.
+/// How much earlier than necessary a root is renewed.
+///
+/// A leaf certificate cannot outlive its root, so a root needs at least `LeafCertTTL` left to sign leaves with their
+/// full lifetime. The root is renewed this long before that point, but never in the first half of its own lifetime.
 const ROOT_RENEWAL_MARGIN_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// A root certificate. A replaced root stays trusted until its leaf certificates have expired.
@@ -57,7 +58,7 @@ pub struct Root {
 pub struct MeshCaRecord {
     /// The trust domain in SPIFFE IDs.
     pub trust_domain: String,
-    /// The settings, under the names of Consul's API.
+    /// The CA settings, keyed by their names in Consul's API.
     #[serde(default)]
     pub config: Map<String, Value>,
     /// The roots, with the active one first.
@@ -67,8 +68,8 @@ pub struct MeshCaRecord {
 /// The mesh CA with its Raft indexes.
 #[derive(Clone)]
 pub struct StoredCa {
-    /// The stored content.
-    pub content: Content<MeshCaRecord>,
+    /// The CA's trust domain, settings and roots.
+    pub content: DocumentBody<MeshCaRecord>,
     /// The Raft index at which the CA was created.
     pub create_index: Index,
     /// The Raft index of the last change.
@@ -77,9 +78,9 @@ pub struct StoredCa {
 
 impl State {
     /// The mesh CA, if it has been created.
-    pub fn mesh_ca_record(&self) -> Option<StoredCa> {
+    pub fn stored_mesh_ca(&self) -> Option<StoredCa> {
         let document = self.document(Collection::MeshAuthority, MESH_CA_DOCUMENT_ID).value?;
-        let content = Content::parse(&document.text).ok()?;
+        let content = DocumentBody::parse(&document.text).ok()?;
         Some(StoredCa { content, create_index: document.create_index, modify_index: document.modify_index })
     }
 }
@@ -115,8 +116,8 @@ impl MeshCaRecord {
         self.active_root().is_some_and(|root| root.until_ms.saturating_sub(now_ms) <= window_ms)
     }
 
-    /// Activates a root. The previous root stays trusted for one leaf certificate lifetime, so call this method before
-    /// changing `LeafCertTTL`.
+    /// Makes `root` the active root. The previous root stays trusted for one `LeafCertTTL`, until its leaf certificates
+    /// have expired. Call this method before changing `LeafCertTTL`, because those certificates have the old lifetime.
     pub fn activate(&mut self, root: Root, now_ms: UnixMs) {
         let trusted_until_ms = now_ms.saturating_add(self.leaf_ttl_ms());
         self.roots.retain(|root| root.trusted_until_ms == 0 || now_ms < root.trusted_until_ms);
@@ -153,7 +154,7 @@ pub fn leaf_ttl_ms(config: &Map<String, Value>) -> Result<u64, CaConfigError> {
 /// # Panics
 /// Never: the content serializes to a JSON object.
 #[must_use]
-pub fn put_mesh_ca_op(content: &Content<MeshCaRecord>, cas: Index) -> DocumentOp {
+pub fn put_mesh_ca_op(content: &DocumentBody<MeshCaRecord>, cas: Index) -> DocumentOp {
     let text = content.to_json().expect("a struct serializes to a JSON object");
     DocumentOp::Put {
         document: Box::new(Document::new(Collection::MeshAuthority, MESH_CA_DOCUMENT_ID, text)),

@@ -1,9 +1,9 @@
 //! Authorizes an inbound mesh connection by peering, exports, intentions and the default policy, in that order.
 
 use super::authority::SpiffeId;
-use super::intention::{Decision, authorize_whole_connection};
+use super::intention::{Decision, authorize_l4_connection};
 use super::namespaced::NamespacedName;
-use crate::acl::Default as DefaultPolicy;
+use crate::acl::DefaultPolicy;
 use crate::peering::PEERING_DISABLED_MESSAGE;
 use crate::state::State;
 
@@ -14,8 +14,8 @@ pub struct Connection<'a> {
     pub target: &'a str,
     /// The identity in the client certificate.
     pub client: &'a SpiffeId,
-    /// The name of the peer whose root certificates verified the client certificate. Empty if the certificate was not
-    /// verified with a peer's roots.
+    /// The name of the client's peer cluster, if the client certificate was verified with that peer's root
+    /// certificates. Otherwise empty.
     pub peer: &'a str,
 }
 
@@ -57,13 +57,13 @@ impl ConnectionPolicy {
         if !peer.is_empty() && !state.is_exported_to(&peer, target) {
             return denied(format!("{target} is not exported to peer {peer}"));
         }
-        if peer.is_empty() && crate::fleet::policy::forbids_connection(state, &client.datacenter, target) {
+        if peer.is_empty() && crate::fleet::policy::is_mesh_connection_forbidden(state, &client.datacenter, target) {
             return denied(format!(
                 "no site policy grants datacenter {} access to service {target}",
                 client.datacenter
             ));
         }
-        let matched = authorize_whole_connection(
+        let matched = authorize_l4_connection(
             state,
             &NamespacedName::new("", &client.service),
             &peer,
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
     use crate::mesh::Entry;
     use crate::peering::{Peer, put_peering_op};
-    use crate::state::document::Content;
+    use crate::state::document::DocumentBody;
     use crate::state::{Command, Proposal, apply};
 
     /// Whether a connection to `target` is allowed. In the test state, `db` is exported to the peer `east`, and an
@@ -90,8 +90,8 @@ mod tests {
         let east = Peer { trust_domain: "east.consul".to_owned(), ..Peer::default() };
         let exports = json!({"Kind": "exported-services", "Services": {"Name": "db", "Consumers": {"Peer": "east"}}});
         let allow = json!({"Kind": "service-intentions", "Name": "db", "Sources": {"Name": "web", "Action": "allow"}});
-        let mut ops = vec![put_peering_op("east", &Content::new(east), 0)];
-        ops.extend([exports, allow].map(|entry| Entry::read(&entry).unwrap().put(None)));
+        let mut ops = vec![put_peering_op("east", &DocumentBody::new(east), 0)];
+        ops.extend([exports, allow].map(|entry| Entry::decode(&entry).unwrap().put_op(None)));
         let mut state = State::default();
         apply(&mut state, 1, &Proposal { id: 1, now_ms: 1, command: Command::Documents(ops) });
         let client = &SpiffeId::parse(&format!("spiffe://{trust_domain}/ns/default/dc/dc1/svc/web")).unwrap();

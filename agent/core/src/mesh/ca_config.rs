@@ -43,7 +43,7 @@ pub enum CaConfigError {
     /// The named setting is negative or is not a number.
     #[error("{0} must be a non-negative number")]
     InvalidNumber(String),
-    /// The named setting is not a string.
+    /// The named setting must be a PEM string, but its JSON value has another type.
     #[error("{0} must be a PEM string")]
     NotPem(&'static str),
     /// The CA cannot generate a key of the requested type.

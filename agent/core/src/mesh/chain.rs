@@ -12,12 +12,12 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::Kind;
-use super::block::Field;
 use super::entry::{Entry, string_field_of};
 use super::kinds::{ProxyDefaults, ServiceDefaults, ServiceResolver, ServiceRouter, ServiceSplit, ServiceSplitter};
 use super::namespaced::DEFAULT_NAMESPACE;
-use super::overrides::Overrides;
+use super::overrides::ChainOverrides;
 use super::routing::HeaderChanges;
+use super::typed_views::Field;
 use crate::state::tables::Collection;
 use crate::state::{QueryResult, State};
 
@@ -35,7 +35,7 @@ pub const CHAIN_ENTRY_KINDS: [Kind; 5] =
 /// Looks up a config entry by kind and name.
 pub type EntryLookup<'a> = dyn Fn(Kind, &str) -> Option<Entry> + 'a;
 
-/// The parameters of a compilation.
+/// The parameters for compiling a discovery chain.
 #[derive(Clone, Debug, Default)]
 pub struct ChainRequest<'a> {
     /// The service.
@@ -80,7 +80,7 @@ impl TargetKey {
 }
 
 /// The name of a service's protocol, from `service-defaults` or else `proxy-defaults`.
-pub(super) fn protocol(find: &EntryLookup<'_>, service: &str) -> String {
+pub(super) fn service_protocol(find: &EntryLookup<'_>, service: &str) -> String {
     let own =
         find(Kind::ServiceDefaults, service).map(|entry| ServiceDefaults::of(&entry.members).protocol.to_lowercase());
     let global = || {
@@ -102,7 +102,7 @@ pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Ch
         protocol: String::new(),
         nodes: BTreeMap::new(),
         targets: BTreeMap::new(),
-        changed: Overrides::default(),
+        changed: ChainOverrides::default(),
     };
     let own = compiler.protocol_of(question.service);
     compiler.protocol = if question.protocol.is_empty() { own.clone() } else { question.protocol.to_lowercase() };
@@ -128,7 +128,7 @@ pub fn compile(find: &EntryLookup<'_>, question: &ChainRequest<'_>) -> Result<Ch
         start_node: start,
         nodes,
         targets,
-        customization_hash: (changed != Overrides::default()).then(|| changed.hash()),
+        customization_hash: (changed != ChainOverrides::default()).then(|| changed.hash()),
     })
 }
 
@@ -137,7 +137,7 @@ impl State {
     /// topic of the `ConfigEntry` collection.
     pub fn discovery_chain(&self, question: &ChainRequest<'_>) -> QueryResult<Result<Chain, ChainError>> {
         let value = compile(&|kind, name| Entry::find(self, kind, name), question);
-        QueryResult { index: self.documents_change_index(Collection::ConfigEntry).max(1), value }
+        QueryResult { index: self.last_document_change_index(Collection::ConfigEntry).max(1), value }
     }
 }
 
@@ -147,7 +147,7 @@ struct Compiler<'a> {
     protocol: String,
     nodes: BTreeMap<String, Node>,
     targets: BTreeMap<String, Target>,
-    changed: Overrides,
+    changed: ChainOverrides,
 }
 
 impl Compiler<'_> {
@@ -161,7 +161,7 @@ impl Compiler<'_> {
     }
 
     fn protocol_of(&self, service: &str) -> String {
-        protocol(self.find, service)
+        service_protocol(self.find, service)
     }
 
     /// Rejects a target whose protocol differs from the chain's.
@@ -234,7 +234,7 @@ impl Compiler<'_> {
             if wanted == service || !subset.is_empty() {
                 let next_node = self.add_resolver_node(self.local_target_key(wanted, subset))?;
                 shares.push(Split {
-                    definition: merge_split_headers(&split, &ServiceSplit::default()),
+                    definition: merge_split_header_changes(&split, &ServiceSplit::default()),
                     weight,
                     next_node,
                 });
@@ -245,7 +245,7 @@ impl Compiler<'_> {
                 return Err(ChainError::CircularSplit(above.clone()));
             }
             for inner in self.flatten_splits(wanted, above)? {
-                let definition = merge_split_headers(&ServiceSplit::decode(&inner.definition), &split);
+                let definition = merge_split_header_changes(&ServiceSplit::decode(&inner.definition), &split);
                 shares.push(Split { definition, weight: (weight * inner.weight).round() / 100.0, ..inner });
             }
         }
@@ -317,7 +317,8 @@ impl Compiler<'_> {
         Ok(self.add_node(Node::Resolver { name: id, resolver, load_balancer }))
     }
 
-    /// Returns the failover targets, which are tried when `target` has no instance.
+    /// Adds the failover targets of `target` to the chain and returns their IDs. A proxy tries them when `target` has
+    /// no usable service instance.
     fn add_failover_targets(
         &mut self,
         target: &TargetKey,
@@ -412,16 +413,16 @@ fn resolver_fields(entry: Option<&Entry>) -> ServiceResolver<'_> {
 }
 
 /// Combines the header changes of a nested split (`inner`) with the changes of the split that leads to it (`outer`).
-fn merge_split_headers(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Value {
+fn merge_split_header_changes(inner: &ServiceSplit<'_>, outer: &ServiceSplit<'_>) -> Value {
     let blocks = [
         ("RequestHeaders", inner.request_headers, outer.request_headers),
         ("ResponseHeaders", inner.response_headers, outer.response_headers),
     ];
     let combined = blocks.into_iter().filter_map(|(field, inner, outer)| {
         let changes = match (HeaderChanges::read(inner), HeaderChanges::read(outer)) {
-            (Ok(inner), Ok(outer)) => inner.merge_with_outer(&outer).to_api_json(),
-            // An invalid header block comes from an earlier version, because this version refuses to store such a
-            // block. Keep the block in the chain, so that proxies reject the requests for this split.
+            (Ok(inner), Ok(outer)) => inner.merge_with_outer_splitter(&outer).to_api_json(),
+            // Keep invalid header changes as they are, so that proxies reject the requests for this split. Only an
+            // earlier version of lictor can have stored such changes.
             (Err(_), _) => inner.clone(),
             (_, Err(_)) => outer.clone(),
         };

@@ -4,7 +4,7 @@ use serde_json::{Map, Value};
 
 use super::kinds::Mesh;
 use super::namespaced::{DEFAULT_NAMESPACE, NamespacedName};
-use super::normalization::Normalization;
+use super::normalization::RequestNormalizer;
 use super::{Kind, ShapeError, UnknownKind, shape};
 use crate::level::{self, Level};
 use crate::replication::records::SOURCE_DATACENTER_FIELD;
@@ -14,7 +14,8 @@ use crate::state::tables::{Collection, Document, DocumentOp, Index};
 /// The fixed entry name of `proxy-defaults` and `mesh`. Each of these kinds has only one entry.
 const SINGLETON_ENTRY_NAME: &str = "global";
 
-/// The fields that every kind accepts in addition to its own fields. The two indexes are ignored on input.
+/// The fields that every kind accepts in addition to its own fields. `CreateIndex` and `ModifyIndex` are ignored on
+/// input.
 const COMMON_FIELDS: [&str; 6] = ["Kind", "Name", "Namespace", "Partition", "CreateIndex", "ModifyIndex"];
 
 /// A config entry.
@@ -98,7 +99,7 @@ impl Entry {
     ///
     /// # Errors
     /// The entry is malformed. The messages match Consul's.
-    pub fn read(written: &Value) -> Result<Entry, DecodeError> {
+    pub fn decode(written: &Value) -> Result<Entry, DecodeError> {
         let written = match written {
             Value::Array(blocks) if blocks.len() == 1 => &blocks[0],
             other => other,
@@ -158,7 +159,7 @@ impl Entry {
     /// Returns the operation that stores the entry. `cas` is the expected modify index; zero means the entry must not
     /// exist.
     #[must_use]
-    pub fn put(&self, cas: Option<Index>) -> DocumentOp {
+    pub fn put_op(&self, cas: Option<Index>) -> DocumentOp {
         let mut members = self.members.clone();
         members.insert("Name".to_owned(), self.name.as_str().into());
         let text = Value::Object(members).to_string();
@@ -168,7 +169,7 @@ impl Entry {
 
     /// Returns the operation that deletes the entry. `cas` is the expected modify index.
     #[must_use]
-    pub fn delete(&self, cas: Option<Index>) -> DocumentOp {
+    pub fn delete_op(&self, cas: Option<Index>) -> DocumentOp {
         DocumentOp::Delete { collection: Collection::ConfigEntry, id: Entry::id(self.kind, &self.name), cas }
     }
 
@@ -190,12 +191,12 @@ impl Entry {
     /// the entry and enforces the entry's restrictions.
     #[must_use]
     pub fn required_feature_level(&self) -> Level {
-        let restricts = |http: &Value| Normalization::parse(http).is_ok_and(Normalization::has_restrictions);
+        let restricts = |http: &Value| RequestNormalizer::parse(http).is_ok_and(RequestNormalizer::has_restrictions);
         match self.kind {
-            Kind::ApiGateway | Kind::HttpRoute | Kind::TcpRoute | Kind::JwtProvider => level::GATEWAYS,
-            Kind::InlineCertificate | Kind::FileSystemCertificate => level::GATEWAYS,
-            Kind::Mesh if restricts(Mesh::of(&self.members).http) => level::GATEWAYS,
-            _ => level::MESH,
+            Kind::ApiGateway | Kind::HttpRoute | Kind::TcpRoute | Kind::JwtProvider => level::GATEWAYS_LEVEL,
+            Kind::InlineCertificate | Kind::FileSystemCertificate => level::GATEWAYS_LEVEL,
+            Kind::Mesh if restricts(Mesh::of(&self.members).http) => level::GATEWAYS_LEVEL,
+            _ => level::MESH_LEVEL,
         }
     }
 
@@ -214,7 +215,7 @@ impl Entry {
     pub fn to_api_json(&self) -> Value {
         let mut view = self.members.clone();
         view.insert("Kind".to_owned(), self.kind.name().into());
-        let NamespacedName { namespace, name } = NamespacedName::of_entry(&self.name);
+        let NamespacedName { namespace, name } = NamespacedName::from_config_entry_name(&self.name);
         view.insert("Name".to_owned(), name.into());
         if namespace != DEFAULT_NAMESPACE {
             view.insert("Namespace".to_owned(), namespace.into());
@@ -230,20 +231,20 @@ impl Entry {
         self.members.get(member).and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// The non-empty values at a dotted path, including paths inside free-form fields.
-    pub(super) fn select(&self, path: &str) -> Vec<&Value> {
+    /// Returns the non-empty values at the dotted `path`. The path may lead into a field that has no schema.
+    pub(super) fn values_at_path(&self, path: &str) -> Vec<&Value> {
         shape::values_at_path_in_object(&self.members, path)
     }
 
     /// Returns a list field, or an empty list if it is missing.
     #[must_use]
     pub fn list_field(&self, member: &str) -> &[Value] {
-        items(self.members.get(member))
+        array_items(self.members.get(member))
     }
 }
 
 /// Returns the items of an optional list.
-pub(super) fn items(value: Option<&Value>) -> &[Value] {
+pub(super) fn array_items(value: Option<&Value>) -> &[Value] {
     value.and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
@@ -269,8 +270,8 @@ mod tests {
             "kind": "service-defaults", "name": "Web", "protocol": "http", "external_sni": "a.b", "meta": {"a": "b"},
             "namespace": "default", "ModifyIndex": 7,
         });
-        let entry = Entry::read(&written).expect("it is one");
-        let DocumentOp::Put { document, cas: Some(3) } = entry.put(Some(3)) else { panic!("it is written") };
+        let entry = Entry::decode(&written).expect("it is one");
+        let DocumentOp::Put { document, cas: Some(3) } = entry.put_op(Some(3)) else { panic!("it is written") };
         assert_eq!(document.id, "service-defaults/web");
         assert_eq!(Entry::from_document(&document), Some(entry.clone()));
         let expected = json!({
@@ -291,7 +292,7 @@ mod tests {
                 "Namespace \"b\" is not supported: remove the field or use \"default\"",
             ),
         ] {
-            assert_eq!(Entry::read(&written).map_err(|error| error.to_string()), Err(why.to_owned()));
+            assert_eq!(Entry::decode(&written).map_err(|error| error.to_string()), Err(why.to_owned()));
         }
     }
 }

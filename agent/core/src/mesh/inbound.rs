@@ -1,8 +1,8 @@
 //! Everything that a proxy needs to authorize the callers of one service without contacting a server.
 //!
-//! [`InboundRules`] makes the same decisions as [`ConnectionPolicy::authorize`], but uses an [`InboundPolicy`] instead
-//! of the whole state. The policy contains config entries as they are stored, so each proxy interprets the entries
-//! according to its own software version.
+//! An [`InboundPolicy`] is the part of the state that a proxy needs. [`InboundRules`] is compiled from it, and makes
+//! the same decisions as [`ConnectionPolicy::authorize`], which reads the whole state. An `InboundPolicy` contains
+//! config entries as they are stored, so each proxy interprets them according to its own software version.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::Kind;
-use super::access::{Access, ServiceIntentions};
+use super::access::{ConnectionAccess, ServiceIntentions};
 use super::authority::SpiffeId;
 use super::authorization::ConnectionPolicy;
 use super::entry::Entry;
 use super::intention::Decision;
 use super::jwt_provider::RemoteJwks;
-use crate::fleet::policy::forbidden_sites;
+use crate::fleet::policy::sites_barred_from_service;
 use crate::peering::PEERING_DISABLED_MESSAGE;
 use crate::state::State;
 use crate::state::tables::{Collection, Index};
@@ -36,16 +36,18 @@ pub struct InboundPolicy {
     pub default_allow: bool,
     /// The reason to report for the `default_allow` decision.
     pub default_reason: String,
-    /// Whether `peering.enabled` is false.
+    /// Whether peering is disabled (`peering.enabled = false`).
     pub peering_disabled: bool,
     /// The peers, by trust domain in lowercase.
     pub peers: BTreeMap<String, PeerAccess>,
-    /// The sites that must not reach the service, because no site policy grants them access.
+    /// The sites that must not reach the service. A site is listed if it was removed, or if the hub's site policies do
+    /// not grant it access. See `fleet::policy`.
     pub forbidden_sites: BTreeSet<String>,
-    /// The total number of sites.
+    /// The number of sites, if this datacenter is a hub. A query for this policy reads every site's record, so a proxy
+    /// pauses between queries, in proportion to this number.
     pub site_count: u32,
     /// The config entries that the intentions of the service depend on.
-    pub entries: Vec<PolicyEntry>,
+    pub entries: Vec<InboundPolicyEntry>,
 }
 
 /// A peer, and whether the service is exported to it.
@@ -58,29 +60,30 @@ pub struct PeerAccess {
     pub exported: bool,
 }
 
-/// A stored config entry.
+/// A config entry that is included in an `InboundPolicy`, with its fields as they are stored.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct PolicyEntry {
+pub struct InboundPolicyEntry {
     kind: String,
     name: String,
     fields: Map<String, Value>,
 }
 
 impl InboundPolicy {
-    /// Collects the policy of a service.
+    /// Builds the inbound policy of `service` from `state`.
     #[must_use]
-    pub fn of(state: &State, settings: &ConnectionPolicy, service: &str) -> InboundPolicy {
+    pub fn from_state(state: &State, settings: &ConnectionPolicy, service: &str) -> InboundPolicy {
         let entries = RefCell::new(BTreeMap::new());
         let find = |kind: Kind, name: &str| {
             let entry = Entry::find(state, kind, name)?;
-            let copy = PolicyEntry { kind: kind.to_string(), name: entry.name.clone(), fields: entry.members.clone() };
+            let copy =
+                InboundPolicyEntry { kind: kind.to_string(), name: entry.name.clone(), fields: entry.members.clone() };
             entries.borrow_mut().insert(Entry::id(kind, name), copy);
             Some(entry)
         };
-        // Compile the intentions and discard the result. The only purpose is to let `find` record the config entries
-        // that the intentions depend on.
-        let _ = ServiceIntentions::read(&find, service);
+        // `find` adds each config entry that it looks up to `entries`. Compile the intentions only for that side
+        // effect, to learn which entries they depend on.
+        let _ = ServiceIntentions::compile(&find, service);
         let peers = state.peers().into_iter().filter_map(|peer| {
             let trust_domain = peer.content.known.trust_domain.to_ascii_lowercase();
             let name = state.peer_by_trust_domain(&trust_domain)?.name;
@@ -92,7 +95,7 @@ impl InboundPolicy {
             default_reason: reason,
             peering_disabled: settings.peering_disabled,
             peers: peers.collect(),
-            forbidden_sites: forbidden_sites(state, service),
+            forbidden_sites: sites_barred_from_service(state, service),
             site_count: u32::try_from(state.site_documents().count()).unwrap_or(u32::MAX),
             entries: entries.into_inner().into_values().collect(),
         }
@@ -100,10 +103,10 @@ impl InboundPolicy {
 
     /// The index of the last change that may affect a policy.
     #[must_use]
-    pub fn index(state: &State) -> Index {
+    pub fn last_change_index(state: &State) -> Index {
         INBOUND_POLICY_COLLECTIONS
             .iter()
-            .map(|collection| state.documents_change_index(*collection))
+            .map(|collection| state.last_document_change_index(*collection))
             .max()
             .unwrap_or(0)
             .max(1)
@@ -137,7 +140,7 @@ impl InboundRules {
             let found = of_kind.find(|one| Entry::id(kind, &one.name) == Entry::id(kind, name))?;
             Some(Entry { members: found.fields.clone(), ..Entry::new(kind, &found.name) })
         };
-        let intentions = ServiceIntentions::read(&find, service);
+        let intentions = ServiceIntentions::compile(&find, service);
         InboundRules {
             remote_jwks: intentions.remote_jwks().into(),
             service: service.to_owned(),
@@ -149,25 +152,25 @@ impl InboundRules {
         }
     }
 
-    /// Authorizes a caller's connection. `verified_peer` is the peer whose root certificates verified the caller's
-    /// certificate. It is empty if the certificate was not verified with a peer's roots.
+    /// Authorizes a caller's connection. If the caller's certificate was verified with the root certificates of a peer
+    /// cluster, `verified_peer` is that peer's name. Otherwise it is empty.
     #[must_use]
-    pub fn authorize_connection(&self, client: &SpiffeId, verified_peer: &str) -> Access {
+    pub fn authorize_connection(&self, client: &SpiffeId, verified_peer: &str) -> ConnectionAccess {
         let (service, datacenter) = (&self.service, &client.datacenter);
         let peer = self.peers.get(&client.trust_domain.to_ascii_lowercase());
         let name = peer.map_or("", |peer| &peer.name);
         match peer {
-            // If a peer's roots verified the caller's certificate, the caller's trust domain must map to that same
-            // peer. Without this check, the services of a deleted peer would be treated as local services with the same
-            // names.
+            // The caller has a certificate from `verified_peer`, but this policy does not list the caller's trust
+            // domain for that peer. This happens after the peering has been deleted. Deny the caller, or it would be
+            // mistaken for a local service of the same name.
             _ if !verified_peer.is_empty() && name != verified_peer => {
-                Access::Deny(format!("the peering with {verified_peer} was deleted"))
+                ConnectionAccess::Deny(format!("the peering with {verified_peer} was deleted"))
             }
-            Some(_) if self.peering_disabled => Access::Deny(PEERING_DISABLED_MESSAGE.to_owned()),
-            Some(peer) if !peer.exported => Access::Deny(format!("{service} is not exported to peer {name}")),
-            None if self.forbidden_sites.contains(&datacenter.to_ascii_lowercase()) => {
-                Access::Deny(format!("no site policy grants datacenter {datacenter} access to service {service}"))
-            }
+            Some(_) if self.peering_disabled => ConnectionAccess::Deny(PEERING_DISABLED_MESSAGE.to_owned()),
+            Some(peer) if !peer.exported => ConnectionAccess::Deny(format!("{service} is not exported to peer {name}")),
+            None if self.forbidden_sites.contains(&datacenter.to_ascii_lowercase()) => ConnectionAccess::Deny(format!(
+                "no site policy grants datacenter {datacenter} access to service {service}"
+            )),
             _ => self.intentions.authorize_connection(&client.service, name, &self.default),
         }
     }
@@ -178,10 +181,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::acl::Default as DefaultPolicy;
+    use crate::acl::DefaultPolicy;
     use crate::mesh::authorization::Connection;
     use crate::peering::{Peer, put_peering_op};
-    use crate::state::document::Content;
+    use crate::state::document::DocumentBody;
     use crate::state::{Command, Proposal, apply};
 
     #[test]
@@ -193,8 +196,8 @@ mod tests {
             json!({"Kind": "service-intentions", "Name": "DB", "Sources": sources}),
             json!({"Kind": "service-intentions", "Name": "*", "Sources": {"Name": "api", "Action": "deny"}}),
         ];
-        let mut ops = vec![put_peering_op("east", &Content::new(east), 0)];
-        ops.extend(entries.map(|entry| Entry::read(&entry).unwrap().put(None)));
+        let mut ops = vec![put_peering_op("east", &DocumentBody::new(east), 0)];
+        ops.extend(entries.map(|entry| Entry::decode(&entry).unwrap().put_op(None)));
         let mut state = State::default();
         apply(&mut state, 1, &Proposal { id: 1, now_ms: 1, command: Command::Documents(ops) });
 
@@ -203,12 +206,15 @@ mod tests {
         let callers = [("local", ""), ("east", "east"), ("EAST", ""), ("west", "west"), ("west", "east")];
         for settings in [open, closed, ConnectionPolicy { peering_disabled: true, ..open }] {
             for (target, source) in [("db", "web"), ("db", "api"), ("db", "other"), ("log", "web"), ("log", "api")] {
-                let policy = serde_json::from_value(json!(InboundPolicy::of(&state, &settings, target))).unwrap();
+                let policy =
+                    serde_json::from_value(json!(InboundPolicy::from_state(&state, &settings, target))).unwrap();
                 for (domain, peer) in callers {
                     let client =
                         &SpiffeId::parse(&format!("spiffe://{domain}.consul/ns/default/dc/dc1/svc/{source}")).unwrap();
-                    let is_allowed =
-                        matches!(InboundRules::new(&policy, target).authorize_connection(client, peer), Access::Allow);
+                    let is_allowed = matches!(
+                        InboundRules::new(&policy, target).authorize_connection(client, peer),
+                        ConnectionAccess::Allow
+                    );
                     let expected = settings.authorize(&state, Connection { target, client, peer });
                     assert_eq!(is_allowed, expected.allowed, "{client:?} to {target}: {}", expected.reason);
                 }

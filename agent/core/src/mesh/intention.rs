@@ -77,15 +77,16 @@ fn is_same_ignoring_case(one: &str, other: &str) -> bool {
 }
 
 impl Intention {
-    pub(super) fn of(entry: &Entry, source: &IntentionSource<'_>) -> Intention {
+    pub(super) fn from_entry_source(entry: &Entry, source: &IntentionSource<'_>) -> Intention {
         let foreign = unsupported::unsupported_source_field(source);
         let http = [
             ("JWT", unsupported::requires_jwt(entry)),
             ("Permissions", !values_at_path(source.permissions, "").is_empty()),
         ];
         let condition = foreign.or(http.into_iter().find_map(|(field, is_set)| is_set.then_some(field)));
-        // Connect-native applications evaluate the action themselves, so the API must not report `allow` for an
-        // intention that has further conditions.
+        // Applications that use the mesh without a proxy (Connect-native) read intentions from the API and enforce only
+        // the `Action`. They would ignore a JWT requirement, HTTP permissions or an unsupported field. So an intention
+        // with any of those must not show the action `allow`.
         let action = match source.action {
             "allow" if foreign.is_some() => "deny",
             "allow" if condition.is_some() => "",
@@ -95,7 +96,7 @@ impl Intention {
             id: source.id.to_owned(),
             source: NamespacedName::new(source.namespace, source.name),
             peer: source.peer.to_owned(),
-            destination: NamespacedName::of_entry(&entry.name),
+            destination: NamespacedName::from_config_entry_name(&entry.name),
             action: action.to_owned(),
             condition,
             permissions: canonical_permissions(source).unwrap_or_default(),
@@ -173,7 +174,10 @@ impl Intention {
 
     /// Returns the intentions in an entry.
     fn intentions_in_entry(entry: &Entry) -> impl Iterator<Item = Intention> {
-        IntentionsEntry::of(&entry.members).sources.into_iter().map(|source| Intention::of(entry, &source))
+        IntentionsEntry::of(&entry.members)
+            .sources
+            .into_iter()
+            .map(|source| Intention::from_entry_source(entry, &source))
     }
 
     /// Lists all intentions, highest precedence first.
@@ -229,13 +233,13 @@ impl Intention {
     ///
     /// # Errors
     /// Another intention has the same source and destination.
-    pub fn write(&self, state: &State, before: Option<&Intention>) -> Result<Vec<DocumentOp>, IntentionError> {
+    pub fn write_ops(&self, state: &State, before: Option<&Intention>) -> Result<Vec<DocumentOp>, IntentionError> {
         let other = Intention::find_exact_intention_for_peer(state, &self.source, &self.peer, &self.destination);
         if let Some(other) = other.filter(|other| before.is_none_or(|before| before.id != other.id)) {
             return Err(IntentionError::Duplicate(Box::new(other)));
         }
         let moved = before.filter(|before| !before.destination.eq_ignore_case(&self.destination));
-        let mut ops: Vec<DocumentOp> = moved.into_iter().flat_map(|before| before.delete(state)).collect();
+        let mut ops: Vec<DocumentOp> = moved.into_iter().flat_map(|before| before.delete_ops(state)).collect();
         let name = self.destination.config_entry_name();
         let entry = Entry::find(state, Kind::ServiceIntentions, &name);
         let cas = entry.as_ref().map_or(0, |entry| entry.modify_index);
@@ -244,13 +248,13 @@ impl Intention {
         sources.retain(|source| string_field_of(source, "LegacyID") != self.id);
         sources.push(self.to_source_json());
         entry.members.insert("Sources".to_owned(), sort_sources(sources).into());
-        ops.push(entry.put(Some(cas)));
+        ops.push(entry.put_op(Some(cas)));
         Ok(ops)
     }
 
     /// The operations that delete the intention.
     #[must_use]
-    pub fn delete(&self, state: &State) -> Vec<DocumentOp> {
+    pub fn delete_ops(&self, state: &State) -> Vec<DocumentOp> {
         let Some(mut entry) = Entry::find(state, Kind::ServiceIntentions, &self.destination.config_entry_name()) else {
             return Vec::new();
         };
@@ -258,16 +262,16 @@ impl Intention {
         sources.retain(|source| string_field_of(source, "LegacyID") != self.id);
         let cas = Some(entry.modify_index);
         vec![match sources.is_empty() {
-            true => entry.delete(cas),
+            true => entry.delete_op(cas),
             false => {
                 entry.members.insert("Sources".to_owned(), sources.into());
-                entry.put(cas)
+                entry.put_op(cas)
             }
         }]
     }
 }
 
-impl filter::Selectable for Intention {
+impl filter::Filterable for Intention {
     fn select(&self, path: &[String]) -> filter::Value<'_> {
         let Some((head, rest)) = path.split_first() else { return filter::Value::Unset };
         match head.as_str() {
@@ -307,7 +311,7 @@ pub struct Decision {
 }
 
 /// The names of the entries that apply to a destination, the most specific first.
-pub(super) fn applicable_entry_names(destination: &NamespacedName) -> [String; 3] {
+pub(super) fn entry_names_for_destination(destination: &NamespacedName) -> [String; 3] {
     [
         destination.config_entry_name(),
         NamespacedName::new(&destination.namespace, SERVICE_WILDCARD).config_entry_name(),
@@ -315,11 +319,11 @@ pub(super) fn applicable_entry_names(destination: &NamespacedName) -> [String; 3
     ]
 }
 
-/// Authorizes a whole connection, on behalf of a Connect-native application or a proxy of version 0.6. Neither can
-/// authorize individual HTTP requests, so an intention with HTTP conditions denies the connection. `otherwise` applies
-/// if no intention matches.
+/// Authorizes a connection for a Connect-native application or a version 0.6 proxy. Neither can authorize individual
+/// HTTP requests, so an intention with HTTP conditions denies the whole connection. If no intention matches, the
+/// connection is allowed only if the `otherwise` parameter is true.
 #[must_use]
-pub fn authorize_whole_connection(
+pub fn authorize_l4_connection(
     state: &State,
     source: &NamespacedName,
     peer: &str,
@@ -334,7 +338,8 @@ pub fn authorize_whole_connection(
     if let Some(reason) = unsupported::ext_authz_denial_reason(&find, &destination.name) {
         return Decision { allowed: false, reason };
     }
-    for entry in applicable_entry_names(destination).iter().filter_map(|name| find(Kind::ServiceIntentions, name)) {
+    for entry in entry_names_for_destination(destination).iter().filter_map(|name| find(Kind::ServiceIntentions, name))
+    {
         // A JWT requirement of the entry applies to every source, including sources that the entry does not list.
         if unsupported::requires_jwt(&entry) {
             return denied("JWT", &Entry::id(Kind::ServiceIntentions, &entry.name));
@@ -355,9 +360,10 @@ pub fn authorize_whole_connection(
 /// denies the connection wins.
 fn best_match(entry: &Entry, source: &NamespacedName, peer: &str) -> Option<Intention> {
     let sources = IntentionsEntry::of(&entry.members).sources;
-    // A source that names a sameness group matches every peer, because the group's members are unknown.
+    // Sameness groups are not supported, so it is unknown which peers a group contains. A source with a `SamenessGroup`
+    // therefore matches every peer.
     let of_peer = sources.iter().filter(|one| is_same_ignoring_case(one.peer, peer) || !one.sameness_group.is_empty());
-    let candidates = of_peer.map(|one| Intention::of(entry, one));
+    let candidates = of_peer.map(|one| Intention::from_entry_source(entry, one));
     candidates.filter(|one| one.source.covers(source)).max_by_key(|one| (one.precedence(), one.action != "allow"))
 }
 
@@ -385,7 +391,7 @@ pub(super) fn check_entry(entry: &mut Entry) -> Result<(), ValidationError> {
             return Err(invalid!("Sources[{place}] defines {:?} more than once", source.name));
         }
         let action = if permissions.is_empty() { action } else { "deny" };
-        let one = Intention { action: action.to_owned(), ..Intention::of(entry, source) };
+        let one = Intention { action: action.to_owned(), ..Intention::from_entry_source(entry, source) };
         one.check().map_err(|wrong| invalid!("Sources[{place}]: {wrong}"))?;
         let mut source = source.json.clone();
         source["Precedence"] = one.precedence().into();
@@ -446,7 +452,7 @@ mod tests {
     fn state_with_intentions(all: &[(&str, &str, &str)]) -> State {
         let mut state = State::default();
         for (source, destination, action) in all {
-            let ops = intention(source, destination, action).write(&state, None).expect("it is the first");
+            let ops = intention(source, destination, action).write_ops(&state, None).expect("it is the first");
             write(&mut state, ops);
         }
         state
@@ -474,8 +480,7 @@ mod tests {
                 ("api", "log", false),
                 ("api", "other", false),
             ] {
-                let verdict =
-                    authorize_whole_connection(&state, &parse_name(source), "", &parse_name(destination), true);
+                let verdict = authorize_l4_connection(&state, &parse_name(source), "", &parse_name(destination), true);
                 assert_eq!(verdict.allowed, allowed, "{source} {destination}: {}", verdict.reason);
             }
             let order: Vec<u8> = Intention::all(&state).iter().map(Intention::precedence).collect();
@@ -483,13 +488,12 @@ mod tests {
         }
         for otherwise in [true, false] {
             assert_eq!(
-                authorize_whole_connection(&State::default(), &parse_name("a"), "", &parse_name("b"), otherwise)
-                    .allowed,
+                authorize_l4_connection(&State::default(), &parse_name("a"), "", &parse_name("b"), otherwise).allowed,
                 otherwise
             );
         }
         assert!(
-            authorize_whole_connection(
+            authorize_l4_connection(
                 &state_with_intentions(&[("*", "db", "deny")]),
                 &parse_name("web"),
                 "shop",
@@ -515,7 +519,7 @@ mod tests {
             ("x", "log", false),
         ] {
             assert_eq!(
-                authorize_whole_connection(&state, &parse_name(source), "", &parse_name(destination), true).allowed,
+                authorize_l4_connection(&state, &parse_name(source), "", &parse_name(destination), true).allowed,
                 allowed,
                 "{source} {destination}"
             );
@@ -533,33 +537,33 @@ mod tests {
     }
 
     #[test]
-    fn changing_the_destination_moves_an_intention_to_another_entry() {
+    fn changing_the_destination_moves_an_intention_to_that_destinations_config_entry() {
         let mut state = state_with_intentions(&[("web", "db", "allow"), ("api", "db", "allow")]);
         let before =
             Intention::find_exact_intention(&state, &parse_name("web"), &parse_name("db")).expect("it is there");
         let twice = intention("api", "db", "deny");
         let refused = Intention { id: before.id.clone(), ..twice }
-            .write(&state, Some(&before))
+            .write_ops(&state, Some(&before))
             .expect_err("there is one")
             .to_string();
         assert!(refused.starts_with("duplicate intention found: ALLOW default/api => default/db"), "{refused}");
         let moved = Intention { destination: parse_name("log"), ..before.clone() };
-        let ops = moved.write(&state, Some(&before)).expect("there is none");
+        let ops = moved.write_ops(&state, Some(&before)).expect("there is none");
         write(&mut state, ops);
         assert!(Intention::find_exact_intention(&state, &parse_name("web"), &parse_name("db")).is_none());
         assert_eq!(Intention::by_id(&state, &before.id).map(|one| one.destination), Some(parse_name("log")));
         for one in Intention::all(&state) {
-            let ops = one.delete(&state);
+            let ops = one.delete_ops(&state);
             write(&mut state, ops);
         }
         assert!(Entry::list(&state, None).is_empty());
     }
 
     #[test]
-    fn rewriting_an_intentions_entry_preserves_the_ids_of_its_sources() {
+    fn an_intention_keeps_its_id_when_its_config_entry_is_rewritten() {
         let written = |action: &str| {
             let sources = json!([{"Name": "*", "Action": "deny"}, {"Name": "web", "Action": action}]);
-            let mut entry = Entry::read(&json!({"Kind": KIND, "Name": "db", "Sources": sources})).expect("it is one");
+            let mut entry = Entry::decode(&json!({"Kind": KIND, "Name": "db", "Sources": sources})).expect("it is one");
             check_entry(&mut entry).map(|()| entry)
         };
         let mut first = written("allow").expect("it is right");
@@ -576,7 +580,7 @@ mod tests {
     /// Returns a state with an entry that was stored without validation, as an earlier version stored it.
     fn state_with_entry(entry: &Value) -> State {
         let mut state = State::default();
-        write(&mut state, vec![Entry::read(entry).expect("a well-formed entry").put(None)]);
+        write(&mut state, vec![Entry::decode(entry).expect("a well-formed entry").put_op(None)]);
         state
     }
 
@@ -592,7 +596,7 @@ mod tests {
                 &json!({"Kind": KIND, "Name": "db", "Sources": {"Name": "web", "Action": "allow", field: value}}),
             );
             assert_eq!(
-                authorize_whole_connection(&state, &parse_name("WEB"), "", &parse_name("DB"), true).allowed,
+                authorize_l4_connection(&state, &parse_name("WEB"), "", &parse_name("DB"), true).allowed,
                 allowed,
                 "{field}"
             );
@@ -601,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_denied_if_the_service_has_an_unenforceable_restriction() {
+    fn an_unenforceable_restriction_denies_every_connection_to_the_service() {
         let allow = json!({"Name": "web", "Action": "allow"});
         for entry in [
             json!({"Kind": KIND, "Name": "db", "jwt": [{"providers": [{"name": "idp"}]}], "Sources": allow}),
@@ -611,19 +615,19 @@ mod tests {
             let state = state_with_entry(&entry);
             for (source, peer) in [("web", ""), ("api", ""), ("web", "east")] {
                 assert!(
-                    !authorize_whole_connection(&state, &parse_name(source), peer, &parse_name("db"), true).allowed,
+                    !authorize_l4_connection(&state, &parse_name(source), peer, &parse_name("db"), true).allowed,
                     "{source} {peer} {entry}"
                 );
             }
-            assert!(authorize_whole_connection(&state, &parse_name("web"), "", &parse_name("log"), true).allowed);
+            assert!(authorize_l4_connection(&state, &parse_name("web"), "", &parse_name("log"), true).allowed);
         }
     }
 
     #[test]
-    fn a_deny_intention_overrides_an_allow_intention_for_another_spelling_of_the_source() {
+    fn a_deny_intention_wins_over_an_allow_intention_whose_source_differs_only_in_case() {
         let sources =
             json!([{"Name": "web", "Action": "deny"}, {"Name": "Web", "Namespace": "default", "Action": "allow"}]);
         let state = state_with_entry(&json!({"Kind": KIND, "Name": "db", "Sources": sources}));
-        assert!(!authorize_whole_connection(&state, &parse_name("Web"), "", &parse_name("db"), true).allowed);
+        assert!(!authorize_l4_connection(&state, &parse_name("Web"), "", &parse_name("db"), true).allowed);
     }
 }

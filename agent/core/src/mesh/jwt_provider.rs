@@ -9,17 +9,17 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::entry::{Entry, items};
+use super::entry::{Entry, array_items};
 use super::kinds::{JsonWebKeySet, JwtLocation, JwtProvider, LocalKeySet, NamedLocation, RemoteKeySet};
 use super::routing::RequestHead;
-use super::validation::{ValidationError, Within, invalid};
+use super::validation::{ErrorPathExt, ValidationError, invalid};
 use crate::acl::jwt::Jwt;
 pub use crate::acl::key_set::KeySet;
 use crate::state::tables::UnixMs;
 
 const DEFAULT_CLOCK_SKEW_S: u64 = 30;
 const DEFAULT_JWKS_CACHE_TTL: Duration = Duration::from_secs(300);
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_JWKS_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shortest time for which a remote key set is cached.
 const JWKS_CACHE_TTL_MIN: Duration = Duration::from_secs(1);
@@ -133,7 +133,8 @@ impl Provider {
         if let JwksSource::Remote(remote) = &self.keys { Some(remote) } else { None }
     }
 
-    /// Returns the name of the unsupported field that causes every token to be rejected, if any.
+    /// If the provider's key set uses an unsupported field, returns that field's name. Such a provider rejects every
+    /// token.
     pub fn unsupported_field(&self) -> Option<&'static str> {
         if let JwksSource::Unsupported(field) = self.keys { Some(field) } else { None }
     }
@@ -146,7 +147,7 @@ impl Provider {
         fetched: &KeyLookup<'_>,
         now_ms: UnixMs,
     ) -> Result<VerifiedToken, TokenRejection> {
-        let mut found = self.locations.iter().filter_map(|location| Some((location, location.token(request)?)));
+        let mut found = self.locations.iter().filter_map(|location| Some((location, location.extract_token(request)?)));
         let (location, token) = found.next().ok_or(TokenRejection::Missing)?;
         // Reject a request with two different tokens. Only the first is verified, but the service could read the
         // second.
@@ -199,7 +200,7 @@ impl Provider {
 
 /// Whether a claim is the string `wanted`, or a list that contains that string.
 pub(super) fn claim_includes(claim: &Value, wanted: &str) -> bool {
-    claim == wanted || items(Some(claim)).iter().any(|item| item == wanted)
+    claim == wanted || array_items(Some(claim)).iter().any(|item| item == wanted)
 }
 
 fn parse_header_name(name: &str, field: &str) -> Result<String, ValidationError> {
@@ -229,7 +230,7 @@ impl TokenLocation {
 
     /// Returns the request's token from this location. If the location occurs more than once in the request, the values
     /// are joined by commas, which makes the token invalid.
-    fn token(&self, request: &dyn RequestHead) -> Option<String> {
+    fn extract_token(&self, request: &dyn RequestHead) -> Option<String> {
         let values: Vec<String> = match self {
             TokenLocation::Header { name, prefix, .. } => {
                 let value = request.header(name)?;
@@ -300,7 +301,7 @@ impl JwksSource {
             provider: provider.to_owned(),
             uri: uri.to_owned(),
             cache: cache_ns.map_or(DEFAULT_JWKS_CACHE_TTL, Duration::from_nanos).max(JWKS_CACHE_TTL_MIN),
-            timeout: timeout_ms.map_or(DEFAULT_TIMEOUT, Duration::from_millis),
+            timeout: timeout_ms.map_or(DEFAULT_JWKS_FETCH_TIMEOUT, Duration::from_millis),
             ca_pem,
         }))
     }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Serialize, Serializer};
 
-use super::gateway::shapes;
+use super::gateway::entry_fields;
 use super::kinds;
 use super::shape::FieldShape;
 
@@ -41,18 +41,18 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// The listeners of an API gateway.
-    ApiGateway = "api-gateway", shapes::ApiGateway<'_>;
+    /// An API gateway and its listeners.
+    ApiGateway = "api-gateway", entry_fields::ApiGateway<'_>;
     /// The services that peers can use.
     ExportedServices = "exported-services", kinds::ExportedServices<'_>;
     /// The paths of a certificate and its private key.
-    FileSystemCertificate = "file-system-certificate", shapes::CertificateEntry<'_>;
+    FileSystemCertificate = "file-system-certificate", entry_fields::CertificateEntry<'_>;
     /// Routes HTTP requests at an API gateway.
-    HttpRoute = "http-route", shapes::HttpRoute<'_>;
+    HttpRoute = "http-route", entry_fields::HttpRoute<'_>;
     /// The listeners and services of an ingress gateway.
-    IngressGateway = "ingress-gateway", shapes::IngressGateway<'_>;
+    IngressGateway = "ingress-gateway", entry_fields::IngressGateway<'_>;
     /// A certificate and its private key.
-    InlineCertificate = "inline-certificate", shapes::CertificateEntry<'_>;
+    InlineCertificate = "inline-certificate", entry_fields::CertificateEntry<'_>;
     /// An issuer of JSON Web Tokens.
     JwtProvider = "jwt-provider", kinds::JwtProvider<'_>;
     /// The TLS and HTTP settings of the whole mesh.
@@ -70,14 +70,14 @@ kinds! {
     /// Splits the requests for a service by weight.
     ServiceSplitter = "service-splitter", kinds::ServiceSplitter<'_>;
     /// Routes TCP connections at an API gateway.
-    TcpRoute = "tcp-route", shapes::TcpRoute<'_>;
+    TcpRoute = "tcp-route", entry_fields::TcpRoute<'_>;
     /// The services behind a terminating gateway.
-    TerminatingGateway = "terminating-gateway", shapes::TerminatingGateway<'_>;
+    TerminatingGateway = "terminating-gateway", entry_fields::TerminatingGateway<'_>;
 }
 
 impl Kind {
-    /// The config entry kinds that configure a gateway. The name of each entry kind is also the service kind of the
-    /// corresponding gateway.
+    /// The config entry kinds that configure a gateway. Each name, such as `ingress-gateway`, is also the service kind
+    /// with which that gateway is registered.
     pub const GATEWAYS: [Kind; 3] = [Kind::IngressGateway, Kind::ApiGateway, Kind::TerminatingGateway];
 }
 

@@ -1,5 +1,5 @@
 //! The fields of each kind of config entry, as named in the API of Consul 1.8 and later. The fields of the
-//! gateways' kinds are in [`super::gateway::shapes`].
+//! gateways' kinds are in [`super::gateway::entry_fields`].
 //!
 //! Fields that only Envoy implements are stored and returned unchanged. [`super::report`] warns about them.
 
@@ -7,16 +7,19 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::block::{DurationText, NullableStrings, WithJson, blocks};
+use super::typed_views::{DecodedWithJson, DurationText, NullableStrings, blocks};
 
-/// The paths of the fields that have an effect in the `UpstreamConfig` of `service-defaults`.
-const EFFECTIVE_UPSTREAM_CONFIG_PATHS: &str = "Overrides.Name|Peer Defaults|Overrides.Protocol|ConnectTimeoutMs
+/// The supported fields of `UpstreamConfig` in `service-defaults`, as dotted paths separated by whitespace. Within one
+/// segment of a path, `|` separates alternatives: `Overrides.Name|Peer` stands for `Overrides.Name` and
+/// `Overrides.Peer`.
+const SUPPORTED_UPSTREAM_CONFIG_FIELDS: &str = "Overrides.Name|Peer Defaults|Overrides.Protocol|ConnectTimeoutMs
     Defaults|Overrides.Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
     Defaults|Overrides.PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx
     Defaults|Overrides.PassiveHealthCheck.MaxEjectionPercent|BaseEjectionTime";
 
-/// The paths of the fields that have an effect in the `Config` of `proxy-defaults`.
-const EFFECTIVE_PROXY_CONFIG_PATHS: &str = "Protocol|MaxInboundConnections|HandshakeTimeoutMs
+/// The supported fields of `Config` in `proxy-defaults`. The value is a list of field names, separated by `|` or
+/// whitespace.
+const SUPPORTED_PROXY_DEFAULTS_FIELDS: &str = "Protocol|MaxInboundConnections|HandshakeTimeoutMs
     LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs";
 
 blocks! {
@@ -29,7 +32,7 @@ blocks! {
         "MeshGateway" as mesh_gateway: MeshGatewayConfig<'a>, Always, Ignored;
         "Expose": Expose, Always, Applied;
         "ExternalSNI" as external_sni: &'a str, IfSet, Ignored;
-        "UpstreamConfig": &Value, IfSet, Only(EFFECTIVE_UPSTREAM_CONFIG_PATHS);
+        "UpstreamConfig": &Value, IfSet, Only(SUPPORTED_UPSTREAM_CONFIG_FIELDS);
         "Destination": &Value, IfSet, Ignored;
         "MaxInboundConnections": i64, IfSet, Applied;
         "LocalConnectTimeoutMs": i64, IfSet, Applied;
@@ -41,7 +44,7 @@ blocks! {
 
     /// The `proxy-defaults` entry. Its proxy settings are read by [`super::proxy_policy::ProxySettings`].
     struct ProxyDefaults<'a> {
-        "Config" as config: &'a Value, IfSet, Only(EFFECTIVE_PROXY_CONFIG_PATHS);
+        "Config" as config: &'a Value, IfSet, Only(SUPPORTED_PROXY_DEFAULTS_FIELDS);
         "Mode": &str, IfSet, Ignored;
         "TransparentProxy": &Value, IfSet, Ignored;
         "MutualTLSMode": &str, IfSet, Ignored;
@@ -72,7 +75,7 @@ blocks! {
 
     /// A `service-router` entry.
     struct ServiceRouter<'a> {
-        "Routes" as routes: Vec<WithJson<'a, ServiceRoute<'a>>>, Always, Applied;
+        "Routes" as routes: Vec<DecodedWithJson<'a, ServiceRoute<'a>>>, Always, Applied;
     }
 
     struct ServiceRoute<'a> {
@@ -81,7 +84,7 @@ blocks! {
     }
 
     struct RouteMatch<'a> {
-        "HTTP" as http: WithJson<'a, HttpMatch<'a>>, IfSet, Applied;
+        "HTTP" as http: DecodedWithJson<'a, HttpMatch<'a>>, IfSet, Applied;
     }
 
     struct HttpMatch<'a> {
@@ -156,7 +159,7 @@ blocks! {
     struct ServiceResolver<'a> {
         "DefaultSubset" as default_subset: &'a str, IfSet, Applied;
         "Subsets" as subsets: BTreeMap<&'a str, ResolverSubset<'a>>, IfSet, Applied;
-        "Redirect" as redirect: Option<WithJson<'a, Redirect<'a>>>, IfSet, Applied;
+        "Redirect" as redirect: Option<DecodedWithJson<'a, Redirect<'a>>>, IfSet, Applied;
         "Failover" as failover: BTreeMap<&'a str, ResolverFailover<'a>>, IfSet, Applied;
         "ConnectTimeout" as connect_timeout: DurationText<'a>, IfSet, Applied;
         "RequestTimeout" as request_timeout: DurationText<'a>, IfSet, Applied;
@@ -200,7 +203,7 @@ blocks! {
 
     /// A `service-intentions` entry.
     struct IntentionsEntry<'a> {
-        "Sources" as sources: Vec<WithJson<'a, IntentionSource<'a>>>, Always, Applied;
+        "Sources" as sources: Vec<DecodedWithJson<'a, IntentionSource<'a>>>, Always, Applied;
         "JWT": &Value, IfSet, Applied;
     }
 
@@ -282,7 +285,7 @@ blocks! {
     struct JwksCluster<'a> {
         "DiscoveryType": &str, IfSet, Ignored;
         "ConnectTimeout": DurationText<'a>, IfSet, Ignored;
-        "TLSCertificates" as certificates: WithJson<'a, JwksCertificates<'a>>, IfSet, Applied;
+        "TLSCertificates" as certificates: DecodedWithJson<'a, JwksCertificates<'a>>, IfSet, Applied;
     }
 
     struct JwksCertificates<'a> {

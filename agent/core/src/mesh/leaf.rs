@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::authority::{MeshCaRecord, Root, SpiffeId};
-use super::rotation::RootError;
+use super::rotation::RootCertError;
 use crate::state::tables::{Index, UnixMs};
 
 /// How far a leaf certificate is backdated, for hosts whose clock is behind.
@@ -30,7 +30,7 @@ pub struct LeafTemplate<'a> {
     pub common_name: String,
     /// The service's SPIFFE ID.
     pub uri: String,
-    /// The validity period, in whole seconds.
+    /// The validity period. Both ends are rounded down to whole seconds.
     pub valid_ms: Range<UnixMs>,
 }
 
@@ -44,10 +44,10 @@ impl MeshCaRecord {
         datacenter: &str,
         service: &str,
         now_ms: UnixMs,
-    ) -> Result<LeafTemplate<'_>, RootError> {
-        let root = self.active_root().ok_or(RootError::Missing)?;
+    ) -> Result<LeafTemplate<'_>, RootCertError> {
+        let root = self.active_root().ok_or(RootCertError::Missing)?;
         if root.until_ms <= now_ms {
-            return Err(RootError::Expired(root.until_ms));
+            return Err(RootCertError::Expired(root.until_ms));
         }
         let common_name = format!("{service}.svc.default.{}.consul", self.short_cluster_id());
         let name = SpiffeId {
@@ -97,7 +97,7 @@ pub struct Leaf {
     pub index: Index,
     /// The period, by this agent's clock, in which the certificate is served from the cache.
     pub fresh_ms: Range<UnixMs>,
-    /// The index of the roots when the certificate was requested.
+    /// The index of the CA roots when the certificate was requested. If that index changes, the certificate is stale.
     roots_index: Index,
 }
 
@@ -112,8 +112,10 @@ impl LeafCache {
         self.0.get(service).filter(|leaf| leaf.roots_index == roots_index && leaf.fresh_ms.contains(&now_ms)).cloned()
     }
 
-    /// Caches a new certificate. The new certificate gets a higher index than the service's previous certificate, even
-    /// if the signing server's clock is behind.
+    /// Caches a new certificate, and assigns the index that blocking queries see.
+    ///
+    /// The index is the time of signing. However, the signing server's clock may be behind, so the index is always at
+    /// least the previous certificate's index plus 1.
     pub fn insert(
         &mut self,
         service: &str,
@@ -154,7 +156,7 @@ mod tests {
     const HOUR: UnixMs = 3_600_000;
     const NOW: UnixMs = 1000 * HOUR;
 
-    fn sign_leaf(root_until_ms: UnixMs, now_ms: UnixMs) -> Result<SignedLeaf, RootError> {
+    fn sign_leaf(root_until_ms: UnixMs, now_ms: UnixMs) -> Result<SignedLeaf, RootCertError> {
         let mut ca = MeshCaRecord {
             roots: vec![Root { until_ms: root_until_ms, ..Root::default() }],
             ..MeshCaRecord::default()
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaf_is_cached_for_half_of_its_lifetime_excluding_the_backdated_period() {
+    fn a_leaf_certificate_is_cached_until_halfway_between_signing_and_expiry() {
         let mut cache = LeafCache::default();
         let leaf = cache_new_leaf(&mut cache, "web", NOW);
         assert_eq!((leaf.signed.from_ms, leaf.signed.until_ms), (NOW - HOUR, NOW + HOUR));
@@ -181,18 +183,18 @@ mod tests {
     #[test]
     fn a_leaf_never_outlives_its_root() {
         assert_eq!(sign_leaf(NOW + 5_500, NOW).unwrap().until_ms, NOW + 5_000);
-        assert_eq!(sign_leaf(NOW, NOW), Err(RootError::Expired(NOW)));
+        assert_eq!(sign_leaf(NOW, NOW), Err(RootCertError::Expired(NOW)));
         assert_eq!(sign_leaf(NOW, 5).unwrap().from_ms, 0);
     }
 
     #[test]
-    fn the_leaf_index_increases_even_if_the_signing_server_has_a_slow_clock() {
+    fn the_query_index_of_a_leaf_certificate_increases_even_if_the_clock_goes_backward() {
         let mut cache = LeafCache::default();
         assert_eq!([NOW, NOW - 9].map(|signed_ms| cache_new_leaf(&mut cache, "web", signed_ms).index), [NOW, NOW + 1]);
     }
 
     #[test]
-    fn the_cache_is_bounded() {
+    fn the_number_of_cached_leaf_certificates_is_bounded() {
         let mut cache = LeafCache::default();
         for service in 0..=CACHED_LEAVES_MAX {
             cache_new_leaf(&mut cache, &service.to_string(), NOW);
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leaf_is_not_due_for_renewal_despite_clock_skew() {
+    fn clock_skew_does_not_make_a_new_leaf_certificate_due_for_immediate_renewal() {
         let minute = 60_000;
         let renewal = |received| leaf_renewal_due_ms(1000 * minute, 1060 * minute, received * minute) / minute;
         assert_eq!([1000, 0, 1045, 9000].map(renewal), [1030, 30, 1046, 9001]);

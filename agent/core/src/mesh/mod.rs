@@ -1,8 +1,8 @@
 //! The rules of the service mesh. This module performs no I/O and no cryptography.
 //!
-//! [`entry`] decodes and stores config entries, and [`check`] validates them. [`intention`] authorizes connections.
-//! [`chain`] compiles discovery chains and routes connections through them. [`authority`] holds the
-//! state of the mesh CA.
+//! [`entry`] decodes and stores config entries, and [`check_entry`] validates them. [`intention`] authorizes
+//! connections. [`chain`] compiles discovery chains and routes connections through them. [`authority`] holds the state
+//! of the mesh CA.
 //!
 //! [`leaf`] and [`rotation`] decide what certificates contain and when they are renewed. [`authorization`] combines
 //! intentions with peering and the default policy.
@@ -17,7 +17,6 @@
 pub mod access;
 pub mod authority;
 pub mod authorization;
-mod block;
 pub mod ca_config;
 pub mod chain;
 pub mod entry;
@@ -38,12 +37,13 @@ pub mod rotation;
 pub mod routing;
 mod rules;
 mod shape;
-mod unlikely_values;
+mod typed_views;
 pub mod unsupported;
 mod validation;
+mod value_warnings;
 
 pub use entry::Entry;
 pub use kind::{Kind, UnknownKind};
-pub use rules::check;
+pub use rules::check_entry;
 pub use shape::ShapeError;
 pub use validation::ValidationError;

@@ -8,7 +8,7 @@ use super::intention::SERVICE_WILDCARD;
 /// The namespace of all local services.
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 
-/// Separates the namespace from the name in entry names. Service names cannot contain NUL.
+/// Separates the namespace from the service in the name of a config entry. Service names cannot contain NUL.
 const NAMESPACE_SEPARATOR: char = '\0';
 
 /// A service name qualified by a namespace. Either part may be a wildcard.
@@ -51,9 +51,9 @@ impl NamespacedName {
         }
     }
 
-    /// Parses the name of a config entry.
+    /// Splits the name of a `service-intentions` entry into a namespace and a service name.
     #[must_use]
-    pub fn of_entry(name: &str) -> NamespacedName {
+    pub fn from_config_entry_name(name: &str) -> NamespacedName {
         let (namespace, name) = name.split_once(NAMESPACE_SEPARATOR).unwrap_or((DEFAULT_NAMESPACE, name));
         NamespacedName::new(namespace, name)
     }

@@ -7,9 +7,9 @@ use std::borrow::Cow;
 
 use serde_json::Value;
 
-use super::block::blocks;
 use super::shape;
-use super::validation::{ValidationError, Within, invalid};
+use super::typed_views::blocks;
+use super::validation::{ErrorPathExt, ValidationError, invalid};
 
 blocks! {
     /// The content of the `HTTP` field of the `mesh` entry.
@@ -32,17 +32,17 @@ blocks! {
 
 /// How a proxy rewrites or rejects a request before it matches the request against any rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Normalization {
+pub struct RequestNormalizer {
     /// Whether the proxy withholds the `x-forwarded-client-cert` header from the service.
     pub sanitize_client_cert: bool,
     keeps_path: bool,
     merges_slashes: bool,
-    escaped_slashes: EscapedSlashes,
+    escaped_slashes: EscapedSlashAction,
     underscores: HeaderAction,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum EscapedSlashes {
+enum EscapedSlashAction {
     #[default]
     Keep,
     Reject,
@@ -67,29 +67,30 @@ pub enum HeaderAction {
 pub enum PathError {
     /// The request is rejected with status 400, for this reason.
     Invalid(&'static str),
-    /// The client is redirected to this path with status 307.
+    /// The request path contains an escaped slash, so the proxy responds with a 307 redirect. Contains the path to
+    /// redirect to.
     Redirect(String),
 }
 
-impl Normalization {
+impl RequestNormalizer {
     /// The strictest settings, used for a `mesh` entry that cannot be parsed. Version 0.6 stored the `HTTP` field
     /// without validation.
-    const STRICTEST: Normalization = Normalization {
+    const STRICTEST: RequestNormalizer = RequestNormalizer {
         sanitize_client_cert: true,
         keeps_path: false,
         merges_slashes: true,
-        escaped_slashes: EscapedSlashes::Reject,
+        escaped_slashes: EscapedSlashAction::Reject,
         underscores: HeaderAction::Reject,
     };
 
     /// Reads the normalization settings from the `mesh` entry. `mesh` is null if the entry does not exist.
     #[must_use]
-    pub fn read(mesh: &Value) -> Normalization {
-        Normalization::parse(&mesh["HTTP"]).unwrap_or(Normalization::STRICTEST)
+    pub fn from_mesh_entry(mesh: &Value) -> RequestNormalizer {
+        RequestNormalizer::parse(&mesh["HTTP"]).unwrap_or(RequestNormalizer::STRICTEST)
     }
 
-    /// Reads the `HTTP` field.
-    pub(super) fn parse(http: &Value) -> Result<Normalization, ValidationError> {
+    /// Parses the `HTTP` field of the `mesh` entry.
+    pub(super) fn parse(http: &Value) -> Result<RequestNormalizer, ValidationError> {
         let http = shape::read(http, MeshHttp::FIELDS).within("HTTP: ")?;
         let http = MeshHttp::of(&http);
         let fields = http.incoming.normalization;
@@ -98,10 +99,10 @@ impl Normalization {
             invalid!("HTTP.Incoming.RequestNormalization.{field} has the unknown value {value}: use {known}")
         };
         let escaped_slashes = match fields.escaped_slashes {
-            "" | "IMPLEMENTATION_SPECIFIC_DEFAULT" | "KEEP_UNCHANGED" => EscapedSlashes::Keep,
-            "REJECT_REQUEST" => EscapedSlashes::Reject,
-            "UNESCAPE_AND_REDIRECT" => EscapedSlashes::Redirect,
-            "UNESCAPE_AND_FORWARD" => EscapedSlashes::Unescape,
+            "" | "IMPLEMENTATION_SPECIFIC_DEFAULT" | "KEEP_UNCHANGED" => EscapedSlashAction::Keep,
+            "REJECT_REQUEST" => EscapedSlashAction::Reject,
+            "UNESCAPE_AND_REDIRECT" => EscapedSlashAction::Redirect,
+            "UNESCAPE_AND_FORWARD" => EscapedSlashAction::Unescape,
             other => {
                 let known = "KEEP_UNCHANGED, REJECT_REQUEST, UNESCAPE_AND_REDIRECT or UNESCAPE_AND_FORWARD";
                 return Err(unknown("PathWithEscapedSlashesAction", other, known));
@@ -115,7 +116,7 @@ impl Normalization {
                 return Err(unknown("HeadersWithUnderscoresAction", other, "ALLOW, DROP_HEADER or REJECT_REQUEST"));
             }
         };
-        Ok(Normalization {
+        Ok(RequestNormalizer {
             sanitize_client_cert: http.sanitize_client_cert,
             keeps_path: fields.keeps_path,
             merges_slashes: fields.merges_slashes,
@@ -124,10 +125,11 @@ impl Normalization {
         })
     }
 
-    /// Whether the settings restrict requests in a way that a proxy of version 0.6 would ignore.
+    /// Whether the settings make a proxy treat requests more strictly. Version 0.6 proxies would ignore these
+    /// restrictions.
     pub(super) fn has_restrictions(self) -> bool {
         self.sanitize_client_cert
-            || self.escaped_slashes != EscapedSlashes::Keep
+            || self.escaped_slashes != EscapedSlashAction::Keep
             || self.underscores != HeaderAction::Keep
     }
 
@@ -159,17 +161,18 @@ impl Normalization {
         let unescaped = unescape_slashes(&normal);
         let has_escaped_slash = unescaped != normal;
         match self.escaped_slashes {
-            EscapedSlashes::Reject if has_escaped_slash => {
+            EscapedSlashAction::Reject if has_escaped_slash => {
                 return Err(PathError::Invalid("the request path contains an escaped slash"));
             }
-            EscapedSlashes::Redirect | EscapedSlashes::Unescape => normal = unescaped,
-            EscapedSlashes::Keep | EscapedSlashes::Reject => {}
+            EscapedSlashAction::Redirect | EscapedSlashAction::Unescape => normal = unescaped,
+            EscapedSlashAction::Keep | EscapedSlashAction::Reject => {}
         }
         if !self.keeps_path {
             normal = remove_dot_segments(&normal);
         }
-        if has_escaped_slash && self.escaped_slashes == EscapedSlashes::Redirect {
-            // Merge slashes, because a redirect location that starts with two slashes would name another host.
+        if has_escaped_slash && self.escaped_slashes == EscapedSlashAction::Redirect {
+            // A redirect location that starts with two slashes would name another host, so merge repeated slashes in
+            // the location.
             return Err(PathError::Redirect(merge_slashes(&normal.replace('\\', "/"))));
         }
         Ok(Cow::Owned(if self.merges_slashes { merge_slashes(&normal) } else { normal }))
@@ -202,8 +205,8 @@ pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
     Cow::Owned(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Escapes the non-printable and non-ASCII bytes of a path. The result equals the path that the proxy sees, after
-/// normalization, when an ordinary client requests `path`.
+/// Percent-encodes the non-printable and non-ASCII bytes of `path`, as an ordinary client does in a request. The result
+/// can be compared with the normalized path of a request.
 pub(super) fn escape_as_request_path(path: &str) -> String {
     let escape = |byte: u8| if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     normalize_escapes(path).bytes().map(escape).collect()
@@ -291,8 +294,10 @@ mod tests {
 
     use super::*;
 
-    fn normalization_with(field: &str, value: impl Into<Value>) -> Normalization {
-        Normalization::read(&json!({"HTTP": [{"incoming": [{"request_normalization": {field: value.into()}}]}]}))
+    fn normalization_with(field: &str, value: impl Into<Value>) -> RequestNormalizer {
+        RequestNormalizer::from_mesh_entry(
+            &json!({"HTTP": [{"incoming": [{"request_normalization": {field: value.into()}}]}]}),
+        )
     }
 
     #[test]
@@ -309,15 +314,15 @@ mod tests {
             ("/.well-known//x%2fy%c3%a4", "/.well-known//x%2Fy%C3%A4"),
             ("/%%32e%%32e/é%", "/%252e%252e/é%25"),
         ] {
-            assert_eq!(Normalization::default().normalize_path(path).as_deref(), Ok(expected), "{path}");
+            assert_eq!(RequestNormalizer::default().normalize_path(path).as_deref(), Ok(expected), "{path}");
         }
         for path in ["", "admin", "/a%00"] {
-            assert!(matches!(Normalization::default().normalize_path(path), Err(PathError::Invalid(_))), "{path}");
+            assert!(matches!(RequestNormalizer::default().normalize_path(path), Err(PathError::Invalid(_))), "{path}");
         }
     }
 
     #[test]
-    fn the_mesh_entry_selects_how_slashes_and_underscores_are_treated() {
+    fn normalization_settings_control_slashes_in_paths_and_underscores_in_headers() {
         let slashes = |action: &str| normalization_with("PathWithEscapedSlashesAction", action);
         assert_eq!(normalization_with("MergeSlashes", true).normalize_path("//a///b/").as_deref(), Ok("/a/b/"));
         assert_eq!(
@@ -335,14 +340,14 @@ mod tests {
             [dropping.action_for_header("x_a"), dropping.action_for_header("x-a")],
             [HeaderAction::Drop, HeaderAction::Keep]
         );
-        assert_eq!(normalization_with("HeadersWithUnderscoresAction", "drop"), Normalization::STRICTEST);
-        assert_eq!(Normalization::read(&Value::Null), Normalization::default());
+        assert_eq!(normalization_with("HeadersWithUnderscoresAction", "drop"), RequestNormalizer::STRICTEST);
+        assert_eq!(RequestNormalizer::from_mesh_entry(&Value::Null), RequestNormalizer::default());
     }
 
     proptest! {
         #[test]
         fn normalization_is_idempotent_and_leaves_no_dot_segment(path in "/(/|\\.|%2e|%2F|%|%32|e|\\\\|a){0,12}") {
-            for settings in [Normalization::default(), normalization_with("PathWithEscapedSlashesAction", "UNESCAPE_AND_FORWARD")] {
+            for settings in [RequestNormalizer::default(), normalization_with("PathWithEscapedSlashesAction", "UNESCAPE_AND_FORWARD")] {
                 let normal = settings.normalize_path(&path).expect("the path has no null character");
                 let again = settings.normalize_path(&normal).expect("the path has no null character");
                 prop_assert_eq!(&again, &normal);

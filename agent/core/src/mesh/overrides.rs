@@ -2,18 +2,18 @@
 
 use agent_compat::duration;
 
-/// The overrides that affected a chain. The field of an override that had no effect is empty.
+/// The overrides that changed a discovery chain. A field is empty if its override had no effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Overrides {
+pub struct ChainOverrides {
     /// The mesh gateway mode.
     pub mesh_gateway: String,
-    /// The protocol.
+    /// The protocol that replaces the service's own, such as `grpc`.
     pub protocol: String,
     /// The connect timeout.
     pub connect_timeout: String,
 }
 
-impl Overrides {
+impl ChainOverrides {
     /// Returns the first 8 hex digits of the hash that Go's `hashstructure` package computes for the overrides.
     #[must_use]
     pub fn hash(&self) -> String {
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn override_hashes_are_the_same_as_in_consul() {
+    fn the_customization_hash_is_the_same_as_in_consul() {
         for (mesh_gateway, protocol, connect_timeout, expected) in [
             ("local", "grpc", "22s", "98809527"),
             ("", "grpc", "", "ef15b5b5"),
@@ -54,7 +54,7 @@ mod tests {
         ] {
             let [mesh_gateway, protocol, connect_timeout] =
                 [mesh_gateway, protocol, connect_timeout].map(str::to_owned);
-            assert_eq!(Overrides { mesh_gateway, protocol, connect_timeout }.hash(), expected);
+            assert_eq!(ChainOverrides { mesh_gateway, protocol, connect_timeout }.hash(), expected);
         }
     }
 }

@@ -31,7 +31,7 @@ pub fn may_read(allows: &PermissionCheck<'_>, kind: Kind, name: &str) -> bool {
 pub fn may_write(allows: &PermissionCheck<'_>, state: &State, entry: &Entry) -> bool {
     let replaced = Entry::find(state, entry.kind, &entry.name);
     let mut referenced =
-        SERVICE_REFERENCE_PATHS.iter().flat_map(|path| entry.select(path)).filter_map(|name| name.as_str());
+        SERVICE_REFERENCE_PATHS.iter().flat_map(|path| entry.values_at_path(path)).filter_map(|name| name.as_str());
     may_access(allows, Access::Write, entry.kind, &entry.name)
         && replaced.is_none_or(|replaced| may_access(allows, Access::Write, replaced.kind, &replaced.name))
         && referenced.all(|service| allows(Access::Read, Resource::Service(service)))
@@ -39,7 +39,9 @@ pub fn may_write(allows: &PermissionCheck<'_>, state: &State, entry: &Entry) -> 
 
 fn may_access(allows: &PermissionCheck<'_>, access: Access, kind: Kind, name: &str) -> bool {
     let allows_name = |name: &str| match (kind, access) {
-        (Kind::ServiceIntentions, _) => allows(access, Resource::Intention(&NamespacedName::of_entry(name).name)),
+        (Kind::ServiceIntentions, _) => {
+            allows(access, Resource::Intention(&NamespacedName::from_config_entry_name(name).name))
+        }
         (Kind::ProxyDefaults | Kind::Mesh, Access::Read) => true,
         (Kind::ProxyDefaults | Kind::Mesh | Kind::ExportedServices, _)
         | (Kind::HttpRoute | Kind::TcpRoute | Kind::JwtProvider, _)
@@ -78,7 +80,7 @@ mod tests {
             (json!({"Kind": "service-intentions", "Name": "\u{212a}afka"}), false),
             (json!({"Kind": "service-intentions", "Name": "*\0*"}), false),
         ] {
-            let entry = Entry::read(&written).expect("a well-formed entry");
+            let entry = Entry::decode(&written).expect("a well-formed entry");
             assert_eq!(may_write(&allows, &State::default(), &entry), expected, "{written}");
         }
     }

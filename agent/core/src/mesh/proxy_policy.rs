@@ -1,15 +1,15 @@
 //! The settings that proxies take from config entries, including TLS parameters and limits.
 //!
-//! These settings are stored without normalization, so the functions that read them accept every field name spelling
-//! that Consul accepts.
+//! These settings are stored as their author wrote them. The functions that read them therefore accept the same
+//! spellings of field names as Consul, such as `TLSMinVersion` and `tls_min_version`.
 
 use serde_json::Value;
 
-use super::block::{NullableStrings, blocks};
-use super::normalization::Normalization;
+use super::normalization::RequestNormalizer;
 use super::routing::{ExposedPath, InboundSettings, UpstreamSettings, flag_at, text_at};
 use super::shape::{self, values_at_path};
-use super::validation::{ValidationError, Within, invalid};
+use super::typed_views::{NullableStrings, blocks};
+use super::validation::{ErrorPathExt, ValidationError, invalid};
 
 blocks! {
     /// The content of the `TLS` field of the `mesh` entry.
@@ -33,7 +33,7 @@ const CIPHER_SUITES: [&str; 3] = [
     "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 
-/// The TLS parameters allowed in one direction.
+/// The TLS parameters allowed for either incoming or outgoing connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsParameters {
     /// Whether TLS 1.2 is allowed.
@@ -71,17 +71,17 @@ impl TlsPolicy {
 impl TlsParameters {
     /// Reads the TLS parameters for connections that use a mesh leaf certificate.
     pub(super) fn read(fields: &TlsConfig<'_>) -> Result<TlsParameters, ValidationError> {
-        TlsParameters::read_with_suites(fields, &CIPHER_SUITES)
+        TlsParameters::read_with_usable_suites(fields, &CIPHER_SUITES)
     }
 
-    /// Reads the TLS parameters for connections that use a certificate with either an ECDSA or an RSA key.
-    pub(super) fn read_for_any_key_type(fields: &TlsConfig<'_>) -> Result<TlsParameters, ValidationError> {
+    /// Like `read`, but also accepts RSA cipher suites, for a certificate whose key may be either ECDSA or RSA.
+    pub(super) fn read_allowing_rsa_suites(fields: &TlsConfig<'_>) -> Result<TlsParameters, ValidationError> {
         let rsa = CIPHER_SUITES.map(|name| name.replace("ECDSA", "RSA"));
         let usable: Vec<&str> = CIPHER_SUITES.into_iter().chain(rsa.iter().map(String::as_str)).collect();
-        TlsParameters::read_with_suites(fields, &usable)
+        TlsParameters::read_with_usable_suites(fields, &usable)
     }
 
-    fn read_with_suites(fields: &TlsConfig<'_>, usable: &[&str]) -> Result<TlsParameters, ValidationError> {
+    fn read_with_usable_suites(fields: &TlsConfig<'_>, usable: &[&str]) -> Result<TlsParameters, ValidationError> {
         let minor_version = |field: &str, version: &str, automatic: u8| match version {
             "" | "TLS_AUTO" => Ok(automatic),
             "TLSv1_0" => Ok(0),
@@ -113,7 +113,7 @@ pub struct ProxySettings {
     /// connections.
     pub tls: Result<TlsPolicy, ValidationError>,
     /// How requests are normalized.
-    pub normalization: Normalization,
+    pub normalization: RequestNormalizer,
     /// The settings for inbound traffic.
     pub inbound: InboundSettings,
     /// The paths that are reachable without mTLS.
@@ -143,11 +143,11 @@ impl ProxySettings {
         let defaults = values_at_path(entry, "UpstreamConfig.Defaults").into_iter().map(UpstreamSettings::read);
         ProxySettings {
             tls: TlsPolicy::read(&entry["TLS"]),
-            normalization: Normalization::read(entry),
-            inbound: InboundSettings::read(entry).or(InboundSettings::read(&entry["Config"])),
+            normalization: RequestNormalizer::from_mesh_entry(entry),
+            inbound: InboundSettings::read(entry).or_defaults(InboundSettings::read(&entry["Config"])),
             exposed: ExposedPath::read_all(&entry["Expose"]),
             access_logs: flag_at(entry, "AccessLogs.Enabled"),
-            upstream_defaults: defaults.fold(UpstreamSettings::default(), UpstreamSettings::or),
+            upstream_defaults: defaults.fold(UpstreamSettings::default(), UpstreamSettings::or_defaults),
             upstream_overrides: values_at_path(entry, "UpstreamConfig.Overrides").into_iter().map(upstream).collect(),
         }
     }
@@ -158,7 +158,7 @@ impl ProxySettings {
         let matches =
             |one: &&UpstreamOverride| one.service.eq_ignore_ascii_case(service) && one.peer.eq_ignore_ascii_case(peer);
         let overrides = self.upstream_overrides.iter().filter(matches).map(|one| one.settings);
-        overrides.fold(UpstreamSettings::default(), UpstreamSettings::or).or(self.upstream_defaults)
+        overrides.fold(UpstreamSettings::default(), UpstreamSettings::or_defaults).or_defaults(self.upstream_defaults)
     }
 }
 
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tls_settings_are_accepted_in_any_spelling_and_invalid_ones_are_rejected() {
+    fn tls_settings_accept_snake_case_names_and_reject_invalid_fields() {
         let policy = TlsPolicy::read(&json!([{"incoming": [{"tls_min_version": "TLSv1_3"}]}])).expect("valid settings");
         assert_eq!([policy.incoming.tls12, policy.incoming.tls13, policy.outgoing.tls12], [false, true, true]);
         for (field, value) in [
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upstream_override_wins_over_the_default() {
+    fn an_override_for_one_upstream_wins_over_the_defaults() {
         let entry = json!({"UpstreamConfig": {
             "defaults": {"limits": {"max_connections": "5"}},
             "Overrides": [{"Name": "DB", "Limits": {"MaxConnections": 9}}],

@@ -1,7 +1,7 @@
-//! Reports every part of a stored config entry that does not behave as written.
+//! Produces a warning for every part of a stored config entry that will not work as its author specified.
 //!
-//! The schema of each kind states the `Effect` of its fields. A field is reported unless the schema declares it
-//! effective. A new or misspelled field inside a free-form block therefore cannot go unnoticed.
+//! The schema of each kind states the `FieldEffect` of its fields. A field causes a warning unless the schema lists it
+//! as supported. A new or misspelled field inside a free-form block therefore cannot go unnoticed.
 
 use std::collections::BTreeSet;
 
@@ -9,27 +9,29 @@ use serde_json::{Value, json};
 
 use super::Kind;
 use super::access::{JwtRequirement, Permission};
-use super::chain::{EntryLookup, protocol};
+use super::chain::{EntryLookup, service_protocol};
 use super::entry::Entry;
-use super::gateway::shapes::TerminatingGateway;
+use super::gateway::entry_fields::TerminatingGateway;
 use super::intention::SERVICE_WILDCARD;
 use super::jwt_provider::Provider;
 use super::kinds::IntentionsEntry;
-use super::shape::{Effect, Shape, is_same_field_name, values_at_path};
-use super::{gateway, rules, unlikely_values, unsupported};
+use super::shape::{FieldEffect, Shape, is_same_field_name, values_at_path};
+use super::{gateway, rules, unsupported, value_warnings};
 use crate::state::State;
 
-/// The paths of the fields that have an effect in the `Config` of a registered proxy or gateway.
-const EFFECTIVE_REGISTERED_PROXY_PATHS: &str = "BindAddress|BindPort|Protocol|MaxInboundConnections|HandshakeTimeoutMs
+/// The supported fields of `Config` in the registration of a proxy or gateway. The value is a list of field names,
+/// separated by `|` or whitespace.
+const SUPPORTED_PROXY_FIELDS: &str = "BindAddress|BindPort|Protocol|MaxInboundConnections|HandshakeTimeoutMs
     LocalConnectTimeoutMs|LocalRequestTimeoutMs|LocalIdleTimeoutMs";
 
-/// The paths of the fields that have an effect in the `Config` of a registered proxy's upstream.
-const EFFECTIVE_REGISTERED_UPSTREAM_PATHS: &str =
+/// The supported fields of an upstream's `Config` in a proxy registration. The value is a list of dotted field paths,
+/// in which `a|b` means `a` or `b`.
+const SUPPORTED_UPSTREAM_FIELDS: &str =
     "Protocol|ConnectTimeoutMs Limits.MaxConnections|MaxPendingRequests|MaxConcurrentRequests
     PassiveHealthCheck.Interval|MaxFailures|EnforcingConsecutive5xx|MaxEjectionPercent|BaseEjectionTime";
 
-/// Pairs of a field name and a value that cause no warning, because proxies already behave as the value specifies.
-const UNREPORTED_DEFAULT_VALUES: [(&str, &str); 5] = [
+/// Settings, as (field name, value), that match what proxies do anyway. They cause no warning.
+const HARMLESS_FIELD_VALUES: [(&str, &str); 5] = [
     ("Namespace", "default"),
     ("Namespace", "*"),
     ("Partition", "default"),
@@ -43,8 +45,8 @@ const NO_MESH_GATEWAY_REASON: &str = "the servers relay connections to other dat
 const UNKNOWN_FIELD_REASON: &str = "it is misspelled, or lictor's proxy does not implement it";
 const ALWAYS_MTLS_REASON: &str = "proxies always require mTLS";
 
-/// Each pair holds a field name and the reason why that field has no effect. The warning about a field uses the first
-/// pair whose name occurs in that field's path.
+/// Explains why a field has no effect, as (field name, reason). A pair also covers the fields below the named field. If
+/// several pairs match, the warning uses the first.
 const INEFFECTIVE_FIELD_REASONS: [(&str, &str); 11] = [
     ("MeshGateway", NO_MESH_GATEWAY_REASON),
     ("Peering", NO_MESH_GATEWAY_REASON),
@@ -61,8 +63,9 @@ const INEFFECTIVE_FIELD_REASONS: [(&str, &str); 11] = [
 
 /// The warnings that depend only on the entry.
 #[must_use]
-pub fn standalone_entry_warnings(entry: &Entry) -> Vec<String> {
-    let mut warnings: Vec<String> = unsupported::check(entry).err().iter().map(ToString::to_string).collect();
+pub fn single_entry_warnings(entry: &Entry) -> Vec<String> {
+    let mut warnings: Vec<String> =
+        unsupported::check_restrictions(entry).err().iter().map(ToString::to_string).collect();
     warnings.extend(ineffective_fields(entry).iter().map(|path| {
         let known = INEFFECTIVE_FIELD_REASONS
             .iter()
@@ -72,7 +75,7 @@ pub fn standalone_entry_warnings(entry: &Entry) -> Vec<String> {
     let invalid = rules::check_routing(entry).err();
     warnings.extend(invalid.map(|why| format!("requests that reach an invalid route or split fail: {why}")));
     warnings.extend(header_variable_warnings(entry));
-    warnings.extend(unlikely_values::unlikely_value_warnings(&Value::Object(entry.members.clone())));
+    warnings.extend(value_warnings::suspicious_value_warnings(&Value::Object(entry.members.clone())));
     match entry.kind {
         Kind::ServiceIntentions => warnings.extend(invalid_source_warnings(entry)),
         Kind::JwtProvider => warnings.extend(unusable_provider_warning(entry)),
@@ -82,23 +85,27 @@ pub fn standalone_entry_warnings(entry: &Entry) -> Vec<String> {
     warnings.iter().map(|warning| collapse_whitespace(warning)).collect()
 }
 
-/// Returns the warnings that depend on the entry and on the entries that it refers to.
+/// Returns the warnings about `entry`, including those that arise from the entries that it refers to.
 #[must_use]
 pub fn warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
-    [standalone_entry_warnings(entry), reference_warnings(entry, find)].concat()
+    [single_entry_warnings(entry), cross_entry_warnings(entry, find)].concat()
 }
 
 /// Returns all warnings for an entry, including warnings about the other entries that depend on it.
 #[must_use]
-pub fn warnings_in_state(entry: &Entry, state: &State) -> Vec<String> {
+pub fn all_entry_warnings(entry: &Entry, state: &State) -> Vec<String> {
     let mut all = warnings(entry, &|kind, name| Entry::find(state, kind, name));
-    all.extend(unlikely_values::conflict_warnings(entry, state).iter().map(|warning| collapse_whitespace(warning)));
+    all.extend(
+        value_warnings::warnings_about_other_entries(entry, state).iter().map(|warning| collapse_whitespace(warning)),
+    );
     all
 }
 
-/// Returns warnings about what would break if the entry with this kind and name were deleted. Each warning is paired
-/// with the entry that the deletion would affect. If a `service-defaults` entry is deleted, the warnings are paired
-/// with that entry itself.
+/// Returns warnings about what would break if the entry with this kind and name were deleted.
+///
+/// Each warning is paired with the entry to report it under. That is normally the entry that would break, such as a
+/// route whose gateway is deleted. The warnings about deleting a `service-defaults` entry are all paired with the
+/// deleted entry.
 #[must_use]
 pub fn deletion_warnings(kind: Kind, name: &str, state: &State) -> Vec<(Entry, String)> {
     let dependent_kinds: &[Kind] = match kind {
@@ -112,12 +119,12 @@ pub fn deletion_warnings(kind: Kind, name: &str, state: &State) -> Vec<(Entry, S
     let after = |kind: Kind, name: &str| before(kind, name).filter(|entry| !is_deleted(entry));
     let mut added = Vec::new();
     if let Some(deleted) = before(kind, name).filter(|entry| entry.kind == Kind::ServiceDefaults) {
-        let effects = unlikely_values::defaults_deletion_warnings(name, state, &after);
+        let effects = value_warnings::service_defaults_deletion_warnings(name, state, &after);
         added.extend(effects.iter().map(|warning| (deleted.clone(), collapse_whitespace(warning))));
     }
     for entry in dependent_kinds.iter().flat_map(|kind| Entry::list(state, Some(*kind))) {
-        let known = reference_warnings(&entry, &before);
-        let new = reference_warnings(&entry, &after).into_iter().filter(|warning| !known.contains(warning));
+        let known = cross_entry_warnings(&entry, &before);
+        let new = cross_entry_warnings(&entry, &after).into_iter().filter(|warning| !known.contains(warning));
         added.extend(new.map(|warning| (entry.clone(), warning)));
     }
     added
@@ -129,24 +136,22 @@ pub fn deletion_warnings(kind: Kind, name: &str, state: &State) -> Vec<(Entry, S
 pub fn registration_warnings(service: &Value) -> Vec<String> {
     let (mut ineffective, mut warnings) = (BTreeSet::new(), Vec::new());
     for proxy in ["Proxy", "Connect.SidecarService.Proxy"].iter().flat_map(|path| values_at_path(service, path)) {
-        for (path, listed) in
-            [("Config", EFFECTIVE_REGISTERED_PROXY_PATHS), ("Upstreams.Config", EFFECTIVE_REGISTERED_UPSTREAM_PATHS)]
-        {
+        for (path, listed) in [("Config", SUPPORTED_PROXY_FIELDS), ("Upstreams.Config", SUPPORTED_UPSTREAM_FIELDS)] {
             let patterns: Vec<&str> = listed.split_whitespace().collect();
             for (name, value) in values_at_path(proxy, path).into_iter().filter_map(Value::as_object).flatten() {
                 collect_ineffective_fields(name, value, path, &patterns, &mut ineffective);
             }
         }
         let upstreams = json!({"UpstreamConfig": {"Defaults": values_at_path(proxy, "Upstreams.Config")}});
-        let of_upstreams = unlikely_values::unlikely_value_warnings(&upstreams);
-        warnings.extend(unlikely_values::unlikely_value_warnings(proxy));
+        let of_upstreams = value_warnings::suspicious_value_warnings(&upstreams);
+        warnings.extend(value_warnings::suspicious_value_warnings(proxy));
         warnings.extend(of_upstreams.iter().map(|warning| warning.replace("UpstreamConfig.*", "Upstreams.Config")));
     }
     warnings.extend(ineffective.iter().map(|path| format!("{path} has no effect: {UNKNOWN_FIELD_REASON}")));
     warnings.iter().map(|warning| format!("Proxy.{}", collapse_whitespace(warning))).collect()
 }
 
-fn reference_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
+fn cross_entry_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let found = if entry.kind == Kind::ServiceIntentions {
         missing_prerequisite_warnings(entry, find)
     } else {
@@ -159,23 +164,26 @@ fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the paths of the fields in `shape` that can be set without a warning, in the syntax of [`Effect::Only`].
-/// Returns `None` if every field can be set without a warning.
-fn effective_paths(shape: &Shape) -> Option<Vec<String>> {
+/// Lists the supported fields of `shape`. Setting any other field causes a "has no effect" warning. Returns `None` if
+/// everything in `shape` is supported.
+///
+/// Each field is given as a path with dots, such as `Outer.Inner`. As in [`FieldEffect::Only`], `*` matches any field
+/// name, and `a|b` matches either name.
+fn supported_field_paths(shape: &Shape) -> Option<Vec<String>> {
     let below = |name: &str, paths: Vec<String>| paths.iter().map(|path| format!("{name}.{path}")).collect::<Vec<_>>();
     let fields = match shape {
         Shape::Object(fields) => fields,
-        Shape::List(item) => return effective_paths(item),
-        Shape::Map(item) => return effective_paths(item).map(|paths| below("*", paths)),
+        Shape::List(item) => return supported_field_paths(item),
+        Shape::Map(item) => return supported_field_paths(item).map(|paths| below("*", paths)),
         Shape::Text | Shape::Flag | Shape::Integer | Shape::Number | Shape::Duration | Shape::Any => return None,
     };
     let (mut paths, mut has_ineffective_field) = (Vec::new(), false);
     for field in *fields {
         let inner = match field.effect {
-            Effect::Applied => effective_paths(&field.shape),
-            Effect::Only(listed) => Some(listed.split_whitespace().map(str::to_owned).collect()),
-            Effect::Checked | Effect::Informational => None,
-            Effect::Ignored => Some(Vec::new()),
+            FieldEffect::Applied => supported_field_paths(&field.shape),
+            FieldEffect::Only(listed) => Some(listed.split_whitespace().map(str::to_owned).collect()),
+            FieldEffect::Checked | FieldEffect::Informational => None,
+            FieldEffect::Ignored => Some(Vec::new()),
         };
         has_ineffective_field |= inner.is_some();
         paths.extend(inner.map_or_else(|| vec![field.name.to_owned()], |inner| below(field.name, inner)));
@@ -185,7 +193,7 @@ fn effective_paths(shape: &Shape) -> Option<Vec<String>> {
 
 /// The paths of the fields that are set but have no effect.
 fn ineffective_fields(entry: &Entry) -> BTreeSet<String> {
-    let Some(effective) = effective_paths(&Shape::Object(entry.kind.fields())) else { return BTreeSet::new() };
+    let Some(effective) = supported_field_paths(&Shape::Object(entry.kind.fields())) else { return BTreeSet::new() };
     let patterns: Vec<&str> = effective.iter().map(String::as_str).chain(["Meta"]).collect();
     let mut found = BTreeSet::new();
     for (name, value) in &entry.members {
@@ -195,7 +203,7 @@ fn ineffective_fields(entry: &Entry) -> BTreeSet<String> {
 }
 
 /// Searches the field `name` and its descendants for fields that have no effect, and adds their paths to `found`.
-/// `patterns` are the effective paths, relative to `parent`.
+/// `patterns` are the paths of the supported fields, relative to `parent`.
 fn collect_ineffective_fields(
     name: &str,
     value: &Value,
@@ -209,8 +217,8 @@ fn collect_ineffective_fields(
     });
     let below: Vec<&str> = matching.collect();
     if below.contains(&"")
-        || !is_set(value)
-        || UNREPORTED_DEFAULT_VALUES.iter().any(|(field, usual)| is_same_field_name(name, field) && value == usual)
+        || !has_any_value(value)
+        || HARMLESS_FIELD_VALUES.iter().any(|(field, usual)| is_same_field_name(name, field) && value == usual)
     {
         return;
     }
@@ -225,8 +233,10 @@ fn collect_ineffective_fields(
     }
 }
 
-fn is_set(value: &Value) -> bool {
-    values_at_path(value, "").into_iter().any(|item| item.as_object().is_none_or(|fields| fields.values().any(is_set)))
+fn has_any_value(value: &Value) -> bool {
+    values_at_path(value, "")
+        .into_iter()
+        .any(|item| item.as_object().is_none_or(|fields| fields.values().any(has_any_value)))
 }
 
 /// Returns a warning for each header value with a `%NAME%` variable. Envoy replaces such variables, but lictor's proxy
@@ -239,7 +249,7 @@ fn header_variable_warnings(entry: &Entry) -> BTreeSet<String> {
         let name = value.split_once('%').and_then(|(_, rest)| rest.split_once('%')).map_or("", |(name, _)| name);
         name.bytes().take_while(u8::is_ascii_uppercase).count() > 2
     };
-    let values = paths.flat_map(|path| entry.select(&path)).filter_map(Value::as_str).filter(is_variable);
+    let values = paths.flat_map(|path| entry.values_at_path(&path)).filter_map(Value::as_str).filter(is_variable);
     values.map(|value| format!("the header value {value:?} is sent as written: variables have no effect")).collect()
 }
 
@@ -251,7 +261,7 @@ fn invalid_source_warnings(entry: &Entry) -> Vec<String> {
     let denied = sources.iter().filter_map(|source| {
         let why = match unsupported::unsupported_source_field(source) {
             Some(field) => format!("{field} is not supported: remove the field"),
-            None => format!("the source is invalid: {}", Permission::of_source(source).err()?),
+            None => format!("the source is invalid: {}", Permission::read_all(source).err()?),
         };
         Some(format!("this entry denies all connections from {:?}, because {why}", source.name))
     });
@@ -262,12 +272,14 @@ fn invalid_source_warnings(entry: &Entry) -> Vec<String> {
 /// use HTTP, or if a required JWT provider is missing.
 fn missing_prerequisite_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let (name, mut warnings) = (&entry.name, Vec::new());
-    let uses =
-        [("JWT", unsupported::requires_jwt(entry)), ("Permissions", !entry.select("Sources.Permissions").is_empty())];
+    let uses = [
+        ("JWT", unsupported::requires_jwt(entry)),
+        ("Permissions", !entry.values_at_path("Sources.Permissions").is_empty()),
+    ];
     for (field, _) in uses.into_iter().filter(|(_, is_used)| *is_used) {
         if name == SERVICE_WILDCARD {
             warnings.push(format!("{field} denies all matching connections to services whose protocol is tcp"));
-        } else if !["http", "http2", "grpc"].contains(&protocol(find, name).as_str()) {
+        } else if !["http", "http2", "grpc"].contains(&service_protocol(find, name).as_str()) {
             warnings.push(format!(
                 "{field} applies to HTTP requests, so this entry denies all matching connections to {name:?}: set \
                  Protocol to http, http2 or grpc in its service-defaults entry"
@@ -276,7 +288,7 @@ fn missing_prerequisite_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<S
     }
     let paths = ["JWT.Providers.Name", "Sources.Permissions.JWT.Providers.Name"];
     let providers: BTreeSet<&str> =
-        paths.iter().flat_map(|path| entry.select(path)).filter_map(Value::as_str).collect();
+        paths.iter().flat_map(|path| entry.values_at_path(path)).filter_map(Value::as_str).collect();
     for provider in providers.into_iter().filter(|provider| find(Kind::JwtProvider, provider).is_none()) {
         warnings
             .push(format!("the jwt-provider entry {provider:?} does not exist, so proxies accept none of its JWTs"));
@@ -305,7 +317,7 @@ mod tests {
 
     fn entry(kind: &str, mut fields: Value) -> Entry {
         (fields["Kind"], fields["Name"]) = (kind.into(), "web".into());
-        Entry::read(&fields).expect("a well-formed entry")
+        Entry::decode(&fields).expect("a well-formed entry")
     }
 
     #[test]

@@ -19,11 +19,11 @@ pub const PRIVATE_KEY_SETTING: &str = "PrivateKey";
 pub const REPLACE_ROOT_HINT: &str = "supply a new RootCert and PrivateKey with `lictor connect ca set-config`";
 
 /// How far a generated root is backdated. The clock of a host without a clock battery can be years behind.
-const BACKDATE_MS: UnixMs = 2 * 365 * 24 * 3600 * 1000;
+const ROOT_BACKDATE_MS: UnixMs = 2 * 365 * 24 * 3600 * 1000;
 
 /// Why a root cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RootError {
+pub enum RootCertError {
     /// The CA has no root.
     #[error("the mesh CA has no root certificate")]
     Missing,
@@ -54,7 +54,7 @@ pub fn timestamp(at_ms: UnixMs) -> String {
 pub enum RootSource<'a> {
     /// A generated certificate for a generated key.
     Generated,
-    /// A generated certificate for this key.
+    /// The CA generates the certificate, using the private key in this variant.
     Key(&'a str),
     /// The operator's certificate.
     Supplied {
@@ -69,12 +69,12 @@ impl<'a> RootSource<'a> {
     /// Reads the `RootCert` and `PrivateKey` settings.
     ///
     /// # Errors
-    /// A certificate has no key.
-    pub fn of(config: &'a Map<String, Value>) -> Result<Self, RootError> {
+    /// `RootCert` is set without `PrivateKey`.
+    pub fn from_config(config: &'a Map<String, Value>) -> Result<Self, RootCertError> {
         let pem = |name: &str| config.get(name).and_then(Value::as_str).filter(|pem| !pem.is_empty());
         match (pem("RootCert"), pem(PRIVATE_KEY_SETTING)) {
             (Some(certificate), Some(key)) => Ok(RootSource::Supplied { certificate, key }),
-            (Some(_), None) => Err(RootError::KeyMissing),
+            (Some(_), None) => Err(RootCertError::KeyMissing),
             (None, key) => Ok(key.map_or(RootSource::Generated, RootSource::Key)),
         }
     }
@@ -94,21 +94,21 @@ pub struct RootTemplate<'a> {
 }
 
 impl MeshCaRecord {
-    /// The parameters of a root that is created now with these settings.
+    /// Returns the parameters for a new root that is created at `now_ms` with the CA settings in `config`.
     pub fn root_template(&self, config: &Map<String, Value>, now_ms: UnixMs) -> RootTemplate<'_> {
         let serial = self.roots.iter().map(|root| root.serial).max().unwrap_or(0) + 1;
         let ttl_ms = root_ttl_ms(config).unwrap_or(ROOT_TTL_MS);
         RootTemplate {
             serial,
             common_name: self.generated_root_common_name(serial),
-            valid_ms: now_ms.saturating_sub(BACKDATE_MS)..now_ms.saturating_add(ttl_ms),
+            valid_ms: now_ms.saturating_sub(ROOT_BACKDATE_MS)..now_ms.saturating_add(ttl_ms),
             cross_signer: self.active_root().filter(|root| !root.private_key.is_empty() && now_ms < root.until_ms),
         }
     }
 
-    /// Returns the source of the next root if an automatic renewal is due. The callback `common_name` returns the
-    /// subject's common name from a PEM certificate.
-    pub fn root_source_if_renewal_due(
+    /// If the active root is due for automatic renewal, returns how to create its replacement. The callback
+    /// `common_name` returns the subject's common name from a PEM certificate.
+    pub fn root_renewal_if_due(
         &self,
         now_ms: UnixMs,
         common_name: impl FnOnce(&str) -> Option<String>,
@@ -118,8 +118,11 @@ impl MeshCaRecord {
         is_generated.then_some(RootSource::Key(&root.private_key))
     }
 
-    /// Activates a configured root, unless that root is already active. A supplied certificate counts as a new root
-    /// even if it has the current key.
+    /// Activates `next`, unless it is the same as the active root. What counts as the same depends on `source`:
+    ///
+    /// - A root that the operator supplied is compared by its certificate. A new certificate for the current key is a
+    ///   new root.
+    /// - A generated root is compared by its private key.
     pub fn rotate(&mut self, next: Root, source: RootSource<'_>, now_ms: UnixMs) {
         let is_active = self.active_root().is_some_and(|active| match source {
             RootSource::Supplied { .. } => active.certificate.trim() == next.certificate.trim(),
@@ -146,11 +149,11 @@ impl MeshCaRecord {
 ///
 /// # Errors
 /// The root has expired or is not valid yet.
-pub fn check_validity(valid_ms: Range<UnixMs>, now_ms: UnixMs) -> Result<(), RootError> {
+pub fn check_validity(valid_ms: Range<UnixMs>, now_ms: UnixMs) -> Result<(), RootCertError> {
     if valid_ms.end <= now_ms {
-        Err(RootError::SuppliedExpired(valid_ms.end))
+        Err(RootCertError::SuppliedExpired(valid_ms.end))
     } else if now_ms < valid_ms.start {
-        Err(RootError::NotYetValid(valid_ms.start))
+        Err(RootCertError::NotYetValid(valid_ms.start))
     } else {
         Ok(())
     }
@@ -184,7 +187,7 @@ mod tests {
             ("Example Corp", ROOT_TTL_MS + 1, None),
         ] {
             assert!(
-                ca_with_root_named(name).root_source_if_renewal_due(now_ms, |pem| Some(pem.to_owned())) == expected,
+                ca_with_root_named(name).root_renewal_if_due(now_ms, |pem| Some(pem.to_owned())) == expected,
                 "{name} at {now_ms}"
             );
         }
@@ -210,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_new_root_must_be_valid_now() {
-        let expected = [Err(RootError::NotYetValid(10)), Ok(()), Err(RootError::SuppliedExpired(20))];
+        let expected = [Err(RootCertError::NotYetValid(10)), Ok(()), Err(RootCertError::SuppliedExpired(20))];
         assert_eq!([9, 10, 20].map(|now_ms| check_validity(10..20, now_ms)), expected);
     }
 }

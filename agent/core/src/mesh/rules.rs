@@ -7,14 +7,14 @@ use serde_json::Value;
 
 use super::Kind;
 use super::entry::{Entry, objects_mut};
-use super::gateway::shapes::{IngressGateway, LinkedService, TerminatingGateway};
+use super::gateway::entry_fields::{IngressGateway, LinkedService, TerminatingGateway};
 use super::jwt_provider::Provider;
 use super::kinds::{
     ExportedServices, HeaderCondition, QueryCondition, ServiceDefaults, ServiceResolver, ServiceRoute, ServiceRouter,
     ServiceSplit, ServiceSplitter,
 };
 use super::routing::{HeaderChanges, RequestMatch, RoutePolicy};
-use super::validation::{ValidationError, Within, invalid};
+use super::validation::{ErrorPathExt, ValidationError, invalid};
 use super::{gateway, intention, unsupported};
 use crate::filter::{Filter, RecordKind};
 
@@ -25,14 +25,14 @@ const TOTAL_WEIGHT: f64 = 100.0;
 ///
 /// # Errors
 /// The entry is invalid. The error names the invalid field.
-pub fn check(entry: &mut Entry) -> Result<(), ValidationError> {
+pub fn check_entry(entry: &mut Entry) -> Result<(), ValidationError> {
     if entry.name.is_empty() {
         return Err(invalid!("Name is required"));
     }
     if entry.name.contains(char::is_control) {
         return Err(invalid!("Name must not contain control characters"));
     }
-    unsupported::check(entry)?;
+    unsupported::check_restrictions(entry)?;
     match entry.kind {
         Kind::ServiceDefaults => {
             let protocol = ServiceDefaults::of(&entry.members).protocol.to_lowercase();
@@ -48,7 +48,7 @@ pub fn check(entry: &mut Entry) -> Result<(), ValidationError> {
         Kind::ExportedServices => check_exported_services(entry),
         Kind::JwtProvider => Provider::read(entry).map(drop),
         Kind::ApiGateway | Kind::HttpRoute | Kind::TcpRoute | Kind::InlineCertificate | Kind::FileSystemCertificate => {
-            gateway::check(entry)
+            gateway::check_entry(entry)
         }
         _ => Ok(()),
     }?;
@@ -138,7 +138,7 @@ fn check_splitter(entry: &Entry) -> Result<(), ValidationError> {
         }
         sum += weight;
     }
-    // Round the difference to a multiple of 0.01, so that a tiny deviation from the total is accepted.
+    // The weights must add up to 100. Allow a rounding error of less than 0.005.
     match ((sum - TOTAL_WEIGHT) * 100.0).round() == 0.0 {
         true => Ok(()),
         false => Err(invalid!("the sum of all split weights must be 100, not {sum:.6}")),
@@ -313,12 +313,12 @@ mod tests {
         let mut written = members;
         written["Kind"] = kind.into();
         written["Name"] = "db".into();
-        let mut entry = Entry::read(&written).expect("a well-formed entry");
-        check(&mut entry).err().map(|error| error.to_string()).unwrap_or_default()
+        let mut entry = Entry::decode(&written).expect("a well-formed entry");
+        check_entry(&mut entry).err().map(|error| error.to_string()).unwrap_or_default()
     }
 
     #[test]
-    fn invalid_entries_are_rejected() {
+    fn invalid_config_entries_are_rejected() {
         let v1 = json!({"v1": {"Filter": "Service.Meta.version == v1"}});
         for (kind, members, expected) in [
             ("service-splitter", json!({}), "no splits configured"),

@@ -30,25 +30,25 @@ pub(super) enum Shape {
     Object(&'static [FieldShape]),
 }
 
-/// The schema of a field. [`super::block::blocks!`] generates these values.
+/// The schema of a field. [`super::typed_views::blocks!`] generates these values.
 pub(super) struct FieldShape {
     /// The name in Consul's API.
     pub name: &'static str,
     pub shape: Shape,
     pub visibility: FieldVisibility,
-    pub effect: Effect,
+    pub effect: FieldEffect,
 }
 
 /// Whether a field takes effect. [`super::report`] warns about a field that is set but has no effect.
 #[derive(Clone, Copy)]
-pub(super) enum Effect {
+pub(super) enum FieldEffect {
     /// The field takes effect. The fields of a nested object state their own effects.
     Applied,
     /// Only these paths inside a free-form field take effect. Whitespace separates the paths, and a path covers all
     /// fields below it. `*` matches any field, and `a|b` matches the field `a` or `b`.
     Only(&'static str),
-    /// The field is not implemented. Setting the field causes a specific action instead of the general warning: for
-    /// example, the entry is rejected, or connections are denied.
+    /// The feature behind this field is not implemented, and a dedicated check deals with that. For example, the check
+    /// rejects the entry or denies connections. The general "has no effect" warning is therefore left out.
     Checked,
     /// The field is metadata, or a setting that proxies do not need. Setting the field causes no warning.
     Informational,
@@ -56,7 +56,7 @@ pub(super) enum Effect {
     Ignored,
 }
 
-/// When a field is included in the result.
+/// Whether an empty field appears in the decoded object.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FieldVisibility {
     /// The field is always included.
@@ -71,7 +71,7 @@ pub enum ShapeError {
     /// Fields have the wrong type. Each item describes one field.
     #[error("{} error(s) decoding:\n\n* {}", .0.len(), .0.join("\n* "))]
     WrongTypes(Vec<String>),
-    /// Fields are not in the schema. Each item describes one field.
+    /// The value has fields that the schema does not define. Each item describes one field.
     #[error("{}", error_list(.0))]
     UnknownFields(Vec<String>),
 }
@@ -81,7 +81,7 @@ pub enum ShapeError {
 /// # Errors
 /// The value does not match the schema. Type errors take precedence over unknown fields.
 pub(super) fn read(value: &Value, members: &'static [FieldShape]) -> Result<Map<String, Value>, ShapeError> {
-    let mut reader = Reader::default();
+    let mut reader = LenientDecoder::default();
     let found = reader.decode_object(value, members, "");
     if !reader.mistakes.is_empty() {
         return Err(ShapeError::WrongTypes(reader.mistakes));
@@ -93,7 +93,7 @@ pub(super) fn read(value: &Value, members: &'static [FieldShape]) -> Result<Map<
 }
 
 #[derive(Default)]
-struct Reader {
+struct LenientDecoder {
     mistakes: Vec<String>,
     unknown: Vec<String>,
 }
@@ -123,8 +123,8 @@ pub(super) fn values_at_path_in_object<'a>(fields: &'a Map<String, Value>, path:
     matching.flat_map(|(_, value)| values_at_path(value, rest)).collect()
 }
 
-/// Returns the fields of the object at `path`. The path has one key for each enclosing object or map, and no key for a
-/// list.
+/// Returns the fields of the object at `path`. Each item of `path` is a field name or a map key. List indexes are left
+/// out of `path`.
 pub(super) fn fields_at(shape: &Shape, path: &[&str]) -> Option<&'static [FieldShape]> {
     match (shape, path) {
         (Shape::Object(fields), []) => Some(fields),
@@ -162,7 +162,7 @@ fn is_unset(value: &Value) -> bool {
     }
 }
 
-impl Reader {
+impl LenientDecoder {
     fn decode_object(&mut self, value: &Value, members: &'static [FieldShape], path: &str) -> Map<String, Value> {
         let mut found = Map::new();
         for FieldShape { name, shape, visibility, .. } in members {
@@ -311,11 +311,11 @@ fn decode_number(value: &Value) -> Result<Value, String> {
     // `float32` value, convert it back to its short decimal form.
     let half = number as f32;
     let number = if f64::from(half) == number { half.to_string().parse().unwrap_or(number) } else { number };
-    Ok(compact_number(number))
+    Ok(number_to_json(number))
 }
 
 /// Converts a number to JSON, as an integer if it has no fractional part.
-pub(super) fn compact_number(number: f64) -> Value {
+pub(super) fn number_to_json(number: f64) -> Value {
     match number.fract() == 0.0 && number.abs() < 1e15 {
         true => (number as i64).into(),
         false => Number::from_f64(number).map_or(Value::Null, Value::Number),
@@ -341,7 +341,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::mesh::block::{DurationText, blocks};
+    use crate::mesh::typed_views::{DurationText, blocks};
 
     blocks! {
         struct Example {
@@ -362,10 +362,10 @@ mod tests {
         }
     }
 
-    const MEMBERS: &[FieldShape] = Example::FIELDS;
+    const EXAMPLE_FIELDS: &[FieldShape] = Example::FIELDS;
 
     #[test]
-    fn values_are_decoded_leniently() {
+    fn decoding_accepts_alternative_field_spellings_and_value_types() {
         let written = json!({
             "name": 5, "connect_timeout": "1500ms", "WEIGHT": 33.33000183105469, "paths": {"local_port": "80"},
             "Subsets": [{"v1": [{"only_passing": "true"}]}, {"v2": {"OnlyPassing": false}}], "config": {"a_b": [1]},
@@ -374,14 +374,15 @@ mod tests {
             "Name": "5", "ConnectTimeout": "1.5s", "Weight": 33.33, "Paths": [{"LocalPort": 80}],
             "Subsets": {"v1": {"OnlyPassing": true}, "v2": {}}, "Config": {"a_b": [1]},
         });
-        assert_eq!(read(&written, MEMBERS).map(Value::from), Ok(expected));
+        assert_eq!(read(&written, EXAMPLE_FIELDS).map(Value::from), Ok(expected));
         let nothing = json!({"Paths": [], "ConnectTimeout": 0, "Config": null});
-        assert_eq!(read(&nothing, MEMBERS).map(Value::from), Ok(json!({"Name": "", "Weight": 0})));
+        assert_eq!(read(&nothing, EXAMPLE_FIELDS).map(Value::from), Ok(json!({"Name": "", "Weight": 0})));
     }
 
     #[test]
     fn errors_include_the_field_path() {
-        let of = |value: Value| read(&value, MEMBERS).map(Value::from).expect_err("there is a mistake").to_string();
+        let of =
+            |value: Value| read(&value, EXAMPLE_FIELDS).map(Value::from).expect_err("there is a mistake").to_string();
         assert_eq!(
             of(json!({"Odd": 1, "Paths": [{"Odder": 2}]})),
             "2 errors occurred:\n\t* invalid config key \"Odd\"\n\t* invalid config key \"Paths[0].Odder\"\n\n"

@@ -1,8 +1,8 @@
 //! Restrictions in config entries that proxies cannot enforce.
 //!
 //! An intention with an unenforceable condition is stored and denies connections, because rejecting the intention could
-//! leave the destination open. Other restrictions are rejected by [`check`]. The tests classify every field of the
-//! kinds that configure sidecars.
+//! leave the destination open. Other restrictions are rejected by [`check_restrictions`]. The tests classify every
+//! field of the kinds that configure sidecars.
 
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use super::Kind;
 use super::chain::EntryLookup;
 use super::entry::Entry;
 use super::kinds::{IntentionSource, Mesh};
-use super::normalization::Normalization;
+use super::normalization::RequestNormalizer;
 use super::proxy_policy::{TlsPolicy, parse_count};
 use super::shape::values_at_path;
 use super::validation::{ValidationError, invalid};
@@ -18,7 +18,7 @@ use super::validation::{ValidationError, invalid};
 const EXT_AUTHZ_EXTENSION: &str = "builtin/ext-authz";
 
 /// Envoy extensions that can reject requests.
-const REJECTING_EXTENSIONS: [&str; 4] =
+const EXTENSIONS_THAT_REJECT_REQUESTS: [&str; 4] =
     [EXT_AUTHZ_EXTENSION, "builtin/lua", "builtin/wasm", "builtin/http/localratelimit"];
 
 /// The rejected fields, as `(path, exempt values, remedy)`. A field is still accepted if it has one of the exempt
@@ -32,7 +32,7 @@ const REJECTED_FIELDS: [(&str, &[&str], &str); 4] = [
 
 /// The paths of the objects that name a routing target. Ignoring a target's namespace or partition would send traffic
 /// to the wrong service.
-const ROUTING_TARGET_PATHS: [&str; 5] =
+const ROUTING_TARGET_FIELDS: [&str; 5] =
     ["Routes.Destination", "Splits", "Redirect", "Failover.*", "Failover.*.Targets"];
 
 const CONNECTION_LIMIT_PATHS: [&str; 3] =
@@ -42,10 +42,10 @@ const CONNECTION_LIMIT_PATHS: [&str; 3] =
 ///
 /// # Errors
 /// The entry has such a restriction. The error names the field and the remedy.
-pub fn check(entry: &Entry) -> Result<(), ValidationError> {
+pub fn check_restrictions(entry: &Entry) -> Result<(), ValidationError> {
     let reject = |path: &str, harmless: &[&str], remedy: &'static str| {
         let is_harmless = |value: &Value| value.as_str().is_some_and(|value| harmless.contains(&value));
-        match entry.select(path).into_iter().all(is_harmless) {
+        match entry.values_at_path(path).into_iter().all(is_harmless) {
             true => Ok(()),
             false => Err(ValidationError::unsupported(path, remedy)),
         }
@@ -54,12 +54,12 @@ pub fn check(entry: &Entry) -> Result<(), ValidationError> {
         reject(path, harmless, remedy)?;
     }
     let use_default = "remove the field or use \"default\"";
-    for target in ROUTING_TARGET_PATHS {
+    for target in ROUTING_TARGET_FIELDS {
         reject(&format!("{target}.Namespace"), &["default"], use_default)?;
         reject(&format!("{target}.Partition"), &["default"], use_default)?;
     }
     for path in CONNECTION_LIMIT_PATHS {
-        if entry.select(path).into_iter().any(|limit| parse_count(limit).is_none()) {
+        if entry.values_at_path(path).into_iter().any(|limit| parse_count(limit).is_none()) {
             return Err(invalid!("{path} must be a non-negative number"));
         }
     }
@@ -68,9 +68,9 @@ pub fn check(entry: &Entry) -> Result<(), ValidationError> {
         Kind::Mesh => {
             let Mesh { tls, http } = Mesh::of(&entry.members);
             TlsPolicy::read(tls)?;
-            Normalization::parse(http).map(drop)
+            RequestNormalizer::parse(http).map(drop)
         }
-        _ => entry.members.get("EnvoyExtensions").map_or(Ok(()), check_extensions),
+        _ => entry.members.get("EnvoyExtensions").map_or(Ok(()), check_envoy_extensions),
     }
 }
 
@@ -78,10 +78,10 @@ pub fn check(entry: &Entry) -> Result<(), ValidationError> {
 ///
 /// # Errors
 /// The list contains such an extension. The error names the extension and the remedy.
-pub fn check_extensions(extensions: &Value) -> Result<(), ValidationError> {
+pub fn check_envoy_extensions(extensions: &Value) -> Result<(), ValidationError> {
     for extension in values_at_path(extensions, "") {
         let name = values_at_path(extension, "Name").into_iter().find_map(Value::as_str).unwrap_or_default();
-        if REJECTING_EXTENSIONS.contains(&name) || !values_at_path(extension, "Required").is_empty() {
+        if EXTENSIONS_THAT_REJECT_REQUESTS.contains(&name) || !values_at_path(extension, "Required").is_empty() {
             return Err(ValidationError::Unsupported {
                 field: format!("EnvoyExtensions entry {name:?}"),
                 remedy: "remove the extension and implement its behavior in the service",
@@ -103,14 +103,14 @@ pub(super) fn unsupported_source_field(source: &IntentionSource<'_>) -> Option<&
 
 /// Whether an intentions entry has a `JWT` field other than an empty block.
 pub(super) fn requires_jwt(entry: &Entry) -> bool {
-    entry.select("JWT").into_iter().any(|jwt| !jwt.is_object() || !values_at_path(jwt, "*").is_empty())
+    entry.values_at_path("JWT").into_iter().any(|jwt| !jwt.is_object() || !values_at_path(jwt, "*").is_empty())
 }
 
 /// Returns the reason for denying all connections to a service, if a config entry delegates the authorization of those
 /// connections to an Envoy extension. Such an entry exists only if an earlier version of lictor stored it.
 pub(super) fn ext_authz_denial_reason(find: &EntryLookup<'_>, service: &str) -> Option<String> {
     let delegates =
-        |entry: &Entry| entry.select("EnvoyExtensions.Name").iter().any(|name| *name == EXT_AUTHZ_EXTENSION);
+        |entry: &Entry| entry.values_at_path("EnvoyExtensions.Name").iter().any(|name| *name == EXT_AUTHZ_EXTENSION);
     let entry = [find(Kind::ServiceDefaults, service), find(Kind::ProxyDefaults, "global")]
         .into_iter()
         .flatten()

@@ -14,14 +14,14 @@ pub enum ValidationError {
     /// A field is valid in Consul, but proxies cannot enforce it.
     #[error("{field} is not supported: {remedy}")]
     Unsupported { field: String, remedy: &'static str },
-    /// A free-form block has an unknown field, or a field of the wrong type.
+    /// A block that is stored as free-form JSON does not match the schema used to read it: a field is unknown or has
+    /// the wrong type.
     #[error(transparent)]
     Shape(#[from] ShapeError),
     /// A regular expression is malformed or too large.
     #[error("invalid regular expression {pattern:?}: {cause}")]
     Regex { pattern: String, cause: regex::Error },
-    /// An error inside a block. `prefix` is the block's path, including the separator that follows the path, if there
-    /// is one.
+    /// An error inside a block. `prefix` is the block's path with any trailing separator, such as `"Rules[0]: "`.
     #[error("{prefix}{cause}")]
     Nested { prefix: String, cause: Box<ValidationError> },
 }
@@ -42,12 +42,12 @@ macro_rules! invalid {
 pub(super) use invalid;
 
 /// Adds the path of a block to an error from inside that block.
-pub(super) trait Within<T> {
+pub(super) trait ErrorPathExt<T> {
     /// Wraps an error in [`ValidationError::Nested`].
     fn within(self, prefix: impl Display) -> Result<T, ValidationError>;
 }
 
-impl<T, E: Into<ValidationError>> Within<T> for Result<T, E> {
+impl<T, E: Into<ValidationError>> ErrorPathExt<T> for Result<T, E> {
     fn within(self, prefix: impl Display) -> Result<T, ValidationError> {
         self.map_err(|cause| ValidationError::Nested { prefix: prefix.to_string(), cause: Box::new(cause.into()) })
     }

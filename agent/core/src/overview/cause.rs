@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::condition::Condition;
+use super::condition::HealthCondition;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::{Check, UnixMs};
 
 /// The maximum number of causes listed. Further causes are only counted.
-pub(super) const CAUSES_LISTED_MAX: usize = 6;
+pub(super) const LISTED_CAUSES_MAX: usize = 6;
 
 /// The maximum number of nodes or services listed per cause.
 const NAMES_PER_CAUSE_MAX: usize = 3;
@@ -21,7 +21,7 @@ const OUTPUT_CHARACTERS_MAX: usize = 500;
 /// A check that needs an operator's attention.
 pub(super) struct FailingCheck<'a> {
     pub(super) check: &'a Check,
-    pub(super) condition: Condition,
+    pub(super) condition: HealthCondition,
     /// When the check entered this condition, if recorded.
     pub(super) since_ms: Option<UnixMs>,
     /// For a node check, the services on the node.
@@ -31,9 +31,9 @@ pub(super) struct FailingCheck<'a> {
 /// A failure cause that needs an operator's attention.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Cause {
+pub struct HealthFailureCause {
     /// The severity.
-    pub condition: Condition,
+    pub condition: HealthCondition,
     /// The affected service; empty for a node check.
     pub service: String,
     /// Whether the cause is an unreachable node.
@@ -68,7 +68,7 @@ fn mask_numbers(output: &str) -> String {
 }
 
 /// Groups failing checks into causes, most severe first.
-pub(super) fn group_by_cause(troubles: &[FailingCheck<'_>]) -> Vec<Cause> {
+pub(super) fn group_by_cause(troubles: &[FailingCheck<'_>]) -> Vec<HealthFailureCause> {
     let mut groups: BTreeMap<_, Vec<&FailingCheck<'_>>> = BTreeMap::new();
     for trouble in troubles {
         let Check { node, id, service_id, service_name, output, .. } = trouble.check;
@@ -78,22 +78,22 @@ pub(super) fn group_by_cause(troubles: &[FailingCheck<'_>]) -> Vec<Cause> {
         };
         groups.entry((service_id.is_empty(), same)).or_default().push(trouble);
     }
-    let mut causes: Vec<Cause> = groups.values().map(|group| summarize_as_cause(group)).collect();
+    let mut causes: Vec<HealthFailureCause> = groups.values().map(|group| summarize_failing_checks(group)).collect();
     causes.sort_by(|one, other| {
-        let reach = |cause: &Cause| cause.node_count.max(cause.service_count);
+        let reach = |cause: &HealthFailureCause| cause.node_count.max(cause.service_count);
         one.condition.cmp(&other.condition).then(reach(other).cmp(&reach(one)))
     });
     causes
 }
 
-fn summarize_as_cause(same: &[&FailingCheck<'_>]) -> Cause {
+fn summarize_failing_checks(same: &[&FailingCheck<'_>]) -> HealthFailureCause {
     let FailingCheck { check, condition, services, .. } = same[0];
     let nodes: BTreeSet<&str> = same.iter().map(|trouble| trouble.check.node.as_str()).collect();
     let named = |all: &BTreeSet<&str>| all.iter().take(NAMES_PER_CAUSE_MAX).map(|name| (*name).to_owned()).collect();
-    Cause {
+    HealthFailureCause {
         condition: *condition,
         service: check.service_name.clone(),
-        is_away: check.id == SERF_HEALTH && *condition == Condition::Failing,
+        is_away: check.id == SERF_HEALTH && *condition == HealthCondition::Failing,
         check: check.name.clone(),
         output: check.output.trim().chars().take(OUTPUT_CHARACTERS_MAX).collect(),
         since: same.iter().filter_map(|trouble| trouble.since_ms).min().unwrap_or(0),

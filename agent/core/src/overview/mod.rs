@@ -15,32 +15,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use crate::acl::Resource;
-use crate::history::History;
+use crate::history::CheckHistory;
 use crate::mesh::gateway;
 use crate::state::State;
 use crate::state::catalog::SERVER_SERVICE;
 use crate::state::tables::{Check, Index, Node, UnixMs};
 use crate::watch::Topic;
 
-pub use cause::Cause;
-pub use condition::{Condition, Counts};
+pub use cause::HealthFailureCause;
+pub use condition::{HealthCondition, HealthCounts};
 pub use service::{CheckDetail, InstanceDetail, ServiceDetail};
 pub use timeline::Timeline;
 
 use cause::FailingCheck;
 
 /// Decides whether the caller can read a node or a service.
-pub type Visibility<'a> = &'a dyn Fn(Resource<'_>) -> bool;
+pub type ReadAuthorizer<'a> = &'a dyn Fn(Resource<'_>) -> bool;
 
 /// A health summary of all services and nodes.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Overview {
-    /// When history recording started; zero if recording has not started.
+    /// When the status history begins; zero if recording has not started.
     pub since: UnixMs,
     /// The first few failure causes, most severe first.
-    pub causes: Vec<Cause>,
-    /// The total number of causes.
+    pub causes: Vec<HealthFailureCause>,
+    /// The total number of failure causes, including those omitted from `causes`.
     pub cause_count: usize,
     /// All services except the servers' `consul` service, sorted by name.
     pub services: Vec<ServiceRow>,
@@ -59,10 +59,11 @@ pub struct ServiceRow {
     pub name: String,
     /// The tags of all instances of the service.
     pub tags: BTreeSet<String>,
-    /// The current condition.
-    pub condition: Condition,
-    /// The number of instances in each condition, over time. The last entry holds the current counts.
-    pub story: Timeline<Counts>,
+    /// The service's current health.
+    pub condition: HealthCondition,
+    /// The service's health history: how many instances were in each health state at each time. The last entry holds
+    /// the current counts.
+    pub story: Timeline<HealthCounts>,
 }
 
 /// A node's health summary.
@@ -74,9 +75,9 @@ pub struct NodeRow {
     /// The node's address.
     pub address: String,
     /// The worst condition of the node and its services.
-    pub condition: Condition,
-    /// The history of the node's condition.
-    pub story: Timeline<Counts>,
+    pub condition: HealthCondition,
+    /// The node's health history.
+    pub story: Timeline<HealthCounts>,
     /// The node's services, as indexes into the overview's service list.
     pub services: BTreeSet<usize>,
 }
@@ -86,23 +87,26 @@ pub const TOPICS: [Topic; 3] = [Topic::Checks, Topic::Services, Topic::Nodes];
 
 /// Returns the index of the last change that affects the overview.
 #[must_use]
-pub fn index(state: &State) -> Index {
+pub fn last_change_index(state: &State) -> Index {
     let indexes = state.indexes;
     indexes.checks.max(indexes.service_names).max(indexes.nodes).max(1)
 }
 
-/// Combines the timelines of an instance's checks and of its node's checks into one timeline. If the instance has
-/// checks of its own, its condition is `Unknown` whenever none of its own checks has a recorded status.
+/// Combines the timelines of an instance's checks (`own`) and of its node's checks into one timeline.
+///
+/// The node's checks may be older than the instance. So the result stays `Unknown` until one of the instance's own
+/// checks has a status. If the instance has no checks of its own, the node's checks decide throughout.
 fn instance_timeline(
-    of_node: &[Timeline<Condition>],
-    own: Vec<Timeline<Condition>>,
+    of_node: &[Timeline<HealthCondition>],
+    own: Vec<Timeline<HealthCondition>>,
     since_ms: UnixMs,
-) -> Timeline<Condition> {
+) -> Timeline<HealthCondition> {
     let own_count = own.len();
     let all = [own, of_node.to_vec()].concat();
     timeline::merge_timelines(&all, since_ms, |now| {
-        let was_there = own_count == 0 || now[..own_count].iter().any(|condition| *condition != Condition::Unknown);
-        if was_there { Condition::of_checks(now) } else { Condition::Unknown }
+        let was_there =
+            own_count == 0 || now[..own_count].iter().any(|condition| *condition != HealthCondition::Unknown);
+        if was_there { HealthCondition::of_checks(now) } else { HealthCondition::Unknown }
     })
 }
 
@@ -111,13 +115,13 @@ fn instance_timeline(
 struct ServiceRowBuilder<'a> {
     name: &'a str,
     tags: BTreeSet<String>,
-    instances: Vec<Timeline<Condition>>,
+    instances: Vec<Timeline<HealthCondition>>,
 }
 
 /// Builds an overview.
 struct OverviewBuilder<'a> {
     state: &'a State,
-    history: &'a History,
+    history: &'a CheckHistory,
     services: Vec<ServiceRowBuilder<'a>>,
     places: BTreeMap<&'a str, usize>,
     troubles: Vec<FailingCheck<'a>>,
@@ -125,7 +129,7 @@ struct OverviewBuilder<'a> {
 
 impl Overview {
     /// Builds the overview of everything visible to the caller.
-    pub fn of(state: &State, history: &History, sees: Visibility<'_>) -> Overview {
+    pub fn build(state: &State, history: &CheckHistory, sees: ReadAuthorizer<'_>) -> Overview {
         let names = state.service_list(&BTreeMap::new()).value;
         let names: Vec<&str> = names.keys().map(String::as_str).collect();
         let is_shown = |name: &&&str| **name != SERVER_SERVICE && sees(Resource::Service(name));
@@ -144,14 +148,14 @@ impl Overview {
         let nodes = visible.map(|(folded, node)| making.add_node_and_services(folded, node)).collect();
         let mut causes = cause::group_by_cause(&making.troubles);
         let cause_count = causes.len();
-        causes.truncate(cause::CAUSES_LISTED_MAX);
+        causes.truncate(cause::LISTED_CAUSES_MAX);
         let services = making.services.into_iter().map(|draft| draft.into_service_row(history)).collect();
         let first_instances = state.instances.values().filter_map(|instances| instances.iter().next());
         let gateways = first_instances.filter(|one| gateway::KINDS.contains(&one.service.kind.as_str()));
         let mut in_mesh =
-            state.speakers.keys().map(|(service, ..)| service).chain(gateways.map(|one| &one.service.name));
+            state.mesh_instance_keys.keys().map(|(service, ..)| service).chain(gateways.map(|one| &one.service.name));
         let mesh = in_mesh.any(|service| sees(Resource::Service(service)));
-        Overview { since: history.since_ms(), causes, cause_count, services, nodes, mesh }
+        Overview { since: history.start_ms(), causes, cause_count, services, nodes, mesh }
     }
 }
 
@@ -161,17 +165,18 @@ impl<'a> OverviewBuilder<'a> {
         let history = self.history;
         let checks: Vec<&Check> = self.state.checks_of(folded).map(|check| &**check).collect();
         let of = |id: &str| checks.iter().filter(|check| check.service_id == id).copied().collect::<Vec<&Check>>();
-        let stories =
-            |checks: &[&Check]| checks.iter().map(|check| timeline::of_check(history, check)).collect::<Vec<_>>();
+        let stories = |checks: &[&Check]| {
+            checks.iter().map(|check| timeline::timeline_of_check(history, check)).collect::<Vec<_>>()
+        };
         let own = of("");
         let of_node = stories(&own);
-        let mut parts = vec![instance_timeline(&[], of_node.clone(), history.since_ms())];
+        let mut parts = vec![instance_timeline(&[], of_node.clone(), history.start_ms())];
         let (mut services, mut names) = (BTreeSet::new(), BTreeSet::new());
         for service in self.state.services_of(folded) {
             let Some(place) = self.places.get(service.name.as_str()).copied() else { continue };
             let checks = of(&service.id);
-            let lived = instance_timeline(&of_node, stories(&checks), history.since_ms());
-            if lived.last().is_none_or(|(_, condition)| *condition != Condition::Maintenance) {
+            let lived = instance_timeline(&of_node, stories(&checks), history.start_ms());
+            if lived.last().is_none_or(|(_, condition)| *condition != HealthCondition::Maintenance) {
                 checks.iter().for_each(|check| self.record_failing_check(check, BTreeSet::new()));
             }
             let draft = &mut self.services[place];
@@ -181,22 +186,24 @@ impl<'a> OverviewBuilder<'a> {
             services.insert(place);
             names.insert(service.name.as_str());
         }
-        if parts[0].last().is_none_or(|(_, condition)| *condition != Condition::Maintenance) {
+        if parts[0].last().is_none_or(|(_, condition)| *condition != HealthCondition::Maintenance) {
             own.iter().for_each(|check| self.record_failing_check(check, names.clone()));
         }
-        let story = timeline::merge_timelines(&parts, history.since_ms(), |now| Counts::of(&[Condition::worst(now)]));
+        let story = timeline::merge_timelines(&parts, history.start_ms(), |now| {
+            HealthCounts::of(&[HealthCondition::worst(now)])
+        });
         NodeRow {
             name: node.name.clone(),
             address: node.address.clone(),
-            condition: story.last().map_or(Condition::Unknown, |(_, counts)| counts.of_service()),
-            story: timeline::trim_for_chart(story, history.latest_ms()),
+            condition: story.last().map_or(HealthCondition::Unknown, |(_, counts)| counts.service_condition()),
+            story: timeline::trim_for_chart(story, history.last_update_ms()),
             services,
         }
     }
 
     /// Records a check as a failing check if it needs an operator's attention.
     fn record_failing_check(&mut self, check: &'a Check, services: BTreeSet<&'a str>) {
-        let condition = Condition::of_check(check, Some(check.status));
+        let condition = HealthCondition::of_check(check, Some(check.status));
         if condition.needs_attention() {
             self.troubles.push(FailingCheck {
                 check,
@@ -209,13 +216,13 @@ impl<'a> OverviewBuilder<'a> {
 }
 
 impl ServiceRowBuilder<'_> {
-    fn into_service_row(self, history: &History) -> ServiceRow {
-        let story = timeline::merge_timelines(&self.instances, history.since_ms(), Counts::of);
+    fn into_service_row(self, history: &CheckHistory) -> ServiceRow {
+        let story = timeline::merge_timelines(&self.instances, history.start_ms(), HealthCounts::of);
         ServiceRow {
             name: self.name.to_owned(),
             tags: self.tags,
-            condition: story.last().map_or(Condition::Unchecked, |(_, counts)| counts.of_service()),
-            story: timeline::trim_for_chart(story, history.latest_ms()),
+            condition: story.last().map_or(HealthCondition::Unchecked, |(_, counts)| counts.service_condition()),
+            story: timeline::trim_for_chart(story, history.last_update_ms()),
         }
     }
 }

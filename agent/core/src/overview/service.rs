@@ -1,15 +1,15 @@
-//! The web UI's view of one service: its discovery results and the checks of each instance.
+//! The web UI's view of one service: the checks of each instance, and how many instances service discovery returns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::condition::{Condition, Counts};
+use super::condition::{HealthCondition, HealthCounts};
 use super::timeline::{self, Timeline};
-use super::{Visibility, instance_timeline};
+use super::{ReadAuthorizer, instance_timeline};
 use crate::acl::Resource;
-use crate::history::History;
+use crate::history::CheckHistory;
 use crate::state::State;
 use crate::state::catalog::{HealthInstance, SERF_HEALTH};
 use crate::state::tables::{Check, UnixMs};
@@ -18,11 +18,12 @@ use crate::state::tables::{Check, UnixMs};
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceDetail {
-    /// When history recording started; zero if recording has not started.
+    /// When the status history begins; zero if recording has not started.
     pub since: UnixMs,
-    /// The current condition.
-    pub condition: Condition,
-    /// The number of instances that service discovery returns.
+    /// The service's current health.
+    pub condition: HealthCondition,
+    /// The number of instances that are given to clients by service discovery. This excludes instances that are failing
+    /// or in maintenance mode.
     pub given: usize,
     /// The instances, sorted by node and ID.
     pub instances: Vec<InstanceDetail>,
@@ -46,12 +47,12 @@ pub struct InstanceDetail {
     /// The service metadata.
     pub meta: BTreeMap<String, String>,
     /// The current condition.
-    pub condition: Condition,
+    pub condition: HealthCondition,
     /// Whether the node is unreachable.
     pub is_away: bool,
-    /// The history of the instance's condition.
-    pub story: Timeline<Counts>,
-    /// The checks that determine the condition: the instance's checks and the node's checks.
+    /// The instance's health history. Each entry counts only this one instance.
+    pub story: Timeline<HealthCounts>,
+    /// The checks that determine the instance's health: its own checks and those of its node.
     pub checks: Vec<CheckDetail>,
 }
 
@@ -68,7 +69,7 @@ pub struct CheckDetail {
     #[serde(rename = "Type")]
     pub kind: String,
     /// The current condition.
-    pub condition: Condition,
+    pub condition: HealthCondition,
     /// When the status last changed; zero if unknown.
     pub since: UnixMs,
     /// The latest output.
@@ -81,30 +82,33 @@ pub struct CheckDetail {
 
 impl ServiceDetail {
     /// Builds the details of the named service, limited to the instances visible to the caller.
-    pub fn of(state: &State, history: &History, name: &str, sees: Visibility<'_>) -> ServiceDetail {
+    pub fn of(state: &State, history: &CheckHistory, name: &str, sees: ReadAuthorizer<'_>) -> ServiceDetail {
         let mut found = state.health_instances(name, &[]).value;
         found.retain(|one| sees(Resource::Service(&one.service.name)) && sees(Resource::Node(&one.node.name)));
         let instances: Vec<InstanceDetail> = found.iter().map(|one| instance_detail(history, one)).collect();
-        let conditions: Vec<Condition> = instances.iter().map(|one| one.condition).collect();
-        let is_given = |condition: &&Condition| !matches!(condition, Condition::Failing | Condition::Maintenance);
+        let conditions: Vec<HealthCondition> = instances.iter().map(|one| one.condition).collect();
+        let is_given = |condition: &&HealthCondition| {
+            !matches!(condition, HealthCondition::Failing | HealthCondition::Maintenance)
+        };
         ServiceDetail {
-            since: history.since_ms(),
-            condition: Counts::of(&conditions).of_service(),
+            since: history.start_ms(),
+            condition: HealthCounts::of(&conditions).service_condition(),
             given: conditions.iter().filter(is_given).count(),
             instances,
         }
     }
 }
 
-fn instance_detail(history: &History, one: &HealthInstance) -> InstanceDetail {
+fn instance_detail(history: &CheckHistory, one: &HealthInstance) -> InstanceDetail {
     let HealthInstance { node, service, checks } = one;
     let (own, of_node): (Vec<_>, Vec<_>) = checks.iter().partition(|check| !check.service_id.is_empty());
-    let stories =
-        |checks: &[&Arc<Check>]| checks.iter().map(|check| timeline::of_check(history, check)).collect::<Vec<_>>();
-    let lived = instance_timeline(&stories(&of_node), stories(&own), history.since_ms());
-    let condition = lived.last().map_or(Condition::Unknown, |(_, condition)| *condition);
-    let drawn = lived.iter().map(|(at, condition)| (*at, Counts::of(&[*condition]))).collect();
-    let checks: Vec<CheckDetail> = checks.iter().map(|check| check_detail(history, check)).collect();
+    let stories = |checks: &[&Arc<Check>]| {
+        checks.iter().map(|check| timeline::timeline_of_check(history, check)).collect::<Vec<_>>()
+    };
+    let lived = instance_timeline(&stories(&of_node), stories(&own), history.start_ms());
+    let condition = lived.last().map_or(HealthCondition::Unknown, |(_, condition)| *condition);
+    let drawn = lived.iter().map(|(at, condition)| (*at, HealthCounts::of(&[*condition]))).collect();
+    let checks: Vec<CheckDetail> = checks.iter().map(|check| build_check_detail(history, check)).collect();
     InstanceDetail {
         node: node.name.clone(),
         id: service.id.clone(),
@@ -113,18 +117,18 @@ fn instance_detail(history: &History, one: &HealthInstance) -> InstanceDetail {
         tags: service.tags.to_vec(),
         meta: BTreeMap::clone(&service.meta),
         condition,
-        is_away: checks.iter().any(|check| check.id == SERF_HEALTH && check.condition == Condition::Failing),
-        story: timeline::trim_for_chart(drawn, history.latest_ms()),
+        is_away: checks.iter().any(|check| check.id == SERF_HEALTH && check.condition == HealthCondition::Failing),
+        story: timeline::trim_for_chart(drawn, history.last_update_ms()),
         checks,
     }
 }
 
-fn check_detail(history: &History, check: &Check) -> CheckDetail {
+fn build_check_detail(history: &CheckHistory, check: &Check) -> CheckDetail {
     CheckDetail {
         id: check.id.clone(),
         name: check.name.clone(),
         kind: check.kind.clone(),
-        condition: Condition::of_check(check, Some(check.status)),
+        condition: HealthCondition::of_check(check, Some(check.status)),
         since: history.status_changed_ms(check).unwrap_or(0),
         output: check.output.clone(),
         notes: check.notes.clone(),

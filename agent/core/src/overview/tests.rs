@@ -6,21 +6,23 @@ use super::{Overview, ServiceDetail};
 use crate::acl::Resource;
 use crate::state::catalog::SERF_HEALTH;
 use crate::state::tables::{Check, Status};
-use crate::state::trial::{StateHarness, check, node, registration, service};
+use crate::state::test_harness::{StateHarness, health_check, node, registration, service};
 use Status::{Critical, Passing, Warning};
 
 /// Registers a node with the given services, each with one check.
 fn register_node(trial: &mut StateHarness, name: &str, services: &[(&str, Status, &str)]) {
-    trial.register_successfully(registration(node(name), None, vec![check(SERF_HEALTH, "", Passing)]));
+    trial.register_successfully(registration(node(name), None, vec![health_check(SERF_HEALTH, "", Passing)]));
     for (service_name, status, output) in services {
-        let check =
-            Check { output: (*output).to_owned(), ..check(&format!("of {service_name}"), service_name, *status) };
+        let check = Check {
+            output: (*output).to_owned(),
+            ..health_check(&format!("of {service_name}"), service_name, *status)
+        };
         trial.register_successfully(registration(node(name), Some(service(service_name, service_name)), vec![check]));
     }
 }
 
 fn overview(trial: &StateHarness) -> Value {
-    serde_json::to_value(Overview::of(&trial.state, &trial.history, &|_| true)).expect("it is plain data")
+    serde_json::to_value(Overview::build(&trial.state, &trial.history, &|_| true)).expect("it is plain data")
 }
 
 /// Extracts the given fields from each row.
@@ -35,7 +37,7 @@ fn failures_on_an_unreachable_node_are_grouped_under_one_cause() {
     register_node(&mut trial, "till-1", &[("printer", Passing, ""), ("till", Passing, "")]);
     register_node(&mut trial, "till-2", &[("till", Passing, "")]);
     trial.now_ms += 5_000;
-    trial.register_successfully(registration(node("till-1"), None, vec![check(SERF_HEALTH, "", Critical)]));
+    trial.register_successfully(registration(node("till-1"), None, vec![health_check(SERF_HEALTH, "", Critical)]));
 
     let seen = overview(&trial);
     let causes = select_row_fields(&seen["Causes"], &["Nodes", "Service", "Services", "IsAway", "Since"]);
@@ -67,10 +69,10 @@ fn similar_failures_on_many_nodes_are_grouped_under_one_cause() {
 }
 
 #[test]
-fn maintenance_is_not_a_failure() {
+fn maintenance_mode_is_not_shown_as_a_failure_in_the_overview() {
     let mut trial = StateHarness::new();
     register_node(&mut trial, "n1", &[("web", Critical, "stopped")]);
-    let sign = check("_service_maintenance:web", "web", Critical);
+    let sign = health_check("_service_maintenance:web", "web", Critical);
     trial.register_successfully(registration(node("n1"), None, vec![sign]));
     let seen = overview(&trial);
     assert_eq!(seen["CauseCount"], 0);
@@ -84,19 +86,19 @@ fn nodes_and_services_are_hidden_if_the_caller_lacks_read_permission() {
     register_node(&mut trial, "n1", &[("secret", Critical, "down"), ("web", Passing, "")]);
     register_node(&mut trial, "n2", &[("web", Critical, "")]);
     let sees = |resource: Resource<'_>| !matches!(resource, Resource::Service("secret") | Resource::Node("n2"));
-    let seen = serde_json::to_string(&Overview::of(&trial.state, &trial.history, &sees)).expect("it is plain data");
+    let seen = serde_json::to_string(&Overview::build(&trial.state, &trial.history, &sees)).expect("it is plain data");
     assert!(!seen.contains("secret") && !seen.contains("n2") && !seen.contains("down"), "{seen}");
     assert!(ServiceDetail::of(&trial.state, &trial.history, "secret", &sees).instances.is_empty());
     assert_eq!(ServiceDetail::of(&trial.state, &trial.history, "web", &sees).instances.len(), 1);
 }
 
 #[test]
-fn the_service_detail_view_includes_the_number_of_discoverable_instances() {
+fn the_service_detail_view_counts_the_instances_available_to_clients() {
     let mut trial = StateHarness::new();
     register_node(&mut trial, "n1", &[("web", Passing, "")]);
     register_node(&mut trial, "n2", &[("web", Passing, "")]);
     trial.now_ms += 1_000;
-    let failed = Check { output: "refused".to_owned(), ..check("of web", "web", Critical) };
+    let failed = Check { output: "refused".to_owned(), ..health_check("of web", "web", Critical) };
     trial.register_successfully(registration(node("n2"), None, vec![failed]));
 
     let detail = ServiceDetail::of(&trial.state, &trial.history, "WEB", &|_| true);

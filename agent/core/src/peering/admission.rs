@@ -6,13 +6,13 @@ use base64::engine::general_purpose::STANDARD;
 use super::{DisconnectReason, Peer, PeerHandshake, PeerInfo, StoredPeering, put_peering_op};
 use crate::digest::Digest;
 use crate::state::State;
-use crate::state::document::Content;
+use crate::state::document::DocumentBody;
 use crate::state::tables::DocumentOp;
 
 /// Why a cluster is not accepted as a peer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
-    /// No peering has the presented ID.
+    /// The peering is assumed to have been deleted, because no peering has the ID that the other cluster sent.
     #[error("{}", DisconnectReason::Deleted.to_wire())]
     Deleted,
     /// The presented secret does not match the secret of the current peering token.
@@ -23,9 +23,9 @@ pub enum AdmissionError {
     TrustDomainInUse(String),
 }
 
-/// An accepted peer.
+/// The result of accepting a cluster as a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Admission {
+pub struct PeerAdmission {
     /// The local name of the peer.
     pub name: String,
     /// The write that must succeed before the peer is accepted; `None` if the stored peering is up to date.
@@ -33,11 +33,11 @@ pub struct Admission {
 }
 
 impl StoredPeering {
-    /// Returns the write that sets the peering's content to the argument `now`; `None` if that content is already
-    /// stored.
+    /// Returns the write that replaces the stored peer record. `now` is the new record, not a time. Returns `None` if
+    /// the record is unchanged.
     fn update_op(&self, now: Peer) -> Option<DocumentOp> {
         let is_news = now != self.content.known;
-        let content = Content { known: now, others: self.content.others.clone() };
+        let content = DocumentBody { known: now, others: self.content.others.clone() };
         is_news.then(|| put_peering_op(&self.name, &content, self.modify_index))
     }
 }
@@ -49,7 +49,7 @@ impl State {
     ///
     /// # Errors
     /// The peering does not exist, the token is invalid, or the trust domain is in use.
-    pub fn admit_peer(&self, who: &PeerHandshake) -> Result<Admission, AdmissionError> {
+    pub fn admit_peer(&self, who: &PeerHandshake) -> Result<PeerAdmission, AdmissionError> {
         let peer =
             self.peers().into_iter().find(|peer| peer.content.known.id == who.to).ok_or(AdmissionError::Deleted)?;
         let known = &peer.content.known;
@@ -72,7 +72,7 @@ impl State {
             ..known.clone()
         };
         let change = peer.update_op(now);
-        Ok(Admission { name: peer.name, change })
+        Ok(PeerAdmission { name: peer.name, change })
     }
 
     /// Validates a peer's description of itself. Trust domains must be unique, or one cluster could impersonate the
@@ -83,7 +83,7 @@ impl State {
     pub fn validate_peer_info(&self, name: &str, about: PeerInfo) -> Result<Peer, AdmissionError> {
         let PeerInfo { datacenter, trust_domain } = about;
         let is_ours = self
-            .mesh_ca_record()
+            .stored_mesh_ca()
             .is_some_and(|ours| ours.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain));
         let is_its = |peer: &StoredPeering| {
             peer.name != name && peer.content.known.trust_domain.eq_ignore_ascii_case(&trust_domain)
@@ -98,7 +98,7 @@ impl State {
     ///
     /// # Errors
     /// Another cluster already uses the trust domain. See [`State::validate_peer_info`].
-    pub fn update_peer_info_op(&self, name: &str, about: PeerInfo) -> Result<Option<DocumentOp>, AdmissionError> {
+    pub fn peer_info_update_op(&self, name: &str, about: PeerInfo) -> Result<Option<DocumentOp>, AdmissionError> {
         let Some(peer) = self.peer(name) else { return Ok(None) };
         let Peer { datacenter, trust_domain, .. } = self.validate_peer_info(name, about)?;
         Ok(peer.update_op(Peer { datacenter, trust_domain, ..peer.content.known.clone() }))
@@ -118,7 +118,7 @@ mod tests {
 
     fn store_peering(state: &mut State, name: &str, known: Peer) {
         let index = state.peer(name).map_or(0, |peer| peer.modify_index);
-        write(state, put_peering_op(name, &Content::new(known), index));
+        write(state, put_peering_op(name, &DocumentBody::new(known), index));
     }
 
     fn peer_info(trust_domain: &str) -> PeerInfo {
@@ -158,14 +158,14 @@ mod tests {
         assert_eq!((known.trust_domain.as_str(), known.secret), ("east.consul", None));
 
         assert!(refused(&state, handshake_with("secret", b"b")).contains("used already"));
-        let again = Admission { name: "east".to_owned(), change: None };
+        let again = PeerAdmission { name: "east".to_owned(), change: None };
         assert_eq!(state.admit_peer(&handshake_with("", b"a")), Ok(again), "nothing is new");
         write(&mut state, super::super::delete_peering_op("east"));
         assert_eq!(refused(&state, handshake_with("", b"a")), DisconnectReason::Deleted.to_wire());
     }
 
     #[test]
-    fn a_peer_is_replaced_only_when_another_cluster_redeems_a_newer_token() {
+    fn redeeming_a_regenerated_peering_token_replaces_the_existing_peer() {
         let mut state = state_with_unused_token();
         let first = state.admit_peer(&handshake_with("secret", b"a")).expect("it has the secret");
         write(&mut state, first.change.expect("it is new"));
@@ -189,13 +189,13 @@ mod tests {
                 .to_string()
                 .contains("east.consul")
         );
-        assert!(state.update_peer_info_op("east", peer_info("east.consul")).is_err());
+        assert!(state.peer_info_update_op("east", peer_info("east.consul")).is_err());
         assert_eq!(
-            state.update_peer_info_op("west", peer_info("east.consul")).map(|change| change.is_some()),
+            state.peer_info_update_op("west", peer_info("east.consul")).map(|change| change.is_some()),
             Ok(true),
             "its datacenter is news"
         );
-        assert_eq!(state.update_peer_info_op("unknown", peer_info("")), Ok(None));
+        assert_eq!(state.peer_info_update_op("unknown", peer_info("")), Ok(None));
         for name in ["east", "west"] {
             assert!(state.validate_peer_info(name, peer_info("")).is_ok(), "{name} has no mesh");
         }

@@ -3,7 +3,7 @@
 //! The reason is sent as a string. Two specific strings have a fixed meaning in the protocol, and only this module
 //! decodes them.
 
-const DELETED_REASON: &str = "the peering was deleted there";
+const PEERING_DELETED_REASON: &str = "the peering was deleted there";
 const TOKEN_REDEEMED_REASON: &str = "the peers know each other";
 
 /// Why a connection to a peer was closed or could not be opened.
@@ -32,7 +32,7 @@ impl DisconnectReason {
     /// The text that is sent to the peer.
     pub fn to_wire(&self) -> &str {
         match self {
-            DisconnectReason::Deleted => DELETED_REASON,
+            DisconnectReason::Deleted => PEERING_DELETED_REASON,
             DisconnectReason::Introduced => TOKEN_REDEEMED_REASON,
             DisconnectReason::Other(text) => text,
         }

@@ -14,9 +14,9 @@ pub const RUNS_MAX: usize = 120;
 /// The maximum number of series kept for one check. It also limits the number of values that one run can report.
 pub const SERIES_MAX: usize = 32;
 
-/// One value of a run.
+/// One metric value that a run of a plugin check reported.
 #[derive(Clone, Copy, Debug)]
-pub struct Sample<'a> {
+pub struct MetricSample<'a> {
     /// The metric's name.
     pub name: &'a str,
     /// The metric's labels.
@@ -46,17 +46,17 @@ struct Series {
     current: Option<f64>,
 }
 
-/// A check's history in an API response.
+/// The values that a check measured in its recent runs, as the API returns them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Measurements {
-    /// The age of each run, oldest first. Ages do not depend on the wall clock.
+pub struct CheckMeasurements {
+    /// How long ago each run took place, oldest first. These ages do not depend on the wall clock.
     pub ages_seconds: Vec<u32>,
-    /// The series, in the order in which they were first reported.
+    /// One series of values for each metric and set of labels, in the order in which they were first reported.
     pub series: Vec<MeasuredSeries>,
 }
 
-/// One series in an API response.
+/// The recent values of one metric of a check, as the API returns them.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct MeasuredSeries {
@@ -80,14 +80,14 @@ impl History {
 
     /// Records the samples of one run, creating at most `new_series_max` new series. If the run has no value for an
     /// existing series, that series gets a gap.
-    pub fn record<'a>(&mut self, now: Instant, samples: impl Iterator<Item = Sample<'a>>, new_series_max: usize) {
+    pub fn record<'a>(&mut self, now: Instant, samples: impl Iterator<Item = MetricSample<'a>>, new_series_max: usize) {
         push_evicting_oldest(&mut self.times, seconds_since_start(now));
         for series in &mut self.series {
             push_evicting_oldest(&mut series.values, f32::NAN);
             series.current = None;
         }
         let series_max = SERIES_MAX.min(self.series.len().saturating_add(new_series_max));
-        for Sample { name, labels, is_counter, value } in samples {
+        for MetricSample { name, labels, is_counter, value } in samples {
             let known = self.series.iter().position(|series| series.name == name && series.labels == labels);
             if known.is_none() && self.series.len() < series_max {
                 let mut values = VecDeque::with_capacity(RUNS_MAX);
@@ -112,7 +112,7 @@ impl History {
     }
 
     /// The history at the time `now`.
-    pub fn measurements(&self, now: Instant) -> Measurements {
+    pub fn measurements(&self, now: Instant) -> CheckMeasurements {
         let series = self.series.iter().map(|series| MeasuredSeries {
             name: series.name.clone(),
             labels: series.labels.iter().cloned().collect(),
@@ -121,7 +121,7 @@ impl History {
             values: series.values.iter().map(|value| Some(*value).filter(|value| !value.is_nan())).collect(),
         });
         let ages = self.times.iter().map(|time| seconds_since_start(now).saturating_sub(*time));
-        Measurements { ages_seconds: ages.collect(), series: series.collect() }
+        CheckMeasurements { ages_seconds: ages.collect(), series: series.collect() }
     }
 }
 
@@ -146,17 +146,17 @@ mod tests {
         Instant::from_start(Duration::from_secs(seconds as u64))
     }
 
-    fn gauge(name: &str, value: f64) -> Sample<'_> {
-        Sample { name, labels: &[], is_counter: false, value }
+    fn gauge(name: &str, value: f64) -> MetricSample<'_> {
+        MetricSample { name, labels: &[], is_counter: false, value }
     }
 
     #[test]
-    fn a_series_has_a_gap_for_each_run_that_did_not_report_a_value() {
+    fn a_metric_has_a_gap_for_each_check_run_that_did_not_report_it() {
         let mut history = History::default();
         history.record(instant_at(10), [gauge("rtt", 1.5)].into_iter(), 9);
         history.record(instant_at(20), [].into_iter(), 9);
         history.record(instant_at(30), [gauge("bytes", 16_777_217.0), gauge("huge", 1e300)].into_iter(), 9);
-        let Measurements { ages_seconds, series } = history.measurements(instant_at(35));
+        let CheckMeasurements { ages_seconds, series } = history.measurements(instant_at(35));
         assert_eq!(ages_seconds, [25, 15, 5]);
         assert_eq!((&series[0].values[..], series[0].current), (&[Some(1.5), None, None][..], None));
         assert_eq!((series[1].values[1], series[1].current), (None, Some(16_777_217.0)));
@@ -164,13 +164,13 @@ mod tests {
     }
 
     #[test]
-    fn the_history_evicts_old_runs_and_any_series_without_recent_values() {
+    fn old_check_runs_and_metrics_without_recent_values_are_evicted() {
         let mut history = History::default();
         history.record(instant_at(0), [gauge("once", 1.0)].into_iter(), 9);
         for run in 1..=RUNS_MAX {
             history.record(instant_at(run), [gauge("run", run as f64)].into_iter(), 9);
         }
-        let Measurements { ages_seconds, series } = history.measurements(instant_at(RUNS_MAX));
+        let CheckMeasurements { ages_seconds, series } = history.measurements(instant_at(RUNS_MAX));
         assert_eq!((ages_seconds.len(), series.len()), (RUNS_MAX, 1));
         assert_eq!((series[0].values[0], series[0].values.len()), (Some(1.0), RUNS_MAX));
         assert_eq!(history.series[0].values.capacity(), RUNS_MAX);
@@ -183,7 +183,7 @@ mod tests {
             let labels = [("run".to_owned(), run.to_string())];
             history.record(
                 instant_at(run),
-                [Sample { labels: &labels, ..gauge("value", 1.0) }].into_iter(),
+                [MetricSample { labels: &labels, ..gauge("value", 1.0) }].into_iter(),
                 usize::MAX,
             );
             assert!(history.series_count() <= SERIES_MAX);

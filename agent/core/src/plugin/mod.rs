@@ -10,7 +10,7 @@ pub mod release;
 pub mod render;
 pub mod report;
 pub mod rollout;
-pub mod saved;
+pub mod saved_state;
 pub mod schema;
 pub mod signature;
 pub mod tls;

@@ -25,7 +25,7 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// No check is critical.
+    /// The worst check status is warning.
     Warning,
     /// At least one check is critical.
     Critical,
@@ -109,13 +109,13 @@ impl Notification {
 /// An open alert that is sent to the receiver again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RepeatedAlert {
-    /// The alert ID in the alert's notifications.
+    /// The alert's ID, the same as in its earlier notifications.
     pub alert_id: String,
     /// The severity in the alert's latest notification.
     pub severity: Severity,
     /// A one-line summary.
     pub title: String,
-    /// The labels in the alert's notifications.
+    /// The labels that identify the subject of the alert, the same as in its earlier notifications.
     pub labels: BTreeMap<String, String>,
     /// When the alert started, in milliseconds since 1970.
     pub started_at_ms: u64,
@@ -125,22 +125,22 @@ pub struct RepeatedAlert {
 
 /// When a failed delivery can be tried again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Retry {
+pub enum RetryTiming {
     /// After the usual backoff.
     #[default]
     Soon,
-    /// After the pause that the receiver has asked for.
+    /// After the delay that the receiver requested.
     After(Duration),
     /// The receiver will never accept this message.
     Never,
 }
 
-impl Retry {
+impl RetryTiming {
     /// The shortest time to wait before the next attempt.
     pub fn minimum_delay(self) -> Duration {
         match self {
-            Retry::After(delay) => delay.min(REQUESTED_RETRY_DELAY_MAX),
-            Retry::Soon | Retry::Never => Duration::ZERO,
+            RetryTiming::After(delay) => delay.min(REQUESTED_RETRY_DELAY_MAX),
+            RetryTiming::Soon | RetryTiming::Never => Duration::ZERO,
         }
     }
 }
@@ -152,12 +152,12 @@ pub struct DeliveryError {
     /// The cause.
     pub message: String,
     /// When to try again.
-    pub retry: Retry,
+    pub retry: RetryTiming,
 }
 
 impl DeliveryError {
     /// Creates an error for a delivery that can be retried after the usual backoff.
     pub fn temporary(cause: impl ToString) -> DeliveryError {
-        DeliveryError { message: cause.to_string(), retry: Retry::Soon }
+        DeliveryError { message: cause.to_string(), retry: RetryTiming::Soon }
     }
 }

@@ -22,17 +22,19 @@ pub struct Reference {
 }
 
 /// The syntax of a reference, for error messages.
-const SYNTAX: &str = "HOST[:PORT]/REPOSITORY[:TAG][@sha256:DIGEST]";
+const REFERENCE_SYNTAX: &str = "HOST[:PORT]/REPOSITORY[:TAG][@sha256:DIGEST]";
 
 /// Why an OCI reference is invalid. The message does not quote the input, which may contain a password by mistake.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
 pub enum ReferenceError {
     /// The reference exceeds the length limit.
-    #[error("invalid OCI reference: the reference is longer than {REFERENCE_BYTES_MAX} bytes. The format is {SYNTAX}")]
+    #[error(
+        "invalid OCI reference: the reference is longer than {REFERENCE_BYTES_MAX} bytes. The format is {REFERENCE_SYNTAX}"
+    )]
     TooLong,
     /// A part of the reference is missing or malformed.
-    #[error("invalid OCI reference: {cause}. The format is {SYNTAX}")]
+    #[error("invalid OCI reference: {cause}. The format is {REFERENCE_SYNTAX}")]
     Malformed { cause: &'static str },
 }
 
@@ -99,7 +101,7 @@ fn is_tag(tag: &str) -> bool {
 
 /// The authentication that a registry requests in a `WWW-Authenticate` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Challenge {
+pub enum AuthChallenge {
     /// Basic authentication: a user name and password with each request.
     Basic,
     /// Bearer authentication: a token from a token service.
@@ -113,12 +115,12 @@ pub enum Challenge {
     },
 }
 
-impl Challenge {
+impl AuthChallenge {
     /// Parses the first challenge of a header. Returns `None` for another scheme, or for Bearer without a realm.
-    pub fn parse(header: &str) -> Option<Challenge> {
+    pub fn parse(header: &str) -> Option<AuthChallenge> {
         let (scheme, mut rest) = header.trim().split_once(' ').unwrap_or((header.trim(), ""));
         if scheme.eq_ignore_ascii_case("basic") {
-            return Some(Challenge::Basic);
+            return Some(AuthChallenge::Basic);
         }
         scheme.eq_ignore_ascii_case("bearer").then_some(())?;
         let (mut realm, mut service, mut scopes) = (None, None, Vec::new());
@@ -132,7 +134,7 @@ impl Challenge {
             }
             rest = after_value;
         }
-        Some(Challenge::Bearer { realm: realm?, service, scopes })
+        Some(AuthChallenge::Bearer { realm: realm?, service, scopes })
     }
 }
 
@@ -215,10 +217,10 @@ mod tests {
     fn challenges_are_parsed_with_quoted_commas_and_escapes() {
         let bearer = |realm: &str, service: Option<&str>, scopes: &[&str]| {
             let scopes = scopes.iter().map(|scope| (*scope).to_owned()).collect();
-            Some(Challenge::Bearer { realm: realm.to_owned(), service: service.map(str::to_owned), scopes })
+            Some(AuthChallenge::Bearer { realm: realm.to_owned(), service: service.map(str::to_owned), scopes })
         };
         for (header, expected) in [
-            (r#"Basic realm="registry""#, Some(Challenge::Basic)),
+            (r#"Basic realm="registry""#, Some(AuthChallenge::Basic)),
             (
                 r#"Bearer scope="repository:a:pull,push other", Realm="https://a/t?x=1",service="a \"b\"""#,
                 bearer("https://a/t?x=1", Some(r#"a "b""#), &["repository:a:pull,push", "other"]),
@@ -228,7 +230,7 @@ mod tests {
             (r#"Bearer realm="open"#, None),
             ("Negotiate", None),
         ] {
-            assert_eq!(Challenge::parse(header), expected, "{header}");
+            assert_eq!(AuthChallenge::parse(header), expected, "{header}");
         }
     }
 }

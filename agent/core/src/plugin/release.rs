@@ -1,17 +1,21 @@
-//! Plugin releases: a component together with its precompiled variants, by engine version and CPU architecture.
+//! Plugin releases: a plugin's WebAssembly component together with its variants. A variant is the component precompiled
+//! for one engine version and CPU architecture.
 //!
-//! The component is stored under the plugin's name, as in lictor 0.6. The release file is stored as an ordinary plugin
-//! file under a second name, [`store_name`], with the component's digest as the file's version. Servers of any lictor
-//! version therefore apply the same storage and pruning rules to release files as to other plugin files, and no
-//! separate Raft command is needed for releases.
+//! The component is stored under the plugin's name, as in lictor 0.6. The variants go into a separate release file,
+//! which is stored as if it were another plugin. [`storage_name_for_releases`] gives the name of that plugin, such as
+//! `ping--release`. The version string of the release file is the digest of the component that it belongs to. To a
+//! server, a release file thus looks like any other plugin. Servers of any lictor version can store and prune it, and
+//! releases need no Raft command of their own.
 //!
 //! ```text
 //! release file: "lictor-release-1", the Manifest in postcard, then each variant's compressed code in manifest order
 //! ```
 //!
-//! The release file is signed as a whole, like any plugin file. Each variant is also signed separately. An agent can
-//! therefore download and verify a single variant. A publisher can also add variants without having to sign the code
-//! that other publishers built.
+//! The release file is signed as a whole, like any plugin file. Each variant also has its own signature, for two
+//! reasons:
+//!
+//! - An agent can download and verify a single variant.
+//! - A publisher who adds variants signs only the new code. The existing variants keep their builders' signatures.
 
 use std::fmt;
 use std::ops::Range;
@@ -22,31 +26,31 @@ use super::signature::{self, PublicKey, Signature, SignatureError, SigningKey};
 use crate::digest::Digest;
 use crate::state::plugin::{FILE_BYTES_MAX, NAME_BYTES_MAX, SUMMARY_BYTES_MAX, VERSION_BYTES_MAX};
 
-/// The first bytes of a release file. These bytes never change, because running agents must be able to read release
-/// files from later lictor versions.
+/// The first bytes of a plugin's release file. They never change, because older agents must be able to read the files
+/// that newer versions of lictor write.
 const MAGIC: &[u8] = b"lictor-release-1";
 
 /// The suffix of the name under which a plugin's releases are stored.
-const NAME_SUFFIX: &str = "--release";
+const RELEASE_NAME_SUFFIX: &str = "--release";
 
 /// The maximum combined size of a release file's magic bytes and manifest, in bytes.
 pub const MANIFEST_BYTES_MAX: u64 = 8 << 10;
 
 /// The maximum number of variants in a release.
-const VARIANTS_MAX: usize = 24;
+const VARIANTS_PER_RELEASE_MAX: usize = 24;
 
-/// The maximum number of engine versions for which a release retains variants.
-const ENGINES_MAX: usize = 4;
+/// The maximum number of WebAssembly engine versions for which a release retains precompiled code.
+const WASM_ENGINE_VERSIONS_MAX: usize = 4;
 
-/// The maximum length of a target name, in bytes.
-const TARGET_BYTES_MAX: usize = 32;
+/// The maximum length of the name of a compilation target, such as `aarch64`, in bytes.
+const TARGET_NAME_BYTES_MAX: usize = 32;
 
 /// The target of interpreted code, which runs on any CPU.
 pub const PORTABLE_TARGET: &str = "portable";
 
 /// The name under which the releases of `plugin` are stored.
-pub fn store_name(plugin: &str) -> String {
-    plugin_name_with_suffix(plugin, NAME_SUFFIX)
+pub fn storage_name_for_releases(plugin: &str) -> String {
+    plugin_name_with_suffix(plugin, RELEASE_NAME_SUFFIX)
 }
 
 /// Returns a valid plugin name that consists of `plugin`, shortened if necessary, and `suffix`.
@@ -74,10 +78,10 @@ impl fmt::Display for EngineVersion {
     }
 }
 
-/// The kinds of code that an agent can load.
+/// The properties of an agent that determine which plugin code it can load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Platform {
-    /// The agent's engine version.
+    /// The version of the agent's WebAssembly engine.
     pub engine: EngineVersion,
     /// The CPU architecture, such as `aarch64`.
     pub architecture: &'static str,
@@ -101,24 +105,26 @@ pub struct Variant {
 }
 
 impl Variant {
-    /// Creates a signed variant for the compressed `code` that was compiled from `component`.
+    /// Describes and signs one precompiled variant of a plugin. `code` is the compressed code, and `component` is the
+    /// digest of the component that it was compiled from.
     pub fn sign(component: &Digest, engine: EngineVersion, target: &str, code: &[u8], key: &SigningKey) -> Variant {
         let digest = Digest::of(code);
-        let signature = key.sign(&signed_digest(component, engine, target, &digest));
+        let signature = key.sign(&digest_to_sign(component, engine, target, &digest));
         Variant { engine, target: target.to_owned(), digest, size: code.len() as u64, signature }
     }
 
-    /// Verifies that a trusted key signed this variant of `component`. An empty list trusts no key.
+    /// Verifies that a key in `trusted` signed this precompiled code for the component with the digest `component`.
+    /// Always fails if `trusted` is empty.
     ///
     /// # Errors
     /// The signature is invalid, or its key is not in `trusted`.
     pub fn verify(&self, component: &Digest, trusted: &[PublicKey]) -> Result<(), SignatureError> {
-        let statement = signed_digest(component, self.engine, &self.target, &self.digest);
-        signature::check(&statement, Some(&self.signature), trusted)?;
+        let statement = digest_to_sign(component, self.engine, &self.target, &self.digest);
+        signature::check_file_signature(&statement, Some(&self.signature), trusted)?;
         if trusted.is_empty() { Err(SignatureError::Unknown(self.signature.key)) } else { Ok(()) }
     }
 
-    /// Whether the code runs on `platform`.
+    /// Whether this variant's precompiled code runs on `platform`.
     pub fn runs_on(&self, platform: &Platform) -> bool {
         self.engine == platform.engine && [platform.architecture, PORTABLE_TARGET].contains(&self.target.as_str())
     }
@@ -130,9 +136,11 @@ impl fmt::Display for Variant {
     }
 }
 
-/// Returns the digest that a variant's signature covers. The hashed text is not a loadable plugin file, so a variant's
-/// signature cannot be passed off as the signature of a plugin file.
-fn signed_digest(component: &Digest, engine: EngineVersion, target: &str, code: &Digest) -> Digest {
+/// Returns the digest that a variant's signature covers: the hash of a short text that describes the variant.
+///
+/// An attacker could present that text and its signature as a signed plugin file. This is harmless, because the text
+/// cannot be loaded as a plugin.
+fn digest_to_sign(component: &Digest, engine: EngineVersion, target: &str, code: &Digest) -> Digest {
     Digest::of(format!("lictor plugin variant v1\n{component}\n{engine}\n{code}\n{target}").as_bytes())
 }
 
@@ -141,13 +149,13 @@ fn signed_digest(component: &Digest, engine: EngineVersion, target: &str, code: 
 pub struct Manifest {
     /// The digest of the component.
     pub component: Digest,
-    /// The name that the component declares.
+    /// The plugin name that the WebAssembly component declares.
     pub name: String,
     /// The version that the component declares.
     pub version: String,
     /// The summary that the component declares.
     pub summary: String,
-    /// The variants, in the order in which their code appears in the release file.
+    /// The precompiled variants of the component, in the order in which their code appears in the release file.
     pub variants: Vec<Variant>,
 }
 
@@ -156,7 +164,7 @@ pub struct Manifest {
 pub enum VariantError {
     /// No variant matches the agent's engine version and architecture.
     Missing,
-    /// A variant matches, but the agent does not trust its signature.
+    /// The release has precompiled code that this agent could run, but the agent does not trust the code's signature.
     Untrusted(SignatureError),
 }
 
@@ -175,7 +183,7 @@ pub enum ReleaseError {
     DamagedVariant(Box<Variant>),
     /// There are too many variants, or a variant exceeds a limit.
     #[error(
-        "the release must have at most {VARIANTS_MAX} variants, each with a valid target name and at most \
+        "the release must have at most {VARIANTS_PER_RELEASE_MAX} variants, each with a valid target name and at most \
          {FILE_BYTES_MAX} bytes"
     )]
     InvalidVariants,
@@ -194,7 +202,8 @@ pub enum ReleaseError {
 }
 
 impl Manifest {
-    /// Decodes the start of a release file. Also returns the byte range of each variant's code in the file.
+    /// Decodes the manifest at the start of a release file. Also returns, for each precompiled variant, the byte range
+    /// of its code in the file.
     ///
     /// # Errors
     /// The bytes are not the start of a release file, or the manifest exceeds a limit.
@@ -214,8 +223,9 @@ impl Manifest {
 
     fn check_limits(&self) -> Result<(), ReleaseError> {
         let is_line = |text: &str, max: usize| text.len() <= max && !text.chars().any(char::is_control);
-        let is_valid = |variant: &Variant| is_line(&variant.target, TARGET_BYTES_MAX) && variant.size <= FILE_BYTES_MAX;
-        if self.variants.len() > VARIANTS_MAX || !self.variants.iter().all(is_valid) {
+        let is_valid =
+            |variant: &Variant| is_line(&variant.target, TARGET_NAME_BYTES_MAX) && variant.size <= FILE_BYTES_MAX;
+        if self.variants.len() > VARIANTS_PER_RELEASE_MAX || !self.variants.iter().all(is_valid) {
             return Err(ReleaseError::InvalidVariants);
         }
         for (field, text, max) in [
@@ -230,13 +240,15 @@ impl Manifest {
         Ok(())
     }
 
-    /// Returns the indexes of the variants that an agent downloads. The agent runs the first variant in the list. The
-    /// rest of the list has one variant for each engine version that is newer than the agent's, so that the agent can
-    /// be upgraded while no server is reachable. Native code is preferred over portable code.
+    /// Selects the precompiled variants that an agent downloads, and returns their indexes.
+    ///
+    /// The first index is the variant to run now. The others are spares, one for each newer engine version. With them,
+    /// the plugin still runs if the agent is upgraded while no server is reachable. Native code is preferred over
+    /// portable code.
     ///
     /// # Errors
     /// The agent cannot run any variant.
-    pub fn select(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<Vec<usize>, VariantError> {
+    pub fn select_variants(&self, platform: &Platform, trusted: &[PublicKey]) -> Result<Vec<usize>, VariantError> {
         let mut selected = vec![self.best_variant(platform, trusted)?];
         let newer = self.engines().into_iter().filter(|engine| *engine > platform.engine);
         selected.extend(newer.filter_map(|engine| self.best_variant(&Platform { engine, ..*platform }, trusted).ok()));
@@ -265,7 +277,7 @@ impl Manifest {
     }
 }
 
-/// A whole release file.
+/// The contents of a plugin's release file: the manifest and all precompiled code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Release {
     manifest: Manifest,
@@ -274,7 +286,7 @@ pub struct Release {
 }
 
 impl Release {
-    /// A release without variants.
+    /// Creates a release that has no precompiled code yet.
     pub fn new(component: Digest, name: &str, version: &str, summary: &str) -> Release {
         let (name, version, summary) = (name.to_owned(), version.to_owned(), summary.to_owned());
         Release { manifest: Manifest { component, name, version, summary, variants: Vec::new() }, code: Vec::new() }
@@ -285,15 +297,15 @@ impl Release {
         &self.manifest
     }
 
-    /// Signs and adds a variant with this compressed code.
-    pub fn add(&mut self, engine: EngineVersion, target: &str, code: Vec<u8>, key: &SigningKey) {
+    /// Adds a precompiled variant for `engine` and `target`, signed with `key`. `code` must already be compressed.
+    pub fn add_variant(&mut self, engine: EngineVersion, target: &str, code: Vec<u8>, key: &SigningKey) {
         let variant = Variant::sign(&self.manifest.component, engine, target, &code, key);
         self.insert(variant, code);
     }
 
-    /// Copies the variants from an earlier release of the same component. Skips a variant if this release already has
-    /// one for the same engine version and target. Also skips the oldest engine versions if necessary to stay within
-    /// the limit on engine versions.
+    /// Copies the precompiled variants from an earlier release of the same component. Skips a variant if this release
+    /// already has one for the same engine version and target. Also skips the oldest engine versions if the release
+    /// would otherwise have more than `WASM_ENGINE_VERSIONS_MAX` of them.
     pub fn inherit_variants(&mut self, earlier: Release) {
         if earlier.manifest.component != self.manifest.component {
             return;
@@ -302,7 +314,7 @@ impl Release {
         variants.sort_by_key(|(variant, _)| std::cmp::Reverse(variant.engine));
         for (variant, code) in variants {
             let engines = self.manifest.engines();
-            let has_capacity = engines.len() < ENGINES_MAX || engines.contains(&variant.engine);
+            let has_capacity = engines.len() < WASM_ENGINE_VERSIONS_MAX || engines.contains(&variant.engine);
             if has_capacity && self.find_variant_position(&variant).is_err() {
                 self.insert(variant, code);
             }
@@ -316,7 +328,8 @@ impl Release {
         found.ok_or_else(|| variants.iter().take_while(|other| (other.engine, &other.target) < key).count())
     }
 
-    /// Inserts or replaces a variant. The variants stay sorted, so that the same variants always give the same file.
+    /// Inserts or replaces a precompiled variant. The list stays sorted, so that the encoded file does not depend on
+    /// the order of insertion.
     fn insert(&mut self, variant: Variant, code: Vec<u8>) {
         match self.find_variant_position(&variant) {
             Ok(position) => (self.manifest.variants[position], self.code[position]) = (variant, code),

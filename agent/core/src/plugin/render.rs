@@ -16,8 +16,8 @@ pub struct RenderRequest {
 /// A file produced by a renderer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
-    /// The path relative to the destination, or empty for the destination itself. At most 1,024 bytes, with no `..`,
-    /// `.` or empty segments.
+    /// The path relative to the template's destination path, or empty for the destination itself. At most 1,024 bytes,
+    /// with no `..`, `.` or empty segments.
     pub path: String,
     /// The file's contents.
     pub content: Vec<u8>,
@@ -49,7 +49,7 @@ pub enum DataDependency {
     },
     /// One key.
     Key {
-        /// The full key.
+        /// The full path of the key in the KV store.
         path: String,
         /// The datacenter; empty for the local datacenter.
         datacenter: String,

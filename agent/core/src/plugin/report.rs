@@ -17,7 +17,7 @@ use crate::state::tables::UnixMs;
 const TEXT_BYTES_MAX: usize = 400;
 
 /// How long a report stays current after its agent's last request.
-const REPORT_GRACE_PERIOD_MS: u64 = 20_000;
+const REPORT_TTL_MS: u64 = 20_000;
 
 /// The status of one plugin on one agent. Fields that do not apply are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,8 +59,8 @@ pub type Report = BTreeMap<String, PluginStatus>;
 /// The state of a plugin on a node. The states that need attention sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum NodeState {
-    /// No version is active.
+pub enum NodePluginState {
+    /// The plugin is not running, because of an error or because the selected version was rejected.
     Failed,
     /// The selected version was rejected, and an earlier version is active.
     Rejected,
@@ -78,57 +78,58 @@ pub enum NodeState {
     NotReported,
 }
 
-impl NodeState {
+impl NodePluginState {
     /// Returns the state's name in the API.
     pub fn as_str(self) -> &'static str {
         match self {
-            NodeState::Failed => "failed",
-            NodeState::Rejected => "rejected",
-            NodeState::UpdateFailed => "update-failed",
-            NodeState::Updating => "updating",
-            NodeState::Unreachable => "unreachable",
-            NodeState::TooOld => "too-old",
-            NodeState::Active => "active",
-            NodeState::NotReported => "not-reported",
+            NodePluginState::Failed => "failed",
+            NodePluginState::Rejected => "rejected",
+            NodePluginState::UpdateFailed => "update-failed",
+            NodePluginState::Updating => "updating",
+            NodePluginState::Unreachable => "unreachable",
+            NodePluginState::TooOld => "too-old",
+            NodePluginState::Active => "active",
+            NodePluginState::NotReported => "not-reported",
         }
     }
 
-    fn of(status: &PluginStatus) -> NodeState {
+    fn from_status(status: &PluginStatus) -> NodePluginState {
         let has_problem = !status.rejected.is_empty() || !status.error.is_empty();
         match status {
-            _ if !status.candidate.is_empty() => NodeState::Updating,
-            _ if status.digest.is_empty() && has_problem => NodeState::Failed,
-            _ if status.digest.is_empty() => NodeState::Updating,
-            _ if !status.rejected.is_empty() => NodeState::Rejected,
-            _ if has_problem => NodeState::UpdateFailed,
-            _ => NodeState::Active,
+            _ if !status.candidate.is_empty() => NodePluginState::Updating,
+            _ if status.digest.is_empty() && has_problem => NodePluginState::Failed,
+            _ if status.digest.is_empty() => NodePluginState::Updating,
+            _ if !status.rejected.is_empty() => NodePluginState::Rejected,
+            _ if has_problem => NodePluginState::UpdateFailed,
+            _ => NodePluginState::Active,
         }
     }
 }
 
 /// A member of the datacenter, according to gossip.
 #[derive(Clone, Copy, Debug)]
-pub struct Node<'a> {
+pub struct GossipMember<'a> {
     /// The node name.
     pub name: &'a str,
     /// Whether the node responds to gossip.
     pub is_alive: bool,
-    /// Whether the agent's version sends reports.
+    /// Whether the node's agent is new enough to report its plugin status.
     pub can_report: bool,
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct ReceivedReport {
     report: Report,
     index: u64,
-    /// The number of open blocking queries from the reporting agent.
+    /// How many blocking queries the reporting agent has open at the leader. An open query shows that the agent is
+    /// still running, so the report does not expire while this is above zero.
     queries: u32,
     last_request_ms: UnixMs,
 }
 
 /// The reports that the leader has received, by node name.
 #[derive(Debug, Default)]
-pub struct Reports(BTreeMap<String, Entry>);
+pub struct Reports(BTreeMap<String, ReceivedReport>);
 
 /// Why a node's report was not stored.
 #[derive(Debug, thiserror::Error)]
@@ -145,8 +146,8 @@ pub enum ReportError {
 }
 
 impl Reports {
-    /// Stores a node's report. Returns the report's index, which depends only on the report's content and is never
-    /// zero.
+    /// Stores a node's report, and returns a nonzero hash of its content. The hash takes the place of a Raft index: the
+    /// agent passes it as the index of its next blocking query.
     ///
     /// # Errors
     /// The report has too many plugins or an invalid plugin name.
@@ -159,31 +160,32 @@ impl Reports {
         let digest = Digest::of(&serde_json::to_vec(&report)?);
         let index = digest.as_bytes()[..6].iter().fold(1, |index, byte| index << 8 | u64::from(*byte));
         let entry = self.0.entry(node.to_owned()).or_default();
-        *entry = Entry { report, index, queries: entry.queries, last_request_ms: now_ms };
+        *entry = ReceivedReport { report, index, queries: entry.queries, last_request_ms: now_ms };
         Ok(index)
     }
 
     /// Returns the index of a node's report, or zero if the node has no report.
-    pub fn index(&self, node: &str) -> u64 {
+    pub fn report_query_index(&self, node: &str) -> u64 {
         self.0.get(node).map_or(0, |entry| entry.index)
     }
 
-    /// Records that a node's blocking query has started.
-    pub fn query_started(&mut self, node: &str) {
+    /// Suspends the expiry of a node's report. Call this when the node opens a blocking query.
+    pub fn suspend_expiry(&mut self, node: &str) {
         if let Some(entry) = self.0.get_mut(node) {
             entry.queries += 1;
         }
     }
 
-    /// Records that a node's blocking query has ended.
-    pub fn query_ended(&mut self, node: &str, now_ms: UnixMs) {
+    /// Records that one of a node's blocking queries has ended. If no other query is open, the node's report expires
+    /// after `REPORT_TTL_MS` without a request.
+    pub fn resume_expiry(&mut self, node: &str, now_ms: UnixMs) {
         if let Some(entry) = self.0.get_mut(node) {
             (entry.queries, entry.last_request_ms) = (entry.queries.saturating_sub(1), now_ms);
         }
     }
 
     /// Evicts the reports of former members once there are more reports than members.
-    pub fn evict<'a>(&mut self, members: impl ExactSizeIterator<Item = &'a str>) {
+    pub fn evict_former_members<'a>(&mut self, members: impl ExactSizeIterator<Item = &'a str>) {
         if self.0.len() > members.len() {
             self.0 = members.filter_map(|name| self.0.remove_entry(name)).collect();
         }
@@ -191,16 +193,20 @@ impl Reports {
 
     /// Returns the state of a plugin on a node, and the status that the node reported. For an unreachable node, the
     /// status comes from its last report, if any.
-    pub fn status(&self, node: Node<'_>, plugin: &str, now_ms: UnixMs) -> (NodeState, Option<&PluginStatus>) {
+    pub fn plugin_status(
+        &self,
+        node: GossipMember<'_>,
+        plugin: &str,
+        now_ms: UnixMs,
+    ) -> (NodePluginState, Option<&PluginStatus>) {
         let entry = self.0.get(node.name);
         let status = entry.and_then(|entry| entry.report.get(plugin));
-        let is_current =
-            entry.is_some_and(|entry| entry.queries > 0 || now_ms < entry.last_request_ms + REPORT_GRACE_PERIOD_MS);
+        let is_current = entry.is_some_and(|entry| entry.queries > 0 || now_ms < entry.last_request_ms + REPORT_TTL_MS);
         match status {
-            _ if !node.is_alive => (NodeState::Unreachable, status),
-            _ if !node.can_report => (NodeState::TooOld, None),
-            Some(status) if is_current => (NodeState::of(status), Some(status)),
-            _ => (NodeState::NotReported, None),
+            _ if !node.is_alive => (NodePluginState::Unreachable, status),
+            _ if !node.can_report => (NodePluginState::TooOld, None),
+            Some(status) if is_current => (NodePluginState::from_status(status), Some(status)),
+            _ => (NodePluginState::NotReported, None),
         }
     }
 }
@@ -209,7 +215,7 @@ impl Reports {
 mod tests {
     use super::*;
 
-    const NODE: Node = Node { name: "n1", is_alive: true, can_report: true };
+    const NODE: GossipMember = GossipMember { name: "n1", is_alive: true, can_report: true };
 
     fn report(digest: &str, rejected: &str, error: &str) -> Report {
         let (digest, rejected, error) = (digest.to_owned(), rejected.to_owned(), error.to_owned());
@@ -217,46 +223,46 @@ mod tests {
     }
 
     #[test]
-    fn the_plugin_state_of_a_node_is_derived_from_reported_versions_and_from_gossip() {
+    fn the_leader_derives_each_nodes_plugin_state_from_reports_and_gossip() {
         for (report, node, expected) in [
-            (report("a", "", ""), NODE, NodeState::Active),
-            (report("a", "b", ""), NODE, NodeState::Rejected),
-            (report("a", "", "denied"), NODE, NodeState::UpdateFailed),
-            (report("", "b", ""), NODE, NodeState::Failed),
-            (report("", "", ""), NODE, NodeState::Updating),
-            (report("a", "", ""), Node { is_alive: false, ..NODE }, NodeState::Unreachable),
-            (Report::new(), Node { can_report: false, ..NODE }, NodeState::TooOld),
-            (Report::new(), NODE, NodeState::NotReported),
+            (report("a", "", ""), NODE, NodePluginState::Active),
+            (report("a", "b", ""), NODE, NodePluginState::Rejected),
+            (report("a", "", "denied"), NODE, NodePluginState::UpdateFailed),
+            (report("", "b", ""), NODE, NodePluginState::Failed),
+            (report("", "", ""), NODE, NodePluginState::Updating),
+            (report("a", "", ""), GossipMember { is_alive: false, ..NODE }, NodePluginState::Unreachable),
+            (Report::new(), GossipMember { can_report: false, ..NODE }, NodePluginState::TooOld),
+            (Report::new(), NODE, NodePluginState::NotReported),
         ] {
             let mut reports = Reports::default();
             reports.store("n1", report, 0).unwrap();
-            assert_eq!(reports.status(node, "ping", 0).0, expected);
+            assert_eq!(reports.plugin_status(node, "ping", 0).0, expected);
             assert_eq!(serde_json::to_value(expected).unwrap(), expected.as_str());
         }
     }
 
     #[test]
-    fn a_report_expires_after_the_agent_stops_polling_the_leader() {
+    fn an_open_blocking_query_keeps_an_agents_plugin_report_from_expiring() {
         let mut reports = Reports::default();
         reports.store("n1", report("a", "", ""), 0).unwrap();
-        reports.query_started("n1");
-        assert_eq!(reports.status(NODE, "ping", 600_000).0, NodeState::Active);
-        reports.query_ended("n1", 600_000);
-        assert_eq!(reports.status(NODE, "ping", 600_001).0, NodeState::Active);
-        assert_eq!(reports.status(NODE, "ping", 600_000 + REPORT_GRACE_PERIOD_MS), (NodeState::NotReported, None));
-        assert!(reports.status(Node { is_alive: false, ..NODE }, "ping", 900_000).1.is_some());
+        reports.suspend_expiry("n1");
+        assert_eq!(reports.plugin_status(NODE, "ping", 600_000).0, NodePluginState::Active);
+        reports.resume_expiry("n1", 600_000);
+        assert_eq!(reports.plugin_status(NODE, "ping", 600_001).0, NodePluginState::Active);
+        assert_eq!(reports.plugin_status(NODE, "ping", 600_000 + REPORT_TTL_MS), (NodePluginState::NotReported, None));
+        assert!(reports.plugin_status(GossipMember { is_alive: false, ..NODE }, "ping", 900_000).1.is_some());
     }
 
     #[test]
     fn reports_are_limited_in_size_and_stripped_of_control_characters() {
         let mut reports = Reports::default();
         reports.store("n1", report("a", "", &format!("x\u{1b}\n{}", "é".repeat(1000))), 0).unwrap();
-        let error = &reports.status(NODE, "ping", 0).1.unwrap().error;
+        let error = &reports.plugin_status(NODE, "ping", 0).1.unwrap().error;
         assert!(error.starts_with("x  é") && error.len() <= TEXT_BYTES_MAX, "{error}");
         let many = (0..=PLUGINS_MAX).map(|number| (format!("p{number}"), PluginStatus::default()));
         assert!(reports.store("n1", many.collect(), 0).is_err());
         reports.store("n2", Report::new(), 0).unwrap();
-        reports.evict(["n2"].into_iter());
-        assert!(reports.index("n1") == 0 && reports.index("n2") != 0);
+        reports.evict_former_members(["n2"].into_iter());
+        assert!(reports.report_query_index("n1") == 0 && reports.report_query_index("n2") != 0);
     }
 }

@@ -10,27 +10,27 @@ use crate::state::tables::Status;
 
 /// An event in a rollout.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Input<V> {
-    /// The plugin's source selects this version.
+pub enum RolloutEvent<V> {
+    /// The plugin's source (for example a path or the servers) offers this version, so the agent should run it.
     Wanted(V),
     /// A version is ready to run.
     Loaded(V),
     /// A version could not be loaded.
-    Refused {
-        /// The version.
+    LoadFailed {
+        /// The version that could not be loaded.
         version: V,
-        /// The cause, for operators.
+        /// Why loading failed, as shown to operators.
         reason: String,
     },
-    /// One trial of a version ended.
+    /// One trial run of a new version ended. The trial was requested by `RolloutAction::Try`.
     Tried {
         /// The version.
         version: V,
         /// The reason to reject the version; `None` if the trial passed.
         fault: Option<String>,
     },
-    /// The operator cleared the rejection. The rejected version will be loaded again the next time that the plugin's
-    /// source selects this version.
+    /// The operator asked to retry the rejected version. It is loaded again the next time that the plugin's source
+    /// offers it (`RolloutEvent::Wanted`).
     Retry {
         /// Whether to activate the version without comparing it with the active version.
         force: bool,
@@ -39,25 +39,25 @@ pub enum Input<V> {
 
 /// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Output<V> {
+pub enum RolloutAction<V> {
     /// Load the version.
     Load(V),
     /// Run every check once with this version and with the active version, without reporting the results.
     Try(V),
     /// Activate the version.
     Serve(V),
-    /// Reject the version. The active version keeps running.
-    Refuse {
+    /// Reject the new version. The active version keeps running.
+    Reject {
         /// The version.
         version: V,
-        /// The cause, for operators.
+        /// Why the version is rejected, as shown to operators.
         reason: String,
     },
 }
 
 /// A version that is being loaded or tested.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Candidate<V> {
+struct CandidateVersion<V> {
     version: V,
     trials_passed: u32,
 }
@@ -67,7 +67,7 @@ struct Candidate<V> {
 pub struct Rollout<V> {
     trials: u32,
     serving: Option<V>,
-    candidate: Option<Candidate<V>>,
+    candidate: Option<CandidateVersion<V>>,
     refused: Option<(V, String)>,
     /// The version, if any, that is activated without trial runs.
     forced: Option<V>,
@@ -80,9 +80,9 @@ impl<V: Clone + PartialEq> Rollout<V> {
         Rollout { trials, serving, candidate: None, refused: None, forced: None }
     }
 
-    /// Restores a rejection from before a restart.
+    /// Restores the rejected version and the reason for its rejection, as saved before a restart.
     #[must_use]
-    pub fn with_rejection(self, refused: Option<(V, String)>) -> Self {
+    pub fn with_rejected_version(self, refused: Option<(V, String)>) -> Self {
         Rollout { refused, ..self }
     }
 
@@ -92,8 +92,8 @@ impl<V: Clone + PartialEq> Rollout<V> {
         Rollout { forced, ..self }
     }
 
-    /// Whether `version` must be compared with an active version before it is activated.
-    pub fn needs_comparison_with_active(&self, version: &V) -> bool {
+    /// Whether `version` needs trial runs before it is activated. Trial runs compare it with the active version.
+    pub fn needs_trial_runs(&self, version: &V) -> bool {
         self.serving.is_some() && self.forced.as_ref() != Some(version)
     }
 
@@ -114,36 +114,38 @@ impl<V: Clone + PartialEq> Rollout<V> {
     }
 
     /// Processes an event. Events about a version that is no longer the candidate are ignored.
-    pub fn step(&mut self, input: Input<V>) -> Option<Output<V>> {
+    pub fn step(&mut self, input: RolloutEvent<V>) -> Option<RolloutAction<V>> {
         match input {
-            Input::Wanted(version) => self.handle_wanted_version(version),
-            Input::Loaded(version) => {
+            RolloutEvent::Wanted(version) => self.handle_wanted_version(version),
+            RolloutEvent::Loaded(version) => {
                 self.candidate_is(&version).then_some(())?;
-                match self.needs_comparison_with_active(&version) && self.trials > 0 {
-                    true => Some(Output::Try(version)),
+                match self.needs_trial_runs(&version) && self.trials > 0 {
+                    true => Some(RolloutAction::Try(version)),
                     false => self.activate_candidate(),
                 }
             }
-            Input::Retry { force } => {
+            RolloutEvent::Retry { force } => {
                 self.forced = self.refused.take().map(|(version, _)| version).filter(|_| force);
                 None
             }
-            Input::Refused { version, reason } => self.reject_version(&version, reason),
-            Input::Tried { version, fault: Some(fault) } => self.reject_version(&version, fault),
-            Input::Tried { version, fault: None } => {
+            RolloutEvent::LoadFailed { version, reason } => self.reject_version(&version, reason),
+            RolloutEvent::Tried { version, fault: Some(fault) } => self.reject_version(&version, fault),
+            RolloutEvent::Tried { version, fault: None } => {
                 let candidate = self.candidate.as_mut().filter(|candidate| candidate.version == version)?;
                 candidate.trials_passed += 1;
                 match candidate.trials_passed < self.trials {
-                    true => Some(Output::Try(version)),
+                    true => Some(RolloutAction::Try(version)),
                     false => self.activate_candidate(),
                 }
             }
         }
     }
 
-    /// Handles the selection of `version` by the plugin's source. A rejected version is tested again only after another
-    /// version has been selected, or when the operator requests a retry.
-    fn handle_wanted_version(&mut self, version: V) -> Option<Output<V>> {
+    /// Handles `RolloutEvent::Wanted`: the plugin's source offers `version`.
+    ///
+    /// If that version was rejected, nothing happens. The rejection is forgotten when the source offers a different
+    /// version, or when the operator requests a retry.
+    fn handle_wanted_version(&mut self, version: V) -> Option<RolloutAction<V>> {
         self.forced.take_if(|forced| *forced != version);
         if self.serving.as_ref() == Some(&version) {
             (self.candidate, self.refused) = (None, None);
@@ -153,31 +155,31 @@ impl<V: Clone + PartialEq> Rollout<V> {
             return None;
         }
         self.refused = None;
-        self.candidate = Some(Candidate { version: version.clone(), trials_passed: 0 });
-        Some(Output::Load(version))
+        self.candidate = Some(CandidateVersion { version: version.clone(), trials_passed: 0 });
+        Some(RolloutAction::Load(version))
     }
 
     fn candidate_is(&self, version: &V) -> bool {
         self.candidate.as_ref().is_some_and(|candidate| candidate.version == *version)
     }
 
-    fn activate_candidate(&mut self) -> Option<Output<V>> {
+    fn activate_candidate(&mut self) -> Option<RolloutAction<V>> {
         let version = self.candidate.take()?.version;
         self.serving = Some(version.clone());
-        Some(Output::Serve(version))
+        Some(RolloutAction::Serve(version))
     }
 
-    fn reject_version(&mut self, version: &V, reason: String) -> Option<Output<V>> {
+    fn reject_version(&mut self, version: &V, reason: String) -> Option<RolloutAction<V>> {
         self.candidate.take_if(|candidate| candidate.version == *version)?;
         self.refused = Some((version.clone(), reason.clone()));
-        Some(Output::Refuse { version: version.clone(), reason })
+        Some(RolloutAction::Reject { version: version.clone(), reason })
     }
 }
 
 /// Compares the results of one check under the active version and the candidate. Returns the reason to reject the
 /// candidate, if any. The candidate is rejected if it failed while the active version did not, or if it reported a
 /// worse status. An `Err` argument means that the run failed and returned no status.
-pub fn health_check_rejection_reason<E: Display>(
+pub fn reason_to_reject_check_plugin<E: Display>(
     check: &str,
     serving: Result<Status, E>,
     candidate: Result<Status, E>,
@@ -194,11 +196,12 @@ pub fn health_check_rejection_reason<E: Display>(
     }
 }
 
-/// Compares the discovery results of the active version and the candidate. Returns the reason to reject the candidate,
-/// if any. Each result is the number of services found. Discovery protocols lose packets, so the numbers may differ.
-/// The candidate is therefore rejected only if it fails while the active version succeeds, or if it finds nothing while
-/// the active version finds services.
-pub fn discovery_rejection_reason<E: Display>(
+/// Returns the reason to reject a new version of a discoverer, if any. `serving` and `candidate` are the numbers of
+/// services that the active and the new version found.
+///
+/// Discovery protocols lose packets, so different numbers are normal. The new version is rejected only if it fails
+/// while the active version succeeds, or if it finds nothing while the active version finds services.
+pub fn reason_to_reject_discoverer<E: Display>(
     block: &str,
     serving: Result<usize, E>,
     candidate: Result<usize, E>,
@@ -212,9 +215,9 @@ pub fn discovery_rejection_reason<E: Display>(
     }
 }
 
-/// Compares dry runs of one notifier under the active version and the candidate. Returns the reason to reject the
-/// candidate, if any.
-pub fn notifier_rejection_reason<E: Display>(
+/// Returns the reason to reject a new version of a notifier, if any. `serving` and `candidate` are the results of a dry
+/// run with the active and the new version.
+pub fn reason_to_reject_notifier<E: Display>(
     block: &str,
     serving: Result<(), E>,
     candidate: Result<(), E>,
@@ -230,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_discoverer_or_notifier_is_rejected_only_if_it_is_worse_than_the_active_version() {
+    fn a_discoverer_or_notifier_upgrade_that_stops_working_is_rejected() {
         fn crashed_result<T>() -> Result<T, String> {
             Err("crashed".to_owned())
         }
@@ -241,100 +244,106 @@ mod tests {
             (Ok(3), Ok(0), true),
             (Ok(0), crashed_result(), true),
         ] {
-            assert_eq!(discovery_rejection_reason("lan", serving, candidate).is_some(), is_rejected);
+            assert_eq!(reason_to_reject_discoverer("lan", serving, candidate).is_some(), is_rejected);
         }
         assert_eq!(
             (
-                notifier_rejection_reason::<String>("ops", Ok(()), Ok(())),
-                notifier_rejection_reason("ops", crashed_result(), crashed_result())
+                reason_to_reject_notifier::<String>("ops", Ok(()), Ok(())),
+                reason_to_reject_notifier("ops", crashed_result(), crashed_result())
             ),
             (None, None)
         );
-        assert!(notifier_rejection_reason("ops", Ok(()), crashed_result()).is_some());
+        assert!(reason_to_reject_notifier("ops", Ok(()), crashed_result()).is_some());
     }
 
     fn rollout_with_active_version(version: u32, trials: u32) -> Rollout<u32> {
         let mut rollout = Rollout::new(None, trials);
-        assert_eq!(rollout.step(Input::Wanted(version)), Some(Output::Load(version)));
-        assert_eq!(rollout.step(Input::Loaded(version)), Some(Output::Serve(version)));
+        assert_eq!(rollout.step(RolloutEvent::Wanted(version)), Some(RolloutAction::Load(version)));
+        assert_eq!(rollout.step(RolloutEvent::Loaded(version)), Some(RolloutAction::Serve(version)));
         rollout
     }
 
-    fn tried_input(version: u32, fault: Option<&str>) -> Input<u32> {
-        Input::Tried { version, fault: fault.map(str::to_owned) }
+    fn trial_ended_event(version: u32, fault: Option<&str>) -> RolloutEvent<u32> {
+        RolloutEvent::Tried { version, fault: fault.map(str::to_owned) }
     }
 
     #[test]
-    fn the_first_version_is_activated_as_soon_as_it_loads() {
+    fn a_plugin_version_is_activated_without_trial_runs_if_no_version_is_active() {
         assert_eq!(rollout_with_active_version(1, 3).active_version(), Some(&1));
     }
 
     #[test]
     fn a_new_version_is_activated_after_the_required_trial_runs_succeed() {
         let mut rollout = rollout_with_active_version(1, 2);
-        assert_eq!(rollout.step(Input::Wanted(2)), Some(Output::Load(2)));
-        assert_eq!(rollout.step(Input::Loaded(2)), Some(Output::Try(2)));
-        assert_eq!(rollout.step(tried_input(2, None)), Some(Output::Try(2)));
+        assert_eq!(rollout.step(RolloutEvent::Wanted(2)), Some(RolloutAction::Load(2)));
+        assert_eq!(rollout.step(RolloutEvent::Loaded(2)), Some(RolloutAction::Try(2)));
+        assert_eq!(rollout.step(trial_ended_event(2, None)), Some(RolloutAction::Try(2)));
         assert_eq!(rollout.active_version(), Some(&1), "still the old one");
         assert_eq!(rollout.candidate(), Some((&2, 1)));
-        assert_eq!(rollout.step(tried_input(2, None)), Some(Output::Serve(2)));
+        assert_eq!(rollout.step(trial_ended_event(2, None)), Some(RolloutAction::Serve(2)));
         assert_eq!((rollout.active_version(), rollout.candidate()), (Some(&2), None));
     }
 
     #[test]
     fn a_new_version_is_activated_immediately_if_no_trial_runs_are_required() {
         let mut rollout = rollout_with_active_version(1, 0);
-        rollout.step(Input::Wanted(2));
-        assert_eq!(rollout.step(Input::Loaded(2)), Some(Output::Serve(2)));
+        rollout.step(RolloutEvent::Wanted(2));
+        assert_eq!(rollout.step(RolloutEvent::Loaded(2)), Some(RolloutAction::Serve(2)));
     }
 
     #[test]
     fn a_failing_version_is_not_retried_and_the_old_version_stays_active() {
-        for failure in [Input::Refused { version: 2, reason: "torn".to_owned() }, tried_input(2, Some("torn"))] {
+        for failure in
+            [RolloutEvent::LoadFailed { version: 2, reason: "torn".to_owned() }, trial_ended_event(2, Some("torn"))]
+        {
             let mut rollout = rollout_with_active_version(1, 2);
-            rollout.step(Input::Wanted(2));
-            assert_eq!(rollout.step(failure), Some(Output::Refuse { version: 2, reason: "torn".to_owned() }));
+            rollout.step(RolloutEvent::Wanted(2));
+            assert_eq!(rollout.step(failure), Some(RolloutAction::Reject { version: 2, reason: "torn".to_owned() }));
             assert_eq!((rollout.active_version(), rollout.last_rejection()), (Some(&1), Some((&2, "torn"))));
-            assert_eq!(rollout.step(Input::Wanted(2)), None, "the same version would fail again");
-            assert_eq!(rollout.step(Input::Wanted(3)), Some(Output::Load(3)));
+            assert_eq!(rollout.step(RolloutEvent::Wanted(2)), None, "the same version would fail again");
+            assert_eq!(rollout.step(RolloutEvent::Wanted(3)), Some(RolloutAction::Load(3)));
             assert_eq!(rollout.last_rejection(), None);
         }
     }
 
     #[test]
     fn a_rejected_version_stays_rejected_after_a_restart_until_the_operator_retries_it() {
-        for (force, expected) in [(false, Output::Try(2)), (true, Output::Serve(2))] {
-            let mut rollout = Rollout::new(Some(1), 2).with_rejection(Some((2, "worse".to_owned())));
-            assert_eq!(rollout.step(Input::Wanted(2)), None);
-            rollout.step(Input::Retry { force });
-            assert_eq!(rollout.step(Input::Wanted(2)), Some(Output::Load(2)));
-            assert_eq!(rollout.step(Input::Loaded(2)), Some(expected));
-            rollout.step(Input::Wanted(3));
-            assert_eq!(rollout.step(Input::Loaded(3)), Some(Output::Try(3)), "force applies to one version");
+        for (force, expected) in [(false, RolloutAction::Try(2)), (true, RolloutAction::Serve(2))] {
+            let mut rollout = Rollout::new(Some(1), 2).with_rejected_version(Some((2, "worse".to_owned())));
+            assert_eq!(rollout.step(RolloutEvent::Wanted(2)), None);
+            rollout.step(RolloutEvent::Retry { force });
+            assert_eq!(rollout.step(RolloutEvent::Wanted(2)), Some(RolloutAction::Load(2)));
+            assert_eq!(rollout.step(RolloutEvent::Loaded(2)), Some(expected));
+            rollout.step(RolloutEvent::Wanted(3));
+            assert_eq!(
+                rollout.step(RolloutEvent::Loaded(3)),
+                Some(RolloutAction::Try(3)),
+                "force applies to one version"
+            );
         }
     }
 
     #[test]
-    fn requesting_another_version_replaces_the_current_candidate() {
+    fn requesting_another_version_abandons_the_version_being_loaded() {
         let mut rollout = rollout_with_active_version(1, 1);
-        rollout.step(Input::Wanted(2));
-        assert_eq!(rollout.step(Input::Wanted(3)), Some(Output::Load(3)));
-        assert_eq!(rollout.step(Input::Loaded(2)), None);
-        assert_eq!(rollout.step(tried_input(2, Some("late"))), None);
-        assert_eq!(rollout.step(Input::Loaded(3)), Some(Output::Try(3)));
+        rollout.step(RolloutEvent::Wanted(2));
+        assert_eq!(rollout.step(RolloutEvent::Wanted(3)), Some(RolloutAction::Load(3)));
+        assert_eq!(rollout.step(RolloutEvent::Loaded(2)), None);
+        assert_eq!(rollout.step(trial_ended_event(2, Some("late"))), None);
+        assert_eq!(rollout.step(RolloutEvent::Loaded(3)), Some(RolloutAction::Try(3)));
     }
 
     #[test]
-    fn reverting_to_the_active_version_cancels_the_candidate() {
+    fn requesting_the_active_version_again_cancels_a_pending_upgrade() {
         let mut rollout = rollout_with_active_version(1, 1);
-        rollout.step(Input::Wanted(2));
-        assert_eq!(rollout.step(Input::Wanted(1)), None);
+        rollout.step(RolloutEvent::Wanted(2));
+        assert_eq!(rollout.step(RolloutEvent::Wanted(1)), None);
         assert_eq!(rollout.candidate(), None);
-        assert_eq!(rollout.step(Input::Wanted(2)), Some(Output::Load(2)), "and it may come again");
+        assert_eq!(rollout.step(RolloutEvent::Wanted(2)), Some(RolloutAction::Load(2)), "and it may come again");
     }
 
     #[test]
-    fn a_candidate_is_rejected_if_it_gives_a_worse_check_result_than_the_active_version() {
+    fn a_plugin_upgrade_that_worsens_a_check_result_is_rejected() {
         use Status::{Critical, Passing, Warning};
         let failed = || Err("trapped".to_owned());
         for (serving, candidate, faulty) in [
@@ -347,7 +356,7 @@ mod tests {
             (failed(), Ok(Critical), false),
         ] {
             assert_eq!(
-                health_check_rejection_reason("web", serving.clone(), candidate.clone()).is_some(),
+                reason_to_reject_check_plugin("web", serving.clone(), candidate.clone()).is_some(),
                 faulty,
                 "{serving:?} {candidate:?}"
             );

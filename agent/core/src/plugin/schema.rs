@@ -1,9 +1,10 @@
 //! The subset of JSON Schema (draft 2020-12) listed in `wit/about.wit`. Parsing is strict, so no constraint is ignored.
 //!
-//! The parser limits a schema's size, depth and weight (`SCHEMA_WEIGHT_MAX` defines the weight). The cost of
-//! validating a config is at most the schema's weight times the number of values in the config. Annotations (`title`,
-//! `description`, `default`, `examples`, `$schema`) are skipped. Any other unknown keyword is an error, reported with
-//! its JSON pointer (RFC 6901).
+//! The parser limits a schema's size, depth and number of elements; see `SCHEMA_ELEMENTS_MAX`. The cost of validating a
+//! config is at most the number of schema elements times the number of values in the config.
+//!
+//! Annotations (`title`, `description`, `default`, `examples`, `$schema`) are skipped. Any other unknown keyword is an
+//! error, reported with its JSON pointer (RFC 6901).
 
 mod check;
 mod parse;
@@ -13,14 +14,14 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum size of a schema's text, in bytes.
-pub const TEXT_BYTES_MAX: usize = 64 << 10;
+pub const SCHEMA_TEXT_BYTES_MAX: usize = 64 << 10;
 /// The maximum nesting depth.
 pub const DEPTH_MAX: usize = 32;
-/// The maximum weight of a schema. The root, each subschema, each `enum` value and each `required` name add 1 to the
-/// weight. Each pattern adds 16.
-pub(crate) const SCHEMA_WEIGHT_MAX: usize = 1024;
+/// The maximum number of elements in a schema. The root, each subschema, each `enum` value and each `required` name
+/// count as 1 element. Each pattern counts as 16.
+pub(crate) const SCHEMA_ELEMENTS_MAX: usize = 1024;
 /// The maximum number of messages per validation.
-pub const MESSAGES_MAX: usize = 16;
+pub const VIOLATION_MESSAGES_MAX: usize = 16;
 
 /// A parsed schema.
 #[derive(Clone, Debug)]
@@ -48,7 +49,8 @@ impl Schema {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .messages.join("; "))]
 pub struct Violations {
-    /// At most [`MESSAGES_MAX`] messages. Each gives the field's JSON pointer, the violation and the allowed values.
+    /// At most [`VIOLATION_MESSAGES_MAX`] messages. Each gives the field's JSON pointer, the violation and the allowed
+    /// values.
     pub messages: Vec<String>,
 }
 

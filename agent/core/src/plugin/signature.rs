@@ -62,15 +62,16 @@ impl Signature {
         bytes
     }
 
-    /// Whether this is a valid signature, made with the claimed signer's key, of the file that has this digest.
-    pub fn verifies(&self, digest: &Digest) -> bool {
-        self.is_valid_in_domain(DOMAIN_SEPARATION_PREFIX, digest)
+    /// Whether this is a valid signature of the file whose digest is `digest`. It is checked against the public key
+    /// that the signature itself contains.
+    pub fn is_valid_for(&self, digest: &Digest) -> bool {
+        self.is_valid_with_prefix(DOMAIN_SEPARATION_PREFIX, digest)
     }
 
-    /// Like [`Signature::verifies`], but uses `prefix` as the domain separation prefix.
-    pub(crate) fn is_valid_in_domain(&self, prefix: &[u8], digest: &Digest) -> bool {
-        // Reject the all-zero key, because anyone can forge signatures for it. An operator may have configured that key
-        // as a placeholder.
+    /// Like [`Signature::is_valid_for`], but uses `prefix` as the domain separation prefix.
+    pub(crate) fn is_valid_with_prefix(&self, prefix: &[u8], digest: &Digest) -> bool {
+        // The all-zero key is rejected below, because anyone can forge signatures for it. An operator may have
+        // configured that key as a placeholder.
         let key = UnparsedPublicKey::new(&ED25519, self.key.0);
         self.key.0 != [0; 32] && key.verify(&message_to_sign(prefix, digest), &self.bytes()).is_ok()
     }
@@ -92,9 +93,13 @@ pub enum SignatureError {
 ///
 /// # Errors
 /// The file is not trusted, for the reason in [`SignatureError`].
-pub fn check(digest: &Digest, signature: Option<&Signature>, trusted: &[PublicKey]) -> Result<(), SignatureError> {
+pub fn check_file_signature(
+    digest: &Digest,
+    signature: Option<&Signature>,
+    trusted: &[PublicKey],
+) -> Result<(), SignatureError> {
     match signature {
-        Some(signature) if !signature.verifies(digest) => Err(SignatureError::Forged),
+        Some(signature) if !signature.is_valid_for(digest) => Err(SignatureError::Forged),
         Some(signature) if !trusted.is_empty() && !trusted.contains(&signature.key) => {
             Err(SignatureError::Unknown(signature.key))
         }
@@ -132,13 +137,13 @@ impl SigningKey {
         PublicKey(self.0.public_key().as_ref().try_into().expect("an ed25519 key has 32 bytes"))
     }
 
-    /// Signs the file with this digest.
+    /// Signs the file whose digest is `digest`.
     pub fn sign(&self, digest: &Digest) -> Signature {
-        self.sign_in_domain(DOMAIN_SEPARATION_PREFIX, digest)
+        self.sign_with_prefix(DOMAIN_SEPARATION_PREFIX, digest)
     }
 
     /// Like [`SigningKey::sign`], but uses `prefix` as the domain separation prefix.
-    pub(crate) fn sign_in_domain(&self, prefix: &[u8], digest: &Digest) -> Signature {
+    pub(crate) fn sign_with_prefix(&self, prefix: &[u8], digest: &Digest) -> Signature {
         let signature = self.0.sign(&message_to_sign(prefix, digest));
         Signature::new(self.public(), signature.as_ref().try_into().expect("an ed25519 signature has 64 bytes"))
     }
@@ -168,7 +173,7 @@ mod tests {
     fn no_signature_is_valid_for_the_key_of_all_zeros() {
         // With the all-zero key, Ed25519 accepts this all-zero signature for about 25% of messages.
         let forged = Signature::new(PublicKey([0; 32]), &[0; 64]);
-        assert!(!(0..=u8::MAX).any(|number| forged.verifies(&Digest::of(&[number]))));
+        assert!(!(0..=u8::MAX).any(|number| forged.is_valid_for(&Digest::of(&[number]))));
     }
 
     #[test]
@@ -190,15 +195,15 @@ mod tests {
             (Some(foreign), file, &trusted, Err(SignatureError::Forged)),
             (Some(key(2).sign(&file)), file, &trusted, Err(SignatureError::Unknown(key(2).public()))),
         ] {
-            assert_eq!(check(&digest, signature.as_ref(), trusted), expected);
+            assert_eq!(check_file_signature(&digest, signature.as_ref(), trusted), expected);
         }
     }
 
     #[test]
-    fn the_signed_message_is_domain_separated() {
+    fn a_signature_made_without_the_domain_separation_prefix_is_invalid() {
         let file = Digest::of(b"file");
         let bare = key(1).0.sign(file.as_bytes());
         let bare = Signature::new(key(1).public(), bare.as_ref().try_into().unwrap());
-        assert!(!bare.verifies(&file), "a signature of the digest alone was made for something else");
+        assert!(!bare.is_valid_for(&file), "a signature of the digest alone was made for something else");
     }
 }

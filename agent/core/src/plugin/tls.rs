@@ -13,15 +13,15 @@ use crate::digest::Digest;
 pub struct PluginTls {
     /// The server name to send and verify; empty to use the target host.
     pub server_name: String,
-    /// The servers to accept.
-    pub trust: Trust,
+    /// Which server certificates are accepted.
+    pub trust: ServerTrust,
     /// The certificate to present to servers that request one.
     pub client: Option<ClientCertificate>,
 }
 
 /// The certificates that are accepted from a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Trust {
+pub enum ServerTrust {
     /// Certificates that one of the system's CAs has issued for the server name.
     #[default]
     System,
@@ -32,7 +32,7 @@ pub enum Trust {
     /// Certificates that a CA in this PEM file has issued for the server name. The certificates in the file are also
     /// accepted as pinned certificates.
     CaFile(String),
-    /// Like [`Trust::CaFile`], but holds the PEM text instead of a path.
+    /// Like [`ServerTrust::CaFile`], but holds the PEM text instead of a path.
     CaPem(String),
 }
 
@@ -49,16 +49,17 @@ impl PluginTls {
     /// The files that the agent reads for a handshake.
     pub fn files(&self) -> impl Iterator<Item = &str> {
         let ca_file = match &self.trust {
-            Trust::CaFile(path) => Some(path),
-            Trust::System | Trust::Any | Trust::Pins(_) | Trust::CaPem(_) => None,
+            ServerTrust::CaFile(path) => Some(path),
+            ServerTrust::System | ServerTrust::Any | ServerTrust::Pins(_) | ServerTrust::CaPem(_) => None,
         };
         let client_files = self.client.iter().flat_map(|client| [&client.cert_file, &client.key_file]);
         ca_file.into_iter().chain(client_files).map(String::as_str)
     }
 
-    /// Whether these settings use a feature that plugin checks support but built-in checks lack.
-    pub fn needs_plugin(&self) -> bool {
-        self.client.is_some() || !matches!(self.trust, Trust::System | Trust::Any)
+    /// Whether these settings include pinned certificates, a custom CA or a client certificate. Built-in checks do not
+    /// support these features; plugin checks do.
+    pub fn has_plugin_only_settings(&self) -> bool {
+        self.client.is_some() || !matches!(self.trust, ServerTrust::System | ServerTrust::Any)
     }
 }
 

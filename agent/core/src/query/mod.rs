@@ -28,22 +28,23 @@ pub struct Query {
     /// The ACL token that the query runs with; empty to use the caller's token.
     pub token: String,
     /// The template settings.
-    pub template: Template,
+    pub template: QueryTemplate,
     /// The service lookup.
     pub service: ServiceQuery,
     /// The DNS settings.
     #[serde(rename = "DNS")]
-    pub dns: Dns,
+    pub dns: QueryDnsSettings,
     /// The Raft index at which the query was created.
     pub create_index: Index,
     /// The Raft index of the last change.
     pub modify_index: Index,
 }
 
-/// The template settings. A template matches every requested name that starts with the query's name.
+/// The settings that make a prepared query a template. A template's name is a prefix: it matches every lookup whose
+/// name starts with that prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Template {
+pub struct QueryTemplate {
     /// The template type: `name_prefix_match`, or empty if the query is not a template.
     #[serde(rename = "Type")]
     pub kind: String,
@@ -86,7 +87,8 @@ pub struct Failover {
     pub nearest_n: i64,
     /// The datacenters to try after the `nearest_n` nearest datacenters.
     pub datacenters: Option<Vec<String>>,
-    /// If set, only this peer is queried. Only DNS lookups set this field; it is never part of a stored query.
+    /// If set, the lookup goes only to this cluster peer, instead of to the failover datacenters. Only DNS lookups set
+    /// this field; it is never part of a stored query.
     #[serde(skip)]
     pub peer: String,
 }
@@ -94,7 +96,7 @@ pub struct Failover {
 /// The DNS settings of a query.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Dns {
+pub struct QueryDnsSettings {
     /// The TTL of DNS answers; empty for the configured default.
     #[serde(rename = "TTL")]
     pub ttl: String,
@@ -104,12 +106,12 @@ pub struct Dns {
 pub const REDACTED_TOKEN: &str = "<hidden>";
 
 /// The index key of the catch-all template. User-defined names cannot contain NUL.
-const CATCH_ALL_NAME: &str = "\0";
+const CATCH_ALL_TEMPLATE_KEY: &str = "\0";
 
-/// The error for looking up a template by its ID instead of by name.
+/// The error for looking up a prepared query template by its ID. A template can only be resolved by name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("prepared query templates can only be resolved up by name, not by ID")]
-pub struct TemplateLookupByIdError;
+pub struct TemplateRequiresNameError;
 
 /// Why a prepared query is invalid. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -143,14 +145,14 @@ pub enum QueryError {
 
 impl Query {
     /// Decodes a document. Returns `None` if this version cannot parse it.
-    fn read(document: &Document) -> Option<Query> {
+    fn decode_document(document: &Document) -> Option<Query> {
         serde_json::from_str(&document.text).ok()
     }
 
     /// Decodes a document and sets the query's indexes. Returns `None` if the document cannot be parsed or the query's
     /// session has ended.
-    fn from_document_if_live(state: &State, document: &Document) -> Option<Query> {
-        let query = Query::read(document)?;
+    fn decode_unless_session_ended(state: &State, document: &Document) -> Option<Query> {
+        let query = Query::decode_document(document)?;
         let lives = query.session.is_empty() || state.sessions.contains_key(&query.session);
         let (create_index, modify_index) = (document.create_index, document.modify_index);
         lives.then_some(Query { create_index, modify_index, ..query })
@@ -160,21 +162,21 @@ impl Query {
     #[must_use]
     pub fn all(state: &State) -> Vec<Query> {
         let found = state.document_list(Collection::Query).value;
-        found.iter().filter_map(|document| Query::from_document_if_live(state, document)).collect()
+        found.iter().filter_map(|document| Query::decode_unless_session_ended(state, document)).collect()
     }
 
     /// Looks up a query by ID.
     #[must_use]
     pub fn by_id(state: &State, id: &str) -> Option<Query> {
-        Query::from_document_if_live(state, &*state.document(Collection::Query, id).value?)
+        Query::decode_unless_session_ended(state, &*state.document(Collection::Query, id).value?)
     }
 
     /// Encodes the query as a document.
     #[must_use]
-    pub fn document(&self) -> Document {
+    pub fn to_document(&self) -> Document {
         let text = serde_json::to_string(self).expect("a prepared query is serializable");
         let name = match self.name.is_empty() {
-            true => self.is_template().then(|| CATCH_ALL_NAME.to_owned()),
+            true => self.is_template().then(|| CATCH_ALL_TEMPLATE_KEY.to_owned()),
             false => Some(self.name.to_ascii_lowercase()),
         };
         Document { names: Vec::from_iter(name), ..Document::new(Collection::Query, &self.id, text.into()) }
@@ -184,16 +186,16 @@ impl Query {
     ///
     /// # Errors
     /// The ID belongs to a template, which can be resolved only by name.
-    pub fn find(state: &State, asked: &str) -> Result<Option<Query>, TemplateLookupByIdError> {
+    pub fn find(state: &State, asked: &str) -> Result<Option<Query>, TemplateRequiresNameError> {
         if let Some(query) = Query::by_id(state, asked) {
             return match query.is_template() {
-                true => Err(TemplateLookupByIdError),
+                true => Err(TemplateRequiresNameError),
                 false => Ok(Some(query)),
             };
         }
-        let named = state.document_named(Collection::Query, &asked.to_ascii_lowercase()).value;
+        let named = state.document_by_name(Collection::Query, &asked.to_ascii_lowercase()).value;
         let named = named
-            .and_then(|document| Query::from_document_if_live(state, &document))
+            .and_then(|document| Query::decode_unless_session_ended(state, &document))
             .filter(|query| !query.is_template());
         if named.is_some() {
             return Ok(named);
@@ -238,7 +240,7 @@ impl Query {
             Err(cause) => return Err(QueryError::MalformedTtl { ttl: self.dns.ttl.clone(), cause }),
         }
         match self.is_template() {
-            true => template::check(self).map_err(QueryError::Template),
+            true => template::check_template(self).map_err(QueryError::Template),
             false => Ok(()),
         }
     }
@@ -298,7 +300,7 @@ impl Query {
 /// Returns the sorted IDs of the queries bound to a session.
 pub(crate) fn query_ids_for_session(state: &State, session: &str) -> Vec<String> {
     let all = state.document_list(Collection::Query).value;
-    let is_its = |document: &Document| Query::read(document).is_some_and(|query| query.session == session);
+    let is_its = |document: &Document| Query::decode_document(document).is_some_and(|query| query.session == session);
     all.iter().filter(|document| is_its(document)).map(|document| document.id.clone()).collect()
 }
 
@@ -309,7 +311,7 @@ mod tests {
     use super::*;
     use crate::state::command::{Command, Reply};
     use crate::state::tables::{Check, DocumentOp, Service};
-    use crate::state::trial::{StateHarness, check, node, registration, service, session};
+    use crate::state::test_harness::{StateHarness, health_check, node, registration, service, session};
     use Status::{Critical, Passing, Warning};
 
     fn query_from_json(value: Value) -> Query {
@@ -318,14 +320,14 @@ mod tests {
 
     fn store_query(trial: &mut StateHarness, query: &Query) {
         assert_eq!(query.check(), Ok(()));
-        let op = DocumentOp::Put { document: Box::new(query.document()), cas: None };
+        let op = DocumentOp::Put { document: Box::new(query.to_document()), cas: None };
         assert_eq!(trial.apply(Command::Documents(vec![op])), Reply::Bool(true));
     }
 
     fn register_web_instance(trial: &mut StateHarness, id: &str, tags: &[&str], status: Status) {
         let tags = tags.iter().map(|tag| (*tag).to_owned()).collect();
         let web = Service { tags, ..service(id, "web") };
-        let check = Check { name: "c".to_owned(), ..check(&format!("c-{id}"), id, status) };
+        let check = Check { name: "c".to_owned(), ..health_check(&format!("c-{id}"), id, status) };
         trial.register_successfully(registration(node("n1"), Some(web), vec![check]));
     }
 
@@ -335,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_returns_the_matching_instances() {
+    fn a_prepared_query_returns_the_service_instances_that_match_its_criteria() {
         let mut trial = StateHarness::new();
         for (id, tags, status) in [("w1", &["a", "b"][..], Passing), ("w2", &["b"], Warning), ("w3", &["b"], Critical)]
         {
@@ -365,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_matches_names_by_prefix() {
+    fn a_prepared_query_template_matches_lookups_that_start_with_its_name() {
         let mut trial = StateHarness::new();
         register_web_instance(&mut trial, "w1", &["a"], Passing);
         let template = |regexp: &str| json!({"Type": "name_prefix_match", "Regexp": regexp});
@@ -384,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_is_deleted_with_its_session() {
+    fn a_prepared_query_is_deleted_when_its_session_is_destroyed() {
         let mut trial = StateHarness::new();
         trial.register_successfully(registration(node("n1"), None, vec![]));
         trial.create_session(session("s1", "n1", &[]));

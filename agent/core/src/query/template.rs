@@ -58,7 +58,7 @@ pub enum TemplateError {
     /// The regular expression is invalid.
     #[error("Bad Regexp: {0}")]
     Regexp(go::RegexError),
-    /// An interpolation has no closing brace.
+    /// A string is malformed: a `${` has no closing brace.
     #[error("Bad format '{text}' in Service.{field}: {cause}")]
     Format { field: String, text: String, cause: InterpolationError },
     /// An interpolation uses an unknown variable.
@@ -70,7 +70,7 @@ pub enum TemplateError {
 ///
 /// # Errors
 /// The type, the regular expression or an interpolation is invalid.
-pub(super) fn check(query: &Query) -> Result<(), TemplateError> {
+pub(super) fn check_template(query: &Query) -> Result<(), TemplateError> {
     let template = &query.template;
     if template.kind != "name_prefix_match" {
         return Err(TemplateError::UnknownType(template.kind.clone()));
@@ -87,7 +87,7 @@ pub(super) fn check(query: &Query) -> Result<(), TemplateError> {
     Ok(())
 }
 
-/// Renders a template for the requested name.
+/// Fills in the variables of the template `query`. `asked` is the query name that the client looked up.
 pub(super) fn render_template(query: &Query, asked: &str) -> Query {
     let found = compile_template_pattern(&query.template.regexp).ok().and_then(|pattern| pattern.captures(asked));
     let mut query = query.clone();

@@ -21,7 +21,7 @@ const TRANSACTION_VALUE_BYTES_MAX: usize = 512 << 10;
 /// A replication rule. The field names match consul-replicate's.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Rule {
+pub struct KeyReplicationRule {
     /// The source datacenter.
     pub datacenter: String,
     /// The key prefix in the source datacenter.
@@ -38,12 +38,13 @@ pub struct Rule {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct KeyChanges {
-    /// Whether `changed` is the complete list of keys.
+    /// Whether the receiver must reset its copy of the keys. If so, `changed` lists all keys instead of only the
+    /// changes.
     reset: bool,
     /// The deleted keys.
     deleted: Vec<String>,
     /// The created or modified keys.
-    changed: Vec<Entry>,
+    changed: Vec<ChangedKey>,
     /// Whether ACLs filtered the response. In a filtered response, a missing key has not necessarily been deleted.
     #[serde(skip)]
     pub is_partial: bool,
@@ -51,7 +52,7 @@ pub struct KeyChanges {
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Entry {
+struct ChangedKey {
     key: String,
     flags: u64,
     value: Option<String>,
@@ -60,7 +61,7 @@ struct Entry {
 impl KeyChanges {
     /// Whether an encoded response lists every key instead of the changes.
     #[must_use]
-    pub fn is_reset(encoded: &[u8]) -> bool {
+    pub fn is_full_listing(encoded: &[u8]) -> bool {
         serde_json::from_slice::<KeyChanges>(encoded).is_ok_and(|news| news.reset)
     }
 }
@@ -73,7 +74,7 @@ pub struct MalformedValue {
     cause: base64::DecodeError,
 }
 
-impl Rule {
+impl KeyReplicationRule {
     /// Returns the local key prefix.
     #[must_use]
     pub fn destination(&self) -> &str {
@@ -82,24 +83,26 @@ impl Rule {
 
     /// Maps a source key to its local key. Returns `None` if the key is not replicated.
     fn local_key(&self, there: &str) -> Option<String> {
-        let rest = there.strip_prefix(&self.source).filter(|_| !self.excludes(there))?;
+        let rest = there.strip_prefix(&self.source).filter(|_| !self.excludes_source_key(there))?;
         Some(format!("{}{rest}", self.destination()))
     }
 
-    /// Whether this rule can replicate plugin version keys under their original names.
+    /// The KV keys under `KEY_PREFIX` select which version of each plugin the agents run. Returns whether this rule may
+    /// replicate any of those keys. A rule that copies keys to a different prefix does not count, because a renamed key
+    /// no longer selects that plugin's version.
     #[must_use]
     pub fn can_replicate_plugin_version_keys(&self) -> bool {
         let overlaps = KEY_PREFIX.starts_with(&self.source) || self.source.starts_with(KEY_PREFIX);
-        overlaps && self.destination() == self.source && !self.excludes(KEY_PREFIX)
+        overlaps && self.destination() == self.source && !self.excludes_source_key(KEY_PREFIX)
     }
 
-    /// Whether this rule replicates the version key of the plugin `name` without renaming the key.
+    /// Whether this rule replicates the KV key that selects the version of the plugin `name`, without renaming the key.
     #[must_use]
-    pub fn replicates_version_key_of(&self, name: &str) -> bool {
+    pub fn replicates_plugin_version_key(&self, name: &str) -> bool {
         self.local_key(&plugin::plugin_version_key(name)) == Some(plugin::plugin_version_key(name))
     }
 
-    fn excludes(&self, there: &str) -> bool {
+    fn excludes_source_key(&self, there: &str) -> bool {
         self.exclude.iter().any(|begin| there.starts_with(begin.as_str()))
     }
 
@@ -107,10 +110,10 @@ impl Rule {
     ///
     /// # Errors
     /// A value is not valid Base64.
-    pub fn plan(&self, news: KeyChanges, state: &State) -> Result<Vec<Command>, MalformedValue> {
+    pub fn plan_writes(&self, news: KeyChanges, state: &State) -> Result<Vec<Command>, MalformedValue> {
         let mut ops = Vec::new();
         let mut there = BTreeSet::new();
-        for Entry { key, flags, value } in news.changed {
+        for ChangedKey { key, flags, value } in news.changed {
             let Some(here) = self.local_key(&key) else { continue };
             let value = STANDARD.decode(value.unwrap_or_default()).map_err(|cause| MalformedValue { key, cause })?;
             let known = state.kv_get_ref(&here).value;
@@ -127,7 +130,7 @@ impl Rule {
                 let ours = state.kv_list(self.destination()).value.into_iter().map(|entry| entry.key.to_string());
                 let is_kept = |here: &String| {
                     there.contains(here)
-                        || self.excludes(&format!("{}{}", self.source, &here[self.destination().len()..]))
+                        || self.excludes_source_key(&format!("{}{}", self.source, &here[self.destination().len()..]))
                 };
                 ours.filter(|here| !is_kept(here)).collect()
             }
@@ -157,7 +160,7 @@ pub enum RuleError {
 ///
 /// # Errors
 /// A rule is invalid. The error names the rule and the remedy.
-pub fn check(rules: &[Rule], datacenter: &str) -> Result<(), RuleError> {
+pub fn validate_rules(rules: &[KeyReplicationRule], datacenter: &str) -> Result<(), RuleError> {
     for (position, rule) in rules.iter().enumerate() {
         if rule.datacenter.is_empty() || rule.datacenter.eq_ignore_ascii_case(datacenter) {
             return Err(RuleError::InvalidSource { position });
@@ -197,11 +200,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::state::trial::StateHarness;
+    use crate::state::test_harness::StateHarness;
 
-    fn rule() -> Rule {
+    fn rule() -> KeyReplicationRule {
         let (datacenter, source) = ("dc1".to_owned(), "app/".to_owned());
-        Rule { datacenter, source, destination: Some("copy/".to_owned()), exclude: vec!["app/own/".to_owned()] }
+        KeyReplicationRule {
+            datacenter,
+            source,
+            destination: Some("copy/".to_owned()),
+            exclude: vec!["app/own/".to_owned()],
+        }
     }
 
     fn key_changes(reset: bool, deleted: &[&str], changed: &[(&str, &str)]) -> KeyChanges {
@@ -211,9 +219,10 @@ mod tests {
         serde_json::from_value(news).expect("it is well formed")
     }
 
-    /// Applies the plan, and returns the number of transactions and the resulting keys.
+    /// Replicates the source datacenter's key changes (`news`) with the rule from `rule()`, which copies `app/` to
+    /// `copy/`. Returns the number of transactions, and all resulting keys with their values.
     fn replicate_keys(trial: &mut StateHarness, news: KeyChanges) -> (usize, Vec<String>) {
-        let commands = rule().plan(news, &trial.state).expect("the values can be read");
+        let commands = rule().plan_writes(news, &trial.state).expect("the values can be read");
         let count = commands.len();
         commands.into_iter().for_each(|command| drop(trial.apply(command)));
         let all = trial.state.kv_list("").value;
@@ -259,13 +268,13 @@ mod tests {
 
     #[test]
     fn a_rule_is_rejected_if_it_overlaps_another_rule_or_replicates_from_the_local_datacenter() {
-        let below = Rule { destination: Some("copy/more/".to_owned()), ..rule() };
-        assert_eq!(check(&[rule()], "dc2"), Ok(()));
+        let below = KeyReplicationRule { destination: Some("copy/more/".to_owned()), ..rule() };
+        assert_eq!(validate_rules(&[rule()], "dc2"), Ok(()));
         for (rules, datacenter, why) in [
             (vec![rule()], "DC1", "replicate[0].datacenter: must name the source"),
             (vec![rule(), below], "dc2", "replicate[1]: "),
         ] {
-            assert!(check(&rules, datacenter).is_err_and(|said| said.to_string().starts_with(why)));
+            assert!(validate_rules(&rules, datacenter).is_err_and(|said| said.to_string().starts_with(why)));
         }
     }
 }

@@ -20,17 +20,18 @@ pub const ACL_COLLECTIONS: &[Collection] = &[Collection::AclPolicy, Collection::
 /// The replicated mesh collections: config entries, including intentions.
 pub const CONFIG_ENTRY_COLLECTIONS: &[Collection] = &[Collection::ConfigEntry];
 
-/// The field that holds a replica's source datacenter.
+/// The field of a replicated record that names the record's source datacenter.
 pub(crate) const SOURCE_DATACENTER_FIELD: &str = "SourceDatacenter";
 
 /// The maximum total document size per command, in bytes. A single larger document gets its own command.
-const COMMAND_TEXT_BYTES_MAX: usize = 256 << 10;
+const DOCUMENT_BYTES_PER_COMMAND_MAX: usize = 256 << 10;
 
 /// A set of record changes. This type is exchanged between datacenters that may run adjacent lictor versions, so the
 /// only allowed change is to append fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RecordChanges {
-    /// The IDs of all records, or `None` if this is an incremental update without deletions.
+    /// The IDs of all records that exist at the source. The receiver deletes its replicas of any other records. `None`
+    /// in an incremental update if no record was deleted.
     all: Option<Vec<(Collection, String)>>,
     /// The created or modified records.
     changed: Vec<Document>,
@@ -39,13 +40,13 @@ pub struct RecordChanges {
 /// Returns the changes to `collections` after the index `since`. To wait for such changes, a blocking query watches the
 /// topics of those collections.
 #[must_use]
-pub fn record_changes_since(state: &State, collections: &[Collection], since: Index) -> QueryResult<RecordChanges> {
+pub fn changed_records_since(state: &State, collections: &[Collection], since: Index) -> QueryResult<RecordChanges> {
     let lists: Vec<_> = collections.iter().map(|collection| state.document_list(*collection)).collect();
     let index = lists.iter().map(|list| list.index).max().unwrap_or(1);
     let since = if since > index { 0 } else { since };
     let records = || lists.iter().flat_map(|list| &list.value).filter(|document| is_replicated(document));
     let is_complete =
-        since == 0 || collections.iter().any(|collection| state.documents_removed_index(*collection) > since);
+        since == 0 || collections.iter().any(|collection| state.last_document_removal_index(*collection) > since);
     let all = is_complete.then(|| records().map(|document| (document.collection, document.id.clone())).collect());
     let changed = records().filter(|document| document.modify_index > since).map(|document| Document::clone(document));
     let changed = changed.collect();
@@ -56,12 +57,12 @@ pub fn record_changes_since(state: &State, collections: &[Collection], since: In
 fn is_replicated(document: &Document) -> bool {
     let has_key = document.collection == Collection::ConfigEntry
         && document.id.split('/').next() == Some(Kind::InlineCertificate.name());
-    !has_key && !is_local(&Record::from_document(document))
+    !has_key && !is_local_token(&Record::from_document(document))
 }
 
 /// Whether a token is local to its datacenter.
 #[must_use]
-pub fn is_local(record: &Record) -> bool {
+pub fn is_local_token(record: &Record) -> bool {
     record.members.get("Local").is_some_and(|local| *local == true)
 }
 
@@ -74,7 +75,7 @@ pub fn source_datacenter_of(record: &Record) -> Option<&str> {
 /// Returns the writes that bring the local replicas in line with the source datacenter. Also returns the names of the
 /// records that were skipped because a local record has the same name.
 #[must_use]
-pub fn plan(
+pub fn plan_writes(
     news: RecordChanges,
     collections: &[Collection],
     datacenter: &str,
@@ -91,7 +92,7 @@ pub fn plan(
     for document in news.changed.into_iter().filter(|document| collections.contains(&document.collection)) {
         let mut record = Record::from_document(&document);
         record.set(SOURCE_DATACENTER_FIELD, datacenter.into());
-        let copy = record.document();
+        let copy = record.to_document();
         let known = state.document(document.collection, &document.id).value;
         let is_same = |known: &Document| {
             (&known.text, &known.names, known.expires_ms) == (&copy.text, &copy.names, copy.expires_ms)
@@ -99,10 +100,10 @@ pub fn plan(
         if known.is_some_and(|known| !is_copy(&known) || is_same(&known)) {
             continue;
         }
-        // In the source datacenter, this record may have taken its name from another record. In that case, delete the
-        // other record's replica, which still holds the name. The other record has changed too, so the plan writes that
-        // replica again.
-        let holder = copy.names.first().and_then(|name| state.document_named(document.collection, name).value);
+        // Another replica may have this record's name. For example, the source renamed policy A from `web` to
+        // `web-old`, and then named policy B `web`. Delete A's outdated replica to free the name. A is among the
+        // changes too, so it is written again under its new name.
+        let holder = copy.names.first().and_then(|name| state.document_by_name(document.collection, name).value);
         match holder.filter(|holder| holder.id != document.id) {
             Some(holder) if !is_copy(&holder) => in_the_way.push(describe(&record)),
             holder => {
@@ -136,7 +137,7 @@ fn split_into_commands(ops: Vec<DocumentOp>) -> Vec<Command> {
     let (mut commands, mut together, mut bytes) = (Vec::new(), Vec::new(), 0);
     for op in ops {
         let size = if let DocumentOp::Put { document, .. } = &op { document.text.len() } else { 0 };
-        if together.len() == OPS_MAX || !together.is_empty() && bytes + size > COMMAND_TEXT_BYTES_MAX {
+        if together.len() == OPS_MAX || !together.is_empty() && bytes + size > DOCUMENT_BYTES_PER_COMMAND_MAX {
             commands.push(Command::Documents(std::mem::take(&mut together)));
             bytes = 0;
         }
@@ -156,12 +157,12 @@ mod tests {
     use super::*;
     use crate::mesh::Entry;
     use crate::state::command::Reply;
-    use crate::state::trial::StateHarness;
+    use crate::state::test_harness::StateHarness;
 
     fn put(trial: &mut StateHarness, collection: Collection, id: &str, name: &str, members: serde_json::Value) {
         let mut record = Record::new(collection, id, name);
         record.members = members.as_object().expect("an object").clone();
-        let op = DocumentOp::Put { document: Box::new(record.document()), cas: None };
+        let op = DocumentOp::Put { document: Box::new(record.to_document()), cas: None };
         assert_eq!(trial.apply(Command::Documents(vec![op])), Reply::Bool(true));
     }
 
@@ -181,9 +182,10 @@ mod tests {
         other: &mut StateHarness,
         since: Index,
     ) -> (Index, Vec<String>) {
-        let QueryResult { index, value } = record_changes_since(&primary.state, what, since);
+        let QueryResult { index, value } = changed_records_since(&primary.state, what, since);
         let sent = postcard::to_allocvec(&value).expect("it is plain data");
-        let (commands, in_the_way) = plan(postcard::from_bytes(&sent).expect("the same"), what, "dc1", &other.state);
+        let (commands, in_the_way) =
+            plan_writes(postcard::from_bytes(&sent).expect("the same"), what, "dc1", &other.state);
         for command in commands {
             assert_eq!(other.apply(command), Reply::Bool(true));
         }
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn local_records_are_not_overwritten() {
+    fn replication_does_not_overwrite_locally_created_records() {
         let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
         put(&mut primary, Collection::AclPolicy, "p1", "read", json!({"Rules": "theirs"}));
         put(&mut primary, Collection::AclRole, "r1", "ops", json!({"Policies": ["p1"]}));
@@ -239,7 +241,7 @@ mod tests {
     fn config_entries_are_replicated_without_overwriting_local_ones() {
         let write = |trial: &mut StateHarness, name: &str, protocol: &str| {
             let entry = json!({"Kind": "service-defaults", "Name": name, "Protocol": protocol});
-            trial.apply(Command::Documents(vec![Entry::read(&entry).expect("it is one").put(None)]));
+            trial.apply(Command::Documents(vec![Entry::decode(&entry).expect("it is one").put_op(None)]));
         };
         let protocols = |trial: &StateHarness| {
             let all = Entry::list(&trial.state, None).into_iter();
@@ -257,7 +259,7 @@ mod tests {
         write(&mut primary, "web", "http2");
         let (index, _) = replicate_collections(CONFIG_ENTRY_COLLECTIONS, &primary, &mut other, index);
         assert_eq!(protocols(&other), ["db grpc ", "web http2 dc1"]);
-        primary.apply(Command::Documents(vec![Entry::new(Kind::ServiceDefaults, "web").delete(None)]));
+        primary.apply(Command::Documents(vec![Entry::new(Kind::ServiceDefaults, "web").delete_op(None)]));
         replicate_collections(CONFIG_ENTRY_COLLECTIONS, &primary, &mut other, index);
         assert_eq!(protocols(&other), ["db grpc "]);
     }

@@ -15,13 +15,13 @@ use super::escapes::escaped_forms;
 use super::{HIDDEN, Secret};
 use crate::health::spec::CheckKind;
 
-/// The minimum length, in bytes, that a secret must have to be redacted wherever it occurs. A shorter value could also
-/// be part of ordinary text, so such a value is redacted only where it appears together with its name. This minimum
-/// does not apply to the value of a `secret` block.
+/// The minimum length, in bytes, for a secret to be redacted wherever it occurs. A shorter value could be ordinary
+/// text, so it is redacted only next to its name, as in `name=value`. The value of a `secret` block is redacted
+/// whatever its length.
 const SECRET_BYTES_MIN: usize = 4;
 
 /// The maximum number of strings that one redactor searches for.
-const REPLACEMENTS_MAX: usize = 512;
+const REDACTED_STRINGS_MAX: usize = 512;
 
 /// Substrings that mark a name as the name of a credential.
 const CREDENTIAL_NAME_PARTS: [&str; 7] =
@@ -30,7 +30,7 @@ const CREDENTIAL_NAME_PARTS: [&str; 7] =
 /// Suffixes that mark a name as the name of a credential.
 const CREDENTIAL_NAME_SUFFIXES: [&str; 8] = ["key", "pass", "pwd", "pw", "auth", "community", "signature", "sig"];
 
-/// The headers whose values are long, but never secret.
+/// The headers that are never secret, even if their value looks like a generated key.
 const PUBLIC_HEADERS: [&str; 5] = ["accept", "content-type", "host", "origin", "user-agent"];
 
 /// Whether the name of a field, header, parameter or variable indicates that its value is a credential.
@@ -42,7 +42,7 @@ pub fn is_credential_name(name: &str) -> bool {
             || CREDENTIAL_NAME_SUFFIXES.iter().any(|end| name.ends_with(end)))
 }
 
-/// Whether a value has the shape of a generated key.
+/// Whether a value looks like a randomly generated credential, such as an API key.
 fn looks_like_generated_key(value: &str) -> bool {
     let has_digit = value.contains(|one: char| one.is_ascii_digit());
     let has_letter = value.contains(|one: char| one.is_ascii_alphabetic());
@@ -107,7 +107,7 @@ pub struct Redactor {
 impl Redactor {
     /// Replaces every known secret.
     pub fn apply(&self, text: String) -> String {
-        if self.replacements.len() >= REPLACEMENTS_MAX {
+        if self.replacements.len() >= REDACTED_STRINGS_MAX {
             return "the output is hidden because the definition contains too many possible credentials".to_owned();
         }
         let replace = |text: String, (secret, shown): &(Secret, String)| match text.contains(&secret.0) {
@@ -119,7 +119,7 @@ impl Redactor {
 
     /// Hides partial secrets in text that was truncated to `bytes_max`. Truncation may leave part of a secret at either
     /// end of the text.
-    pub fn hide_truncated_secrets(&self, mut text: String, bytes_max: usize) -> String {
+    pub fn hide_partial_secrets(&self, mut text: String, bytes_max: usize) -> String {
         if text.len() + SECRET_BYTES_MIN < bytes_max {
             return text;
         }
@@ -140,7 +140,7 @@ impl Redactor {
     /// Adds a secret that is to be replaced by `shown`. The secret is matched literally and in its URL-, JSON- and
     /// HTML-escaped forms.
     fn add_replacement(&mut self, secret: &str, shown: &str) {
-        if self.replacements.len() >= REPLACEMENTS_MAX {
+        if self.replacements.len() >= REDACTED_STRINGS_MAX {
             return;
         }
         for form in escaped_forms(secret) {
@@ -158,14 +158,15 @@ impl Redactor {
         }
     }
 
-    /// Adds the value of a `secret` block, regardless of its length. The value may be a whole URL or header.
-    pub fn add_secret_block_value(&mut self, Secret(value): &Secret) {
+    /// Marks the value of a `secret` block for redaction, even if it is shorter than `SECRET_BYTES_MIN`. The value may
+    /// be a whole URL or header.
+    pub fn add_configured_secret(&mut self, Secret(value): &Secret) {
         self.add_replacement(value, HIDDEN);
         self.add_secret(&STANDARD.encode(value));
         self.add_named_value("secret", value);
     }
 
-    /// Adds the user information of a URL, and the query parameters that may be keys.
+    /// Marks parts of a URL for redaction: its user information, and the query parameters that may be credentials.
     pub fn add_url(&mut self, url: &str) {
         let url = Url::parse(url);
         if let Some(user) = url.user.filter(|user| !user.is_empty()) {
@@ -246,7 +247,7 @@ impl Redactor {
     }
 
     /// Adds the credentials in the definition of a check.
-    pub fn add_check(&mut self, kind: &CheckKind) {
+    pub fn add_check_credentials(&mut self, kind: &CheckKind) {
         match kind {
             CheckKind::Http { url, header, body, .. } => {
                 self.add_url(url);
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_in_a_quoted_request_are_hidden_in_every_encoding() {
+    fn request_credentials_echoed_in_output_are_hidden_in_every_encoding() {
         let mut redactor = Redactor::default();
         redactor.add_document(
             r#"{"url": "http://u:p%40ss@h/", "password": "a\"b c", "password_env": "PGPASSWORD", "key": "queue",
@@ -301,7 +302,7 @@ mod tests {
     #[test]
     fn a_secret_is_hidden_in_the_escaped_forms_that_common_libraries_produce() {
         let mut redactor = Redactor::default();
-        redactor.add_secret_block_value(&Secret("ä/\"<'&x".into()));
+        redactor.add_configured_secret(&Secret("ä/\"<'&x".into()));
         for form in [
             r#"\u00e4/\"<'&x"#,
             r#"\u00e4\/\"<'&x"#,
@@ -316,22 +317,22 @@ mod tests {
     }
 
     #[test]
-    fn common_words_from_a_url_query_are_not_hidden_in_the_response() {
+    fn a_common_word_from_a_url_query_is_redacted_only_after_its_parameter_name() {
         let mut redactor = Redactor::default();
         redactor.add_url("http://h/?auth=true&key=default");
         assert_eq!(redactor.apply("key=default: default pool true".into()), "key=<hidden>: default pool true");
     }
 
     #[test]
-    fn a_truncated_secret_is_hidden() {
+    fn a_secret_that_is_cut_off_at_either_end_of_truncated_text_is_hidden() {
         let mut redactor = Redactor::default();
         redactor.add_secret("hunter22hunter");
-        assert_eq!(redactor.hide_truncated_secrets("r22hunter, hunter2".into(), 18), "<hidden>, <hidden>");
-        assert_eq!(redactor.hide_truncated_secrets("hunt".into(), 4096), "hunt");
+        assert_eq!(redactor.hide_partial_secrets("r22hunter, hunter2".into(), 18), "<hidden>, <hidden>");
+        assert_eq!(redactor.hide_partial_secrets("hunt".into(), 4096), "hunt");
     }
 
     #[test]
-    fn the_whole_output_is_hidden_if_a_definition_has_too_many_possible_secrets() {
+    fn all_text_is_hidden_if_the_redactor_has_too_many_secrets_to_search_for() {
         let mut redactor = Redactor::default();
         redactor.add_url(&(0..100_000).fold("http://h/?".to_owned(), |url, number| url + &format!("key={number:08}&")));
         assert!(redactor.apply("00099999".into()).starts_with("the output is hidden"));

@@ -17,27 +17,27 @@ const REFERENCE_PREFIX: &str = "${secret:";
 pub(crate) const REFERENCES_MAX: usize = 32;
 
 /// The values of secrets, by name.
-pub type Values = BTreeMap<String, Secret>;
+pub type SecretValues = BTreeMap<String, Secret>;
 
-/// A part of a string.
+/// A segment of a string that may contain `${secret:NAME}` references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part<'a> {
+pub enum TextOrReference<'a> {
     /// Ordinary text.
     Text(&'a str),
     /// The name in a reference.
     Reference(&'a str),
 }
 
-/// Splits a string at its references.
-pub(crate) fn split_at_references(mut text: &str) -> Vec<Part<'_>> {
+/// Splits a string into ordinary text and `${secret:NAME}` references.
+pub(crate) fn split_at_references(mut text: &str) -> Vec<TextOrReference<'_>> {
     let mut parts = Vec::new();
     while let Some((before, (name, after))) =
         text.split_once(REFERENCE_PREFIX).and_then(|(before, rest)| Some((before, rest.split_once('}')?)))
     {
-        parts.extend([Part::Text(before), Part::Reference(name)]);
+        parts.extend([TextOrReference::Text(before), TextOrReference::Reference(name)]);
         text = after;
     }
-    parts.push(Part::Text(text));
+    parts.push(TextOrReference::Text(text));
     parts
 }
 
@@ -53,31 +53,31 @@ pub(crate) fn referenced_secret_names(kind: &CheckKind) -> Vec<String> {
         CheckKind::Plugin { config, .. } => vec![config],
         _ => Vec::new(),
     };
-    let name = |part| if let Part::Reference(name) = part { Some(name.to_owned()) } else { None };
+    let name = |part| if let TextOrReference::Reference(name) = part { Some(name.to_owned()) } else { None };
     texts.into_iter().flat_map(|text| split_at_references(text)).filter_map(name).collect()
 }
 
 /// Returns a copy of a check with its references replaced by the secret values.
-pub fn resolve(kind: &CheckKind, values: &Values) -> CheckKind {
+pub fn resolve_check_secrets(kind: &CheckKind, values: &SecretValues) -> CheckKind {
     let mut kind = kind.clone();
     match &mut kind {
         CheckKind::Http { url, header, body, .. } => {
             let content_type = header.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
             let is_form = content_type.is_some_and(|(_, types)| types.concat().contains("x-www-form-urlencoded"));
-            *body = resolve_body(body, is_form, values);
-            header.values_mut().flatten().chain([url]).for_each(|text| *text = resolve_text(text, values));
+            *body = resolve_body_secrets(body, is_form, values);
+            header.values_mut().flatten().chain([url]).for_each(|text| *text = resolve_text_secrets(text, values));
         }
-        CheckKind::Plugin { config, .. } => *config = resolve_config(config, values),
+        CheckKind::Plugin { config, .. } => *config = resolve_config_secrets(config, values),
         _ => {}
     }
     kind
 }
 
 /// Returns a plugin's config with its references replaced by the secret values.
-pub fn resolve_config(config: &str, values: &Values) -> String {
-    fn resolve_json_strings(value: &mut Value, values: &Values) {
+pub fn resolve_config_secrets(config: &str, values: &SecretValues) -> String {
+    fn resolve_json_strings(value: &mut Value, values: &SecretValues) {
         match value {
-            Value::String(text) => *text = resolve_text(text, values),
+            Value::String(text) => *text = resolve_text_secrets(text, values),
             Value::Array(items) => items.iter_mut().for_each(|item| resolve_json_strings(item, values)),
             Value::Object(fields) => fields.values_mut().for_each(|field| resolve_json_strings(field, values)),
             Value::Null | Value::Bool(_) | Value::Number(_) => {}
@@ -90,9 +90,9 @@ pub fn resolve_config(config: &str, values: &Values) -> String {
 
 /// Resolves the references in a request body. In a form or JSON body, each value is escaped so that it cannot break out
 /// of its field.
-fn resolve_body(body: &str, is_form: bool, values: &Values) -> String {
+fn resolve_body_secrets(body: &str, is_form: bool, values: &SecretValues) -> String {
     let is_json = serde_json::from_str::<Value>(body).is_ok();
-    substitute(body, values, |value, before, _| {
+    substitute_references(body, values, |value, before, _| {
         if is_json {
             escape_for_json(value)
         } else if is_form && before.ends_with('=') {
@@ -103,11 +103,11 @@ fn resolve_body(body: &str, is_form: bool, values: &Values) -> String {
     })
 }
 
-/// Resolves the references in a string. A value inside a URL's user information, path or query is percent-encoded, so
-/// that it cannot break out of that component.
-fn resolve_text(text: &str, values: &Values) -> String {
+/// Replaces the `${secret:NAME}` references in `text` with the secrets' values. A secret inside a URL's user
+/// information, path or query is percent-encoded, so that it cannot break out of that component.
+fn resolve_text_secrets(text: &str, values: &SecretValues) -> String {
     let is_scheme = |scheme: &str| scheme.trim().bytes().all(|byte| byte.is_ascii_alphanumeric());
-    substitute(text, values, |value, before, after| {
+    substitute_references(text, values, |value, before, after| {
         let is_user = after.split('/').next().is_some_and(|authority| authority.contains('@'));
         match before.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) {
             Some((_, rest)) if is_user || rest.contains('?') => escape_for_query(value),
@@ -119,15 +119,15 @@ fn resolve_text(text: &str, values: &Values) -> String {
 
 /// Replaces each reference to a known secret. `encode` receives the secret's value, and the text before and after the
 /// reference.
-fn substitute(text: &str, values: &Values, encode: impl Fn(&str, &str, &str) -> String) -> String {
+fn substitute_references(text: &str, values: &SecretValues, encode: impl Fn(&str, &str, &str) -> String) -> String {
     let (mut resolved, mut rest) = (String::new(), text);
     for part in split_at_references(text) {
         match part {
-            Part::Text(plain) => {
+            TextOrReference::Text(plain) => {
                 resolved.push_str(plain);
                 rest = &rest[plain.len()..];
             }
-            Part::Reference(name) => {
+            TextOrReference::Reference(name) => {
                 let (before, reference) = (&text[..text.len() - rest.len()], format_reference(name));
                 rest = &rest[reference.len()..];
                 resolved.push_str(&values.get(name).map_or(reference, |value| encode(&value.0, before, rest)));
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secret_values_are_escaped_according_to_where_the_reference_appears() {
+    fn a_secret_value_is_escaped_for_the_url_json_or_form_that_it_is_inserted_into() {
         let values = [("a", "p@ss w&\"d/"), ("url", "https://h/T1/x?y")];
         let values = values.map(|(name, value)| (name.to_owned(), Secret(value.to_owned()))).into();
         for (text, expected) in [
@@ -152,10 +152,10 @@ mod tests {
             ("${secret:url}", "https://h/T1/x?y"),
             ("${other} ${secret:a", "${other} ${secret:a"),
         ] {
-            assert_eq!(resolve_text(text, &values), expected);
+            assert_eq!(resolve_text_secrets(text, &values), expected);
         }
-        assert_eq!(resolve_body(r#"{"p": "${secret:a}"}"#, false, &values), r#"{"p": "p@ss w&\"d/"}"#);
-        assert_eq!(resolve_body("u=x&p=${secret:a}", true, &values), "u=x&p=p%40ss%20w%26%22d%2F");
-        assert_eq!(resolve_config(r#"{"a":["${secret:a}",1]}"#, &values), r#"{"a":["p@ss w&\"d/",1]}"#);
+        assert_eq!(resolve_body_secrets(r#"{"p": "${secret:a}"}"#, false, &values), r#"{"p": "p@ss w&\"d/"}"#);
+        assert_eq!(resolve_body_secrets("u=x&p=${secret:a}", true, &values), "u=x&p=p%40ss%20w%26%22d%2F");
+        assert_eq!(resolve_config_secrets(r#"{"a":["${secret:a}",1]}"#, &values), r#"{"a":["p@ss w&\"d/",1]}"#);
     }
 }

@@ -5,7 +5,7 @@
 
 use super::command::{ApplyResult, Proposal};
 use super::tables::{Index, State};
-use super::write::Write;
+use super::write::WriteContext;
 
 /// Applies `proposal` at log index `index`. A pure function of its arguments.
 ///
@@ -13,8 +13,8 @@ use super::write::Write;
 /// [`crate::watch::Topic`].
 pub fn apply(state: &mut State, index: Index, proposal: &Proposal) -> ApplyResult {
     state.index = index;
-    let mut write = Write::new(state, index, proposal.now_ms);
+    let mut write = WriteContext::new(state, index, proposal.now_ms);
     write.expire_stale_restore();
     let reply = proposal.command.run(&mut write);
-    ApplyResult { index, reply, changes: write.touched.into_iter().collect(), turns: write.turns }
+    ApplyResult { index, reply, changes: write.touched.into_iter().collect(), turns: write.transitions }
 }

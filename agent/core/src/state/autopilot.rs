@@ -7,9 +7,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::command::Reply;
-use super::invariants::{InvariantViolation, check_index_order};
+use super::invariants::{InvariantViolation, check_create_and_modify_indexes};
 use super::tables::{Index, State};
-use super::write::Write;
+use super::write::WriteContext;
 
 /// The autopilot settings (`operator autopilot set-config`). There is at most one record.
 ///
@@ -56,7 +56,7 @@ impl Default for AutopilotConfig {
     }
 }
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Writes the record, as a check-and-set if `cas` is given. As in Consul, a write that changes no setting still
     /// advances the modify index.
     pub(super) fn set_autopilot_config(&mut self, config: &AutopilotConfig, cas: Option<Index>) -> Reply {
@@ -78,13 +78,13 @@ impl Write<'_> {
 /// Checks the invariants of the autopilot record.
 pub(super) fn check_autopilot_invariants(state: &State) -> Result<(), InvariantViolation> {
     let record = state.autopilot.iter().map(|config| (config.create_index, config.modify_index));
-    check_index_order("autopilot", record, state.index)
+    check_create_and_modify_indexes("autopilot", record, state.index)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::trial::StateHarness;
+    use crate::state::test_harness::StateHarness;
     use crate::state::{Command, snapshot};
 
     fn set_min_quorum(trial: &mut StateHarness, min_quorum: u64, cas: Option<Index>) -> Reply {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::command::{KvOp, KvWrite, Refusal, Reply};
 use super::plugin::CHUNK_BYTES;
 use super::tables::{Collection, DocumentOp, PluginVersion};
-use super::write::Write;
+use super::write::WriteContext;
 use crate::fleet::applied::item_id;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::ItemKind;
@@ -30,11 +30,11 @@ pub enum BundleOp {
     RemovePlugin(String),
 }
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Applies all operations atomically. Replies false, and changes nothing, if a condition fails or a blob is
     /// missing.
     pub(super) fn apply_bundle(&mut self, ops: &[BundleOp]) -> Reply {
-        let done = self.all_or_nothing(|draft| ops.iter().try_for_each(|op| draft.apply_bundle_op(op)));
+        let done = self.run_atomically(|draft| ops.iter().try_for_each(|op| draft.apply_bundle_op(op)));
         done.map_or_else(|stopped| stopped, |()| Reply::Bool(true))
     }
 
@@ -46,7 +46,7 @@ impl Write<'_> {
                 self.apply_kv_op(&KvOp::Set(KvWrite { key: key.clone(), value, flags: 0 })).map(drop)
             }
             BundleOp::DeleteKey(key) => self.apply_kv_op(&KvOp::Delete { key: key.clone() }).map(drop),
-            BundleOp::PrunePrefix(prefix) => self.prune_unmanaged_keys(prefix),
+            BundleOp::PrunePrefix(prefix) => self.prune_keys_not_in_bundle(prefix),
             BundleOp::PutPlugin(name, version) => {
                 let content = self.state.blob(&BlobRef { digest: version.digest, size: version.size });
                 self.put_plugin(name, version, &content.ok_or(Reply::Bool(false))?)
@@ -59,7 +59,7 @@ impl Write<'_> {
         result.map_err(Reply::Refused)
     }
 
-    fn prune_unmanaged_keys(&mut self, prefix: &str) -> Result<(), Refusal> {
+    fn prune_keys_not_in_bundle(&mut self, prefix: &str) -> Result<(), Refusal> {
         let is_extra =
             |key: &String| self.state.document(Collection::Applied, &item_id(ItemKind::Key, key)).value.is_none();
         let extra: Vec<String> =
@@ -68,12 +68,13 @@ impl Write<'_> {
     }
 
     fn put_plugin(&mut self, name: &str, version: &PluginVersion, content: &[u8]) -> Result<(), Refusal> {
-        // Discard an unfinished upload with this digest, because its chunks may have different content.
+        // Discard an unfinished upload that claims this digest. Its chunks have not been verified yet, so they may be
+        // wrong.
         if self.state.plugin_files.get(&version.digest).is_some_and(|file| !file.is_complete()) {
             self.state.plugin_files.remove(&version.digest);
         }
         for (number, chunk) in (0..).zip(content.chunks(CHUNK_BYTES as usize)) {
-            self.plugin_chunk(&version.digest, version.size, number * CHUNK_BYTES, &chunk.into())?;
+            self.store_plugin_chunk(&version.digest, version.size, number * CHUNK_BYTES, &chunk.into())?;
         }
         self.publish_plugin_version(name, version, None).map(drop)
     }

@@ -12,16 +12,16 @@ use super::bundle::BundleOp;
 pub use super::catalog::Register;
 pub use super::document::DocumentOp;
 pub use super::kv::{KvOp, KvWrite};
-use super::restore::RestoreRules;
+use super::restore::RestoreRulesVersion;
 use super::tables::{
     AutopilotConfig, Check, CheckId, Index, NodeName, PluginVersion, RestoreChunk, ServiceId, Session, SessionId,
     UnixMs,
 };
 pub use super::txn::{CatalogVerb, TxnFailure, TxnOp, TxnResult};
-use super::{txn, write::Write};
+use super::{txn, write::WriteContext};
 use crate::digest::Digest;
-use crate::history::Transition;
-use crate::level::{Level, RECOVERY, ROLLOUTS, SAFE_ROLLOUTS, SNAPSHOTS, TLS};
+use crate::history::CheckTransition;
+use crate::level::{Level, RAFT_RECOVERY_LEVEL, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL, SNAPSHOTS_LEVEL, TLS_LEVEL};
 use crate::watch::Topic;
 
 /// The version byte in front of every stored command.
@@ -65,7 +65,7 @@ pub enum Command {
     Txn(Vec<TxnOp>),
     /// Remove tombstones up to this index.
     TombstoneReap {
-        /// The highest index to remove.
+        /// The Raft index of the newest tombstones to remove.
         up_to: Index,
     },
     /// Write the autopilot configuration. Indexes inside the record are ignored.
@@ -96,19 +96,20 @@ pub enum Command {
         /// The expected modify index. Zero means that the record must not exist.
         cas: Option<Index>,
     },
-    /// Remove a plugin's record, its KV key, and the files that no other record refers to.
+    /// Remove a plugin's record, the KV key that selects its version, and the files that no other plugin refers to.
     PluginRemove {
-        /// The plugin.
+        /// The plugin name.
         name: String,
     },
     /// Apply these document operations atomically.
     Documents(Vec<DocumentOp>),
     /// A chunk of a snapshot. The last chunk replaces the state with the snapshot.
     Restore(RestoreChunk),
-    /// A chunk of a snapshot, as in [`Command::Restore`], but with a higher limit on the snapshot's size. To avoid
-    /// lockouts, this command also merges the snapshot with the current state. Agents that belong to the datacenter in
-    /// either the snapshot or the current state can still connect. The current ACL tokens are kept if the snapshot was
-    /// taken before the ACL bootstrap.
+    /// A chunk of a snapshot, as in [`Command::Restore`], but with a higher limit on the snapshot's size.
+    ///
+    /// The last chunk merges the snapshot with the current state, so that the restore locks nobody out. Agents can
+    /// connect afterwards whether they joined the current cluster or the cluster that took the snapshot. If the
+    /// snapshot was taken before the ACL bootstrap, the current ACL tokens are kept.
     Recover(RestoreChunk),
     /// Atomically apply the desired state from a hub.
     ApplyBundle(Vec<BundleOp>),
@@ -116,12 +117,12 @@ pub enum Command {
 
 impl Command {
     /// Returns the feature level that an agent needs to understand the command. See [`crate::level`].
-    pub fn level(&self) -> Level {
-        let is_session_check = |check: &Check| check.session_name().is_some();
+    pub fn required_feature_level(&self) -> Level {
+        let is_session_check = |check: &Check| check.required_session_name().is_some();
         let has_session_check = |op: &TxnOp| matches!(op, TxnOp::Check { check, .. } if is_session_check(check));
         match self {
-            Command::Register(register) if register.checks.iter().any(is_session_check) => SAFE_ROLLOUTS,
-            Command::Txn(ops) if ops.iter().any(has_session_check) => SAFE_ROLLOUTS,
+            Command::Register(register) if register.checks.iter().any(is_session_check) => SAFE_ROLLOUTS_LEVEL,
+            Command::Txn(ops) if ops.iter().any(has_session_check) => SAFE_ROLLOUTS_LEVEL,
             Command::Register(_)
             | Command::Deregister { .. }
             | Command::Kv(_)
@@ -133,15 +134,15 @@ impl Command {
             | Command::PluginChunk { .. }
             | Command::PluginSet { .. }
             | Command::PluginRemove { .. } => 0,
-            Command::Restore(_) => SNAPSHOTS,
-            Command::Recover(_) => RECOVERY,
-            Command::ApplyBundle(_) => ROLLOUTS,
-            Command::Documents(ops) => ops.iter().map(DocumentOp::level).max().unwrap_or(TLS),
+            Command::Restore(_) => SNAPSHOTS_LEVEL,
+            Command::Recover(_) => RAFT_RECOVERY_LEVEL,
+            Command::ApplyBundle(_) => ROLLOUTS_LEVEL,
+            Command::Documents(ops) => ops.iter().map(DocumentOp::required_feature_level).max().unwrap_or(TLS_LEVEL),
         }
     }
 
     /// Dispatches the command to its handler.
-    pub(super) fn run(&self, write: &mut Write<'_>) -> Reply {
+    pub(super) fn run(&self, write: &mut WriteContext<'_>) -> Reply {
         match self {
             Command::Register(register) => write.register_atomically(register).into(),
             Command::Deregister { node, service_id, check_id } => {
@@ -149,9 +150,9 @@ impl Command {
                 Reply::Done
             }
             Command::Kv(op) => write.apply_standalone_kv_op(op),
-            Command::SessionCreate(session) => write.session_create(session).into(),
+            Command::SessionCreate(session) => write.create_session(session).into(),
             Command::SessionDestroy { id } => {
-                write.session_end(id);
+                write.end_session(id);
                 Reply::Done
             }
             Command::Txn(ops) => txn::run(write, ops),
@@ -161,7 +162,7 @@ impl Command {
             }
             Command::Autopilot { config, cas } => write.set_autopilot_config(config, *cas),
             Command::PluginChunk { digest, size, offset, bytes } => {
-                write.plugin_chunk(digest, *size, *offset, bytes).into()
+                write.store_plugin_chunk(digest, *size, *offset, bytes).into()
             }
             Command::PluginSet { name, version, cas } => match write.publish_plugin_version(name, version, *cas) {
                 Ok(written) => cas.map_or(Reply::Done, |_| Reply::Bool(written)),
@@ -172,8 +173,8 @@ impl Command {
                 Reply::Done
             }
             Command::Documents(ops) => write.apply_document_ops(ops),
-            Command::Restore(piece) => write.restore(piece, RestoreRules::Original).into(),
-            Command::Recover(piece) => write.restore(piece, RestoreRules::Recovery).into(),
+            Command::Restore(piece) => write.restore(piece, RestoreRulesVersion::Original).into(),
+            Command::Recover(piece) => write.restore(piece, RestoreRulesVersion::Recovery).into(),
             Command::ApplyBundle(ops) => write.apply_bundle(ops),
         }
     }
@@ -188,8 +189,9 @@ pub struct ApplyResult {
     pub reply: Reply,
     /// The changed topics, for waking blocking queries. Not part of the reply, and not stored.
     pub changes: Vec<Topic>,
-    /// The checks that were added or removed, or whose status changed. Not part of the reply.
-    pub turns: Vec<Transition>,
+    /// The checks that the command added or removed, and those whose status it changed. Unlike `reply`, this list is
+    /// not sent back to the proposer.
+    pub turns: Vec<CheckTransition>,
 }
 
 /// The state machine's reply. A rejection is a reply, not an error: the command was applied and changed nothing.
@@ -242,7 +244,7 @@ pub enum Refusal {
     /// The upload of a plugin file has not reached the required offset.
     #[error("the plugin upload is not complete: resume the upload at byte offset {have}")]
     PluginIncomplete {
-        /// The number of bytes uploaded so far.
+        /// The number of bytes of the file that are already stored. The upload must resume at this offset.
         have: u64,
     },
 }

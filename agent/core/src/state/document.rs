@@ -1,10 +1,10 @@
 //! Documents: JSON records of all collections, in one table.
 //!
 //! A document's header has a fixed format, but its JSON body is extensible: a collection can gain fields without a
-//! format change, and [`Content`] preserves unknown fields. This module treats the body as opaque; callers validate a
-//! body before proposing it. A write is an atomic list of operations, so [`DocumentOp::Expect`] can make the write
-//! conditional on the documents that the proposer read. Readers must check [`Document::expires_ms`] themselves, because
-//! an expired document stays visible until the leader's [`crate::leader::document_timer`] deletes it.
+//! format change, and [`DocumentBody`] preserves unknown fields. This module treats the body as opaque; callers
+//! validate a body before proposing it. A write is an atomic list of operations, so [`DocumentOp::Expect`] can make the
+//! write conditional on the documents that the proposer read. Readers must check [`Document::expires_ms`] themselves,
+//! because an expired document stays visible until the leader's [`crate::leader::document_timer`] deletes it.
 
 mod content;
 
@@ -16,14 +16,16 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
-pub use content::Content;
+pub use content::DocumentBody;
 
 use super::QueryResult;
 use super::command::{Refusal, Reply};
-use super::invariants::{InvariantViolation, check_index_order, ensure};
+use super::invariants::{InvariantViolation, check_create_and_modify_indexes, ensure};
 use super::tables::{Index, Record, State, UnixMs};
-use super::write::Write;
-use crate::level::{ACLS, ALERTS, FLEET, Level, MESH, ROLLOUTS, SNAPSHOTS, TLS};
+use super::write::WriteContext;
+use crate::level::{
+    ACLS_LEVEL, ALERTS_LEVEL, FLEET_LEVEL, Level, MESH_LEVEL, ROLLOUTS_LEVEL, SNAPSHOTS_LEVEL, TLS_LEVEL,
+};
 use crate::watch::Topic;
 
 /// The maximum number of operations per command.
@@ -35,8 +37,8 @@ pub const TEXT_BYTES_MAX: usize = 512 << 10;
 /// The maximum length of an ID or a name, in bytes.
 pub const NAME_BYTES_MAX: usize = 512;
 
-/// The maximum number of names per document.
-pub const NAMES_MAX: usize = 16;
+/// The maximum number of secondary lookup keys (`Document::names`) of one document.
+pub const NAMES_PER_DOCUMENT_MAX: usize = 16;
 
 /// The type of a document. Add variants only at the end. Commands that use a new variant need a higher feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -81,19 +83,19 @@ pub enum Collection {
 
 impl Collection {
     /// Returns the feature level that an agent needs to understand the collection. See [`crate::level`].
-    fn level(self) -> Level {
+    fn required_feature_level(self) -> Level {
         match self {
-            Collection::Setting | Collection::Authority | Collection::Invitation | Collection::Revocation => TLS,
+            Collection::Setting | Collection::Authority | Collection::Invitation | Collection::Revocation => TLS_LEVEL,
             Collection::AclPolicy
             | Collection::AclRole
             | Collection::AclToken
             | Collection::AuthMethod
-            | Collection::BindingRule => ACLS,
-            Collection::Query => SNAPSHOTS,
-            Collection::ConfigEntry | Collection::MeshAuthority => MESH,
-            Collection::Site => FLEET,
-            Collection::Alert => ALERTS,
-            Collection::Revision | Collection::Rollout | Collection::Blob | Collection::Applied => ROLLOUTS,
+            | Collection::BindingRule => ACLS_LEVEL,
+            Collection::Query => SNAPSHOTS_LEVEL,
+            Collection::ConfigEntry | Collection::MeshAuthority => MESH_LEVEL,
+            Collection::Site => FLEET_LEVEL,
+            Collection::Alert => ALERTS_LEVEL,
+            Collection::Revision | Collection::Rollout | Collection::Blob | Collection::Applied => ROLLOUTS_LEVEL,
         }
     }
 
@@ -102,8 +104,8 @@ impl Collection {
         matches!(self, Collection::AclToken | Collection::AclPolicy | Collection::AclRole)
     }
 
-    /// Returns the collection's table name in watch topics.
-    fn table(self) -> &'static str {
+    /// Returns the table name that identifies the collection in `Topic::Table` and `Topic::Record`.
+    fn table_name(self) -> &'static str {
         match self {
             Collection::Setting => "settings",
             Collection::Authority => "authorities",
@@ -136,7 +138,7 @@ pub struct Document {
     pub id: String,
     /// Secondary lookup keys, each unique in the collection.
     pub names: Vec<String>,
-    /// A JSON object. See [`Content`].
+    /// A JSON object. See [`DocumentBody`].
     pub text: Arc<str>,
     /// The expiry time; zero for never.
     pub expires_ms: UnixMs,
@@ -147,7 +149,7 @@ pub struct Document {
 }
 
 impl Document {
-    /// Creates a document that has no names and never expires.
+    /// Creates a document that has no secondary lookup keys (`names`) and never expires.
     pub fn new(collection: Collection, id: &str, text: Arc<str>) -> Document {
         let (id, names) = (id.to_owned(), Vec::new());
         Document { collection, id, names, text, expires_ms: 0, create_index: 0, modify_index: 0 }
@@ -199,10 +201,12 @@ pub enum DocumentOp {
 
 impl DocumentOp {
     /// Returns the feature level that an agent needs to understand the operation.
-    pub(super) fn level(&self) -> Level {
+    pub(super) fn required_feature_level(&self) -> Level {
         match self {
-            DocumentOp::Put { document, .. } => document.collection.level(),
-            DocumentOp::Delete { collection, .. } | DocumentOp::Expect { collection, .. } => collection.level(),
+            DocumentOp::Put { document, .. } => document.collection.required_feature_level(),
+            DocumentOp::Delete { collection, .. } | DocumentOp::Expect { collection, .. } => {
+                collection.required_feature_level()
+            }
         }
     }
 }
@@ -218,7 +222,8 @@ pub struct Documents {
     names: OrdMap<Key, String>,
     /// The expiring documents, soonest first.
     expiries: OrdMap<(UnixMs, Key), ()>,
-    /// For each collection that has ever changed, the Raft indexes of its latest changes.
+    /// The Raft indexes of each collection's last change and last removal. A collection that has never changed has no
+    /// entry.
     indexes: OrdMap<Collection, DocumentIndexes>,
     /// The index of the last change that affects permissions. It is cached, because every request reads this index.
     permissions_index: Index,
@@ -229,7 +234,8 @@ pub struct Documents {
 pub struct DocumentIndexes {
     /// The index of the last change to any document.
     pub changed: Index,
-    /// The index at which a document was last removed or lost a name.
+    /// The Raft index of the last removal: a document was deleted, or one of its secondary lookup keys
+    /// (`Document::names`) was removed.
     pub extinction: Index,
 }
 
@@ -253,9 +259,12 @@ impl Documents {
         Some(document)
     }
 
-    /// Copies from `before` the documents that determine which agents belong to the datacenter. The settings are always
-    /// copied. The CAs, invitations and revocations are copied only if `before` has a CA.
-    pub(super) fn copy_membership_documents_from(&mut self, before: &Documents) {
+    /// During a restore, copies the records that decide which agents belong to the datacenter into the restored
+    /// documents. `before` holds the documents from before the restore.
+    ///
+    /// The datacenter-wide settings (`Collection::Setting`) are always copied. The CAs, invitations and revocations are
+    /// copied only if `before` has a CA.
+    pub(super) fn copy_settings_and_ca_records_from(&mut self, before: &Documents) {
         let of_certificates = [Collection::Authority, Collection::Invitation, Collection::Revocation];
         let has_any = before.records.keys().any(|(collection, _)| *collection == Collection::Authority);
         if has_any {
@@ -291,9 +300,9 @@ impl Documents {
         self.insert(document);
     }
 
-    /// Sets both change indexes of every collection in `self` or `other` to `index`, as if all documents in those
-    /// collections had been replaced.
-    pub(super) fn mark_replaced(&mut self, other: &Documents, index: Index) {
+    /// Marks every collection in `self` or `other` as changed, as if all its documents had been replaced. `index`
+    /// becomes the Raft index of both the last change and the last removal.
+    pub(super) fn mark_all_collections_changed(&mut self, other: &Documents, index: Index) {
         let collections: Vec<Collection> = self.indexes.keys().chain(other.indexes.keys()).copied().collect();
         for collection in collections {
             self.set_indexes(collection, DocumentIndexes { changed: index, extinction: index });
@@ -301,7 +310,7 @@ impl Documents {
     }
 
     /// The index of the last change in any collection.
-    pub(super) fn last_change(&self) -> Index {
+    pub(super) fn last_change_index(&self) -> Index {
         self.indexes.values().map(|indexes| indexes.changed).max().unwrap_or(0)
     }
 
@@ -330,7 +339,7 @@ impl Documents {
         self.insert(document);
     }
 
-    /// Sets the change indexes of a collection.
+    /// Stores the Raft indexes of a collection's latest changes.
     pub(super) fn set_indexes(&mut self, collection: Collection, indexes: DocumentIndexes) {
         self.indexes.insert(collection, indexes);
         if collection.affects_permissions() {
@@ -340,37 +349,37 @@ impl Documents {
 }
 
 impl Topic {
-    /// The topic that changes whenever a document with an expiry time is written.
+    /// The topic whose watchers are woken whenever a document with an expiry time is written.
     pub const EXPIRIES: Topic = Topic::Table("expiries");
 
     /// The topic for changes to any document in a collection.
     pub fn documents(collection: Collection) -> Topic {
-        Topic::Table(collection.table())
+        Topic::Table(collection.table_name())
     }
 
     /// The topic for changes to one document.
     pub fn document(collection: Collection, id: &str) -> Topic {
-        Topic::Record(collection.table(), id.to_owned())
+        Topic::Record(collection.table_name(), id.to_owned())
     }
 }
 
 impl State {
-    /// Looks up a document by ID. Topic: `document`.
+    /// Looks up a document by ID. Blocking queries watch `Topic::document`.
     pub fn document(&self, collection: Collection, id: &str) -> QueryResult<Option<Arc<Document>>> {
         let value = self.documents.records.get(&(collection, id.to_owned())).cloned();
         let gone = self.document_indexes(collection).extinction;
         QueryResult { index: value.as_ref().map_or(gone, |document| document.modify_index).max(1), value }
     }
 
-    /// Looks up a document by name. Topic: `documents`.
-    pub fn document_named(&self, collection: Collection, name: &str) -> QueryResult<Option<Arc<Document>>> {
+    /// Looks up a document by name. Blocking queries watch `Topic::documents`.
+    pub fn document_by_name(&self, collection: Collection, name: &str) -> QueryResult<Option<Arc<Document>>> {
         match self.documents.names.get(&(collection, name.to_owned())) {
             Some(id) => self.document(collection, id),
             None => QueryResult { index: self.document_indexes(collection).extinction.max(1), value: None },
         }
     }
 
-    /// Lists the documents of a collection, sorted by ID. Topic: `documents`.
+    /// Lists the documents of a collection, sorted by ID. Blocking queries watch `Topic::documents`.
     pub fn document_list(&self, collection: Collection) -> QueryResult<Vec<Arc<Document>>> {
         let from = (Bound::Included((collection, String::new())), Bound::Unbounded);
         let found = self.documents.records.range(from).take_while(|((of, _), _)| *of == collection);
@@ -378,7 +387,10 @@ impl State {
         QueryResult { index: self.document_indexes(collection).changed.max(1), value }
     }
 
-    /// The documents whose IDs start with `prefix`, each with the rest of its ID. Topic: `documents`.
+    /// Iterates over the documents whose IDs start with `prefix`. Each item is the ID without that prefix, and the
+    /// document.
+    ///
+    /// To wait for a change to these documents, watch `Topic::documents`.
     pub fn documents_with_id_prefix(
         &self,
         collection: Collection,
@@ -390,17 +402,18 @@ impl State {
     }
 
     /// Returns the index of a collection's last change, or zero.
-    pub fn documents_change_index(&self, collection: Collection) -> Index {
+    pub fn last_document_change_index(&self, collection: Collection) -> Index {
         self.document_indexes(collection).changed
     }
 
-    /// Returns the index at which a document of the collection was last removed or lost a name, or zero.
-    pub fn documents_removed_index(&self, collection: Collection) -> Index {
+    /// Returns the Raft index of the last removal of a document from `collection`, or zero if there was none. It also
+    /// counts as a removal if a document loses one of its secondary lookup keys (`Document::names`).
+    pub fn last_document_removal_index(&self, collection: Collection) -> Index {
         self.document_indexes(collection).extinction
     }
 
     /// Returns the index of the last change that affects token permissions, or zero.
-    pub fn permissions_index(&self) -> Index {
+    pub fn last_permission_change_index(&self) -> Index {
         self.documents.permissions_index
     }
 
@@ -409,13 +422,13 @@ impl State {
     }
 }
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Applies the operations atomically, and replies whether all their conditions were met.
     pub(super) fn apply_document_ops(&mut self, ops: &[DocumentOp]) -> Reply {
-        if let Err(refusal) = check_sizes(ops) {
+        if let Err(refusal) = check_document_op_sizes(ops) {
             return Reply::Refused(refusal);
         }
-        let done = self.all_or_nothing(|draft| ops.iter().try_for_each(|op| draft.apply_document_op(op)));
+        let done = self.run_atomically(|draft| ops.iter().try_for_each(|op| draft.apply_document_op(op)));
         done.map_or_else(|stopped| stopped, |()| Reply::Bool(true))
     }
 
@@ -423,11 +436,11 @@ impl Write<'_> {
         match op {
             DocumentOp::Put { document, cas } => {
                 self.check_document_cas(document.collection, &document.id, *cas)?;
-                self.document_put(document).map_err(Reply::Refused)
+                self.put_document(document).map_err(Reply::Refused)
             }
             DocumentOp::Delete { collection, id, cas } => {
                 self.check_document_cas(*collection, id, *cas)?;
-                self.document_delete(&(*collection, id.clone()));
+                self.delete_document(&(*collection, id.clone()));
                 Ok(())
             }
             DocumentOp::Expect { collection, id, index } => self.check_document_cas(*collection, id, Some(*index)),
@@ -440,9 +453,11 @@ impl Write<'_> {
         if index.is_none_or(|index| index == modified) { Ok(()) } else { Err(Reply::Bool(false)) }
     }
 
-    /// Writes a document. An unchanged document keeps its index. A failed write still removes the document's previous
-    /// version from the draft copy of the state, so the caller must then discard the draft.
-    fn document_put(&mut self, document: &Document) -> Result<(), Refusal> {
+    /// Writes a document. An unchanged document keeps its modify index.
+    ///
+    /// This method removes the old version first, and does not put it back on failure. Call it on a draft copy of the
+    /// state, and discard the draft if it fails.
+    fn put_document(&mut self, document: &Document) -> Result<(), Refusal> {
         let before = self.state.documents.remove(&document.key());
         let (create_index, modify_index) =
             before.as_ref().map_or((self.index, self.index), |before| (before.create_index, before.modify_index));
@@ -470,7 +485,7 @@ impl Write<'_> {
         Ok(())
     }
 
-    pub(super) fn document_delete(&mut self, key: &Key) {
+    pub(super) fn delete_document(&mut self, key: &Key) {
         if self.state.documents.remove(key).is_some() {
             self.mark_document_changed(key.0, &key.1, true);
         }
@@ -487,7 +502,7 @@ impl Write<'_> {
     }
 }
 
-fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
+fn check_document_op_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
     let refuse = |why: String| Err(Refusal::Other(why));
     if ops.len() > OPS_MAX {
         return refuse(format!("the write changes too many records ({}); the limit is {OPS_MAX}", ops.len()));
@@ -502,9 +517,9 @@ fn check_sizes(ops: &[DocumentOp]) -> Result<(), Refusal> {
             DocumentOp::Delete { id, .. } | DocumentOp::Expect { id, .. } => (id, &[][..]),
         };
         let fits = |name: &String| (1..=NAME_BYTES_MAX).contains(&name.len());
-        if names.len() > NAMES_MAX || !fits(id) || !names.iter().all(fits) {
+        if names.len() > NAMES_PER_DOCUMENT_MAX || !fits(id) || !names.iter().all(fits) {
             return refuse(format!(
-                "could not store the record: at most {NAMES_MAX} names are allowed, and the ID and each name \
+                "could not store the record: at most {NAMES_PER_DOCUMENT_MAX} names are allowed, and the ID and each name \
                  must be 1 to {NAME_BYTES_MAX} bytes long"
             ));
         }
@@ -531,7 +546,11 @@ pub(super) fn check_document_invariants(state: &State) -> Result<(), InvariantVi
     ensure(expiries.len() == expire, || "the expiry index lists a deleted document".to_string())?;
     for document in records.values() {
         let changed = state.document_indexes(document.collection).changed;
-        check_index_order("documents", [(document.create_index, document.modify_index)].into_iter(), changed)?;
+        check_create_and_modify_indexes(
+            "documents",
+            [(document.create_index, document.modify_index)].into_iter(),
+            changed,
+        )?;
     }
     let granting = indexes.iter().filter(|(collection, _)| collection.affects_permissions());
     let latest = granting.map(|(_, indexes)| indexes.changed).max().unwrap_or(0);

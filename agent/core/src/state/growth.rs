@@ -9,7 +9,7 @@ use super::{Command, State};
 
 /// The effect of a command on the size of the state, from harmless to expensive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Growth {
+pub enum StateGrowth {
     /// The command only removes data.
     Shrinks,
     /// The command replaces existing records, as a check result does.
@@ -21,24 +21,24 @@ pub enum Growth {
 }
 
 impl Command {
-    /// The effect that the command would have on `state`.
-    pub fn growth(&self, state: &State) -> Growth {
-        let worst = |growths: &mut dyn Iterator<Item = Growth>| growths.max().unwrap_or(Growth::Steady);
+    /// Classifies the effect that the command would have on the size of `state`.
+    pub fn state_growth(&self, state: &State) -> StateGrowth {
+        let worst = |growths: &mut dyn Iterator<Item = StateGrowth>| growths.max().unwrap_or(StateGrowth::Steady);
         match self {
             Command::Deregister { .. }
             | Command::SessionDestroy { .. }
             | Command::TombstoneReap { .. }
-            | Command::PluginRemove { .. } => Growth::Shrinks,
+            | Command::PluginRemove { .. } => StateGrowth::Shrinks,
             // An empty chunk cancels a restore.
-            Command::Restore(chunk) | Command::Recover(chunk) if chunk.bytes.is_empty() => Growth::Shrinks,
-            Command::Autopilot { .. } => Growth::Steady,
-            Command::SessionCreate(_) | Command::PluginSet { .. } => Growth::Control,
-            Command::PluginChunk { .. } | Command::Restore(_) | Command::Recover(_) => Growth::Data,
-            Command::Register(register) => growth_of_register(register, state),
-            Command::Kv(op) => growth_of_kv(op, state),
-            Command::Txn(ops) => worst(&mut ops.iter().map(|op| growth_of_txn(op, state))),
-            Command::Documents(ops) => worst(&mut ops.iter().map(|op| growth_of_document(op, state))),
-            Command::ApplyBundle(ops) => worst(&mut ops.iter().map(|op| growth_of_bundle(op, state))),
+            Command::Restore(chunk) | Command::Recover(chunk) if chunk.bytes.is_empty() => StateGrowth::Shrinks,
+            Command::Autopilot { .. } => StateGrowth::Steady,
+            Command::SessionCreate(_) | Command::PluginSet { .. } => StateGrowth::Control,
+            Command::PluginChunk { .. } | Command::Restore(_) | Command::Recover(_) => StateGrowth::Data,
+            Command::Register(register) => growth_of_registration(register, state),
+            Command::Kv(op) => growth_of_kv_op(op, state),
+            Command::Txn(ops) => worst(&mut ops.iter().map(|op| growth_of_txn_op(op, state))),
+            Command::Documents(ops) => worst(&mut ops.iter().map(|op| growth_of_document_op(op, state))),
+            Command::ApplyBundle(ops) => worst(&mut ops.iter().map(|op| growth_of_bundle_op(op, state))),
         }
     }
 
@@ -48,8 +48,8 @@ impl Command {
     }
 }
 
-fn growth_of_put(exists: bool) -> Growth {
-    if exists { Growth::Steady } else { Growth::Data }
+fn growth_of_put(exists: bool) -> StateGrowth {
+    if exists { StateGrowth::Steady } else { StateGrowth::Data }
 }
 
 fn has_service(state: &State, node: &str, service: &Service) -> bool {
@@ -60,36 +60,36 @@ fn has_check(state: &State, node: &str, check: &Check) -> bool {
     state.checks.find(&fold_case(node), &check.id).is_some()
 }
 
-fn growth_of_register(Register { node, service, checks, .. }: &Register, state: &State) -> Growth {
+fn growth_of_registration(Register { node, service, checks, .. }: &Register, state: &State) -> StateGrowth {
     if !service.iter().all(|service| has_service(state, &node.name, service)) {
-        return Growth::Data;
+        return StateGrowth::Data;
     }
     // A new node or check counts as `Control`, not `Data`, so that agents can still join and the leader can still
     // record node failures when a server is short of space.
     let is_known = |check: &Check| has_check(state, &node.name, check);
     if state.nodes.contains_key(&fold_case(&node.name)) && checks.iter().all(is_known) {
-        Growth::Steady
+        StateGrowth::Steady
     } else {
-        Growth::Control
+        StateGrowth::Control
     }
 }
 
-fn growth_of_kv(op: &KvOp, state: &State) -> Growth {
+fn growth_of_kv_op(op: &KvOp, state: &State) -> StateGrowth {
     match op {
-        KvOp::Delete { .. } | KvOp::DeleteCas { .. } | KvOp::DeleteTree { .. } => Growth::Shrinks,
+        KvOp::Delete { .. } | KvOp::DeleteCas { .. } | KvOp::DeleteTree { .. } => StateGrowth::Shrinks,
         KvOp::Set(write) | KvOp::Cas { write, .. } | KvOp::Lock { write, .. } | KvOp::Unlock { write, .. } => {
             growth_of_put(state.kv.get(&write.key).is_some_and(|entry| write.value.len() <= entry.value.len()))
         }
     }
 }
 
-fn growth_of_txn(op: &TxnOp, state: &State) -> Growth {
+fn growth_of_txn_op(op: &TxnOp, state: &State) -> StateGrowth {
     let of_verb = |verb: &CatalogVerb, exists: bool| match verb {
-        CatalogVerb::Get | CatalogVerb::Delete | CatalogVerb::DeleteCas => Growth::Shrinks,
+        CatalogVerb::Get | CatalogVerb::Delete | CatalogVerb::DeleteCas => StateGrowth::Shrinks,
         CatalogVerb::Set | CatalogVerb::Cas => growth_of_put(exists),
     };
     match op {
-        TxnOp::Kv(op) => growth_of_kv(op, state),
+        TxnOp::Kv(op) => growth_of_kv_op(op, state),
         TxnOp::Node { verb, node } => of_verb(verb, state.nodes.contains_key(&fold_case(&node.name))),
         TxnOp::Service { verb, service } => of_verb(verb, has_service(state, &service.node, service)),
         TxnOp::Check { verb, check } => of_verb(verb, has_check(state, &check.node, check)),
@@ -99,25 +99,25 @@ fn growth_of_txn(op: &TxnOp, state: &State) -> Growth {
         | TxnOp::KvCheckIndex { .. }
         | TxnOp::KvCheckSession { .. }
         | TxnOp::KvCheckNotExists { .. }
-        | TxnOp::SessionDelete { .. } => Growth::Shrinks,
+        | TxnOp::SessionDelete { .. } => StateGrowth::Shrinks,
     }
 }
 
-fn growth_of_document(op: &DocumentOp, state: &State) -> Growth {
+fn growth_of_document_op(op: &DocumentOp, state: &State) -> StateGrowth {
     match op {
-        DocumentOp::Delete { .. } | DocumentOp::Expect { .. } => Growth::Shrinks,
+        DocumentOp::Delete { .. } | DocumentOp::Expect { .. } => StateGrowth::Shrinks,
         DocumentOp::Put { document, .. } => match state.document(document.collection, &document.id).value {
-            Some(stored) if document.text.len() <= stored.text.len() => Growth::Steady,
-            Some(_) | None => Growth::Control,
+            Some(stored) if document.text.len() <= stored.text.len() => StateGrowth::Steady,
+            Some(_) | None => StateGrowth::Control,
         },
     }
 }
 
-fn growth_of_bundle(op: &BundleOp, state: &State) -> Growth {
+fn growth_of_bundle_op(op: &BundleOp, state: &State) -> StateGrowth {
     match op {
-        BundleOp::Document(op) => growth_of_document(op, state),
-        BundleOp::PutKey(..) | BundleOp::PutPlugin(..) => Growth::Control,
-        BundleOp::DeleteKey(_) | BundleOp::PrunePrefix(_) | BundleOp::RemovePlugin(_) => Growth::Shrinks,
+        BundleOp::Document(op) => growth_of_document_op(op, state),
+        BundleOp::PutKey(..) | BundleOp::PutPlugin(..) => StateGrowth::Control,
+        BundleOp::DeleteKey(_) | BundleOp::PrunePrefix(_) | BundleOp::RemovePlugin(_) => StateGrowth::Shrinks,
     }
 }
 
@@ -150,21 +150,24 @@ mod tests {
         let state = state_after(Command::Kv(kv_set_op("a", 10)));
         let delete = KvOp::DeleteTree { prefix: String::new() };
         for (op, growth) in [
-            (kv_set_op("a", 10), Growth::Steady),
-            (kv_set_op("a", 11), Growth::Data),
-            (kv_set_op("b", 0), Growth::Data),
-            (delete.clone(), Growth::Shrinks),
+            (kv_set_op("a", 10), StateGrowth::Steady),
+            (kv_set_op("a", 11), StateGrowth::Data),
+            (kv_set_op("b", 0), StateGrowth::Data),
+            (delete.clone(), StateGrowth::Shrinks),
         ] {
-            assert_eq!(Command::Txn(vec![TxnOp::Kv(delete.clone()), TxnOp::Kv(op.clone())]).growth(&state), growth);
-            assert_eq!(Command::Kv(op).growth(&state), growth);
+            assert_eq!(
+                Command::Txn(vec![TxnOp::Kv(delete.clone()), TxnOp::Kv(op.clone())]).state_growth(&state),
+                growth
+            );
+            assert_eq!(Command::Kv(op).state_growth(&state), growth);
         }
     }
 
     #[test]
-    fn a_check_result_does_not_grow_the_state() {
+    fn updating_an_existing_check_does_not_count_as_state_growth() {
         let state = state_after(register_command("web-1", "alive"));
-        assert_eq!(register_command("web-1", "alive").growth(&state), Growth::Steady);
-        assert_eq!(register_command("web-1", "other").growth(&state), Growth::Control);
-        assert_eq!(register_command("web-2", "alive").growth(&state), Growth::Data);
+        assert_eq!(register_command("web-1", "alive").state_growth(&state), StateGrowth::Steady);
+        assert_eq!(register_command("web-1", "other").state_growth(&state), StateGrowth::Control);
+        assert_eq!(register_command("web-2", "alive").state_growth(&state), StateGrowth::Data);
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), I
 }
 
 /// Checks that each record of a table satisfies `0 < create index <= modify index <= table index`.
-pub(super) fn check_index_order(
+pub(super) fn check_create_and_modify_indexes(
     table: &str,
     records: impl Iterator<Item = (Index, Index)>,
     newest: Index,

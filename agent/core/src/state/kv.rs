@@ -13,15 +13,15 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-pub use directories::Directories;
-pub use keys::Keys;
+pub use directories::LastChangeByDirectory;
+pub use keys::KvTable;
 pub use records::{KvEntry, KvOp, KvWrite};
 
 use super::QueryResult;
 use super::command::{Refusal, Reply};
-use super::invariants::{InvariantViolation, check_index_order, ensure};
+use super::invariants::{InvariantViolation, check_create_and_modify_indexes, ensure};
 use super::tables::{Index, SessionId, State, UnixMs};
-use super::write::Write;
+use super::write::WriteContext;
 use crate::watch::Topic;
 
 /// The largest value accepted by default, in bytes (Consul's `kv_max_value_size`).
@@ -36,11 +36,12 @@ const LOCK_DELAY_MS_MAX: u64 = 60_000;
 
 impl State {
     /// Whether any key is under a lock delay at `now_ms`.
-    pub fn has_lock_delay(&self, now_ms: UnixMs) -> bool {
+    pub fn has_any_lock_delay(&self, now_ms: UnixMs) -> bool {
         self.lock_delays.values().any(|until_ms| is_lock_delay_active(*until_ms, now_ms))
     }
 
-    /// Looks up a key. The result's index is the index of the key's last change or deletion. Topic: `KvKey`.
+    /// Looks up a key. The result carries the Raft index of the key's last change or deletion. Blocking queries watch
+    /// `Topic::KvKey`.
     pub fn kv_get(&self, key: &str) -> QueryResult<Option<Arc<KvEntry>>> {
         let QueryResult { index, value } = self.kv_get_ref(key);
         QueryResult { index, value: value.cloned() }
@@ -57,7 +58,7 @@ impl State {
         QueryResult { index, value }
     }
 
-    /// Lists the entries under `prefix`, in key order. Topic: `KvPrefix`.
+    /// Lists the entries under `prefix`, in key order. Blocking queries watch `Topic::KvPrefix`.
     pub fn kv_list(&self, prefix: &str) -> QueryResult<Vec<Arc<KvEntry>>> {
         QueryResult {
             index: self.kv_prefix_index(prefix),
@@ -79,7 +80,7 @@ impl State {
     }
 
     /// Lists the keys under `prefix`, sorted and deduplicated, each truncated after the first `separator` that follows
-    /// the prefix. An empty separator disables truncation. Topic: `KvPrefix`.
+    /// the prefix. An empty separator disables truncation. Blocking queries watch `Topic::KvPrefix`.
     ///
     /// As in Consul, the index advances with every change under the prefix, not only when the keys change.
     pub fn kv_keys(&self, prefix: &str, separator: &str) -> QueryResult<Vec<String>> {
@@ -107,7 +108,7 @@ impl State {
         if !entry.session.is_empty() {
             self.session_keys.insert((entry.session.clone(), entry.key.clone()), ());
         }
-        self.note_key_change(&entry.key, entry.modify_index);
+        self.record_change_in_directories(&entry.key, entry.modify_index);
         self.kv.insert(entry);
     }
 }
@@ -142,7 +143,7 @@ struct KeyLockState {
     lock_index: u64,
 }
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Runs one operation outside a transaction.
     pub fn apply_standalone_kv_op(&mut self, op: &KvOp) -> Reply {
         let outcome = match self.apply_kv_op(op) {
@@ -163,7 +164,7 @@ impl Write<'_> {
         match op {
             KvOp::Set(write) => self.kv_set(write),
             KvOp::Cas { write, index } => {
-                if self.modify_index(&write.key) != *index {
+                if self.modify_index_of_key(&write.key) != *index {
                     return Ok(KvOutcome::StaleIndex);
                 }
                 self.kv_set(write);
@@ -172,7 +173,7 @@ impl Write<'_> {
             KvOp::Unlock { write, session } => return self.kv_unlock(write, session),
             KvOp::Delete { key } => self.kv_delete(key),
             KvOp::DeleteCas { key, index } => {
-                if self.state.kv.contains_key(key) && self.modify_index(key) != *index {
+                if self.state.kv.contains_key(key) && self.modify_index_of_key(key) != *index {
                     return Ok(KvOutcome::StaleIndex);
                 }
                 self.kv_delete(key);
@@ -183,7 +184,7 @@ impl Write<'_> {
     }
 
     /// The modify index of a key, zero when absent.
-    fn modify_index(&self, key: &str) -> Index {
+    fn modify_index_of_key(&self, key: &str) -> Index {
         self.state.kv.get(key).map_or(0, |entry| entry.modify_index)
     }
 
@@ -247,7 +248,7 @@ impl Write<'_> {
                 return;
             }
             entry.modify_index = self.index;
-            self.remove_session_key_entry(existing);
+            self.unlink_key_from_session(existing);
         }
         if !entry.session.is_empty() {
             self.state.session_keys.insert((entry.session.clone(), entry.key.clone()), ());
@@ -271,7 +272,7 @@ impl Write<'_> {
         }
         for key in &keys {
             self.kv_remove(key);
-            self.state.note_key_change(key, self.index);
+            self.state.record_change_in_directories(key, self.index);
         }
         self.state.indexes.kv = self.index;
         self.touched.insert(Topic::KvPrefix(prefix.to_string()));
@@ -279,12 +280,12 @@ impl Write<'_> {
 
     fn kv_remove(&mut self, key: &str) -> bool {
         let Some(entry) = self.state.kv.remove(key) else { return false };
-        self.remove_session_key_entry(&entry);
+        self.unlink_key_from_session(&entry);
         self.state.tombstones.insert(key.to_string(), self.index);
         true
     }
 
-    fn remove_session_key_entry(&mut self, entry: &KvEntry) {
+    fn unlink_key_from_session(&mut self, entry: &KvEntry) {
         if !entry.session.is_empty() {
             self.state.session_keys.remove(&(entry.session.clone(), entry.key.clone()));
         }
@@ -292,7 +293,7 @@ impl Write<'_> {
 
     fn mark_key_changed(&mut self, key: &str) {
         self.state.indexes.kv = self.index;
-        self.state.note_key_change(key, self.index);
+        self.state.record_change_in_directories(key, self.index);
         self.touched.insert(Topic::KvKey(key.to_string()));
     }
 
@@ -301,7 +302,7 @@ impl Write<'_> {
         if delete {
             self.kv_delete(key);
         } else if let Some(entry) = self.state.kv.get(key).cloned() {
-            self.remove_session_key_entry(&entry);
+            self.unlink_key_from_session(&entry);
             let released = KvEntry { session: SessionId::new(), modify_index: self.index, ..(*entry).clone() };
             self.state.kv.insert(Arc::new(released));
             self.mark_key_changed(key);
@@ -321,7 +322,7 @@ impl Write<'_> {
             self.state.tombstones.remove(&key);
             self.state.indexes.tombstones_reaped = self.state.indexes.tombstones_reaped.max(at);
         }
-        self.state.reap_directories();
+        self.state.prune_directory_table();
         let now_ms = self.now_ms;
         let over = self.state.lock_delays.iter().filter(|(_, until_ms)| !is_lock_delay_active(**until_ms, now_ms));
         let over: Vec<String> = over.take(TOMBSTONES_PER_REAP_MAX).map(|(key, _)| key.clone()).collect();
@@ -355,8 +356,8 @@ pub(super) fn check_kv_invariants(state: &State) -> Result<(), InvariantViolatio
         "kv_directories does not match the keys and tombstones".to_string()
     })?;
     let entries = state.kv.values().map(|entry| (entry.create_index, entry.modify_index));
-    check_index_order("kv", entries, state.indexes.kv)?;
-    check_index_order("tombstones", state.tombstones.values().map(|at| (*at, *at)), state.indexes.kv)
+    check_create_and_modify_indexes("kv", entries, state.indexes.kv)?;
+    check_create_and_modify_indexes("tombstones", state.tombstones.values().map(|at| (*at, *at)), state.indexes.kv)
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ mod write;
 #[cfg(test)]
 mod properties;
 #[cfg(test)]
-pub(crate) mod trial;
+pub(crate) mod test_harness;
 
 pub use apply::apply;
 pub use command::{ApplyResult, Command, Proposal, Refusal, Reply};

@@ -20,9 +20,9 @@ pub use files::PluginFile;
 
 use super::QueryResult;
 use super::command::{KvOp, KvWrite, Refusal};
-use super::invariants::{InvariantViolation, check_index_order, ensure};
+use super::invariants::{InvariantViolation, check_create_and_modify_indexes, ensure};
 use super::tables::{Index, State};
-use super::write::Write;
+use super::write::WriteContext;
 use crate::digest::Digest;
 use crate::plugin::signature::Signature;
 use crate::watch::Topic;
@@ -36,7 +36,8 @@ pub const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The maximum total size of all files, in bytes. An incomplete upload counts at its final size.
 pub const STORE_BYTES_MAX: u64 = 64 << 20;
 
-/// The maximum number of unpublished files.
+/// The maximum number of plugin uploads in progress. A file counts as an upload until it is published, even if it is
+/// complete.
 pub(crate) const UPLOADS_MAX: usize = 4;
 
 /// The maximum number of plugins.
@@ -112,35 +113,36 @@ pub struct Plugin {
     pub modify_index: Index,
 }
 
-/// The change indexes of the plugin table.
+/// The Raft indexes of the latest changes to the plugin table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PluginIndexes {
     /// The index of the last change to any record.
     pub changed: Index,
-    /// The index of the last removal of a record.
+    /// The Raft index of the last removal ("extinction") of a plugin.
     pub extinction: Index,
 }
 
-/// The version that a plugin's KV key selects.
+/// The plugin version to run, as selected by the KV key `lictor/plugins/<name>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VersionSelector {
     /// The version at this position in the plugin's list.
     Version(usize),
-    /// The key's value is not the digest of a retained version. Holds the value, truncated to 128 bytes.
+    /// The key `lictor/plugins/<name>` does not contain the digest of any stored version of the plugin. Holds the key's
+    /// value, truncated to 128 bytes.
     Unknown(String),
 }
 
-/// A plugin and the version that its KV key selects.
+/// A plugin and the version to run, as selected by the KV key `lictor/plugins/<name>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResolvedPlugin {
-    /// The record.
+    /// The plugin's stored record.
     pub plugin: Arc<Plugin>,
     /// The selected version.
     pub wanted: VersionSelector,
 }
 
 impl ResolvedPlugin {
-    /// Returns the selected version, if the plugin has that version.
+    /// Returns the version to run, or `None` if the selection matches none of the plugin's retained versions.
     pub fn version(&self) -> Option<&PluginVersion> {
         match self.wanted {
             VersionSelector::Version(at) => self.plugin.versions.get(at),
@@ -160,7 +162,8 @@ impl Topic {
 }
 
 impl State {
-    /// Looks up a plugin. Topics: `plugin`, and `KvKey` of [`plugin_version_key`].
+    /// Looks up a plugin. Blocking queries watch `Topic::plugin`, and `Topic::KvKey` for the key that
+    /// [`plugin_version_key`] returns.
     pub fn plugin(&self, name: &str) -> QueryResult<Option<ResolvedPlugin>> {
         let wanted = self.kv_get_ref(&plugin_version_key(name)).index;
         let plugin = self.plugins.get(name);
@@ -168,7 +171,8 @@ impl State {
         QueryResult { index, value: plugin.map(|plugin| self.resolve_plugin(plugin)) }
     }
 
-    /// Lists all plugins, sorted by name. Topics: `PLUGINS`, and `KvPrefix` of [`KEY_PREFIX`].
+    /// Lists all plugins, sorted by name. Blocking queries watch `Topic::PLUGINS`, and `Topic::KvPrefix` for
+    /// [`KEY_PREFIX`].
     pub fn plugin_list(&self) -> QueryResult<Vec<ResolvedPlugin>> {
         let wanted = self.kv_prefix_index(KEY_PREFIX);
         let value = self.plugins.values().map(|plugin| self.resolve_plugin(plugin)).collect();
@@ -191,7 +195,7 @@ impl State {
     }
 }
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Publishes a file. Returns whether the `cas` condition was met.
     pub(super) fn publish_plugin_version(
         &mut self,
@@ -200,7 +204,7 @@ impl Write<'_> {
         cas: Option<Index>,
     ) -> Result<bool, Refusal> {
         check_name(name).map_err(|error| Refusal::Other(error.to_string()))?;
-        check_version_and_summary(version)?;
+        check_plugin_version_texts(version)?;
         let before = self.state.plugins.get(name).cloned();
         let seen = before.as_ref().map_or(0, |plugin| plugin.modify_index);
         if cas.is_some_and(|index| index != seen) {
@@ -216,7 +220,7 @@ impl Write<'_> {
             return Err(Refusal::Other(why));
         }
         let version = PluginVersion { size, publish_index: self.index, ..version.clone() };
-        let kept = before.as_ref().map_or_else(Vec::new, |before| self.plugin_versions_selected_first(before));
+        let kept = before.as_ref().map_or_else(Vec::new, |before| self.versions_with_selected_first(before));
         self.store_newest_plugin_version(name, version, kept, before.as_ref());
         let value = self.newest_plugin_digest(name).to_string();
         let flags = self.state.kv.get(&plugin_version_key(name)).map_or(0, |entry| entry.flags);
@@ -229,9 +233,11 @@ impl Write<'_> {
         self.state.plugins[name].versions[0].digest
     }
 
-    /// Returns a plugin's versions with the selected version first. The selected version comes first because it is the
-    /// likeliest rollback target after a newer version is published.
-    fn plugin_versions_selected_first(&self, plugin: &Arc<Plugin>) -> Vec<PluginVersion> {
+    /// Returns a plugin's versions, with the one that agents currently run moved to the front.
+    ///
+    /// Publishing a new version drops old ones from the end of this list. If the new version turns out to be bad, the
+    /// operator will probably return to the current one, so it must not be dropped.
+    fn versions_with_selected_first(&self, plugin: &Arc<Plugin>) -> Vec<PluginVersion> {
         let mut versions = plugin.versions.clone();
         if let VersionSelector::Version(at) = self.state.resolve_plugin(plugin).wanted {
             versions[..=at].rotate_right(1);
@@ -262,7 +268,7 @@ impl Write<'_> {
         self.remove_unreferenced_plugin_files(&dropped);
     }
 
-    /// Removes a plugin and its KV key.
+    /// Removes a plugin and the KV key that selects its version.
     pub(super) fn remove_plugin(&mut self, name: &str) {
         let Some(plugin) = self.state.plugins.remove(name) else { return };
         self.mark_plugin_changed(name);
@@ -278,7 +284,7 @@ impl Write<'_> {
     }
 }
 
-fn check_version_and_summary(version: &PluginVersion) -> Result<(), Refusal> {
+fn check_plugin_version_texts(version: &PluginVersion) -> Result<(), Refusal> {
     for (what, text, max) in
         [("version", &version.version, VERSION_BYTES_MAX), ("summary", &version.summary, SUMMARY_BYTES_MAX)]
     {
@@ -308,13 +314,13 @@ pub(super) fn check_plugin_invariants(state: &State) -> Result<(), InvariantViol
     ensure(bytes <= STORE_BYTES_MAX, || format!("the plugin store exceeds its size limit: {bytes} bytes"))?;
     let PluginIndexes { changed, extinction } = state.plugin_indexes;
     let plugins = state.plugins.values().map(|plugin| (plugin.create_index, plugin.modify_index));
-    check_index_order("plugins", plugins, changed)?;
+    check_create_and_modify_indexes("plugins", plugins, changed)?;
     ensure(changed.max(extinction) <= state.index, || {
         format!("the plugin store has inconsistent indexes: last change {changed}, last deletion {extinction}")
     })
 }
 
 #[cfg(test)]
-mod properties;
+mod property_tests;
 #[cfg(test)]
 mod tests;

@@ -6,8 +6,8 @@
 //! - when a query's result changes, its index advances and the command touches a topic that the query watches;
 //! - a snapshot decodes to the original state, and corrupt input never causes a panic.
 //!
-//! If a record family has its own commands, its tests check those commands with [`check_no_change_is_missed`] and
-//! [`decode_corrupted`]. The plugin family is an example.
+//! A module that has its own commands, such as the plugin store, tests them with [`check_no_change_is_missed`] and
+//! [`assert_corruption_does_not_panic`].
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,8 @@ use proptest::prelude::*;
 use super::catalog::{CheckState, SERF_HEALTH};
 use super::command::{CatalogVerb, Command, KvOp, KvWrite, Proposal, Register, Reply, TxnOp};
 use super::tables::{Check, Index, Node, Service, Session, SessionBehavior, State, Status};
-use super::trial::StateHarness;
-use super::{QueryResult, snapshot, trial};
+use super::test_harness::StateHarness;
+use super::{QueryResult, snapshot, test_harness};
 use crate::watch::Topic;
 
 const KEYS: [&str; 6] = ["a", "a/b", "a/b/c", "a/c", "ab", "b"];
@@ -40,27 +40,27 @@ pub fn one_of(texts: &'static [&'static str]) -> impl Strategy<Value = String> {
 }
 
 /// Generates an index that often matches the modify index of a record.
-pub fn likely_modify_index() -> impl Strategy<Value = Index> {
+pub fn any_plausible_modify_index() -> impl Strategy<Value = Index> {
     prop_oneof![Just(0), 10..40u64]
 }
 
 fn kv_op() -> impl Strategy<Value = KvOp> {
     prop_oneof![
         4 => kv_write().prop_map(KvOp::Set),
-        2 => (kv_write(), likely_modify_index()).prop_map(|(write, index)| KvOp::Cas { write, index }),
+        2 => (kv_write(), any_plausible_modify_index()).prop_map(|(write, index)| KvOp::Cas { write, index }),
         3 => (kv_write(), one_of(&SESSIONS)).prop_map(|(write, session)| KvOp::Lock { write, session }),
         1 => (kv_write(), one_of(&SESSIONS)).prop_map(|(write, session)| KvOp::Unlock { write, session }),
         2 => one_of(&KEYS).prop_map(|key| KvOp::Delete { key }),
-        1 => (one_of(&KEYS), likely_modify_index()).prop_map(|(key, index)| KvOp::DeleteCas { key, index }),
+        1 => (one_of(&KEYS), any_plausible_modify_index()).prop_map(|(key, index)| KvOp::DeleteCas { key, index }),
         1 => one_of(&PREFIXES).prop_map(|prefix| KvOp::DeleteTree { prefix }),
     ]
 }
 
-fn node() -> impl Strategy<Value = Node> {
+fn any_node() -> impl Strategy<Value = Node> {
     (one_of(&NODES), prop::option::of(prop::sample::select(vec!['x', 'y'])), 0..2u8, any::<bool>()).prop_map(
         |(name, letter, address, rack)| Node {
             name,
-            id: letter.map(trial::uuid_from_letter).unwrap_or_default(),
+            id: letter.map(test_harness::uuid_from_letter).unwrap_or_default(),
             address: format!("10.0.0.{address}"),
             meta: if rack { BTreeMap::from([("rack".to_string(), "1".to_string())]) } else { BTreeMap::new() },
             ..Node::default()
@@ -68,21 +68,21 @@ fn node() -> impl Strategy<Value = Node> {
     )
 }
 
-fn service() -> impl Strategy<Value = Service> {
+fn any_service() -> impl Strategy<Value = Service> {
     let tags = prop::collection::vec(one_of(&["Red", "blue"]), 0..3);
     (one_of(&NODES), one_of(&["i1", "i2"]), one_of(&SERVICES), 0..2u16, tags).prop_map(
         |(node, id, name, port, tags)| Service { node, id, name, port, tags: tags.into(), ..Service::default() },
     )
 }
 
-fn check() -> impl Strategy<Value = Check> {
+fn any_check() -> impl Strategy<Value = Check> {
     let status = prop::sample::select(vec![Status::Passing, Status::Warning, Status::Critical]);
     (one_of(&NODES), one_of(&CHECKS), one_of(&["", "i1", "i2"]), status)
         .prop_map(|(node, id, service_id, status)| Check { node, id, service_id, status, ..Check::default() })
 }
 
 fn any_registration() -> impl Strategy<Value = Register> {
-    (node(), any::<bool>(), prop::option::of(service()), prop::collection::vec(check(), 0..3)).prop_map(
+    (any_node(), any::<bool>(), prop::option::of(any_service()), prop::collection::vec(any_check(), 0..3)).prop_map(
         |(node, skip_node_update, service, checks)| Register {
             checks: checks.into_iter().map(|check| Check { node: String::new(), ..check }).collect(),
             node,
@@ -92,7 +92,7 @@ fn any_registration() -> impl Strategy<Value = Register> {
     )
 }
 
-fn session() -> impl Strategy<Value = Session> {
+fn any_session() -> impl Strategy<Value = Session> {
     (one_of(&SESSIONS), one_of(&NODES), prop::option::of(one_of(&CHECKS)), any::<bool>()).prop_map(
         |(id, node, check, delete)| Session {
             id,
@@ -114,9 +114,9 @@ fn txn_op() -> impl Strategy<Value = TxnOp> {
         6 => kv_op().prop_map(TxnOp::Kv),
         1 => one_of(&PREFIXES[1..]).prop_map(|prefix| TxnOp::KvGetTree { prefix }),
         1 => one_of(&KEYS).prop_map(|key| TxnOp::KvGetOrEmpty { key }),
-        1 => (verb(), node()).prop_map(|(verb, node)| TxnOp::Node { verb, node }),
-        1 => (verb(), service()).prop_map(|(verb, service)| TxnOp::Service { verb, service }),
-        1 => (verb(), check()).prop_map(|(verb, check)| TxnOp::Check { verb, check }),
+        1 => (verb(), any_node()).prop_map(|(verb, node)| TxnOp::Node { verb, node }),
+        1 => (verb(), any_service()).prop_map(|(verb, service)| TxnOp::Service { verb, service }),
+        1 => (verb(), any_check()).prop_map(|(verb, check)| TxnOp::Check { verb, check }),
         1 => one_of(&SESSIONS).prop_map(|id| TxnOp::SessionDelete { id }),
     ]
 }
@@ -128,82 +128,88 @@ pub fn command() -> impl Strategy<Value = Command> {
         6 => any_registration().prop_map(|register| Command::Register(Box::new(register))),
         3 => (one_of(&NODES), gone).prop_map(|(node, (service_id, check_id))| Command::Deregister { node, service_id, check_id }),
         8 => kv_op().prop_map(Command::Kv),
-        4 => session().prop_map(|session| Command::SessionCreate(Box::new(session))),
+        4 => any_session().prop_map(|session| Command::SessionCreate(Box::new(session))),
         1 => one_of(&SESSIONS).prop_map(|id| Command::SessionDestroy { id }),
         3 => prop::collection::vec(txn_op(), 0..4).prop_map(Command::Txn),
-        1 => likely_modify_index().prop_map(|up_to| Command::TombstoneReap { up_to }),
-        1 => prop::option::of(likely_modify_index())
+        1 => any_plausible_modify_index().prop_map(|up_to| Command::TombstoneReap { up_to }),
+        1 => prop::option::of(any_plausible_modify_index())
             .prop_map(|cas| Command::Autopilot { config: Box::default(), cas }),
     ]
 }
 
 /// A query with its result.
-pub struct Query {
+pub struct ExecutedQuery {
     /// A description of the query.
     pub what: String,
     /// The topics that a blocking query would watch.
     pub topics: Vec<Topic>,
     /// The result.
-    pub seen: Observation,
+    pub seen: ComparableResult,
 }
 
 /// A query result in a comparable form.
-pub struct Observation {
+pub struct ComparableResult {
     index: Index,
     value: String,
 }
 
-pub fn observe_result<T: std::fmt::Debug>(answer: QueryResult<T>) -> Observation {
-    Observation { index: answer.index, value: format!("{:?}", answer.value) }
+pub fn to_comparable_result<T: std::fmt::Debug>(answer: QueryResult<T>) -> ComparableResult {
+    ComparableResult { index: answer.index, value: format!("{:?}", answer.value) }
 }
 
 /// Runs all relevant catalog, KV and session queries.
-fn run_all_queries(state: &State) -> Vec<Query> {
+fn run_all_queries(state: &State) -> Vec<ExecutedQuery> {
     let mut all = Vec::new();
-    let mut ask = |what: String, topic: Topic, seen: Observation| all.push(Query { what, topics: vec![topic], seen });
+    let mut ask = |what: String, topic: Topic, seen: ComparableResult| {
+        all.push(ExecutedQuery { what, topics: vec![topic], seen })
+    };
     for key in KEYS {
-        ask(format!("kv_get {key}"), Topic::KvKey(key.to_string()), observe_result(state.kv_get(key)));
+        ask(format!("kv_get {key}"), Topic::KvKey(key.to_string()), to_comparable_result(state.kv_get(key)));
     }
     for prefix in PREFIXES {
         let topic = Topic::KvPrefix(prefix.to_string());
-        ask(format!("kv_list {prefix}"), topic.clone(), observe_result(state.kv_list(prefix)));
-        ask(format!("kv_keys {prefix}"), topic, observe_result(state.kv_keys(prefix, "/")));
+        ask(format!("kv_list {prefix}"), topic.clone(), to_comparable_result(state.kv_list(prefix)));
+        ask(format!("kv_keys {prefix}"), topic, to_comparable_result(state.kv_keys(prefix, "/")));
     }
-    for name in ["n1", "n2", &trial::uuid_from_letter('x'), &trial::uuid_from_letter('y')] {
-        ask(format!("node {name}"), Topic::node(name), observe_result(state.node(name)));
-        ask(format!("node_services {name}"), Topic::node_services(name), observe_result(state.node_services(name)));
-        ask(format!("node_checks {name}"), Topic::node(name), observe_result(state.node_checks(name)));
-        ask(format!("node_sessions {name}"), Topic::SESSIONS, observe_result(state.node_sessions(name)));
+    for name in ["n1", "n2", &test_harness::uuid_from_letter('x'), &test_harness::uuid_from_letter('y')] {
+        ask(format!("node {name}"), Topic::node(name), to_comparable_result(state.node(name)));
+        ask(
+            format!("node_services {name}"),
+            Topic::node_services(name),
+            to_comparable_result(state.node_services(name)),
+        );
+        ask(format!("node_checks {name}"), Topic::node(name), to_comparable_result(state.node_checks(name)));
+        ask(format!("node_sessions {name}"), Topic::SESSIONS, to_comparable_result(state.node_sessions(name)));
     }
     for meta in [BTreeMap::new(), BTreeMap::from([("rack".to_string(), "1".to_string())])] {
-        ask(format!("node_list {meta:?}"), Topic::Nodes, observe_result(state.node_list(&meta)));
-        ask(format!("service_list {meta:?}"), Topic::Services, observe_result(state.service_list(&meta)));
+        ask(format!("node_list {meta:?}"), Topic::Nodes, to_comparable_result(state.node_list(&meta)));
+        ask(format!("service_list {meta:?}"), Topic::Services, to_comparable_result(state.service_list(&meta)));
     }
     for name in SERVICES {
         let topic = Topic::service(name);
         let tags = ["red".to_string()];
         let instances = Topic::service_instances(name);
-        ask(format!("service_instances {name}"), instances, observe_result(state.service_instances(name, &tags)));
-        ask(format!("health_instances {name}"), topic.clone(), observe_result(state.health_instances(name, &[])));
-        ask(format!("service_checks {name}"), topic, observe_result(state.service_checks(name)));
+        ask(format!("service_instances {name}"), instances, to_comparable_result(state.service_instances(name, &tags)));
+        ask(format!("health_instances {name}"), topic.clone(), to_comparable_result(state.health_instances(name, &[])));
+        ask(format!("service_checks {name}"), topic, to_comparable_result(state.service_checks(name)));
     }
     for wanted in [CheckState::Any, CheckState::Only(Status::Critical)] {
-        ask(format!("checks {wanted:?}"), Topic::Checks, observe_result(state.checks_in_state(wanted)));
+        ask(format!("checks {wanted:?}"), Topic::Checks, to_comparable_result(state.checks_in_state(wanted)));
     }
     for id in SESSIONS {
-        ask(format!("session {id}"), Topic::session(id), observe_result(state.session(id)));
+        ask(format!("session {id}"), Topic::session(id), to_comparable_result(state.session(id)));
     }
-    ask("session_list".to_string(), Topic::SESSIONS, observe_result(state.session_list()));
+    ask("session_list".to_string(), Topic::SESSIONS, to_comparable_result(state.session_list()));
     all
 }
 
-/// Applies commands and runs the queries after each command.
+/// Applies `commands` one by one. After each command, runs `queries` and compares their results with the previous ones.
 ///
 /// # Errors
 /// An index decreased, or a blocking query would miss a change.
 pub fn check_no_change_is_missed(
     commands: Vec<Command>,
-    queries: fn(&State) -> Vec<Query>,
+    queries: fn(&State) -> Vec<ExecutedQuery>,
 ) -> Result<(), TestCaseError> {
     let mut trial = StateHarness::new();
     let mut before = queries(&trial.state);
@@ -212,13 +218,13 @@ pub fn check_no_change_is_missed(
         let told = format!("{command:?}");
         let reply = trial.apply(command);
         let after = queries(&trial.state);
-        for (Query { what, topics, seen: old }, Query { seen: new, .. }) in before.iter().zip(&after) {
+        for (ExecutedQuery { what, topics, seen: old }, ExecutedQuery { seen: new, .. }) in before.iter().zip(&after) {
             prop_assert!(old.index > 0 && new.index >= old.index, "{what}: {} then {} by {told}", old.index, new.index);
             prop_assert!(new.index <= trial.index, "{what}: {} is in the future", new.index);
             if old.value != new.value {
                 prop_assert!(new.index > old.index, "{what}: changed at {} by {told}", new.index);
                 prop_assert!(
-                    topics.iter().any(|topic| trial.last_command_touched(topic)),
+                    topics.iter().any(|topic| trial.last_command_wakes(topic)),
                     "{what}: nobody is woken by {told}"
                 );
             }
@@ -236,12 +242,12 @@ pub fn check_no_change_is_missed(
 pub type ByteCorruptions = Vec<(prop::sample::Index, u8)>;
 
 /// Generates 1 to 3 corrupt bytes.
-pub fn any_byte_corruption() -> impl Strategy<Value = ByteCorruptions> {
+pub fn any_byte_corruptions() -> impl Strategy<Value = ByteCorruptions> {
     prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4)
 }
 
 /// Decodes a corrupted command and snapshot. Decoding may fail, but must not panic.
-pub fn decode_corrupted(command: Command, damage: &ByteCorruptions) {
+pub fn assert_corruption_does_not_panic(command: Command, damage: &ByteCorruptions) {
     let mut trial = StateHarness::new();
     trial.apply(command.clone());
     let proposal = Proposal { id: 1, now_ms: 2, command };
@@ -261,8 +267,8 @@ proptest! {
     }
 
     #[test]
-    fn decoding_corrupt_bytes_never_panics(command in command(), damage in any_byte_corruption()) {
-        decode_corrupted(command, &damage);
+    fn decoding_corrupt_bytes_never_panics(command in command(), damage in any_byte_corruptions()) {
+        assert_corruption_does_not_panic(command, &damage);
     }
 
     #[test]
@@ -271,7 +277,7 @@ proptest! {
         let mut model: BTreeMap<String, (KvWrite, Index)> = BTreeMap::new();
         for op in ops {
             let reply = trial.apply_kv_op(op.clone());
-            let expected = model_apply(&mut model, trial.index, op);
+            let expected = apply_to_model(&mut model, trial.index, op);
             prop_assert_eq!(reply, expected);
             let entries = trial.state.kv.values().map(|entry| (
                 KvWrite { key: entry.key.clone(), value: entry.value.clone(), flags: entry.flags },
@@ -283,7 +289,7 @@ proptest! {
 }
 
 /// Applies an operation to the model, a plain map. The model has no sessions, so it rejects locks.
-fn model_apply(model: &mut BTreeMap<String, (KvWrite, Index)>, now: Index, op: KvOp) -> Reply {
+fn apply_to_model(model: &mut BTreeMap<String, (KvWrite, Index)>, now: Index, op: KvOp) -> Reply {
     let modified = |model: &BTreeMap<String, (KvWrite, Index)>, key: &str| model.get(key).map(|(_, index)| *index);
     let put = |model: &mut BTreeMap<String, (KvWrite, Index)>, write: KvWrite| {
         if model.get(&write.key).is_none_or(|(known, _)| *known != write) {

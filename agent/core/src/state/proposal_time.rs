@@ -9,20 +9,25 @@ use std::time::Duration;
 use super::tables::UnixMs;
 use crate::Instant;
 
-/// The largest wall clock change that counts as an adjustment rather than a step, in milliseconds. Proposal timestamps
-/// adopt an adjustment immediately.
+/// The largest jump of the wall clock, in milliseconds, that counts as a normal adjustment. Proposal timestamps follow
+/// such an adjustment immediately. They ignore a larger jump while a lock delay is active.
 const CLOCK_ADJUSTMENT_MS_MAX: u64 = 1_000;
 
-/// Wall time that does not jump while a lock delay is active.
+/// A clock for proposal timestamps. It follows the wall clock, but does not jump while a lock delay is active.
 #[derive(Debug, Default)]
 pub struct ProposalTime {
-    /// The last adopted wall clock reading, and when it was taken.
+    /// The last moment at which this clock agreed with the wall clock, as a monotonic time and a wall time. While a
+    /// jump of the wall clock is being ignored, a timestamp is this wall time plus the monotonic time that has passed
+    /// since.
     followed: Option<(Instant, UnixMs)>,
 }
 
 impl ProposalTime {
-    /// Returns the timestamp for a proposal made at `now`, when the wall clock reads `wall_ms`. The callback `matters`
-    /// returns whether a replicated deadline, such as the end of a lock delay, is still pending at a given time.
+    /// Returns the timestamp for a proposal made at `now`. This is normally `wall_ms`, the current wall time.
+    ///
+    /// The state contains deadlines in wall time, such as the end of a lock delay. A jump of the wall clock would make
+    /// them expire too early or too late. So while a deadline is pending, timestamps continue as if the clock had not
+    /// jumped. The callback `matters` receives a time, and returns whether any deadline is pending at that time.
     pub fn timestamp(&mut self, now: Instant, wall_ms: UnixMs, matters: impl FnOnce(UnixMs) -> bool) -> UnixMs {
         let steady_ms = self.followed.map_or(wall_ms, |(at, then_ms)| {
             let passed: Duration = now.saturating_since(at);
@@ -47,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_jump_does_not_affect_timestamps_until_pending_deadlines_have_passed() {
+    fn proposal_timestamps_ignore_a_clock_jump_during_a_lock_delay() {
         let until_ms = |end: UnixMs| move |now_ms: UnixMs| now_ms < end;
         for (before, after) in [(5_000, TODAY_MS), (TODAY_MS, 5_000)] {
             let mut time = ProposalTime::default();
@@ -61,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_clock_adjustment_is_adopted_immediately() {
+    fn proposal_timestamps_follow_a_small_clock_adjustment_immediately() {
         let mut time = ProposalTime::default();
         time.timestamp(instant_at(0), TODAY_MS, |_| true);
         assert_eq!(time.timestamp(instant_at(1), TODAY_MS + 1_900, |_| true), TODAY_MS + 1_900);

@@ -17,7 +17,7 @@ use super::document::DocumentIndexes;
 use super::plugin::PluginIndexes;
 use super::snapshot;
 use super::tables::{Index, Record, State, TableIndexes, UnixMs};
-use super::write::Write;
+use super::write::WriteContext;
 use crate::level::first_release_with_level;
 use crate::watch::Topic;
 
@@ -30,26 +30,29 @@ pub const SAVED_STATE_BYTES_MAX: u64 = (1 << 36) - 1;
 /// The maximum snapshot size that [`super::Command::Restore`] accepts, in bytes.
 pub const RESTORE_COMMAND_BYTES_MAX: u64 = 1 << 30;
 
-/// The number of staged chunks that are joined into one allocation. The number is large enough that the allocation
-/// exceeds 16 MiB. In the static binaries, the allocator returns such a large allocation to the system as soon as it is
-/// freed (see `cross/binary`). A small allocation may stay resident after another thread frees it, which would double
-/// the peak memory of a restore.
-const CHUNKS_PER_BLOCK: usize = 65;
+/// The number of staged chunks that are joined into one buffer. Joining them saves memory.
+///
+/// The value makes the buffer just larger than 16 MiB. In the static binaries, the allocator returns such a large
+/// buffer to the system as soon as it is freed (see `cross/binary`). Small buffers may stay resident after another
+/// thread frees them. That would double the peak memory of a restore.
+const CHUNKS_PER_STAGING_BUFFER: usize = 65;
 
 /// [`RESTORE_CHUNK_BYTES`] as a `usize`.
 pub const RESTORE_CHUNK_BYTES_USIZE: usize = RESTORE_CHUNK_BYTES as usize;
 
 /// The version of the restore rules. An old log must be replayed with the rules that applied when it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RestoreRules {
-    /// The rules of [`super::Command::Restore`].
+pub(super) enum RestoreRulesVersion {
+    /// The first version of the rules, used by [`super::Command::Restore`]. The snapshot replaces everything, except
+    /// that the current settings, CAs, invitations and revocations may be kept.
     Original,
-    /// The rules of [`super::Command::Recover`].
+    /// The second version of the rules, used by [`super::Command::Recover`]. It accepts larger snapshots, and merges
+    /// the snapshot with the running state.
     Recovery,
 }
 
 /// How long to wait for the next chunk before discarding the staged chunks.
-const CHUNK_TIMEOUT_MS: u64 = 600_000;
+const RESTORE_CHUNK_TIMEOUT_MS: u64 = 600_000;
 
 /// A chunk of a snapshot that is being restored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,8 +90,11 @@ impl PartialSnapshotUpload {
         self.pieces.push(chunk);
         let blocks = self.pieces.partition_point(|piece| piece.len() > RESTORE_CHUNK_BYTES_USIZE);
         let chunks = &self.pieces[blocks..];
-        if chunks.len() == CHUNKS_PER_BLOCK && chunks.iter().all(|chunk| chunk.len() == RESTORE_CHUNK_BYTES_USIZE) {
-            let mut block: Arc<[u8]> = std::iter::repeat_n(0, CHUNKS_PER_BLOCK * RESTORE_CHUNK_BYTES_USIZE).collect();
+        if chunks.len() == CHUNKS_PER_STAGING_BUFFER
+            && chunks.iter().all(|chunk| chunk.len() == RESTORE_CHUNK_BYTES_USIZE)
+        {
+            let mut block: Arc<[u8]> =
+                std::iter::repeat_n(0, CHUNKS_PER_STAGING_BUFFER * RESTORE_CHUNK_BYTES_USIZE).collect();
             for (slot, chunk) in
                 Arc::make_mut(&mut block).chunks_mut(RESTORE_CHUNK_BYTES_USIZE).zip(self.pieces.drain(blocks..))
             {
@@ -136,15 +142,16 @@ impl State {
         })
     }
 
-    /// Stages a chunk read from a Raft snapshot. Such chunks exist if the Raft snapshot was taken during a restore.
-    pub(super) fn restore_staged_chunk(&mut self, piece: RestoreChunk, until_ms: UnixMs) {
+    /// Puts a chunk of an unfinished restore back into `restoring` while a Raft snapshot is loaded. A Raft snapshot
+    /// contains such chunks if it was taken while a backup was being restored.
+    pub(super) fn load_staged_chunk(&mut self, piece: RestoreChunk, until_ms: UnixMs) {
         let RestoreChunk { id, size, bytes, .. } = piece;
         let begun = || Arc::new(PartialSnapshotUpload { id, size, until_ms, pieces: Vec::new() });
         Arc::make_mut(self.restoring.get_or_insert_with(begun)).push(bytes);
     }
 }
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Abandons a restore whose next chunk is overdue.
     pub(super) fn expire_stale_restore(&mut self) {
         if self.state.restoring.as_ref().is_some_and(|draft| draft.until_ms < self.now_ms) {
@@ -153,12 +160,13 @@ impl Write<'_> {
     }
 
     /// Stages a chunk. After the last chunk, the snapshot replaces the state.
-    pub(super) fn restore(&mut self, piece: &RestoreChunk, rules: RestoreRules) -> Result<(), Refusal> {
+    pub(super) fn restore(&mut self, piece: &RestoreChunk, rules: RestoreRulesVersion) -> Result<(), Refusal> {
         let RestoreChunk { id, size, offset, bytes } = piece;
         let (staged, size_max) = match rules {
-            RestoreRules::Original => (self.state.restoring.take(), RESTORE_COMMAND_BYTES_MAX),
-            // A late chunk of a superseded restore must not cancel the newer restore.
-            RestoreRules::Recovery => {
+            RestoreRulesVersion::Original => (self.state.restoring.take(), RESTORE_COMMAND_BYTES_MAX),
+            // A chunk of an older restore may arrive after a newer restore has started. In that case, leave the newer
+            // restore's staged chunks alone.
+            RestoreRulesVersion::Recovery => {
                 (self.state.restoring.take_if(|draft| draft.id == *id || *offset == 0), SAVED_STATE_BYTES_MAX)
             }
         };
@@ -167,17 +175,21 @@ impl Write<'_> {
             None if *offset == 0 => {
                 Arc::new(PartialSnapshotUpload { id: *id, size: *size, until_ms: 0, pieces: Vec::new() })
             }
-            None => return refuse("this snapshot restore timed out or was interrupted by another restore: try again"),
+            None => {
+                return refuse_restore(
+                    "this snapshot restore timed out or was interrupted by another restore: try again",
+                );
+            }
         };
         let expected = RESTORE_CHUNK_BYTES.min(size.saturating_sub(*offset));
         let fits =
             draft.size == *size && draft.received_bytes() == *offset && bytes.len() as u64 == expected && expected > 0;
         if !fits || *size > size_max {
-            return refuse("the snapshot upload arrived incomplete or out of order: run the restore again");
+            return refuse_restore("the snapshot upload arrived incomplete or out of order: run the restore again");
         }
         let known = Arc::make_mut(&mut draft);
         known.push(Arc::clone(bytes));
-        known.until_ms = self.now_ms + CHUNK_TIMEOUT_MS;
+        known.until_ms = self.now_ms + RESTORE_CHUNK_TIMEOUT_MS;
         if draft.received_bytes() < *size {
             self.state.restoring = Some(draft);
             return Ok(());
@@ -188,14 +200,14 @@ impl Write<'_> {
     fn replace_state(
         &mut self,
         PartialSnapshotUpload { id, pieces, .. }: PartialSnapshotUpload,
-        rules: RestoreRules,
+        rules: RestoreRulesVersion,
     ) -> Result<(), Refusal> {
         let mut saved_index = 0;
-        let saved = snapshot::read_transformed(&mut StagedChunkReader { pieces: pieces.into(), at: 0 }, |record| {
+        let saved = snapshot::read_and_map_records(&mut StagedChunkReader { pieces: pieces.into(), at: 0 }, |record| {
             if let Record::Start { index, .. } = record {
                 saved_index = index;
             }
-            with_indexes_at(record, self.index)
+            with_indexes_set_to(record, self.index)
         });
         let mut saved = saved.map_err(|error| Refusal::Other(error.to_string()))?;
         if saved.level() > self.state.level() {
@@ -206,22 +218,22 @@ impl Write<'_> {
             return Err(Refusal::Other(why));
         }
         match rules {
-            RestoreRules::Original => saved.documents.copy_membership_documents_from(&self.state.documents),
-            RestoreRules::Recovery => merge::merge(&mut saved, self.state, id, saved_index, self.now_ms),
+            RestoreRulesVersion::Original => saved.documents.copy_settings_and_ca_records_from(&self.state.documents),
+            RestoreRulesVersion::Recovery => merge::merge(&mut saved, self.state, id, saved_index, self.now_ms),
         }
         *self.state = saved;
         self.touched = [Topic::Everything].into();
-        self.turns.clear();
+        self.transitions.clear();
         Ok(())
     }
 }
 
-fn refuse(why: &str) -> Result<(), Refusal> {
+fn refuse_restore(why: &str) -> Result<(), Refusal> {
     Err(Refusal::Other(why.to_owned()))
 }
 
 /// Rewrites a record's indexes as if it had been written at `index`.
-fn with_indexes_at(record: Record, index: Index) -> Record {
+fn with_indexes_set_to(record: Record, index: Index) -> Record {
     /// Sets the create index and the modify index of a record behind an `Arc`.
     macro_rules! at {
         ($record:ident) => {{
@@ -264,7 +276,7 @@ mod tests {
     use super::*;
     use crate::state::command::{Command, Reply};
     use crate::state::tables::{Collection, Document, DocumentOp, Status};
-    use crate::state::trial::{StateHarness, check, node, registration, service, session};
+    use crate::state::test_harness::{StateHarness, health_check, node, registration, service, session};
 
     /// Returns the commands that restore a snapshot.
     fn restore_commands(bytes: &[u8], id: u128) -> Vec<Command> {
@@ -285,7 +297,7 @@ mod tests {
     /// Returns a state that has many record types and whose snapshot is larger than one chunk.
     fn populated_state() -> StateHarness {
         let mut trial = StateHarness::new();
-        let checks = vec![check("c1", "web", Status::Passing)];
+        let checks = vec![health_check("c1", "web", Status::Passing)];
         trial.register_successfully(registration(node("n1"), Some(service("web", "web")), checks));
         trial.create_session(session("s1", "n1", &[]));
         for number in 0..100 {
@@ -300,12 +312,12 @@ mod tests {
     }
 
     fn records_without_indexes(state: &State) -> Vec<String> {
-        let without_indexes = |record: Record| format!("{:?}", with_indexes_at(record, 1));
+        let without_indexes = |record: Record| format!("{:?}", with_indexes_set_to(record, 1));
         state.records().map(without_indexes).collect()
     }
 
     #[test]
-    fn a_restore_reproduces_the_saved_state_except_its_indexes() {
+    fn a_restore_reproduces_the_saved_records_with_new_raft_indexes() {
         let saved = populated_state();
         let bytes = snapshot::encode(&saved.state);
         let mut trial = StateHarness::new();
@@ -322,22 +334,22 @@ mod tests {
         }
         assert_eq!(records_without_indexes(&trial.state), records_without_indexes(&saved.state));
         assert_eq!(trial.changes, [Topic::Everything]);
-        assert!(trial.last_command_touched(&Topic::KvKey("new".to_owned())));
+        assert!(trial.last_command_wakes(&Topic::KvKey("new".to_owned())));
         assert_eq!(trial.state.kv_get_ref("new").index, trial.index, "whoever waits for a key that is gone is told");
         let again = snapshot::decode(&snapshot::encode(&trial.state)).unwrap();
         assert_eq!(again, trial.state);
     }
 
     #[test]
-    fn a_restore_reproduces_the_data_even_if_its_chunks_are_merged_into_a_block() {
+    fn restoring_a_snapshot_with_many_chunks_keeps_all_data() {
         let mut saved = StateHarness::new();
-        for number in 0..CHUNKS_PER_BLOCK + 2 {
+        for number in 0..CHUNKS_PER_STAGING_BUFFER + 2 {
             saved.set(&format!("k/{number}"), &format!("{number:04}").repeat(RESTORE_CHUNK_BYTES_USIZE / 4));
         }
         let (mut trial, mut commands) = (StateHarness::new(), restore_commands(&snapshot::encode(&saved.state), 1));
         let (last, staged) = (commands.pop().unwrap(), commands.len());
         commands.into_iter().for_each(|command| assert_eq!(trial.apply(command), Reply::Done));
-        assert_eq!(trial.state.restoring.as_ref().unwrap().pieces.len(), staged - CHUNKS_PER_BLOCK + 1);
+        assert_eq!(trial.state.restoring.as_ref().unwrap().pieces.len(), staged - CHUNKS_PER_STAGING_BUFFER + 1);
         assert_eq!(trial.state.pending_restore_records().count(), staged);
         assert!(snapshot::decode(&snapshot::encode(&trial.state)).unwrap() == trial.state);
         assert_eq!(trial.apply(last), Reply::Done);
@@ -398,7 +410,7 @@ mod tests {
             assert_eq!((&trial.state.kv, &trial.state.restoring), (&kept, &None));
         }
         trial.apply(good[0].clone());
-        trial.now_ms += CHUNK_TIMEOUT_MS + 1;
+        trial.now_ms += RESTORE_CHUNK_TIMEOUT_MS + 1;
         trial.set("b", "1");
         assert_eq!(trial.state.restoring, None, "nobody sends the rest");
     }

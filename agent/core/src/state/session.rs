@@ -2,8 +2,8 @@
 //!
 //! This module owns the tables `sessions` and `node_sessions`. A session is invalidated when it is destroyed or
 //! expires, when its node or one of its checks is removed, or when one of its checks becomes critical.
-//! `Write::session_end` handles all these cases. That method releases or deletes the session's keys, which cannot be
-//! acquired again during the lock delay.
+//! `WriteContext::end_session` handles all these cases. That method releases or deletes the session's keys, which
+//! cannot be acquired again during the lock delay.
 
 mod checks;
 
@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use super::QueryResult;
 use super::command::Refusal;
-use super::invariants::{InvariantViolation, check_index_order, ensure};
+use super::invariants::{InvariantViolation, check_create_and_modify_indexes, ensure};
 use super::tables::{CheckId, Collection, Index, NodeName, State, Status, fold_case};
-use super::write::Write;
+use super::write::WriteContext;
 use crate::query::query_ids_for_session;
 use crate::watch::Topic;
 
@@ -42,8 +42,11 @@ pub struct Session {
     pub name: String,
     /// The node that the session is bound to.
     pub node: NodeName,
-    /// The node checks that invalidate the session when they become critical. An ID that the client sent in the
-    /// deprecated `Checks` field appears twice in this list, unless that field listed only `serfHealth`.
+    /// The node checks that invalidate the session when they become critical.
+    ///
+    /// An ID that appears twice came from the API's deprecated `Checks` field. The API must return it in that field,
+    /// and the stored session has no other way to remember this. For example, `Checks: ["a"]` is stored as
+    /// `["serfHealth", "a", "a"]`. As an exception, `Checks: ["serfHealth"]` adds no duplicate.
     pub node_checks: Vec<CheckId>,
     /// The service checks that invalidate the session when they become critical.
     pub service_checks: Vec<CheckId>,
@@ -72,7 +75,7 @@ impl Topic {
 }
 
 impl State {
-    /// Looks up a session. Topic: `session`.
+    /// Looks up a session. Blocking queries watch `Topic::session`.
     pub fn session(&self, id: &str) -> QueryResult<Option<Arc<Session>>> {
         let value = self.sessions.get(id).cloned();
         let index = value.as_ref().map_or(self.indexes.session_extinction, |session| session.modify_index);
@@ -109,9 +112,9 @@ impl State {
     }
 }
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Creates a session. Does nothing if the ID already exists.
-    pub fn session_create(&mut self, session: &Session) -> Result<(), Refusal> {
+    pub fn create_session(&mut self, session: &Session) -> Result<(), Refusal> {
         if self.state.sessions.contains_key(&session.id) {
             return Ok(());
         }
@@ -124,7 +127,7 @@ impl Write<'_> {
                 None => return Err(Refusal::MissingCheck(id.clone())),
                 // Accept a critical check if it has the type `session` and tracks this session's name, because creating
                 // the session makes the check pass.
-                Some(check) if self.state.is_session_check_for_name(check, &session.name) => {}
+                Some(check) if self.state.is_session_check_for(check, &session.name) => {}
                 Some(check) if check.status == Status::Critical => return Err(Refusal::CriticalCheck(id.clone())),
                 Some(_) => {}
             }
@@ -138,12 +141,12 @@ impl Write<'_> {
     }
 
     /// Invalidates a session and revokes its locks. Does nothing if the session does not exist.
-    pub fn session_end(&mut self, id: &str) {
+    pub fn end_session(&mut self, id: &str) {
         // Ending a session can make a `session` check critical, which in turn ends the sessions bound to that check.
         // Use a loop instead of recursion, because clients control the length of this chain.
         let mut ending = vec![id.to_owned()];
         while let Some(id) = ending.pop() {
-            let Some(session) = self.session_remove(&id) else { continue };
+            let Some(session) = self.remove_session(&id) else { continue };
             let node = fold_case(&session.node);
             for check in self.mark_session_checks_critical(&node, &session) {
                 ending.extend(self.sessions_bound_to_check(&node, &check));
@@ -152,7 +155,7 @@ impl Write<'_> {
     }
 
     /// Removes a session with its locks and prepared queries, and returns the session.
-    fn session_remove(&mut self, id: &str) -> Option<Arc<Session>> {
+    fn remove_session(&mut self, id: &str) -> Option<Arc<Session>> {
         let session = self.state.sessions.remove(id)?;
         self.state.node_sessions.remove(&(fold_case(&session.node), session.id.clone()));
         self.state.indexes.session_extinction = self.index;
@@ -165,7 +168,7 @@ impl Write<'_> {
             self.revoke_key_lock(&key, delete, session.lock_delay_ms);
         }
         for query in query_ids_for_session(self.state, id) {
-            self.document_delete(&(Collection::Query, query));
+            self.delete_document(&(Collection::Query, query));
         }
         Some(session)
     }
@@ -174,14 +177,14 @@ impl Write<'_> {
     pub fn end_sessions_of_node(&mut self, node: &NodeName) {
         let ids: Vec<SessionId> = self.state.sessions_of(node).cloned().collect();
         for id in ids {
-            self.session_end(&id);
+            self.end_session(&id);
         }
     }
 
     /// Invalidates the sessions bound to a removed or critical check. `node` must be case-folded.
     pub fn end_sessions_of_check(&mut self, node: &NodeName, check: &CheckId) {
         for id in self.sessions_bound_to_check(node, check) {
-            self.session_end(&id);
+            self.end_session(&id);
         }
     }
 
@@ -229,7 +232,7 @@ pub(super) fn check_session_invariants(state: &State) -> Result<(), InvariantVio
     let ended = || "node_sessions lists destroyed sessions".to_string();
     ensure(state.sessions.len() == state.node_sessions.len(), ended)?;
     let sessions = state.sessions.values().map(|session| (session.create_index, session.modify_index));
-    check_index_order("sessions", sessions, state.indexes.sessions)
+    check_create_and_modify_indexes("sessions", sessions, state.indexes.sessions)
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ pub fn encode(state: &State) -> Vec<u8> {
 }
 
 /// Returns the number of bytes that [`write()`] writes.
-pub fn size(state: &State) -> u64 {
+pub fn encoded_size(state: &State) -> u64 {
     let frame = |record: &Record| 4 + size_of_postcard(record) as u64;
     let mut count = 0;
     let records: u64 = state.records().inspect(|_| count += 1).map(|record| frame(&record)).sum();
@@ -78,11 +78,11 @@ pub fn decode(mut bytes: &[u8]) -> Result<State, DecodeError> {
 /// # Errors
 /// [`DecodeError`] if the snapshot is from a newer version, truncated or corrupt, or if reading fails.
 pub fn read(from: &mut impl Read) -> Result<State, DecodeError> {
-    read_transformed(from, |record| record)
+    read_and_map_records(from, |record| record)
 }
 
 /// Decodes a snapshot from a reader, and transforms each record with `change`.
-pub(super) fn read_transformed(
+pub(super) fn read_and_map_records(
     from: &mut impl Read,
     mut change: impl FnMut(Record) -> Record,
 ) -> Result<State, DecodeError> {
@@ -95,7 +95,7 @@ pub(super) fn read_transformed(
 ///
 /// # Errors
 /// The same errors as [`read`].
-pub fn check(from: &mut impl Read) -> Result<u64, DecodeError> {
+pub fn validate_records(from: &mut impl Read) -> Result<u64, DecodeError> {
     read_records(from, |_| Ok(()))
 }
 
@@ -106,7 +106,7 @@ pub fn memory_estimate(size_bytes: u64, records: u64) -> u64 {
 
 /// Returns the [`memory_estimate`] of an existing state.
 pub fn memory_estimate_of(state: &State) -> u64 {
-    memory_estimate(size(state), state.records().count() as u64)
+    memory_estimate(encoded_size(state), state.records().count() as u64)
 }
 
 pub(super) fn read_records(
@@ -192,7 +192,7 @@ mod tests {
             let write = KvWrite { key: key.to_owned(), value: vec![7; 200].into(), flags: 0 };
             apply(&mut state, index, &Proposal { id: 0, now_ms: 0, command: Command::Kv(KvOp::Set(write)) });
         }
-        assert_eq!(size(&state), encode(&state).len() as u64);
+        assert_eq!(encoded_size(&state), encode(&state).len() as u64);
     }
 
     #[test]

@@ -96,12 +96,12 @@ pub(super) mod shared_bytes {
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<[u8]>, D::Error> {
-        deserializer.deserialize_bytes(SharedBytes)
+        deserializer.deserialize_bytes(SharedBytesVisitor)
     }
 
-    struct SharedBytes;
+    struct SharedBytesVisitor;
 
-    impl Visitor<'_> for SharedBytes {
+    impl Visitor<'_> for SharedBytesVisitor {
         type Value = Arc<[u8]>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_input_is_rejected_with_the_reason() {
+    fn decoding_an_invalid_proposal_fails_with_an_error_that_gives_the_reason() {
         let good = proposal().encode();
         let newer = [&[COMMAND_VERSION + 1], &good[1..]].concat();
         let longer = [&good[..], &[0]].concat();

@@ -17,7 +17,7 @@ use super::catalog::{HealthInstance, NodeTable, ServiceTags};
 pub use super::document::{Collection, Document, DocumentIndexes, DocumentOp, Documents};
 use super::invariants::InvariantViolation;
 pub use super::kv::KvEntry;
-use super::kv::{Directories, Keys};
+use super::kv::{KvTable, LastChangeByDirectory};
 pub use super::plugin::{Plugin, PluginFile, PluginIndexes, PluginVersion};
 pub use super::restore::{PartialSnapshotUpload, RestoreChunk};
 pub use super::session::{Session, SessionBehavior, SessionId};
@@ -50,13 +50,15 @@ pub struct TableIndexes {
     pub sessions: Index,
     /// The index at which a service last lost its only remaining instance.
     pub service_extinction: Index,
-    /// The index at which a node was last removed or lost its ID.
+    /// The Raft index at which a node was last removed ("extinction"). A change of a node's ID also counts, because the
+    /// old ID no longer exists.
     pub node_extinction: Index,
     /// The index of the newest reaped tombstone. Queries for missing keys return at least this index.
     pub tombstones_reaped: Index,
-    /// The index at which an instance was last added, removed, renamed or retagged.
+    /// The Raft index of the last change that may affect the list of service names and tags. Adding, removing, renaming
+    /// or retagging an instance is such a change.
     pub service_names: Index,
-    /// The last invalidation of a session.
+    /// The Raft index of the last removal ("extinction") of a session.
     pub session_extinction: Index,
 }
 
@@ -85,7 +87,7 @@ pub struct State {
     pub index: Index,
     /// Nodes by case-folded name.
     pub nodes: OrdMap<NodeName, Arc<Node>>,
-    /// Case-folded node names by case-folded node ID, for the nodes that have an ID.
+    /// Maps each node ID to the node's name. Both are case-folded. Nodes without an ID have no entry.
     pub node_ids: OrdMap<String, NodeName>,
     /// Instances by case-folded node name and ID.
     pub services: NodeTable<Service>,
@@ -93,18 +95,19 @@ pub struct State {
     pub instances: OrdMap<ServiceName, NodeTable<HealthInstance>>,
     /// The service names with their tags.
     pub service_tags: OrdMap<Arc<str>, Arc<ServiceTags>>,
-    /// Mesh-capable instances, by the case-folded name of the service that they serve.
-    pub speakers: OrdMap<(ServiceName, NodeName, ServiceId), ()>,
+    /// The proxies and Connect-native instances of each mesh service. A key consists of the case-folded name of the
+    /// mesh service, the node name and the instance ID.
+    pub mesh_instance_keys: OrdMap<(ServiceName, NodeName, ServiceId), ()>,
     /// Checks by case-folded node name and ID.
     pub checks: NodeTable<Check>,
     /// The checks of each [`Status`].
     pub checks_by_status: [NodeTable<Check>; 3],
     /// The KV entries.
-    pub kv: Keys,
+    pub kv: KvTable,
     /// The deletion index of each deleted key.
     pub tombstones: OrdMap<String, Index>,
-    /// The last change under each directory of keys.
-    pub kv_directories: Directories,
+    /// The Raft index of the last change under each tracked KV directory (a key prefix that ends in `/`).
+    pub kv_directories: LastChangeByDirectory,
     /// Sessions.
     pub sessions: OrdMap<SessionId, Arc<Session>>,
     /// Sessions by case-folded node name.
@@ -113,7 +116,8 @@ pub struct State {
     pub session_keys: OrdMap<(SessionId, String), ()>,
     /// The end of each key's lock delay, which starts when the session that holds the key's lock is invalidated.
     pub lock_delays: OrdMap<String, UnixMs>,
-    /// The last change to each service's instances, their nodes or their checks. Covers only services with instances.
+    /// For each service that has instances, the Raft index of the last change to an instance, or to an instance's node
+    /// or checks.
     pub service_indexes: OrdMap<ServiceName, Index>,
     /// The last change to each node, its services or its checks.
     pub node_indexes: OrdMap<NodeName, Index>,
@@ -123,7 +127,7 @@ pub struct State {
     pub plugins: OrdMap<String, Arc<Plugin>>,
     /// The plugin files, including partial uploads.
     pub plugin_files: OrdMap<Digest, Arc<PluginFile>>,
-    /// The change indexes of the plugin table.
+    /// The Raft indexes of the latest changes to the plugin table.
     pub plugin_indexes: PluginIndexes,
     /// Documents of all collections.
     pub documents: Documents,
@@ -133,7 +137,7 @@ pub struct State {
     pub indexes: TableIndexes,
 }
 
-/// The invariant checks of each record family.
+/// The functions that check the state's invariants, one for each group of related tables.
 pub(super) const INVARIANTS: [fn(&State) -> Result<(), InvariantViolation>; 6] = [
     catalog::invariants::check,
     kv::check_kv_invariants,
@@ -162,7 +166,7 @@ pub(super) enum Record {
     Session(Arc<Session>),
     /// The end of a key's lock delay.
     LockDelay(String, UnixMs),
-    /// The last change to a service, by case-folded name.
+    /// A case-folded service name, and the Raft index of that service's last change.
     ServiceIndex(ServiceName, Index),
     /// The last change to a node, by case-folded name.
     NodeIndex(NodeName, Index),
@@ -180,7 +184,7 @@ pub(super) enum Record {
     PluginIndexes(PluginIndexes),
     /// A document.
     Document(Arc<Document>),
-    /// The last change of a collection of documents.
+    /// A collection of documents, and the Raft indexes of its latest changes.
     DocumentIndexes(Collection, DocumentIndexes),
     /// A staged chunk of a restore in progress, with the deadline for the next chunk.
     #[serde(rename = "RestorePiece")]
@@ -194,10 +198,10 @@ pub(super) struct Chunk(#[serde(with = "super::stored::shared_bytes")] pub Arc<[
 impl State {
     /// Returns the index of the last change to any data. Unlike [`State::index`], this index ignores commands that had
     /// no effect.
-    pub fn last_change(&self) -> Index {
+    pub fn last_change_index(&self) -> Index {
         let TableIndexes { nodes, services, checks, kv, sessions, .. } = self.indexes;
         let autopilot = self.autopilot.as_ref().map_or(0, |config| config.modify_index);
-        let others = [autopilot, self.plugin_indexes.changed, self.documents.last_change()];
+        let others = [autopilot, self.plugin_indexes.changed, self.documents.last_change_index()];
         [nodes, services, checks, kv, sessions].into_iter().chain(others).fold(0, Index::max)
     }
 
@@ -230,13 +234,13 @@ pub(super) struct StateRestorer {
     pub plugin_file: Option<Digest>,
 }
 
-/// Why a record is not valid at its position in a snapshot.
+/// An error for a snapshot record that appears out of order.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RecordError {
-    /// A chunk does not follow the record of its plugin file.
+    /// A plugin chunk is not preceded by the `Record::PluginFile` that it belongs to.
     #[error("the snapshot is corrupt: it contains an incomplete plugin file")]
     ChunkWithoutFile,
-    /// The end record is not expected here.
+    /// A `Record::End` appears among the snapshot's data records.
     #[error("the snapshot is corrupt: it has unexpected data at the end")]
     UnexpectedEnd,
 }
@@ -245,7 +249,7 @@ impl StateRestorer {
     /// Inserts a record and updates the derived tables.
     ///
     /// # Errors
-    /// The record is not valid at this position.
+    /// The record is out of order: a plugin chunk without a preceding plugin file, or a `Record::End`.
     pub fn restore_record(&mut self, record: Record) -> Result<(), RecordError> {
         let state = &mut self.state;
         match record {
@@ -258,7 +262,7 @@ impl StateRestorer {
             Record::Check(check) => state.store_check(check),
             Record::Kv(entry) => state.restore_key(entry),
             Record::Tombstone(key, at) => {
-                state.note_key_change(&key, at);
+                state.record_change_in_directories(&key, at);
                 state.tombstones.insert(key, at);
             }
             Record::Session(session) => state.restore_session(session),
@@ -280,7 +284,7 @@ impl StateRestorer {
             Record::PluginChunk(Chunk(bytes)) => self.add_plugin_chunk(bytes)?,
             Record::Document(document) => state.documents.restore(document),
             Record::DocumentIndexes(collection, indexes) => state.documents.set_indexes(collection, indexes),
-            Record::RestoreChunk { piece, until_ms } => state.restore_staged_chunk(piece, until_ms),
+            Record::RestoreChunk { piece, until_ms } => state.load_staged_chunk(piece, until_ms),
             Record::End { .. } => return Err(RecordError::UnexpectedEnd),
         }
         Ok(())

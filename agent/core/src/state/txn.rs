@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::command::{Refusal, Reply, UUID_TEXT_BYTES};
 use super::kv::{KvOp, KvOutcome};
 use super::tables::{Check, Index, KvEntry, Node, Service, SessionId, fold_case};
-use super::write::Write;
+use super::write::WriteContext;
 
 /// One operation of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,12 +117,12 @@ pub struct TxnFailure {
 }
 
 /// Runs a transaction.
-pub(super) fn run(write: &mut Write<'_>, ops: &[TxnOp]) -> Reply {
+pub(super) fn run(write: &mut WriteContext<'_>, ops: &[TxnOp]) -> Reply {
     let malformed = validate_ops(ops);
     if !malformed.is_empty() {
         return Reply::TxnRefused(malformed);
     }
-    let outcome = write.all_or_nothing(|draft| {
+    let outcome = write.run_atomically(|draft| {
         let mut results = Vec::new();
         let mut failures = Vec::new();
         for (op_index, op) in ops.iter().enumerate() {
@@ -176,7 +176,7 @@ fn key_of(op: &KvOp) -> &str {
     }
 }
 
-impl Write<'_> {
+impl WriteContext<'_> {
     fn apply_txn_op(&mut self, op: &TxnOp, results: &mut Vec<TxnResult>) -> Result<(), String> {
         match op {
             TxnOp::Kv(op) => results.extend(self.apply_txn_kv_op(op)?.map(TxnResult::Kv)),
@@ -191,9 +191,9 @@ impl Write<'_> {
             TxnOp::KvGetTree { prefix } => {
                 results.extend(self.state.kv.entries_with_prefix(prefix).map(|entry| TxnResult::Kv(entry.clone())));
             }
-            TxnOp::KvCheckIndex { key, index } => results.push(TxnResult::Kv(self.txn_check_index(key, *index)?)),
+            TxnOp::KvCheckIndex { key, index } => results.push(TxnResult::Kv(self.verify_key_index(key, *index)?)),
             TxnOp::KvCheckSession { key, session } => {
-                results.push(TxnResult::Kv(self.txn_check_session(key, session)?))
+                results.push(TxnResult::Kv(self.verify_key_session(key, session)?))
             }
             TxnOp::KvCheckNotExists { key } => {
                 if self.state.kv.contains_key(key) {
@@ -207,7 +207,7 @@ impl Write<'_> {
             TxnOp::Check { verb, check } => {
                 results.extend(self.apply_txn_health_check_op(*verb, check)?.map(TxnResult::Check))
             }
-            TxnOp::SessionDelete { id } => self.session_end(id),
+            TxnOp::SessionDelete { id } => self.end_session(id),
         }
         Ok(())
     }
@@ -234,7 +234,7 @@ impl Write<'_> {
         }
     }
 
-    fn txn_check_index(&self, key: &str, index: Index) -> Result<Arc<KvEntry>, String> {
+    fn verify_key_index(&self, key: &str, index: Index) -> Result<Arc<KvEntry>, String> {
         match self.state.kv.get(key) {
             None => Err(format!("failed to check index, key {key:?} doesn't exist")),
             Some(entry) if entry.modify_index != index => Err(format!(
@@ -245,7 +245,7 @@ impl Write<'_> {
         }
     }
 
-    fn txn_check_session(&self, key: &str, session: &str) -> Result<Arc<KvEntry>, String> {
+    fn verify_key_session(&self, key: &str, session: &str) -> Result<Arc<KvEntry>, String> {
         match self.state.kv.get(key) {
             None => Err(format!("failed to check session, key {key:?} doesn't exist")),
             Some(entry) if entry.session != session => {
@@ -259,7 +259,7 @@ impl Write<'_> {
         let name = fold_case(&node.name);
         let what = format!("node {:?}", node.name);
         let at = self.state.nodes.get(&name).map(|existing| existing.modify_index);
-        if !check_cas_and_keeps_record(verb, &what, at, node.modify_index)? {
+        if !verify_cas_condition(verb, &what, at, node.modify_index)? {
             self.remove_node(&name);
             return Ok(None);
         }
@@ -278,7 +278,7 @@ impl Write<'_> {
         let key = (fold_case(&service.node), id.clone());
         let what = format!("service {id:?} on node {:?}", service.node);
         let at = self.state.services.get(&key).map(|existing| existing.modify_index);
-        if !check_cas_and_keeps_record(verb, &what, at, service.modify_index)? {
+        if !verify_cas_condition(verb, &what, at, service.modify_index)? {
             self.remove_service(&key.0, id);
             return Ok(None);
         }
@@ -293,7 +293,7 @@ impl Write<'_> {
         let key = (fold_case(&check.node), id.clone());
         let what = format!("check {id:?} on node {:?}", check.node);
         let at = self.state.checks.get(&key).map(|existing| existing.modify_index);
-        if !check_cas_and_keeps_record(verb, &what, at, check.modify_index)? {
+        if !verify_cas_condition(verb, &what, at, check.modify_index)? {
             self.remove_check(&key.0, id);
             return Ok(None);
         }
@@ -304,9 +304,12 @@ impl Write<'_> {
     }
 }
 
-/// Checks the precondition of a CAS verb: the expected index `wanted` must match the record's modify index `at` (`None`
-/// for a missing record). Returns `Ok(false)` if the verb deletes the record, and `Ok(true)` if it keeps the record.
-fn check_cas_and_keeps_record(verb: CatalogVerb, what: &str, at: Option<Index>, wanted: Index) -> Result<bool, String> {
+/// Checks the CAS condition of `verb`, if it has one, and returns whether `verb` keeps the record (`true`) or deletes
+/// it (`false`).
+///
+/// `at` is the record's modify index, or `None` if the record is missing. `wanted` is the index that the client
+/// expects.
+fn verify_cas_condition(verb: CatalogVerb, what: &str, at: Option<Index>, wanted: Index) -> Result<bool, String> {
     match verb {
         CatalogVerb::Get | CatalogVerb::Set => Ok(true),
         CatalogVerb::Cas if at.unwrap_or(0) == wanted => Ok(true),

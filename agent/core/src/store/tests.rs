@@ -40,7 +40,7 @@ fn watchers_wake_in_registration_order() {
 }
 
 #[test]
-fn a_watch_fires_once_for_changes_made_before_it_is_first_polled() {
+fn several_changes_before_the_first_poll_wake_a_watch_only_once() {
     let store = Store::new(State::default());
     let mut watch = store.watch(&[kv_key_topic("a")]);
     store.publish(State::default(), &[kv_key_topic("a")]);
@@ -50,7 +50,7 @@ fn a_watch_fires_once_for_changes_made_before_it_is_first_polled() {
 }
 
 #[test]
-fn an_unrelated_topic_wakes_no_watcher() {
+fn a_watch_is_not_woken_by_changes_to_other_topics() {
     let store = Store::new(State::default());
     let mut watch = store.watch(&[kv_key_topic("a")]);
     store.publish(State::default(), &[kv_key_topic("b"), Topic::Nodes]);
@@ -85,7 +85,7 @@ impl Wake for UnparkWaker {
 }
 
 /// Runs the loop of a blocking query until the state has reached index `last`.
-fn block_until_index(store: &Store, last: u64, wakes: &AtomicUsize) {
+fn wait_for_state_index(store: &Store, last: u64, wakes: &AtomicUsize) {
     let waker = Waker::from(Arc::new(UnparkWaker(std::thread::current())));
     let mut watch = store.watch(&[kv_key_topic("a")]);
     while store.snapshot().index < last {
@@ -98,19 +98,19 @@ fn block_until_index(store: &Store, last: u64, wakes: &AtomicUsize) {
 
 #[test]
 fn every_concurrent_watcher_sees_the_final_state() {
-    const LAST: u64 = 2_000;
+    const LAST_INDEX: u64 = 2_000;
     let store = Store::new(State::default());
     let wakes = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..3 {
-            scope.spawn(|| block_until_index(&store, LAST, &wakes));
+            scope.spawn(|| wait_for_state_index(&store, LAST_INDEX, &wakes));
         }
-        for index in 1..=LAST {
+        for index in 1..=LAST_INDEX {
             store.publish(State { index, ..State::default() }, &[kv_key_topic("a")]);
             if index % 16 == 0 {
                 std::thread::yield_now();
             }
         }
     });
-    assert!(wakes.load(Ordering::Relaxed) <= 3 * LAST as usize);
+    assert!(wakes.load(Ordering::Relaxed) <= 3 * LAST_INDEX as usize);
 }

@@ -8,7 +8,7 @@ pub const CACHE_TTL: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 /// The directives of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheControl {
-    /// `max-age`; zero for `must-revalidate`.
+    /// The `max-age` directive. `must-revalidate` is treated as `max-age=0`.
     max_age: Option<Duration>,
     stale_if_error: Option<Duration>,
 }

@@ -1,7 +1,7 @@
 //! Subscriptions to the instances of a service: a snapshot, then deltas.
 //!
 //! ```text
-//! subscriber: View ── Poll { subject, cursor } ──▶ server: Publisher
+//! subscriber: View ── PollRequest { subject, cursor } ──▶ server: Publisher
 //!                  ◀── Update { cursor, base, instances } ──
 //! ```
 //!
@@ -39,7 +39,8 @@ pub enum Subject {
 }
 
 impl Subject {
-    /// Creates a subject from a client-supplied name. Returns `None` if the name is empty or too long.
+    /// Selects the instances of the service `name`, or its mesh instances if `connect` is true. `name` comes from a
+    /// client. Returns `None` if it is empty or too long.
     pub fn new(name: &str, connect: bool) -> Option<Subject> {
         let subject = || if connect { Subject::Connect(name.to_owned()) } else { Subject::Service(fold_case(name)) };
         (1..=NAME_BYTES_MAX).contains(&name.len()).then(subject)
@@ -54,7 +55,7 @@ impl Subject {
     fn includes(&self, service: &Service) -> bool {
         match self {
             Subject::Service(name) => service.name.eq_ignore_ascii_case(name),
-            Subject::Connect(name) => service.serves_in_mesh(name),
+            Subject::Connect(name) => service.accepts_mesh_traffic_for(name),
         }
     }
 }
@@ -66,47 +67,48 @@ fn key_of(service: &Service) -> InstanceKey {
     (fold_case(&service.node), service.id.clone())
 }
 
-/// Identifies the contents of a view.
+/// A subscriber's position in the stream of updates. It tells the server which contents the subscriber's view has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     /// The server process that sent the last update.
     pub publisher: u64,
-    /// The index of the subject's last change.
+    /// The Raft index of the last change to the subscribed instances.
     pub version: Index,
     /// The index of the state that the last update was computed from.
     pub state_index: Index,
-    /// The fingerprint of the permissions that selected the instances; `None` if unrestricted.
+    /// The fingerprint of the token permissions by which the instances were filtered; `None` if unrestricted.
     pub permissions: Option<Digest>,
-    /// Whether those permissions hide any instance.
+    /// Whether the token's permissions hide any instance.
     pub is_filtered: bool,
 }
 
 /// A request for the next update.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Poll {
-    /// The subscribed instances.
+pub struct PollRequest {
+    /// Identifies the service whose instances are requested.
     pub subject: Subject,
     /// The subscriber's position; `None` requests a snapshot.
     pub cursor: Option<Cursor>,
 }
 
-/// The part of the subscriber's existing view that remains after an update. Variants are only appended.
+/// Specifies which instances the subscriber keeps from its existing view when it applies an update. Add new variants
+/// only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Base {
-    /// Nothing: the update is a snapshot.
+pub enum UpdateBase {
+    /// Keep no instances, because the update is a full snapshot.
     Empty,
-    /// Everything except these instances.
+    /// The update is a delta. The subscriber keeps its existing instances, except those in `removed`.
     Delta {
         /// The instances that no longer exist.
         removed: Vec<InstanceKey>,
     },
-    /// The instances that have not changed since the version in the subscriber's cursor. The server sends this variant
-    /// if it does not have the cursor's version to compare with.
+    /// The server cannot compute a delta, because it does not have the instance set that `Cursor::version` refers to.
+    /// It sends the changed instances, and lists the unchanged ones by key. The subscriber drops all others.
     Resume {
-        /// The unchanged instances; `None` for all.
+        /// The keys of the unchanged instances, which the subscriber keeps. `None` if all instances are unchanged.
         unchanged: Option<Vec<InstanceKey>>,
-        /// The digest of the resulting view. If the subscriber computes a different digest, its cursor refers to
-        /// changes that the servers have lost.
+        /// The expected digest of the view after the update. A mismatch means that the view has diverged: it contains
+        /// changes that the servers no longer have.
         digest: Digest,
     },
 }
@@ -129,23 +131,24 @@ impl From<&HealthInstance> for InstanceRecords {
     }
 }
 
-/// The response to a [`Poll`].
+/// The response to a [`PollRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
     /// The subscriber's position after this update.
     pub cursor: Cursor,
-    /// The `X-Consul-Index` of a direct read with the same token.
+    /// The `X-Consul-Index` that a server would return for an ordinary query with the same token.
     pub index: Index,
-    /// Whether the server indents all JSON responses.
+    /// Whether the server indents all JSON responses. Responses from the view must then be indented too.
     pub pretty: bool,
-    /// The part of the view that is kept.
-    pub base: Base,
+    /// Says whether this update is a full snapshot or a partial one, and thus which old instances the subscriber keeps.
+    /// The subscriber then adds `instances`.
+    pub base: UpdateBase,
     /// The new and changed instances.
     pub instances: Vec<InstanceRecords>,
 }
 
 /// Computes a digest of a set of instances. The order of the instances does not affect the digest.
-fn digest<'a>(instances: impl Iterator<Item = &'a HealthInstance>) -> Digest {
+fn digest_of_instances<'a>(instances: impl Iterator<Item = &'a HealthInstance>) -> Digest {
     let of_one = |one: &HealthInstance| {
         Digest::of(&postcard::to_allocvec(&InstanceRecords::from(one)).expect("records can be serialized"))
     };

@@ -9,24 +9,24 @@ use proptest::prelude::*;
 
 use super::cache_control::CacheControl;
 use super::publisher::{Publisher, SUBJECTS_MAX, VERSIONS_MAX};
-use super::status::{Decision, Query, Status as SubscriptionStatus, SubscriptionState};
+use super::status::{QueryAction, SubscriptionState, SubscriptionStatus, ViewQuery};
 use super::view::{UpdateError, View};
 use super::*;
 use crate::Instant;
-use crate::acl::rules::{Grant, Kind, Rule};
-use crate::acl::{Access, Authorize, Default as ByDefault, ResolvedToken, Resource};
+use crate::acl::rules::{Grant, ResourceKind, Rule};
+use crate::acl::{Access, Authorize, DefaultPolicy as ByDefault, ResolvedToken, Resource};
 use crate::filter::{Filter, RecordKind};
 use crate::mesh::Entry;
 use crate::mesh::gateway::TERMINATING_SERVICE_KIND;
-use crate::state::catalog::{Listing, Near};
+use crate::state::catalog::{CatalogListing, DistanceOrder};
 use crate::state::tables::Status;
-use crate::state::trial::{StateHarness, check, node, node_with_id, registration, service};
+use crate::state::test_harness::{StateHarness, health_check, node, node_with_id, registration, service};
 use crate::state::{Command, State};
 
 type Token = Option<Arc<ResolvedToken>>;
 
 /// A token that may read everything except one node or service.
-fn token_reading_all_except(kind: Kind, name: &str) -> Token {
+fn token_with_deny_rule(kind: ResourceKind, name: &str) -> Token {
     Some(Arc::new(ResolvedToken::new(vec![Rule::exact(kind, name, Grant::Deny)], ByDefault::Allow, "accessor")))
 }
 
@@ -40,22 +40,22 @@ impl Authorize for Caller {
     }
 }
 
-/// Reads a subject directly from the state. Returns the index, the instances, and whether ACLs filtered out any
-/// instance.
+/// Reads the subscribed instances directly from the state. Returns the index, the instances, and whether ACLs filtered
+/// out any instance.
 fn read_directly_from_state(state: &State, subject: &Subject, token: &Token) -> (Index, Vec<InstanceRecords>, bool) {
     let caller = Caller(token.clone(), AtomicBool::new(false));
-    let listing = Listing {
+    let listing = CatalogListing {
         datacenter: "dc1".to_owned(),
         filter: Filter::compile(RecordKind::Health, "").unwrap(),
-        near: Near::default(),
+        near: DistanceOrder::default(),
         node_meta: BTreeMap::new(),
         tags: Vec::new(),
         passing: false,
         authorizer: &caller,
     };
     let found = match subject {
-        Subject::Service(name) => listing.health(state, name),
-        Subject::Connect(name) => listing.mesh_health(state, name),
+        Subject::Service(name) => listing.health_instances(state, name),
+        Subject::Connect(name) => listing.mesh_health_instances(state, name),
     };
     (found.index, found.value.iter().map(InstanceRecords::from).collect(), caller.1.load(Ordering::Relaxed))
 }
@@ -71,7 +71,8 @@ impl Subscriber {
     }
 
     fn fetch(&self, publisher: &mut Publisher, state: &State, token: &Token) -> Update {
-        let poll = Poll { subject: self.subject.clone(), cursor: self.view.as_ref().map(|view| view.cursor.clone()) };
+        let poll =
+            PollRequest { subject: self.subject.clone(), cursor: self.view.as_ref().map(|view| view.cursor.clone()) };
         publisher.plan_update(Instant::START, Arc::new(state.clone()), poll, token.clone()).compute_update(false)
     }
 
@@ -79,8 +80,9 @@ impl Subscriber {
     fn poll(&mut self, publisher: &mut Publisher, state: &State, token: &Token) -> Update {
         let mut update = self.fetch(publisher, state, token);
         let view = match View::with_update_applied(self.view.as_ref(), &self.subject, update.clone(), usize::MAX) {
-            // A terminating gateway can become one of the subject's instances without any change to the gateway's node.
-            // The view can then diverge, so the subscriber requests a snapshot.
+            // With a terminating gateway, the view can legitimately diverge. A server that cannot compute a delta
+            // resends only the instances whose node has changed. However, a gateway can start to serve the service
+            // without any change to its node. Recover by requesting a snapshot.
             Err(UpdateError::Diverged)
                 if state
                     .instances
@@ -96,7 +98,7 @@ impl Subscriber {
         };
         let (index, instances, _) = read_directly_from_state(&view.state, &self.subject, &None);
         assert_eq!((index, instances, view.cursor.is_filtered), read_directly_from_state(state, &self.subject, token));
-        assert_eq!(view.state.nodes.is_empty(), view.bytes() == 0);
+        assert_eq!(view.state.nodes.is_empty(), view.memory_bytes() == 0);
         self.view = Some(view);
         update
     }
@@ -117,7 +119,7 @@ fn command() -> impl Strategy<Value = Command> {
         },
     });
     let checks = (pick(&["c1", "c2"]), pick(&["", "i1", "i2"]), any::<bool>())
-        .prop_map(|(id, of, passes)| check(id, of, if passes { Status::Passing } else { Status::Critical }));
+        .prop_map(|(id, of, passes)| health_check(id, of, if passes { Status::Passing } else { Status::Critical }));
     let host = (nodes(), prop::option::of(prop::sample::select(vec!['x', 'y'])))
         .prop_map(|(name, id)| id.map_or_else(|| node(name), |id| node_with_id(name, id)));
     let register = (host, prop::option::of(instance), prop::collection::vec(checks, 0..3))
@@ -130,8 +132,8 @@ fn command() -> impl Strategy<Value = Command> {
     });
     let link = (pick(&["db", "proxy"]), pick(&["web", "*", "db", ""])).prop_map(|(name, linked)| {
         let written = serde_json::json!({"Kind": TERMINATING_SERVICE_KIND, "Name": name, "Services": {"Name": linked}});
-        let entry = Entry::read(&written).expect("a well-formed entry");
-        Command::Documents(vec![if linked.is_empty() { entry.delete(None) } else { entry.put(None) }])
+        let entry = Entry::decode(&written).expect("a well-formed entry");
+        Command::Documents(vec![if linked.is_empty() { entry.delete_op(None) } else { entry.put_op(None) }])
     });
     prop_oneof![6 => register, 2 => deregister, 1 => link]
 }
@@ -139,7 +141,7 @@ fn command() -> impl Strategy<Value = Command> {
 proptest! {
     #[test]
     fn the_view_of_a_subscriber_always_equals_a_direct_read_of_the_state(steps in prop::collection::vec((command(), 0..16u8), 1..60), first in 0..4usize) {
-        let tokens = [None, token_reading_all_except(Kind::Node, "a"), token_reading_all_except(Kind::Service, "proxy"), token_reading_all_except(Kind::Service, "web")];
+        let tokens = [None, token_with_deny_rule(ResourceKind::Node, "a"), token_with_deny_rule(ResourceKind::Service, "proxy"), token_with_deny_rule(ResourceKind::Service, "web")];
         let (mut trial, mut servers) = (StateHarness::new(), [Publisher::new(1), Publisher::new(2)]);
         let mut subscribers = [false, true].map(|connect| Subscriber { subject: Subject::new("web", connect).unwrap(), view: None });
         let (mut server, mut token) = (0, first);
@@ -162,7 +164,7 @@ fn register_web_with_status(trial: &mut StateHarness, name: &str, status: Status
     trial.register_successfully(registration(
         node(name),
         Some(service("web", "web")),
-        vec![check("alive", "web", status)],
+        vec![health_check("alive", "web", status)],
     ));
 }
 
@@ -183,7 +185,10 @@ fn an_update_contains_only_the_changed_instances_even_after_a_switch_of_servers(
     trial.deregister("n8", None, None);
 
     let merged = subscriber.poll(&mut publisher, &trial.state, &None);
-    assert_eq!((merged.base, merged.instances.len()), (Base::Delta { removed: vec![("n8".into(), "web".into())] }, 1));
+    assert_eq!(
+        (merged.base, merged.instances.len()),
+        (UpdateBase::Delta { removed: vec![("n8".into(), "web".into())] }, 1)
+    );
 
     register_web_with_status(&mut trial, "n9", Status::Critical);
     trial.deregister("n10", None, None);
@@ -194,11 +199,11 @@ fn an_update_contains_only_the_changed_instances_even_after_a_switch_of_servers(
 fn an_update_does_not_reveal_an_instance_that_the_token_cannot_read() {
     let (mut trial, mut publisher, mut subscriber) =
         (state_with_instances(3), Publisher::new(1), Subscriber::for_web_service());
-    let token = token_reading_all_except(Kind::Node, "n1");
+    let token = token_with_deny_rule(ResourceKind::Node, "n1");
     assert!(subscriber.poll(&mut publisher, &trial.state, &token).cursor.is_filtered);
     trial.deregister("n1", None, None);
     let update = subscriber.poll(&mut publisher, &trial.state, &token);
-    assert_eq!((update.base, update.instances), (Base::Delta { removed: Vec::new() }, Vec::new()));
+    assert_eq!((update.base, update.instances), (UpdateBase::Delta { removed: Vec::new() }, Vec::new()));
 }
 
 #[test]
@@ -207,7 +212,7 @@ fn a_subscriber_detects_when_its_view_diverges_from_the_state_of_the_servers() {
         (state_with_instances(2), state_with_instances(2), Subscriber::for_web_service());
     register_web_with_status(&mut lost, "n0", Status::Warning);
     subscriber.poll(&mut Publisher::new(1), &lost.state, &None);
-    assert_eq!(subscriber.fetch(&mut Publisher::new(2), &other.state, &None).base, Base::Empty);
+    assert_eq!(subscriber.fetch(&mut Publisher::new(2), &other.state, &None).base, UpdateBase::Empty);
 
     register_web_with_status(&mut other, "n0", Status::Critical);
     let update = subscriber.fetch(&mut Publisher::new(2), &other.state, &None);
@@ -226,44 +231,47 @@ fn an_oversized_update_or_an_update_for_another_service_is_rejected() {
 }
 
 #[test]
-fn the_publisher_remembers_a_limited_number_of_versions_and_services() {
+fn a_server_remembers_a_limited_number_of_subscribed_services_and_their_versions() {
     let (mut trial, mut publisher, mut subscriber) =
         (state_with_instances(1), Publisher::new(1), Subscriber::for_web_service());
     subscriber.poll(&mut publisher, &trial.state, &None);
     for number in 0..=VERSIONS_MAX {
         register_web_with_status(&mut trial, "n0", [Status::Critical, Status::Passing][number % 2]);
-        publisher.latest_subject_version(Instant::START, &trial.state, &subscriber.subject);
+        publisher.latest_version(Instant::START, &trial.state, &subscriber.subject);
     }
-    assert!(matches!(subscriber.poll(&mut publisher, &trial.state, &None).base, Base::Resume { .. }));
+    assert!(matches!(subscriber.poll(&mut publisher, &trial.state, &None).base, UpdateBase::Resume { .. }));
 
     for number in 0..SUBJECTS_MAX + 10 {
-        publisher.latest_subject_version(Instant::START, &trial.state, &Subject::Service(number.to_string()));
+        publisher.latest_version(Instant::START, &trial.state, &Subject::Service(number.to_string()));
     }
     assert_eq!(publisher.subject_count(), SUBJECTS_MAX);
-    publisher.expire(Instant::START + Duration::from_secs(3600));
+    publisher.evict_expired(Instant::START + Duration::from_secs(3600));
     assert_eq!(publisher.subject_count(), 0);
 }
 
 #[test]
-fn a_view_serves_only_queries_with_the_cached_parameter_while_the_subscription_is_down() {
+fn while_a_subscription_is_down_its_view_answers_only_queries_that_allow_cached_data() {
     let at = |seconds| Instant::START + Duration::from_secs(seconds);
-    let blocking = Query { index: 5, accepts_outdated: false, is_due: false, is_impatient: false };
-    let cached = Query { index: 0, accepts_outdated: true, ..blocking };
+    let blocking = ViewQuery { index: 5, accepts_outdated: false, is_due: false, is_impatient: false };
+    let cached = ViewQuery { index: 0, accepts_outdated: true, ..blocking };
     let mut status = SubscriptionStatus::new(at(0));
-    assert_eq!(status.decide(None, cached), Decision::Wait);
-    assert_eq!(status.decide(None, Query { is_impatient: true, ..cached }), Decision::Forward);
+    assert_eq!(status.action_for_query(None, cached), QueryAction::Wait);
+    assert_eq!(status.action_for_query(None, ViewQuery { is_impatient: true, ..cached }), QueryAction::Forward);
 
     status.record_update(at(1));
-    let decisions = [4, 5, 6].map(|index| status.decide(Some(index), blocking));
-    assert_eq!(decisions, [Decision::Forward, Decision::Wait, Decision::Serve]);
-    assert_eq!(status.decide(Some(5), Query { is_due: true, ..blocking }), Decision::Serve);
-    assert_eq!(status.age(at(100)), Duration::ZERO);
+    let decisions = [4, 5, 6].map(|index| status.action_for_query(Some(index), blocking));
+    assert_eq!(decisions, [QueryAction::Forward, QueryAction::Wait, QueryAction::Serve]);
+    assert_eq!(status.action_for_query(Some(5), ViewQuery { is_due: true, ..blocking }), QueryAction::Serve);
+    assert_eq!(status.view_age(at(100)), Duration::ZERO);
 
     status.record_failed_poll(at(100));
-    assert_eq!(status.decide(Some(6), blocking), Decision::Wait);
+    assert_eq!(status.action_for_query(Some(6), blocking), QueryAction::Wait);
     status.record_failed_poll(at(101));
-    assert_eq!([blocking, cached].map(|query| status.decide(Some(6), query)), [Decision::Forward, Decision::Serve]);
-    assert_eq!((status.link, status.age(at(110))), (SubscriptionState::Down, Duration::from_secs(25)));
+    assert_eq!(
+        [blocking, cached].map(|query| status.action_for_query(Some(6), query)),
+        [QueryAction::Forward, QueryAction::Serve]
+    );
+    assert_eq!((status.link, status.view_age(at(110))), (SubscriptionState::Down, Duration::from_secs(25)));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A subscriber's copy of the instances of one subject.
+//! A subscriber's copy of the instances of one service.
 //!
 //! The copy is a [`State`] that holds only these instances, so the same query code works on a server's state and on the
 //! copy. Updates may come from a site, which is not trusted, so they are validated and limited in size.
@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::publisher::Version;
-use super::{Base, Cursor, InstanceKey, InstanceRecords, Subject, Update, digest, key_of};
+use super::publisher::InstanceSetVersion;
+use super::{Cursor, InstanceKey, InstanceRecords, Subject, Update, UpdateBase, digest_of_instances, key_of};
 use crate::mesh::gateway::TERMINATING_SERVICE_KIND;
 use crate::state::State;
 use crate::state::tables::{Check, Index, fold_case};
@@ -28,7 +28,8 @@ pub enum UpdateError {
     /// The update does not match the view's contents, so the subscriber needs a snapshot.
     #[error("the update does not continue this view")]
     Diverged,
-    /// The records contradict each other or the subject.
+    /// An instance in the update has no ID, does not belong to the subscribed service, or does not match the node or
+    /// checks that came with it.
     #[error("the update contains an invalid instance")]
     Invalid,
     /// The view would exceed its size limit.
@@ -42,7 +43,7 @@ struct Entry {
     has_host_name: bool,
 }
 
-/// The instances of a subject that one token may read.
+/// The instances of a subscribed service that one token may read.
 #[derive(Clone, Debug)]
 pub struct View {
     /// The instances with their nodes and checks.
@@ -51,9 +52,10 @@ pub struct View {
     pub cursor: Cursor,
     /// The `X-Consul-Index` of responses.
     pub index: Index,
-    /// The index of the last update that changed the view, ignoring updates that only advanced `index`.
+    /// The index of the last update that changed the view's contents. Unlike `index`, it does not advance for an update
+    /// without changes.
     pub changed_index: Index,
-    /// Whether responses are always indented.
+    /// Whether the server always indents its JSON responses. Responses from this view must then be indented too.
     pub pretty: bool,
     entries: OrdMap<InstanceKey, Entry>,
     bytes: usize,
@@ -72,11 +74,12 @@ impl View {
         bytes_max: usize,
     ) -> Result<View, UpdateError> {
         let Update { cursor, index, pretty, base, instances } = update;
-        let is_empty_delta = instances.is_empty() && matches!(&base, Base::Delta { removed } if removed.is_empty());
+        let is_empty_delta =
+            instances.is_empty() && matches!(&base, UpdateBase::Delta { removed } if removed.is_empty());
         let unchanged = old.filter(|old| is_empty_delta && old.cursor.is_filtered == cursor.is_filtered);
         let changed_index = unchanged.map_or(index, |old| old.changed_index);
         let mut view = match (&base, old) {
-            (Base::Empty, _) => {
+            (UpdateBase::Empty, _) => {
                 let (state, entries) = (Arc::default(), OrdMap::new());
                 View { state, cursor, index, changed_index, pretty, entries, bytes: 0, host_names: 0 }
             }
@@ -84,9 +87,9 @@ impl View {
             (_, None) => return Err(UpdateError::Diverged),
         };
         match &base {
-            Base::Empty | Base::Resume { unchanged: None, .. } => {}
-            Base::Delta { removed } => removed.iter().for_each(|key| view.remove(subject, key)),
-            Base::Resume { unchanged: Some(unchanged), .. } => {
+            UpdateBase::Empty | UpdateBase::Resume { unchanged: None, .. } => {}
+            UpdateBase::Delta { removed } => removed.iter().for_each(|key| view.remove(subject, key)),
+            UpdateBase::Resume { unchanged: Some(unchanged), .. } => {
                 let unchanged: BTreeSet<_> = unchanged.iter().collect();
                 view.entries
                     .clone()
@@ -96,7 +99,7 @@ impl View {
             }
         }
         for instance in instances {
-            if !is_valid(subject, &instance) {
+            if !is_valid_instance(subject, &instance) {
                 return Err(UpdateError::Invalid);
             }
             view.insert(subject, instance);
@@ -104,14 +107,14 @@ impl View {
                 return Err(UpdateError::TooLarge);
             }
         }
-        // Advance these indexes, because caches of encoded responses compare them to detect changes.
-        // `service_extinction` is included because a query returns that index for a service that has no index of its
-        // own.
+        // Advance the state's indexes, so that caches of encoded responses notice the change. If a service has no entry
+        // in `service_indexes`, queries for it return `service_extinction` instead, so advance that index too.
         let state = Arc::make_mut(&mut view.state);
         (state.indexes.service_extinction, state.indexes.services, state.index) = (index, index, index);
         match base {
-            Base::Resume { digest: expected, .. }
-                if digest(Version::of(&view.state, subject).instances(subject)) != expected =>
+            UpdateBase::Resume { digest: expected, .. }
+                if digest_of_instances(InstanceSetVersion::from_state(&view.state, subject).instances(subject))
+                    != expected =>
             {
                 Err(UpdateError::Diverged)
             }
@@ -120,7 +123,7 @@ impl View {
     }
 
     /// The approximate memory of the view.
-    pub fn bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
@@ -153,7 +156,11 @@ impl View {
 
     fn remove(&mut self, subject: &Subject, key: &InstanceKey) {
         let (node, id) = key;
-        Arc::make_mut(&mut self.state).speakers.remove(&(fold_case(subject.name()), node.clone(), id.clone()));
+        Arc::make_mut(&mut self.state).mesh_instance_keys.remove(&(
+            fold_case(subject.name()),
+            node.clone(),
+            id.clone(),
+        ));
         self.remove_entry_from_totals(key);
         self.drop_checks(node, |check| check.service_id == *id);
         Arc::make_mut(&mut self.state).drop_service(node, id);
@@ -164,7 +171,7 @@ impl View {
     }
 
     fn insert(&mut self, subject: &Subject, instance: InstanceRecords) {
-        let (key, bytes) = (key_of(&instance.service), bytes_of(&instance));
+        let (key, bytes) = (key_of(&instance.service), estimated_memory_bytes(&instance));
         let InstanceRecords { node, service, checks } = instance;
         let address = if service.address.is_empty() { &node.address } else { &service.address };
         let entry = Entry { bytes, has_host_name: address.parse::<IpAddr>().is_err() };
@@ -172,17 +179,17 @@ impl View {
         self.bytes += entry.bytes;
         self.host_names += usize::from(entry.has_host_name);
         let current: BTreeSet<&str> = checks.iter().map(|check| check.id.as_str()).collect();
-        self.drop_checks(&key.0, |old| check_applies_to_service(old, &key.1) && !current.contains(old.id.as_str()));
+        self.drop_checks(&key.0, |old| does_check_apply_to_service(old, &key.1) && !current.contains(old.id.as_str()));
         // Store a record only if it has changed, so that the encoded form of an unchanged record can be reused.
         if self.state.nodes.get(&key.0) != Some(&node) {
             Arc::make_mut(&mut self.state).store_node(node);
         }
         if self.state.services.get(&key) != Some(&service) {
             let state = Arc::make_mut(&mut self.state);
-            // A view has no config entries from which to derive a gateway's services. The server has already linked
-            // this gateway to the service, so record that link in the `speakers` index.
+            // Record that this terminating gateway serves the subscribed service. A server would find that in the
+            // gateway's config entry, but a view contains no config entries.
             if state.store_service(service).kind == TERMINATING_SERVICE_KIND && matches!(subject, Subject::Connect(_)) {
-                state.speakers.insert((fold_case(subject.name()), key.0.clone(), key.1.clone()), ());
+                state.mesh_instance_keys.insert((fold_case(subject.name()), key.0.clone(), key.1.clone()), ());
             }
         }
         for check in checks {
@@ -194,13 +201,13 @@ impl View {
     }
 }
 
-fn check_applies_to_service(check: &Check, service_id: &str) -> bool {
+fn does_check_apply_to_service(check: &Check, service_id: &str) -> bool {
     check.service_id.is_empty() || check.service_id == service_id
 }
 
-fn is_valid(subject: &Subject, InstanceRecords { node, service, checks }: &InstanceRecords) -> bool {
+fn is_valid_instance(subject: &Subject, InstanceRecords { node, service, checks }: &InstanceRecords) -> bool {
     let is_own = |check: &Arc<Check>| {
-        check.node.eq_ignore_ascii_case(&node.name) && check_applies_to_service(check, &service.id)
+        check.node.eq_ignore_ascii_case(&node.name) && does_check_apply_to_service(check, &service.id)
     };
     subject.includes(service)
         && !service.id.is_empty()
@@ -208,7 +215,7 @@ fn is_valid(subject: &Subject, InstanceRecords { node, service, checks }: &Insta
         && checks.iter().all(is_own)
 }
 
-fn bytes_of(instance: &InstanceRecords) -> usize {
+fn estimated_memory_bytes(instance: &InstanceRecords) -> usize {
     let InstanceRecords { node, service, checks } = instance;
     let of_check = |check: &Arc<Check>| {
         let headers = check.definition.header.values().map(|values| 1 + values.len());

@@ -1,8 +1,12 @@
-//! The names and last responses of remote datacenters, and the schedule for writing them to disk.
+//! A persistent cache of the names of remote datacenters, and of their last responses.
 //!
-//! Disk writes are rate-limited, because devices have flash storage. A new or changed response is written soon. A
-//! response that keeps changing is written hourly. Receiving an unchanged response causes no write until shutdown, so
-//! after a power cut that response appears older than it is. Queries and tokens are stored only as digests.
+//! Disk writes are rate-limited, because devices have flash storage:
+//!
+//! - A response that is new, or that rarely changes, is written soon.
+//! - A response that changes often is written hourly.
+//! - An unchanged response causes no write until shutdown. After a power cut, it appears older than it is.
+//!
+//! Queries and tokens are stored only as digests.
 
 mod schedule;
 
@@ -13,15 +17,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::Instant;
 use crate::ca::renewal::EARLIEST_PLAUSIBLE_TIME_MS;
-use crate::client::last_seen::StaleCache;
+use crate::client::last_seen::StaleResponseCache;
 use crate::digest::Digest;
 use crate::state::tables::UnixMs;
-use schedule::{HOUR, Urgency, WriteSchedule};
+use schedule::{HOUR, WriteSchedule, WriteUrgency};
 
 /// The memory limits for HTTP responses and for DNS answers, in bytes. Neither kind evicts the other.
 const CACHE_BYTES_MAX_BY_PROTOCOL: [usize; 2] = [1 << 20, 256 << 10];
 
-/// The limits on datacenter names: their number, and the length of each.
+/// The maximum number of cached datacenter names. `NAME_BYTES_MAX` limits the length of each name.
 const DATACENTER_NAMES_MAX: usize = 8_192;
 const NAME_BYTES_MAX: usize = 255;
 
@@ -38,10 +42,10 @@ pub struct ClockReadings {
     pub wall_ms: UnixMs,
 }
 
-/// How a remote datacenter is reached. Variants are only appended.
+/// How a remote datacenter is reached. This type is stored on disk, so add new variants only at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DatacenterLinkKind {
-    /// Through the WAN pool.
+    /// The datacenter is reached through the WAN pool.
     Pool,
     /// Through a site connection.
     Fleet,
@@ -49,7 +53,7 @@ pub enum DatacenterLinkKind {
 
 /// The protocol of a query.
 #[derive(Clone, Copy, Debug)]
-pub enum Protocol {
+pub enum QueryProtocol {
     /// The HTTP API.
     Http,
     /// DNS.
@@ -59,14 +63,14 @@ pub enum Protocol {
 /// Identifies a query to one datacenter with one token.
 #[derive(Clone, Debug)]
 pub struct CacheKey {
-    protocol: Protocol,
+    protocol: QueryProtocol,
     /// The digests of the query, the token and the datacenter.
     bytes: Vec<u8>,
 }
 
 impl CacheKey {
     /// Creates a key that reveals neither the query nor the token.
-    pub fn new(protocol: Protocol, query: &[u8], token: &str, datacenter: &str) -> CacheKey {
+    pub fn new(protocol: QueryProtocol, query: &[u8], token: &str, datacenter: &str) -> CacheKey {
         CacheKey { protocol, bytes: concatenated_digests(&[query, token.as_bytes(), datacenter.as_bytes()]) }
     }
 }
@@ -80,8 +84,8 @@ fn concatenated_digests(parts: &[&[u8]]) -> Vec<u8> {
 pub struct CacheValue {
     /// The response, in a format that the caller chooses.
     pub bytes: Vec<u8>,
-    /// A digest that is equal for responses with the same content. If it is `None`, the response is not written to
-    /// disk.
+    /// A digest of the response's content, used to detect whether the content has changed. If it is `None`, the
+    /// response is not written to disk.
     pub fingerprint: Option<[u8; 32]>,
 }
 
@@ -90,8 +94,10 @@ struct Entry {
     value: CacheValue,
     /// The age of the response when it was saved to disk; zero if this process received the response.
     saved_age_ms: u64,
-    /// The wall time when the response was received. This field is set when the cache is saved, if the wall clock is
-    /// plausible.
+    /// The wall time when the response was received, or `None` if that is not known.
+    ///
+    /// It is not recorded on receipt. It is computed when the cache is saved, as the current wall time minus the
+    /// response's age. If the wall clock is clearly wrong at that point, `None` is saved.
     received_ms: Option<UnixMs>,
     /// When a response with different content last replaced the cached response for this key.
     #[serde(skip)]
@@ -99,8 +105,10 @@ struct Entry {
 }
 
 impl Entry {
-    /// Returns the entry's age by the wall clock. If that age is implausible, returns the time for which the agent has
-    /// held the entry.
+    /// Returns the entry's age. `since` is the time when this process received or loaded the entry.
+    ///
+    /// The age normally comes from the wall clock, but that clock may be wrong. If it gives an implausible age, the
+    /// monotonic clock is used instead. The result then omits any time during which the agent was stopped.
     fn age_ms(&self, since: Instant, now: ClockReadings) -> u64 {
         let held = Duration::from_millis(self.saved_age_ms) + now.instant.saturating_since(since);
         let held_ms = u64::try_from(held.as_millis()).unwrap_or(u64::MAX);
@@ -113,32 +121,32 @@ impl Entry {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct PersistedRemoteCache {
     datacenters: BTreeMap<String, DatacenterLinkKind>,
-    /// The cached responses by protocol, least recently used first.
+    /// The cached HTTP responses and the cached DNS answers. Each list has the least recently used entry first.
     entries: [Vec<(Vec<u8>, Entry)>; 2],
 }
 
-/// The names and last responses of remote datacenters.
+/// Caches which remote datacenters exist, and their last response to each query.
 #[derive(Debug)]
-pub struct RemoteCache {
+pub struct RemoteDatacenterCache {
     datacenters: BTreeMap<String, DatacenterLinkKind>,
-    entries: [StaleCache<Entry>; 2],
+    entries: [StaleResponseCache<Entry>; 2],
     schedule: WriteSchedule,
 }
 
-impl RemoteCache {
+impl RemoteDatacenterCache {
     /// Restores a cache from its stored form.
-    pub fn new(now: Instant, image: PersistedRemoteCache) -> RemoteCache {
-        let mut entries = CACHE_BYTES_MAX_BY_PROTOCOL.map(StaleCache::new);
+    pub fn new(now: Instant, image: PersistedRemoteCache) -> RemoteDatacenterCache {
+        let mut entries = CACHE_BYTES_MAX_BY_PROTOCOL.map(StaleResponseCache::new);
         for (cache, stored) in entries.iter_mut().zip(image.entries) {
             for (key, entry) in stored {
                 let size = entry.value.bytes.len();
                 cache.insert(now, &key, entry, size);
             }
         }
-        RemoteCache { datacenters: image.datacenters, entries, schedule: WriteSchedule::default() }
+        RemoteDatacenterCache { datacenters: image.datacenters, entries, schedule: WriteSchedule::default() }
     }
 
-    /// The names of the known datacenters.
+    /// The known datacenters by name, each with the way in which it is reached.
     pub fn datacenters(&self) -> &BTreeMap<String, DatacenterLinkKind> {
         &self.datacenters
     }
@@ -147,58 +155,64 @@ impl RemoteCache {
     pub fn add_datacenter(&mut self, now: Instant, name: &str, relation: DatacenterLinkKind) {
         match self.datacenters.get(name) {
             Some(known) if *known == relation => return,
-            // The link kind has changed, so the cached responses were authorized by rules that no longer apply.
+            // The datacenter was federated and is now a fleet site, or the reverse. Different authorization rules apply
+            // to the two, so discard the responses that were cached under the old rules.
             Some(_) => _ = self.remove_datacenter(now, name),
             None => {}
         }
-        // A site is added only while the cache holds fewer than half the maximum number of names, which leaves capacity
-        // for WAN pool datacenters. A new site name triggers no disk write until shutdown, because the site registry
-        // also stores the name.
+        // The list holds at most `DATACENTER_NAMES_MAX` names. Sites are added only while it is less than half full, so
+        // that they cannot crowd out the datacenters of the WAN pool.
+        //
+        // A new site does not need an early disk write, because the site registry also stores its name. The name is
+        // saved at shutdown at the latest.
         let (limit, urgency) = match relation {
-            DatacenterLinkKind::Pool => (DATACENTER_NAMES_MAX, Urgency::Required),
-            DatacenterLinkKind::Fleet => (DATACENTER_NAMES_MAX / 2, Urgency::Shutdown),
+            DatacenterLinkKind::Pool => (DATACENTER_NAMES_MAX, WriteUrgency::Required),
+            DatacenterLinkKind::Fleet => (DATACENTER_NAMES_MAX / 2, WriteUrgency::AtShutdown),
         };
         if self.datacenters.len() < limit && name.len() <= NAME_BYTES_MAX {
             self.datacenters.insert(name.to_owned(), relation);
-            self.schedule.request(now, urgency);
+            self.schedule.request_write(now, urgency);
         }
     }
 
-    /// Evicts a datacenter's name and responses. Returns whether the name was known.
+    /// Removes a datacenter from the list, and evicts its cached responses. Returns whether the datacenter was listed.
     pub fn remove_datacenter(&mut self, now: Instant, name: &str) -> bool {
         let was_known = self.datacenters.remove(name).is_some();
         if was_known {
-            self.schedule.request(now, Urgency::Required);
+            self.schedule.request_write(now, WriteUrgency::Required);
         }
-        self.evict_by_suffix(now, &concatenated_digests(&[name.as_bytes()]));
+        self.evict_by_key_suffix(now, &concatenated_digests(&[name.as_bytes()]));
         was_known
     }
 
     /// Evicts the responses for a token that a datacenter has rejected.
     pub fn evict_token(&mut self, now: Instant, token: &str, datacenter: &str) {
-        self.evict_by_suffix(now, &concatenated_digests(&[token.as_bytes(), datacenter.as_bytes()]));
+        self.evict_by_key_suffix(now, &concatenated_digests(&[token.as_bytes(), datacenter.as_bytes()]));
     }
 
     /// Evicts one response.
     pub fn evict(&mut self, now: Instant, key: &CacheKey) {
-        self.evict_by_suffix(now, &key.bytes);
+        self.evict_by_key_suffix(now, &key.bytes);
     }
 
-    fn evict_by_suffix(&mut self, now: Instant, suffix: &[u8]) {
+    fn evict_by_key_suffix(&mut self, now: Instant, suffix: &[u8]) {
         for cache in &mut self.entries {
             let before = cache.bytes();
             cache.evict_by_suffix(suffix);
             if cache.bytes() != before {
-                self.schedule.request(now, Urgency::Required);
+                self.schedule.request_write(now, WriteUrgency::Required);
             }
         }
     }
 
     /// Evicts all responses, to free memory.
     pub fn clear(&mut self, now: Instant) {
-        // Remove the responses from the cache file too. Evictions search only the responses in memory, so a later
-        // eviction could not remove responses that exist only on disk.
-        self.evict_by_suffix(now, &[]);
+        // Evict with the empty suffix, which matches every key.
+        //
+        // Freeing memory alone is not enough: the responses must leave the cache file too, and this call ensures that.
+        // A later eviction looks only at the entries in memory. If a response remained only in the file, that eviction
+        // would miss it.
+        self.evict_by_key_suffix(now, &[]);
     }
 
     /// Stores a fresh response.
@@ -207,15 +221,17 @@ impl RemoteCache {
         let previous = cache.find(&key.bytes).map(|(entry, _)| entry);
         let was_stored = previous.as_ref().is_some_and(|previous| previous.value.fingerprint.is_some());
         let (urgency, changed) = match previous {
-            None => (Urgency::Soon, None),
-            Some(previous) if previous.value.fingerprint == value.fingerprint => (Urgency::Shutdown, previous.changed),
-            Some(previous) if previous.changed.is_some_and(|at| now < at + HOUR) => (Urgency::Hourly, Some(now)),
-            Some(_) => (Urgency::Soon, Some(now)),
+            None => (WriteUrgency::Soon, None),
+            Some(previous) if previous.value.fingerprint == value.fingerprint => {
+                (WriteUrgency::AtShutdown, previous.changed)
+            }
+            Some(previous) if previous.changed.is_some_and(|at| now < at + HOUR) => (WriteUrgency::Hourly, Some(now)),
+            Some(_) => (WriteUrgency::Soon, Some(now)),
         };
         let (size, is_storable) = (value.bytes.len(), value.fingerprint.is_some());
         cache.insert(now, &key.bytes, Entry { value, saved_age_ms: 0, received_ms: None, changed }, size);
         if was_stored || (is_storable && cache.contains(&key.bytes)) {
-            self.schedule.request(now, urgency);
+            self.schedule.request_write(now, urgency);
         }
     }
 
@@ -226,13 +242,14 @@ impl RemoteCache {
         Some((entry.value.bytes, age_ms))
     }
 
-    /// When to call [`RemoteCache::take_image_to_save`], other than at shutdown.
-    pub fn deadline(&self) -> Option<Instant> {
+    /// When to call [`RemoteDatacenterCache::take_contents_to_save`], other than at shutdown.
+    pub fn next_save_time(&self) -> Option<Instant> {
         self.schedule.deadline()
     }
 
-    /// Returns the image to write to disk; `None` if the image on disk is current.
-    pub fn take_image_to_save(&mut self, now: ClockReadings) -> Option<PersistedRemoteCache> {
+    /// Returns the cache contents to write to disk, and marks them as saved. Returns `None` if the file is already
+    /// current.
+    pub fn take_contents_to_save(&mut self, now: ClockReadings) -> Option<PersistedRemoteCache> {
         let stored = |(key, entry, since): (&[u8], &Entry, Instant)| {
             let saved_age_ms = entry.age_ms(since, now);
             let by_wall = now.wall_ms.checked_sub(saved_age_ms).filter(|ms| *ms >= EARLIEST_PLAUSIBLE_TIME_MS);
@@ -247,7 +264,7 @@ impl RemoteCache {
 
     /// Schedules another attempt after a failed write.
     pub fn reschedule_failed_save(&mut self, now: Instant) {
-        self.schedule.request(now, Urgency::Soon);
+        self.schedule.request_write(now, WriteUrgency::Soon);
     }
 }
 

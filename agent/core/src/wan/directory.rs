@@ -13,15 +13,15 @@ pub const ROUTE_HOPS_MAX: usize = 4;
 /// hops therefore wins.
 const HOP_COST_US: u64 = 1_000;
 
-/// The maximum number of servers, in the directory and in one notice.
+/// The maximum number of servers, in the directory and in one server's connection list.
 const SERVERS_MAX: usize = 4_096;
 
-/// A server's list of its connections.
+/// The list of one server's WAN connections. Each server announces its own list to the pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConnectionListNotice {
-    /// The server's name.
+pub struct ConnectionList {
+    /// The name of the server whose connections are listed.
     pub of: Arc<str>,
-    /// The version of the notice. Among the notices from one server, the notice with the highest version wins.
+    /// The version of the list. A list replaces the same server's lists with lower versions.
     pub version: u64,
     /// The connected servers, each with its round-trip time in microseconds.
     pub links: BTreeMap<Arc<str>, u32>,
@@ -36,44 +36,47 @@ pub struct WanRoute {
     pub rtt_us: u64,
 }
 
-/// A position in [`Directory::servers`].
-type Slot = u32;
+/// A position in [`ConnectionDirectory::servers`].
+type ServerSlot = u32;
 
 #[derive(Clone, Debug)]
 struct Vertex {
     name: Arc<str>,
-    /// The version of the server's latest notice; zero if the server appears only in the notices of other servers.
+    /// The version of the server's latest connection list; zero if the server appears only in the lists of other
+    /// servers.
     version: u64,
-    links: BTreeMap<Slot, u32>,
+    links: BTreeMap<ServerSlot, u32>,
 }
 
-/// The latest notice of every server.
+/// The latest connection list of every server. Together, the lists form the graph of WAN connections.
 #[derive(Clone, Debug, Default)]
-pub struct Directory {
-    slots: BTreeMap<Arc<str>, Slot>,
+pub struct ConnectionDirectory {
+    slots: BTreeMap<Arc<str>, ServerSlot>,
     servers: Vec<Vertex>,
 }
 
-/// The best routes from one server, by slot. They are valid until the directory changes.
+/// The best routes from one server, indexed by the destination's position in the directory. They are valid until the
+/// directory changes.
 #[derive(Clone, Debug, Default)]
-pub struct WanRoutes(Vec<Option<SlotRoute>>);
+pub struct WanRoutes(Vec<Option<CompactRoute>>);
 
 #[derive(Clone, Copy, Debug)]
-struct SlotRoute {
+struct CompactRoute {
     rtt_us: u64,
-    /// The number of slots in `through` that are in use.
+    /// The number of elements of `through` that are in use.
     hops: usize,
-    through: [Slot; ROUTE_HOPS_MAX],
+    through: [ServerSlot; ROUTE_HOPS_MAX],
 }
 
-impl Directory {
-    /// Stores a notice unless a newer notice of the same server is known. Returns whether the directory changed.
-    pub fn store_notice(&mut self, notice: ConnectionListNotice) -> bool {
-        let ConnectionListNotice { of, version, links } = notice;
+impl ConnectionDirectory {
+    /// Stores a server's connection list unless a newer list of that server is known. Returns whether the directory
+    /// changed.
+    pub fn store_connection_list(&mut self, notice: ConnectionList) -> bool {
+        let ConnectionList { of, version, links } = notice;
         let Some(slot) = self.find_or_assign_slot(&of).filter(|_| links.len() <= SERVERS_MAX) else { return false };
         let known = &self.servers[slot as usize];
-        // At equal versions, prefer a notice that has connections. Release 0.6 empties the notice of a failed server
-        // without changing the notice's version.
+        // At equal versions, prefer a list that is not empty. A server that runs lictor 0.6 clears the connection list
+        // of a failed server without changing the list's version.
         if (version, !links.is_empty()) <= (known.version, !known.links.is_empty()) {
             return false;
         }
@@ -85,39 +88,47 @@ impl Directory {
     }
 
     /// Finds or assigns a server's slot; `None` if the directory is full.
-    fn find_or_assign_slot(&mut self, name: &Arc<str>) -> Option<Slot> {
+    fn find_or_assign_slot(&mut self, name: &Arc<str>) -> Option<ServerSlot> {
         if let Some(slot) = self.slots.get(name) {
             return Some(*slot);
         }
-        let slot = Slot::try_from(self.servers.len()).ok().filter(|_| self.servers.len() < SERVERS_MAX)?;
+        let slot = ServerSlot::try_from(self.servers.len()).ok().filter(|_| self.servers.len() < SERVERS_MAX)?;
         self.slots.insert(Arc::clone(name), slot);
         self.servers.push(Vertex { name: Arc::clone(name), version: 0, links: BTreeMap::new() });
         Some(slot)
     }
 
-    fn name(&self, slot: Slot) -> Arc<str> {
+    fn name(&self, slot: ServerSlot) -> Arc<str> {
         Arc::clone(&self.servers[slot as usize].name)
     }
 
-    /// All notices.
-    pub fn notices(&self) -> impl Iterator<Item = ConnectionListNotice> {
+    /// Iterates over the latest connection list of each server that has announced one.
+    pub fn connection_lists(&self) -> impl Iterator<Item = ConnectionList> {
         self.servers.iter().filter(|server| server.version > 0).map(|Vertex { name, version, links }| {
             let links = links.iter().map(|(slot, rtt_us)| (self.name(*slot), *rtt_us));
-            ConnectionListNotice { of: Arc::clone(name), version: *version, links: links.collect() }
+            ConnectionList { of: Arc::clone(name), version: *version, links: links.collect() }
         })
     }
 
-    /// Returns those connections of the server `from` that routes starting at `me` can use. If `from` is `me`, all of
-    /// its connections are usable. If `from` is a relay, a connection is usable only if both ends report it.
-    fn usable_links(&self, me: Slot, from: Slot, relays: &BTreeSet<&str>) -> impl Iterator<Item = (Slot, u32)> {
+    /// Returns the connections over which a route from this server (`me`) can continue after it has reached the server
+    /// `from`. `relays` names the servers that may forward traffic for others.
+    ///
+    /// This server can use all of its own connections. A relay can use the connections that both ends report. A route
+    /// cannot continue from any other server.
+    fn usable_links(
+        &self,
+        me: ServerSlot,
+        from: ServerSlot,
+        relays: &BTreeSet<&str>,
+    ) -> impl Iterator<Item = (ServerSlot, u32)> {
         let server = &self.servers[from as usize];
         let is_relay = relays.contains(&*server.name);
         let links = server.links.iter().map(|(to, rtt_us)| (*to, *rtt_us));
         links.filter(move |(to, _)| from == me || (is_relay && self.servers[*to as usize].links.contains_key(&from)))
     }
 
-    /// The servers that `me` is connected to through any number of `relays`.
-    pub fn reachable(&self, me: &str, relays: &BTreeSet<&str>) -> BTreeSet<Arc<str>> {
+    /// Returns the servers that `me` can reach in any number of hops, if only the servers in `relays` forward traffic.
+    pub fn reachable_servers(&self, me: &str, relays: &BTreeSet<&str>) -> BTreeSet<Arc<str>> {
         let Some(&me) = self.slots.get(me) else { return BTreeSet::new() };
         let (mut reached, mut pending) = (BTreeSet::from([me]), vec![me]);
         while let Some(from) = pending.pop() {
@@ -128,9 +139,9 @@ impl Directory {
 
     /// The best route from `me` through `relays` to every server within [`ROUTE_HOPS_MAX`] hops.
     pub fn routes(&self, me: &str, relays: &BTreeSet<&str>) -> WanRoutes {
-        let mut routes: Vec<Option<SlotRoute>> = vec![None; self.servers.len()];
+        let mut routes: Vec<Option<CompactRoute>> = vec![None; self.servers.len()];
         let Some(&me) = self.slots.get(me) else { return WanRoutes(routes) };
-        routes[me as usize] = Some(SlotRoute { rtt_us: 0, hops: 0, through: [0; ROUTE_HOPS_MAX] });
+        routes[me as usize] = Some(CompactRoute { rtt_us: 0, hops: 0, through: [0; ROUTE_HOPS_MAX] });
         let mut reached = vec![me];
         for hops in 0..ROUTE_HOPS_MAX {
             // Extend copies of the previous round's routes, so that each round adds exactly one hop.
@@ -141,7 +152,7 @@ impl Directory {
                     if routes[to as usize].is_none_or(|known| rtt_us < known.rtt_us) {
                         let mut through = route.through;
                         through[hops] = to;
-                        routes[to as usize] = Some(SlotRoute { rtt_us, hops: hops + 1, through });
+                        routes[to as usize] = Some(CompactRoute { rtt_us, hops: hops + 1, through });
                         reached.push(to);
                     }
                 }
@@ -163,31 +174,31 @@ impl Directory {
 mod tests {
     use super::*;
 
-    fn notice(of: &str, version: u64, links: &[(&str, u32)]) -> ConnectionListNotice {
+    fn connection_list(of: &str, version: u64, links: &[(&str, u32)]) -> ConnectionList {
         let links = links.iter().map(|(name, rtt_ms)| (Arc::from(*name), rtt_ms * 1_000)).collect();
-        ConnectionListNotice { of: of.into(), version, links }
+        ConnectionList { of: of.into(), version, links }
     }
 
     /// Returns a directory in which datacenter `a` is the hub, and only one server of `b` is connected to the hub.
-    fn directory_with_hub() -> Directory {
-        let mut directory = Directory::default();
+    fn directory_with_hub() -> ConnectionDirectory {
+        let mut directory = ConnectionDirectory::default();
         for notice in [
-            notice("b1", 1, &[("b2", 1)]),
-            notice("b2", 1, &[("b1", 1), ("a1", 100)]),
-            notice("a1", 1, &[("b2", 100), ("a2", 1), ("c1", 200)]),
-            notice("a2", 1, &[("a1", 1), ("c1", 50)]),
-            notice("c1", 1, &[("a1", 200), ("a2", 50)]),
+            connection_list("b1", 1, &[("b2", 1)]),
+            connection_list("b2", 1, &[("b1", 1), ("a1", 100)]),
+            connection_list("a1", 1, &[("b2", 100), ("a2", 1), ("c1", 200)]),
+            connection_list("a2", 1, &[("a1", 1), ("c1", 50)]),
+            connection_list("c1", 1, &[("a1", 200), ("a2", 50)]),
         ] {
-            assert!(directory.store_notice(notice));
+            assert!(directory.store_connection_list(notice));
         }
         directory
     }
 
-    /// The route from `b1` to `c1`.
-    fn route(directory: &Directory, relays: &str) -> Option<String> {
+    /// Returns the names on the route from server `b1` to server `c1` (see `directory_with_hub`), separated by spaces.
+    fn route(directory: &ConnectionDirectory, relays: &str) -> Option<String> {
         let relays = relays.split(' ').collect();
         let route = directory.route(&directory.routes("b1", &relays), "c1");
-        assert_eq!(route.is_some(), directory.reachable("b1", &relays).contains("c1"));
+        assert_eq!(route.is_some(), directory.reachable_servers("b1", &relays).contains("c1"));
         route.map(|route| route.through.join(" "))
     }
 
@@ -198,8 +209,11 @@ mod tests {
         assert_eq!(route(&directory, "b2 a1").as_deref(), Some("b2 a1 c1"));
         assert_eq!(route(&directory, "b2 a2"), None);
         // Only `c1` reports that its connection to `a1` is closed, which is enough to remove the route.
-        assert!(directory.store_notice(notice("c1", 2, &[("a2", 50)])));
-        assert!(!directory.store_notice(notice("c1", 1, &[("a1", 200), ("a2", 50)])), "the notice is older");
+        assert!(directory.store_connection_list(connection_list("c1", 2, &[("a2", 50)])));
+        assert!(
+            !directory.store_connection_list(connection_list("c1", 1, &[("a1", 200), ("a2", 50)])),
+            "the notice is older"
+        );
         assert_eq!(route(&directory, "b2 a1"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! A server's identity in the WAN pool, and the order of updates about it.
+//! A server's identity in the WAN pool, and the rule that decides which of two updates about a server is newer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,11 +7,13 @@ use std::sync::Arc;
 use foca::{Identity, Incarnation, Member, State};
 use serde::{Deserialize, Serialize};
 
-/// The tag that marks a tombstone as pruned, so that member lists omit the server. Version 0.6 still lists a pruned
-/// server, with the status "left".
+/// The tag of a pruned server. Such a server has left the pool and is omitted from member lists. Version 0.6 still
+/// lists it, with the status "left".
 const PRUNED_TAG: &str = "pruned";
 
-/// A server of any datacenter. Whenever one of its fields changes, its generation (`life`) changes too.
+/// A member of the WAN pool: a server in the local datacenter or in a remote one.
+///
+/// The field `life` acts as the version number of this record. It must change whenever any other field changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
     /// The node name and the datacenter: `n1.dc1`.
@@ -24,7 +26,7 @@ pub struct Server {
     pub id: Arc<str>,
     /// The advertised WAN address.
     pub address: SocketAddr,
-    /// Whether the server left gracefully or was forced to leave.
+    /// Whether the server has left the pool, either by itself or because it was forced to.
     pub leaves: bool,
     /// The gossip tags.
     pub tags: Arc<BTreeMap<String, String>>,
@@ -32,7 +34,7 @@ pub struct Server {
 
 impl Server {
     /// The update that marks this server as left. With `prune`, it also removes the server from member lists.
-    pub(super) fn tombstone(&self, prune: bool) -> Member<Server> {
+    pub(super) fn departure_update(&self, prune: bool) -> Member<Server> {
         let mut left = Server { life: self.life.saturating_add(1), leaves: true, ..self.clone() };
         if prune {
             Arc::make_mut(&mut left.tags).insert(PRUNED_TAG.to_owned(), "1".to_owned());
@@ -41,7 +43,7 @@ impl Server {
     }
 
     /// Whether the server runs version 0.6 or earlier. Those versions set no version tag.
-    pub fn is_legacy(&self) -> bool {
+    pub fn is_version_0_6_or_older(&self) -> bool {
         !self.tags.contains_key("lictor")
     }
 
@@ -69,7 +71,7 @@ impl Identity for Server {
 /// The sort key that orders the updates about one server. The update with the greatest key wins. The fields are
 /// compared in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Revision {
+pub(super) struct MemberVersion {
     life: u64,
     leaves: bool,
     is_down: bool,
@@ -77,10 +79,10 @@ pub(super) struct Revision {
     is_suspect: bool,
 }
 
-impl Revision {
-    pub fn of(member: &Member<Server>) -> Revision {
+impl MemberVersion {
+    pub fn of(member: &Member<Server>) -> MemberVersion {
         let is_down = member.state() == State::Down;
-        Revision {
+        MemberVersion {
             life: member.id().life,
             leaves: member.id().leaves,
             is_down,

@@ -1,8 +1,8 @@
 //! The gossip and state sync formats of the WAN pool. Version 0.6 reads and writes both.
 //!
 //! ```text
-//! gossip (foca's format)  header, member count (u16), members, then notices that each follow their length (u16)
-//! state sync              an Exchange, then an optional digest that 0.6 ignores
+//! gossip (foca's format)  header, member count (u16), members, connection lists (each with a u16 length prefix)
+//! state sync              members, connection lists, then an optional digest that 0.6 ignores
 //! ```
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use foca::{Header, Member, Message, State};
 use serde::{Deserialize, Serialize};
 
-use super::{ConnectionListNotice, Server};
+use super::{ConnectionList, Server};
 use crate::digest::Digest;
 
 /// The size limit of a gossip message, in bytes. Each message has its own stream, so it need not fit in a datagram.
@@ -18,15 +18,15 @@ pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// A server's whole view of the pool, or some updates to that view.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Exchange {
-    /// The members. In a whole view, the sender is last.
+pub struct PoolUpdates {
+    /// The members. When a server sends its whole view of the pool, it lists itself last.
     pub members: Vec<Member<Server>>,
-    /// The connection lists.
-    pub notices: Vec<ConnectionListNotice>,
+    /// The connection lists. Each one says which WAN connections one server has.
+    pub notices: Vec<ConnectionList>,
 }
 
-impl Exchange {
-    /// Whether the exchange contains no updates.
+impl PoolUpdates {
+    /// Whether there are no members and no connection lists.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty() && self.notices.is_empty()
     }
@@ -41,7 +41,7 @@ impl Exchange {
         *Digest::of(&to_bytes(&summary)).as_bytes()
     }
 
-    /// Encodes a state sync message, with the digest of the sender's whole view.
+    /// Encodes a state sync message. `digest` covers everything that the sender knows about the pool.
     pub fn encode(&self, digest: Option<[u8; 32]>) -> Vec<u8> {
         let mut bytes = to_bytes(self);
         bytes.extend(digest.iter().flatten());
@@ -52,7 +52,7 @@ impl Exchange {
     ///
     /// # Errors
     /// The message is malformed.
-    pub fn decode(bytes: &[u8]) -> Result<(Exchange, Option<[u8; 32]>), postcard::Error> {
+    pub fn decode(bytes: &[u8]) -> Result<(PoolUpdates, Option<[u8; 32]>), postcard::Error> {
         let (exchange, rest) = postcard::take_from_bytes(bytes)?;
         Ok((exchange, rest.first_chunk().copied()))
     }
@@ -62,13 +62,13 @@ pub(super) fn to_bytes(value: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).expect("strings, numbers and collections can be serialized")
 }
 
-/// Decodes a gossip message; `None` if it is malformed. Skips notices in an unknown format.
-pub(super) fn decode_gossip(bytes: &[u8]) -> Option<(Header<Server>, Exchange)> {
+/// Decodes a gossip message; `None` if it is malformed. Skips connection lists in an unknown format.
+pub(super) fn decode_gossip(bytes: &[u8]) -> Option<(Header<Server>, PoolUpdates)> {
     if bytes.len() > MESSAGE_BYTES_MAX {
         return None;
     }
     let (header, mut rest) = postcard::take_from_bytes::<Header<Server>>(bytes).ok()?;
-    let mut updates = Exchange::default();
+    let mut updates = PoolUpdates::default();
     if !rest.is_empty() && header.message != Message::Broadcast {
         for _ in 0..take_u16(&mut rest)? {
             let member;
@@ -91,7 +91,7 @@ fn take_u16(bytes: &mut &[u8]) -> Option<usize> {
 
 /// Encodes updates, splitting them across as many gossip messages as necessary. An update that is too large for one
 /// message is skipped; the state sync delivers it instead.
-pub(super) fn encode_gossip(header: &Header<Server>, updates: &Exchange) -> Vec<Vec<u8>> {
+pub(super) fn encode_gossip(header: &Header<Server>, updates: &PoolUpdates) -> Vec<Vec<u8>> {
     let header = to_bytes(header);
     let capacity = MESSAGE_BYTES_MAX.saturating_sub(header.len() + size_of::<u16>());
     let members = updates.members.iter().map(|member| (1_u16, to_bytes(member)));

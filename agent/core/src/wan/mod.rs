@@ -1,15 +1,15 @@
-//! WAN federation rules: membership, connections and routes between the servers of datacenters that are federated as
-//! equals.
+//! WAN federation rules: membership, connections and routes between the servers of federated datacenters. Unlike a hub
+//! and its sites, these datacenters are equals.
 //!
 //! ```text
-//! member.rs     a server's identity, and the order of updates about it
-//! pool.rs       membership and failure detection, using foca
-//! flood.rs      which updates to send to which neighbor
-//! message.rs    the gossip and state sync formats
-//! directory.rs  routes through other servers, from their connection lists
-//! dialing.rs    which connections this server opens
-//! redial.rs     when this server dials again
-//! cache.rs      responses of remote datacenters, and when they are written to disk
+//! member.rs          a server's identity, and the order of updates about it
+//! pool.rs            membership and failure detection, using foca
+//! update_flooder.rs  which updates to send to which neighbor
+//! message.rs         the gossip and state sync formats
+//! directory.rs       routes through other servers, computed from the connections that each server announces
+//! dialing.rs         which connections this server opens
+//! redial.rs          when this server dials again
+//! cache.rs           responses of remote datacenters, and when they are written to disk
 //! ```
 //!
 //! A datacenter behind NAT is reached through a server to which that datacenter has opened a connection. Because such
@@ -18,7 +18,6 @@
 pub mod cache;
 pub mod dialing;
 pub mod directory;
-mod flood;
 mod member;
 mod message;
 pub mod pool;
@@ -26,9 +25,10 @@ mod redial;
 #[cfg(test)]
 mod simulated_tests;
 pub mod target;
+mod update_flooder;
 
-pub use dialing::{DialReason, DialSchedule, Outcome, Target};
-pub use directory::{ConnectionListNotice, Directory, WanRoute};
+pub use dialing::{DialOutcome, DialReason, DialSchedule, DialTarget};
+pub use directory::{ConnectionDirectory, ConnectionList, WanRoute};
 pub use member::Server;
-pub use message::Exchange;
+pub use message::PoolUpdates;
 pub use pool::{Input, Output, Pool};

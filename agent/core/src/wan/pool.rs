@@ -2,7 +2,7 @@
 //!
 //! The pool detects failures through its connections, which have keepalives: a server is marked as failed when no chain
 //! of connections reaches it. foca's probes are only an infrequent end-to-end check, which keeps an idle pool cheap.
-//! Updates travel only between directly connected servers, called neighbors (`flood.rs`).
+//! Updates travel only between directly connected servers, called neighbors (`update_flooder.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::{NonZeroU8, NonZeroU32, NonZeroUsize};
@@ -16,11 +16,11 @@ use foca::{
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::directory::{ConnectionListNotice, Directory, WanRoute, WanRoutes};
-use super::flood::Flood;
-use super::member::Revision;
+use super::directory::{ConnectionDirectory, ConnectionList, WanRoute, WanRoutes};
+use super::member::MemberVersion;
 use super::message::{MESSAGE_BYTES_MAX, decode_gossip, encode_gossip, to_bytes};
-use super::{Exchange, Server};
+use super::update_flooder::UpdateFlooder;
+use super::{PoolUpdates, Server};
 use crate::Instant;
 
 /// How long a failed or left server stays listed.
@@ -33,13 +33,13 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// restarted hub.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The minimum time between batches of updates is this value times the number of neighbors, capped at
-/// `BATCH_INTERVAL_MAX`.
-const BATCH_INTERVAL_PER_NEIGHBOR: Duration = Duration::from_millis(25);
-const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// How long to pause after a batch of updates, for each neighbor that the batch was sent to. For example, a batch to 4
+/// neighbors is followed by a pause of 100 ms. The pause is capped at `BATCH_PAUSE_MAX`.
+const BATCH_PAUSE_PER_NEIGHBOR: Duration = Duration::from_millis(25);
+const BATCH_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Whether a datacenter is excluded from the pool, because it was removed or uses a site connection.
-pub type IsExcluded<'a> = &'a dyn Fn(&str) -> bool;
+pub type DatacenterExclusionFn<'a> = &'a dyn Fn(&str) -> bool;
 
 /// An event for the pool.
 #[derive(Debug)]
@@ -48,8 +48,8 @@ pub enum Input {
     Tick,
     /// A gossip message from another member.
     Message(Vec<u8>),
-    /// Another member's whole view.
-    Exchange(Exchange),
+    /// Everything that another member knows about the pool, received in a state sync.
+    Exchange(PoolUpdates),
     /// This server's connections, each with its round-trip time in microseconds.
     Links(BTreeMap<Arc<str>, u32>),
     /// Makes this server leave gracefully. The pool ignores later inputs, so that the server does not refute its own
@@ -62,8 +62,10 @@ pub enum Input {
         /// Whether to remove the server from member lists too.
         prune: bool,
     },
-    /// Sends an empty message to a neighbor to prompt a response. If a version 0.6 neighbor has marked this server as
-    /// failed, it reports that status only in response to a message.
+    /// Makes this server send an empty message to the named neighbor, to prompt a response.
+    ///
+    /// This is needed for neighbors that run version 0.6. If such a neighbor has marked this server as failed, it says
+    /// so only in a response.
     Poll(Arc<str>),
     /// The set of excluded datacenters may have changed.
     ExclusionsChanged,
@@ -83,9 +85,10 @@ pub enum Output {
     Up(Server),
     /// A server has failed or left.
     Gone(Server),
-    /// The last server of this datacenter was pruned.
-    Pruned(Arc<str>),
-    /// This server has a new generation. The caller syncs state with its neighbors.
+    /// The named datacenter is no longer in the member list, because its last server was pruned.
+    DatacenterPruned(Arc<str>),
+    /// This server has rejoined the pool under a higher generation number. The caller must sync state with its
+    /// neighbors.
     Rejoined,
 }
 
@@ -106,15 +109,15 @@ pub struct Pool {
     /// This server's incarnation, which foca reveals only in its messages.
     incarnation: Incarnation,
     timers: BTreeMap<Instant, Vec<Timer<Server>>>,
-    directory: Directory,
-    /// This server's connection list.
-    notice: ConnectionListNotice,
+    directory: ConnectionDirectory,
+    /// This server's own WAN connections, as announced to the pool.
+    own_connections: ConnectionList,
     /// The best routes from this server, computed on demand.
     routes: Option<WanRoutes>,
     /// The time at which each unreachable member will be marked as failed, by name and generation.
     unreachable: BTreeMap<(Arc<str>, u64), Instant>,
-    flood: Flood,
-    /// The earliest time for the next batch.
+    flood: UpdateFlooder,
+    /// The earliest time at which the next batch of updates may be sent to the neighbors.
     batch_at: Instant,
     has_updates: bool,
     has_left: bool,
@@ -126,16 +129,17 @@ impl std::fmt::Debug for Pool {
     }
 }
 
-/// Collects the effects of one step.
+/// Collects the outputs, messages and timers that one call of `Pool::step` produces.
 #[derive(Default)]
-struct Effects {
+struct StepEffects {
     outputs: Vec<Output>,
-    /// foca's messages, before they are filtered.
+    /// The messages that foca wants to send. `Pool::emit_foca_messages` drops some of them and turns the rest into
+    /// outputs.
     messages: Vec<Vec<u8>>,
     timers: Vec<(Duration, Timer<Server>)>,
 }
 
-impl Runtime<Server> for &mut Effects {
+impl Runtime<Server> for &mut StepEffects {
     fn notify(&mut self, notification: Notification<'_, Server>) {
         if let Notification::MemberUp(server) = notification {
             self.outputs.push(Output::Up(server.clone()));
@@ -171,14 +175,14 @@ impl Pool {
     /// Creates a pool without other members. `seed` decides the order of probes.
     pub fn new(me: Server, seed: u64) -> Pool {
         Pool {
-            notice: ConnectionListNotice { of: Arc::clone(&me.name), version: 0, links: BTreeMap::new() },
+            own_connections: ConnectionList { of: Arc::clone(&me.name), version: 0, links: BTreeMap::new() },
             foca: Foca::new(me, foca_config(), StdRng::seed_from_u64(seed), PostcardCodec),
             incarnation: 0,
             timers: BTreeMap::new(),
-            directory: Directory::default(),
+            directory: ConnectionDirectory::default(),
             routes: None,
             unreachable: BTreeMap::new(),
-            flood: Flood::default(),
+            flood: UpdateFlooder::default(),
             batch_at: Instant::START,
             has_updates: false,
             has_left: false,
@@ -193,10 +197,10 @@ impl Pool {
     /// When the next [`Input::Tick`] is due.
     pub fn deadline(&self) -> Option<Instant> {
         let timer = self.timers.keys().next().copied();
-        timer.into_iter().chain(self.batch_deadline()).min().filter(|_| !self.has_left)
+        timer.into_iter().chain(self.next_batch_deadline()).min().filter(|_| !self.has_left)
     }
 
-    fn batch_deadline(&self) -> Option<Instant> {
+    fn next_batch_deadline(&self) -> Option<Instant> {
         if self.has_updates { Some(self.batch_at) } else { self.unreachable.values().min().copied() }
     }
 
@@ -213,13 +217,13 @@ impl Pool {
     }
 
     /// Returns this server's whole view of the pool.
-    pub fn full_membership_view(&self) -> Exchange {
+    pub fn full_membership_view(&self) -> PoolUpdates {
         let me = match self.has_left {
-            true => self.me().tombstone(false),
+            true => self.me().departure_update(false),
             false => Member::new(self.me().clone(), self.incarnation, State::Alive),
         };
         let members = self.foca.iter_membership_state().cloned().chain([me]).collect();
-        Exchange { members, notices: self.directory.notices().collect() }
+        PoolUpdates { members, notices: self.directory.connection_lists().collect() }
     }
 
     /// Returns the best route to a server, using only live members as relays.
@@ -232,19 +236,20 @@ impl Pool {
         self.foca.iter_members().map(|member| &*member.id().name).collect()
     }
 
-    /// Handles an input and everything that is due at `now`. An error describes an invalid message.
+    /// Handles an input and everything that is due at `now`. Returns the outputs, together with an error if a received
+    /// message was invalid.
     pub fn step(
         &mut self,
         now: Instant,
         input: Input,
-        is_excluded: IsExcluded<'_>,
+        is_excluded: DatacenterExclusionFn<'_>,
     ) -> (Vec<Output>, Result<(), foca::Error>) {
         if self.has_left {
             return (Vec::new(), Ok(()));
         }
-        let (mut effects, life) = (Effects::default(), self.me().life);
+        let (mut effects, life) = (StepEffects::default(), self.me().life);
         self.has_updates |= !matches!(input, Input::Tick);
-        let mut result = self.handle(input, is_excluded, &mut effects);
+        let mut result = self.handle_input(input, is_excluded, &mut effects);
         while let Some(due) = self.timers.first_entry().filter(|due| *due.key() <= now) {
             self.has_updates = true;
             for timer in due.remove() {
@@ -252,14 +257,15 @@ impl Pool {
             }
         }
         if self.me().life != life {
-            // This server has a new generation. Announce its connections again, because other servers may have ignored
-            // the connection lists of the previous generation.
+            // This server has rejoined the pool, which gives it a new identity with a higher generation number
+            // (`life`). Reset foca's incarnation counter. Also send the list of this server's WAN connections again,
+            // because other servers may have ignored the lists that it sent under the old identity.
             self.incarnation = 0;
-            self.announce_links();
+            self.announce_own_connections();
             effects.outputs.push(Output::Rejoined);
         }
-        self.filter_messages(&mut effects);
-        if self.has_left || self.batch_deadline().is_some_and(|at| at <= now) {
+        self.emit_foca_messages(&mut effects);
+        if self.has_left || self.next_batch_deadline().is_some_and(|at| at <= now) {
             result = result.and(self.mark_unreachable_servers_failed(now, &mut effects));
             self.send_batch(now, is_excluded, &mut effects);
         }
@@ -272,18 +278,23 @@ impl Pool {
         (effects.outputs, result)
     }
 
-    fn handle(&mut self, input: Input, is_excluded: IsExcluded<'_>, effects: &mut Effects) -> Result<(), foca::Error> {
+    fn handle_input(
+        &mut self,
+        input: Input,
+        is_excluded: DatacenterExclusionFn<'_>,
+        effects: &mut StepEffects,
+    ) -> Result<(), foca::Error> {
         match input {
             Input::Tick => {}
             Input::Message(bytes) => self.receive(&bytes, is_excluded, effects)?,
             Input::Exchange(view) => {
                 let Some(source) = view.members.last().map(|sender| sender.id().name.clone()) else { return Ok(()) };
-                self.supersede_own_identities(view.members.iter().map(Member::id), effects)?;
-                self.merge(view, &source, is_excluded, effects)?;
+                self.raise_own_generation_above(view.members.iter().map(Member::id), effects)?;
+                self.merge_updates(view, &source, is_excluded, effects)?;
             }
             Input::Links(links) => {
-                self.notice.links = links;
-                self.announce_links();
+                self.own_connections.links = links;
+                self.announce_own_connections();
             }
             Input::Poll(name) => {
                 if let Some((to, _)) = self.members().find(|(server, _)| server.name == name) {
@@ -295,36 +306,47 @@ impl Pool {
             Input::Leave => self.has_left = true,
             Input::ForceLeave { name, prune } => {
                 let named = self.members().filter(|(server, _)| server.name == name);
-                self.apply(named.map(|(server, _)| server.tombstone(prune)).collect(), effects)?;
+                self.apply(named.map(|(server, _)| server.departure_update(prune)).collect(), effects)?;
             }
             Input::ExclusionsChanged => {
                 let excluded = self.members().filter(|(server, _)| is_excluded(&server.datacenter));
-                self.apply(excluded.map(|(server, _)| server.tombstone(true)).collect(), effects)?;
+                self.apply(excluded.map(|(server, _)| server.departure_update(true)).collect(), effects)?;
             }
         }
         Ok(())
     }
 
     /// Merges the updates in a gossip message, and passes a probe or its response on to foca.
-    fn receive(&mut self, bytes: &[u8], is_excluded: IsExcluded<'_>, effects: &mut Effects) -> Result<(), foca::Error> {
+    fn receive(
+        &mut self,
+        bytes: &[u8],
+        is_excluded: DatacenterExclusionFn<'_>,
+        effects: &mut StepEffects,
+    ) -> Result<(), foca::Error> {
         let (header, mut updates) = decode_gossip(bytes).ok_or(foca::Error::MalformedPacket)?;
         if is_excluded(&header.src.datacenter) {
             return Ok(());
         }
-        // An update may contain another identity with this server's name. Supersede that identity only if it has left.
-        // Otherwise two live servers with the same name would keep raising their generations to supersede each other.
-        self.supersede_own_identities(updates.members.iter().map(Member::id).filter(|server| server.leaves), effects)?;
+        // The message may claim that a server with our name has left the pool. We are running, so raise our generation
+        // number to make our own record win. Do not do that if the other record is alive. It may belong to a second
+        // server with the same name, and the two would keep outbidding each other forever.
+        self.raise_own_generation_above(
+            updates.members.iter().map(Member::id).filter(|server| server.leaves),
+            effects,
+        )?;
         updates.members.insert(0, Member::new(header.src.clone(), header.src_incarnation, State::Alive));
-        self.merge(updates, &header.src.name, is_excluded, effects)?;
+        self.merge_updates(updates, &header.src.name, is_excluded, effects)?;
         if header.message == Message::Gossip { Ok(()) } else { self.foca.handle_data(&to_bytes(&header), effects) }
     }
 
-    /// Makes this server's generation higher than that of every other identity in `known` with the same name. An
-    /// earlier identity can have a higher generation if the clock has since been set back.
-    fn supersede_own_identities<'a>(
+    /// Makes sure that this server's own record wins over every other record with its name in `known`.
+    ///
+    /// The record with the highest generation number (`life`) wins, so this raises that number if necessary. For
+    /// example, a record from an earlier run can have a higher number if the clock has since been set back.
+    fn raise_own_generation_above<'a>(
         &mut self,
         known: impl Iterator<Item = &'a Server>,
-        effects: &mut Effects,
+        effects: &mut StepEffects,
     ) -> Result<(), foca::Error> {
         let me = self.me().clone();
         match known.filter(|server| server.name == me.name && **server != me).map(|server| server.life).max() {
@@ -335,16 +357,16 @@ impl Pool {
         }
     }
 
-    fn merge(
+    fn merge_updates(
         &mut self,
-        updates: Exchange,
+        updates: PoolUpdates,
         source: &Arc<str>,
-        is_excluded: IsExcluded<'_>,
-        effects: &mut Effects,
+        is_excluded: DatacenterExclusionFn<'_>,
+        effects: &mut StepEffects,
     ) -> Result<(), foca::Error> {
-        self.flood.receive(&updates, source);
+        self.flood.record_received(&updates, source);
         for notice in updates.notices {
-            if notice.of != self.notice.of && self.directory.store_notice(notice) {
+            if notice.of != self.own_connections.of && self.directory.store_connection_list(notice) {
                 self.routes = None;
             }
         }
@@ -360,21 +382,24 @@ impl Pool {
     fn filter_member_update(
         &mut self,
         update: Member<Server>,
-        is_excluded: IsExcluded<'_>,
-        effects: &mut Effects,
+        is_excluded: DatacenterExclusionFn<'_>,
+        effects: &mut StepEffects,
     ) -> Option<Member<Server>> {
         let (server, is_down) = (update.id(), update.state() == State::Down);
         if server.name == self.me().name {
             return (server == self.me()).then_some(update);
         }
         let known = self.foca.iter_membership_state().find(|known| known.id().name == server.name);
-        if known.is_some_and(|known| Revision::of(known) >= Revision::of(&update)) {
+        if known.is_some_and(|known| MemberVersion::of(known) >= MemberVersion::of(&update)) {
             return None;
         }
         if !server.is_pruned() && is_excluded(&server.datacenter) {
-            // Prune a server of an excluded datacenter only if the server is down. A live server is still connected to
-            // another datacenter, and would refute every tombstone.
-            return is_down.then(|| server.tombstone(true));
+            // The server's datacenter no longer belongs in this pool. If the server is down, remove it from the member
+            // lists.
+            //
+            // Removing a live server would not work. It is still connected to some other datacenter, so the removal
+            // would reach it, and it would respond by announcing that it is alive. So just ignore the update.
+            return is_down.then(|| server.departure_update(true));
         }
         let is_known = known.is_some_and(|known| known.id() == server);
         if is_down && is_known && !server.leaves && self.route(&server.name).is_some() {
@@ -388,19 +413,21 @@ impl Pool {
         Some(update)
     }
 
-    fn apply(&mut self, updates: Vec<Member<Server>>, effects: &mut Effects) -> Result<(), foca::Error> {
+    fn apply(&mut self, updates: Vec<Member<Server>>, effects: &mut StepEffects) -> Result<(), foca::Error> {
         let pruned = updates.iter().map(Member::id).filter(|server| server.is_pruned());
         let mut datacenters: BTreeSet<_> = pruned.map(|server| Arc::clone(&server.datacenter)).collect();
         self.foca.apply_many(updates.into_iter(), false, &mut *effects)?;
         datacenters.retain(|name| self.members().all(|(server, _)| server.datacenter != *name));
-        effects.outputs.extend(datacenters.into_iter().map(Output::Pruned));
+        effects.outputs.extend(datacenters.into_iter().map(Output::DatacenterPruned));
         Ok(())
     }
 
-    fn announce_links(&mut self) {
-        // A new generation's notice versions must exceed all versions that the previous generation sent.
-        self.notice.version = self.notice.version.saturating_add(1).max(self.me().life << 20);
-        self.directory.store_notice(self.notice.clone());
+    fn announce_own_connections(&mut self) {
+        // Other servers accept a connection list only if its version is higher than the last one, even after this
+        // server restarts or rejoins. The `life` counter increases on both occasions, so use it as the high bits of the
+        // version.
+        self.own_connections.version = self.own_connections.version.saturating_add(1).max(self.me().life << 20);
+        self.directory.store_connection_list(self.own_connections.clone());
         self.routes = None;
     }
 
@@ -408,20 +435,22 @@ impl Pool {
         Header { src: self.me().clone(), src_incarnation: self.incarnation, dst: to.clone(), message }
     }
 
-    /// Turns foca's messages into `Output::Send`, and records this server's incarnation from their headers. Drops these
-    /// messages:
+    /// Turns the messages that foca wants to send into `Output::Send`. Also records this server's incarnation from
+    /// their headers.
     ///
-    /// - gossip to random members, because flooding replaces it;
-    /// - failure notifications (`TurnUndead`) to members that are still active;
+    /// These messages are dropped:
+    ///
+    /// - gossip to random members, because updates are sent to the neighbors instead;
+    /// - `TurnUndead` ("you are marked as failed"), if the recipient is not actually marked as failed;
     /// - messages whose header cannot be decoded.
-    fn filter_messages(&mut self, effects: &mut Effects) {
+    fn emit_foca_messages(&mut self, effects: &mut StepEffects) {
         for bytes in std::mem::take(&mut effects.messages) {
             let Ok(header) = postcard::from_bytes::<Header<Server>>(&bytes) else { continue };
             if header.src == *self.me() {
                 self.incarnation = header.src_incarnation;
             }
-            // foca 2.0 sends a failure notification even to a suspected member that has refuted the suspicion in time.
-            // Detect such a notification, so that it can be dropped.
+            // foca 2.0 sends `TurnUndead` ("you are marked as failed") even to a member that has refuted the suspicion
+            // in time. That message is wrong, so drop it.
             let is_refuted = header.message == Message::TurnUndead
                 && self.foca.iter_members().any(|member| *member.id() == header.dst);
             if header.message != Message::Gossip && !is_refuted {
@@ -430,9 +459,9 @@ impl Pool {
         }
     }
 
-    fn mark_unreachable_servers_failed(&mut self, now: Instant, effects: &mut Effects) -> Result<(), foca::Error> {
+    fn mark_unreachable_servers_failed(&mut self, now: Instant, effects: &mut StepEffects) -> Result<(), foca::Error> {
         let previous = std::mem::take(&mut self.unreachable);
-        let reachable = self.directory.reachable(&self.me().name, &self.live_names());
+        let reachable = self.directory.reachable_servers(&self.me().name, &self.live_names());
         let mut failed = Vec::new();
         for server in self.foca.iter_members().map(Member::id).filter(|server| !reachable.contains(&server.name)) {
             let key = (Arc::clone(&server.name), server.life);
@@ -444,14 +473,16 @@ impl Pool {
         self.apply(failed, effects)
     }
 
-    fn send_batch(&mut self, now: Instant, is_excluded: IsExcluded<'_>, effects: &mut Effects) {
-        // A neighbor that is marked as down receives updates too, so that the neighbor can refute its failure.
-        let is_neighbor =
-            |server: &&Server| self.notice.links.contains_key(&server.name) && !is_excluded(&server.datacenter);
+    fn send_batch(&mut self, now: Instant, is_excluded: DatacenterExclusionFn<'_>, effects: &mut StepEffects) {
+        // Send updates to every directly connected server, even one that is marked as failed, so that it can learn of
+        // that status and refute it.
+        let is_neighbor = |server: &&Server| {
+            self.own_connections.links.contains_key(&server.name) && !is_excluded(&server.datacenter)
+        };
         let neighbors = self.foca.iter_membership_state().map(Member::id).filter(is_neighbor).cloned().collect();
         let batch = self.flood.take_updates_for_neighbors(now, &self.full_membership_view(), neighbors);
         let count = u32::try_from(batch.len()).unwrap_or(u32::MAX).max(1);
-        self.batch_at = now + (BATCH_INTERVAL_PER_NEIGHBOR * count).min(BATCH_INTERVAL_MAX);
+        self.batch_at = now + (BATCH_PAUSE_PER_NEIGHBOR * count).min(BATCH_PAUSE_MAX);
         self.has_updates = false;
         for (to, updates) in batch {
             let messages = encode_gossip(&self.header(&to, Message::Gossip), &updates);

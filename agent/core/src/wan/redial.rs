@@ -12,11 +12,12 @@ use crate::backoff::Backoff;
 pub(super) const DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// The longest delay after a rejection.
-const REJECTED_DELAY_MAX: Duration = Duration::from_secs(15 * 60);
+const DELAY_AFTER_REJECTION_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// For this long after a connection is lost, the delay is at most [`SHORT_OUTAGE_DELAY_MAX`].
+/// For this long after a connection is lost, the delay between dial attempts is at most
+/// [`DELAY_DURING_SHORT_OUTAGE_MAX`].
 const SHORT_OUTAGE_THRESHOLD: Duration = Duration::from_secs(15 * 60);
-const SHORT_OUTAGE_DELAY_MAX: Duration = Duration::from_secs(2);
+const DELAY_DURING_SHORT_OUTAGE_MAX: Duration = Duration::from_secs(2);
 
 /// The consecutive failures of one target.
 #[derive(Clone, Copy, Debug, Default)]
@@ -28,22 +29,22 @@ pub(super) struct RedialBackoff {
 impl RedialBackoff {
     /// The delay after a rejection. `retry_interval` is the setting `retry_interval_wan`.
     pub fn delay_after_rejection(&mut self, retry_interval: Duration) -> Duration {
-        next_delay(&mut self.rejections, REJECTED_DELAY_MAX.max(retry_interval))
+        advance_backoff(&mut self.rejections, DELAY_AFTER_REJECTION_MAX.max(retry_interval))
     }
 
     /// Returns the delay after a failure other than a rejection. `outage` is the time since the last connection was
     /// lost.
     pub fn delay_after_failure(&mut self, retry_interval: Duration, outage: Option<Duration>) -> Duration {
-        let delay = next_delay(&mut self.failures, retry_interval.max(DELAY_MIN));
+        let delay = advance_backoff(&mut self.failures, retry_interval.max(DELAY_MIN));
         if outage.is_some_and(|outage| outage < SHORT_OUTAGE_THRESHOLD) {
-            delay.min(SHORT_OUTAGE_DELAY_MAX)
+            delay.min(DELAY_DURING_SHORT_OUTAGE_MAX)
         } else {
             delay
         }
     }
 }
 
-fn next_delay(count: &mut u32, maximum: Duration) -> Duration {
+fn advance_backoff(count: &mut u32, maximum: Duration) -> Duration {
     let delay = Backoff::new(DELAY_MIN, maximum).delay_after_doublings(*count);
     *count = count.saturating_add(1);
     delay

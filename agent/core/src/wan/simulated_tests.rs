@@ -23,24 +23,24 @@ type Name = Arc<str>;
 const WAN_RTT_MS: u64 = 100;
 
 /// How long the pool may take to converge after a change.
-const CONVERGENCE_TIME: Duration = Duration::from_secs(90);
+const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
 enum Event {
     /// A message arrives at the first server in `through`, which forwards the message along the rest of the route.
     Arrive { through: Vec<Name>, bytes: Vec<u8> },
-    /// A server's deadline may have passed.
+    /// A timer for a server's `Pool::deadline`. It is ignored if the deadline has since been postponed.
     Due(Name),
     /// A server observes which of its connections are up.
     Notice(Name),
     /// A write for another datacenter is in flight.
-    Write(Write),
+    Write(WriteInTransit),
 }
 
 /// A write in transit. `passed` lists the servers that the write has reached so far, and `through` is the rest of its
 /// route.
 #[derive(Debug)]
-struct Write {
+struct WriteInTransit {
     number: usize,
     passed: Vec<Name>,
     through: Vec<Name>,
@@ -52,10 +52,10 @@ struct World {
     now: Instant,
     random: SplitMix64,
     pools: BTreeMap<Name, Pool>,
-    /// The possible connections, each with the smaller name first.
+    /// The pairs of servers that can connect to each other. The two names of a pair are sorted.
     cables: BTreeSet<(Name, Name)>,
     cut: BTreeSet<(Name, Name)>,
-    /// The connections that each server has observed and has used for a state sync.
+    /// For each server, the neighbors that it has already detected and synced state with.
     noticed: BTreeMap<Name, BTreeSet<Name>>,
     events: BinaryHeap<Reverse<(Instant, u64)>>,
     contents: BTreeMap<u64, Event>,
@@ -69,7 +69,7 @@ struct World {
     wan_bytes: usize,
     /// The observed departures. In each pair, the first server has marked the second server as failed or left.
     departures: Vec<(Name, Name)>,
-    /// The datacenter that the hub excludes.
+    /// The datacenter that the hub's servers exclude from the WAN pool.
     excluded: &'static str,
 }
 
@@ -137,14 +137,14 @@ impl World {
     fn start(&mut self, name: &Name) {
         let pool = Pool::new(server(name, self.now), self.random.next_u64());
         self.pools.insert(Arc::clone(name), pool);
-        self.schedule_link_observations(name);
+        self.schedule_connection_checks(name);
     }
 
     fn stop(&mut self, name: &Name) {
         self.pools.remove(name);
         self.noticed.remove(name);
         self.noticed.values_mut().for_each(|links| _ = links.remove(name));
-        self.schedule_link_observations(name);
+        self.schedule_connection_checks(name);
     }
 
     fn has_link(&self, one: &Name, other: &Name) -> bool {
@@ -167,8 +167,9 @@ impl World {
         self.pools.keys().map(|name| (name.clone(), self.neighbors(name))).collect()
     }
 
-    /// Makes the server and its neighbors observe their current connections within 2 seconds.
-    fn schedule_link_observations(&mut self, name: &Name) {
+    /// Schedules connection checks for the server `name` and its possible neighbors. Within 2 seconds, each of them
+    /// detects which of its connections are up.
+    fn schedule_connection_checks(&mut self, name: &Name) {
         self.quiet_since = self.now;
         let ends = self.cables.iter().filter(|(one, other)| one == name || other == name);
         let ends: BTreeSet<Name> = ends.flat_map(|(one, other)| [one.clone(), other.clone()]).collect();
@@ -202,7 +203,7 @@ impl World {
                     self.noticed.remove(name);
                     self.schedule_event_after(Duration::ZERO, Event::Notice(Arc::clone(name)));
                 }
-                Output::Up(_) | Output::Pruned(_) => {}
+                Output::Up(_) | Output::DatacenterPruned(_) => {}
             }
         }
     }
@@ -232,21 +233,22 @@ impl World {
         let others = servers.iter().filter_map(|server| pool.route(server)).map(|route| route.through).collect();
         let number = self.written.len();
         self.written.push(0);
-        self.retry(Write { number, passed: vec![from], through: Vec::new(), others }, false);
+        self.retry_write(WriteInTransit { number, passed: vec![from], through: Vec::new(), others }, false);
     }
 
-    /// Retries a write over its next route, if a retry is safe.
-    fn retry(&mut self, write: Write, may_be_done: bool) {
-        let Write { number, mut passed, mut others, .. } = write;
+    /// Resends a write over the next alternative route. Does nothing if no route is left, or if the write may already
+    /// have been applied (`may_be_done`).
+    fn retry_write(&mut self, write: WriteInTransit, may_be_done: bool) {
+        let WriteInTransit { number, mut passed, mut others, .. } = write;
         passed.truncate(1);
         if is_retryable_request(may_be_done, false) && !others.is_empty() {
             let through = others.remove(0);
-            self.forward(Write { number, passed, through, others });
+            self.forward(WriteInTransit { number, passed, through, others });
         }
     }
 
     /// Forwards a write by one hop. If that fails, the error returns over the same route.
-    fn forward(&mut self, mut write: Write) {
+    fn forward(&mut self, mut write: WriteInTransit) {
         let here = write.passed.last().expect("somebody has it").clone();
         let next = write.through.remove(0);
         if self.has_link(&here, &next) {
@@ -255,7 +257,7 @@ impl World {
             return self.schedule_event_after(Duration::from_millis(ms), Event::Write(write));
         }
         let holds = write.passed.windows(2).all(|ends| self.has_link(&ends[0], &ends[1]));
-        self.retry(write, !holds);
+        self.retry_write(write, !holds);
     }
 
     /// Records that `by` has marked `gone` as failed or left. A reachable server must not be marked as failed once the
@@ -264,7 +266,7 @@ impl World {
         self.departures.push((by.clone(), gone.name.clone()));
         let runs = self.pools.get(&gone.name).is_some_and(|pool| pool.me().life == gone.life);
         if runs
-            && self.now.saturating_since(self.quiet_since) > CONVERGENCE_TIME
+            && self.now.saturating_since(self.quiet_since) > CONVERGENCE_TIME_MAX
             && reachable_servers(&self.links(), by).contains(&gone.name)
         {
             self.wrong.push(format!("{:?}: {by} gave {} up", self.now.since_start(), gone.name));
@@ -298,7 +300,7 @@ impl World {
                     match self.pools.contains_key(here) {
                         // The receiving server has stopped. The caller only sees its connection close, so it must
                         // assume that the write may have been applied.
-                        false => self.retry(write, true),
+                        false => self.retry_write(write, true),
                         true if write.through.is_empty() => self.written[write.number] += 1,
                         true => self.forward(write),
                     }
@@ -385,10 +387,10 @@ fn run_with_faults(seed: u64) -> Vec<String> {
         match world.random.next_below(3) {
             0 => {
                 world.cut.insert(cable.clone());
-                world.schedule_link_observations(&cable.0);
+                world.schedule_connection_checks(&cable.0);
                 world.run(pause);
                 world.cut.remove(&cable);
-                world.schedule_link_observations(&cable.0);
+                world.schedule_connection_checks(&cable.0);
             }
             1 => {
                 world.stop(&victim);
@@ -396,7 +398,7 @@ fn run_with_faults(seed: u64) -> Vec<String> {
                 world.start(&victim);
             }
             _ => {
-                // Restart all hub servers.
+                // Stop all hub servers, and start them again after the pause.
                 (0..2).for_each(|server| world.stop(&server_name(0, server)));
                 world.run(pause);
                 (0..2).for_each(|server| world.start(&server_name(0, server)));
@@ -417,20 +419,20 @@ fn run_with_faults(seed: u64) -> Vec<String> {
 }
 
 #[test]
-fn reachable_servers_stay_alive_and_the_pool_converges() {
+fn the_pool_converges_after_faults_and_marks_no_reachable_server_as_failed() {
     for seed in 0..number_from_environment("SEEDS", 20) as u64 {
         assert_eq!(run_with_faults(seed), Vec::<String>::new(), "seed {seed}");
     }
 }
 
 #[test]
-fn a_server_keeps_the_left_status_after_leaving_gracefully() {
+fn a_server_that_leaves_gracefully_stays_listed_as_left_rather_than_failed() {
     let mut world = World::new(1, 2, 2);
     world.run(Duration::from_secs(20));
     let (gone, other) = (server_name(1, 0), server_name(0, 0));
     world.step(&gone, Input::Leave);
     world.run(Duration::from_secs(5));
-    world.schedule_link_observations(&gone);
+    world.schedule_connection_checks(&gone);
     world.run(Duration::from_secs(60));
     let status = world.pools[&other].members().find(|(server, _)| server.name == gone).map(|(_, status)| status);
     assert_eq!(status, Some(Status::Left));

@@ -25,15 +25,15 @@ impl fmt::Display for RemoteTarget<'_> {
 /// Servers relay errors as text, over HTTP and RPC, and agents of all versions send this same text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("datacenter {0} is offline")]
-pub struct OfflineDatacenter<'a>(pub &'a str);
+pub struct DatacenterOfflineError<'a>(pub &'a str);
 
-impl<'a> OfflineDatacenter<'a> {
+impl<'a> DatacenterOfflineError<'a> {
     /// Decodes the error from a relayed message, to which each relay may have added its own text.
     #[must_use]
-    pub fn decode(message: &'a str) -> Option<OfflineDatacenter<'a>> {
+    pub fn decode(message: &'a str) -> Option<DatacenterOfflineError<'a>> {
         let (before, _) = message.split_once(" is offline")?;
         let (before, name) = before.rsplit_once(' ')?;
-        before.ends_with("datacenter").then_some(OfflineDatacenter(name))
+        before.ends_with("datacenter").then_some(DatacenterOfflineError(name))
     }
 }
 
@@ -43,8 +43,8 @@ mod tests {
 
     #[test]
     fn an_offline_datacenter_error_is_recognized_inside_a_forwarded_error_message() {
-        let error = OfflineDatacenter("shop");
-        assert_eq!(OfflineDatacenter::decode(&format!("500 (hub could not forward: {error})")), Some(error));
-        assert_eq!(OfflineDatacenter::decode("request to datacenter shop failed: the disk is offline"), None);
+        let error = DatacenterOfflineError("shop");
+        assert_eq!(DatacenterOfflineError::decode(&format!("500 (hub could not forward: {error})")), Some(error));
+        assert_eq!(DatacenterOfflineError::decode("request to datacenter shop failed: the disk is offline"), None);
     }
 }

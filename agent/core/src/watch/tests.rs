@@ -1,4 +1,4 @@
-//! Tests for topic matching, from a table of cases and against [`Topic::wakes`] as a model.
+//! Tests for topic matching: a table of cases, and a property test that compares the registry with [`Topic::wakes`].
 
 use proptest::prelude::*;
 
@@ -41,21 +41,21 @@ fn a_change_to_a_topic_wakes_only_matching_subscriptions() {
         (Topic::SESSIONS, Topic::PLUGINS, false),
     ];
     for (touched, watched, expected) in cases {
-        let mut watches = Watches::default();
+        let mut watches = WatchRegistry::default();
         let ticket = watches.subscribe(std::slice::from_ref(&watched));
-        let due = watches.woken_tickets(std::slice::from_ref(&touched));
+        let due = watches.tickets_to_wake(std::slice::from_ref(&touched));
         assert_eq!(due.contains(&ticket), expected, "{touched:?} touched, {watched:?} watched");
     }
 }
 
 #[test]
 fn a_canceled_subscription_leaves_no_entry_in_the_registry() {
-    let mut watches = Watches::default();
+    let mut watches = WatchRegistry::default();
     let topics = [kv_key_topic("a"), kv_prefix_topic("a"), kv_prefix_topic("b"), Topic::Checks];
     let first = watches.subscribe(&topics);
     let second = watches.subscribe(&topics);
     watches.cancel(first, &topics);
-    assert_eq!(watches.woken_tickets(&[kv_key_topic("a")]).into_iter().collect::<Vec<_>>(), [second]);
+    assert_eq!(watches.tickets_to_wake(&[kv_key_topic("a")]).into_iter().collect::<Vec<_>>(), [second]);
     watches.cancel(second, &topics);
     assert!(watches.is_empty() && watches.prefix_lengths.is_empty());
 }
@@ -72,20 +72,20 @@ fn any_topic() -> impl Strategy<Value = Topic> {
 
 proptest! {
     #[test]
-    fn the_registry_wakes_exactly_the_active_subscriptions_that_match_a_changed_topic(
+    fn a_change_wakes_exactly_the_active_subscriptions_that_match_its_topics(
         watched in prop::collection::vec(prop::collection::vec(any_topic(), 1..3), 0..12),
         gone in prop::collection::vec(any::<bool>(), 12),
         touched in prop::collection::vec(any_topic(), 0..4),
     ) {
-        let mut watches = Watches::default();
-        let tickets: Vec<Ticket> = watched.iter().map(|topics| watches.subscribe(topics)).collect();
+        let mut watches = WatchRegistry::default();
+        let tickets: Vec<WatchTicket> = watched.iter().map(|topics| watches.subscribe(topics)).collect();
         for at in (0..watched.len()).filter(|at| gone[*at]) {
             watches.cancel(tickets[at], &watched[at]);
         }
-        let expected: BTreeSet<Ticket> = (0..watched.len())
+        let expected: BTreeSet<WatchTicket> = (0..watched.len())
             .filter(|at| !gone[*at] && watched[*at].iter().any(|topic| touched.iter().any(|change| change.wakes(topic))))
             .map(|at| tickets[at])
             .collect();
-        prop_assert_eq!(watches.woken_tickets(&touched), expected);
+        prop_assert_eq!(watches.tickets_to_wake(&touched), expected);
     }
 }

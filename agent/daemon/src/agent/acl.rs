@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::AccessControl;
-use agent_core::acl::enforcement::{index_when_bootstrap_was_disabled, upgrade_marker_command};
-use agent_core::level::ACLS;
+use agent_core::acl::enforcement::{bootstrap_disabled_at_index, command_to_record_enforcement};
+use agent_core::level::ACLS_LEVEL;
 use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
-use agent_endpoints::acl::{PrimaryOverWan, create_initial_management_token};
+use agent_endpoints::acl::{WanPrimaryClient, create_initial_management_token};
 use agent_endpoints::read::{Consistency, barrier};
 use agent_http::message::ApiError;
 use agent_runtime::durable_file::replace_secret;
@@ -26,48 +26,53 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const BOOTSTRAP_REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The ACL startup steps that need a Raft leader.
-pub(super) struct AclStartup {
-    /// The path of the marker file, if an upgrade is pending. The file is written only after the upgrade is recorded in
-    /// the state.
+pub(super) struct AclInitializer {
+    /// The path of `ACL_UPGRADE_MARKER_FILE`, if that file still has to be written.
+    ///
+    /// This is the case after an upgrade from version 0.6 or earlier. The file is written only after the server has
+    /// recorded in the replicated state whether the datacenter enforced ACLs.
     pending_marker: Option<PathBuf>,
 }
 
-impl AclStartup {
-    /// Detects the first start after an upgrade. Call this before any request is served. `is_member` is whether the
-    /// server already belongs to a cluster.
-    pub(super) async fn prepare(access: &AccessControl, is_member: bool) -> AclStartup {
+impl AclInitializer {
+    /// Detects whether this is the first start after an upgrade from version 0.6 or earlier. Call this before any
+    /// request is served. `is_member` is whether the server already belongs to a cluster.
+    pub(super) async fn prepare(access: &AccessControl, is_member: bool) -> AclInitializer {
         let mut pending_marker = None;
         if let Some(marker) = access.settings.data_dir.as_ref().map(|directory| directory.join(ACL_UPGRADE_MARKER_FILE))
             && tokio::fs::try_exists(&marker).await.is_ok_and(|exists| !exists)
         {
             match is_member && access.settings.may_leave_acls_unenforced() {
                 true => pending_marker = Some(marker),
-                false => write_marker(marker).await,
+                false => write_acl_upgrade_marker(marker).await,
             }
         }
-        access.set_enforcement_check_pending(pending_marker.is_some());
-        AclStartup { pending_marker }
+        access.set_detecting_acl_enforcement(pending_marker.is_some());
+        AclInitializer { pending_marker }
     }
 
-    /// Records a pending upgrade, then installs the configured management token at startup and after each snapshot
-    /// restore. Never returns if ACLs are enabled.
+    /// Installs the configured management token at startup, and again after each snapshot restore. Never returns if
+    /// ACLs are enabled.
+    ///
+    /// On the first start after an upgrade from version 0.6 or earlier, it begins by recording whether the datacenter
+    /// enforced ACLs.
     pub(super) async fn run(self, api: Arc<ServerApi>) {
         if !api.access.settings.enabled {
             return;
         }
-        api.access.set_primary(Box::new(PrimaryOverWan(Arc::downgrade(&api))));
+        api.access.set_primary(Box::new(WanPrimaryClient(Arc::downgrade(&api))));
         if let Some(marker) = self.pending_marker {
-            while let Err(error) = propose_upgrade(&api).await {
+            while let Err(error) = record_acl_state_after_upgrade(&api).await {
                 tracing::debug!(%error, "could not migrate the ACL state after the upgrade; retrying");
                 sleep(RETRY_DELAY).await;
             }
-            api.access.set_enforcement_check_pending(false);
-            write_marker(marker).await;
+            api.access.set_detecting_acl_enforcement(false);
+            write_acl_upgrade_marker(marker).await;
         }
-        api.levels.request_level(ACLS);
+        api.levels.request_level(ACLS_LEVEL);
         loop {
-            // Install the token again after each restore, because a restored snapshot may be from before ACLs were
-            // enabled.
+            // Watch for snapshot restores, which change `Topic::Everything`. A restored snapshot may be from before
+            // ACLs were enabled, so the management token must then be installed again.
             let restored = api.store.watch(&[Topic::Everything]);
             while let Err(error) = create_initial_management_token(&api).await {
                 tracing::debug!(%error, "could not install the initial management token; retrying");
@@ -79,9 +84,9 @@ impl AclStartup {
     }
 }
 
-async fn propose_upgrade(api: &ServerApi) -> Result<(), ApiError> {
+async fn record_acl_state_after_upgrade(api: &ServerApi) -> Result<(), ApiError> {
     barrier(api, Consistency::Default).await?;
-    if let Some(command) = api.store.read(upgrade_marker_command) {
+    if let Some(command) = api.store.read(command_to_record_enforcement) {
         api.write(command).await?;
         barrier(api, Consistency::Default).await?;
     }
@@ -99,7 +104,7 @@ async fn log_bootstrap_reminders(api: &ServerApi) {
         sleep(BOOTSTRAP_REMINDER_INTERVAL).await;
     }
     let settings = &api.access.settings;
-    if settings.primary.is_empty() && api.store.read(index_when_bootstrap_was_disabled).is_none() {
+    if settings.primary.is_empty() && api.store.read(bootstrap_disabled_at_index).is_none() {
         tracing::warn!(
             "ACLs are not bootstrapped: run `lictor acl bootstrap` now, because any caller can run it to get a \
              management token"
@@ -111,7 +116,7 @@ async fn log_bootstrap_reminders(api: &ServerApi) {
     }
 }
 
-async fn write_marker(path: PathBuf) {
+async fn write_acl_upgrade_marker(path: PathBuf) {
     if let Ok(Err(error)) = spawn_blocking(move || replace_secret(&path, b"")).await {
         tracing::warn!(%error, "could not write the ACL upgrade marker file {ACL_UPGRADE_MARKER_FILE} in the data directory");
     }

@@ -14,7 +14,7 @@ use tokio::time::interval;
 
 use super::host_addresses::HostAddressWatcher;
 use crate::config;
-use crate::config::checked::NetworkConfig;
+use crate::config::validated_config::NetworkConfig;
 
 /// The interval for polling the network interfaces. Polling stops once there is a network.
 const INTERFACE_POLL_INTERVAL: Duration = Duration::from_secs(2);

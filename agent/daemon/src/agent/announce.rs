@@ -7,7 +7,7 @@ use agent_dns::mdns::{self, Announcement};
 use agent_endpoints::ServerApi;
 
 use super::host_addresses::HostAddressWatcher;
-use crate::auto_join::server_attributes;
+use crate::auto_join::server_mdns_attributes;
 
 /// Answers multicast DNS queries for this server, whose gossip address is `gossip`. Runs until the future is dropped.
 pub(super) async fn run(api: Arc<ServerApi>, gossip: SocketAddr) {
@@ -15,7 +15,7 @@ pub(super) async fn run(api: Arc<ServerApi>, gossip: SocketAddr) {
         Ok(announcement) => announcement,
         Err(error) => return tracing::error!(%error, "could not announce this server over multicast DNS"),
     };
-    let attributes = || server_attributes(&api.identity.datacenter, api.identity.rpc_port, &api.fleet.hubs());
+    let attributes = || server_mdns_attributes(&api.identity.datacenter, api.identity.rpc_port, &api.fleet.hubs());
     let mut addresses = HostAddressWatcher::listen();
     loop {
         tokio::select! {

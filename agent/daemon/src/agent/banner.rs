@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_banner_name_depends_on_the_executable_name() {
+    fn the_product_name_in_the_banner_depends_on_the_executable_name() {
         let config = Config::dev_for_tests("a");
         for (program, called) in [("consul", "Consul"), ("lictor", "lictor"), ("agent", "lictor")] {
             let first = format!("==> Starting {called} agent...\n");

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use agent_cluster::ca::certificate_file::CertificateFile;
-use agent_cluster::ca::joining::{self, ClockBehindPolicy};
+use agent_cluster::ca::joining::{self, OnCertificateNotYetValid};
 use agent_cluster::ca::server_certificate;
 use agent_cluster::gossip;
 use agent_core::ca::invitation::Invitation;
@@ -20,14 +20,15 @@ impl Settings {
     ///
     /// # Errors
     /// The data directory is unusable, or no server accepted the invitation.
-    pub async fn enroll(&mut self, env: &Env, disks: &dyn Disks) -> Result<(), String> {
+    pub async fn load_or_obtain_certificate(&mut self, env: &Env, disks: &dyn Disks) -> Result<(), String> {
         let Some(data_dir) = &self.config.data_dir else {
             let error = "joining with an invitation requires -data-dir, where the agent stores its certificate";
             return if self.config.gossip.invitation.is_some() { Err(error.to_owned()) } else { Ok(()) };
         };
         let file = CertificateFile::for_agent(data_dir);
         self.issued = file.load().map_err(|error| error.to_string())?;
-        // An agent that uses certificate files or `auto_encrypt` does not need the stored certificate.
+        // The agent needs its stored certificate only if it has no other source: neither certificate files nor
+        // `auto_encrypt`.
         let is_needed = self.config.agent_tls.cert_file.is_empty() && !self.config.agent_tls.asks_for_certificate;
         if let Some(joined) = self.issued.as_ref().filter(|_| is_needed).and_then(joining::datacenter_of)
             && !joined.eq_ignore_ascii_case(&self.identity.datacenter)
@@ -39,7 +40,7 @@ impl Settings {
             ));
         }
         let (None, Some(invitation)) = (&self.issued, &self.config.gossip.invitation) else { return Ok(()) };
-        if self.identity.server && self.conflicts_with_inviting_cluster(disks, invitation).await? {
+        if self.identity.server && self.cluster_conflicts_with_invitation(disks, invitation).await? {
             return Err(format!(
                 "could not join with the invitation: this server has its own cluster, and clusters \
                  cannot be merged. Start the server with an empty data directory instead of {}, and without \
@@ -49,7 +50,8 @@ impl Settings {
             ));
         }
         let accepted =
-            joining::redeem_invitation(env, &self.enrollment_identity(), invitation, ClockBehindPolicy::Wait).await;
+            joining::redeem_invitation(env, &self.enrollment_identity(), invitation, OnCertificateNotYetValid::Wait)
+                .await;
         let credentials = accepted.map_err(|why| format!("could not join with the invitation: {why}"))?;
         gossip::save_keyring(data_dir, &credentials.gossip_keys).map_err(|error| error.to_string())?;
         file.store(&credentials.agent).map_err(|error| error.to_string())?;
@@ -58,9 +60,12 @@ impl Settings {
         Ok(())
     }
 
-    /// Returns `true` if this server would bootstrap a new cluster, or if it belongs to a cluster that did not issue
-    /// `invitation`.
-    async fn conflicts_with_inviting_cluster(
+    /// Whether this server must refuse `invitation`. A server can belong to only one cluster, so it refuses in two
+    /// cases:
+    ///
+    /// - The server has no usable Raft state, and is configured to bootstrap a new cluster.
+    /// - The server already belongs to a cluster, and that cluster did not issue the invitation.
+    async fn cluster_conflicts_with_invitation(
         &self,
         disks: &dyn Disks,
         invitation: &Invitation,
@@ -73,10 +78,11 @@ impl Settings {
             disks.open(self.config.data_dir.as_deref()).await.map_err(|error| AgentError::Disk(error).to_string())?;
         let examined = SurvivingServer::examine(Arc::clone(&disk), &self.identity.node_id).await;
         disk.close().await;
-        // Ignore an unreadable log here, because Raft reports that error when it starts.
+        // Treat an unreadable log like a missing one. Refuse the invitation only if this server is configured to
+        // bootstrap, because it would then start a cluster of its own. Raft reports the read error when it starts.
         let Ok(SurvivingServer { state, others, .. }) = examined else { return Ok(self.elects_itself) };
-        // A server that has been offline since before its cluster's CA was created has no CA in its state. Such a
-        // server belongs to the inviter's cluster if the invitation lists the address of one of its Raft peers.
+        // The state may have no CA to compare: the server may have gone offline before its cluster created one. Compare
+        // addresses instead. If the invitation lists one of the server's Raft peers, it comes from the same cluster.
         let is_listed = |address: SocketAddr| {
             invitation.servers.iter().any(|server| SocketAddr::new(server.address, server.server_port) == address)
         };
@@ -146,9 +152,9 @@ impl Agent {
         https: &PortTlsSettings,
     ) -> Result<(), ConfigError> {
         if self.has_tls_port() {
-            self.api.https_tls.check(https).await?;
+            self.api.https_tls.check_settings(https).await?;
         }
-        self.api.agent_tls.check(agents).await
+        self.api.agent_tls.check_settings(agents).await
     }
 
     /// Switches to the certificates of a new configuration.
@@ -159,8 +165,8 @@ impl Agent {
     ) -> Result<(), String> {
         let tls = &self.api.agent_tls;
         if let Some(server) = self.server()
-            && agents.verifies_without_tls_files()
-            && !tls.settings().verifies_without_tls_files()
+            && agents.has_verify_setting_without_files()
+            && !tls.settings().has_verify_setting_without_files()
         {
             server_certificate::ensure_ca_and_issue_certificate(&server.certificate_issuer())
                 .await
@@ -173,6 +179,6 @@ impl Agent {
     }
 
     fn has_tls_port(&self) -> bool {
-        !self.https.is_empty() || !self.dns.encrypted_addresses().is_empty()
+        !self.https.is_empty() || !self.dns.encrypted_dns_addresses().is_empty()
     }
 }

@@ -26,7 +26,7 @@ pub struct ConfigFileWatcher {
 impl ConfigFileWatcher {
     /// Watches the files of an agent started with the flags `given`. Watches nothing unless `auto_reload_config` is
     /// set.
-    pub fn of(given: &ParsedFlags, config: &Config) -> ConfigFileWatcher {
+    pub fn start(given: &ParsedFlags, config: &Config) -> ConfigFileWatcher {
         let (sender, changed) = mpsc::channel(1);
         let mut watches = JoinSet::new();
         for path in if config.auto_reload { watched_paths(given, config) } else { Vec::new() } {
@@ -48,7 +48,7 @@ impl ConfigFileWatcher {
     }
 
     /// Resolves after a change, once the debounce delay has passed. Cancel safe.
-    pub async fn next(&mut self) {
+    pub async fn wait_for_change(&mut self) {
         if !self.is_due && self.changed.recv().await.is_none() {
             std::future::pending::<()>().await;
         }

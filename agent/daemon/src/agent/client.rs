@@ -1,11 +1,11 @@
-//! The components that only a client agent has. The only such component is the list of known servers.
+//! The part of the agent that only a client has: the list of known servers.
 
 use std::sync::Arc;
 
 use agent_cluster::acl::AccessControl;
 use agent_cluster::ca::renewal;
 use agent_cluster::catalog::Catalog;
-use agent_cluster::client::{self, CatalogViaServers, Servers};
+use agent_cluster::client::{self, ClientAgentCatalog, Servers};
 use agent_cluster::rpc;
 use agent_endpoints::{AgentApi, ClientApi};
 use agent_runtime::env::Env;
@@ -16,18 +16,18 @@ use agent_tls::AgentTls;
 use super::{BackgroundTasks, Settings, certificates};
 
 /// The components of a client agent.
-pub(super) struct ClientParts {
+pub(super) struct ClientComponents {
     pub(super) servers: Arc<Servers>,
 }
 
-impl ClientParts {
-    pub(super) fn open(
+impl ClientComponents {
+    pub(super) fn new(
         settings: &Settings,
         env: &Env,
         metrics: &Arc<Metrics>,
         tls: Arc<AgentTls>,
         access: &Arc<AccessControl>,
-    ) -> ClientParts {
+    ) -> ClientComponents {
         let identity = rpc::PeerIdentity {
             datacenter: settings.identity.datacenter.clone(),
             node: settings.identity.node_name.clone(),
@@ -35,7 +35,7 @@ impl ClientParts {
             tls,
         };
         let pool = rpc::Pool::new(env.clone(), identity).with_metrics(Arc::clone(metrics));
-        ClientParts {
+        ClientComponents {
             servers: Servers::new(
                 env.clone(),
                 pool,
@@ -49,12 +49,12 @@ impl ClientParts {
     }
 
     pub(super) fn catalog(&self) -> Arc<dyn Catalog> {
-        Arc::new(CatalogViaServers(Arc::clone(&self.servers)))
+        Arc::new(ClientAgentCatalog(Arc::clone(&self.servers)))
     }
 
     /// Starts tracking the servers in the LAN pool.
     pub(super) fn start(self, agent: AgentApi, settings: &Settings, running: &mut BackgroundTasks) -> Arc<ClientApi> {
-        let ClientParts { servers } = self;
+        let ClientComponents { servers } = self;
         let (pool, datacenter) = (agent.gossip.clone(), agent.identity.datacenter.clone());
         if settings.issued.is_some() || settings.config.agent_tls.asks_for_certificate {
             let deps = renewal::Deps {

@@ -16,7 +16,7 @@ use agent_local::plugin::Plugins;
 use agent_raft::disk::open::OnDamage;
 use agent_runtime::durable_file::is_disk_shortage;
 use agent_runtime::env::{Env, ListenAddress, SystemClock};
-use agent_runtime::notify::{ServiceManager, State};
+use agent_runtime::notify::{ServiceManager, ServiceState};
 use agent_runtime::telemetry::LogStream;
 use agent_runtime::{crash_guard, crash_log, exhaustion, host_memory, open_files, reexec};
 use tokio::runtime::Runtime;
@@ -30,13 +30,13 @@ use super::{Agent, AgentDependencies, banner};
 use crate::agent::disks::SystemDisks;
 use crate::config::{self, Config, LoadedConfig};
 use crate::release::handover::{Handover, RESTART_EXIT_CODE};
-use crate::release::supervisor::Supervision;
-use crate::release::{UpdateDependencies, update_dependencies};
+use crate::release::supervisor::SupervisorLauncher;
+use crate::release::{UpdaterDependencies, prepare_updater};
 
 /// Runs an agent until it leaves or is stopped. Returns the exit code, which is zero only after a graceful leave.
 /// `program` is the executable's name.
 pub fn run(given: &ParsedFlags, program: &str) -> u8 {
-    let result = load_config(given).and_then(|loaded| match Supervision::if_needed(&loaded.config) {
+    let result = load_config(given).and_then(|loaded| match SupervisorLauncher::new_if_needed(&loaded.config) {
         Some(supervision) => {
             drop(loaded);
             supervision.run()
@@ -53,43 +53,43 @@ fn load_config(given: &ParsedFlags) -> Result<LoadedConfig, String> {
     if !given.positional.is_empty() {
         return Err(format!("Unexpected extra arguments: [{}]", given.positional.join(" ")));
     }
-    config::load(given).map_err(|error| error.with_hints())
+    config::load(given).map_err(|error| error.message_with_hints())
 }
 
 fn run_in_this_process(given: &ParsedFlags, loaded: LoadedConfig, name: &str) -> Result<u8, String> {
-    let (prepared, runtime, log) = prepare(loaded, name)?;
+    let (prepared, runtime, log) = prepare_startup(loaded, name)?;
     if let Some(data_dir) = &prepared.loaded.config.data_dir {
         crash_log::start(data_dir, prepared.loaded.config.fleet.allow_diagnostics);
         crash_guard::start(data_dir);
     }
     let end = runtime.block_on(run_until_exit(given.clone(), prepared, name, &log));
-    crash_guard::stop();
+    crash_guard::record_orderly_exit();
     crash_log::stop();
     let code = u8::from(!matches!(end, ExitReason::Left));
-    if !matches!(end, ExitReason::Again) {
+    if !matches!(end, ExitReason::Restart) {
         tracing::info!(code, "Exit code");
     }
     log.flush();
     runtime.shutdown_background();
     match end {
-        ExitReason::Again if Handover::current().is_some() => Ok(RESTART_EXIT_CODE),
-        ExitReason::Again => Err(format!("could not restart the agent: {}", reexec::restart_process())),
+        ExitReason::Restart if Handover::current().is_some() => Ok(RESTART_EXIT_CODE),
+        ExitReason::Restart => Err(format!("could not restart the agent: {}", reexec::restart_process())),
         ExitReason::Left | ExitReason::Stopped | ExitReason::Failed => Ok(code),
     }
 }
 
-/// The configuration, and what is derived from it for this host and process.
+/// The loaded configuration, with the memory limit, service manager and self-update dependencies of this process.
 struct StartupConfig {
     loaded: LoadedConfig,
     memory_limit: Option<u64>,
     manager: ServiceManager,
-    updates: UpdateDependencies,
+    updates: UpdaterDependencies,
     /// The updater signals this when it needs the agent to restart.
     restart: Arc<Notify>,
 }
 
 /// Runs the startup steps that can fail before logging is set up.
-fn prepare(mut loaded: LoadedConfig, name: &str) -> Result<(StartupConfig, Runtime, LogStream), String> {
+fn prepare_startup(mut loaded: LoadedConfig, name: &str) -> Result<(StartupConfig, Runtime, LogStream), String> {
     let configured = loaded.config.limits.memory_bytes_max;
     let memory_limit = host_memory::read().limit(configured);
     if configured.is_some() && memory_limit != configured {
@@ -99,7 +99,7 @@ fn prepare(mut loaded: LoadedConfig, name: &str) -> Result<(StartupConfig, Runti
             .push(format!("limits.memory is more than this host, its cgroup or ulimit allows; using {mib} MiB"));
     }
     if memory_limit.is_some()
-        && let Err(error) = reexec::reexec_with_eager_memory_release()
+        && let Err(error) = reexec::reexec_with_allocator_settings()
     {
         let warning = format!(
             "could not tune the memory allocator for limits.memory ({error}); the agent will release unused \
@@ -108,11 +108,13 @@ fn prepare(mut loaded: LoadedConfig, name: &str) -> Result<(StartupConfig, Runti
         loaded.warnings.push(warning);
     }
     let manager = match Handover::current() {
-        Some(handover) => handover.attach().map_err(|error| format!("could not reach the supervisor: {error}"))?,
+        Some(handover) => {
+            handover.attach_to_supervisor().map_err(|error| format!("could not reach the supervisor: {error}"))?
+        }
         None => ServiceManager::from_environment()?,
     };
     let restart = Arc::new(Notify::new());
-    let updates = update_dependencies(&loaded.config, Arc::clone(&restart))?;
+    let updates = prepare_updater(&loaded.config, Arc::clone(&restart))?;
     open_files::raise_limit();
     let resources = loaded.config.resources;
     let workers = std::thread::available_parallelism().map_or(1, usize::from).min(resources.worker_threads_max);
@@ -132,7 +134,7 @@ fn prepare(mut loaded: LoadedConfig, name: &str) -> Result<(StartupConfig, Runti
 async fn run_until_exit(given: ParsedFlags, prepared: StartupConfig, name: &str, log: &LogStream) -> ExitReason {
     run_agent(given, prepared, name, log).await.unwrap_or_else(|error| {
         tracing::error!(error = %error, "Error starting agent");
-        crash_log::set_failure(format!("the agent could not start: {error}"));
+        crash_log::set_fatal_error(format!("the agent could not start: {error}"));
         ExitReason::Failed
     })
 }
@@ -153,10 +155,10 @@ async fn run_agent(
         tracing::warn!("{warning}");
     }
     let mut signals = Signals::listen().map_err(|error| format!("could not install signal handlers: {error}"))?;
-    let mut settings = Settings::of(&config, node_id, definitions, env.random.u64());
+    let mut settings = Settings::from_config(&config, node_id, definitions, env.random.u64());
     settings.config.limits.memory_bytes_max = memory_limit;
     settings.limits.memory_bytes_max = memory_limit.unwrap_or(0);
-    settings.load_first_server().map_err(|error| format!("could not read the CA of the new cluster: {error}"))?;
+    settings.load_first_server_ca().map_err(|error| format!("could not read the CA of the new cluster: {error}"))?;
     // Listen for a stop signal during enrollment, because enrollment may have to wait until the clock is set or until
     // the agent is approved.
     let reenrollment = tokio::select! {
@@ -176,7 +178,7 @@ async fn run_agent(
     agent.replace_watches(watches);
     agent.replace_templates(templates).await;
     log.print(&format!("==> {name} agent running!\n"));
-    manager.notify_state(State::Ready);
+    manager.notify_state(ServiceState::Ready);
     let mut main_loop = MainLoop::new(given, config, manager, signals);
     let end = main_loop.run(agent, retry_join, reenrollment, &restart).await;
     tracing::info!("shutdown complete");
@@ -193,11 +195,11 @@ fn system_dependencies(
     config: &Config,
     disks: Arc<SystemDisks>,
     log: &LogStream,
-    updates: UpdateDependencies,
+    updates: UpdaterDependencies,
 ) -> AgentDependencies {
     let plugins = Plugins::new(settings::plugin_host_options(config), config.plugins.declared.clone());
     let prober = SystemProber::default().with_plugins(Arc::clone(&plugins));
-    let prober = prober.with_engine(config.containers.socket.clone());
+    let prober = prober.with_container_engine_socket(config.containers.socket.clone());
     let notification_sender = Some(Arc::clone(&plugins) as _);
     AgentDependencies {
         disks,
@@ -222,8 +224,8 @@ async fn join_at_start(
     log.print("==> Joining cluster...\n");
     match pool.join(addresses).await {
         Ok(count) => log.print(&format!("    Join completed. Synced with {count} initial agents\n")),
-        // The failure is not fatal on a host without a network: the agent restarts when the network is available, and
-        // joins then.
+        // The failure is not fatal on a host without a network. The agent restarts itself once the host has a routable
+        // address, and tries to join again at that start.
         Err(error) if config.network.is_fallback => {
             tracing::warn!(%error, "could not join the cluster; will retry when the network is available")
         }
@@ -239,26 +241,27 @@ async fn enroll(
     disks: &SystemDisks,
     manager: &ServiceManager,
 ) -> Result<Option<Reenrollment>, String> {
-    settings.enroll(env, disks).await?;
-    let reenrollment = settings.reenrollment(env, find_servers_on_lan)?;
+    settings.load_or_obtain_certificate(env, disks).await?;
+    let reenrollment = settings.load_reenrollment(env, find_servers_on_lan)?;
     let pending = match reenrollment {
         Some(pending) if settings.issued.is_none() => pending,
         enrolled => return Ok(enrolled),
     };
     // Report readiness before waiting for approval. Approval may take days, and a service manager kills a process that
     // takes too long to start.
-    manager.notify_state(State::Ready);
+    manager.notify_state(ServiceState::Ready);
     let (mut admission, mut beats) = (Box::pin(pending.wait_for_admission()), manager.watchdog_interval());
     loop {
         tokio::select! {
             biased;
             () = &mut admission => break,
-            () = watchdog_tick(&mut beats) => manager.notify_state(State::Beat),
+            () = watchdog_tick(&mut beats) => manager.notify_state(ServiceState::Beat),
         }
     }
-    settings.enroll(env, disks).await?;
-    // Read the credentials again, because the admission has updated the device's files.
-    settings.reenrollment(env, find_servers_on_lan)
+    settings.load_or_obtain_certificate(env, disks).await?;
+    // The device has now been approved, and `wait_for_admission` has updated its files. Load the reenrollment
+    // credentials from those files again.
+    settings.load_reenrollment(env, find_servers_on_lan)
 }
 
 fn log_listeners(agent: &Agent) {
@@ -277,7 +280,7 @@ fn log_listeners(agent: &Agent) {
         tracing::info!(address = %address, network = "udp", "Started DNS server");
         tracing::info!(address = %address, network = "tcp", "Started DNS server");
     }
-    for (network, address) in agent.dns().encrypted_addresses() {
+    for (network, address) in agent.dns().encrypted_dns_addresses() {
         tracing::info!(%address, network, "Started DNS server");
     }
 }

@@ -3,7 +3,7 @@
 use std::io;
 
 use agent_cluster::gossip;
-use agent_local::sync::LocalError;
+use agent_local::sync::LocalStateError;
 use agent_raft::StartError;
 use agent_raft::disk::open::OpenError;
 use agent_runtime::env::ListenAddress;
@@ -14,7 +14,7 @@ pub enum AgentError {
     /// A listener could not be opened.
     #[error("could not listen for {what} on {address}: {}", describe_listen_error(.error))]
     Listen {
-        /// The protocol, such as `HTTP`.
+        /// The protocol of the listener, such as `HTTP`.
         what: &'static str,
         /// The listen address.
         address: ListenAddress,
@@ -41,7 +41,7 @@ pub enum AgentError {
     Gossip(gossip::StartError),
     /// A service or check in a configuration file was rejected.
     #[error(transparent)]
-    Definitions(LocalError),
+    Definitions(LocalStateError),
 }
 
 const ADDRESS_IN_USE_HINT: &str = ": address already in use: stop the process that uses it or choose another port";

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_endpoints::Api;
-use agent_endpoints::mesh::AgentSource;
+use agent_endpoints::mesh::AgentProxySource;
 use agent_proxy::{Gateway, GatewayCapacity, GatewaySpec};
 use agent_runtime::task::SpawnBoxed;
 use rustix::process::{Resource, getrlimit};
@@ -31,8 +31,9 @@ pub async fn supervise(api: &Arc<Api>, settings: GatewaySettings, tasks: &mut Jo
                 let (tx, stopped) = oneshot::channel();
                 match spec {
                     Ok(spec) => {
-                        let source = AgentSource::new(Arc::clone(api), &known.token);
-                        let (host, key_directory) = (source.clone().into_host(), settings.key_directory.clone());
+                        let source = AgentProxySource::new(Arc::clone(api), &known.token);
+                        let (host, key_directory) =
+                            (source.clone().into_proxy_dependencies(), settings.key_directory.clone());
                         let (source, capacity) = (Arc::new(source), Arc::clone(&capacity));
                         let gateway = Gateway { spec, host, source, capacity, key_directory };
                         tasks.spawn_boxed(gateway.run(async { stopped.await.unwrap_or_default() }));

@@ -13,7 +13,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
 use tokio::net::UnixDatagram;
 
 /// The rtnetlink(7) multicast groups for IPv4 and IPv6 address changes.
-const ADDRESS_MULTICAST_GROUPS: u32 = 0x10 | 0x100;
+const NETLINK_ADDRESS_GROUPS: u32 = 0x10 | 0x100;
 
 /// The debounce delay. It is needed because a host that switches networks loses its old address before it gets a new
 /// one.
@@ -57,7 +57,7 @@ fn open_netlink_socket() -> io::Result<UnixDatagram> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     // The default protocol is `NETLINK_ROUTE`.
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, None)?;
-    bind(&socket, &SocketAddrNetlink::new(0, ADDRESS_MULTICAST_GROUPS))?;
+    bind(&socket, &SocketAddrNetlink::new(0, NETLINK_ADDRESS_GROUPS))?;
     UnixDatagram::from_std(StdDatagram::from(socket))
 }
 

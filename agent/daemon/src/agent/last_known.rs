@@ -15,8 +15,8 @@ use super::disks::Disks;
 pub(super) async fn load(settings: &Settings, env: &Env, disks: &dyn Disks) -> Option<Arc<LastKnownResults>> {
     let files = disks.last_known_files(settings.config.data_dir.as_deref()?);
     if !settings.access.may_serve_cached_responses() {
-        // Erase the saved files. They are not updated while this `acl.down_policy` is in effect, so they would become
-        // outdated.
+        // `acl.down_policy` forbids using saved data, so the saved files are no longer updated. Erase them, because
+        // they would become outdated.
         LastKnownResults::erase(&*files).await;
         return None;
     }

@@ -58,7 +58,7 @@ async fn listen_on(
 }
 
 /// The response that Go's HTTPS server sends to a plaintext client.
-const PLAINTEXT_CLIENT_RESPONSE: &str =
+const RESPONSE_TO_PLAINTEXT_CLIENT: &str =
     "HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
 async fn listen_with_tls(
@@ -68,11 +68,16 @@ async fn listen_with_tls(
 ) -> Result<Vec<Box<dyn Listener>>, AgentError> {
     let listeners = listen_on("HTTPS", &settings.config.network.https, settings, env).await?;
     let timeout = settings.config.https_tls.handshake_timeout;
-    Ok(listeners.into_iter().map(|listener| tls.wrap_listener(listener, timeout, PLAINTEXT_CLIENT_RESPONSE)).collect())
+    Ok(listeners
+        .into_iter()
+        .map(|listener| tls.wrap_listener(listener, timeout, RESPONSE_TO_PLAINTEXT_CLIENT))
+        .collect())
 }
 
-/// Logs a failure to bind an implicit loopback address. The agent starts without that listener, because another process
-/// may own the port.
+/// Logs that the optional IPv6 loopback listener could not be bound. The agent adds that listener if no listen address
+/// is configured.
+///
+/// The failure is not fatal, because the port may simply belong to another process.
 pub(super) fn warn_loopback_unavailable(what: &str, address: SocketAddr, error: &io::Error) {
     tracing::warn!(%address, %error, "could not listen for {what} on this loopback address; continuing on the agent's other addresses");
 }

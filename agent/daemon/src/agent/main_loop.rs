@@ -8,7 +8,7 @@ use agent_cluster::gossip::{GossipHandle, RetryJoin, retry_join};
 use agent_compat::goflag::ParsedFlags;
 use agent_runtime::control::ControlRequest;
 use agent_runtime::crash_log;
-use agent_runtime::notify::{ServiceManager, State};
+use agent_runtime::notify::{ServiceManager, ServiceState};
 use agent_runtime::task::spawn_blocking;
 use rustix::process::Signal;
 use tokio::sync::Notify;
@@ -17,7 +17,7 @@ use tokio::time::Interval;
 use super::changed_files::ConfigFileWatcher;
 use super::signals::{Signals, watchdog_tick};
 use super::{Agent, address};
-use crate::config::{self, Config, LoadedConfig, Reloadable};
+use crate::config::{self, Config, LoadedConfig, ReloadableConfig};
 use crate::release::handover::Handover;
 
 /// How long a leaving server waits to be removed from the Raft configuration.
@@ -35,11 +35,12 @@ enum Event {
     Beat,
     RaftStopped(String),
     JoinFailed(retry_join::RetriesExhausted),
-    /// The host has gained its first routable address, or a replacement for the advertised address that it lost.
+    /// The agent has a new address to advertise. Either the host had no routable address before, or it lost the
+    /// advertised one.
     OtherAddress(IpAddr),
-    /// The agent has stored a certificate from the CA of its new servers.
+    /// The servers now have a different CA, and the agent has stored a certificate from that CA.
     OtherCa,
-    /// The updater has changed which releases the agent should run.
+    /// The updater requests a restart, because the agent should run a different release.
     OtherRelease,
 }
 
@@ -57,24 +58,25 @@ impl Event {
 pub(super) enum ExitReason {
     /// The agent left the cluster gracefully.
     Left,
-    /// The agent stopped without leaving, and is expected to return.
+    /// The agent stopped without leaving the cluster, and is expected to start again later.
     Stopped,
     /// The agent could not start or continue.
     Failed,
-    /// The agent restarts immediately, because its advertise address, its cluster or its release has changed.
-    Again,
+    /// The agent restarts immediately, because its advertise address, its cluster's CA or its release has changed.
+    Restart,
 }
 
 impl ExitReason {
     /// Returns the state to report to the service manager before the shutdown.
-    fn notification(&self) -> State {
+    fn state_for_service_manager(&self) -> ServiceState {
         match self {
-            // Report a reload, because a service manager kills a process that keeps running after reporting a stop.
-            ExitReason::Again => State::Reloading,
-            // Report a reload, so that the supervisor replaces the failed release. If the agent reported a stop, the
-            // supervisor would exit too.
-            ExitReason::Failed if Handover::current().is_some() => State::Reloading,
-            ExitReason::Left | ExitReason::Stopped | ExitReason::Failed => State::Stopping,
+            // The process keeps running across this restart, so report a reload. If it reported a stop, the service
+            // manager would kill it.
+            ExitReason::Restart => ServiceState::Reloading,
+            // This agent runs under a supervisor process, which reacts to the failure by starting another release.
+            // Reporting a stop would end the supervisor too, so report a reload.
+            ExitReason::Failed if Handover::current().is_some() => ServiceState::Reloading,
+            ExitReason::Left | ExitReason::Stopped | ExitReason::Failed => ServiceState::Stopping,
         }
     }
 }
@@ -91,11 +93,12 @@ pub(super) struct MainLoop {
 
 impl MainLoop {
     pub fn new(given: ParsedFlags, config: Config, manager: ServiceManager, signals: Signals) -> MainLoop {
-        let (beats, files) = (manager.watchdog_interval(), ConfigFileWatcher::of(&given, &config));
+        let (beats, files) = (manager.watchdog_interval(), ConfigFileWatcher::start(&given, &config));
         MainLoop { given, config, files, manager, beats, signals }
     }
 
-    /// Handles events until the agent must exit or restart, and then shuts it down. The updater signals `restart`.
+    /// Handles events until the agent must exit or restart, and then shuts it down. The self-updater notifies `restart`
+    /// to request a restart into another release.
     pub async fn run(
         &mut self,
         mut agent: Agent,
@@ -105,10 +108,10 @@ impl MainLoop {
     ) -> ExitReason {
         let (arguments, network) = (self.given.clone(), self.config.network.clone());
         let mut joining =
-            std::pin::pin!(retry_join_until_failure(agent.gossip().clone(), retry_join, network.is_fallback));
+            std::pin::pin!(retry_join_until_exhausted(agent.gossip().clone(), retry_join, network.is_fallback));
         let mut other_address = std::pin::pin!(address::wait_for_new_address(&arguments, &network));
         let mut other_ca = agent.wait_for_new_ca(reenrollment);
-        let mut broken = agent.raft_failure();
+        let mut broken = agent.wait_for_raft_failure();
         let end = loop {
             let event = tokio::select! {
                 biased;
@@ -117,7 +120,7 @@ impl MainLoop {
                 reason = &mut joining => Event::JoinFailed(reason),
                 Some(control) = agent.control.recv() => Event::Control(control),
                 () = watchdog_tick(&mut self.beats) => Event::Beat,
-                () = self.files.next() => Event::FilesChanged,
+                () = self.files.wait_for_change() => Event::FilesChanged,
                 address = &mut other_address => Event::OtherAddress(address),
                 () = &mut other_ca => Event::OtherCa,
                 () = restart.notified() => Event::OtherRelease,
@@ -127,7 +130,7 @@ impl MainLoop {
             }
         };
         drop((broken, other_ca));
-        self.manager.notify_state(end.notification());
+        self.manager.notify_state(end.state_for_service_manager());
         agent.shutdown().await;
         end
     }
@@ -157,28 +160,28 @@ impl MainLoop {
                 Some(ExitReason::Left)
             }
             Event::Beat => {
-                self.manager.notify_state(State::Beat);
+                self.manager.notify_state(ServiceState::Beat);
                 None
             }
             Event::Interrupt => Some(self.stop(agent, "interrupt", !self.config.leave.skip_on_interrupt).await),
             Event::Terminate => Some(self.stop(agent, "terminated", self.config.leave.on_terminate).await),
             Event::JoinFailed(reason) => {
                 tracing::error!(error = %reason, "Retry join failed");
-                crash_log::set_failure(format!("the agent could not join its cluster: {reason}"));
+                crash_log::set_fatal_error(format!("the agent could not join its cluster: {reason}"));
                 Some(ExitReason::Failed)
             }
             Event::OtherAddress(address) => {
                 tracing::info!(%address, "this host now has a routable address: restarting the agent to advertise it");
-                Some(ExitReason::Again)
+                Some(ExitReason::Restart)
             }
             Event::OtherCa => {
                 tracing::info!("the servers have a new CA: restarting the agent with its new certificate");
-                Some(ExitReason::Again)
+                Some(ExitReason::Restart)
             }
-            Event::OtherRelease => Some(ExitReason::Again),
+            Event::OtherRelease => Some(ExitReason::Restart),
             Event::RaftStopped(reason) => {
                 tracing::error!(error = %reason, "Raft has stopped because of an error; shutting down the agent");
-                crash_log::set_failure(format!("Raft stopped because of an error: {reason}"));
+                crash_log::set_fatal_error(format!("Raft stopped because of an error: {reason}"));
                 Some(ExitReason::Failed)
             }
         }
@@ -187,9 +190,9 @@ impl MainLoop {
     /// Rereads the configuration and applies the reloadable settings. Nothing changes if the files are invalid.
     async fn reload(&mut self, agent: &mut Agent) -> Result<(), String> {
         tracing::info!("Reloading configuration...");
-        self.manager.notify_state(State::Reloading);
+        self.manager.notify_state(ServiceState::Reloading);
         let result = self.load_and_apply_config(agent).await;
-        self.manager.notify_state(State::Ready);
+        self.manager.notify_state(ServiceState::Ready);
         result
     }
 
@@ -198,10 +201,10 @@ impl MainLoop {
         let loaded = spawn_blocking(move || config::load(&given)).await;
         let LoadedConfig { config, warnings, ignored, definitions, watches, templates, invalid_sidecars } = loaded
             .map_err(|error| format!("could not read the configuration: {error}"))?
-            .map_err(|error| error.with_hints())?;
-        super::sidecars::reject_if_registered_sidecar_invalid(&agent.local().view(), &invalid_sidecars)?;
-        let (old, new) = (Reloadable::of(&self.config), Reloadable::of(&config));
-        let diff = config::reloadable_diff(&self.config, &config);
+            .map_err(|error| error.message_with_hints())?;
+        super::sidecars::check_registered_sidecars_stay_valid(&agent.local().view(), &invalid_sidecars)?;
+        let (old, new) = (ReloadableConfig::of(&self.config), ReloadableConfig::of(&config));
+        let diff = config::diff_for_reload(&self.config, &config);
         let summary = diff.config.summary(&ignored, &diff.ignored);
         agent.reload(&old, new, definitions, summary).await.map_err(|error| error.to_string())?;
         for warning in warnings {
@@ -213,7 +216,7 @@ impl MainLoop {
         agent.replace_watches(watches);
         agent.replace_templates(templates).await;
         self.config = diff.config;
-        self.files = ConfigFileWatcher::of(&self.given, &self.config);
+        self.files = ConfigFileWatcher::start(&self.given, &self.config);
         tracing::info!("Configuration reload complete");
         Ok(())
     }
@@ -239,20 +242,20 @@ impl MainLoop {
         let drain_time = self.config.leave.drain_time;
         if agent.server().is_some() && !drain_time.is_zero() {
             tracing::info!(?drain_time, "Waiting to drain RPC traffic");
-            self.drain(drain_time).await;
+            self.wait_for_rpc_drain(drain_time).await;
         }
     }
 
     /// Waits for `time`, so that this server keeps serving agents that have not yet learned of its departure. A signal
     /// ends the wait early.
-    async fn drain(&mut self, time: Duration) {
+    async fn wait_for_rpc_drain(&mut self, time: Duration) {
         let mut over = std::pin::pin!(tokio::time::sleep(time));
         loop {
             tokio::select! {
                 biased;
                 () = &mut over => return,
                 _ = self.signals.next() => return,
-                () = watchdog_tick(&mut self.beats) => self.manager.notify_state(State::Beat),
+                () = watchdog_tick(&mut self.beats) => self.manager.notify_state(ServiceState::Beat),
             }
         }
     }
@@ -281,8 +284,9 @@ async fn leave_cluster(agent: &Agent) {
     }
 }
 
-/// Retries joining the cluster. Resolves only on permanent failure, and never while the host has no network.
-async fn retry_join_until_failure(
+/// Keeps retrying to join the cluster. Resolves only when the retries are exhausted. Never resolves if `has_no_network`
+/// is true.
+async fn retry_join_until_exhausted(
     pool: GossipHandle,
     wanted: RetryJoin,
     has_no_network: bool,

@@ -5,7 +5,9 @@
 
 mod acl;
 mod address;
+mod admin_promotion;
 mod announce;
+mod background_tasks;
 mod banner;
 mod certificates;
 mod changed_files;
@@ -22,14 +24,12 @@ mod main_loop;
 mod reenrollment;
 mod reload;
 mod role;
-mod running;
 mod server;
 pub mod settings;
 mod shortages;
 pub mod sidecars;
 pub(crate) mod signals;
 mod start;
-mod stored_origins;
 pub mod template_source;
 mod templates;
 #[cfg(test)]
@@ -45,10 +45,10 @@ use agent_api::watch::Watch;
 use agent_cluster::gossip::GossipHandle;
 use agent_cluster::notify::NotificationSender;
 use agent_dns::DnsServer;
-use agent_endpoints::own_api::OwnApi;
+use agent_endpoints::in_process_api::InProcessApi;
 use agent_endpoints::{Api, ServerApi};
 use agent_local::checks::Prober;
-use agent_local::discovery::{DiscoverDeclarations, Discovery};
+use agent_local::discovery::{DiscovererDeclarations, Discovery};
 use agent_local::plugin::Plugins;
 use agent_local::sync::LocalHandle;
 use agent_runtime::control::ControlRequest;
@@ -59,7 +59,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::agent::watches::run_watch;
-use crate::release::UpdateDependencies;
+use crate::release::UpdaterDependencies;
 use disks::Disks;
 
 pub use error::AgentError;
@@ -67,7 +67,7 @@ pub(crate) use fleet::limits_from_summary;
 pub use settings::Settings;
 pub(crate) use validate::validate_startup;
 
-use running::{AbortOnDropTask, BackgroundTasks};
+use background_tasks::{AbortOnDropTask, BackgroundTasks};
 use templates::Templates;
 
 /// The external dependencies that are not in [`agent_runtime::env::Env`], because only the top-level agent uses them.
@@ -83,7 +83,7 @@ pub struct AgentDependencies {
     /// The process log, for `/v1/agent/monitor`.
     pub log: Option<LogStream>,
     /// Installs the releases from a hub; `None` if the agent ignores them.
-    pub updates: Option<UpdateDependencies>,
+    pub updates: Option<UpdaterDependencies>,
 }
 
 /// A running agent. Dropping it aborts every task immediately, as a crash would.
@@ -109,12 +109,13 @@ pub struct Agent {
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a hub's leader may take to save the reports of its sites.
-const SAVE_REPORTS_TIMEOUT: Duration = Duration::from_secs(3);
+const SITE_REPORTS_SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a stopping agent waits for its audit log to be written.
 const AUDIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the background tasks may take to stop. Other agents' in-flight writes complete during this time.
+/// How long the background tasks may take to stop. This leaves time to complete the writes that other agents have
+/// already sent to this one.
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Agent {
@@ -152,7 +153,7 @@ impl Agent {
     }
 
     /// Resolves with the cause if Raft stops unexpectedly.
-    pub fn raft_failure(&self) -> BoxFuture<'static, String> {
+    pub fn wait_for_raft_failure(&self) -> BoxFuture<'static, String> {
         match self.server().map(|server| server.consensus.clone()) {
             Some(consensus) => Box::pin(async move { consensus.wait_for_fatal_error().await }),
             None => Box::pin(std::future::pending()),
@@ -160,7 +161,7 @@ impl Agent {
     }
 
     /// Replaces the running service discovery plugins with those in `declared`.
-    pub(crate) async fn replace_discoverers(&mut self, declared: DiscoverDeclarations) {
+    pub(crate) async fn replace_discoverers(&mut self, declared: DiscovererDeclarations) {
         if let Some(plugins) = &self.api.plugins {
             self.discovery.configure(declared, plugins, &self.api.local, &self.api.env).await;
         }
@@ -170,7 +171,11 @@ impl Agent {
     pub(crate) fn replace_watches(&mut self, watches: Vec<Watch>) {
         self.watches = JoinSet::new();
         for watch in watches {
-            self.watches.spawn_boxed(run_watch(OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.prober), watch));
+            self.watches.spawn_boxed(run_watch(
+                InProcessApi::new(Arc::clone(&self.api)),
+                Arc::clone(&self.prober),
+                watch,
+            ));
         }
     }
 
@@ -178,7 +183,7 @@ impl Agent {
     pub(crate) fn freeze_templates(&self) {
         self.api.templates.freeze();
         self.api.hub_templates.freeze();
-        self.hub.ledger.freeze();
+        self.hub.ledger.begin_shutdown();
     }
 
     /// Replaces the running templates, unless they are unchanged.
@@ -195,7 +200,7 @@ impl Agent {
         self.hub.configure(|node| node.template_destinations = destinations).await;
         self.api.templates.replace(Vec::new());
         if let Some(settings) = settings {
-            let (api, states) = (OwnApi::new(Arc::clone(&self.api)), Arc::clone(&self.api.templates));
+            let (api, states) = (InProcessApi::new(Arc::clone(&self.api)), Arc::clone(&self.api.templates));
             self.templates = Some(Templates::start(settings, api, states).await);
         }
     }
@@ -211,7 +216,7 @@ impl Agent {
         self.hub.ledger.close().await;
         if let Some(server) = self.server() {
             // A timeout is harmless: each site sends a new report when it reconnects.
-            let _ = tokio::time::timeout(SAVE_REPORTS_TIMEOUT, server.fleet.save_reports()).await;
+            let _ = tokio::time::timeout(SITE_REPORTS_SAVE_TIMEOUT, server.fleet.save_reports()).await;
         }
         let consensus = self.server().map(|server| server.consensus.clone());
         let audit = self.api.audit.clone();
@@ -233,7 +238,7 @@ impl Agent {
         if let Some(templates) = templates {
             templates.stop().await;
         }
-        // Dropping a watch kills its running handler.
+        // Dropping `watches` kills any watch handler that is still running.
         drop((discovery, watches, hub, api));
         if let Some(consensus) = &consensus {
             // If the transfer times out, the cluster has no leader until the next election.

@@ -19,11 +19,12 @@ pub(super) fn find_servers_on_lan(hub: String, site: String) -> BoxFuture<'stati
 }
 
 impl Settings {
-    /// Returns the credentials with which this agent can enroll again, if it has any. Call after [`Settings::enroll`].
+    /// Returns the credentials with which this agent can enroll again, if it has any. Call after
+    /// [`Settings::load_or_obtain_certificate`].
     ///
     /// # Errors
     /// The device's files are unusable, or belong to another datacenter.
-    pub fn reenrollment(&self, env: &Env, find_servers: FindServersFn) -> Result<Option<Reenrollment>, String> {
+    pub fn load_reenrollment(&self, env: &Env, find_servers: FindServersFn) -> Result<Option<Reenrollment>, String> {
         let tls = &self.config.agent_tls;
         let is_enrolled_client = !self.identity.server && tls.cert_file.is_empty() && !tls.asks_for_certificate;
         let Some(data_dir) = self.config.data_dir.clone().filter(|_| is_enrolled_client) else { return Ok(None) };
@@ -51,7 +52,7 @@ impl Settings {
 }
 
 impl Agent {
-    /// Resolves once the agent has stored a certificate from another CA, and must restart to use it.
+    /// Resolves once the agent has stored a certificate from another CA. The agent must then restart to use it.
     pub fn wait_for_new_ca(&self, reenrollment: Option<Reenrollment>) -> BoxFuture<'static, ()> {
         match reenrollment {
             Some(reenrollment) => {

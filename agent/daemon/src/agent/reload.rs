@@ -1,19 +1,19 @@
 //! Applies a reloaded configuration to a running agent.
 //!
-//! Every field of [`Reloadable`] is applied here. [`crate::config`] decides which settings are reloadable.
+//! Every field of [`ReloadableConfig`] is applied here. [`crate::config`] decides which settings are reloadable.
 
 use std::sync::Arc;
 
 use agent_core::doctor::ConfigSummary;
 use agent_core::local::{Definitions, Input};
 use agent_endpoints::ReloadableSettings;
-use agent_local::sync::LocalError;
+use agent_local::sync::LocalStateError;
 use agent_runtime::crash_log;
 use agent_runtime::task::spawn_blocking;
 
 use super::start::assign_registration_token;
 use super::{Agent, settings};
-use crate::config::Reloadable;
+use crate::config::ReloadableConfig;
 
 /// Why a reload failed.
 #[derive(Debug, thiserror::Error)]
@@ -23,23 +23,24 @@ pub(super) enum ReloadError {
     Certificates(String),
     /// A service or check was rejected.
     #[error(transparent)]
-    Definitions(#[from] LocalError),
+    Definitions(#[from] LocalStateError),
 }
 
 impl Agent {
-    /// Replaces the settings `old` with `new`, and applies the definitions.
+    /// Replaces the settings `old` with `new`, and applies the service and check definitions.
     ///
     /// # Errors
-    /// If a certificate is unusable, nothing has changed. If a definition was rejected, the other definitions are
-    /// registered, and the tokens, plugins and hub settings of `new` apply. No other setting has changed in that case.
+    /// - If a certificate is unusable, nothing is changed.
+    /// - If a definition is rejected, the reload is partial. The other definitions are registered. The new tokens,
+    ///   plugins and hub settings apply. All other settings keep their old values.
     pub(super) async fn reload(
         &mut self,
-        old: &Reloadable,
-        new: Reloadable,
+        old: &ReloadableConfig,
+        new: ReloadableConfig,
         definitions: Definitions,
         summary: ConfigSummary,
     ) -> Result<(), ReloadError> {
-        let Reloadable {
+        let ReloadableConfig {
             node_meta,
             log_level,
             discard_check_output,
@@ -62,14 +63,15 @@ impl Agent {
         let has_new_tokens = tokens != old.tokens;
         self.api.access.reload(tokens);
         if has_new_tokens {
-            // Notify the local state, because the new tokens may allow catalog reads and writes that were denied with
-            // the old tokens.
+            // Trigger a sync with the catalog, which is the effect of `ServersChanged`. The new tokens may allow reads
+            // and writes that were denied with the old ones.
             self.local().send(Input::ServersChanged).await?;
         }
         let mut definitions = definitions;
         assign_registration_token(&self.api.access, &mut definitions);
-        self.allow_diagnostics(fleet.allow_diagnostics).await;
-        // Declare the plugins first, because checks may use new ones.
+        self.set_diagnostics_allowed(fleet.allow_diagnostics).await;
+        // Apply the node's new configuration, including its plugins, before reloading the definitions. A reloaded check
+        // may use a newly declared plugin.
         let meta = settings::reloadable_settings(&node_meta, http_conns_per_client_max).meta;
         let change = |node: &mut super::fleet::NodeConfig| {
             (node.plugins, node.limits, node.meta) = (plugins, fleet, meta);
@@ -78,7 +80,7 @@ impl Agent {
         self.hub.configure(change).await;
         self.local().send(Input::Reload(definitions)).await?;
         self.load_certificates(&agent_tls, &https_tls).await.map_err(ReloadError::Certificates)?;
-        if https_tls.protocols != old.https_tls.protocols && !self.dns.encrypted_addresses().is_empty() {
+        if https_tls.protocols != old.https_tls.protocols && !self.dns.encrypted_dns_addresses().is_empty() {
             tracing::warn!(
                 "the reload did not apply tls_min_version and tls_cipher_suites to encrypted DNS: restart the agent \
              to apply them"
@@ -99,7 +101,7 @@ impl Agent {
         Ok(())
     }
 
-    async fn allow_diagnostics(&self, is_allowed: bool) {
+    async fn set_diagnostics_allowed(&self, is_allowed: bool) {
         self.api.diagnostics.set_allowed(is_allowed);
         if let Some(data_dir) = self.api.access.settings.data_dir.clone().filter(|_| is_allowed) {
             // The task logs its own failure.

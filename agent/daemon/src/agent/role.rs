@@ -11,35 +11,37 @@ use agent_runtime::env::Env;
 use agent_runtime::telemetry::Metrics;
 use agent_tls::AgentTls;
 
-use super::client::ClientParts;
+use super::client::ClientComponents;
 use super::disks::Disks;
-use super::server::{self, ServerParts};
+use super::server::{self, ServerComponents};
 use super::{AgentError, BackgroundTasks, Settings};
 
 /// The role-specific resources whose acquisition can fail with an operating system error. They are acquired before the
 /// disk is opened.
-pub(super) enum RoleResources {
+pub(super) enum ServerOrClientResources {
     Server(Box<server::ServerResources>),
-    Client(ClientParts),
+    Client(ClientComponents),
 }
 
-/// The parts that depend on the agent's role.
-pub(super) enum RoleParts {
-    Server(Box<ServerParts>),
-    Client(ClientParts),
+/// The components that only a server or only a client agent has.
+pub(super) enum ServerOrClientComponents {
+    Server(Box<ServerComponents>),
+    Client(ClientComponents),
 }
 
-impl RoleResources {
+impl ServerOrClientResources {
     pub async fn open(
         settings: &Settings,
         env: &Env,
         metrics: &Arc<Metrics>,
         tls: Arc<AgentTls>,
         access: &Arc<AccessControl>,
-    ) -> Result<RoleResources, AgentError> {
+    ) -> Result<ServerOrClientResources, AgentError> {
         Ok(match settings.identity.server {
-            true => RoleResources::Server(Box::new(server::ServerResources::open(settings, env, tls, access).await?)),
-            false => RoleResources::Client(ClientParts::open(settings, env, metrics, tls, access)),
+            true => ServerOrClientResources::Server(Box::new(
+                server::ServerResources::open(settings, env, tls, access).await?,
+            )),
+            false => ServerOrClientResources::Client(ClientComponents::new(settings, env, metrics, tls, access)),
         })
     }
 
@@ -49,25 +51,26 @@ impl RoleResources {
         settings: &Settings,
         env: &Env,
         metrics: &Arc<Metrics>,
-    ) -> Result<RoleParts, AgentError> {
+    ) -> Result<ServerOrClientComponents, AgentError> {
         Ok(match self {
-            RoleResources::Server(prepared) => {
-                RoleParts::Server(Box::new(prepared.start_raft(disks, settings, env, metrics).await?))
+            ServerOrClientResources::Server(prepared) => {
+                ServerOrClientComponents::Server(Box::new(prepared.start_raft(disks, settings, env, metrics).await?))
             }
-            RoleResources::Client(parts) => RoleParts::Client(parts),
+            ServerOrClientResources::Client(parts) => ServerOrClientComponents::Client(parts),
         })
     }
 }
 
-impl RoleParts {
+impl ServerOrClientComponents {
     pub fn catalog(&self) -> Arc<dyn Catalog> {
         match self {
-            RoleParts::Server(server) => server.catalog(),
-            RoleParts::Client(client) => client.catalog(),
+            ServerOrClientComponents::Server(server) => server.catalog(),
+            ServerOrClientComponents::Client(client) => client.catalog(),
         }
     }
 
-    /// Starts the role's tasks, and completes the API.
+    /// Starts the tasks of a server or of a client agent. Returns the full API, which extends `agent` with the parts
+    /// for that role.
     pub fn start(
         self,
         agent: AgentApi,
@@ -77,8 +80,10 @@ impl RoleParts {
         running: &mut BackgroundTasks,
     ) -> Api {
         match self {
-            RoleParts::Server(server) => Api::Server(server.start(agent, settings, who, sender, running)),
-            RoleParts::Client(client) => Api::Client(client.start(agent, settings, running)),
+            ServerOrClientComponents::Server(server) => {
+                Api::Server(server.start(agent, settings, who, sender, running))
+            }
+            ServerOrClientComponents::Client(client) => Api::Client(client.start(agent, settings, running)),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use agent_cluster::acl::AccessControl;
-use agent_cluster::ca::first_server::FirstServer;
+use agent_cluster::ca::first_server::FirstServerCa;
 use agent_cluster::ca::policy::CertificatePolicy;
 use agent_cluster::ca::{expulsion, server_certificate, wan_port};
 use agent_cluster::catalog::Catalog;
@@ -14,9 +14,9 @@ use agent_cluster::wan::fleet::{Fleet, FleetDeps};
 use agent_cluster::wan::{self, Wan};
 use agent_cluster::{gossip, replication, rpc};
 use agent_core::state::State;
-use agent_core::store::{Readiness, Store};
-use agent_dns::{DnsResponder, LeaderDns, WanDns};
-use agent_endpoints::agent_requests::AgentRequests;
+use agent_core::store::{StateReadiness, Store};
+use agent_dns::{DnsResponder, LeaderBackedResolver, WanDns};
+use agent_endpoints::agent_requests::ServerRpcHandlers;
 use agent_endpoints::{AgentApi, ServerApi};
 use agent_local::sync::RaftCatalog;
 use agent_raft::{Consensus, Server};
@@ -25,12 +25,12 @@ use agent_runtime::telemetry::Metrics;
 use agent_tls::AgentTls;
 use tokio::sync::mpsc;
 
-use super::acl::AclStartup;
+use super::acl::AclInitializer;
 use super::disks::Disks;
 use super::{AgentError, BackgroundTasks, Settings};
 
 /// The capacity of the channel that sends session renewals to the leader's timers. Senders wait when it is full.
-const RENEWAL_QUEUE_CAPACITY: usize = 1024;
+const SESSION_RENEWAL_QUEUE_CAPACITY: usize = 1024;
 
 /// The server resources whose acquisition can fail with an operating system error. They are acquired before Raft
 /// starts.
@@ -52,11 +52,11 @@ pub(super) struct ServerResources {
 }
 
 /// The components of a server.
-pub(super) struct ServerParts {
+pub(super) struct ServerComponents {
     prepared: ServerResources,
     consensus: Consensus,
     catalog: Arc<RaftCatalog>,
-    acl: AclStartup,
+    acl: AclInitializer,
 }
 
 impl ServerResources {
@@ -81,11 +81,11 @@ impl ServerResources {
         let (store, book) = (Arc::new(Store::new(State::default())), Arc::default());
         // DNS is served while Raft is still loading the state. Mark the store as behind, so that DNS does not report
         // services as missing before they are loaded.
-        store.reset_readiness(Readiness::Behind);
+        store.reset_readiness(StateReadiness::Behind);
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
-        let policy = CertificatePolicy::attach(&identity.tls, Arc::clone(&store), Arc::clone(&env.clock));
+        let policy = CertificatePolicy::install_on(&identity.tls, Arc::clone(&store), Arc::clone(&env.clock));
         let who = &settings.identity;
-        let wan_identity = wan::Identity {
+        let wan_identity = wan::ServerIdentity {
             node: who.node_name.clone(),
             datacenter: who.datacenter.clone(),
             domain: who.domain.clone(),
@@ -110,15 +110,16 @@ impl ServerResources {
         })
     }
 
-    /// Returns the data source of the DNS server, which starts before Raft.
-    pub(super) fn dns_source(&self) -> agent_dns::Source {
+    /// Returns the data source for the DNS server. It can be used before Raft has started, because the DNS server
+    /// starts first.
+    pub(super) fn dns_source(&self) -> agent_dns::CatalogSource {
         let started = Arc::clone(&self.started);
-        let leader = LeaderDns {
-            substitute: Box::new(move || Some(started.get()?.leader_during_disk_fault()?.address)),
+        let leader = LeaderBackedResolver {
+            substitute: Box::new(move || Some(started.get()?.leader_if_local_disk_is_faulty()?.address)),
             pool: self.pool.clone(),
             access: Arc::clone(&self.access),
         };
-        agent_dns::Source::Here {
+        agent_dns::CatalogSource::Here {
             store: Arc::clone(&self.store),
             remote: Some(Arc::new(WanDns(Arc::clone(&self.wan), Arc::clone(&self.access)))),
             leader: Some(Arc::new(leader)),
@@ -132,7 +133,7 @@ impl ServerResources {
         settings: &Settings,
         env: &Env,
         metrics: &Arc<Metrics>,
-    ) -> Result<ServerParts, AgentError> {
+    ) -> Result<ServerComponents, AgentError> {
         let disk = disks.open(settings.config.data_dir.as_deref()).await.map_err(AgentError::Disk)?;
         let identity = &settings.identity;
         let config = agent_raft::Config {
@@ -151,11 +152,13 @@ impl ServerResources {
                 Arc::clone(&self.book),
             )),
             store: Arc::clone(&self.store),
-            stamp: propose::proposal_id_and_time_generator(env.clone(), Arc::clone(&self.store)),
+            stamp: propose::id_and_timestamp_generator(env.clone(), Arc::clone(&self.store)),
         };
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
         self.started.get_or_init(|| consensus.clone());
-        self.policy.recover(&self.identity.tls, settings.config.data_dir.as_deref(), disk, &identity.node_id).await;
+        self.policy
+            .init_provisional_ca_state(&self.identity.tls, settings.config.data_dir.as_deref(), disk, &identity.node_id)
+            .await;
         if let Some(known) = consensus.cluster_id() {
             // Cannot fail: the cell has not been set yet.
             let _ = self.cluster.set(known);
@@ -165,12 +168,12 @@ impl ServerResources {
         let catalog =
             RaftCatalog { consensus: consensus.clone(), levels, store, metrics, access, node, pool: self.pool.clone() };
         let catalog = Arc::new(catalog);
-        let acl = AclStartup::prepare(&self.access, consensus.cluster_id().is_some()).await;
-        Ok(ServerParts { prepared: self, consensus, catalog, acl })
+        let acl = AclInitializer::prepare(&self.access, consensus.cluster_id().is_some()).await;
+        Ok(ServerComponents { prepared: self, consensus, catalog, acl })
     }
 }
 
-impl ServerParts {
+impl ServerComponents {
     pub(super) fn catalog(&self) -> Arc<dyn Catalog> {
         Arc::clone(&self.catalog) as Arc<dyn Catalog>
     }
@@ -189,12 +192,12 @@ impl ServerParts {
         sender: Option<Arc<dyn NotificationSender>>,
         running: &mut BackgroundTasks,
     ) -> Arc<ServerApi> {
-        let ServerParts { prepared, consensus, catalog, acl } = self;
+        let ServerComponents { prepared, consensus, catalog, acl } = self;
         let ServerResources { store, levels, listener, identity, pool, book, cluster, started: _, wan, access, policy } =
             prepared;
         let known_cluster = Arc::clone(&cluster);
-        book.open(agent.gossip.clone(), settings.identity.datacenter.clone());
-        let (renewed, renewals) = mpsc::channel(RENEWAL_QUEUE_CAPACITY);
+        book.set_gossip_source(agent.gossip.clone(), settings.identity.datacenter.clone());
+        let (renewed, renewals) = mpsc::channel(SESSION_RENEWAL_QUEUE_CAPACITY);
         let duties = leader::Deps {
             env: agent.env.clone(),
             store: Arc::clone(&store),
@@ -220,11 +223,11 @@ impl ServerParts {
             metrics: Arc::clone(&agent.metrics),
             levels: Arc::clone(&levels),
             cluster,
-            wan_port: wan.watch_open_port(),
+            wan_port: wan.watch_listening_port(),
         };
         running.tasks.spawn(servers::run(care, running.until_stopped()));
         let api = Arc::new(ServerApi {
-            fleet: Fleet::attach(&wan, settings.site_connections.clone(), fleet_deps(&catalog, &agent)),
+            fleet: Fleet::new_attached_to_wan(&wan, settings.site_connections.clone(), fleet_deps(&catalog, &agent)),
             agent,
             store,
             consensus: consensus.clone(),
@@ -237,18 +240,18 @@ impl ServerParts {
             server_health,
             levels,
             wan,
-            replication: Arc::new(settings.replication()),
+            replication: Arc::new(settings.replication_settings()),
             notifiers: Arc::new(Notifiers::new(settings.config.notifiers.clone(), sender)),
             mesh_authority: settings.config.mesh_authority.clone(),
         });
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
         running.spawn_until_stopped(maintain_certificates(Arc::clone(&api), settings.first_server.clone(), policy));
-        running.spawn_until_stopped(agent_endpoints::acl::node_tokens::upkeep(Arc::clone(&api)));
+        running.spawn_until_stopped(agent_endpoints::acl::node_tokens::keep_issued_tokens_updated(Arc::clone(&api)));
         spawn_server_tasks(&api, &access, running);
         running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.config.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);
         let requests: Arc<dyn rpc::RpcHandlers> =
-            Arc::new(AgentRequests { consensus, api: Arc::clone(&api), catalog, dns });
+            Arc::new(ServerRpcHandlers { consensus, api: Arc::clone(&api), catalog, dns });
         running.spawn_until_stopped(run_wan_federation(
             Arc::clone(&api),
             Arc::clone(&identity.tls),
@@ -277,7 +280,7 @@ fn fleet_deps(
 }
 
 /// Starts the tasks that apply a hub's desired state, replicate from other datacenters, send notifications, and save
-/// the WAN cache.
+/// the cached responses of remote datacenters to disk.
 fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running: &mut BackgroundTasks) {
     let copying = replication::Deps {
         env: api.env.clone(),
@@ -307,17 +310,24 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
     running.tasks.spawn(Arc::clone(&api.wan).persist_cache(running.until_stopped()));
 }
 
-/// Issues this server's certificate, applies revocations, and creates the built-in CA once the WAN port is needed. A CA
-/// from `lictor init` is stored first, so that none of these tasks creates a different CA.
-async fn maintain_certificates(api: Arc<ServerApi>, first_server: Option<FirstServer>, policy: Arc<CertificatePolicy>) {
+/// Runs three tasks. The first issues this server's certificate, and the second applies revocations. The third waits
+/// until the WAN port is needed, and then creates the built-in CA, because that port requires a certificate.
+///
+/// If `lictor init` has prepared a CA, that CA is stored before the tasks start, so that they do not create a different
+/// one.
+async fn maintain_certificates(
+    api: Arc<ServerApi>,
+    first_server: Option<FirstServerCa>,
+    policy: Arc<CertificatePolicy>,
+) {
     if let Some(first_server) = first_server {
-        first_server.move_ca_to_replicated_state(api.server(), policy.is_provisional()).await;
+        first_server.move_ca_to_replicated_state(api.server(), policy.uses_provisional_ca_state()).await;
     }
     let issuer = api.certificate_issuer();
     tokio::join!(
         server_certificate::run(&issuer, &policy),
-        expulsion::run(&api.store, &api.gossip),
-        wan_port::open_when_needed(api.server(), &api.wan, &api.gossip, &api.agent_tls)
+        expulsion::exclude_revoked_nodes_from_gossip(&api.store, &api.gossip),
+        wan_port::open_wan_port_when_needed(api.server(), &api.wan, &api.gossip, &api.agent_tls)
     );
 }
 
@@ -331,7 +341,7 @@ async fn run_wan_federation(
     let store = Arc::clone(&api.store);
     let deps = wan::Deps {
         tls,
-        sites: Arc::new(move || store.read(State::datacenter_cas)),
+        datacenter_cas: Arc::new(move || store.read(State::datacenter_cas)),
         store: Arc::clone(&api.store),
         gossip: api.gossip.clone(),
         consensus: api.consensus.clone(),

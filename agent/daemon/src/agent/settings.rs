@@ -8,25 +8,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::AccessSettings;
-use agent_cluster::ca::first_server::FirstServer;
+use agent_cluster::ca::first_server::FirstServerCa;
 use agent_cluster::ca::joining::Enrollee;
 use agent_cluster::gossip;
 use agent_cluster::load_shedding::rate::RateLimiter;
 use agent_cluster::replication::Replication;
 use agent_cluster::wan::WanSettings;
 use agent_cluster::wan::fleet::FleetSettings;
-use agent_core::fleet::forward::unusual_ports;
+use agent_core::fleet::forward::non_default_agent_ports;
 use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
 use agent_core::local::{self, Definitions};
-use agent_core::origin::{Policy, ScriptPolicy};
+use agent_core::origin::{OriginPolicy, ScriptPolicy};
 use agent_core::state::tables::Node;
-use agent_endpoints::{AgentIdentity, Limits, ReloadableSettings, Ui};
+use agent_endpoints::{AgentIdentity, ApiLimits, ReloadableSettings, Ui};
 use agent_local::persist::RecordStore;
-use agent_local::plugin::HostOptions;
-use agent_raft::Timing;
+use agent_local::plugin::PluginHostOptions;
+use agent_raft::RaftTiming;
 use agent_runtime::env::{Env, ListenAddress, hostname};
-use agent_runtime::telemetry::collector::{Collector, Kind};
-use agent_runtime::telemetry::{LogOptions, Naming};
+use agent_runtime::telemetry::collector::{Collector, CollectorKind};
+use agent_runtime::telemetry::{LogOptions, NamingConfig};
 use agent_tls::IssuedCertificate;
 use serde_json::{Map, Value, json};
 
@@ -35,19 +35,19 @@ use crate::config::{self, Config};
 /// The configuration of one agent, and the settings that are derived from it.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The configuration at startup. Subsystems read values directly from it unless they need conversion.
+    /// The configuration at startup. Subsystems read a value directly from here, unless the value needs conversion.
     pub config: Config,
     /// The node's identity.
     pub identity: AgentIdentity,
     /// HTTP API limits and settings.
-    pub limits: Limits,
+    pub limits: ApiLimits,
     /// The HTTP API settings that a reload can change.
     pub adjustable: ReloadableSettings,
     /// The certificate from the built-in CA, if the agent was invited.
     pub issued: Option<IssuedCertificate>,
     /// The CA with which this server forms a new cluster. Set if `lictor init` prepared this server as the cluster's
     /// first server.
-    pub first_server: Option<FirstServer>,
+    pub first_server: Option<FirstServerCa>,
     /// The advertised RPC address.
     pub rpc_address: SocketAddr,
     /// The RPC listen address.
@@ -57,10 +57,10 @@ pub struct Settings {
     /// Whether the server bootstraps a single-server cluster if it has no Raft state.
     pub elects_itself: bool,
     /// Raft timeouts.
-    pub timing: Timing,
+    pub timing: RaftTiming,
     /// WAN federation.
     pub wan: WanSettings,
-    /// The connections between a hub and its sites.
+    /// The settings for the connections between a hub and its sites.
     pub site_connections: FleetSettings,
     /// The LAN pool.
     pub gossip: gossip::PoolSettings,
@@ -69,7 +69,7 @@ pub struct Settings {
     /// Services and checks from configuration files.
     pub definitions: Definitions,
     /// Metric naming and filters.
-    pub metrics: Naming,
+    pub metrics: NamingConfig,
     /// The collectors that metrics are sent to.
     pub collectors: Vec<Collector>,
     /// The destinations of the node's own templates, which the templates from a hub must not overwrite.
@@ -130,22 +130,22 @@ fn debug_config(config: &Config) -> Map<String, Value> {
 
 impl Settings {
     /// Returns the replication settings.
-    pub(super) fn replication(&self) -> Replication {
+    pub(super) fn replication_settings(&self) -> Replication {
         Replication::new(
             self.config.wan.replicate.clone(),
             self.access.replication_source_datacenter(),
-            self.config_entry_source_datacenter(),
+            self.config_entry_replication_source(),
         )
     }
 
     /// Returns the primary datacenter, if this datacenter is a secondary with a service mesh. Config entries are
     /// replicated from the primary even if tokens are not.
-    fn config_entry_source_datacenter(&self) -> Option<&str> {
+    fn config_entry_replication_source(&self) -> Option<&str> {
         Some(self.access.primary.as_str()).filter(|primary| self.config.mesh_authority.is_some() && !primary.is_empty())
     }
 
     /// Derives the settings from a configuration. `seed` randomizes the timing of checks and syncs.
-    pub fn of(config: &Config, node_id: String, definitions: Definitions, seed: u64) -> Settings {
+    pub fn from_config(config: &Config, node_id: String, definitions: Definitions, seed: u64) -> Settings {
         let rpc_port = config.network.ports.server.unwrap_or(0);
         let identity = AgentIdentity {
             datacenter: config.identity.datacenter.clone(),
@@ -175,7 +175,7 @@ impl Settings {
             site_connections: config.wan.fleet.clone().with_proxy_from_env(),
             gossip: lan_pool_settings(config, &identity),
             local: local::Settings {
-                policy: Arc::new(origin_policy(config)),
+                policy: Arc::new(base_origin_policy(config)),
                 check_update_interval: config.checks.update_interval,
                 discard_check_output: config.checks.discard_output,
                 output_bytes_max: config.checks.output_bytes_max,
@@ -191,13 +191,14 @@ impl Settings {
         }
     }
 
-    /// Lets this server form a new cluster if `lictor init` has prepared its data directory for that. Blocks.
+    /// Loads the CA that `lictor init` leaves in the data directory of a cluster's first server. If there is one, this
+    /// server may form a new cluster. Performs blocking I/O.
     ///
     /// # Errors
     /// The prepared CA cannot be read.
-    pub(crate) fn load_first_server(&mut self) -> io::Result<()> {
+    pub(crate) fn load_first_server_ca(&mut self) -> io::Result<()> {
         if let Some(data_dir) = self.config.data_dir.as_deref().filter(|_| self.identity.server) {
-            self.first_server = FirstServer::load(data_dir)?;
+            self.first_server = FirstServerCa::load(data_dir)?;
             self.elects_itself |= self.first_server.is_some();
         }
         Ok(())
@@ -214,13 +215,13 @@ impl Settings {
     /// timeouts.
     pub fn single_server(node_name: &str, node_id: &str, http: SocketAddr, seed: u64) -> Settings {
         let config = config::single_server_config(node_name, http);
-        let defaults = Settings::of(&config, node_id.to_owned(), Definitions::default(), seed);
+        let defaults = Settings::from_config(&config, node_id.to_owned(), Definitions::default(), seed);
         let address = http.ip().to_string();
         let node = Node { id: node_id.to_owned(), name: node_name.to_owned(), address, ..Node::default() };
         Settings {
             rpc_address: SocketAddr::from((Ipv4Addr::LOCALHOST, 8300)),
             rpc_bind: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-            timing: Timing::default(),
+            timing: RaftTiming::default(),
             wan: WanSettings::default(),
             site_connections: FleetSettings::default(),
             gossip: gossip::PoolSettings::lan(member_identity(&defaults.identity, 0), SocketAddr::new(http.ip(), 0)),
@@ -232,9 +233,9 @@ impl Settings {
 
 /// Returns the policy that limits what service and check definitions may do. The plugins and the `fleet` block are
 /// added to the policy later, when the agent plans how to apply the hub's definitions.
-fn origin_policy(config: &Config) -> Policy {
+fn base_origin_policy(config: &Config) -> OriginPolicy {
     let ports = &config.network.ports;
-    Policy {
+    OriginPolicy {
         scripts: ScriptPolicy {
             from_config: config.checks.scripts_from_files,
             from_api: config.checks.scripts_from_http,
@@ -245,7 +246,7 @@ fn origin_policy(config: &Config) -> Policy {
         runs_proxies: config.runs_sidecars,
         shared_ports: config.shared.ports.clone(),
         secrets: config.shared.secrets.clone(),
-        ..Policy::default()
+        ..OriginPolicy::default()
     }
 }
 
@@ -298,7 +299,7 @@ fn lan_pool_settings(config: &Config, identity: &AgentIdentity) -> gossip::PoolS
     let port = config.network.ports.serf_lan.unwrap_or(0);
     gossip::PoolSettings {
         identity: gossip::MemberIdentity {
-            unusual_ports: unusual_ports(super::fleet::agent_ports(config)),
+            unusual_ports: non_default_agent_ports(super::fleet::agent_ports(config)),
             ..member_identity(identity, config.server.bootstrap_expect)
         },
         bind: SocketAddr::new(gossip.bind.unwrap_or(config.network.bind), port),
@@ -318,8 +319,8 @@ fn lan_pool_settings(config: &Config, identity: &AgentIdentity) -> gossip::PoolS
 }
 
 /// Returns the options for the plugin host.
-pub(crate) fn plugin_host_options(config: &Config) -> HostOptions {
-    HostOptions {
+pub(crate) fn plugin_host_options(config: &Config) -> PluginHostOptions {
+    PluginHostOptions {
         cache: config.data_dir.as_ref().map(|folder| folder.join("plugins").join("compiled")),
         memory_bytes_max: config.plugins.memory_bytes_max,
         platform: crate::plugin_updates::platform(config.plugins.compile),
@@ -348,10 +349,10 @@ pub(super) fn reloadable_settings(
     }
 }
 
-fn api_limits(config: &Config) -> Limits {
+fn api_limits(config: &Config) -> ApiLimits {
     let bytes = |limit: u64| usize::try_from(limit).unwrap_or(usize::MAX);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Limits {
+    ApiLimits {
         kv_value_bytes_max: bytes(config.limits.kv_value_bytes_max),
         txn_bytes_max: bytes(config.limits.txn_bytes_max),
         buffer_bytes_max: config.limits.header_bytes_max,
@@ -373,7 +374,7 @@ fn api_limits(config: &Config) -> Limits {
 }
 
 /// Returns the web UI settings; `None` if the UI is disabled.
-fn web_ui_settings(web_ui: &config::checked::WebUi) -> Option<Ui> {
+fn web_ui_settings(web_ui: &config::validated_config::WebUi) -> Option<Ui> {
     let is_there = web_ui.enabled || web_ui.dir.is_some();
     is_there.then(|| Ui { path: web_ui.content_path.clone(), folder: web_ui.dir.clone() })
 }
@@ -386,8 +387,8 @@ fn response_headers(config: &Config) -> BTreeMap<String, String> {
 
 /// Returns the metric naming settings. As in Consul, the host in metric names is the machine's hostname, even if the
 /// node name differs.
-fn metric_naming(telemetry: &config::checked::Telemetry, node_name: &str) -> Naming {
-    Naming {
+fn metric_naming(telemetry: &config::validated_config::Telemetry, node_name: &str) -> NamingConfig {
+    NamingConfig {
         prefix: telemetry.prefix.clone(),
         host: if telemetry.disable_hostname { String::new() } else { hostname() },
         node: node_name.to_owned(),
@@ -397,24 +398,26 @@ fn metric_naming(telemetry: &config::checked::Telemetry, node_name: &str) -> Nam
     }
 }
 
-fn metric_collectors(telemetry: &config::checked::Telemetry) -> Vec<Collector> {
+fn metric_collectors(telemetry: &config::validated_config::Telemetry) -> Vec<Collector> {
     let found = [
-        (&telemetry.statsd, Kind::Statsd),
-        (&telemetry.statsite, Kind::Statsite),
-        (&telemetry.dogstatsd, Kind::Dogstatsd(telemetry.dogstatsd_tags.clone())),
+        (&telemetry.statsd, CollectorKind::Statsd),
+        (&telemetry.statsite, CollectorKind::Statsite),
+        (&telemetry.dogstatsd, CollectorKind::Dogstatsd(telemetry.dogstatsd_tags.clone())),
     ];
     found.into_iter().filter_map(|(address, kind)| Some(Collector { kind, address: address.clone()? })).collect()
 }
 
-/// Scales Raft's timeouts for slow hosts. With the default `multiplier` of 5, the timeouts are about as short as those
-/// that Consul uses with a multiplier of 1.
-fn raft_timing(multiplier: u32) -> Timing {
-    let Timing { heartbeat, election_min, election_max } = Timing::default();
+/// Scales Raft's timeouts by `multiplier`, for slow hosts.
+///
+/// The scale differs from Consul's. The default multiplier of 5 gives roughly the same timeouts as a multiplier of 1 in
+/// Consul.
+fn raft_timing(multiplier: u32) -> RaftTiming {
+    let RaftTiming { heartbeat, election_min, election_max } = RaftTiming::default();
     // The default multiplier is 5, as in Consul. With that value, this formula doubles the base timeouts and so halves
     // the heartbeat rate. Electing a new leader then takes about 2 seconds.
     let stretch = |time: Duration| time * (2 * multiplier.max(1)) / 5;
     let heartbeat = stretch(heartbeat).max(heartbeat / 2);
-    Timing {
+    RaftTiming {
         heartbeat,
         election_min: stretch(election_min).max(heartbeat * 3),
         election_max: stretch(election_max).max(heartbeat * 6),
@@ -444,7 +447,7 @@ fn catalog_node_record(config: &Config, identity: &AgentIdentity) -> Node {
 }
 
 /// Returns the log options. Log files without an explicit name are named after the agent.
-pub(crate) fn log_options(log: &config::checked::Log, agent_name: &str) -> LogOptions {
+pub(crate) fn log_options(log: &config::validated_config::LogSettings, agent_name: &str) -> LogOptions {
     LogOptions {
         level: log.level,
         json: log.json,

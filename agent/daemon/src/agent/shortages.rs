@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 /// How long an intermittent shortage must be absent before it is cleared. The delay is needed because load comes in
 /// bursts, and each change to the list of shortages causes a report to the hub.
-const SHORTAGE_CLEAR_DELAY: Duration = Duration::from_secs(60);
+const SHORTAGE_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// Keeps the agent's list of shortages current until the future is dropped.
 pub(super) async fn track_shortages(api: Arc<Api>) {
@@ -25,7 +25,7 @@ pub(super) async fn track_shortages(api: Arc<Api>) {
             &api,
             Resource::Resolver,
             lookups,
-            resolver::watch_delayed_lookups(),
+            resolver::watch_delayed_lookup_count(),
             |count| *count > 0
         ),
         track_intermittent_shortage(
@@ -70,14 +70,16 @@ async fn track_plugin_memory_shortage(api: &Api) {
         api,
         Resource::PluginMemory,
         detail,
-        plugins.watch_runs_awaiting_memory().await,
+        plugins.watch_runs_waiting_for_memory().await,
         |count| *count > 0,
     )
     .await;
 }
 
-/// Reports a shortage of `resource` while `signal` keeps changing, or while `is_short` returns `true` for the signal's
-/// value.
+/// Tracks a shortage of `resource` that comes and goes.
+///
+/// The shortage is reported whenever `signal` changes, or if `is_short` returns `true` for its current value. It is
+/// cleared once `signal` has not changed for `SHORTAGE_COOLDOWN` and `is_short` returns `false`.
 async fn track_intermittent_shortage<T>(
     api: &Api,
     resource: Resource,
@@ -87,9 +89,7 @@ async fn track_intermittent_shortage<T>(
 ) {
     while is_short(&signal.borrow()) || signal.changed().await.is_ok() {
         api.shortages.set(resource, Some(detail.to_owned()));
-        while matches!(timeout(SHORTAGE_CLEAR_DELAY, signal.changed()).await, Ok(Ok(()))) || is_short(&signal.borrow())
-        {
-        }
+        while matches!(timeout(SHORTAGE_COOLDOWN, signal.changed()).await, Ok(Ok(()))) || is_short(&signal.borrow()) {}
         api.shortages.set(resource, None);
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use agent_core::local::sidecar::{PROXY_SERVICE_KIND, SIDECAR_ID_SUFFIX};
 use agent_core::local::{LocalService, LocalView};
 use agent_endpoints::Api;
-use agent_endpoints::mesh::AgentSource;
+use agent_endpoints::mesh::AgentProxySource;
 use agent_proxy::{ProxySpec, run_sidecar};
 use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;
@@ -28,7 +28,10 @@ pub(super) async fn supervise(api: &Arc<Api>, tasks: &mut JoinSet<()>) {
             let key = (known.service.id.clone(), spec.service.clone(), known.token.clone());
             let tx = before.remove(&key).unwrap_or_else(|| {
                 let (tx, rx) = watch::channel(spec.clone());
-                tasks.spawn_boxed(run_sidecar(AgentSource::new(Arc::clone(api), &known.token).into_host(), rx));
+                tasks.spawn_boxed(run_sidecar(
+                    AgentProxySource::new(Arc::clone(api), &known.token).into_proxy_dependencies(),
+                    rx,
+                ));
                 tx
             });
             if *tx.borrow() != spec {
@@ -52,11 +55,12 @@ fn restricted_proxy_spec(view: &LocalView, LocalService { service, origin, .. }:
     spec
 }
 
-/// Rejects a reload in which the new definition of a registered proxy is invalid. Such a reload would remove the proxy.
+/// Rejects a reload if it would make the definition of a registered sidecar proxy invalid. Applying the reload would
+/// remove that proxy.
 ///
 /// # Errors
 /// The new definition of a registered proxy is invalid. The message names the service and the error in its definition.
-pub(crate) fn reject_if_registered_sidecar_invalid(
+pub(crate) fn check_registered_sidecars_stay_valid(
     view: &LocalView,
     invalid: &[(String, String)],
 ) -> Result<(), String> {

@@ -4,16 +4,16 @@
 
 use std::sync::Arc;
 
-use agent_cluster::acl::{AccessControl, AgentTokens, TokenUse};
+use agent_cluster::acl::{AccessControl, AgentTokens, TokenPurpose};
 use agent_cluster::catalog::Catalog;
 use agent_cluster::gossip::{self, GossipHandle};
 use agent_cluster::last_known::LastKnownResults;
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::views::Views;
 use agent_core::local::Definitions;
-use agent_dns::{ClientCatalogResolver, DnsOptions, DnsServer, EncryptedDns, LastKnownDns};
+use agent_dns::{ClientAgentResolver, DnsOptions, DnsServer, EncryptedDns, LastKnownDns};
 use agent_endpoints::last_known_dns::save_dns_data;
-use agent_endpoints::{AgentApi, Api, AuditLog, PendingEvents, Sessions, Subscriptions};
+use agent_endpoints::{AgentApi, Api, AuditLog, InFlightFetches, Sessions, Subscriptions};
 use agent_local::checks::Prober;
 use agent_local::discovery::Discovery;
 use agent_local::persist::RecordStore;
@@ -29,12 +29,12 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::background_tasks::{AbortOnDropTask, BackgroundTasks};
 use super::fleet::{HubDefinitions, StoredHubDefinitions};
 use super::listeners::{Listeners, listener_addresses, warn_loopback_unavailable};
-use super::role::{RoleParts, RoleResources};
-use super::running::{AbortOnDropTask, BackgroundTasks};
+use super::role::{ServerOrClientComponents, ServerOrClientResources};
 use super::{Agent, AgentDependencies, AgentError, Settings, certificates, last_known};
-use crate::release::{UpdateDependencies, run_updater};
+use crate::release::{UpdaterDependencies, run_updater};
 
 impl Agent {
     /// Binds the sockets, recovers the stored state and starts the background tasks.
@@ -42,14 +42,14 @@ impl Agent {
     /// # Errors
     /// [`AgentError`].
     pub async fn start(mut settings: Settings, env: Env, parts: AgentDependencies) -> Result<Agent, AgentError> {
-        parts.updates.iter().for_each(|updates| updates.describe(&mut settings.gossip.identity));
+        parts.updates.iter().for_each(|updates| updates.update_gossip_identity(&mut settings.gossip.identity));
         let Listeners { http: plain, https: secure, https_tls } = Listeners::bind(&settings, &env).await?;
         let bound = gossip::bind(&env, settings.gossip.bind).await.map_err(AgentError::Gossip)?;
-        let shared = SharedParts::open(&settings, &env).await?;
-        let SharedParts { metrics, agent_tls, access, audit: _ } = &shared;
+        let shared = CommonDependencies::open(&settings, &env).await?;
+        let CommonDependencies { metrics, agent_tls, access, audit: _ } = &shared;
         assign_registration_token(access, &mut settings.definitions);
         let restored = StoredHubDefinitions::load(&mut settings, parts.plugins.as_deref(), access).await;
-        let prepared = RoleResources::open(&settings, &env, metrics, Arc::clone(agent_tls), access).await?;
+        let prepared = ServerOrClientResources::open(&settings, &env, metrics, Arc::clone(agent_tls), access).await?;
         let views = create_views(&settings, &env, metrics);
         let last_known = last_known::load(&settings, &env, &*parts.disks).await;
         let last_known_writer = last_known.clone().map(|store| AbortOnDropTask(spawn(store.run())));
@@ -57,13 +57,13 @@ impl Agent {
         let dns =
             start_dns(&settings, &env, &prepared, (metrics, access, &views), &https_tls, dns_fallback.clone()).await?;
         let role = prepared.start_raft(&*parts.disks, &settings, &env, metrics).await?;
-        if let RoleParts::Server(server) = &role {
+        if let ServerOrClientComponents::Server(server) = &role {
             settings.gossip.identity.cluster = server.stored_cluster_id();
         }
 
         let mut running = BackgroundTasks { stop: watch::Sender::new(false), tasks: JoinSet::new() };
         let checks = parts.prober.with_agent_tls(agent_tls).unwrap_or_else(|| Arc::clone(&parts.prober));
-        let local = start_local(&settings, &env, role.catalog(), &checks, &mut running).await?;
+        let local = start_local_state(&settings, &env, role.catalog(), &checks, &mut running).await?;
         let who = settings.gossip.identity.clone();
         let gossip = start_gossip(&settings, &env, bound, &local, &mut running).await?;
 
@@ -95,29 +95,29 @@ impl Agent {
     }
 }
 
-/// The parts that are created first, because most subsystems need them.
-struct SharedParts {
+/// The dependencies that are created first, because most subsystems need them.
+struct CommonDependencies {
     audit: Option<Arc<AuditLog>>,
     metrics: Arc<Metrics>,
     agent_tls: Arc<AgentTls>,
     access: Arc<AccessControl>,
 }
 
-impl SharedParts {
-    async fn open(settings: &Settings, env: &Env) -> Result<SharedParts, AgentError> {
+impl CommonDependencies {
+    async fn open(settings: &Settings, env: &Env) -> Result<CommonDependencies, AgentError> {
         let audit = open_audit_log(settings, env).await?;
         let naming = settings.metrics.clone();
         let metrics =
             Arc::new(Metrics::new(Arc::clone(&env.clock), naming, agent_endpoints::routes::route_metric_names()));
         let agent_tls = certificates::load_agent_tls(settings, env).await?;
         let access = load_access_control(settings, env).await;
-        Ok(SharedParts { audit, metrics, agent_tls, access })
+        Ok(CommonDependencies { audit, metrics, agent_tls, access })
     }
 }
 
 /// The subsystems that the API of every role uses.
 struct Subsystems {
-    shared: SharedParts,
+    shared: CommonDependencies,
     https_tls: Arc<PortTls>,
     views: Arc<Views>,
     last_known: Option<Arc<LastKnownResults>>,
@@ -129,10 +129,10 @@ struct Subsystems {
 impl Subsystems {
     fn into_api(self, settings: &Settings, env: Env, parts: &AgentDependencies) -> AgentApi {
         let Subsystems { shared, https_tls, views, last_known, local, gossip, control } = self;
-        let SharedParts { audit, metrics, agent_tls, access } = shared;
+        let CommonDependencies { audit, metrics, agent_tls, access } = shared;
         AgentApi {
             sessions: Sessions::new(env.clone(), &settings.identity.node_id),
-            next_events: PendingEvents::default(),
+            next_events: InFlightFetches::default(),
             subscriptions: Subscriptions::new(&env, views),
             backup: arc_swap::ArcSwapOption::empty(),
             leaves: Default::default(),
@@ -153,7 +153,7 @@ impl Subsystems {
             update_status: watch::Sender::new(parts.updates.as_ref().map(|_| Default::default())),
             release_files: FileStore::new(settings.config.data_dir.as_deref()),
             log: parts.log.clone(),
-            diagnostics: agent_endpoints::Diagnostics::new(settings.config.fleet.allow_diagnostics),
+            diagnostics: agent_endpoints::DiagnosticsState::new(settings.config.fleet.allow_diagnostics),
             audit,
             agent_tls,
             https_tls,
@@ -164,13 +164,13 @@ impl Subsystems {
     }
 }
 
-/// Starts the tasks that watch what the hub sends: definitions, release assignments, and the selection of values that
-/// this node must report.
+/// Starts the tasks that watch what the hub sends: definitions, release assignments, and the `values` blocks that
+/// select which metrics this node reports.
 fn start_hub_tasks(
     settings: &Settings,
     api: &Arc<Api>,
     restored: StoredHubDefinitions,
-    updates: Option<UpdateDependencies>,
+    updates: Option<UpdaterDependencies>,
     checks: Arc<dyn Prober>,
     running: &mut BackgroundTasks,
 ) -> Arc<HubDefinitions> {
@@ -210,7 +210,7 @@ async fn open_audit_log(settings: &Settings, env: &Env) -> Result<Option<Arc<Aud
 
 /// Assigns the registration token, if there is one, to configured services and checks that have no token.
 pub(super) fn assign_registration_token(access: &AccessControl, definitions: &mut Definitions) {
-    let Some(token) = access.token_without_default_fallback(TokenUse::Registration) else { return };
+    let Some(token) = access.token_without_default_fallback(TokenPurpose::Registration) else { return };
     let Definitions { services, checks } = definitions;
     let of_services = services.iter_mut().map(|service| &mut service.token);
     for own in of_services.chain(checks.iter_mut().map(|check| &mut check.token)).filter(|own| own.is_empty()) {
@@ -225,14 +225,14 @@ fn create_views(settings: &Settings, env: &Env, metrics: &Arc<Metrics>) -> Arc<V
 async fn start_dns(
     settings: &Settings,
     env: &Env,
-    prepared: &RoleResources,
+    prepared: &ServerOrClientResources,
     (metrics, access, views): (&Arc<Metrics>, &Arc<AccessControl>, &Arc<Views>),
     certificate: &Arc<PortTls>,
     last_known: Option<Arc<LastKnownDns>>,
 ) -> Result<DnsServer, AgentError> {
     let source = match prepared {
-        RoleResources::Server(prepared) => prepared.dns_source(),
-        RoleResources::Client(parts) => agent_dns::Source::Servers(Arc::new(ClientCatalogResolver {
+        ServerOrClientResources::Server(prepared) => prepared.dns_source(),
+        ServerOrClientResources::Client(parts) => agent_dns::CatalogSource::Servers(Arc::new(ClientAgentResolver {
             servers: Arc::clone(&parts.servers),
             views: Arc::clone(views),
             datacenter: settings.identity.datacenter.as_str().into(),
@@ -266,7 +266,7 @@ async fn start_dns(
     agent_dns::start(options).await.map_err(AgentError::Dns)
 }
 
-/// Starts LAN gossip, with access to this agent's local registrations.
+/// Starts LAN gossip. Gossip reads this agent's services from `local`, to decide which user events apply to the agent.
 async fn start_gossip(
     settings: &Settings,
     env: &Env,
@@ -286,14 +286,14 @@ async fn start_gossip(
 }
 
 /// Starts the local state task. Returns once all persisted and configured definitions are loaded.
-async fn start_local(
+async fn start_local_state(
     settings: &Settings,
     env: &Env,
     catalog: Arc<dyn Catalog>,
     prober: &Arc<dyn Prober>,
     running: &mut BackgroundTasks,
 ) -> Result<LocalHandle, AgentError> {
-    let (local, sync) = sync::start(sync::Deps {
+    let (local, sync) = sync::start(sync::SyncDependencies {
         env: env.clone(),
         catalog,
         prober: Arc::clone(prober),
@@ -303,8 +303,8 @@ async fn start_local(
     })
     .await
     .map_err(AgentError::Definitions)?;
-    // All definitions are loaded at this point, and the API is not served yet. No request can therefore see an
-    // incomplete set of definitions.
+    // `sync::start` has loaded all definitions before the API is served, so no request can see an incomplete set. The
+    // task now continues in the background.
     running.tasks.spawn_boxed(AbortOnDropTask(sync).wait_for_exit());
     Ok(local)
 }

@@ -8,34 +8,35 @@ use agent_api::{Client, Error};
 use agent_core::plugin::render::DataDependency;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
-use agent_endpoints::own_api::OwnApi;
-use agent_local::plugin::AgentCatalog;
+use agent_endpoints::in_process_api::InProcessApi;
+use agent_local::plugin::HttpApiCatalog;
 use agent_local::plugin::Plugins;
 use agent_render::Dependency;
 use agent_runtime::env::BoxFuture;
 use agent_template::{DataSource, PluginRenderer, PluginResult, PluginTemplate};
 use tokio::sync::watch;
 
-use super::fleet::RevisionFence;
+use super::fleet::KvRevisionFence;
 
 /// The agent's own API as a data source for templates.
-pub(super) struct AgentSource {
-    pub api: OwnApi,
-    /// Prevents templates that came from a hub from reading the keys of a different revision.
-    pub fence: Option<Arc<RevisionFence>>,
+pub(super) struct AgentDataSource {
+    pub api: InProcessApi,
+    /// Ensures that a hub's templates get only the KV keys of the revision that defined them. `None` for the agent's
+    /// own templates.
+    pub fence: Option<Arc<KvRevisionFence>>,
 }
 
-impl DataSource for AgentSource {
+impl DataSource for AgentDataSource {
     fn client(&self) -> Client {
         self.api.client()
     }
 
     fn token_changed(&self) -> BoxFuture<'_, ()> {
-        self.api.default_token_changed()
+        self.api.wait_for_default_token_change()
     }
 
     fn changes(&self, dependency: &Dependency) -> Option<Watch> {
-        let (own, _) = self.api.identity();
+        let (own, _) = self.api.datacenter_and_node_name();
         let is_ours = |datacenter: &str| datacenter.is_empty() || datacenter == own;
         let topic = match dependency {
             Dependency::Key { path, datacenter } if is_ours(datacenter) => Topic::KvKey(path.clone()),
@@ -50,30 +51,30 @@ impl DataSource for AgentSource {
             Dependency::Node { name, datacenter } if is_ours(datacenter) && !name.is_empty() => Topic::node(name),
             _ => return None,
         };
-        self.api.watch(&[topic])
+        self.api.watch_topics(&[topic])
     }
 
     fn wait_until_keys_usable(&self) -> BoxFuture<'_, Result<(), Error>> {
         match &self.fence {
-            Some(fence) => Box::pin(fence.confirm()),
+            Some(fence) => Box::pin(fence.verify_bundle_unchanged()),
             None => Box::pin(std::future::ready(Ok(()))),
         }
     }
 
     fn notifies_of_all_changes(&self) -> bool {
-        !self.api.is_state_outdated()
+        !self.api.is_server_catching_up()
     }
 }
 
 /// The agent's plugins as template renderers.
-pub struct AgentRenderer {
+pub struct PluginTemplateRenderer {
     /// The declared plugins.
     pub plugins: Arc<Plugins>,
     /// The API from which the plugins read data.
-    pub api: OwnApi,
+    pub api: InProcessApi,
 }
 
-impl PluginRenderer for AgentRenderer {
+impl PluginRenderer for PluginTemplateRenderer {
     fn version_changes(&self, plugin: &str) -> Option<watch::Receiver<()>> {
         self.plugins.slots().get(plugin).map(|slot| slot.version_changes())
     }
@@ -85,7 +86,7 @@ impl PluginRenderer for AgentRenderer {
     fn wait_until_loading_is<'a>(&'a self, plugin: &'a str, wanted: bool) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             loop {
-                let (mut states, swaps) = (self.plugins.changes(), self.version_changes(plugin));
+                let (mut states, swaps) = (self.plugins.subscribe_to_changes(), self.version_changes(plugin));
                 if self.is_loading(plugin) == wanted {
                     return;
                 }
@@ -101,7 +102,7 @@ impl PluginRenderer for AgentRenderer {
 
     fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)> {
         Box::pin(async move {
-            let catalog = Arc::new(AgentCatalog::new(self.api.client()));
+            let catalog = Arc::new(HttpApiCatalog::new(self.api.client()));
             match self.plugins.active_version(&template.plugin) {
                 Ok((slot, serving)) => {
                     let request = template.request.clone();

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use agent_api::template_state::TemplateStates;
 use agent_core::digest::Digest;
-use agent_endpoints::own_api::OwnApi;
+use agent_endpoints::in_process_api::InProcessApi;
 use agent_runtime::sockaddr::evaluate_for_this_host;
 use agent_runtime::task::{spawn, spawn_blocking};
 use agent_runtime::telemetry::Level;
-use agent_template::{Control, Exit, Renderers, Runner, Settings, SystemHost};
+use agent_template::{Renderers, Runner, RunnerControl, RunnerExit, Settings, SystemHost};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::fleet::RevisionFence;
-use super::template_source::{AgentRenderer, AgentSource};
+use super::fleet::KvRevisionFence;
+use super::template_source::{AgentDataSource, PluginTemplateRenderer};
 
 /// The delay before restarting a failed template runner.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
@@ -28,28 +28,29 @@ pub(super) struct Templates {
     settings: Arc<Settings>,
     /// The digests of the template source files.
     sources: Vec<Option<Digest>>,
-    controls: mpsc::Sender<Control>,
+    controls: mpsc::Sender<RunnerControl>,
     task: JoinHandle<()>,
 }
 
 impl Templates {
     /// Starts rendering the templates.
-    pub(super) async fn start(settings: Settings, api: OwnApi, states: Arc<TemplateStates>) -> Templates {
-        Templates::start_with_fence(settings, api, states, None).await
+    pub(super) async fn start(settings: Settings, api: InProcessApi, states: Arc<TemplateStates>) -> Templates {
+        Templates::start_with_revision_fence(settings, api, states, None).await
     }
 
-    /// Starts rendering the templates. If there is a `fence`, the templates receive keys only after the fence confirms
-    /// that the keys belong to the templates' own revision.
-    pub(super) async fn start_with_fence(
+    /// Starts rendering the templates.
+    ///
+    /// Pass a `fence` for a hub's templates. They then receive only the KV keys of the revision that defined them.
+    pub(super) async fn start_with_revision_fence(
         settings: Settings,
-        api: OwnApi,
+        api: InProcessApi,
         states: Arc<TemplateStates>,
-        fence: Option<Arc<RevisionFence>>,
+        fence: Option<Arc<KvRevisionFence>>,
     ) -> Templates {
         let sources = template_source_digests(&settings).await;
         let settings = Arc::new(settings);
         let (controls, ordered) = mpsc::channel(1);
-        let task = spawn(run_template_runner_loop(Arc::clone(&settings), api, states, fence, ordered));
+        let task = spawn(render_until_stopped(Arc::clone(&settings), api, states, fence, ordered));
         Templates { settings, sources, controls, task }
     }
 
@@ -67,7 +68,7 @@ impl Templates {
     /// Stops the templates. Waits up to `STOP_TIMEOUT` plus `grace`, so that a running command has time to finish.
     pub(super) async fn stop_within(mut self, grace: Duration) {
         // Sending fails if the runner has already exited.
-        let _ = self.controls.send(Control::Stop).await;
+        let _ = self.controls.send(RunnerControl::Stop).await;
         if tokio::time::timeout(STOP_TIMEOUT + grace, &mut self.task).await.is_err() {
             self.task.abort();
         }
@@ -101,12 +102,12 @@ pub(super) fn log_message(level: Level, message: &str) {
     }
 }
 
-async fn run_template_runner_loop(
+async fn render_until_stopped(
     settings: Arc<Settings>,
-    api: OwnApi,
+    api: InProcessApi,
     states: Arc<TemplateStates>,
-    fence: Option<Arc<RevisionFence>>,
-    mut controls: mpsc::Receiver<Control>,
+    fence: Option<Arc<KvRevisionFence>>,
+    mut controls: mpsc::Receiver<RunnerControl>,
 ) {
     // Wait until the catalog has this agent's first check results, or until that wait times out. During startup, the
     // agent's own services may be missing from the catalog.
@@ -116,16 +117,16 @@ async fn run_template_runner_loop(
         _ = controls.recv() => return,
     }
     loop {
-        let (datacenter, node) = api.identity();
+        let (datacenter, node) = api.datacenter_and_node_name();
         let renderers = api.plugins().map(|plugins| Renderers {
-            plugins: Arc::new(AgentRenderer { plugins: Arc::clone(plugins), api: api.clone() }),
+            plugins: Arc::new(PluginTemplateRenderer { plugins: Arc::clone(plugins), api: api.clone() }),
             node: node.to_owned(),
             datacenter: datacenter.to_owned(),
         });
         let runner = Runner {
             settings: Arc::clone(&settings),
             is_dry: false,
-            data: Arc::new(AgentSource { api: api.clone(), fence: fence.clone() }),
+            data: Arc::new(AgentDataSource { api: api.clone(), fence: fence.clone() }),
             host: SystemHost { addresses: evaluate_for_this_host, memory_limit: api.memory_limit() },
             variables: Vec::new(),
             report: Arc::new(log_message),
@@ -134,11 +135,11 @@ async fn run_template_runner_loop(
             manager: None,
         };
         match runner.run(&mut controls).await {
-            Exit::Done | Exit::Stopped => return,
-            Exit::ChildExited(code) => {
+            RunnerExit::Done | RunnerExit::Stopped => return,
+            RunnerExit::ChildExited(code) => {
                 tracing::error!(code, "the template's `exec` command exited; restarting it")
             }
-            Exit::Failed(reason) => tracing::error!(%reason, "could not render templates; retrying"),
+            RunnerExit::Failed(reason) => tracing::error!(%reason, "could not render templates; retrying"),
         }
         tokio::select! {
             biased;

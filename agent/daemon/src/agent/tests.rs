@@ -9,11 +9,11 @@ use agent_runtime::env::Env;
 
 use super::*;
 use crate::agent::disks::SystemDisks;
-use crate::config::{Config, Reloadable};
+use crate::config::{Config, ReloadableConfig};
 
 mod credentials;
 mod ports;
-mod secured;
+mod secured_server;
 mod sites;
 
 const NODE_ID: &str = "7a1a6d5e-0000-4000-8000-000000000001";
@@ -53,9 +53,9 @@ async fn a_new_server_becomes_leader_and_registers_itself() {
 #[tokio::test]
 async fn a_reload_applies_the_reloadable_settings() {
     let mut agent = start_agent().await;
-    let old = Reloadable::of(&Config::dev_for_tests("one"));
+    let old = ReloadableConfig::of(&Config::dev_for_tests("one"));
     let node_meta = BTreeMap::from([("rack".to_owned(), "2".to_owned())]);
-    let new = Reloadable { node_meta, http_conns_per_client_max: 3, ..old.clone() };
+    let new = ReloadableConfig { node_meta, http_conns_per_client_max: 3, ..old.clone() };
 
     agent.reload(&old, new, Definitions::default(), Default::default()).await.expect("nothing is defined");
 
@@ -65,7 +65,7 @@ async fn a_reload_applies_the_reloadable_settings() {
 }
 
 #[tokio::test]
-async fn the_agent_starts_even_if_the_extra_loopback_address_is_in_use() {
+async fn the_agent_starts_even_if_its_optional_loopback_listener_cannot_be_bound() {
     let others = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     let taken = Some(others.local_addr().expect("it is bound"));
     let free = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));

@@ -6,23 +6,23 @@ use agent_api::Response;
 use agent_api::watch::{Handler, Watch, WatchState};
 use agent_core::secret::Redactor;
 use agent_core::state::tables::Status;
-use agent_endpoints::own_api::OwnApi;
+use agent_endpoints::in_process_api::InProcessApi;
 use agent_local::checks::Prober;
 use serde_json::Value;
 
 /// Runs a watch until the future is dropped.
-pub async fn run_watch(api: OwnApi, prober: Arc<dyn Prober>, watch: Watch) {
+pub async fn run_watch(api: InProcessApi, prober: Arc<dyn Prober>, watch: Watch) {
     let Watch { plan, handler } = watch;
     let client = api.with_token(&plan.token).client();
     let mut query = plan.query(&client);
     let mut progress = WatchState::default();
-    let mut token_changed = api.default_token_changed();
+    let mut token_changed = api.wait_for_default_token_change();
     loop {
         let answered = tokio::select! {
             biased;
             // Restart the watch, because a new default token may see different records at the same index.
             () = &mut token_changed, if plan.token.is_empty() => {
-                (progress, token_changed) = (WatchState::default(), api.default_token_changed());
+                (progress, token_changed) = (WatchState::default(), api.wait_for_default_token_change());
                 query = plan.query(&client);
                 continue;
             }

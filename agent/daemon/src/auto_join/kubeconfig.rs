@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use agent_compat::{go, text};
 use agent_core::health::spec::TlsOptions;
-use agent_render::notation::{json, yaml};
+use agent_render::data_formats::{json, yaml};
 use agent_tls::fetch::{Client, parse_url};
 use agent_tls::{OwnCertificate, TlsConnector, TrustedRoots};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -81,7 +81,7 @@ impl ApiServer {
         if let Some(chain) = read_pem_field(user, "client-certificate", directory)? {
             let key = read_pem_field(user, "client-key", directory)?.unwrap_or_default();
             let identity =
-                OwnCertificate::of_pem(&chain, &key).map_err(|_| "invalid client-certificate or client-key")?;
+                OwnCertificate::from_pem(&chain, &key).map_err(|_| "invalid client-certificate or client-key")?;
             tls = tls.with_client_certificate(identity);
         }
         let token = match string_field(user, "tokenFile") {
@@ -128,7 +128,9 @@ fn read_pem_field(section: &Value, field: &str, directory: &Path) -> Result<Opti
 fn read(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     let length = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    if length.map_err(|error| format!("open {}: {}", path.display(), go::io_error(&error)))? as u64 > FILE_BYTES_MAX {
+    if length.map_err(|error| format!("open {}: {}", path.display(), go::format_io_error(&error)))? as u64
+        > FILE_BYTES_MAX
+    {
         return Err(format!("{} is larger than {FILE_BYTES_MAX} bytes", path.display()));
     }
     Ok(text::decode(&bytes).map_err(|error| format!("{}: {error}", path.display()))?.into_owned())

@@ -65,7 +65,7 @@ async fn list_pod_addresses(server: &ApiServer, query: &PodQuery) -> Result<Vec<
     }
 }
 
-/// Whether a pod is skipped only because of its port annotation.
+/// Whether an invalid port annotation is the only reason why the pod has no join address.
 fn has_invalid_port(pod: &Value, host_network: bool) -> bool {
     let is_joined = |pod: &Value| pods::pod_join_addresses(&json!({"items": [pod]}), host_network).next().is_some();
     !is_joined(pod) && is_joined(&json!({"status": pod["status"]}))

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use agent_core::auto_join::MdnsQuery;
 use agent_core::fleet::is_valid_name;
-use agent_dns::mdns::{self, Instance, SERVER_SERVICE};
+use agent_dns::mdns::{self, Instance, SERVER_SERVICE_TYPE};
 
 /// How long responses are collected. The query is sent twice in this time.
 const MDNS_BROWSE_DURATION: Duration = Duration::from_secs(3);
 
 /// Why the servers of a site were not found.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FindError {
+pub enum FindServersError {
     #[error("could not look for the site's server: {0}")]
     Multicast(String),
     #[error(
@@ -26,7 +26,7 @@ pub enum FindError {
 }
 
 /// The `key=value` strings with which a server announces its datacenter, its RPC port and its hubs.
-pub fn server_attributes(datacenter: &str, rpc_port: u16, hubs: &[String]) -> Vec<String> {
+pub fn server_mdns_attributes(datacenter: &str, rpc_port: u16, hubs: &[String]) -> Vec<String> {
     vec![format!("dc={datacenter}"), format!("port={rpc_port}"), format!("hub={}", hubs.join(","))]
 }
 
@@ -35,12 +35,16 @@ pub fn server_attributes(datacenter: &str, rpc_port: u16, hubs: &[String]) -> Ve
 ///
 /// # Errors
 /// There is no such server, or `site` is `None` and the servers belong to several sites.
-pub async fn find_site_servers(hub: &str, site: Option<&str>) -> Result<Vec<SocketAddr>, FindError> {
-    let query = MdnsQuery { name: SERVER_SERVICE.to_owned(), timeout: MDNS_BROWSE_DURATION, v4: true, v6: true };
-    select_site_servers(&mdns::browse_instances(&query).await.map_err(FindError::Multicast)?, hub, site)
+pub async fn find_site_servers(hub: &str, site: Option<&str>) -> Result<Vec<SocketAddr>, FindServersError> {
+    let query = MdnsQuery { name: SERVER_SERVICE_TYPE.to_owned(), timeout: MDNS_BROWSE_DURATION, v4: true, v6: true };
+    select_site_servers(&mdns::browse_instances(&query).await.map_err(FindServersError::Multicast)?, hub, site)
 }
 
-fn select_site_servers(instances: &[Instance], hub: &str, site: Option<&str>) -> Result<Vec<SocketAddr>, FindError> {
+fn select_site_servers(
+    instances: &[Instance],
+    hub: &str,
+    site: Option<&str>,
+) -> Result<Vec<SocketAddr>, FindServersError> {
     let (mut sites, mut servers) = (BTreeSet::new(), BTreeSet::new());
     for instance in instances {
         let port = instance.attribute("port").and_then(|port| port.parse().ok());
@@ -54,11 +58,11 @@ fn select_site_servers(instances: &[Instance], hub: &str, site: Option<&str>) ->
         }
     }
     if sites.len() > 1 {
-        return Err(FindError::SeveralSites(Vec::from_iter(sites).join(", ")));
+        return Err(FindServersError::SeveralSites(Vec::from_iter(sites).join(", ")));
     }
     if servers.is_empty() {
         let wanted = site.map_or_else(|| format!("a site of hub {hub}"), |site| format!("site {site} of hub {hub}"));
-        return Err(FindError::NoServer(wanted));
+        return Err(FindServersError::NoServer(wanted));
     }
     Ok(servers.into_iter().collect())
 }
@@ -70,16 +74,19 @@ mod tests {
     fn server(host: u8, datacenter: &str, hubs: &[&str]) -> Instance {
         let hubs: Vec<String> = hubs.iter().map(|hub| (*hub).to_owned()).collect();
         let addresses = vec![([10, 0, 0, host], 8301).into()];
-        Instance { addresses, attributes: server_attributes(datacenter, 8300, &hubs) }
+        Instance { addresses, attributes: server_mdns_attributes(datacenter, 8300, &hubs) }
     }
 
     #[test]
-    fn server_selection_requires_exactly_one_matching_site_that_belongs_to_the_hub() {
+    fn finding_site_servers_needs_a_site_name_if_the_lan_has_several_sites() {
         let lan = [server(1, "shop", &["other", "hub"]), server(2, "office", &[]), server(3, "bakery", &["hub"])];
         let shop = Ok(vec![SocketAddr::from(([10, 0, 0, 1], 8300))]);
         assert_eq!(select_site_servers(&lan[..2], "hub", None), shop);
         assert_eq!(select_site_servers(&lan, "hub", Some("Shop")), shop);
-        assert_eq!(select_site_servers(&lan, "hub", None), Err(FindError::SeveralSites("bakery, shop".to_owned())));
-        assert!(matches!(select_site_servers(&lan, "hub", Some("office")), Err(FindError::NoServer(_))));
+        assert_eq!(
+            select_site_servers(&lan, "hub", None),
+            Err(FindServersError::SeveralSites("bakery, shop".to_owned()))
+        );
+        assert!(matches!(select_site_servers(&lan, "hub", Some("office")), Err(FindServersError::NoServer(_))));
     }
 }

@@ -4,7 +4,9 @@
 //! state therefore cannot delete the backups that are needed for a restore. Backups are ordered by Raft index, because
 //! the clock may be wrong.
 //!
-//! An archive that would distort the order by Raft index is renamed, and rotation ignores renamed archives.
+//! Sometimes the newest archive is not a valid backup of the current state. It may be damaged, or its Raft index may be
+//! higher than the server's. Such an archive is set aside by adding an extension to its name. It then no longer counts
+//! as a backup, and rotation never deletes it.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
@@ -13,7 +15,7 @@ use std::path::{Path, PathBuf};
 use agent_api::snapshot::archive;
 use agent_core::state::tables::{Index, UnixMs};
 use agent_core::state::{State, snapshot};
-use agent_runtime::draft_file::{Draft, check_space};
+use agent_runtime::draft_file::{DraftFile, check_free_space};
 use jiff::Timestamp;
 
 /// One archive.
@@ -22,17 +24,20 @@ pub struct Backup {
     pub path: PathBuf,
     pub index: Index,
     pub saved_ms: UnixMs,
-    /// Whether the backup command still needs a successful run for this archive.
+    /// Whether `backup.command` has yet to succeed for this archive.
     pub is_pending: bool,
-    /// Whether the archive was written before this process started. If so, the Raft log may have been salvaged since,
-    /// and the archive's indexes may have been reused for other data.
+    /// Whether the archive was written before this process started. For such an archive, the Raft index does not show
+    /// whether it is up to date, so its contents must be compared with the state.
+    ///
+    /// The reason is that `operator raft verify -salvage` may have truncated the Raft log while the agent was stopped.
+    /// The same indexes are then reused for different writes.
     pub is_inherited: bool,
 }
 
 impl Backup {
     /// Whether this archive still matches `state`, so that a new archive would add nothing.
-    pub fn is_current(&self, state: &State) -> bool {
-        self.index >= state.last_change()
+    pub fn is_up_to_date(&self, state: &State) -> bool {
+        self.index >= state.last_change_index()
             && self.path.exists()
             && (!self.is_inherited || self.has_same_records_as(state))
     }
@@ -43,7 +48,7 @@ impl Backup {
         // Exclude the index from the comparison, because rejected writes advance it without changing any record.
         state.index = self.index;
         let compared = archive::scan(file, |stored, _| {
-            let mut comparison = BufWriter::new(ComparingWriter(stored));
+            let mut comparison = BufWriter::new(EqualityCheckWriter(stored));
             snapshot::write(&state, &mut comparison).and_then(|()| comparison.flush())
         });
         compared.is_ok_and(|archive| archive.state.is_ok())
@@ -51,9 +56,9 @@ impl Backup {
 }
 
 /// A writer that compares its input with the bytes from the wrapped reader, and fails if they differ.
-struct ComparingWriter<R>(R);
+struct EqualityCheckWriter<R>(R);
 
-impl<R: Read> Write for ComparingWriter<R> {
+impl<R: Read> Write for EqualityCheckWriter<R> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut stored = vec![0; bytes.len()];
         self.0.read_exact(&mut stored)?;
@@ -86,12 +91,12 @@ impl Directory {
             fs::rename(&newest.path, newest.path.with_added_extension("damaged"))?;
             return Ok(None);
         }
-        Ok(Some(Backup { is_pending: self.pending_command_marker_path().exists(), ..newest }))
+        Ok(Some(Backup { is_pending: self.pending_marker_path().exists(), ..newest }))
     }
 
-    /// Renames the archives with a Raft index above `index`, which can exist after a log salvage. Such an archive may
-    /// be the only copy of lost data.
-    pub(crate) fn rename_backups_newer_than(&self, index: Index) -> io::Result<()> {
+    /// Appends `.before-rollback` to the names of archives with a Raft index above `index`. Such an archive can exist
+    /// after `operator raft verify -salvage` has truncated the Raft log, and may be the only copy of the lost data.
+    pub(crate) fn set_aside_backups_newer_than(&self, index: Index) -> io::Result<()> {
         for backup in self.list()?.into_iter().filter(|backup| backup.index > index) {
             let renamed = backup.path.with_added_extension("before-rollback");
             fs::rename(&backup.path, &renamed)?;
@@ -107,15 +112,15 @@ impl Directory {
         for (path, _) in self.files(".snap.tmp")? {
             fs::remove_file(path)?;
         }
-        check_space(&self.path, snapshot::size(state))?;
+        check_free_space(&self.path, snapshot::encoded_size(state))?;
         let time = Timestamp::from_millisecond(saved_ms.cast_signed()).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
         let path = self.path.join(format!("{}{:012}-{time}.snap", self.prefix, state.index));
-        let mut draft = Draft::create(&path)?;
+        let mut draft = DraftFile::create(&path)?;
         archive::pack(state, term, saved_ms, &mut draft.file())?;
         archive::verify(draft.sync_and_rewind()?)
             .map_err(|why| io::Error::other(format!("the new backup file failed verification: {why}")))?;
         if is_pending {
-            File::create(self.pending_command_marker_path())?;
+            File::create(self.pending_marker_path())?;
         }
         draft.commit()?;
         tracing::info!(file = %path.display(), index = state.index, "saved a backup");
@@ -123,8 +128,8 @@ impl Directory {
     }
 
     /// Records that the backup command has succeeded.
-    pub(crate) fn remove_pending_command_marker(&self) -> io::Result<()> {
-        match fs::remove_file(self.pending_command_marker_path()) {
+    pub(crate) fn mark_backup_command_succeeded(&self) -> io::Result<()> {
+        match fs::remove_file(self.pending_marker_path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         }
@@ -138,7 +143,7 @@ impl Directory {
         older.skip(others).try_for_each(|backup| fs::remove_file(backup.path))
     }
 
-    fn pending_command_marker_path(&self) -> PathBuf {
+    fn pending_marker_path(&self) -> PathBuf {
         self.path.join(format!(".{}command-pending", self.prefix))
     }
 
@@ -154,8 +159,8 @@ impl Directory {
         Ok(backups)
     }
 
-    /// Lists this server's files that end in `suffix`. Each path comes with the part of its name between the prefix and
-    /// the suffix.
+    /// Lists this server's files whose names end in `suffix`. Returns each path with the part of the file name between
+    /// `self.prefix` and `suffix`.
     fn files(&self, suffix: &str) -> io::Result<Vec<(PathBuf, String)>> {
         let ours = |entry: fs::DirEntry| {
             let name = entry.file_name().to_str()?.strip_prefix(&self.prefix)?.strip_suffix(suffix)?.to_owned();
@@ -173,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_inherited_backup_is_current_only_if_its_records_match_the_state() {
+    fn a_backup_from_before_a_restart_is_up_to_date_if_its_content_matches_the_state() {
         let temporary = tempfile::tempdir().unwrap();
         let directory = Directory::new(temporary.path(), "node", 1);
         let mut state = State::default();
@@ -182,8 +187,8 @@ mod tests {
         directory.save(&state, 1, 0, false).unwrap();
         let inherited = directory.newest_backup_if_intact().unwrap().unwrap();
         state.index = 9;
-        assert!(inherited.is_current(&state));
+        assert!(inherited.is_up_to_date(&state));
         state.tombstones.insert("a".to_owned(), 4);
-        assert!(!inherited.is_current(&state));
+        assert!(!inherited.is_up_to_date(&state));
     }
 }

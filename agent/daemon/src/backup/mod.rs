@@ -48,7 +48,7 @@ pub async fn run(api: Arc<ServerApi>, settings: BackupSettings) {
     let directory =
         Arc::new(Directory::new(&settings.directory, &api.identity.node_name, wait_for_cluster_id(&api).await));
     // Ignore an error here, because the first backup run reports an unreadable directory.
-    let mut newest = run_on_directory(&directory, Directory::newest_backup_if_intact).await.unwrap_or_default();
+    let mut newest = run_blocking_io(&directory, Directory::newest_backup_if_intact).await.unwrap_or_default();
     let mut wait = Duration::ZERO;
     if let Some(backup) = newest.as_ref().filter(|backup| !backup.is_pending) {
         // Continue the schedule from the newest backup, so that a restart does not reset it. If the clock is earlier
@@ -85,7 +85,7 @@ async fn wait_for_cluster_id(api: &ServerApi) -> u128 {
 }
 
 /// Waits until the leader of a new cluster has registered itself, so that the first archive is not empty.
-async fn wait_for_first_node(api: &ServerApi) -> io::Result<()> {
+async fn wait_for_nonempty_catalog(api: &ServerApi) -> io::Result<()> {
     loop {
         let changed = api.store.watch(&[Topic::Nodes]);
         if api.store.read(|state| !state.nodes.is_empty()) {
@@ -97,7 +97,7 @@ async fn wait_for_first_node(api: &ServerApi) -> io::Result<()> {
     }
 }
 
-/// Performs one backup run. Returns the Raft index of the current backup.
+/// Performs one backup run. Returns the Raft index of the new backup, or of the existing one if it is still up to date.
 async fn back_up(
     api: &ServerApi,
     settings: &BackupSettings,
@@ -106,12 +106,12 @@ async fn back_up(
 ) -> io::Result<Index> {
     // Without the barrier, a partitioned server would mistake its outdated state for an unchanged state.
     barrier(api, Consistency::Default).await.map_err(io::Error::other)?;
-    wait_for_first_node(api).await?;
+    wait_for_nonempty_catalog(api).await?;
     let (state, term, now_ms) = (api.store.snapshot(), api.consensus.stats().term, api.env.clock.wall_ms());
     let (last, retain, has_command) = (newest.clone(), settings.retain, settings.command.is_some());
-    let current = run_on_directory(directory, move |directory| {
-        directory.rename_backups_newer_than(state.index)?;
-        let backup = match last.filter(|last| last.is_current(&state)) {
+    let current = run_blocking_io(directory, move |directory| {
+        directory.set_aside_backups_newer_than(state.index)?;
+        let backup = match last.filter(|last| last.is_up_to_date(&state)) {
             Some(unchanged) => Backup { is_inherited: false, ..unchanged },
             None => directory.save(&state, term, now_ms, has_command)?,
         };
@@ -124,13 +124,13 @@ async fn back_up(
             let ran = run_shell_line(command, settings.interval.max(COMMAND_TIMEOUT_MIN), &variables).await;
             ran.map_err(|why| io::Error::other(format!("backup.command failed: {why}")))?;
         }
-        run_on_directory(directory, Directory::remove_pending_command_marker).await?;
+        run_blocking_io(directory, Directory::mark_backup_command_succeeded).await?;
         backup.is_pending = false;
     }
     Ok(backup.index)
 }
 
-async fn run_on_directory<T: Send + 'static>(
+async fn run_blocking_io<T: Send + 'static>(
     directory: &Arc<Directory>,
     work: impl FnOnce(&Directory) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

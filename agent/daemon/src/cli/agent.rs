@@ -21,7 +21,7 @@ pub const COMMANDS: &[Command] = &[
             -dev runs a single in-memory server for development. Settings are read from the\n\
             configuration files and then from flags; later values override earlier ones.",
         examples: &["agent -dev", "agent -server -bootstrap -data-dir=/var/lib/lictor -config-file=agent.hcl"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         run: Some(run),
         ..COMMAND_DEFAULTS
     },
@@ -34,7 +34,7 @@ pub const COMMANDS: &[Command] = &[
             that cannot be rendered are only warnings, so that a configuration can be validated on\n\
             another host.",
         examples: &["validate /etc/lictor"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         flags: &[
             FlagSpec::value(
                 "config-format",
@@ -70,7 +70,7 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         // The missing closing quote is deliberate: Consul omits it too, but only in this command.
         .map_err(|_| Failure::new("-config-format must be either 'hcl' or 'json"))?;
     let config::LoadedConfig { config, mut warnings, definitions, templates, .. } =
-        config::validate(&paths, format).map_err(|error| invalid(error.with_hints()))?;
+        config::validate(&paths, format).map_err(|error| invalid(error.message_with_hints()))?;
     warnings.extend(missing_certificate_warnings(&config));
     warnings.extend(templates.iter().flat_map(agent_template::validate::collect_template_warnings));
     warnings.extend(crate::plugin_updates::validate::unloadable_plugin_warnings(&config));
@@ -79,8 +79,8 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls))
             .map_err(|error| invalid(error.to_string()))?,
     );
-    let mut errors = super::plugin::check_configs::plugin_config_errors(&config, &definitions, &mut warnings);
-    errors.extend(config.shared.reference_errors(&definitions));
+    let mut errors = super::plugin::config_validation::plugin_config_errors(&config, &definitions, &mut warnings);
+    errors.extend(config.shared.secret_reference_errors(&definitions));
     for warning in warnings {
         invocation.eprint_line(&warning);
     }
@@ -113,7 +113,7 @@ fn missing_certificate_warnings(config: &Config) -> Vec<String> {
         if let Err(error) = File::open(path) {
             warnings.push(format!(
                 "{key}: could not open {path}: {}; make the file readable by the agent",
-                go::io_error(&error)
+                go::format_io_error(&error)
             ));
         }
     }

@@ -18,20 +18,20 @@ const COMMAND_GROUPS: &[&[Command]] = &[
 ];
 
 /// All commands, unsorted.
-fn all_unsorted() -> impl Iterator<Item = &'static Command> {
+fn unsorted_commands() -> impl Iterator<Item = &'static Command> {
     COMMAND_GROUPS.iter().copied().flatten().chain(agent_cli::commands())
 }
 
 /// Every command, sorted by name.
 pub fn all() -> Vec<&'static Command> {
-    let mut all: Vec<&Command> = all_unsorted().collect();
+    let mut all: Vec<&Command> = unsorted_commands().collect();
     all.sort_by_key(|command| command.name);
     all
 }
 
 /// Returns the longest command that `words` starts with, and the number of words in its name.
 pub fn find(words: &[String]) -> Option<(&'static Command, usize)> {
-    let matching = all_unsorted().filter_map(|command| {
+    let matching = unsorted_commands().filter_map(|command| {
         let name: Vec<&str> = command.name.split(' ').collect();
         let matches = words.len() >= name.len() && name.iter().zip(words).all(|(name, word)| name == word);
         matches.then_some((command, name.len()))

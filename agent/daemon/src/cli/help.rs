@@ -9,11 +9,12 @@ use crate::config;
 
 /// Returns every flag of a command: the shared flags, then the command's own flags.
 pub fn flags(command: &Command) -> Vec<FlagSpec> {
-    [command.http.flags(), own_flags(command)].concat()
+    [command.http.flags(), command_specific_flags(command)].concat()
 }
 
-/// Returns a command's own flags. The flags of `agent` come from the table of configuration keys.
-fn own_flags(command: &Command) -> Vec<FlagSpec> {
+/// Returns a command's flags other than the shared HTTP flags. The flags of `agent` come from the table of
+/// configuration keys.
+fn command_specific_flags(command: &Command) -> Vec<FlagSpec> {
     let namespaces = if command.namespaced { options::NAMESPACE_FLAGS } else { &[] };
     match command.name {
         "agent" => config::agent_flags(),
@@ -43,7 +44,7 @@ pub(crate) fn command_help(program: &str, command: &Command) -> String {
         text.push_str(&format!("Subcommands:\n{}", format_subcommand_rows(command.name)));
     }
     text.push_str(&goflag::help_section("HTTP API Options", &command.http.flags()));
-    text.push_str(&goflag::help_section("Command Options", &own_flags(command)));
+    text.push_str(&goflag::help_section("Command Options", &command_specific_flags(command)));
     text.trim_end().to_owned()
 }
 

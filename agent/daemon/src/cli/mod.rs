@@ -23,13 +23,13 @@ use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use agent_cli::client::Reachability;
+use agent_cli::client::AgentReachability;
 use agent_cli::{CONFD_NAME, CONSUL_TEMPLATE_NAME, command, version_text};
 use agent_compat::goflag;
 use agent_runtime::interfaces::ipv4_of;
 use command::{Command, Failure, Invocation};
 
-use container::{Container, EntrypointPlan};
+use container::{ContainerEnvironment, EntrypointPlan};
 
 /// Runs the command that the process arguments name and returns its exit code.
 pub fn main() -> ExitCode {
@@ -39,8 +39,8 @@ pub fn main() -> ExitCode {
     let variable = |name: &str| std::env::var(name).ok();
     let mut args: Vec<String> = args.collect();
     if program == container::ENTRYPOINT_NAME {
-        let container = Container { variable: &variable, address: &ipv4_of };
-        match EntrypointPlan::of(&args, &container).and_then(EntrypointPlan::prepare) {
+        let container = ContainerEnvironment { variable: &variable, address: &ipv4_of };
+        match EntrypointPlan::of(&args, &container).and_then(EntrypointPlan::prepare_process) {
             Ok(arguments) => args = arguments,
             Err(error) => {
                 eprintln!("{error}");
@@ -53,13 +53,13 @@ pub fn main() -> ExitCode {
         CONFD_NAME => args.insert(0, "confd".to_owned()),
         _ => {}
     }
-    let shell = Shell { program: &program, hints: std::io::stderr().is_terminal(), variable: &variable };
+    let shell = CliEnvironment { program: &program, hints: std::io::stderr().is_terminal(), variable: &variable };
     let code = run(&args, &shell, &mut std::io::stdout(), &mut std::io::stderr());
     ExitCode::from(code)
 }
 
 /// The environment in which a command line runs.
-pub struct Shell<'a> {
+pub struct CliEnvironment<'a> {
     /// The name under which the program was invoked, for usage lines.
     pub program: &'a str,
     /// Whether to add hints to errors, for interactive use. Hints are optional because scripts match the plain error
@@ -70,15 +70,17 @@ pub struct Shell<'a> {
 }
 
 /// Runs `args` (without the program's name) and returns the exit code.
-pub fn run(args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Write) -> u8 {
+pub fn run(args: &[String], shell: &CliEnvironment, out: &mut dyn Write, err: &mut dyn Write) -> u8 {
     let program = shell.program;
-    let (code, text) = match Request::read(args) {
-        Request::Version => (0, version_text()),
-        Request::Listing(code) => (code, typos::with_command_hint(help::top_level_help(program), "", args)),
-        Request::Help(command) => (0, help::command_help(program, command)),
-        Request::Group(group) => (1, typos::with_command_hint(help::command_help(program, group), group.name, args)),
-        Request::EarlyFlags(command) => (1, help::misplaced_flags_error(program, command)),
-        Request::Run(command, rest) => return execute(command, rest, shell, out, err),
+    let (code, text) = match RequestedAction::read(args) {
+        RequestedAction::Version => (0, version_text()),
+        RequestedAction::Listing(code) => (code, typos::with_command_hint(help::top_level_help(program), "", args)),
+        RequestedAction::Help(command) => (0, help::command_help(program, command)),
+        RequestedAction::Group(group) => {
+            (1, typos::with_command_hint(help::command_help(program, group), group.name, args))
+        }
+        RequestedAction::EarlyFlags(command) => (1, help::misplaced_flags_error(program, command)),
+        RequestedAction::Run(command, rest) => return execute_command(command, rest, shell, out, err),
     };
     let text = unsupported::unsupported_command_message(args).unwrap_or(text);
     let text = text.trim_end_matches('\n');
@@ -88,7 +90,7 @@ pub fn run(args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Wr
 }
 
 /// The action that the arguments request.
-enum Request<'a> {
+enum RequestedAction<'a> {
     Version,
     Listing(u8),
     Help(&'static Command),
@@ -97,23 +99,23 @@ enum Request<'a> {
     Run(&'static Command, &'a [String]),
 }
 
-impl Request<'_> {
-    fn read(args: &[String]) -> Request<'_> {
+impl RequestedAction<'_> {
+    fn read(args: &[String]) -> RequestedAction<'_> {
         let scanned = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
         let first = args[..scanned].iter().position(|arg| !arg.starts_with('-') && !arg.is_empty());
         let before = &args[..first.unwrap_or(scanned)];
         let helps = args[..scanned].iter().any(|arg| is_help(arg));
         if before.iter().any(|arg| matches!(arg.as_str(), "-v" | "-version" | "--version")) {
-            return Request::Version;
+            return RequestedAction::Version;
         }
         let found = first
             .and_then(|first| commands::find(&args[first..]).map(|(command, words)| (command, &args[first + words..])));
         match found {
-            None => Request::Listing(if helps && first.is_none() { 0 } else { 127 }),
-            Some((command, _)) if helps => Request::Help(command),
-            Some((command, _)) if !before.is_empty() => Request::EarlyFlags(command),
-            Some((command, _)) if command.run.is_none() => Request::Group(command),
-            Some((command, rest)) => Request::Run(command, rest),
+            None => RequestedAction::Listing(if helps && first.is_none() { 0 } else { 127 }),
+            Some((command, _)) if helps => RequestedAction::Help(command),
+            Some((command, _)) if !before.is_empty() => RequestedAction::EarlyFlags(command),
+            Some((command, _)) if command.run.is_none() => RequestedAction::Group(command),
+            Some((command, rest)) => RequestedAction::Run(command, rest),
         }
     }
 }
@@ -122,17 +124,23 @@ fn is_help(word: &str) -> bool {
     matches!(word, "-h" | "-help" | "--help")
 }
 
-fn execute(command: &'static Command, args: &[String], shell: &Shell, out: &mut dyn Write, err: &mut dyn Write) -> u8 {
+fn execute_command(
+    command: &'static Command,
+    args: &[String],
+    shell: &CliEnvironment,
+    out: &mut dyn Write,
+    err: &mut dyn Write,
+) -> u8 {
     let table = help::flags(command);
     let help = help::command_help(shell.program, command);
     let parsed = match command.takes_flags_anywhere() {
         true => goflag::parse_interspersed(&table, args),
         false => goflag::parse(&table, args),
     };
-    let reachability = &Reachability::default();
+    let reachability = &AgentReachability::default();
     let failure = match (parsed, command.run) {
         (Ok(flags), Some(run)) => {
-            let Shell { program, hints: _, variable } = *shell;
+            let CliEnvironment { program, hints: _, variable } = *shell;
             match run(&mut Invocation { program, flags, out, err, variable, help: &help, reachability }) {
                 Ok(()) => return 0,
                 Err(failure) => failure,

@@ -26,7 +26,7 @@ pub const COMMANDS: &[Command] = &[Command {
         "operator raft recover -data-dir=/var/lib/lictor",
         "operator raft recover -data-dir=/var/lib/lictor -yes",
     ],
-    http: RequestScope::No,
+    http: RequestScope::NoRequests,
     flags: &[
         FlagSpec::value("data-dir", "path", "The data directory of the stopped server."),
         FlagSpec::value("node-id", "id", "The server's node ID, if the data directory has no node-id file."),
@@ -103,7 +103,7 @@ fn node_id(run: &Invocation, data_dir: &Path) -> Result<String, String> {
 /// Prints a summary of the server's state and, with `-yes`, recovers the server.
 async fn summarize_and_recover(run: &mut Invocation<'_>, disk: Arc<FileDisk>, id: &str) -> Result<(), String> {
     let survivor = SurvivingServer::examine(disk, id).await.map_err(|error| error.to_string())?;
-    for line in summary(&survivor) {
+    for line in server_summary_lines(&survivor) {
         run.print_line(&line);
     }
     if !run.flags.bool("yes") {
@@ -114,7 +114,7 @@ async fn summarize_and_recover(run: &mut Invocation<'_>, disk: Arc<FileDisk>, id
     survivor.recover(cluster).await.map_err(|error| error.to_string())
 }
 
-fn summary(survivor: &SurvivingServer) -> Vec<String> {
+fn server_summary_lines(survivor: &SurvivingServer) -> Vec<String> {
     let (term, index) = survivor.last_entry();
     let state = &survivor.state;
     let held = format!(

@@ -7,9 +7,9 @@ use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 use agent_local::persist::RecordStore;
 use agent_raft::disk::open::has_log;
-use agent_raft::disk::verify::{Finding, Inspection, SalvageReport};
+use agent_raft::disk::verify::{DirectoryInspector, Finding, SalvageReport};
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "operator raft verify",
     synopsis: "Check a stopped agent's data for damage",
@@ -18,7 +18,7 @@ pub const COMMANDS: &[Command] = &[Command {
         "operator raft verify -data-dir=/var/lib/lictor",
         "operator raft verify -data-dir=/var/lib/lictor -salvage",
     ],
-    http: RequestScope::No,
+    http: RequestScope::NoRequests,
     flags: &[
         FlagSpec::value("data-dir", "path", "The data directory of the stopped agent."),
         FlagSpec::bool("salvage", "Repair the Raft log by discarding the first damaged entry and all later entries."),
@@ -52,7 +52,8 @@ fn verify(run: &mut Invocation) -> Result<(), Failure> {
     let data_dir = data_dir.ok_or_else(|| verification_failure("-data-dir is required"))?;
     let is_server =
         has_log(&data_dir).map_err(|error| verification_failure(format!("{}: {error}", data_dir.display())))?;
-    let inspection = is_server.then(|| Inspection::open(&data_dir)).transpose().map_err(verification_failure)?;
+    let inspection =
+        is_server.then(|| DirectoryInspector::open(&data_dir)).transpose().map_err(verification_failure)?;
     let local = RecordStore::new(&data_dir).verify();
     let raft = match &inspection {
         Some(inspection) => inspection.verify().map_err(verification_failure)?,
@@ -81,7 +82,7 @@ fn verify(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn salvage(run: &mut Invocation, inspection: &Inspection) -> Result<(), Failure> {
+fn salvage(run: &mut Invocation, inspection: &DirectoryInspector) -> Result<(), Failure> {
     let apply = run.flags.bool("salvage");
     let SalvageReport { kept, kept_until_ms, lost, has_other_voters } =
         inspection.salvage(apply).map_err(|error| Failure::new(format!("could not salvage the Raft log: {error}")))?;

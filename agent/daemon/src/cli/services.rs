@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use agent_api::definition::{self, Source};
 use agent_cli::client::Call;
-use agent_cli::command::{Command, Failure, GROUP_DEFAULTS, Invocation, json_field_text};
+use agent_cli::command::{COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_field_text};
 use agent_cli::options::RequestScope;
 use agent_compat::go::{atoi, escape_path, quote};
 use agent_compat::goflag::FlagSpec;
@@ -21,7 +21,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Register, deregister and export services",
         about: "Registers and deregisters services with the local agent, and exports them to cluster peers.",
         examples: &["services register -name=web -port=80", "services deregister -id=web"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "services deregister",
@@ -148,8 +148,8 @@ fn id_of(service: &Value) -> String {
 /// Reads all services defined in the given files and directories, and warns about skipped files.
 fn services_from_files(run: &mut Invocation) -> Result<Vec<Value>, Failure> {
     let paths: Vec<PathBuf> = run.args().iter().map(PathBuf::from).collect();
-    let (services, warnings) =
-        config::service_definitions(&paths).map_err(|error| Failure::new(format!("Error: {}", error.with_hints())))?;
+    let (services, warnings) = config::service_definitions(&paths)
+        .map_err(|error| Failure::new(format!("Error: {}", error.message_with_hints())))?;
     for warning in warnings {
         run.eprint_line(&warning);
     }

@@ -24,8 +24,12 @@ fn run(line: &[&str], address: &str) -> (u8, String, String) {
     let args: Vec<String> = line.iter().map(|&word| word.to_owned()).collect();
     let variable = |name: &str| (name == "CONSUL_HTTP_ADDR").then(|| address.to_owned());
     let (mut out, mut err) = (Vec::new(), Vec::new());
-    let code =
-        super::run(&args, &super::Shell { program: "lictor", hints: false, variable: &variable }, &mut out, &mut err);
+    let code = super::run(
+        &args,
+        &super::CliEnvironment { program: "lictor", hints: false, variable: &variable },
+        &mut out,
+        &mut err,
+    );
     (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
 }
 
@@ -167,7 +171,7 @@ fn a_non_default_namespace_is_rejected_before_any_request() {
 fn hints_are_printed_only_when_enabled() {
     let args = ["kv", "get", "-http-addr=unix:///nowhere/agent.sock", "x"].map(str::to_owned);
     for hints in [true, false] {
-        let shell = super::Shell { program: "lictor", hints, variable: &|_| None };
+        let shell = super::CliEnvironment { program: "lictor", hints, variable: &|_| None };
         let (mut out, mut err) = (Vec::new(), Vec::new());
         super::run(&args, &shell, &mut out, &mut err);
         assert_eq!(String::from_utf8(err).unwrap().contains("lictor agent -dev"), hints);

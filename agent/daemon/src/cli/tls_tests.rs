@@ -35,22 +35,22 @@ impl Pki {
         Pki { folder }
     }
 
-    fn file(&self, name: &str) -> PathBuf {
+    fn file_path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
     fn tls_server_config(&self) -> ServerConfig {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(self.file("authorities/ca.pem")).unwrap()).unwrap();
+        roots.add(CertificateDer::from_pem_file(self.file_path("authorities/ca.pem")).unwrap()).unwrap();
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build().unwrap();
         ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_client_cert_verifier(clients)
             .with_single_cert(
-                vec![CertificateDer::from_pem_file(self.file("leaf.pem")).unwrap()],
-                PrivateKeyDer::from_pem_file(self.file("leaf.key")).unwrap(),
+                vec![CertificateDer::from_pem_file(self.file_path("leaf.pem")).unwrap()],
+                PrivateKeyDer::from_pem_file(self.file_path("leaf.key")).unwrap(),
             )
             .unwrap()
     }
@@ -81,11 +81,11 @@ fn serve_once(config: ServerConfig) -> (SocketAddr, JoinHandle<Option<String>>) 
 }
 
 /// Runs `catalog datacenters` with `flags`, and returns the exit code, stdout and stderr.
-fn run_catalog_datacenters(address: SocketAddr, flags: &[String], verify: bool) -> (u8, String, String) {
+fn run_cli_over_https(address: SocketAddr, flags: &[String], verify: bool) -> (u8, String, String) {
     let mut args = vec!["catalog".to_owned(), "datacenters".to_owned(), format!("-http-addr=https://{address}")];
     args.extend_from_slice(flags);
     let variable = |name: &str| (name == "CONSUL_HTTP_SSL_VERIFY" && !verify).then(|| "false".to_owned());
-    let shell = crate::cli::Shell { program: "lictor", hints: false, variable: &variable };
+    let shell = crate::cli::CliEnvironment { program: "lictor", hints: false, variable: &variable };
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let code = crate::cli::run(&args, &shell, &mut out, &mut err);
     (code, String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
@@ -98,16 +98,18 @@ fn format_path_flag(name: &str, path: &Path) -> String {
 #[test]
 fn a_command_sends_a_client_certificate_and_verifies_the_agent() {
     let pki = Pki::new();
-    let identity =
-        [format_path_flag("client-cert", &pki.file("leaf.pem")), format_path_flag("client-key", &pki.file("leaf.key"))];
+    let identity = [
+        format_path_flag("client-cert", &pki.file_path("leaf.pem")),
+        format_path_flag("client-key", &pki.file_path("leaf.key")),
+    ];
     let name = "-tls-server-name=agent.test".to_owned();
     for (trust, verify) in [
-        (vec![format_path_flag("ca-file", &pki.file("authorities/ca.pem")), name.clone()], true),
-        (vec![format_path_flag("ca-path", &pki.file("authorities")), name], true),
+        (vec![format_path_flag("ca-file", &pki.file_path("authorities/ca.pem")), name.clone()], true),
+        (vec![format_path_flag("ca-path", &pki.file_path("authorities")), name], true),
         (vec![], false),
     ] {
         let (address, server) = serve_once(pki.tls_server_config());
-        let done = run_catalog_datacenters(address, &[&identity[..], &trust].concat(), verify);
+        let done = run_cli_over_https(address, &[&identity[..], &trust].concat(), verify);
         assert_eq!(done, (0, "dc1\n".to_owned(), String::new()), "{trust:?}");
         assert_eq!(server.join().unwrap().unwrap(), "GET /v1/catalog/datacenters HTTP/1.1");
     }
@@ -116,25 +118,27 @@ fn a_command_sends_a_client_certificate_and_verifies_the_agent() {
 #[test]
 fn a_command_rejects_an_untrusted_agent_certificate() {
     let pki = Pki::new();
-    let identity =
-        [format_path_flag("client-cert", &pki.file("leaf.pem")), format_path_flag("client-key", &pki.file("leaf.key"))];
-    let authority = format_path_flag("ca-file", &pki.file("authorities/ca.pem"));
+    let identity = [
+        format_path_flag("client-cert", &pki.file_path("leaf.pem")),
+        format_path_flag("client-key", &pki.file_path("leaf.key")),
+    ];
+    let authority = format_path_flag("ca-file", &pki.file_path("authorities/ca.pem"));
     for (trust, reason) in [
         (vec![], "x509: certificate signed by unknown authority"),
         (vec![authority], "x509: certificate is not valid for 127.0.0.1"),
     ] {
         let (address, server) = serve_once(pki.tls_server_config());
-        let (code, out, err) = run_catalog_datacenters(address, &[&identity[..], &trust].concat(), true);
+        let (code, out, err) = run_cli_over_https(address, &[&identity[..], &trust].concat(), true);
         assert_eq!((code, out.as_str(), err.contains(reason)), (1, "", true), "{err}");
         assert_eq!(server.join().unwrap(), None);
     }
 }
 
 #[test]
-fn an_agent_rejects_a_command_without_a_client_certificate() {
+fn a_cli_request_fails_if_the_required_client_certificate_is_missing() {
     let pki = Pki::new();
     let (address, server) = serve_once(pki.tls_server_config());
-    let (code, _, err) = run_catalog_datacenters(address, &[], false);
+    let (code, _, err) = run_cli_over_https(address, &[], false);
     assert_eq!(code, 1, "{err}");
     assert_eq!(server.join().unwrap(), None);
 }
@@ -156,7 +160,7 @@ fn a_command_accepts_a_self_signed_agent_certificate_as_the_ca_file() {
         .with_single_cert(vec![certificate.der().clone()], PrivateKeyDer::try_from(key.serialize_der()).unwrap())
         .unwrap();
     let (address, server) = serve_once(config);
-    let done = run_catalog_datacenters(
+    let done = run_cli_over_https(
         address,
         &[format_path_flag("ca-file", &file), "-tls-server-name=agent.test".to_owned()],
         true,

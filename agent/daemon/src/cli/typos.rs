@@ -6,7 +6,7 @@ use agent_compat::spelling;
 
 use super::commands;
 
-/// Appends a hint to `help` if `args` name an unknown command in `group`, which is empty at the top level.
+/// Appends a hint to `help` if `args` name an unknown subcommand of `group`. For top-level commands, `group` is `""`.
 pub(super) fn with_command_hint(help: String, group: &str, args: &[String]) -> String {
     let prefix = if group.is_empty() { String::new() } else { format!("{group} ") };
     let mut words = args.iter().filter(|arg| !arg.starts_with('-') && !arg.is_empty());

@@ -2,7 +2,7 @@
 
 const ENTERPRISE_ONLY_REASON: &str = "it belongs to Consul Enterprise";
 
-const COMMANDS: [(&str, &str); 12] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 12] = [
     ("connect envoy", "lictor has no xDS server; use the built-in sidecars or `connect proxy`"),
     ("connect expose", "write the config entries with `config write`"),
     ("connect redirect-traffic", "lictor has no transparent proxy; configure upstreams instead"),
@@ -20,7 +20,7 @@ const COMMANDS: [(&str, &str); 12] = [
 /// Returns the error message if `args` begin with an unsupported command.
 pub(super) fn unsupported_command_message(args: &[String]) -> Option<String> {
     let is_named = |name: &str| name.split(' ').eq(args.iter().take(name.split(' ').count()));
-    let (name, reason) = COMMANDS.iter().find(|(name, _)| is_named(name))?;
+    let (name, reason) = UNSUPPORTED_COMMANDS.iter().find(|(name, _)| is_named(name))?;
     Some(format!("The command `{name}` is not supported: {reason}."))
 }
 

@@ -1,23 +1,23 @@
 //! The ACL settings, including the legacy names of Consul before 1.4.
 
-use agent_cluster::acl::{AccessSettings, AgentTokens, DownPolicy, Secret, TokenUse};
+use agent_cluster::acl::{AccessSettings, AgentTokens, DownPolicy, Secret, TokenPurpose};
 use agent_compat::duration;
-use agent_core::acl::Default as ByDefault;
+use agent_core::acl::DefaultPolicy as ByDefault;
 
-use super::build::Reader;
+use super::build::SettingsReader;
 
 /// The config keys of each agent token. Each list ends with the newest key name, which takes precedence over the legacy
 /// names.
-const AGENT_TOKEN_CONFIG_KEYS: [(TokenUse, &[&str]); 6] = [
-    (TokenUse::Default, &["acl_token", "acl.tokens.default"]),
-    (TokenUse::Agent, &["acl_agent_token", "acl.tokens.agent"]),
-    (TokenUse::Recovery, &["acl_agent_master_token", "acl.tokens.agent_master", "acl.tokens.agent_recovery"]),
-    (TokenUse::Replication, &["acl_replication_token", "acl.tokens.replication"]),
-    (TokenUse::Dns, &["acl.tokens.dns"]),
-    (TokenUse::Registration, &["acl.tokens.config_file_service_registration"]),
+const AGENT_TOKEN_CONFIG_KEYS: [(TokenPurpose, &[&str]); 6] = [
+    (TokenPurpose::Default, &["acl_token", "acl.tokens.default"]),
+    (TokenPurpose::Agent, &["acl_agent_token", "acl.tokens.agent"]),
+    (TokenPurpose::Recovery, &["acl_agent_master_token", "acl.tokens.agent_master", "acl.tokens.agent_recovery"]),
+    (TokenPurpose::Replication, &["acl_replication_token", "acl.tokens.replication"]),
+    (TokenPurpose::Dns, &["acl.tokens.dns"]),
+    (TokenPurpose::Registration, &["acl.tokens.config_file_service_registration"]),
 ];
 
-pub(super) fn read_acl_settings(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> AccessSettings {
+pub(super) fn read_acl_settings(reader: &mut SettingsReader<'_>, warnings: &mut Vec<String>) -> AccessSettings {
     let document = reader.document;
     let text = |keys: &[&str]| {
         let found = keys.iter().rev().filter_map(|key| document.text(key));
@@ -64,7 +64,8 @@ pub(super) fn read_acl_settings(reader: &mut Reader<'_>, warnings: &mut Vec<Stri
         default,
         down_policy,
         token_ttl: {
-            // Use the shortest of the three TTLs, because a token is cached together with its policies and roles.
+            // Use the shortest of `token_ttl`, `policy_ttl` and `role_ttl`, because a token is cached together with its
+            // policies and roles.
             let token_ttl = reader.duration("acl.token_ttl", old_ttl);
             token_ttl.min(reader.duration("acl.policy_ttl", i64::MAX)).min(reader.duration("acl.role_ttl", i64::MAX))
         },
@@ -79,7 +80,7 @@ pub(super) fn read_acl_settings(reader: &mut Reader<'_>, warnings: &mut Vec<Stri
     if !settings.enabled && default == ByDefault::Deny {
         warnings.push("acl.default_policy = \"deny\" is NOT enforced: set acl.enabled = true".to_owned());
     }
-    if let Some(primary) = settings.token_resolution_datacenter().filter(|_| document.bool("server") == Some(true)) {
+    if let Some(primary) = settings.token_lookup_datacenter().filter(|_| document.bool("server") == Some(true)) {
         warnings.push(format!(
             "token replication is off, so this server needs the WAN connection to datacenter {primary} to look up \
              ACL tokens: set acl.enable_token_replication = true"

@@ -113,13 +113,13 @@ fn parse_recursor(text: &str) -> Result<Recursor, ConfigError> {
     if text.starts_with("unix://") {
         return Err(ConfigError::new(format!("DNS Recursors cannot be unix sockets: {text}")));
     }
-    parse_remote_address(text, 53).ok_or_else(|| {
+    parse_host_and_port(text, 53).ok_or_else(|| {
         ConfigError::new(format!("recursors: {text:?} is neither an IP address nor a host name; use HOST or HOST:PORT"))
     })
 }
 
 /// Parses a remote address: an IP address or host name with an optional port.
-pub(super) fn parse_remote_address(text: &str, default_port: u16) -> Option<Recursor> {
+pub(super) fn parse_host_and_port(text: &str, default_port: u16) -> Option<Recursor> {
     let bare = text.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(text);
     if let Ok(ip) = bare.parse::<IpAddr>() {
         return Some((ip, default_port).into());

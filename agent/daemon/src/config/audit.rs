@@ -8,14 +8,15 @@ use agent_compat::duration;
 use agent_runtime::telemetry::audit_sink::{AuditFile, AuditOutput};
 use serde_json::Value;
 
-use super::build::Reader;
-use super::raw::Document;
+use super::build::SettingsReader;
+use super::raw::ConfigDocument;
 
 /// The sink keys that accept only one value, each paired with that value. The value is also the key's default.
-const FIXED_VALUES: [(&str, &str); 3] = [("type", "file"), ("format", "json"), ("delivery_guarantee", "best-effort")];
+const SINGLE_VALUE_SINK_SETTINGS: [(&str, &str); 3] =
+    [("type", "file"), ("format", "json"), ("delivery_guarantee", "best-effort")];
 
 /// The keys of a sink that apply only to files.
-const FILE_KEYS: [&str; 4] = ["mode", "rotate_bytes", "rotate_duration", "rotate_max_files"];
+const FILE_SINK_KEYS: [&str; 4] = ["mode", "rotate_bytes", "rotate_duration", "rotate_max_files"];
 
 const STDOUT_PATH: &str = "/dev/stdout";
 const SINKS_MAX: usize = 8;
@@ -23,7 +24,7 @@ const SINKS_MAX: usize = 8;
 const MISSING_NAME_ERROR: &str = "audit.sink needs a name, such as sink \"file\" { path = \"/var/log/audit.json\" }";
 
 /// Returns the sinks of the audit log; none if it is disabled. Errors are collected in `reader`.
-pub(super) fn read_audit_sinks(reader: &mut Reader<'_>) -> Vec<AuditOutput> {
+pub(super) fn read_audit_sinks(reader: &mut SettingsReader<'_>) -> Vec<AuditOutput> {
     if reader.document.bool("audit.enabled") != Some(true) {
         return Vec::new();
     }
@@ -33,7 +34,7 @@ pub(super) fn read_audit_sinks(reader: &mut Reader<'_>) -> Vec<AuditOutput> {
     })
 }
 
-fn parse_sinks(document: &Document) -> Result<Vec<AuditOutput>, String> {
+fn parse_sinks(document: &ConfigDocument) -> Result<Vec<AuditOutput>, String> {
     let (mut sinks, mut paths) = (Vec::new(), BTreeSet::new());
     for block in document.definitions("audit.sink") {
         for (name, body) in block.as_object().ok_or(MISSING_NAME_ERROR)? {
@@ -53,35 +54,35 @@ fn parse_sinks(document: &Document) -> Result<Vec<AuditOutput>, String> {
     if sinks.is_empty() {
         let data_dir = document.text("data_dir").filter(|path| !path.is_empty());
         let data_dir = data_dir.ok_or("audit.sink is required if there is no data_dir")?;
-        sinks.push(AuditOutput::File(file_with_defaults(Path::new(data_dir).join("audit/audit.json"))));
+        sinks.push(AuditOutput::File(default_audit_file(Path::new(data_dir).join("audit/audit.json"))));
     }
     Ok(sinks)
 }
 
-fn file_with_defaults(path: PathBuf) -> AuditFile {
+fn default_audit_file(path: PathBuf) -> AuditFile {
     AuditFile { path, mode: 0o600, rotate_bytes: 16 << 20, rotate_ms: 24 * 3_600_000, rotate_files_max: 15 }
 }
 
 /// Returns the keys of a `sink` block.
-pub(super) fn sink_keys() -> Vec<&'static str> {
-    [&FIXED_VALUES.map(|(key, _)| key)[..], &["path"], &FILE_KEYS].concat()
+pub(super) fn sink_block_keys() -> Vec<&'static str> {
+    [&SINGLE_VALUE_SINK_SETTINGS.map(|(key, _)| key)[..], &["path"], &FILE_SINK_KEYS].concat()
 }
 
 fn parse_sink(body: &Value) -> Result<(PathBuf, AuditOutput), String> {
-    let keys = sink_keys();
+    let keys = sink_block_keys();
     let fields = Fields::open(body, &keys, Source::File, "object").map_err(|error| match error {
         DecodeError::UnknownKey(key) => format!("unknown key {key}; valid keys are {}", keys.join(", ")),
         other => other.to_string(),
     })?;
     if let Some((key, only)) =
-        FIXED_VALUES.into_iter().find(|(key, only)| fields.get(key).is_some_and(|value| value != only))
+        SINGLE_VALUE_SINK_SETTINGS.into_iter().find(|(key, only)| fields.get(key).is_some_and(|value| value != only))
     {
         return Err(format!("{key} must be {only:?}, which is the only supported value"));
     }
     let path = read_optional_field(&fields, "path", Value::as_str, "a file name")?.filter(|path| !path.is_empty());
     let path = PathBuf::from(path.ok_or("path is required: set it to a file name, or to /dev/stdout")?);
     if path == Path::new(STDOUT_PATH) {
-        return match FILE_KEYS.into_iter().find(|key| fields.get(key).is_some()) {
+        return match FILE_SINK_KEYS.into_iter().find(|key| fields.get(key).is_some()) {
             Some(key) => Err(format!("{key} does not apply to {STDOUT_PATH}: remove it")),
             None => Ok((path, AuditOutput::Stdout)),
         };
@@ -93,7 +94,7 @@ fn parse_sink(body: &Value) -> Result<(PathBuf, AuditOutput), String> {
 }
 
 fn parse_file_settings(fields: &Fields<'_>, path: PathBuf) -> Result<AuditFile, String> {
-    let default = file_with_defaults(path);
+    let default = default_audit_file(path);
     let mode = |value: &Value| u32::from_str_radix(value.as_str()?, 8).ok().filter(|mode| *mode <= 0o777);
     let bytes = |value: &Value| value.as_u64().filter(|bytes| *bytes > 0);
     let age = |value: &Value| duration::parse_ms(value.as_str()?).ok();
@@ -134,12 +135,12 @@ mod tests {
 
     #[test]
     fn the_default_sink_is_in_the_data_directory() {
-        let expected = AuditOutput::File(file_with_defaults("/x/audit/audit.json".into()));
+        let expected = AuditOutput::File(default_audit_file("/x/audit/audit.json".into()));
         assert_eq!(load("enabled = true"), Ok(vec![expected]));
     }
 
     #[test]
-    fn a_disabled_block_has_no_sinks() {
+    fn a_disabled_audit_block_has_no_sinks() {
         assert_eq!(load(r#"enabled = false sink "a" { type = "socket" }"#), Ok(Vec::new()));
     }
 

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use agent_compat::duration::HOUR;
 
-use super::build::Reader;
+use super::build::SettingsReader;
 use crate::backup::BackupSettings;
 
 const RETAINED_BACKUPS_DEFAULT: i64 = 30;
 
 /// Reads the `backup` block. Errors are collected in `reader`.
-pub(super) fn read_backup_settings(reader: &mut Reader<'_>) -> Option<BackupSettings> {
+pub(super) fn read_backup_settings(reader: &mut SettingsReader<'_>) -> Option<BackupSettings> {
     let document = reader.document;
     let text = |path| document.text(path).filter(|text| !text.is_empty());
     let (directory, command, retain) =

@@ -8,7 +8,8 @@ use agent_local::plugin::settings as plugin;
 
 use super::{audit, notify, shared};
 
-/// The fields of service and check definitions, one on each line, as in `weights.passing Weights.Passing | ...`.
+/// The table of service and check definition fields. Each row starts with a field's name in files and its name in the
+/// API, as in `weights.passing Weights.Passing | ...`.
 pub(crate) const DEFINITION_FIELDS: &str = include_str!("../cli/docs/definitions.txt");
 
 const WATCH_KEYS: &str = "type datacenter token stale filter key prefix service service_id tag passingonly state name \
@@ -25,7 +26,7 @@ pub(super) struct BlockKeys {
 
 /// Returns the valid keys of every block, except for templates and config entries. The template decoder and the config
 /// entry decoder have their own lists of keys.
-pub(super) fn all() -> Vec<BlockKeys> {
+pub(super) fn all_block_keys() -> Vec<BlockKeys> {
     let words = |keys: &'static str| keys.split(' ').collect::<Vec<_>>();
     let mut lenient = vec![
         ("plugin|plugins.*", plugin::BLOCK_KEYS.to_vec()),
@@ -34,10 +35,10 @@ pub(super) fn all() -> Vec<BlockKeys> {
         ("fleet.plugin_allow", plugin::GRANT_KEYS.to_vec()),
         ("notify.*", [&notify::KEYS, PLUGIN_TLS_KEYS].concat()),
         ("discover.*", [discover::DISCOVER_BLOCK_KEYS, PLUGIN_TLS_KEYS].concat()),
-        ("discover.*.allow", discover::ALLOW_KEYS.to_vec()),
+        ("discover.*.allow", discover::ALLOW_BLOCK_KEYS.to_vec()),
         ("discover.*.check|checks", definition_keys("Check", "")),
-        ("secret.*", shared::SECRET_KEYS.to_vec()),
-        ("audit.sink.*", audit::sink_keys()),
+        ("secret.*", shared::SECRET_BLOCK_KEYS.to_vec()),
+        ("audit.sink.*", audit::sink_block_keys()),
         ("connect.ca_config", CA_SETTING_NAMES.to_vec()),
         ("check|checks", definition_keys("Check", "")),
     ]
@@ -71,7 +72,10 @@ pub(super) fn all() -> Vec<BlockKeys> {
     lenient.into_iter().map(|(path, keys)| BlockKeys { path, keys, is_exact: false }).chain(exact).collect()
 }
 
-/// Returns the keys directly below `prefix` in the sections of [`DEFINITION_FIELDS`] whose titles start with `title`.
+/// Returns the keys of one block of a service or check definition. Keys of nested blocks are omitted.
+///
+/// The keys come from [`DEFINITION_FIELDS`]. `title` is the start of the section titles to search, such as `Service`.
+/// `prefix` is the block's path, such as `weights.`.
 fn definition_keys(title: &str, prefix: &str) -> Vec<&'static str> {
     let sections = DEFINITION_FIELDS.split("\n# ").filter(|section| section.starts_with(title));
     let rows = sections.flat_map(str::lines).filter(|line| line.contains('|'));

@@ -21,16 +21,17 @@ use agent_runtime::interfaces::Interface;
 use agent_runtime::telemetry::{Level, SyslogOptions};
 use serde_json::Value;
 
-use super::checked::{
-    Checks, Config, Http, LeaveSettings, Limits, Log, NodeIdentity, Plugins, Server, Telemetry, UnixSockets, WebUi,
+use super::raw::ConfigDocument;
+use super::resources::ResourceLimits;
+use super::validated_config::{
+    Config, HealthCheckSettings, HttpSettings, LeaveSettings, Limits, LogSettings, NodeIdentity, PluginsConfig,
+    ServerSettings, Telemetry, UnixSockets, WebUi,
 };
-use super::raw::Document;
-use super::resources::Resources;
 use super::{ConfigError, access, address, backup, containers, discover, gossip, mesh, network, rates, tls, wan};
 
 /// Returns the settings that `-dev` applies before any file is read.
-pub(super) fn dev_document() -> Document {
-    let mut document = Document::default();
+pub(super) fn dev_mode_defaults() -> ConfigDocument {
+    let mut document = ConfigDocument::default();
     for (path, value) in [
         ("bind_addr", Value::from("127.0.0.1")),
         ("gossip_lan.gossip_interval", Value::from("100ms")),
@@ -48,10 +49,11 @@ pub(super) fn dev_document() -> Document {
     document
 }
 
-/// Whether `allow_write_http_from` allows writes from `address`. The agent binds the extra loopback listener only if
-/// writes from that listener's address are allowed. Otherwise a client that uses `localhost` could connect to that
-/// listener and have its writes rejected.
-fn allows_writes_from(http: &Http, address: &SocketAddr) -> bool {
+/// Whether `allow_write_http_from` allows writes from `address`.
+///
+/// This decides whether the agent listens on `::1` in addition to `127.0.0.1`. A client that connects to `localhost`
+/// may pick either address, so listening on `::1` would break its writes if they were not allowed from there.
+fn allows_writes_from(http: &HttpSettings, address: &SocketAddr) -> bool {
     let writers = &http.allow_write_http_from;
     writers.is_empty() || writers.iter().any(|network| network.contains(address.ip()))
 }
@@ -61,18 +63,18 @@ fn allows_writes_from(http: &Http, address: &SocketAddr) -> bool {
 /// # Errors
 /// A setting is invalid. The messages match Consul's.
 pub(super) fn build_config(
-    document: &Document,
+    document: &ConfigDocument,
     dev: bool,
     host: &[Interface],
     warnings: &mut Vec<String>,
 ) -> Result<Config, ConfigError> {
-    let mut reader = Reader { document, mistakes: Vec::new() };
+    let mut reader = SettingsReader { document, mistakes: Vec::new() };
     let server_enabled = document.bool("server").unwrap_or(false);
-    let resources = read_resource_profile(&mut reader);
+    let resources = read_profile_limits(&mut reader);
     let limits = read_limits(&mut reader, &resources);
     let http = read_http_settings(&mut reader);
     let rates = rates::read_rate_limits(&mut reader);
-    let mesh_switches = mesh::read_mesh_switches(&mut reader);
+    let mesh_switches = mesh::read_mesh_settings(&mut reader);
     let access = access::read_acl_settings(&mut reader, warnings);
     let https_tls = tls::read_https_tls(&mut reader);
     let checks = read_check_settings(&mut reader);
@@ -101,7 +103,7 @@ pub(super) fn build_config(
     reader.duration("telemetry.prometheus_retention_time", 0);
     network.http_extra_loopback = network.http_extra_loopback.filter(|address| allows_writes_from(&http, address));
     reader.finish()?;
-    warnings.extend(shared.shared_api_port_warning([network.ports.http, network.ports.https]));
+    warnings.extend(shared.warning_for_shared_api_port([network.ports.http, network.ports.https]));
     let data_dir = optional_path_setting(document, "data_dir");
     if data_dir.is_none() && !dev {
         return Err(ConfigError::new("data_dir cannot be empty"));
@@ -138,7 +140,7 @@ pub(super) fn build_config(
         runs_sidecars: document.bool("connect.sidecars").unwrap_or(false),
         gateways: mesh::read_gateway_settings(document),
         mesh_authority: mesh::initial_ca_config(document, dev, warnings)?,
-        mesh_entries: mesh::read_bootstrap_entries(document, warnings)?,
+        mesh_entries: mesh::read_bootstrap_config_entries(document, warnings)?,
         mesh_switches,
         log,
         leave,
@@ -153,12 +155,12 @@ pub(super) fn build_config(
 }
 
 /// Reads settings and collects their parse errors.
-pub(super) struct Reader<'a> {
-    pub document: &'a Document,
+pub(super) struct SettingsReader<'a> {
+    pub document: &'a ConfigDocument,
     pub mistakes: Vec<String>,
 }
 
-impl Reader<'_> {
+impl SettingsReader<'_> {
     /// Reads a non-negative duration. `default` is in nanoseconds.
     pub(super) fn duration(&mut self, path: &str, default: i64) -> Duration {
         let text = self.document.text(path).filter(|text| !text.is_empty());
@@ -202,7 +204,7 @@ impl Reader<'_> {
     }
 }
 
-fn read_autopilot_config(reader: &mut Reader<'_>) -> AutopilotConfig {
+fn read_autopilot_config(reader: &mut SettingsReader<'_>) -> AutopilotConfig {
     let default = AutopilotConfig::default();
     let mut nanoseconds = |path: &str, default: i64| {
         i64::try_from(reader.duration(path, default).as_nanos()).expect("the duration was parsed from an i64")
@@ -227,19 +229,19 @@ fn read_autopilot_config(reader: &mut Reader<'_>) -> AutopilotConfig {
     }
 }
 
-fn optional_path_setting(document: &Document, key: &str) -> Option<PathBuf> {
+fn optional_path_setting(document: &ConfigDocument, key: &str) -> Option<PathBuf> {
     document.text(key).filter(|text| !text.is_empty()).map(PathBuf::from)
 }
 
-fn read_resource_profile(reader: &mut Reader<'_>) -> Resources {
-    Resources::of(reader.document.text("profile").unwrap_or_default()).unwrap_or_else(|mistake| {
+fn read_profile_limits(reader: &mut SettingsReader<'_>) -> ResourceLimits {
+    ResourceLimits::for_profile(reader.document.text("profile").unwrap_or_default()).unwrap_or_else(|mistake| {
         reader.mistakes.push(mistake);
-        Resources::default()
+        ResourceLimits::default()
     })
 }
 
-fn memory_limit(reader: &mut Reader<'_>) -> Option<u64> {
-    let size = reader.document.size("limits.memory")?;
+fn memory_limit(reader: &mut SettingsReader<'_>) -> Option<u64> {
+    let size = reader.document.raw_size("limits.memory")?;
     let limit =
         settings::parse_size_bytes(size, "limits.memory").map_err(|error| error.to_string()).and_then(|bytes| {
             match bytes {
@@ -250,7 +252,7 @@ fn memory_limit(reader: &mut Reader<'_>) -> Option<u64> {
     limit.map_err(|mistake| reader.mistakes.push(mistake)).ok()
 }
 
-fn read_limits(reader: &mut Reader<'_>, resources: &Resources) -> Limits {
+fn read_limits(reader: &mut SettingsReader<'_>, resources: &ResourceLimits) -> Limits {
     let bytes = |path: &str| byte_count_setting(reader.document, path, 512 * 1024);
     Limits {
         kv_value_bytes_max: bytes("limits.kv_max_value_size"),
@@ -272,16 +274,16 @@ fn read_limits(reader: &mut Reader<'_>, resources: &Resources) -> Limits {
     }
 }
 
-fn byte_count_setting(document: &Document, path: &str, default: u64) -> u64 {
+fn byte_count_setting(document: &ConfigDocument, path: &str, default: u64) -> u64 {
     document.int(path).map_or(default, |number| u64::try_from(number).unwrap_or(0))
 }
 
 /// Reads a number, treating negative values as zero.
-fn non_negative_number(document: &Document, path: &str, default: usize) -> usize {
+fn non_negative_number(document: &ConfigDocument, path: &str, default: usize) -> usize {
     document.int(path).map_or(default, |number| usize::try_from(number).unwrap_or(0))
 }
 
-fn read_http_settings(reader: &mut Reader<'_>) -> Http {
+fn read_http_settings(reader: &mut SettingsReader<'_>) -> HttpSettings {
     let mut allow_write_http_from = Vec::new();
     for text in reader.document.list("http_config.allow_write_http_from") {
         match Cidr::parse(&text) {
@@ -289,7 +291,7 @@ fn read_http_settings(reader: &mut Reader<'_>) -> Http {
             None => reader.mistakes.push(format!("allow_write_http_from: invalid cidr: {text}")),
         }
     }
-    Http {
+    HttpSettings {
         response_headers: reader.document.map("http_config.response_headers"),
         block_endpoints: reader.document.list("http_config.block_endpoints"),
         allow_write_http_from,
@@ -297,10 +299,10 @@ fn read_http_settings(reader: &mut Reader<'_>) -> Http {
     }
 }
 
-fn read_check_settings(reader: &mut Reader<'_>) -> Checks {
+fn read_check_settings(reader: &mut SettingsReader<'_>) -> HealthCheckSettings {
     let document = reader.document;
     let scripts_from_http = document.bool("enable_script_checks").unwrap_or(false);
-    Checks {
+    HealthCheckSettings {
         scripts_from_files: scripts_from_http || document.bool("enable_local_script_checks").unwrap_or(false),
         scripts_from_http,
         update_interval: reader.duration("check_update_interval", 5 * duration::MINUTE),
@@ -309,14 +311,14 @@ fn read_check_settings(reader: &mut Reader<'_>) -> Checks {
     }
 }
 
-fn read_plugin_settings(reader: &mut Reader<'_>, resources: &Resources) -> Plugins {
+fn read_plugin_settings(reader: &mut SettingsReader<'_>, resources: &ResourceLimits) -> PluginsConfig {
     let document = reader.document;
     let mut mistakes = Vec::new();
     let declared = settings::parse_declarations(&document.definitions("plugins")).unwrap_or_else(|mistake| {
         mistakes.push(mistake.to_string());
         PluginDeclarations::new()
     });
-    let memory_bytes_max = match document.size("plugin_memory_max") {
+    let memory_bytes_max = match document.raw_size("plugin_memory_max") {
         None => resources.plugin_memory_bytes_max,
         Some(size) => settings::parse_size_bytes(size, "plugin_memory_max").unwrap_or_else(|mistake| {
             mistakes.push(mistake.to_string());
@@ -332,18 +334,24 @@ fn read_plugin_settings(reader: &mut Reader<'_>, resources: &Resources) -> Plugi
     }
     reader.mistakes.append(&mut mistakes);
     let directory = document.text("plugin_dir").filter(|text| !text.is_empty());
-    let directory = directory.unwrap_or(crate::plugin_updates::bundled::DEFAULT_DIRECTORY).into();
-    Plugins { declared, memory_bytes_max, trusted, directory, compile: document.bool("plugin_compile").unwrap_or(true) }
+    let directory = directory.unwrap_or(crate::plugin_updates::bundled::DEFAULT_PLUGIN_DIRECTORY).into();
+    PluginsConfig {
+        declared,
+        memory_bytes_max,
+        trusted,
+        directory,
+        compile: document.bool("plugin_compile").unwrap_or(true),
+    }
 }
 
-fn read_log_settings(reader: &mut Reader<'_>) -> Result<Log, ConfigError> {
+fn read_log_settings(reader: &mut SettingsReader<'_>) -> Result<LogSettings, ConfigError> {
     let document = reader.document;
     let level = document.text("log_level").unwrap_or("INFO");
     let facility = document.text("syslog_facility").unwrap_or("LOCAL0");
     // Use Consul's tag, so that existing syslog filters keep working.
     let syslog = document.bool("enable_syslog").filter(|on| *on).map(|_| SyslogOptions::new(facility, "consul"));
     let syslog = syslog.transpose().map_err(|reason| ConfigError::new(format!("syslog_facility: {reason}")))?;
-    Ok(Log {
+    Ok(LogSettings {
         level: Level::parse(level).ok_or_else(|| {
             ConfigError::new(format!("Invalid log level: {level}. Valid log levels are: [TRACE DEBUG INFO WARN ERR]"))
         })?,
@@ -356,7 +364,7 @@ fn read_log_settings(reader: &mut Reader<'_>) -> Result<Log, ConfigError> {
     })
 }
 
-fn read_leave_settings(reader: &mut Reader<'_>, server: bool) -> LeaveSettings {
+fn read_leave_settings(reader: &mut SettingsReader<'_>, server: bool) -> LeaveSettings {
     LeaveSettings {
         on_terminate: reader.document.bool("leave_on_terminate").unwrap_or(!server),
         skip_on_interrupt: reader.document.bool("skip_leave_on_interrupt").unwrap_or(server),
@@ -367,7 +375,7 @@ fn read_leave_settings(reader: &mut Reader<'_>, server: bool) -> LeaveSettings {
 /// The default port of a metrics collector.
 const COLLECTOR_PORT: u16 = 8125;
 
-fn read_telemetry_settings(reader: &mut Reader<'_>, warnings: &mut Vec<String>) -> Telemetry {
+fn read_telemetry_settings(reader: &mut SettingsReader<'_>, warnings: &mut Vec<String>) -> Telemetry {
     let document = reader.document;
     let (mut allow, mut block) = (Vec::new(), Vec::new());
     for rule in document.list("telemetry.prefix_filter") {
@@ -382,12 +390,12 @@ fn read_telemetry_settings(reader: &mut Reader<'_>, warnings: &mut Vec<String>) 
     }
     let mut collector = |path: &str| {
         let text = document.text(path).filter(|text| !text.is_empty())?;
-        let found = address::parse_remote_address(text, COLLECTOR_PORT);
+        let found = address::parse_host_and_port(text, COLLECTOR_PORT);
         if found.is_none() {
             reader.mistakes.push(format!("{path}: {text:?} is not a valid address: expected HOST:PORT"));
         }
         let found = found?.to_string();
-        if address::parse_remote_address(text, 0).is_some_and(|written| written.to_string() != found) {
+        if address::parse_host_and_port(text, 0).is_some_and(|written| written.to_string() != found) {
             warnings.push(format!("{path}: {text:?} has no port, so metrics are sent to {found}: use HOST:PORT"));
         }
         Some(found)
@@ -405,7 +413,7 @@ fn read_telemetry_settings(reader: &mut Reader<'_>, warnings: &mut Vec<String>) 
     }
 }
 
-fn read_dns_config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsConfig, ConfigError> {
+fn read_dns_config(reader: &mut SettingsReader<'_>, host: &[Interface]) -> Result<DnsConfig, ConfigError> {
     let document = reader.document;
     let defaults = DnsConfig::default();
     let bool = |path: &str, default: bool| document.bool(path).unwrap_or(default);
@@ -447,7 +455,7 @@ fn read_dns_config(reader: &mut Reader<'_>, host: &[Interface]) -> Result<DnsCon
     })
 }
 
-fn service_ttls(reader: &mut Reader<'_>) -> BTreeMap<String, u32> {
+fn service_ttls(reader: &mut SettingsReader<'_>) -> BTreeMap<String, u32> {
     let written = reader.document.map("dns_config.service_ttl");
     let read = written.into_iter().map(|(name, text)| {
         let seconds = reader.parse_ttl_seconds(&format!("dns_config.service_ttl[{name:?}]"), &text);
@@ -457,7 +465,7 @@ fn service_ttls(reader: &mut Reader<'_>) -> BTreeMap<String, u32> {
 }
 
 /// Returns the configured datacenter, or else the invitation's datacenter, or else `dc1`.
-fn datacenter(document: &Document) -> Result<String, ConfigError> {
+fn datacenter(document: &ConfigDocument) -> Result<String, ConfigError> {
     let written = document.text("datacenter").map(str::to_ascii_lowercase);
     match (written, gossip::find_join_invitation(document)?) {
         (Some(written), Some(invitation)) if written != invitation.datacenter => Err(ConfigError::new(format!(
@@ -471,7 +479,7 @@ fn datacenter(document: &Document) -> Result<String, ConfigError> {
     }
 }
 
-fn read_node_identity(document: &Document, warnings: &mut Vec<String>) -> Result<NodeIdentity, ConfigError> {
+fn read_node_identity(document: &ConfigDocument, warnings: &mut Vec<String>) -> Result<NodeIdentity, ConfigError> {
     let written = document.text("node_name").filter(|name| !name.is_empty()).map(str::to_owned);
     let node_name = written.unwrap_or_else(hostname);
     if node_name.is_empty() {
@@ -504,7 +512,7 @@ fn node_name_warning(name: &str) -> Option<String> {
     }
 }
 
-fn node_id(document: &Document) -> Result<Option<String>, ConfigError> {
+fn node_id(document: &ConfigDocument) -> Result<Option<String>, ConfigError> {
     let Some(text) = document.text("node_id").filter(|text| !text.is_empty()) else { return Ok(None) };
     match uuid_error(text) {
         None => Ok(Some(text.to_ascii_lowercase())),
@@ -512,7 +520,11 @@ fn node_id(document: &Document) -> Result<Option<String>, ConfigError> {
     }
 }
 
-fn read_server_settings(document: &Document, dev: bool, warnings: &mut Vec<String>) -> Result<Server, ConfigError> {
+fn read_server_settings(
+    document: &ConfigDocument,
+    dev: bool,
+    warnings: &mut Vec<String>,
+) -> Result<ServerSettings, ConfigError> {
     let enabled = document.bool("server").unwrap_or(false);
     let expect = document.int("bootstrap_expect").unwrap_or(0);
     let bootstrap = document.bool("bootstrap").unwrap_or(false);
@@ -552,11 +564,11 @@ fn read_server_settings(document: &Document, dev: bool, warnings: &mut Vec<Strin
     // `bootstrap_expect = 1` is equivalent to bootstrap mode.
     let (bootstrap, bootstrap_expect) = if expect == 1 { (true, 0) } else { (bootstrap, expect) };
     let raft_multiplier = u32::try_from(raft_multiplier).expect("1 to 10");
-    Ok(Server { enabled, bootstrap, bootstrap_expect, raft_multiplier, announce })
+    Ok(ServerSettings { enabled, bootstrap, bootstrap_expect, raft_multiplier, announce })
 }
 
 /// Reads the web UI settings. `-dev` enables the built-in UI unless a custom UI directory is set.
-fn web_ui(document: &Document, dev: bool) -> Result<WebUi, ConfigError> {
+fn web_ui(document: &ConfigDocument, dev: bool) -> Result<WebUi, ConfigError> {
     let enabled = document.bool("ui_config.enabled").or(document.bool("ui"));
     let dir = optional_path_setting(document, "ui_config.dir").or(optional_path_setting(document, "ui_dir"));
     if enabled == Some(true) && dir.is_some() {
@@ -579,14 +591,14 @@ fn web_ui(document: &Document, dev: bool) -> Result<WebUi, ConfigError> {
     Ok(WebUi { enabled: enabled.unwrap_or(dev && dir.is_none()), dir, content_path })
 }
 
-fn unix_sockets(document: &Document) -> UnixSockets {
+fn unix_sockets(document: &ConfigDocument) -> UnixSockets {
     let text = |key: &str| document.text(key).unwrap_or_default().to_owned();
     UnixSockets { user: text("unix_sockets.user"), group: text("unix_sockets.group"), mode: text("unix_sockets.mode") }
 }
 
 /// Checks the value ranges that Consul checks at the end of its validation. Returns an error for the first value that
 /// is out of range.
-fn validate(config: &Config, document: &Document) -> Result<(), ConfigError> {
+fn validate(config: &Config, document: &ConfigDocument) -> Result<(), ConfigError> {
     let autopilot = ["autopilot.max_trailing_logs", "autopilot.min_quorum"];
     for key in ["dns_config.udp_answer_limit", "dns_config.a_record_limit"].into_iter().chain(autopilot) {
         let number = document.int(key).unwrap_or(0);

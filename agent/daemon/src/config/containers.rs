@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use agent_cluster::acl::Secret;
 
-use super::build::Reader;
-use super::checked::Containers;
+use super::build::SettingsReader;
+use super::validated_config::ContainersConfig;
 
 /// Reads the `containers` block. Errors are collected in `reader`.
-pub(super) fn read_container_settings(reader: &mut Reader<'_>) -> Containers {
+pub(super) fn read_container_settings(reader: &mut SettingsReader<'_>) -> ContainersConfig {
     let document = reader.document;
     let socket = document.text("containers.socket").filter(|text| !text.is_empty());
     let path = socket.map(|text| text.strip_prefix("unix://").unwrap_or(text));
@@ -18,7 +18,7 @@ pub(super) fn read_container_settings(reader: &mut Reader<'_>) -> Containers {
             "containers.socket: {text:?} is not a socket path; use an absolute path such as \"/var/run/docker.sock\""
         ));
     }
-    Containers {
+    ContainersConfig {
         socket: path.map(PathBuf::from),
         address: document.text("containers.address").unwrap_or_default().to_owned(),
         internal: document.bool("containers.internal").unwrap_or(false),

@@ -6,25 +6,26 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::schema::{self, KeySupport, Kind};
+use super::schema::{self, KeySupport, ValueKind};
 use super::*;
 
-/// Loads a base configuration with one additional setting, which `key` gives as a path and a value. Discards warnings.
+/// Loads a base configuration plus one setting. `key` holds the setting's dotted path and its value. Discards warnings.
 /// Returns `None` if the value is rejected.
-pub(crate) fn load_with_key(
+pub(crate) fn load_config_with_setting(
     key: Option<(&str, &Value)>,
 ) -> Option<(Config, Definitions, Vec<Watch>, Option<agent_template::Settings>)> {
     let mut base = json!({"data_dir": "/x", "bind_addr": "127.0.0.1", "server": true, "ports": {"https": 8501},
         "enable_syslog": true, "connect": {"enabled": true, "gateways": true}, "plugin": {"base": {}},
         "audit": {"enabled": true}, "remote_write": {"url": "https://base"}});
-    // Remove the key under test from the base configuration, so that the base does not override the key's default.
+    // The base configuration may already set the key under test. Clear that value, so that a caller can pass null to
+    // get the key's real default.
     if let Some(preset) = key.and_then(|(path, _)| base.pointer_mut(&format!("/{}", path.replace('.', "/")))) {
         *preset = Value::Null;
     }
-    let mut document = Document::decode("base", base).expect("the keys are known");
+    let mut document = ConfigDocument::decode("base", base).expect("the keys are known");
     if let Some((path, value)) = key {
         let nested = path.rsplit('.').fold(value.clone(), |inner, name| json!({ name: inner }));
-        document.merge(Document::decode("key", nested).ok()?);
+        document.merge(ConfigDocument::decode("key", nested).ok()?);
     }
     let host = Interface {
         name: "eth0".to_owned(),
@@ -38,14 +39,14 @@ pub(crate) fn load_with_key(
     Some((loaded.config, loaded.definitions, loaded.watches, loaded.templates))
 }
 
-/// Returns sample values of the type `kind`. For every `Used` key of that type, at least one sample is valid and
-/// differs from the key's default.
-pub(crate) fn sample_values(kind: Kind) -> Vec<Value> {
-    const KEY: &str = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
+/// Returns sample values of the type `kind`. The samples must include a valid, non-default value for each `Used` key of
+/// that type.
+pub(crate) fn sample_values(kind: ValueKind) -> Vec<Value> {
+    const SAMPLE_KEY: &str = "q83vEjRWeJCrze8SNFZ4kKvN7xI0VniQq83vEjRWeJA=";
     const ID: &str = "6e3d94e1-9c4c-4f0f-9a0b-5b1d3f8b6d11";
     const SUITE: &str = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
     match kind {
-        Kind::Text => [
+        ValueKind::Text => [
             "x",
             "/x",
             "10.1.2.3",
@@ -59,7 +60,7 @@ pub(crate) fn sample_values(kind: Kind) -> Vec<Value> {
             "7s",
             "enforcing",
             "https://x",
-            KEY,
+            SAMPLE_KEY,
             ID,
             SUITE,
             r#"operator = "read""#,
@@ -67,24 +68,24 @@ pub(crate) fn sample_values(kind: Kind) -> Vec<Value> {
         ]
         .map(Value::from)
         .to_vec(),
-        Kind::Bool => vec![json!(true), json!(false)],
-        Kind::Int => vec![json!(7), json!(30_000)],
-        Kind::Float => vec![json!(0.7)],
-        Kind::Size => vec![json!("77MiB")],
-        Kind::List => {
+        ValueKind::Bool => vec![json!(true), json!(false)],
+        ValueKind::Int => vec![json!(7), json!(30_000)],
+        ValueKind::Float => vec![json!(0.7)],
+        ValueKind::Size => vec![json!("77MiB")],
+        ValueKind::List => {
             vec![
                 json!(["x"]),
                 json!(["-x"]),
                 json!(["x:22"]),
                 json!(["10.0.0.0/8"]),
                 json!(["10.1.2.4"]),
-                json!([KEY]),
+                json!([SAMPLE_KEY]),
                 json!(["/x"]),
                 json!([7]),
             ]
         }
-        Kind::Map => vec![json!({"x": "7s"})],
-        Kind::Any => vec![
+        ValueKind::Map => vec![json!({"x": "7s"})],
+        ValueKind::Any => vec![
             json!([{"name": "x", "ttl": "7s"}]),
             json!([{"name": "x"}]),
             json!([{"x": {"path": "/x"}}]),
@@ -101,10 +102,12 @@ pub(crate) fn sample_values(kind: Kind) -> Vec<Value> {
 }
 
 #[test]
-fn every_key_affects_the_loaded_config_if_the_schema_marks_it_as_used() {
-    let before = load_with_key(None).expect("a valid configuration");
+fn every_supported_config_key_affects_the_loaded_config() {
+    let before = load_config_with_setting(None).expect("a valid configuration");
     let changes = |path: &str, kind| {
-        sample_values(kind).iter().any(|value| load_with_key(Some((path, value))).is_some_and(|after| after != before))
+        sample_values(kind)
+            .iter()
+            .any(|value| load_config_with_setting(Some((path, value))).is_some_and(|after| after != before))
     };
     let used = schema::all().filter(|(_, key)| key.tier == KeySupport::Used);
     let idle: Vec<&str> = used.filter(|(path, key)| !changes(path, key.kind)).map(|(path, _)| path).collect();
@@ -112,21 +115,21 @@ fn every_key_affects_the_loaded_config_if_the_schema_marks_it_as_used() {
 }
 
 /// Appends all source files under `folder` to `text`, except the files of the `config` and `cli/docs` modules.
-fn append_non_config_sources(folder: &Path, text: &mut String) {
+fn read_agent_sources_into(folder: &Path, text: &mut String) {
     for entry in fs::read_dir(folder).expect("the sources are there") {
         let path = entry.expect("the sources are there").path();
         match path.is_dir() {
             true if path.ends_with("src/config") || path.ends_with("cli/docs") => {}
-            true => append_non_config_sources(&path, text),
+            true => read_agent_sources_into(&path, text),
             false => text.push_str(&fs::read_to_string(&path).unwrap_or_default()),
         }
     }
 }
 
-/// Returns the struct fields in `checked.rs` as (struct, field, type).
-fn checked_struct_fields() -> Vec<(&'static str, &'static str, &'static str)> {
+/// Returns the struct fields in `validated_config.rs` as (struct, field, type).
+fn config_struct_fields() -> Vec<(&'static str, &'static str, &'static str)> {
     let (mut owner, mut found) = ("", Vec::new());
-    for line in include_str!("checked.rs").lines() {
+    for line in include_str!("validated_config.rs").lines() {
         if let Some(rest) = line.strip_prefix("pub struct ") {
             owner = rest.trim_end_matches(" {");
         } else if let Some(field) = line.strip_prefix("    pub ").and_then(|rest| rest.strip_suffix(',')) {
@@ -140,16 +143,16 @@ fn checked_struct_fields() -> Vec<(&'static str, &'static str, &'static str)> {
 #[test]
 fn every_config_field_is_used_by_the_agent() {
     let mut sources = String::new();
-    append_non_config_sources(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), &mut sources);
-    let fields = checked_struct_fields();
+    read_agent_sources_into(&PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), &mut sources);
+    let fields = config_struct_fields();
     let is_named = |place: &str| {
         let goes_on = |rest: &str| rest.starts_with(|next: char| next.is_alphanumeric() || next == '_');
         sources.match_indices(place).any(|(at, _)| !goes_on(&sources[at + place.len()..]))
     };
     let mut unread = Vec::new();
     for (owner, name, kind) in &fields {
-        // Search the sources for `PARENT.FIELD`, where `PARENT` is the name of the field that holds the enclosing
-        // struct. Only leaf fields are checked.
+        // Search the sources for an access to this field. For example, `LogSettings` is stored in a field named `log`,
+        // so the search string for its `level` field is `log.level`. Skip fields that are structs themselves.
         let called = fields.iter().find(|field| field.2 == *owner).map_or("config", |field| field.1);
         let is_structure = fields.iter().any(|field| field.0 == *kind);
         let place = format!("{called}.{name}");

@@ -22,24 +22,29 @@ pub(super) struct AddressFallbacks<'a> {
 impl<'a> AddressFallbacks<'a> {
     pub(super) fn for_host(host: &'a [Interface]) -> AddressFallbacks<'a> {
         // An empty interface list means that the host's network state is unknown, not that the host is offline.
-        let is_offline = !host.is_empty() && host_address::is_offline(&interfaces::advertise_candidates(host));
+        let is_offline =
+            !host.is_empty() && host_address::is_host_offline(&interfaces::advertise_address_candidates(host));
         AddressFallbacks { host, is_offline, missing: Vec::new() }
     }
 
-    /// Whether `text` is an expression that matches no address on an offline host. The setting is then treated as
-    /// unset.
+    /// An address expression (`{{ ... }}`) may find no address because the host has no network yet. Returns whether
+    /// that is the case for `text`, the value of the setting `key`. The caller then treats the setting as unset.
+    ///
+    /// If so, also adds the setting to the list of missing addresses.
     pub(super) fn is_unresolved_expression(&mut self, key: &str, text: &str) -> bool {
         let is_missing = self.is_offline
             && text.contains("{{")
             && self.parse_addresses(key, text).is_some_and(|found| found.is_empty());
         if is_missing {
-            self.record_missing(key, text);
+            self.record_missing_address(key, text);
         }
         is_missing
     }
 
-    /// Returns the loopback address if the host is offline and `text` is either a single address that the host lacks or
-    /// an expression that matches no address. Returns `None` otherwise.
+    /// Returns the loopback address as a replacement for `text`, if the host is offline and one of these is true:
+    ///
+    /// - `text` is a single address that the host lacks.
+    /// - `text` is an expression that matches no address.
     pub(super) fn loopback_fallback(&mut self, key: &str, text: &str) -> Option<IpAddr> {
         if self.is_unresolved_expression(key, text) {
             return Some(LOOPBACK);
@@ -47,7 +52,7 @@ impl<'a> AddressFallbacks<'a> {
         let is_missing = self.is_offline
             && matches!(self.parse_addresses(key, text)?.as_slice(), [one] if !self.host_has_address(one));
         is_missing.then(|| {
-            self.record_missing(key, text);
+            self.record_missing_address(key, text);
             LOOPBACK
         })
     }
@@ -66,7 +71,7 @@ impl<'a> AddressFallbacks<'a> {
         if !self.is_offline || addresses.iter().all(|address| self.host_has_address(address)) {
             return addresses;
         }
-        self.record_missing(key, text);
+        self.record_missing_address(key, text);
         let present: Vec<Address> = addresses.into_iter().filter(|address| self.host_has_address(address)).collect();
         if present.is_empty() { vec![Address::Ip(LOOPBACK)] } else { present }
     }
@@ -92,7 +97,7 @@ impl<'a> AddressFallbacks<'a> {
         address::parse_address_list(key, text, self.host).ok()
     }
 
-    fn record_missing(&mut self, key: &str, text: &str) {
+    fn record_missing_address(&mut self, key: &str, text: &str) {
         self.missing.push(format!("{key} = {text:?}"));
     }
 }

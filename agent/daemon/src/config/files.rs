@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use agent_compat::{hcl, text};
 
-use super::raw::Document;
+use super::raw::ConfigDocument;
 use super::{ConfigError, Format, decode};
 
 /// The maximum number of files in a config directory.
@@ -13,16 +13,18 @@ const DIRECTORY_FILES_MAX: usize = 10_000;
 /// The variable that holds a container's inline configuration.
 pub(crate) const LOCAL_CONFIG_VARIABLE: &str = "CONSUL_LOCAL_CONFIG";
 
-/// The variable that the container entrypoint sets if it cannot write the contents of [`LOCAL_CONFIG_VARIABLE`] to a
-/// file. The entrypoint sets it to the path that the file would have had. The agent then reads the inline configuration
-/// as if that file existed, so the merge order is the same even if the directory is read-only.
+/// An environment variable that the container entrypoint sets if the configuration directory is read-only.
+///
+/// The entrypoint normally saves the value of [`LOCAL_CONFIG_VARIABLE`] as a file in that directory. If it cannot, it
+/// sets this variable to the path that the file would have had. The agent then loads the value as if that file existed.
+/// The path matters because files are merged in the order of their names.
 pub(crate) const LOCAL_CONFIG_PATH_VARIABLE: &str = "LICTOR_LOCAL_CONFIG_PATH";
 
 /// Merges each file in `paths` into `document`, in order. A directory expands to its files, sorted by name.
-pub(super) fn read(
+pub(super) fn merge_config_files(
     paths: &[PathBuf],
     format: Option<Format>,
-    document: &mut Document,
+    document: &mut ConfigDocument,
     warnings: &mut Vec<String>,
 ) -> Result<(), ConfigError> {
     let inline_path = std::env::var_os(LOCAL_CONFIG_PATH_VARIABLE).map(PathBuf::from);
@@ -55,8 +57,10 @@ fn format_of(file: &Path) -> Option<Format> {
     }
 }
 
-/// Lists the files at `path`. If `inline` equals `path` or is directly inside `path`, the list also includes `inline`,
-/// even if no such file exists.
+/// Lists the files at `path`, which is a file or a directory.
+///
+/// `inline` is the path of the file that the container entrypoint failed to write, if any. That file is listed as if it
+/// existed.
 fn files_at(path: &Path, inline: Option<&Path>) -> Result<Vec<PathBuf>, ConfigError> {
     if inline == Some(path) {
         return Ok(vec![path.to_owned()]);

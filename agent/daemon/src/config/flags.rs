@@ -7,8 +7,8 @@ use agent_compat::goflag::{FlagSpec, ParsedFlags};
 use serde_json::{Map, Value};
 
 use super::ConfigError;
-use super::raw::Document;
-use super::schema::{self, Kind};
+use super::raw::ConfigDocument;
+use super::schema::{self, ValueKind};
 
 /// A flag's name, the configuration key that it sets, and its help text. The key is empty if [`super::load`] reads the
 /// flag directly.
@@ -153,33 +153,36 @@ pub(crate) fn flag_for(path: &str) -> Option<&'static str> {
 }
 
 fn flag_spec_for_key(name: &'static str, key: &str, help: &'static str) -> FlagSpec {
-    match (name, schema::key(key).map(|key| key.kind)) {
-        ("dev" | "validate", _) | (_, Some(Kind::Bool)) => FlagSpec::bool(name, help),
+    match (name, schema::find_key(key).map(|key| key.kind)) {
+        ("dev" | "validate", _) | (_, Some(ValueKind::Bool)) => FlagSpec::bool(name, help),
         ("config-format", _) => FlagSpec::value(name, "string", help),
         ("node-meta", _) => FlagSpec::value(name, "key:value", help).repeated(),
-        (_, None | Some(Kind::List)) => FlagSpec::value(name, "value", help).repeated(),
-        (_, Some(Kind::Text | Kind::Int | Kind::Float | Kind::Size | Kind::Map | Kind::Any)) => {
-            FlagSpec::value(name, "value", help)
-        }
+        (_, None | Some(ValueKind::List)) => FlagSpec::value(name, "value", help).repeated(),
+        (
+            _,
+            Some(
+                ValueKind::Text | ValueKind::Int | ValueKind::Float | ValueKind::Size | ValueKind::Map | ValueKind::Any,
+            ),
+        ) => FlagSpec::value(name, "value", help),
     }
 }
 
 /// Builds a document from the settings given as flags.
-pub(super) fn document_from_flags(given: &ParsedFlags) -> Result<Document, ConfigError> {
-    let mut document = Document::default();
+pub(super) fn document_from_flags(given: &ParsedFlags) -> Result<ConfigDocument, ConfigError> {
+    let mut document = ConfigDocument::default();
     if !given.positional.is_empty() {
         let all = given.positional.join(" ");
         return Err(ConfigError::new(format!("Unexpected extra arguments: [{all}]")));
     }
     for AgentFlag(name, key, _) in FLAGS {
-        let (Some(last), Some(known)) = (given.last(name), schema::key(key)) else { continue };
+        let (Some(last), Some(known)) = (given.last(name), schema::find_key(key)) else { continue };
         let value = match known.kind {
-            Kind::Text | Kind::Size => Value::from(last),
-            Kind::Bool => Value::from(last == "true"),
-            Kind::Int => Value::from(parse_int_flag(name, last)?),
-            Kind::List => Value::from(given.all(name).to_vec()),
-            Kind::Map => key_value_pairs_to_object(given.all(name)),
-            Kind::Float | Kind::Any => continue,
+            ValueKind::Text | ValueKind::Size => Value::from(last),
+            ValueKind::Bool => Value::from(last == "true"),
+            ValueKind::Int => Value::from(parse_int_flag(name, last)?),
+            ValueKind::List => Value::from(given.all(name).to_vec()),
+            ValueKind::Map => key_value_pairs_to_object(given.all(name)),
+            ValueKind::Float | ValueKind::Any => continue,
         };
         document.set(key, value);
     }
@@ -207,7 +210,8 @@ mod tests {
     fn the_help_text_labels_all_ignored_and_unsupported_flags_and_no_other_flags() {
         for AgentFlag(name, path, help) in FLAGS {
             let is_rejected = REJECTED_SETTINGS.iter().any(|(rejected, _)| rejected == path);
-            let is_ignored = !is_rejected && schema::key(path).is_some_and(|key| key.tier != schema::KeySupport::Used);
+            let is_ignored =
+                !is_rejected && schema::find_key(path).is_some_and(|key| key.tier != schema::KeySupport::Used);
             assert_eq!(
                 (help.starts_with("Not supported:"), help.starts_with("Ignored:")),
                 (is_rejected, is_ignored),

@@ -10,7 +10,7 @@ use agent_core::state::plugin::check_name;
 use agent_local::plugin::settings::{Grants, parse_grants};
 use serde_json::{Map, Value};
 
-use super::build::Reader;
+use super::build::SettingsReader;
 
 /// The limits on definitions that come from a hub. By default, such definitions may not write files, run commands or
 /// use plugin grants.
@@ -27,11 +27,12 @@ pub struct FleetLimits {
     pub plugin_allow: Grants,
     /// The `plugin_allow` block as it is written.
     pub plugin_allow_block: Map<String, Value>,
-    /// The locally declared plugins that the hub's checks and templates may use, regardless of the plugins' grants.
+    /// The locally declared plugins that the hub's checks and templates may use, even if their grants exceed
+    /// `plugin_allow`.
     pub usable_plugins: BTreeSet<String>,
     /// The locally declared plugins whose file the hub may replace.
     pub replaceable_plugins: BTreeSet<String>,
-    /// The targets of `site forward`.
+    /// The targets that the hub may connect to with `lictor site forward`.
     pub forward: Vec<TargetPattern>,
     /// The methods that HTTP checks may use in addition to GET and HEAD.
     pub http_methods: BTreeSet<String>,
@@ -41,11 +42,12 @@ pub struct FleetLimits {
     pub allow_agent_api: bool,
     /// Whether the hub may read the node's recent log and crashes, and run `doctor` on it.
     pub allow_diagnostics: bool,
-    /// The name of the hub's ACL policy that authorizes this node's DNS lookups; empty for none.
+    /// The ACL policy with which this node answers DNS queries. This is the name of a policy from the hub, or empty for
+    /// none.
     pub dns_policy: String,
 }
 
-pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
+pub(super) fn read_fleet_limits(reader: &mut SettingsReader<'_>) -> FleetLimits {
     let document = reader.document;
     let mut report = |key: &str, error: &str| reader.mistakes.push(format!("fleet.{key}: {error}"));
     let hub = document.text("fleet.hub").filter(|name| !name.is_empty()).map(str::to_ascii_lowercase);
@@ -98,7 +100,7 @@ pub(super) fn read_fleet_limits(reader: &mut Reader<'_>) -> FleetLimits {
     }
 }
 
-pub(super) fn read_release_keys(reader: &mut Reader<'_>) -> Vec<ReleaseKey> {
+pub(super) fn read_release_keys(reader: &mut SettingsReader<'_>) -> Vec<ReleaseKey> {
     let texts = reader.document.list("fleet.release_keys");
     if !texts.is_empty() && reader.document.text("data_dir").is_none_or(str::is_empty) {
         reader.mistakes.push("fleet.release_keys: releases are stored on disk, so set data_dir".to_owned());

@@ -14,10 +14,10 @@ use agent_gossip::config::RECONNECT_TIMEOUT;
 use agent_runtime::interfaces::Interface;
 use agent_runtime::sockaddr;
 
-use super::build::Reader;
-use super::checked::{Gossip, RetryJoin};
+use super::build::SettingsReader;
 use super::fallback::AddressFallbacks;
-use super::raw::Document;
+use super::raw::ConfigDocument;
+use super::validated_config::{GossipConfig, RetryJoin};
 use super::{ConfigError, address};
 
 /// The minimum for gossip and retry intervals. Shorter intervals would only waste CPU.
@@ -27,7 +27,10 @@ const INTERVAL_MIN: Duration = Duration::from_millis(1);
 ///
 /// # Errors
 /// A setting is invalid. The messages match Consul's.
-pub(super) fn read_gossip_settings(reader: &mut Reader<'_>, host: &[Interface]) -> Result<Gossip, ConfigError> {
+pub(super) fn read_gossip_settings(
+    reader: &mut SettingsReader<'_>,
+    host: &[Interface],
+) -> Result<GossipConfig, ConfigError> {
     let document = reader.document;
     let bind = read_single_local_address(reader, host, "serf_lan");
     let key = match document.text("encrypt").filter(|text| !text.is_empty()) {
@@ -44,7 +47,7 @@ pub(super) fn read_gossip_settings(reader: &mut Reader<'_>, host: &[Interface]) 
     };
     let invited_by = invitation.iter().flat_map(|invitation| &invitation.servers);
     let invited_by = invited_by.map(|server| SocketAddr::new(server.address, server.gossip_port).to_string());
-    Ok(Gossip {
+    Ok(GossipConfig {
         bind,
         timing: read_gossip_timing(reader),
         allowed: allowed_cidrs(reader, "serf_lan_allowed_cidrs")?,
@@ -67,7 +70,7 @@ pub(super) fn read_gossip_settings(reader: &mut Reader<'_>, host: &[Interface]) 
 
 /// Returns the entries of a join list, with go-sockaddr expressions expanded. An expression that matches no address is
 /// left unexpanded, so that each join attempt reports an error for that expression.
-pub(super) fn expanded_join_addresses(document: &Document, key: &str, host: &[Interface]) -> Vec<String> {
+pub(super) fn expanded_join_addresses(document: &ConfigDocument, key: &str, host: &[Interface]) -> Vec<String> {
     let expand = |entry: String| {
         let is_expression = entry.contains("{{") && provider_name(&entry).is_none();
         let expanded = if is_expression { sockaddr::expand(&entry, host).unwrap_or_default() } else { String::new() };
@@ -78,7 +81,7 @@ pub(super) fn expanded_join_addresses(document: &Document, key: &str, host: &[In
 
 /// Returns a warning for each join entry that cannot work. Such an entry is not an error, because other entries may
 /// work.
-pub(super) fn join_entry_warnings(document: &Document) -> Vec<String> {
+pub(super) fn join_entry_warnings(document: &ConfigDocument) -> Vec<String> {
     let lan = document.list("retry_join");
     let errors = lan.iter().filter_map(|entry| Provider::parse(entry)?.err());
     let mut warnings: Vec<String> = errors.map(|error| format!("retry_join: {error}")).collect();
@@ -104,11 +107,15 @@ fn is_join_entry(entry: &str) -> bool {
     provider_name(entry).is_some()
         || entry.contains("{{")
         || invitation::looks_like_invitation(entry)
-        || address::parse_remote_address(entry, 0).is_some()
+        || address::parse_host_and_port(entry, 0).is_some()
 }
 
 /// Reads the single local address in the setting `key`. Falls back to loopback while the host has no network.
-pub(super) fn read_single_local_address(reader: &mut Reader<'_>, host: &[Interface], key: &str) -> Option<IpAddr> {
+pub(super) fn read_single_local_address(
+    reader: &mut SettingsReader<'_>,
+    host: &[Interface],
+    key: &str,
+) -> Option<IpAddr> {
     let text = reader.document.text(key).filter(|text| !text.is_empty())?;
     AddressFallbacks::for_host(host).loopback_fallback(key, text).or_else(|| {
         let found = address::parse_single_ip(key, text, host);
@@ -120,7 +127,7 @@ pub(super) fn read_single_local_address(reader: &mut Reader<'_>, host: &[Interfa
 ///
 /// # Errors
 /// The invitation is unusable, or there is more than one invitation.
-pub(super) fn find_join_invitation(document: &Document) -> Result<Option<Invitation>, ConfigError> {
+pub(super) fn find_join_invitation(document: &ConfigDocument) -> Result<Option<Invitation>, ConfigError> {
     let written = [document.list("start_join"), document.list("retry_join")].concat();
     let mut found = written.iter().filter(|address| invitation::looks_like_invitation(address));
     match (found.next(), found.next()) {
@@ -138,7 +145,7 @@ pub(super) fn find_join_invitation(document: &Document) -> Result<Option<Invitat
     }
 }
 
-pub(super) fn allowed_cidrs(reader: &Reader<'_>, key: &str) -> Result<Vec<Cidr>, ConfigError> {
+pub(super) fn allowed_cidrs(reader: &SettingsReader<'_>, key: &str) -> Result<Vec<Cidr>, ConfigError> {
     let (mut networks, mut mistakes) = (Vec::new(), Vec::new());
     for text in &reader.document.list(key) {
         match Cidr::parse(text) {
@@ -152,7 +159,7 @@ pub(super) fn allowed_cidrs(reader: &Reader<'_>, key: &str) -> Result<Vec<Cidr>,
     Err(ConfigError::new(format!("{key}: {}", error_list(&mistakes))))
 }
 
-fn read_gossip_timing(reader: &mut Reader<'_>) -> Timing {
+fn read_gossip_timing(reader: &mut SettingsReader<'_>) -> Timing {
     let lan = Timing::LAN;
     let mut interval = |name: &str, default: Duration| {
         reader.duration(&format!("gossip_lan.{name}"), nanoseconds(default)).max(INTERVAL_MIN)

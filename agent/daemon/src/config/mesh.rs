@@ -1,20 +1,21 @@
-//! The mesh settings: the initial CA configuration, bootstrap config entries, and feature switches.
+//! The mesh settings: the initial CA configuration, bootstrap config entries, and the settings that restrict the mesh
+//! and peering.
 
 use agent_cluster::acl::Secret;
-use agent_core::acl::Default as DefaultPolicy;
-use agent_core::mesh::{Entry, ca_config, check, unsupported};
-use agent_endpoints::MeshSwitches;
+use agent_core::acl::DefaultPolicy;
+use agent_core::mesh::{Entry, ca_config, check_entry, unsupported};
+use agent_endpoints::MeshSettings;
 use serde_json::{Map, Value};
 
 use super::ConfigError;
-use super::build::Reader;
-use super::raw::Document;
+use super::build::SettingsReader;
+use super::raw::ConfigDocument;
 
 /// The config key of the bootstrap config entries.
 const BOOTSTRAP_ENTRIES_KEY: &str = "config_entries.bootstrap";
 
 /// The kinds of config entries that impose restrictions. Skipping an invalid entry of such a kind would fail open.
-const RESTRICTIVE_KINDS: [&str; 3] = ["service-intentions", "mesh", "control-plane-request-limit"];
+const RESTRICTIVE_ENTRY_KINDS: [&str; 3] = ["service-intentions", "mesh", "control-plane-request-limit"];
 
 /// The settings of an agent that runs gateways.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,13 +24,13 @@ pub struct GatewaySettings {
     pub key_directory: Option<std::path::PathBuf>,
 }
 
-pub(super) fn read_gateway_settings(document: &Document) -> Option<GatewaySettings> {
+pub(super) fn read_gateway_settings(document: &ConfigDocument) -> Option<GatewaySettings> {
     let key_directory = document.text("connect.gateway_key_dir").filter(|path| !path.is_empty()).map(Into::into);
     document.bool("connect.gateways").unwrap_or(false).then_some(GatewaySettings { key_directory })
 }
 
 /// Reads the settings that restrict the mesh and peering. Errors are collected in `reader`.
-pub(super) fn read_mesh_switches(reader: &mut Reader<'_>) -> MeshSwitches {
+pub(super) fn read_mesh_settings(reader: &mut SettingsReader<'_>) -> MeshSettings {
     let document = reader.document;
     let default_intention_policy = match document.text("default_intention_policy").unwrap_or_default() {
         "" => None,
@@ -40,7 +41,7 @@ pub(super) fn read_mesh_switches(reader: &mut Reader<'_>) -> MeshSwitches {
             Some(DefaultPolicy::Deny)
         }
     };
-    MeshSwitches {
+    MeshSettings {
         default_intention_policy,
         peering_disabled: document.bool("peering.enabled") == Some(false),
         connect_disabled: document.bool("connect.enabled") == Some(false),
@@ -50,7 +51,7 @@ pub(super) fn read_mesh_switches(reader: &mut Reader<'_>) -> MeshSwitches {
 /// Returns the initial CA configuration if the mesh is enabled. `connect.enabled` defaults to true with `-dev` or when
 /// the agent runs proxies.
 pub(super) fn initial_ca_config(
-    document: &Document,
+    document: &ConfigDocument,
     dev: bool,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Secret>, ConfigError> {
@@ -70,16 +71,16 @@ pub(super) fn initial_ca_config(
 
 /// Reads `config_entries.bootstrap`: the config entries to create if they do not exist. An invalid entry is skipped
 /// with a warning. On a server, however, an invalid entry that imposes a restriction is an error.
-pub(super) fn read_bootstrap_entries(
-    document: &Document,
+pub(super) fn read_bootstrap_config_entries(
+    document: &ConfigDocument,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<Value>, ConfigError> {
     let mut found = Vec::new();
     for (place, written) in document.definitions(BOOTSTRAP_ENTRIES_KEY).into_iter().enumerate() {
-        let entry = Entry::read(&written).map_err(|error| error.to_string());
-        match entry.and_then(|mut entry| check(&mut entry).map_err(|error| error.to_string())) {
+        let entry = Entry::decode(&written).map_err(|error| error.to_string());
+        match entry.and_then(|mut entry| check_entry(&mut entry).map_err(|error| error.to_string())) {
             Ok(()) => found.push(written),
-            Err(why) if document.bool("server") == Some(true) && is_restrictive_entry(&written) => {
+            Err(why) if document.bool("server") == Some(true) && entry_imposes_restriction(&written) => {
                 return Err(ConfigError::new(format!("{BOOTSTRAP_ENTRIES_KEY}[{place}]: {why}")));
             }
             Err(why) => warnings.push(format!("{BOOTSTRAP_ENTRIES_KEY}[{place}] is ignored: {why}")),
@@ -88,13 +89,13 @@ pub(super) fn read_bootstrap_entries(
     Ok(found)
 }
 
-fn is_restrictive_entry(entry: &Value) -> bool {
-    RESTRICTIVE_KINDS.contains(&agent_http::message::decode::string_field_or_empty(entry, "Kind"))
-        || Entry::read(entry).is_ok_and(|entry| unsupported::check(&entry).is_err())
+fn entry_imposes_restriction(entry: &Value) -> bool {
+    RESTRICTIVE_ENTRY_KINDS.contains(&agent_http::message::decode::string_field_or_empty(entry, "Kind"))
+        || Entry::decode(entry).is_ok_and(|entry| unsupported::check_restrictions(&entry).is_err())
 }
 
 /// Reads `connect.ca_config` into a JSON object with the API's field names.
-fn read_ca_config_json(document: &Document, warnings: &mut Vec<String>) -> Result<Secret, String> {
+fn read_ca_config_json(document: &ConfigDocument, warnings: &mut Vec<String>) -> Result<Secret, String> {
     let provider = document.text("connect.ca_provider").unwrap_or_default();
     if !matches!(provider, "" | "consul") {
         return Err(format!(
@@ -128,7 +129,7 @@ mod tests {
     fn unsupported_or_invalid_ca_settings_are_ignored_with_a_warning() {
         let read = |connect: Value| {
             let mut warnings = Vec::new();
-            let document = Document::decode("test", json!({"connect": connect})).expect("the keys are known");
+            let document = ConfigDocument::decode("test", json!({"connect": connect})).expect("the keys are known");
             (initial_ca_config(&document, true, &mut warnings).unwrap().unwrap(), warnings.len())
         };
         let (settings, warned) =
@@ -142,13 +143,13 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_bootstrap_entry_is_skipped_with_a_warning() {
+    fn an_invalid_config_entry_in_the_bootstrap_list_is_skipped_with_a_warning() {
         let text = r#"config_entries { bootstrap { kind = "proxy-defaults" name = "global" config { protocol = "http" } } bootstrap { kind = "odd" } }"#;
         let written = agent_compat::hcl::parse(text).expect("it is HCL");
-        let document = Document::decode("test", written).expect("the keys are known");
+        let document = ConfigDocument::decode("test", written).expect("the keys are known");
         let mut warnings = Vec::new();
-        let found = read_bootstrap_entries(&document, &mut warnings).unwrap();
-        let entry = Entry::read(&found[0]).expect("it is one");
+        let found = read_bootstrap_config_entries(&document, &mut warnings).unwrap();
+        let entry = Entry::decode(&found[0]).expect("it is one");
         assert_eq!(
             (found.len(), entry.kind.name(), &entry.members["Config"]["protocol"]),
             (1, "proxy-defaults", &"http".into())
@@ -159,7 +160,7 @@ mod tests {
     #[test]
     fn the_mesh_can_be_enabled_explicitly_or_by_dev_mode_or_by_the_sidecars_setting() {
         let has_mesh = |connect: Value, dev: bool| {
-            let document = Document::decode("test", json!({"connect": connect})).expect("the keys are known");
+            let document = ConfigDocument::decode("test", json!({"connect": connect})).expect("the keys are known");
             initial_ca_config(&document, dev, &mut Vec::new()).unwrap().is_some()
         };
         let (on, off, sidecars) = (json!({"enabled": true}), json!({"enabled": false}), json!({"sidecars": true}));

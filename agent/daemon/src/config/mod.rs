@@ -10,7 +10,6 @@ mod audit;
 mod backup;
 mod block_keys;
 mod build;
-pub mod checked;
 mod containers;
 mod discover;
 mod fallback;
@@ -35,6 +34,7 @@ mod summary;
 mod tls;
 mod unknown_keys;
 mod unsupported;
+pub mod validated_config;
 mod wan;
 
 use std::fmt;
@@ -49,17 +49,17 @@ use agent_runtime::interfaces;
 use serde_json::Value;
 
 pub(crate) use block_keys::DEFINITION_FIELDS;
-pub use checked::{Config, UnixSockets};
 pub(crate) use files::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
 pub use flags::agent_flags;
 pub(crate) use flags::flag_for;
 pub use fleet::FleetLimits;
-pub(crate) use fragment::check_fragment;
+pub(crate) use fragment::check_config_fragment;
 pub use mesh::GatewaySettings;
-pub use reload::{ReloadDiff, Reloadable, reloadable_diff};
-pub use resources::Resources;
+pub use reload::{ReloadDiff, ReloadableConfig, diff_for_reload};
+pub use resources::ResourceLimits;
 pub use shared::SharedResources;
 pub(crate) use unsupported::REJECTED_SETTINGS;
+pub use validated_config::{Config, UnixSockets};
 
 use crate::release::handover::Handover;
 
@@ -67,7 +67,7 @@ use agent_api::definition::{self, DecodeError, Defaults, Source};
 use agent_api::watch::Watch;
 use agent_compat::goflag::ParsedFlags;
 use interfaces::Interface;
-use raw::Document;
+use raw::ConfigDocument;
 use unknown_keys::SourceText;
 
 /// Why a configuration is invalid. Displays as Consul's message, which may have several lines.
@@ -85,7 +85,7 @@ impl ConfigError {
     }
 
     /// The message for the operator: Consul's text, followed by any hints.
-    pub(crate) fn with_hints(&self) -> String {
+    pub(crate) fn message_with_hints(&self) -> String {
         self.hints.iter().fold(self.message.clone(), |text, hint| format!("{text}\nHint: {hint}"))
     }
 }
@@ -110,7 +110,7 @@ pub struct LoadedConfig {
     pub templates: Option<agent_template::Settings>,
 }
 
-/// The format of configuration files, overriding their extensions.
+/// The format of a configuration file. `-config-format` can select it regardless of the file's extension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// HCL version 1, or JSON in a file that begins with `{`.
@@ -148,7 +148,7 @@ pub fn load(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
 ///
 /// # Errors
 /// A source cannot be read, or the merged settings are invalid, as in [`load`].
-pub fn check(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
+pub fn load_for_validation(given: &ParsedFlags) -> Result<LoadedConfig, ConfigError> {
     let loopback: Vec<Interface> = interfaces::all().into_iter().filter(|found| found.address.is_loopback()).collect();
     load(given).or_else(|error| load_with_interfaces(given, &loopback).map_err(|_| error))
 }
@@ -159,10 +159,10 @@ fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<Loade
     paths.extend(given.all("config-dir").iter().map(PathBuf::from));
     let dev = given.bool("dev");
     let mut warnings = Vec::new();
-    let mut document = if dev { build::dev_document() } else { Document::default() };
-    files::read(&paths, format, &mut document, &mut warnings)?;
-    if let Some(path) = Handover::current().and_then(Handover::fragment) {
-        document.merge(fragment::read_fragment(&path)?);
+    let mut document = if dev { build::dev_mode_defaults() } else { ConfigDocument::default() };
+    files::merge_config_files(&paths, format, &mut document, &mut warnings)?;
+    if let Some(path) = Handover::current().and_then(Handover::config_fragment_path) {
+        document.merge(fragment::read_config_fragment(&path)?);
     }
     document.merge(flags::document_from_flags(given)?);
     for (position, fragment) in given.all("hcl").iter().enumerate() {
@@ -172,15 +172,17 @@ fn load_with_interfaces(given: &ParsedFlags, host: &[Interface]) -> Result<Loade
     build_loaded_config(&document, dev, host, warnings)
 }
 
-/// Returns the address that a newly started agent would advertise. Returns `None` if that agent would still need a
-/// temporary fallback for at least one address, even for a listen address. An agent that started without a network
+/// Returns the address that this agent would advertise if it started now. An agent that has started without a network
 /// polls this function.
+///
+/// Returns `None` while the host still lacks an address that the agent needs to advertise or listen on.
 pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
-    if agent_core::host_address::is_offline(&interfaces::advertise_candidates(&interfaces::all())) {
+    if agent_core::host_address::is_host_offline(&interfaces::advertise_address_candidates(&interfaces::all())) {
         return None;
     }
     let network = load(given).ok()?.config.network;
-    // Check that the bind address is usable, because the interface that came up may not be the configured interface.
+    // The host has a network now, but the configured bind address may belong to an interface that is still down. Test
+    // that the address can be bound.
     let is_there = !network.is_fallback && UdpSocket::bind((network.bind, 0)).is_ok();
     is_there.then_some(network.advertise)
 }
@@ -192,8 +194,8 @@ pub(crate) fn current_advertise_address(given: &ParsedFlags) -> Option<IpAddr> {
 /// A file cannot be read, or the merged settings are invalid, as in [`load`].
 pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfig, ConfigError> {
     let mut warnings = Vec::new();
-    let mut document = Document::default();
-    files::read(paths, format, &mut document, &mut warnings)?;
+    let mut document = ConfigDocument::default();
+    files::merge_config_files(paths, format, &mut document, &mut warnings)?;
     build_loaded_config(&document, false, &interfaces::all(), warnings)
 }
 
@@ -201,12 +203,12 @@ pub fn validate(paths: &[PathBuf], format: Option<Format>) -> Result<LoadedConfi
 ///
 /// # Errors
 /// A file cannot be read or parsed.
-pub(crate) fn read_text_settings<const N: usize>(
+pub(crate) fn read_string_settings<const N: usize>(
     files: &[PathBuf],
     keys: [&str; N],
 ) -> Result<[Option<String>; N], ConfigError> {
-    let mut document = Document::default();
-    files::read(files, None, &mut document, &mut Vec::new())?;
+    let mut document = ConfigDocument::default();
+    files::merge_config_files(files, None, &mut document, &mut Vec::new())?;
     Ok(keys.map(|key| document.text(key).filter(|text| !text.is_empty()).map(str::to_owned)))
 }
 
@@ -215,15 +217,15 @@ pub(crate) fn read_text_settings<const N: usize>(
 ///
 /// # Errors
 /// A file cannot be read, or the merged settings are invalid, as in [`load`].
-pub(crate) fn load_with_unwritten_files(
+pub(crate) fn load_with_in_memory_files(
     unwritten: &[(&str, &str)],
     files: &[PathBuf],
 ) -> Result<LoadedConfig, ConfigError> {
-    let (mut document, mut warnings) = (Document::default(), Vec::new());
+    let (mut document, mut warnings) = (ConfigDocument::default(), Vec::new());
     for (name, text) in unwritten {
         document.merge(decode(name, text, Format::Hcl)?);
     }
-    files::read(files, None, &mut document, &mut warnings)?;
+    files::merge_config_files(files, None, &mut document, &mut warnings)?;
     build_loaded_config(&document, false, &interfaces::all(), warnings)
 }
 
@@ -233,14 +235,14 @@ pub(crate) fn load_with_unwritten_files(
 /// A file cannot be read or has a malformed definition. The messages match Consul's.
 pub(crate) fn service_definitions(paths: &[PathBuf]) -> Result<(Vec<Value>, Vec<String>), ConfigError> {
     let mut warnings = Vec::new();
-    let mut document = Document::default();
-    files::read(paths, None, &mut document, &mut warnings)?;
+    let mut document = ConfigDocument::default();
+    files::merge_config_files(paths, None, &mut document, &mut warnings)?;
     warnings.extend(document.spelling_warnings());
     Ok((document.definitions("services"), warnings))
 }
 
 /// Parses one source into a document.
-fn decode(source: &str, text: &str, format: Format) -> Result<Document, ConfigError> {
+fn decode(source: &str, text: &str, format: Format) -> Result<ConfigDocument, ConfigError> {
     let parsed = match format {
         Format::Hcl => hcl::parse(text),
         Format::Json => hcl::parse_json(text),
@@ -255,7 +257,7 @@ fn decode(source: &str, text: &str, format: Format) -> Result<Document, ConfigEr
     let listed = |many: &str| value.get(many).is_some();
     let (services, checks) = (listed("services"), listed("checks"));
     let source = SourceText { name: source, text };
-    let document = Document::decode_parsed(source, value)?;
+    let document = ConfigDocument::decode_with_source_text(source, value)?;
     reject_unknown_keys(source, &document, ["service", "services"], services, definition::decode_services)?;
     reject_unknown_keys(source, &document, ["check", "checks"], checks, definition::decode_check)?;
     Ok(document)
@@ -264,7 +266,7 @@ fn decode(source: &str, text: &str, format: Format) -> Result<Document, ConfigEr
 /// Rejects the first definition with an unknown key. The error names the key's path in the file.
 fn reject_unknown_keys<T>(
     source: SourceText<'_>,
-    document: &Document,
+    document: &ConfigDocument,
     [one, many]: [&str; 2],
     listed: bool,
     decode: impl Fn(&Value, &Defaults) -> Result<T, DecodeError>,
@@ -282,7 +284,7 @@ fn reject_unknown_keys<T>(
 
 /// Builds the final configuration from the merged document and the host's interfaces.
 fn build_loaded_config(
-    document: &Document,
+    document: &ConfigDocument,
     dev: bool,
     host: &[Interface],
     mut warnings: Vec<String>,
@@ -292,7 +294,7 @@ fn build_loaded_config(
 }
 
 fn decode_merged_document(
-    document: &Document,
+    document: &ConfigDocument,
     dev: bool,
     host: &[Interface],
     mut warnings: Vec<String>,
@@ -300,9 +302,9 @@ fn decode_merged_document(
     let config = build::build_config(document, dev, host, &mut warnings)?;
     unsupported::reject_unenforced_restrictions(document, &config)?;
     let services =
-        decode_definitions_under(document, "services", definition::decode_services)?.into_iter().flatten().collect();
-    let checks = decode_definitions_under(document, "checks", definition::decode_check)?;
-    let watches = decode_definitions_under(document, "watches", |written, _| Watch::parse(written))?;
+        decode_definitions_at_key(document, "services", definition::decode_services)?.into_iter().flatten().collect();
+    let checks = decode_definitions_at_key(document, "checks", definition::decode_check)?;
+    let watches = decode_definitions_at_key(document, "watches", |written, _| Watch::parse(written))?;
     let templates = read_template_settings(document, &mut warnings)?;
     warnings.extend(gossip::join_entry_warnings(document));
     let ignored = document.ignored_keys();
@@ -320,15 +322,16 @@ pub(crate) fn single_server_config(node_name: &str, http: SocketAddr) -> Config 
         "node_name": node_name, "server": true, "bootstrap": true, "bind_addr": http.ip(), "data_dir": "unused",
         "ports": {"dns": -1}, "telemetry": {"disable_hostname": true},
     });
-    let document = Document::decode("defaults", written).expect("the schema has these keys");
+    let document = ConfigDocument::decode("defaults", written).expect("the schema has these keys");
     let mut config = build::build_config(&document, false, &[], &mut Vec::new()).expect("the node name is valid");
     (config.data_dir, config.network.http) = (None, vec![ListenAddress::Tcp(http)]);
     config
 }
 
-/// Reads the consul-template blocks, which have the same meaning in the agent's config files.
+/// Reads the consul-template blocks in the agent's config files. These blocks have the same meaning as in
+/// consul-template.
 fn read_template_settings(
-    document: &Document,
+    document: &ConfigDocument,
     warnings: &mut Vec<String>,
 ) -> Result<Option<agent_template::Settings>, ConfigError> {
     let written = document.definitions("templates");
@@ -351,8 +354,8 @@ fn read_template_settings(
 }
 
 /// Decodes every definition under `key`. An error includes the definition's index.
-fn decode_definitions_under<T, E: fmt::Display>(
-    document: &Document,
+fn decode_definitions_at_key<T, E: fmt::Display>(
+    document: &ConfigDocument,
     key: &str,
     decode: impl Fn(&Value, &Defaults) -> Result<T, E>,
 ) -> Result<Vec<T>, ConfigError> {

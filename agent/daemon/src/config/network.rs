@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use agent_core::host_address::{self, AdvertiseAddressChoice};
-use agent_dns::EncryptedAddresses;
+use agent_dns::EncryptedDnsAddresses;
 use agent_runtime::interfaces::{self, Interface};
 
 use super::ConfigError;
 use super::address::{self, Address, AddressError};
-use super::build::Reader;
-use super::checked::{NetworkConfig, Ports};
+use super::build::SettingsReader;
 use super::fallback::AddressFallbacks;
+use super::validated_config::{NetworkConfig, Ports};
 
 /// Reads the addresses and ports. Parse errors are collected in `reader`.
 ///
 /// # Errors
 /// A setting is invalid. The messages match Consul's.
 pub(super) fn read_network_settings(
-    reader: &mut Reader<'_>,
+    reader: &mut SettingsReader<'_>,
     host: &[Interface],
     warnings: &mut Vec<String>,
 ) -> Result<NetworkConfig, ConfigError> {
@@ -26,8 +26,8 @@ pub(super) fn read_network_settings(
     let ports = read_ports(reader);
     let mut fallbacks = AddressFallbacks::for_host(host);
     let bind = read_bind_address(reader, &mut fallbacks)?;
-    // The result is ignored, because this call only has to record whether the host lacks the `serf_lan` address. The
-    // code that reads the gossip settings applies the fallback itself.
+    // Call this only for its side effect: it records a missing `serf_lan` address in `fallbacks`. The fallback address
+    // itself is applied where the gossip settings are read.
     if let Some(text) = document.text("serf_lan") {
         fallbacks.loopback_fallback("serf_lan", text);
     }
@@ -44,7 +44,7 @@ pub(super) fn read_network_settings(
         reader.mistakes.push("client_addr cannot be a unix socket".to_owned());
         client.clear();
     }
-    let mut of = |reader: &mut Reader<'_>, key: &str| match reader.document.text(key) {
+    let mut of = |reader: &mut SettingsReader<'_>, key: &str| match reader.document.text(key) {
         Some(text) => read_address_list(reader, key, text, &mut fallbacks),
         None => client.clone(),
     };
@@ -88,7 +88,7 @@ pub(super) fn read_network_settings(
 }
 
 /// Returns the bind address for traffic between agents.
-fn read_bind_address(reader: &Reader<'_>, fallbacks: &mut AddressFallbacks<'_>) -> Result<IpAddr, ConfigError> {
+fn read_bind_address(reader: &SettingsReader<'_>, fallbacks: &mut AddressFallbacks<'_>) -> Result<IpAddr, ConfigError> {
     let Some(text) = reader.document.text("bind_addr") else { return Ok(IpAddr::V4(Ipv4Addr::UNSPECIFIED)) };
     if let Some(loopback) = fallbacks.loopback_fallback("bind_addr", text) {
         return Ok(loopback);
@@ -105,16 +105,16 @@ fn socket_addresses(hosts: &[IpAddr], port: Option<u16>) -> Vec<SocketAddr> {
     port.map_or_else(Vec::new, |port| hosts.iter().map(|ip| SocketAddr::new(*ip, port)).collect())
 }
 
-fn read_encrypted_dns_addresses(reader: &mut Reader<'_>, hosts: &[IpAddr]) -> EncryptedAddresses {
+fn read_encrypted_dns_addresses(reader: &mut SettingsReader<'_>, hosts: &[IpAddr]) -> EncryptedDnsAddresses {
     let mut at = |key: &str| socket_addresses(hosts, read_port(reader, key, -1));
-    EncryptedAddresses { tls: at("ports.dns_tls"), https: at("ports.dns_https"), quic: at("ports.dns_quic") }
+    EncryptedDnsAddresses { tls: at("ports.dns_tls"), https: at("ports.dns_https"), quic: at("ports.dns_quic") }
 }
 
 /// The IPv6 loopback address, which `localhost` resolves to first on many hosts.
 const IPV6_LOOPBACK: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
 fn read_address_list(
-    reader: &mut Reader<'_>,
+    reader: &mut SettingsReader<'_>,
     key: &str,
     default: &str,
     fallbacks: &mut AddressFallbacks<'_>,
@@ -130,7 +130,7 @@ fn read_address_list(
 }
 
 fn choose_advertise_address(
-    reader: &Reader<'_>,
+    reader: &SettingsReader<'_>,
     bind: IpAddr,
     fallbacks: &mut AddressFallbacks<'_>,
 ) -> Result<AdvertiseAddressChoice, ConfigError> {
@@ -150,10 +150,13 @@ fn choose_advertise_address(
     if !bind.is_unspecified() {
         return Ok(written(bind));
     }
-    Ok(host_address::choose_advertise_address(&interfaces::advertise_candidates(fallbacks.host), bind.is_ipv4()))
+    Ok(host_address::choose_advertise_address(
+        &interfaces::advertise_address_candidates(fallbacks.host),
+        bind.is_ipv4(),
+    ))
 }
 
-fn read_ports(reader: &mut Reader<'_>) -> Ports {
+fn read_ports(reader: &mut SettingsReader<'_>) -> Ports {
     // There is no gRPC listener, but an invalid port is still an error.
     read_port(reader, "ports.grpc", -1);
     let sidecars = [("ports.sidecar_min_port", 21000), ("ports.sidecar_max_port", 21255)];
@@ -172,7 +175,7 @@ fn read_ports(reader: &mut Reader<'_>) -> Ports {
     }
 }
 
-fn read_port(reader: &mut Reader<'_>, key: &str, default: i64) -> Option<u16> {
+fn read_port(reader: &mut SettingsReader<'_>, key: &str, default: i64) -> Option<u16> {
     let number = reader.document.int(key).unwrap_or(default);
     match u16::try_from(number) {
         Ok(0) => None,

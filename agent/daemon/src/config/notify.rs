@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use agent_api::definition::{DecodeError, Fields, PLUGIN_TLS_KEYS, Source, decode_plugin_tls};
 use agent_compat::duration;
-use agent_core::alert::settings::{CheckFilter, NotifierDeclarations, NotifierSettings, Policy, SecretConfig, Sources};
+use agent_core::alert::settings::{
+    AlertPolicy, AlertSources, CheckFilter, NotifierDeclarations, NotifierSettings, SensitivePluginConfig,
+};
 use agent_core::state::plugin::check_name;
 use agent_local::plugin::PluginDeclarations;
 use serde_json::Value;
 
-use super::build::Reader;
+use super::build::SettingsReader;
 
 pub(super) const KEYS: [&str; 9] =
     ["plugin", "config", "sources", "filter", "for", "flap_window", "offline_after", "queue_size", "traffic_budget_mb"];
@@ -19,7 +21,10 @@ const QUEUE_SIZE_MAX: u64 = 100_000;
 const MISSING_NAME_ERROR: &str = "a notify block needs a name, such as notify \"ops\" { plugin = \"webhook\" }";
 
 /// Reads the `notify` blocks. Errors are collected in `reader`.
-pub(super) fn read_notify_blocks(reader: &mut Reader<'_>, plugins: &PluginDeclarations) -> NotifierDeclarations {
+pub(super) fn read_notify_blocks(
+    reader: &mut SettingsReader<'_>,
+    plugins: &PluginDeclarations,
+) -> NotifierDeclarations {
     let blocks = reader.document.definitions("notify");
     if !blocks.is_empty() && reader.document.bool("server") != Some(true) {
         reader.mistakes.push("notify requires server = true: move the notify blocks to the servers".to_owned());
@@ -69,9 +74,9 @@ fn parse_notifier_settings(body: &Value, plugins: &PluginDeclarations) -> Result
     }
     let config = fields.map("config", "object").map_err(describe)?.map(|(key, value)| (key.clone(), value.clone()));
     let filter = fields.string("filter").map_err(describe)?;
-    let default = Policy::default();
+    let default = AlertPolicy::default();
     let queue_size = fields.get("queue_size").map_or(Some(default.queue_size), Value::as_u64);
-    let policy = Policy {
+    let policy = AlertPolicy {
         delay: read_duration_field(&fields, "for", default.delay)?,
         flap_window: read_duration_field(&fields, "flap_window", default.flap_window)?,
         offline_after: read_duration_field(&fields, "offline_after", default.offline_after)?,
@@ -83,13 +88,13 @@ fn parse_notifier_settings(body: &Value, plugins: &PluginDeclarations) -> Result
         None => vec!["checks".to_owned()],
         Some(_) => fields.strings("sources").map_err(describe)?,
     };
-    let sources = Sources::parse(&names, read_traffic_budget(&fields)?).map_err(|error| error.to_string())?;
+    let sources = AlertSources::parse(&names, read_traffic_budget(&fields)?).map_err(|error| error.to_string())?;
     if !sources.checks && !filter.is_empty() {
         return Err("filter selects health checks only: add \"checks\" to sources, or remove filter".to_owned());
     }
     let filter = CheckFilter::compile(&filter).map_err(|error| format!("filter: {error}"))?;
     let tls = decode_plugin_tls(&fields).map_err(describe)?;
-    Ok(NotifierSettings { plugin, config: SecretConfig::new(config.collect()), tls, sources, filter, policy })
+    Ok(NotifierSettings { plugin, config: SensitivePluginConfig::new(config.collect()), tls, sources, filter, policy })
 }
 
 fn read_traffic_budget(fields: &Fields<'_>) -> Result<Option<u64>, String> {
@@ -132,20 +137,20 @@ mod tests {
         )
         .unwrap();
         let (a, b) = (&loaded.config.notifiers["a"], &loaded.config.notifiers["b"]);
-        assert_eq!((a.policy, a.config.to_unredacted_json().as_str()), (Policy::default(), "{}"));
+        assert_eq!((a.policy, a.config.to_unredacted_json().as_str()), (AlertPolicy::default(), "{}"));
         assert_eq!(
             b.policy,
-            Policy {
+            AlertPolicy {
                 delay: Duration::ZERO,
                 flap_window: Duration::from_secs(300),
                 queue_size: 7,
                 offline_after: Duration::from_secs(600)
             }
         );
-        assert_eq!(a.sources, Sources::default());
+        assert_eq!(a.sources, AlertSources::default());
         assert_eq!(
             b.sources,
-            Sources {
+            AlertSources {
                 checks: false,
                 offline_sites: true,
                 unhealthy_sites: false,

@@ -1,15 +1,20 @@
-//! These tests list where each kind of definition can come from. The corresponding table of each definition's fields
-//! and effects is in `agent-api`.
+//! Checks a table of where each kind of definition can come from: the node's files, a hub or the HTTP API.
+//!
+//! `agent/api/src/definition/origin_tests.rs` has the matching table of each definition's fields and their effects.
 
 use agent_core::fleet::desired::ItemKind;
 use agent_endpoints::routes;
 
-use super::schema::{self, KeySupport, Kind};
+use super::schema::{self, KeySupport, ValueKind};
 
-/// The configuration blocks. Each row has the block's names, its `ItemKind` if a hub can assign the block, and its HTTP
-/// registration route if one exists. A block with neither an `ItemKind` nor a route comes only from the node's files,
-/// so it may use all of the agent's permissions.
-const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 14] = [
+/// Where each configuration block can come from, besides the node's files. Each row has:
+///
+/// - the block's configuration keys, separated by spaces
+/// - its `ItemKind`, if a hub can assign the block
+/// - its HTTP route, if the API can register the block
+///
+/// A block that comes only from the node's files may use all of the agent's permissions.
+const CONFIG_BLOCK_ORIGINS: [(&str, Option<ItemKind>, Option<&str>); 14] = [
     ("service services", Some(ItemKind::Service), Some("/v1/agent/service/register")),
     ("check checks", Some(ItemKind::Check), Some("/v1/agent/check/register")),
     ("plugin plugins", Some(ItemKind::Plugin), None),
@@ -27,13 +32,13 @@ const BLOCKS: [(&str, Option<ItemKind>, Option<&str>); 14] = [
 ];
 
 #[test]
-fn the_origins_table_lists_every_kind_of_definition() {
-    let mut listed: Vec<&str> = BLOCKS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
+fn the_table_of_definition_origins_lists_every_config_block() {
+    let mut listed: Vec<&str> = CONFIG_BLOCK_ORIGINS.iter().flat_map(|(names, ..)| names.split(' ')).collect();
     listed.sort_unstable();
-    let blocks = schema::all().filter(|(_, key)| key.kind == Kind::Any && key.tier == KeySupport::Used);
+    let blocks = schema::all().filter(|(_, key)| key.kind == ValueKind::Any && key.tier == KeySupport::Used);
     assert_eq!(blocks.map(|(path, _)| path).collect::<Vec<_>>(), listed);
 
-    let assigned: Vec<ItemKind> = BLOCKS.iter().filter_map(|(_, kind, _)| *kind).collect();
+    let assigned: Vec<ItemKind> = CONFIG_BLOCK_ORIGINS.iter().filter_map(|(_, kind, _)| *kind).collect();
     // Enumerate `ItemKind` by decoding variant indexes until one fails, so that the loop also covers a newly added
     // kind.
     for kind in (0..).map_while(|index: u8| postcard::from_bytes::<ItemKind>(&[index]).ok()) {
@@ -47,6 +52,6 @@ fn the_origins_table_lists_every_kind_of_definition() {
     let registering: Vec<_> = registering.collect();
     assert_eq!(
         registering.len(),
-        BLOCKS.iter().filter_map(|(.., route)| *route).filter(|route| route.contains("agent")).count()
+        CONFIG_BLOCK_ORIGINS.iter().filter_map(|(.., route)| *route).filter(|route| route.contains("agent")).count()
     );
 }

@@ -1,22 +1,22 @@
 //! Reads `limits.request_limits`, `limits.rpc_rate` and `limits.rpc_max_burst`.
 
-use agent_cluster::load_shedding::rate::{Mode, RateLimits};
+use agent_cluster::load_shedding::rate::{RateLimitMode, RateLimits};
 
-use super::build::Reader;
+use super::build::SettingsReader;
 
 /// Reads the rate limits. A negative rate means no limit. Errors are collected in `reader`.
-pub(super) fn read_rate_limits(reader: &mut Reader<'_>) -> RateLimits {
+pub(super) fn read_rate_limits(reader: &mut SettingsReader<'_>) -> RateLimits {
     let document = reader.document;
     let rate = |key: &str| document.float(key).filter(|rate| *rate >= 0.0);
     let mode = match document.text("limits.request_limits.mode").unwrap_or_default() {
-        "" | "disabled" => Mode::Disabled,
-        "permissive" => Mode::Permissive,
-        "enforcing" => Mode::Enforcing,
+        "" | "disabled" => RateLimitMode::Disabled,
+        "permissive" => RateLimitMode::Permissive,
+        "enforcing" => RateLimitMode::Enforcing,
         other => {
             reader.mistakes.push(format!(
                 "limits.request_limits.mode: {other:?} should be one of: disabled, permissive, enforcing"
             ));
-            Mode::Enforcing
+            RateLimitMode::Enforcing
         }
     };
     RateLimits {

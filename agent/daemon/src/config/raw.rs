@@ -1,7 +1,7 @@
 //! The decoded configuration: one tree of known keys with values of the right type.
 //!
-//! [`Document::decode`] checks a file against [`super::schema`], with Consul's error messages. [`Document::merge`]
-//! overlays a later document on an earlier document. Defaults and validation are in `build`.
+//! [`ConfigDocument::decode`] checks a file against [`super::schema`], with Consul's error messages.
+//! [`ConfigDocument::merge`] overlays a later document on an earlier document. Defaults and validation are in `build`.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +9,18 @@ use agent_compat::go::error_list;
 use serde_json::{Map, Value};
 
 use super::ConfigError;
-use super::schema::{self, Key, KeySupport, Kind};
+use super::schema::{self, Key, KeySupport, ValueKind};
 use super::unknown_keys::{SourceText, UnknownKey};
 
 /// A type-checked tree of known keys. Names are lowercase, and nulls are omitted.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Document {
+pub(super) struct ConfigDocument {
     members: Map<String, Value>,
-    /// The unknown keys inside blocks whose decoding is deferred until all files are merged. These keys are recorded
-    /// while each file is parsed, because the merged document has no file names or line numbers.
+    /// The unknown keys that were found inside blocks such as `service`. The schema does not describe the contents of
+    /// these blocks.
+    ///
+    /// Such a block is decoded only after all files are merged, when file names and line numbers are no longer known.
+    /// Its unknown keys are therefore recorded earlier, while each file is parsed.
     unknown_keys: Vec<UnknownKey>,
 }
 
@@ -25,31 +28,31 @@ pub(super) struct Document {
 #[derive(Default)]
 struct DecodeErrors {
     /// Type errors.
-    kinds: Vec<String>,
+    type_errors: Vec<String>,
     /// Unknown keys.
     unknown: Vec<String>,
     /// Advice on how to fix the type errors.
     hints: Vec<String>,
 }
 
-impl Document {
+impl ConfigDocument {
     /// Validates `value`, which was read from `source`, against the schema.
     ///
     /// # Errors
     /// A value has the wrong type, or a key is unknown. The error lists all type errors or, if there are none, all
     /// unknown keys. The messages match Consul's.
-    pub(super) fn decode(source: &str, value: Value) -> Result<Document, ConfigError> {
-        Document::decode_parsed(SourceText { name: source, text: "" }, value)
+    pub(super) fn decode(source: &str, value: Value) -> Result<ConfigDocument, ConfigError> {
+        ConfigDocument::decode_with_source_text(SourceText { name: source, text: "" }, value)
     }
 
-    /// Like [`Document::decode`], but `source` includes the text that `value` was parsed from, so errors can include a
-    /// line number.
-    pub(super) fn decode_parsed(source: SourceText<'_>, value: Value) -> Result<Document, ConfigError> {
+    /// Like [`ConfigDocument::decode`], but `source` includes the text that `value` was parsed from, so errors can
+    /// include a line number.
+    pub(super) fn decode_with_source_text(source: SourceText<'_>, value: Value) -> Result<ConfigDocument, ConfigError> {
         let mut mistakes = DecodeErrors::default();
         let Value::Object(members) = value else {
             return Err(ConfigError::new(format!("failed to parse {}: the document must be an object", source.name)));
         };
-        let mut members = type_check_group("", members, &mut mistakes);
+        let mut members = type_check_object("", members, &mut mistakes);
         // Normalize single definitions to lists, so that the definitions of all files are concatenated.
         move_definitions_to_plural_key(&mut members, "service", "services");
         move_definitions_to_plural_key(&mut members, "check", "checks");
@@ -60,12 +63,12 @@ impl Document {
         move_definitions_to_plural_key(&mut members, "template", "templates");
         move_definitions_to_plural_key(&mut members, "replicate", "replicate");
         mistakes.into_result(source)?;
-        Ok(Document { members, unknown_keys: source.unknown_keys_in_blocks() })
+        Ok(ConfigDocument { members, unknown_keys: source.unknown_keys_in_blocks() })
     }
 
     /// Sets a value, such as from a flag. The path must be in the schema.
     pub(super) fn set(&mut self, path: &str, value: Value) {
-        debug_assert!(schema::key(path).is_some(), "unknown key {path}");
+        debug_assert!(schema::find_key(path).is_some(), "unknown key {path}");
         let mut members = &mut self.members;
         let mut names = path.split('.').peekable();
         while let Some(name) = names.next() {
@@ -82,7 +85,7 @@ impl Document {
     }
 
     /// Merges `later` into this document: lists are appended, objects are merged, and other values are replaced.
-    pub(super) fn merge(&mut self, later: Document) {
+    pub(super) fn merge(&mut self, later: ConfigDocument) {
         merge_objects(&mut self.members, later.members);
         self.unknown_keys.extend(later.unknown_keys);
     }
@@ -107,9 +110,9 @@ impl Document {
         lookup(&self.members, path).is_some()
     }
 
-    fn get(&self, path: &str, kind: Kind) -> Option<&Value> {
+    fn get(&self, path: &str, kind: ValueKind) -> Option<&Value> {
         debug_assert!(
-            schema::key(path).is_some_and(|key| key.kind == kind),
+            schema::find_key(path).is_some_and(|key| key.kind == kind),
             "the configuration schema has no key {path} of type {kind:?}"
         );
         lookup(&self.members, path)
@@ -117,45 +120,45 @@ impl Document {
 
     /// Returns a string, or `None` if unset.
     pub(super) fn text(&self, path: &str) -> Option<&str> {
-        self.get(path, Kind::Text)?.as_str()
+        self.get(path, ValueKind::Text)?.as_str()
     }
 
     /// Returns a boolean.
     pub(super) fn bool(&self, path: &str) -> Option<bool> {
-        self.get(path, Kind::Bool)?.as_bool()
+        self.get(path, ValueKind::Bool)?.as_bool()
     }
 
     /// Returns an integer.
     pub(super) fn int(&self, path: &str) -> Option<i64> {
-        self.get(path, Kind::Int)?.as_i64()
+        self.get(path, ValueKind::Int)?.as_i64()
     }
 
     /// Returns a float.
     pub(super) fn float(&self, path: &str) -> Option<f64> {
-        self.get(path, Kind::Float)?.as_f64()
+        self.get(path, ValueKind::Float)?.as_f64()
     }
 
     /// Returns an unparsed byte size, or `None` if it is unset or an empty string.
-    pub(super) fn size(&self, path: &str) -> Option<&Value> {
-        self.get(path, Kind::Size).filter(|value| value.as_str() != Some(""))
+    pub(super) fn raw_size(&self, path: &str) -> Option<&Value> {
+        self.get(path, ValueKind::Size).filter(|value| value.as_str() != Some(""))
     }
 
     /// Returns a list of strings; empty if unset.
     pub(super) fn list(&self, path: &str) -> Vec<String> {
-        let items = self.get(path, Kind::List).and_then(Value::as_array);
+        let items = self.get(path, ValueKind::List).and_then(Value::as_array);
         items.into_iter().flatten().filter_map(|item| item.as_str().map(str::to_owned)).collect()
     }
 
     /// Returns a map of strings; empty if unset.
     pub(super) fn map(&self, path: &str) -> BTreeMap<String, String> {
-        let members = self.get(path, Kind::Map).and_then(Value::as_object);
+        let members = self.get(path, ValueKind::Map).and_then(Value::as_object);
         let pairs = members.into_iter().flatten();
         pairs.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
     }
 
     /// The definitions under `services` or `checks`.
     pub(super) fn definitions(&self, path: &str) -> Vec<Value> {
-        match self.get(path, Kind::Any) {
+        match self.get(path, ValueKind::Any) {
             Some(Value::Array(items)) => items.clone(),
             Some(one) => vec![one.clone()],
             None => Vec::new(),
@@ -195,8 +198,8 @@ fn is_default(value: &Value, key: &Key) -> bool {
 impl DecodeErrors {
     fn into_result(self, source: SourceText<'_>) -> Result<(), ConfigError> {
         let name = source.name;
-        if !self.kinds.is_empty() {
-            let mut kinds = self.kinds;
+        if !self.type_errors.is_empty() {
+            let mut kinds = self.type_errors;
             kinds.sort();
             let lines: String = kinds.iter().map(|line| format!("\n* {line}")).collect();
             let count = kinds.len();
@@ -216,7 +219,7 @@ impl DecodeErrors {
             true => format!(": write it with its unit, such as \"{value}s\""),
             false => String::new(),
         };
-        self.kinds
+        self.type_errors
             .push(format!("'{path}' expected type '{wanted}', got unconvertible type '{}'{cure}", go_type(value)));
     }
 }
@@ -235,18 +238,18 @@ fn go_type(value: &Value) -> &'static str {
 }
 
 /// Returns the valid fields of the object at `path`, and records the invalid fields in `mistakes`.
-fn type_check_group(path: &str, members: Map<String, Value>, mistakes: &mut DecodeErrors) -> Map<String, Value> {
+fn type_check_object(path: &str, members: Map<String, Value>, mistakes: &mut DecodeErrors) -> Map<String, Value> {
     let mut known = Map::new();
     for (name, value) in members {
         let name_known = name.to_ascii_lowercase();
         let inner = if path.is_empty() { name_known.clone() } else { format!("{path}.{name_known}") };
-        if let Some(key) = schema::key(&inner) {
+        if let Some(key) = schema::find_key(&inner) {
             if let Some(value) = type_check(&inner, key.kind, value, mistakes) {
                 known.insert(name_known, value);
             }
-        } else if schema::is_group(&inner) {
+        } else if schema::has_nested_keys(&inner) {
             if let Some(inner_members) = unwrap_object(&inner, value, mistakes) {
-                known.insert(name_known, Value::Object(type_check_group(&inner, inner_members, mistakes)));
+                known.insert(name_known, Value::Object(type_check_object(&inner, inner_members, mistakes)));
             }
         } else {
             mistakes.unknown.push(if path.is_empty() { name } else { format!("{path}.{name}") });
@@ -275,39 +278,41 @@ fn unwrap_object(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Optio
         Value::Number(_) => "int",
         Value::String(_) => "string",
     };
-    mistakes.kinds.push(format!("'{path}' expected a map, got '{kind}'"));
+    mistakes.type_errors.push(format!("'{path}' expected a map, got '{kind}'"));
     None
 }
 
 /// Type-checks and normalizes a value. Returns `None` for null or on error.
-fn type_check(path: &str, kind: Kind, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
+fn type_check(path: &str, kind: ValueKind, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
     if value.is_null() {
         return None;
     }
     match kind {
-        Kind::Text => {
+        ValueKind::Text => {
             type_check_scalar(path, "string", value, mistakes, |value| value.is_string().then(|| value.clone()))
         }
-        Kind::Bool => {
+        ValueKind::Bool => {
             type_check_scalar(path, "bool", value, mistakes, |value| value.is_boolean().then(|| value.clone()))
         }
-        Kind::Int => type_check_scalar(path, "int", value, mistakes, |value| truncate_to_int(value).map(Value::from)),
-        Kind::Float => {
+        ValueKind::Int => {
+            type_check_scalar(path, "int", value, mistakes, |value| truncate_to_int(value).map(Value::from))
+        }
+        ValueKind::Float => {
             type_check_scalar(path, "float64", value, mistakes, |value| value.is_number().then(|| value.clone()))
         }
-        Kind::Size => type_check_scalar(path, "string", value, mistakes, |value| match value {
+        ValueKind::Size => type_check_scalar(path, "string", value, mistakes, |value| match value {
             Value::String(_) => Some(value.clone()),
             number => truncate_to_int(number).map(Value::from),
         }),
-        Kind::List => type_check_string_list(path, value, mistakes),
-        Kind::Map => type_check_string_map(path, value, mistakes),
-        Kind::Any => match value {
-            // If the value of a `fleet.*` key is an object, wrap the object in a list. Without the list, merging two
-            // files would combine the commands or grants from both files into one object.
+        ValueKind::List => type_check_string_list(path, value, mistakes),
+        ValueKind::Map => type_check_string_map(path, value, mistakes),
+        ValueKind::Any => match value {
+            // Wrap a `fleet.*` object in a list, so that each file's block stays separate. Otherwise, merging two files
+            // would combine their commands or grants into one object.
             Value::Object(_) if path.starts_with("fleet.") => Some(Value::Array(vec![value])),
             Value::Object(_) | Value::Array(_) => Some(value),
             other => {
-                mistakes.kinds.push(format!("'{path}' expected a map, got '{}'", go_type(&other)));
+                mistakes.type_errors.push(format!("'{path}' expected a map, got '{}'", go_type(&other)));
                 None
             }
         },
@@ -340,7 +345,7 @@ fn truncate_to_int(value: &Value) -> Option<i64> {
 fn type_check_string_list(path: &str, value: Value, mistakes: &mut DecodeErrors) -> Option<Value> {
     let Value::Array(mut items) = value else {
         let kind = if value.is_object() { "map" } else { go_type(&value) };
-        mistakes.kinds.push(format!("'{path}': source data must be an array or slice, got {kind}"));
+        mistakes.type_errors.push(format!("'{path}': source data must be an array or slice, got {kind}"));
         return None;
     };
     if path == "shared_ports" {

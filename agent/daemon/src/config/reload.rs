@@ -1,25 +1,25 @@
 //! Separates the changes that a reload applies from the changes that require a restart.
 //!
-//! [`Reloadable`] lists the reloadable values. Service and check definitions are always reloadable and are not part of
-//! [`Config`].
+//! [`ReloadableConfig`] lists the reloadable values. Service and check definitions are always reloadable and are not
+//! part of [`Config`].
 
 use std::collections::BTreeMap;
 
 use agent_cluster::acl::AgentTokens;
 use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::dns::DnsConfig;
-use agent_local::discovery::DiscoverDeclarations;
+use agent_local::discovery::DiscovererDeclarations;
 use agent_local::plugin::PluginDeclarations;
 use agent_runtime::telemetry::Level;
 use agent_tls::{AgentTlsSettings, PortTlsSettings};
 
-use super::checked::{Config, Http};
+use super::validated_config::{Config, HttpSettings};
 use super::{FleetLimits, SharedResources};
 
 /// The settings that a reload applies; all other settings require a restart. Destructure this struct without `..` when
 /// applying it, so that no field is missed.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Reloadable {
+pub struct ReloadableConfig {
     /// Metadata of the node.
     pub node_meta: BTreeMap<String, String>,
     /// The lowest level to log.
@@ -35,7 +35,7 @@ pub struct Reloadable {
     /// DNS policy, domains and recursors.
     pub dns: DnsConfig,
     /// The `discover` blocks.
-    pub discover: DiscoverDeclarations,
+    pub discover: DiscovererDeclarations,
     /// Plugins by name.
     pub plugins: PluginDeclarations,
     /// TLS settings of the HTTPS port. Every reload rereads the certificate files.
@@ -52,11 +52,11 @@ pub struct Reloadable {
     pub shared: SharedResources,
 }
 
-impl Reloadable {
+impl ReloadableConfig {
     /// Extracts the reloadable settings from a configuration.
     #[must_use]
-    pub fn of(config: &Config) -> Reloadable {
-        Reloadable {
+    pub fn of(config: &Config) -> ReloadableConfig {
+        ReloadableConfig {
             node_meta: config.identity.node_meta.clone(),
             log_level: config.log.level,
             discard_check_output: config.checks.discard_output,
@@ -76,7 +76,7 @@ impl Reloadable {
     }
 
     fn apply_to_config(self, config: &mut Config) {
-        let Reloadable {
+        let ReloadableConfig {
             node_meta,
             log_level,
             discard_check_output,
@@ -122,9 +122,9 @@ pub struct ReloadDiff {
 
 /// Compares the running configuration with a newly loaded one.
 #[must_use]
-pub fn reloadable_diff(old: &Config, new: &Config) -> ReloadDiff {
+pub fn diff_for_reload(old: &Config, new: &Config) -> ReloadDiff {
     let mut config = old.clone();
-    Reloadable::of(new).apply_to_config(&mut config);
+    ReloadableConfig::of(new).apply_to_config(&mut config);
     // Keep the old values of these two TLS settings, because the HTTPS listener and the enrollment task are created
     // only at startup. The other TLS settings are reloadable.
     config.https_tls.handshake_timeout = old.https_tls.handshake_timeout;
@@ -152,7 +152,7 @@ fn changed_setting_groups(config: &Config, new: &Config) -> Vec<&'static str> {
         https_tls,
         agent_tls,
         certificate_lifetime,
-        http: Http { response_headers, block_endpoints, allow_write_http_from, translate_wan_addrs },
+        http: HttpSettings { response_headers, block_endpoints, allow_write_http_from, translate_wan_addrs },
         web_ui,
         checks,
         plugins,
@@ -237,16 +237,19 @@ mod tests {
         new.limits.http_conns_per_client_max = 3;
         new.telemetry.block = vec!["consul.runtime".to_owned()];
 
-        let ReloadDiff { config, ignored } = reloadable_diff(&old, &new);
+        let ReloadDiff { config, ignored } = diff_for_reload(&old, &new);
 
         assert_eq!(ignored, ["the node's name, ID, datacenter or addresses"]);
-        assert_eq!((Reloadable::of(&config), config.identity.node_name.as_str()), (Reloadable::of(&new), "a"));
+        assert_eq!(
+            (ReloadableConfig::of(&config), config.identity.node_name.as_str()),
+            (ReloadableConfig::of(&new), "a")
+        );
     }
 
     #[test]
     fn an_unchanged_config_has_an_empty_diff() {
         let config = Config::dev_for_tests("a");
         let same = ReloadDiff { config: config.clone(), ignored: Vec::new() };
-        assert_eq!(reloadable_diff(&config, &config), same);
+        assert_eq!(diff_for_reload(&config, &config), same);
     }
 }

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use agent_cluster::wan::fleet::RemoteWriteSettings;
 use agent_core::secret::Secret;
 
-use super::build::Reader;
+use super::build::SettingsReader;
 
-/// Reads the block. Errors are collected in `reader`.
-pub(super) fn read_remote_write_settings(reader: &mut Reader<'_>) -> Option<RemoteWriteSettings> {
+/// Reads the `remote_write` block. Errors are collected in `reader`.
+pub(super) fn read_remote_write_settings(reader: &mut SettingsReader<'_>) -> Option<RemoteWriteSettings> {
     let document = reader.document;
     let text = |key: &str| document.text(&format!("remote_write.{key}")).filter(|text| !text.is_empty());
     let settings = RemoteWriteSettings {

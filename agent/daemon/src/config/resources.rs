@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
-use agent_raft::disk::file::Tuning;
+use agent_raft::disk::file::DiskTuning;
 
 /// An agent's limits on threads, sockets and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Resources {
+pub struct ResourceLimits {
     /// The maximum number of worker threads, further capped by the CPU count. More threads would only cost memory,
     /// because a server's throughput is bound by its Raft log.
     pub worker_threads_max: usize,
@@ -32,13 +32,13 @@ pub struct Resources {
     /// The maximum buffer size of an HTTP connection, in bytes. It bounds the request line and headers.
     pub http_buffer_bytes_max: usize,
     /// Disk tuning for a server's Raft log.
-    pub log: Tuning,
+    pub log: DiskTuning,
 }
 
-impl Default for Resources {
+impl Default for ResourceLimits {
     /// The `default` profile, tuned for speed.
     fn default() -> Self {
-        Resources {
+        ResourceLimits {
             worker_threads_max: 4,
             blocking_threads_max: 16,
             dns_sockets_max: 4,
@@ -49,21 +49,21 @@ impl Default for Resources {
             http_conns_per_client_max: 200,
             plugin_memory_bytes_max: 64 << 20,
             http_buffer_bytes_max: 16 << 10,
-            log: Tuning::default(),
+            log: DiskTuning::default(),
         }
     }
 }
 
-impl Resources {
+impl ResourceLimits {
     /// Returns the limits of a profile: `default`, or `edge` for hosts with little memory, one slow CPU and flash
     /// storage that wears out.
     ///
     /// # Errors
     /// There is no profile of that name.
-    pub fn of(profile: &str) -> Result<Resources, String> {
+    pub fn for_profile(profile: &str) -> Result<ResourceLimits, String> {
         match profile {
-            "" | "default" => Ok(Resources::default()),
-            "edge" => Ok(Resources {
+            "" | "default" => Ok(ResourceLimits::default()),
+            "edge" => Ok(ResourceLimits {
                 worker_threads_max: 1,
                 blocking_threads_max: 2,
                 dns_sockets_max: 1,
@@ -74,7 +74,7 @@ impl Resources {
                 http_conns_per_client_max: 32,
                 plugin_memory_bytes_max: 16 << 20,
                 http_buffer_bytes_max: 8 << 10,
-                log: Tuning { commit_pause: Duration::from_millis(10), cache_bytes: 512 << 10 },
+                log: DiskTuning { commit_pause: Duration::from_millis(10), cache_bytes: 512 << 10 },
             }),
             _ => Err(format!("profile: {profile:?} is not a valid profile; use default or edge")),
         }
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn edge_limits_are_lower_than_the_default_limits() {
-        let (default, edge) = (Resources::default(), Resources::of("edge").unwrap());
+        let (default, edge) = (ResourceLimits::default(), ResourceLimits::for_profile("edge").unwrap());
         assert!(edge.worker_threads_max < default.worker_threads_max);
         assert!(edge.blocking_threads_max < default.blocking_threads_max);
         assert!(edge.dns_sockets_max < default.dns_sockets_max);
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn the_unknown_profile_error_lists_the_valid_profiles() {
-        let error = Resources::of("tiny").unwrap_err();
+        let error = ResourceLimits::for_profile("tiny").unwrap_err();
         assert_eq!(error, r#"profile: "tiny" is not a valid profile; use default or edge"#);
     }
 }

@@ -1,4 +1,5 @@
-//! Reads the `secret` blocks and `shared_ports`. These and other settings make up the [`agent_core::origin::Policy`].
+//! Reads the `secret` blocks and `shared_ports`. These and other settings make up the
+//! [`agent_core::origin::OriginPolicy`].
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,27 +9,27 @@ use agent_api::definition::{Fields, Source};
 use agent_core::fleet::is_valid_name;
 use agent_core::health::spec::CheckSpec;
 use agent_core::local::{Definitions, LocalView};
-use agent_core::origin::{Denial, Origin, Policy, PortRanges, SecretFile, UsableBy};
+use agent_core::origin::{AllowedUsers, Denial, Origin, OriginPolicy, PortRanges, SecretFile};
 use serde_json::Value;
 
-use super::build::Reader;
+use super::build::SettingsReader;
 
-pub(super) const SECRET_KEYS: &[&str] = &["file", "usable_by"];
+pub(super) const SECRET_BLOCK_KEYS: &[&str] = &["file", "usable_by"];
 
 /// The secrets and local ports that this node makes available to service and check definitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SharedResources {
     /// The `secret` blocks, by name.
     pub secrets: BTreeMap<String, SecretFile>,
-    /// The local ports that every definition may reach.
+    /// The local ports that checks and proxies may connect to, regardless of where their definitions came from.
     pub ports: PortRanges,
 }
 
 impl SharedResources {
     /// Returns an error for each check that refers to an unknown secret or has too many secret references. Such a check
     /// would keep the agent from starting.
-    pub fn reference_errors(&self, definitions: &Definitions) -> Vec<String> {
-        let policy = Arc::new(Policy { secrets: self.secrets.clone(), ..Policy::default() });
+    pub fn secret_reference_errors(&self, definitions: &Definitions) -> Vec<String> {
+        let policy = Arc::new(OriginPolicy { secrets: self.secrets.clone(), ..OriginPolicy::default() });
         let view = LocalView { policy, ..LocalView::default() };
         let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
         let error = |check: &CheckSpec| match view
@@ -43,7 +44,7 @@ impl SharedResources {
     }
 
     /// Returns a warning if `shared_ports` includes a port of the agent's API.
-    pub(super) fn shared_api_port_warning(&self, api_ports: [Option<u16>; 2]) -> Option<String> {
+    pub(super) fn warning_for_shared_api_port(&self, api_ports: [Option<u16>; 2]) -> Option<String> {
         let port = api_ports.into_iter().flatten().find(|port| self.ports.contains(*port))?;
         Some(format!(
             "shared_ports includes the agent's API port {port}, so any service's proxy can use the default token: \
@@ -52,7 +53,7 @@ impl SharedResources {
     }
 }
 
-pub(super) fn read_shared_resources(reader: &mut Reader<'_>) -> SharedResources {
+pub(super) fn read_shared_resources(reader: &mut SettingsReader<'_>) -> SharedResources {
     let document = reader.document;
     let ports = PortRanges::parse(&document.list("shared_ports")).map_err(|error| format!("shared_ports: {error}"));
     let secrets = parse_secret_blocks(&document.definitions("secret"));
@@ -83,7 +84,7 @@ fn parse_secret_block(name: &str, block: &Value) -> Result<SecretFile, String> {
         return Err("the name must have 1 to 63 lowercase letters, digits, dashes or underscores".to_owned());
     }
     let decode = || {
-        let fields = Fields::open(block, SECRET_KEYS, Source::File, "object")?;
+        let fields = Fields::open(block, SECRET_BLOCK_KEYS, Source::File, "object")?;
         Ok((PathBuf::from(fields.string("file")?), fields.strings("usable_by")?))
     };
     let (path, usable_by) = decode()
@@ -91,5 +92,5 @@ fn parse_secret_block(name: &str, block: &Value) -> Result<SecretFile, String> {
     if !path.is_absolute() {
         return Err("file must be the absolute path of the file that contains the secret".to_owned());
     }
-    Ok(SecretFile { path, usable_by: UsableBy::of_secret(usable_by).map_err(|error| error.to_string())? })
+    Ok(SecretFile { path, usable_by: AllowedUsers::parse_for_secret(usable_by).map_err(|error| error.to_string())? })
 }

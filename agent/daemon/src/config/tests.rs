@@ -273,7 +273,7 @@ fn the_agent_uses_a_fallback_address_if_the_host_lacks_the_configured_address() 
 }
 
 #[test]
-fn ipv6_loopback_is_also_bound_unless_addresses_are_configured() {
+fn http_and_dns_listen_on_ipv6_loopback_too_unless_their_address_is_configured() {
     let (v4, v6) = (["127.0.0.1"], ["127.0.0.1", "::1"]);
     let besides = |hcl: &str, host: &[&str]| {
         let network = build_config_on_host(hcl, host).0.network;

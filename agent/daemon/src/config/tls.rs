@@ -7,12 +7,12 @@ use agent_compat::duration;
 use agent_core::ca::enrollment::AlternativeNames;
 use agent_tls::{AgentTlsSettings, PortTlsSettings, Protocols, RpcLimits};
 
-use super::build::Reader;
-use super::raw::Document;
+use super::build::SettingsReader;
+use super::raw::ConfigDocument;
 
 /// The settings of one kind of connection: `https` or `internal_rpc`.
 struct RawTlsSettings<'a> {
-    document: &'a Document,
+    document: &'a ConfigDocument,
     kind: &'static str,
 }
 
@@ -24,7 +24,7 @@ impl RawTlsSettings<'_> {
     }
 
     /// Reads a boolean setting. If the setting is absent, returns whether any of the legacy keys in `old` is true.
-    fn is_on(&self, name: &str, old: &[&str]) -> bool {
+    fn bool_with_legacy_fallback(&self, name: &str, old: &[&str]) -> bool {
         let keys = [format!("tls.{}.{name}", self.kind), format!("tls.defaults.{name}")];
         let written = keys.iter().find_map(|key| self.document.bool(key));
         written.unwrap_or_else(|| old.iter().any(|key| self.document.bool(key) == Some(true)))
@@ -33,22 +33,22 @@ impl RawTlsSettings<'_> {
 
 /// Records an error unless it is already recorded. Duplicates arise because `tls.defaults` is read for each kind of
 /// connection.
-fn report_error_once(reader: &mut Reader<'_>, mistake: String) {
+fn report_error_once(reader: &mut SettingsReader<'_>, mistake: String) {
     if !reader.mistakes.contains(&mistake) {
         reader.mistakes.push(mistake);
     }
 }
 
-fn read_tls_protocols(reader: &mut Reader<'_>, written: &RawTlsSettings<'_>) -> Protocols {
+fn read_tls_protocols(reader: &mut SettingsReader<'_>, written: &RawTlsSettings<'_>) -> Protocols {
     let cipher_suites = Protocols::parse_cipher_suites(&written.text("tls_cipher_suites")).unwrap_or_else(|cause| {
         report_error_once(reader, format!("tls_cipher_suites: {cause}"));
         Vec::new()
     });
-    Protocols { tls13_only: tls13_only(reader, written), cipher_suites }
+    Protocols { tls13_only: requires_tls13(reader, written), cipher_suites }
 }
 
 /// Reads the RPC limits. Zero disables a limit, as in Consul.
-fn rpc_limits(reader: &mut Reader<'_>) -> RpcLimits {
+fn rpc_limits(reader: &mut SettingsReader<'_>) -> RpcLimits {
     let timeout = reader.duration("limits.rpc_handshake_timeout", 5 * duration::SECOND);
     let connections = reader.document.int("limits.rpc_max_conns_per_client").filter(|count| *count > 0);
     RpcLimits {
@@ -57,7 +57,7 @@ fn rpc_limits(reader: &mut Reader<'_>) -> RpcLimits {
     }
 }
 
-fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) -> AlternativeNames {
+fn alternative_names(reader: &mut SettingsReader<'_>, datacenter: &str, domain: &str) -> AlternativeNames {
     let mut names = AlternativeNames { dns_names: reader.document.list("auto_encrypt.dns_san"), addresses: Vec::new() };
     // Drop empty strings, which templated config files can produce.
     names.dns_names.retain(|name| !name.is_empty());
@@ -76,7 +76,7 @@ fn alternative_names(reader: &mut Reader<'_>, datacenter: &str, domain: &str) ->
 }
 
 /// Whether TLS 1.2 is refused.
-fn tls13_only(reader: &mut Reader<'_>, written: &RawTlsSettings<'_>) -> bool {
+fn requires_tls13(reader: &mut SettingsReader<'_>, written: &RawTlsSettings<'_>) -> bool {
     match written.text("tls_min_version").to_ascii_lowercase().as_str() {
         "tls13" | "tlsv1_3" => true,
         // An older minimum version is accepted, although versions older than TLS 1.2 are never negotiated.
@@ -90,7 +90,7 @@ fn tls13_only(reader: &mut Reader<'_>, written: &RawTlsSettings<'_>) -> bool {
 }
 
 /// Reads the TLS settings of the HTTPS port. Errors are collected in `reader`.
-pub(super) fn read_https_tls(reader: &mut Reader<'_>) -> PortTlsSettings {
+pub(super) fn read_https_tls(reader: &mut SettingsReader<'_>) -> PortTlsSettings {
     let handshake_timeout = reader.duration("limits.https_handshake_timeout", 5_000_000_000);
     let written = RawTlsSettings { document: reader.document, kind: "https" };
     PortTlsSettings {
@@ -98,7 +98,8 @@ pub(super) fn read_https_tls(reader: &mut Reader<'_>) -> PortTlsSettings {
         key_file: written.text("key_file"),
         ca_file: written.text("ca_file"),
         ca_path: written.text("ca_path"),
-        verify_incoming: written.is_on("verify_incoming", &["verify_incoming", "verify_incoming_https"]),
+        verify_incoming: written
+            .bool_with_legacy_fallback("verify_incoming", &["verify_incoming", "verify_incoming_https"]),
         protocols: read_tls_protocols(reader, &written),
         handshake_timeout,
     }
@@ -106,7 +107,7 @@ pub(super) fn read_https_tls(reader: &mut Reader<'_>) -> PortTlsSettings {
 
 /// Reads the TLS settings for connections between agents. Errors are collected in `reader`.
 pub(super) fn read_agent_tls(
-    reader: &mut Reader<'_>,
+    reader: &mut SettingsReader<'_>,
     is_server: bool,
     datacenter: &str,
     domain: &str,
@@ -120,9 +121,11 @@ pub(super) fn read_agent_tls(
         ca_file: written.text("ca_file"),
         ca_path: written.text("ca_path"),
         // Client agents accept no incoming connections.
-        verify_incoming: is_server && written.is_on("verify_incoming", &["verify_incoming", "verify_incoming_rpc"]),
-        verify_outgoing: asks_for_certificate && !is_server || written.is_on("verify_outgoing", &["verify_outgoing"]),
-        verify_server_name: written.is_on("verify_server_hostname", &["verify_server_hostname"]),
+        verify_incoming: is_server
+            && written.bool_with_legacy_fallback("verify_incoming", &["verify_incoming", "verify_incoming_rpc"]),
+        verify_outgoing: asks_for_certificate && !is_server
+            || written.bool_with_legacy_fallback("verify_outgoing", &["verify_outgoing"]),
+        verify_server_name: written.bool_with_legacy_fallback("verify_server_hostname", &["verify_server_hostname"]),
         protocols: read_tls_protocols(reader, &written),
         limits: rpc_limits(reader),
         for_checks: is_set("enable_agent_tls_for_checks") || is_set("tls.enable_agent_tls_for_checks"),

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::LazyLock;
 
-use agent_compat::hcl::outline::{self, Content, Node};
+use agent_compat::hcl::outline::{self, Node, NodeContent};
 use agent_compat::spelling;
 use agent_core::mesh::{Kind, entry};
 use serde_json::Value;
@@ -11,13 +11,13 @@ use serde_json::Value;
 use super::block_keys::{self, BlockKeys};
 use super::schema;
 
-/// The maximum number of hints for one file.
+/// The maximum number of hints about unknown keys for one file.
 const HINTS_MAX: usize = 10;
 
 /// The blocks that have consul-template's syntax.
-const TEMPLATE_BLOCKS: [&str; 6] = ["template", "template_group", "exec", "vault", "wait", "consul"];
+const CONSUL_TEMPLATE_BLOCKS: [&str; 6] = ["template", "template_group", "exec", "vault", "wait", "consul"];
 
-static BLOCKS: LazyLock<Vec<BlockKeys>> = LazyLock::new(block_keys::all);
+static BLOCKS: LazyLock<Vec<BlockKeys>> = LazyLock::new(block_keys::all_block_keys);
 
 /// An unknown key. Its `Display` output is the hint for the user.
 #[derive(Clone, Debug, PartialEq)]
@@ -70,16 +70,16 @@ impl SourceText<'_> {
         }
         for (name, blocks) in fields_at(&root, &[]) {
             found.extend(
-                list_items_or_self(blocks).iter().filter_map(|block| self.unknown_in_template_block(name, block)),
+                as_node_slice(blocks).iter().filter_map(|block| self.unknown_key_in_template_block(name, block)),
             );
         }
         let entries =
             fields_at(&root, &["config_entries"]).into_iter().filter(|(key, _)| is_same_key(key, "bootstrap"));
-        for entry in entries.flat_map(|(_, entries)| list_items_or_self(entries)) {
+        for entry in entries.flat_map(|(_, entries)| as_node_slice(entries)) {
             let kind = fields_at(entry, &[]).into_iter().find(|(key, _)| is_same_key(key, "kind"));
             let kind = kind.and_then(|(_, kind)| Value::from(kind.clone()).as_str()?.parse().ok());
             if let Some(kind) = kind {
-                self.collect_unknown_in_entry(kind, entry, &[], &mut found);
+                self.collect_unknown_keys_in_entry(kind, entry, &[], &mut found);
             }
         }
         found.truncate(HINTS_MAX);
@@ -97,9 +97,9 @@ impl SourceText<'_> {
         unknown.map(move |(name, value)| self.unknown_key(name, Some(value.line), closest_key(name, keys)))
     }
 
-    fn unknown_in_template_block(self, name: &str, block: &Node) -> Option<UnknownKey> {
+    fn unknown_key_in_template_block(self, name: &str, block: &Node) -> Option<UnknownKey> {
         let name = if is_same_key(name, "templates") { "template" } else { name };
-        let name = TEMPLATE_BLOCKS.into_iter().find(|known| known.eq_ignore_ascii_case(name))?;
+        let name = CONSUL_TEMPLATE_BLOCKS.into_iter().find(|known| known.eq_ignore_ascii_case(name))?;
         let unknown = agent_template::settings::find_unknown_key(name, block.clone().into())?;
         let label = (name == "template_group").then_some("*");
         let path: Vec<&str> = label.into_iter().chain(unknown.block.split('.').skip(1)).collect();
@@ -107,14 +107,15 @@ impl SourceText<'_> {
         Some(self.unknown_key(&unknown.name, field.map(|(_, value)| value.line), unknown.closest))
     }
 
-    /// Adds the unknown keys in and below `node`, which is at `path` in a config entry.
-    fn collect_unknown_in_entry(self, kind: Kind, node: &Node, path: &[&str], found: &mut Vec<UnknownKey>) {
+    /// Adds to `found` the unknown keys of `node` and of its nested blocks. `path` is the location of `node` within a
+    /// config entry.
+    fn collect_unknown_keys_in_entry(self, kind: Kind, node: &Node, path: &[&str], found: &mut Vec<UnknownKey>) {
         let fields = fields_at(node, &[]);
         if let Some(keys) = entry::field_names_at(kind, path) {
             found.extend(self.unknown_keys_in_fields(&fields, &keys, false).take(HINTS_MAX));
         }
         for (name, value) in fields {
-            self.collect_unknown_in_entry(kind, value, &[path, &[name.as_str()]].concat(), found);
+            self.collect_unknown_keys_in_entry(kind, value, &[path, &[name.as_str()]].concat(), found);
         }
     }
 
@@ -123,7 +124,7 @@ impl SourceText<'_> {
     }
 
     fn line_of(self, path: &[&str]) -> Option<usize> {
-        find_line(&outline::parse(self.text).ok()?, path, false)
+        find_field_line(&outline::parse(self.text).ok()?, path, false)
     }
 }
 
@@ -140,9 +141,9 @@ fn closest_key(name: &str, keys: &[&'static str]) -> Option<&'static str> {
 }
 
 /// Returns the items of `node` if it is a list. Otherwise returns `node` as the only item.
-fn list_items_or_self(node: &Node) -> &[Node] {
+fn as_node_slice(node: &Node) -> &[Node] {
     match &node.content {
-        Content::List(items) => items,
+        NodeContent::List(items) => items,
         _ => std::slice::from_ref(node),
     }
 }
@@ -150,29 +151,30 @@ fn list_items_or_self(node: &Node) -> &[Node] {
 /// Returns the fields of all blocks at `path`. In `path`, `*` matches any key, and `a|b` matches either `a` or `b`.
 fn fields_at<'a>(node: &'a Node, path: &[&str]) -> Vec<&'a (String, Node)> {
     match (&node.content, path.split_first()) {
-        (Content::Object(fields), None) => fields.iter().collect(),
-        (Content::Object(fields), Some((name, rest))) => {
+        (NodeContent::Object(fields), None) => fields.iter().collect(),
+        (NodeContent::Object(fields), Some((name, rest))) => {
             let named =
                 fields.iter().filter(|(key, _)| *name == "*" || name.split('|').any(|name| is_same_key(key, name)));
             named.flat_map(|(_, value)| fields_at(value, rest)).collect()
         }
-        (Content::List(items), _) => items.iter().flat_map(|item| fields_at(item, path)).collect(),
-        (Content::Scalar(_), _) => Vec::new(),
+        (NodeContent::List(items), _) => items.iter().flat_map(|item| fields_at(item, path)).collect(),
+        (NodeContent::Scalar(_), _) => Vec::new(),
     }
 }
 
-/// Returns the line of the first key at `path`. With `nested`, the key may also be in a block below that path.
-fn find_line(node: &Node, path: &[&str], nested: bool) -> Option<usize> {
+/// Returns the line number of the first field that matches `path`. With `nested`, the match may start in any block
+/// below `node`, not only in `node` itself.
+fn find_field_line(node: &Node, path: &[&str], nested: bool) -> Option<usize> {
     let Some((name, rest)) = path.split_first() else { return Some(node.line) };
     match &node.content {
-        Content::Object(fields) => {
+        NodeContent::Object(fields) => {
             let mut named = fields.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
             let mut others = fields.iter().filter(|_| nested);
             named
-                .find_map(|(_, value)| find_line(value, rest, true))
-                .or_else(|| others.find_map(|(_, value)| find_line(value, path, true)))
+                .find_map(|(_, value)| find_field_line(value, rest, true))
+                .or_else(|| others.find_map(|(_, value)| find_field_line(value, path, true)))
         }
-        Content::List(items) => items.iter().find_map(|item| find_line(item, path, nested)),
-        Content::Scalar(_) => None,
+        NodeContent::List(items) => items.iter().find_map(|item| find_field_line(item, path, nested)),
+        NodeContent::Scalar(_) => None,
     }
 }

@@ -7,11 +7,12 @@ use agent_compat::go::error_list;
 use agent_http::message::decode::field_of;
 use serde_json::Value;
 
-use super::raw::Document;
+use super::raw::ConfigDocument;
 use super::{Config, ConfigError};
 
-/// Consul's default limit on the age of a server's data. A server with older data refuses to rejoin.
-const REJOIN_AGE_DEFAULT_NS: i64 = 168 * duration::HOUR;
+/// Consul's default for `server_rejoin_age_max`. A Consul server whose stored data is older than this refuses to
+/// rejoin.
+const DEFAULT_SERVER_REJOIN_AGE_MAX_NS: i64 = 168 * duration::HOUR;
 
 /// The settings that can be rejected, each with the condition for its rejection as worded in the reference manual.
 pub(crate) const REJECTED_SETTINGS: [(&str, &str); 9] = [
@@ -27,7 +28,7 @@ pub(crate) const REJECTED_SETTINGS: [(&str, &str); 9] = [
 ];
 
 /// Fails if the configuration requests a restriction that this agent would not enforce.
-pub(super) fn reject_unenforced_restrictions(document: &Document, config: &Config) -> Result<(), ConfigError> {
+pub(super) fn reject_unenforced_restrictions(document: &ConfigDocument, config: &Config) -> Result<(), ConfigError> {
     let text = |key: &str| document.text(key).unwrap_or_default();
     let is_on = |key: &str| document.bool(key) == Some(true);
     let block_sets = |key: &str, field: &str| {
@@ -36,7 +37,8 @@ pub(super) fn reject_unenforced_restrictions(document: &Document, config: &Confi
     };
     let is_server = config.server.enabled;
     let templates_use_token = config.access.enabled && !document.definitions("templates").is_empty();
-    let limits_rejoin = duration::parse(text("server_rejoin_age_max")).is_ok_and(|age| age < REJOIN_AGE_DEFAULT_NS);
+    let limits_rejoin =
+        duration::parse(text("server_rejoin_age_max")).is_ok_and(|age| age < DEFAULT_SERVER_REJOIN_AGE_MAX_NS);
 
     let isolate = "run a separate datacenter to isolate these agents";
     let every_server_votes = "lictor has no non-voting servers; run this agent as a client if it must not vote";

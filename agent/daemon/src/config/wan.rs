@@ -8,22 +8,22 @@ use agent_core::acl::rules::{RuleSyntax, parse, unknown_resource_warning, valida
 use agent_core::auto_join::provider_name;
 use agent_core::ca::invitation::{self, Invitation, check_addresses, check_site_eligibility};
 use agent_core::fleet::PinnedCa;
-use agent_core::replication::keys::{Rule, check};
+use agent_core::replication::keys::{KeyReplicationRule, validate_rules};
 use agent_runtime::interfaces::Interface;
 
 use super::address;
-use super::build::Reader;
-use super::checked::Wan;
+use super::build::SettingsReader;
 use super::fallback::AddressFallbacks;
 use super::gossip::{allowed_cidrs, expanded_join_addresses, read_single_local_address};
-use super::raw::Document;
+use super::raw::ConfigDocument;
+use super::validated_config::WanConfig;
 
 /// Reads the WAN settings. Errors are collected in `reader`.
-pub(super) fn read_wan_settings(reader: &mut Reader<'_>, host: &[Interface]) -> Wan {
+pub(super) fn read_wan_settings(reader: &mut SettingsReader<'_>, host: &[Interface]) -> WanConfig {
     let mut join =
         ["start_join_wan", "retry_join_wan"].map(|key| expanded_join_addresses(reader.document, key, host)).concat();
-    // Drop auto-join entries, which only cause a warning. They may contain credentials, and a failed join would write
-    // those credentials to the log.
+    // Drop auto-join entries: they are not supported for the WAN, and `join_entry_warnings` warns about them. They may
+    // contain credentials, which a failed join would write to the log.
     join.retain(|entry| provider_name(entry).is_none());
     let datacenter = reader.document.text("datacenter").unwrap_or("dc1");
     let primary = reader.document.text("primary_datacenter").unwrap_or_default();
@@ -44,7 +44,7 @@ pub(super) fn read_wan_settings(reader: &mut Reader<'_>, host: &[Interface]) -> 
             reader.mistakes.push(format!("retry_join_wan: {mistake}"));
         }
     }
-    Wan {
+    WanConfig {
         bind: read_single_local_address(reader, host, "serf_wan"),
         advertise: read_wan_advertise_address(reader, host),
         join,
@@ -59,12 +59,12 @@ pub(super) fn read_wan_settings(reader: &mut Reader<'_>, host: &[Interface]) -> 
 }
 
 /// Returns a warning if `wan.hub_policy` names an unknown resource.
-pub(super) fn hub_policy_warning(document: &Document) -> Option<String> {
+pub(super) fn hub_policy_warning(document: &ConfigDocument) -> Option<String> {
     Some(format!("wan.hub_policy: {}", unknown_resource_warning(document.text("wan.hub_policy")?)?))
 }
 
-/// Reads the `wan` block.
-fn read_fleet_settings(reader: &mut Reader<'_>) -> FleetSettings {
+/// Reads the settings for connections between a hub and its sites, from the `wan` and `remote_write` blocks.
+fn read_fleet_settings(reader: &mut SettingsReader<'_>) -> FleetSettings {
     let (document, keep_alive) = (reader.document, reader.duration("wan.keep_alive", 25 * duration::SECOND));
     let mut report = |key: &str, error: &str| reader.mistakes.push(format!("wan.{key}: {error}"));
     if !(5..=300).contains(&keep_alive.as_secs()) {
@@ -104,7 +104,7 @@ fn read_fleet_settings(reader: &mut Reader<'_>) -> FleetSettings {
 }
 
 /// Reads the `replicate` blocks.
-fn read_replication_rules(reader: &mut Reader<'_>) -> Vec<Rule> {
+fn read_replication_rules(reader: &mut SettingsReader<'_>) -> Vec<KeyReplicationRule> {
     let mut rules = Vec::new();
     for (place, written) in reader.document.definitions("replicate").into_iter().enumerate() {
         match serde_json::from_value(written) {
@@ -113,15 +113,17 @@ fn read_replication_rules(reader: &mut Reader<'_>) -> Vec<Rule> {
         }
     }
     let datacenter = reader.document.text("datacenter").unwrap_or("dc1");
-    if let Err(mistake) = check(&rules, datacenter) {
+    if let Err(mistake) = validate_rules(&rules, datacenter) {
         reader.mistakes.push(mistake.to_string());
     }
     rules
 }
 
-/// Returns the advertised WAN address, which may be a NAT address. An offline host ignores the setting if its value is
-/// an address expression that matches no address.
-fn read_wan_advertise_address(reader: &mut Reader<'_>, host: &[Interface]) -> Option<IpAddr> {
+/// Returns the advertised WAN address, which may be a NAT address.
+///
+/// The setting may be an address expression (`{{ ... }}`). If the host has no network yet and the expression finds no
+/// address, the setting is treated as unset.
+fn read_wan_advertise_address(reader: &mut SettingsReader<'_>, host: &[Interface]) -> Option<IpAddr> {
     let keys = ["advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6"];
     let written = keys.iter().find_map(|key| Some((*key, reader.document.text(key).filter(|text| !text.is_empty())?)));
     let (key, text) =

@@ -8,30 +8,30 @@ use std::io;
 use std::path::Path;
 
 use agent_core::plugin::release::{PORTABLE_TARGET, Platform};
-use agent_core::plugin::saved::Provenance;
+use agent_core::plugin::saved_state::FileProvenance;
 
-use super::offer::{NO_COMPILER_MESSAGE, Offer};
+use super::offered_version::{NO_COMPILER_MESSAGE, OfferedVersion};
 use crate::release::handover::Handover;
 
 /// The default of `plugin_dir`.
-pub const DEFAULT_DIRECTORY: &str = "/usr/lib/lictor/plugins";
+pub const DEFAULT_PLUGIN_DIRECTORY: &str = "/usr/lib/lictor/plugins";
 
 /// Reads the first of `NAME.ARCHITECTURE.cwasm`, `NAME.wasm` and `NAME.portable.cwasm` that runs on `platform`. Returns
 /// `None` if none of these files exists. `name` must be a valid plugin name. Performs blocking I/O.
 ///
-/// The plugins of the running release take precedence over those in `directory`.
+/// If the agent was installed by a self-update, the plugins of that release take precedence over those in `directory`.
 ///
 /// # Errors
 /// At least one of the files exists, but none of them is usable.
-pub fn find(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<Offer>> {
-    let released = Handover::current().and_then(Handover::plugins);
+pub fn find(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<OfferedVersion>> {
+    let released = Handover::current().and_then(Handover::plugins_path);
     match released.map(|released| find_in(&released, name, platform)).transpose()?.flatten() {
         Some(offer) => Ok(Some(offer)),
         None => find_in(directory, name, platform),
     }
 }
 
-fn find_in(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<Offer>> {
+fn find_in(directory: &Path, name: &str, platform: &Platform) -> io::Result<Option<OfferedVersion>> {
     let extensions =
         [format!("{}.cwasm", platform.architecture), "wasm".to_owned(), format!("{PORTABLE_TARGET}.cwasm")];
     // Also try the name with underscores, because Cargo builds the package `http-json` as `http_json.wasm`.
@@ -39,7 +39,9 @@ fn find_in(directory: &Path, name: &str, platform: &Platform) -> io::Result<Opti
     let mut first_error = None;
     for (extension, stem) in extensions.iter().flat_map(|extension| stems.iter().map(move |stem| (extension, stem))) {
         let path = directory.join(format!("{stem}.{extension}"));
-        match Offer::read(&path, Provenance::Bundled).and_then(|offer| require_usable(offer, platform)) {
+        match OfferedVersion::read(&path, FileProvenance::Bundled)
+            .and_then(|offer| require_runnable_plugin(offer, platform))
+        {
             Ok(offer) => return Ok(Some(offer)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
@@ -50,7 +52,7 @@ fn find_in(directory: &Path, name: &str, platform: &Platform) -> io::Result<Opti
     first_error.map_or(Ok(None), |error| Err(io::Error::other(error)))
 }
 
-fn require_usable(offer: Offer, platform: &Platform) -> io::Result<Offer> {
+fn require_runnable_plugin(offer: OfferedVersion, platform: &Platform) -> io::Result<OfferedVersion> {
     if offer.version.artifacts[0].is_precompiled {
         agent_wasm::check_precompiled(&offer.files[0]).map_err(io::Error::other)?;
     } else if !platform.compiles || !offer.files[0].starts_with(b"\0asm") {

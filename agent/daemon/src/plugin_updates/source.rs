@@ -4,13 +4,13 @@
 
 use std::path::PathBuf;
 
-use agent_core::plugin::saved::Provenance;
+use agent_core::plugin::saved_state::FileProvenance;
 use agent_local::plugin::PluginSlot;
-use agent_local::plugin::settings::Origin;
+use agent_local::plugin::settings::PluginOrigin;
 use agent_runtime::file_watch::FileWatch;
 
-use super::offer::{Offer, run_blocking_io};
-use super::published::StoreSource;
+use super::offered_version::{OfferedVersion, run_blocking_io};
+use super::plugin_store_source::PluginStoreSource;
 use super::{Deps, bundled};
 
 /// Why a source has no version to offer.
@@ -27,67 +27,68 @@ pub(super) enum ErrorKind {
     NoRecord,
     /// A query or download of a published plugin failed. The source retries.
     Temporary,
-    /// The error lasts until the source changes.
+    /// The error lasts until the plugin changes at its source, such as its file or the plugin store.
     Permanent,
 }
 
 impl ErrorKind {
-    pub(super) fn error(self, message: impl ToString) -> SourceError {
+    pub(super) fn with_message(self, message: impl ToString) -> SourceError {
         SourceError { kind: self, message: message.to_string() }
     }
 }
 
-/// The source that a plugin block names.
-pub(super) enum Source {
+/// Where the versions of a plugin come from, as configured in its `plugin` block.
+pub(super) enum VersionSource {
     File {
         path: PathBuf,
         watch: Option<FileWatch>,
     },
     /// A bundled plugin. It is read only once, because bundled plugins change only with the agent's package.
     Bundled(Option<(Deps, String)>),
-    Store(Box<StoreSource>),
+    Store(Box<PluginStoreSource>),
 }
 
-impl Source {
-    pub(super) fn new(deps: &Deps, slot: &PluginSlot) -> Source {
-        let store = |pinned| Source::Store(Box::new(StoreSource::new(deps, &slot.store_name(), pinned)));
+impl VersionSource {
+    pub(super) fn new(deps: &Deps, slot: &PluginSlot) -> VersionSource {
+        let store =
+            |pinned| VersionSource::Store(Box::new(PluginStoreSource::new(deps, &slot.name_in_store(), pinned)));
         match &slot.settings.origin {
-            Origin::File(path) => Source::File { path: path.clone(), watch: None },
-            Origin::Bundled => Source::Bundled(Some((deps.clone(), slot.name.clone()))),
-            Origin::Digest(digest) | Origin::Hub { digest, .. } => store(Some(*digest)),
-            Origin::Published => store(None),
+            PluginOrigin::File(path) => VersionSource::File { path: path.clone(), watch: None },
+            PluginOrigin::Bundled => VersionSource::Bundled(Some((deps.clone(), slot.name.clone()))),
+            PluginOrigin::Digest(digest) | PluginOrigin::Hub { digest, .. } => store(Some(*digest)),
+            PluginOrigin::Published => store(None),
         }
     }
 
-    /// Returns the next version or error. Also returns the source, so that the caller can call `next` again. Not
-    /// cancellation safe.
-    pub(super) async fn next(mut self) -> (Source, Result<Offer, SourceError>) {
+    /// Returns the next version or error. Also returns the source, so that the caller can call `next_version` again.
+    /// Not cancellation safe.
+    pub(super) async fn next_version(mut self) -> (VersionSource, Result<OfferedVersion, SourceError>) {
         let found = match &mut self {
-            Source::File { path, watch } => read_next_file_version(path.clone(), watch).await,
-            Source::Bundled(unread) => match unread.take() {
+            VersionSource::File { path, watch } => watch_and_read_file(path.clone(), watch).await,
+            VersionSource::Bundled(unread) => match unread.take() {
                 Some((deps, name)) => find_bundled(&deps, &name).await.and_then(|found| {
                     let directory = &deps.plugins.options().bundled_directory;
-                    found.ok_or_else(|| ErrorKind::Permanent.error(bundled::not_found_message(directory, &name)))
+                    found.ok_or_else(|| ErrorKind::Permanent.with_message(bundled::not_found_message(directory, &name)))
                 }),
                 None => std::future::pending().await,
             },
-            Source::Store(source) => source.next().await,
+            VersionSource::Store(source) => source.next_version().await,
         };
         (self, found)
     }
 }
 
 /// Reads the bundled plugin of this name, if there is one.
-pub(super) async fn find_bundled(deps: &Deps, name: &str) -> Result<Option<Offer>, SourceError> {
+pub(super) async fn find_bundled(deps: &Deps, name: &str) -> Result<Option<OfferedVersion>, SourceError> {
     let options = deps.plugins.options();
     let (directory, platform, name) = (options.bundled_directory.clone(), options.platform, name.to_owned());
     run_blocking_io(move || bundled::find(&directory, &name, &platform))
         .await
-        .map_err(|error| ErrorKind::Permanent.error(error))
+        .map_err(|error| ErrorKind::Permanent.with_message(error))
 }
 
 /// Reads the file immediately on the first call, and after its next change on later calls.
-async fn read_next_file_version(path: PathBuf, watch: &mut Option<FileWatch>) -> Result<Offer, SourceError> {
+async fn watch_and_read_file(path: PathBuf, watch: &mut Option<FileWatch>) -> Result<OfferedVersion, SourceError> {
     match watch {
         Some(watch) => {
             if watch.changed().await.is_err() {
@@ -104,6 +105,6 @@ async fn read_next_file_version(path: PathBuf, watch: &mut Option<FileWatch>) ->
         }
     }
     let shown = path.display().to_string();
-    let offer = run_blocking_io(move || Offer::read(&path, Provenance::Path)).await;
-    offer.map_err(|error| ErrorKind::Permanent.error(format!("could not read {shown}: {error}")))
+    let offer = run_blocking_io(move || OfferedVersion::read(&path, FileProvenance::Path)).await;
+    offer.map_err(|error| ErrorKind::Permanent.with_message(format!("could not read {shown}: {error}")))
 }

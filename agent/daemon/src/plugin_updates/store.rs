@@ -12,65 +12,70 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use agent_core::digest::Digest;
-use agent_core::plugin::saved::SavedState;
-use agent_local::plugin::settings::Origin;
+use agent_core::plugin::saved_state::SavedPluginState;
+use agent_local::plugin::settings::PluginOrigin;
 use agent_runtime::durable_file::{add_file_name_to_error, replace_secret};
 use agent_runtime::mirrored;
 use bytes::Bytes;
 use tokio::sync::Mutex;
 
-use super::offer::{Offer, read_bounded, run_blocking_io};
+use super::offered_version::{OfferedVersion, read_bounded, run_blocking_io};
 
 const HUB_ORIGIN: &str = "hub";
 
-/// Formats the source of a plugin block as it is recorded in the saved state.
-pub(super) fn origin_text(origin: &Origin) -> String {
+/// Formats a plugin's configured origin, such as a path or a digest, as it is recorded in the saved state.
+pub(super) fn origin_text(origin: &PluginOrigin) -> String {
     match origin {
-        Origin::File(path) => format!("path {}", path.display()),
-        Origin::Digest(digest) => digest.to_string(),
-        Origin::Published => "published".to_owned(),
-        Origin::Bundled => "bundled".to_owned(),
-        Origin::Hub { .. } => HUB_ORIGIN.to_owned(),
+        PluginOrigin::File(path) => format!("path {}", path.display()),
+        PluginOrigin::Digest(digest) => digest.to_string(),
+        PluginOrigin::Published => "published".to_owned(),
+        PluginOrigin::Bundled => "bundled".to_owned(),
+        PluginOrigin::Hub { .. } => HUB_ORIGIN.to_owned(),
     }
 }
 
 /// The saved states of all plugins. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Store {
+pub(super) struct PluginStateStore {
     directory: Option<Directory>,
-    /// The states that were saved since the agent started. The lock is held until a write completes, even if a reload
-    /// cancels the caller, so writes never overtake each other.
-    states: Arc<Mutex<BTreeMap<String, SavedState>>>,
+    /// The latest saved state of each plugin, by name. Contains only what this agent process has saved.
+    ///
+    /// The lock keeps disk writes in order. It is held until a write completes, even if a reload cancels the caller.
+    states: Arc<Mutex<BTreeMap<String, SavedPluginState>>>,
 }
 
-impl Store {
-    pub(super) fn new(data_dir: Option<&Path>) -> Store {
-        Store { directory: data_dir.map(Directory::new), states: Arc::default() }
+impl PluginStateStore {
+    pub(super) fn new(data_dir: Option<&Path>) -> PluginStateStore {
+        PluginStateStore { directory: data_dir.map(Directory::new), states: Arc::default() }
     }
 
-    /// Returns the saved state that applies to a plugin block. `conditions` is the block's fingerprint.
-    pub(super) async fn state(&self, name: &str, origin: &str, conditions: &Digest) -> SavedState {
+    /// Returns the saved state of the plugin `name`, without the parts that no longer apply to its `plugin` block.
+    ///
+    /// `conditions` is a fingerprint of the agent version, the platform and the block's settings. If it has changed
+    /// since a plugin version was rejected, that rejection is forgotten.
+    pub(super) async fn load_plugin_state(&self, name: &str, origin: &str, conditions: &Digest) -> SavedPluginState {
         if let Some(state) = self.states.lock().await.get(name) {
-            // Discard the saved state if the plugin's declaration has moved from the hub to the node's own
-            // configuration, or the reverse. See [`Origin::is_hub`].
+            // The plugin may now come from the hub although it came from the local configuration before, or the
+            // reverse. Start with an empty state in that case, because the grants may differ. See
+            // [`PluginOrigin::is_hub`].
             return match (state.origin == HUB_ORIGIN) == (origin == HUB_ORIGIN) {
-                true => state.clone().adjusted_for_reload(origin, conditions),
-                false => SavedState::new(origin),
+                true => state.clone().updated_for_reload(origin, conditions),
+                false => SavedPluginState::new(origin),
             };
         }
-        let Some(directory) = self.directory.clone() else { return SavedState::new(origin) };
+        let Some(directory) = self.directory.clone() else { return SavedPluginState::new(origin) };
         let path = directory.state_path(name);
         let state = run_blocking_io(move || decode(&path, mirrored::read(&path))).await.unwrap_or_else(|error| {
             tracing::warn!(plugin = name, %error, "could not read the saved state of a plugin: the agent loads the \
                 plugin's current version without trial runs");
             None
         });
-        state.map_or_else(|| SavedState::new(origin), |state| state.adjusted_for_startup(origin, conditions))
+        state.map_or_else(|| SavedPluginState::new(origin), |state| state.updated_for_startup(origin, conditions))
     }
 
     /// Saves a plugin's state. `offer` has the files of the active version, or is `None` if those files are already
     /// saved.
-    pub(super) async fn save(&self, name: &str, state: &SavedState, offer: Option<&Offer>) {
+    pub(super) async fn save(&self, name: &str, state: &SavedPluginState, offer: Option<&OfferedVersion>) {
         let mut states = Arc::clone(&self.states).lock_owned().await;
         if states.insert(name.to_owned(), state.clone()).as_ref() == Some(state) && offer.is_none() {
             return;
@@ -95,13 +100,13 @@ impl Store {
     }
 
     /// Deletes the state and files of all plugins that are not in `names`.
-    pub(super) async fn retain(self, names: BTreeSet<String>) {
+    pub(super) async fn retain_plugins(self, names: BTreeSet<String>) {
         let mut states = self.states.lock_owned().await;
         states.retain(|name, _| names.contains(name));
         let Some(directory) = self.directory else { return };
         let removed = run_blocking_io(move || {
             let _lock = states;
-            directory.retain(&names)
+            directory.retain_plugins(&names)
         });
         if let Err(error) = removed.await {
             tracing::warn!(%error, "could not delete the saved files of a plugin that is no longer declared");
@@ -120,14 +125,14 @@ impl Directory {
 
     /// Reads a plugin's state without repairing the mirrored copies of its file, so this is safe while an agent uses
     /// the directory.
-    pub(super) fn read_state_without_repair(&self, name: &str) -> io::Result<Option<SavedState>> {
+    pub(super) fn read_state_without_repair(&self, name: &str) -> io::Result<Option<SavedPluginState>> {
         let path = self.state_path(name);
         decode(&path, mirrored::inspect(&path).map(|(_, content)| content))
     }
 
     /// Reads a saved file and verifies its digest.
     pub(super) fn read_verified_file(&self, name: &str, digest: &Digest) -> io::Result<Bytes> {
-        let path = self.files_path(name).join(digest.hex());
+        let path = self.active_version_directory(name).join(digest.hex());
         let bytes = File::open(&path).and_then(read_bounded).map_err(|error| add_file_name_to_error(&path, &error))?;
         match Digest::of(&bytes) == *digest {
             true => Ok(bytes.into()),
@@ -135,11 +140,11 @@ impl Directory {
         }
     }
 
-    fn write(&self, name: &str, state: &SavedState, offer: Option<&Offer>) -> io::Result<()> {
+    fn write(&self, name: &str, state: &SavedPluginState, offer: Option<&OfferedVersion>) -> io::Result<()> {
         let copies = offer.filter(|offer| !offer.version.is_bundled());
         for (artifact, file) in copies.iter().flat_map(|offer| offer.version.artifacts.iter().zip(&offer.files)) {
             if self.read_verified_file(name, &artifact.digest).is_err() {
-                let path = self.files_path(name).join(artifact.digest.hex());
+                let path = self.active_version_directory(name).join(artifact.digest.hex());
                 replace_secret(&path, file).map_err(|error| add_file_name_to_error(&path, &error))?;
                 // Sync the parent directory, because the plugin's directory may be new.
                 File::open(self.0.join("active"))?.sync_all()?;
@@ -154,25 +159,25 @@ impl Directory {
         }
         let artifacts = state.active.iter().flat_map(|version| &version.artifacts);
         let used: BTreeSet<String> = artifacts.map(|artifact| artifact.digest.hex()).collect();
-        unlisted_entries(&self.files_path(name), &used)?.iter().try_for_each(fs::remove_file)
+        entries_except(&self.active_version_directory(name), &used)?.iter().try_for_each(fs::remove_file)
     }
 
-    fn retain(&self, names: &BTreeSet<String>) -> io::Result<()> {
-        unlisted_entries(&self.0.join("state"), names)?.iter().try_for_each(fs::remove_file)?;
-        unlisted_entries(&self.0.join("active"), names)?.iter().try_for_each(fs::remove_dir_all)
+    fn retain_plugins(&self, names: &BTreeSet<String>) -> io::Result<()> {
+        entries_except(&self.0.join("state"), names)?.iter().try_for_each(fs::remove_file)?;
+        entries_except(&self.0.join("active"), names)?.iter().try_for_each(fs::remove_dir_all)
     }
 
     fn state_path(&self, name: &str) -> PathBuf {
         self.0.join("state").join(format!("{name}.json"))
     }
 
-    fn files_path(&self, name: &str) -> PathBuf {
+    fn active_version_directory(&self, name: &str) -> PathBuf {
         self.0.join("active").join(name)
     }
 }
 
-fn decode(path: &Path, content: io::Result<Vec<u8>>) -> io::Result<Option<SavedState>> {
-    match content.and_then(|bytes| SavedState::decode(&bytes).map_err(io::Error::other)) {
+fn decode(path: &Path, content: io::Result<Vec<u8>>) -> io::Result<Option<SavedPluginState>> {
+    match content.and_then(|bytes| SavedPluginState::decode(&bytes).map_err(io::Error::other)) {
         Ok(state) => Ok(Some(state)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(add_file_name_to_error(path, &error)),
@@ -180,7 +185,7 @@ fn decode(path: &Path, content: io::Result<Vec<u8>>) -> io::Result<Option<SavedS
 }
 
 /// Returns the entries of `directory` that are not listed in `names`. File extensions are ignored in the comparison.
-fn unlisted_entries(directory: &Path, names: &BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
+fn entries_except(directory: &Path, names: &BTreeSet<String>) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(|error| add_file_name_to_error(directory, &error))?,

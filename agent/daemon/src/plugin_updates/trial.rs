@@ -9,24 +9,24 @@ use agent_core::plugin::notification::Notification;
 use agent_core::plugin::rollout;
 use agent_endpoints::Api;
 use agent_local::discovery::Discoverer;
-use agent_local::plugin::{CheckRunParameters, LoadedVersion, PluginSlot};
-use agent_wasm::World;
+use agent_local::plugin::{CheckRunParameters, LoadedPluginVersion, PluginSlot};
+use agent_wasm::WitWorld;
 
 use super::Deps;
 
-/// The maximum number of checks in a trial. Checks are selected in the order of their IDs.
+/// The maximum number of checks that run to test a new plugin version. Checks are selected in the order of their IDs.
 const CHECKS_PER_TRIAL_MAX: usize = 32;
 
-/// The checks, discoverers and notifiers of this agent that use one plugin.
-pub(super) struct Trial {
+/// A test of a new plugin version. The test runs this agent's checks, discoverers and notifiers that use the plugin.
+pub(super) struct VersionTrial {
     checks: Vec<Arc<CheckSpec>>,
     discoverers: Vec<Arc<Discoverer>>,
     notifiers: Vec<(String, NotifierSettings)>,
     sample: Notification,
 }
 
-impl Trial {
-    pub(super) fn new(Deps { api, plugins, .. }: &Deps, plugin: &str) -> Trial {
+impl VersionTrial {
+    pub(super) fn new(Deps { api, plugins, .. }: &Deps, plugin: &str) -> VersionTrial {
         let uses = |spec: &CheckSpec| matches!(&spec.kind, CheckKind::Plugin { plugin: name, .. } if name == plugin);
         let view = api.local.view();
         let checks = view.checks.values().filter(|check| uses(&check.spec));
@@ -40,7 +40,7 @@ impl Trial {
             notifiers.extend(declared.as_ref().clone().into_iter().filter(|(_, settings)| settings.plugin == plugin));
         }
         let sample = Notification::sample(&api.identity.datacenter, &api.identity.node_name, api.env.clock.wall_ms());
-        Trial { checks, discoverers, notifiers, sample }
+        VersionTrial { checks, discoverers, notifiers, sample }
     }
 
     /// Runs each check, discoverer and notifier with the active version and then with the candidate. Returns the reason
@@ -48,14 +48,14 @@ impl Trial {
     pub(super) async fn run(
         self,
         slot: &PluginSlot,
-        serving: &LoadedVersion,
-        candidate: &LoadedVersion,
+        serving: &LoadedPluginVersion,
+        candidate: &LoadedPluginVersion,
     ) -> Option<String> {
         for spec in &self.checks {
-            let Some(run) = CheckRunParameters::of(spec) else { continue };
+            let Some(run) = CheckRunParameters::from_spec(spec) else { continue };
             let before = serving.run(slot, &run).await.0.map(|outcome| outcome.status);
             let after = candidate.run(slot, &run).await.0.map(|outcome| outcome.status);
-            if let Some(fault) = rollout::health_check_rejection_reason(run.check, before, after) {
+            if let Some(fault) = rollout::reason_to_reject_check_plugin(run.check, before, after) {
                 return Some(fault);
             }
         }
@@ -63,14 +63,14 @@ impl Trial {
             let block = &discoverer.settings;
             let before = serving.discover(slot, block).await.map(|services| services.len());
             let after = candidate.discover(slot, block).await.map(|services| services.len());
-            if let Some(fault) = rollout::discovery_rejection_reason(&block.policy.name, before, after) {
+            if let Some(fault) = rollout::reason_to_reject_discoverer(&block.policy.name, before, after) {
                 return Some(fault);
             }
         }
         for (name, settings) in &self.notifiers {
             let before = serving.notify_dry_run(slot, name, settings, &self.sample).await;
             let after = candidate.notify_dry_run(slot, name, settings, &self.sample).await;
-            if let Some(fault) = rollout::notifier_rejection_reason(name, before, after) {
+            if let Some(fault) = rollout::reason_to_reject_notifier(name, before, after) {
                 return Some(fault);
             }
         }
@@ -80,8 +80,11 @@ impl Trial {
 
 /// Returns a reason to reject the candidate if it does not implement every plugin kind that the active version
 /// implements.
-pub(super) fn describe_missing_plugin_kind(active: &LoadedVersion, candidate: &LoadedVersion) -> Option<String> {
-    let is_lost = |world: &World| active.plugin.supports(*world) && !candidate.plugin.supports(*world);
-    let kind = World::ALL.into_iter().find(is_lost)?.name();
+pub(super) fn missing_plugin_kind_error(
+    active: &LoadedPluginVersion,
+    candidate: &LoadedPluginVersion,
+) -> Option<String> {
+    let is_lost = |world: &WitWorld| active.plugin.supports(*world) && !candidate.plugin.supports(*world);
+    let kind = WitWorld::ALL.into_iter().find(is_lost)?.display_name();
     Some(format!("the active version is a {kind}, but the new version is not"))
 }

@@ -1,7 +1,9 @@
 //! The plugin checks of `lictor validate`: whether this binary can load the code that each plugin would start with.
 //!
-//! Running these checks with a new binary before an upgrade reveals plugins that lack a variant for the new engine. The
-//! checks read only local files, write nothing and run no plugin code.
+//! Before an upgrade, an operator can run these checks with the new binary. They reveal the plugins that have no
+//! precompiled build for the new WebAssembly engine.
+//!
+//! The checks read only local files, write nothing and run no plugin code.
 
 use std::io;
 use std::path::Path;
@@ -9,61 +11,65 @@ use std::path::Path;
 use agent_core::digest::Digest;
 use agent_core::local::Definitions;
 use agent_core::plugin::release::Platform;
-use agent_core::plugin::saved::{Provenance, Trust, Version};
+use agent_core::plugin::saved_state::{FileProvenance, SavedVersion, TrustSettings};
 use agent_endpoints::plugin::fetch::PublishedPlugin;
 use agent_endpoints::plugin::files::PluginDiskCache;
 use agent_local::plugin::CheckRunParameters;
-use agent_local::plugin::settings::Origin;
+use agent_local::plugin::settings::PluginOrigin;
 use agent_local::plugin::trust::signature_error_message;
 
 use super::bundled;
-use super::offer::{NO_COMPILER_MESSAGE, Offer};
-use super::published::missing_variant_message;
+use super::offered_version::{NO_COMPILER_MESSAGE, OfferedVersion};
+use super::plugin_store_source::missing_variant_message;
 use super::store::{Directory, origin_text};
 use crate::config::Config;
 
 /// One warning for each plugin that this binary could not start from local files.
 pub fn unloadable_plugin_warnings(config: &Config) -> Vec<String> {
     let platform = super::platform(config.plugins.compile);
-    let trust = Trust { keys: &config.plugins.trusted, has_path: false };
+    let trust = TrustSettings { keys: &config.plugins.trusted, has_path: false };
     let host =
-        Installation { data_dir: config.data_dir.as_deref(), bundled: &config.plugins.directory, platform, trust };
-    let warning = |name: &str, origin| host.check(name, origin).err().map(|error| format!("plugin {name:?}: {error}"));
+        PluginValidator { data_dir: config.data_dir.as_deref(), bundled: &config.plugins.directory, platform, trust };
+    let warning =
+        |name: &str, origin| host.check_loadable(name, origin).err().map(|error| format!("plugin {name:?}: {error}"));
     config.plugins.declared.iter().filter_map(|(name, settings)| warning(name, &settings.origin)).collect()
 }
 
 /// One warning for each check whose plugin has no `plugin` block. An agent refuses to start with such a check.
 pub fn undeclared_plugin_warnings(config: &Config, definitions: &Definitions) -> Vec<String> {
     let checks = definitions.services.iter().flat_map(|service| &service.checks).chain(&definitions.checks);
-    let runs =
-        checks.filter_map(CheckRunParameters::of).filter(|run| !config.plugins.declared.contains_key(run.plugin));
+    let runs = checks
+        .filter_map(CheckRunParameters::from_spec)
+        .filter(|run| !config.plugins.declared.contains_key(run.plugin));
     runs.map(|CheckRunParameters { check, plugin, .. }| {
         format!("check {check:?} uses the plugin {plugin:?}, which has no plugin block: the agent will not start without one")
     })
     .collect()
 }
 
-struct Installation<'a> {
+struct PluginValidator<'a> {
     data_dir: Option<&'a Path>,
     bundled: &'a Path,
     platform: Platform,
-    trust: Trust<'a>,
+    trust: TrustSettings<'a>,
 }
 
-impl Installation<'_> {
-    fn check(&self, name: &str, origin: &Origin) -> io::Result<()> {
+impl PluginValidator<'_> {
+    fn check_loadable(&self, name: &str, origin: &PluginOrigin) -> io::Result<()> {
         let find_bundled = || bundled::find(self.bundled, name, &self.platform);
         match origin {
-            Origin::File(path) => Offer::read(path, Provenance::Path)
+            PluginOrigin::File(path) => OfferedVersion::read(path, FileProvenance::Path)
                 .and_then(|offer| self.check_file(offer.version.artifacts[0].is_precompiled, &offer.files[0]))
                 .map_err(|error| io::Error::other(format!("could not load {}: {error}", path.display()))),
-            Origin::Bundled => find_bundled()?
+            PluginOrigin::Bundled => find_bundled()?
                 .map(drop)
                 .ok_or_else(|| io::Error::other(bundled::not_found_message(self.bundled, name))),
-            Origin::Published | Origin::Digest(_) | Origin::Hub { .. } => match self.check_published(name, origin)? {
-                false if *origin == Origin::Published => find_bundled().map(drop),
-                _ => Ok(()),
-            },
+            PluginOrigin::Published | PluginOrigin::Digest(_) | PluginOrigin::Hub { .. } => {
+                match self.check_published_version(name, origin)? {
+                    false if *origin == PluginOrigin::Published => find_bundled().map(drop),
+                    _ => Ok(()),
+                }
+            }
         }
     }
 
@@ -75,40 +81,46 @@ impl Installation<'_> {
         }
     }
 
-    /// Returns whether the data directory has a published version of the plugin.
-    fn check_published(&self, name: &str, origin: &Origin) -> io::Result<bool> {
+    /// Checks that this binary can load the plugin's published version from the data directory. Returns `Ok(false)` if
+    /// the data directory has no published version.
+    fn check_published_version(&self, name: &str, origin: &PluginOrigin) -> io::Result<bool> {
         let Some(data_dir) = self.data_dir else { return Ok(false) };
         let directory = Directory::new(data_dir);
         let state = directory
             .read_state_without_repair(name)?
             .filter(|state| state.origin == origin_text(origin) && !state.is_removed);
-        if let Some(version) = state.and_then(|state| state.active).filter(Version::is_published) {
+        if let Some(version) = state.and_then(|state| state.active).filter(SavedVersion::is_from_servers) {
             return self.check_version(&version, |digest| directory.read_verified_file(name, digest)).map(|()| true);
         }
-        // Fall back to the download cache. An agent has no saved version if it ran lictor 0.6, or if it could not load
-        // any version of the plugin.
+        // Fall back to the download cache, because no published version is saved. This happens if the agent ran lictor
+        // 0.6, or if it could not load any version of the plugin.
         let cache = PluginDiskCache::new(data_dir);
-        let record = cache.peek_cached_record(name).and_then(|body| PublishedPlugin::read(body.into()).ok());
+        let record = cache.peek_cached_record(name).and_then(|body| PublishedPlugin::decode(body.into()).ok());
         let selected = record.as_ref().and_then(|record| match origin {
-            Origin::Digest(digest) => record.version_by_digest(digest),
+            PluginOrigin::Digest(digest) => record.version_by_digest(digest),
             _ => record.wanted.as_ref(),
         });
         let Some(selected) = selected else { return Ok(false) };
         let Some(file) = cache.peek_cached_file(&selected.digest) else {
-            return if self.platform.compiles { Ok(true) } else { Err(self.missing_variant_error(&selected.digest)) };
+            return if self.platform.compiles {
+                Ok(true)
+            } else {
+                Err(self.no_precompiled_build_error(&selected.digest))
+            };
         };
-        let offer = Offer::of_file(selected.digest, file.clone(), Provenance::Published(selected.signature));
+        let offer =
+            OfferedVersion::from_file(selected.digest, file.clone(), FileProvenance::Published(selected.signature));
         self.check_version(&offer.version, |_| Ok(file)).map(|()| true)
     }
 
     fn check_version(
         &self,
-        version: &Version,
+        version: &SavedVersion,
         read: impl FnOnce(&Digest) -> io::Result<bytes::Bytes>,
     ) -> io::Result<()> {
         let artifact = version.artifacts.iter().find(|artifact| artifact.runs_on_platform(&self.platform));
-        let artifact = artifact.ok_or_else(|| self.missing_variant_error(&version.digest))?;
-        let may_be_native = artifact.authorize(&version.digest, self.trust).map_err(|error| {
+        let artifact = artifact.ok_or_else(|| self.no_precompiled_build_error(&version.digest))?;
+        let may_be_native = artifact.check_trust(&version.digest, self.trust).map_err(|error| {
             io::Error::other(format!(
                 "the saved version {} is not trusted: {}",
                 version.digest,
@@ -117,13 +129,13 @@ impl Installation<'_> {
         })?;
         let file = read(&artifact.digest)?;
         match artifact.provenance {
-            Provenance::Variant(_) => Ok(()),
+            FileProvenance::Variant(_) => Ok(()),
             _ if artifact.is_precompiled && !may_be_native => Err(io::Error::other(agent_wasm::LoadError::Precompiled)),
             _ => self.check_file(artifact.is_precompiled, &file),
         }
     }
 
-    fn missing_variant_error(&self, version: &Digest) -> io::Error {
+    fn no_precompiled_build_error(&self, version: &Digest) -> io::Error {
         io::Error::other(format!("in the data directory, {}", missing_variant_message(version, &self.platform)))
     }
 }

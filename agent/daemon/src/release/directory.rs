@@ -9,12 +9,14 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use agent_core::digest::Digest;
-use agent_core::fleet::release::{Record, ReleaseRef};
+use agent_core::fleet::release::{ReleaseRecord, ReleaseRef};
 use agent_runtime::durable_file;
 use serde::{Deserialize, Serialize};
 
-/// The file names of the release record and its copy. The copy exists because a hub could replay old releases to a node
-/// that has lost its record.
+/// The file names of the release record and its backup copy.
+///
+/// The record tells a node which releases are too old to accept. If the node lost it, a hub could make the node install
+/// an old release again. That is why there is a copy.
 const RECORD_FILES: [&str; 2] = ["record.json", "record-copy.json"];
 
 /// The directory of a node's releases.
@@ -30,26 +32,26 @@ impl ReleaseDirectory {
         &self.0
     }
 
-    pub fn binary(&self, release: &ReleaseRef) -> PathBuf {
+    pub fn binary_path(&self, release: &ReleaseRef) -> PathBuf {
         self.0.join(release.id.hex()).join("lictor")
     }
 
-    pub fn plugins(&self, release: &ReleaseRef) -> PathBuf {
+    pub fn plugins_path(&self, release: &ReleaseRef) -> PathBuf {
         self.0.join(release.id.hex()).join("plugins")
     }
 
-    pub fn fragment(&self, release: &ReleaseRef) -> PathBuf {
+    pub fn config_fragment_path(&self, release: &ReleaseRef) -> PathBuf {
         self.0.join(release.id.hex()).join("config.hcl")
     }
 
-    /// Reads the record, or its copy if the record is damaged.
-    pub fn load_record(&self) -> Record {
+    /// Reads the node's release record, or its copy if the record is damaged.
+    pub fn load_record(&self) -> ReleaseRecord {
         let read = |name: &&str| serde_json::from_slice(&durable_file::read_bounded(&self.0.join(name)).ok()?).ok();
         RECORD_FILES.iter().find_map(read).unwrap_or_default()
     }
 
     /// Replaces the record atomically and durably.
-    pub fn store_record(&self, record: &Record) -> io::Result<()> {
+    pub fn store_record(&self, record: &ReleaseRecord) -> io::Result<()> {
         let ([path, copy], json) = (RECORD_FILES.map(|name| self.0.join(name)), serde_json::to_vec(record)?);
         create_private_directory(&self.0)?;
         durable_file::replace_secret(&path, &json)
@@ -87,13 +89,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_backup_copy_is_loaded_if_the_primary_record_file_is_damaged() {
+    fn a_damaged_release_record_is_loaded_from_its_copy() {
         let data_dir = tempfile::tempdir().unwrap();
         let directory = ReleaseDirectory::in_data_dir(data_dir.path());
-        let record: Record = serde_json::from_str(r#"{"Sequences": {"Agent": 7, "Config": 3}}"#).unwrap();
+        let record: ReleaseRecord = serde_json::from_str(r#"{"Sequences": {"Agent": 7, "Config": 3}}"#).unwrap();
         directory.store_record(&record).unwrap();
         fs::write(directory.path().join(RECORD_FILES[0]), [0; 40]).unwrap();
-        assert_ne!(record, Record::default());
+        assert_ne!(record, ReleaseRecord::default());
         assert_eq!(directory.load_record(), record);
     }
 

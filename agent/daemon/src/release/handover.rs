@@ -12,7 +12,7 @@ use std::process::ExitStatus;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use agent_core::fleet::release::Launch;
+use agent_core::fleet::release::LaunchParameters;
 use agent_runtime::notify::ServiceManager;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
@@ -26,17 +26,17 @@ const HANDOVER_ENV_VAR: &str = "LICTOR_SUPERVISOR";
 /// The exit code with which an agent asks its supervisor for a restart. It is `EX_TEMPFAIL` of `sysexits.h`.
 pub(crate) const RESTART_EXIT_CODE: u8 = 75;
 
-/// The instructions for one agent process.
+/// The instructions that a supervisor passes to an agent process, such as which release to run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Handover {
-    /// The supervisor's process ID. The agent's child processes inherit the environment variable too. They ignore the
-    /// variable, because this ID does not match the ID of their parent.
+    /// The supervisor's process ID. A process accepts the instructions only if this is the ID of its parent. The
+    /// agent's own child processes therefore ignore `HANDOVER_ENV_VAR`, which they inherit.
     parent: u32,
     pub(super) installed_binary: PathBuf,
     pub(super) installed_version: String,
     pub(super) directory: ReleaseDirectory,
-    pub(super) launch: Launch,
+    pub(super) launch: LaunchParameters,
     /// How often the agent must send a heartbeat to the supervisor.
     pub(super) heartbeat_interval: Duration,
     /// Why the supervisor's previous agent process failed, if it did.
@@ -51,35 +51,36 @@ impl Handover {
         CURRENT.get_or_init(|| read().filter(|handover| handover.parent == parent_id())).as_ref()
     }
 
-    /// Returns a handover that describes this process as the installed binary, with no release selected.
-    pub(super) fn of_installed_binary(directory: ReleaseDirectory) -> Handover {
+    /// Returns instructions to run the installed binary, without any release. This process's executable counts as the
+    /// installed binary.
+    pub(super) fn for_installed_binary(directory: ReleaseDirectory) -> Handover {
         Handover {
             parent: 0,
-            // If the executable's path is unknown, use an empty path. The empty path causes an error only if the
-            // installed binary has to be started.
+            // If the executable's path is unknown, use an empty path instead of failing now. A later attempt to start
+            // the installed binary then fails.
             installed_binary: std::env::current_exe().unwrap_or_default(),
             installed_version: VERSION.to_owned(),
             directory,
-            launch: Launch::default(),
+            launch: LaunchParameters::default(),
             heartbeat_interval: Duration::ZERO,
             previous_failure: None,
         }
     }
 
-    /// The configuration fragment of the running release.
-    pub fn fragment(&self) -> Option<PathBuf> {
-        self.launch.selection.config.as_ref().map(|release| self.directory.fragment(release))
+    /// Returns the path of the configuration file (fragment) of the running release, if there is one.
+    pub fn config_fragment_path(&self) -> Option<PathBuf> {
+        self.launch.selection.config.as_ref().map(|release| self.directory.config_fragment_path(release))
     }
 
     /// The directory with the plugins of the running release.
-    pub fn plugins(&self) -> Option<PathBuf> {
-        self.launch.selection.agent.as_ref().map(|release| self.directory.plugins(release))
+    pub fn plugins_path(&self) -> Option<PathBuf> {
+        self.launch.selection.agent.as_ref().map(|release| self.directory.plugins_path(release))
     }
 
-    /// Returns a command that starts the binary selected by `launch`. The binary receives this process's arguments and
-    /// runs in a new process group.
-    pub(super) fn command(&self) -> io::Result<Command> {
-        let released = self.launch.selection.agent.as_ref().map(|release| self.directory.binary(release));
+    /// Returns a command that starts the binary that `self.launch` selects. The binary receives this process's
+    /// arguments and runs in a new process group.
+    pub(super) fn agent_command(&self) -> io::Result<Command> {
+        let released = self.launch.selection.agent.as_ref().map(|release| self.directory.binary_path(release));
         let mut command = Command::new(released.as_ref().unwrap_or(&self.installed_binary));
         let mut arguments = std::env::args_os();
         command.arg0(arguments.next().unwrap_or_else(|| OsString::from("lictor"))).args(arguments);
@@ -89,7 +90,7 @@ impl Handover {
     }
 
     /// Arranges for this process to be killed when its supervisor exits. Returns the connection to the supervisor.
-    pub fn attach(&self) -> io::Result<ServiceManager> {
+    pub fn attach_to_supervisor(&self) -> io::Result<ServiceManager> {
         // An orphaned agent would hold the ports and the data directory, so the next supervisor could not use them.
         set_parent_process_death_signal(Some(Signal::KILL))?;
         if let Some(failure) = &self.previous_failure {

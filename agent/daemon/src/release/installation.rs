@@ -1,4 +1,4 @@
-//! The [`Installation`] of a real agent process.
+//! The [`ReleaseInstaller`] of a real agent process.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::release::{Candidate, Compatibility, Launch, NodeFacts, Record, StageError};
+use agent_core::fleet::release::{
+    AcceptedReleases, LaunchParameters, NodeProperties, ReleaseRecord, StagingError, SupportedDataFormats,
+};
 use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
 use agent_endpoints::Api;
-use agent_endpoints::fleet::release::discard;
+use agent_endpoints::fleet::release::discard_downloads;
 use agent_raft::disk::open::{BASE_FORMAT_VERSION, FORMAT_VERSION};
 use agent_runtime::env::BoxFuture;
 use agent_runtime::task::spawn_blocking;
@@ -17,13 +19,13 @@ use tokio::sync::{Mutex, Notify};
 
 use super::directory::ReleaseDirectory;
 use super::handover::Handover;
-use super::updater::{Installation, UpdateDependencies};
+use super::updater::{ReleaseInstaller, UpdaterDependencies};
 use crate::config::Config;
 
 /// The flavor of this binary.
 const FLAVOR: &str = if cfg!(feature = "compiler") { "full" } else { "edge" };
 
-pub(super) struct DiskInstallation {
+pub(super) struct DiskReleaseInstaller {
     pub handover: Handover,
     pub platform: String,
     /// The value of the `plugin_dir` setting.
@@ -35,18 +37,22 @@ pub(super) struct DiskInstallation {
     restart: Arc<Notify>,
 }
 
-/// Prepares the dependencies of this process's updater, which signals `restart` when the agent must restart. Performs
-/// blocking I/O.
+/// Creates everything that this process needs to run its updater. The updater notifies `restart` when the agent must
+/// restart. Performs blocking I/O.
 ///
 /// # Errors
-/// This binary is running as a trial release, and would write data that the previous version cannot read.
-pub(crate) fn update_dependencies(config: &Config, restart: Arc<Notify>) -> Result<UpdateDependencies, String> {
+/// Fails if this server runs an unconfirmed release whose disk format the previous version cannot read.
+pub(crate) fn prepare_updater(config: &Config, restart: Arc<Notify>) -> Result<UpdaterDependencies, String> {
     let is_permitted = !config.release_keys.is_empty();
     let directory = ReleaseDirectory::in_data_dir(&config.data_dir.clone().unwrap_or_default());
-    let record = if is_permitted { directory.load_record() } else { Record::default() };
-    // If a future version changes the disk layout, that version must replace this check, and must keep writing the old
-    // layout during its trial. Checking the base format is enough: higher formats require a higher feature level, and
-    // the level does not rise during a trial.
+    let record = if is_permitted { directory.load_record() } else { ReleaseRecord::default() };
+    // An unconfirmed release may be rolled back, so the previous version must be able to read the Raft data that this
+    // version writes. Refuse to start if the previous version does not support `BASE_FORMAT_VERSION`. Higher formats do
+    // not matter here. A server uses them only after the feature level rises, which cannot happen before the release is
+    // confirmed.
+    //
+    // A future version with a new disk layout must replace the condition below. That version must also keep writing the
+    // old layout until its release is confirmed.
     if config.server.enabled
         && record.trial.as_ref().is_some_and(|it| it.compatibility.disk_format < BASE_FORMAT_VERSION)
     {
@@ -54,25 +60,25 @@ pub(crate) fn update_dependencies(config: &Config, restart: Arc<Notify>) -> Resu
             "the previous version could not read disk format {BASE_FORMAT_VERSION}: install the package"
         ));
     }
-    let handover = Handover::current().cloned().unwrap_or_else(|| Handover::of_installed_binary(directory));
-    let node = NodeFacts {
+    let handover = Handover::current().cloned().unwrap_or_else(|| Handover::for_installed_binary(directory));
+    let node = NodeProperties {
         site: config.identity.datacenter.clone(),
         is_server: config.server.enabled,
         platform: format!("{}-{FLAVOR}", std::env::consts::ARCH),
         configured_keys: config.release_keys.clone(),
         installed_version: handover.installed_version.clone(),
-        compatibility: Compatibility { level: HIGHEST_SUPPORTED_LEVEL, disk_format: FORMAT_VERSION },
+        compatibility: SupportedDataFormats { level: HIGHEST_SUPPORTED_LEVEL, disk_format: FORMAT_VERSION },
     };
-    let launch: Launch = handover.launch.clone();
+    let launch: LaunchParameters = handover.launch.clone();
     let (platform, installed_plugins) = (node.platform.clone(), config.plugins.directory.clone());
     let installation =
-        DiskInstallation { handover, platform, installed_plugins, is_permitted, lock: Arc::default(), restart };
-    Ok(UpdateDependencies { installation: Arc::new(installation), node, launch, record })
+        DiskReleaseInstaller { handover, platform, installed_plugins, is_permitted, lock: Arc::default(), restart };
+    Ok(UpdaterDependencies { installation: Arc::new(installation), node, launch, record })
 }
 
-impl DiskInstallation {
+impl DiskReleaseInstaller {
     /// Runs a file operation on a blocking thread, after all earlier operations have finished.
-    pub async fn on_disk<T: Send + 'static>(
+    pub async fn run_file_operation<T: Send + 'static>(
         &self,
         work: impl FnOnce(&ReleaseDirectory) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -81,21 +87,21 @@ impl DiskInstallation {
     }
 }
 
-impl Installation for DiskInstallation {
+impl ReleaseInstaller for DiskReleaseInstaller {
     fn stage<'a>(
         &'a self,
         api: &'a Arc<Api>,
-        candidate: &'a Candidate,
+        candidate: &'a AcceptedReleases,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<(), StageError>> {
+    ) -> BoxFuture<'a, Result<(), StagingError>> {
         Box::pin(async move {
             self.install_files(api, candidate).await?;
-            self.validate_with_selected_binary(&candidate.selection, timeout).await
+            self.run_config_validation(&candidate.selection, timeout).await
         })
     }
 
-    fn store(&self, record: Record) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(self.on_disk(move |directory| directory.store_record(&record)))
+    fn store(&self, record: ReleaseRecord) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(self.run_file_operation(move |directory| directory.store_record(&record)))
     }
 
     fn keep_only<'a>(&'a self, api: &'a Arc<Api>, releases: Vec<Digest>) -> BoxFuture<'a, ()> {
@@ -103,8 +109,8 @@ impl Installation for DiskInstallation {
             if !self.is_permitted {
                 return;
             }
-            discard(api).await;
-            if let Err(error) = self.on_disk(move |directory| directory.keep_only(&releases)).await {
+            discard_downloads(api).await;
+            if let Err(error) = self.run_file_operation(move |directory| directory.keep_only(&releases)).await {
                 tracing::warn!(%error, "release: could not delete the files of an unused release");
             }
         })

@@ -19,9 +19,9 @@ mod staging;
 pub(crate) mod supervisor;
 mod updater;
 
-pub(crate) use installation::update_dependencies;
+pub(crate) use installation::prepare_updater;
 pub(crate) use updater::run_updater;
-pub use updater::{Installation, UpdateDependencies};
+pub use updater::{ReleaseInstaller, UpdaterDependencies};
 
 /// The version of this binary.
 const VERSION: &str = env!("CARGO_PKG_VERSION");

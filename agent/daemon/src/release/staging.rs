@@ -15,18 +15,20 @@ use std::time::Duration;
 
 use agent_compat::duration::format_ms;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{Candidate, Launch, Package, ReleaseFile, Selection, StageError};
+use agent_core::fleet::release::{
+    AcceptedReleases, LaunchParameters, Package, ReleaseFile, SelectedReleases, StagingError,
+};
 use agent_endpoints::Api;
-use agent_endpoints::fleet::release::{DownloadError, discard, download, stored_bytes};
+use agent_endpoints::fleet::release::{DownloadError, discard_downloads, download, downloaded_byte_count};
 use agent_runtime::disk_space::available_bytes;
 use agent_runtime::process_group::ProcessGroup;
-use agent_runtime::release_files::measure;
+use agent_runtime::release_files::compute_blob_ref;
 use rustix::io::Errno;
 use tokio::io::AsyncReadExt;
 
 use super::directory::create_private_directory;
 use super::handover::{Handover, describe_exit, describe_spawn_error};
-use super::installation::DiskInstallation;
+use super::installation::DiskReleaseInstaller;
 use crate::release_package::unpack;
 
 /// The disk space that an update must leave free for the agent's own data.
@@ -36,134 +38,139 @@ const FREE_DISK_BYTES_MIN: u64 = 16 << 20;
 const VALIDATION_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How much of a failed validation's output is reported.
-const OUTPUT_BYTES_MAX: u64 = 1024;
+const VALIDATION_OUTPUT_BYTES_MAX: u64 = 1024;
 
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// A file that is not installed yet.
-struct MissingFile {
+struct FileToInstall {
     path: PathBuf,
     content: BlobRef,
-    /// The package to download, or `None` if `local` already has the complete content.
+    /// The package to download. `None` if the content can be copied from the file in `local`.
     package: Option<Package>,
-    /// The file to copy, or the base of a delta.
+    /// An existing file on this node to build the new file from. Without `package`, this file is copied. With a delta
+    /// package, it is the base of the delta.
     local: Option<PathBuf>,
 }
 
 /// Classifies an I/O error during staging. Each package is verified before it is decoded, so an invalid-data error
 /// means that the release itself is unusable.
-fn stage_error(error: io::Error) -> StageError {
+fn to_stage_error(error: io::Error) -> StagingError {
     use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof, Unsupported};
     match error.kind() {
         InvalidData | InvalidInput | UnexpectedEof | Unsupported => {
-            StageError::Unusable(format!("could not be unpacked: {error}"))
+            StagingError::Unusable(format!("could not be unpacked: {error}"))
         }
-        _ => StageError::Shortage(error.to_string()),
+        _ => StagingError::Shortage(error.to_string()),
     }
 }
 
-impl DiskInstallation {
-    pub(super) async fn install_files(&self, api: &Arc<Api>, candidate: &Candidate) -> Result<(), StageError> {
-        let wanted = self.files_of(candidate);
+impl DiskReleaseInstaller {
+    pub(super) async fn install_files(&self, api: &Arc<Api>, candidate: &AcceptedReleases) -> Result<(), StagingError> {
+        let wanted = self.list_release_files(candidate);
         let plugin_directories: Vec<_> =
-            self.handover.plugins().into_iter().chain([self.installed_plugins.clone()]).collect();
+            self.handover.plugins_path().into_iter().chain([self.installed_plugins.clone()]).collect();
         let binaries = [PathBuf::from("/proc/self/exe"), self.handover.installed_binary.clone()];
-        let survey = self.on_disk(move |directory| {
+        let survey = self.run_file_operation(move |directory| {
             let plugins = plugin_directories.iter().flat_map(fs::read_dir).flatten().flatten();
             let local: Vec<PathBuf> = binaries.into_iter().chain(plugins.map(|entry| entry.path())).collect();
             create_private_directory(directory.path())?;
             Ok((find_missing_files(wanted, &local)?, available_bytes(directory.path())?))
         });
-        let (missing, available) = survey.await.map_err(stage_error)?;
+        let (missing, available) = survey.await.map_err(to_stage_error)?;
         let mut download_bytes = 0;
         for Package { blob, .. } in missing.iter().filter_map(|file| file.package) {
-            download_bytes += blob.size.saturating_sub(stored_bytes(api, blob).await);
+            download_bytes += blob.size.saturating_sub(downloaded_byte_count(api, blob).await);
         }
         let needed = download_bytes + missing.iter().map(|file| file.content.size).sum::<u64>();
         if needed > 0 && needed + FREE_DISK_BYTES_MIN > available {
             let (needed, available) = ((needed + FREE_DISK_BYTES_MIN).div_ceil(1 << 20), available >> 20);
-            return Err(StageError::Shortage(format!(
+            return Err(StagingError::Shortage(format!(
                 "the data directory needs {needed} MiB free, and has {available} MiB"
             )));
         }
         if download_bytes > 0 {
-            tracing::info!(bytes = download_bytes, "release: downloading {}", candidate.selection.title());
+            tracing::info!(bytes = download_bytes, "release: downloading {}", candidate.selection.description());
         }
         for file in missing {
             let package = match file.package {
                 Some(Package { blob, .. }) => Some(download(api, blob).await.map_err(|error| match error {
-                    DownloadError::Interrupted(cause) => StageError::Interrupted(cause),
-                    DownloadError::Disk(cause) => StageError::Shortage(cause),
+                    DownloadError::Interrupted(cause) => StagingError::Interrupted(cause),
+                    DownloadError::Disk(cause) => StagingError::Shortage(cause),
                 })?),
                 None => None,
             };
-            self.on_disk(move |_| file.install(package.as_deref())).await.map_err(stage_error)?;
+            self.run_file_operation(move |_| file.install(package.as_deref())).await.map_err(to_stage_error)?;
         }
-        discard(api).await;
+        discard_downloads(api).await;
         Ok(())
     }
 
     /// Returns the files of the assigned releases, each with its destination path.
-    fn files_of(&self, Candidate { selection, manifests }: &Candidate) -> Vec<(PathBuf, ReleaseFile)> {
+    fn list_release_files(
+        &self,
+        AcceptedReleases { selection, manifests }: &AcceptedReleases,
+    ) -> Vec<(PathBuf, ReleaseFile)> {
         let (directory, mut files) = (&self.handover.directory, Vec::new());
         let build = manifests.agent.as_ref().and_then(|manifest| manifest.builds.get(&self.platform));
         if let Some((release, build)) = selection.agent.as_ref().zip(build) {
-            files.push((directory.binary(release), build.binary.clone()));
-            files
-                .extend(build.plugins.iter().map(|(name, file)| (directory.plugins(release).join(name), file.clone())));
+            files.push((directory.binary_path(release), build.binary.clone()));
+            files.extend(
+                build.plugins.iter().map(|(name, file)| (directory.plugins_path(release).join(name), file.clone())),
+            );
         }
         let fragment = manifests.config.as_ref().and_then(|manifest| manifest.config.clone());
-        files.extend(selection.config.as_ref().map(|release| directory.fragment(release)).zip(fragment));
+        files.extend(selection.config.as_ref().map(|release| directory.config_fragment_path(release)).zip(fragment));
         files
     }
 
-    /// Runs the selected binary with `-validate`, to check the configuration together with the selected config
-    /// fragment. Most bad releases fail this check, before the agent is restarted.
-    pub(super) async fn validate_with_selected_binary(
+    /// Runs the binary of `selection` with `-validate`, to check the node's configuration together with the config
+    /// fragment of `selection`. Most bad releases fail this check, before the agent is restarted.
+    pub(super) async fn run_config_validation(
         &self,
-        selection: &Selection,
+        selection: &SelectedReleases,
         timeout: Duration,
-    ) -> Result<(), StageError> {
+    ) -> Result<(), StagingError> {
         let mut handover: Handover = self.handover.clone();
-        handover.launch = Launch { selection: selection.clone(), ..Launch::default() };
-        let mut command = handover.command().map_err(stage_error)?;
+        handover.launch = LaunchParameters { selection: selection.clone(), ..LaunchParameters::default() };
+        let mut command = handover.agent_command().map_err(to_stage_error)?;
         let spawned =
             command.arg("-validate").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
         let mut child = spawned.map_err(|error| match Errno::from_io_error(&error) {
-            Some(Errno::AGAIN | Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::TXTBSY) => stage_error(error),
-            _ => StageError::Unusable(describe_spawn_error(&error)),
+            Some(Errno::AGAIN | Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::TXTBSY) => to_stage_error(error),
+            _ => StagingError::Unusable(describe_spawn_error(&error)),
         })?;
         let (_group, mut output, limit) = (ProcessGroup::led_by(&child), Vec::new(), timeout.min(VALIDATION_TIME_MAX));
         let validation = async {
             if let Some(mut errors) = child.stderr.take() {
-                (&mut errors).take(OUTPUT_BYTES_MAX).read_to_end(&mut output).await?;
+                (&mut errors).take(VALIDATION_OUTPUT_BYTES_MAX).read_to_end(&mut output).await?;
                 tokio::io::copy(&mut errors, &mut tokio::io::sink()).await?;
             }
             child.wait().await
         };
         let Ok(status) = tokio::time::timeout(limit, validation).await else {
-            return Err(StageError::Unusable(format!("hung for {}", format_ms(limit.as_secs() * 1000))));
+            return Err(StagingError::Unusable(format!("hung for {}", format_ms(limit.as_secs() * 1000))));
         };
-        let status = status.map_err(stage_error)?;
+        let status = status.map_err(to_stage_error)?;
         if status.success() {
             return Ok(());
         }
         // The output can quote the node's own configuration, so write it only to the node's log and omit it from the
         // error.
         tracing::warn!(output = ?String::from_utf8_lossy(&output), "release: the new agent rejects the configuration");
-        Err(StageError::Unusable(format!("{} when it validated the configuration", describe_exit(status))))
+        Err(StagingError::Unusable(format!("{} when it validated the configuration", describe_exit(status))))
     }
 }
 
-fn find_missing_files(wanted: Vec<(PathBuf, ReleaseFile)>, local: &[PathBuf]) -> io::Result<Vec<MissingFile>> {
+fn find_missing_files(wanted: Vec<(PathBuf, ReleaseFile)>, local: &[PathBuf]) -> io::Result<Vec<FileToInstall>> {
     let find = |content: &BlobRef| local.iter().find(|path| has_content(path, content)).cloned();
     let plan = |(path, file): (PathBuf, ReleaseFile)| {
         if let Some(copy) = find(&file.content) {
-            return Ok(MissingFile { path, content: file.content, package: None, local: Some(copy) });
+            return Ok(FileToInstall { path, content: file.content, package: None, local: Some(copy) });
         }
         let unsupported = || io::Error::new(io::ErrorKind::Unsupported, "this version knows none of its encodings");
         let package = file.smallest_package(|base| find(base).is_some()).ok_or_else(unsupported)?;
-        Ok(MissingFile {
+        Ok(FileToInstall {
             path,
             content: file.content,
             package: Some(package),
@@ -175,10 +182,10 @@ fn find_missing_files(wanted: Vec<(PathBuf, ReleaseFile)>, local: &[PathBuf]) ->
 
 fn has_content(path: &Path, content: &BlobRef) -> bool {
     fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() == content.size)
-        && File::open(path).and_then(measure).is_ok_and(|found| found == *content)
+        && File::open(path).and_then(compute_blob_ref).is_ok_and(|found| found == *content)
 }
 
-impl MissingFile {
+impl FileToInstall {
     /// Writes the file from its downloaded `package`, or from its local copy.
     fn install(&self, package: Option<&Path>) -> io::Result<()> {
         let directory = self.path.parent().expect("a file of a release is in a directory");

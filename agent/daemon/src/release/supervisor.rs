@@ -11,8 +11,8 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use agent_compat::duration::format_ms;
-use agent_core::fleet::release::{Exit, FailureCause, LaunchMode, Record, Supervisor};
-use agent_runtime::notify::{ServiceManager, State};
+use agent_core::fleet::release::{AgentExit, LaunchMode, ReleaseRecord, Supervisor, UpdateFailureCause};
+use agent_runtime::notify::{ServiceManager, ServiceState};
 use agent_runtime::process_group::ProcessGroup;
 use rustix::net::{RecvFlags, recv};
 use rustix::process::{Pid, Signal, kill_process};
@@ -29,26 +29,29 @@ use crate::config::Config;
 /// The delay before a failed agent is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The number of heartbeats that the agent sends within the silence limit, which is how long the agent may send nothing
+/// The number of heartbeats that the agent sends within the hang timeout, which is how long the agent may send nothing
 /// before the supervisor kills it.
-const HEARTBEATS_PER_SILENCE_LIMIT: u32 = 4;
+const HEARTBEATS_PER_HANG_TIMEOUT: u32 = 4;
 
-/// Indicates that the node has a release, so this process must run as the supervisor instead of as the agent.
-pub(crate) struct Supervision(ReleaseDirectory);
+/// Runs this process as the supervisor instead of as the agent. A supervisor is needed only if the node has a release
+/// to run, confirmed or not.
+pub(crate) struct SupervisorLauncher(ReleaseDirectory);
 
-impl Supervision {
-    /// Returns `None` if this process should run as the agent. The process always runs as the agent if
-    /// `fleet.release_keys` is not set, so removing that setting reverts a node to its installed version. Performs
+impl SupervisorLauncher {
+    /// Decides whether this process must run as the supervisor. Returns `None` if it should run as the agent. Performs
     /// blocking I/O.
-    pub fn if_needed(config: &Config) -> Option<Supervision> {
+    ///
+    /// The process always runs as the agent if `fleet.release_keys` is not set, so removing that setting reverts a node
+    /// to its installed version.
+    pub fn new_if_needed(config: &Config) -> Option<SupervisorLauncher> {
         let is_permitted = !config.release_keys.is_empty() && Handover::current().is_none();
         let directory = ReleaseDirectory::in_data_dir(config.data_dir.as_deref().filter(|_| is_permitted)?);
-        (!directory.load_record().is_unused()).then_some(Supervision(directory))
+        (!directory.load_record().has_no_releases()).then_some(SupervisorLauncher(directory))
     }
 
     /// Supervises until the agent stops, and returns the agent's exit code.
     pub fn run(self) -> Result<u8, String> {
-        let Supervision(directory) = self;
+        let SupervisorLauncher(directory) = self;
         let lock = File::open(directory.path()).map_err(|error| format!("could not open the releases: {error}"))?;
         if lock.try_lock().is_err() {
             return Err(format!("another agent is using {}: stop it first", directory.path().display()));
@@ -57,17 +60,17 @@ impl Supervision {
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?.block_on(async {
             let manager = ServiceManager::from_environment()?;
             let (beats, signals) = (manager.watchdog_interval(), Signals::listen().map_err(failed)?);
-            let handover = Handover::of_installed_binary(directory);
+            let handover = Handover::for_installed_binary(directory);
             Ok(SupervisorLoop { rules: Supervisor::new(VERSION), handover, manager, beats, signals }.run().await)
         })
     }
 }
 
 /// How one agent process ended.
-enum Outcome {
+enum AgentOutcome {
     /// The agent has stopped on request, with this exit code.
     Stopped(u8),
-    Exited(Exit),
+    Exited(AgentExit),
 }
 
 /// What the supervisor knows about the running agent.
@@ -76,16 +79,16 @@ struct AgentProcess {
     notifications: UnixDatagram,
     started: Instant,
     last_notified: Instant,
-    /// The last notification other than a heartbeat.
-    state: Option<State>,
+    /// The last `sd_notify` state that the agent sent, not counting heartbeats.
+    state: Option<ServiceState>,
     is_asked_to_stop: bool,
     /// Whether a reload is deferred until the agent is ready. `SIGHUP` would kill an agent that has not installed its
     /// signal handler yet.
     has_pending_reload: bool,
 }
 
-enum Event {
-    Notified(Option<State>),
+enum SupervisorEvent {
+    Notified(Option<ServiceState>),
     Signaled(Signal),
     Exited(io::Result<ExitStatus>),
     Beat,
@@ -104,20 +107,21 @@ impl SupervisorLoop {
     async fn run(mut self) -> u8 {
         let mut record = self.handover.directory.load_record();
         loop {
-            self.choose_launch(&mut record);
+            self.prepare_next_launch(&mut record);
             let started = Instant::now();
             let exit = match self.run_agent(&record).await {
-                Outcome::Stopped(code) => return code,
-                Outcome::Exited(exit) => exit,
+                AgentOutcome::Stopped(code) => return code,
+                AgentOutcome::Exited(exit) => exit,
             };
             record = self.handover.directory.load_record();
             let may_continue = self.rules.record_exit(&mut record, &self.handover.launch, &exit, started.elapsed());
             self.handover.previous_failure = None;
-            let Exit::Failed(reason) = exit else { continue };
-            let title = self.handover.launch.selection.title();
+            let AgentExit::Failed(reason) = exit else { continue };
+            let title = self.handover.launch.selection.description();
             eprintln!("==> {title} {reason}");
             self.handover.previous_failure = Some(format!("{reason} while it ran {title}"));
-            // Store the failure immediately, so that a stop or a power cut before the restart cannot lose it.
+            // Store the record of the agent's failure immediately, so that a stop or a power cut before the restart
+            // cannot lose it.
             self.store_if_changed(&mut record);
             if !may_continue || !self.wait_before_restart().await {
                 return 1;
@@ -125,27 +129,33 @@ impl SupervisorLoop {
         }
     }
 
-    fn choose_launch(&mut self, record: &mut Record) {
+    fn prepare_next_launch(&mut self, record: &mut ReleaseRecord) {
         self.handover.launch = self.rules.next_launch(record);
         if !self.store_if_changed(record) {
             self.handover.launch = self.rules.next_launch(record);
         }
-        self.handover.heartbeat_interval = Supervisor::silence_limit(record, true) / HEARTBEATS_PER_SILENCE_LIMIT;
+        self.handover.heartbeat_interval = Supervisor::hang_timeout(record, true) / HEARTBEATS_PER_HANG_TIMEOUT;
         // Report readiness before the agent has started, so that the service manager's start timeout does not apply.
         // The supervisor enforces its own timeout for this start.
         if self.handover.launch.mode == LaunchMode::Trial || self.handover.previous_failure.is_some() {
-            self.manager.notify_state(State::Ready);
+            self.manager.notify_state(ServiceState::Ready);
         }
     }
 
-    /// Stores `record` if it has changed. If the write fails, marks the record's trial as failed and returns `false`.
-    fn store_if_changed(&self, record: &mut Record) -> bool {
+    /// Stores `record` if it has changed. Returns `false` if the write fails.
+    ///
+    /// An unconfirmed release must not start without a stored record. A failed write therefore marks such a release as
+    /// failed in `record`.
+    fn store_if_changed(&self, record: &mut ReleaseRecord) -> bool {
         let directory = &self.handover.directory;
         if *record != directory.load_record()
             && let Err(error) = directory.store_record(record)
         {
             eprintln!("==> could not store the state of the releases, so only a confirmed release can run: {error}");
-            record.fail_trial(FailureCause::Uncertain, "was not started, because the data directory was not writable");
+            record.mark_trial_failed(
+                UpdateFailureCause::Uncertain,
+                "was not started, because the data directory was not writable",
+            );
             return false;
         }
         true
@@ -160,39 +170,44 @@ impl SupervisorLoop {
         }
     }
 
-    async fn run_agent(&mut self, record: &Record) -> Outcome {
+    async fn run_agent(&mut self, record: &ReleaseRecord) -> AgentOutcome {
         let mut agent = match AgentProcess::start(&self.handover) {
             Ok(agent) => agent,
-            Err(error) => return Outcome::Exited(Exit::Failed(describe_spawn_error(&error))),
+            Err(error) => return AgentOutcome::Exited(AgentExit::Failed(describe_spawn_error(&error))),
         };
         let (mut record, mut message, mut kill_reason) = (record.clone(), [0; 64], None);
         loop {
-            let (kill_at, _) = agent.deadline(&record);
+            let (kill_at, _) = agent.kill_deadline(&record);
             let event = tokio::select! {
                 biased;
-                Ok(length) = agent.notifications.recv(&mut message) => Event::Notified(State::parse(&message[..length])),
-                signal = self.signals.next() => Event::Signaled(signal),
-                status = agent.child.wait() => Event::Exited(status),
-                () = watchdog_tick(&mut self.beats) => Event::Beat,
-                () = sleep_until(kill_at), if kill_reason.is_none() => Event::Deadline,
+                Ok(length) = agent.notifications.recv(&mut message) => SupervisorEvent::Notified(ServiceState::parse(&message[..length])),
+                signal = self.signals.next() => SupervisorEvent::Signaled(signal),
+                status = agent.child.wait() => SupervisorEvent::Exited(status),
+                () = watchdog_tick(&mut self.beats) => SupervisorEvent::Beat,
+                () = sleep_until(kill_at), if kill_reason.is_none() => SupervisorEvent::Deadline,
             };
             match event {
-                Event::Notified(state) => state.into_iter().for_each(|state| agent.note(state, &self.manager)),
-                Event::Signaled(signal) => agent.forward(signal),
-                Event::Exited(status) => {
-                    // Drain the socket directly, because tokio may not have noticed the agent's last notifications yet.
+                SupervisorEvent::Notified(state) => {
+                    state.into_iter().for_each(|state| agent.handle_notification(state, &self.manager))
+                }
+                SupervisorEvent::Signaled(signal) => agent.forward(signal),
+                SupervisorEvent::Exited(status) => {
+                    // Read the remaining notifications with a non-blocking system call, because tokio may not have
+                    // noticed yet that the socket is readable.
                     while let Ok((length, _)) = recv(&agent.notifications, &mut message[..], RecvFlags::DONTWAIT) {
-                        State::parse(&message[..length]).into_iter().for_each(|state| agent.note(state, &self.manager));
+                        ServiceState::parse(&message[..length])
+                            .into_iter()
+                            .for_each(|state| agent.handle_notification(state, &self.manager));
                     }
                     return agent.outcome(status, kill_reason);
                 }
-                Event::Beat => self.manager.notify_state(State::Beat),
-                Event::Deadline => {
-                    // Reload the record, because the agent may have marked its trial as proven or confirmed since the
-                    // record was last read.
+                SupervisorEvent::Beat => self.manager.notify_state(ServiceState::Beat),
+                SupervisorEvent::Deadline => {
+                    // Reload the release record before killing the agent. Since the last read, the agent may have
+                    // recorded that its new release has reached the hub or is confirmed.
                     record = self.handover.directory.load_record();
                     record.trial.take_if(|trial| trial.selection != self.handover.launch.selection);
-                    let (at, reason) = agent.deadline(&record);
+                    let (at, reason) = agent.kill_deadline(&record);
                     if at <= Instant::now() {
                         drop(ProcessGroup::led_by(&agent.child));
                         kill_reason = Some(reason);
@@ -206,7 +221,7 @@ impl SupervisorLoop {
 impl AgentProcess {
     fn start(handover: &Handover) -> io::Result<AgentProcess> {
         let (notifications, agents_end) = UnixDatagram::pair()?;
-        let child = handover.command()?.stdin(OwnedFd::from(agents_end.into_std()?)).spawn()?;
+        let child = handover.agent_command()?.stdin(OwnedFd::from(agents_end.into_std()?)).spawn()?;
         let now = Instant::now();
         let (state, is_asked_to_stop, has_pending_reload) = (None, false, false);
         Ok(AgentProcess {
@@ -221,10 +236,10 @@ impl AgentProcess {
     }
 
     /// Returns the deadline for killing the agent, and the reason to report if that deadline passes.
-    fn deadline(&self, record: &Record) -> (Instant, String) {
+    fn kill_deadline(&self, record: &ReleaseRecord) -> (Instant, String) {
         let text = |limit: Duration| format_ms(limit.as_secs() * 1000);
-        let silence = Supervisor::silence_limit(record, self.state == Some(State::Ready));
-        match Supervisor::proof_limit(record) {
+        let silence = Supervisor::hang_timeout(record, self.state == Some(ServiceState::Ready));
+        match Supervisor::hub_contact_timeout(record) {
             Some(limit) if self.started + limit < self.last_notified + silence => {
                 (self.started + limit, format!("did not reach the hub for {}", text(limit)))
             }
@@ -232,20 +247,20 @@ impl AgentProcess {
         }
     }
 
-    fn note(&mut self, state: State, manager: &ServiceManager) {
+    fn handle_notification(&mut self, state: ServiceState, manager: &ServiceManager) {
         self.last_notified = Instant::now();
-        if state != State::Beat {
+        if state != ServiceState::Beat {
             self.state = Some(state);
             manager.notify_state(state);
         }
-        if state == State::Ready && std::mem::take(&mut self.has_pending_reload) {
+        if state == ServiceState::Ready && std::mem::take(&mut self.has_pending_reload) {
             self.forward(Signal::HUP);
         }
     }
 
     fn forward(&mut self, signal: Signal) {
         self.is_asked_to_stop |= signal != Signal::HUP;
-        if signal == Signal::HUP && self.state != Some(State::Ready) {
+        if signal == Signal::HUP && self.state != Some(ServiceState::Ready) {
             self.has_pending_reload = true;
         } else if let Some(id) = self.child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
             // This fails only if the agent has just exited.
@@ -253,18 +268,18 @@ impl AgentProcess {
         }
     }
 
-    fn outcome(&self, status: io::Result<ExitStatus>, kill_reason: Option<String>) -> Outcome {
+    fn outcome(&self, status: io::Result<ExitStatus>, kill_reason: Option<String>) -> AgentOutcome {
         let code = status.as_ref().ok().and_then(ExitStatus::code);
-        if self.is_asked_to_stop || self.state == Some(State::Stopping) {
-            return Outcome::Stopped(u8::from(code != Some(0)));
+        if self.is_asked_to_stop || self.state == Some(ServiceState::Stopping) {
+            return AgentOutcome::Stopped(u8::from(code != Some(0)));
         }
-        Outcome::Exited(match (kill_reason, status) {
-            (Some(reason), _) => Exit::Failed(reason),
-            (None, _) if code == Some(RESTART_EXIT_CODE.into()) && self.state == Some(State::Reloading) => {
-                Exit::Restart
+        AgentOutcome::Exited(match (kill_reason, status) {
+            (Some(reason), _) => AgentExit::Failed(reason),
+            (None, _) if code == Some(RESTART_EXIT_CODE.into()) && self.state == Some(ServiceState::Reloading) => {
+                AgentExit::Restart
             }
-            (None, Ok(status)) => Exit::Failed(describe_exit(status)),
-            (None, Err(error)) => Exit::Failed(format!("was lost: {error}")),
+            (None, Ok(status)) => AgentExit::Failed(describe_exit(status)),
+            (None, Err(error)) => AgentExit::Failed(format!("was lost: {error}")),
         })
     }
 }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use agent_cluster::gossip::{MemberIdentity, roster};
 use agent_core::digest::Digest;
 use agent_core::fleet::release::{
-    Action, Assignment, Candidate, Launch, NodeFacts, Record, StageError, TurnDecision, TurnQueue, TurnResult, Updater,
-    end_turn_ops,
+    AcceptedReleases, LaunchParameters, NodeProperties, ReleaseAssignment, ReleaseRecord, RestartCoordinator,
+    RestartDecision, RestartLockResult, StagingError, UpdateAction, Updater, ops_to_free_restart_lock,
 };
-use agent_core::leader::reconcile::Presence;
+use agent_core::leader::reconcile::GossipPresence;
 use agent_core::level::Level;
 use agent_endpoints::fleet::release::contact_hub;
 use agent_endpoints::{Api, ServerApi};
@@ -21,47 +21,50 @@ use tokio::sync::watch;
 use tokio::time::sleep_until;
 
 /// The updater's access to a node's files and agent process. The simulator has its own implementation.
-pub trait Installation: Send + Sync {
-    /// Installs the candidate's files, and checks within `timeout` that they can run. Must be cancel-safe.
+pub trait ReleaseInstaller: Send + Sync {
+    /// Installs the files of the releases in `candidate`, and checks within `timeout` that they can run. Must be
+    /// cancel-safe.
     fn stage<'a>(
         &'a self,
         api: &'a Arc<Api>,
-        candidate: &'a Candidate,
+        candidate: &'a AcceptedReleases,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<(), StageError>>;
+    ) -> BoxFuture<'a, Result<(), StagingError>>;
 
     /// Replaces the record atomically and durably.
-    fn store(&self, record: Record) -> BoxFuture<'_, io::Result<()>>;
+    fn store(&self, record: ReleaseRecord) -> BoxFuture<'_, io::Result<()>>;
 
     /// Deletes the files of every release that is not in `releases`.
     fn keep_only<'a>(&'a self, api: &'a Arc<Api>, releases: Vec<Digest>) -> BoxFuture<'a, ()>;
 
-    /// Stops the agent without leaving the cluster, and restarts it with the releases that the stored record selects.
+    /// Stops the agent without leaving the cluster, and restarts it. The stored release record determines which binary
+    /// and config fragment run next.
     fn restart(&self);
 }
 
 /// The dependencies and initial state of an agent process's updater.
-pub struct UpdateDependencies {
-    /// The node's files and process.
-    pub installation: Arc<dyn Installation>,
+pub struct UpdaterDependencies {
+    /// The interface for installing release files, storing the release record and restarting the agent.
+    pub installation: Arc<dyn ReleaseInstaller>,
     /// What the node knows about itself.
-    pub node: NodeFacts,
-    /// The releases that this process runs.
-    pub launch: Launch,
-    /// The stored record.
-    pub record: Record,
+    pub node: NodeProperties,
+    /// The binary and the config fragment that this process was started with, and why they were selected.
+    pub launch: LaunchParameters,
+    /// The node's release record, as read from disk.
+    pub record: ReleaseRecord,
 }
 
-impl UpdateDependencies {
-    /// Adds the running releases to the agent's gossip identity. During a trial, the agent advertises only the feature
-    /// level of its previous version, so that the datacenter's feature level does not rise.
-    pub(crate) fn describe(&self, identity: &mut MemberIdentity) {
+impl UpdaterDependencies {
+    /// Sets the release name and the feature level in the agent's gossip identity. While a release is unconfirmed, the
+    /// agent advertises only the feature level of its previous version, so that the datacenter's feature level does not
+    /// rise.
+    pub(crate) fn update_gossip_identity(&self, identity: &mut MemberIdentity) {
         identity.release = self.launch.selection.name();
         identity.level = advertised_feature_level(&self.node, &self.record);
     }
 }
 
-fn advertised_feature_level(node: &NodeFacts, record: &Record) -> Level {
+fn advertised_feature_level(node: &NodeProperties, record: &ReleaseRecord) -> Level {
     let previous = record.trial.as_ref().map(|trial| trial.compatibility.level);
     previous.unwrap_or(Level::MAX).min(node.compatibility.level)
 }
@@ -69,88 +72,89 @@ fn advertised_feature_level(node: &NodeFacts, record: &Record) -> Level {
 /// Watches `assignments` and applies each new assignment to the node. Runs until the future is dropped.
 pub(crate) async fn run_updater(
     api: Arc<Api>,
-    deps: UpdateDependencies,
+    deps: UpdaterDependencies,
     identity: MemberIdentity,
-    mut assignments: watch::Receiver<Option<Assignment>>,
+    mut assignments: watch::Receiver<Option<ReleaseAssignment>>,
 ) {
-    let UpdateDependencies { installation, node, launch, record } = deps;
+    let UpdaterDependencies { installation, node, launch, record } = deps;
     let updater = Updater::new(node.clone(), launch, record, api.env.now());
-    let mut task = UpdaterTask { api, installation, node, identity, updater, turns: TurnQueue::default(), kept: None };
+    let mut task =
+        UpdaterTask { api, installation, node, identity, updater, turns: RestartCoordinator::default(), kept: None };
     let (mut assigned, mut was_waiting) = (None, false);
     loop {
         let latest = assignments.borrow_and_update().clone();
         if let Some(assignment) = latest.filter(|latest| assigned.as_ref() != Some(latest)) {
-            task.updater.assign(assigned.insert(assignment).clone(), task.api.env.now());
+            task.updater.set_assignment(assigned.insert(assignment).clone(), task.api.env.now());
         }
         let action = task.updater.step(task.api.env.now());
         task.publish_status();
-        let is_waiting = task.updater.waits_for_window(task.api.env.now());
+        let is_waiting = task.updater.waits_for_maintenance_window(task.api.env.now());
         if !std::mem::replace(&mut was_waiting, is_waiting) && is_waiting {
             tracing::info!("release: waiting for the maintenance window to restart");
         }
-        let is_interruptible = matches!(action, Action::Wait(_) | Action::Stage(_));
+        let is_interruptible = matches!(action, UpdateAction::Wait(_) | UpdateAction::Stage(_));
         tokio::select! {
             biased;
             Ok(()) = assignments.changed(), if is_interruptible => {}
-            () = Box::pin(task.perform(action, assigned.as_ref())) => {}
+            () = Box::pin(task.perform_action(action, assigned.as_ref())) => {}
         }
     }
 }
 
 struct UpdaterTask {
     api: Arc<Api>,
-    installation: Arc<dyn Installation>,
-    node: NodeFacts,
+    installation: Arc<dyn ReleaseInstaller>,
+    node: NodeProperties,
     identity: MemberIdentity,
     updater: Updater,
-    turns: TurnQueue,
+    turns: RestartCoordinator,
     /// The releases that the last cleanup preserved.
     kept: Option<Vec<Digest>>,
 }
 
 impl UpdaterTask {
-    async fn perform(&mut self, action: Action, assigned: Option<&Assignment>) {
+    async fn perform_action(&mut self, action: UpdateAction, assigned: Option<&ReleaseAssignment>) {
         let api = Arc::clone(&self.api);
         match action {
-            Action::Wait(until) => {
-                // Clean up only once the assignment is known. Until then, an unrecognized directory may belong to a
-                // staged release.
+            UpdateAction::Wait(until) => {
+                // Clean up only once the node knows which releases the hub has assigned. Until then, a directory that
+                // looks unused may hold a release that is installed but not started yet.
                 if assigned.is_some() {
                     self.remove_unused_releases().await;
                 }
                 match until {
-                    Some(until) => sleep_until(api.env.deadline(until)).await,
+                    Some(until) => sleep_until(api.env.to_tokio_instant(until)).await,
                     None => pending().await,
                 }
             }
-            Action::Stage(candidate) => {
+            UpdateAction::Stage(candidate) => {
                 self.remove_unused_releases().await;
                 let timeout = assigned.map(|assignment| assignment.timeout).unwrap_or_default();
                 let result = self.installation.stage(&api, &candidate, timeout).await;
                 match &result {
-                    Ok(()) => tracing::info!("release: installed {}", candidate.selection.title()),
-                    Err(error) => tracing::warn!("release: {} {error}", candidate.selection.title()),
+                    Ok(()) => tracing::info!("release: installed {}", candidate.selection.description()),
+                    Err(error) => tracing::warn!("release: {} {error}", candidate.selection.description()),
                 }
-                self.updater.record_staging(result, api.env.now());
+                self.updater.record_staging_result(result, api.env.now());
             }
-            Action::Test { revision, opens_connection } => {
+            UpdateAction::TestConnection { revision, opens_connection } => {
                 let contact = contact_hub(&api, revision, opens_connection).await;
-                self.updater.record_test(contact, api.env.now());
+                self.updater.record_connection_test(contact, api.env.now());
             }
-            Action::TakeTurn => {
+            UpdateAction::AcquireRestartLock => {
                 let Api::Server(server) = &*api else { unreachable!("only servers take turns") };
-                let result = take_turn(server, &mut self.turns).await.unwrap_or(TurnResult::Busy);
-                self.updater.record_turn(result, api.env.now());
+                let result = try_acquire_restart_lock(server, &mut self.turns).await.unwrap_or(RestartLockResult::Busy);
+                self.updater.record_lock_result(result, api.env.now());
             }
-            Action::EndTurn => {
+            UpdateAction::FreeRestartLock => {
                 let Api::Server(server) = &*api else { unreachable!("only servers take turns") };
-                self.updater.record_end_of_turn(end_turn(server).await, api.env.now());
+                self.updater.record_unlock_result(free_restart_lock(server).await, api.env.now());
             }
-            Action::Store(record) => self.store(*record).await,
-            Action::Restart => {
-                let Record { trial, confirmed, .. } = self.updater.stored_record();
+            UpdateAction::Store(record) => self.store_release_record(*record).await,
+            UpdateAction::Restart => {
+                let ReleaseRecord { trial, confirmed, .. } = self.updater.stored_record();
                 let next = trial.as_ref().map_or(confirmed, |trial| &trial.selection);
-                tracing::info!("release: restarting the agent with {}", next.title());
+                tracing::info!("release: restarting the agent with {}", next.description());
                 self.installation.restart();
                 pending().await
             }
@@ -165,25 +169,25 @@ impl UpdaterTask {
         }
     }
 
-    async fn store(&mut self, record: Record) {
+    async fn store_release_record(&mut self, record: ReleaseRecord) {
         let before = self.updater.stored_record().clone();
         let result = self.installation.store(record.clone()).await.map_err(|error| error.to_string());
-        let is_proven = |record: &Record| record.trial.as_ref().is_some_and(|trial| trial.is_proven());
+        let is_proven = |record: &ReleaseRecord| record.trial.as_ref().is_some_and(|trial| trial.has_reached_hub());
         match (&result, &record.trial) {
             (Err(error), _) => tracing::warn!(%error, "release: could not store the state of the releases"),
-            (Ok(()), Some(trial)) if trial.is_proven() && !is_proven(&before) => {
-                tracing::info!("release: proven, {} has reached the hub", trial.selection.title());
+            (Ok(()), Some(trial)) if trial.has_reached_hub() && !is_proven(&before) => {
+                tracing::info!("release: proven, {} has reached the hub", trial.selection.description());
             }
             (Ok(()), None) if before.trial.is_some_and(|trial| trial.selection == record.confirmed) => {
-                tracing::info!("release: confirmed {}", record.confirmed.title());
-                self.advertise_level(advertised_feature_level(&self.node, &record)).await;
+                tracing::info!("release: confirmed {}", record.confirmed.description());
+                self.advertise_feature_level(advertised_feature_level(&self.node, &record)).await;
             }
             (Ok(()), _) => {}
         }
-        self.updater.record_storing(result, self.api.env.now());
+        self.updater.record_disk_write_result(result, self.api.env.now());
     }
 
-    async fn advertise_level(&mut self, level: Level) {
+    async fn advertise_feature_level(&mut self, level: Level) {
         if std::mem::replace(&mut self.identity.level, level) == level {
             return;
         }
@@ -207,27 +211,29 @@ impl UpdaterTask {
     }
 }
 
-/// Tries to acquire this server's turn in the rolling update of the site's servers. Returns `None` if the site has no
-/// leader.
-async fn take_turn(api: &ServerApi, turns: &mut TurnQueue) -> Option<TurnResult> {
+/// Tries to acquire the restart lock, which lets only one of the site's servers restart at a time. Returns `None` if
+/// the site has no leader.
+async fn try_acquire_restart_lock(api: &ServerApi, turns: &mut RestartCoordinator) -> Option<RestartLockResult> {
     api.server().barrier().await.ok()?;
     let members = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter);
-    let is_up = |id: &str| members.iter().any(|it| it.server.id == id && it.server.presence == Presence::Alive);
+    let is_up = |id: &str| members.iter().any(|it| it.server.id == id && it.server.presence == GossipPresence::Alive);
     let voters = api.consensus.servers().into_iter().filter(|server| server.voter);
     let voters: Vec<(String, bool)> = voters.map(|server| (server.node, is_up(&server.id))).collect();
-    Some(match api.store.read(|state| turns.decide(state, &api.identity.node_name, &voters, api.env.now())) {
-        TurnDecision::Take(ops) if api.server().write_documents(ops.clone()).await.ok()? => TurnResult::Taken,
-        TurnDecision::Take(_) | TurnDecision::Wait => TurnResult::Busy,
-        TurnDecision::Unsafe(down) => TurnResult::Unsafe(down),
+    Some(match api.store.read(|state| turns.decide_restart(state, &api.identity.node_name, &voters, api.env.now())) {
+        RestartDecision::Take(ops) if api.server().write_documents(ops.clone()).await.ok()? => {
+            RestartLockResult::Acquired
+        }
+        RestartDecision::Take(_) | RestartDecision::Wait => RestartLockResult::Busy,
+        RestartDecision::Unsafe(down) => RestartLockResult::Unsafe(down),
     })
 }
 
-/// Releases this server's turn in the rolling update. Returns `true` only if the server is known to hold no turn
+/// Frees the restart lock if this server holds it. Returns `true` only if the server is known not to hold the lock
 /// afterwards.
-async fn end_turn(api: &ServerApi) -> bool {
+async fn free_restart_lock(api: &ServerApi) -> bool {
     if api.server().barrier().await.is_err() {
         return false;
     }
-    let ops = api.store.read(|state| end_turn_ops(state, &api.identity.node_name));
+    let ops = api.store.read(|state| ops_to_free_restart_lock(state, &api.identity.node_name));
     ops.is_empty() || api.server().update_documents(ops).await.is_ok()
 }

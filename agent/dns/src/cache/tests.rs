@@ -48,7 +48,7 @@ impl CatalogWithCache {
     fn reply(&mut self, packet: &[u8]) -> Vec<u8> {
         let (nothing, mut reply) = (BTreeMap::<String, Vec<Record>>::new(), Vec::new());
         self.seed += 1;
-        let view = View { seed: self.seed, unix_s: self.unix_s, ..self.world.dns_view(&nothing) };
+        let view = AnswerInputs { seed: self.seed, unix_s: self.unix_s, ..self.world.dns_view(&nothing) };
         let cache = self.cache.get_or_insert_with(Cache::new);
         if cache.answer(&view, &self.config, None, packet, &mut reply) {
             self.hits += 1;
@@ -113,7 +113,7 @@ fn a_policy_change_clears_the_cache() {
 }
 
 #[test]
-fn the_soa_serial_in_a_cached_empty_answer_is_updated_to_the_current_time() {
+fn a_cached_empty_answer_updates_its_soa_serial_when_the_time_changes() {
     let mut cached = CatalogWithCache::with_instances(1);
     let question = encode_question("web.service.consul AAAA");
     let replies = [7, 7, 8].map(|unix_s| {
@@ -181,7 +181,8 @@ fn an_answer_for_a_large_service_is_a_random_subset_that_fits_the_size_limit() {
     assert_eq!(whole.iter().filter(|line| line.starts_with("answer")).count(), 199);
     assert!(!whole[0].contains("tc"));
 
-    // An empty answer is cached, because computing it requires a scan of all instances.
+    // The A answer above was too large to cache. The AAAA answer for the same service is empty, so it can be cached.
+    // Even an empty answer is worth caching, because the agent must scan all instances to build it.
     cached.ask("web.service.consul AAAA");
     assert_eq!(cached.hits, 1);
     (100..200).for_each(|number| cached.register_web_instance(number, "critical"));

@@ -8,10 +8,10 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use crate::stream::StreamHandler;
 
 /// Answers the requests that hickory-server receives.
-pub(super) struct Handler(pub StreamHandler);
+pub(super) struct HickoryHandler(pub StreamHandler);
 
 #[async_trait::async_trait]
-impl RequestHandler for Handler {
+impl RequestHandler for HickoryHandler {
     async fn handle_request<R: ResponseHandler, T: Time>(&self, request: &Request, mut to: R) -> ResponseInfo {
         let nothing = || ResponseInfo::from(Header { metadata: request.metadata, counts: HeaderCounts::default() });
         let mut reply = Vec::new();

@@ -1,16 +1,17 @@
 //! DNS over TLS, HTTPS and QUIC.
 //!
 //! ```text
-//! front.rs  accepts TCP, bounded ── over loopback ──▶ hickory-server: TLS, HTTPS ── handler.rs ──┐
-//! quic.rs   accepts QUIC, bounded ───────────────────────────────────────────────────────────────┴──▶ StreamHandler
-//! slots.rs  the connection limit: a new connection evicts the oldest
+//! connection_relay.rs  accepts TCP ── over loopback ──▶ hickory-server: TLS, HTTPS ── handler.rs ──┐
+//! quic.rs              accepts QUIC ───────────────────────────────────────────────────────────────┴──▶ StreamHandler
 //! ```
+//!
+//! Both listeners limit their connections with `slots.rs`. At the limit, a new connection evicts the oldest.
 //!
 //! hickory-server does not limit connections, so a proxy with a connection limit sits in front of it. hickory-server's
 //! QUIC listener performs handshakes sequentially, so one stalled client would block all others. The agent therefore
 //! has its own QUIC listener.
 
-mod front;
+mod connection_relay;
 mod handler;
 mod quic;
 mod slots;
@@ -26,14 +27,14 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::stream::{STREAM_IDLE_TIMEOUT, StreamHandler};
-use handler::Handler;
+use handler::HickoryHandler;
 
 /// The URL path of DNS over HTTPS. RFC 8484 does not prescribe a path, but clients assume this path.
 const HTTPS_PATH: &str = "/dns-query";
 
 /// The listen addresses of encrypted DNS. An empty list disables that protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EncryptedAddresses {
+pub struct EncryptedDnsAddresses {
     /// DNS over TLS.
     pub tls: Vec<SocketAddr>,
     /// DNS over HTTPS.
@@ -42,10 +43,10 @@ pub struct EncryptedAddresses {
     pub quic: Vec<SocketAddr>,
 }
 
-impl EncryptedAddresses {
+impl EncryptedDnsAddresses {
     /// Whether all lists are empty.
     pub fn is_empty(&self) -> bool {
-        let EncryptedAddresses { tls, https, quic } = self;
+        let EncryptedDnsAddresses { tls, https, quic } = self;
         [tls, https, quic].into_iter().all(Vec::is_empty)
     }
 }
@@ -54,8 +55,8 @@ impl EncryptedAddresses {
 #[derive(Clone, Debug, Default)]
 pub struct EncryptedDns {
     /// The listen addresses.
-    pub addresses: EncryptedAddresses,
-    /// The TLS state of another port. The encrypted DNS listeners present that port's certificate.
+    pub addresses: EncryptedDnsAddresses,
+    /// The TLS state of the agent's HTTPS port. The encrypted DNS listeners present that port's certificate.
     pub certificate: Arc<PortTls>,
     /// The allowed TLS versions and cipher suites.
     pub protocols: Protocols,
@@ -75,7 +76,7 @@ pub(super) async fn start(
     if addresses.is_empty() {
         return Ok(bound);
     }
-    let mut server = Server::new(Handler(answers.clone()));
+    let mut server = Server::new(HickoryHandler(answers.clone()));
     for (protocol, alpn, address) in addresses
         .tls
         .iter()
@@ -86,8 +87,8 @@ pub(super) async fn start(
         let listener = TcpListener::bind(address).await.map_err(context)?;
         let behind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(context)?;
         bound.push((protocol, listener.local_addr().map_err(context)?));
-        loops.spawn_boxed(front::relay(listener, behind.local_addr().map_err(context)?));
-        let tls = certificate.config_sharing_certificate(alpn, protocols).map_err(io::Error::other)?;
+        loops.spawn_boxed(connection_relay::relay(listener, behind.local_addr().map_err(context)?));
+        let tls = certificate.build_config_with_same_certificate(alpn, protocols).map_err(io::Error::other)?;
         match protocol {
             "tls" => server.register_tls_listener_with_tls_config(behind, STREAM_IDLE_TIMEOUT, tls)?,
             _ => {
@@ -104,7 +105,7 @@ pub(super) async fn start(
     for address in &addresses.quic {
         let context = |error| listen_error("quic", *address, error);
         let tls = certificate
-            .config_sharing_certificate(b"doq", &Protocols { tls13_only: true, ..Protocols::default() })
+            .build_config_with_same_certificate(b"doq", &Protocols { tls13_only: true, ..Protocols::default() })
             .map_err(io::Error::other)?;
         let endpoint = quic::listen(*address, tls).map_err(context)?;
         bound.push(("quic", endpoint.local_addr().map_err(context)?));

@@ -8,7 +8,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
 /// The service that servers announce.
-pub const SERVER_SERVICE: &str = "_lictor._tcp.local.";
+pub const SERVER_SERVICE_TYPE: &str = "_lictor._tcp.local.";
 
 /// The TTL of the records, in seconds. The TTL is short because a server does not withdraw its records when it stops.
 /// This value is also the maximum TTL allowed in a unicast response.
@@ -20,7 +20,7 @@ const QUESTIONS_MAX: u16 = 64;
 /// The maximum length of a string in a TXT record, in bytes.
 const ATTRIBUTE_BYTES_MAX: usize = 255;
 
-/// The instance of [`SERVER_SERVICE`] that a server announces.
+/// The instance of [`SERVER_SERVICE_TYPE`] that a server announces.
 #[derive(Clone, Debug)]
 pub struct Announcement {
     service: Name,
@@ -38,8 +38,8 @@ impl Announcement {
     pub fn new(node_id: &str, gossip: SocketAddr) -> Result<Announcement, String> {
         let name = |text: &str| Name::from_ascii(text).map_err(|error| format!("invalid name {text:?}: {error}"));
         Ok(Announcement {
-            service: name(SERVER_SERVICE)?,
-            instance: name(&format!("lictor-{node_id}.{SERVER_SERVICE}"))?,
+            service: name(SERVER_SERVICE_TYPE)?,
+            instance: name(&format!("lictor-{node_id}.{SERVER_SERVICE_TYPE}"))?,
             host: name(&format!("lictor-{node_id}.local."))?,
             gossip,
         })
@@ -95,16 +95,17 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_discovered_from_a_single_response_and_answers_only_queries_for_its_service() {
+    fn a_server_is_discovered_from_a_single_mdns_response() {
         let address = SocketAddr::from(([10, 0, 0, 1], 8301));
-        let (server, mut client) = (Announcement::new("7a1a", address).unwrap(), browser(SERVER_SERVICE));
-        let question = server.find_question(&client.queries(true)[0]).expect("the query is for the service");
+        let (server, mut client) = (Announcement::new("7a1a", address).unwrap(), browser(SERVER_SERVICE_TYPE));
+        let question =
+            server.find_question(&client.build_query_packets(true)[0]).expect("the query is for the service");
         let response = server.response(vec!["dc=shop".to_owned(), "x".repeat(256)], Some(question)).unwrap();
         client.receive(&response);
         assert_eq!(client.instances(), [Instance { addresses: vec![address], attributes: vec!["dc=shop".to_owned()] }]);
 
         assert!(server.find_question(&response).is_none());
-        assert!(server.find_question(&browser("_ipp._tcp.local.").queries(true)[0]).is_none());
+        assert!(server.find_question(&browser("_ipp._tcp.local.").build_query_packets(true)[0]).is_none());
         assert!(server.find_question(&[0; 5]).is_none());
     }
 }

@@ -60,9 +60,9 @@ impl Browser {
         })
     }
 
-    /// Returns a query packet for each missing record. If `browses` is set, also returns a query for the list of
-    /// instances.
-    pub fn queries(&self, browses: bool) -> Vec<Vec<u8>> {
+    /// Returns a query packet for each SRV or address record that the browser still needs. If `browses` is set, also
+    /// returns a query for the list of instances.
+    pub fn build_query_packets(&self, browses: bool) -> Vec<Vec<u8>> {
         let mut questions = Vec::from_iter(browses.then_some((&self.service, RecordType::PTR)));
         let unresolved = self.instances.iter().filter(|(_, target)| target.is_none());
         questions.extend(unresolved.map(|(instance, _)| (instance, RecordType::SRV)));
@@ -82,8 +82,8 @@ impl Browser {
         let mut records = decode_records(packet).unwrap_or_default();
         // A TTL of zero withdraws a record.
         records.retain(|record| record.ttl > 0);
-        // Process PTR records first, then SRV records, then addresses. The order matters because the browser stores an
-        // SRV, TXT or address record only if an already stored record refers to that record.
+        // Process PTR records first, then SRV records, then addresses. The browser ignores records for unknown names.
+        // It learns instance names from PTR records, and host names from SRV records.
         records
             .sort_by_key(|record| (record.record_type() != RecordType::PTR, record.record_type() != RecordType::SRV));
         records.into_iter().for_each(|record| self.store(record));
@@ -109,7 +109,8 @@ impl Browser {
                 return;
             }
             RData::A(address) => address.0.into(),
-            // Skip link-local addresses. They need an interface as well, so gossip cannot use them.
+            // Skip link-local addresses. They are usable only together with an interface index, so gossip cannot use
+            // them.
             RData::AAAA(address) if !address.0.is_unicast_link_local() => address.0.into(),
             _ => return,
         };
@@ -177,7 +178,7 @@ mod tests {
         let mut browser = Browser::new(&query).unwrap();
         let pending = |browser: &Browser| -> Vec<RecordType> {
             browser
-                .queries(false)
+                .build_query_packets(false)
                 .iter()
                 .map(|packet| Message::from_vec(packet).unwrap().queries[0].query_type)
                 .collect()

@@ -21,7 +21,7 @@ use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-pub use announcement::{Announcement, SERVER_SERVICE};
+pub use announcement::{Announcement, SERVER_SERVICE_TYPE};
 pub use browser::{Browser, Instance};
 pub use responder::respond;
 
@@ -46,7 +46,7 @@ type Link = (UdpSocket, SocketAddr);
 /// # Errors
 /// The service name is invalid, or no interface can send multicast packets.
 pub async fn browse(query: &MdnsQuery) -> Result<Vec<SocketAddr>, String> {
-    Ok(collect_responses(query).await?.addresses())
+    Ok(run_browser(query).await?.addresses())
 }
 
 /// The instances that respond within the query's timeout.
@@ -54,10 +54,10 @@ pub async fn browse(query: &MdnsQuery) -> Result<Vec<SocketAddr>, String> {
 /// # Errors
 /// The service name is invalid, or no interface can send multicast packets, as in [`browse`].
 pub async fn browse_instances(query: &MdnsQuery) -> Result<Vec<Instance>, String> {
-    Ok(collect_responses(query).await?.instances())
+    Ok(run_browser(query).await?.instances())
 }
 
-async fn collect_responses(query: &MdnsQuery) -> Result<Browser, String> {
+async fn run_browser(query: &MdnsQuery) -> Result<Browser, String> {
     let mut browser = Browser::new(query)?;
     let links = open_links(query);
     let end = Instant::now() + query.timeout;
@@ -66,7 +66,7 @@ async fn collect_responses(query: &MdnsQuery) -> Result<Browser, String> {
     while Instant::now() < end {
         round += 1;
         // The browse query is repeated after 1, 2, 4... seconds, in case a packet was lost.
-        for packet in browser.queries(round.is_power_of_two()) {
+        for packet in browser.build_query_packets(round.is_power_of_two()) {
             for (socket, group) in &links {
                 has_sent |= socket.send_to(&packet, *group).await.is_ok();
             }
@@ -145,8 +145,8 @@ fn open_multicast_socket(interface: u32, is_v4: bool, is_member: bool) -> io::Re
         }
         (SocketAddrV6::new(GROUP_V6, PORT, 0, interface).into(), Ipv6Addr::UNSPECIFIED.into())
     };
-    // If the socket joins the multicast group, bind it to the group's address. The socket then receives no unicast
-    // packets, so those packets still reach any other daemon on the same port, such as Avahi.
+    // A member of the multicast group must coexist with other mDNS daemons, such as Avahi. Allow sharing the port with
+    // them. Also bind to the group's address, so that unicast packets still reach those daemons.
     sockopt::set_socket_reuseaddr(&fd, is_member)?;
     rustix::net::bind(&fd, &if is_member { group } else { SocketAddr::new(any, 0) })?;
     Ok((UdpSocket::from_std(fd.into())?, group))

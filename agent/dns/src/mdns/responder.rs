@@ -69,7 +69,7 @@ pub async fn respond(env: &Env, announcement: &Announcement, attributes: impl Fn
 
 fn open_links(interfaces: &[Interface]) -> (Vec<Link>, Vec<LinkState>) {
     let open_link = |(index, is_v4): (u32, bool)| {
-        let opened = open_responding_socket(index, is_v4).inspect_err(|error| {
+        let opened = open_responder_link(index, is_v4).inspect_err(|error| {
             tracing::warn!(interface = index, is_v4, %error, "could not listen for multicast DNS on an interface");
         });
         let own = interfaces.iter().filter(|interface| interface.index == Some(index));
@@ -79,7 +79,7 @@ fn open_links(interfaces: &[Interface]) -> (Vec<Link>, Vec<LinkState>) {
     usable_interfaces(interfaces, true, true).into_iter().filter_map(open_link).unzip()
 }
 
-fn open_responding_socket(interface: u32, is_v4: bool) -> std::io::Result<Link> {
+fn open_responder_link(interface: u32, is_v4: bool) -> std::io::Result<Link> {
     let link = open_multicast_socket(interface, is_v4, true)?;
     let socket = SockRef::from(&link.0);
     if is_v4 {

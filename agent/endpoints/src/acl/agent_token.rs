@@ -1,6 +1,6 @@
 //! `/v1/agent/token`: the tokens that this agent uses itself.
 
-use agent_cluster::acl::TokenUse;
+use agent_cluster::acl::TokenPurpose;
 use agent_core::local::Input;
 use agent_http::message::decode::{parse_json_body, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
@@ -13,10 +13,10 @@ use crate::Api;
 pub(super) async fn set(api: &Api, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let body = parse_json_body(&request.body)?;
-    let word = request.path_after_pattern();
+    let word = request.path_after_route();
     let unknown = || ApiError::not_found(format!("Token {word:?} is unknown"));
     let tokens =
-        api.access.set_token(TokenUse::parse(word).ok_or_else(unknown)?, string_field_or_empty(&body, "Token"));
+        api.access.set_token(TokenPurpose::parse(word).ok_or_else(unknown)?, string_field_or_empty(&body, "Token"));
     // Trigger a sync, because registrations that were denied by ACLs may succeed with the new token.
     api.local.send(Input::ServersChanged).await?;
     if let Some(folder) = api.access.settings.tokens_directory() {

@@ -1,7 +1,7 @@
 //! `/v1/internal/acl`: permission lookups for user interfaces and client agents.
 
 use agent_core::acl::ResolvedToken;
-use agent_core::acl::rules::Kind;
+use agent_core::acl::rules::ResourceKind;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
@@ -45,35 +45,35 @@ pub(super) async fn authorize(api: &ServerApi, request: &Request) -> Result<Resp
 }
 
 fn parse_acl_resource<'a>(kind: &str, name: &'a str) -> Option<Resource<'a>> {
-    Some(match Kind::parse(kind)? {
-        Kind::Acl => Resource::Acl,
-        Kind::Agent => Resource::Agent(name),
-        Kind::Event => Resource::Event(name),
-        Kind::Fleet => Resource::Fleet,
-        Kind::Forward => Resource::Forward,
-        Kind::Intention => Resource::Intention(name),
-        Kind::Key => Resource::Key(name),
-        Kind::Keyring => Resource::Keyring,
-        Kind::Mesh => Resource::Mesh,
-        Kind::Node => Resource::Node(name),
-        Kind::Operator => Resource::Operator,
-        Kind::Peering => Resource::Peering,
-        Kind::Query => Resource::Query(name),
-        Kind::Rollout => Resource::Rollout,
-        Kind::Service => Resource::Service(name),
-        Kind::Session => Resource::Session(name),
+    Some(match ResourceKind::parse(kind)? {
+        ResourceKind::Acl => Resource::Acl,
+        ResourceKind::Agent => Resource::Agent(name),
+        ResourceKind::Event => Resource::Event(name),
+        ResourceKind::Fleet => Resource::Fleet,
+        ResourceKind::Forward => Resource::Forward,
+        ResourceKind::Intention => Resource::Intention(name),
+        ResourceKind::Key => Resource::Key(name),
+        ResourceKind::Keyring => Resource::Keyring,
+        ResourceKind::Mesh => Resource::Mesh,
+        ResourceKind::Node => Resource::Node(name),
+        ResourceKind::Operator => Resource::Operator,
+        ResourceKind::Peering => Resource::Peering,
+        ResourceKind::Query => Resource::Query(name),
+        ResourceKind::Rollout => Resource::Rollout,
+        ResourceKind::Service => Resource::Service(name),
+        ResourceKind::Session => Resource::Session(name),
     })
 }
 
 /// Returns all permissions of the request's token, so that a client agent can authorize requests while the servers are
 /// unreachable.
 pub(super) async fn show_token_permissions(_: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    // Omit the rule kinds that older agents cannot decode. Client agents need no intention rules, because only servers
-    // authorize requests about intentions.
+    // Omit the rule kinds that older agents cannot decode. Intention rules are among them, but no client agent needs
+    // those, because only servers authorize requests about intentions.
     let resolved = request
         .authorizer
-        .resolved_permissions()
-        .map(|known| ResolvedToken { rights: known.rights.without_newer_rule_kinds(), ..(**known).clone() });
+        .resolved_token()
+        .map(|known| ResolvedToken { rights: known.rights.for_older_agents(), ..(**known).clone() });
     let body = postcard::to_allocvec(&resolved);
     let mut response = Response::text(StatusCode::OK, body.map_err(ApiError::internal)?);
     response.set_header("content-type", "application/octet-stream");

@@ -6,7 +6,7 @@ use agent_core::acl::login::{TEMPLATED_POLICY_BIND_TYPE, interpolate_bind_name, 
 use agent_core::acl::method::sample_identity;
 use agent_core::acl::record::Record;
 use agent_core::filter::{Filter, FilterError};
-use agent_core::level::ROLLOUTS;
+use agent_core::level::ROLLOUTS_LEVEL;
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_http::message::decode::string_field_or_empty;
@@ -14,26 +14,26 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value};
 
 use super::templated_policy::validation_error;
-use super::{AclRecordKind, MissingRecordResponse, require_acls_enabled, set_view_field, write as write_documents};
+use super::{AclRecordKind, MissingRecordResponse, require_acls_enabled, set_json_field, write_documents};
 use crate::ServerApi;
 
-const RULE: AclRecordKind = AclRecordKind {
+const BINDING_RULE_KIND: AclRecordKind = AclRecordKind {
     collection: Collection::BindingRule,
     name: "binding rule",
     title: "Binding Rule",
-    besides: &["Namespace"],
+    extra_request_fields: &["Namespace"],
 };
 
 const BINDING_RULE_STRING_FIELDS: [&str; 5] = ["Description", "AuthMethod", "Selector", "BindType", "BindName"];
 
-fn view(rule: &Record) -> Value {
-    let mut view = super::view(rule);
-    set_view_field(&mut view, "ID", rule.id.as_str());
+fn binding_rule_json(rule: &Record) -> Value {
+    let mut view = super::record_json(rule);
+    set_json_field(&mut view, "ID", rule.id.as_str());
     view.into()
 }
 
 fn find(state: &State, id: &str) -> Option<Value> {
-    Record::by_id(state, Collection::BindingRule, id).as_ref().map(view)
+    Record::by_id(state, Collection::BindingRule, id).as_ref().map(binding_rule_json)
 }
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -41,23 +41,23 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut rules = Record::all(state, Collection::BindingRule);
         rules.retain(|rule| method.is_empty() || rule.string_field("AuthMethod") == method);
-        Some(rules.iter().map(view).collect())
+        Some(rules.iter().map(binding_rule_json).collect())
     })
     .await
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    RULE.check_id(request.path_after_pattern())?;
+    BINDING_RULE_KIND.check_id(request.path_after_route())?;
     super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
-        find(state, request.path_after_pattern())
+        find(state, request.path_after_route())
     })
     .await
 }
 
 /// Returns `BindVars` in its stored form, in which the key `Name` has exactly that capitalization. Requests may use any
 /// letter case, but a login looks up only `Name`.
-fn canonical_variables(variables: BTreeMap<String, String>) -> Value {
+fn canonical_bind_vars(variables: BTreeMap<String, String>) -> Value {
     let canonical = |key: String| if key.eq_ignore_ascii_case("Name") { "Name".to_owned() } else { key };
     let variables: Map<_, _> = variables.into_iter().map(|(key, value)| (canonical(key), value.into())).collect();
     if variables.is_empty() { Value::Null } else { variables.into() }
@@ -65,19 +65,19 @@ fn canonical_variables(variables: BTreeMap<String, String>) -> Value {
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = RULE.parse_request_body(request)?;
-    let fields = RULE.open_body_fields(&body)?;
-    let mut rule = RULE.find_or_create_record(api, request, &fields)?;
+    let body = BINDING_RULE_KIND.parse_request_body(request)?;
+    let fields = BINDING_RULE_KIND.decode_body_fields(&body)?;
+    let mut rule = BINDING_RULE_KIND.find_or_create_record(api, request, &fields)?;
     for member in BINDING_RULE_STRING_FIELDS {
-        let text = RULE.read_string_field(&fields, member)?;
-        // An update may omit the auth method.
+        let text = BINDING_RULE_KIND.read_string_field(&fields, member)?;
+        // Set every field except an empty `AuthMethod`. An update that omits the auth method keeps the stored one.
         if member != "AuthMethod" || !text.is_empty() {
             rule.set(member, text.into());
         }
     }
-    let variables = fields.string_map("BindVars").map_err(|error| RULE.to_decoding_api_error(error))?;
-    rule.set("BindVars", canonical_variables(variables));
-    let invalid = |why: &str| Err(RULE.invalid_record_error(why));
+    let variables = fields.string_map("BindVars").map_err(|error| BINDING_RULE_KIND.decoding_error(error))?;
+    rule.set("BindVars", canonical_bind_vars(variables));
+    let invalid = |why: &str| Err(BINDING_RULE_KIND.invalid_record_error(why));
     let method = rule.string_field("AuthMethod");
     if method.is_empty() {
         return invalid("no AuthMethod is set");
@@ -113,18 +113,18 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
         return invalid(&why);
     }
     if kind == "policy" {
-        // The bind type `policy` requires the `ROLLOUTS` feature level. A lictor 0.6 server does not know that type,
-        // and would grant a role of the same name instead of the policy.
+        // A lictor 0.6 server does not know the bind type `policy`. It would grant a role of the same name instead. The
+        // feature level `ROLLOUTS_LEVEL` guarantees that all servers are newer.
         api.levels
-            .try_reach_level(ROLLOUTS)
+            .try_reach_level(ROLLOUTS_LEVEL)
             .await
-            .map_err(|outdated| RULE.invalid_record_error(format!("BindType policy: {outdated}")))?;
+            .map_err(|outdated| BINDING_RULE_KIND.invalid_record_error(format!("BindType policy: {outdated}")))?;
     }
-    write_documents(api, vec![rule.check_and_set_op()]).await?;
+    write_documents(api, vec![rule.conditional_put_op()]).await?;
     let view = api.store.read(|state| find(state, &rule.id));
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
 pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    RULE.delete(api, request).await
+    BINDING_RULE_KIND.delete(api, request).await
 }

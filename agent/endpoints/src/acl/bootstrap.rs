@@ -4,10 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use agent_compat::go::uuid_error;
-use agent_core::acl::enforcement::{BOOTSTRAP_SETTING_ID, index_when_bootstrap_was_disabled, is_bootstrapped};
+use agent_core::acl::enforcement::{BOOTSTRAP_SETTING_ID, bootstrap_disabled_at_index, is_bootstrapped};
 use agent_core::acl::node_token::is_node_token;
 use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
-use agent_core::level::ACLS;
+use agent_core::level::ACLS_LEVEL;
 use agent_core::state::tables::{Collection, Document, DocumentOp, Index};
 use agent_core::state::{Command, Reply};
 use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
@@ -24,8 +24,10 @@ use crate::view::format_consul_time;
 /// The description of the token that `acl bootstrap` creates.
 const BOOTSTRAP_DESCRIPTION: &str = "Bootstrap Token (Global Management)";
 
-/// Creates the bootstrap token and returns its ID. `reset` must equal the index of the last bootstrap, or be zero if
-/// there has been no bootstrap. If `reset` does not match, the inner result is `Err` with the expected index.
+/// Creates the bootstrap token, and returns `Ok(Ok(accessor_id))`.
+///
+/// `reset` must be the Raft index of the previous bootstrap, or zero for the first bootstrap. Otherwise this creates
+/// nothing, and returns `Ok(Err(expected_index))`.
 async fn create_bootstrap_token(
     api: &ServerApi,
     secret: &str,
@@ -51,11 +53,12 @@ async fn create_bootstrap_token(
     first.set("Description", about.into());
     first.set("Policies", json!([MANAGEMENT_POLICY_ID]));
     first.set("CreateTime", now.clone().into());
-    // Include a timestamp, so that every write changes the bootstrap marker, even after a reset.
+    // The marker document records the bootstrap. Include a timestamp, so that a repeated bootstrap (a reset) always
+    // changes the marker.
     let text = json!({"CreateTime": now, "AccessorID": first.id}).to_string();
     let marker = Document::new(Collection::Setting, BOOTSTRAP_SETTING_ID, text.into());
     let marker = DocumentOp::Put { document: Box::new(marker), cas: Some(before) };
-    let applied = api.write(Command::Documents(vec![marker, first.check_and_set_op()])).await?;
+    let applied = api.write(Command::Documents(vec![marker, first.conditional_put_op()])).await?;
     barrier(api, Consistency::Default).await?;
     Ok(if applied.reply == Reply::Bool(false) { Err(made(api)) } else { Ok(first.id) })
 }
@@ -86,7 +89,8 @@ pub async fn create_initial_management_token(api: &ServerApi) -> Result<(), ApiE
 pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     if !api.access.settings.first_secret.0.is_empty() {
-        // Create the configured token first, so that this request cannot bootstrap ACLs before that token exists.
+        // Create the token from `acl.tokens.initial_management` first. Otherwise this request could bootstrap ACLs with
+        // a different token.
         create_initial_management_token(api).await?;
     }
     let primary = &api.access.settings.primary;
@@ -96,10 +100,9 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, why));
     }
-    // Forward the request only if the feature level includes ACLs, because an older leader does not support this
-    // endpoint. At a lower level, the request is handled locally, and the write below fails with an error that asks for
-    // an upgrade.
-    if api.levels.has_reached(ACLS)
+    // An older leader does not have this endpoint, so forward the request only from the feature level `ACLS_LEVEL` on.
+    // Below that level, continue locally. The write below then fails with an error that asks for an upgrade.
+    if api.levels.has_reached(ACLS_LEVEL)
         && let Some(answer) = Box::pin(api.forward_to_leader(request)).await
     {
         return answer;
@@ -116,8 +119,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
         None => 0,
     };
     barrier(api, Consistency::Default).await?;
-    let (closed_at, has_marker) =
-        api.store.read(|state| (index_when_bootstrap_was_disabled(state), is_bootstrapped(state)));
+    let (closed_at, has_marker) = api.store.read(|state| (bootstrap_disabled_at_index(state), is_bootstrapped(state)));
     let made = match closed_at.filter(|_| api.access.enforces_acls(&api.store)) {
         Some(index) if index != reset => Err(index),
         Some(index) if has_marker => create_bootstrap_token(api, wanted, BOOTSTRAP_DESCRIPTION, index).await?,
@@ -129,7 +131,7 @@ pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Resp
                 // A failure to remove the file is harmless, because the reset index in the file is no longer valid.
                 let _ = spawn_blocking(move || std::fs::remove_file(file)).await;
             }
-            Ok(token::written_token_response(api, request, &id))
+            Ok(token::token_response_with_secret(api, request, &id))
         }
         Err(before) => {
             let why = format!("Permission denied: ACL bootstrap no longer allowed (reset index: {before})");

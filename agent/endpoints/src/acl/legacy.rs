@@ -9,11 +9,13 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-use super::token::TOKEN;
-use super::{MissingRecordResponse, bad_request, delete_document_op, require_acls_enabled, serve_acl_read, write};
+use super::token::TOKEN_KIND;
+use super::{
+    MissingRecordResponse, bad_request, delete_document_op, require_acls_enabled, serve_acl_read, write_documents,
+};
 use crate::ServerApi;
 
-fn find(api: &ServerApi, secret: &str) -> Option<Record> {
+fn find_token_by_secret(api: &ServerApi, secret: &str) -> Option<Record> {
     api.store.read(|state| Record::by_name(state, Collection::AclToken, secret))
 }
 
@@ -22,7 +24,7 @@ fn is_management(token: &Record) -> bool {
         || token.string_list_field("Policies").any(|id| id == MANAGEMENT_POLICY_ID)
 }
 
-fn view(token: &Record) -> Value {
+fn legacy_token_json(token: &Record) -> Value {
     json!({
         "ID": token.name,
         "Name": token.string_field("Description"),
@@ -37,7 +39,7 @@ fn view(token: &Record) -> Value {
 async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> Result<Response, ApiError> {
     let secret = if secret.is_empty() { api.env.uuid() } else { secret.to_owned() };
     let is_taken = api.store.read(|state| Record::by_id(state, Collection::AclToken, &secret)).is_some();
-    let mut token = match find(api, &secret) {
+    let mut token = match find_token_by_secret(api, &secret) {
         Some(token) if token.members.contains_key("Type") => token,
         Some(_) => return Err(ApiError::internal("This is not a legacy token: use /v1/acl/token")),
         None if is_taken => {
@@ -56,7 +58,7 @@ async fn put(api: &ServerApi, request: &Request, secret: &str, body: &Value) -> 
     token.set("Type", if kind.is_empty() { "client" } else { kind }.into());
     token.set("Description", string_field_or_empty(body, "Name").into());
     token.set("Rules", rules.into());
-    write(api, vec![token.check_and_set_op()]).await?;
+    write_documents(api, vec![token.conditional_put_op()]).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({"ID": secret})))
 }
 
@@ -76,27 +78,34 @@ pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Respons
 }
 
 fn secret_in_path(request: &Request) -> Result<&str, ApiError> {
-    Some(request.path_after_pattern()).filter(|id| !id.is_empty()).ok_or_else(|| ApiError::bad_request("Missing ACL"))
+    Some(request.path_after_route()).filter(|id| !id.is_empty()).ok_or_else(|| ApiError::bad_request("Missing ACL"))
 }
 
 pub(super) async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    if let Some(token) = find(api, secret_in_path(request)?).filter(|token| token.members.contains_key("Type")) {
-        write(api, vec![delete_document_op(Collection::AclToken, &token.id)]).await?;
+    if let Some(token) =
+        find_token_by_secret(api, secret_in_path(request)?).filter(|token| token.members.contains_key("Type"))
+    {
+        write_documents(api, vec![delete_document_op(Collection::AclToken, &token.id)]).await?;
     }
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-pub(super) async fn clone(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn clone_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let token = find(api, secret_in_path(request)?).ok_or_else(ApiError::denied)?;
-    put(api, request, "", &view(&token)).await
+    let token = find_token_by_secret(api, secret_in_path(request)?).ok_or_else(ApiError::denied)?;
+    put(api, request, "", &legacy_token_json(&token)).await
 }
 
 /// Returns the token with the given secret. Knowing the secret is sufficient authorization.
 pub(super) async fn show_token_by_secret(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
-        Some(Record::by_name(state, Collection::AclToken, request.path_after_pattern()).iter().map(view).collect())
+        Some(
+            Record::by_name(state, Collection::AclToken, request.path_after_route())
+                .iter()
+                .map(legacy_token_json)
+                .collect(),
+        )
     })
     .await
 }
@@ -106,7 +115,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
         let mut tokens = Record::all(state, Collection::AclToken);
         tokens.retain(|token| token.members.contains_key("Type") || is_management(token));
         tokens.sort_by(|one, other| one.name.cmp(&other.name));
-        Some(tokens.iter().map(view).collect())
+        Some(tokens.iter().map(legacy_token_json).collect())
     })
     .await
 }
@@ -116,15 +125,15 @@ fn translated_rules_response(rules: &str) -> Result<Response, ApiError> {
     Ok(Response::text(StatusCode::OK, translated))
 }
 
-pub(super) async fn translate(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn translate_rules(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     translated_rules_response(&agent_compat::text::decode(&request.body).map_err(bad_request)?)
 }
 
 pub(super) async fn translate_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    TOKEN.check_id(request.path_after_pattern())?;
-    let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, request.path_after_pattern()));
+    TOKEN_KIND.check_id(request.path_after_route())?;
+    let token = api.store.read(|state| Record::by_id(state, Collection::AclToken, request.path_after_route()));
     let token = token.ok_or(UnknownToken)?;
     if !token.members.contains_key("Type") {
         return Err(ApiError::internal("No rules to translate: this is not a legacy token"));

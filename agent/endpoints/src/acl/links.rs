@@ -10,31 +10,31 @@ use agent_http::message::decode::{field_of, string_field_or_empty};
 use serde_json::{Map, Value, json};
 
 use super::templated_policy::validation_error;
-use super::{AclRecordKind, set_view_field};
+use super::{AclRecordKind, set_json_field};
 use crate::ServerApi;
 
 /// Adds the IDs and names of a record's linked policies and roles to `view`. Skips links to deleted policies and roles.
-pub(super) fn add_links_to_view(state: &State, record: &Record, view: &mut Map<String, Value>) {
+pub(super) fn add_policy_and_role_links(state: &State, record: &Record, view: &mut Map<String, Value>) {
     for (member, collection) in [("Policies", Collection::AclPolicy), ("Roles", Collection::AclRole)] {
         let linked = record.string_list_field(member).filter_map(|id| Record::by_id(state, collection, id));
         let shown: Vec<Value> = linked.map(|linked| json!({"ID": linked.id, "Name": linked.name})).collect();
         view.remove(member);
         if !shown.is_empty() {
-            set_view_field(view, member, shown);
+            set_json_field(view, member, shown);
         }
     }
 }
 
-/// Copies the links and identities from a request body into a record.
-pub(super) fn copy_links(
+/// Validates the policy and role references, the identities and the templated policies in a request body, and copies
+/// them into `record`.
+pub(super) fn set_permission_fields(
     api: &ServerApi,
     kind: &AclRecordKind,
     record: &mut Record,
     fields: &Fields<'_>,
 ) -> Result<(), ApiError> {
-    let list =
-        |member: &str| fields.list(member, "[]structs.ACLLink").map_err(|error| kind.to_decoding_api_error(error));
-    let holder = LinkOwner {
+    let list = |member: &str| fields.list(member, "[]structs.ACLLink").map_err(|error| kind.decoding_error(error));
+    let holder = TokenOrRole {
         is_role: record.collection == Collection::AclRole,
         is_local: record.members.get("Local") == Some(&Value::Bool(true)),
     };
@@ -44,30 +44,30 @@ pub(super) fn copy_links(
         if api_field_names(kind.collection).contains(&member) {
             record.set(
                 member,
-                convert_and_deduplicate(list(member)?, |link| holder.resolve_link_id(api, link, collection, what))?
+                validate_and_deduplicate(list(member)?, |link| holder.resolve_link_id(api, link, collection, what))?
                     .into(),
             );
         }
     }
     let mut services =
-        convert_and_deduplicate(list("ServiceIdentities")?, |one| holder.validate_service_identity(one))?;
+        validate_and_deduplicate(list("ServiceIdentities")?, |one| holder.validate_service_identity(one))?;
     services.sort_by(|one, other| {
         string_field_or_empty(one, "ServiceName").cmp(string_field_or_empty(other, "ServiceName"))
     });
     record.set("ServiceIdentities", services.into());
     record.set(
         "NodeIdentities",
-        convert_and_deduplicate(list("NodeIdentities")?, |one| holder.validate_node_identity(one))?.into(),
+        validate_and_deduplicate(list("NodeIdentities")?, |one| holder.validate_node_identity(one))?.into(),
     );
     record.set(
         "TemplatedPolicies",
-        convert_and_deduplicate(list("TemplatedPolicies")?, |one| holder.validate_templated_policy(one))?.into(),
+        validate_and_deduplicate(list("TemplatedPolicies")?, |one| holder.validate_templated_policy(one))?.into(),
     );
     Ok(())
 }
 
-/// Converts each item with `keep`, and removes duplicates.
-fn convert_and_deduplicate(
+/// Validates and converts each item of `given` with the function `keep`. Returns the results without duplicates.
+fn validate_and_deduplicate(
     given: &[Value],
     keep: impl Fn(&Value) -> Result<Value, String>,
 ) -> Result<Vec<Value>, ApiError> {
@@ -81,15 +81,15 @@ fn convert_and_deduplicate(
     Ok(kept)
 }
 
-/// The token or role that holds the links.
-struct LinkOwner {
+/// The token or role whose policies, roles and identities are being validated.
+struct TokenOrRole {
     is_role: bool,
     is_local: bool,
 }
 
 const ALLOWED_CHARACTERS_MESSAGE: &str = "Only alphanumeric characters, '-' and '_' are allowed";
 
-impl LinkOwner {
+impl TokenOrRole {
     fn missing_field_message(&self, what: &str) -> String {
         format!("{what} field on this {}", if self.is_role { "role" } else { "token" })
     }
@@ -117,7 +117,7 @@ impl LinkOwner {
     /// Copies the `Datacenters` of an identity or templated policy. A local token must not list any datacenters.
     ///
     /// A malformed list is rejected, because ignoring it would make the permissions apply in every datacenter.
-    fn copy_validated_datacenters(&self, what: &str, one: &Value, mut kept: Value) -> Result<Value, String> {
+    fn validate_and_copy_datacenters(&self, what: &str, one: &Value, mut kept: Value) -> Result<Value, String> {
         let remedy = r#"use a list of names, such as "Datacenters": ["dc1"]"#;
         if field_of(one, "Datacenter").is_some_and(|name| *name != "") {
             return Err(format!("{what} has the unknown field Datacenter: {remedy}"));
@@ -140,7 +140,7 @@ impl LinkOwner {
             name if !is_valid_bind_name(name) => {
                 Err(format!("Service identity {name:?} has an invalid name. {ALLOWED_CHARACTERS_MESSAGE}"))
             }
-            name => self.copy_validated_datacenters(
+            name => self.validate_and_copy_datacenters(
                 &format!("Service identity {name:?}"),
                 identity,
                 json!({"ServiceName": name}),
@@ -168,7 +168,7 @@ impl LinkOwner {
         }
         match validation_error(template, name) {
             Some(why) => Err(why),
-            None => self.copy_validated_datacenters(
+            None => self.validate_and_copy_datacenters(
                 &format!("templated policy {template:?}"),
                 policy,
                 templated_policy_link(template, name),

@@ -10,7 +10,7 @@ use agent_http::message::decode::{field_of, parse_first_json_value, string_field
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
-use super::{bad_request, delete_document_op, require_acls_enabled, token, write};
+use super::{bad_request, delete_document_op, require_acls_enabled, token, write_documents};
 use crate::ServerApi;
 use crate::view::format_consul_time;
 
@@ -50,8 +50,8 @@ pub(super) async fn login(api: &ServerApi, request: &Request) -> Result<Response
         token.expires_ms = now_ms.saturating_add(ttl_ms);
         token.set("ExpirationTime", format_consul_time(token.expires_ms).into());
     }
-    write(api, vec![token.check_and_set_op()]).await?;
-    Ok(token::written_token_response(api, request, &token.id))
+    write_documents(api, vec![token.conditional_put_op()]).await?;
+    Ok(token::token_response_with_secret(api, request, &token.id))
 }
 
 pub(super) async fn logout(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -62,6 +62,6 @@ pub(super) async fn logout(api: &ServerApi, request: &Request) -> Result<Respons
     if found.string_field("AuthMethod").is_empty() {
         return Err(ApiError::denied());
     }
-    write(api, vec![delete_document_op(Collection::AclToken, &found.id)]).await?;
+    write_documents(api, vec![delete_document_op(Collection::AclToken, &found.id)]).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }

@@ -22,7 +22,9 @@ mod tests;
 mod token;
 
 use agent_core::acl::login::is_valid_bind_name;
-use agent_core::acl::record::{ANONYMOUS_ID, MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID, Record, api_field_names};
+use agent_core::acl::record::{
+    ANONYMOUS_ACCESSOR_ID, MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID, Record, api_field_names,
+};
 use agent_core::digest::Digest;
 use agent_core::state::tables::{Collection, DocumentOp, Index};
 use agent_core::state::{Command, QueryResult, Reply, State};
@@ -35,10 +37,10 @@ use serde_json::{Map, Value};
 pub use bootstrap::create_initial_management_token;
 pub(super) use replication::changes_since;
 pub(super) use replication::owning_datacenter;
-pub use secondary::PrimaryOverWan;
-pub(super) use secondary::forwarding_target_datacenter;
+pub use secondary::WanPrimaryClient;
+pub(super) use secondary::forwarding_target;
 
-use super::import_id::new_id;
+use super::imported_id::imported_or_generated_id;
 use super::read::{Consistency, ReadOptions, barrier, read};
 use super::routes::{Route, ServingLocation, route};
 use super::{AgentApi, ServerApi};
@@ -51,7 +53,7 @@ use agent_http::message::{ApiError, Request, Response};
 /// Defines routes that require ACL read or write permission.
 macro_rules! routes {
     ($($access:ident $method:ident $pattern:literal => $handler:path $([$reach:ident])?),* $(,)?) => {
-        &[$(route!($method $pattern => $handler).needs(Access::$access, Resource::Acl)$(.with_serving_location(ServingLocation::$reach))?),*]
+        &[$(route!($method $pattern => $handler).with_permission(Access::$access, Resource::Acl)$(.with_serving_location(ServingLocation::$reach))?),*]
     };
 }
 
@@ -90,9 +92,9 @@ pub(super) const MANAGEMENT_ROUTES: &[Route] = routes![
     Write PUT "/v1/acl/create" => legacy::create,
     Write PUT "/v1/acl/update" => legacy::update,
     Write PUT "/v1/acl/destroy/" => legacy::destroy,
-    Write PUT "/v1/acl/clone/" => legacy::clone,
+    Write PUT "/v1/acl/clone/" => legacy::clone_token,
     Write GET "/v1/acl/list" => legacy::list,
-    Read POST "/v1/acl/rules/translate" => legacy::translate,
+    Read POST "/v1/acl/rules/translate" => legacy::translate_rules,
     Read GET "/v1/acl/rules/translate/" => legacy::translate_token,
 ];
 
@@ -101,15 +103,16 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/acl/replication" => replication::acl_replication_status)
         .allow_without_token()
         .with_serving_location(ServingLocation::Leader),
-    route!(GET "/v1/internal/acl/records" => replication::list_acl_changes).needs(Access::Write, Resource::Acl),
+    route!(GET "/v1/internal/acl/records" => replication::list_acl_changes)
+        .with_permission(Access::Write, Resource::Acl),
     route!(POST "/v1/acl/login" => login::login).allow_without_token(),
     route!(POST "/v1/acl/logout" => login::logout),
     route!(GET "/v1/acl/token/self" => token::show_own_token),
     route!(GET "/v1/acl/info/" => legacy::show_token_by_secret).allow_without_token(),
     route!(POST "/v1/internal/acl/authorize" => authorize::authorize),
     route!(GET "/v1/internal/acl/rights" => authorize::show_token_permissions),
-    route!(GET "/v1/internal/acl/resolve" => secondary::resolve_for_secondary),
-    route!(here PUT "/v1/agent/token/" => agent_token::set).needs_agent_permission(Access::Write),
+    route!(GET "/v1/internal/acl/resolve" => secondary::resolve_token_for_secondary),
+    route!(here PUT "/v1/agent/token/" => agent_token::set).with_agent_permission(Access::Write),
 ];
 
 /// Rejects the request if ACLs are disabled. Clients rely on this specific error to distinguish disabled ACLs from a
@@ -124,20 +127,20 @@ fn require_acls_enabled(api: &AgentApi) -> Result<(), ApiError> {
 /// The agent's `acl.default_policy`.
 pub(crate) fn default_policy(api: &AgentApi) -> &'static str {
     match api.access.settings.default {
-        agent_core::acl::Default::Allow => "allow",
-        agent_core::acl::Default::Deny => "deny",
+        agent_core::acl::DefaultPolicy::Allow => "allow",
+        agent_core::acl::DefaultPolicy::Deny => "deny",
     }
 }
 
 /// A kind of ACL record, with its names for error messages.
 struct AclRecordKind {
     collection: Collection,
-    /// The name in lowercase.
+    /// The name of this record kind in lowercase, such as `auth method`.
     name: &'static str,
-    /// The name in title case.
+    /// The name of this record kind in title case, such as `Auth Method`.
     title: &'static str,
-    /// Extra fields that a request body may have, beyond the fields of responses.
-    besides: &'static [&'static str],
+    /// The fields that are allowed in a request body, in addition to the fields of a response.
+    extra_request_fields: &'static [&'static str],
 }
 
 fn bad_request(why: impl std::fmt::Display) -> ApiError {
@@ -149,7 +152,7 @@ impl AclRecordKind {
         bad_request(format!("{} decoding failed: {reason}", self.title.replace(' ', "")))
     }
 
-    fn to_decoding_api_error(&self, error: DecodeError) -> ApiError {
+    fn decoding_error(&self, error: DecodeError) -> ApiError {
         self.decoding_error_with_reason(error)
     }
 
@@ -158,13 +161,13 @@ impl AclRecordKind {
         parse_first_json_value(&request.body).map_err(|reason| self.decoding_error_with_reason(reason))
     }
 
-    fn open_body_fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
-        let known = [api_field_names(self.collection), self.besides].concat();
-        Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.to_decoding_api_error(error))
+    fn decode_body_fields<'a>(&self, body: &'a Value) -> Result<Fields<'a>, ApiError> {
+        let known = [api_field_names(self.collection), self.extra_request_fields].concat();
+        Fields::open(body, &known, Source::Http, "structs.ACL").map_err(|error| self.decoding_error(error))
     }
 
     fn read_string_field(&self, fields: &Fields<'_>, member: &str) -> Result<String, ApiError> {
-        fields.string(member).map_err(|error| self.to_decoding_api_error(error))
+        fields.string(member).map_err(|error| self.decoding_error(error))
     }
 
     /// Rejects a malformed ID.
@@ -186,11 +189,13 @@ impl AclRecordKind {
         request: &Request,
         fields: &Fields<'_>,
     ) -> Result<Record, ApiError> {
-        let (id, given) = (request.path_after_pattern(), self.read_string_field(fields, "ID")?);
+        let (id, given) = (request.path_after_route(), self.read_string_field(fields, "ID")?);
         if id.is_empty() {
             let exists = |id: &str| api.store.read(|state| Record::by_id(state, self.collection, id).is_some());
             return match given.is_empty() {
-                true => Ok(Record::new(self.collection, &new_id(request, api.env.uuid(), exists)?, "")),
+                true => {
+                    Ok(Record::new(self.collection, &imported_or_generated_id(request, api.env.uuid(), exists)?, ""))
+                }
                 false => Err(bad_request(format!("Cannot specify the ID when creating a new {}", self.name))),
             };
         }
@@ -208,7 +213,8 @@ impl AclRecordKind {
         if name.is_empty() {
             return invalid("no Name is set");
         }
-        // The name of a built-in policy may contain a slash.
+        // The name of a built-in policy may contain a slash, which is not valid in other names. So that such a policy
+        // can still be updated, accept any policy name that is unchanged.
         if !(is_valid_bind_name(&name) || self.collection == Collection::AclPolicy && name == record.name) {
             return invalid("invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
         }
@@ -227,18 +233,18 @@ impl AclRecordKind {
     /// Deletes the record named in the path. Deleting a missing record succeeds.
     async fn delete(&self, api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
         require_acls_enabled(api)?;
-        let id = request.path_after_pattern();
+        let id = request.path_after_route();
         self.check_id(id)?;
         let forbidden = match id {
             MANAGEMENT_POLICY_ID if self.collection == Collection::AclPolicy => "builtin global-management policy",
             READ_ONLY_POLICY_ID if self.collection == Collection::AclPolicy => "builtin global-read-only policy",
-            ANONYMOUS_ID if self.collection == Collection::AclToken => "anonymous token",
+            ANONYMOUS_ACCESSOR_ID if self.collection == Collection::AclToken => "anonymous token",
             _ => "",
         };
         if !forbidden.is_empty() {
             return Err(ApiError::internal(format!("Delete operation not permitted on the {forbidden}")));
         }
-        write(api, vec![delete_document_op(self.collection, id)]).await?;
+        write_documents(api, vec![delete_document_op(self.collection, id)]).await?;
         Ok(Response::json(request, api.limits.pretty, &true))
     }
 }
@@ -248,7 +254,7 @@ fn delete_document_op(collection: Collection, id: &str) -> DocumentOp {
 }
 
 /// Writes documents, and waits until this server has applied them.
-async fn write(api: &ServerApi, ops: Vec<DocumentOp>) -> Result<(), ApiError> {
+async fn write_documents(api: &ServerApi, ops: Vec<DocumentOp>) -> Result<(), ApiError> {
     let applied = api.write(Command::Documents(ops)).await?;
     if applied.reply == Reply::Bool(false) {
         return Err(ApiError::new(StatusCode::CONFLICT, "the ACL object was modified concurrently: try again"));
@@ -261,14 +267,14 @@ const COLLECTIONS: [Collection; 5] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
 
 fn last_acl_change_index(state: &State) -> Index {
-    COLLECTIONS.map(|collection| state.documents_change_index(collection)).into_iter().max().unwrap_or(0).max(1)
+    COLLECTIONS.map(|collection| state.last_document_change_index(collection)).into_iter().max().unwrap_or(0).max(1)
 }
 
 /// The response for a missing record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MissingRecordResponse {
-    /// Status 403, as for an unknown token.
-    Unknown,
+    /// Status 403. The error message is the one that a caller with an unknown token gets.
+    Forbidden,
     /// Status 404.
     NotFound,
 }
@@ -288,13 +294,13 @@ async fn serve_acl_read(
             .await?;
     match (&found.value, missing) {
         (Some(view), _) => Ok(found.json(api, request, view)),
-        (None, MissingRecordResponse::Unknown) => Err(UnknownToken.into()),
+        (None, MissingRecordResponse::Forbidden) => Err(UnknownToken.into()),
         (None, MissingRecordResponse::NotFound) => Ok(found.not_found()),
     }
 }
 
 /// Returns a record's fields and indexes in Consul's format.
-fn view(record: &Record) -> Map<String, Value> {
+fn record_json(record: &Record) -> Map<String, Value> {
     let mut view = record.members.clone();
     view.insert("CreateIndex".to_owned(), record.create_index.into());
     view.insert("ModifyIndex".to_owned(), record.modify_index.into());
@@ -302,13 +308,13 @@ fn view(record: &Record) -> Map<String, Value> {
 }
 
 /// Returns a record's fields and indexes in Consul's format, plus a `Hash` field that clients use to detect changes.
-fn view_with_hash(record: &Record) -> Map<String, Value> {
-    let mut view = view(record);
+fn record_json_with_hash(record: &Record) -> Map<String, Value> {
+    let mut view = record_json(record);
     let text = format!("{}\0{}", record.name, Value::Object(record.members.clone()));
     view.insert("Hash".to_owned(), STANDARD.encode(Digest::of(text.as_bytes()).as_bytes()).into());
     view
 }
 
-fn set_view_field(view: &mut Map<String, Value>, member: &str, value: impl Into<Value>) {
+fn set_json_field(view: &mut Map<String, Value>, member: &str, value: impl Into<Value>) {
     view.insert(member.to_owned(), value.into());
 }

@@ -7,20 +7,23 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
 use super::{
-    AclRecordKind, MissingRecordResponse, require_acls_enabled, set_view_field, view_with_hash,
-    write as write_documents,
+    AclRecordKind, MissingRecordResponse, record_json_with_hash, require_acls_enabled, set_json_field, write_documents,
 };
 use crate::ServerApi;
 
-const POLICY: AclRecordKind =
-    AclRecordKind { collection: Collection::AclPolicy, name: "policy", title: "Policy", besides: &["Namespace"] };
+const POLICY_KIND: AclRecordKind = AclRecordKind {
+    collection: Collection::AclPolicy,
+    name: "policy",
+    title: "Policy",
+    extra_request_fields: &["Namespace"],
+};
 
-pub(super) fn view(record: &Record, with_rules: bool) -> Value {
-    let mut view = view_with_hash(record);
-    set_view_field(&mut view, "ID", record.id.as_str());
-    set_view_field(&mut view, "Name", record.name.as_str());
+pub(super) fn policy_json(record: &Record, with_rules: bool) -> Value {
+    let mut view = record_json_with_hash(record);
+    set_json_field(&mut view, "ID", record.id.as_str());
+    set_json_field(&mut view, "Name", record.name.as_str());
     for member in ["Description", "Rules"] {
-        set_view_field(&mut view, member, record.string_field(member));
+        set_json_field(&mut view, member, record.string_field(member));
     }
     if !with_rules {
         view.remove("Rules");
@@ -31,35 +34,36 @@ pub(super) fn view(record: &Record, with_rules: bool) -> Value {
 
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
-        Some(Record::all(state, Collection::AclPolicy).iter().map(|policy| view(policy, false)).collect())
+        Some(Record::all(state, Collection::AclPolicy).iter().map(|policy| policy_json(policy, false)).collect())
     })
     .await
 }
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    POLICY.check_id(request.path_after_pattern())?;
-    super::serve_acl_read(api, request, MissingRecordResponse::Unknown, &|state| {
-        Record::by_id(state, Collection::AclPolicy, request.path_after_pattern()).map(|policy| view(&policy, true))
+    POLICY_KIND.check_id(request.path_after_route())?;
+    super::serve_acl_read(api, request, MissingRecordResponse::Forbidden, &|state| {
+        Record::by_id(state, Collection::AclPolicy, request.path_after_route()).map(|policy| policy_json(&policy, true))
     })
     .await
 }
 
 pub(super) async fn show_by_name(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    super::serve_acl_read(api, request, MissingRecordResponse::Unknown, &|state| {
-        Record::by_name(state, Collection::AclPolicy, request.path_after_pattern()).map(|policy| view(&policy, true))
+    super::serve_acl_read(api, request, MissingRecordResponse::Forbidden, &|state| {
+        Record::by_name(state, Collection::AclPolicy, request.path_after_route())
+            .map(|policy| policy_json(&policy, true))
     })
     .await
 }
 
 pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = POLICY.parse_request_body(request)?;
-    let fields = POLICY.open_body_fields(&body)?;
-    let mut policy = POLICY.find_or_create_record(api, request, &fields)?;
-    POLICY.set_unique_name(api, &mut policy, &fields)?;
-    let rules = POLICY.read_string_field(&fields, "Rules")?;
-    let datacenters = fields.strings("Datacenters").map_err(|error| POLICY.to_decoding_api_error(error))?;
+    let body = POLICY_KIND.parse_request_body(request)?;
+    let fields = POLICY_KIND.decode_body_fields(&body)?;
+    let mut policy = POLICY_KIND.find_or_create_record(api, request, &fields)?;
+    POLICY_KIND.set_unique_name(api, &mut policy, &fields)?;
+    let rules = POLICY_KIND.read_string_field(&fields, "Rules")?;
+    let datacenters = fields.strings("Datacenters").map_err(|error| POLICY_KIND.decoding_error(error))?;
     if let Some(name) = built_in_policy_name(&policy.id) {
         let refused = |what: &str| {
             Err(ApiError::internal(format!("Changing the {what} the builtin {name} policy is not permitted")))
@@ -73,17 +77,17 @@ pub(super) async fn write(api: &ServerApi, request: &Request) -> Result<Response
     }
     validate(&rules, RuleSyntax::Current).map_err(ApiError::internal)?;
     let warning = unknown_resource_warning(&rules);
-    policy.set("Description", POLICY.read_string_field(&fields, "Description")?.into());
+    policy.set("Description", POLICY_KIND.read_string_field(&fields, "Description")?.into());
     policy.set("Rules", rules.into());
     policy.set("Datacenters", datacenters.into());
-    write_documents(api, vec![policy.check_and_set_op()]).await?;
+    write_documents(api, vec![policy.conditional_put_op()]).await?;
     if let Some(warning) = warning {
         tracing::warn!("ACL policy {:?}: {warning}", policy.name);
     }
     let written = api.store.read(|state| Record::by_id(state, Collection::AclPolicy, &policy.id));
-    Ok(Response::json(request, api.limits.pretty, &view(&written.unwrap_or(policy), true)))
+    Ok(Response::json(request, api.limits.pretty, &policy_json(&written.unwrap_or(policy), true)))
 }
 
 pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    POLICY.delete(api, request).await
+    POLICY_KIND.delete(api, request).await
 }

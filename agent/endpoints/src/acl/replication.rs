@@ -1,7 +1,7 @@
 //! ACL replication: secondary datacenters replicate tokens, policies and roles from the primary.
 
 use agent_core::acl::record::Record;
-use agent_core::replication::records::{ACL_COLLECTIONS, record_changes_since, source_datacenter_of};
+use agent_core::replication::records::{ACL_COLLECTIONS, changed_records_since, source_datacenter_of};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -30,16 +30,18 @@ pub async fn changes_since(
     let options = ReadOptions::parse(api, request)?;
     let since = parse_uint_parameter(request, "since")?.unwrap_or(0);
     let topics = || collections.iter().copied().map(Topic::documents).collect();
-    // `since` can be later than the last change to these collections, because the index of the previous response also
-    // reflects changes to the caller's token. In that case, use the index of the collections' last change instead of
-    // `since`.
+    // The caller sends the index of the previous response as `since`. A response's index is never below `index_min`,
+    // the last change to the caller's token. If the token changed more recently than these collections, `since` is
+    // therefore ahead of them. `changed_records_since` would take that as a reason to return all records. To avoid
+    // this, use the index of the collections' last change instead.
     let ask = |state: &State| {
-        let changed = collections.iter().map(|collection| state.documents_change_index(*collection)).max().unwrap_or(0);
-        record_changes_since(state, collections, if since == options.index_min { since.min(changed) } else { since })
+        let changed =
+            collections.iter().map(|collection| state.last_document_change_index(*collection)).max().unwrap_or(0);
+        changed_records_since(state, collections, if since == options.index_min { since.min(changed) } else { since })
     };
     let found = read(api, &options, topics, ask).await?;
     let encoded = postcard::to_allocvec(&found.value).map_err(ApiError::internal)?;
-    Ok(found.with_headers(Response::text(StatusCode::OK, encoded)))
+    Ok(found.add_read_headers(Response::text(StatusCode::OK, encoded)))
 }
 
 /// Returns the leader's ACL replication status.
@@ -62,8 +64,9 @@ pub(super) async fn acl_replication_status(api: &ServerApi, request: &Request) -
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// Returns the remote datacenter that owns the token, policy or role being written, if any. The primary datacenter owns
-/// new records, except local tokens. An existing record is owned by its source datacenter.
+/// Returns the remote datacenter that owns the token, policy or role being written, if any. A new record belongs to the
+/// primary datacenter, unless it is a local token. An existing record belongs to the datacenter that it was replicated
+/// from.
 pub fn owning_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.access.settings.replication_source_datacenter().filter(|_| !request.is_remote_origin)?;
     let family = request.path.trim_start_matches("/v1/acl/").split('/').next()?;
@@ -72,7 +75,7 @@ pub fn owning_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
         "role" => Collection::AclRole,
         _ => Collection::AclPolicy,
     };
-    let id = request.path_after_pattern().split('/').next().unwrap_or_default();
+    let id = request.path_after_route().split('/').next().unwrap_or_default();
     if !id.is_empty() {
         let known = api.store.read(|state| Record::by_id(state, collection, id));
         return match known {

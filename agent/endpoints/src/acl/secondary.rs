@@ -1,14 +1,14 @@
-//! ACLs in a secondary datacenter that does not replicate tokens. The primary datacenter resolves the secondary's
-//! tokens and serves the secondary's ACL API.
+//! ACLs in a secondary datacenter that does not replicate tokens. Such a datacenter asks the primary datacenter to
+//! resolve tokens, and forwards ACL API requests to the primary.
 
 use std::sync::{Arc, Weak};
 
-use agent_cluster::acl::{Lookup, PrimaryDatacenterClient, UnknownToken};
+use agent_cluster::acl::{PrimaryDatacenterClient, TokenLookupOutcome, UnknownToken};
 use agent_compat::go::encode_query;
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::record::Record;
 use agent_core::acl::resolve::{TokenResolutionContext, resolve};
-use agent_core::replication::records::is_local;
+use agent_core::replication::records::is_local_token;
 use agent_core::state::Command;
 use agent_core::state::tables::{Collection, Index};
 use agent_core::wan::target::RemoteTarget;
@@ -28,11 +28,13 @@ const RULES_BYTES_MAX: usize = 8 << 20;
 
 /// The primary datacenter, as reached through a server's WAN connections. The reference is weak, because the server
 /// owns this value.
-pub struct PrimaryOverWan(pub Weak<ServerApi>);
+pub struct WanPrimaryClient(pub Weak<ServerApi>);
 
-impl PrimaryDatacenterClient for PrimaryOverWan {
-    fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, Lookup> {
-        Box::pin(async move { self.request(secret, is_cached).await.unwrap_or(Lookup::Unreachable) })
+impl PrimaryDatacenterClient for WanPrimaryClient {
+    fn lookup<'a>(&'a self, secret: &'a str, is_cached: bool) -> BoxFuture<'a, TokenLookupOutcome> {
+        Box::pin(async move {
+            self.request_token_lookup(secret, is_cached).await.unwrap_or(TokenLookupOutcome::Unreachable)
+        })
     }
 
     fn next_index(&self) -> BoxFuture<'_, Option<Index>> {
@@ -40,8 +42,8 @@ impl PrimaryDatacenterClient for PrimaryOverWan {
     }
 }
 
-impl PrimaryOverWan {
-    async fn request(&self, secret: &str, is_cached: bool) -> Option<Lookup> {
+impl WanPrimaryClient {
+    async fn request_token_lookup(&self, secret: &str, is_cached: bool) -> Option<TokenLookupOutcome> {
         let api = self.0.upgrade()?;
         let query = encode_query(&[("for".to_owned(), api.identity.datacenter.clone())]);
         let uri = format!("/v1/internal/acl/resolve?{query}").parse().ok()?;
@@ -56,27 +58,35 @@ impl PrimaryOverWan {
             StatusCode::OK => {
                 let body = response.body.collect_limited(RULES_BYTES_MAX).await.ok()?;
                 // If the rules cannot be decoded (they come from a newer version), treat the token as unknown.
-                // Reporting an outage instead could let the down policy allow the request.
-                Some(postcard::from_bytes(&body).map_or(Lookup::Unknown, |token| Lookup::Found(Arc::new(token))))
+                // Reporting the primary as unreachable would apply the ACL down policy, which could allow the request.
+                Some(
+                    postcard::from_bytes(&body)
+                        .map_or(TokenLookupOutcome::Unknown, |token| TokenLookupOutcome::Found(Arc::new(token))),
+                )
             }
             // The primary has ACLs disabled, does not know the token, or runs a version without this endpoint.
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => Some(Lookup::Unknown),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
+                Some(TokenLookupOutcome::Unknown)
+            }
             _ => None,
         }
     }
 }
 
-/// Returns the permissions of the request's token in the secondary datacenter named by the `for` parameter. The
-/// primary's local tokens are not valid in that datacenter.
-pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+/// Runs in the primary datacenter. Returns the permissions that the request's token has in the secondary datacenter
+/// that `?for=` names.
+///
+/// A local token is valid only in its own datacenter. The primary's local tokens are therefore reported as unknown.
+pub(super) async fn resolve_token_for_secondary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let datacenter = request
         .parameter("for")
         .ok_or_else(|| bad_request("Missing datacenter name: set the `for` query parameter"))?;
     let place = TokenResolutionContext { datacenter: datacenter.to_owned(), default: api.access.settings.default };
     let (state, secret) = (api.store.snapshot(), request.authorizer.token());
-    let is_local = Record::by_name(&state, Collection::AclToken, secret).is_some_and(|token| is_local(&token));
-    // No token is valid while this datacenter does not enforce ACLs, because any caller can then create a token.
+    let is_local = Record::by_name(&state, Collection::AclToken, secret).is_some_and(|token| is_local_token(&token));
+    // While this datacenter does not enforce ACLs, anyone can create tokens here. A secondary must not trust such
+    // tokens, so report every token as unknown.
     let is_valid = !is_local && api.access.enforces_acls(&api.store);
     let token = resolve(&state, secret, api.env.clock.wall_ms(), &place).filter(|_| is_valid).ok_or(UnknownToken)?;
     let body = postcard::to_allocvec(&token).map_err(ApiError::internal)?;
@@ -86,24 +96,26 @@ pub(super) async fn resolve_for_secondary(api: &ServerApi, request: &Request) ->
 /// Returns the primary datacenter if the request is about tokens, policies or roles that only the primary stores.
 ///
 /// # Errors
-/// Returns status 400 for a request to write a local token, because this datacenter would not have the token's
-/// policies.
-pub fn forwarding_target_datacenter<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<&'a str>, ApiError> {
-    let Some(primary) = api.access.settings.token_resolution_datacenter().filter(|_| !request.is_remote_origin) else {
+/// Returns status 400 for a request to write a local token. The token would be stored here, but its policies exist only
+/// in the primary datacenter.
+pub fn forwarding_target<'a>(api: &'a ServerApi, request: &Request) -> Result<Option<&'a str>, ApiError> {
+    let Some(primary) = api.access.settings.token_lookup_datacenter().filter(|_| !request.is_remote_origin) else {
         return Ok(None);
     };
     let (collection, id) = match request.path.trim_start_matches("/v1/acl/") {
         "token/self" | "logout" => {
             return Ok(api.access.is_resolved_by_primary(&api.store, request.authorizer.token()).then_some(primary));
         }
-        path if path.starts_with("token") => (Collection::AclToken, request.path_after_pattern()),
-        path if path.starts_with("polic") => (Collection::AclPolicy, request.path_after_pattern()),
-        path if path.starts_with("role") => (Collection::AclRole, request.path_after_pattern()),
-        path if path.starts_with("/v1/internal/ui/rights/") => (Collection::AclToken, request.path_after_pattern()),
+        path if path.starts_with("token") => (Collection::AclToken, request.path_after_route()),
+        path if path.starts_with("polic") => (Collection::AclPolicy, request.path_after_route()),
+        path if path.starts_with("role") => (Collection::AclRole, request.path_after_route()),
+        path if path.starts_with("/v1/internal/ui/rights/") => (Collection::AclToken, request.path_after_route()),
         _ => return Ok(None),
     };
-    // Do not forward requests for tokens that were created by a login, because those tokens are always stored in this
-    // datacenter.
+    // Serve the request locally in these cases:
+    // - ACLs were bootstrapped in this datacenter, or are not enforced here.
+    // - The requested token, policy or role is stored here.
+    // - The query has `?authmethod=`, because tokens from a login are always stored here.
     let is_own = api.store.read(|state| is_bootstrapped(state) || state.document(collection, id).value.is_some());
     if is_own || request.has_parameter("authmethod") || !api.access.enforces_acls(&api.store) {
         return Ok(None);

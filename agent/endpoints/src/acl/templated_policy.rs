@@ -1,7 +1,7 @@
 //! `/v1/acl/templated-policy`: lists the built-in templates and previews their rules.
 
 use agent_core::acl::login::is_valid_bind_name;
-use agent_core::acl::templated::{TEMPLATES, Template};
+use agent_core::acl::templated::{PolicyTemplate, TEMPLATES};
 use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Map, Value, json};
@@ -10,21 +10,21 @@ use super::{bad_request, require_acls_enabled};
 use crate::AgentApi;
 
 /// The JSON schema for the variables of a template that takes a name.
-const SCHEMA: &str =
+const VARIABLES_SCHEMA: &str =
     r#"{"type": "object", "properties": {"Name": {"type": "string", "minLength": 1}}, "required": ["Name"]}"#;
 
-fn view(template: &Template) -> Value {
+fn template_json(template: &PolicyTemplate) -> Value {
     json!({
         "TemplateName": template.name,
         "Description": template.about,
-        "Schema": if template.needs_name() { SCHEMA } else { "" },
-        "Template": template.render_with_placeholder(),
+        "Schema": if template.needs_name() { VARIABLES_SCHEMA } else { "" },
+        "Template": template.render_with_name_placeholder(),
     })
 }
 
 /// Validates a template name and its `Name` variable. Returns the error message, if any.
 pub(super) fn validation_error(template: &str, name: &str) -> Option<String> {
-    let Some(template) = Template::named(template) else {
+    let Some(template) = PolicyTemplate::named(template) else {
         return Some(format!("no such ACL templated policy with Name {template:?}"));
     };
     match template.needs_name() && !is_valid_bind_name(name) {
@@ -38,20 +38,21 @@ pub(super) fn validation_error(template: &str, name: &str) -> Option<String> {
 }
 
 /// Returns the template named in the path.
-fn requested_template(request: &Request) -> Result<&'static Template, ApiError> {
-    let name = request.path_after_pattern();
-    Template::named(name).ok_or_else(|| bad_request(format!("Invalid templated policy Name: {name}")))
+fn requested_template(request: &Request) -> Result<&'static PolicyTemplate, ApiError> {
+    let name = request.path_after_route();
+    PolicyTemplate::named(name).ok_or_else(|| bad_request(format!("Invalid templated policy Name: {name}")))
 }
 
 pub(super) async fn list(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let all: Map<String, Value> = TEMPLATES.iter().map(|template| (template.name.to_owned(), view(template))).collect();
+    let all: Map<String, Value> =
+        TEMPLATES.iter().map(|template| (template.name.to_owned(), template_json(template))).collect();
     Ok(Response::json(request, api.limits.pretty, &all))
 }
 
 pub(super) async fn show(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    Ok(Response::json(request, api.limits.pretty, &view(requested_template(request)?)))
+    Ok(Response::json(request, api.limits.pretty, &template_json(requested_template(request)?)))
 }
 
 pub(super) async fn preview(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {

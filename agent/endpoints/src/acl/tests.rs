@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
-use agent_core::acl::Default as ByDefault;
+use agent_core::acl::DefaultPolicy as ByDefault;
 use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{Request, Response};
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::routes::{self, RoutePermission};
 use crate::tests::api_with_acls;
-use crate::{Api, handle};
+use crate::{Api, respond_by_value};
 
 /// An agent with ACLs enabled, and the secret of its bootstrap token.
 struct AclTestAgent {
@@ -39,7 +39,7 @@ async fn send(api: &Api, token: &str, method: Method, target: &str, body: &str) 
     let uri = target.parse().expect("a path");
     let request = Request::new(method, &uri, &HeaderMap::new(), Bytes::from(body.to_owned()), None);
     let authorizer = Authorizer::new(token.to_owned());
-    handle(api, Request { authorizer, ..request.expect("a good request") }).await
+    respond_by_value(api, Request { authorizer, ..request.expect("a good request") }).await
 }
 
 impl AclTestAgent {
@@ -90,7 +90,7 @@ impl AclTestAgent {
 }
 
 /// Whether a web UI response contains no data.
-fn has_only_empty_lists(body: &str) -> bool {
+fn is_empty_ui_response(body: &str) -> bool {
     let view: Value = serde_json::from_str(body).unwrap_or_default();
     let is_nothing = |value: &Value| value.is_u64() || *value == json!([]) || *value == "unchecked";
     view.as_object().is_some_and(|members| members.values().all(is_nothing))
@@ -117,7 +117,7 @@ async fn protected_routes_return_no_data_to_a_token_without_permissions() {
             let target = format!("{}{rest}", route.pattern);
             let (status, body) = world.ask(Some(&nothing), route.method.clone(), &target, "").await;
             let is_empty = matches!(body.as_str(), "" | "[]" | "{}" | "null" | r#"{"Node":null,"Services":null}"#)
-                || route.pattern.starts_with("/v1/internal/ui/") && has_only_empty_lists(&body);
+                || route.pattern.starts_with("/v1/internal/ui/") && is_empty_ui_response(&body);
             if (200..300).contains(&status) && !is_empty {
                 wrong.push(format!("{} {target}: {status} {body}", route.method));
             }

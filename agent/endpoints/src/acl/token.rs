@@ -16,31 +16,31 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::Value;
 
 use super::{
-    AclRecordKind, MissingRecordResponse, bad_request, links, require_acls_enabled, set_view_field, view_with_hash,
-    write,
+    AclRecordKind, MissingRecordResponse, bad_request, links, record_json_with_hash, require_acls_enabled,
+    set_json_field, write_documents,
 };
 use crate::ServerApi;
 
-pub(super) const TOKEN: AclRecordKind = AclRecordKind {
+pub(super) const TOKEN_KIND: AclRecordKind = AclRecordKind {
     collection: Collection::AclToken,
     name: "token",
     title: "Token",
-    besides: &["ExpirationTTL", "Namespace", "Rules"],
+    extra_request_fields: &["ExpirationTTL", "Namespace", "Rules"],
 };
 
 /// Returns a token in the format of Consul's API. `secret` is the value to show as the token's secret, if any.
-pub(super) fn view(state: &State, token: &Record, secret: Option<&str>) -> Value {
-    let mut view = view_with_hash(token);
-    links::add_links_to_view(state, token, &mut view);
-    set_view_field(&mut view, "AccessorID", token.id.as_str());
-    set_view_field(&mut view, "Description", token.string_field("Description"));
+pub(super) fn token_json(state: &State, token: &Record, secret: Option<&str>) -> Value {
+    let mut view = record_json_with_hash(token);
+    links::add_policy_and_role_links(state, token, &mut view);
+    set_json_field(&mut view, "AccessorID", token.id.as_str());
+    set_json_field(&mut view, "Description", token.string_field("Description"));
     view.entry("Local").or_insert(false.into());
     view.entry("CreateTime").or_insert("0001-01-01T00:00:00Z".into());
     if view.remove("Type").is_some() {
-        set_view_field(&mut view, "Legacy", true);
+        set_json_field(&mut view, "Legacy", true);
     }
     match secret {
-        Some(secret) => set_view_field(&mut view, "SecretID", secret),
+        Some(secret) => set_json_field(&mut view, "SecretID", secret),
         None => _ = view.remove("Rules"),
     }
     view.into()
@@ -54,13 +54,13 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     super::serve_acl_read(api, request, MissingRecordResponse::NotFound, &|state| {
         let mut tokens = Record::all(state, Collection::AclToken);
         tokens.retain(|token| {
-            token.is_live(now_ms)
+            token.is_unexpired(now_ms)
                 && (policy.is_empty() || token.string_list_field("Policies").any(|id| id == policy))
                 && (role.is_empty() || token.string_list_field("Roles").any(|id| id == role))
                 && (method.is_empty() || token.string_field("AuthMethod") == method)
                 && (service.is_empty() || has_service_identity(token, service))
         });
-        Some(tokens.iter().map(|token| view(state, token, None)).collect())
+        Some(tokens.iter().map(|token| token_json(state, token, None)).collect())
     })
     .await
 }
@@ -83,8 +83,8 @@ fn add_expanded_fields(api: &ServerApi, state: &State, token: &Record, view: &mu
     let ids: BTreeSet<&str> =
         roles.iter().chain([token]).flat_map(|holder| holder.string_list_field("Policies")).collect();
     let policies = ids.into_iter().filter_map(|id| Record::by_id(state, Collection::AclPolicy, id));
-    view["ExpandedPolicies"] = policies.map(|policy| super::policy::view(&policy, true)).collect();
-    view["ExpandedRoles"] = roles.iter().map(|role| super::role::view(state, role)).collect();
+    view["ExpandedPolicies"] = policies.map(|policy| super::policy::policy_json(&policy, true)).collect();
+    view["ExpandedRoles"] = roles.iter().map(|role| super::role::role_json(state, role)).collect();
     view["AgentACLDefaultPolicy"] = super::default_policy(api).into();
     view["AgentACLDownPolicy"] = Value::from(match api.access.settings.down_policy {
         DownPolicy::Allow => "allow",
@@ -96,14 +96,14 @@ fn add_expanded_fields(api: &ServerApi, state: &State, token: &Record, view: &mu
 
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let id = request.path_after_pattern();
-    TOKEN.check_id(id)?;
+    let id = request.path_after_route();
+    TOKEN_KIND.check_id(id)?;
     let now_ms = api.env.clock.wall_ms();
     let sees_secret = request.authorizer.allows(Access::Write, Resource::Acl);
-    let is_expanded = request.is_enabled("expanded");
-    super::serve_acl_read(api, request, MissingRecordResponse::Unknown, &|state| {
+    let is_expanded = request.is_parameter_enabled("expanded");
+    super::serve_acl_read(api, request, MissingRecordResponse::Forbidden, &|state| {
         let token = token::find(state, id, now_ms)?;
-        let mut view = view(state, &token, Some(if sees_secret { &token.name } else { "<hidden>" }));
+        let mut view = token_json(state, &token, Some(if sees_secret { &token.name } else { "<hidden>" }));
         if is_expanded {
             add_expanded_fields(api, state, &token, &mut view);
         }
@@ -115,9 +115,9 @@ pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response,
 /// Reads the request's own token, which requires no permission.
 pub(super) async fn show_own_token(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let secret = request.authorizer.token();
-    super::serve_acl_read(api, request, MissingRecordResponse::Unknown, &|state| {
+    super::serve_acl_read(api, request, MissingRecordResponse::Forbidden, &|state| {
         let token = Record::by_name(state, Collection::AclToken, secret)?;
-        Some(view(state, &token, Some(secret)))
+        Some(token_json(state, &token, Some(secret)))
     })
     .await
 }
@@ -125,23 +125,27 @@ pub(super) async fn show_own_token(api: &ServerApi, request: &Request) -> Result
 fn decode(fields: &Fields<'_>) -> Result<TokenRequest, ApiError> {
     let ttl_ns = match fields.get("ExpirationTTL") {
         Some(Value::String(text)) if text.is_empty() => 0,
-        Some(Value::String(text)) => duration::parse(text).map_err(|error| TOKEN.decoding_error_with_reason(error))?,
-        Some(_) => fields.integer("ExpirationTTL").map_err(|error| TOKEN.decoding_error_with_reason(error))?,
+        Some(Value::String(text)) => {
+            duration::parse(text).map_err(|error| TOKEN_KIND.decoding_error_with_reason(error))?
+        }
+        Some(_) => fields.integer("ExpirationTTL").map_err(|error| TOKEN_KIND.decoding_error_with_reason(error))?,
         None => 0,
     };
-    let invalid_time =
-        || TOKEN.decoding_error_with_reason("ExpirationTime must be an RFC 3339 time such as \"2030-01-02T15:04:05Z\"");
-    let expires_ms = match TOKEN.read_string_field(fields, "ExpirationTime")?.as_str() {
+    let invalid_time = || {
+        TOKEN_KIND
+            .decoding_error_with_reason("ExpirationTime must be an RFC 3339 time such as \"2030-01-02T15:04:05Z\"")
+    };
+    let expires_ms = match TOKEN_KIND.read_string_field(fields, "ExpirationTime")?.as_str() {
         "" => None,
         text => Some(try_parse_time(text).ok_or_else(invalid_time)?),
     };
     Ok(TokenRequest {
-        accessor: TOKEN.read_string_field(fields, "AccessorID")?,
-        secret: TOKEN.read_string_field(fields, "SecretID")?,
-        description: TOKEN.read_string_field(fields, "Description")?,
-        local: fields.flag("Local").map_err(|error| TOKEN.decoding_error_with_reason(error))?.unwrap_or(false),
-        auth_method: TOKEN.read_string_field(fields, "AuthMethod")?,
-        rules: TOKEN.read_string_field(fields, "Rules")?,
+        accessor: TOKEN_KIND.read_string_field(fields, "AccessorID")?,
+        secret: TOKEN_KIND.read_string_field(fields, "SecretID")?,
+        description: TOKEN_KIND.read_string_field(fields, "Description")?,
+        local: fields.flag("Local").map_err(|error| TOKEN_KIND.decoding_error_with_reason(error))?.unwrap_or(false),
+        auth_method: TOKEN_KIND.read_string_field(fields, "AuthMethod")?,
+        rules: TOKEN_KIND.read_string_field(fields, "Rules")?,
         ttl_ns,
         expires_ms,
     })
@@ -153,63 +157,63 @@ fn token_api_error(error: TokenError) -> ApiError {
 }
 
 async fn write_token_and_respond(api: &ServerApi, request: &Request, token: &Record) -> Result<Response, ApiError> {
-    write(api, vec![token.check_and_set_op()]).await?;
-    Ok(written_token_response(api, request, &token.id))
+    write_documents(api, vec![token.conditional_put_op()]).await?;
+    Ok(token_response_with_secret(api, request, &token.id))
 }
 
 /// Builds the response for a token that was just written, including its secret.
-pub(super) fn written_token_response(api: &ServerApi, request: &Request, id: &str) -> Response {
+pub(super) fn token_response_with_secret(api: &ServerApi, request: &Request, id: &str) -> Response {
     let view = api.store.read(|state| {
         let token = Record::by_id(state, Collection::AclToken, id)?;
-        Some(view(state, &token, Some(&token.name)))
+        Some(token_json(state, &token, Some(&token.name)))
     });
     Response::json(request, api.limits.pretty, &view)
 }
 
 pub(super) async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = TOKEN.parse_request_body(request)?;
-    let fields = TOKEN.open_body_fields(&body)?;
+    let body = TOKEN_KIND.parse_request_body(request)?;
+    let fields = TOKEN_KIND.decode_body_fields(&body)?;
     let (decoded, now_ms) = (decode(&fields)?, api.env.clock.wall_ms());
     let mut token =
         token::create(&api.store.snapshot(), &decoded, now_ms, || api.env.uuid()).map_err(token_api_error)?;
-    links::copy_links(api, &TOKEN, &mut token, &fields)?;
+    links::set_permission_fields(api, &TOKEN_KIND, &mut token, &fields)?;
     write_token_and_respond(api, request, &token).await
 }
 
 pub(super) async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
-    let body = TOKEN.parse_request_body(request)?;
-    let fields = TOKEN.open_body_fields(&body)?;
-    if let Some((id, what)) = request.path_after_pattern().split_once('/') {
+    let body = TOKEN_KIND.parse_request_body(request)?;
+    let fields = TOKEN_KIND.decode_body_fields(&body)?;
+    if let Some((id, what)) = request.path_after_route().split_once('/') {
         return match what {
-            "clone" => clone(api, request, id, &fields).await,
+            "clone" => clone_token(api, request, id, &fields).await,
             _ => Err(ApiError::not_found(format!("unknown token operation {what:?}: only \"clone\" is supported"))),
         };
     }
-    let (id, decoded) = (request.path_after_pattern(), decode(&fields)?);
+    let (id, decoded) = (request.path_after_route(), decode(&fields)?);
     if !decoded.accessor.is_empty() && decoded.accessor != id {
         return Err(bad_request("Token Accessor ID in URL and payload do not match"));
     }
-    TOKEN.check_id(id)?;
+    TOKEN_KIND.check_id(id)?;
     let mut token =
         token::update(&api.store.snapshot(), id, &decoded, api.env.clock.wall_ms()).map_err(token_api_error)?;
-    links::copy_links(api, &TOKEN, &mut token, &fields)?;
+    links::set_permission_fields(api, &TOKEN_KIND, &mut token, &fields)?;
     write_token_and_respond(api, request, &token).await
 }
 
-async fn clone(api: &ServerApi, request: &Request, id: &str, fields: &Fields<'_>) -> Result<Response, ApiError> {
-    TOKEN.check_id(id)?;
-    let (description, now_ms) = (TOKEN.read_string_field(fields, "Description")?, api.env.clock.wall_ms());
+async fn clone_token(api: &ServerApi, request: &Request, id: &str, fields: &Fields<'_>) -> Result<Response, ApiError> {
+    TOKEN_KIND.check_id(id)?;
+    let (description, now_ms) = (TOKEN_KIND.read_string_field(fields, "Description")?, api.env.clock.wall_ms());
     let original = token::find(&api.store.snapshot(), id, now_ms).ok_or(UnknownToken)?;
-    let clone = token::clone(original, &description, now_ms, || api.env.uuid()).map_err(token_api_error)?;
+    let clone = token::clone_token(original, &description, now_ms, || api.env.uuid()).map_err(token_api_error)?;
     write_token_and_respond(api, request, &clone).await
 }
 
 pub(super) async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
     let (secret, now_ms) = (request.authorizer.token(), api.env.clock.wall_ms());
-    token::check_deletion(&api.store.snapshot(), request.path_after_pattern(), secret, now_ms)
+    token::check_deletion(&api.store.snapshot(), request.path_after_route(), secret, now_ms)
         .map_err(token_api_error)?;
-    TOKEN.delete(api, request).await
+    TOKEN_KIND.delete(api, request).await
 }

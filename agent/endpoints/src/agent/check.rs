@@ -7,9 +7,9 @@ use agent_core::state::tables::{Check, Status};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
-use agent_local::sync::LocalError;
+use agent_local::sync::LocalStateError;
 
-use super::service::{definition_sync_token, registration_origin, with_request_permissions};
+use super::service::{attach_request_permissions, registration_origin, token_for_catalog_sync};
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
 use crate::view::{LocalCheckView, ViewsById};
@@ -53,9 +53,9 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let body = parse_json_body(&request.body)?;
     let mut spec = decode_check(&body, &Defaults::http())?;
-    (spec.token, spec.origin) = (definition_sync_token(spec.token, request), registration_origin(api, request));
-    let source = agent_core::local::Source::Api;
-    api.local.send(with_request_permissions(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
+    (spec.token, spec.origin) = (token_for_catalog_sync(spec.token, request), registration_origin(api, request));
+    let source = agent_core::local::DefinitionSource::Api;
+    api.local.send(attach_request_permissions(request, Input::AddCheck { spec: Box::new(spec), source })?).await?;
     for warning in warnings_of(&[], std::slice::from_ref(&body), Source::Http) {
         tracing::warn!("{warning}");
     }
@@ -65,28 +65,28 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
 /// Deregisters a check. An unknown check is not an error.
 async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    if request.path_after_pattern().is_empty() {
+    if request.path_after_route().is_empty() {
         return Err(ApiError::internal("CheckID missing"));
     }
     api.local
-        .send(with_request_permissions(request, Input::RemoveCheck { id: request.path_after_pattern().to_owned() })?)
+        .send(attach_request_permissions(request, Input::RemoveCheck { id: request.path_after_route().to_owned() })?)
         .await?;
     Ok(Response::empty(hyper::StatusCode::OK))
 }
 
 async fn set_ttl_check_passing(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    update_ttl_check(api, request, Status::Passing, note_parameter(request)).await
+    update_ttl_check(api, request, Status::Passing, note_from_query(request)).await
 }
 
 async fn set_ttl_check_warning(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    update_ttl_check(api, request, Status::Warning, note_parameter(request)).await
+    update_ttl_check(api, request, Status::Warning, note_from_query(request)).await
 }
 
 async fn set_ttl_check_critical(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    update_ttl_check(api, request, Status::Critical, note_parameter(request)).await
+    update_ttl_check(api, request, Status::Critical, note_from_query(request)).await
 }
 
-fn note_parameter(request: &Request) -> String {
+fn note_from_query(request: &Request) -> String {
     request.parameter("note").unwrap_or_default().to_owned()
 }
 
@@ -102,10 +102,10 @@ async fn update(api: &Api, request: &Request) -> Result<Response, ApiError> {
 /// Updates a TTL check. Clients react to a 404 by registering the check again.
 async fn update_ttl_check(api: &Api, request: &Request, status: Status, output: String) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let update = Input::TtlUpdate { id: request.path_after_pattern().to_owned(), status, output };
-    match api.local.send(with_request_permissions(request, update)?).await {
+    let update = Input::TtlUpdate { id: request.path_after_route().to_owned(), status, output };
+    match api.local.send(attach_request_permissions(request, update)?).await {
         Ok(()) => Ok(Response::empty(hyper::StatusCode::OK)),
-        Err(LocalError::Refused(Refusal::NoTtl(id))) if !api.local.view().checks.contains_key(&id) => {
+        Err(LocalStateError::Refused(Refusal::NoTtl(id))) if !api.local.view().checks.contains_key(&id) => {
             Err(ApiError::not_found(format!(
                 "Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name."
             )))

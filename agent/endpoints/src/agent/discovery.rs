@@ -15,7 +15,7 @@ use crate::read::check_namespace;
 use crate::routes::{Route, route};
 
 pub(crate) const ROUTES: &[Route] =
-    &[route!(here GET "/v1/agent/discovery" => list).needs_agent_permission(Access::Read)];
+    &[route!(here GET "/v1/agent/discovery" => list).with_agent_permission(Access::Read)];
 
 /// The status of one `discover` block. It omits the block's config and token, which may be secret.
 #[derive(Serialize)]
@@ -30,12 +30,12 @@ struct DiscovererView {
     failures: u64,
     error: Option<String>,
     rejected: usize,
-    rejections: Vec<RejectionView>,
+    rejections: Vec<RejectedServiceView>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct RejectionView {
+struct RejectedServiceView {
     #[serde(rename = "ID")]
     id: String,
     reason: String,
@@ -66,7 +66,7 @@ fn discoverer_views(api: &Api) -> Vec<DiscovererView> {
             failures,
             error,
             rejected,
-            rejections: rejections.into_iter().map(|(id, reason)| RejectionView { id, reason }).collect(),
+            rejections: rejections.into_iter().map(|(id, reason)| RejectedServiceView { id, reason }).collect(),
         }
     });
     views.collect()
@@ -88,13 +88,13 @@ pub(super) fn gauges(api: &Api) -> Vec<Gauge> {
 }
 
 /// Returns the facts that `lictor doctor` needs to check the `discover` blocks.
-pub(super) fn discoverer_doctor_facts(api: &Api) -> Vec<doctor::Discoverer> {
+pub(super) fn collect_discoverer_facts(api: &Api) -> Vec<doctor::DiscovererFacts> {
     let facts = discoverer_views(api).into_iter().map(
         |DiscovererView { name, error, blocked, rejected, rejections, .. }| {
             let first = rejections.into_iter().next();
             let first_rejection =
-                first.map(|RejectionView { id, reason }| doctor::Failure { subject: id, cause: reason });
-            doctor::Discoverer { name, error, blocked, rejected, first_rejection }
+                first.map(|RejectedServiceView { id, reason }| doctor::ComponentFailure { subject: id, cause: reason });
+            doctor::DiscovererFacts { name, error, blocked, rejected, first_rejection }
         },
     );
     facts.collect()

@@ -8,7 +8,7 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
 
-use super::verdict::{AggregatedStatus, service_and_node_checks};
+use super::aggregated_status::{AggregatedStatus, service_and_node_checks};
 use crate::Api;
 use crate::read::check_namespace;
 use crate::routes::{Route, route};
@@ -21,7 +21,7 @@ pub(crate) const ROUTES: &[Route] = &[
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Report<'a> {
+struct InstanceHealthReport<'a> {
     aggregated_status: &'static str,
     service: Option<AgentServiceView<'a>>,
     checks: Option<Vec<AgentCheckView<'a>>>,
@@ -34,11 +34,11 @@ fn build_instance_health_report<'a>(
     request: &Request,
     view: &'a LocalView,
     local: &'a LocalService,
-) -> (AggregatedStatus, Report<'a>) {
+) -> (AggregatedStatus, InstanceHealthReport<'a>) {
     let mut checks = service_and_node_checks(view, &local.service.id);
     let verdict = AggregatedStatus::worst_of(checks.iter().copied());
     checks.retain(|check| request.authorizer.allows(Access::Read, super::check::acl_resource_of_check(api, check)));
-    let report = Report {
+    let report = InstanceHealthReport {
         aggregated_status: verdict.as_str(),
         service: Some(AgentServiceView::new(&local.service, None).with_datacenter(&api.identity.datacenter)),
         checks: Some(checks.into_iter().map(AgentCheckView::new).collect()),
@@ -67,14 +67,14 @@ fn build_health_response(api: &Api, request: &Request, code: u16, reason: &str, 
 
 async fn service_health_by_id(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let id = request.path_after_pattern();
+    let id = request.path_after_route();
     if id.is_empty() {
         return Err(ApiError::internal("Bad request: Missing serviceID"));
     }
     let view = api.local.view();
     let Some(local) = view.services.get(id) else {
         let reason = format!("ServiceId {id} not found");
-        let nothing = Report { aggregated_status: "critical", service: None, checks: None };
+        let nothing = InstanceHealthReport { aggregated_status: "critical", service: None, checks: None };
         if wants_text(request) {
             // Consul responds with JSON here even if text was requested.
             let mut response = Response::json(request, api.limits.pretty, &reason);
@@ -92,7 +92,7 @@ async fn service_health_by_id(api: &Api, request: &Request) -> Result<Response, 
 /// Reports all instances of a service. The worst status determines the status code.
 async fn service_health_by_name(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let name = request.path_after_pattern();
+    let name = request.path_after_route();
     if name.is_empty() {
         return Err(ApiError::internal("Bad request: Missing service Name"));
     }

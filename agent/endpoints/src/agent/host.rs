@@ -15,7 +15,7 @@ use crate::Api;
 use crate::routes::{Route, route};
 
 pub(crate) const ROUTES: &[Route] =
-    &[route!(here GET "/v1/agent/host" => host).needs(Access::Read, Resource::Operator)];
+    &[route!(here GET "/v1/agent/host" => host).with_permission(Access::Read, Resource::Operator)];
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]

@@ -20,7 +20,7 @@ use crate::{AgentIdentity, Api, ReloadableSettings};
 const LICTOR_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/self" => show_agent_self).needs_agent_permission(Access::Read),
+    route!(here GET "/v1/agent/self" => show_agent_self).with_agent_permission(Access::Read),
     route!(here GET "/v1/agent/version" => version).allow_without_token(),
 ];
 
@@ -40,7 +40,7 @@ struct ConfigView<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct SelfView<'a> {
+struct AgentSelfView<'a> {
     config: ConfigView<'a>,
     debug_config: Value,
     coord: CoordinateView,
@@ -52,7 +52,7 @@ struct SelfView<'a> {
 async fn show_agent_self(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let (identity, adjustable) = (&api.identity, api.adjustable.load_full());
     let (me, place, pool) = api.gossip.inspect(|pool| (pool.me(), pool.coordinate().clone(), pool.stats())).await?;
-    let view = SelfView {
+    let view = AgentSelfView {
         config: ConfigView {
             datacenter: &identity.datacenter,
             primary_datacenter: primary_datacenter(api),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_cluster::gossip::roster;
 use agent_cluster::rpc::{HttpHead, RequestHead};
 use agent_compat::go::escape_query;
-use agent_core::leader::reconcile::Presence;
+use agent_core::leader::reconcile::GossipPresence;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
@@ -21,8 +21,8 @@ use crate::routes::{Route, remote_datacenter, route};
 use crate::{AgentApi, Api, ServerApi};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/measurements" => agent_measurements),
-    route!(GET "/v1/internal/ui/measurements" => server_measurements),
+    route!(here GET "/v1/agent/measurements" => serve_agent_measurements),
+    route!(GET "/v1/internal/ui/measurements" => serve_server_measurements),
 ];
 
 /// The deadline for another server's response.
@@ -30,7 +30,7 @@ const SERVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the measurements of a check on this agent. Fails if `?node=` and `?dc=` name another agent. A caller can use
 /// these parameters to verify that it reached the right agent, even without permission to read `/v1/agent/self`.
-async fn agent_measurements(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn serve_agent_measurements(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     if let Some(node) = request.parameter("node") {
         request.require(Access::Read, Resource::Node(node))?;
@@ -38,12 +38,12 @@ async fn agent_measurements(api: &Api, request: &Request) -> Result<Response, Ap
             return Err(ApiError::not_found(format!("this agent is not node {node:?} of the requested datacenter")));
         }
     }
-    local_measurements(api, request)
+    serve_local_measurements(api, request)
 }
 
 /// Returns the measurements of a local check. If the token may not read the check, responds as if the check did not
 /// exist.
-fn local_measurements(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
+fn serve_local_measurements(api: &AgentApi, request: &Request) -> Result<Response, ApiError> {
     let id = required_parameter(request, "check")?;
     let view = api.local.view();
     let check = view
@@ -55,16 +55,16 @@ fn local_measurements(api: &AgentApi, request: &Request) -> Result<Response, Api
     Ok(Response::json(request, api.limits.pretty, &measured.unwrap_or_default()))
 }
 
-async fn server_measurements(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn serve_server_measurements(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (node, check) = (required_parameter(request, "node")?, required_parameter(request, "check")?);
     request.require(Access::Read, Resource::Node(node))?;
     if node == api.identity.node_name {
-        return local_measurements(api, request);
+        return serve_local_measurements(api, request);
     }
     let servers = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter)
         .into_iter()
         .map(|found| found.server);
-    let mut reachable = servers.filter(|server| server.name == node && server.presence == Presence::Alive);
+    let mut reachable = servers.filter(|server| server.name == node && server.presence == GossipPresence::Alive);
     // Never forward a request that was already forwarded. Such a request can arrive here if this server has taken over
     // the target server's address.
     let Some(server) = reachable.next().filter(|_| !request.has_parameter("forwarded")) else {
@@ -72,7 +72,7 @@ async fn server_measurements(api: &ServerApi, request: &Request) -> Result<Respo
         return Err(ApiError::not_found(reason));
     };
     let uri = format!("{}?forwarded&node={}&check={}", request.path, escape_query(node), escape_query(check));
-    let (token, agent) = (request.authorizer.token(), request.agent_name(&api.identity.node_name));
+    let (token, agent) = (request.authorizer.token(), request.receiving_agent_name(&api.identity.node_name));
     let head = RequestHead::Http(HttpHead { method: "GET", uri: uri.into(), token, agent, peer: request.peer });
     let cause =
         match timeout(SERVER_RESPONSE_TIMEOUT, api.servers.forward_http(server.address, &head, Bytes::new())).await {

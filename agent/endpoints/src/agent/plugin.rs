@@ -3,7 +3,7 @@
 use agent_http::message::authorize::Access;
 use agent_http::message::{ApiError, Request, Response};
 use agent_local::plugin::PluginSlot;
-use agent_local::plugin::settings::Origin;
+use agent_local::plugin::settings::PluginOrigin;
 use agent_wasm::RequestedGrants;
 use serde::Serialize;
 
@@ -12,8 +12,8 @@ use crate::read::check_namespace;
 use crate::routes::{Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/plugins" => list_local_plugins).needs_agent_permission(Access::Read),
-    route!(here PUT "/v1/agent/plugin/retry/" => retry).needs_agent_permission(Access::Write),
+    route!(here GET "/v1/agent/plugins" => list_local_plugins).with_agent_permission(Access::Read),
+    route!(here PUT "/v1/agent/plugin/retry/" => retry_rejected_version).with_agent_permission(Access::Write),
 ];
 
 /// The API representation of a plugin.
@@ -23,11 +23,11 @@ struct PluginView {
     name: String,
     /// `file`, `digest`, `published`, `bundled` or `hub`.
     origin: &'static str,
-    /// The file's path or the digest, if the plugin's declaration has a path or a digest.
+    /// The plugin's path if `origin` is `file`, or its digest if `origin` is `digest` or `hub`. Otherwise empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     source: String,
     serving: Option<VersionView>,
-    candidate: Option<CandidateView>,
+    candidate: Option<CandidateVersionView>,
     refused: Option<RejectedVersionView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     source_error: Option<String>,
@@ -63,7 +63,7 @@ struct RequestedGrantsView {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct CandidateView {
+struct CandidateVersionView {
     digest: String,
     trials_passed: u32,
     trials: u32,
@@ -79,14 +79,14 @@ struct RejectedVersionView {
 async fn list_local_plugins(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
-    let views: Vec<PluginView> = slots.values().map(|slot| view(slot)).collect();
+    let views: Vec<PluginView> = slots.values().map(|slot| plugin_view(slot)).collect();
     Ok(Response::json(request, api.limits.pretty, &views))
 }
 
 /// Clears the rejection of a version, so that the agent loads and tests the version again.
-async fn retry(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn retry_rejected_version(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let name = request.path_after_pattern();
+    let name = request.path_after_route();
     let slot = api.plugins.as_ref().and_then(|plugins| plugins.slots().get(name).cloned());
     let slot = slot.ok_or_else(|| ApiError::not_found(format!("plugin {name:?} is not declared on this agent")))?;
     let force = match request.parameter("force") {
@@ -94,7 +94,7 @@ async fn retry(api: &Api, request: &Request) -> Result<Response, ApiError> {
         Some("" | "true") => true,
         Some(_) => return Err(ApiError::bad_request("the parameter force must be true or false")),
     };
-    if slot.state().refused.is_none() {
+    if slot.rollout_state().refused.is_none() {
         return Err(ApiError::bad_request(format!("plugin {name:?} has no rejected version on this agent")));
     }
     slot.retry_rejected_version(force);
@@ -106,14 +106,14 @@ fn requested_grants_view(wants: &RequestedGrants) -> RequestedGrantsView {
     RequestedGrantsView { network, urls, directories, environment }
 }
 
-fn view(slot: &PluginSlot) -> PluginView {
-    let state = slot.state();
+fn plugin_view(slot: &PluginSlot) -> PluginView {
+    let state = slot.rollout_state();
     let (origin, source) = match &slot.settings.origin {
-        Origin::File(path) => ("file", path.display().to_string()),
-        Origin::Digest(digest) => ("digest", digest.to_string()),
-        Origin::Published => ("published", String::new()),
-        Origin::Bundled => ("bundled", String::new()),
-        Origin::Hub { digest, .. } => ("hub", digest.to_string()),
+        PluginOrigin::File(path) => ("file", path.display().to_string()),
+        PluginOrigin::Digest(digest) => ("digest", digest.to_string()),
+        PluginOrigin::Published => ("published", String::new()),
+        PluginOrigin::Bundled => ("bundled", String::new()),
+        PluginOrigin::Hub { digest, .. } => ("hub", digest.to_string()),
     };
     let serving = slot.active_version().map(|serving| {
         let description = serving.plugin.description();
@@ -134,7 +134,11 @@ fn view(slot: &PluginSlot) -> PluginView {
         origin,
         source,
         serving,
-        candidate: state.candidate.map(|(digest, trials_passed)| CandidateView { digest, trials_passed, trials }),
+        candidate: state.candidate.map(|(digest, trials_passed)| CandidateVersionView {
+            digest,
+            trials_passed,
+            trials,
+        }),
         refused: state.refused.map(|(digest, reason)| RejectedVersionView { digest, reason }),
         source_error: state.source_error,
         swapped: state.swapped,

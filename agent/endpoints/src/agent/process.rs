@@ -20,11 +20,11 @@ const MONITOR_BUFFERED_LINES_MAX: usize = 64;
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/maintenance" => set_node_maintenance),
-    route!(here PUT "/v1/agent/reload" => reload).needs_agent_permission(Access::Write),
-    route!(here PUT "/v1/agent/leave" => leave).needs_agent_permission(Access::Write),
-    route!(here GET "/v1/agent/metrics" => metrics).needs_agent_permission(Access::Read),
-    route!(here GET "/v1/agent/monitor" => stream_log).needs_agent_permission(Access::Read),
-    route!(here GET "/v1/agent/shortages" => list_resource_shortages).needs_agent_permission(Access::Read),
+    route!(here PUT "/v1/agent/reload" => reload).with_agent_permission(Access::Write),
+    route!(here PUT "/v1/agent/leave" => leave).with_agent_permission(Access::Write),
+    route!(here GET "/v1/agent/metrics" => metrics).with_agent_permission(Access::Read),
+    route!(here GET "/v1/agent/monitor" => stream_log).with_agent_permission(Access::Read),
+    route!(here GET "/v1/agent/shortages" => list_resource_shortages).with_agent_permission(Access::Read),
 ];
 
 async fn set_node_maintenance(api: &Api, request: &Request) -> Result<Response, ApiError> {
@@ -72,7 +72,9 @@ pub async fn collect_current_gauges(api: &Api) -> Vec<Gauge> {
             found.extend(gauges::state_gauges(&state, &api.identity.datacenter));
             let report = consensus.leadership().is_self.then(|| autopilot::local_health_report(server));
             found.extend(gauges::server_gauges(&state, consensus.stats(), report.as_ref()));
-            found.extend(gauges::wan_connection_gauges(&[server.wan.links(), server.fleet.links(false)].concat()));
+            found.extend(gauges::wan_connection_gauges(
+                &[server.wan.links(), server.fleet.describe_connections(false)].concat(),
+            ));
             found.extend(gauges::fleet_gauges(&server.fleet, state.is_hub(), api.env.clock.wall_ms()));
             found.extend(crate::notify::gauges(&server.notifiers, &state));
         }
@@ -80,7 +82,7 @@ pub async fn collect_current_gauges(api: &Api) -> Vec<Gauge> {
     }
     found.extend(api.subscriptions.gauges());
     found.extend(api.proxies.gauges());
-    let stale_queries = api.last_known.as_ref().map_or(0, |store| store.stale_restrictions());
+    let stale_queries = api.last_known.as_ref().map_or(0, |store| store.stale_query_count());
     found.push(gauges::unlabeled_gauge("mesh.stale_queries", stale_queries as f64));
     found.extend(gauges::certificate_gauges(api));
     found.extend(gauges::template_gauges(api));
@@ -98,7 +100,7 @@ pub async fn collect_current_gauges(api: &Api) -> Vec<Gauge> {
     }
     // Without procfs there are no memory gauges.
     let status = spawn_blocking(|| std::fs::read_to_string("/proc/self/status")).await;
-    found.extend(gauges::process_gauges(&status.ok().and_then(Result::ok).unwrap_or_default()));
+    found.extend(gauges::memory_and_task_gauges(&status.ok().and_then(Result::ok).unwrap_or_default()));
     found
 }
 

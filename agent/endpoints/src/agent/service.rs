@@ -7,13 +7,13 @@ use agent_compat::go::parse_bool;
 use agent_core::acl::effect::WriteAuthorizer;
 use agent_core::filter::{Filter, RecordKind};
 use agent_core::health::spec::ServiceSpec;
-use agent_core::local::{Input, LocalService, LocalView, Refusal, Source};
+use agent_core::local::{DefinitionSource, Input, LocalService, LocalView, Refusal};
 use agent_core::origin::Origin;
 use agent_core::state::tables::Service;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response, json};
-use agent_local::sync::LocalError;
+use agent_local::sync::LocalStateError;
 
 use crate::Api;
 use crate::read::{ReadOptions, check_namespace};
@@ -28,9 +28,10 @@ pub(crate) const ROUTES: &[Route] = &[
     route!(here PUT "/v1/agent/service/maintenance/" => set_service_maintenance),
 ];
 
-/// Wraps an input with the request's permissions, which the local state checks before it applies the input.
-pub(super) fn with_request_permissions(request: &Request, input: Input) -> Result<Input, ApiError> {
-    Ok(match request.restricting_permissions()? {
+/// Attaches the request's ACL permissions to `input`, a change to the agent's local state. The local state machine
+/// applies the change only if those permissions allow it.
+pub(super) fn attach_request_permissions(request: &Request, input: Input) -> Result<Input, ApiError> {
+    Ok(match request.permissions_to_enforce()? {
         Some(token) => Input::Restricted { token: Arc::clone(token), input: Box::new(input) },
         None => input,
     })
@@ -46,7 +47,7 @@ pub(super) fn registration_origin(api: &Api, request: &Request) -> Origin {
 }
 
 /// Returns the token for syncing a definition: the definition's own token, or else the request's token.
-pub(super) fn definition_sync_token(own: String, request: &Request) -> String {
+pub(super) fn token_for_catalog_sync(own: String, request: &Request) -> String {
     if own.is_empty() { request.authorizer.token().to_owned() } else { own }
 }
 
@@ -76,7 +77,7 @@ async fn show_local_service(api: &Api, request: &Request) -> Result<Response, Ap
     let deadline = tokio::time::Instant::now() + options.wait;
     let mut view = api.local.view();
     loop {
-        let local = find(&view, request.path_after_pattern())?;
+        let local = find(&view, request.path_after_route())?;
         request.require(Access::Read, Resource::Service(&local.service.name))?;
         let hash = content_hash(&local.service);
         if hash != seen || tokio::time::Instant::now() >= deadline {
@@ -111,24 +112,24 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let (origin, view) = (registration_origin(api, request), api.local.view());
     let permitted = specs.iter().try_for_each(|spec| view.authorize_service(&spec.service, origin));
     let input = |spec: ServiceSpec| {
-        let spec = Box::new(ServiceSpec { token: definition_sync_token(spec.token, request), origin, ..spec });
-        Input::AddService { spec, source: Source::Api, replace_existing_checks }
+        let spec = Box::new(ServiceSpec { token: token_for_catalog_sync(spec.token, request), origin, ..spec });
+        Input::AddService { spec, source: DefinitionSource::Api, replace_existing_checks }
     };
     let inputs: Vec<Input> = specs.into_iter().map(input).collect();
-    if let Some(token) = request.restricting_permissions()? {
+    if let Some(token) = request.permissions_to_enforce()? {
         // Authorize all inputs first, so that a service is not registered if ACLs deny the registration of its sidecar.
         let writer = WriteAuthorizer::new(&token.rights);
         let decision =
             inputs.iter().try_for_each(|input| writer.authorize_local_change(&view, &api.identity.node_name, input));
-        decision.map_err(|missing| LocalError::Refused(Refusal::Denied(missing)))?;
+        decision.map_err(|missing| LocalStateError::Refused(Refusal::Denied(missing)))?;
     }
-    permitted.map_err(|denial| LocalError::Refused(Refusal::NotPermitted(denial)))?;
+    permitted.map_err(|denial| LocalStateError::Refused(Refusal::NotPermitted(denial)))?;
     // Warnings are only logged, because clients expect an empty response.
     for warning in warnings_of(std::slice::from_ref(&body), &[], Defaults::http().source) {
         tracing::warn!("{warning}");
     }
     for input in inputs {
-        api.local.send(with_request_permissions(request, input)?).await?;
+        api.local.send(attach_request_permissions(request, input)?).await?;
     }
     Ok(Response::empty(hyper::StatusCode::OK))
 }
@@ -136,11 +137,11 @@ async fn register(api: &Api, request: &Request) -> Result<Response, ApiError> {
 /// Deregisters a service. An unknown service is not an error.
 async fn deregister(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    if request.path_after_pattern().is_empty() {
+    if request.path_after_route().is_empty() {
         return Err(ApiError::internal("ServiceID missing"));
     }
     api.local
-        .send(with_request_permissions(request, Input::RemoveService { id: request.path_after_pattern().to_owned() })?)
+        .send(attach_request_permissions(request, Input::RemoveService { id: request.path_after_route().to_owned() })?)
         .await?;
     Ok(Response::empty(hyper::StatusCode::OK))
 }
@@ -155,14 +156,16 @@ pub(super) fn maintenance_parameters(request: &Request) -> Result<(bool, String)
 
 async fn set_service_maintenance(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let id = request.path_after_pattern().to_owned();
+    let id = request.path_after_route().to_owned();
     if id.is_empty() {
         return Err(ApiError::bad_request("Missing service ID"));
     }
     let (enable, reason) = maintenance_parameters(request)?;
-    match api.local.send(with_request_permissions(request, Input::ServiceMaintenance { id, enable, reason })?).await {
+    match api.local.send(attach_request_permissions(request, Input::ServiceMaintenance { id, enable, reason })?).await {
         Ok(()) => Ok(Response::empty(hyper::StatusCode::OK)),
-        Err(LocalError::Refused(unknown @ Refusal::UnknownService(_))) => Err(ApiError::not_found(unknown.to_string())),
+        Err(LocalStateError::Refused(unknown @ Refusal::UnknownService(_))) => {
+            Err(ApiError::not_found(unknown.to_string()))
+        }
         Err(error) => Err(error.into()),
     }
 }

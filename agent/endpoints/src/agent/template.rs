@@ -8,7 +8,7 @@ use crate::read::check_namespace;
 use crate::routes::{Route, route};
 
 pub(crate) const ROUTES: &[Route] =
-    &[route!(here GET "/v1/agent/templates" => list_template_statuses).needs_agent_permission(Access::Read)];
+    &[route!(here GET "/v1/agent/templates" => list_template_statuses).with_agent_permission(Access::Read)];
 
 async fn list_template_statuses(api: &Api, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;

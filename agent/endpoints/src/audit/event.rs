@@ -50,21 +50,24 @@ fn truncated(text: &str, bytes_max: usize) -> String {
     }
 }
 
-fn recorded_url_part(api: &Api, request: &Request, text: &str, bytes_max: usize) -> String {
+fn redact_and_truncate(api: &Api, request: &Request, text: &str, bytes_max: usize) -> String {
     truncated(&without_token_secrets(api, request, text, bytes_max), bytes_max)
 }
 
 /// The token of a request.
 #[derive(Serialize)]
-pub(super) struct Auth {
+pub(super) struct AuditedToken {
     accessor_id: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     description: String,
 }
 
-impl Auth {
-    pub(super) fn new(accessor: &str, description: &str) -> Auth {
-        Auth { accessor_id: truncated(accessor, TEXT_BYTES_MAX), description: truncated(description, TEXT_BYTES_MAX) }
+impl AuditedToken {
+    pub(super) fn new(accessor: &str, description: &str) -> AuditedToken {
+        AuditedToken {
+            accessor_id: truncated(accessor, TEXT_BYTES_MAX),
+            description: truncated(description, TEXT_BYTES_MAX),
+        }
     }
 }
 
@@ -93,15 +96,15 @@ impl RequestDetails {
         let recorded = |name: &'static str| {
             let value = request.parameter(name)?;
             let value = if looks_like_invitation(value) { HIDDEN } else { value };
-            Some((name, recorded_url_part(api, &request, value, TEXT_BYTES_MAX)))
+            Some((name, redact_and_truncate(api, &request, value, TEXT_BYTES_MAX)))
         };
         let query_params = RECORDED_PARAMETERS.into_iter().filter_map(recorded).collect();
         request.query.clear();
         let endpoint =
-            if names_token_by_accessor(api, &request) { request.path.clone() } else { request.redacted_url() };
+            if has_accessor_id_in_path(api, &request) { request.path.clone() } else { request.redacted_url() };
         RequestDetails {
             operation: truncated(request.method.as_str(), TEXT_BYTES_MAX),
-            endpoint: recorded_url_part(api, &request, &endpoint, ENDPOINT_BYTES_MAX),
+            endpoint: redact_and_truncate(api, &request, &endpoint, ENDPOINT_BYTES_MAX),
             query_params,
             remote_addr: request.peer.map(|peer| peer.to_string()),
             user_agent: None,
@@ -117,9 +120,9 @@ impl RequestDetails {
     }
 }
 
-/// Whether the path names a stored token by its accessor ID. Any other ID in the path may be a token secret that the
-/// client sent by mistake.
-fn names_token_by_accessor(api: &Api, request: &Request) -> bool {
+/// Whether the request path is `/v1/acl/token/ID`, optionally followed by `/clone`, where `ID` is the accessor ID of a
+/// stored token. Such an ID is safe to record. Any other ID may be a token secret that the client sent by mistake.
+fn has_accessor_id_in_path(api: &Api, request: &Request) -> bool {
     let Some(id) = request.path.strip_prefix("/v1/acl/token/") else { return false };
     stored_token(api, id.strip_suffix("/clone").unwrap_or(id)).is_some()
 }
@@ -144,7 +147,7 @@ pub(super) struct Event {
     kind: &'static str,
     timestamp: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    auth: Option<Auth>,
+    auth: Option<AuditedToken>,
     request: RequestDetails,
     #[serde(skip_serializing_if = "Option::is_none")]
     response: Option<ResponseDetails>,
@@ -152,14 +155,14 @@ pub(super) struct Event {
 }
 
 impl Event {
-    pub(super) fn start(id: String, auth: Option<Auth>, request: RequestDetails) -> Event {
+    pub(super) fn start(id: String, auth: Option<AuditedToken>, request: RequestDetails) -> Event {
         let (timestamp, stage) = (String::new(), Stage::OperationStart);
         Event { id, version: "1", kind: "HTTPEvent", timestamp, auth, request, response: None, stage }
     }
 
     /// Turns a request's start event into its completion event. `identify` is called only if the token is still
     /// unknown.
-    pub(super) fn complete(&mut self, status: StatusCode, identify: impl FnOnce() -> Option<Auth>) {
+    pub(super) fn complete(&mut self, status: StatusCode, identify: impl FnOnce() -> Option<AuditedToken>) {
         self.auth = self.auth.take().or_else(identify);
         self.response = Some(ResponseDetails { status: status.as_str().to_owned() });
         self.stage = Stage::OperationComplete;

@@ -1,14 +1,14 @@
 //! Records each `site forward` connection in the agent's log and in the audit log, both at the hub and at the site.
 //!
-//! Data can be relayed only through a `ForwardRecord`. This guarantees that every connection is logged and that its
-//! time limit is enforced.
+//! Data can be relayed only through an `AuditedPortForward`. This guarantees that every connection is logged and that
+//! its time limit is enforced.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use agent_cluster::wan::fleet::forward::ForwardSlot;
+use agent_cluster::wan::fleet::forward::PortForwardSlot;
 use agent_core::fleet::forward::{ForwardRequest, Refusal};
 use agent_runtime::env::Stream;
 use agent_runtime::telemetry::audit_sink::encode_audit_event;
@@ -21,17 +21,17 @@ use crate::ServerApi;
 
 const NAME_BYTES_MAX: usize = 64;
 
-/// Says whether this agent is at the hub's end or the site's end of the connection, and identifies the other parties.
+/// Whether this agent is at the hub or at the site. Each variant also names the other side of the connection.
 #[derive(Clone, Copy)]
-pub(crate) enum ForwardSide<'a> {
-    /// This agent is at the hub, and its local connection is to the operator.
+pub(crate) enum ConnectionSide<'a> {
+    /// This agent is at the hub. It relays data between the operator's `client` and `site`.
     AtHub { site: &'a str, client: Option<SocketAddr> },
-    /// This agent is at the site, and its local connection is to the target.
+    /// This agent is at the site. It relays data between `hub` and the target address.
     AtSite { hub: &'a str },
 }
 
 /// The details to log for one request to forward a connection.
-pub(crate) struct ForwardRecord {
+pub(crate) struct AuditedPortForward {
     api: Arc<ServerApi>,
     id: String,
     requested: Instant,
@@ -45,25 +45,25 @@ pub(crate) struct ForwardRecord {
 }
 
 /// Truncates a name received from another agent, and keeps only its visible ASCII characters.
-fn printable(name: &str) -> String {
+fn sanitize_name(name: &str) -> String {
     name.chars().filter(char::is_ascii_graphic).take(NAME_BYTES_MAX).collect()
 }
 
-impl ForwardRecord {
-    pub(crate) fn new(api: &Arc<ServerApi>, ends: ForwardSide<'_>, request: &ForwardRequest) -> ForwardRecord {
-        let (own, accessor) = (api.identity.datacenter.as_str(), printable(&request.accessor));
+impl AuditedPortForward {
+    pub(crate) fn new(api: &Arc<ServerApi>, ends: ConnectionSide<'_>, request: &ForwardRequest) -> AuditedPortForward {
+        let (own, accessor) = (api.identity.datacenter.as_str(), sanitize_name(&request.accessor));
         let (hub, site, client, accessor) = match ends {
-            ForwardSide::AtHub { site, client } => (own, site, client, accessor),
-            ForwardSide::AtSite { hub } => (hub, own, None, format!("hub:{accessor}")),
+            ConnectionSide::AtHub { site, client } => (own, site, client, accessor),
+            ConnectionSide::AtSite { hub } => (hub, own, None, format!("hub:{accessor}")),
         };
-        ForwardRecord {
+        AuditedPortForward {
             api: Arc::clone(api),
             id: api.env.uuid(),
             requested: Instant::now(),
-            is_at_hub: matches!(ends, ForwardSide::AtHub { .. }),
+            is_at_hub: matches!(ends, ConnectionSide::AtHub { .. }),
             accessor,
-            hub: printable(hub),
-            site: printable(site),
+            hub: sanitize_name(hub),
+            site: sanitize_name(site),
             client,
             target: request.target.to_string(),
             time_limit: request.time_limit(),
@@ -71,22 +71,22 @@ impl ForwardRecord {
     }
 
     /// Records that the request was refused.
-    pub(crate) fn refuse(&self, refusal: Refusal) {
-        let ForwardRecord { accessor, site, target, .. } = self;
+    pub(crate) fn record_refusal(&self, refusal: Refusal) {
+        let AuditedPortForward { accessor, site, target, .. } = self;
         tracing::info!(%accessor, %site, address = %target, reason = %refusal, "refused to forward a connection");
-        self.audit("OperationComplete", json!({"outcome": "refused", "reason": refusal.to_string()}));
+        self.write_audit_event("OperationComplete", json!({"outcome": "refused", "reason": refusal.to_string()}));
     }
 
     /// Copies data between `remote` and `local` until the streams close, the time limit is reached, or `revoked`
     /// resolves.
-    pub(crate) async fn relay(
+    pub(crate) async fn relay_and_audit(
         self,
-        slot: ForwardSlot,
+        slot: PortForwardSlot,
         remote: Box<dyn Stream>,
         local: Box<dyn Stream>,
         revoked: impl Future<Output = ()>,
     ) {
-        let mut open = OpenConnection::start(self);
+        let mut open = ConnectionAuditGuard::record_start(self);
         let counter = |count: &Arc<AtomicU64>| {
             let count = Arc::clone(count);
             move |bytes: &[u8]| {
@@ -101,17 +101,18 @@ impl ForwardRecord {
             biased;
             () = revoked => "revoked",
             () = expired => "time-limit",
-            copied = Box::pin(slot.copy(remote, local)) => match copied {
+            copied = Box::pin(slot.copy_bidirectional(remote, local)) => match copied {
                 Ok(()) => "closed",
-                // The other end reached the time limit first and closed the connection.
+                // The agent at the other end has the same time limit, and may close the connection first, which shows
+                // up here as an error. So record an error after the time limit as a timeout.
                 Err(_) if open.record.requested.elapsed() >= open.record.time_limit => "time-limit",
                 Err(_) => "interrupted",
             },
         };
-        open.finish(outcome);
+        open.set_outcome(outcome);
     }
 
-    fn audit(&self, stage: &str, result: Value) {
+    fn write_audit_event(&self, stage: &str, result: Value) {
         let Some(log) = &self.api.audit else { return };
         let now_ms = self.api.env.clock.wall_ms();
         let payload = json!({
@@ -137,29 +138,29 @@ impl ForwardRecord {
 
 /// An open connection. Dropping it logs that the connection has closed, so the close is logged even if the task is
 /// canceled.
-struct OpenConnection {
-    record: ForwardRecord,
+struct ConnectionAuditGuard {
+    record: AuditedPortForward,
     started: Instant,
     to_target: Arc<AtomicU64>,
     from_target: Arc<AtomicU64>,
     outcome: &'static str,
 }
 
-impl OpenConnection {
-    fn start(record: ForwardRecord) -> OpenConnection {
-        let ForwardRecord { id, accessor, site, target, time_limit, .. } = &record;
+impl ConnectionAuditGuard {
+    fn record_start(record: AuditedPortForward) -> ConnectionAuditGuard {
+        let AuditedPortForward { id, accessor, site, target, time_limit, .. } = &record;
         tracing::info!(%id, %accessor, %site, address = %target, ?time_limit, "opened a forwarded connection");
-        record.audit("OperationStart", Value::Null);
+        record.write_audit_event("OperationStart", Value::Null);
         let (to_target, from_target) = (Arc::default(), Arc::default());
-        OpenConnection { record, started: Instant::now(), to_target, from_target, outcome: "interrupted" }
+        ConnectionAuditGuard { record, started: Instant::now(), to_target, from_target, outcome: "interrupted" }
     }
 
-    fn finish(&mut self, outcome: &'static str) {
+    fn set_outcome(&mut self, outcome: &'static str) {
         self.outcome = outcome;
     }
 }
 
-impl Drop for OpenConnection {
+impl Drop for ConnectionAuditGuard {
     fn drop(&mut self) {
         let (outcome, duration_ms) = (self.outcome, self.started.elapsed().as_millis() as u64);
         let bytes_to_target = self.to_target.load(Ordering::Relaxed);
@@ -172,6 +173,6 @@ impl Drop for OpenConnection {
             "bytes_to_target": bytes_to_target,
             "bytes_from_target": bytes_from_target,
         });
-        self.record.audit("OperationComplete", result);
+        self.record.write_audit_event("OperationComplete", result);
     }
 }

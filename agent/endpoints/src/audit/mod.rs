@@ -56,7 +56,7 @@ impl AuditLog {
     }
 
     pub(crate) fn dropped_events_gauge(&self) -> Gauge {
-        let dropped: u64 = self.sinks.iter().map(AuditSink::dropped).sum();
+        let dropped: u64 = self.sinks.iter().map(AuditSink::dropped_event_count).sum();
         crate::gauges::unlabeled_gauge("audit.dropped", dropped as f64)
     }
 }
@@ -73,7 +73,7 @@ impl AuditedRequest {
     pub(crate) fn from_client(api: &Api, head: &Parts, peer: Option<SocketAddr>) -> Option<Box<AuditedRequest>> {
         let log = api.audit.as_ref()?;
         let mut request = Request::new(head.method.clone(), &head.uri, &head.headers, Bytes::new(), peer).ok()?;
-        if !selection::records_client_request(&request) {
+        if !selection::should_audit_client_request(&request) {
             return None;
         }
         let token = caller::client_token(api, &mut request, &head.headers);
@@ -81,16 +81,22 @@ impl AuditedRequest {
         Some(Box::new(AuditedRequest { log: Arc::clone(log), token, details }))
     }
 
-    /// Wraps `answer` in a future that records the request before `answer` runs, and again after it completes.
-    pub(crate) fn record_client_request<'a>(
+    /// Wraps the response future `answer` with audit logging. One event is recorded before the future runs, and another
+    /// after it completes.
+    pub(crate) fn run_and_record_client_request<'a>(
         self: Box<Self>,
         api: &'a Api,
         answer: ResponseFuture<'a>,
     ) -> ResponseFuture<'a> {
-        Box::pin(self.record(api, answer, hyper::Response::status))
+        Box::pin(self.run_and_record(api, answer, hyper::Response::status))
     }
 
-    async fn record<T>(self: Box<Self>, api: &Api, answer: BoxFuture<'_, T>, status_of: fn(&T) -> StatusCode) -> T {
+    async fn run_and_record<T>(
+        self: Box<Self>,
+        api: &Api,
+        answer: BoxFuture<'_, T>,
+        status_of: fn(&T) -> StatusCode,
+    ) -> T {
         // Identify the token before the request runs, because the request may delete the token.
         let auth = caller::identify(api, &self.token.0).await;
         let mut event = Event::start(api.env.uuid(), auth, self.details);
@@ -118,12 +124,13 @@ pub(crate) fn serve_forwarded_request(
     serve: impl FnOnce(HttpHead<'_>) -> BoxFuture<'static, Response>,
 ) -> BoxFuture<'static, Response> {
     let Some(log) = &server.audit else { return serve(head) };
-    let Some(request) = head.clone().into_http_request(Bytes::new()).ok().filter(selection::records_forwarded_request)
+    let Some(request) =
+        head.clone().into_http_request(Bytes::new()).ok().filter(selection::should_audit_forwarded_request)
     else {
         return serve(head);
     };
     let (api, token) = (Api::Server(Arc::clone(server)), Secret(head.token.to_owned()));
     let audited = Box::new(AuditedRequest { log: Arc::clone(log), token, details: RequestDetails::of(&api, request) });
     let answer = serve(head);
-    Box::pin(async move { audited.record(&api, answer, |response| response.status).await })
+    Box::pin(async move { audited.run_and_record(&api, answer, |response| response.status).await })
 }

@@ -1,8 +1,10 @@
 //! Hides token secrets that a client has put in the wrong part of a URL.
 //!
-//! Generated secrets are UUIDs, but so are the IDs that an audit event must show. Clients easily confuse secrets and
-//! IDs in requests for ACL routes and unknown routes. In those requests, a UUID is recorded only if it is known to be
-//! an ID. In all other requests, a UUID is recorded unless it is known to be a secret.
+//! Generated secrets are UUIDs, but so are the IDs that an audit event must show. The route decides which UUIDs are
+//! hidden:
+//!
+//! - ACL routes and unknown routes: every UUID that is not a known ID. Clients easily mix up secrets and IDs there.
+//! - All other routes: only known secrets.
 
 use agent_compat::go::uuid_error;
 use agent_core::acl::record::Record;
@@ -20,8 +22,9 @@ const UUID_BYTES: usize = 36;
 const ACL_COLLECTIONS: [Collection; 4] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::BindingRule];
 
-/// Hides every UUID in `text` that may be a secret. `text` is a part of the request's URL. Once the result is longer
-/// than `bytes_max`, the rest of the text is omitted. This limit also bounds the number of UUID lookups.
+/// Hides every UUID in `text` that may be a secret. `text` is a part of the request's URL.
+///
+/// Stops as soon as the result is longer than `bytes_max`, so a long URL cannot cause many token lookups.
 pub(super) fn without_token_secrets(api: &Api, request: &Request, text: &str, bytes_max: usize) -> String {
     let may_be_secret = |uuid: &str| {
         let is_suspect = request.path.starts_with("/v1/acl/") || route_of(&request.method, &request.path).is_none();
@@ -41,7 +44,7 @@ pub(super) fn without_token_secrets(api: &Api, request: &Request, text: &str, by
 }
 
 fn is_known_secret(api: &Api, uuid: &str) -> bool {
-    api.access.recovery_permissions(uuid).is_some() || cached_token(api, uuid).is_some()
+    api.access.resolve_recovery_token(uuid).is_some() || cached_token(api, uuid).is_some()
 }
 
 /// Whether an ACL record has this ID. A client agent stores no such records.

@@ -1,14 +1,15 @@
 //! Decides which requests the audit log records.
 
-use agent_cluster::acl::is_delegated;
+use agent_cluster::acl::is_delegated_token;
 use agent_http::message::Request;
 use hyper::Method;
 
 /// The paths that are polled by health checks and need no token.
 const HEALTH_PROBE_PATHS: [&str; 2] = ["/v1/status/leader", "/v1/status/peers"];
 
-/// The path prefixes of the non-read requests that agents send in the background.
-const BACKGROUND_WRITE_PREFIXES: [&str; 3] =
+/// The path prefixes of the forwarded writes that are not audited, because agents send them as routine background work.
+/// Here, a write is any request other than GET or HEAD.
+const UNAUDITED_WRITE_PREFIXES: [&str; 3] =
     ["/v1/internal/connect/sign", "/v1/internal/plugin-report/", "/v1/internal/query"];
 
 fn is_read(request: &Request) -> bool {
@@ -16,27 +17,31 @@ fn is_read(request: &Request) -> bool {
 }
 
 /// Whether to record a request from an HTTP client. Only health probes and the files of the web UI are omitted.
-pub(super) fn records_client_request(request: &Request) -> bool {
+pub(super) fn should_audit_client_request(request: &Request) -> bool {
     !is_read(request) || request.path.starts_with("/v1/") && !HEALTH_PROBE_PATHS.contains(&request.path.as_str())
 }
 
-/// Whether to record a forwarded request.
+/// Whether to record a request that another agent has forwarded.
 ///
-/// A request with a client address came from an HTTP client. A request without a client address may come from the
-/// sending agent itself, for example from a template, so most reads without an address are not recorded. Reads over
-/// site connections are an exception, because those requests never have a client address. Such a read is treated
-/// like a client's request, unless it is a blocking query (typical of background work) or is for an internal route.
-pub(super) fn records_forwarded_request(request: &Request) -> bool {
+/// If the request has a client address, an HTTP client sent it, and the rules for direct requests apply.
+///
+/// Without a client address, it may be background work of the sending agent, such as a template's query. Writes are
+/// still recorded, unless they match `UNAUDITED_WRITE_PREFIXES`. Reads are not.
+///
+/// Reads over a site connection are an exception, because they lack a client address even if an HTTP client sent them.
+/// The rules for direct requests apply to them, but blocking queries and internal routes are skipped as likely
+/// background work.
+pub(super) fn should_audit_forwarded_request(request: &Request) -> bool {
     if request.peer.is_some() {
-        return records_client_request(request);
+        return should_audit_client_request(request);
     }
     if !is_read(request) {
-        return !BACKGROUND_WRITE_PREFIXES.iter().any(|prefix| request.path.starts_with(prefix));
+        return !UNAUDITED_WRITE_PREFIXES.iter().any(|prefix| request.path.starts_with(prefix));
     }
-    is_delegated(request.authorizer.token())
+    is_delegated_token(request.authorizer.token())
         && !request.has_parameter("index")
         && !request.path.starts_with("/v1/internal/")
-        && records_client_request(request)
+        && should_audit_client_request(request)
 }
 
 #[cfg(test)]
@@ -60,8 +65,12 @@ mod tests {
             (Method::GET, "/v1/internal/view", site, None, false),
             (Method::DELETE, "/v1/kv/a?index=4", site, None, true),
         ] {
-            let request = crate::own_api::request(method.clone(), path, token, Bytes::new()).unwrap();
-            assert_eq!(records_forwarded_request(&Request { peer, ..request }), expected, "{method} {path} {peer:?}");
+            let request = crate::in_process_api::build_request(method.clone(), path, token, Bytes::new()).unwrap();
+            assert_eq!(
+                should_audit_forwarded_request(&Request { peer, ..request }),
+                expected,
+                "{method} {path} {peer:?}"
+            );
         }
     }
 }

@@ -5,7 +5,7 @@ mod body;
 use agent_cluster::gossip::roster;
 use agent_compat::duration;
 use agent_compat::go::parse_uint;
-use agent_core::leader::autopilot::{Report, ServerReport, managed_servers};
+use agent_core::leader::autopilot::{Report, ServerReport, servers_managed_by_leader};
 use agent_core::state::tables::AutopilotConfig;
 use agent_core::state::{Command, Reply};
 use agent_core::{API_VERSION, Instant};
@@ -23,14 +23,14 @@ use super::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/operator/autopilot/configuration" => get_autopilot_configuration)
-        .needs(Access::Read, Resource::Operator),
+        .with_permission(Access::Read, Resource::Operator),
     route!(PUT "/v1/operator/autopilot/configuration" => set_autopilot_configuration)
-        .needs(Access::Write, Resource::Operator),
+        .with_permission(Access::Write, Resource::Operator),
     route!(GET "/v1/operator/autopilot/health" => get_server_health)
-        .needs(Access::Read, Resource::Operator)
+        .with_permission(Access::Read, Resource::Operator)
         .with_serving_location(ServingLocation::Leader),
     route!(GET "/v1/operator/autopilot/state" => get_autopilot_state)
-        .needs(Access::Read, Resource::Operator)
+        .with_permission(Access::Read, Resource::Operator)
         .with_serving_location(ServingLocation::Leader),
 ];
 
@@ -147,7 +147,7 @@ async fn get_autopilot_state(api: &ServerApi, request: &Request) -> Result<Respo
             "ReadReplica": false,
             "Status": if server.leader { "leader" } else { voter },
             "Meta": {},
-            // The role that autopilot intends for the server. `Status` has the current role.
+            // `NodeType` is the server's intended role, which is always voter. `Status` above is its current role.
             "NodeType": "voter",
         });
         (server.id.clone(), state)
@@ -167,7 +167,7 @@ async fn get_autopilot_state(api: &ServerApi, request: &Request) -> Result<Respo
 pub(super) fn local_health_report(api: &ServerApi) -> Report {
     let roster = api.gossip.roster();
     let candidates = roster::servers_in_datacenter(&roster, &api.identity.datacenter);
-    let known = managed_servers(api.consensus.cluster_id(), api.levels.current_level(), &candidates);
+    let known = servers_managed_by_leader(api.consensus.cluster_id(), api.levels.current_level(), &candidates);
     api.server_health.build_health_report(
         api.env.now(),
         &api.store.snapshot(),
@@ -252,13 +252,13 @@ mod tests {
     use hyper::header::HeaderMap;
 
     use super::*;
-    use crate::handle;
-    use crate::tests::synced_api;
+    use crate::respond_by_value;
+    use crate::tests::api_with_catalog_sync;
 
     async fn get_from_single_server(path: &str) -> Response {
         let request = Request::new(Method::GET, &path.parse().unwrap(), &HeaderMap::new(), Bytes::new(), None).unwrap();
-        let api = synced_api().await;
-        handle(&api, request).await
+        let api = api_with_catalog_sync().await;
+        respond_by_value(&api, request).await
     }
 
     #[tokio::test]
@@ -272,7 +272,8 @@ mod tests {
         assert_eq!((&state["Healthy"], &server["Healthy"]), (&json!(true), &json!(true)), "{state}");
     }
 
-    /// The expected body is not a recorded Consul response, because Consul reports no servers for the first 2 s.
+    /// The expected body is written out here instead of being taken from a recorded Consul response. Consul's response
+    /// lists no servers during its first 2 s.
     #[tokio::test]
     async fn a_single_server_is_healthy_with_zero_failure_tolerance() {
         let response = get_from_single_server("/v1/operator/autopilot/health").await;

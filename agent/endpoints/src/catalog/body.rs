@@ -1,10 +1,10 @@
 //! Request bodies of `/v1/catalog/register` and `/v1/catalog/deregister`.
 //!
 //! Decoding and validation errors match Consul's. The state machine performs the validation that depends on the state.
-//! These bodies must have the same shape as catalog responses, so they are decoded more strictly than agent
-//! definitions.
+//! Decoding is stricter than for an agent's service and check definitions: a body must have the same structure as a
+//! catalog response.
 
-mod check_support;
+mod check_warning;
 
 use agent_api::definition::{
     DecodeError, Fields, Proxy, Source, decode_listeners, decode_meta, milliseconds, tagged_addresses, validate_proxy,
@@ -16,7 +16,7 @@ use agent_core::state::command::Register;
 use agent_core::state::tables::{Check, CheckDefinition, Node, Service, Status, Weights};
 use serde_json::Value;
 
-pub use check_support::CheckWarning;
+pub use check_warning::CheckWarning;
 
 /// Why a request body was rejected. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ const SERVICE_FIELDS: &[&str] = &[
     "Proxy",
     "Connect",
     "Locality",
-    // Accept the following fields, because responses contain them and clients send them back when they register.
+    // The remaining fields appear in responses. Accept them, because clients send them back when they register.
     "Datacenter",
     "ContentHash",
     "CreateIndex",
@@ -128,9 +128,9 @@ pub fn decode_register(body: &Value) -> Result<CatalogWrite, BodyError> {
         ..Node::default()
     };
     let skip_node_update = fields.flag("SkipNodeUpdate")?.unwrap_or(false);
-    let service = fields.get("Service").map(RawService::read).transpose()?;
+    let service = fields.get("Service").map(RawService::decode).transpose()?;
     let checks = fields.get("Check").into_iter().chain(fields.list("Checks", "structs.HealthChecks")?);
-    let checks = checks.map(RawCheck::read).collect::<Result<Vec<_>, _>>()?;
+    let checks = checks.map(RawCheck::decode).collect::<Result<Vec<_>, _>>()?;
     validate_node(&node, skip_node_update)?;
     let service = service.map(|raw| raw.into_record(&node.name)).transpose()?;
     let mut warnings = Vec::new();
@@ -181,7 +181,7 @@ struct RawService {
 }
 
 impl RawService {
-    fn read(value: &Value) -> Result<RawService, DecodeError> {
+    fn decode(value: &Value) -> Result<RawService, DecodeError> {
         let fields = Fields::open(value, SERVICE_FIELDS, Source::Http, "structs.NodeService")?.of("NodeService");
         let name = fields.string("Service")?;
         let id = fields.string("ID")?;
@@ -257,7 +257,7 @@ struct RawCheck {
 }
 
 impl RawCheck {
-    fn read(value: &Value) -> Result<RawCheck, DecodeError> {
+    fn decode(value: &Value) -> Result<RawCheck, DecodeError> {
         let fields = Fields::open(value, CHECK_FIELDS, Source::Http, "structs.HealthCheck")?.of("HealthCheck");
         let written_definition = fields.get("Definition").unwrap_or(&Value::Null);
         let (mut definition, session_name) = decode_check_definition(written_definition)?;
@@ -267,9 +267,9 @@ impl RawCheck {
         if kind.is_empty() {
             kind.push_str(infer_check_type(&definition));
         }
-        let unknown_part = check_support::unknown_part(&kind, written_definition);
+        let unknown_part = check_warning::describe_unknown_type_or_field(&kind, written_definition);
         let is_incomplete_session_check =
-            check_support::is_incomplete_session_check(&kind, &session_name, written_definition);
+            check_warning::is_incomplete_session_check(&kind, &session_name, written_definition);
         if kind == SESSION_CHECK_TYPE {
             definition.body = session_name;
         }
@@ -310,16 +310,18 @@ impl RawCheck {
             })?;
         }
         if self.is_incomplete_session_check {
-            require_critical_session_check(&check).map_err(BodyError::Malformed)?;
+            require_critical_status(&check).map_err(BodyError::Malformed)?;
         }
         warnings.extend(self.unknown_part.map(|part| CheckWarning::new(&check, part)));
         Ok(check)
     }
 }
 
-/// Rejects an incomplete session check unless its status is critical. With any other status, the check would stay
-/// healthy after its session ends.
-fn require_critical_session_check(check: &Check) -> Result<(), String> {
+/// Rejects an incomplete session check, unless its status is critical.
+///
+/// A session check needs both the type `session` and a session name. If either is missing, the check does not follow a
+/// session, so nothing would mark it critical when the session ends. It must therefore not be stored as healthy.
+fn require_critical_status(check: &Check) -> Result<(), String> {
     match check.status {
         Status::Critical => Ok(()),
         status => Err(format!(
@@ -337,7 +339,7 @@ fn require_critical_session_check(check: &Check) -> Result<(), String> {
 pub(crate) fn decode_txn_service(value: &Value) -> Result<Service, DecodeError> {
     let empty = Value::Object(serde_json::Map::new());
     let value = if value.is_null() { &empty } else { value };
-    let raw = RawService::read(value)?;
+    let raw = RawService::decode(value)?;
     let port = u16::try_from(raw.port)
         .map_err(|_| DecodeError::Shape("invalid service port: must be between 0 and 65535".to_owned()))?;
     let modify_index = Fields::open_any(value, Source::Http, "structs.NodeService")?.index("ModifyIndex")?;
@@ -351,7 +353,7 @@ pub(crate) fn decode_txn_service(value: &Value) -> Result<Service, DecodeError> 
 pub(crate) fn decode_txn_check(value: &Value) -> Result<(Check, Option<CheckWarning>), DecodeError> {
     let empty = Value::Object(serde_json::Map::new());
     let value = if value.is_null() { &empty } else { value };
-    let RawCheck { check, status, unknown_part, is_incomplete_session_check } = RawCheck::read(value)?;
+    let RawCheck { check, status, unknown_part, is_incomplete_session_check } = RawCheck::decode(value)?;
     let status = match status.as_str() {
         "" => Status::Critical,
         text => Status::parse(text).ok_or_else(|| {
@@ -359,12 +361,12 @@ pub(crate) fn decode_txn_check(value: &Value) -> Result<(Check, Option<CheckWarn
         })?,
     };
     let modify_index = Fields::open_any(value, Source::Http, "structs.HealthCheck")?.index("ModifyIndex")?;
-    // A check in a transaction is stored without a type, even if the type is explicit or can be inferred from the
-    // definition. The exception is a session check, which needs its type to keep following its session.
-    let kind = if check.session_name().is_some() { SESSION_CHECK_TYPE } else { "" };
+    // Transactions store checks with an empty type, whatever the request sets or implies. Session checks are the
+    // exception: they need their type to receive status updates from their session.
+    let kind = if check.required_session_name().is_some() { SESSION_CHECK_TYPE } else { "" };
     let check = Check { status, kind: kind.to_owned(), modify_index, ..check };
     if is_incomplete_session_check {
-        require_critical_session_check(&check).map_err(DecodeError::Shape)?;
+        require_critical_status(&check).map_err(DecodeError::Shape)?;
     }
     let warning = unknown_part.map(|part| CheckWarning::new(&check, part));
     Ok((check, warning))
@@ -478,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_in_a_transaction_has_no_type() {
+    fn a_transaction_discards_the_type_of_an_http_check() {
         for body in [json!({"Type": "http"}), json!({"Definition": {"HTTP": "http://x", "Interval": "5s"}})] {
             assert_eq!(decode_txn_check(&body).expect("valid").0.kind, "", "{body}");
         }

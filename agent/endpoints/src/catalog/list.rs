@@ -1,4 +1,5 @@
-//! The list queries of the catalog and health endpoints: their topics, indexes and batches.
+//! The list queries of the catalog and health endpoints. Defines which changes wake each query, which index it reports,
+//! and how its records are encoded in batches.
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +7,7 @@ use std::sync::Arc;
 
 use agent_core::acl::{Access, Resource};
 use agent_core::state::State;
-use agent_core::state::catalog::{CheckState, HealthInstance, Instance, Listing, NodeRecord, NodeTable};
+use agent_core::state::catalog::{CatalogListing, CheckState, HealthInstance, Instance, NodeScopedRecord, NodeTable};
 use agent_core::state::tables::{Check, Index, Node, ServiceName};
 use agent_core::watch::Topic;
 use agent_http::message::json;
@@ -14,10 +15,12 @@ use agent_http::message::json;
 use crate::lists::{Batches, ListQuery};
 use crate::view::{CatalogServiceView, CheckView, HealthView, NodeView, ViewsById};
 
-/// The records that a query lists. Service names are lowercased. Mesh queries are the exception: they keep the name's
-/// case, because they check ACLs against the name.
+/// The records that a query lists.
+///
+/// Most variants hold the service name in lowercase. `MeshInstances` and `MeshHealth` keep the original case, because
+/// they need it for ACL checks.
 #[derive(Clone, Debug)]
-pub enum ListSubject {
+pub enum ListKind {
     /// All nodes.
     Nodes,
     /// All service names with their tags.
@@ -39,9 +42,9 @@ pub enum ListSubject {
 /// One request's query for a list of catalog records.
 pub struct CatalogList<'a> {
     /// The records to list.
-    pub subject: ListSubject,
+    pub subject: ListKind,
     /// The selection criteria and permissions.
-    pub listing: Listing<'a>,
+    pub listing: CatalogListing<'a>,
 }
 
 impl CatalogList<'_> {
@@ -49,18 +52,18 @@ impl CatalogList<'_> {
     pub fn topics(&self, state: &State) -> Vec<Topic> {
         let nodes = (!self.listing.node_meta.is_empty()).then_some(Topic::Nodes);
         match &self.subject {
-            ListSubject::Nodes => vec![Topic::Nodes],
-            ListSubject::Services if !self.listing.filter.is_empty() => vec![Topic::INSTANCES, Topic::Nodes],
-            ListSubject::Services => [Topic::Services].into_iter().chain(nodes).collect(),
-            ListSubject::Instances(name) => vec![Topic::ServiceInstances(name.clone())],
-            ListSubject::Health(name) | ListSubject::ServiceChecks(name) => vec![Topic::Service(name.clone())],
-            ListSubject::MeshInstances(name) | ListSubject::MeshHealth(name) => state.mesh_topics(name),
-            ListSubject::ChecksInState(_) => [Topic::Checks].into_iter().chain(nodes).collect(),
+            ListKind::Nodes => vec![Topic::Nodes],
+            ListKind::Services if !self.listing.filter.is_empty() => vec![Topic::INSTANCES, Topic::Nodes],
+            ListKind::Services => [Topic::Services].into_iter().chain(nodes).collect(),
+            ListKind::Instances(name) => vec![Topic::ServiceInstances(name.clone())],
+            ListKind::Health(name) | ListKind::ServiceChecks(name) => vec![Topic::Service(name.clone())],
+            ListKind::MeshInstances(name) | ListKind::MeshHealth(name) => state.mesh_topics(name),
+            ListKind::ChecksInState(_) => [Topic::Checks].into_iter().chain(nodes).collect(),
         }
     }
 
     /// Selects the whole list before encoding it in batches, because sorting needs all records.
-    fn select_all_then_batch<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
+    fn batches_from_whole_list<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         let listing = &self.listing;
         let format = RecordEncoder { datacenter: &listing.datacenter, pretty };
         let instances = |found| Batches::of_records(found, move |batch: &[Instance]| format.encode_instances(batch));
@@ -68,27 +71,25 @@ impl CatalogList<'_> {
             |found| Batches::of_records(found, move |batch: &[HealthInstance]| format.encode_health_instances(batch));
         let checks = |found| Batches::of_records(found, move |batch: &[Arc<Check>]| format.encode_checks(batch));
         match &self.subject {
-            ListSubject::Nodes => {
-                Batches::of_records(listing.nodes(state).value, move |batch| format.encode_nodes(batch))
-            }
-            ListSubject::Services => self.service_list_batches(state, pretty).into_object(),
-            ListSubject::Instances(name) => instances(listing.instances(state, name).value),
-            ListSubject::MeshInstances(name) => instances(listing.mesh_instances(state, name).value),
-            ListSubject::Health(name) => health(listing.health(state, name).value),
-            ListSubject::MeshHealth(name) => health(listing.mesh_health(state, name).value),
-            ListSubject::ServiceChecks(name) => checks(listing.service_checks(state, name).value),
-            ListSubject::ChecksInState(word) => checks(listing.checks_in_state(state, word).value),
+            ListKind::Nodes => Batches::of_records(listing.nodes(state).value, move |batch| format.encode_nodes(batch)),
+            ListKind::Services => self.batches_of_service_names(state, pretty).into_json_object(),
+            ListKind::Instances(name) => instances(listing.instances(state, name).value),
+            ListKind::MeshInstances(name) => instances(listing.mesh_instances(state, name).value),
+            ListKind::Health(name) => health(listing.health_instances(state, name).value),
+            ListKind::MeshHealth(name) => health(listing.mesh_health_instances(state, name).value),
+            ListKind::ServiceChecks(name) => checks(listing.service_checks(state, name).value),
+            ListKind::ChecksInState(word) => checks(listing.checks_in_state(state, word).value),
         }
     }
 
-    fn service_list_batches<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
+    fn batches_of_service_names<'a>(&'a self, state: &'a State, pretty: bool) -> Batches<'a> {
         if !self.listing.node_meta.is_empty() || !self.listing.filter.is_empty() {
             return Batches::of_records(state.service_tags.values(), move |batch| {
-                let selected = batch.iter().filter_map(|service| self.selected_tags(state, &service.name));
+                let selected = batch.iter().filter_map(|service| self.tags_of_matching_instances(state, &service.name));
                 json::encode(&BTreeMap::from_iter(selected), pretty)
             });
         }
-        Batches::reusable(state.service_tags.values(), move |batch| {
+        Batches::of_cacheable_records(state.service_tags.values(), move |batch| {
             let visible = batch.iter().filter(|service| self.can_read(Resource::Service(&service.name)));
             let tags = visible.map(|service| (service.name.as_str(), service.tags().collect::<Vec<_>>()));
             json::encode(&ViewsById(tags.collect()), pretty)
@@ -97,7 +98,11 @@ impl CatalogList<'_> {
 
     /// Returns a service name with the tags of the instances that match `node-meta` and `filter`; `None` if no instance
     /// matches.
-    fn selected_tags<'a>(&self, state: &'a State, name: &'a str) -> Option<(&'a str, BTreeSet<&'a String>)> {
+    fn tags_of_matching_instances<'a>(
+        &self,
+        state: &'a State,
+        name: &'a str,
+    ) -> Option<(&'a str, BTreeSet<&'a String>)> {
         let instances = state.instances(&name.to_ascii_lowercase())?;
         let mut tags: Option<BTreeSet<&String>> = None;
         for HealthInstance { node, service, .. } in instances.iter().map(Arc::as_ref) {
@@ -118,15 +123,15 @@ impl CatalogList<'_> {
 impl ListQuery for CatalogList<'_> {
     fn index(&self, state: &State) -> Index {
         match &self.subject {
-            ListSubject::Nodes => state.node_list_index(),
-            ListSubject::Services if !self.listing.filter.is_empty() => {
+            ListKind::Nodes => state.node_list_index(),
+            ListKind::Services if !self.listing.filter.is_empty() => {
                 state.indexes.services.max(state.node_list_index())
             }
-            ListSubject::Services => state.service_list_index(&self.listing.node_meta),
-            ListSubject::Instances(name) => state.service_instances_index(name),
-            ListSubject::Health(name) | ListSubject::ServiceChecks(name) => state.service_index(name),
-            ListSubject::MeshInstances(name) | ListSubject::MeshHealth(name) => state.mesh_index(name),
-            ListSubject::ChecksInState(_) => self.listing.checks_in_state_index(state),
+            ListKind::Services => state.service_list_index(&self.listing.node_meta),
+            ListKind::Instances(name) => state.service_instances_index(name),
+            ListKind::Health(name) | ListKind::ServiceChecks(name) => state.service_index(name),
+            ListKind::MeshInstances(name) | ListKind::MeshHealth(name) => state.mesh_index(name),
+            ListKind::ChecksInState(_) => self.listing.index_for_checks_in_state(state),
         }
     }
 
@@ -135,35 +140,44 @@ impl ListQuery for CatalogList<'_> {
         let format = RecordEncoder { datacenter: &listing.datacenter, pretty };
         let is_listed = move |check: &&Arc<Check>| listing.includes_check(state, check);
         match &self.subject {
-            _ if listing.near.is_enabled() => self.select_all_then_batch(state, pretty),
-            ListSubject::MeshInstances(_) | ListSubject::MeshHealth(_) => self.select_all_then_batch(state, pretty),
-            ListSubject::Services => self.service_list_batches(state, pretty).into_object(),
-            ListSubject::Nodes => Batches::of_records(state.nodes.values(), move |batch| {
+            _ if listing.near.is_enabled() => self.batches_from_whole_list(state, pretty),
+            ListKind::MeshInstances(_) | ListKind::MeshHealth(_) => self.batches_from_whole_list(state, pretty),
+            ListKind::Services => self.batches_of_service_names(state, pretty).into_json_object(),
+            ListKind::Nodes => Batches::of_records(state.nodes.values(), move |batch| {
                 format.encode_nodes(batch.iter().copied().filter(|node| listing.includes_node(node)))
             }),
-            ListSubject::Instances(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
-                let listed = batch.iter().filter(|one| listing.includes_instance(&one.node, &one.service));
-                let instances = listed.map(|one| Instance { node: one.node.clone(), service: one.service.clone() });
-                format.encode_instances(&instances.collect::<Vec<_>>())
-            }),
-            ListSubject::Health(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
-                format.encode_health_instances(
-                    batch.iter().copied().filter(|instance| listing.includes_health_instance(instance)),
-                )
-            }),
-            // These batches are reusable, because an instance record includes its node: a change to the node's metadata
-            // replaces the record.
-            ListSubject::ServiceChecks(name) => Batches::reusable(table_records(state.instances(name)), move |batch| {
-                format
-                    .encode_checks(batch.iter().flat_map(|instance| instance.service_level_checks()).filter(is_listed))
-            }),
-            ListSubject::ChecksInState(word) => {
-                let checks = table_records(CheckState::parse(word).map(|wanted| state.check_table(wanted)));
+            ListKind::Instances(name) => {
+                Batches::of_cacheable_records(table_records(state.instances(name)), move |batch| {
+                    let listed = batch.iter().filter(|one| listing.includes_instance(&one.node, &one.service));
+                    let instances = listed.map(|one| Instance { node: one.node.clone(), service: one.service.clone() });
+                    format.encode_instances(&instances.collect::<Vec<_>>())
+                })
+            }
+            ListKind::Health(name) => {
+                Batches::of_cacheable_records(table_records(state.instances(name)), move |batch| {
+                    format.encode_health_instances(
+                        batch.iter().copied().filter(|instance| listing.includes_health_instance(instance)),
+                    )
+                })
+            }
+            // Reusing encoded batches is safe even with `?node-meta`. Each instance record contains its node, so a
+            // metadata change replaces the record and invalidates its batch.
+            ListKind::ServiceChecks(name) => {
+                Batches::of_cacheable_records(table_records(state.instances(name)), move |batch| {
+                    format.encode_checks(
+                        batch.iter().flat_map(|instance| instance.service_level_checks()).filter(is_listed),
+                    )
+                })
+            }
+            ListKind::ChecksInState(word) => {
+                let checks =
+                    table_records(CheckState::parse(word).map(|wanted| state.table_for_checks_in_state(wanted)));
                 let encode =
                     move |batch: &[&'a Arc<Check>]| format.encode_checks(batch.iter().copied().filter(is_listed));
                 match listing.node_meta.is_empty() {
-                    true => Batches::reusable(checks, encode),
-                    // These batches are not reusable, because node metadata can change while the checks stay the same.
+                    true => Batches::of_cacheable_records(checks, encode),
+                    // With `?node-meta`, do not reuse the JSON that was encoded for the previous response. A node's
+                    // metadata can change the result even if the check records stay the same.
                     false => Batches::of_records(checks, encode),
                 }
             }
@@ -171,7 +185,7 @@ impl ListQuery for CatalogList<'_> {
     }
 }
 
-fn table_records<T: NodeRecord>(table: Option<&NodeTable<T>>) -> impl Iterator<Item = &Arc<T>> {
+fn table_records<T: NodeScopedRecord>(table: Option<&NodeTable<T>>) -> impl Iterator<Item = &Arc<T>> {
     table.into_iter().flat_map(NodeTable::iter)
 }
 

@@ -1,8 +1,8 @@
-//! Decodes the query parameters that the catalog and health endpoints share into a [`Listing`].
+//! Decodes the query parameters that the catalog and health endpoints share into a [`CatalogListing`].
 
 use agent_compat::go::parse_bool;
 use agent_core::filter::{Filter, RecordKind};
-use agent_core::state::catalog::{Listing, Near};
+use agent_core::state::catalog::{CatalogListing, DistanceOrder};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
 
@@ -19,21 +19,24 @@ pub async fn parse<'a>(
     request: &'a Request,
     options: &ReadOptions,
     family: RecordKind,
-) -> Result<Listing<'a>, ApiError> {
-    let listing = parse_ignoring_near(api, request, options, family)?;
-    Ok(Listing { near: parse_near(api, request, request.parameter("near").unwrap_or_default()).await?, ..listing })
+) -> Result<CatalogListing<'a>, ApiError> {
+    let listing = parse_unsorted_listing(api, request, options, family)?;
+    Ok(CatalogListing {
+        near: parse_near(api, request, request.parameter("near").unwrap_or_default()).await?,
+        ..listing
+    })
 }
 
 /// Decodes the selection criteria as [`parse`] does, but ignores `near`.
 ///
 /// # Errors
 /// The same as for [`parse`].
-pub(crate) fn parse_ignoring_near<'a>(
+pub(crate) fn parse_unsorted_listing<'a>(
     api: &AgentApi,
     request: &'a Request,
     options: &ReadOptions,
     family: RecordKind,
-) -> Result<Listing<'a>, ApiError> {
+) -> Result<CatalogListing<'a>, ApiError> {
     let filter = Filter::compile(family, &options.filter).map_err(ApiError::internal)?;
     let passing = match request.parameter("passing").filter(|_| family == RecordKind::Health) {
         None => false,
@@ -41,15 +44,19 @@ pub(crate) fn parse_ignoring_near<'a>(
         Some(text) => parse_bool(text).ok_or_else(|| ApiError::bad_request("Invalid value for ?passing"))?,
     };
     let tags = request.parameters("tag").map(str::to_owned).collect();
-    Ok(Listing { filter, tags, passing, ..listing_by_node_meta(api, request, options) })
+    Ok(CatalogListing { filter, tags, passing, ..listing_filtered_by_node_meta(api, request, options) })
 }
 
-/// A listing that selects only by `node-meta` and permissions.
-pub(crate) fn listing_by_node_meta<'a>(api: &AgentApi, request: &'a Request, options: &ReadOptions) -> Listing<'a> {
-    Listing {
+/// Returns selection criteria that filter only by the `node-meta` parameter and the token's permissions.
+pub(crate) fn listing_filtered_by_node_meta<'a>(
+    api: &AgentApi,
+    request: &'a Request,
+    options: &ReadOptions,
+) -> CatalogListing<'a> {
+    CatalogListing {
         datacenter: api.identity.datacenter.clone(),
         filter: Filter::default(),
-        near: Near::default(),
+        near: DistanceOrder::default(),
         node_meta: options.node_meta.clone(),
         tags: Vec::new(),
         passing: false,
@@ -61,15 +68,15 @@ pub(crate) fn listing_by_node_meta<'a>(api: &AgentApi, request: &'a Request, opt
 ///
 /// # Errors
 /// The agent is shutting down.
-pub(crate) async fn parse_near(api: &ServerApi, request: &Request, near: &str) -> Result<Near, ApiError> {
+pub(crate) async fn parse_near(api: &ServerApi, request: &Request, near: &str) -> Result<DistanceOrder, ApiError> {
     let node = match near {
-        "" => return Ok(Near::default()),
-        "_agent" => request.agent_name(&api.identity.node_name),
+        "" => return Ok(DistanceOrder::default()),
+        "_agent" => request.receiving_agent_name(&api.identity.node_name),
         // Sorting by distance would reveal the location of a node that the token may not read.
         node if !request.authorizer.allows(Access::Read, Resource::Node(node)) && request.has_parameter("near") => {
-            return Ok(Near::default());
+            return Ok(DistanceOrder::default());
         }
         node => node,
     };
-    Ok(Near::new(node, Box::pin(node_coordinates(api)).await?))
+    Ok(DistanceOrder::new(node, Box::pin(node_coordinates(api)).await?))
 }

@@ -7,14 +7,14 @@ pub(super) mod summary;
 pub(super) mod write;
 
 use agent_core::filter::RecordKind;
-use agent_core::state::catalog::Listing;
+use agent_core::state::catalog::CatalogListing;
 use agent_core::state::tables::fold_case;
 use agent_core::watch::Topic;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use serde::Serialize;
 
-use self::list::{CatalogList, ListSubject};
+use self::list::{CatalogList, ListKind};
 use super::ServerApi;
 use super::read::{ReadOptions, ReadResult, check_namespace, read, read_list};
 use super::routes::{Route, ServingLocation, route};
@@ -36,8 +36,8 @@ pub(super) const ROUTES: &[Route] = &[
 ///
 /// # Errors
 /// 400 if the name is empty.
-pub(super) fn required_path_name<'a>(request: &'a Request, what: &str) -> Result<&'a str, ApiError> {
-    match request.path_after_pattern() {
+pub(super) fn required_name_from_path<'a>(request: &'a Request, what: &str) -> Result<&'a str, ApiError> {
+    match request.path_after_route() {
         "" => Err(ApiError::bad_request(format!("Missing {what}"))),
         name => Ok(name),
     }
@@ -55,16 +55,16 @@ pub(super) fn catalog_response<T, V: Serialize>(
     response
 }
 
-/// Answers a list query whose parameters apply to records of `family`.
+/// Answers a list query. `family` is the kind of record that the query's `filter` and `passing` parameters apply to.
 ///
 /// # Errors
 /// A parameter is invalid, or there is no leader.
-pub(super) async fn list(
+pub(super) async fn serve_list_query(
     api: &ServerApi,
     request: &Request,
     options: &ReadOptions,
     family: RecordKind,
-    subject: ListSubject,
+    subject: ListKind,
 ) -> Result<Response, ApiError> {
     let list = CatalogList { subject, listing: listing::parse(api, request, options, family).await? };
     answer_list(api, request, options, &list).await
@@ -77,7 +77,7 @@ async fn answer_list(
     list: &CatalogList<'_>,
 ) -> Result<Response, ApiError> {
     let topics = || api.store.read(|state| list.topics(state));
-    Ok(read_list(api, request, options, topics, list).await?.into_catalog_response())
+    Ok(read_list(api, request, options, topics, list).await?.into_response_with_consistency())
 }
 
 /// Adds the cache headers to `response` if the request has `?cached`. The response does not come from an agent cache,
@@ -99,27 +99,27 @@ async fn list_datacenters(api: &ServerApi, request: &Request) -> Result<Response
 }
 
 async fn list_nodes(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    list(api, request, &ReadOptions::parse(api, request)?, RecordKind::Nodes, ListSubject::Nodes).await
+    serve_list_query(api, request, &ReadOptions::parse(api, request)?, RecordKind::Nodes, ListKind::Nodes).await
 }
 
 /// Lists the service names with their tags. `filter` selects the instances whose names and tags are listed.
 async fn list_service_names(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let listing = listing::parse_ignoring_near(api, request, &options, RecordKind::Instances)?;
-    let list = CatalogList { subject: ListSubject::Services, listing: Listing { tags: Vec::new(), ..listing } };
+    let listing = listing::parse_unsorted_listing(api, request, &options, RecordKind::Instances)?;
+    let list = CatalogList { subject: ListKind::Services, listing: CatalogListing { tags: Vec::new(), ..listing } };
     Ok(add_cache_miss_headers(request, answer_list(api, request, &options, &list).await?))
 }
 
 async fn list_service_instances(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = ListSubject::Instances(fold_case(required_path_name(request, "service name")?));
-    Ok(add_cache_miss_headers(request, list(api, request, &options, RecordKind::Instances, subject).await?))
+    let subject = ListKind::Instances(fold_case(required_name_from_path(request, "service name")?));
+    Ok(add_cache_miss_headers(request, serve_list_query(api, request, &options, RecordKind::Instances, subject).await?))
 }
 
 async fn list_mesh_instances(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let subject = ListSubject::MeshInstances(required_path_name(request, "service name")?.to_owned());
-    Ok(add_cache_miss_headers(request, list(api, request, &options, RecordKind::Instances, subject).await?))
+    let subject = ListKind::MeshInstances(required_name_from_path(request, "service name")?.to_owned());
+    Ok(add_cache_miss_headers(request, serve_list_query(api, request, &options, RecordKind::Instances, subject).await?))
 }
 
 #[derive(Serialize)]
@@ -132,7 +132,7 @@ struct NodeWithServices<'a, S> {
 /// Returns a node and a map of its instances, keyed by ID. Returns `null` for an unregistered node.
 async fn show_node(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let name = required_path_name(request, "node name")?;
+    let name = required_name_from_path(request, "node name")?;
     let listing = listing::parse(api, request, &options, RecordKind::Services).await?;
     let topics = || vec![Topic::node_services(name)];
     let found = read(api, &options, topics, |state| listing.node_services(state, name)).await?;
@@ -149,7 +149,7 @@ async fn show_node(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
 /// the list are `null`.
 async fn list_node_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let name = required_path_name(request, "node name")?;
+    let name = required_name_from_path(request, "node name")?;
     let listing = listing::parse(api, request, &options, RecordKind::Services).await?;
     let topics = || vec![Topic::node_services(name)];
     let found = read(api, &options, topics, |state| listing.node_services(state, name)).await?;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_core::filter::RecordKind;
-use agent_core::state::catalog::{HealthInstance, Listing};
+use agent_core::state::catalog::{CatalogListing, HealthInstance};
 use agent_core::state::tables::{Check, Index, Node, Status, fold_case};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -14,7 +14,7 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response, json};
 use serde::Serialize;
 
-use super::{listing, required_path_name};
+use super::{listing, required_name_from_path};
 use crate::ServerApi;
 use crate::lists::{Batches, ListQuery};
 use crate::read::{ReadOptions, read, read_list};
@@ -28,7 +28,7 @@ pub(crate) const ROUTES: &[Route] = &[
 ];
 
 /// The service metadata key that names the tool that registered an instance.
-const EXTERNAL_SOURCE: &str = "external-source";
+const EXTERNAL_SOURCE_META_KEY: &str = "external-source";
 
 fn catalog_topics() -> Vec<Topic> {
     vec![Topic::Nodes, Topic::INSTANCES, Topic::Checks]
@@ -40,14 +40,16 @@ fn catalog_index(state: &State) -> Index {
 
 async fn list_node_summaries(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let list = NodeList(listing::parse_ignoring_near(api, request, &options, RecordKind::Nodes)?);
+    let list = NodeList(listing::parse_unsorted_listing(api, request, &options, RecordKind::Nodes)?);
     Ok(read_list(api, request, &options, catalog_topics, &list).await?.into_response())
 }
 
 async fn show_node_summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let (name, listing) =
-        (required_path_name(request, "node name")?, listing::listing_by_node_meta(api, request, &options));
+    let (name, listing) = (
+        required_name_from_path(request, "node name")?,
+        listing::listing_filtered_by_node_meta(api, request, &options),
+    );
     let query = |state: &State| {
         let QueryResult { index, value } = state.node(name);
         let node = value.filter(|node| listing.includes_node(node));
@@ -62,18 +64,18 @@ async fn show_node_summary(api: &ServerApi, request: &Request) -> Result<Respons
     };
     let mut found = read(api, &options, || vec![Topic::node(name)], query).await?;
     Ok(match found.value.take() {
-        Some(body) => found.with_headers(Response::encoded_json(body)),
+        Some(body) => found.add_read_headers(Response::from_encoded_json(body)),
         None => found.not_found(),
     })
 }
 
 async fn list_service_summaries(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let list = ServiceList(listing::parse_ignoring_near(api, request, &options, RecordKind::Health)?);
+    let list = ServiceList(listing::parse_unsorted_listing(api, request, &options, RecordKind::Health)?);
     Ok(read_list(api, request, &options, catalog_topics, &list).await?.into_response())
 }
 
-struct NodeList<'a>(Listing<'a>);
+struct NodeList<'a>(CatalogListing<'a>);
 
 impl ListQuery for NodeList<'_> {
     fn index(&self, state: &State) -> Index {
@@ -100,7 +102,7 @@ struct NodeSummary<'a> {
 }
 
 impl<'a> NodeSummary<'a> {
-    fn new(state: &'a State, node: &'a Node, folded_name: &'a str, listing: &'a Listing<'_>) -> Self {
+    fn new(state: &'a State, node: &'a Node, folded_name: &'a str, listing: &'a CatalogListing<'_>) -> Self {
         let can_read = |service: &str| listing.authorizer.allows(Access::Read, Resource::Service(service));
         let services = state.services.records_on_node(folded_name).filter(|service| can_read(&service.name));
         let checks = state.checks.records_on_node(folded_name);
@@ -113,7 +115,7 @@ impl<'a> NodeSummary<'a> {
     }
 }
 
-struct ServiceList<'a>(Listing<'a>);
+struct ServiceList<'a>(CatalogListing<'a>);
 
 impl ListQuery for ServiceList<'_> {
     fn index(&self, state: &State) -> Index {
@@ -165,7 +167,7 @@ impl<'a> ServiceSummary<'a> {
             datacenter,
             tags: all().flat_map(|one| one.service.tags.iter()).collect(),
             nodes: all().map(|one| &one.node.name).collect(),
-            external_sources: all().filter_map(|one| one.service.meta.get(EXTERNAL_SOURCE)).collect(),
+            external_sources: all().filter_map(|one| one.service.meta.get(EXTERNAL_SOURCE_META_KEY)).collect(),
             instance_count: instances.len(),
             checks_passing: count(Status::Passing),
             checks_warning: count(Status::Warning),

@@ -8,8 +8,8 @@ use crate::ServerApi;
 use crate::read::check_namespace;
 use crate::routes::{Route, ServingLocation, no_path_to_datacenter, route};
 
-/// The routes for catalog writes. The body names the target datacenter, which has its own tokens. The routes therefore
-/// accept any token, and the handler authorizes only local writes.
+/// The routes for catalog writes. They accept any token, because the body may name another datacenter, whose tokens are
+/// unknown here. The handler checks the token only if the write is for the local datacenter.
 pub(crate) const ROUTES: &[Route] = &[
     route!(PUT "/v1/catalog/register" => register).with_serving_location(ServingLocation::Here).allow_without_token(),
     route!(PUT "/v1/catalog/deregister" => deregister)
@@ -44,7 +44,7 @@ async fn write(api: &ServerApi, request: &Request, write: CatalogWrite) -> Resul
         return api.forward_to_datacenter(&datacenter, request).await;
     }
     warnings.retain(|warning| api.store.read(|state| warning.is_new(state)));
-    api.write_as(request, command).await?;
+    api.authorize_and_write(request, command).await?;
     warnings.iter().for_each(CheckWarning::log);
     Ok(Response::json(request, api.limits.pretty, &true))
 }

@@ -1,11 +1,11 @@
 //! Uploads and downloads the content of revisions. The rules are in [`agent_core::fleet::desired::store`].
 
 use agent_api::revision::{UPLOAD_BLOBS_MAX, UPLOAD_BYTES_MAX};
-use agent_core::acl::rules::Kind;
+use agent_core::acl::rules::ResourceKind;
 use agent_core::digest::Digest;
-use agent_core::fleet::blob::{BLOB_BYTES_MAX, BlobRef, CHUNK_BYTES, SealError};
+use agent_core::fleet::blob::{BLOB_BYTES_MAX, BlobRef, BlobVerificationError, CHUNK_BYTES};
 use agent_core::fleet::desired::limits::blob_storage_bytes;
-use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
+use agent_core::fleet::desired::store::{self, GarbageCollection, STORE_BYTES_MAX};
 use agent_core::state::State;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
@@ -14,26 +14,26 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 
-use super::access::LimitedCaller;
+use super::access::UnprivilegedCaller;
 use crate::ServerApi;
-use crate::fleet::site::update;
+use crate::fleet::site::update_documents_with_retry;
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(GET "/v1/fleet/blob/" => download)
-        .needs(Access::Read, Resource::Fleet)
+        .with_permission(Access::Read, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
     route!(PUT "/v1/fleet/blob/" => upload)
-        .needs(Access::Write, Resource::Fleet)
+        .with_permission(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
     route!(PUT "/v1/fleet/blobs" => upload_small_blobs)
-        .needs(Access::Write, Resource::Fleet)
+        .with_permission(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
 ];
 
-/// Runs `work` on the current state. `bytes` is the amount that `work` reads. If that exceeds one chunk, `work` runs on
-/// a blocking thread.
-pub(super) async fn run_on_state<T: Send + 'static>(
+/// Runs `work` on the current state. Uses a blocking thread if `work` reads more than `CHUNK_BYTES`. The caller passes
+/// the amount in `bytes`.
+pub(super) async fn spawn_blocking_if_large<T: Send + 'static>(
     api: &ServerApi,
     bytes: u64,
     work: impl FnOnce(&State) -> T + Send + 'static,
@@ -45,10 +45,11 @@ pub(super) async fn run_on_state<T: Send + 'static>(
     spawn_blocking(move || work(&state)).await.map_err(ApiError::internal)
 }
 
-/// Waits until this server's state is current, and then fails if this datacenter is a site. A site must not accept
-/// uploads, because it would store them in the same collection as its hub's blobs. A sweep of unused blobs would then
-/// delete the hub's blobs.
-pub(super) async fn catch_up_and_require_hub(api: &ServerApi) -> Result<(), ApiError> {
+/// Waits until this server's state is current, and then fails if this datacenter is a site.
+///
+/// A site must not accept uploads. It would store them together with the blobs that it received from its hub, and the
+/// cleanup of unused uploads would then delete the hub's blobs too.
+pub(super) async fn reject_upload_at_site(api: &ServerApi) -> Result<(), ApiError> {
     api.server().barrier().await?;
     match api.store.read(|state| state.hubs().next().map(|(hub, _)| hub.to_owned())) {
         None => Ok(()),
@@ -59,10 +60,10 @@ pub(super) async fn catch_up_and_require_hub(api: &ServerApi) -> Result<(), ApiE
     }
 }
 
-/// Applies the steps of a sweep, which deletes old revisions and unused blobs, until the sweep ends.
-pub(super) async fn run_blob_sweep(api: &ServerApi, mut sweep: Sweep) -> Result<(), ApiError> {
+/// Runs a garbage collection (a sweep) to its end. It deletes old revisions and unused blobs, one batch at a time.
+pub(super) async fn run_blob_sweep(api: &ServerApi, mut sweep: GarbageCollection) -> Result<(), ApiError> {
     loop {
-        let ops = api.store.read(|state| sweep.next_command_ops(state));
+        let ops = api.store.read(|state| sweep.next_batch(state));
         if ops.is_empty() {
             return Ok(());
         }
@@ -70,7 +71,7 @@ pub(super) async fn run_blob_sweep(api: &ServerApi, mut sweep: Sweep) -> Result<
     }
 }
 
-fn check_capacity(api: &ServerApi, bytes: u64) -> Result<(), ApiError> {
+fn check_blob_capacity(api: &ServerApi, bytes: u64) -> Result<(), ApiError> {
     if api.store.read(store::stored_bytes) + bytes <= STORE_BYTES_MAX {
         return Ok(());
     }
@@ -81,33 +82,37 @@ fn check_capacity(api: &ServerApi, bytes: u64) -> Result<(), ApiError> {
     Err(ApiError::new(StatusCode::CONFLICT, message))
 }
 
-/// Returns the content of a blob. The content may hold secrets, so the caller needs access to an item with that
-/// content. `acl:write` is also sufficient, because that permission already reveals token secrets.
+/// Returns the content of a blob.
+///
+/// A blob may hold secrets. The caller must therefore be allowed to read at least one revision item that uses this
+/// blob. `acl:write` is also sufficient, because that permission already reveals token secrets.
 async fn download(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let caller = LimitedCaller::of(request, Kind::Fleet)?;
-    let digest = Digest::parse(request.path_after_pattern()).map_err(ApiError::bad_request)?;
+    let caller = UnprivilegedCaller::of(request, ResourceKind::Fleet)?;
+    let digest = Digest::parse(request.path_after_route()).map_err(ApiError::bad_request)?;
     api.server().barrier().await?;
     if let Some(caller) = caller {
-        caller.require_readable(api, digest).await?;
+        caller.authorize_blob_read(api, digest).await?;
     }
     let unknown = || ApiError::not_found(format!("there is no blob with the digest {digest}"));
-    let size = api.store.read(|state| state.blob_seal(&digest)).ok_or_else(unknown)?.size;
-    let content =
-        run_on_state(api, size, move |state| state.blob(&BlobRef { digest, size })).await?.ok_or_else(unknown)?;
+    let size = api.store.read(|state| state.blob_completion_marker(&digest)).ok_or_else(unknown)?.size;
+    let content = spawn_blocking_if_large(api, size, move |state| state.blob(&BlobRef { digest, size }))
+        .await?
+        .ok_or_else(unknown)?;
     let mut response = Response::text(StatusCode::OK, content);
     response.set_header("content-type", "application/octet-stream");
     Ok(response)
 }
 
-/// Stores whole chunks of a blob, and seals the blob if it is complete. Repeating a request has no effect.
+/// Stores one or more complete chunks of a blob. Once all chunks are stored, verifies the blob's digest and marks the
+/// blob as complete. Repeating a request has no effect.
 async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    catch_up_and_require_hub(api).await?;
+    reject_upload_at_site(api).await?;
     let number = |name: &str| {
         let number = request.parameter(name).and_then(|text| text.parse().ok()).filter(|n| *n <= BLOB_BYTES_MAX);
         number.ok_or_else(|| ApiError::bad_request(format!("the ?{name}= parameter must be 0 to {BLOB_BYTES_MAX}")))
     };
     let blob = BlobRef {
-        digest: Digest::parse(request.path_after_pattern()).map_err(ApiError::bad_request)?,
+        digest: Digest::parse(request.path_after_route()).map_err(ApiError::bad_request)?,
         size: number("size")?,
     };
     let (offset, data, chunk_bytes) = (number("offset")?, &request.body[..], CHUNK_BYTES as u64);
@@ -119,26 +124,33 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
              bytes together"
         )));
     }
-    check_capacity(api, blob_storage_bytes(&BlobRef { size: data.len() as u64, ..blob }))?;
-    update(api, |state| match state.blob_seal(&blob.digest) {
+    check_blob_capacity(api, blob_storage_bytes(&BlobRef { size: data.len() as u64, ..blob }))?;
+    update_documents_with_retry(api, |state| match state.blob_completion_marker(&blob.digest) {
         Some(_) => Ok(Vec::new()),
-        None => Ok(store::put_chunks(state, &blob.digest, (offset / chunk_bytes) as u32, data)),
+        None => Ok(store::ops_to_put_chunks(state, &blob.digest, (offset / chunk_bytes) as u32, data)),
     })
     .await?;
-    seal(api, blob).await?;
+    finalize_blob_if_complete(api, blob).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-async fn seal(api: &ServerApi, blob: BlobRef) -> Result<(), ApiError> {
-    let is_due =
-        move |state: &State| state.blob_seal(&blob.digest).is_none() && state.first_missing_chunk(&blob).is_none();
+async fn finalize_blob_if_complete(api: &ServerApi, blob: BlobRef) -> Result<(), ApiError> {
+    let is_due = move |state: &State| {
+        state.blob_completion_marker(&blob.digest).is_none() && state.first_missing_chunk(&blob).is_none()
+    };
     while api.store.read(is_due) {
         let now_ms = api.env.clock.wall_ms();
-        match run_on_state(api, blob.size, move |state| store::seal(state, &blob, now_ms)).await? {
+        match spawn_blocking_if_large(api, blob.size, move |state| store::ops_to_complete_blob(state, &blob, now_ms))
+            .await?
+        {
             Ok(ops) => _ = api.server().write_documents(ops).await?,
-            Err(SealError::Missing(_)) => break,
-            Err(SealError::Mismatch) => {
-                run_blob_sweep(api, api.store.read(|state| Sweep::for_corrupt_upload(state, blob.digest))).await?;
+            Err(BlobVerificationError::Missing(_)) => break,
+            Err(BlobVerificationError::Mismatch) => {
+                run_blob_sweep(
+                    api,
+                    api.store.read(|state| GarbageCollection::plan_for_corrupt_upload(state, blob.digest)),
+                )
+                .await?;
                 let message = format!("the chunks of {} do not match that digest: upload the blob again", blob.digest);
                 return Err(ApiError::new(StatusCode::CONFLICT, message));
             }
@@ -149,7 +161,7 @@ async fn seal(api: &ServerApi, blob: BlobRef) -> Result<(), ApiError> {
 
 /// Stores several small blobs, each of which fits in one chunk.
 async fn upload_small_blobs(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    catch_up_and_require_hub(api).await?;
+    reject_upload_at_site(api).await?;
     // Discard the decoder's error, because it would quote the body.
     let texts = serde_json::from_slice::<Vec<String>>(&request.body).ok().filter(|all| all.len() <= UPLOAD_BLOBS_MAX);
     let decode = |text: &String| STANDARD.decode(text).ok().filter(|content| content.len() <= CHUNK_BYTES);
@@ -159,9 +171,9 @@ async fn upload_small_blobs(api: &ServerApi, request: &Request) -> Result<Respon
              {CHUNK_BYTES} bytes"
         ))
     })?;
-    check_capacity(api, contents.iter().map(|content| blob_storage_bytes(&BlobRef::of(content))).sum())?;
+    check_blob_capacity(api, contents.iter().map(|content| blob_storage_bytes(&BlobRef::of(content))).sum())?;
     let now_ms = api.env.clock.wall_ms();
-    for ops in api.store.read(|state| store::put_single_chunk_blobs(state, &contents, now_ms)) {
+    for ops in api.store.read(|state| store::ops_to_put_single_chunk_blobs(state, &contents, now_ms)) {
         api.server().write_documents(ops).await?;
     }
     Ok(Response::json(request, api.limits.pretty, &true))

@@ -10,13 +10,13 @@ use agent_core::acl::rules::{self, RuleSyntax};
 use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::check::check_node_selector;
-use agent_core::fleet::desired::placeholder::Pattern;
+use agent_core::fleet::desired::placeholder::PlaceholderText;
 use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, PolicyItem, Revision};
 use agent_core::fleet::is_valid_name;
 use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::plugin::release::{Release, store_name};
+use agent_core::plugin::release::{Release, storage_name_for_releases};
 use agent_core::plugin::signature::{self, PublicKey};
-use agent_local::plugin::settings::{self, Origin};
+use agent_local::plugin::settings::{self, PluginOrigin};
 use agent_local::plugin::trust::{parse_sig_file, signature_error_message};
 use agent_wasm::Host;
 use serde_json::{Map, Value};
@@ -24,22 +24,22 @@ use serde_json::{Map, Value};
 use super::restrictions;
 
 /// The name of an inline template in its error messages.
-pub const TEMPLATE_NAME: &str = "contents";
+pub const INLINE_TEMPLATE_NAME: &str = "contents";
 
 /// The template fields that a hub cannot set.
-const LOCAL_TEMPLATE_FIELDS: [&str; 7] =
+const TEMPLATE_FIELDS_DENIED_TO_HUB: [&str; 7] =
     ["source", "exec", "template_group", "for_each", "user", "group", "sandbox_path"];
 
 /// The result of validating a definition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DefinitionSummary {
-    /// The name of the definition's item.
+    /// The name that identifies the definition in a revision, such as a check's ID or a template's destination.
     pub name: String,
     /// The plugins that the definition uses.
     pub plugins: Vec<String>,
-    /// The policies for which a template renders tokens.
+    /// For a template, the names of the ACL policies for which it requests tokens.
     pub policies: BTreeSet<String>,
-    /// Warnings about accepted fields.
+    /// Warnings about problems that do not make the definition invalid, such as an unknown service kind.
     pub warnings: Vec<String>,
 }
 
@@ -77,7 +77,7 @@ fn local_only_field_error(field: &str) -> String {
     format!("{field} is not allowed in a fleet: remove it, or move the block to the site's own configuration")
 }
 
-fn check_command(field: &str, words: &[String], example: &str) -> Result<(), String> {
+fn validate_command_name(field: &str, words: &[String], example: &str) -> Result<(), String> {
     match words {
         [name] if is_valid_name(name) => Ok(()),
         _ => Err(format!(
@@ -98,14 +98,14 @@ fn validate_health_check(check: &CheckSpec) -> Result<Option<String>, String> {
     match &check.kind {
         CheckKind::Fixed => Err(local_only_field_error("os_service")),
         CheckKind::Docker { .. } => Err(local_only_field_error("docker_container_id")),
-        CheckKind::Script { args } => check_command("args", args, "[\"check-printer\"]").map(|()| None),
+        CheckKind::Script { args } => validate_command_name("args", args, "[\"check-printer\"]").map(|()| None),
         CheckKind::Plugin { plugin, .. } => Ok(Some(plugin.clone())),
         _ => Ok(None),
     }
 }
 
 fn check_template(body: &Value) -> Result<DefinitionSummary, String> {
-    if let Some(field) = LOCAL_TEMPLATE_FIELDS.into_iter().find(|field| body.get(field).is_some()) {
+    if let Some(field) = TEMPLATE_FIELDS_DENIED_TO_HUB.into_iter().find(|field| body.get(field).is_some()) {
         return Err(local_only_field_error(field));
     }
     let mut settings =
@@ -114,11 +114,11 @@ fn check_template(body: &Value) -> Result<DefinitionSummary, String> {
         return Err("a template must be a block".to_owned());
     };
     if let Some(exec) = &template.exec {
-        check_command("command", &exec.command, "\"reload-nginx\"")?;
-        restrictions::check_command_timeout(exec.timeout)?;
+        validate_command_name("command", &exec.command, "\"reload-nginx\"")?;
+        restrictions::validate_command_timeout(exec.timeout)?;
     }
     if let Some(check) = &template.check {
-        check_command("check", std::slice::from_ref(check), "\"test-nginx\"")?;
+        validate_command_name("check", std::slice::from_ref(check), "\"test-nginx\"")?;
     }
     if template.perms.is_some_and(|mode| mode > 0o777) {
         return Err("perms must be at most 0777".to_owned());
@@ -126,17 +126,21 @@ fn check_template(body: &Value) -> Result<DefinitionSummary, String> {
     check_destination(&template.destination)?;
     let plugins: Vec<_> = Some(template.renderer).filter(|renderer| !renderer.is_empty()).into_iter().collect();
     let policies = match plugins.is_empty() {
-        true => restrictions::check_template(TEMPLATE_NAME, &template.contents, &template.delimiters)?,
+        true => restrictions::parse_template_policies(INLINE_TEMPLATE_NAME, &template.contents, &template.delimiters)?,
         false => BTreeSet::new(),
     };
     Ok(DefinitionSummary { name: template.destination, plugins, policies, warnings: settings.warnings })
 }
 
-/// Validates a template's destination path. Character restrictions apply only to the file name, because a site's
-/// template directories may have any name, and only the site knows which part of the path is such a directory.
+/// Validates a template's destination path.
+///
+/// Only the file name is checked for forbidden characters. The directory names are not, because each site configures
+/// its own template directories, and they may contain any character.
 fn check_destination(destination: &str) -> Result<(), String> {
     let mut names = destination.strip_prefix('/').unwrap_or_default().rsplit('/');
-    match names.next().is_some_and(restrictions::is_file_name) && names.all(|name| !matches!(name, "" | "." | "..")) {
+    match names.next().is_some_and(restrictions::is_allowed_template_file_name)
+        && names.all(|name| !matches!(name, "" | "." | ".."))
+    {
         true => Ok(()),
         false => {
             Err("destination must be an absolute path without \"..\", and its file name must consist of letters, \
@@ -146,7 +150,8 @@ fn check_destination(destination: &str) -> Result<(), String> {
     }
 }
 
-/// Validates a `plugin` block. `has_file` is true if the block's assignment also contains the plugin's file.
+/// Validates a `plugin` block. `has_file` is true if the plugin's file is assigned to sites together with the block.
+/// The block's `source` setting adds that file.
 ///
 /// # Errors
 /// The first invalid field.
@@ -156,10 +161,12 @@ pub fn check_plugin(name: &str, definition: &Definition, has_file: bool) -> Resu
         return Err("the name must not contain \"--\", which the names of releases use".to_owned());
     }
     match settings::parse_plugin_settings(&definition.body).map_err(|error| error.to_string())?.origin {
-        Origin::File(_) => Err("path is not allowed in a fleet: set source to a file in the fleet directory".into()),
-        Origin::Digest(_) if has_file => Err("digest cannot be combined with source".to_owned()),
-        Origin::Bundled if has_file => Err("bundled cannot be combined with source".to_owned()),
-        Origin::Digest(_) | Origin::Bundled | Origin::Published | Origin::Hub { .. } => Ok(()),
+        PluginOrigin::File(_) => {
+            Err("path is not allowed in a fleet: set source to a file in the fleet directory".into())
+        }
+        PluginOrigin::Digest(_) if has_file => Err("digest cannot be combined with source".to_owned()),
+        PluginOrigin::Bundled if has_file => Err("bundled cannot be combined with source".to_owned()),
+        PluginOrigin::Digest(_) | PluginOrigin::Bundled | PluginOrigin::Published | PluginOrigin::Hub { .. } => Ok(()),
     }
 }
 
@@ -211,7 +218,8 @@ pub fn check_plugin_file(
     }
     let signature = signature.map(|text| parse_sig_file(&String::from_utf8_lossy(text)));
     let signature = signature.transpose().map_err(|error| error.to_string())?;
-    signature::check(&Digest::of(content), signature.as_ref(), trusted).map_err(|error| signature_error_message(&error))
+    signature::check_file_signature(&Digest::of(content), signature.as_ref(), trusted)
+        .map_err(|error| signature_error_message(&error))
 }
 
 /// Validates the content of every item, and returns the errors. If `trusted` has keys, each plugin must be signed by
@@ -223,14 +231,16 @@ pub fn check_revision(
 ) -> Vec<String> {
     let (mut errors, mut checked) = (Vec::new(), BTreeSet::new());
     for assignment in &revision.assignments {
-        let plugins = PluginItems::of(assignment);
-        let is_opaque =
-            |item: &Item| matches!(item.kind, ItemKind::Prefix | ItemKind::Key) && !assignment.expands(item);
+        let plugins = PluginItems::from_assignment(assignment);
+        let is_opaque = |item: &Item| {
+            matches!(item.kind, ItemKind::Prefix | ItemKind::Key) && !assignment.has_placeholders_in(item)
+        };
         for item in assignment.items.iter().filter(|item| !is_opaque(item)) {
             let result = plugins.dependencies_of(item).and_then(|role| {
-                match checked.insert((item.kind, &item.name, item.content, role, assignment.expands(item))) {
-                    true if assignment.expands(item) => check_content_with_placeholders(item, role, &content),
-                    true => check_content(item, role, &content, trusted),
+                match checked.insert((item.kind, &item.name, item.content, role, assignment.has_placeholders_in(item)))
+                {
+                    true if assignment.has_placeholders_in(item) => check_item_with_placeholders(item, role, &content),
+                    true => check_item_content(item, role, &content, trusted),
                     false => Ok(()),
                 }
             });
@@ -242,20 +252,21 @@ pub fn check_revision(
     errors
 }
 
-/// The other items on which the validity of an item depends.
+/// Plugin items cannot be validated in isolation: a plugin file needs its signature, for example. This struct holds the
+/// content of the other items that one item needs.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct ItemDependencies {
-    /// For a plugin block, the plugin's file. For a plugin release, the WebAssembly component that it belongs to.
+    /// The plugin's WebAssembly file. Set when validating a `plugin` block or a plugin's precompiled release.
     file: Option<BlobRef>,
     /// The signature of a plugin file.
     signature: Option<BlobRef>,
 }
 
-/// The plugin blocks, files and signatures of an assignment.
+/// The plugin blocks, plugin files and signatures among the items of one `Assignment`.
 struct PluginItems<'a>(BTreeMap<(ItemKind, &'a str), BlobRef>);
 
 impl<'a> PluginItems<'a> {
-    fn of(assignment: &'a Assignment) -> Self {
+    fn from_assignment(assignment: &'a Assignment) -> Self {
         let kinds = [ItemKind::Plugin, ItemKind::PluginFile, ItemKind::PluginSignature];
         let items = assignment.items.iter().filter(|item| kinds.contains(&item.kind));
         PluginItems(items.map(|item| ((item.kind, item.name.as_str()), item.content)).collect())
@@ -271,8 +282,10 @@ impl<'a> PluginItems<'a> {
                 Ok(ItemDependencies { file: None, signature })
             }
             ItemKind::PluginFile => {
-                let owner =
-                    self.0.keys().find(|(kind, name)| *kind == ItemKind::Plugin && store_name(name) == item.name);
+                let owner = self
+                    .0
+                    .keys()
+                    .find(|(kind, name)| *kind == ItemKind::Plugin && storage_name_for_releases(name) == item.name);
                 let component = owner.and_then(|(_, name)| find(ItemKind::PluginFile, name));
                 Ok(ItemDependencies { file: Some(component.ok_or("the assignment has no such plugin")?), signature })
             }
@@ -281,17 +294,17 @@ impl<'a> PluginItems<'a> {
     }
 }
 
-fn check_content_with_placeholders(
+fn check_item_with_placeholders(
     item: &Item,
     role: ItemDependencies,
     content: impl Fn(&BlobRef) -> Option<Vec<u8>>,
 ) -> Result<(), String> {
     let bytes = content(&item.content).ok_or_else(|| format!("the blob {} is missing", item.content.digest))?;
-    let pattern = Pattern::parse(item.kind, &bytes).map_err(|error| error.to_string())?;
-    pattern.validate_with_samples(|sample| check_content(item, role, |_| Some(sample.to_vec()), &[]))
+    let pattern = PlaceholderText::parse(item.kind, &bytes).map_err(|error| error.to_string())?;
+    pattern.validate_with_dummy_values(|sample| check_item_content(item, role, |_| Some(sample.to_vec()), &[]))
 }
 
-fn check_content(
+fn check_item_content(
     item: &Item,
     role: ItemDependencies,
     content: impl Fn(&BlobRef) -> Option<Vec<u8>>,

@@ -3,20 +3,21 @@
 use std::str::FromStr;
 
 use agent_api::history::EventView;
-use agent_core::fleet::history::{self, Change, EventKind, Filter, Origin};
+use agent_core::fleet::history::{self, Change, ChangeOrigin, EventKind, Filter};
 use agent_core::state::tables::DocumentOp;
 use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
 use crate::ServerApi;
-use crate::fleet::site::update;
+use crate::fleet::site::update_documents_with_retry;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, route};
 
 const LIMIT_DEFAULT: usize = 100;
 
-pub(crate) const ROUTES: &[Route] = &[route!(GET "/v1/fleet/history" => list).needs(Access::Read, Resource::Rollout)];
+pub(crate) const ROUTES: &[Route] =
+    &[route!(GET "/v1/fleet/history" => list).with_permission(Access::Read, Resource::Rollout)];
 
 fn number_parameter<T: FromStr>(request: &Request, name: &str) -> Result<Option<T>, ApiError> {
     let number = request.parameter(name).map(str::parse).transpose();
@@ -35,27 +36,35 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         Some(limit) => limit,
     };
     let query = |state: &State| QueryResult {
-        index: history::index(state),
+        index: history::last_change_index(state),
         value: history::events(state, filter).take(limit).map(EventView::from).collect::<Vec<_>>(),
     };
-    let found = read(api, &options, || vec![history::topic()], query).await?;
+    let found = read(api, &options, || vec![history::watch_topic()], query).await?;
     Ok(found.json(api, request, &found.value))
 }
 
-/// The origin of a change that `request` makes.
-pub(crate) fn origin(api: &ServerApi, request: &Request) -> Origin {
-    let accessor = request.authorizer.resolved_permissions().map(|token| token.accessor.clone());
-    Origin { accessor: Some(accessor.unwrap_or_default()), now_ms: api.env.clock.wall_ms() }
+/// Returns the accessor ID of the request's token and the current time, for the history events that `request` causes.
+pub(crate) fn history_event_origin(api: &ServerApi, request: &Request) -> ChangeOrigin {
+    let accessor = request.authorizer.resolved_token().map(|token| token.accessor.clone());
+    ChangeOrigin { accessor: Some(accessor.unwrap_or_default()), now_ms: api.env.clock.wall_ms() }
 }
 
-/// Writes a change as [`update`] does. The same write adds the change's events to the fleet's history.
-pub(crate) async fn update_with_history<Ops: IntoIterator<Item = DocumentOp>>(
+/// Writes the operations that `change` computes from the current state, and retries after a conflict as
+/// [`update_documents_with_retry`] does. The same write adds events that describe those operations to the fleet's
+/// history.
+pub(crate) async fn update_documents_and_record_history<Ops: IntoIterator<Item = DocumentOp>>(
     api: &ServerApi,
     request: &Request,
     change: impl Fn(&State) -> Result<Ops, ApiError>,
 ) -> Result<(), ApiError> {
-    update(api, |state| Ok(history::with_events(state, change(state)?.into_iter().collect(), &origin(api, request))))
-        .await
+    update_documents_with_retry(api, |state| {
+        Ok(history::add_history_events(
+            state,
+            change(state)?.into_iter().collect(),
+            &history_event_origin(api, request),
+        ))
+    })
+    .await
 }
 
 /// Adds a history event for a snapshot restore that has just finished. The event needs a separate write, because the
@@ -71,10 +80,10 @@ pub(crate) async fn record_restore(api: &ServerApi, request: &Request) {
             Some(None) => "delivery is on hold".to_owned(),
             None => String::new(),
         };
-        let changes = vec![Change::of_fleet(EventKind::HubRestored, stable, &text)];
-        Ok(history::append(state, Vec::new(), changes, &origin(api, request)))
+        let changes = vec![Change::for_whole_fleet(EventKind::HubRestored, stable, &text)];
+        Ok(history::append_history_ops(state, Vec::new(), changes, &history_event_origin(api, request)))
     };
-    if let Err(error) = update(api, event).await {
+    if let Err(error) = update_documents_with_retry(api, event).await {
         tracing::warn!(%error, "could not add the restore to the fleet's history");
     }
 }

@@ -7,31 +7,31 @@ use agent_core::state::State;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
-use super::history::update_with_history;
+use super::history::update_documents_and_record_history;
 use super::rollout::api_error;
 use crate::ServerApi;
 use crate::read::{ReadOptions, barrier};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/rollout/hold" => show).needs(Access::Read, Resource::Rollout),
-    route!(PUT "/v1/fleet/rollout/confirm" => confirm)
-        .needs(Access::Write, Resource::Fleet)
+    route!(GET "/v1/fleet/rollout/hold" => show_delivery_hold).with_permission(Access::Read, Resource::Rollout),
+    route!(PUT "/v1/fleet/rollout/confirm" => confirm_restored_revision)
+        .with_permission(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
 ];
 
-async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn show_delivery_hold(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, ReadOptions::parse(api, request)?.consistency).await?;
     let held = api.store.read(|state| Some((state.delivery_hold()?, state.rollout_head()?.stable)));
     let Some((hold, stable)) = held else { return Ok(Response::json(request, api.limits.pretty, &None::<HoldView>)) };
     let mut sites = Vec::new();
-    for site in api.fleet.site_states() {
-        let items = api.fleet.items_digest(&site.name, &site.record, stable).await;
+    for site in api.fleet.site_overviews() {
+        let items = api.fleet.bundle_items_digest(&site.name, &site.record, stable).await;
         sites.extend(ConfirmEffect::of(&site, stable, items).map(|effect| HeldSite {
             effect,
             status: site.status(),
             applied_revision: site.last_report().map(|report| report.applied),
-            lost_label_changes: site.record.lost_label_changes(hold.since_ms),
+            lost_label_changes: site.record.label_changes_to_undo_restore(hold.since_ms),
             name: site.name.clone(),
         }));
         // Yield after each site, because each site may have its own bundle, which takes time to compute.
@@ -41,21 +41,24 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-/// Ends the hold. This needs `acl:write`, because the backup's revision can bring back an older ACL policy.
-async fn confirm(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+/// Ends the delivery hold, so that sites receive the restored revision. This needs `acl:write`, because that revision
+/// can bring back an older ACL policy.
+async fn confirm_restored_revision(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Write, Resource::Acl)?;
     let revision = request.parameter("revision").and_then(|text| text.parse().ok());
     let revision =
         revision.ok_or_else(|| ApiError::bad_request("the ?revision= parameter must be the stable revision"))?;
-    update_with_history(api, request, |state| operations::confirm_after_restore(state, revision).map_err(api_error))
-        .await?;
+    update_documents_and_record_history(api, request, |state| {
+        operations::confirm_restored_revision(state, revision).map_err(api_error)
+    })
+    .await?;
     tracing::info!(revision, "an operator confirmed the restored revision; delivery continues");
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
 /// Returns a notice about how the just-finished snapshot restore affects the sites. Returns `None` if the fleet has no
 /// desired state.
-pub(crate) fn restore_notice(state: &State) -> Option<String> {
+pub(crate) fn restore_notice_about_sites(state: &State) -> Option<String> {
     let stable = state.rollout_head()?.stable;
     Some(match state.delivery_hold() {
         Some(_) => format!(

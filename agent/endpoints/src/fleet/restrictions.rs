@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use agent_core::acl::node_token::POLICY_TOKEN_FUNCTION;
+use agent_core::acl::node_token::POLICY_TOKEN_FUNCTION_NAME;
 use agent_core::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
 use agent_render::language::{FunctionError, Functions};
 use agent_render::{Delimiters, Dialect, Template, Value};
@@ -50,7 +50,7 @@ pub fn validate_check_id(id: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// The timeout is unlimited or too long.
-pub fn check_command_timeout(timeout: Duration) -> Result<(), String> {
+pub fn validate_command_timeout(timeout: Duration) -> Result<(), String> {
     if timeout.is_zero() || timeout > COMMAND_TIMEOUT_MAX {
         return Err("command_timeout must be more than 0s and at most 5m".to_owned());
     }
@@ -59,34 +59,40 @@ pub fn check_command_timeout(timeout: Duration) -> Result<(), String> {
 
 /// Whether a hub may use this file name in a template's destination. The characters are restricted because a `check`
 /// command receives the path in a shell command line.
-pub fn is_file_name(name: &str) -> bool {
+pub fn is_allowed_template_file_name(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-+@".contains(&byte);
     !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain)
 }
 
-/// Parses a template, and returns the policies for which it renders tokens. `name` appears in the error.
+/// Parses a template, and returns the names of the ACL policies for which the template requests tokens. `name` appears
+/// in the error.
 ///
 /// # Errors
-/// The syntax is wrong, the template calls one of [`DENIED_FUNCTIONS`], or it computes the name of a policy.
-pub fn check_template(name: &str, contents: &str, delimiters: &Delimiters) -> Result<BTreeSet<String>, String> {
+/// The syntax is wrong, the template calls one of [`DENIED_FUNCTIONS`], or it gives a policy name that is not a string
+/// literal.
+pub fn parse_template_policies(
+    name: &str,
+    contents: &str,
+    delimiters: &Delimiters,
+) -> Result<BTreeSet<String>, String> {
     let parse = |functions: &dyn Functions| Template::parse(name, contents, delimiters, functions);
-    let template = parse(&AllowedFunctions).map_err(|error| match parse(&Dialect::ConsulTemplate) {
+    let template = parse(&HubTemplateFunctions).map_err(|error| match parse(&Dialect::ConsulTemplate) {
         Ok(_) => format!("{error} (a template from the hub cannot call {})", DENIED_FUNCTIONS.join(", ")),
         Err(error) => error.to_string(),
     })?;
-    let policies: Option<_> = template.literal_arguments_of(POLICY_TOKEN_FUNCTION).into_iter().collect();
+    let policies: Option<_> = template.literal_arguments_of(POLICY_TOKEN_FUNCTION_NAME).into_iter().collect();
     policies.ok_or_else(|| {
         format!(
-            "{POLICY_TOKEN_FUNCTION} needs a policy name in quotes, as in {{{{ {POLICY_TOKEN_FUNCTION} \"pos\" }}}}"
+            "{POLICY_TOKEN_FUNCTION_NAME} needs a policy name in quotes, as in {{{{ {POLICY_TOKEN_FUNCTION_NAME} \"pos\" }}}}"
         )
     })
 }
 
-/// The function set that is used to parse a hub's template. The set excludes the denied functions. The renderer also
-/// rejects calls to those functions.
-struct AllowedFunctions;
+/// The functions that the parser accepts in a hub's template: all except `DENIED_FUNCTIONS`. The renderer enforces the
+/// same restriction again when the template runs.
+struct HubTemplateFunctions;
 
-impl Functions for AllowedFunctions {
+impl Functions for HubTemplateFunctions {
     fn knows(&self, name: &str) -> bool {
         !DENIED_FUNCTIONS.contains(&name) && Dialect::ConsulTemplate.knows(name)
     }

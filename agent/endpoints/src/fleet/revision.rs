@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::revision::{MissingBlob, RevisionRequest};
-use agent_core::acl::rules::Kind;
+use agent_core::acl::rules::ResourceKind;
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
-use agent_core::fleet::desired::check::{self, Sites};
+use agent_core::fleet::desired::check::{self, LabelsBySite};
 use agent_core::fleet::desired::limits::{MANIFEST_BYTES_MAX, blob_storage_bytes};
-use agent_core::fleet::desired::store::{self, STORE_BYTES_MAX, Sweep};
+use agent_core::fleet::desired::store::{self, GarbageCollection, STORE_BYTES_MAX};
 use agent_core::fleet::desired::{Revision, RevisionHeader};
-use agent_core::fleet::history::with_events;
-use agent_core::fleet::numbering::next_revision_id;
+use agent_core::fleet::history::add_history_events;
+use agent_core::fleet::issued_ids::next_revision_id;
 use agent_core::fleet::registry::Site;
-use agent_core::level::SAFE_ROLLOUTS;
+use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_core::plugin::signature::PublicKey;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{QueryResult, State};
@@ -27,21 +27,21 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use tokio::time::timeout;
 
-use super::access::LimitedCaller;
-use super::blob::{catch_up_and_require_hub, run_blob_sweep, run_on_state};
+use super::access::UnprivilegedCaller;
+use super::blob::{reject_upload_at_site, run_blob_sweep, spawn_blocking_if_large};
 use super::content;
-use super::history::origin;
+use super::history::history_event_origin;
 use crate::ServerApi;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/revisions" => list).needs(Access::Read, Resource::Operator),
+    route!(GET "/v1/fleet/revisions" => list).with_permission(Access::Read, Resource::Operator),
     route!(GET "/v1/fleet/revision/" => show)
-        .needs(Access::Read, Resource::Fleet)
+        .with_permission(Access::Read, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
     route!(PUT "/v1/fleet/revision" => create)
-        .needs(Access::Write, Resource::Fleet)
+        .with_permission(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
 ];
 
@@ -49,7 +49,7 @@ pub(crate) const ROUTES: &[Route] = &[
 const ERRORS_PER_RESPONSE_MAX: usize = 20;
 
 /// How long a request waits for the leader to raise the feature level.
-const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
+const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
@@ -57,7 +57,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         return Err(ApiError::bad_request("?filter= is not supported for revisions"));
     }
     let query = |state: &State| QueryResult {
-        index: state.documents_change_index(Collection::Revision),
+        index: state.last_document_change_index(Collection::Revision),
         value: state.revision_headers().into_iter().rev().collect::<Vec<_>>(),
     };
     let found = read(api, &options, || vec![Topic::documents(Collection::Revision)], query).await?;
@@ -68,55 +68,57 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 /// be guessed from its digest.
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let id = request
-        .path_after_pattern()
+        .path_after_route()
         .parse()
         .map_err(|_| ApiError::bad_request("the path must end with a revision number"))?;
     api.server().barrier().await?;
     let bytes = api.store.read(|state| state.revision_header(id)).map_or(0, |header| header.manifest.size);
     let encode = move |state: &State| serde_json::to_vec(&state.revision(id)?).ok();
     let unknown = || ApiError::not_found(format!("there is no revision {id}: run `lictor fleet revisions`"));
-    Ok(Response::encoded_json(run_on_state(api, bytes, encode).await?.ok_or_else(unknown)?))
+    Ok(Response::from_encoded_json(spawn_blocking_if_large(api, bytes, encode).await?.ok_or_else(unknown)?))
 }
 
 /// A request to store a revision.
-struct Submission {
+struct RevisionSubmission {
     request: RevisionRequest,
     accessor: String,
-    caller: Option<LimitedCaller>,
+    caller: Option<UnprivilegedCaller>,
     trusted: Vec<PublicKey>,
     now_ms: u64,
 }
 
-/// The next step of a [`Submission`].
+/// The next step of a [`RevisionSubmission`].
 enum SubmissionStep {
-    /// The client must upload the missing blobs. The `Sweep` is present if the blob store has no space for them yet.
-    Upload(Vec<MissingBlob>, Option<Sweep>),
+    /// The client must upload the missing blobs. If the blob store has no space for them, the server first runs the
+    /// `GarbageCollection` to delete unused data.
+    Upload(Vec<MissingBlob>, Option<GarbageCollection>),
     /// The revision is new. The strings are warnings about its policies.
     Store(RevisionHeader, Vec<DocumentOp>, Vec<String>),
     Exists(RevisionHeader),
-    /// The revision has placeholders, which older servers cannot expand.
+    /// The feature level must be raised first, because the revision has placeholders, which older servers cannot
+    /// expand.
     RaiseLevel,
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    catch_up_and_require_hub(api).await?;
+    reject_upload_at_site(api).await?;
     let body: RevisionRequest = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
     body.check().map_err(ApiError::bad_request)?;
     if body.manifest.size > MANIFEST_BYTES_MAX {
         return Err(ApiError::bad_request(format!("the manifest exceeds {MANIFEST_BYTES_MAX} bytes")));
     }
-    let accessor = request.authorizer.resolved_permissions().map(|token| token.accessor.clone()).unwrap_or_default();
+    let accessor = request.authorizer.resolved_token().map(|token| token.accessor.clone()).unwrap_or_default();
     let (trusted, now_ms) = (api.limits.plugin_trust.clone(), api.env.clock.wall_ms());
-    let caller = LimitedCaller::of(request, Kind::Fleet)?;
-    let submission = Arc::new(Submission { request: body, accessor, caller, trusted, now_ms });
+    let caller = UnprivilegedCaller::of(request, ResourceKind::Fleet)?;
+    let submission = Arc::new(RevisionSubmission { request: body, accessor, caller, trusted, now_ms });
     let bytes = api.store.read(store::stored_bytes);
     let header = loop {
         let submission = Arc::clone(&submission);
-        match run_on_state(api, bytes, move |state| submission.step(state)).await?? {
+        match spawn_blocking_if_large(api, bytes, move |state| submission.next_step(state)).await?? {
             SubmissionStep::Exists(header) => return Ok(Response::json(request, api.limits.pretty, &header)),
             SubmissionStep::Store(header, ops, warnings) => {
-                let ops = api.store.read(|state| with_events(state, ops, &origin(api, request)));
+                let ops = api.store.read(|state| add_history_events(state, ops, &history_event_origin(api, request)));
                 if api.server().write_documents(ops).await? {
                     for warning in warnings {
                         tracing::warn!(revision = header.id, "{warning}");
@@ -124,7 +126,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
                     break header;
                 }
             }
-            SubmissionStep::RaiseLevel => raise_level_for_placeholders(api).await?,
+            SubmissionStep::RaiseLevel => require_placeholder_support(api).await?,
             SubmissionStep::Upload(missing, urgent) => {
                 if let Some(urgent) = urgent {
                     run_blob_sweep(api, urgent).await?;
@@ -136,37 +138,40 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         }
     };
     tracing::info!(revision = header.id, author = header.author, accessor = header.accessor, "stored a fleet revision");
-    if let Err(error) =
-        async { run_blob_sweep(api, run_on_state(api, bytes, Sweep::after_new_revision).await?).await }.await
+    if let Err(error) = async {
+        run_blob_sweep(api, spawn_blocking_if_large(api, bytes, GarbageCollection::plan_after_new_revision).await?)
+            .await
+    }
+    .await
     {
         tracing::warn!(%error, "could not delete old fleet revisions; the next apply will try again");
     }
     Ok(Response::json(request, api.limits.pretty, &header))
 }
 
-async fn raise_level_for_placeholders(api: &ServerApi) -> Result<(), ApiError> {
-    let raised = timeout(FEATURE_LEVEL_TIMEOUT, api.levels.try_reach_level(SAFE_ROLLOUTS)).await;
+async fn require_placeholder_support(api: &ServerApi) -> Result<(), ApiError> {
+    let raised = timeout(FEATURE_LEVEL_WAIT_TIMEOUT, api.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL)).await;
     let raised = raised.map_err(|_| ApiError::internal("No cluster leader"))?;
     raised.map_err(|outdated| ApiError::bad_request(format!("the revision has placeholders: {outdated}")))
 }
 
-impl Submission {
-    fn step(&self, state: &State) -> Result<SubmissionStep, ApiError> {
+impl RevisionSubmission {
+    fn next_step(&self, state: &State) -> Result<SubmissionStep, ApiError> {
         let RevisionRequest { manifest, base, author, message, .. } = self.request.clone();
         let head = state.rollout_head().unwrap_or_default();
         if head.stable != base {
             let message = format!("the stable revision is {}, not {base}: review the plan again", head.stable);
             return Err(ApiError::new(StatusCode::CONFLICT, message));
         }
-        let Some(text) = state.blob(&manifest) else { return Ok(upload_step(state, &[manifest].into())) };
+        let Some(text) = state.blob(&manifest) else { return Ok(plan_blob_uploads(state, &[manifest].into())) };
         let revision = self.decode(state, &text)?;
-        if revision.has_placeholders() && state.level() < SAFE_ROLLOUTS {
+        if revision.has_placeholders() && state.level() < SAFE_ROLLOUTS_LEVEL {
             return Ok(SubmissionStep::RaiseLevel);
         }
         let mut blobs = check::distinct_blobs(&revision);
         blobs.insert(manifest);
         if !blobs.iter().all(|blob| state.has_blob(blob)) {
-            return Ok(upload_step(state, &blobs));
+            return Ok(plan_blob_uploads(state, &blobs));
         }
         if let Some(caller) = &self.caller {
             caller.authorize_storing_revision(state, base, &revision)?;
@@ -175,13 +180,16 @@ impl Submission {
         let (id, accessor) = (next_revision_id(state), self.accessor.clone());
         let header = RevisionHeader { id, created_ms: self.now_ms, base, author, accessor, message, manifest };
         let stable = state.revision_header(base).filter(|stable| stable.manifest == manifest);
-        // A repeated request reuses the revision that the first request created. A revision that has been rolled out is
-        // not reused, because sites may have rejected it under that number.
+        // A client may send the same request again, for example after a timeout. In that case, return the revision that
+        // the first request created.
+        //
+        // If that revision has already been rolled out, create a new one instead. Sites remember a rejected revision by
+        // its number, so another attempt needs a new number.
         let repeated = state.revision_header(store::newest_revision_id(state)).filter(|newest| {
             newest.id != head.rollout.to
                 && *newest == RevisionHeader { id: newest.id, created_ms: newest.created_ms, ..header.clone() }
         });
-        let ops = store::put_revision(state, &header);
+        let ops = store::ops_to_put_revision(state, &header);
         let warnings = content::policy_warnings(&revision, |blob| state.blob(blob));
         Ok(stable.or(repeated).map_or(SubmissionStep::Store(header, ops, warnings), SubmissionStep::Exists))
     }
@@ -189,8 +197,8 @@ impl Submission {
     /// Decodes the manifest and validates its structure.
     fn decode(&self, state: &State, text: &[u8]) -> Result<Revision, ApiError> {
         let assignments = serde_json::from_slice(text).map_err(|error| {
-            // Show the decoder's error only to a caller with full control. The error can quote the blob, which may be
-            // the content of an item that a limited caller may not read.
+            // `self.caller` is set only for an unprivileged caller, which lacks `acl:write`. Hide the decoder's error
+            // from such a caller, because the error can quote a blob that the caller may not read.
             let detail = if self.caller.is_some() { String::new() } else { format!(": {error}") };
             ApiError::bad_request(format!("the manifest is not a list of assignments{detail}"))
         })?;
@@ -203,7 +211,7 @@ impl Submission {
     }
 }
 
-fn labels_by_site(state: &State) -> Sites {
+fn labels_by_site(state: &State) -> LabelsBySite {
     let all = state.site_documents().filter_map(|(name, document)| Some((name, Site::decode(document)?)));
     all.filter(|(_, site)| site.device.is_some()).map(|(name, site)| (name.to_owned(), site.labels)).collect()
 }
@@ -216,14 +224,15 @@ fn fail_if_any_errors(errors: Vec<impl ToString>) -> Result<(), ApiError> {
     Err(ApiError::bad_request(format!("the revision is invalid: {}", lines.join("\n"))))
 }
 
-fn upload_step(state: &State, blobs: &BTreeSet<BlobRef>) -> SubmissionStep {
-    // If a blob has all its chunks but is not sealed, request its last chunk again. That upload seals the blob.
+fn plan_blob_uploads(state: &State, blobs: &BTreeSet<BlobRef>) -> SubmissionStep {
+    // If all chunks of a blob are stored but the blob is not yet marked as complete, ask the client to upload the last
+    // chunk again. That upload verifies the blob and marks it as complete.
     let chunk = |blob: &BlobRef| state.first_missing_chunk(blob).unwrap_or(blob.chunk_count().saturating_sub(1));
     let missing = blobs.iter().filter(|blob| !state.has_blob(blob));
     let missing: Vec<_> =
         missing.map(|blob| MissingBlob { blob: *blob, offset: u64::from(chunk(blob)) * CHUNK_BYTES as u64 }).collect();
     let bytes =
         store::stored_bytes(state) + missing.iter().map(|missing| blob_storage_bytes(&missing.blob)).sum::<u64>();
-    let urgent = || Sweep::for_full_store(state, &blobs.iter().map(|blob| blob.digest).collect());
+    let urgent = || GarbageCollection::plan_to_free_space(state, &blobs.iter().map(|blob| blob.digest).collect());
     SubmissionStep::Upload(missing, (bytes > STORE_BYTES_MAX).then(urgent))
 }

@@ -7,20 +7,20 @@ use agent_cluster::leader::propose::raise_feature_level;
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::desired::store::REVISIONS_MAX;
 use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision};
-use agent_core::level::ROLLOUTS;
+use agent_core::level::ROLLOUTS_LEVEL;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::Api;
-use crate::tests::{send, synced_api};
+use crate::tests::{api_with_catalog_sync, send};
 
 /// Returns a server whose feature level supports revisions. The level is raised here, because no leader task runs.
 async fn start_hub() -> Arc<Api> {
-    let api = synced_api().await;
+    let api = api_with_catalog_sync().await;
     let Api::Server(server) = &*api else { panic!("the API is a server's") };
-    raise_feature_level(&server.consensus, &server.store, &server.metrics, ROLLOUTS).await.unwrap();
+    raise_feature_level(&server.consensus, &server.store, &server.metrics, ROLLOUTS_LEVEL).await.unwrap();
     api
 }
 
@@ -29,7 +29,7 @@ async fn send_fleet_request(api: &Api, method: Method, path: &str, body: &[u8]) 
     (response.status.as_u16(), String::from_utf8_lossy(response.body_bytes()).into_owned())
 }
 
-/// Uploads the manifest and the small items, and asks to store the revision.
+/// Uploads the manifest and each item whose content fits in one chunk, and then asks to store the revision.
 async fn submit(api: &Api, items: &[(ItemKind, &str, &[u8])]) -> (u16, String) {
     let listed = items.iter().map(|(kind, name, content)| Item {
         kind: *kind,

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use agent_api::rollout::{DeliveryStatus, FailedSite, HoldSummary, RolloutDetails, StageDetails, StartRollout};
 use agent_api::site::timestamp;
 use agent_compat::duration::format_ms;
-use agent_core::acl::rules::Kind;
+use agent_core::acl::rules::ResourceKind;
 use agent_core::fleet::history;
-use agent_core::fleet::report::{LateFailure, late_failures, undo_failures};
+use agent_core::fleet::report::{PostRolloutFailure, failed_rollbacks, failures_after_rollout};
 use agent_core::fleet::rollout::operations::{self, Action, RolloutError, StartRequest};
 use agent_core::fleet::rollout::{Phase, PolicyText, Rollout, Stage};
 use agent_core::state::tables::Collection;
@@ -17,25 +17,25 @@ use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
-use super::access::{LimitedCaller, denied, policies_differ};
+use super::access::{UnprivilegedCaller, permission_denied_error, policies_differ};
 use crate::ServerApi;
-use crate::fleet::history::update_with_history;
+use crate::fleet::history::update_documents_and_record_history;
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, ServingLocation, route};
 
 const FAILED_SITES_MAX: usize = 100;
 
-const fn write_route(resource: Resource<'static>, route: Route) -> Route {
-    route.needs(Access::Write, resource).with_serving_location(ServingLocation::Ours)
+const fn route_requiring_write(resource: Resource<'static>, route: Route) -> Route {
+    route.with_permission(Access::Write, resource).with_serving_location(ServingLocation::Ours)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/fleet/rollout" => show).needs(Access::Read, Resource::Rollout),
-    write_route(Resource::Fleet, route!(PUT "/v1/fleet/rollout" => start)),
-    write_route(Resource::Rollout, route!(PUT "/v1/fleet/rollout/pause" => pause)),
-    write_route(Resource::Fleet, route!(PUT "/v1/fleet/rollout/resume" => resume)),
-    write_route(Resource::Fleet, route!(PUT "/v1/fleet/rollout/expedite" => expedite)),
-    write_route(Resource::Rollout, route!(PUT "/v1/fleet/rollout/undo" => undo)),
+    route!(GET "/v1/fleet/rollout" => show).with_permission(Access::Read, Resource::Rollout),
+    route_requiring_write(Resource::Fleet, route!(PUT "/v1/fleet/rollout" => start)),
+    route_requiring_write(Resource::Rollout, route!(PUT "/v1/fleet/rollout/pause" => pause)),
+    route_requiring_write(Resource::Fleet, route!(PUT "/v1/fleet/rollout/resume" => resume)),
+    route_requiring_write(Resource::Fleet, route!(PUT "/v1/fleet/rollout/expedite" => expedite)),
+    route_requiring_write(Resource::Rollout, route!(PUT "/v1/fleet/rollout/undo" => undo)),
 ];
 
 pub(super) fn api_error(error: RolloutError) -> ApiError {
@@ -52,14 +52,15 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     if !options.filter.is_empty() {
         return Err(ApiError::bad_request("?filter= is not supported for rollouts"));
     }
-    // Use at least the index of the latest failure event in the fleet's history. A site can report a failure late, and
-    // site reports have no Raft index, so the index must come from the history event.
+    // Blocking queries must also wake if a site reports a failure after the rollout's last change. Such a report has no
+    // Raft index, but it adds an event to the fleet's history. So return that event's index if it is newer than the
+    // rollout's.
     let query = |state: &State| QueryResult {
-        index: state.documents_change_index(Collection::Rollout).max(history::latest_failure_index(state)),
-        value: rollout_status(api, state),
+        index: state.last_document_change_index(Collection::Rollout).max(history::last_site_failure_index(state)),
+        value: delivery_status(api, state),
     };
     let mut found =
-        read(api, &options, || vec![Topic::documents(Collection::Rollout), history::topic()], query).await?;
+        read(api, &options, || vec![Topic::documents(Collection::Rollout), history::watch_topic()], query).await?;
     add_reported_state(api, &mut found.value);
     Ok(found.json(api, request, &found.value))
 }
@@ -70,12 +71,14 @@ fn add_reported_state(api: &ServerApi, status: &mut DeliveryStatus) {
     view.updated_outside_window = api.fleet.count_sites_outside_window(view.to);
     let head = api.store.read(State::rollout_head);
     let Some(head) = head.filter(|head| head.rollout.id == view.id && !view.phase.is_active()) else { return };
-    let sites = api.fleet.site_states();
-    (view.late_failure_count, view.late_failures) = count_and_list_failed_sites(late_failures(&head.rollout, &sites));
-    (view.undo_failure_count, view.undo_failures) = count_and_list_failed_sites(undo_failures(&head.rollout, &sites));
+    let sites = api.fleet.site_overviews();
+    (view.late_failure_count, view.late_failures) =
+        count_and_list_failed_sites(failures_after_rollout(&head.rollout, &sites));
+    (view.undo_failure_count, view.undo_failures) =
+        count_and_list_failed_sites(failed_rollbacks(&head.rollout, &sites));
 }
 
-fn count_and_list_failed_sites(failures: Vec<LateFailure<'_>>) -> (usize, Vec<FailedSite>) {
+fn count_and_list_failed_sites(failures: Vec<PostRolloutFailure<'_>>) -> (usize, Vec<FailedSite>) {
     let count = failures.len();
     let listed = failures.into_iter().take(FAILED_SITES_MAX);
     (count, listed.map(|failure| FailedSite { site: failure.site.to_owned(), reason: failure.reason }).collect())
@@ -86,16 +89,20 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
     let (stages, policy) = PolicyText::from(&body).parse().map_err(ApiError::bad_request)?;
     let start = StartRequest { revision: body.revision, base: body.base, stages, policy, is_emergency: body.emergency };
-    let caller = LimitedCaller::of(request, Kind::Fleet)?;
+    let caller = UnprivilegedCaller::of(request, ResourceKind::Fleet)?;
     if let Some(caller) = &caller {
         api.server().barrier().await?;
-        caller.require_change(api, start.base, start.revision).await?;
+        caller.authorize_revision_change(api, start.base, start.revision).await?;
     }
-    let (sites, now_ms) = (api.fleet.rollout_sites(), api.env.clock.wall_ms());
-    update_with_history(api, request, |state| match state.delivery_hold() {
-        // Reject a limited caller during a hold. The sites might not be running the stable revision, so it is unknown
-        // which items the rollout would change.
-        Some(_) if caller.is_some() => Err(denied("the first rollout after a restore needs acl = \"write\"")),
+    let (sites, now_ms) = (api.fleet.sites_for_rollout(), api.env.clock.wall_ms());
+    update_documents_and_record_history(api, request, |state| match state.delivery_hold() {
+        // A token without `acl:write` (`caller` is `Some`) may change only certain items. To find out which items
+        // change, the new revision is compared with the stable one. After a restore, while delivery is on hold, the
+        // sites might run something other than the stable revision. The comparison could then miss changes, so reject
+        // such a token.
+        Some(_) if caller.is_some() => {
+            Err(permission_denied_error("the first rollout after a restore needs acl = \"write\""))
+        }
         _ => operations::start(state, &start, &sites, now_ms).map_err(api_error),
     })
     .await?;
@@ -106,7 +113,7 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         emergency = body.emergency,
         "started a rollout"
     );
-    Ok(Response::json(request, api.limits.pretty, &api.store.read(|state| rollout_status(api, state))))
+    Ok(Response::json(request, api.limits.pretty, &api.store.read(|state| delivery_status(api, state))))
 }
 
 async fn pause(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -114,35 +121,40 @@ async fn pause(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 }
 
 async fn resume(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    advance_rollout(api, request, Action::Resume).await
+    resume_or_expedite_rollout(api, request, Action::Resume).await
 }
 
 async fn expedite(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    advance_rollout(api, request, Action::Expedite).await
+    resume_or_expedite_rollout(api, request, Action::Expedite).await
 }
 
 /// Applies an action that sends the revision to more sites. The caller therefore needs the same permissions as for
 /// starting the rollout.
-async fn advance_rollout(api: &ServerApi, request: &Request, action: Action) -> Result<Response, ApiError> {
-    let Some(caller) = LimitedCaller::of(request, Kind::Fleet)? else {
+async fn resume_or_expedite_rollout(api: &ServerApi, request: &Request, action: Action) -> Result<Response, ApiError> {
+    let Some(caller) = UnprivilegedCaller::of(request, ResourceKind::Fleet)? else {
         return apply_rollout_action(api, request, action, |_| Ok(())).await;
     };
     let authorized = latest_rollout(api).await?;
-    caller.require_change(api, authorized.from, authorized.to).await?;
+    caller.authorize_revision_change(api, authorized.from, authorized.to).await?;
     apply_rollout_action(api, request, action, |latest| require_same_rollout(&authorized, latest)).await
 }
 
-/// Undoes the latest rollout. The caller needs no permissions for items, because the caller cannot choose which
-/// revision is restored. Undoing a complete rollout that changed an ACL policy needs `acl:write`, because the undo
-/// could bring back permissions that the rollout revoked.
+/// Undoes the latest rollout.
+///
+/// The caller cannot choose which revision is restored, so permissions are not checked for each item.
+///
+/// One case needs `acl:write`: undoing a finished rollout that changed an ACL policy. That could bring back revoked
+/// permissions.
 async fn undo(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    if LimitedCaller::of(request, Kind::Rollout)?.is_none() {
+    if UnprivilegedCaller::of(request, ResourceKind::Rollout)?.is_none() {
         return apply_rollout_action(api, request, Action::Undo, |_| Ok(())).await;
     }
     let authorized = latest_rollout(api).await?;
     let changes_policies = policies_differ(api, authorized.from, authorized.to).await?;
     let authorize = |latest: &Rollout| match changes_policies && latest.phase == Phase::Complete {
-        true => Err(denied("undoing a complete rollout that changed an ACL policy needs acl = \"write\"")),
+        true => {
+            Err(permission_denied_error("undoing a complete rollout that changed an ACL policy needs acl = \"write\""))
+        }
         false => require_same_rollout(&authorized, latest),
     };
     apply_rollout_action(api, request, Action::Undo, authorize).await
@@ -157,7 +169,8 @@ fn require_same_rollout(authorized: &Rollout, latest: &Rollout) -> Result<(), Ap
     if authorized.id == latest.id { Ok(()) } else { Err(api_error(RolloutError::Superseded(authorized.id))) }
 }
 
-/// Changes the latest rollout if `authorize` accepts it. `authorize` sees the rollout's state at the time of the write.
+/// Applies `action` to the latest rollout, unless `authorize` returns an error. `authorize` receives that rollout as it
+/// is just before the write.
 async fn apply_rollout_action(
     api: &ServerApi,
     request: &Request,
@@ -167,18 +180,18 @@ async fn apply_rollout_action(
     let id = request.parameter("id").map(str::parse).transpose();
     let id = id.map_err(|_| ApiError::bad_request("the ?id= parameter must be the number of a rollout"))?;
     let now_ms = api.env.clock.wall_ms();
-    update_with_history(api, request, |state| {
+    update_documents_and_record_history(api, request, |state| {
         let ops = operations::change_latest_rollout(state, action, id, now_ms).map_err(api_error)?;
         authorize(&state.rollout_head().unwrap_or_default().rollout).map(|()| ops)
     })
     .await?;
     tracing::info!(action = action.name(), "an operator changed the rollout");
-    let mut status = api.store.read(|state| rollout_status(api, state));
+    let mut status = api.store.read(|state| delivery_status(api, state));
     add_reported_state(api, &mut status);
     Ok(Response::json(request, api.limits.pretty, &status))
 }
 
-fn rollout_status(api: &ServerApi, state: &State) -> DeliveryStatus {
+fn delivery_status(api: &ServerApi, state: &State) -> DeliveryStatus {
     let Some(head) = state.rollout_head() else { return DeliveryStatus::default() };
     let hold =
         state.delivery_hold().map(|hold| HoldSummary { since: timestamp(hold.since_ms), canceled: hold.canceled });
@@ -218,7 +231,7 @@ fn rollout_view(api: &ServerApi, state: &State, rollout: Rollout) -> RolloutDeta
         undo_failure_count: 0,
         updated_outside_window: 0,
         emergency: rollout.exemptions.is_emergency,
-        window_wait: api.fleet.window_wait(&rollout),
+        window_wait: api.fleet.summarize_sites_awaiting_window(&rollout),
         failure: rollout.failure,
     }
 }

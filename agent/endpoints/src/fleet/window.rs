@@ -1,23 +1,23 @@
 //! The maintenance windows of a hub.
 
 use agent_core::fleet::window::{self, Window};
-use agent_core::level::SAFE_ROLLOUTS;
+use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
 use crate::ServerApi;
-use crate::fleet::history::update_with_history;
+use crate::fleet::history::update_documents_and_record_history;
 use crate::read::{ReadOptions, barrier};
 use crate::routes::{Route, ServingLocation, route};
 
-const fn operator_write_route(route: Route) -> Route {
-    route.needs(Access::Write, Resource::Operator).with_serving_location(ServingLocation::Ours)
+const fn route_requiring_operator_write(route: Route) -> Route {
+    route.with_permission(Access::Write, Resource::Operator).with_serving_location(ServingLocation::Ours)
 }
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(GET "/v1/sites/windows" => list).needs(Access::Read, Resource::Operator),
-    operator_write_route(route!(PUT "/v1/sites/window/" => write)),
-    operator_write_route(route!(DELETE "/v1/sites/window/" => delete)),
+    route!(GET "/v1/sites/windows" => list).with_permission(Access::Read, Resource::Operator),
+    route_requiring_operator_write(route!(PUT "/v1/sites/window/" => write)),
+    route_requiring_operator_write(route!(DELETE "/v1/sites/window/" => delete)),
 ];
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -26,19 +26,19 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 }
 
 async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let name = request.path_after_pattern();
+    let name = request.path_after_route();
     let body: Window = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
-    api.store.read(|state| window::write(state, name, body.clone())).map_err(ApiError::bad_request)?;
-    // Run the barrier first, because the barrier fails if there is no leader, whereas `try_reach_level` would wait
+    api.store.read(|state| window::write_window_op(state, name, body.clone())).map_err(ApiError::bad_request)?;
+    // Call `barrier` first, so that the request fails if there is no leader. `try_reach_level` would wait for a leader
     // without a timeout.
     api.server().barrier().await?;
     api.levels
-        .try_reach_level(SAFE_ROLLOUTS)
+        .try_reach_level(SAFE_ROLLOUTS_LEVEL)
         .await
         .map_err(|outdated| ApiError::bad_request(format!("older servers would ignore the window: {outdated}")))?;
-    update_with_history(api, request, |state| {
-        Ok([window::write(state, name, body.clone()).map_err(ApiError::bad_request)?])
+    update_documents_and_record_history(api, request, |state| {
+        Ok([window::write_window_op(state, name, body.clone()).map_err(ApiError::bad_request)?])
     })
     .await?;
     tracing::info!(name, "wrote a maintenance window");
@@ -46,10 +46,13 @@ async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
 }
 
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let name = request.path_after_pattern();
+    let name = request.path_after_route();
     let unknown =
         || ApiError::not_found(format!("there is no maintenance window named {name:?}: run `lictor site window list`"));
-    update_with_history(api, request, |state| Ok([window::delete(state, name).ok_or_else(unknown)?])).await?;
+    update_documents_and_record_history(api, request, |state| {
+        Ok([window::delete_window_op(state, name).ok_or_else(unknown)?])
+    })
+    .await?;
     tracing::info!(name, "deleted a maintenance window");
     Ok(Response::json(request, api.limits.pretty, &true))
 }

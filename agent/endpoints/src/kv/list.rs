@@ -5,13 +5,14 @@ use agent_core::state::{QueryResult, State};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::json;
 
-use super::{KeyLookupNames, encode};
+use super::{RequestedKey, encode};
 use crate::lists::{Batches, ListQuery};
 
-/// One request's query for the entries or key names under a prefix.
+/// A query for the entries or key names under a prefix, with the permissions of the request.
 pub(super) struct KeyList<'a> {
-    pub names: &'a KeyLookupNames<'a>,
-    /// The separator for a list of key names; `None` for a list of entries.
+    pub names: &'a RequestedKey<'a>,
+    /// If `None`, the query lists whole entries. Otherwise it lists key names, each cut off after the first separator
+    /// that follows the prefix.
     pub separator: Option<&'a str>,
     pub authorizer: &'a Authorizer,
 }
@@ -21,10 +22,14 @@ impl KeyList<'_> {
         self.authorizer.allows(Access::Read, Resource::Key(key))
     }
 
-    /// The prefix to list, with the index of the list.
+    /// Returns the prefix to list, with its index for blocking queries. If the requested prefix has no readable keys,
+    /// returns its normalized form instead, such as `a/b` for `a//b`.
     fn prefix(&self, state: &State) -> QueryResult<&str> {
         let is_empty = |prefix: &&str| !state.kv.entries_with_prefix(prefix).any(|entry| self.can_read(&entry.key));
-        self.names.look_up(|prefix| QueryResult { index: state.kv_prefix_index(prefix), value: prefix }, is_empty)
+        self.names.look_up_exact_or_normalized(
+            |prefix| QueryResult { index: state.kv_prefix_index(prefix), value: prefix },
+            is_empty,
+        )
     }
 }
 
@@ -41,7 +46,7 @@ impl ListQuery for KeyList<'_> {
                 json::encode(&Vec::from_iter(names.iter().flatten()), pretty)
             });
         }
-        Batches::reusable(state.kv.entries_with_prefix(prefix), move |batch| {
+        Batches::of_cacheable_records(state.kv.entries_with_prefix(prefix), move |batch| {
             encode(&Vec::from_iter(batch.iter().filter(|entry| self.can_read(&entry.key)).copied().cloned()), pretty)
         })
     }

@@ -4,21 +4,22 @@ use std::cmp::Ordering;
 use std::sync::{Arc, Weak};
 
 use agent_core::split_mix::mix_bits;
-use agent_core::state::catalog::{HealthInstance, NodeRecord, ServiceTags};
+use agent_core::state::catalog::{HealthInstance, NodeScopedRecord, ServiceTags};
 use agent_core::state::tables::{Check, KvEntry};
 
 /// The average number of records in a batch.
-const RECORDS_PER_BATCH_MEAN: usize = 16;
+const RECORDS_PER_BATCH_AVERAGE: usize = 16;
 
 /// The maximum number of records in a batch.
 const RECORDS_PER_BATCH_MAX: usize = 64;
 
-/// The value size in bytes above which a KV entry ends its batch. This bounds the size of a batch.
-const BATCH_END_VALUE_THRESHOLD_BYTES: usize = 4 << 10;
+/// If a KV entry's value is larger than this many bytes, the entry becomes the last one in its batch. This bounds the
+/// size of a batch.
+const LARGE_VALUE_THRESHOLD_BYTES: usize = 4 << 10;
 
-/// The estimated memory per record in a [`BatchId`], in bytes. Includes an allowance for replaced records, which stay
-/// allocated while the ID refers to them.
-const BATCH_ID_BYTES_PER_RECORD: usize = 48;
+/// The estimated memory that a [`BatchId`] uses per record, in bytes. This includes a margin, because a weak reference
+/// keeps a record's memory allocated even after the record is replaced.
+const ESTIMATED_BYTES_PER_RECORD: usize = 48;
 
 /// A state record that can appear in a list. A change to the record replaces its `Arc`.
 pub trait ListRecord: Send + Sync + 'static {
@@ -29,38 +30,40 @@ pub trait ListRecord: Send + Sync + 'static {
 
 impl ListRecord for HealthInstance {
     fn ends_batch(&self) -> bool {
-        is_boundary(self.key())
+        is_batch_boundary(self.key())
     }
 }
 
 impl ListRecord for Check {
     fn ends_batch(&self) -> bool {
-        is_boundary(self.key())
+        is_batch_boundary(self.key())
     }
 }
 
 impl ListRecord for ServiceTags {
     fn ends_batch(&self) -> bool {
-        is_boundary((&self.name, ""))
+        is_batch_boundary((&self.name, ""))
     }
 }
 
 impl ListRecord for KvEntry {
     fn ends_batch(&self) -> bool {
-        self.value.len() > BATCH_END_VALUE_THRESHOLD_BYTES || is_boundary((&self.key, ""))
+        self.value.len() > LARGE_VALUE_THRESHOLD_BYTES || is_batch_boundary((&self.key, ""))
     }
 }
 
-/// Whether a batch ends at this key. On average, true for one out of every [`RECORDS_PER_BATCH_MEAN`] keys.
-fn is_boundary((first, second): (&str, &str)) -> bool {
+/// Whether a batch ends at this key. On average, true for one out of every [`RECORDS_PER_BATCH_AVERAGE`] keys.
+fn is_batch_boundary((first, second): (&str, &str)) -> bool {
     let hash =
         |hash, text: &str| text.bytes().fold(hash, |hash: u64, byte| hash.wrapping_mul(257).wrapping_add(byte.into()));
-    mix_bits(hash(hash(1, first), second)).is_multiple_of(RECORDS_PER_BATCH_MEAN as u64)
+    mix_bits(hash(hash(1, first), second)).is_multiple_of(RECORDS_PER_BATCH_AVERAGE as u64)
 }
 
-/// The identity of a batch: the addresses of its records. Two batches with the same identity have the same records.
+/// The identity of a batch: the memory addresses of its records. Two batches with the same identity have the same
+/// records.
 ///
-/// The identity holds weak references, which keep no record alive but prevent the reuse of the records' addresses.
+/// The identity holds weak references. They keep no record alive, but they prevent a new record from being allocated at
+/// the same address.
 #[derive(Debug)]
 pub(super) struct BatchId(Vec<Weak<dyn Send + Sync>>);
 
@@ -70,18 +73,18 @@ impl BatchId {
         BatchId(records.iter().map(weak).collect())
     }
 
-    fn addresses(&self) -> impl Iterator<Item = usize> {
+    fn record_pointers(&self) -> impl Iterator<Item = usize> {
         self.0.iter().map(|record| record.as_ptr().addr())
     }
 
     pub fn size_bytes(&self) -> usize {
-        self.0.len() * BATCH_ID_BYTES_PER_RECORD
+        self.0.len() * ESTIMATED_BYTES_PER_RECORD
     }
 }
 
 impl Ord for BatchId {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.addresses().cmp(other.addresses())
+        self.record_pointers().cmp(other.record_pointers())
     }
 }
 
@@ -117,7 +120,7 @@ pub struct Batches<'a> {
 impl<'a> Batches<'a> {
     /// Creates batches that are reused while their records are unchanged. `encode` must return an array that depends
     /// only on the records and the request.
-    pub fn reusable<T: ListRecord>(
+    pub fn of_cacheable_records<T: ListRecord>(
         records: impl Iterator<Item = &'a Arc<T>> + Send + 'a,
         encode: impl Fn(&[&'a Arc<T>]) -> Vec<u8> + Copy + Send + 'a,
     ) -> Self {
@@ -134,20 +137,21 @@ impl<'a> Batches<'a> {
         })
     }
 
-    /// Batches that are encoded every time. `encode` returns an array.
+    /// Splits `records` into batches. Unlike the batches of `of_cacheable_records`, these are encoded again every
+    /// time. `encode` must return a JSON array.
     pub fn of_records<T: Send + 'a>(
         records: impl IntoIterator<Item = T, IntoIter: Send + 'a>,
         encode: impl Fn(&[T]) -> Vec<u8> + Copy + Send + 'a,
     ) -> Self {
         let mut records = records.into_iter().fuse();
         Batches::from_fn(move || {
-            let batch: Vec<T> = records.by_ref().take(RECORDS_PER_BATCH_MEAN).collect();
+            let batch: Vec<T> = records.by_ref().take(RECORDS_PER_BATCH_AVERAGE).collect();
             Batch { id: None, records: batch.len(), encode: Box::new(move || encode(&batch)) }
         })
     }
 
     /// Marks the batches as JSON objects instead of arrays.
-    pub(crate) fn into_object(self) -> Self {
+    pub(crate) fn into_json_object(self) -> Self {
         Batches { brackets: *b"{}", ..self }
     }
 

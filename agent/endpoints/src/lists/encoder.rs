@@ -16,19 +16,20 @@ use super::ListQuery;
 use super::batch::{Batch, BatchId, Batches};
 
 /// The amount of work between two yields to the runtime, in bytes of JSON. Encoding this much takes about 0.5 ms.
-const WORK_PER_SLICE_BYTES: usize = 96 << 10;
+const YIELD_INTERVAL_BYTES: usize = 96 << 10;
 
-/// The cost of filtering one record, expressed as the number of JSON bytes that could be encoded in the same time.
-const WORK_PER_RECORD_BYTES: usize = 64;
+/// The cost of filtering one record. Costs are measured in bytes of JSON: filtering a record takes as long as encoding
+/// this many bytes.
+const FILTER_COST_BYTES_PER_RECORD: usize = 64;
 
 /// The number of bytes that can be copied in the time that it takes to encode one byte.
-const COPY_TO_ENCODE_SPEED_RATIO: usize = 8;
+const COPY_SPEEDUP_OVER_ENCODING: usize = 8;
 
 /// The size in bytes below which a single-batch body is not cached, because encoding it is as fast as looking it up.
 const CACHED_BODY_BYTES_MIN: usize = 512;
 
-/// The memory of a [`Span`] and its map entry, in bytes.
-const SPAN_OVERHEAD_BYTES: usize = 64;
+/// The memory of a [`BatchSpan`] and its map entry, in bytes.
+const BATCH_SPAN_OVERHEAD_BYTES: usize = 64;
 
 /// The complete JSON body of a list.
 #[derive(Debug)]
@@ -38,28 +39,28 @@ pub(super) struct EncodedList {
     /// Whether ACLs removed a record.
     is_filtered: bool,
     batches: usize,
-    spans: BTreeMap<BatchId, Span>,
+    spans: BTreeMap<BatchId, BatchSpan>,
 }
 
-/// The elements that one batch contributed to a body, without the separator before them.
+/// The location of one batch's JSON elements in an encoded body. The range excludes the comma before the first element.
 #[derive(Debug)]
-struct Span {
+struct BatchSpan {
     bytes: Range<usize>,
     is_filtered: bool,
 }
 
 impl EncodedList {
-    /// Wraps a body that was encoded in one piece, so that no part of it can be reused.
+    /// Wraps a body that was encoded in one piece. Such a body has no batches that a later encoding could reuse.
     pub fn from_whole_body(QueryResult { index, mut value }: QueryResult<Vec<u8>>, is_filtered: bool) -> Self {
         value.shrink_to_fit();
         EncodedList { index, body: value.into(), is_filtered, batches: 1, spans: BTreeMap::new() }
     }
 
-    /// Returns the body with its index. If ACLs filtered the list, also sets the denied flag in the request's
-    /// authorizer.
-    pub fn result(&self, authorizer: &Authorizer) -> QueryResult<Bytes> {
+    /// Returns the body with its index. If ACLs filtered the list, records that in `authorizer`, so that the response
+    /// gets the header for filtered results.
+    pub fn to_query_result(&self, authorizer: &Authorizer) -> QueryResult<Bytes> {
         if self.is_filtered {
-            authorizer.set_denied_flag();
+            authorizer.set_access_denied_flag();
         }
         QueryResult { index: self.index, value: self.body.clone() }
     }
@@ -70,7 +71,7 @@ impl EncodedList {
     }
 
     pub fn size_bytes(&self) -> usize {
-        self.body.len() + self.spans.keys().map(|id| SPAN_OVERHEAD_BYTES + id.size_bytes()).sum::<usize>()
+        self.body.len() + self.spans.keys().map(|id| BATCH_SPAN_OVERHEAD_BYTES + id.size_bytes()).sum::<usize>()
     }
 }
 
@@ -97,9 +98,10 @@ impl<'a> Encoder<'a> {
     }
 
     pub async fn encode(mut self, query: &dyn ListQuery, state: &State) -> EncodedList {
-        // Clear the denied flag first, so that ACL denials from earlier in this request do not mark the shared list as
-        // filtered.
-        let had_refused = self.authorizer.take_denied_flag();
+        // The authorizer has a flag that it sets whenever it denies access. The loop below reads that flag to learn
+        // whether ACLs hid any records. This request may have set the flag earlier, so clear it now and restore it
+        // afterwards. Otherwise the list would be marked as filtered for all requests that share it.
+        let had_refused = self.authorizer.take_access_denied_flag();
         let Batches { brackets, batches } = query.batches(state, self.pretty);
         let mut list = EncodedList {
             index: query.index(state),
@@ -110,40 +112,42 @@ impl<'a> Encoder<'a> {
         };
         let (mut runs, mut length) = (Vec::new(), 0);
         for Batch { id, records, encode } in batches {
-            list.is_filtered |= self.authorizer.take_denied_flag();
+            list.is_filtered |= self.authorizer.take_access_denied_flag();
             let (run, is_filtered) =
-                self.reusable_batch(id.as_ref()).unwrap_or_else(|| self.encode_batch(records, encode));
+                self.find_previous_encoding(id.as_ref()).unwrap_or_else(|| self.encode_batch(records, encode));
             let start = length + usize::from(!run.is_empty());
             length = start + run.len();
-            list.spans.extend(id.map(|id| (id, Span { bytes: start..length, is_filtered })));
+            list.spans.extend(id.map(|id| (id, BatchSpan { bytes: start..length, is_filtered })));
             list.is_filtered |= is_filtered;
             list.batches += 1;
             runs.extend(Some(run).filter(|run| !run.is_empty()));
-            self.add_work_and_maybe_yield(records * WORK_PER_RECORD_BYTES / COPY_TO_ENCODE_SPEED_RATIO).await;
+            self.yield_if_due(records * FILTER_COST_BYTES_PER_RECORD / COPY_SPEEDUP_OVER_ENCODING).await;
         }
-        list.is_filtered |= self.authorizer.has_denied_access();
+        list.is_filtered |= self.authorizer.was_access_denied();
         if had_refused {
-            self.authorizer.set_denied_flag();
+            self.authorizer.set_access_denied_flag();
         }
         list.body = self.concatenate_batches(brackets, runs, length).await;
         list
     }
 
-    fn reusable_batch(&self, id: Option<&BatchId>) -> Option<(Bytes, bool)> {
+    fn find_previous_encoding(&self, id: Option<&BatchId>) -> Option<(Bytes, bool)> {
         let previous = self.previous?;
-        let Span { bytes, is_filtered } = previous.spans.get(id?)?;
+        let BatchSpan { bytes, is_filtered } = previous.spans.get(id?)?;
         Some((previous.body.slice(bytes.clone()), *is_filtered))
     }
 
-    /// Encodes a batch and strips its brackets. Also returns whether ACLs removed a record.
+    /// Encodes a batch as a JSON array or object, and strips the outer `[]` or `{}`. Also returns whether ACLs removed
+    /// a record.
     fn encode_batch(&mut self, records: usize, encode: impl FnOnce() -> Vec<u8>) -> (Bytes, bool) {
         let json = Bytes::from(encode());
-        self.work += json.len() + records * WORK_PER_RECORD_BYTES;
+        self.work += json.len() + records * FILTER_COST_BYTES_PER_RECORD;
         let end = json.trim_ascii_end().len() - 1;
-        (json.slice(1..json[..end].trim_ascii_end().len()), self.authorizer.take_denied_flag())
+        (json.slice(1..json[..end].trim_ascii_end().len()), self.authorizer.take_access_denied_flag())
     }
 
-    /// Joins the encoded batches (`runs`) into one body. `length` is their total size, with one separator per batch.
+    /// Joins `runs`, the encoded elements of each batch, into one body. `length` is their total size plus one separator
+    /// per batch.
     async fn concatenate_batches(&mut self, [open, close]: [u8; 2], runs: Vec<Bytes>, length: usize) -> Bytes {
         let mut body = Vec::with_capacity(length + 3);
         body.push(open);
@@ -152,7 +156,7 @@ impl<'a> Encoder<'a> {
                 body.push(b',');
             }
             body.extend_from_slice(&run);
-            self.add_work_and_maybe_yield(run.len() / COPY_TO_ENCODE_SPEED_RATIO).await;
+            self.yield_if_due(run.len() / COPY_SPEEDUP_OVER_ENCODING).await;
         }
         body.extend((self.pretty && length > 0).then_some(b'\n'));
         body.push(close);
@@ -160,11 +164,14 @@ impl<'a> Encoder<'a> {
         body.into()
     }
 
-    /// Adds `work` to the total, and lets other tasks run after each slice of work. Continuing past the first slice
-    /// requires a permit from `large_lists`, so only large lists ever wait.
-    async fn add_work_and_maybe_yield(&mut self, work: usize) {
+    /// Adds `work`, in bytes of JSON, to the work done so far. Yields to other tasks each time the total reaches
+    /// `YIELD_INTERVAL_BYTES`.
+    ///
+    /// Only a few large lists may be encoded at once, so the first yield also waits for a permit from `large_lists`. A
+    /// small list finishes before its first yield, and never waits.
+    async fn yield_if_due(&mut self, work: usize) {
         self.work += work;
-        if self.work < WORK_PER_SLICE_BYTES {
+        if self.work < YIELD_INTERVAL_BYTES {
             return;
         }
         self.work = 0;

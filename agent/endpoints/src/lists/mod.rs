@@ -26,11 +26,11 @@ use tokio::sync::{OwnedMutexGuard, Semaphore};
 pub use batch::{Batches, ListRecord};
 use encoder::{EncodedList, Encoder};
 
-use super::encoded::local_response_cache_key;
+use super::body_cache::cache_key_with_permissions;
 
 /// The maximum number of large lists that are encoded at once. While a list is being encoded, it takes twice the memory
 /// of its body.
-const CONCURRENT_LARGE_ENCODINGS_MAX: usize = 2;
+const CONCURRENT_LARGE_LISTS_MAX: usize = 2;
 
 /// The memory of a cache entry in addition to its key and list, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
@@ -59,7 +59,7 @@ pub struct ListCache {
 
 /// The latest result of a query, shared by all requests that wait for it. The request that holds the lock encodes the
 /// list.
-type SharedEncodingSlot = Arc<tokio::sync::Mutex<Option<Arc<EncodedList>>>>;
+type SharedListSlot = Arc<tokio::sync::Mutex<Option<Arc<EncodedList>>>>;
 
 #[derive(Debug, Default)]
 struct ListCacheEntries {
@@ -68,19 +68,20 @@ struct ListCacheEntries {
     by_age: BTreeMap<u64, Arc<str>>,
     bytes: usize,
     /// The queries in flight by key, each with the number of requests that share it.
-    flights: BTreeMap<String, (usize, SharedEncodingSlot)>,
+    flights: BTreeMap<String, (usize, SharedListSlot)>,
 }
 
 impl ListCache {
     /// Creates a cache that holds at most `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
-        let (large_lists, blocking_thread) =
-            (Semaphore::new(CONCURRENT_LARGE_ENCODINGS_MAX), Arc::new(Semaphore::new(1)));
+        let (large_lists, blocking_thread) = (Semaphore::new(CONCURRENT_LARGE_LISTS_MAX), Arc::new(Semaphore::new(1)));
         ListCache { bytes_max, entries: Mutex::default(), large_lists, blocking_thread }
     }
 
-    /// Returns the body for a request. The body's index is at least `wanted`, which is the query's index.
-    pub async fn body(
+    /// Returns the encoded list for a request, from the cache if possible.
+    ///
+    /// `wanted` is the query's current index. The returned list has that index or a later one.
+    pub async fn get_or_encode(
         &self,
         request: &Request,
         query: &dyn ListQuery,
@@ -89,13 +90,13 @@ impl ListCache {
         latest: LatestStateFn<'_>,
     ) -> QueryResult<Bytes> {
         // A list sorted by `near` is not shared, because distances change while the index stays the same.
-        let key = (!request.has_parameter("near")).then(|| local_response_cache_key(request));
-        self.body_with_cache_key(key, &request.authorizer, query, pretty, wanted, latest).await
+        let key = (!request.has_parameter("near")).then(|| cache_key_with_permissions(request));
+        self.get_or_encode_by_key(key, &request.authorizer, query, pretty, wanted, latest).await
     }
 
-    /// Returns a list's body as [`ListCache::body`] does, but with a cache key that the caller supplies. Without a key,
-    /// the body is not shared.
-    pub(crate) async fn body_with_cache_key(
+    /// Returns a list's body as [`ListCache::get_or_encode`] does, but with a cache key that the caller supplies.
+    /// Without a key, the body is not shared.
+    pub(crate) async fn get_or_encode_by_key(
         &self,
         key: Option<String>,
         authorizer: &Authorizer,
@@ -105,7 +106,7 @@ impl ListCache {
         latest: LatestStateFn<'_>,
     ) -> QueryResult<Bytes> {
         if let Some(list) = key.as_ref().and_then(|key| self.cached_list(key)).filter(|list| list.index == wanted) {
-            return list.result(authorizer);
+            return list.to_query_result(authorizer);
         }
         let encode = async |previous: Option<Arc<EncodedList>>| {
             let state = latest();
@@ -115,34 +116,34 @@ impl ListCache {
         // Boxed, so that the futures of blocking queries reserve no space for the encoding.
         let list = Box::pin(async {
             let Some(key) = &key else { return Arc::new(encode(None).await) };
-            let mut turn = self.wait_for_encoding_turn(key).await;
-            match turn.previous_list() {
+            let mut turn = self.lock_for_encoding(key).await;
+            match turn.last_encoded_list() {
                 Some(list) if list.index >= wanted => list,
                 previous => turn.publish(encode(previous).await),
             }
         });
-        list.await.result(authorizer)
+        list.await.to_query_result(authorizer)
     }
 
-    /// Returns a body as [`ListCache::body`] does, but for a result that cannot be built in batches. If `is_large` is
-    /// set, `encode` runs on a blocking thread.
+    /// Returns a body as [`ListCache::get_or_encode`] does, but for a result that `encode` must produce in one piece.
+    /// If `is_large` is set, `encode` runs on a blocking thread.
     ///
     /// # Errors
     /// The agent is shutting down.
-    pub(crate) async fn unbatched_body(
+    pub(crate) async fn get_or_encode_whole_body(
         &self,
         request: &Request,
         wanted: Index,
         is_large: bool,
         encode: Box<dyn FnOnce(&Authorizer) -> QueryResult<Vec<u8>> + Send>,
     ) -> Result<QueryResult<Bytes>, ApiError> {
-        let key = local_response_cache_key(request);
-        let mut turn = self.wait_for_encoding_turn(&key).await;
-        if let Some(list) = turn.previous_list().filter(|list| list.index >= wanted) {
-            return Ok(list.result(&request.authorizer));
+        let key = cache_key_with_permissions(request);
+        let mut turn = self.lock_for_encoding(&key).await;
+        if let Some(list) = turn.last_encoded_list().filter(|list| list.index >= wanted) {
+            return Ok(list.to_query_result(&request.authorizer));
         }
         let authorizer = request.authorizer.clone_without_token();
-        let encode = move || EncodedList::from_whole_body(encode(&authorizer), authorizer.has_denied_access());
+        let encode = move || EncodedList::from_whole_body(encode(&authorizer), authorizer.was_access_denied());
         let list = if is_large {
             let permit = Arc::clone(&self.blocking_thread).acquire_owned().await;
             let encoded = spawn_blocking(move || (encode(), drop(permit)).0).await;
@@ -150,7 +151,7 @@ impl ListCache {
         } else {
             encode()
         };
-        Ok(turn.publish(list).result(&request.authorizer))
+        Ok(turn.publish(list).to_query_result(&request.authorizer))
     }
 
     /// Evicts all lists.
@@ -163,16 +164,17 @@ impl ListCache {
         self.lock().lists.get(key).map(|(_, list)| Arc::clone(list))
     }
 
-    /// Waits for the earlier requests with this key, and returns this request's turn to encode the list.
-    async fn wait_for_encoding_turn<'a>(&'a self, key: &'a str) -> EncodingTurn<'a> {
+    /// Locks the list with the cache key `key`, so that only this request encodes it. Requests get the lock in the
+    /// order of their arrival.
+    async fn lock_for_encoding<'a>(&'a self, key: &'a str) -> EncodingLock<'a> {
         let flight = {
             let mut entries = self.lock();
             let (requests, flight) = entries.flights.entry(key.to_owned()).or_default();
             *requests += 1;
             Arc::clone(flight)
         };
-        let membership = EncodingSlotUserGuard { cache: self, key };
-        EncodingTurn { result: flight.lock_owned().await, membership }
+        let membership = SharedListSlotGuard { cache: self, key };
+        EncodingLock { result: flight.lock_owned().await, membership }
     }
 
     fn lock(&self) -> MutexGuard<'_, ListCacheEntries> {
@@ -180,34 +182,35 @@ impl ListCache {
     }
 }
 
-/// The exclusive right to encode the list of a key. If the request that holds it is canceled, the next request takes
-/// over.
-struct EncodingTurn<'a> {
+/// The exclusive right to encode the list for one cache key. If the request that holds it is canceled, the next waiting
+/// request takes over.
+struct EncodingLock<'a> {
     result: OwnedMutexGuard<Option<Arc<EncodedList>>>,
-    membership: EncodingSlotUserGuard<'a>,
+    membership: SharedListSlotGuard<'a>,
 }
 
-/// Counts a request as a user of a [`SharedEncodingSlot`] until this guard is dropped.
-struct EncodingSlotUserGuard<'a> {
+/// Counts a request as a user of a [`SharedListSlot`] until this guard is dropped.
+struct SharedListSlotGuard<'a> {
     cache: &'a ListCache,
     key: &'a str,
 }
 
-impl EncodingTurn<'_> {
-    fn previous_list(&self) -> Option<Arc<EncodedList>> {
+impl EncodingLock<'_> {
+    fn last_encoded_list(&self) -> Option<Arc<EncodedList>> {
         self.result.clone().or_else(|| self.membership.cache.cached_list(self.membership.key))
     }
 
-    /// Shares a list with the waiting requests, even if it is too large for the cache.
+    /// Caches a newly encoded list, and makes it available to the requests that are waiting for the same cache key.
+    /// Those requests get the list even if it is too large for the cache.
     fn publish(&mut self, list: EncodedList) -> Arc<EncodedList> {
-        let EncodingSlotUserGuard { cache, key } = self.membership;
+        let SharedListSlotGuard { cache, key } = self.membership;
         let list = Arc::new(list);
         cache.lock().insert_and_evict(key, &list, cache.bytes_max);
         Arc::clone(self.result.insert(list))
     }
 }
 
-impl Drop for EncodingSlotUserGuard<'_> {
+impl Drop for SharedListSlotGuard<'_> {
     fn drop(&mut self) {
         let mut entries = self.cache.lock();
         match entries.flights.get_mut(self.key) {
@@ -249,7 +252,7 @@ fn entry_bytes(key: &str, list: &EncodedList) -> usize {
 }
 
 /// Whether a body has no elements.
-pub fn is_empty(body: &[u8]) -> bool {
+pub fn is_empty_json_collection(body: &[u8]) -> bool {
     matches!(body.trim_ascii_end(), b"[]" | b"{}")
 }
 

@@ -1,4 +1,5 @@
-//! Compares cached and reused lists with a direct encoding, and counts the work that a change causes.
+//! Checks that a list from the cache, or one built from reused batches, equals the same list encoded from scratch. Also
+//! counts the work that a change causes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,7 +8,7 @@ use agent_core::acl::rules::{RuleSyntax, parse};
 use agent_core::acl::{Access, Authorize, ResolvedToken, Resource};
 use agent_core::filter::{Filter, RecordKind};
 use agent_core::split_mix::SplitMix64;
-use agent_core::state::catalog::{Listing, Near, Register};
+use agent_core::state::catalog::{CatalogListing, DistanceOrder, Register};
 use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::tables::{Check, Node, Service, Status};
 use agent_core::state::{Command, Proposal, apply};
@@ -18,9 +19,9 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 
 use super::*;
-use crate::catalog::list::{CatalogList, ListSubject};
+use crate::catalog::list::{CatalogList, ListKind};
 use crate::kv::KvView;
-use crate::tests::{ApiFixture, get, send, unsynced_fixture};
+use crate::tests::{ApiFixture, fixture_without_catalog_sync, get, send};
 use crate::view::{CatalogServiceView, CheckView, HealthView, NodeView};
 
 const RULES: &str = r#"node_prefix "" { policy = "read" } node "n7" { policy = "deny" }
@@ -33,11 +34,19 @@ fn request(uri: &str, rules: Option<&str>) -> Request {
     request
 }
 
-const DENY: agent_core::acl::Default = agent_core::acl::Default::Deny;
+const DENY: agent_core::acl::DefaultPolicy = agent_core::acl::DefaultPolicy::Deny;
 
-fn unfiltered_listing(authorizer: &(dyn Authorize + Sync)) -> Listing<'_> {
-    let (filter, near) = (Filter::default(), Near::default());
-    Listing { datacenter: "dc1".into(), filter, near, node_meta: [].into(), tags: vec![], passing: false, authorizer }
+fn unfiltered_listing(authorizer: &(dyn Authorize + Sync)) -> CatalogListing<'_> {
+    let (filter, near) = (Filter::default(), DistanceOrder::default());
+    CatalogListing {
+        datacenter: "dc1".into(),
+        filter,
+        near,
+        node_meta: [].into(),
+        tags: vec![],
+        passing: false,
+        authorizer,
+    }
 }
 
 fn apply_command(state: &mut Arc<State>, command: Command) {
@@ -77,21 +86,21 @@ fn encode_directly(CatalogList { subject, listing }: &CatalogList<'_>, state: &S
     let checks =
         |found: Vec<Arc<Check>>| json::encode(&Vec::from_iter(found.iter().map(|one| CheckView::new(one))), pretty);
     match subject {
-        ListSubject::Nodes => json::encode(
+        ListKind::Nodes => json::encode(
             &Vec::from_iter(listing.nodes(state).value.iter().map(|one| NodeView::new(one, "dc1"))),
             pretty,
         ),
-        ListSubject::Instances(name) | ListSubject::MeshInstances(name) => {
+        ListKind::Instances(name) | ListKind::MeshInstances(name) => {
             let found = listing.instances(state, name).value;
             json::encode(&Vec::from_iter(found.iter().map(|one| CatalogServiceView::new(one, "dc1"))), pretty)
         }
-        ListSubject::Health(name) | ListSubject::MeshHealth(name) => {
-            let found = listing.health(state, name).value;
+        ListKind::Health(name) | ListKind::MeshHealth(name) => {
+            let found = listing.health_instances(state, name).value;
             json::encode(&Vec::from_iter(found.iter().map(|one| HealthView::new(one, "dc1"))), pretty)
         }
-        ListSubject::ServiceChecks(name) => checks(listing.service_checks(state, name).value),
-        ListSubject::ChecksInState(word) => checks(listing.checks_in_state(state, word).value),
-        ListSubject::Services => {
+        ListKind::ServiceChecks(name) => checks(listing.service_checks(state, name).value),
+        ListKind::ChecksInState(word) => checks(listing.checks_in_state(state, word).value),
+        ListKind::Services => {
             let can_read = |resource: Resource<'_>| listing.authorizer.allows(Access::Read, resource);
             let mut found: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
             for service in state.services.values().filter(|service| can_read(Resource::Service(&service.name))) {
@@ -105,24 +114,25 @@ fn encode_directly(CatalogList { subject, listing }: &CatalogList<'_>, state: &S
     }
 }
 
-fn catalog_list<'a>(request: &'a Request, subject: &ListSubject, variant: usize) -> CatalogList<'a> {
+fn catalog_list<'a>(request: &'a Request, subject: &ListKind, variant: usize) -> CatalogList<'a> {
     let mut listing = unfiltered_listing(&request.authorizer);
     match variant {
         1 => (listing.passing, listing.tags) = (true, vec!["<T1>".into()]),
         2 => listing.node_meta = [("rack".to_owned(), "1".to_owned())].into(),
-        3 if matches!(subject, ListSubject::Health(_)) => {
+        3 if matches!(subject, ListKind::Health(_)) => {
             listing.filter =
                 Filter::compile(RecordKind::Health, r#"Node.Node matches "^n1" and Checks.Status == warning"#).unwrap();
         }
-        3 => listing.near = Near::new("n9", Vec::<(&str, _)>::new()),
+        3 => listing.near = DistanceOrder::new("n9", Vec::<(&str, _)>::new()),
         _ => {}
     }
     CatalogList { subject: subject.clone(), listing }
 }
 
 async fn list_body(cache: &ListCache, request: &Request, query: &dyn ListQuery, state: &Arc<State>) -> Bytes {
-    let found =
-        cache.body(request, query, request.has_parameter("pretty"), query.index(state), &|| Arc::clone(state)).await;
+    let found = cache
+        .get_or_encode(request, query, request.has_parameter("pretty"), query.index(state), &|| Arc::clone(state))
+        .await;
     assert_eq!(found.index, query.index(state));
     found.value
 }
@@ -130,14 +140,8 @@ async fn list_body(cache: &ListCache, request: &Request, query: &dyn ListQuery, 
 #[tokio::test]
 async fn cached_catalog_lists_equal_freshly_encoded_lists() {
     let (web, any, critical) = ("web".to_owned(), "any".to_owned(), "critical".to_owned());
-    let of_service =
-        [ListSubject::Instances, ListSubject::Health, ListSubject::ServiceChecks].map(|of| of(web.clone()));
-    let others = [
-        ListSubject::Nodes,
-        ListSubject::Services,
-        ListSubject::ChecksInState(any),
-        ListSubject::ChecksInState(critical),
-    ];
+    let of_service = [ListKind::Instances, ListKind::Health, ListKind::ServiceChecks].map(|of| of(web.clone()));
+    let others = [ListKind::Nodes, ListKind::Services, ListKind::ChecksInState(any), ListKind::ChecksInState(critical)];
     let subjects = [&of_service[..], &others].concat();
     let (cache, mut state, mut random) = (ListCache::new(8 << 20), Arc::default(), SplitMix64::new(1));
     let mut filtered = BTreeSet::new();
@@ -154,12 +158,12 @@ async fn cached_catalog_lists_equal_freshly_encoded_lists() {
                     let found = list_body(&cache, &request, &catalog_list(&request, subject, variant), &state).await;
                     assert_eq!(str::from_utf8(&found), str::from_utf8(&expected), "{subject:?} {uri} in round {round}");
                     assert_eq!(
-                        request.authorizer.has_denied_access(),
-                        direct.authorizer.has_denied_access(),
+                        request.authorizer.was_access_denied(),
+                        direct.authorizer.was_access_denied(),
                         "{subject:?} {uri}"
                     );
                 }
-                filtered.extend(rules.map(|_| (number, direct.authorizer.has_denied_access())));
+                filtered.extend(rules.map(|_| (number, direct.authorizer.was_access_denied())));
             }
         }
         (0..if round == 1 { 150 } else { 1 + round % 3 })
@@ -170,7 +174,7 @@ async fn cached_catalog_lists_equal_freshly_encoded_lists() {
 
 #[tokio::test(start_paused = true)]
 async fn cached_key_lists_equal_freshly_encoded_lists() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let crate::Api::Server(server) = &*api else { panic!("expected a server") };
     let mut random = SplitMix64::new(2);
     for round in 0..200 {
@@ -195,8 +199,8 @@ async fn cached_key_lists_equal_freshly_encoded_lists() {
 }
 
 #[tokio::test]
-async fn the_summary_of_a_large_catalog_reflects_catalog_changes() {
-    let ApiFixture { api, .. } = unsynced_fixture().await;
+async fn the_ui_overview_of_a_large_catalog_shows_newly_registered_services() {
+    let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
     let crate::Api::Server(server) = &*api else { panic!("expected a server") };
     let writes = join_all((0..300).map(|node| server.write(register_command(node, "web", "web", 0)))).await;
     assert!(writes.iter().all(Result::is_ok));
@@ -224,7 +228,7 @@ impl CountingAuthorizer {
     }
 
     fn web_health_list(&self) -> CatalogList<'_> {
-        CatalogList { subject: ListSubject::Health("web".into()), listing: unfiltered_listing(self) }
+        CatalogList { subject: ListKind::Health("web".into()), listing: unfiltered_listing(self) }
     }
 }
 
@@ -260,7 +264,7 @@ async fn a_list_is_encoded_once_for_concurrent_requests_even_if_it_is_too_large_
 }
 
 #[tokio::test]
-async fn the_encoding_concurrency_limit_applies_only_to_large_lists() {
+async fn only_large_lists_wait_for_a_permit_to_encode() {
     let (cache, counting, large, small) = (
         ListCache::new(8 << 20),
         CountingAuthorizer::default(),
@@ -272,7 +276,7 @@ async fn the_encoding_concurrency_limit_applies_only_to_large_lists() {
         requests[..3].iter().map(|request| Box::pin(list_body(&cache, request, &list, &large))).collect();
     for (round, number) in (0..2).flat_map(|round| (0..3).map(move |number| (round, number))) {
         assert!((&mut running[number]).now_or_never().is_none());
-        let is_queued = round > 0 && number >= CONCURRENT_LARGE_ENCODINGS_MAX;
+        let is_queued = round > 0 && number >= CONCURRENT_LARGE_LISTS_MAX;
         assert!(if is_queued { 0..1 } else { 1..300 }.contains(&counting.take_count()), "{round} {number}");
     }
     assert!(list_body(&cache, &requests[3], &list, &small).now_or_never().is_some());
@@ -290,7 +294,7 @@ async fn the_cache_is_bounded_and_evicts_the_oldest_list() {
     for number in 0..50 {
         list_body(&cache, &request(&format!("/{number}"), None), &counting.web_health_list(), &state).await;
     }
-    let is_cached = |path| cache.cached_list(&local_response_cache_key(&request(path, None))).is_some();
+    let is_cached = |path| cache.cached_list(&cache_key_with_permissions(&request(path, None))).is_some();
     assert_eq!(["/0", "/48", "/49"].map(is_cached), [false, true, true]);
     let entries = cache.lock();
     assert_eq!(entries.bytes, entries.lists.iter().map(|(key, (_, list))| entry_bytes(key, list)).sum::<usize>());

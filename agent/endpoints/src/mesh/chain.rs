@@ -27,7 +27,7 @@ fn duration_field_as_string(body: &Value, name: &str) -> String {
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let service = request.path_after_pattern();
+    let service = request.path_after_route();
     if service.is_empty() {
         return Err(ApiError::bad_request("Bad request: Missing chain name"));
     }

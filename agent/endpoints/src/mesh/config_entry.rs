@@ -4,7 +4,7 @@ use agent_cluster::ServerError;
 use agent_cluster::mesh::config_entry;
 use agent_core::filter::{Filter, JsonRow, RecordKind};
 use agent_core::mesh::entry::{Entry, field_order};
-use agent_core::mesh::{Kind, check, report};
+use agent_core::mesh::{Kind, check_entry, report};
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -16,7 +16,7 @@ use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use serde_json::{Value, json};
 
-use super::{may_read, require_write};
+use super::{may_read, require_entry_write_access};
 use crate::ServerApi;
 use crate::kv::parse_uint_parameter;
 use crate::read::{ReadOptions, ReadResult, check_namespace, read};
@@ -29,8 +29,8 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/internal/ui/config-warnings" => list_entries_with_warnings),
 ];
 
-/// The limits on the number of warning headers in a response and on each header's length. Clients limit the size of
-/// headers.
+/// The maximum number of warning headers in a response. Clients limit the total size of headers, so `WARNING_CHARS_MAX`
+/// also limits the length of each warning.
 const WARNINGS_MAX: usize = 24;
 const WARNING_CHARS_MAX: usize = 320;
 
@@ -38,10 +38,10 @@ async fn put(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let undecoded = |why: String| ApiError::bad_request(format!("Bad request: Request decoding failed: {why}"));
     let written = parse_first_json_value(&request.body).map_err(undecoded)?;
-    let mut entry = Entry::read(&written).map_err(|error| undecoded(error.to_string()))?;
-    require_write(api, request, &entry)?;
+    let mut entry = Entry::decode(&written).map_err(|error| undecoded(error.to_string()))?;
+    require_entry_write_access(api, request, &entry)?;
     let cas = parse_uint_parameter(request, "cas")?;
-    check(&mut entry).map_err(ApiError::internal)?;
+    check_entry(&mut entry).map_err(ApiError::internal)?;
     if entry.kind == Kind::InlineCertificate {
         agent_tls::gateway::parse_certificate_and_key(
             entry.string_field("Certificate"),
@@ -89,7 +89,7 @@ async fn read_all(
 ) -> Result<ReadResult<Vec<Entry>>, ApiError> {
     let topics = || vec![Topic::documents(Collection::ConfigEntry)];
     let query = |state: &State| QueryResult {
-        index: state.documents_change_index(Collection::ConfigEntry).max(1),
+        index: state.last_document_change_index(Collection::ConfigEntry).max(1),
         value: Entry::list(state, kind),
     };
     read(api, options, topics, query).await
@@ -114,11 +114,11 @@ async fn list_entries_with_warnings(api: &ServerApi, request: &Request) -> Resul
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
     let options = ReadOptions::parse(api, request)?;
-    let (wanted, name) = request.path_after_pattern().split_once('/').unwrap_or((request.path_after_pattern(), ""));
+    let (wanted, name) = request.path_after_route().split_once('/').unwrap_or((request.path_after_route(), ""));
     let kind = (!wanted.is_empty()).then(|| wanted.parse::<Kind>()).transpose();
     let kind = kind.map_err(ApiError::internal)?;
     let Some(kind) = kind.filter(|_| !name.is_empty()) else {
-        let filter = list_filter(request, kind)?;
+        let filter = parse_list_filter(request, kind)?;
         let found = read_all(api, &options, kind).await?;
         let seen = found.value.iter().filter(|entry| may_read(&request.authorizer, entry.kind, &entry.name));
         let views = seen.map(|entry| entry_view(&request.authorizer, entry));
@@ -133,14 +133,14 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         ),
         None => {
             let why = format!("Config entry not found for {:?} / {name:?}", kind.name());
-            found.with_headers(Response::text(StatusCode::NOT_FOUND, why))
+            found.add_read_headers(Response::text(StatusCode::NOT_FOUND, why))
         }
     })
 }
 
 /// Parses the `filter` parameter for a list of entries. Each selector in the filter must start with a field that
 /// entries of this `kind` have.
-fn list_filter(request: &Request, kind: Option<Kind>) -> Result<Filter, ApiError> {
+fn parse_list_filter(request: &Request, kind: Option<Kind>) -> Result<Filter, ApiError> {
     let filter = crate::agent::service::compile_filter_parameter(request, RecordKind::ConfigEntries)?;
     let known = field_order(kind);
     if let Some(unknown) = filter.fields().into_iter().find(|field| !known.contains(field)) {
@@ -150,7 +150,8 @@ fn list_filter(request: &Request, kind: Option<Kind>) -> Result<Filter, ApiError
     Ok(filter)
 }
 
-/// Reads one entry. The token needs access to both the requested name and the name as it is spelled in the store.
+/// Reads one config entry. Entry names are case-insensitive, so the stored name may differ from `name`. The token needs
+/// read access to both spellings.
 pub(super) async fn read_entry(
     api: &ServerApi,
     token: &Authorizer,
@@ -176,11 +177,11 @@ pub(super) async fn read_entry(
 
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let Some((wanted, name)) = request.path_after_pattern().split_once('/').filter(|(_, name)| !name.is_empty()) else {
+    let Some((wanted, name)) = request.path_after_route().split_once('/').filter(|(_, name)| !name.is_empty()) else {
         return Err(ApiError::not_found("Must provide both a kind and name to delete"));
     };
     let kind = wanted.parse::<Kind>().map_err(ApiError::bad_request)?;
-    require_write(api, request, &Entry::new(kind, name))?;
+    require_entry_write_access(api, request, &Entry::new(kind, name))?;
     let cas = parse_uint_parameter(request, "cas")?;
     let affected = api.server().read(|state| report::deletion_warnings(kind, name, state));
     let done = config_entry::delete(api.server(), kind, name, cas).await?;

@@ -2,7 +2,7 @@
 
 use agent_core::filter::RecordKind;
 use agent_core::mesh::Kind;
-use agent_core::mesh::gateway::Link;
+use agent_core::mesh::gateway::GatewayLink;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
@@ -10,7 +10,7 @@ use agent_http::message::{ApiError, Request, Response};
 use serde_json::{Value, json};
 
 use crate::ServerApi;
-use crate::catalog::{add_cache_miss_headers, catalog_response, listing, required_path_name};
+use crate::catalog::{add_cache_miss_headers, catalog_response, listing, required_name_from_path};
 use crate::read::{ReadOptions, read};
 use crate::routes::{Route, ServingLocation, route};
 use crate::view::HealthView;
@@ -24,27 +24,27 @@ pub(super) const ROUTES: &[Route] = &[
 /// Lists the services of the named gateway.
 async fn list_gateway_services(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let name = required_path_name(request, "gateway name")?;
+    let name = required_name_from_path(request, "gateway name")?;
     if !request.authorizer.allows(Access::Read, Resource::Service(name)) {
         return Err(ApiError::denied());
     }
     let query = |state: &State| {
         let of_kind = |kind: Kind| state.gateway_links(kind, name).into_iter().map(move |link| (kind, link));
-        let value: Vec<(Kind, Link)> = Kind::GATEWAYS.into_iter().flat_map(of_kind).collect();
+        let value: Vec<(Kind, GatewayLink)> = Kind::GATEWAYS.into_iter().flat_map(of_kind).collect();
         QueryResult { index: state.gateway_links_index(), value }
     };
-    let found = read(api, &options, Topic::gateway_links, query).await?;
+    let found = read(api, &options, Topic::for_gateway_links, query).await?;
     let visible = found.value.iter().filter(|(_, link)| may_read(request, link));
     let views: Vec<Value> = visible.map(|(kind, link)| gateway_service_view(name, *kind, link)).collect();
     // Consul responds with null instead of an empty list.
     Ok(catalog_response(api, request, &found, &Some(views).filter(|views| !views.is_empty())))
 }
 
-fn may_read(request: &Request, link: &Link) -> bool {
+fn may_read(request: &Request, link: &GatewayLink) -> bool {
     request.authorizer.allows(Access::Read, Resource::Service(&link.service))
 }
 
-fn gateway_service_view(gateway: &str, kind: Kind, link: &Link) -> Value {
+fn gateway_service_view(gateway: &str, kind: Kind, link: &GatewayLink) -> Value {
     let mut view = json!({
         "Gateway": {"Name": gateway}, "Service": {"Name": link.service}, "GatewayKind": kind,
         "CreateIndex": link.indexes[0], "ModifyIndex": link.indexes[1],
@@ -69,12 +69,12 @@ fn gateway_service_view(gateway: &str, kind: Kind, link: &Link) -> Value {
 /// Lists the instances of a service's ingress gateways.
 async fn list_ingress_gateways(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let service = required_path_name(request, "service name")?;
+    let service = required_name_from_path(request, "service name")?;
     let listing = listing::parse(api, request, &options, RecordKind::Health).await?;
     let topics = || api.store.read(|state| state.ingress_topics_and_index(service).0);
     let query = |state: &State| QueryResult {
         index: state.ingress_topics_and_index(service).1,
-        value: listing.ingress_health(state, service),
+        value: listing.ingress_gateways_with_health(state, service),
     };
     let found = read(api, &options, topics, query).await?;
     let views: Vec<_> = found.value.iter().map(|one| HealthView::new(one, &listing.datacenter)).collect();
@@ -84,7 +84,7 @@ async fn list_ingress_gateways(api: &ServerApi, request: &Request) -> Result<Res
 /// Returns the configuration that an agent needs to run a gateway, including the private keys of its listeners.
 async fn show_gateway_config(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
-    let (kind, name) = request.path_after_pattern().split_once('/').unwrap_or_default();
+    let (kind, name) = request.path_after_route().split_once('/').unwrap_or_default();
     let Some(kind) = kind.parse().ok().filter(|kind| Kind::GATEWAYS.contains(kind) && !name.is_empty()) else {
         return Err(ApiError::bad_request("the path must end with the kind and the name of a gateway"));
     };
@@ -95,7 +95,7 @@ async fn show_gateway_config(api: &ServerApi, request: &Request) -> Result<Respo
     // certificate. A wildcard in the gateway's configuration covers only the services to which the token has the
     // required access.
     let access = if kind == Kind::TerminatingGateway { Access::Write } else { Access::Read };
-    let can_serve = |link: &Link| request.authorizer.allows(access, Resource::Service(&link.service));
+    let can_serve = |link: &GatewayLink| request.authorizer.allows(access, Resource::Service(&link.service));
     found.value.links.retain(|link| !link.from_wildcard || can_serve(link));
     Ok(found.json(api, request, &found.value))
 }

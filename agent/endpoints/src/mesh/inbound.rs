@@ -7,22 +7,23 @@ use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request, Response};
 
 use super::require;
-use super::settings::request_policy;
+use super::settings::connection_policy_for_request;
 use crate::ServerApi;
-use crate::read::{ReadOptions, ReadResult, wait_for_result_index};
+use crate::read::{ReadOptions, ReadResult, wait_for_query_index};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] =
     &[route!(GET "/v1/internal/connect/policy/" => show).with_serving_location(ServingLocation::Ours)];
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (options, settings) = (ReadOptions::parse(api, request)?, request_policy(api, request));
-    let found = read_policy(api, &request.authorizer, &options, settings, request.path_after_pattern()).await?;
+    let (options, settings) = (ReadOptions::parse(api, request)?, connection_policy_for_request(api, request));
+    let found = read_inbound_policy(api, &request.authorizer, &options, settings, request.path_after_route()).await?;
     Ok(found.json(api, request, &found.value))
 }
 
-/// Authorizes and reads the policy of a service.
-pub(super) async fn read_policy(
+/// Reads the policy for inbound connections to `service`. The token needs `service:write` and read access to the
+/// service's intentions.
+pub(super) async fn read_inbound_policy(
     api: &ServerApi,
     token: &Authorizer,
     options: &ReadOptions,
@@ -33,6 +34,6 @@ pub(super) async fn read_policy(
     if !super::may_read(token, Kind::ServiceIntentions, service) {
         return Err(ApiError::denied());
     }
-    let found = wait_for_result_index(api, options, InboundPolicy::topics, InboundPolicy::index).await?;
-    Ok(found.map(|_| InboundPolicy::of(&api.store.snapshot(), &settings, service)))
+    let found = wait_for_query_index(api, options, InboundPolicy::topics, InboundPolicy::last_change_index).await?;
+    Ok(found.map(|_| InboundPolicy::from_state(&api.store.snapshot(), &settings, service)))
 }

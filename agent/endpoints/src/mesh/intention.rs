@@ -3,7 +3,7 @@
 use agent_api::definition::{Fields, Source};
 use agent_core::digest::Digest;
 use agent_core::filter::{Filter, RecordKind};
-use agent_core::mesh::intention::{Intention, authorize_whole_connection};
+use agent_core::mesh::intention::{Intention, authorize_l4_connection};
 use agent_core::mesh::namespaced::NamespacedName;
 use agent_core::mesh::{Entry, Kind};
 use agent_core::state::tables::Collection;
@@ -17,10 +17,10 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use serde_json::{Map, Value, json};
 
-use super::require_write;
-use super::settings::request_policy;
+use super::require_entry_write_access;
+use super::settings::connection_policy_for_request;
 use crate::ServerApi;
-use crate::import_id::new_id;
+use crate::imported_id::imported_or_generated_id;
 use crate::read::{Consistency, ReadOptions, barrier, check_namespace, read};
 use crate::routes::{Route, ServingLocation, route};
 use crate::view::format_consul_time;
@@ -30,9 +30,10 @@ pub(super) const ROUTES: &[Route] = &[
     route!(POST "/v1/connect/intentions" => create).with_serving_location(ServingLocation::Primary),
     route!(GET "/v1/connect/intentions/match" => list_matching_intentions),
     route!(GET "/v1/connect/intentions/check" => check_connection_allowed),
-    route!(GET "/v1/connect/intentions/exact" => show_exact),
-    route!(PUT "/v1/connect/intentions/exact" => put_exact).with_serving_location(ServingLocation::Primary),
-    route!(DELETE "/v1/connect/intentions/exact" => delete_exact).with_serving_location(ServingLocation::Primary),
+    route!(GET "/v1/connect/intentions/exact" => show_exact_intention),
+    route!(PUT "/v1/connect/intentions/exact" => put_exact_intention).with_serving_location(ServingLocation::Primary),
+    route!(DELETE "/v1/connect/intentions/exact" => delete_exact_intention)
+        .with_serving_location(ServingLocation::Primary),
     route!(GET "/v1/connect/intentions/" => show),
     route!(PUT "/v1/connect/intentions/" => update).with_serving_location(ServingLocation::Primary),
     route!(DELETE "/v1/connect/intentions/" => delete).with_serving_location(ServingLocation::Primary),
@@ -98,7 +99,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let options = ReadOptions::parse(api, request)?;
     let filter = Filter::compile(RecordKind::Intentions, &options.filter).map_err(ApiError::internal)?;
     let ask = |state: &State| QueryResult {
-        index: state.documents_change_index(Collection::ConfigEntry).max(1),
+        index: state.last_document_change_index(Collection::ConfigEntry).max(1),
         value: Intention::all(state),
     };
     let found = read(api, &options, intention_topics, ask).await?;
@@ -145,7 +146,7 @@ fn intention_from_body(request: &Request) -> Result<Intention, ApiError> {
 }
 
 fn require_intention_write(api: &ServerApi, request: &Request, destination: &NamespacedName) -> Result<(), ApiError> {
-    require_write(api, request, &Entry::new(Kind::ServiceIntentions, &destination.config_entry_name()))
+    require_entry_write_access(api, request, &Entry::new(Kind::ServiceIntentions, &destination.config_entry_name()))
 }
 
 /// Stores an intention, replacing `before`.
@@ -153,7 +154,7 @@ async fn store(api: &ServerApi, mut one: Intention, before: Option<&Intention>) 
     one.check().map_err(ApiError::internal)?;
     one.updated_at = format_consul_time(api.env.clock.wall_ms());
     one.created_at = before.map_or_else(|| one.updated_at.clone(), |before| before.created_at.clone());
-    let ops = api.store.read(|state| one.write(state, before)).map_err(ApiError::internal)?;
+    let ops = api.store.read(|state| one.write_ops(state, before)).map_err(ApiError::internal)?;
     Ok(api.server().update_documents(ops).await?)
 }
 
@@ -168,7 +169,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &json!({"ID": id})))
 }
 
-fn check_id(id: &str) -> Result<(), String> {
+fn validate_intention_id(id: &str) -> Result<(), String> {
     match id.len() {
         36 => Ok(()),
         _ => Err("failed intention lookup: index error: UUID must be 36 characters".to_owned()),
@@ -176,23 +177,23 @@ fn check_id(id: &str) -> Result<(), String> {
 }
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let id = request.path_after_pattern();
-    check_id(id).map_err(|why| ApiError::bad_request(format!("Bad request: {why}")))?;
+    let id = request.path_after_route();
+    validate_intention_id(id).map_err(|why| ApiError::bad_request(format!("Bad request: {why}")))?;
     let options = ReadOptions::parse(api, request)?;
     let ask = |state: &State| QueryResult {
-        index: state.documents_change_index(Collection::ConfigEntry).max(1),
+        index: state.last_document_change_index(Collection::ConfigEntry).max(1),
         value: Intention::by_id(state, id),
     };
     let found = read(api, &options, intention_topics, ask).await?;
     match &found.value {
-        None => Ok(found.with_headers(Response::text(StatusCode::NOT_FOUND, "Intention not found"))),
+        None => Ok(found.add_read_headers(Response::text(StatusCode::NOT_FOUND, "Intention not found"))),
         Some(one) if !may_read_intention(request, one) => Err(request.permission_error()),
         Some(one) => Ok(found.json(api, request, &intention_view(one))),
     }
 }
 
 async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let id = request.path_after_pattern();
+    let id = request.path_after_route();
     let one = intention_from_body(request)?;
     require_intention_write(api, request, &one.destination)?;
     let before = api.store.read(|state| Intention::by_id(state, id));
@@ -203,8 +204,8 @@ async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 }
 
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let id = request.path_after_pattern();
-    check_id(id).map_err(|why| ApiError::internal(format!("Intention lookup failed: {why}")))?;
+    let id = request.path_after_route();
+    validate_intention_id(id).map_err(|why| ApiError::internal(format!("Intention lookup failed: {why}")))?;
     let before = api.store.read(|state| Intention::by_id(state, id));
     let before = before.ok_or_else(|| ApiError::internal(format!("Cannot delete non-existent intention: '{id}'")))?;
     authorize_and_delete_intention(api, request, &before).await?;
@@ -217,7 +218,7 @@ async fn authorize_and_delete_intention(
     before: &Intention,
 ) -> Result<(), ApiError> {
     require_intention_write(api, request, &before.destination)?;
-    let ops = api.store.read(|state| before.delete(state));
+    let ops = api.store.read(|state| before.delete_ops(state));
     if !ops.is_empty() {
         api.server().update_documents(ops).await?;
     }
@@ -247,7 +248,7 @@ fn find_exact_intention(
     Ok((source, destination, found))
 }
 
-async fn show_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn show_exact_intention(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, Consistency::Default).await?;
     let (source, destination, found) = find_exact_intention(api, request)?;
     // Authorize before returning 404, so that the status does not reveal whether the intention exists.
@@ -261,7 +262,7 @@ async fn show_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiE
     }
 }
 
-async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn put_exact_intention(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (source, destination) =
         (namespaced_parameter(request, "source")?, namespaced_parameter(request, "destination")?);
     let one = intention_from_body(request)?;
@@ -276,12 +277,14 @@ async fn put_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     }
     require_intention_write(api, request, &destination)?;
     let exists = |id: &str| api.store.read(|state| Intention::by_id(state, id).is_some());
-    let id = before.as_ref().map_or_else(|| new_id(request, api.env.uuid(), exists), |before| Ok(before.id.clone()))?;
+    let id = before
+        .as_ref()
+        .map_or_else(|| imported_or_generated_id(request, api.env.uuid(), exists), |before| Ok(before.id.clone()))?;
     store(api, Intention { id, source, destination, ..one }, before.as_ref()).await?;
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-async fn delete_exact(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn delete_exact_intention(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (_, destination, before) = find_exact_intention(api, request)?;
     match before {
         Some(before) => authorize_and_delete_intention(api, request, &before).await?,
@@ -310,7 +313,7 @@ async fn list_matching_intentions(api: &ServerApi, request: &Request) -> Result<
             ((*name).to_owned(), found.iter().map(intention_view).collect())
         };
         let value: Map<String, Value> = names.iter().map(of).collect();
-        QueryResult { index: state.documents_change_index(Collection::ConfigEntry).max(1), value }
+        QueryResult { index: state.last_document_change_index(Collection::ConfigEntry).max(1), value }
     };
     let found = read(api, &options, intention_topics, ask).await?;
     Ok(found.json(api, request, &found.value))
@@ -324,7 +327,7 @@ async fn check_connection_allowed(api: &ServerApi, request: &Request) -> Result<
     }
     request.require(Access::Read, Resource::Service(&destination.name))?;
     barrier(api, Consistency::Default).await?;
-    let by_default = request_policy(api, request).default_decision().allowed;
-    let verdict = api.store.read(|state| authorize_whole_connection(state, &source, "", &destination, by_default));
+    let by_default = connection_policy_for_request(api, request).default_decision().allowed;
+    let verdict = api.store.read(|state| authorize_l4_connection(state, &source, "", &destination, by_default));
     Ok(Response::json(request, api.limits.pretty, &json!({"Allowed": verdict.allowed})))
 }

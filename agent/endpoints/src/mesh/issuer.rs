@@ -16,12 +16,12 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::{Method, StatusCode};
 use serde_json::json;
 
-use super::authority::read_ca;
-use super::exported::index_of;
+use super::ca::read_ca;
+use super::exported_services::response_index;
 use super::require;
-use crate::identify::resolve_authorizer;
-use crate::own_api::request;
+use crate::in_process_api::build_request;
 use crate::read::ReadOptions;
+use crate::token_resolution::resolve_authorizer;
 use crate::{Api, ServerApi};
 
 /// Runs a blocking query for the leaf certificate of a service. The caller must check `service:write` before and after
@@ -35,46 +35,49 @@ pub(super) async fn query_leaf_certificate(
     wait: Duration,
 ) -> Result<Arc<Leaf>, ApiError> {
     match api {
-        Api::Server(api) if api.consensus.leader_during_disk_fault().is_none() => {
-            cache.get(&api.env, &LocalIssuer { api, token }, service, after, wait).await
+        Api::Server(api) if api.consensus.leader_if_local_disk_is_faulty().is_none() => {
+            cache.get(&api.env, &LocalLeafIssuer { api, token }, service, after, wait).await
         }
-        Api::Server(_) | Api::Client(_) => cache.get(&api.env, &RpcIssuer { api, token }, service, after, wait).await,
+        Api::Server(_) | Api::Client(_) => {
+            cache.get(&api.env, &RemoteLeafIssuer { api, token }, service, after, wait).await
+        }
     }
 }
 
-struct LocalIssuer<'a> {
+struct LocalLeafIssuer<'a> {
     api: &'a ServerApi,
     token: &'a str,
 }
 
-impl LocalIssuer<'_> {
-    /// Counts a request against `limits.request_limits`, in the same way as a request from a client agent.
-    fn charge_request_limit(&self, budget: RateLimitKind) -> Result<(), ApiError> {
+impl LocalLeafIssuer<'_> {
+    /// Counts a request against `limits.request_limits`. `budget` selects which of those rate limits applies. This
+    /// gives the server's own requests the same limits as requests from client agents.
+    fn apply_rate_limit(&self, budget: RateLimitKind) -> Result<(), ApiError> {
         Ok(self.api.limits.rates.admit(budget, self.api.env.now(), &self.api.metrics)?)
     }
 }
 
-impl LeafIssuer for LocalIssuer<'_> {
+impl LeafIssuer for LocalLeafIssuer<'_> {
     async fn roots_index(&self, after: Index, wait: Duration) -> Result<Index, ApiError> {
-        self.charge_request_limit(RateLimitKind::Read)?;
+        self.apply_rate_limit(RateLimitKind::Read)?;
         Ok(read_ca(self.api, &ReadOptions::blocking(after, wait)).await?.index)
     }
 
     async fn sign(&self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, ApiError> {
-        self.charge_request_limit(RateLimitKind::Write)?;
+        self.apply_rate_limit(RateLimitKind::Write)?;
         require(&resolve_authorizer(self.api, self.token).await?, Access::Write, Resource::Service(service))?;
         Ok(self.api.mesh_ca().sign(service, public_key).await?)
     }
 }
 
-struct RpcIssuer<'a> {
+struct RemoteLeafIssuer<'a> {
     api: &'a Api,
     token: &'a str,
 }
 
-impl RpcIssuer<'_> {
+impl RemoteLeafIssuer<'_> {
     async fn send(&self, method: Method, target: &str, token: &str, body: String) -> Result<Response, ApiError> {
-        let request = request(method, target, token, body.into())?;
+        let request = build_request(method, target, token, body.into())?;
         // Box the forwarding futures, so that a blocked leaf certificate query does not reserve memory for them when it
         // is not forwarding.
         let response = match self.api {
@@ -91,12 +94,12 @@ impl RpcIssuer<'_> {
     }
 }
 
-impl LeafIssuer for RpcIssuer<'_> {
+impl LeafIssuer for RemoteLeafIssuer<'_> {
     async fn roots_index(&self, after: Index, wait: Duration) -> Result<Index, ApiError> {
         let target = Call::get("/v1/connect/ca/roots").blocking(after, wait).target();
         // Send no token, because the returned index would vary by token, whereas the leaf certificate cache is shared
         // by all tokens.
-        Ok(index_of(&self.send(Method::GET, &target, "", String::new()).await?).max(1))
+        Ok(response_index(&self.send(Method::GET, &target, "", String::new()).await?).max(1))
     }
 
     async fn sign(&self, service: &str, public_key: &[u8]) -> Result<SignedLeaf, ApiError> {

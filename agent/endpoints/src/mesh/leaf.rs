@@ -16,7 +16,7 @@ use hyper::header::HeaderValue;
 use serde_json::{Value, json};
 
 use super::issuer;
-use super::settings::request_policy;
+use super::settings::connection_policy_for_request;
 use crate::read::{Consistency, barrier, parse_wait};
 use crate::routes::{Route, ServingLocation, route};
 use crate::view::format_consul_time;
@@ -24,12 +24,12 @@ use crate::{Api, ServerApi};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/v1/agent/connect/ca/leaf/" => show),
-    route!(POST "/v1/agent/connect/authorize" => authorize).with_serving_location(ServingLocation::Here),
+    route!(POST "/v1/agent/connect/authorize" => authorize_connection).with_serving_location(ServingLocation::Here),
     route!(POST "/v1/internal/connect/sign" => sign).with_serving_location(ServingLocation::Ours),
 ];
 
 async fn show(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let service = request.path_after_pattern();
+    let service = request.path_after_route();
     if service.is_empty() {
         return Err(ApiError::internal("URI must be either service or agent"));
     }
@@ -62,7 +62,7 @@ async fn sign(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 }
 
 /// Decides whether a service accepts a connection from the owner of a certificate.
-async fn authorize(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn authorize_connection(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let bad = |why: &str| ApiError::bad_request(format!("Bad request: {why}"));
     let body: Value =
         parse_first_json_value(&request.body).map_err(|why| bad(&format!("Request decode failed: {why}")))?;
@@ -75,7 +75,7 @@ async fn authorize(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     request.require(Access::Write, Resource::Service(target))?;
     barrier(api, Consistency::Default).await?;
     let connection = Connection { target, client: &client, peer: string_field_or_empty(&body, "Peer") };
-    let decision = api.store.read(|state| request_policy(api, request).authorize(state, connection));
+    let decision = api.store.read(|state| connection_policy_for_request(api, request).authorize(state, connection));
     let view = json!({"Authorized": decision.allowed, "Reason": decision.reason});
     Ok(Response::json(request, api.limits.pretty, &view))
 }

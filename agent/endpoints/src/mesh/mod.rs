@@ -1,9 +1,9 @@
 //! Service mesh endpoints: config entries, intentions, discovery chains, certificates and peering.
 
-mod authority;
+mod ca;
 mod chain;
 mod config_entry;
-pub(super) mod exported;
+pub(super) mod exported_services;
 mod gateway;
 mod inbound;
 mod intention;
@@ -17,7 +17,7 @@ mod source;
 
 use std::sync::Arc;
 
-use agent_cluster::mesh::config_entry::{bootstrap, log_stored_entry_warnings};
+use agent_cluster::mesh::config_entry::{create_bootstrap_entries, warn_about_unsupported_fields};
 use agent_core::mesh::{Entry, Kind, permission};
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request};
@@ -25,16 +25,16 @@ use agent_http::message::{ApiError, Request};
 use super::ServerApi;
 use super::routes::Route;
 
-pub use source::AgentSource;
+pub use source::AgentProxySource;
 
 pub(super) const ROUTES: &[&[Route]] = &[
     config_entry::ROUTES,
-    exported::ROUTES,
+    exported_services::ROUTES,
     intention::ROUTES,
     inbound::ROUTES,
     chain::ROUTES,
     gateway::ROUTES,
-    authority::ROUTES,
+    ca::ROUTES,
     leaf::ROUTES,
     peering::ROUTES,
     replication::ROUTES,
@@ -43,12 +43,17 @@ pub(super) const ROUTES: &[&[Route]] = &[
 /// Runs a server's background work for the mesh, for as long as it is polled.
 pub async fn run(api: Arc<ServerApi>, bootstrap_entries: Vec<serde_json::Value>) {
     let server = api.server();
-    // A secondary datacenter without token replication creates the bootstrap entries itself, because it may have no
-    // access to the primary's entries.
+    // A datacenter that replicates config entries gets them from the primary, so it skips `bootstrap_entries`. The
+    // exception is a secondary datacenter that has ACLs but no token replication. It may be unable to read the
+    // primary's entries, so it still writes its own.
     let is_replica = api.replication.config_entry_source_datacenter().is_some()
-        && api.access.settings.token_resolution_datacenter().is_none();
+        && api.access.settings.token_lookup_datacenter().is_none();
     let entries = if is_replica { Vec::new() } else { bootstrap_entries };
-    tokio::join!(bootstrap(server, &entries), log_stored_entry_warnings(server), api.mesh_ca().maintain());
+    tokio::join!(
+        create_bootstrap_entries(server, &entries),
+        warn_about_unsupported_fields(server),
+        api.mesh_ca().maintain()
+    );
 }
 
 /// Whether a token may read a config entry.
@@ -57,7 +62,7 @@ fn may_read(token: &Authorizer, kind: Kind, name: &str) -> bool {
 }
 
 /// Fails unless the request's token may write or delete a config entry.
-fn require_write(api: &ServerApi, request: &Request, entry: &Entry) -> Result<(), ApiError> {
+fn require_entry_write_access(api: &ServerApi, request: &Request, entry: &Entry) -> Result<(), ApiError> {
     let allows: &permission::PermissionCheck<'_> = &|access, resource| request.authorizer.allows(access, resource);
     if api.store.read(|state| permission::may_write(allows, state, entry)) {
         Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 use agent_cluster::peering;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
 use agent_core::peering::{
-    ClusterLocation, DisconnectReason, PROTOCOL, StoredPeering, Token, check_name, delete_peering_op,
+    ClusterLocation, DisconnectReason, PEERING_PROTOCOL, StoredPeering, Token, check_peer_name, delete_peering_op,
 };
 use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
@@ -26,16 +26,16 @@ use crate::routes::{Route, ServingLocation, route};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(POST "/v1/peering/token" => generate_peering_token)
-        .needs(Access::Write, Resource::Peering)
+        .with_permission(Access::Write, Resource::Peering)
         .with_serving_location(ServingLocation::Ours),
     route!(POST "/v1/peering/establish" => establish)
-        .needs(Access::Write, Resource::Peering)
+        .with_permission(Access::Write, Resource::Peering)
         .with_serving_location(ServingLocation::Ours),
-    route!(GET "/v1/peering/" => show).needs(Access::Read, Resource::Peering),
+    route!(GET "/v1/peering/" => show).with_permission(Access::Read, Resource::Peering),
     route!(DELETE "/v1/peering/" => remove)
-        .needs(Access::Write, Resource::Peering)
+        .with_permission(Access::Write, Resource::Peering)
         .with_serving_location(ServingLocation::Ours),
-    route!(GET "/v1/peerings" => list).needs(Access::Read, Resource::Peering),
+    route!(GET "/v1/peerings" => list).with_permission(Access::Read, Resource::Peering),
     route!(GET "/v1/internal/connect/peer" => peer_by_trust_domain)
         .allow_without_token()
         .with_serving_location(ServingLocation::Ours),
@@ -64,7 +64,7 @@ fn decode_peer_request(request: &Request) -> Result<(Value, String), ApiError> {
     if name.is_empty() {
         return Err(peering_error("PeerName is required in the payload: choose a local name for the other cluster"));
     }
-    check_name(&name).map_err(peering_error)?;
+    check_peer_name(&name).map_err(peering_error)?;
     Ok((body, name))
 }
 
@@ -75,7 +75,7 @@ fn decode_meta(body: &Value) -> Result<Option<BTreeMap<String, String>>, ApiErro
 }
 
 /// Creates the mesh CA before the peering handshake, which sends the CA's trust domain to the peer.
-async fn create_mesh_ca(api: &ServerApi) {
+async fn ensure_mesh_ca(api: &ServerApi) {
     // Ignore a failure, because peering also works without a mesh.
     let _ = api.mesh_ca().get_or_create().await;
 }
@@ -93,9 +93,9 @@ async fn generate_peering_token(api: &ServerApi, request: &Request) -> Result<Re
         .unwrap_or_default();
     let meta = decode_meta(&body)?;
     let authority = server_ca(api).await?;
-    create_mesh_ca(api).await;
+    ensure_mesh_ca(api).await;
     let (peer_id, secret) = peering::create_secret(api.server(), &name, meta).await?;
-    api.wan.request_port_opening();
+    api.wan.ask_to_open_port();
     let servers = wan_endpoints(api);
     let own = servers.iter().map(|server| join_host_port(&server.address.to_string(), server.gossip_port)).collect();
     let token = Token {
@@ -105,7 +105,7 @@ async fn generate_peering_token(api: &ServerApi, request: &Request) -> Result<Re
         peer_id,
         establishment_secret: secret,
         remote: ClusterLocation { datacenter: api.identity.datacenter.clone() },
-        protocol: PROTOCOL.to_owned(),
+        protocol: PEERING_PROTOCOL.to_owned(),
     };
     Ok(Response::json(request, api.limits.pretty, &json!({"PeeringToken": token.to_base64()})))
 }
@@ -121,7 +121,7 @@ async fn establish(api: &ServerApi, request: &Request) -> Result<Response, ApiEr
     }
     let token = Token::parse(token).map_err(peering_error)?;
     let meta = decode_meta(&body)?;
-    create_mesh_ca(api).await;
+    ensure_mesh_ca(api).await;
     peering::establish(api.server(), &api.wan, &name, token, meta).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({})))
 }
@@ -172,18 +172,18 @@ async fn imported_services(api: &ServerApi, name: &str) -> Vec<String> {
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     check_namespace(request)?;
-    let name = request.path_after_pattern();
+    let name = request.path_after_route();
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::documents(Collection::Authority)];
     let ask = |state: &State| QueryResult {
-        index: state.documents_change_index(Collection::Authority).max(1),
+        index: state.last_document_change_index(Collection::Authority).max(1),
         value: state.peer(name),
     };
     let found = read(api, &options, topics, ask).await?;
     match &found.value {
         Some(peer) => Ok(found.json(api, request, &peering_view(api, peer, &imported_services(api, &peer.name).await))),
         None => {
-            Ok(found.with_headers(Response::text(StatusCode::NOT_FOUND, format!("Peering not found for {name:?}"))))
+            Ok(found.add_read_headers(Response::text(StatusCode::NOT_FOUND, format!("Peering not found for {name:?}"))))
         }
     }
 }
@@ -193,7 +193,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::documents(Collection::Authority)];
     let ask = |state: &State| QueryResult {
-        index: state.documents_change_index(Collection::Authority).max(1),
+        index: state.last_document_change_index(Collection::Authority).max(1),
         value: state.peers(),
     };
     let found = read(api, &options, topics, ask).await?;
@@ -213,6 +213,6 @@ async fn peer_by_trust_domain(api: &ServerApi, request: &Request) -> Result<Resp
 }
 
 async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    api.server().write_documents(vec![delete_peering_op(&request.path_after_pattern().to_lowercase())]).await?;
+    api.server().write_documents(vec![delete_peering_op(&request.path_after_route().to_lowercase())]).await?;
     Ok(Response::empty(StatusCode::OK))
 }

@@ -11,13 +11,13 @@ use agent_core::peering::PEERING_DISABLED_MESSAGE;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Authorizer, PERMISSION_DENIED_MESSAGE, Resource};
-use agent_runtime::dial::connect_unless_local_port_closed;
+use agent_runtime::dial::connect_unless_forbidden;
 use agent_runtime::env::Stream;
 
 use super::source::queries::{instance_endpoint, read_instances};
 use crate::ServerApi;
-use crate::identify::resolve_authorizer;
 use crate::read::{Consistency, ReadOptions, barrier};
+use crate::token_resolution::resolve_authorizer;
 
 /// How long a proxy may take to accept a connection.
 const PROXY_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,8 +32,8 @@ pub async fn open_inbound_tunnel(
     to: &ProxyAddress<'_>,
 ) -> Result<Box<dyn Stream>, String> {
     authorize(&api, peer.as_deref(), to).await.map_err(|error| error.to_string())?;
-    let is_closed = api.local.view().is_port_closed_to_gateways(&to.service, to.port);
-    connect_unless_local_port_closed(&api.env, (&to.host, to.port), is_closed, PROXY_CONNECT_TIMEOUT).await
+    let is_closed = api.local.view().is_forbidden_gateway_target(&to.service, to.port);
+    connect_unless_forbidden(&api.env, (&to.host, to.port), is_closed, PROXY_CONNECT_TIMEOUT).await
 }
 
 /// Authorizes a tunnel to an address. Only the addresses of registered mesh instances are allowed: otherwise a tunnel
@@ -75,7 +75,7 @@ pub async fn open_outbound_tunnel(
 ) -> Result<Box<dyn Stream>, String> {
     let mut proxy = proxy.clone();
     if matches!(to, RemoteTarget::Peer(_)) {
-        let rights = match api.permissions_at_leader(&proxy.token).await {
+        let rights = match api.fetch_permissions_from_leader(&proxy.token).await {
             Some(found) => found,
             None => api.access.resolve(&api.store, &proxy.token).await,
         };

@@ -1,6 +1,6 @@
 //! Replication of config entries and intentions from the primary datacenter.
 
-use agent_cluster::acl::TokenUse;
+use agent_cluster::acl::TokenPurpose;
 use agent_core::mesh::intention::Intention;
 use agent_core::mesh::namespaced::NamespacedName;
 use agent_core::mesh::{Entry, Kind};
@@ -15,8 +15,8 @@ use crate::ServerApi;
 use crate::acl::changes_since;
 use crate::routes::{Route, route};
 
-pub(super) const ROUTES: &[Route] =
-    &[route!(GET "/v1/internal/config/records" => list_config_entry_changes).needs(Access::Read, Resource::Operator)];
+pub(super) const ROUTES: &[Route] = &[route!(GET "/v1/internal/config/records" => list_config_entry_changes)
+    .with_permission(Access::Read, Resource::Operator)];
 
 /// Returns the changes since an index, for other datacenters. The result is never filtered, because a partial replica
 /// could lack deny rules.
@@ -34,8 +34,9 @@ async fn list_config_entry_changes(api: &ServerApi, request: &Request) -> Result
     }
 }
 
-/// Returns the primary datacenter if a write must be forwarded there. Locally created entries stay local.
-pub fn forwarding_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
+/// Returns the primary datacenter if a write to a config entry must be forwarded there. A write to an existing entry
+/// that was created in this datacenter is not forwarded.
+pub fn datacenter_to_forward_to(api: &ServerApi, request: &Request) -> Option<String> {
     let primary = api.replication.config_entry_source_datacenter().filter(|_| !request.is_remote_origin)?;
     let changed = affected_entry(api, request);
     // An inline certificate is written locally, because it holds a private key, and such keys are not replicated.
@@ -50,12 +51,16 @@ pub fn forwarding_datacenter(api: &ServerApi, request: &Request) -> Option<Strin
     is_primarys.then(|| primary.to_owned())
 }
 
-/// Whether a new entry is created in the primary datacenter. Without token replication, the entry is created there only
-/// if the primary knows the request's token and this datacenter has a replication token to replicate the entry back.
+/// Whether a new config entry is created in the primary datacenter, instead of in this one.
+///
+/// This is normally true. If ACLs are enabled without token replication, it is true only if both of these hold:
+///
+/// - The request's `token` is resolved by the primary.
+/// - This agent's `replication` token is set. This datacenter needs that token to read the entry back from the primary.
 fn should_create_entry_in_primary(api: &ServerApi, token: &str) -> bool {
     let access = &api.access;
-    access.settings.token_resolution_datacenter().is_none()
-        || access.token_without_default_fallback(TokenUse::Replication).is_some()
+    access.settings.token_lookup_datacenter().is_none()
+        || access.token_without_default_fallback(TokenPurpose::Replication).is_some()
             && access.is_resolved_by_primary(&api.store, token)
 }
 
@@ -63,9 +68,9 @@ fn should_create_entry_in_primary(api: &ServerApi, token: &str) -> bool {
 fn affected_entry(api: &ServerApi, request: &Request) -> Option<(Kind, String)> {
     let body = || parse_first_json_value(&request.body).unwrap_or_default();
     let Some(intention) = request.path.strip_prefix("/v1/connect/intentions") else {
-        return match request.path_after_pattern().split_once('/') {
+        return match request.path_after_route().split_once('/') {
             Some((wanted, name)) => Some((wanted.parse().ok()?, name.to_owned())),
-            None => Entry::read(&body()).ok().map(|entry| (entry.kind, entry.name)),
+            None => Entry::decode(&body()).ok().map(|entry| (entry.kind, entry.name)),
         };
     };
     let destination = match intention.trim_start_matches('/') {

@@ -1,6 +1,6 @@
 //! Applies `default_intention_policy` and `peering.enabled` to requests.
 
-use agent_core::acl::Default as DefaultPolicy;
+use agent_core::acl::DefaultPolicy;
 use agent_core::mesh::authorization::ConnectionPolicy;
 use agent_core::peering::PEERING_DISABLED_MESSAGE;
 use agent_http::message::{ApiError, Request};
@@ -48,9 +48,11 @@ pub(super) fn connection_policy(api: &AgentApi) -> ConnectionPolicy {
     }
 }
 
-/// Returns the settings of [`connection_policy`]. The default intention policy becomes `deny` if the client agent that
-/// forwarded the request asked for that.
-pub(super) fn request_policy(api: &AgentApi, request: &Request) -> ConnectionPolicy {
+/// Returns the [`connection_policy`] for `request`.
+///
+/// The default intention policy becomes `deny` if the request has `DEFAULT_DENY_PARAMETER`. A client agent adds that
+/// parameter if its own default is `deny`.
+pub(super) fn connection_policy_for_request(api: &AgentApi, request: &Request) -> ConnectionPolicy {
     let mut policy = connection_policy(api);
     if request.has_parameter(DEFAULT_DENY_PARAMETER) {
         policy.intention_default = Some(DefaultPolicy::Deny);

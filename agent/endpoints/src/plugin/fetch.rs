@@ -19,10 +19,10 @@ use bytes::Bytes;
 
 use super::files::PluginDiskCache;
 use crate::Api;
-use crate::own_api::OwnApi;
+use crate::in_process_api::InProcessApi;
 use crate::plugin::view::PluginView;
 
-fn permission_remedy(error: &Error) -> &'static str {
+fn permission_denied_hint(error: &Error) -> &'static str {
     match error.status() {
         Some(403) => "; the agent token needs read permission on key_prefix \"lictor/plugins/\"",
         _ => "",
@@ -33,7 +33,7 @@ fn permission_remedy(error: &Error) -> &'static str {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
     /// No server responded correctly. A retry may succeed.
-    #[error("could not get the plugin from the servers: {0}{remedy}", remedy = permission_remedy(.0))]
+    #[error("could not get the plugin from the servers: {0}{remedy}", remedy = permission_denied_hint(.0))]
     Unavailable(#[from] Error),
     /// The servers have no such file.
     #[error("the servers have no plugin file {0}: run `lictor plugin push` again")]
@@ -46,9 +46,9 @@ pub enum FetchError {
 /// The record of a published plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublishedPlugin {
-    /// The value of the key `lictor/plugins/<name>`, for display.
-    pub wanted_text: String,
-    /// The version to run; `None` if the key matches no stored version.
+    /// The value of the KV key `lictor/plugins/<name>`, which selects the version to run. Used for display.
+    pub version_key_value: String,
+    /// The version to run; `None` if `version_key_value` matches no stored version.
     pub wanted: Option<PluginVersion>,
     /// All stored versions, newest first.
     pub versions: Vec<PluginVersion>,
@@ -61,17 +61,20 @@ impl PublishedPlugin {
     ///
     /// # Errors
     /// The body is not a plugin record.
-    pub fn read(body: Bytes) -> Result<PublishedPlugin, String> {
+    pub fn decode(body: Bytes) -> Result<PublishedPlugin, String> {
         let view: PluginView = serde_json::from_slice(&body).map_err(|error| error.to_string())?;
         let versions =
             view.versions.iter().map(|version| version.to_plugin_version()).collect::<Result<Vec<_>, _>>()?;
         let digest = Digest::parse(&view.digest).ok();
         let wanted = digest.and_then(|digest| versions.iter().find(|version| version.digest == digest).cloned());
-        Ok(PublishedPlugin { wanted_text: view.digest.clone(), wanted, versions, body })
+        Ok(PublishedPlugin { version_key_value: view.digest.clone(), wanted, versions, body })
     }
 
-    /// Finds the release of `component`. `self` must be the record of a plugin's releases.
-    pub fn release_of(&self, component: &Digest) -> Option<&PluginVersion> {
+    /// Finds the release file for the WebAssembly component with the digest `component`. A release file holds the
+    /// component's precompiled variants.
+    ///
+    /// Call this on the record named `<plugin>--release`, not on the plugin's own record.
+    pub fn find_release(&self, component: &Digest) -> Option<&PluginVersion> {
         let component = component.hex();
         self.versions.iter().find(|release| release.version == component)
     }
@@ -83,20 +86,20 @@ impl PublishedPlugin {
 }
 
 /// Downloads plugins from the servers. All plugins of an agent share one fetcher.
-pub struct Fetcher {
+pub struct PluginFetcher {
     client: Client,
     env: Env,
     files: Option<PluginDiskCache>,
     trusted: Vec<PublicKey>,
 }
 
-impl Fetcher {
+impl PluginFetcher {
     /// Creates a fetcher that queries `api` and caches files under `data_dir`, if set. Unless `trusted` is empty, files
     /// must be signed by one of its keys.
-    pub fn new(api: Arc<Api>, data_dir: Option<&Path>, trusted: Vec<PublicKey>) -> Fetcher {
-        Fetcher {
+    pub fn new(api: Arc<Api>, data_dir: Option<&Path>, trusted: Vec<PublicKey>) -> PluginFetcher {
+        PluginFetcher {
             env: api.env.clone(),
-            client: OwnApi::new(api).agent_client(),
+            client: InProcessApi::new(api).agent_client(),
             files: data_dir.map(PluginDiskCache::new),
             trusted,
         }
@@ -112,11 +115,11 @@ impl Fetcher {
         plugin_record_request(&self.client, name)
     }
 
-    /// Waits for the next response to a query from [`Fetcher::published_plugin_request`], and caches it on disk.
+    /// Waits for the next response to a query from [`PluginFetcher::published_plugin_request`], and caches it on disk.
     ///
     /// # Errors
     /// Returns [`FetchError::Unavailable`] if the query fails.
-    pub async fn next_published_plugin(
+    pub async fn wait_for_published_plugin(
         &self,
         name: &str,
         query: &mut BlockingQuery<Option<PublishedPlugin>>,
@@ -139,8 +142,8 @@ impl Fetcher {
 
     /// Returns a plugin's last known record from the disk cache.
     pub async fn cached_plugin_record(&self, name: &str) -> Option<PublishedPlugin> {
-        let bytes = self.files.as_ref()?.record(name).await?;
-        PublishedPlugin::read(bytes.into()).ok()
+        let bytes = self.files.as_ref()?.read_record(name).await?;
+        PublishedPlugin::decode(bytes.into()).ok()
     }
 
     /// Returns a version's complete file, from the disk cache or else from the servers.
@@ -150,22 +153,24 @@ impl Fetcher {
     /// the disk cache or the servers are consulted.
     pub async fn fetch(&self, version: &PluginVersion) -> Result<Bytes, FetchError> {
         let digest = version.digest;
-        signature::check(&digest, version.signature.as_ref(), &self.trusted)
+        signature::check_file_signature(&digest, version.signature.as_ref(), &self.trusted)
             .map_err(|distrust| FetchError::Distrusted(digest, distrust))?;
-        self.cached_or_download(digest, digest, 0..version.size).await
+        self.read_or_download_content(digest, digest, 0..version.size).await
     }
 
     /// Returns the file with this digest, if the disk cache has it.
     pub async fn cached_file(&self, digest: Digest) -> Option<Bytes> {
-        self.files.as_ref()?.file(digest, self.env.clock.wall_ms()).await
+        self.files.as_ref()?.read_file(digest, self.env.clock.wall_ms()).await
     }
 
-    /// Returns the content with this digest, from the disk cache or else from `range` of the stored `file`. The caller
-    /// verifies the signature.
+    /// Returns the content with this `digest`, from the disk cache if possible. The caller verifies the signature.
+    ///
+    /// The content may be only a part of a file on the servers. `file` identifies that file, and `range` is the part to
+    /// download.
     ///
     /// # Errors
     /// The download failed, or the downloaded content does not match `digest`.
-    pub async fn cached_or_download(
+    pub async fn read_or_download_content(
         &self,
         digest: Digest,
         file: Digest,
@@ -195,18 +200,19 @@ impl Fetcher {
     ///
     /// # Errors
     /// The download failed.
-    pub async fn download_prefix(&self, file: &PluginVersion, bytes_max: u64) -> Result<Bytes, FetchError> {
+    pub async fn download_first_bytes(&self, file: &PluginVersion, bytes_max: u64) -> Result<Bytes, FetchError> {
         download(&self.client, file.digest, 0..file.size.min(bytes_max)).await
     }
 }
 
-/// Reads a plugin's record. The result is `None` if the plugin is not published.
+/// Builds the request for a plugin's record, which lists its stored versions. The result is `None` if the plugin is not
+/// published.
 pub fn plugin_record_request(client: &Client, name: &str) -> Request<Option<PublishedPlugin>> {
     client.request(Call::get(format!("/v1/plugin/name/{name}")), |raw| match raw.status {
         // Only a 404 with an index means that the plugin is not published. Without an index, the endpoint itself does
         // not exist.
         404 if raw.number("x-consul-index").is_some() => Ok(None),
-        _ => PublishedPlugin::read(raw.ok()?.body).map(Some).map_err(Error::Decode),
+        _ => PublishedPlugin::decode(raw.ok()?.body).map(Some).map_err(Error::Decode),
     })
 }
 

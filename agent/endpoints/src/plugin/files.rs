@@ -21,7 +21,7 @@ use bytes::Bytes;
 /// The maximum number of cached files.
 const CACHED_FILES_MAX: usize = 32;
 
-/// The cache directory. Cheap to clone.
+/// A disk cache of plugin files and records. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct PluginDiskCache {
     folder: PathBuf,
@@ -34,7 +34,7 @@ impl PluginDiskCache {
     }
 
     /// Returns the cached file if it matches its digest. A damaged file is removed.
-    pub async fn file(&self, digest: Digest, now_ms: UnixMs) -> Option<Bytes> {
+    pub async fn read_file(&self, digest: Digest, now_ms: UnixMs) -> Option<Bytes> {
         let path = self.path(&digest);
         let read = move || {
             let bytes = read(&path, FILE_BYTES_MAX).ok()?;
@@ -61,7 +61,7 @@ impl PluginDiskCache {
         run_blocking(move || {
             write(&path, &bytes)?;
             touch(&path, now_ms)?;
-            prune(path.parent().expect("a cached plugin file has a parent directory"), &path)
+            evict_least_recently_used(path.parent().expect("a cached plugin file has a parent directory"), &path)
         })
         .await
     }
@@ -74,12 +74,12 @@ impl PluginDiskCache {
 
     /// Reads the cached record of a plugin without changing the cache. Performs blocking I/O.
     pub fn peek_cached_record(&self, name: &str) -> Option<Vec<u8>> {
-        mirrored::inspect(&self.record_path(name)).ok().map(|(_, content)| content)
+        mirrored::inspect(&self.plugin_record_path(name)).ok().map(|(_, content)| content)
     }
 
     /// The cached record of a plugin.
-    pub async fn record(&self, name: &str) -> Option<Vec<u8>> {
-        let path = self.record_path(name);
+    pub async fn read_record(&self, name: &str) -> Option<Vec<u8>> {
+        let path = self.plugin_record_path(name);
         spawn_blocking(move || mirrored::read(&path).ok()).await.ok().flatten()
     }
 
@@ -88,7 +88,7 @@ impl PluginDiskCache {
     /// # Errors
     /// An I/O error, with the file name.
     pub(crate) async fn store_record(&self, name: &str, bytes: Bytes) -> io::Result<()> {
-        let path = self.record_path(name);
+        let path = self.plugin_record_path(name);
         let known = move || match mirrored::read(&path) {
             Ok(known) if known == bytes => Ok(()),
             Ok(_) | Err(_) => mirrored::write(&path, &bytes).map_err(|error| add_file_name_to_error(&path, &error)),
@@ -101,7 +101,7 @@ impl PluginDiskCache {
     /// # Errors
     /// An I/O error.
     pub(crate) async fn remove_record(&self, name: &str) -> io::Result<()> {
-        let path = self.record_path(name);
+        let path = self.plugin_record_path(name);
         run_blocking(move || mirrored::remove(&path)).await
     }
 
@@ -111,7 +111,7 @@ impl PluginDiskCache {
 
     /// Returns the path of a plugin's record. Plugin names contain only `a-z`, `0-9` and `-`, so they are safe in a
     /// path.
-    fn record_path(&self, name: &str) -> PathBuf {
+    fn plugin_record_path(&self, name: &str) -> PathBuf {
         self.folder.join("names").join(format!("{name}.json"))
     }
 }
@@ -146,9 +146,9 @@ fn touch(path: &Path, now_ms: UnixMs) -> io::Result<()> {
     File::open(path)?.set_modified(SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms))
 }
 
-/// Removes the least recently used files, including leftovers of interrupted writes. The file `newest` is always kept,
-/// because its modification time looks old if the clock is not set yet.
-fn prune(folder: &Path, newest: &Path) -> io::Result<()> {
+/// Removes the least recently used files, including leftovers of interrupted writes. `newest` is the file that was just
+/// written. It is always kept, even if its modification time looks old because the clock is not set yet.
+fn evict_least_recently_used(folder: &Path, newest: &Path) -> io::Result<()> {
     let mut copies = Vec::new();
     for entry in fs::read_dir(folder)?.flatten() {
         copies.push((entry.path() == newest, entry.metadata()?.modified()?, entry.path()));
@@ -173,13 +173,13 @@ mod tests {
         let files = PluginDiskCache::new(folder.path());
         let digest = Digest::of(b"plugin");
         files.store_file(digest, Bytes::from_static(b"plugin"), 1_000).await.unwrap();
-        assert_eq!(files.file(digest, 2_000).await.as_deref(), Some(&b"plugin"[..]));
+        assert_eq!(files.read_file(digest, 2_000).await.as_deref(), Some(&b"plugin"[..]));
         let path = files.path(&digest);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
 
         fs::write(&path, b"plugim").unwrap();
 
-        assert_eq!(files.file(digest, 2_000).await, None);
+        assert_eq!(files.read_file(digest, 2_000).await, None);
         assert!(!path.exists());
     }
 
@@ -193,7 +193,7 @@ mod tests {
         }
         let mut there = Vec::new();
         for number in 0..CACHED_FILES_MAX + 2 {
-            there.push(files.file(Digest::of(&bytes(number)), 9_000_000).await.is_some());
+            there.push(files.read_file(Digest::of(&bytes(number)), 9_000_000).await.is_some());
         }
         assert_eq!(there.iter().position(|there| *there), Some(2));
         assert_eq!(there.iter().filter(|there| **there).count(), CACHED_FILES_MAX);
@@ -208,18 +208,18 @@ mod tests {
             let now_ms = if number == CACHED_FILES_MAX { 1_000 } else { 1_790_000_000_000 };
             files.store_file(Digest::of(&bytes(number)), bytes(number), now_ms).await.unwrap();
         }
-        assert!(files.file(Digest::of(&bytes(CACHED_FILES_MAX)), 2_000).await.is_some());
+        assert!(files.read_file(Digest::of(&bytes(CACHED_FILES_MAX)), 2_000).await.is_some());
     }
 
     #[tokio::test]
-    async fn a_plugin_record_stays_cached_until_it_is_removed() {
+    async fn a_plugin_record_can_be_cached_read_and_removed() {
         let folder = tempfile::tempdir().unwrap();
         let files = PluginDiskCache::new(folder.path());
         files.store_record("p", Bytes::from_static(b"{}")).await.unwrap();
-        assert_eq!(files.record("p").await.as_deref(), Some(&b"{}"[..]));
+        assert_eq!(files.read_record("p").await.as_deref(), Some(&b"{}"[..]));
         for _ in 0..2 {
             files.remove_record("p").await.unwrap();
         }
-        assert_eq!(files.record("p").await, None);
+        assert_eq!(files.read_record("p").await, None);
     }
 }

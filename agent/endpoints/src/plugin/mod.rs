@@ -27,7 +27,7 @@ use hyper::StatusCode;
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
 use super::routes::{Route, ServingLocation, route};
-use view::{PluginView, Publication, UploadProgressView};
+use view::{PluginView, PublishRequest, UploadProgressView};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/plugins" => list),
@@ -39,10 +39,11 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/plugin/nodes/" => nodes::list).with_serving_location(ServingLocation::Leader),
     route!(PUT "/v1/internal/plugin-report/" => nodes::receive_plugin_report)
         .with_serving_location(ServingLocation::Leader),
-    route!(GET "/v1/internal/plugin-report/" => nodes::watch).with_serving_location(ServingLocation::Leader),
+    route!(GET "/v1/internal/plugin-report/" => nodes::poll_stored_report)
+        .with_serving_location(ServingLocation::Leader),
 ];
 
-/// The header with the total file size, in bytes.
+/// The header of a chunk response that gives the size of the whole plugin file, in bytes.
 pub(crate) const SIZE_HEADER: &str = "x-lictor-file-size";
 
 async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -75,10 +76,10 @@ async fn publish(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     request.require(Access::Write, Resource::Key(&key))?;
     let bad = |reason: String| ApiError::bad_request(format!("Request decode failed: {reason}"));
     let body = parse_first_json_value(&request.body).map_err(bad)?;
-    let publication: Publication = serde_json::from_value(body).map_err(|error| bad(error.to_string()))?;
+    let publication: PublishRequest = serde_json::from_value(body).map_err(|error| bad(error.to_string()))?;
     let version = publication.into_plugin_version().map_err(bad)?;
     let trusted = &api.limits.plugin_trust;
-    signature::check(&version.digest, version.signature.as_ref(), trusted)
+    signature::check_file_signature(&version.digest, version.signature.as_ref(), trusted)
         .map_err(|distrust| ApiError::new(StatusCode::FORBIDDEN, signature_error_message(&distrust)))?;
     let cas = parse_uint_parameter(request, "cas")?;
     let reply = write(api, Command::PluginSet { name: name.to_owned(), version: Box::new(version), cas }).await?;
@@ -110,8 +111,8 @@ async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-/// Returns a chunk of a complete file, or the part of the chunk that `?start` and `?length` select. With `?have`,
-/// returns the progress of the upload.
+/// Returns the chunk at `?offset` of a fully uploaded plugin file. `?start` and `?length` select a part of that chunk.
+/// With `?have`, returns the progress of the upload instead.
 async fn get_chunk_or_upload_progress(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let digest = requested_digest(request)?;
     request.require(Access::Read, Resource::KeyPrefix(plugin::KEY_PREFIX))?;
@@ -129,13 +130,13 @@ async fn get_chunk_or_upload_progress(api: &ServerApi, request: &Request) -> Res
     }
     let (size, bytes) =
         found.ok_or_else(|| ApiError::not_found(format!("plugin file {digest} has no chunk at offset {offset}")))?;
-    let mut response = Response::text(StatusCode::OK, requested_chunk_range(request, &bytes)?);
+    let mut response = Response::text(StatusCode::OK, slice_requested_range(request, &bytes)?);
     response.set_header("content-type", "application/octet-stream");
     response.set_header(SIZE_HEADER, &size.to_string());
     Ok(response)
 }
 
-fn requested_chunk_range(request: &Request, chunk: &Bytes) -> Result<Bytes, ApiError> {
+fn slice_requested_range(request: &Request, chunk: &Bytes) -> Result<Bytes, ApiError> {
     let (size, start) = (chunk.len() as u64, parse_uint_parameter(request, "start")?.unwrap_or(0));
     let end = parse_uint_parameter(request, "length")?.map_or(size, |length| start.saturating_add(length));
     if start > end || end > size {
@@ -172,13 +173,13 @@ async fn write(api: &ServerApi, command: Command) -> Result<Reply, ApiError> {
 
 /// Returns the plugin's name, and the KV key that selects the version to run.
 fn plugin_name_and_key(request: &Request) -> Result<(&str, String), ApiError> {
-    let name = request.path_after_pattern();
+    let name = request.path_after_route();
     plugin::check_name(name).map_err(ApiError::bad_request)?;
     Ok((name, plugin::plugin_version_key(name)))
 }
 
 fn requested_digest(request: &Request) -> Result<Digest, ApiError> {
-    Digest::parse(request.path_after_pattern()).map_err(ApiError::bad_request)
+    Digest::parse(request.path_after_route()).map_err(ApiError::bad_request)
 }
 
 fn parse_uint_parameter(request: &Request, name: &str) -> Result<Option<u64>, ApiError> {

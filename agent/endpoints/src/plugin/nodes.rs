@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use agent_core::level::{self, LEVEL_TAG, Level};
-use agent_core::plugin::report::{Node, NodeState, PluginStatus, Report, Reports};
+use agent_core::plugin::report::{GossipMember, NodePluginState, PluginStatus, Report, Reports};
 use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
@@ -13,14 +13,14 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::view::{NodeView, NodesView};
+use super::view::{NodeView, PluginStatusByNode};
 use crate::ServerApi;
 use crate::read::{Consistency, ReadOptions, barrier};
 
 /// The maximum number of nodes in a response.
 const NODES_PER_RESPONSE_MAX: usize = 1000;
 
-/// The reports that this server received while it was the leader.
+/// The plugin status reports that this server received from agents while it was the leader.
 #[derive(Debug, Default)]
 pub struct PluginReports(Mutex<Reports>);
 
@@ -30,7 +30,7 @@ impl PluginReports {
     }
 }
 
-/// Lists the nodes that the token can read, with problems first.
+/// Lists a plugin's status on the nodes that the token can read. Nodes with problems come first.
 pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let (name, key) = super::plugin_name_and_key(request)?;
     request.require(Access::Read, Resource::Key(&key))?;
@@ -42,23 +42,23 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
             return response;
         }
     }
-    let (roster, now_ms) = (api.gossip.roster(), api.env.steady_ms());
-    let is_readable = |node: &Node<'_>| request.authorizer.allows(Access::Read, Resource::Node(node.name));
+    let (roster, now_ms) = (api.gossip.roster(), api.env.monotonic_unix_ms());
+    let is_readable = |node: &GossipMember<'_>| request.authorizer.allows(Access::Read, Resource::Node(node.name));
     let reports = api.plugin_reports.lock();
-    let nodes = roster.members.iter().filter_map(member_to_node).filter(is_readable);
-    let mut nodes: Vec<_> = nodes.map(|node| (reports.status(node, name, now_ms), node.name)).collect();
+    let nodes = roster.members.iter().filter_map(to_gossip_member).filter(is_readable);
+    let mut nodes: Vec<_> = nodes.map(|node| (reports.plugin_status(node, name, now_ms), node.name)).collect();
     nodes.sort_by_key(|((state, _), name)| (*state, *name));
     let mut counts = BTreeMap::new();
     nodes.iter().for_each(|((state, _), _)| *counts.entry(*state).or_default() += 1);
-    nodes.retain(|((state, _), _)| *state != NodeState::NotReported);
-    let view = |((state, status), node): ((NodeState, Option<&PluginStatus>), &str)| {
+    nodes.retain(|((state, _), _)| *state != NodePluginState::NotReported);
+    let view = |((state, status), node): ((NodePluginState, Option<&PluginStatus>), &str)| {
         let status = status.cloned().unwrap_or_default();
         let may_read_agent = request.authorizer.allows(Access::Read, Resource::Agent(node));
         NodeView { node: node.to_owned(), state, status: if may_read_agent { status } else { redact_status(status) } }
     };
     let nodes = nodes.into_iter().take(NODES_PER_RESPONSE_MAX).map(view).collect();
     drop(reports);
-    Ok(Response::json(request, api.limits.pretty, &NodesView { nodes, counts }))
+    Ok(Response::json(request, api.limits.pretty, &PluginStatusByNode { nodes, counts }))
 }
 
 /// Hides the `reason` and `error` fields of a status, because they may name checks and files. `/v1/agent/plugins`
@@ -71,18 +71,18 @@ fn redact_status(mut status: PluginStatus) -> PluginStatus {
 }
 
 /// Converts a gossip member to a node. Returns `None` for a member that has left.
-fn member_to_node(member: &Member) -> Option<Node<'_>> {
+fn to_gossip_member(member: &Member) -> Option<GossipMember<'_>> {
     let level: Option<Level> = member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse().ok());
-    (member.status != Status::Left).then(|| Node {
+    (member.status != Status::Left).then(|| GossipMember {
         name: &member.profile.name,
         is_alive: member.status != Status::Failed,
-        can_report: level > Some(level::MESH),
+        can_report: level > Some(level::MESH_LEVEL),
     })
 }
 
-/// Stores an agent's report, and returns the report's index.
+/// Stores an agent's plugin status report. The response's index is a hash of the report's content.
 pub(super) async fn receive_plugin_report(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let node = request.path_after_pattern();
+    let node = request.path_after_route();
     request.require(Access::Write, Resource::Node(node))?;
     let report: Report = serde_json::from_slice(&request.body)
         .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
@@ -95,29 +95,33 @@ pub(super) async fn receive_plugin_report(api: &ServerApi, request: &Request) ->
         return Err(ApiError::internal("No cluster leader"));
     }
     let mut reports = api.plugin_reports.lock();
-    let index = reports.store(node, report, api.env.steady_ms()).map_err(ApiError::bad_request)?;
-    reports.evict(members);
-    Ok(index_response(index))
+    let index = reports.store(node, report, api.env.monotonic_unix_ms()).map_err(ApiError::bad_request)?;
+    reports.evict_former_members(members);
+    Ok(response_with_index(index))
 }
 
-/// Returns the index of an agent's report. If that index equals `?index`, the request first blocks until the leadership
-/// changes or the wait time is over.
-pub(super) async fn watch(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let node = request.path_after_pattern();
+/// Lets an agent detect that the leader no longer has its report, so that it can send the report again.
+///
+/// The response's index is a hash of the stored report. It is zero if this server has no report or is not the leader.
+/// If `?index` matches the hash, the request blocks until the leader changes or the wait time is over.
+pub(super) async fn poll_stored_report(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let node = request.path_after_route();
     request.require(Access::Write, Resource::Node(node))?;
     let options = ReadOptions::parse(api, request)?;
     let leadership = api.consensus.leadership();
-    let index = || if api.consensus.leadership().is_self { api.plugin_reports.lock().index(node) } else { 0 };
+    let index =
+        || if api.consensus.leadership().is_self { api.plugin_reports.lock().report_query_index(node) } else { 0 };
     if options.index != 0 && options.index == index() {
-        api.plugin_reports.lock().query_started(node);
+        api.plugin_reports.lock().suspend_expiry(node);
         let _query = BlockingQueryGuard { api, node };
         // Ignore the result, because a timeout is the normal outcome.
         let _ = tokio::time::timeout(options.wait, api.consensus.wait_for_leadership_change(&leadership)).await;
     }
-    Ok(index_response(index()))
+    Ok(response_with_index(index()))
 }
 
-/// A guard that records the end of a blocking query when it is dropped, even if the agent disconnects.
+/// When dropped, records in `PluginReports` that a node's blocking query has ended. This also happens if the node
+/// disconnects.
 struct BlockingQueryGuard<'a> {
     api: &'a ServerApi,
     node: &'a str,
@@ -125,11 +129,11 @@ struct BlockingQueryGuard<'a> {
 
 impl Drop for BlockingQueryGuard<'_> {
     fn drop(&mut self) {
-        self.api.plugin_reports.lock().query_ended(self.node, self.api.env.steady_ms());
+        self.api.plugin_reports.lock().resume_expiry(self.node, self.api.env.monotonic_unix_ms());
     }
 }
 
-fn index_response(index: u64) -> Response {
+fn response_with_index(index: u64) -> Response {
     let mut response = Response::empty(StatusCode::OK);
     response.set_static_header(&names::INDEX, index.into());
     response

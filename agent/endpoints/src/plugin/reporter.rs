@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::{Call, Error};
-use agent_cluster::acl::TokenUse;
+use agent_cluster::acl::TokenPurpose;
 use agent_core::backoff::Backoff;
 use agent_core::plugin::report::Report;
 use agent_runtime::env::Env;
 use tokio::sync::Notify;
 
 use crate::Api;
-use crate::own_api::OwnApi;
+use crate::in_process_api::InProcessApi;
 
 /// The wait time of the blocking query that detects a new leader.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(600);
@@ -19,15 +19,16 @@ const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(600);
 /// The time limit for the leader to store a report.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The upper limit of the random delay before a report. The limit doubles with each failure.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// The upper limit of the random delay before a plugin status report. The limit starts at 1 s and doubles with each
+/// failure, up to 60 s.
+const REPORT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Sends `report()` at the start, whenever the report changes, and to each new leader. `changed` signals that the
 /// report may have changed. Runs until the future is dropped.
 pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify>) {
     let mut failures = 0;
     loop {
-        let (current, token) = (report(), api.access.token(TokenUse::Agent));
+        let (current, token) = (report(), api.access.token(TokenPurpose::Agent));
         let outdated = async {
             while report() == current {
                 changed.notified().await;
@@ -36,7 +37,7 @@ pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify
         let result = tokio::select! {
             biased;
             () = outdated => Ok(()),
-            result = send_report_and_wait_until_lost(&api, &token, &current, &mut failures) => result,
+            result = keep_report_at_leader(&api, &token, &current, &mut failures) => result,
         };
         if let Err(error) = result {
             if error.status() == Some(403) && api.access.has_newer_agent_token(&token).await {
@@ -57,18 +58,14 @@ pub async fn run(api: Arc<Api>, report: impl Fn() -> Report, changed: Arc<Notify
 /// Returns a random delay before a report. The delay batches rapid changes, and spreads the reports of many agents
 /// after an election or an outage.
 fn random_report_delay(env: &Env, failures: u32) -> Duration {
-    let limit_ms = BACKOFF.delay_after_doublings(failures).as_millis() as u64;
+    let limit_ms = REPORT_BACKOFF.delay_after_doublings(failures).as_millis() as u64;
     Duration::from_millis(limit_ms / 4 + env.random.u64() % (limit_ms * 3 / 4))
 }
 
-/// Sends the report, and returns when the leader no longer has the report.
-async fn send_report_and_wait_until_lost(
-    api: &Arc<Api>,
-    token: &str,
-    report: &Report,
-    failures: &mut u32,
-) -> Result<(), Error> {
-    let own = OwnApi::new(Arc::clone(api));
+/// Sends the report to the leader, and then polls to check that the leader still has it. Returns when the report must
+/// be sent again, for example after an election.
+async fn keep_report_at_leader(api: &Arc<Api>, token: &str, report: &Report, failures: &mut u32) -> Result<(), Error> {
+    let own = InProcessApi::new(Arc::clone(api));
     let path = format!("/v1/internal/plugin-report/{}", agent_compat::go::escape_path(&api.identity.node_name));
     let body = serde_json::to_vec(report).map_err(|error| Error::Config(error.to_string()))?;
     let writer = own.with_token(token).client();

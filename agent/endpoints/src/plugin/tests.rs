@@ -11,15 +11,16 @@ use hyper::header::HeaderMap;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::own_api::OwnApi;
-use crate::plugin::fetch::{FetchError, Fetcher};
-use crate::tests::synced_api;
-use crate::{Api, handle};
+use crate::in_process_api::InProcessApi;
+use crate::plugin::fetch::{FetchError, PluginFetcher};
+use crate::tests::api_with_catalog_sync;
+use crate::{Api, respond_by_value};
 
 async fn send(api: &Api, what: &str, body: impl Into<Bytes>) -> Response {
     let (method, uri) = what.split_once(' ').expect("a method and a path");
     let method = Method::from_bytes(method.as_bytes()).unwrap();
-    handle(api, Request::new(method, &uri.parse().unwrap(), &HeaderMap::new(), body.into(), None).unwrap()).await
+    respond_by_value(api, Request::new(method, &uri.parse().unwrap(), &HeaderMap::new(), body.into(), None).unwrap())
+        .await
 }
 
 /// Sends a request, and returns the status and body.
@@ -53,7 +54,7 @@ async fn upload_and_publish(api: &Api, name: &str, bytes: &[u8]) -> Digest {
 
 /// Returns an API that trusts these keys.
 async fn api_trusting_keys(keys: &[&SigningKey]) -> Arc<Api> {
-    let mut api = synced_api().await;
+    let mut api = api_with_catalog_sync().await;
     let Some(Api::Server(server)) = Arc::get_mut(&mut api) else { unreachable!("nobody else has it yet") };
     let server = Arc::get_mut(server).expect("nobody else has it yet");
     server.agent.limits.plugin_trust = keys.iter().map(|key| key.public()).collect();
@@ -62,7 +63,7 @@ async fn api_trusting_keys(keys: &[&SigningKey]) -> Arc<Api> {
 
 #[tokio::test]
 async fn a_plugin_can_be_read_and_rolled_back_and_removed_after_it_is_published() {
-    let api = synced_api().await;
+    let api = api_with_catalog_sync().await;
     let big = [&b"one"[..], &vec![7; CHUNK_BYTES as usize]].concat();
     let one = upload_and_publish(&api, "redis", &big).await;
     let two = upload_and_publish(&api, "redis", b"two").await;
@@ -88,8 +89,8 @@ async fn a_plugin_can_be_read_and_rolled_back_and_removed_after_it_is_published(
 }
 
 #[tokio::test]
-async fn invalid_requests_are_rejected_with_the_reason() {
-    let api = synced_api().await;
+async fn invalid_upload_and_publish_requests_are_rejected_with_the_reason() {
+    let api = api_with_catalog_sync().await;
     let digest = upload(&api, b"there").await;
     let other = Digest::of(b"other");
     let digest_only = format!("{{\"Digest\": \"{other}\"}}");
@@ -154,11 +155,11 @@ async fn publishing_requires_a_trusted_signature() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blocking_query_for_a_plugin_wakes_when_its_kv_key_changes_and_ignores_other_plugins() {
-    let api = synced_api().await;
+async fn a_blocking_plugin_query_wakes_when_another_version_is_selected() {
+    let api = api_with_catalog_sync().await;
     let one = upload_and_publish(&api, "redis", b"one").await;
     upload_and_publish(&api, "redis", b"two").await;
-    let fetcher = Fetcher::new(Arc::clone(&api), None, Vec::new());
+    let fetcher = PluginFetcher::new(Arc::clone(&api), None, Vec::new());
     let mut query = fetcher.published_plugin_request("redis").watch();
     let index = query.next().await.unwrap().index;
     let started = tokio::time::Instant::now();
@@ -179,12 +180,12 @@ async fn a_blocking_query_for_a_plugin_wakes_when_its_kv_key_changes_and_ignores
 #[tokio::test]
 async fn a_plugin_file_is_downloaded_once_and_verified_on_every_read() {
     let folder = tempfile::tempdir().unwrap();
-    let api = synced_api().await;
+    let api = api_with_catalog_sync().await;
     let bytes = vec![9; CHUNK_BYTES as usize * 2 + 1];
     let digest = upload_and_publish(&api, "redis", &bytes).await;
-    let fetcher = Fetcher::new(Arc::clone(&api), Some(folder.path()), Vec::new());
+    let fetcher = PluginFetcher::new(Arc::clone(&api), Some(folder.path()), Vec::new());
     let mut query = fetcher.published_plugin_request("redis").watch();
-    let published = fetcher.next_published_plugin("redis", &mut query).await.unwrap();
+    let published = fetcher.wait_for_published_plugin("redis", &mut query).await.unwrap();
     let version = published.clone().unwrap().wanted.unwrap();
     assert_eq!(fetcher.fetch(&version).await.unwrap(), bytes);
     let copy = folder.path().join(format!("plugins/files/{}.wasm", digest.hex()));
@@ -195,31 +196,33 @@ async fn a_plugin_file_is_downloaded_once_and_verified_on_every_read() {
 
     assert_eq!(fetcher.fetch(&version).await.unwrap(), bytes, "from the disk");
     assert_eq!(fetcher.cached_plugin_record("redis").await, published);
-    assert_eq!(fetcher.next_published_plugin("redis", &mut query).await.unwrap(), None);
+    assert_eq!(fetcher.wait_for_published_plugin("redis", &mut query).await.unwrap(), None);
     assert_eq!(fetcher.cached_plugin_record("redis").await, None);
     std::fs::remove_file(&copy).unwrap();
     assert_eq!(fetcher.fetch(&version).await, Err(FetchError::Missing(digest)));
-    let strict = Fetcher::new(api, None, vec![SigningKey::from_seed(&[1; 32]).0.public()]);
+    let strict = PluginFetcher::new(api, None, vec![SigningKey::from_seed(&[1; 32]).0.public()]);
     let refused = strict.fetch(&version).await.unwrap_err().to_string();
     assert!(refused.starts_with("the plugin is not signed, and plugin_trust is set"), "{refused}");
 }
 
 /// A mock of a 0.6 server, which ignores the parameters `start` and `length`.
-struct OldServer(Arc<Api>);
+struct OldVersionServer(Arc<Api>);
 
-impl agent_api::Transport for OldServer {
+impl agent_api::Transport for OldVersionServer {
     fn send(&self, mut call: agent_api::Call) -> BoxFuture<'_, Result<agent_api::RawResponse, agent_api::Error>> {
         call.query.retain(|(name, _)| name == "offset");
-        Box::pin(async move { OwnApi::new(Arc::clone(&self.0)).agent_client().send(call).await })
+        Box::pin(async move { InProcessApi::new(Arc::clone(&self.0)).agent_client().send(call).await })
     }
 }
 
 #[tokio::test]
 async fn byte_range_downloads_work_with_both_current_and_older_servers() {
-    let api = synced_api().await;
+    let api = api_with_catalog_sync().await;
     let bytes: Vec<u8> = (0..2 * CHUNK_BYTES + 10).map(|position| (position % 251) as u8).collect();
     let (digest, size) = (upload_and_publish(&api, "redis", &bytes).await, bytes.len() as u64);
-    for client in [OwnApi::new(Arc::clone(&api)).agent_client(), agent_api::Client::new(OldServer(Arc::clone(&api)))] {
+    for client in
+        [InProcessApi::new(Arc::clone(&api)).agent_client(), agent_api::Client::new(OldVersionServer(Arc::clone(&api)))]
+    {
         for range in [0..4, 0..size, 7..CHUNK_BYTES, CHUNK_BYTES - 1..2 * CHUNK_BYTES + 1, size - 10..size] {
             let expected = &bytes[range.start as usize..range.end as usize];
             assert!(fetch::download(&client, digest, range.clone()).await.unwrap() == expected, "{range:?}");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use agent_core::digest::Digest;
-use agent_core::plugin::report::{NodeState, PluginStatus};
+use agent_core::plugin::report::{NodePluginState, PluginStatus};
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::{ResolvedPlugin, VersionSelector};
 use agent_core::state::tables::PluginVersion;
@@ -16,8 +16,10 @@ use serde::{Deserialize, Serialize};
 pub struct PluginView {
     /// The plugin's name.
     pub name: String,
-    /// The digest of the version to run, as `sha256:<hex>`. If the KV key `lictor/plugins/<name>` matches no stored
-    /// version, this field holds that key's value, and `version`, `summary`, `size` and `signature` are empty.
+    /// The digest of the version to run, as `sha256:<hex>`. The KV key `lictor/plugins/<name>` selects that version.
+    ///
+    /// If the key's value matches no stored version, this field holds the value unchanged. `version`, `summary`, `size`
+    /// and `signature` are then empty.
     pub digest: String,
     /// The version string that the plugin declares.
     pub version: String,
@@ -60,11 +62,11 @@ pub struct VersionView {
 /// The status of a plugin across the datacenter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct NodesView {
+pub struct PluginStatusByNode {
     /// Up to 1,000 nodes, with problems first. Omits nodes in the state `not-reported`.
     pub nodes: Vec<NodeView>,
-    /// The number of nodes in each state, including omitted nodes.
-    pub counts: BTreeMap<NodeState, usize>,
+    /// The number of nodes in each state, including those that `nodes` omits.
+    pub counts: BTreeMap<NodePluginState, usize>,
 }
 
 /// The status of a plugin on one node.
@@ -74,7 +76,7 @@ pub struct NodeView {
     /// The node name.
     pub node: String,
     /// The state of the plugin.
-    pub state: NodeState,
+    pub state: NodePluginState,
     /// The node's last report.
     pub status: PluginStatus,
 }
@@ -94,7 +96,7 @@ pub struct UploadProgressView {
 /// The request body for publishing a plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
-pub struct Publication {
+pub struct PublishRequest {
     /// The file's digest, as `sha256:<hex>`.
     pub digest: String,
     /// The version string that the plugin declares.
@@ -161,7 +163,7 @@ impl VersionView {
     }
 }
 
-impl Publication {
+impl PublishRequest {
     /// Converts the request to the record to publish.
     ///
     /// # Errors
@@ -169,7 +171,7 @@ impl Publication {
     pub fn into_plugin_version(self) -> Result<PluginVersion, String> {
         let digest = Digest::parse(&self.digest).map_err(|error| error.to_string())?;
         let signature = parse_optional_signature(&self.key, &self.signature)?;
-        let Publication { version, summary, .. } = self;
+        let PublishRequest { version, summary, .. } = self;
         Ok(PluginVersion { digest, version, summary, size: 0, signature, publish_index: 0 })
     }
 }

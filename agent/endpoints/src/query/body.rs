@@ -1,13 +1,13 @@
 //! Decodes prepared query definitions. [`Query::check`] validates them.
 
 use agent_api::definition::{DecodeError, Fields, Source};
-use agent_core::query::{Dns, Failover, Query, ServiceQuery, Template};
+use agent_core::query::{Failover, Query, QueryDnsSettings, QueryTemplate, ServiceQuery};
 use serde_json::Value;
 
 /// A section of a query definition: its Go type, the prefix of its fields in errors, and its field names.
-struct QuerySection(&'static str, &'static str, &'static [&'static str]);
+struct SectionSchema(&'static str, &'static str, &'static [&'static str]);
 
-const QUERY: QuerySection = QuerySection(
+const QUERY_SCHEMA: SectionSchema = SectionSchema(
     "structs.PreparedQuery",
     "PreparedQuery",
     &[
@@ -25,13 +25,13 @@ const QUERY: QuerySection = QuerySection(
     ],
 );
 
-const TEMPLATE: QuerySection = QuerySection(
+const TEMPLATE_SCHEMA: SectionSchema = SectionSchema(
     "structs.QueryTemplateOptions",
     "QueryTemplateOptions.Template",
     &["Type", "Regexp", "RemoveEmptyTags"],
 );
 
-const SERVICE_QUERY: QuerySection = QuerySection(
+const SERVICE_QUERY_SCHEMA: SectionSchema = SectionSchema(
     "structs.ServiceQuery",
     "ServiceQuery.Service",
     &[
@@ -49,28 +49,28 @@ const SERVICE_QUERY: QuerySection = QuerySection(
     ],
 );
 
-const FAILOVER: QuerySection = QuerySection(
+const FAILOVER_SCHEMA: SectionSchema = SectionSchema(
     "structs.QueryDatacenterOptions",
     "QueryDatacenterOptions.Service.Failover",
     &["NearestN", "Datacenters", "Targets"],
 );
 
-const TARGET: QuerySection =
-    QuerySection("structs.QueryFailoverTarget", "QueryFailoverTarget.Service.Failover.Targets", &["Datacenter"]);
+const FAILOVER_TARGET_SCHEMA: SectionSchema =
+    SectionSchema("structs.QueryFailoverTarget", "QueryFailoverTarget.Service.Failover.Targets", &["Datacenter"]);
 
-const DNS: QuerySection = QuerySection("structs.QueryDNSOptions", "QueryDNSOptions.DNS", &["TTL"]);
+const DNS_SCHEMA: SectionSchema = SectionSchema("structs.QueryDNSOptions", "QueryDNSOptions.DNS", &["TTL"]);
 
-impl QuerySection {
-    fn open<'a>(&self, value: &'a Value) -> Result<Fields<'a>, DecodeError> {
-        let QuerySection(go_type, owner, members) = self;
+impl SectionSchema {
+    fn fields<'a>(&self, value: &'a Value) -> Result<Fields<'a>, DecodeError> {
+        let SectionSchema(go_type, owner, members) = self;
         Ok(Fields::open(value, members, Source::Http, go_type)?.of(owner))
     }
 
-    /// Opens this section, which is the field `name` of `whole`. A missing section is empty.
-    fn open_nested<'a>(&self, whole: &Fields<'a>, name: &str) -> Result<Fields<'a>, DecodeError> {
+    /// Returns the fields of this section, which is nested in `whole` under the key `name`. A missing section is empty.
+    fn nested_fields<'a>(&self, whole: &Fields<'a>, name: &str) -> Result<Fields<'a>, DecodeError> {
         match whole.get(name) {
             Some(value) if !value.is_object() => Err(whole.mismatch(value, name, self.0)),
-            part => self.open(part.unwrap_or(&Value::Null)),
+            part => self.fields(part.unwrap_or(&Value::Null)),
         }
     }
 }
@@ -80,26 +80,26 @@ impl QuerySection {
 /// # Errors
 /// A field is unknown or has the wrong type.
 pub(super) fn decode(body: &Value) -> Result<Query, DecodeError> {
-    let fields = QUERY.open(body)?;
-    let template = TEMPLATE.open_nested(&fields, "Template")?;
+    let fields = QUERY_SCHEMA.fields(body)?;
+    let template = TEMPLATE_SCHEMA.nested_fields(&fields, "Template")?;
     Ok(Query {
         id: fields.string("ID")?,
         name: fields.string("Name")?,
         session: fields.string("Session")?,
         token: fields.string("Token")?,
-        template: Template {
+        template: QueryTemplate {
             kind: template.string("Type")?,
             regexp: template.string("Regexp")?,
             remove_empty_tags: template.flag("RemoveEmptyTags")?.unwrap_or(false),
         },
-        service: decode_service_query(&SERVICE_QUERY.open_nested(&fields, "Service")?)?,
-        dns: Dns { ttl: DNS.open_nested(&fields, "DNS")?.string("TTL")? },
+        service: decode_service_query(&SERVICE_QUERY_SCHEMA.nested_fields(&fields, "Service")?)?,
+        dns: QueryDnsSettings { ttl: DNS_SCHEMA.nested_fields(&fields, "DNS")?.string("TTL")? },
         ..Query::default()
     })
 }
 
 fn decode_service_query(fields: &Fields<'_>) -> Result<ServiceQuery, DecodeError> {
-    let failover = FAILOVER.open_nested(fields, "Failover")?;
+    let failover = FAILOVER_SCHEMA.nested_fields(fields, "Failover")?;
     let map = |name: &str| fields.get(name).map(|_| fields.string_map(name)).transpose();
     Ok(ServiceQuery {
         service: fields.string("Service")?,
@@ -126,8 +126,10 @@ fn decode_failover_datacenters(failover: &Fields<'_>) -> Result<Option<Vec<Strin
         Some(Value::Array(targets)) => targets,
         Some(other) => return Err(failover.mismatch(other, "Targets", "[]structs.QueryFailoverTarget")),
     };
-    let targets: Vec<String> =
-        targets.iter().map(|target| TARGET.open(target)?.string("Datacenter")).collect::<Result<_, _>>()?;
+    let targets: Vec<String> = targets
+        .iter()
+        .map(|target| FAILOVER_TARGET_SCHEMA.fields(target)?.string("Datacenter"))
+        .collect::<Result<_, _>>()?;
     Ok(if targets.is_empty() { named } else { Some(named.into_iter().flatten().chain(targets).collect()) })
 }
 

@@ -3,7 +3,7 @@
 mod body;
 
 use agent_compat::go::{StrconvError, strconv_error, uuid_error};
-use agent_core::query::{Dns, Query, REDACTED_TOKEN};
+use agent_core::query::{Query, QueryDnsSettings, REDACTED_TOKEN};
 use agent_core::split_mix::shuffle;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{Command, QueryResult, Reply, State};
@@ -17,11 +17,11 @@ use serde_json::{Value, json};
 
 use super::ServerApi;
 use super::catalog::listing;
-use super::import_id::new_id;
+use super::imported_id::imported_or_generated_id;
 use super::read::{ReadOptions, read};
 use super::routes::{Route, route};
 use super::view::HealthView;
-use super::wan_addresses::translate;
+use super::wan_addresses::substitute_wan_addresses;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/query" => list),
@@ -29,20 +29,20 @@ pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/query/" => show),
     route!(PUT "/v1/query/" => update),
     route!(DELETE "/v1/query/" => delete),
-    route!(POST "/v1/internal/query" => execute_for_remote),
+    route!(POST "/v1/internal/query" => execute_for_remote_datacenter),
 ];
 
 /// The result of executing a query. The fields are in Consul's order.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ExecuteResultView<'a> {
+struct QueryResultView<'a> {
     service: &'a str,
     nodes: Vec<Value>,
     #[serde(rename = "DNS")]
-    dns: &'a Dns,
+    dns: &'a QueryDnsSettings,
     datacenter: &'a str,
     failovers: usize,
-    // Consul includes these fields in the body as well as in the headers.
+    // Consul includes this field and the following ones in the body as well as in the headers.
     index: u64,
     last_contact: u64,
     known_leader: bool,
@@ -54,7 +54,7 @@ fn not_found() -> ApiError {
 }
 
 /// Whether the request has `access` to a query. An unnamed query is open to any client that knows its ID.
-fn allows(request: &Request, access: Access, query: &Query) -> bool {
+fn can_access_query(request: &Request, access: Access, query: &Query) -> bool {
     let is_named = !query.name.is_empty() || query.is_template();
     !is_named || request.authorizer.allows(access, Resource::Query(&query.name))
 }
@@ -69,23 +69,23 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::documents(Collection::Query)];
     let ask = |state: &State| QueryResult {
-        index: state.documents_change_index(Collection::Query).max(1),
+        index: state.last_document_change_index(Collection::Query).max(1),
         value: Query::all(state),
     };
     let found = read(api, &options, topics, ask).await?;
     let is_seen = |query: &&Query| match query.name.is_empty() && !query.is_template() {
         true => request.authorizer.allows(Access::Write, Resource::Acl),
-        false => allows(request, Access::Read, query),
+        false => can_access_query(request, Access::Read, query),
     };
     let seen: Vec<Query> = found.value.iter().filter(is_seen).map(|query| redacted_query(request, query)).collect();
     Ok(found.json(api, request, &seen))
 }
 
 async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    if let Some(asked) = request.path_after_pattern().strip_suffix("/execute") {
-        return execute(api, request, asked).await;
+    if let Some(asked) = request.path_after_route().strip_suffix("/execute") {
+        return execute_with_failover(api, request, asked).await;
     }
-    if let Some(asked) = request.path_after_pattern().strip_suffix("/explain") {
+    if let Some(asked) = request.path_after_route().strip_suffix("/explain") {
         let query = find_query(api, asked)?;
         request.require(Access::Read, Resource::Query(&query.name))?;
         let view = json!({
@@ -94,8 +94,8 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
         });
         return Ok(Response::json(request, api.limits.pretty, &view));
     }
-    let id = request.path_after_pattern();
-    check_id(id).map_err(ApiError::internal)?;
+    let id = request.path_after_route();
+    validate_query_id(id).map_err(ApiError::internal)?;
     let options = ReadOptions::parse(api, request)?;
     let topics = || vec![Topic::document(Collection::Query, id)];
     let ask = |state: &State| QueryResult {
@@ -104,13 +104,13 @@ async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     };
     let found = read(api, &options, topics, ask).await?;
     let query = found.value.as_ref().ok_or_else(not_found)?;
-    if !allows(request, Access::Read, query) {
+    if !can_access_query(request, Access::Read, query) {
         return Err(ApiError::denied());
     }
     Ok(found.json(api, request, &[redacted_query(request, query)]))
 }
 
-fn check_id(id: &str) -> Result<(), String> {
+fn validate_query_id(id: &str) -> Result<(), String> {
     match id.len() {
         36 => Ok(()),
         _ => Err("failed prepared query lookup: index error: UUID must be 36 characters".to_owned()),
@@ -123,20 +123,20 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         return Err(ApiError::internal("ID must be empty when creating a new prepared query"));
     }
     let exists = |id: &str| api.store.read(|state| Query::by_id(state, id).is_some());
-    let query = Query { id: new_id(request, api.env.uuid(), exists)?, ..query };
-    write(api, request, &query, 0).await?;
+    let query = Query { id: imported_or_generated_id(request, api.env.uuid(), exists)?, ..query };
+    validate_and_store_query(api, request, &query, 0).await?;
     Ok(Response::json(request, api.limits.pretty, &json!({"ID": query.id})))
 }
 
 async fn update(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let before = writable_query(api, request)?;
+    let before = find_query_for_write(api, request)?;
     let query = Query { id: before.id, ..query_from_body(request)? };
-    write(api, request, &query, before.modify_index).await?;
+    validate_and_store_query(api, request, &query, before.modify_index).await?;
     Ok(Response::empty(StatusCode::OK))
 }
 
 async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let Query { id, .. } = writable_query(api, request)?;
+    let Query { id, .. } = find_query_for_write(api, request)?;
     api.write(Command::Documents(vec![DocumentOp::Delete { collection: Collection::Query, id, cas: None }])).await?;
     Ok(Response::empty(StatusCode::OK))
 }
@@ -152,18 +152,18 @@ fn find_query(api: &ServerApi, asked: &str) -> Result<Query, ApiError> {
 }
 
 /// Returns the query named in the path, after checking write permission.
-fn writable_query(api: &ServerApi, request: &Request) -> Result<Query, ApiError> {
-    let id = request.path_after_pattern();
-    check_id(id).map_err(|why| ApiError::internal(format!("Prepared Query lookup failed: {why}")))?;
+fn find_query_for_write(api: &ServerApi, request: &Request) -> Result<Query, ApiError> {
+    let id = request.path_after_route();
+    validate_query_id(id).map_err(|why| ApiError::internal(format!("Prepared Query lookup failed: {why}")))?;
     let query = api.store.read(|state| Query::by_id(state, id));
     let query =
         query.ok_or_else(|| ApiError::internal(format!("Cannot modify non-existent prepared query: '{id}'")))?;
-    if allows(request, Access::Write, &query) { Ok(query) } else { Err(ApiError::denied()) }
+    if can_access_query(request, Access::Write, &query) { Ok(query) } else { Err(ApiError::denied()) }
 }
 
 /// Writes a query, with a check-and-set on the index `cas`.
-async fn write(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> Result<(), ApiError> {
-    if !allows(request, Access::Write, query) {
+async fn validate_and_store_query(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> Result<(), ApiError> {
+    if !can_access_query(request, Access::Write, query) {
         return Err(ApiError::denied());
     }
     if !query.session.is_empty() {
@@ -175,9 +175,9 @@ async fn write(api: &ServerApi, request: &Request, query: &Query, cas: u64) -> R
         }
     }
     query.check().map_err(ApiError::internal)?;
-    let document = Box::new(query.document());
+    let document = Box::new(query.to_document());
     let holder = document.names.first().and_then(|name| {
-        api.store.read(|state| state.document_named(Collection::Query, name).value.map(|other| other.id.clone()))
+        api.store.read(|state| state.document_by_name(Collection::Query, name).value.map(|other| other.id.clone()))
     });
     if holder.is_some_and(|holder| holder != query.id) {
         return Err(ApiError::internal(match query.name.as_str() {
@@ -204,12 +204,12 @@ fn parse_limit(request: &Request) -> Result<usize, ApiError> {
 }
 
 /// Executes a query locally, and then in its failover datacenters until a datacenter has results.
-async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Response, ApiError> {
+async fn execute_with_failover(api: &ServerApi, request: &Request, asked: &str) -> Result<Response, ApiError> {
     let mut query = find_query(api, asked)?;
     if let Some(near) = request.parameter("near").filter(|near| !near.is_empty()) {
         near.clone_into(&mut query.service.near);
     }
-    query.service.connect |= request.is_enabled("connect");
+    query.service.connect |= request.is_parameter_enabled("connect");
     let limit = parse_limit(request)?;
     let found = execute_locally(api, request, &query).await?;
     let mut found: Vec<Value> = serde_json::from_slice(&found).map_err(ApiError::internal)?;
@@ -219,13 +219,13 @@ async fn execute(api: &ServerApi, request: &Request, asked: &str) -> Result<Resp
         (found, failovers) = (elsewhere.instances, elsewhere.failovers);
         datacenter = elsewhere.datacenter.unwrap_or(datacenter);
         if api.limits.wan_addresses {
-            found.iter_mut().for_each(translate);
+            found.iter_mut().for_each(substitute_wan_addresses);
         }
     }
     if limit > 0 {
         found.truncate(limit);
     }
-    let view = ExecuteResultView {
+    let view = QueryResultView {
         service: &query.service.service,
         nodes: found,
         dns: &query.dns,
@@ -244,7 +244,7 @@ async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> R
     let mut instances = api.store.read(|state| query.instances(state));
     // Ignore the query's own token if the request came over a site connection, because that token must not give the
     // request additional permissions.
-    let own = match query.token.is_empty() || agent_cluster::acl::is_delegated(request.authorizer.token()) {
+    let own = match query.token.is_empty() || agent_cluster::acl::is_delegated_token(request.authorizer.token()) {
         true => None,
         false => {
             let mut authorizer = Authorizer::new(query.token.clone());
@@ -265,7 +265,7 @@ async fn execute_locally(api: &ServerApi, request: &Request, query: &Query) -> R
 }
 
 /// Executes a query on behalf of another datacenter.
-async fn execute_for_remote(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn execute_for_remote_datacenter(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let query = query_from_body(request)?;
-    Ok(Response::encoded_json(execute_locally(api, request, &query).await?))
+    Ok(Response::from_encoded_json(execute_locally(api, request, &query).await?))
 }

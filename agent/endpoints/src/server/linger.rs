@@ -15,10 +15,10 @@ use agent_runtime::env::Stream;
 use tokio::io::{AsyncRead, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, timeout_at};
 
-/// The maximum number of bytes to discard per connection.
+/// The maximum number of bytes to read and discard from a connection that is being closed.
 const DISCARDED_BYTES_MAX: usize = 256 << 20;
 
-/// The maximum time for which a client may keep sending.
+/// The maximum time for which a client may keep sending after the agent starts to close the connection.
 const LINGER_TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The idle timeout, after which the connection is closed anyway.
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_closing_connection_stops_discarding_input_at_the_time_or_byte_limit() {
+    async fn a_lingering_close_ends_at_the_time_limit_or_the_byte_limit() {
         let (mut client, closed) = start_lingering_close();
         while client.write_all(b"x").await.is_ok() {
             tokio::time::sleep(Duration::from_secs(1)).await;

@@ -2,8 +2,8 @@
 //!
 //! Each connection has one task. A disconnect drops the task and cancels its handler.
 
+pub(crate) mod health_check_requests;
 mod linger;
-pub(crate) mod on_behalf;
 mod origin;
 mod outgoing;
 mod upload;
@@ -36,8 +36,8 @@ use tokio::time::timeout;
 use self::outgoing::{Compressor, ContentCoding};
 use super::audit::AuditedRequest;
 use super::routes::{BodyLimit, DEFAULT_BODY_BYTES_MAX, Route, SNAPSHOT_BYTES_MAX, route_of};
-use super::snapshot::BUFFERED_BYTES_MAX;
-use super::ui::scope::reject_non_site_invitation;
+use super::snapshot::BUFFERED_ARCHIVE_BYTES_MAX;
+use super::ui::scope::restrict_ui_session_invitations;
 use super::{Api, respond, stream};
 
 /// How long connections may drain at shutdown.
@@ -45,7 +45,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of rejected connections that may linger at the same time. A lingering close lets the client read
 /// the error.
-const LINGERING_REJECTIONS_MAX: usize = 256;
+const LINGERING_CONNECTIONS_MAX: usize = 256;
 
 /// Consul's message for a client address with too many connections.
 const TOO_MANY_CONNECTIONS_MESSAGE: &str =
@@ -55,7 +55,7 @@ const TOO_MANY_CONNECTIONS_MESSAGE: &str =
 pub async fn serve(listener: Box<dyn Listener>, api: Arc<Api>, stop: impl Future<Output = ()>) {
     let peers = ConnectionCounts::default();
     let compressor = Arc::new(Compressor::new());
-    let turned_away = Arc::new(Semaphore::new(LINGERING_REJECTIONS_MAX));
+    let turned_away = Arc::new(Semaphore::new(LINGERING_CONNECTIONS_MAX));
     let admit = |open: &mut JoinSet<()>, stream, peer| {
         let max = api.adjustable.load().connections_per_client_max;
         match peers.reserve_slot(peer, max) {
@@ -79,13 +79,13 @@ async fn serve_connection(
     let service = |message: hyper::Request<Incoming>| -> ResponseFuture<'_> {
         let api = &api;
         let (head, body) = message.into_parts();
-        let coding = ContentCoding::of(&head, peer);
+        let coding = ContentCoding::for_request(&head, peer);
         let audited = AuditedRequest::from_client(api, &head, peer);
         let request = origin::reject_cross_origin_write(&head.method, &head.headers, &api.limits).and_then(|()| {
             let mut request = Request::new(head.method, &head.uri, &head.headers, Bytes::new(), peer)?;
             request.follows = stream::requested_stream_position(&request, &head.headers).map(Box::new);
             api.sessions.attach_session_token(&mut request, &head.headers)?;
-            on_behalf::restrict_check_request(&mut request, &head.headers)?;
+            health_check_requests::restrict_health_check_request(&mut request, &head.headers)?;
             if head.headers.contains_key(UPGRADE) {
                 let (tx, rx) = mpsc::channel(1);
                 request.upgrade = Some(tx);
@@ -95,7 +95,7 @@ async fn serve_connection(
         });
         let answer = Box::pin(answer_request(api, request, body, &compressor, coding));
         match audited {
-            Some(audited) => audited.record_client_request(api, answer),
+            Some(audited) => audited.run_and_record_client_request(api, answer),
             None => answer,
         }
     };
@@ -113,7 +113,8 @@ async fn serve_connection(
     drop(place);
 }
 
-/// Rejects a connection with 429. The close lingers only if `room` holds a permit.
+/// Rejects a connection with 429. If `room` holds a permit, uses a lingering close so that the client can read the
+/// response. Otherwise closes the connection at once.
 async fn reject_connection(mut stream: Box<dyn Stream>, room: Option<OwnedSemaphorePermit>) {
     let head = format!(
         "HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
@@ -139,20 +140,20 @@ async fn answer_request(
         Ok(mut request) => match api.shedding.admit(&request) {
             Ok(()) => match read_body(api, &mut request, body)
                 .await
-                .and_then(|room| reject_non_site_invitation(&request).map(|()| room))
+                .and_then(|room| restrict_ui_session_invitations(&request).map(|()| room))
             {
                 Ok(_room) => match request.follows.take() {
                     Some(last) => Box::pin(stream::serve_stream(Arc::clone(api), &request, &last)).await,
                     None => respond_with_load_shedding(api, &mut request).await,
                 },
-                Err(error) => error.response_closing_connection(),
+                Err(error) => error.response_with_connection_close(),
             },
-            Err(error) => error.response_closing_connection(),
+            Err(error) => error.response_with_connection_close(),
         },
         Err(error) if body.is_end_stream() => error.response(),
-        Err(error) => error.response_closing_connection(),
+        Err(error) => error.response_with_connection_close(),
     };
-    compressor.prepare(&mut response, coding).await;
+    compressor.prepare_for_sending(&mut response, coding).await;
     let Response { status, headers, body } = response;
     let mut message = hyper::Response::new(body);
     *message.status_mut() = status;
@@ -182,7 +183,7 @@ async fn read_body<'a>(
     let (max, setting) = match route.map_or(BodyLimit::Other, |route| route.body) {
         BodyLimit::KvValue => (api.limits.kv_value_bytes_max, "kv_max_value_size"),
         BodyLimit::Txn => (api.limits.txn_bytes_max, "txn_max_req_len"),
-        BodyLimit::Snapshot if body.size_hint().exact().is_none_or(|bytes| bytes > BUFFERED_BYTES_MAX) => {
+        BodyLimit::Snapshot if body.size_hint().exact().is_none_or(|bytes| bytes > BUFFERED_ARCHIVE_BYTES_MAX) => {
             return Box::pin(authorize_streamed_body(api, request, route, body)).await;
         }
         BodyLimit::Snapshot => (SNAPSHOT_BYTES_MAX, "snapshot"),
@@ -194,10 +195,10 @@ async fn read_body<'a>(
     }
     let bytes = body.size_hint().exact().unwrap_or(max as u64);
     let unverified = match bytes > upload::UNAUTHENTICATED_BODY_BYTES_MAX {
-        true => Box::pin(upload::admit(api, request, route, bytes)).await?,
+        true => Box::pin(upload::authorize_upload(api, request, route, bytes)).await?,
         false => None,
     };
-    let room = [api.shedding.reserve_body(bytes)?, unverified];
+    let room = [api.shedding.reserve_body_memory(bytes)?, unverified];
     // Boxed, so that the futures of the many requests without a body stay small.
     let read = Box::pin(async {
         let body = Limited::new(body, max).collect();
@@ -225,9 +226,9 @@ async fn authorize_streamed_body<'a>(
     route: Option<&Route>,
     body: Incoming,
 ) -> Result<[Option<SemaphorePermit<'a>>; 2], ApiError> {
-    let unverified = upload::admit(api, request, route, BUFFERED_BYTES_MAX).await?;
+    let unverified = upload::authorize_upload(api, request, route, BUFFERED_ARCHIVE_BYTES_MAX).await?;
     request.upload = Some(Box::new(body));
-    Ok([api.shedding.reserve_body(BUFFERED_BYTES_MAX)?, unverified])
+    Ok([api.shedding.reserve_body_memory(BUFFERED_ARCHIVE_BYTES_MAX)?, unverified])
 }
 
 /// The number of open connections from each client address.
@@ -236,7 +237,7 @@ struct ConnectionCounts {
     open: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
 }
 
-/// A connection's slot in its client's limit; released on drop.
+/// Counts one open connection against the limit for its client address, until dropped.
 struct ConnectionSlot {
     peers: ConnectionCounts,
     address: IpAddr,

@@ -7,20 +7,24 @@ use agent_http::message::ApiError;
 use hyper::header::{ACCESS_CONTROL_ALLOW_ORIGIN, HOST, HeaderMap, HeaderName, ORIGIN};
 use hyper::{Method, StatusCode};
 
-use crate::Limits;
+use crate::ApiLimits;
 
 /// The original host, as reported by a proxy. A page cannot send this header without a CORS preflight.
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// The browser's report of how the page's origin relates to the request's target.
-const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// Rejects a write request from a cross-origin page. As an exception, an origin may write if
 /// `http_config.response_headers` allows it to read responses.
 ///
 /// # Errors
 /// 403 for a rejected request.
-pub(super) fn reject_cross_origin_write(method: &Method, headers: &HeaderMap, limits: &Limits) -> Result<(), ApiError> {
+pub(super) fn reject_cross_origin_write(
+    method: &Method,
+    headers: &HeaderMap,
+    limits: &ApiLimits,
+) -> Result<(), ApiError> {
     let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let Some(origin) = headers.get(ORIGIN).filter(|_| !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS))
     else {
@@ -30,7 +34,7 @@ pub(super) fn reject_cross_origin_write(method: &Method, headers: &HeaderMap, li
     let site = origin.split_once("://").map_or("", |(_, site)| site);
     let is_own = |host: Option<&str>| host.is_some_and(|host| !site.is_empty() && host.eq_ignore_ascii_case(site));
     let mut named = limits.response_headers.iter().filter(|(name, _)| ACCESS_CONTROL_ALLOW_ORIGIN == name.as_str());
-    if text(&FETCH_SITE) == Some("same-origin")
+    if text(&SEC_FETCH_SITE) == Some("same-origin")
         || is_own(text(&HOST))
         || is_own(text(&FORWARDED_HOST))
         || named.any(|(_, value)| value == "*" || value.eq_ignore_ascii_case(origin))
@@ -51,22 +55,22 @@ mod tests {
     #[test]
     fn a_cross_origin_write_is_rejected_unless_its_origin_is_allowed() {
         let limits = |allowed: &str| {
-            let mut limits = Limits::default();
+            let mut limits = ApiLimits::default();
             limits.response_headers.insert("access-control-allow-origin".to_owned(), allowed.to_owned());
             limits
         };
         let (own, evil) = ("http://consul.example:8500", "https://evil.example");
         for (method, sent, limits, expected) in [
-            (Method::PUT, vec![], Limits::default(), true),
-            (Method::PUT, vec![("origin", own)], Limits::default(), true),
-            (Method::PUT, vec![("origin", "http://CONSUL.example:8500")], Limits::default(), true),
-            (Method::PUT, vec![("origin", "http://consul.example")], Limits::default(), false),
-            (Method::POST, vec![("origin", evil)], Limits::default(), false),
-            (Method::POST, vec![("origin", "null")], Limits::default(), false),
-            (Method::GET, vec![("origin", evil)], Limits::default(), true),
-            (Method::PUT, vec![("origin", evil), ("x-forwarded-host", "evil.example")], Limits::default(), true),
-            (Method::PUT, vec![("origin", evil), ("sec-fetch-site", "same-origin")], Limits::default(), true),
-            (Method::PUT, vec![("origin", evil), ("sec-fetch-site", "cross-site")], Limits::default(), false),
+            (Method::PUT, vec![], ApiLimits::default(), true),
+            (Method::PUT, vec![("origin", own)], ApiLimits::default(), true),
+            (Method::PUT, vec![("origin", "http://CONSUL.example:8500")], ApiLimits::default(), true),
+            (Method::PUT, vec![("origin", "http://consul.example")], ApiLimits::default(), false),
+            (Method::POST, vec![("origin", evil)], ApiLimits::default(), false),
+            (Method::POST, vec![("origin", "null")], ApiLimits::default(), false),
+            (Method::GET, vec![("origin", evil)], ApiLimits::default(), true),
+            (Method::PUT, vec![("origin", evil), ("x-forwarded-host", "evil.example")], ApiLimits::default(), true),
+            (Method::PUT, vec![("origin", evil), ("sec-fetch-site", "same-origin")], ApiLimits::default(), true),
+            (Method::PUT, vec![("origin", evil), ("sec-fetch-site", "cross-site")], ApiLimits::default(), false),
             (Method::DELETE, vec![("origin", evil)], limits(evil), true),
             (Method::DELETE, vec![("origin", evil)], limits("*"), true),
             (Method::DELETE, vec![("origin", evil)], limits(own), false),

@@ -27,19 +27,20 @@ const COMPRESSION_SLICE_BYTES: usize = 64 << 10;
 /// The number of bytes to write between two yields to the runtime.
 const WRITE_SLICE_BYTES: usize = 512 << 10;
 
-/// The maximum number of concurrent compressions of bodies larger than one slice.
+/// The maximum number of concurrent compressions of bodies larger than `COMPRESSION_SLICE_BYTES`.
 const CONCURRENT_COMPRESSIONS_MAX: usize = 2;
 
-/// The maximum number of bodies whose compressed form is cached for sharing.
-const SHARED_BODIES_MAX: usize = 64;
+/// The maximum number of bodies whose compressed form is cached, so that responses with the same body can reuse it.
+const CACHED_BODIES_MAX: usize = 64;
 
-/// The maximum total size in bytes of the bodies that are cached for sharing. The newest body does not count.
-const SHARED_BYTES_MAX: usize = 4 << 20;
+/// The size limit of the compression cache, in bytes. It counts the uncompressed size of each body. The limit is
+/// enforced before a body is added, so the newest body can exceed it.
+const CACHED_BYTES_MAX: usize = 4 << 20;
 
 /// The content coding that a request allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ContentCoding {
-    /// The response is not compressed, regardless of `Accept-Encoding`.
+    /// The coding is not negotiated: the response is never compressed, regardless of `Accept-Encoding`.
     Fixed,
     /// The client does not accept gzip.
     Identity,
@@ -51,13 +52,13 @@ impl ContentCoding {
     /// Chooses the coding for a request. Responses to a client on the same host are not compressed, because that would
     /// only cost time. ACL responses are not compressed either. They contain secrets next to text that other users
     /// wrote, so their compressed size could reveal the secrets.
-    pub(super) fn of(head: &Parts, peer: Option<SocketAddr>) -> ContentCoding {
+    pub(super) fn for_request(head: &Parts, peer: Option<SocketAddr>) -> ContentCoding {
         if peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback()) || head.uri.path().starts_with("/v1/acl/") {
             return ContentCoding::Fixed;
         }
         let weight = |name: &str| {
             let values = head.headers.get_all(ACCEPT_ENCODING).into_iter().filter_map(|value| value.to_str().ok());
-            values.flat_map(|value| value.split(',')).find_map(|entry| weight_of(name, entry))
+            values.flat_map(|value| value.split(',')).find_map(|entry| parse_coding_weight(name, entry))
         };
         match weight("gzip").or_else(|| weight("*")) {
             Some(weight) if weight > 0.0 => ContentCoding::Gzip,
@@ -68,7 +69,7 @@ impl ContentCoding {
 
 /// Returns the weight of an `Accept-Encoding` entry, or `None` if the entry does not name `coding` (RFC 9110, section
 /// 12.5.3).
-fn weight_of(coding: &str, entry: &str) -> Option<f32> {
+fn parse_coding_weight(coding: &str, entry: &str) -> Option<f32> {
     let (name, parameter) = entry.split_once(';').unwrap_or((entry, "q=1"));
     let weight = || parameter.trim().strip_prefix(['q', 'Q'])?.strip_prefix('=')?.parse().ok();
     name.trim().eq_ignore_ascii_case(coding).then(|| weight().unwrap_or(0.0))
@@ -77,17 +78,20 @@ fn weight_of(coding: &str, entry: &str) -> Option<f32> {
 /// Compresses the responses of one listener. A body that several responses share is compressed once.
 pub(super) struct Compressor {
     running: Semaphore,
-    /// Bodies with their compressed forms, oldest first. Holding a body keeps its address from being reused.
-    shared: Mutex<VecDeque<(Bytes, Arc<OnceCell<Bytes>>)>>,
+    /// The compression cache, oldest entry first. Each entry holds a body and its compressed form.
+    ///
+    /// A body is looked up by its memory address. Holding the body ensures that no other body gets the same address.
+    cache: Mutex<VecDeque<(Bytes, Arc<OnceCell<Bytes>>)>>,
 }
 
 impl Compressor {
     pub(super) fn new() -> Self {
-        Compressor { running: Semaphore::new(CONCURRENT_COMPRESSIONS_MAX), shared: Mutex::default() }
+        Compressor { running: Semaphore::new(CONCURRENT_COMPRESSIONS_MAX), cache: Mutex::default() }
     }
 
-    /// Prepares a response. Streams and small responses are unchanged.
-    pub(super) async fn prepare(&self, response: &mut Response, coding: ContentCoding) {
+    /// Compresses a response if `coding` allows it, and turns a large body into a stream of slices. Streams and small
+    /// responses are unchanged.
+    pub(super) async fn prepare_for_sending(&self, response: &mut Response, coding: ContentCoding) {
         if response.body_bytes().len() < COMPRESSION_THRESHOLD_BYTES {
             return;
         }
@@ -110,7 +114,7 @@ impl Compressor {
 
     async fn compress(&self, body: &Bytes) -> Bytes {
         let compressed = self.compressed_body_cell(body).get_or_init(|| self.gzip(body)).await.clone();
-        if body.len() > SHARED_BYTES_MAX {
+        if body.len() > CACHED_BYTES_MAX {
             self.lock().retain(|(other, _)| !is_same_buffer(other, body));
         }
         compressed
@@ -120,19 +124,19 @@ impl Compressor {
         if body.is_unique() {
             return Arc::default();
         }
-        let mut shared = self.lock();
-        if let Some((_, cell)) = shared.iter().find(|(other, _)| is_same_buffer(other, body)) {
+        let mut cache = self.lock();
+        if let Some((_, cell)) = cache.iter().find(|(other, _)| is_same_buffer(other, body)) {
             return Arc::clone(cell);
         }
-        // Evict each body whose last reference is in this list, because no later response can use that body.
-        shared.retain(|(other, _)| !other.is_unique());
-        while shared.len() >= SHARED_BODIES_MAX
-            || shared.iter().map(|(other, _)| other.len()).sum::<usize>() > SHARED_BYTES_MAX
+        // Evict the bodies that only this cache still references. No later response can use them.
+        cache.retain(|(other, _)| !other.is_unique());
+        while cache.len() >= CACHED_BODIES_MAX
+            || cache.iter().map(|(other, _)| other.len()).sum::<usize>() > CACHED_BYTES_MAX
         {
-            shared.pop_front();
+            cache.pop_front();
         }
         let cell = Arc::default();
-        shared.push_back((body.clone(), Arc::clone(&cell)));
+        cache.push_back((body.clone(), Arc::clone(&cell)));
         cell
     }
 
@@ -149,7 +153,7 @@ impl Compressor {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<(Bytes, Arc<OnceCell<Bytes>>)>> {
-        self.shared.lock()
+        self.cache.lock()
     }
 }
 
@@ -185,11 +189,11 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::tests::{ApiFixture, get, put, unsynced_fixture};
+    use crate::tests::{ApiFixture, fixture_without_catalog_sync, get, put};
 
     fn choose_coding(path: &str, peer: Option<&str>, accepted: &str) -> ContentCoding {
         let request = hyper::Request::get(path).header(ACCEPT_ENCODING, accepted).body(()).unwrap();
-        ContentCoding::of(&request.into_parts().0, peer.map(|peer| peer.parse().unwrap()))
+        ContentCoding::for_request(&request.into_parts().0, peer.map(|peer| peer.parse().unwrap()))
     }
 
     fn json_of_size(bytes: usize) -> Bytes {
@@ -197,7 +201,7 @@ mod tests {
     }
 
     async fn prepare_response(compressor: &Compressor, mut response: Response, coding: ContentCoding) -> Response {
-        compressor.prepare(&mut response, coding).await;
+        compressor.prepare_for_sending(&mut response, coding).await;
         response
     }
 
@@ -217,10 +221,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_shared_body_is_compressed_once_and_then_released() {
+    async fn a_body_shared_by_several_responses_is_compressed_once() {
         let (compressor, body) = (Compressor::new(), json_of_size(300_000));
-        let respond =
-            |body: &Bytes| prepare_response(&compressor, Response::encoded_json(body.clone()), ContentCoding::Gzip);
+        let respond = |body: &Bytes| {
+            prepare_response(&compressor, Response::from_encoded_json(body.clone()), ContentCoding::Gzip)
+        };
         assert!(respond(&body).now_or_never().is_none(), "it yields, and a canceled request blocks no other");
         let (first, second) = tokio::join!(respond(&body), respond(&body));
         assert_eq!(first.body_bytes().as_ptr(), second.body_bytes().as_ptr());
@@ -238,14 +243,14 @@ mod tests {
     async fn responses_that_do_not_qualify_for_gzip_are_left_unchanged() {
         let compressor = Compressor::new();
         let with = |name, value| {
-            let mut response = Response::encoded_json(json_of_size(10_000));
+            let mut response = Response::from_encoded_json(json_of_size(10_000));
             response.set_header(name, value);
             response
         };
         let cases = [
-            (Response::encoded_json(json_of_size(10_000)), ContentCoding::Identity, true),
-            (Response::encoded_json(json_of_size(10_000)), ContentCoding::Fixed, false),
-            (Response::encoded_json(json_of_size(1_000)), ContentCoding::Gzip, false),
+            (Response::from_encoded_json(json_of_size(10_000)), ContentCoding::Identity, true),
+            (Response::from_encoded_json(json_of_size(10_000)), ContentCoding::Fixed, false),
+            (Response::from_encoded_json(json_of_size(1_000)), ContentCoding::Gzip, false),
             (with("content-type", "application/x-gzip"), ContentCoding::Gzip, false),
             (with("content-encoding", "br"), ContentCoding::Gzip, false),
             (Response::stream(Chunks::new(stream::iter([json_of_size(10_000)]))), ContentCoding::Gzip, false),
@@ -260,7 +265,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_remote_client_receives_the_same_list_with_and_without_gzip() {
-        let ApiFixture { api, .. } = unsynced_fixture().await;
+        let ApiFixture { api, .. } = fixture_without_catalog_sync().await;
         for key in ["a", "b"] {
             put(&api, key, &"x".repeat(WRITE_SLICE_BYTES / 2)).await;
         }
@@ -290,7 +295,7 @@ mod tests {
     async fn a_large_body_is_streamed_with_a_content_length_header() {
         let body = json_of_size(2 * WRITE_SLICE_BYTES + 1);
         let response =
-            prepare_response(&Compressor::new(), Response::encoded_json(body.clone()), ContentCoding::Fixed).await;
+            prepare_response(&Compressor::new(), Response::from_encoded_json(body.clone()), ContentCoding::Fixed).await;
         assert!(matches!(response.body, Content::Stream(_)));
         assert_eq!(response.headers[CONTENT_LENGTH], body.len().to_string());
         assert!(response.body.collect_limited(usize::MAX).await.unwrap() == body);

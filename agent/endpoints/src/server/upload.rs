@@ -2,7 +2,7 @@
 //!
 //! This check only serves to reject requests early. An admitted request is still authorized by its route and handler.
 
-use agent_cluster::acl::TokenUse;
+use agent_cluster::acl::TokenPurpose;
 use agent_compat::go::encode_query;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
 use agent_http::message::{ApiError, Request};
@@ -12,44 +12,47 @@ use hyper::{Method, StatusCode};
 use serde_json::Value;
 use tokio::sync::SemaphorePermit;
 
-use crate::identify::resolve_token_for_local_request;
 use crate::routes::{BodyLimit, Route, check_route_access, remote_datacenter};
-use crate::{Api, respond_to_agent};
+use crate::token_resolution::resolve_token_for_local_request;
+use crate::{Api, respond_to_forwarded_request};
 
-/// The size limit for reading a body without a token check, in bytes. A body of this size uses no more memory than its
-/// connection's buffers.
+/// The size of the largest request body that is read before its token is checked, in bytes. Such a body needs no early
+/// check, because it uses no more memory than its connection's buffers.
 pub(super) const UNAUTHENTICATED_BODY_BYTES_MAX: u64 = 16 << 10;
 
-/// Admits a body of up to `bytes` bytes. If the token is not known to have a write permission, this function reserves
-/// that many bytes from a small memory budget and returns the permit for them.
-pub(super) async fn admit<'a>(
+/// Decides whether a request body of up to `bytes` bytes may be read.
+///
+/// If ACLs are disabled, or the token is known to have some write permission, the body may be read and the result is
+/// `None`. All other requests share a small memory budget for their bodies. For such a request, this function reserves
+/// `bytes` from that budget and returns the permit.
+pub(super) async fn authorize_upload<'a>(
     api: &'a Api,
     request: &mut Request,
     route: Option<&Route>,
     bytes: u64,
 ) -> Result<Option<SemaphorePermit<'a>>, ApiError> {
-    request.authorizer.set_token_if_missing(|| api.access.token(TokenUse::Default));
+    request.authorizer.set_token_if_missing(|| api.access.token(TokenPurpose::Default));
     let is_verified = match route {
         Some(route) if route.body == BodyLimit::Snapshot => {
             authorize_snapshot_restore(api, request).await.map(|()| true)?
         }
         _ if !api.access.settings.enabled => true,
-        Some(route) if remote_datacenter(api, request).is_none() => may_write(api, request, route).await?,
+        Some(route) if remote_datacenter(api, request).is_none() => verify_token_can_write(api, request, route).await?,
         Some(_) | None => false,
     };
-    if is_verified { Ok(None) } else { api.shedding.reserve_body_for_unverified_token(bytes).await.map(Some) }
+    if is_verified { Ok(None) } else { api.shedding.reserve_memory_for_unverified_body(bytes).await.map(Some) }
 }
 
-async fn may_write(api: &Api, request: &mut Request, route: &Route) -> Result<bool, ApiError> {
+async fn verify_token_can_write(api: &Api, request: &mut Request, route: &Route) -> Result<bool, ApiError> {
     resolve_token_for_local_request(api, request, route).await?;
-    // A client agent may have cached older permissions, so only a server rejects the request here.
+    // Only a server checks the route's permissions this early. A client agent's cached permissions may be outdated.
     if matches!(api, Api::Server(_)) {
         check_route_access(api, request, route)?;
         if route.body == BodyLimit::KvValue {
             request.require(Access::Write, Resource::Key(&request.path[route.pattern.len()..]))?;
         }
     }
-    Ok(request.restricting_permissions().is_ok_and(|token| token.is_none_or(|token| !token.rights.are_read_only())))
+    Ok(request.permissions_to_enforce().is_ok_and(|token| token.is_none_or(|token| !token.rights.is_read_only())))
 }
 
 /// Checks `acl:write` with the servers that would restore the snapshot, which may be in another datacenter.
@@ -60,7 +63,7 @@ async fn authorize_snapshot_restore(api: &Api, request: &Request) -> Result<(), 
     let probe = Request::new(Method::POST, &uri, &HeaderMap::new(), body, request.peer)?;
     let probe = Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..probe };
     let response = match api {
-        Api::Server(server) => respond_to_agent(server.clone(), probe).await,
+        Api::Server(server) => respond_to_forwarded_request(server.clone(), probe).await,
         Api::Client(client) => client.forward_to_server(&probe).await?,
     };
     let is_allowed =

@@ -19,14 +19,15 @@ use hyper::{Method, StatusCode};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use super::file::Spool;
-use super::stage::{self, PART_BYTES, RestorePartPosition};
+use super::file::ArchiveSpool;
+use super::restore_parts::{self, RESTORE_PART_BYTES, RestorePartPosition};
 use super::{PATH, run_blocking};
 use crate::routes::SNAPSHOT_BYTES_MAX;
-use crate::{AgentApi, Api, ServerApi, respond_to_agent};
+use crate::{AgentApi, Api, ServerApi, respond_to_forwarded_request};
 
-/// The maximum size in bytes of an archive that is read and forwarded like any other request body.
-pub const BUFFERED_BYTES_MAX: u64 = 1 << 20;
+/// The size of the largest uploaded archive that is buffered in memory, in bytes. Such an archive is read and forwarded
+/// as an ordinary request body. A larger archive is streamed.
+pub const BUFFERED_ARCHIVE_BYTES_MAX: u64 = 1 << 20;
 
 /// How long the caller may pause during an upload.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,15 +41,15 @@ pub(super) async fn restore(api: &ServerApi, request: &Request) -> Result<Respon
     let mut response = Response::empty(StatusCode::OK);
     while position.offset < position.size {
         let part;
-        (part, state) = run_blocking(move || Ok((state.next_part(PART_BYTES)?, state))).await?;
-        response = stage::propose(api, request, position, &part).await?;
-        position.offset += PART_BYTES;
+        (part, state) = run_blocking(move || Ok((state.next_part(RESTORE_PART_BYTES)?, state))).await?;
+        response = restore_parts::propose_restore_part(api, request, position, &part).await?;
+        position.offset += RESTORE_PART_BYTES;
     }
     Ok(response)
 }
 
-/// Receives the whole archive from `body`, verifies the archive, and then restores it. Any agent can run this function.
-/// The caller's token has already been checked.
+/// Receives the whole archive from `body`, verifies the archive, and then restores it. Works on both servers and client
+/// agents. The caller's token has already been checked.
 pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Result<Response, ApiError> {
     let spool = spool_upload(api, body).await?;
     let opened = run_blocking(move || {
@@ -59,19 +60,22 @@ pub async fn restore_upload(api: &Api, request: &Request, body: Incoming) -> Res
     let mut position = first_part_position(api, &state, records);
     let query = request.raw_query.as_deref().unwrap_or_default();
     let cancellation =
-        request_for_same_caller(request, Method::DELETE, &position.to_request_target(query), Vec::new())?;
+        build_request_with_caller_token(request, Method::DELETE, &position.to_request_target(query), Vec::new())?;
     let mut guard = CancelOnDrop { api, request: Some(cancellation) };
     let mut response = Response::empty(StatusCode::OK);
     while position.offset < position.size {
-        let mut part = stage::part_buffer();
+        let mut part = restore_parts::allocate_part_buffer();
         (part, state) = run_blocking(move || {
-            Ok((compress(&state.next_part(PART_BYTES)?, part).map_err(|error| error.to_string())?, state))
+            Ok((compress(&state.next_part(RESTORE_PART_BYTES)?, part).map_err(|error| error.to_string())?, state))
         })
         .await?;
-        response =
-            send(api, request_for_same_caller(request, Method::PUT, &position.to_request_target(query), part)?).await?;
+        response = send_to_server(
+            api,
+            build_request_with_caller_token(request, Method::PUT, &position.to_request_target(query), part)?,
+        )
+        .await?;
         match response.status {
-            StatusCode::OK => position.offset += PART_BYTES,
+            StatusCode::OK => position.offset += RESTORE_PART_BYTES,
             StatusCode::NOT_FOUND => return send_archive_in_one_request(api, request, query, state.into_inner()).await,
             _ => return Ok(response),
         }
@@ -84,9 +88,9 @@ fn first_part_position(api: &AgentApi, state: &StateReader<impl Read>, records: 
     RestorePartPosition { id: api.env.random.u64(), size: state.remaining(), records, offset: 0 }
 }
 
-async fn spool_upload(api: &AgentApi, mut body: Incoming) -> Result<Spool, ApiError> {
+async fn spool_upload(api: &AgentApi, mut body: Incoming) -> Result<ArchiveSpool, ApiError> {
     let failed = |why: &str| ApiError::bad_request(format!("could not read the request body: {why}"));
-    let mut spool = Spool::new(api);
+    let mut spool = ArchiveSpool::new(api);
     while let Some(frame) = timeout(UPLOAD_TIMEOUT, body.frame()).await.map_err(|_| failed("timed out"))? {
         if let Some(bytes) = frame.map_err(|error| failed(&error.to_string()))?.data_ref() {
             spool = spool.append(bytes).await?;
@@ -106,7 +110,7 @@ async fn send_archive_in_one_request(
     api: &Api,
     request: &Request,
     query: &str,
-    spool: Spool,
+    spool: ArchiveSpool,
 ) -> Result<Response, ApiError> {
     if spool.size() > SNAPSHOT_BYTES_MAX as u64 {
         let why =
@@ -115,11 +119,12 @@ async fn send_archive_in_one_request(
     }
     let archive =
         run_blocking(move || spool.flush_and_rewind()?.read_up_to(SNAPSHOT_BYTES_MAX).map(<[u8]>::to_vec)).await?;
-    send(api, request_for_same_caller(request, Method::PUT, &format!("{PATH}?{query}"), archive)?).await
+    send_to_server(api, build_request_with_caller_token(request, Method::PUT, &format!("{PATH}?{query}"), archive)?)
+        .await
 }
 
 /// Builds another request on behalf of the caller of `request`.
-fn request_for_same_caller(
+fn build_request_with_caller_token(
     request: &Request,
     method: Method,
     target: &str,
@@ -130,9 +135,9 @@ fn request_for_same_caller(
     Ok(Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..derived })
 }
 
-async fn send(api: &Api, request: Request) -> Result<Response, ApiError> {
+async fn send_to_server(api: &Api, request: Request) -> Result<Response, ApiError> {
     match api {
-        Api::Server(server) => Ok(respond_to_agent(Arc::clone(server), request).await),
+        Api::Server(server) => Ok(respond_to_forwarded_request(Arc::clone(server), request).await),
         Api::Client(client) => client.forward_to_server(&request).await,
     }
 }
@@ -151,6 +156,6 @@ impl Drop for CancelOnDrop<'_> {
             Api::Client(client) => Api::Client(Arc::clone(client)),
         };
         // If the cancellation fails, the staged chunks expire on their own.
-        runtime.spawn(async move { drop(send(&api, request).await) });
+        runtime.spawn(async move { drop(send_to_server(&api, request).await) });
     }
 }

@@ -1,8 +1,8 @@
 //! Saves a snapshot.
 //!
-//! A stream between agents cannot report an interruption. The agent that the caller contacted therefore spools and
-//! verifies the archive, and then sends it to the caller with its length. A caller thus cannot mistake a partial
-//! archive for a backup.
+//! On a stream between agents, the receiver cannot tell an interruption from the normal end. The agent that the HTTP
+//! client contacted therefore buffers and verifies the whole archive, and then sends it to the client with its length.
+//! The client thus cannot mistake a partial archive for a backup.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-use super::file::{RESPONSE_FRAME_BYTES, SPOOL_WRITE_BYTES, Spool};
+use super::file::{ArchiveSpool, RESPONSE_FRAME_BYTES, SPOOL_WRITE_BYTES};
 use super::run_blocking;
 use crate::read::{ReadOptions, read};
 use crate::routes::remote_datacenter;
@@ -37,19 +37,19 @@ pub(super) async fn save(api: &ServerApi, request: &Request) -> Result<Response,
     let found = read(api, &options, Vec::new, |state| QueryResult { index: state.index, value: state.clone() }).await?;
     let (state, term, now_ms) = (found.value.clone(), api.consensus.stats().term, api.env.clock.wall_ms());
     let pack = move |out: &mut dyn Write| archive::pack(&state, term, now_ms, out);
-    let mut response = found.with_headers(Response::empty(StatusCode::OK));
+    let mut response = found.add_read_headers(Response::empty(StatusCode::OK));
     response.set_header("content-type", "application/x-gzip");
-    // Spool the archive only if the request was not forwarded, because a forwarding agent would time out while this
-    // server spools.
+    // Buffer the whole archive before responding only if the request was not forwarded. A forwarding agent would time
+    // out while it waits for the response to start.
     if request.agent.is_none() {
-        let (mut spool, write) = (Spool::new(api), pack.clone());
+        let (mut spool, write) = (ArchiveSpool::new(api), pack.clone());
         match run_blocking(move || write(&mut spool).map(|()| spool).map_err(|error| error.to_string())).await {
             Ok(spool) => return attach_spooled_body(response, spool).await,
             // Continue without a spool: a server with a full or failing disk needs a backup most urgently.
             Err(error) => tracing::warn!(%error, "could not buffer the snapshot on disk; streaming it directly"),
         }
-        // Packing is deterministic, so a dry run gives the `Content-Length`. The caller needs it to detect a truncated
-        // transfer.
+        // `pack` is deterministic, so a dry run gives the `Content-Length`. The HTTP client needs that header to detect
+        // a truncated transfer.
         let write = pack.clone();
         let length = run_blocking(move || measure_output_bytes(write).map_err(|error| error.to_string())).await?;
         response.headers.insert(CONTENT_LENGTH, length.into());
@@ -67,7 +67,7 @@ pub async fn verify_relayed_archive(
     if !is_relayed || request.method != Method::GET || response.status != StatusCode::OK {
         return Ok(response);
     }
-    let mut spool = Spool::new(api);
+    let mut spool = ArchiveSpool::new(api);
     match &mut response.body {
         Content::Whole(bytes) => spool = spool.append(bytes).await?,
         Content::Stream(pieces) => {
@@ -85,7 +85,7 @@ pub async fn verify_relayed_archive(
     attach_spooled_body(response, verified.await?).await
 }
 
-async fn attach_spooled_body(mut response: Response, spool: Spool) -> Result<Response, ApiError> {
+async fn attach_spooled_body(mut response: Response, spool: ArchiveSpool) -> Result<Response, ApiError> {
     if spool.size() <= SPOOL_WRITE_BYTES as u64 {
         let bytes =
             run_blocking(move || spool.flush_and_rewind()?.read_up_to(SPOOL_WRITE_BYTES).map(<[u8]>::to_vec)).await?;
@@ -119,7 +119,7 @@ fn measure_output_bytes(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) ->
     write(&mut counter).map(|()| counter.0)
 }
 
-/// Returns a body whose content `write` produces only as fast as the receiver reads it.
+/// Returns a streamed body that `write` fills. `write` runs only as fast as the receiver reads the body.
 ///
 /// The writer runs on its own thread, because the blocking pool can have as few as 2 threads, and slow receivers must
 /// not occupy them.
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stalled_receiver_does_not_occupy_the_blocking_pool() {
+    fn a_slow_snapshot_download_does_not_occupy_the_blocking_thread_pool() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
         runtime.unwrap().block_on(async {
             let endless = body_from_writer(|out| io::copy(&mut io::repeat(0), out).map(drop));

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 pub struct BackupStatus {
     /// When `age` was measured.
     pub measured_at: Instant,
-    /// The time since the server's state was last known to match a good backup.
+    /// The age of the last good backup. The age restarts from zero whenever a run finds that the backup still matches
+    /// the server's state.
     pub age: Duration,
     /// The Raft index of the last good backup; zero if there is none.
     pub index: u64,

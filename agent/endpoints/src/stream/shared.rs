@@ -1,7 +1,7 @@
-//! Shares one pending event among all streams with the same query, position and token.
+//! Fetches the next event only once for all streams with the same query, index and token.
 //!
 //! Thousands of clients may watch one prefix. One task runs the query and encodes the event, and stops when its last
-//! subscriber is gone. A lagging stream has a different position and waits for a different event.
+//! subscriber is gone. A lagging stream is at a different index, so it waits for a different event.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 /// An event to send to streams.
 #[derive(Clone, Debug)]
 pub struct StreamEvent {
-    /// The index for the next query.
+    /// The stream's position after this event: the index on which the next query blocks.
     pub place: u64,
     /// The encoded event.
     pub event: Bytes,
@@ -25,45 +25,47 @@ pub struct StreamEvent {
     pub goes_on: bool,
 }
 
-/// The index, path and token that identify a pending event.
+/// Identifies a stream's next event, by the query's index, path and token.
 pub type EventKey = (u64, Arc<(String, String)>);
 
-/// The events that streams wait for.
+/// Tracks the event fetches that are in flight, so that identical streams can share one fetch.
 #[derive(Clone, Default)]
-pub struct PendingEvents {
-    awaited: Arc<Mutex<BTreeMap<EventKey, WeakShared<PendingEvent>>>>,
+pub struct InFlightFetches {
+    awaited: Arc<Mutex<BTreeMap<EventKey, WeakShared<NextEventFuture>>>>,
 }
 
-impl PendingEvents {
-    /// Returns the pending event for the key `asked`. If there is no such event, calls `ask` to start a task that
-    /// fetches it. The future yields `None` if the task fails.
+impl InFlightFetches {
+    /// Returns a shared future for the event with the key `asked`.
+    ///
+    /// If another stream is already fetching that event, the future joins that fetch. Otherwise the callback `ask`
+    /// starts a task that fetches it. The future yields `None` if the task fails.
     pub(crate) fn get_or_fetch(
         &self,
         asked: EventKey,
         ask: impl FnOnce() -> JoinHandle<StreamEvent>,
-    ) -> Shared<PendingEvent> {
+    ) -> Shared<NextEventFuture> {
         let mut awaited = self.lock();
         if let Some(event) = awaited.get(&asked).and_then(WeakShared::upgrade) {
             return event;
         }
-        let event = PendingEvent { task: ask(), asked: asked.clone(), all: self.clone() }.shared();
+        let event = NextEventFuture { task: ask(), asked: asked.clone(), all: self.clone() }.shared();
         awaited.extend(event.downgrade().map(|event| (asked, event)));
         event
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<EventKey, WeakShared<PendingEvent>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<EventKey, WeakShared<NextEventFuture>>> {
         self.awaited.lock()
     }
 }
 
-/// A pending event.
-pub struct PendingEvent {
+/// A future for an event that a task is fetching. Dropping the future aborts the task.
+pub struct NextEventFuture {
     task: JoinHandle<StreamEvent>,
     asked: EventKey,
-    all: PendingEvents,
+    all: InFlightFetches,
 }
 
-impl Future for PendingEvent {
+impl Future for NextEventFuture {
     type Output = Option<StreamEvent>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<StreamEvent>> {
@@ -71,7 +73,7 @@ impl Future for PendingEvent {
     }
 }
 
-impl Drop for PendingEvent {
+impl Drop for NextEventFuture {
     fn drop(&mut self) {
         self.task.abort();
         self.all.lock().remove(&self.asked);
@@ -88,7 +90,7 @@ mod tests {
 
     #[tokio::test]
     async fn subscribers_share_one_task_that_stops_when_the_last_subscriber_leaves() {
-        let events = PendingEvents::default();
+        let events = InFlightFetches::default();
         let asked = |place| (place, Arc::new(("/v1/kv/a".to_owned(), String::new())));
         let (tell, news) = tokio::sync::oneshot::channel();
         let first = events.get_or_fetch(asked(1), || tokio::spawn(async { news.await.expect("it is told") }));

@@ -5,17 +5,17 @@
 //! |---|---|
 //! | a blocking or `?cached` query for the health of a service | a view that receives deltas ([`render`]) |
 //! | another `?cached` query that can block | a view that holds the whole response |
-//! | a `?cached` query that cannot block | a cache that follows `Cache-Control` ([`simple`]) |
+//! | a `?cached` query that cannot block | a cache that follows `Cache-Control` ([`max_age_cache`]) |
 //! | another blocking query | one forwarded request for all identical queries ([`shared`]) |
 //!
 //! A request that this module does not handle is forwarded. So is a request that a view cannot answer at the moment.
 //! [`publish`] is the server's side of a subscription.
 
+mod forward_target;
+mod max_age_cache;
 mod publish;
 mod render;
 mod shared;
-mod simple;
-mod via;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +37,8 @@ use crate::ListCache;
 use crate::gauges::unlabeled_gauge;
 use crate::read::{Consistency, ReadOptions, check_namespace};
 use crate::routes::{named_peer, remote_datacenter};
+pub(crate) use forward_target::ForwardTarget;
 pub(crate) use publish::ROUTES;
-pub(crate) use via::ForwardTarget;
 
 static X_CACHE: HeaderName = HeaderName::from_static("x-cache");
 
@@ -60,10 +60,10 @@ const BACKGROUND_REFRESH_ROUTES: [&str; 10] = [
 pub struct Subscriptions {
     /// The views that this agent holds.
     pub views: Arc<Views>,
-    publications: publish::Publications,
+    publications: publish::PublisherState,
     lists: ListCache,
     flights: shared::InFlightRequests,
-    simple: simple::NonBlockingResponseCache,
+    simple: max_age_cache::MaxAgeResponseCache,
 }
 
 impl Subscriptions {
@@ -71,15 +71,16 @@ impl Subscriptions {
     /// `views`.
     pub fn new(env: &Env, views: Arc<Views>) -> Subscriptions {
         Subscriptions {
-            publications: publish::Publications::new(env),
+            publications: publish::PublisherState::new(env),
             lists: ListCache::new(views.bytes_max() / 4),
             flights: shared::InFlightRequests::default(),
-            simple: simple::NonBlockingResponseCache::new(env.clone(), views.bytes_max() / 64),
+            simple: max_age_cache::MaxAgeResponseCache::new(env.clone(), views.bytes_max() / 64),
             views,
         }
     }
 
-    /// Frees unused memory until `stop` resolves, and then ends all subscriptions.
+    /// Periodically evicts the old versions of service data that a server keeps for its subscribers. When `stop`
+    /// resolves, ends all of this agent's subscriptions.
     pub async fn run(&self, stop: impl Future<Output = ()>) {
         tokio::select! {
             biased;
@@ -100,7 +101,7 @@ impl Subscriptions {
     /// token.
     pub(crate) fn evict_token(&self, token: &str) {
         self.views.evict_token("", token);
-        self.simple.evict_token(token);
+        self.simple.evict_responses_for_token(token);
     }
 
     pub(crate) fn gauges(&self) -> Vec<Gauge> {
@@ -120,7 +121,7 @@ impl Subscriptions {
 }
 
 /// Whether [`read`] may answer a request from a view, a cache or a shared request, instead of simply forwarding it.
-pub(crate) fn applies_to(request: &Request) -> bool {
+pub(crate) fn is_cacheable_or_shareable(request: &Request) -> bool {
     let is_stale_health = || request.has_parameter("stale") && request.path.starts_with("/v1/health/");
     request.method == Method::GET
         && (request.has_parameter("index") || request.has_parameter("cached") || is_stale_health())
@@ -139,15 +140,15 @@ pub(crate) async fn read(via: ForwardTarget<'_>, request: &Request) -> Result<Re
         return Box::pin(via.forward(request)).await;
     }
     let is_cached = request.has_parameter("cached");
-    if let (ForwardTarget::Servers(client), true) = (via, is_cached && simple::applies_to(request)) {
-        return Box::pin(simple::read(client, request)).await;
+    if let (ForwardTarget::Servers(client), true) = (via, is_cached && max_age_cache::is_cacheable(request)) {
+        return Box::pin(max_age_cache::read_through_cache(client, request)).await;
     }
     let mut deadline = Instant::now() + if options.index > 0 { options.wait } else { Duration::ZERO };
-    let key = source_of(via, request, &options).and_then(|source| via.view_key(source, request));
+    let key = view_source_for(via, request, &options).and_then(|source| via.view_key(source, request));
     if let Some(key) = key.as_ref().filter(|_| is_cached || options.index > 0) {
         tokio::select! {
             biased;
-            () = via.permissions_changed(request) => deadline = Instant::now(),
+            () = via.wait_for_permission_change(request) => deadline = Instant::now(),
             served = answer_from_view(via, key, request, &options, deadline) => if let Some(response) = served {
                 return Ok(response);
             },
@@ -155,18 +156,18 @@ pub(crate) async fn read(via: ForwardTarget<'_>, request: &Request) -> Result<Re
     }
     let result = match options.index {
         0 => Box::pin(via.forward(request)).await,
-        index => Box::pin(shared::forward(via, request, index, deadline, key.is_some())).await,
+        index => Box::pin(shared::forward_blocking_query(via, request, index, deadline, key.is_some())).await,
     };
     match key.filter(|_| is_cached || options.consistency == Consistency::Stale) {
-        Some(key) => Box::pin(prefer_newer_view(via, &key, request, &options, result)).await,
+        Some(key) => Box::pin(choose_freshest_response(via, &key, request, &options, result)).await,
         None => result,
     }
 }
 
 /// Adds the `X-Cache` header to the response to a `?cached` request, unless a view has already set the header.
 pub(crate) fn add_cache_status_header(request: &Request, mut response: Response) -> Response {
-    let is_cached =
-        request.has_parameter("cached") && (is_refreshed_in_background(request) || simple::applies_to(request));
+    let is_cached = request.has_parameter("cached")
+        && (is_refreshed_in_background(request) || max_age_cache::is_cacheable(request));
     if is_cached && response.status.is_success() && !response.headers.contains_key(&X_CACHE) {
         let is_hit = response.headers.contains_key(AGE);
         set_cache_status(&mut response, is_hit);
@@ -183,11 +184,13 @@ fn is_refreshed_in_background(request: &Request) -> bool {
     request.method == Method::GET && BACKGROUND_REFRESH_ROUTES.iter().any(|route| request.path.starts_with(route))
 }
 
-/// Returns the source of the view that could answer a request.
-fn source_of(via: ForwardTarget<'_>, request: &Request, options: &ReadOptions) -> Option<ViewSource> {
+/// Chooses the kind of view that can answer a request. A view holds either the instances of one service or one complete
+/// HTTP response. Returns `None` if neither kind can answer the request.
+fn view_source_for(via: ForwardTarget<'_>, request: &Request, options: &ReadOptions) -> Option<ViewSource> {
     let is_client = matches!(via, ForwardTarget::Servers(_));
-    // A client agent forwards queries for remote data to its server. Each change then crosses the WAN once per server,
-    // not once per client.
+    // A client agent leaves queries for another datacenter to its server, and keeps no view of those instances itself.
+    // Each change then crosses the WAN once per server, not once per client. Neither clients nor servers keep a view of
+    // a peer's instances.
     let is_relayed = named_peer(request).is_some() || is_client && remote_datacenter(via.api(), request).is_some();
     // A view of instances cannot answer a `?near` query, because the sort order depends on coordinates and on the agent
     // that received the request.
@@ -218,22 +221,24 @@ async fn answer_from_view(
     let subscription = api.subscriptions.views.subscribe(key.clone(), &via.upstream())?;
     let is_hit = subscription.has_contents();
     let reading = subscription
-        .wait(options.index, deadline, is_cached && api.access.settings.may_serve_cached_responses())
+        .wait_for_newer_data(options.index, deadline, is_cached && api.access.settings.may_serve_cached_responses())
         .await?;
-    let mut response = Box::pin(respond(via, key, request, options, &reading)).await?;
+    let mut response = Box::pin(respond_from_snapshot(via, key, request, options, &reading)).await?;
     if reading.outdated.is_none() {
-        via.cache_for_outages(request, &response);
+        via.save_response_for_outages(request, &response);
     }
     if is_cached {
         set_cache_status(&mut response, is_hit);
     }
-    subscription.count_hit();
+    subscription.count_view_hit();
     Some(response)
 }
 
-/// Encodes the contents of a view as a response. Returns `None` if the token's permissions on this agent have changed
-/// since `key` was computed.
-async fn respond(
+/// Encodes the contents of a view as a response.
+///
+/// A server's view of another datacenter is valid only for the permissions that the token had when `key` was created.
+/// Returns `None` if the token's permissions on this server have changed since then.
+async fn respond_from_snapshot(
     via: ForwardTarget<'_>,
     key: &ViewKey,
     request: &Request,
@@ -248,9 +253,11 @@ async fn respond(
     Some(response)
 }
 
-/// Chooses between `result` and a view, for a read that accepts stale data. Prefers the view if `result` is an error,
-/// or if `result` has older data from a cache or a lagging server.
-async fn prefer_newer_view(
+/// Returns the better of two responses to a read that accepts stale data. One is `result`, from the forwarded request.
+/// The other comes from the local view that `key` identifies.
+///
+/// Prefers the view if `result` is an error or has older data. Older data can come from a cache or a lagging server.
+async fn choose_freshest_response(
     via: ForwardTarget<'_>,
     key: &ViewKey,
     request: &Request,
@@ -272,7 +279,7 @@ async fn prefer_newer_view(
     };
     let Some(mut reading) = via.api().subscriptions.views.peek(key).filter(is_better) else { return result };
     reading.outdated = is_outage.then(|| reading.outdated.unwrap_or_default());
-    respond(via, key, request, options, &reading).await.map_or(result, Ok)
+    respond_from_snapshot(via, key, request, options, &reading).await.map_or(result, Ok)
 }
 
 fn index_of(response: &Response) -> Option<Index> {

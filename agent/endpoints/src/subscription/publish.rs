@@ -1,11 +1,12 @@
-//! Serves the polls of subscribers. A poll is a blocking query whose response is an update.
+//! Serves the polls of subscribers. A poll is a blocking query whose response updates the subscriber's view of a
+//! service.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::views::wire;
-use agent_core::subscription::publisher::{Publisher, Version};
-use agent_core::subscription::{NAME_BYTES_MAX, Poll, Subject};
+use agent_core::subscription::publisher::{InstanceSetVersion, Publisher};
+use agent_core::subscription::{NAME_BYTES_MAX, PollRequest, Subject};
 use agent_core::watch::Topic;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Env;
@@ -20,7 +21,7 @@ use crate::read::{Consistency, ReadOptions, barrier, wait_for_leader_loss};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] =
-    &[route!(GET "/v1/internal/view" => poll).with_serving_location(ServingLocation::Here)];
+    &[route!(GET "/v1/internal/view" => answer_subscriber_poll).with_serving_location(ServingLocation::Here)];
 
 /// How often old versions are evicted while there are subscribers.
 const VERSION_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
@@ -29,11 +30,12 @@ const VERSION_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 /// services keep changing.
 const INDEX_ONLY_UPDATE_DELAY: Duration = Duration::from_secs(2);
 
-/// The maximum number of instances in a delta that is encoded on the runtime thread.
-const INLINE_DELTA_INSTANCES_MAX: usize = 32;
+/// A delta with up to this many instances is encoded directly on the async runtime's thread. A larger delta is encoded
+/// on a blocking thread.
+const SMALL_DELTA_INSTANCES_MAX: usize = 32;
 
 /// The server-side state of all subscriptions.
-pub(super) struct Publications {
+pub(super) struct PublisherState {
     env: Env,
     publisher: Mutex<Publisher>,
     polled: Notify,
@@ -42,10 +44,10 @@ pub(super) struct Publications {
     large_updates: Semaphore,
 }
 
-impl Publications {
-    pub fn new(env: &Env) -> Publications {
+impl PublisherState {
+    pub fn new(env: &Env) -> PublisherState {
         let publisher = Mutex::new(Publisher::new(env.random.u64()));
-        Publications { env: env.clone(), publisher, polled: Notify::new(), large_updates: Semaphore::new(1) }
+        PublisherState { env: env.clone(), publisher, polled: Notify::new(), large_updates: Semaphore::new(1) }
     }
 
     /// Locks the publisher. Read the state while holding this lock: the publisher must see states in order.
@@ -61,18 +63,19 @@ impl Publications {
         self.publisher().clear();
     }
 
-    /// Evicts old versions periodically, forever. No timer runs while there are no subscribers.
+    /// Periodically evicts the old versions of service data from which deltas are computed. Never returns. No timer
+    /// runs while there are no subscribers.
     pub async fn evict_old_versions_periodically(&self) {
         loop {
             self.polled.notified().await;
             while self.subject_count() > 0 {
                 sleep(VERSION_EVICTION_INTERVAL).await;
-                self.publisher().expire(self.env.now());
+                self.publisher().evict_expired(self.env.now());
             }
         }
     }
 
-    async fn compute_large_update<T: Send + 'static>(
+    async fn run_serially_on_blocking_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ApiError> {
@@ -82,27 +85,27 @@ impl Publications {
     }
 }
 
-async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+async fn answer_subscriber_poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     // Only agents may poll: for HTTP clients, this route would bypass `http_config.block_endpoints`.
     if request.agent.is_none() {
         return Err(ApiError::denied());
     }
-    let poll = postcard::from_bytes::<Poll>(&request.body).ok();
+    let poll = postcard::from_bytes::<PollRequest>(&request.body).ok();
     let poll = poll.filter(|poll| poll.subject.name().len() <= NAME_BYTES_MAX);
     let poll = poll.ok_or_else(|| ApiError::bad_request("the request body is not a valid subscription"))?;
     let (mut options, token, secret) =
-        (ReadOptions::parse(api, request)?, request.restricting_permissions()?, request.authorizer.token());
+        (ReadOptions::parse(api, request)?, request.permissions_to_enforce()?, request.authorizer.token());
     let publications = &api.subscriptions.publications;
-    api.metrics.count_read();
+    api.metrics.count_read_request();
     if api.access.is_resolved_by_primary(&api.store, secret) {
         // Limit the wait, because this server is not notified when a token changes in the primary datacenter.
         options.wait = options.wait.min(api.access.settings.token_ttl);
     }
-    if options.index > 0 && publications.publisher().is_continued_subscription(&poll, token.map(|token| &**token)) {
+    if options.index > 0 && publications.publisher().can_continue_from_cursor(&poll, token.map(|token| &**token)) {
         wait_for_change(api, &poll.subject, &options, !request.is_remote_origin).await;
     }
-    // If the subscriber is ahead of this server, first catch up with a consistent read. Otherwise the subscriber would
-    // restart from a smaller index. Such a restart should happen only if the servers have lost data.
+    // If the subscriber is ahead of this server, catch up first with a consistent read barrier. Otherwise the
+    // subscriber's index would go backward. An index should go backward only after the servers have lost data.
     let is_ahead =
         || poll.cursor.as_ref().is_some_and(|cursor| cursor.state_index > api.store.read(|state| state.index));
     Box::pin(barrier(api, if is_ahead() { Consistency::Consistent } else { Consistency::Default })).await?;
@@ -116,23 +119,26 @@ async fn poll(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
     publications.polled.notify_one();
     let (pretty, is_remote) = (api.limits.pretty, request.is_remote_origin);
     let body = match plan.is_delta().then(|| plan.compute_update(pretty)) {
-        Some(update) if update.instances.len() <= INLINE_DELTA_INSTANCES_MAX => wire::encode(&update, is_remote),
+        Some(update) if update.instances.len() <= SMALL_DELTA_INSTANCES_MAX => wire::encode(&update, is_remote),
         delta => {
             let encode = move || wire::encode(&delta.unwrap_or_else(|| plan.compute_update(pretty)), is_remote);
-            Box::pin(publications.compute_large_update(encode)).await?
+            Box::pin(publications.run_serially_on_blocking_thread(encode)).await?
         }
     };
     Ok(Response::text(StatusCode::OK, body))
 }
 
-fn latest_version(api: &ServerApi, subject: &Subject) -> Arc<Version> {
+fn latest_version(api: &ServerApi, subject: &Subject) -> Arc<InstanceSetVersion> {
     let mut publisher = api.subscriptions.publications.publisher();
-    publisher.latest_subject_version(api.env.now(), &api.store.snapshot(), subject)
+    publisher.latest_version(api.env.now(), &api.store.snapshot(), subject)
 }
 
-/// Waits until the subject changes, the wait time is over, or this server has lost its leader. With `follows_index`,
-/// also returns when changes to other services have advanced the subject's index. `follows_index` is false for a
-/// subscriber in another datacenter, because the WAN connection may be metered.
+/// Waits until the subscribed service `subject` changes. Also returns when the wait time is over, or when this server
+/// loses its leader.
+///
+/// Sometimes a service's index advances although only other services have changed. `follows_index` says whether to
+/// return in that case too, so that the subscriber learns the new index. Callers pass `false` for a subscriber in
+/// another datacenter, to save traffic on a WAN connection that may be metered.
 async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptions, follows_index: bool) {
     let (deadline, _waiting) = (Instant::now() + options.wait, api.metrics.track_blocking_query());
     let position = || {
@@ -141,7 +147,7 @@ async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptio
     };
     loop {
         let (index, topics, has_shared_index) = position();
-        if index != options.index || api.store.is_behind() {
+        if index != options.index || api.store.is_behind_leader() {
             return;
         }
         let mut changed = api.store.watch(&topics);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use agent_cluster::views::{ViewContents, ViewData, ViewSource};
 use agent_core::filter::RecordKind;
-use agent_core::state::catalog::Listing;
+use agent_core::state::catalog::CatalogListing;
 use agent_core::subscription::Subject;
 use agent_core::subscription::view::View;
 use agent_http::message::response::names;
@@ -14,19 +14,19 @@ use hyper::header::HeaderValue;
 
 use super::ForwardTarget;
 use crate::catalog::list::{self, CatalogList};
-use crate::catalog::listing::parse_ignoring_near;
+use crate::catalog::listing::parse_unsorted_listing;
 use crate::question_of;
 use crate::read::{Consistency, ReadOptions};
 
-/// Parses the selection criteria of a health query. Returns `None` if they are invalid, so that a server reports the
-/// error.
+/// Parses the selection criteria of a health query. Returns `None` if they are invalid. The request is then forwarded
+/// to a server, which reports the error.
 pub(super) fn parse_health_listing<'a>(
     via: ForwardTarget<'_>,
     request: &'a Request,
     options: &ReadOptions,
-) -> Option<Listing<'a>> {
-    let listing = parse_ignoring_near(via.api(), request, options, RecordKind::Health).ok()?;
-    Some(Listing { datacenter: via.datacenter().to_owned(), ..listing })
+) -> Option<CatalogListing<'a>> {
+    let listing = parse_unsorted_listing(via.api(), request, options, RecordKind::Health).ok()?;
+    Some(CatalogListing { datacenter: via.datacenter().to_owned(), ..listing })
 }
 
 pub(super) async fn render_response(
@@ -60,19 +60,19 @@ async fn render_instances(
     view: &View,
 ) -> Option<Response> {
     let subject = match subject {
-        Subject::Service(name) => list::ListSubject::Health(name.clone()),
-        Subject::Connect(name) => list::ListSubject::MeshHealth(name.clone()),
+        Subject::Service(name) => list::ListKind::Health(name.clone()),
+        Subject::Connect(name) => list::ListKind::MeshHealth(name.clone()),
     };
     let (query, cursor) =
         (CatalogList { subject, listing: parse_health_listing(via, request, options)? }, &view.cursor);
-    // The cache key includes the publishing server and the permissions, because an index identifies a result only
-    // within one server's history and for the same permissions.
+    // The same index can stand for different results on different servers, or with different permissions. The cache key
+    // therefore includes the permissions and the server that sent the view's data.
     let permissions = cursor.permissions.map(|permissions| permissions.hex()).unwrap_or_default();
     let key = format!("{} {permissions} {} {}", cursor.publisher, cursor.is_filtered, question_of(request));
     let (lists, pretty) = (&via.api().subscriptions.lists, view.pretty || request.has_parameter("pretty"));
     let state = || Arc::clone(&view.state);
-    let body = lists.body_with_cache_key(Some(key), &request.authorizer, &query, pretty, view.index, &state).await;
-    let mut response = Response::encoded_json(body.value);
+    let body = lists.get_or_encode_by_key(Some(key), &request.authorizer, &query, pretty, view.index, &state).await;
+    let mut response = Response::from_encoded_json(body.value);
     response.set_static_header(&names::INDEX, body.index.into());
     response.set_static_header(&names::KNOWN_LEADER, HeaderValue::from_static("true"));
     response.set_static_header(&names::LAST_CONTACT, HeaderValue::from_static("0"));

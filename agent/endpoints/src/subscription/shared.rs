@@ -31,7 +31,11 @@ pub(super) struct InFlightRequests(Mutex<BTreeMap<Digest, Arc<SharedRequest>>>);
 
 #[derive(Default)]
 struct SharedRequest {
-    /// The shared result; `None` if the request returned no change that the other queries can use.
+    /// Several identical blocking queries share one forwarded request. The query that sent it stores the result here
+    /// for the others.
+    ///
+    /// A stored `None` tells them to try again. For example, the forwarded request may have timed out without a change,
+    /// while the other queries still have time left to wait.
     outcome: OnceLock<Option<Box<Result<CachedResponse, ApiError>>>>,
     ended: Notify,
 }
@@ -43,29 +47,31 @@ impl InFlightRequests {
 
     /// Starts a shared request for `key`. If a request for that key is already in flight, returns the existing request
     /// in `Err`.
-    fn start(&self, key: Digest) -> Result<SharedRequestOwner<'_>, Arc<SharedRequest>> {
+    fn start_or_join(&self, key: Digest) -> Result<SharedRequestGuard<'_>, Arc<SharedRequest>> {
         let mut flights = self.lock();
         if let Some(flight) = flights.get(&key) {
             return Err(Arc::clone(flight));
         }
-        Ok(SharedRequestOwner { flights: self, key: Some(key), flight: Arc::clone(flights.entry(key).or_default()) })
+        Ok(SharedRequestGuard { flights: self, key: Some(key), flight: Arc::clone(flights.entry(key).or_default()) })
     }
 }
 
-/// The handle of the query that sends a shared request. Dropping the handle ends the request for all waiting queries.
-struct SharedRequestOwner<'a> {
+/// A guard held by the first of several identical queries, which sends the request for all of them. Dropping the guard
+/// wakes the other queries. They use the shared response if there is one, and otherwise try again.
+struct SharedRequestGuard<'a> {
     flights: &'a InFlightRequests,
     key: Option<Digest>,
     flight: Arc<SharedRequest>,
 }
 
-impl SharedRequestOwner<'_> {
-    /// Stops further queries from joining this request.
+impl SharedRequestGuard<'_> {
+    /// Stops sharing this forwarded request. An identical blocking query that arrives later no longer waits for its
+    /// response, and sends a new request instead.
     fn stop_accepting_queries(&mut self) {
         self.key.take().and_then(|key| self.flights.lock().remove(&key));
     }
 
-    async fn share(mut self, index: Index, result: Result<Response, ApiError>) -> Result<Response, ApiError> {
+    async fn share_result(mut self, index: Index, result: Result<Response, ApiError>) -> Result<Response, ApiError> {
         self.stop_accepting_queries();
         let is_private = |response: &Response| match index_of(response) {
             Some(sent) => sent == index,
@@ -83,13 +89,13 @@ impl SharedRequestOwner<'_> {
             }
             Err(error) => Err(error),
         };
-        let copy = result.as_ref().map(CachedResponse::from_complete_response).map_err(ApiError::clone).transpose();
+        let copy = result.as_ref().map(CachedResponse::from_buffered_response).map_err(ApiError::clone).transpose();
         self.flight.outcome.get_or_init(|| copy.map(Box::new));
         result
     }
 }
 
-impl Drop for SharedRequestOwner<'_> {
+impl Drop for SharedRequestGuard<'_> {
     fn drop(&mut self) {
         self.stop_accepting_queries();
         self.flight.outcome.get_or_init(|| None);
@@ -109,9 +115,11 @@ impl SharedRequest {
     }
 }
 
-/// Forwards a blocking query that waits on `index` until `deadline`. `has_waited` means that part of the query's wait
-/// time has already passed.
-pub(super) async fn forward(
+/// Forwards a blocking query, and shares one request among identical queries.
+///
+/// `index` is the query's `?index` parameter, and `deadline` is the end of its wait time. `has_waited` means that part
+/// of the wait time has already passed, so the forwarded request needs a shorter `wait`.
+pub(super) async fn forward_blocking_query(
     via: ForwardTarget<'_>,
     request: &Request,
     index: Index,
@@ -121,21 +129,21 @@ pub(super) async fn forward(
     let (api, key) = (via.api(), key_of(request, index));
     let mut sender = None;
     while sender.is_none() && Instant::now() < deadline {
-        match api.subscriptions.flights.start(key) {
+        match api.subscriptions.flights.start_or_join(key) {
             Ok(started) => sender = Some(started),
             Err(flight) => {
                 if let Ok(Some(result)) = timeout_at(deadline, flight.outcome()).await {
-                    api.metrics.count(Counter::SharedQuery);
+                    api.metrics.increment(Counter::SharedQuery);
                     return result;
                 }
                 has_waited = true;
             }
         }
     }
-    let shortened = has_waited.then(|| with_wait_until(request, deadline).map(Box::new)).transpose()?;
+    let shortened = has_waited.then(|| copy_with_deadline(request, deadline).map(Box::new)).transpose()?;
     let result = Box::pin(via.forward(shortened.as_deref().unwrap_or(request))).await;
     match sender {
-        Some(sender) => Box::pin(sender.share(index, result)).await,
+        Some(sender) => Box::pin(sender.share_result(index, result)).await,
         None => result,
     }
 }
@@ -150,7 +158,7 @@ fn key_of(request: &Request, index: Index) -> Digest {
 
 /// Copies a query and prepends a `wait` parameter that ends at `deadline`. If there are several `wait` parameters, the
 /// first applies.
-fn with_wait_until(request: &Request, deadline: Instant) -> Result<Request, ApiError> {
+fn copy_with_deadline(request: &Request, deadline: Instant) -> Result<Request, ApiError> {
     let wait = format!("{}ms", deadline.saturating_duration_since(Instant::now()).as_millis() + 1);
     let empty =
         Request::new(request.method.clone(), &Default::default(), &HeaderMap::new(), request.body.clone(), None)?;

@@ -23,7 +23,7 @@ pub struct Body {
     pub failures: Vec<TxnFailure>,
     /// Whether any operation may write.
     pub writes: bool,
-    /// The warnings about the checks that the operations store.
+    /// Warnings about the health checks that this transaction writes to the catalog.
     pub warnings: Vec<CheckWarning>,
 }
 

@@ -28,7 +28,7 @@ pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => handle_transaction
 const OPS_MAX: usize = 128;
 
 /// The result of a transaction.
-struct Outcome {
+struct TxnOutcome {
     results: Vec<TxnResult>,
     failures: Vec<TxnFailure>,
 }
@@ -38,19 +38,20 @@ async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Respon
     let value = decode::parse_first_json_value(&request.body).map_err(parse_failed)?;
     let Body { ops, failures, writes, mut warnings } =
         decode_ops(&value).map_err(|error| parse_failed(error.to_string()))?;
-    check_size(api, &value, &ops)?;
-    ops.iter().try_for_each(|op| check_plugin_keys(api, request, op))?;
+    check_size_limits(api, &value, &ops)?;
+    ops.iter().try_for_each(|op| check_plugin_version_write(api, request, op))?;
     // Read options do not apply to a transaction that writes.
     let consistency = match writes {
         true => Consistency::Default,
         false => ReadOptions::parse(api, request)?.consistency,
     };
-    let failures = if failures.is_empty() { denied_operations(api, request, &ops, writes).await? } else { failures };
+    let failures =
+        if failures.is_empty() { find_denied_operations(api, request, &ops, writes).await? } else { failures };
     let outcome = if !failures.is_empty() {
-        Outcome { results: Vec::new(), failures }
+        TxnOutcome { results: Vec::new(), failures }
     } else if writes {
         warnings.retain(|warning| api.store.read(|state| warning.is_new(state)));
-        let outcome = reply_to_outcome(api.write(Command::Txn(ops)).await?.reply)?;
+        let outcome = outcome_from_reply(api.write(Command::Txn(ops)).await?.reply)?;
         if outcome.failures.is_empty() {
             warnings.iter().for_each(CheckWarning::log);
         }
@@ -63,7 +64,7 @@ async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Respon
     Ok(txn_response(api, request, &outcome, !writes))
 }
 
-fn check_size(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Result<(), ApiError> {
+fn check_size_limits(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Result<(), ApiError> {
     let count = value.as_array().map_or(0, Vec::len);
     let too_large = |text: String| Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     if count > OPS_MAX {
@@ -78,12 +79,15 @@ fn check_size(api: &ServerApi, value: &serde_json::Value, ops: &[TxnOp]) -> Resu
     }
 }
 
-/// Prevents a hub's operation from writing a KV key that selects a plugin version for the site.
-fn check_plugin_keys(api: &ServerApi, request: &Request, op: &TxnOp) -> Result<(), ApiError> {
+/// Prevents a hub from replacing a plugin without the site's permission. A KV key selects each plugin's version, so
+/// this function checks the keys that `op` writes or deletes.
+fn check_plugin_version_write(api: &ServerApi, request: &Request, op: &TxnOp) -> Result<(), ApiError> {
     match op {
-        TxnOp::Kv(KvOp::DeleteTree { prefix }) => scope::check_tree_deletion(api, request, prefix),
-        TxnOp::Kv(KvOp::Delete { key } | KvOp::DeleteCas { key, .. }) => scope::check_key_write(api, request, key),
-        _ => kv_write_of(op).map_or(Ok(()), |write| scope::check_key_write(api, request, &write.key)),
+        TxnOp::Kv(KvOp::DeleteTree { prefix }) => scope::check_recursive_kv_delete(api, request, prefix),
+        TxnOp::Kv(KvOp::Delete { key } | KvOp::DeleteCas { key, .. }) => {
+            scope::authorize_plugin_version_change(api, request, key)
+        }
+        _ => kv_write_of(op).map_or(Ok(()), |write| scope::authorize_plugin_version_change(api, request, &write.key)),
     }
 }
 
@@ -96,15 +100,15 @@ fn kv_write_of(op: &TxnOp) -> Option<&KvWrite> {
     }
 }
 
-/// Returns a failure for each operation that the token may not perform. A result that the token may not read causes no
-/// failure, and is filtered out later.
-async fn denied_operations(
+/// Returns a failure for each operation that the token may not perform. Results are not checked here: `filter_results`
+/// later removes those that the token may not read.
+async fn find_denied_operations(
     api: &ServerApi,
     request: &Request,
     ops: &[TxnOp],
     writes: bool,
 ) -> Result<Vec<TxnFailure>, ApiError> {
-    let Some(token) = request.restricting_permissions()? else { return Ok(Vec::new()) };
+    let Some(token) = request.permissions_to_enforce()? else { return Ok(Vec::new()) };
     if writes {
         // Catch up before authorizing, because a lagging follower may not know the current owner of a record.
         barrier(api, Consistency::Default).await?;
@@ -115,7 +119,7 @@ async fn denied_operations(
 }
 
 /// Removes the results that the token may not read.
-fn filter_results(request: &Request, mut outcome: Outcome) -> Outcome {
+fn filter_results(request: &Request, mut outcome: TxnOutcome) -> TxnOutcome {
     let sees = |resource: Resource<'_>| request.authorizer.allows(Access::Read, resource);
     outcome.results.retain(|result| match result {
         TxnResult::Kv(entry) => sees(Resource::Key(&entry.key)),
@@ -128,35 +132,35 @@ fn filter_results(request: &Request, mut outcome: Outcome) -> Outcome {
 }
 
 /// Runs a read-only transaction on a snapshot.
-fn run_read_only(api: &ServerApi, ops: Vec<TxnOp>) -> Result<Outcome, ApiError> {
+fn run_read_only(api: &ServerApi, ops: Vec<TxnOp>) -> Result<TxnOutcome, ApiError> {
     let mut state = (*api.store.snapshot()).clone();
     let index = state.index;
     let proposal = Proposal { id: 0, now_ms: api.env.clock.wall_ms(), command: Command::Txn(ops) };
-    reply_to_outcome(apply(&mut state, index, &proposal).reply)
+    outcome_from_reply(apply(&mut state, index, &proposal).reply)
 }
 
-fn reply_to_outcome(reply: Reply) -> Result<Outcome, ApiError> {
+fn outcome_from_reply(reply: Reply) -> Result<TxnOutcome, ApiError> {
     match reply {
-        Reply::Txn(results) => Ok(Outcome { results, failures: Vec::new() }),
-        Reply::TxnRefused(failures) => Ok(Outcome { results: Vec::new(), failures }),
+        Reply::Txn(results) => Ok(TxnOutcome { results, failures: Vec::new() }),
+        Reply::TxnRefused(failures) => Ok(TxnOutcome { results: Vec::new(), failures }),
         Reply::Refused(refusal) => Err(ApiError::internal(refusal.to_string())),
-        Reply::Done | Reply::Bool(_) => Ok(Outcome { results: Vec::new(), failures: Vec::new() }),
+        Reply::Done | Reply::Bool(_) => Ok(TxnOutcome { results: Vec::new(), failures: Vec::new() }),
     }
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct TxnResponseView<'a> {
-    results: Option<Vec<ResultView<'a>>>,
+    results: Option<Vec<TxnResultView<'a>>>,
     errors: Option<Vec<FailureView<'a>>>,
     #[serde(flatten)]
-    read: Option<ReadOnlyTxnMetaView>,
+    read: Option<QueryMetadataView>,
 }
 
 /// The fields that Consul adds to the response of a read-only transaction. Only `known_leader` varies.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ReadOnlyTxnMetaView {
+struct QueryMetadataView {
     index: u64,
     last_contact: u64,
     known_leader: bool,
@@ -164,7 +168,7 @@ struct ReadOnlyTxnMetaView {
 }
 
 #[derive(Serialize)]
-enum ResultView<'a> {
+enum TxnResultView<'a> {
     #[serde(rename = "KV")]
     Kv(KvView<'a>),
     Node(NodeView<'a>),
@@ -179,16 +183,16 @@ struct FailureView<'a> {
     what: &'a str,
 }
 
-fn view_of<'a>(api: &'a ServerApi, result: &'a TxnResult) -> ResultView<'a> {
+fn view_of<'a>(api: &'a ServerApi, result: &'a TxnResult) -> TxnResultView<'a> {
     match result {
-        TxnResult::Kv(entry) => ResultView::Kv(KvView::new(entry)),
-        TxnResult::Node(node) => ResultView::Node(NodeView::new(node, &api.identity.datacenter)),
-        TxnResult::Service(service) => ResultView::Service(ServiceView::for_txn_result(service)),
-        TxnResult::Check(check) => ResultView::Check(TxnCheckView::new(check)),
+        TxnResult::Kv(entry) => TxnResultView::Kv(KvView::new(entry)),
+        TxnResult::Node(node) => TxnResultView::Node(NodeView::new(node, &api.identity.datacenter)),
+        TxnResult::Service(service) => TxnResultView::Service(ServiceView::for_txn_result(service)),
+        TxnResult::Check(check) => TxnResultView::Check(TxnCheckView::new(check)),
     }
 }
 
-fn txn_response(api: &ServerApi, request: &Request, outcome: &Outcome, read_only: bool) -> Response {
+fn txn_response(api: &ServerApi, request: &Request, outcome: &TxnOutcome, read_only: bool) -> Response {
     let known_leader = api.consensus.has_leader();
     let failed = !outcome.failures.is_empty();
     let view = TxnResponseView {
@@ -197,12 +201,7 @@ fn txn_response(api: &ServerApi, request: &Request, outcome: &Outcome, read_only
             let failures = outcome.failures.iter();
             failures.map(|failure| FailureView { op_index: failure.op_index, what: &failure.what }).collect()
         }),
-        read: read_only.then_some(ReadOnlyTxnMetaView {
-            index: 0,
-            last_contact: 0,
-            known_leader,
-            consistency_level: "",
-        }),
+        read: read_only.then_some(QueryMetadataView { index: 0, last_contact: 0, known_leader, consistency_level: "" }),
     };
     let mut response = Response::json(request, api.limits.pretty, &view);
     if failed {

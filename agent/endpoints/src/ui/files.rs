@@ -22,10 +22,10 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// The meta tag that holds the relative path from the page to the agent's root.
-const AGENT_ROOT_META_TAG: &str = r#"name="agent" content="..""#;
+const API_BASE_META_TAG: &str = r#"name="agent" content="..""#;
 
 /// Serves a web UI request. Returns `None` if the request is not for the UI.
-pub async fn answer(api: &AgentApi, request: &Request) -> Option<Response> {
+pub async fn serve_ui_request(api: &AgentApi, request: &Request) -> Option<Response> {
     let ui = api.limits.ui.as_ref().filter(|_| matches!(request.method, Method::GET | Method::HEAD))?;
     serve_ui_path(ui, &request.path, &api.identity.datacenter).await
 }
@@ -89,7 +89,7 @@ fn index_page_response(ui: &Ui, text: String) -> Response {
         0 | 1 => ".".to_owned(),
         slashes => vec![".."; slashes - 1].join("/"),
     };
-    let text = text.replacen(AGENT_ROOT_META_TAG, &AGENT_ROOT_META_TAG.replace("..", &up), 1);
+    let text = text.replacen(API_BASE_META_TAG, &API_BASE_META_TAG.replace("..", &up), 1);
     file_response("index.html", text)
 }
 
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_ui_page_links_to_the_api_correctly_under_any_content_path() {
+    async fn the_ui_page_links_to_the_api_wherever_the_ui_is_mounted() {
         for (path, above, root) in [("/ui/", "ui/", ".."), ("/a/b/", "b/", "../.."), ("/", "", ".")] {
             let ui = Ui { path: path.to_owned(), folder: None };
             let (status, _, page) = get(&ui, path).await;

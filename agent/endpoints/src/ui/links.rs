@@ -1,4 +1,4 @@
-//! Redirects links to Consul's UI to the equivalent pages.
+//! Redirects each URL of Consul's web UI to the equivalent page of lictor's web UI.
 
 use agent_compat::go::escape_path;
 

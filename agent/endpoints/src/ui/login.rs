@@ -14,7 +14,7 @@ use super::sessions::ENDED_SESSION_TOKEN;
 use crate::{Api, respond};
 
 /// The delay before responding to an invalid token. The delay slows down attempts to guess a token.
-const INVALID_TOKEN_DELAY: Duration = Duration::from_secs(1);
+const FAILED_SIGN_IN_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the caller's sign-in status. If the caller has an unknown token, or has neither a session nor any
 /// permissions, the response is a 401 that asks the caller to sign in.
@@ -26,7 +26,7 @@ pub(super) async fn sign_in_status(api: &Api, request: &Request) -> Result<Respo
         response.set_header("set-cookie", &api.sessions.end_session(""));
         return Ok(response);
     }
-    let sees_nothing = || authorizer.resolved_permissions().is_some_and(|resolved| resolved.rights.denies_everything());
+    let sees_nothing = || authorizer.resolved_token().is_some_and(|resolved| resolved.rights.denies_everything());
     if authorizer.is_token_unknown() || request.session.is_none() && sees_nothing() {
         return Err(ApiError::new(StatusCode::UNAUTHORIZED, "sign in first"));
     }
@@ -49,10 +49,10 @@ pub(super) async fn sign_in(api: &Api, request: &Request) -> Result<Response, Ap
     if token.is_empty() {
         return Err(ApiError::bad_request("Token is missing: provide the secret ID of an ACL token"));
     }
-    if api.access.recovery_permissions(token).is_none() {
+    if api.access.resolve_recovery_token(token).is_none() {
         let answer = get_with_token(api, request, "/v1/acl/token/self", token).await?;
         if answer.status == StatusCode::FORBIDDEN {
-            tokio::time::sleep(INVALID_TOKEN_DELAY).await;
+            tokio::time::sleep(FAILED_SIGN_IN_DELAY).await;
         }
         if !answer.status.is_success() {
             return Ok(answer);

@@ -48,16 +48,20 @@ const WRITABLE_PREFIXES: [&str; 8] = [
     "/v1/operator/raft/transfer-leader",
 ];
 
-/// Path prefixes that a session may read. Writing also requires the session's page key, because a write here can create
-/// a management token.
+/// The path prefixes of the ACL routes that are open to a web UI session.
+///
+/// The session cookie is enough to read them. A write can create a management token, so it also requires the page key,
+/// a second secret that only the UI page holds.
 const ACL_PREFIXES: [&str; 4] = ["/v1/acl/token", "/v1/acl/policy", "/v1/acl/policies", "/v1/acl/role"];
 
 /// Paths below `/v1/site/NAME/` that a session may read.
 const READABLE_SITE_PATHS: [&str; 3] = ["agent/logs", "agent/metrics", "agent/monitor"];
 
-/// The fleet path prefixes to which a session may send a `PUT` request if it presents its page key. These writes admit
-/// a device or change what runs on the sites. Starting a rollout, or changing labels or site policies, requires a token
-/// instead of a session.
+/// The path prefixes of the fleet routes that accept a `PUT` from a web UI session. These routes admit a device, or
+/// pause, resume or undo a rollout. The session cookie is not enough: the request must also include a second secret
+/// that the UI page stores (the page key).
+///
+/// A session cannot start a rollout, or change labels or site policies. Those writes require a token.
 const WRITABLE_FLEET_PREFIXES: [&str; 5] = [
     "/v1/fleet/rollout/pause",
     "/v1/fleet/rollout/resume",
@@ -66,15 +70,20 @@ const WRITABLE_FLEET_PREFIXES: [&str; 5] = [
     "/v1/sites/replace/",
 ];
 
-/// A session may `PUT` this path with its page key, but only to invite sites: see [`reject_non_site_invitation`].
+/// The path that creates invitations. A web UI session may `PUT` it, but only to invite sites: see
+/// [`restrict_ui_session_invitations`]. Besides the cookie, the request must include the secret that the UI page
+/// stores (the page key).
 const INVITATION_PATH: &str = "/v1/operator/invitation";
 
 /// Rejects a request that a session may not make. The body has not been read yet.
-pub(super) fn require_allowed_for_session(request: &Request, has_page_key: bool) -> Result<(), ApiError> {
+pub(super) fn check_ui_session_access(request: &Request, has_page_key: bool) -> Result<(), ApiError> {
     let is_below = |prefixes: &[&str]| prefixes.iter().any(|prefix| request.path.starts_with(prefix));
     let site = request.path.strip_prefix("/v1/site/");
-    // A session may not stream ACL data, because streams share their encoded events, and
-    // `remove_token_secret_for_session` does not filter those events.
+    // A session may read ACL data only in ordinary responses, not as an event stream. `follows` is `None` for an
+    // ordinary request.
+    //
+    // The reason is that ACL data contains token secrets. `hide_token_secret_from_ui_session` removes them from an
+    // ordinary response. It does not run on a stream's events, because those are shared with other clients.
     let is_acl = is_below(&ACL_PREFIXES) && request.follows.is_none();
     let is_site_read =
         site.is_some_and(|site| site.split_once('/').is_none_or(|(_, rest)| READABLE_SITE_PATHS.contains(&rest)));
@@ -94,10 +103,11 @@ pub(super) fn require_allowed_for_session(request: &Request, has_page_key: bool)
     Err(ApiError::new(StatusCode::FORBIDDEN, format!("Permission denied: {remedy}")))
 }
 
-/// Rejects a session's request for an invitation, unless the invitation is only for sites. Any other invitation would
-/// let its holder obtain a certificate of this datacenter or join the WAN federation. Like
-/// [`remove_token_secret_for_session`], this check must run on the agent that holds the session.
-pub(crate) fn reject_non_site_invitation(request: &Request) -> Result<(), ApiError> {
+/// Rejects a request from a web UI session to create an invitation, unless the invitation is only for sites. Any other
+/// invitation would let its holder obtain a certificate of this datacenter or join the WAN federation.
+///
+/// Like [`hide_token_secret_from_ui_session`], this check must run on the agent that holds the session.
+pub(crate) fn restrict_ui_session_invitations(request: &Request) -> Result<(), ApiError> {
     let invites_sites = |wanted: InvitationRequest| wanted.site && !wanted.server && !wanted.wan;
     if request.session.is_some()
         && request.path == INVITATION_PATH
@@ -112,7 +122,7 @@ pub(crate) fn reject_non_site_invitation(request: &Request) -> Result<(), ApiErr
 
 /// Removes an existing token's secret from a response to a UI session. This must run on the agent that holds the
 /// session: a server that receives the forwarded request sees only the token.
-pub fn remove_token_secret_for_session(request: &Request, response: &mut Response) {
+pub fn hide_token_secret_from_ui_session(request: &Request, response: &mut Response) {
     if request.session.is_some()
         && request.path.starts_with("/v1/acl/token/")
         && let Ok(mut token) = serde_json::from_slice::<Map<String, Value>>(response.body_bytes())
@@ -156,7 +166,7 @@ mod tests {
             let uri = path.parse().expect("a URI");
             let request = Request::new(method.clone(), &uri, &HeaderMap::new(), Bytes::new(), None).expect("a request");
             assert_eq!(
-                [false, true].map(|has_key| require_allowed_for_session(&request, has_key).is_ok()),
+                [false, true].map(|has_key| check_ui_session_access(&request, has_key).is_ok()),
                 expected,
                 "{method} {path}"
             );
@@ -176,9 +186,9 @@ mod tests {
         ] {
             let uri = INVITATION_PATH.parse().expect("a URI");
             let mut request = Request::new(Method::PUT, &uri, &HeaderMap::new(), body.into(), None).expect("a request");
-            assert!(reject_non_site_invitation(&request).is_ok(), "with a token: {body}");
+            assert!(restrict_ui_session_invitations(&request).is_ok(), "with a token: {body}");
             request.session = Some(Box::default());
-            assert_eq!(reject_non_site_invitation(&request).is_ok(), is_allowed, "{body}");
+            assert_eq!(restrict_ui_session_invitations(&request).is_ok(), is_allowed, "{body}");
         }
     }
 }

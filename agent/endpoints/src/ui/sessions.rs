@@ -32,9 +32,10 @@ pub(super) const ENDED_SESSION_TOKEN: &str = "signed out";
 const SIGNED_IN_HEADER_VALUE: &str = "signed-in";
 
 /// The header that only this agent's pages send.
-static UI_PAGE_HEADER: HeaderName = HeaderName::from_static("x-lictor-ui");
+static UI_REQUEST_HEADER: HeaderName = HeaderName::from_static("x-lictor-ui");
 
-/// The header with the page key.
+/// The header that carries the page key. The page key is a second session secret, which the UI page stores. Changing
+/// ACLs or the fleet requires it.
 static PAGE_KEY_HEADER: HeaderName = HeaderName::from_static("x-lictor-ui-key");
 
 /// The active sessions.
@@ -59,7 +60,7 @@ impl Sessions {
         Sessions { env, cookie: format!("lictor-{node_id}"), open: Mutex::default() }
     }
 
-    fn lock_unexpired(&self) -> MutexGuard<'_, Vec<Session>> {
+    fn lock_and_remove_expired(&self) -> MutexGuard<'_, Vec<Session>> {
         let mut open = self.open.lock();
         let now = Instant::now();
         open.retain(|session| now < session.until);
@@ -69,7 +70,7 @@ impl Sessions {
     /// Starts a session, and returns the cookie to set. `is_encrypted` marks the cookie as `Secure`.
     pub fn start_session(&self, token: &str, page_key: &str, is_encrypted: bool) -> String {
         let name = self.env.uuid();
-        let (mut open, until) = (self.lock_unexpired(), Instant::now() + SESSION_LIFETIME);
+        let (mut open, until) = (self.lock_and_remove_expired(), Instant::now() + SESSION_LIFETIME);
         if open.len() >= SESSIONS_MAX {
             open.remove(0);
         }
@@ -84,7 +85,7 @@ impl Sessions {
 
     /// Ends a session, and returns a `Set-Cookie` value that clears the session cookie.
     pub fn end_session(&self, name: &str) -> String {
-        self.lock_unexpired().retain(|session| session.name != name);
+        self.lock_and_remove_expired().retain(|session| session.name != name);
         self.cookie("", Duration::ZERO, false)
     }
 
@@ -103,14 +104,14 @@ impl Sessions {
         if !request.authorizer.token().is_empty() {
             return Ok(());
         }
-        let Some(page) = headers.get(&UI_PAGE_HEADER) else { return Ok(()) };
+        let Some(page) = headers.get(&UI_REQUEST_HEADER) else { return Ok(()) };
         let sent = headers.get_all(COOKIE).iter().filter_map(|cookies| cookies.to_str().ok());
         let mut pairs = sent.flat_map(|cookies| cookies.split(';')).filter_map(|pair| pair.trim().split_once('='));
         let name = pairs.find(|(cookie, _)| *cookie == self.cookie).map(|(_, name)| name);
         if name.is_none() && page != SIGNED_IN_HEADER_VALUE {
             return Ok(());
         }
-        let open = self.lock_unexpired();
+        let open = self.lock_and_remove_expired();
         let session = open.iter().find(|session| Some(session.name.as_str()) == name);
         request.session = session.map(|session| Box::new(session.name.clone()));
         request
@@ -118,7 +119,7 @@ impl Sessions {
             .set_token_if_missing(|| session.map_or(ENDED_SESSION_TOKEN.to_owned(), |session| session.token.0.clone()));
         let Some(session) = session else { return Ok(()) };
         let has_page_key = headers.get(&PAGE_KEY_HEADER).is_some_and(|key| *key == session.page_key.0);
-        scope::require_allowed_for_session(request, has_page_key)
+        scope::check_ui_session_access(request, has_page_key)
     }
 }
 

@@ -148,7 +148,7 @@ pub struct DefinitionView<'a> {
 
 impl<'a> DefinitionView<'a> {
     fn new(check: &'a Check) -> Self {
-        let (definition, session_name) = (&check.definition, check.session_name());
+        let (definition, session_name) = (&check.definition, check.required_session_name());
         DefinitionView {
             interval: GoDuration(definition.interval_ms),
             timeout: GoDuration(definition.timeout_ms),

@@ -1,6 +1,7 @@
 //! The `Proxy` and `Connect` fields of services.
 //!
-//! Catalog endpoints include an upstream's empty datacenter and configuration; agent endpoints omit them.
+//! If an upstream's `Datacenter` or `Config` field is unset, catalog endpoints still include the field, and agent
+//! endpoints omit it.
 
 use agent_api::definition::{MeshGateway, Proxy, Upstream};
 use serde::Serialize;
@@ -11,14 +12,14 @@ use super::{is_false, is_zero};
 /// A service's `Connect` field.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct ConnectView {
+pub(super) struct ServiceConnectView {
     #[serde(skip_serializing_if = "is_false")]
     pub native: bool,
 }
 
 /// Selects the output format: that of the catalog endpoints or that of the agent endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum EndpointFormat {
+pub(super) enum ResponseFormat {
     Catalog,
     Agent,
 }
@@ -45,7 +46,7 @@ pub(super) struct ProxyView {
 
 impl ProxyView {
     /// Creates the view from the JSON stored in the service record.
-    pub(super) fn new(proxy_json: &str, style: EndpointFormat) -> Self {
+    pub(super) fn new(proxy_json: &str, style: ResponseFormat) -> Self {
         let proxy = if proxy_json.is_empty() { Proxy::default() } else { Proxy::from_json(proxy_json) };
         ProxyView {
             destination_service_name: proxy.destination_service_name,
@@ -79,9 +80,9 @@ struct UpstreamView {
 }
 
 impl UpstreamView {
-    fn new(upstream: Upstream, style: EndpointFormat) -> Self {
+    fn new(upstream: Upstream, style: ResponseFormat) -> Self {
         let config = upstream.config.map_or(Value::Null, Value::Object);
-        let all = style == EndpointFormat::Catalog;
+        let all = style == ResponseFormat::Catalog;
         UpstreamView {
             destination_type: upstream.destination_type,
             destination_namespace: upstream.destination_namespace,

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::state::catalog::{HealthInstance, Instance, Listeners, NamedPort};
+use agent_core::state::catalog::{HealthInstance, Instance, NamedPort, ServiceListeners};
 use agent_core::state::tables::{Check, Index, Service, ServiceAddress, Weights};
 use serde::{Serialize, Serializer};
 
-use super::proxy::{ConnectView, EndpointFormat, ProxyView};
+use super::proxy::{ProxyView, ResponseFormat, ServiceConnectView};
 use super::{CheckView, NodeView, NullWhenEmpty, non_empty_tags};
 
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -71,7 +71,7 @@ pub struct ServiceView<'a> {
     weights: WeightsView,
     enable_tag_override: bool,
     proxy: ProxyView,
-    connect: ConnectView,
+    connect: ServiceConnectView,
     create_index: Index,
     modify_index: Index,
 }
@@ -79,7 +79,7 @@ pub struct ServiceView<'a> {
 impl<'a> ServiceView<'a> {
     /// Creates the view of a catalog instance.
     pub fn new(service: &'a Service) -> Self {
-        let Listeners { ports, socket_path } = service.listeners();
+        let ServiceListeners { ports, socket_path } = service.listeners();
         ServiceView {
             kind: &service.kind,
             id: &service.id,
@@ -93,8 +93,8 @@ impl<'a> ServiceView<'a> {
             socket_path,
             weights: service.weights.into(),
             enable_tag_override: service.enable_tag_override,
-            proxy: ProxyView::new(&service.proxy_json, EndpointFormat::Catalog),
-            connect: ConnectView { native: service.connect_native },
+            proxy: ProxyView::new(&service.proxy_json, ResponseFormat::Catalog),
+            connect: ServiceConnectView { native: service.connect_native },
             create_index: service.create_index,
             modify_index: service.modify_index,
         }
@@ -134,7 +134,7 @@ pub struct CatalogServiceView<'a> {
     service_socket_path: String,
     service_enable_tag_override: bool,
     service_proxy: ProxyView,
-    service_connect: ConnectView,
+    service_connect: ServiceConnectView,
     create_index: Index,
     modify_index: Index,
 }
@@ -143,7 +143,7 @@ impl<'a> CatalogServiceView<'a> {
     /// Creates the view of an instance in the catalog of `datacenter`.
     pub fn new(instance: &'a Instance, datacenter: &'a str) -> Self {
         let Instance { node, service } = instance;
-        let Listeners { ports, socket_path } = service.listeners();
+        let ServiceListeners { ports, socket_path } = service.listeners();
         CatalogServiceView {
             id: &node.id,
             node: &node.name,
@@ -163,8 +163,8 @@ impl<'a> CatalogServiceView<'a> {
             service_ports: ports,
             service_socket_path: socket_path,
             service_enable_tag_override: service.enable_tag_override,
-            service_proxy: ProxyView::new(&service.proxy_json, EndpointFormat::Catalog),
-            service_connect: ConnectView { native: service.connect_native },
+            service_proxy: ProxyView::new(&service.proxy_json, ResponseFormat::Catalog),
+            service_connect: ServiceConnectView { native: service.connect_native },
             create_index: service.create_index,
             modify_index: service.modify_index,
         }
@@ -222,7 +222,7 @@ pub struct AgentServiceView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     proxy: Option<ProxyView>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    connect: Option<ConnectView>,
+    connect: Option<ServiceConnectView>,
     #[serde(skip_serializing_if = "str::is_empty")]
     datacenter: &'a str,
 }
@@ -231,7 +231,7 @@ impl<'a> AgentServiceView<'a> {
     /// Creates the view of a local instance. `content_hash` is the hash of its definition, for the endpoints that
     /// return it.
     pub fn new(service: &'a Service, content_hash: Option<&'a str>) -> Self {
-        let Listeners { ports, socket_path } = service.listeners();
+        let ServiceListeners { ports, socket_path } = service.listeners();
         AgentServiceView {
             kind: &service.kind,
             id: &service.id,
@@ -246,8 +246,8 @@ impl<'a> AgentServiceView<'a> {
             weights: service.weights.into(),
             enable_tag_override: service.enable_tag_override,
             content_hash,
-            proxy: (!service.kind.is_empty()).then(|| ProxyView::new(&service.proxy_json, EndpointFormat::Agent)),
-            connect: service.connect_native.then_some(ConnectView { native: true }),
+            proxy: (!service.kind.is_empty()).then(|| ProxyView::new(&service.proxy_json, ResponseFormat::Agent)),
+            connect: service.connect_native.then_some(ServiceConnectView { native: true }),
             datacenter: "",
         }
     }

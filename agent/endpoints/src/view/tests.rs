@@ -24,7 +24,7 @@ fn a_minimal_node_matches_consuls_json() {
 
 #[test]
 fn a_catalog_instance_matches_consuls_json() {
-    let instance = Instance { node: Arc::new(full_node()), service: Arc::new(full_service()) };
+    let instance = Instance { node: Arc::new(full_node()), service: Arc::new(service_with_optional_fields()) };
     let expected = r#"{"ID":"40e4a748-2192-161a-0510-9bf59fe950b9","Node":"e","Address":"192.168.10.10","Datacenter":"dc1","TaggedAddresses":{"lan":"192.168.10.10","wan":"10.0.10.10"},"NodeMeta":{"somekey":"somevalue"},"ServiceKind":"","ServiceID":"redis1","ServiceName":"redis","ServiceTags":["primary","v1"],"ServiceAddress":"127.0.0.1","ServiceTaggedAddresses":{"lan":{"Address":"127.0.0.1","Port":8000},"wan":{"Address":"198.18.0.1","Port":80}},"ServiceWeights":{"Passing":1,"Warning":1},"ServiceMeta":{"redis_version":"4.0"},"ServicePort":8000,"ServiceEnableTagOverride":false,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":162,"ModifyIndex":162}"#;
     assert_eq!(to_json(CatalogServiceView::new(&instance, "dc1")), expected);
 }
@@ -60,7 +60,7 @@ fn a_health_entry_matches_consuls_json() {
         modify_index: 162,
         ..Check::default()
     };
-    let (node, service) = (Arc::new(full_node()), Arc::new(full_service()));
+    let (node, service) = (Arc::new(full_node()), Arc::new(service_with_optional_fields()));
     let instance = HealthInstance { node, service, checks: vec![Arc::new(check)] };
     let expected = r#"{"Node":{"ID":"40e4a748-2192-161a-0510-9bf59fe950b9","Node":"e","Address":"192.168.10.10","Datacenter":"dc1","TaggedAddresses":{"lan":"192.168.10.10","wan":"10.0.10.10"},"Meta":{"somekey":"somevalue"},"CreateIndex":162,"ModifyIndex":162},"Service":{"ID":"redis1","Service":"redis","Tags":["primary","v1"],"Address":"127.0.0.1","TaggedAddresses":{"lan":{"Address":"127.0.0.1","Port":8000},"wan":{"Address":"198.18.0.1","Port":80}},"Meta":{"redis_version":"4.0"},"Port":8000,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":162,"ModifyIndex":162},"Checks":[{"Node":"e","CheckID":"service:redis1","Name":"Redis health check","Status":"passing","Notes":"Script based health check","Output":"","ServiceID":"redis1","ServiceName":"redis","ServiceTags":["primary","v1"],"Type":"tcp","Definition":{"Interval":"5s","Timeout":"1s","DeregisterCriticalServiceAfter":"30s","TCP":"localhost:8888"},"CreateIndex":162,"ModifyIndex":162}]}"#;
     assert_eq!(to_json(HealthView::new(&instance, "dc1")), expected);
@@ -72,7 +72,10 @@ fn a_minimal_service_view_matches_consuls_json() {
     assert_eq!(to_json(ServiceView::new(&bare_service())), expected);
     let in_txn = expected.replace("\"Tags\":[]", "\"Tags\":null");
     assert_eq!(to_json(ServiceView::for_txn_result(&bare_service())), in_txn);
-    assert_eq!(to_json(ServiceView::for_txn_result(&full_service())), to_json(ServiceView::new(&full_service())));
+    assert_eq!(
+        to_json(ServiceView::for_txn_result(&service_with_optional_fields())),
+        to_json(ServiceView::new(&service_with_optional_fields()))
+    );
 }
 
 #[test]
@@ -117,7 +120,7 @@ fn an_agent_health_check_matches_consuls_json() {
 }
 
 #[test]
-fn a_local_connect_native_service_matches_consuls_json() {
+fn agent_api_json_of_a_connect_native_service_matches_consul() {
     let service = Service {
         id: "m4".to_owned(),
         name: "m4".to_owned(),
@@ -186,7 +189,7 @@ fn bare_node() -> Node {
     }
 }
 
-fn full_service() -> Service {
+fn service_with_optional_fields() -> Service {
     Service {
         node: "e".to_owned(),
         id: "redis1".to_owned(),

@@ -4,7 +4,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::super::envelope::Envelope;
-use super::super::wire::{KeyQuery, KeyResponse, Message, Request, Snapshot};
+use super::super::wire::{KeyQuery, KeyResponse, Message, Request, StateSnapshot};
 use super::super::*;
 use super::pool::{Pool, member_address, member_config};
 
@@ -12,7 +12,7 @@ const PORT_ACCESS_TABLE: &str = include_str!("../../../../tests/cases/ports.txt"
 
 /// The pool label and gossip keys of each kind of caller, in the column order of `ports.txt`: none, client, server,
 /// other datacenter, peer.
-const CALLERS: [(&str, &[u8]); 5] =
+const CALLER_CREDENTIALS: [(&str, &[u8]); 5] =
     [("lan.dc1", &[]), ("lan.dc1", &[1]), ("lan.dc1", &[1]), ("lan.dc2", &[1]), ("lan.dc1", &[2])];
 
 #[test]
@@ -24,12 +24,13 @@ fn each_message_is_accepted_from_exactly_the_callers_listed_in_ports_txt() {
     let listed: Vec<&str> = rows.iter().map(|row| row[0]).collect();
     assert_eq!(listed, [enum_variant_names::<Message>("Datagram."), enum_variant_names::<Request>("Stream.")].concat());
     for row in rows {
-        let results = CALLERS.map(|(label, keys)| if is_accepted(row[0], label, keys) { "yes" } else { "no" });
+        let results =
+            CALLER_CREDENTIALS.map(|(label, keys)| if is_message_accepted(row[0], label, keys) { "yes" } else { "no" });
         assert_eq!(results, row[1..], "{}", row[0]);
     }
 }
 
-fn is_accepted(name: &str, label: &str, keys: &[u8]) -> bool {
+fn is_message_accepted(name: &str, label: &str, keys: &[u8]) -> bool {
     let ring = |keys: &[u8]| KeyRing::new(keys.iter().map(|byte| Key::new(&[*byte; 32]).unwrap()));
     let seal = |body: &[u8]| Envelope::new(label, ring(keys), true, true).seal(body, &mut StdRng::seed_from_u64(1));
     let input = match name.split_once('.').unwrap() {
@@ -40,7 +41,7 @@ fn is_accepted(name: &str, label: &str, keys: &[u8]) -> bool {
         },
         (_, name) => {
             let mut body = Vec::new();
-            wire::append(&mut body, &sample_message(name).encode());
+            wire::append_message(&mut body, &sample_message(name).encode());
             Input::Datagram { from: member_address(1), bytes: seal(&body) }
         }
     };
@@ -68,7 +69,7 @@ fn sample_message(kind: &str) -> Message {
         "Intent" => Message::Intent { name, time, leaves: true, prune: false },
         "UserEvent" => {
             let [node_filter, service_filter, tag_filter] = <[String; 3]>::default();
-            let fired = BoundedEvent {
+            let fired = UserEventContent {
                 id: 1,
                 name: "deploy".to_owned(),
                 payload: Vec::new(),
@@ -94,7 +95,7 @@ fn sample_message(kind: &str) -> Message {
 fn sample_request(kind: &str) -> Request {
     let messages = vec![sample_message("UserEvent").encode()];
     match kind {
-        "Exchange" => Request::Exchange(Snapshot { sender: "m1".into(), ..Snapshot::default() }),
+        "Exchange" => Request::Exchange(StateSnapshot { sender: "m1".into(), ..StateSnapshot::default() }),
         "Ping" => Request::Ping { target: "m0".into(), source: "m1".into(), messages },
         "Deliver" => Request::Deliver { messages },
         other => panic!("add a sample of {other}"),

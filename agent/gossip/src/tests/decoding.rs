@@ -15,11 +15,11 @@ fn sample_messages() -> Vec<wire::Message> {
     let name: std::sync::Arc<str> = "m1".into();
     let profile = |name: &str| {
         let (name, address) = (name.into(), member_address(3));
-        Profile { name, id: NodeId(77), address, tags: Tags::default(), revision: 3 }
+        MemberProfile { name, id: NodeId(77), address, tags: Tags::default(), revision: 3 }
     };
     let [node_filter, service_filter, tag_filter] = [const { String::new() }; 3];
     let fired =
-        BoundedEvent { id: 1, name: "e".to_owned(), payload: vec![1, 2], node_filter, service_filter, tag_filter };
+        UserEventContent { id: 1, name: "e".to_owned(), payload: vec![1, 2], node_filter, service_filter, tag_filter };
     let query = wire::KeyQuery {
         time: LamportTime(3),
         id: 4,
@@ -45,9 +45,14 @@ fn sample_messages() -> Vec<wire::Message> {
     ]
 }
 
-fn sample_snapshot() -> wire::Snapshot {
-    let profile =
-        Profile { name: "m9".into(), id: NodeId(9), address: member_address(9), tags: Tags::default(), revision: 1 };
+fn sample_snapshot() -> wire::StateSnapshot {
+    let profile = MemberProfile {
+        name: "m9".into(),
+        id: NodeId(9),
+        address: member_address(9),
+        tags: Tags::default(),
+        revision: 1,
+    };
     let known = |state| wire::MemberRecord {
         profile: profile.clone().into(),
         incarnation: 5,
@@ -64,7 +69,7 @@ fn sample_snapshot() -> wire::Snapshot {
     ];
     let members = states.map(known).to_vec();
     let (time, event_time) = (LamportTime(1), LamportTime(1));
-    wire::Snapshot { join: true, sender: "m1".into(), time, event_time, members, events: Vec::new() }
+    wire::StateSnapshot { join: true, sender: "m1".into(), time, event_time, members, events: Vec::new() }
 }
 
 #[test]
@@ -93,8 +98,8 @@ fn the_wire_format_matches_version_1() {
 fn an_unknown_message_is_skipped_and_the_rest_of_the_packet_is_read() {
     let mut pool = Pool::with_joined_members(2);
     let mut body = Vec::new();
-    wire::append(&mut body, &[200, 1, 2, 3]);
-    wire::append(&mut body, &sample_messages()[4].encode());
+    wire::append_message(&mut body, &[200, 1, 2, 3]);
+    wire::append_message(&mut body, &sample_messages()[4].encode());
     pool.inject(0, member_address(1), &wrap_in_envelope(&body));
     assert_eq!(pool.status_seen_by(9, 0), Some(Status::Alive));
     assert_eq!(pool.members[0].counters().messages_skipped, 1);
@@ -113,7 +118,7 @@ fn an_overlong_name_in_a_message_is_rejected() {
 fn an_indirect_ping_for_an_unknown_member_is_not_relayed() {
     let mut pool = Pool::with_joined_members(2);
     let mut body = Vec::new();
-    wire::append(&mut body, &wire::Message::IndirectPing { seq: 1, target: "stranger".into() }.encode());
+    wire::append_message(&mut body, &wire::Message::IndirectPing { seq: 1, target: "stranger".into() }.encode());
     let outputs =
         pool.members[0].step(pool.now, Input::Datagram { from: member_address(1), bytes: wrap_in_envelope(&body) });
     let targets = outputs.iter().filter_map(|output| match output {
@@ -150,7 +155,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn arbitrary_datagrams_preserve_the_invariants(body in prop::collection::vec(any::<u8>(), 0..300), is_enveloped in any::<bool>()) {
+    fn members_stay_alive_and_valid_after_an_arbitrary_datagram(body in prop::collection::vec(any::<u8>(), 0..300), is_enveloped in any::<bool>()) {
         let mut pool = Pool::with_joined_members(2);
         let packet = if is_enveloped { wrap_in_envelope(&body) } else { body };
         pool.inject(0, member_address(1), &packet);
@@ -158,18 +163,18 @@ proptest! {
     }
 
     #[test]
-    fn mutated_messages_preserve_the_invariants(which in 0usize..12, cut in 0usize..4, changes in prop::collection::vec((0usize..80, any::<u8>()), 0..6),
+    fn a_pool_survives_a_corrupted_message(which in 0usize..12, cut in 0usize..4, changes in prop::collection::vec((0usize..80, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let mut pool = Pool::with_joined_members(2);
         let message = mutate(sample_messages()[which].encode(), cut, &changes, &tail);
         let mut body = Vec::new();
-        wire::append(&mut body, &message);
+        wire::append_message(&mut body, &message);
         pool.inject(0, member_address(1), &wrap_in_envelope(&body));
         assert_invariants(&mut pool);
     }
 
     #[test]
-    fn a_member_either_replies_once_or_closes_the_stream_after_a_mutated_request(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
+    fn a_corrupted_sync_request_is_answered_or_closed_exactly_once(cut in 0usize..4, changes in prop::collection::vec((0usize..200, any::<u8>()), 0..6),
                         tail in prop::collection::vec(any::<u8>(), 0..4)) {
         let mut pool = Pool::with_joined_members(2);
         let body = mutate(wire::Request::Exchange(sample_snapshot()).encode(), cut, &changes, &tail);
@@ -185,7 +190,7 @@ proptest! {
         let mut pool = Pool::default();
         pool.add(member_config(0));
         pool.add(member_config(1));
-        let outputs = pool.members[0].step(pool.now, Input::Join { ticket: Ticket(1), addresses: vec![member_address(1)] });
+        let outputs = pool.members[0].step(pool.now, Input::Join { ticket: CommandTicket(1), addresses: vec![member_address(1)] });
         let stream = outputs.iter().find_map(|output| match output {
             Output::OpenStream { stream, .. } => Some(*stream),
             _ => None,

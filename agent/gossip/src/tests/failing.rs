@@ -13,7 +13,7 @@ fn is_member_failed_event(event: &Event) -> bool {
 fn a_dead_member_is_marked_as_failed_within_the_expected_detection_time() {
     let mut pool = Pool::with_joined_members(5);
     pool.dead.insert(4);
-    let took = pool.run_until(60, |pool| pool.all_report_status(4, Status::Failed)).unwrap();
+    let took = pool.run_until(60, |pool| pool.all_peers_report_status(4, Status::Failed)).unwrap();
     // The member is probed within one round, then suspected for at least the minimum timeout.
     assert!((4..15).contains(&took.as_secs()), "{took:?}");
     assert_eq!((0..4).map(|at| pool.count_events(at, is_member_failed_event)).sum::<usize>(), 4);
@@ -24,9 +24,9 @@ fn a_recovered_member_is_reconnected_without_a_join() {
     let mut pool = Pool::with_joined_members(4);
     pool.dead.insert(3);
     pool.run(30);
-    assert!(pool.all_report_status(3, Status::Failed));
+    assert!(pool.all_peers_report_status(3, Status::Failed));
     pool.dead.remove(&3);
-    let took = pool.run_until(300, |pool| pool.all_report_status(3, Status::Alive)).unwrap();
+    let took = pool.run_until(300, |pool| pool.all_peers_report_status(3, Status::Alive)).unwrap();
     assert!(took < Duration::from_secs(120), "{took:?}");
 }
 
@@ -40,7 +40,7 @@ fn a_failed_member_is_reaped_after_the_reconnect_timeout() {
     pool.run(5);
     pool.dead.insert(2);
     pool.run(590);
-    assert!(pool.all_report_status(2, Status::Failed));
+    assert!(pool.all_peers_report_status(2, Status::Failed));
     pool.run(60);
     assert_eq!((pool.status_seen_by(2, 0), pool.status_seen_by(2, 1)), (None, None));
     assert_eq!(pool.count_events(0, |event| matches!(event, Event::MemberReaped(_))), 1);
@@ -69,7 +69,7 @@ fn a_member_stays_alive_even_if_its_datagrams_are_blocked() {
     let mut pool = Pool::with_joined_members(5);
     pool.blocked.insert(2);
     pool.run(300);
-    assert!((0..5).all(|of| pool.all_report_status(of, Status::Alive)));
+    assert!((0..5).all(|of| pool.all_peers_report_status(of, Status::Alive)));
     assert_eq!((0..5).map(|at| pool.count_events(at, is_member_failed_event)).sum::<usize>(), 0);
     let blocked = Diagnostic::DatagramsBlocked { name: "m2".to_owned(), address: member_address(2) };
     let said = pool.notes.iter().filter(|(at, note)| *at == 0 && *note == blocked).count();
@@ -81,12 +81,12 @@ fn a_member_receives_broadcasts_even_if_its_datagrams_are_blocked() {
     let mut pool = Pool::with_joined_members(5);
     pool.blocked.insert(2);
     pool.dead.insert(4);
-    let took = pool.run_until(120, |pool| pool.all_report_status(4, Status::Failed)).unwrap();
+    let took = pool.run_until(120, |pool| pool.all_peers_report_status(4, Status::Failed)).unwrap();
     assert!(took < Duration::from_secs(45), "{took:?}");
 }
 
 /// A `Suspect` message about `m0`.
-fn suspect_message(incarnation: u64) -> wire::Message {
+fn build_suspect_message(incarnation: u64) -> wire::Message {
     wire::Message::Suspect { name: "m0".into(), incarnation, accuser: "m1".into() }
 }
 
@@ -94,20 +94,20 @@ fn suspect_message(incarnation: u64) -> wire::Message {
 fn a_suspicion_with_an_implausibly_high_incarnation_is_ignored() {
     let mut pool = Pool::with_joined_members(3);
     for at in [0, 2] {
-        pool.inject_message(at, 1, &suspect_message(u64::MAX));
+        pool.inject_message(at, 1, &build_suspect_message(u64::MAX));
     }
     pool.run(60);
-    assert!(pool.all_report_status(0, Status::Alive));
+    assert!(pool.all_peers_report_status(0, Status::Alive));
     assert_eq!(pool.members[0].counters().refutations, 0);
 }
 
 #[test]
 fn a_suspected_member_is_notified_and_refutes_the_suspicion() {
     let mut pool = Pool::with_joined_members(3);
-    pool.inject_message(2, 1, &suspect_message(1));
+    pool.inject_message(2, 1, &build_suspect_message(1));
     assert!(pool.notes.iter().any(|(at, note)| *at == 2 && *note == Diagnostic::Suspected { name: "m0".to_owned() }));
     pool.run(5);
-    assert!(pool.all_report_status(0, Status::Alive));
+    assert!(pool.all_peers_report_status(0, Status::Alive));
     assert!(pool.members[2].member("m0").unwrap().incarnation > 1);
     assert_eq!(pool.members[0].counters().refutations, 1);
     assert_eq!(pool.count_events(2, is_member_failed_event), 0);
@@ -117,18 +117,21 @@ fn a_suspected_member_is_notified_and_refutes_the_suspicion() {
 fn a_member_refutes_a_suspicion_over_a_stream_if_udp_is_blocked() {
     let mut pool = Pool::with_joined_members(3);
     pool.blocked.insert(0);
-    pool.inject_message(2, 1, &suspect_message(1));
+    pool.inject_message(2, 1, &build_suspect_message(1));
     pool.run_for(Duration::from_millis(3));
     assert_eq!(pool.status_seen_by(0, 2), Some(Status::Alive), "there and back again");
     assert!(pool.members[2].member("m0").unwrap().incarnation > 1);
 }
 
-/// A member that missed a refutation repeats the accusation. By then, the refutation has left the broadcast queue.
+/// Member 0 refutes a suspicion, and the refutation leaves its broadcast queue. Member 1 then sends the old `Suspect`
+/// or `Dead` message, as if it had missed the refutation.
 #[test]
 fn a_refutation_is_resent_to_a_member_that_missed_it() {
-    for old in [suspect_message(1), wire::Message::Dead { name: "m0".into(), incarnation: 1, accuser: "m1".into() }] {
+    for old in
+        [build_suspect_message(1), wire::Message::Dead { name: "m0".into(), incarnation: 1, accuser: "m1".into() }]
+    {
         let mut pool = Pool::with_joined_members(3);
-        pool.inject_message(0, 1, &suspect_message(1));
+        pool.inject_message(0, 1, &build_suspect_message(1));
         pool.run(30);
         pool.heard.clear();
         pool.inject_message(0, 1, &old);
@@ -139,8 +142,8 @@ fn a_refutation_is_resent_to_a_member_that_missed_it() {
     }
 }
 
-/// A member receives a suspicion, stalls, and misses the refutation. When the member resumes, the suspicion's timeout
-/// has long expired.
+/// Member 0 hears that member 2 is suspected, stalls, and misses member 2's refutation. When member 0 resumes, the
+/// suspicion's timeout has long expired.
 #[test]
 fn a_stalled_member_marks_no_other_member_as_failed() {
     let mut pool = Pool::with_joined_members(4);
@@ -151,7 +154,7 @@ fn a_stalled_member_marks_no_other_member_as_failed() {
     pool.dead.remove(&0);
     pool.run(60);
     assert_eq!(pool.count_events(0, is_member_failed_event), 0);
-    assert!((0..4).all(|of| pool.all_report_status(of, Status::Alive)));
+    assert!((0..4).all(|of| pool.all_peers_report_status(of, Status::Alive)));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use super::pool::{Pool, member_address, member_config};
 fn a_lone_member_has_no_timers() {
     let mut pool = Pool::default();
     pool.add(member_config(0));
-    assert_eq!(pool.members[0].deadline(), None);
+    assert_eq!(pool.members[0].next_timer_deadline(), None);
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn a_join_reports_the_number_of_contacted_members_and_the_addresses_that_failed(
     pool.join_via_addresses(1, &[member_address(1), member_address(0), member_address(9)]);
     pool.run(1);
     let joined = Event::Joined {
-        ticket: Ticket(1),
+        ticket: CommandTicket(1),
         contacted: 2,
         failures: vec![(member_address(9), "connection refused".to_owned())],
     };
@@ -35,13 +35,13 @@ fn a_join_reports_the_number_of_contacted_members_and_the_addresses_that_failed(
 }
 
 #[test]
-fn a_member_reports_no_name_conflict_when_it_joins_itself_via_a_second_address() {
+fn a_member_that_joins_itself_reports_no_name_conflict() {
     let mut pool = Pool::default();
     pool.add(member_config(0));
     pool.also_at.insert(member_address(7), 0);
     pool.join_via_addresses(0, &[member_address(7)]);
     pool.run(1);
-    let joined = Event::Joined { ticket: Ticket(1), contacted: 1, failures: Vec::new() };
+    let joined = Event::Joined { ticket: CommandTicket(1), contacted: 1, failures: Vec::new() };
     assert_eq!(pool.count_events(0, |event| *event == joined), 1);
     assert_eq!((pool.members[0].members().count(), pool.notes.len()), (1, 0));
 }
@@ -60,7 +60,7 @@ fn one_join_merges_two_pools() {
     assert_eq!(pool.status_seen_by(5, 1), None);
     pool.join(3, 0);
     pool.run(5);
-    assert!((0..6).all(|of| pool.all_report_status(of, Status::Alive)));
+    assert!((0..6).all(|of| pool.all_peers_report_status(of, Status::Alive)));
 }
 
 #[test]

@@ -19,15 +19,15 @@ fn encrypted_pool(count: usize) -> Pool {
     pool
 }
 
-fn run_key_operation(pool: &mut Pool, operation: KeyOperation) -> KeyReport {
+fn run_key_operation(pool: &mut Pool, operation: KeyOperation) -> KeyOperationReport {
     pool.events.clear();
-    pool.step(0, Input::Keys { ticket: Ticket(7), operation });
+    pool.step(0, Input::Keys { ticket: CommandTicket(7), operation });
     pool.run(10);
     let reports = pool.events.iter().filter_map(|(_, event)| match event {
-        Event::KeysAnswered { ticket: Ticket(7), report } => Some(report.clone()),
+        Event::KeysAnswered { ticket: CommandTicket(7), report } => Some(report.clone()),
         _ => None,
     });
-    let reports: Vec<KeyReport> = reports.collect();
+    let reports: Vec<KeyOperationReport> = reports.collect();
     assert_eq!(reports.len(), 1);
     reports.into_iter().next().unwrap()
 }
@@ -43,7 +43,7 @@ fn a_key_is_rotated_without_disrupting_the_pool() {
     let report = run_key_operation(&mut pool, KeyOperation::List);
     assert_eq!((report.keys, report.primary_keys), ([(key(2), 5)].into(), [(key(2), 5)].into()));
     pool.run(60);
-    assert!((0..5).all(|of| pool.all_report_status(of, Status::Alive)));
+    assert!((0..5).all(|of| pool.all_peers_report_status(of, Status::Alive)));
     assert_eq!(pool.members.iter().map(|member| member.counters().refused_key).sum::<u64>(), 0);
 }
 
@@ -99,7 +99,7 @@ fn a_member_with_the_wrong_key_is_rejected_with_a_reason() {
     let failures = vec![(member_address(0), reason)];
     assert_eq!(
         pool.count_events(2, |event| *event
-            == Event::Joined { ticket: Ticket(1), contacted: 0, failures: failures.clone() }),
+            == Event::Joined { ticket: CommandTicket(1), contacted: 0, failures: failures.clone() }),
         1
     );
     assert_eq!(pool.members[0].counters().refused_key, 1);

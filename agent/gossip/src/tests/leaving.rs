@@ -18,11 +18,11 @@ fn a_member_is_marked_as_left_rather_than_failed_after_leaving_gracefully() {
     pool.run(10);
     pool.dead.insert(2);
     pool.run(60);
-    assert!(pool.all_report_status(2, Status::Left));
+    assert!(pool.all_peers_report_status(2, Status::Left));
     assert_eq!(pool.count_events(2, |event| *event == Event::LeftPool), 1);
     assert_eq!(pool.count_events(0, is_member_left_event), 1);
     assert_eq!(pool.count_events(0, |event| matches!(event, Event::MemberFailed(_))), 0);
-    assert_eq!(pool.members[2].deadline(), None);
+    assert_eq!(pool.members[2].next_timer_deadline(), None);
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn a_member_can_leave_even_if_its_datagrams_are_blocked() {
     pool.blocked.insert(2);
     pool.step(2, Input::Leave);
     pool.run(10);
-    assert!(pool.all_report_status(2, Status::Left));
+    assert!(pool.all_peers_report_status(2, Status::Left));
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn force_leave_marks_a_failed_member_as_left_on_all_other_members() {
     pool.run(30);
     pool.step(1, force_leave_input("m3", false));
     pool.run(5);
-    assert!(pool.all_report_status(3, Status::Left));
+    assert!(pool.all_peers_report_status(3, Status::Left));
     assert_eq!((0..3).map(|at| pool.count_events(at, is_member_left_event)).sum::<usize>(), 3);
 }
 
@@ -87,5 +87,5 @@ fn a_live_member_refutes_a_force_leave() {
     let mut pool = Pool::with_joined_members(4);
     pool.step(1, force_leave_input("m3", true));
     pool.run(10);
-    assert!(pool.all_report_status(3, Status::Alive));
+    assert!(pool.all_peers_report_status(3, Status::Alive));
 }

@@ -7,6 +7,6 @@ mod joining;
 mod keys;
 mod leaving;
 mod pool;
-mod refusing;
+mod rejections;
+mod rejoining;
 mod rumours;
-mod succeeding;

@@ -12,7 +12,7 @@ use agent_compat::time::Instant;
 
 const LATENCY: Duration = Duration::from_millis(1);
 
-enum Delivery {
+enum InFlightDelivery {
     Datagram { from: SocketAddr, bytes: Vec<u8> },
     Request { from: usize, stream: StreamId, bytes: Vec<u8> },
     Answer { stream: StreamId, bytes: Vec<u8> },
@@ -24,7 +24,7 @@ enum Delivery {
 pub(super) struct Pool {
     pub(super) members: Vec<Gossip>,
     pub(super) now: Instant,
-    under_way: BTreeMap<(Instant, u64), (usize, Delivery)>,
+    under_way: BTreeMap<(Instant, u64), (usize, InFlightDelivery)>,
     sent: u64,
     waiting: BTreeMap<RequestId, (usize, StreamId)>,
     /// Members that neither send nor receive.
@@ -72,7 +72,7 @@ impl Pool {
     }
 
     pub(super) fn join_via_addresses(&mut self, number: usize, addresses: &[SocketAddr]) {
-        self.step(number, Input::Join { ticket: Ticket(1), addresses: addresses.to_vec() });
+        self.step(number, Input::Join { ticket: CommandTicket(1), addresses: addresses.to_vec() });
     }
 
     pub(super) fn step(&mut self, number: usize, input: Input) {
@@ -90,7 +90,7 @@ impl Pool {
             self.now = at;
             self.deliver_due_packets();
             for number in 0..self.members.len() {
-                let is_due = self.members[number].deadline().is_some_and(|(due, _)| due <= at);
+                let is_due = self.members[number].next_timer_deadline().is_some_and(|(due, _)| due <= at);
                 if is_due && !self.dead.contains(&number) {
                     self.step(number, Input::Tick);
                 }
@@ -117,7 +117,7 @@ impl Pool {
     }
 
     /// Whether all other running members see member `of` with this status.
-    pub(super) fn all_report_status(&self, of: usize, status: Status) -> bool {
+    pub(super) fn all_peers_report_status(&self, of: usize, status: Status) -> bool {
         let others = (0..self.members.len()).filter(|at| *at != of && !self.dead.contains(at));
         others.into_iter().all(|at| self.status_seen_by(of, at) == Some(status))
     }
@@ -130,7 +130,7 @@ impl Pool {
     /// Delivers a message as if member `from` had sent it.
     pub(super) fn inject_message(&mut self, to: usize, from: usize, message: &wire::Message) {
         let mut packet = b"L\x01\x00\x07lan.dc1".to_vec();
-        wire::append(&mut packet, &message.encode());
+        wire::append_message(&mut packet, &message.encode());
         self.inject(to, member_address(from), &packet);
     }
 
@@ -140,7 +140,7 @@ impl Pool {
 
     fn next_event_time(&self) -> Option<Instant> {
         let living = (0..self.members.len()).filter(|number| !self.dead.contains(number));
-        let due = living.filter_map(|number| self.members[number].deadline()).map(|(at, _)| at).min();
+        let due = living.filter_map(|number| self.members[number].next_timer_deadline()).map(|(at, _)| at).min();
         let arrives = self.under_way.first_key_value().map(|((at, _), _)| *at);
         due.into_iter().chain(arrives).min().map(|at| at.max(self.now))
     }
@@ -152,8 +152,8 @@ impl Pool {
                 continue;
             }
             match delivery {
-                Delivery::Datagram { from, bytes } => self.step(to, Input::Datagram { from, bytes }),
-                Delivery::Request { from, stream, bytes } => {
+                InFlightDelivery::Datagram { from, bytes } => self.step(to, Input::Datagram { from, bytes }),
+                InFlightDelivery::Request { from, stream, bytes } => {
                     let request = RequestId(self.sent);
                     self.waiting.insert(request, (from, stream));
                     // Each stream has its own source port.
@@ -161,8 +161,8 @@ impl Pool {
                     let from = ([10, 0, 0, from as u8 + 1], port).into();
                     self.step(to, Input::StreamRequest { request, from, bytes });
                 }
-                Delivery::Answer { stream, bytes } => self.step(to, Input::StreamReply { stream, bytes }),
-                Delivery::Failed { stream } => {
+                InFlightDelivery::Answer { stream, bytes } => self.step(to, Input::StreamReply { stream, bytes }),
+                InFlightDelivery::Failed { stream } => {
                     self.step(to, Input::StreamFailed { stream, reason: "connection refused".to_owned() });
                 }
             }
@@ -176,30 +176,30 @@ impl Pool {
                 let Some(to) = self.member_number_at(to) else { return };
                 self.heard.push((to, member_address(number), bytes.clone()));
                 if !self.blocked.contains(&number) && !self.blocked.contains(&to) {
-                    self.send(to, Delivery::Datagram { from: member_address(number), bytes });
+                    self.send(to, InFlightDelivery::Datagram { from: member_address(number), bytes });
                 }
             }
             Output::OpenStream { stream, to, bytes, timeout: _ } => {
                 let bytes = body_of(&bytes, RESPONSE_FRAME_BYTES_MAX);
                 match self.member_number_at(to).filter(|to| !self.dead.contains(to) && !self.silent.contains(to)) {
-                    Some(to) => self.send(to, Delivery::Request { from: number, stream, bytes }),
-                    None => self.send(number, Delivery::Failed { stream }),
+                    Some(to) => self.send(to, InFlightDelivery::Request { from: number, stream, bytes }),
+                    None => self.send(number, InFlightDelivery::Failed { stream }),
                 }
             }
             Output::Reply { request, bytes } => {
                 let (to, stream) = self.waiting.remove(&request).expect("answered once");
-                self.send(to, Delivery::Answer { stream, bytes: body_of(&bytes, RESPONSE_FRAME_BYTES_MAX) });
+                self.send(to, InFlightDelivery::Answer { stream, bytes: body_of(&bytes, RESPONSE_FRAME_BYTES_MAX) });
             }
             Output::Close { request } => {
                 let (to, stream) = self.waiting.remove(&request).expect("answered once");
-                self.send(to, Delivery::Failed { stream });
+                self.send(to, InFlightDelivery::Failed { stream });
             }
             Output::Event(event) => self.events.push((number, event)),
             Output::Note(note) => self.notes.push((number, note)),
         }
     }
 
-    fn send(&mut self, to: usize, delivery: Delivery) {
+    fn send(&mut self, to: usize, delivery: InFlightDelivery) {
         self.sent += 1;
         self.under_way.insert((self.now + LATENCY, self.sent), (to, delivery));
     }

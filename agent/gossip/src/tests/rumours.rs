@@ -3,9 +3,16 @@
 use super::super::*;
 use super::pool::{Pool, member_config};
 
-fn deploy_event(id: u128, payload: usize) -> BoundedEvent {
+fn deploy_event(id: u128, payload: usize) -> UserEventContent {
     let [node_filter, service_filter, tag_filter] = [const { String::new() }; 3];
-    BoundedEvent { id, name: "deploy".to_owned(), payload: vec![7; payload], node_filter, service_filter, tag_filter }
+    UserEventContent {
+        id,
+        name: "deploy".to_owned(),
+        payload: vec![7; payload],
+        node_filter,
+        service_filter,
+        tag_filter,
+    }
 }
 
 fn is_user_event(event: &Event) -> bool {
@@ -52,7 +59,7 @@ fn a_missed_event_arrives_with_the_next_state_sync() {
 }
 
 #[test]
-fn the_latest_events_are_listed() {
+fn each_member_retains_only_the_latest_256_user_events() {
     let mut pool = Pool::with_joined_members(2);
     for id in 0..300 {
         pool.step(0, Input::Fire(deploy_event(id, 1)));

@@ -43,17 +43,19 @@ impl agent_core::acl::Authorize for Authorizer {
 }
 
 impl Authorizer {
-    /// Creates an unrestricted authorizer. An empty token is the anonymous token.
+    /// Creates an authorizer that holds `token`, but allows everything until `restrict_to_permissions` is called. An
+    /// empty token is the anonymous token.
     pub fn new(token: String) -> Self {
         Authorizer { token: Secret(token), limits: None }
     }
 
-    /// Restricts the request to the permissions in `found`. If these equal the previous permissions, the flag that
-    /// [`Authorizer::has_denied_access`] returns is not reset.
+    /// Restricts the request to its token's permissions. `found` is the result of looking up the token.
+    ///
+    /// If the permissions have changed, [`Authorizer::was_access_denied`] is reset to false.
     pub fn restrict_to_permissions(&mut self, found: Result<TokenPermissions, UnknownToken>) {
         let is_unchanged =
-            matches!((&found, self.resolved_permissions()), (Ok(Some(new)), Some(old)) if new.mark == old.mark);
-        let refused = AtomicBool::new(is_unchanged && self.has_denied_access());
+            matches!((&found, self.resolved_token()), (Ok(Some(new)), Some(old)) if new.mark == old.mark);
+        let refused = AtomicBool::new(is_unchanged && self.was_access_denied());
         let limits = |resolved| TokenRestrictions { resolved, refused };
         self.limits = match found {
             Ok(None) => None,
@@ -74,8 +76,9 @@ impl Authorizer {
         }
     }
 
-    /// The permissions; `None` if unrestricted or if the token is unknown.
-    pub fn resolved_permissions(&self) -> Option<&Arc<ResolvedToken>> {
+    /// The token's permissions. Returns `None` both for an unrestricted request and for an unknown token;
+    /// `is_token_unknown` tells the two apart.
+    pub fn resolved_token(&self) -> Option<&Arc<ResolvedToken>> {
         self.limits.as_ref()?.resolved.as_ref()
     }
 
@@ -95,17 +98,18 @@ impl Authorizer {
     }
 
     /// Whether any permission check has failed.
-    pub fn has_denied_access(&self) -> bool {
+    pub fn was_access_denied(&self) -> bool {
         self.limits.as_ref().is_some_and(|limits| limits.refused.load(Ordering::Relaxed))
     }
 
-    /// Returns whether any permission check has failed, as [`Authorizer::has_denied_access`] does, and resets that
+    /// Returns whether any permission check has failed, as [`Authorizer::was_access_denied`] does, and resets that
     /// flag.
-    pub fn take_denied_flag(&self) -> bool {
+    pub fn take_access_denied_flag(&self) -> bool {
         self.limits.as_ref().is_some_and(|limits| limits.refused.swap(false, Ordering::Relaxed))
     }
 
-    /// Returns an authorizer with the same permissions, but without the token's secret or the record of failed checks.
+    /// Returns an authorizer with the same permissions, but without the token's secret. The copy's `was_access_denied`
+    /// starts as false.
     pub fn clone_without_token(&self) -> Authorizer {
         let copy = |limits: &TokenRestrictions| TokenRestrictions {
             resolved: limits.resolved.clone(),
@@ -114,8 +118,9 @@ impl Authorizer {
         Authorizer { token: Secret::default(), limits: self.limits.as_ref().map(copy) }
     }
 
-    /// Records that a reused response was filtered by ACLs.
-    pub fn set_denied_flag(&self) {
+    /// Makes `was_access_denied` return true. Used when a request reuses a cached response from which ACLs have
+    /// filtered results.
+    pub fn set_access_denied_flag(&self) {
         if let Some(limits) = &self.limits {
             limits.refused.store(true, Ordering::Relaxed);
         }

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn data_after_the_first_value_is_ignored() {
+    fn data_after_the_first_json_value_is_ignored() {
         assert_eq!(parse_first_json_value(b"{} trailing"), Ok(Value::Object(serde_json::Map::new())));
     }
 

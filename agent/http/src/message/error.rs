@@ -61,7 +61,7 @@ impl ApiError {
     }
 
     /// Converts the error to a response that closes the connection, without reading the rest of the request.
-    pub fn response_closing_connection(&self) -> Response {
+    pub fn response_with_connection_close(&self) -> Response {
         let mut response = self.response();
         response.set_header("connection", "close");
         response

@@ -11,7 +11,7 @@ use serde_json::ser::{CompactFormatter, Formatter, PrettyFormatter, Serializer};
 /// Serializes `value`. With `pretty`, the output is indented and ends with a newline.
 ///
 /// # Panics
-/// If a map has non-string keys. No view has such a map.
+/// If a map has non-string keys. No response type of the API has such a map.
 pub fn encode<T: Serialize + ?Sized>(value: &T, pretty: bool) -> Vec<u8> {
     let mut out = Vec::with_capacity(512);
     let result = match pretty {
@@ -60,7 +60,7 @@ pub fn push_number(number: u64, out: &mut String) {
 /// start a Unicode line separator.
 ///
 /// Scans each block without an early exit, so that the compiler can vectorize the loop.
-fn needs_no_go_escaping(text: &[u8]) -> bool {
+fn is_free_of_chars_to_escape(text: &[u8]) -> bool {
     let special = |byte: &u8| matches!(byte, b'<' | b'>' | b'&' | 0xe2);
     let (blocks, rest) = text.as_chunks::<32>();
     blocks.iter().all(|block| !block.iter().fold(false, |found, byte| found | special(byte)))
@@ -73,7 +73,7 @@ struct GoEscapingFormatter<F>(F);
 impl<F: Formatter> Formatter for GoEscapingFormatter<F> {
     fn write_string_fragment<W: ?Sized + io::Write>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()> {
         let mut rest = fragment;
-        if needs_no_go_escaping(fragment.as_bytes()) {
+        if is_free_of_chars_to_escape(fragment.as_bytes()) {
             return writer.write_all(fragment.as_bytes());
         }
         while let Some(at) = rest.find(['<', '>', '&', '\u{2028}', '\u{2029}']) {

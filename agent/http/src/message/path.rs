@@ -43,7 +43,10 @@ fn is_clean(path: &str) -> bool {
     true
 }
 
-/// Normalizes a path from left to right. If the output so far equals `enough`, copies the rest of the path unchanged.
+/// Normalizes `path` from left to right.
+///
+/// Stops early once the normalized part equals `enough`, and copies the rest unchanged. For example, passing `/v1/kv/`
+/// leaves the KV key in a path as it is.
 fn clean_path(path: &str, enough: &str) -> String {
     let mut clean = String::from("/");
     let mut rest = path;

@@ -9,7 +9,7 @@ use super::Request;
 impl Request {
     /// The URL for the log, without secrets.
     pub fn redacted_url(&self) -> String {
-        let mut url = hide_secrets(self.path.clone(), path_secret(&self.path));
+        let mut url = hide_secrets(self.path.clone(), find_secret_in_path(&self.path));
         for (place, (name, value)) in self.query.iter().enumerate() {
             url.push(if place == 0 { '?' } else { '&' });
             url.push_str(name);
@@ -24,7 +24,10 @@ impl Request {
     /// Prepares an error message for the log by hiding any secrets that the message quotes from the URL.
     pub fn without_secrets(&self, message: String) -> String {
         let parameter = self.query.iter().find(|(name, _)| is_secret_parameter(name));
-        hide_secrets(message, path_secret(&self.path).into_iter().chain(parameter.map(|(_, value)| value.as_str())))
+        hide_secrets(
+            message,
+            find_secret_in_path(&self.path).into_iter().chain(parameter.map(|(_, value)| value.as_str())),
+        )
     }
 }
 
@@ -33,9 +36,9 @@ fn is_secret_parameter(name: &str) -> bool {
     name.eq_ignore_ascii_case("token") || name == "q"
 }
 
-/// Returns the part of a path that is a credential. Repeated slashes are ignored, because mistyped paths are logged
-/// too.
-fn path_secret(path: &str) -> Option<&str> {
+/// Returns the part of a path that is a credential. The credential is found even if the path has repeated slashes,
+/// because a mistyped request is logged like any other.
+fn find_secret_in_path(path: &str) -> Option<&str> {
     if let Some((_, invitation)) = path.split_once(':').filter(|_| invitation::looks_like_invitation(path)) {
         return Some(invitation.trim());
     }

@@ -25,7 +25,8 @@ pub type UpgradeHandler = Box<dyn FnOnce(Box<dyn Stream>) -> Pin<Box<dyn Future<
 pub struct Request {
     /// The method.
     pub method: Method,
-    /// The decoded path. It is also normalized, unless the method is GET or HEAD.
+    /// The decoded path. For GET and HEAD it is not normalized, because the router redirects those requests to the
+    /// normalized path. For other methods it is normalized.
     pub path: String,
     /// The decoded query parameters, in order.
     pub query: Vec<(String, String)>,
@@ -51,7 +52,8 @@ pub struct Request {
     pub of_peer: Option<Arc<str>>,
     /// The web UI session, if the request comes from a signed-in UI page.
     pub session: Option<Box<String>>,
-    /// The position to resume from, if the client requested an event stream.
+    /// Set if the client requested an event stream. Holds the `Last-Event-ID` from which the stream resumes, or is
+    /// empty for a new stream.
     pub follows: Option<Box<String>>,
     /// The `Cache-Control` header of a request with `?cached`.
     pub cache_control: Option<Box<CacheControl>>,
@@ -115,14 +117,16 @@ impl Request {
         self.parameter("format").map_or(self.accepts_prometheus, |format| format == "prometheus")
     }
 
-    /// Returns the node name of the agent that first received the request. In a request, `_agent` refers to that node,
-    /// and a session belongs to that node by default. `own` is the node name of the local agent.
-    pub fn agent_name<'a>(&'a self, own: &'a str) -> &'a str {
+    /// Returns the node name of the agent that first received the request. If the request was not forwarded, that is
+    /// the local agent, whose name is `own`.
+    ///
+    /// `_agent` in a request refers to this node. It is also the default node of a new session.
+    pub fn receiving_agent_name<'a>(&'a self, own: &'a str) -> &'a str {
         self.agent.as_deref().unwrap_or(own)
     }
 
     /// Returns the path after the route's pattern, such as a key, service name or ID.
-    pub fn path_after_pattern(&self) -> &str {
+    pub fn path_after_route(&self) -> &str {
         self.path.get(self.rest_at..).unwrap_or_default()
     }
 
@@ -142,7 +146,7 @@ impl Request {
     }
 
     /// Whether a boolean query parameter is present with any value other than false.
-    pub fn is_enabled(&self, name: &str) -> bool {
+    pub fn is_parameter_enabled(&self, name: &str) -> bool {
         self.parameter(name).is_some_and(|value| go::parse_bool(value) != Some(false))
     }
 
@@ -158,11 +162,11 @@ impl Request {
     ///
     /// # Errors
     /// 403 for an unknown token.
-    pub fn restricting_permissions(&self) -> Result<Option<&Arc<ResolvedToken>>, ApiError> {
+    pub fn permissions_to_enforce(&self) -> Result<Option<&Arc<ResolvedToken>>, ApiError> {
         if self.authorizer.is_token_unknown() {
             Err(self.permission_error())
         } else {
-            Ok(self.authorizer.resolved_permissions())
+            Ok(self.authorizer.resolved_token())
         }
     }
 

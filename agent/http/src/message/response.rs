@@ -61,7 +61,7 @@ impl Response {
 
     /// Creates a JSON response. The JSON is indented if the `pretty` argument is true or the request has `?pretty`.
     pub fn json<T: Serialize + ?Sized>(request: &Request, pretty: bool, value: &T) -> Self {
-        Self::encoded_json(Self::json_body(request, pretty, value))
+        Self::from_encoded_json(Self::json_body(request, pretty, value))
     }
 
     /// Encodes the body of [`Response::json`].
@@ -70,7 +70,7 @@ impl Response {
     }
 
     /// Creates a response from already encoded JSON.
-    pub fn encoded_json(body: impl Into<Bytes>) -> Self {
+    pub fn from_encoded_json(body: impl Into<Bytes>) -> Self {
         let mut headers = HeaderMap::with_capacity(INITIAL_HEADER_CAPACITY);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         Response { status: StatusCode::OK, headers, body: Content::Whole(body.into()) }

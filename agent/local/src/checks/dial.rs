@@ -15,11 +15,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 const SERVICES_FILE: &str = "/etc/services";
 
 /// The fallback for `/etc/services`, a file that most containers lack.
-const COMMON_SERVICES: &str = "ftp 21/tcp\nssh 22/tcp\ntelnet 23/tcp\nsmtp 25/tcp\ndomain 53/tcp\ndomain 53/udp\n\
+const FALLBACK_ETC_SERVICES: &str = "ftp 21/tcp\nssh 22/tcp\ntelnet 23/tcp\nsmtp 25/tcp\ndomain 53/tcp\ndomain 53/udp\n\
     http 80/tcp\npop3 110/tcp\nimap 143/tcp\nhttps 443/tcp\nimaps 993/tcp\npop3s 995/tcp";
 
 /// The minimum connect timeout per address when a host name has several addresses, as in Go.
-const ADDRESS_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+const CONNECT_ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// Opens a connection to `host:port` before `deadline`.
 ///
@@ -43,7 +43,7 @@ pub(super) async fn dial_unless_port_forbidden(
     for (place, address) in addresses.iter().enumerate() {
         let left = deadline.saturating_duration_since(Instant::now());
         let others = u32::try_from(addresses.len() - place).unwrap_or(u32::MAX);
-        let share = (left / others).max(ADDRESS_TIMEOUT_MIN).min(left);
+        let share = (left / others).max(CONNECT_ATTEMPT_TIMEOUT_MIN).min(left);
         let error = match timeout(share, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(error)) => format!("dial tcp {address}: connect: {}", go_style_os_error(&error)),
@@ -54,10 +54,10 @@ pub(super) async fn dial_unless_port_forbidden(
     Err(first_error.unwrap_or_else(|| format!("dial tcp: lookup {host_port}: no such host")))
 }
 
-/// Resolves `host:port` to addresses.
+/// Resolves `host:port` to addresses. `network` is `tcp` or `udp`.
 ///
 /// # Errors
-/// Go's message for `network` (`tcp` or `udp`).
+/// Returns Go's error message if the port is missing or unknown, or if the lookup fails or times out.
 pub(super) async fn resolve(network: &str, host_port: &str, deadline: Instant) -> Result<Vec<SocketAddr>, String> {
     let Some((host, port)) = split_host_port(host_port) else {
         return Err(format!("dial {network}: address {host_port}: missing port in address"));
@@ -67,7 +67,7 @@ pub(super) async fn resolve(network: &str, host_port: &str, deadline: Instant) -
         Err(_) => {
             let listed = tokio::fs::read_to_string(SERVICES_FILE).await.unwrap_or_default();
             let found = look_up_service_port(port, network, &listed)
-                .or_else(|| look_up_service_port(port, network, COMMON_SERVICES));
+                .or_else(|| look_up_service_port(port, network, FALLBACK_ETC_SERVICES));
             found.ok_or_else(|| format!("dial {network}: address {network}/{port}: unknown port"))?
         }
     };
@@ -148,7 +148,7 @@ mod tests {
         ] {
             assert_eq!(look_up_service_port(service, network, list), expected, "{service}/{network}");
         }
-        assert_eq!(look_up_service_port("https", "tcp", COMMON_SERVICES), Some(443));
+        assert_eq!(look_up_service_port("https", "tcp", FALLBACK_ETC_SERVICES), Some(443));
     }
 
     #[tokio::test]

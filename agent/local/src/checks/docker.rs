@@ -1,14 +1,16 @@
 //! Docker checks run a command in a container. The command's exit code is the result.
 //!
-//! [`ExecRuns`] decides when to start a command again if its previous run hangs. Before a check first runs, the agent
-//! asks the container engine for the runs that an earlier agent process left behind, and inherits them.
+//! If the command hangs, [`HangingRunTracker`] decides when to start it again.
+//!
+//! A command can outlive the agent process that started it. Before a check's first run, the agent therefore asks the
+//! container engine for such leftover commands, and tracks them too.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use agent_core::health::exec_runs::ExecRuns;
-use agent_core::health::spec::Outcome;
+use agent_core::health::exec_runs::HangingRunTracker;
+use agent_core::health::spec::CheckOutcome;
 use agent_core::health::text;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,11 +19,12 @@ use super::critical_outcome;
 use super::script::status_of;
 use crate::container_engine::{Engine, EngineError};
 
-/// The polling interval while a check waits for the runs of an earlier agent process to end. A check polls only before
-/// its own first run.
+/// After an agent restart, a check's previous command may still be running in the container. The check waits for it
+/// before its first run, and polls the container engine at this interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The maximum number of checks whose runs are remembered. Removed checks leave their entry behind.
+/// The maximum number of entries in `DockerProber::unfinished`, which has one entry per check. The limit is needed
+/// because the entry of a removed check stays in the map.
 const CHECKS_MAX: usize = 1024;
 
 /// The command of one check.
@@ -32,10 +35,10 @@ pub(super) struct Command {
     pub args: Vec<String>,
 }
 
-/// The runs of one command that may still be in progress.
+/// The runs of one check's command that may still be in progress in the container.
 struct UnfinishedRuns {
-    runs: ExecRuns,
-    /// When the last run started, or when the runs were inherited.
+    runs: HangingRunTracker,
+    /// When the last run started. If this agent has not run the command yet, this is the time when tracking began.
     since: Instant,
 }
 
@@ -52,16 +55,16 @@ impl DockerProber {
         command: &Command,
         limit: Duration,
         output_bytes_max: usize,
-    ) -> Outcome {
+    ) -> CheckOutcome {
         let engine = socket.map_or_else(Engine::default, Engine::with_socket);
         let probe = async {
             if !self.unfinished.lock().contains_key(command) {
-                if let Err(error) = timeout(limit, self.track_preexisting_runs(&engine, command)).await? {
+                if let Err(error) = timeout(limit, self.track_running_execs(&engine, command)).await? {
                     return Ok(Err(error));
                 }
-                // Wait for the inherited runs, because they may have only just started. An inherited run counts as
-                // hanging only if it outlasts the check's timeout.
-                let _ = timeout(limit, self.wait_until_due(&engine, command)).await;
+                // The previous agent process may have started the command just before the restart, so a command that is
+                // still running is not necessarily hanging. Give it the check's full timeout to finish.
+                let _ = timeout(limit, self.wait_until_next_run_is_due(&engine, command)).await;
             }
             timeout(limit, self.run(&engine, command, output_bytes_max)).await
         };
@@ -72,8 +75,13 @@ impl DockerProber {
         }
     }
 
-    async fn run(&self, engine: &Engine, command: &Command, output_bytes_max: usize) -> Result<Outcome, EngineError> {
-        if self.must_wait(engine, command).await? {
+    async fn run(
+        &self,
+        engine: &Engine,
+        command: &Command,
+        output_bytes_max: usize,
+    ) -> Result<CheckOutcome, EngineError> {
+        if self.must_postpone_run(engine, command).await? {
             return Ok(critical_outcome(
                 "The command timed out and is still running in the container. The check runs again when the command \
                  ends, or after a delay. To end the command in time, start it with `timeout`."
@@ -81,55 +89,61 @@ impl DockerProber {
             ));
         }
         let id = engine.create_exec(&command.container, &command.args).await?;
-        self.record_start(command, &id);
+        self.record_run_start(command, &id);
         let ran = engine.run_exec(&id, output_bytes_max).await?;
-        self.record_end(command, &id);
+        self.record_run_end(command, &id);
         let status = status_of(i32::try_from(ran.code).ok());
-        Ok(Outcome { status, output: String::from_utf8_lossy(&ran.output).into_owned() })
+        Ok(CheckOutcome { status, output: String::from_utf8_lossy(&ran.output).into_owned() })
     }
 
-    /// Records the runs of `command` that are in progress, except those that another check has started.
-    async fn track_preexisting_runs(&self, engine: &Engine, command: &Command) -> Result<(), EngineError> {
+    /// Records the runs of `command` that are already in progress, such as those that an earlier agent process started.
+    /// Skips the runs that another check of this agent has started.
+    async fn track_running_execs(&self, engine: &Engine, command: &Command) -> Result<(), EngineError> {
         let mut ids = engine.running_execs(&command.container, &command.args).await?;
         let mut all = self.unfinished.lock();
-        ids.retain(|id| !all.values().any(|other| other.runs.has_started(id)));
+        ids.retain(|id| !all.values().any(|other| other.runs.is_started_by_this_process(id)));
         if all.len() >= CHECKS_MAX
-            && let Some((oldest, _)) = all.iter().min_by_key(|(_, one)| (one.runs.ids().next().is_some(), one.since))
+            && let Some((oldest, _)) =
+                all.iter().min_by_key(|(_, one)| (one.runs.exec_ids().next().is_some(), one.since))
         {
             let oldest = oldest.clone();
             all.remove(&oldest);
         }
-        all.insert(command.clone(), UnfinishedRuns { runs: ExecRuns::inherit(ids), since: Instant::now() });
+        all.insert(
+            command.clone(),
+            UnfinishedRuns { runs: HangingRunTracker::from_previous_process(ids), since: Instant::now() },
+        );
         Ok(())
     }
 
-    async fn wait_until_due(&self, engine: &Engine, command: &Command) {
-        while matches!(self.must_wait(engine, command).await, Ok(true)) {
+    async fn wait_until_next_run_is_due(&self, engine: &Engine, command: &Command) {
+        while matches!(self.must_postpone_run(engine, command).await, Ok(true)) {
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Whether the check must wait, because its last run is still hanging and its next run is not due yet.
-    async fn must_wait(&self, engine: &Engine, command: &Command) -> Result<bool, EngineError> {
+    /// Whether the check must postpone its next run because the last run is still hanging. The wait ends when the retry
+    /// delay has passed.
+    async fn must_postpone_run(&self, engine: &Engine, command: &Command) -> Result<bool, EngineError> {
         let runs = self.unfinished.lock().get(command).map(|one| one.runs.clone());
         let Some(runs) = runs.filter(|runs| runs.retry_delay().is_some()) else { return Ok(false) };
-        for id in runs.ids() {
+        for id in runs.exec_ids() {
             if !engine.is_exec_running(id).await? {
-                self.record_end(command, id);
+                self.record_run_end(command, id);
             }
         }
         let all = self.unfinished.lock();
         Ok(all.get(command).is_some_and(|one| one.runs.retry_delay().is_some_and(|delay| one.since.elapsed() < delay)))
     }
 
-    fn record_start(&self, command: &Command, id: &str) {
+    fn record_run_start(&self, command: &Command, id: &str) {
         if let Some(unfinished) = self.unfinished.lock().get_mut(command) {
             unfinished.runs.record_start(id);
             unfinished.since = Instant::now();
         }
     }
 
-    fn record_end(&self, command: &Command, id: &str) {
+    fn record_run_end(&self, command: &Command, id: &str) {
         if let Some(unfinished) = self.unfinished.lock().get_mut(command) {
             unfinished.runs.record_end(id);
         }

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use agent_core::health::spec::{Outcome, TlsOptions};
+use agent_core::health::spec::{CheckOutcome, TlsOptions};
 use agent_tls::TlsConnector;
 use bytes::{BufMut, Bytes, BytesMut};
 use hyper::{HeaderMap, Request, Uri};
 use tokio::time::{Instant, timeout_at};
 
-use super::h2ping::{OpenError, open};
+use super::h2ping::{OpenError, open_http2_connection};
 use super::{critical_outcome, passing_outcome};
 
 /// The maximum response size that is buffered, in bytes.
@@ -22,7 +22,7 @@ const SERVING: u64 = 1;
 
 const UNHEALTHY_MESSAGE: &str = "gRPC application didn't report service healthy";
 
-pub(super) async fn probe(target: &str, tls: Option<(&TlsConnector, &TlsOptions)>, timeout: Duration) -> Outcome {
+pub(super) async fn probe(target: &str, tls: Option<(&TlsConnector, &TlsOptions)>, timeout: Duration) -> CheckOutcome {
     let deadline = Instant::now() + timeout;
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
     match timeout_at(deadline, call_health_service(address, service, tls, deadline)).await {
@@ -40,17 +40,17 @@ async fn call_health_service(
     tls: Option<(&TlsConnector, &TlsOptions)>,
     deadline: Instant,
 ) -> Result<u64, String> {
-    let session = open(address, tls, deadline).await.map_err(|error| unavailable_message(&error))?;
+    let session = open_http2_connection(address, tls, deadline).await.map_err(|error| unavailable_message(&error))?;
     let closed = |_| "code = Unavailable desc = connection closed".to_owned();
     let mut requests = session.requests.clone().ready().await.map_err(closed)?;
     let request = build_health_request(address, tls.is_some())?;
     let (response, mut body) = requests.send_request(request, false).map_err(closed)?;
-    body.send_data(encode(service), true).map_err(closed)?;
+    body.send_data(encode_health_request(service), true).map_err(closed)?;
     let response = response.await.map_err(closed)?;
     if response.status() != 200 {
         return Err(format!("code = Unavailable desc = unexpected HTTP status code {}", response.status().as_u16()));
     }
-    check_status(response.headers())?;
+    require_ok_grpc_status(response.headers())?;
     let mut stream = response.into_body();
     let mut answer = BytesMut::new();
     while let Some(chunk) = stream.data().await {
@@ -61,8 +61,8 @@ async fn call_health_service(
         answer.put_slice(&chunk[..chunk.len().min(room)]);
     }
     let trailers = stream.trailers().await.map_err(closed)?;
-    check_status(&trailers.unwrap_or_default())?;
-    decode(&answer).ok_or_else(|| "code = Internal desc = malformed health check response".to_owned())
+    require_ok_grpc_status(&trailers.unwrap_or_default())?;
+    decode_serving_status(&answer).ok_or_else(|| "code = Internal desc = malformed health check response".to_owned())
 }
 
 fn unavailable_message(error: &OpenError) -> String {
@@ -90,7 +90,7 @@ fn build_health_request(address: &str, is_tls: bool) -> Result<Request<()>, Stri
 }
 
 /// Encodes `HealthCheckRequest { string service = 1 }` in a gRPC frame: a zero byte, a 4-byte length, and the message.
-fn encode(service: &str) -> Bytes {
+fn encode_health_request(service: &str) -> Bytes {
     let mut message = BytesMut::new();
     if !service.is_empty() {
         message.put_u8(0x0A);
@@ -113,7 +113,7 @@ fn put_varint(buffer: &mut BytesMut, mut value: u64) {
 }
 
 /// Decodes `HealthCheckResponse { ServingStatus status = 1 }`. Unknown fields are an error; a missing status is zero.
-fn decode(frame: &[u8]) -> Option<u64> {
+fn decode_serving_status(frame: &[u8]) -> Option<u64> {
     let (header, message) = frame.split_at_checked(5)?;
     let length = u32::from_be_bytes(header[1..].try_into().ok()?);
     if header[0] != 0 || usize::try_from(length).ok()? != message.len() {
@@ -130,7 +130,7 @@ fn decode(frame: &[u8]) -> Option<u64> {
 }
 
 /// Returns an error with `grpc-message` if `grpc-status` is present and not zero.
-fn check_status(headers: &HeaderMap) -> Result<(), String> {
+fn require_ok_grpc_status(headers: &HeaderMap) -> Result<(), String> {
     let text = |name: &str| headers.get(name).and_then(|v| v.to_str().ok());
     match text("grpc-status") {
         None | Some("0") => Ok(()),
@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn messages_use_the_protobuf_wire_format() {
-        assert_eq!(encode("").as_ref(), b"\0\0\0\0\0");
-        assert_eq!(encode("web").as_ref(), b"\0\0\0\0\x05\x0A\x03web");
+        assert_eq!(encode_health_request("").as_ref(), b"\0\0\0\0\0");
+        assert_eq!(encode_health_request("web").as_ref(), b"\0\0\0\0\x05\x0A\x03web");
         let cases: [(&[u8], Option<u64>); 6] = [
             (b"\0\0\0\0\x02\x08\x01", Some(1)),
             (b"\0\0\0\0\x02\x08\x02", Some(2)),
@@ -180,7 +180,7 @@ mod tests {
             (b"", None),
         ];
         for (frame, status) in cases {
-            assert_eq!(decode(frame), status, "{frame:?}");
+            assert_eq!(decode_serving_status(frame), status, "{frame:?}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use agent_core::health::spec::{Outcome, TlsOptions};
+use agent_core::health::spec::{CheckOutcome, TlsOptions};
 use agent_runtime::task::SpawnBoxed;
 use agent_tls::TlsConnector;
 use bytes::Bytes;
@@ -26,7 +26,7 @@ pub(super) struct Session {
 ///
 /// # Errors
 /// Dialing or a handshake failed. The messages match Go's.
-pub(super) async fn open(
+pub(super) async fn open_http2_connection(
     address: &str,
     tls: Option<(&TlsConnector, &TlsOptions)>,
     deadline: Instant,
@@ -62,10 +62,10 @@ async fn start_http2_session<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>
     Ok(Session { requests, ping_pong, _driver: driver })
 }
 
-pub(super) async fn probe(address: &str, tls: Option<(&TlsConnector, &TlsOptions)>, timeout: Duration) -> Outcome {
+pub(super) async fn probe(address: &str, tls: Option<(&TlsConnector, &TlsOptions)>, timeout: Duration) -> CheckOutcome {
     let deadline = Instant::now() + timeout;
     let run = async {
-        let mut session = open(address, tls, deadline).await.map_err(|error| match error {
+        let mut session = open_http2_connection(address, tls, deadline).await.map_err(|error| match error {
             OpenError::Dial(why) | OpenError::Tls(why) | OpenError::Http2(why) => {
                 format!("Failed to dial to {address}: {why}")
             }

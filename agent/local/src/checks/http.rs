@@ -11,8 +11,8 @@ mod url;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_core::health::spec::{Outcome, TlsOptions};
-use agent_core::origin::{self, ApiAccess, Permit};
+use agent_core::health::spec::{CheckOutcome, TlsOptions};
+use agent_core::origin::{self, ApiAccessLevel, CheckRunPermissions};
 use agent_core::secret::{Redactor, is_credential_name, url_without_credentials};
 use agent_core::state::tables::Status;
 use agent_runtime::env::Stream;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::critical_outcome;
 use super::dial::dial_unless_port_forbidden;
-use super::tail::Tail;
+use super::tail::TailBuffer;
 use response::{Head, read_body, read_head};
 use url::Url;
 
@@ -42,23 +42,23 @@ pub(super) struct Request<'a> {
     pub(super) follow_redirects: bool,
     pub(super) tls_options: &'a TlsOptions,
     pub(super) output_bytes_max: usize,
-    pub(super) permit: &'a Permit,
+    pub(super) permit: &'a CheckRunPermissions,
     pub(super) redactor: &'a Redactor,
 }
 
 /// One request in a chain of redirects.
-struct Hop<'a> {
+struct RedirectHop<'a> {
     method: &'a str,
     url: Url,
     body: &'a str,
     referer: Option<String>,
     /// Whether the request goes to the host in the check definition.
     at_home: bool,
-    /// The level of access that this request gets if its target is an agent's API.
-    api: ApiAccess,
+    /// The access restriction for this request. It matters only if the URL points to an agent's HTTP API.
+    api: ApiAccessLevel,
 }
 
-pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Duration) -> Outcome {
+pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Duration) -> CheckOutcome {
     let deadline = Instant::now() + timeout;
     let method = if request.method.is_empty() { "GET" } else { request.method };
     let url = match Url::parse(request.url) {
@@ -74,7 +74,7 @@ pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Du
                 _ => Status::Critical,
             };
             let output = format!("HTTP {method} {}: {} Output: {body}", request.url, head.status);
-            Outcome { status: result, output }
+            CheckOutcome { status: result, output }
         }
     }
 }
@@ -95,20 +95,21 @@ async fn send_following_redirects(
     deadline: Instant,
 ) -> Result<(Head, String), (String, String)> {
     let home = url.host_name().to_owned();
-    let mut hop = Hop { method, url, body: request.body, referer: None, at_home: true, api: request.permit.api };
+    let mut hop =
+        RedirectHop { method, url, body: request.body, referer: None, at_home: true, api: request.permit.api };
     let mut at = request.url.to_owned();
     for _ in 0..REDIRECTS_MAX {
-        let asked = timeout_at(deadline, send_hop(request, &hop, tls, deadline)).await;
+        let asked = timeout_at(deadline, send_request(request, &hop, tls, deadline)).await;
         let (head, mut stream) =
             asked.unwrap_or_else(|_| Err(TIMEOUT_MESSAGE.to_owned())).map_err(|error| (at.clone(), error))?;
         let location = head.location.clone().filter(|_| request.follow_redirects && is_redirect(head.code));
         let Some(location) = location else {
-            let mut tail = Tail::new(request.output_bytes_max);
+            let mut tail = TailBuffer::new(request.output_bytes_max);
             if hop.method != "HEAD" {
                 // A timeout while reading the body does not fail the check: the status is already known.
                 let _ = timeout_at(deadline, read_body(&mut stream, &head, &mut tail)).await;
             }
-            return Ok((head, request.redactor.hide_truncated_secrets(tail.text(), request.output_bytes_max)));
+            return Ok((head, request.redactor.hide_partial_secrets(tail.text(), request.output_bytes_max)));
         };
         let shown = url_without_credentials(&location);
         hop = next_redirect_hop(hop, head.code, &location, &home)
@@ -118,9 +119,9 @@ async fn send_following_redirects(
     Err((at, format!("stopped after {REDIRECTS_MAX} redirects")))
 }
 
-async fn send_hop(
+async fn send_request(
     request: &Request<'_>,
-    hop: &Hop<'_>,
+    hop: &RedirectHop<'_>,
     tls: &TlsConnector,
     deadline: Instant,
 ) -> Result<(Head, BufReader<Box<dyn Stream>>), String> {
@@ -156,7 +157,7 @@ async fn send_hop(
 }
 
 /// Serializes the request.
-fn serialize_request(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, String> {
+fn serialize_request(request: &Request<'_>, hop: &RedirectHop<'_>) -> Result<Vec<u8>, String> {
     if !is_valid_http_token(hop.method) {
         return Err(format!("net/http: invalid method {:?}", hop.method));
     }
@@ -168,9 +169,12 @@ fn serialize_request(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, St
             return Err(format!("net/http: invalid header field value for {name:?}"));
         }
     }
-    // Do not send a configured `Connection` header if the check has restricted API access. A proxy drops the headers
-    // that `Connection` lists, so the check could otherwise remove the header that restricts its access.
-    let is_sent = |(name, _): &(&String, _)| hop.api == ApiAccess::Full || !name.eq_ignore_ascii_case("connection");
+    // A check may have only limited access to agent APIs. Its requests then carry `ORIGIN_HEADER`, which tells the
+    // receiving agent to apply the limit. A proxy drops every header that is named in `Connection`, so the check could
+    // use `Connection` to remove `ORIGIN_HEADER`. To prevent that, ignore the `Connection` header that such a check
+    // configures.
+    let is_sent =
+        |(name, _): &(&String, _)| hop.api == ApiAccessLevel::Full || !name.eq_ignore_ascii_case("connection");
     let own = |wanted: &str| request.header.iter().filter(is_sent).find(|(name, _)| name.eq_ignore_ascii_case(wanted));
     let mut lines = vec![format!("{} {} HTTP/1.1", hop.method, hop.url.target)];
     let host = own("host").and_then(|(_, values)| values.first()).filter(|_| hop.at_home);
@@ -188,14 +192,14 @@ fn serialize_request(request: &Request<'_>, hop: &Hop<'_>) -> Result<Vec<u8>, St
             lines.push(format!("{name}: {value}"));
         }
     }
-    lines.extend(hop.api.header().map(|value| format!("{}: {value}", origin::ORIGIN_HEADER)));
+    lines.extend(hop.api.origin_header_value().map(|value| format!("{}: {value}", origin::ORIGIN_HEADER)));
     if !hop.body.is_empty() || matches!(hop.method, "POST" | "PUT" | "PATCH") {
         lines.push(format!("Content-Length: {}", hop.body.len()));
     }
     for (name, values) in request.header.iter().filter(is_sent) {
         let lower = name.to_ascii_lowercase();
         let is_ours = ["host", "content-length", "transfer-encoding"].contains(&lower.as_str());
-        // Credentials are not forwarded on a redirect to another host.
+        // Skip the headers that this function controls itself. After a redirect to another host, also skip credentials.
         if is_ours || !hop.at_home && (is_credential_name(name) || lower == "www-authenticate") {
             continue;
         }
@@ -237,7 +241,12 @@ fn is_redirect(code: u16) -> bool {
 
 /// Builds the next request after a redirect. Status codes 307 and 308 repeat the request. Other codes drop the body and
 /// switch every method except HEAD to GET.
-fn next_redirect_hop<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) -> Result<Hop<'a>, String> {
+fn next_redirect_hop<'a>(
+    hop: RedirectHop<'a>,
+    code: u16,
+    location: &str,
+    home: &str,
+) -> Result<RedirectHop<'a>, String> {
     let url = hop.url.join(location)?;
     let repeats = matches!(code, 307 | 308);
     let method = if repeats || matches!(hop.method, "GET" | "HEAD") { hop.method } else { "GET" };
@@ -247,8 +256,8 @@ fn next_redirect_hop<'a>(hop: Hop<'a>, code: u16, location: &str, home: &str) ->
     let mut referer = hop.url.referer();
     // Omit the query from a `Referer` sent to another host, because the query may contain an API key.
     referer.truncate(referer.find('?').filter(|_| !at_home).unwrap_or(referer.len()));
-    // After a redirect to a different address, the request must not be granted an agent's default token, because the
-    // server being checked chooses that address.
-    let api = if url.host == hop.url.host { hop.api } else { hop.api.max(ApiAccess::OwnToken) };
-    Ok(Hop { method, url, body, referer: Some(referer).filter(|_| !leaves_https), at_home, api })
+    // After a redirect to a different address, forbid the use of an agent's default ACL token. Otherwise the server
+    // being checked could redirect the request to an agent's API and use that token.
+    let api = if url.host == hop.url.host { hop.api } else { hop.api.max(ApiAccessLevel::OwnToken) };
+    Ok(RedirectHop { method, url, body, referer: Some(referer).filter(|_| !leaves_https), at_home, api })
 }

@@ -24,7 +24,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::health::spec::{CheckKind, CheckSpec, Outcome};
+use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec};
 use agent_core::health::text::OUTPUT_BYTES_MAX;
 use agent_core::secret::reference;
 use agent_core::state::tables::Status;
@@ -35,10 +35,13 @@ use crate::plugin::{CheckRunParameters, PluginMetric, Plugins};
 /// Runs checks.
 pub trait Prober: Send + Sync {
     /// Runs `spec` once, within its timeout. Dropping the future cancels the run and anything it spawned.
-    fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, Outcome>;
+    fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome>;
 
-    /// Returns a prober that honors `enable_agent_tls_for_checks`, or `None` if this prober makes no TLS connections.
-    /// Watch handlers keep the original prober, so that they never present the agent's certificate.
+    /// Returns a variant of this prober that honors `enable_agent_tls_for_checks`, and so may present the agent's
+    /// certificate. Returns `None` if this prober makes no TLS connections.
+    ///
+    /// Only health checks use the variant. Watch handlers also run through a prober, but they keep the original one, so
+    /// they never present the certificate.
     fn with_agent_tls(&self, _: &Arc<agent_tls::AgentTls>) -> Option<Arc<dyn Prober>> {
         None
     }
@@ -74,7 +77,7 @@ impl SystemProber {
 
     /// Sets the container engine socket for Docker checks.
     #[must_use]
-    pub fn with_engine(self, engine: Option<PathBuf>) -> Self {
+    pub fn with_container_engine_socket(self, engine: Option<PathBuf>) -> Self {
         SystemProber { engine, ..self }
     }
 }
@@ -85,10 +88,10 @@ impl Prober for SystemProber {
     }
 
     fn latest_metrics(&self, is_registered: &dyn Fn(&str) -> bool) -> Vec<PluginMetric> {
-        self.plugins.as_ref().map(|plugins| plugins.latest_metrics_of_checks(is_registered)).unwrap_or_default()
+        self.plugins.as_ref().map(|plugins| plugins.prune_and_list_metrics(is_registered)).unwrap_or_default()
     }
 
-    fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
+    fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome> {
         let timeout = timeout_of(spec);
         let output_bytes_max = if spec.output_bytes_max == 0 { OUTPUT_BYTES_MAX } else { spec.output_bytes_max };
         Box::pin(async move {
@@ -123,7 +126,7 @@ impl Prober for SystemProber {
                         docker::Command { check: spec.id.clone(), container: container.clone(), args: args.clone() };
                     self.docker.probe(self.engine.clone(), &command, timeout, output_bytes_max).await
                 }
-                CheckKind::Plugin { .. } => match (&self.plugins, CheckRunParameters::of(spec)) {
+                CheckKind::Plugin { .. } => match (&self.plugins, CheckRunParameters::from_spec(spec)) {
                     (Some(plugins), Some(run)) => plugins.probe(&run).await,
                     _ => critical_outcome(
                         "cannot run the plugin check: plugins are not available on this agent".to_owned(),
@@ -144,21 +147,21 @@ async fn probe_http(
     tls: &agent_tls::TlsConnector,
     timeout: Duration,
     output_bytes_max: usize,
-) -> Outcome {
-    let (values, mut redactor) = match secrets::read(&spec.permit).await {
+) -> CheckOutcome {
+    let (values, mut redactor) = match secrets::read_check_secrets(&spec.permit).await {
         Ok(secrets) => secrets,
         Err(error) => return critical_outcome(error),
     };
-    let kind = reference::resolve(&spec.kind, &values);
-    redactor.add_check(&kind);
+    let kind = reference::resolve_check_secrets(&spec.kind, &values);
+    redactor.add_check_credentials(&kind);
     let CheckKind::Http { url, method, header, body, disable_redirects, tls: tls_options } = &kind else {
         unreachable!("resolving references keeps the type of a check")
     };
     let (follow_redirects, permit, redactor) = (!disable_redirects, &spec.permit, &redactor);
     let request =
         http::Request { url, method, header, body, follow_redirects, tls_options, output_bytes_max, permit, redactor };
-    let Outcome { status, output } = http::probe(&request, tls, timeout).await;
-    Outcome { status, output: redactor.apply(output) }
+    let CheckOutcome { status, output } = http::probe(&request, tls, timeout).await;
+    CheckOutcome { status, output: redactor.apply(output) }
 }
 
 /// Returns the check's timeout. The default is 30 seconds for scripts and 10 for other checks.
@@ -170,10 +173,10 @@ fn timeout_of(spec: &CheckSpec) -> Duration {
     }
 }
 
-fn passing_outcome(output: String) -> Outcome {
-    Outcome { status: Status::Passing, output }
+fn passing_outcome(output: String) -> CheckOutcome {
+    CheckOutcome { status: Status::Passing, output }
 }
 
-fn critical_outcome(output: String) -> Outcome {
-    Outcome { status: Status::Critical, output }
+fn critical_outcome(output: String) -> CheckOutcome {
+    CheckOutcome { status: Status::Critical, output }
 }

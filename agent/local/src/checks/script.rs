@@ -10,7 +10,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use agent_core::health::spec::Outcome;
+use agent_core::health::spec::CheckOutcome;
 use agent_core::health::{perfdata, text};
 use agent_core::state::tables::Status;
 use agent_runtime::process_group::ProcessGroup;
@@ -22,7 +22,7 @@ use tokio::time::timeout_at;
 
 use super::dial::go_style_os_error;
 use super::script_memory;
-use super::tail::Tail;
+use super::tail::TailBuffer;
 
 /// How long to wait for a killed process group to close its output.
 const OUTPUT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ pub(super) const KILLED_MESSAGE: &str =
 /// The start and the end of a script's output.
 struct CapturedOutput {
     head: Vec<u8>,
-    tail: Tail,
+    tail: TailBuffer,
 }
 
 impl CapturedOutput {
@@ -44,7 +44,7 @@ impl CapturedOutput {
         self.tail.push(chunk);
     }
 
-    fn perfdata(&self) -> Vec<perfdata::Value> {
+    fn perfdata(&self) -> Vec<perfdata::PerfDataValue> {
         perfdata::parse(&String::from_utf8_lossy(&self.head), self.tail.total_bytes_pushed() > self.head.len() as u64)
     }
 
@@ -59,20 +59,20 @@ pub(super) async fn probe(
     args: &[String],
     timeout: Duration,
     output_bytes_max: usize,
-) -> Result<(Outcome, Vec<perfdata::Value>), String> {
+) -> Result<(CheckOutcome, Vec<perfdata::PerfDataValue>), String> {
     let program = args.first().ok_or("exec: no command")?;
     let (mut child, mut output) = spawn(args)
         .inspect_err(agent_runtime::exhaustion::report_if_spawn_shortage)
         .map_err(|error| exec_error_message(program, &error))?;
     let group = ProcessGroup::led_by(&child);
     let deadline = tokio::time::Instant::now() + timeout;
-    let mut captured = CapturedOutput { head: Vec::new(), tail: Tail::new(output_bytes_max) };
+    let mut captured = CapturedOutput { head: Vec::new(), tail: TailBuffer::new(output_bytes_max) };
     let process = child.id().expect("the process has not been waited for");
     script_memory::raise_oom_score(process);
     let ended = tokio::select! {
         biased;
         ended = timeout_at(deadline, read_output_and_wait(&mut child, &mut output, &mut captured)) => ended,
-        mib = script_memory::until_group_exhausts_memory(process) => {
+        mib = script_memory::wait_for_memory_exhaustion(process) => {
             return Err(format!("killed the script: it used {mib} MiB, and the host was out of memory"));
         }
     };
@@ -83,7 +83,7 @@ pub(super) async fn probe(
             if output.is_empty() && exit.signal() == Some(Signal::KILL.as_raw()) {
                 KILLED_MESSAGE.clone_into(&mut output);
             }
-            Ok((Outcome { status: status_of(exit.code()), output }, captured.perfdata()))
+            Ok((CheckOutcome { status: status_of(exit.code()), output }, captured.perfdata()))
         }
         Ok(Err(error)) => Err(exec_error_message(program, &error)),
         Err(_) => {
@@ -107,7 +107,7 @@ fn spawn(args: &[String]) -> io::Result<(Child, pipe::Receiver)> {
         .process_group(0)
         .kill_on_drop(true);
     let child = command.spawn()?;
-    agent_runtime::open_files::restore_limit(child.id());
+    agent_runtime::open_files::restore_inherited_limit(child.id());
     // Drop `command`, because it owns the pipe's write ends, and the pipe reaches EOF only once they are closed.
     drop(command);
     Ok((child, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))

@@ -9,14 +9,14 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use agent_core::health::script_memory::Memory;
+use agent_core::health::script_memory::HostMemoryStats;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::time::Instant;
 
-/// While the host is out of memory, a script is measured again each time the available memory falls by this many KiB,
-/// and otherwise after `RESCAN_INTERVAL`.
-const RESCAN_MEMORY_DROP_KIB: u64 = 4 << 10;
-const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// The drop in available memory, in KiB, that triggers a new measurement of a script's memory use while the host is low
+/// on memory. Without such a drop, the script is measured every `REMEASURE_INTERVAL`.
+const REMEASURE_THRESHOLD_KIB: u64 = 4 << 10;
+const REMEASURE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Makes the kernel's OOM killer choose the script before the agent, even if the script uses less memory.
 pub(super) fn raise_oom_score(process: u32) {
@@ -24,21 +24,23 @@ pub(super) fn raise_oom_score(process: u32) {
     let _ = fs::write(format!("/proc/{process}/oom_score_adj"), "500");
 }
 
-/// Waits until a process group has exhausted the host's memory, and returns the group's memory use in MiB. The group
-/// may have been paused with `SIGSTOP`, and the caller must kill it.
-pub(super) async fn until_group_exhausts_memory(group: u32) -> u64 {
+/// Waits until the host is running out of memory because of the process group `group`. Returns the group's memory use
+/// in MiB.
+///
+/// The caller must then kill the group. This function may have left it paused with `SIGSTOP`.
+pub(super) async fn wait_for_memory_exhaustion(group: u32) -> u64 {
     let (proc, mut peak_kib, mut scanned_at) = (Path::new("/proc"), 0, Instant::now());
     while let Some(memory) = host_memory(proc) {
         peak_kib = peak_kib.max(memory.available_kib);
-        let is_falling = peak_kib - memory.available_kib >= RESCAN_MEMORY_DROP_KIB;
-        if memory.is_exhausted() && (is_falling || scanned_at.elapsed() >= RESCAN_INTERVAL) {
-            // Pause the script while the available memory is falling, because a growing script could use up the
-            // remaining memory before the status of every process has been read. If the available memory is not
-            // falling, do not pause the script, because `SIGSTOP` interrupts some system calls.
+        let is_falling = peak_kib - memory.available_kib >= REMEASURE_THRESHOLD_KIB;
+        if memory.is_exhausted() && (is_falling || scanned_at.elapsed() >= REMEASURE_INTERVAL) {
+            // If the available memory is falling, pause the script while measuring it. The measurement reads the status
+            // of every process, and the script could use up the remaining memory meanwhile. Otherwise do not pause it,
+            // because `SIGSTOP` interrupts some system calls.
             if is_falling {
                 signal_process_group(group, Signal::STOP);
             }
-            if let Some(kib) = memory_kib_if_over_limit(proc, memory, group) {
+            if let Some(kib) = group_memory_kib_if_excessive(proc, memory, group) {
                 return kib >> 10;
             }
             if is_falling {
@@ -58,22 +60,22 @@ fn signal_process_group(group: u32, signal: Signal) {
     }
 }
 
-fn host_memory(proc: &Path) -> Option<Memory> {
+fn host_memory(proc: &Path) -> Option<HostMemoryStats> {
     let table = fs::read_to_string(proc.join("meminfo")).ok()?;
-    Some(Memory {
+    Some(HostMemoryStats {
         total_kib: parse_proc_field(&table, "MemTotal:")?,
         available_kib: parse_proc_field(&table, "MemAvailable:")?,
     })
 }
 
 /// Returns the process group's memory use in KiB if the group must be killed, and `None` otherwise.
-fn memory_kib_if_over_limit(proc: &Path, memory: Memory, group: u32) -> Option<u64> {
+fn group_memory_kib_if_excessive(proc: &Path, memory: HostMemoryStats, group: u32) -> Option<u64> {
     let is_process = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().parse::<u32>().is_ok();
     let statuses = fs::read_dir(proc).ok()?.flatten().filter(is_process);
     let statuses = statuses.filter_map(|process| fs::read_to_string(process.path().join("status")).ok());
     let members = statuses.filter(|status| parse_proc_field(status, "NSpgid:") == Some(group.into()));
     Some(members.filter_map(|status| parse_proc_field(&status, "RssAnon:")).sum())
-        .filter(|kib| memory.is_exhausted_by(*kib))
+        .filter(|kib| memory.is_exhausted_by_script(*kib))
 }
 
 fn parse_proc_field(table: &str, name: &str) -> Option<u64> {
@@ -85,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_script_memory_limit_applies_only_while_the_host_is_low_on_memory() {
+    fn a_script_may_exceed_its_memory_limit_until_the_host_is_low_on_memory() {
         let proc = tempfile::tempdir().unwrap();
         for (process, group, kib) in [(7, 7, 10_000), (8, 7, 20_000), (9, 9, 20_000)] {
             let directory = proc.path().join(process.to_string());
@@ -95,7 +97,7 @@ mod tests {
         let verdicts = |available: u32| {
             let table = format!("MemTotal: 100000 kB\nMemAvailable: {available} kB\n");
             fs::write(proc.path().join("meminfo"), table).unwrap();
-            [7, 9].map(|group| memory_kib_if_over_limit(proc.path(), host_memory(proc.path()).unwrap(), group))
+            [7, 9].map(|group| group_memory_kib_if_excessive(proc.path(), host_memory(proc.path()).unwrap(), group))
         };
         assert_eq!(verdicts(25_000), [None, None]);
         assert_eq!(verdicts(24_000), [Some(30_000), None]);

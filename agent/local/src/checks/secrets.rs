@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use agent_core::origin::Permit;
-use agent_core::secret::reference::Values;
+use agent_core::origin::CheckRunPermissions;
+use agent_core::secret::reference::SecretValues;
 use agent_core::secret::{Redactor, Secret};
 use tokio::io::AsyncReadExt;
 
@@ -16,20 +16,20 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 ///
 /// # Errors
 /// A file cannot be read. The error message becomes the check's output.
-pub(crate) async fn read(permit: &Permit) -> Result<(Values, Redactor), String> {
-    let (mut values, mut redactor) = (Values::new(), Redactor::default());
+pub(crate) async fn read_check_secrets(permit: &CheckRunPermissions) -> Result<(SecretValues, Redactor), String> {
+    let (mut values, mut redactor) = (SecretValues::new(), Redactor::default());
     for (name, path) in &permit.secrets {
-        let value = read_value(path).await.map_err(|error| {
+        let value = read_secret_file(path).await.map_err(|error| {
             format!("could not read the secret {name:?} from {}: {}", path.display(), go_style_os_error(&error))
         })?;
-        redactor.add_secret_block_value(&value);
+        redactor.add_configured_secret(&value);
         values.insert(name.clone(), value);
     }
     Ok((values, redactor))
 }
 
 /// The text of a file without its final line break.
-async fn read_value(path: &Path) -> io::Result<Secret> {
+async fn read_secret_file(path: &Path) -> io::Result<Secret> {
     // Accept only regular files, because opening a pipe would block a thread forever.
     if !tokio::fs::metadata(path).await?.is_file() {
         return Err(io::Error::other("the path is not a regular file"));
@@ -58,12 +58,12 @@ mod tests {
         let utf16: Vec<u8> = "\u{feff}pä ss\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in ["pä ss".as_bytes(), "pä ss\n".as_bytes(), "\u{feff}pä ss\r\n".as_bytes(), &utf16] {
             std::fs::write(&path, bytes).unwrap();
-            assert_eq!(read_value(&path).await.unwrap().0, "pä ss");
+            assert_eq!(read_secret_file(&path).await.unwrap().0, "pä ss");
         }
         for bytes in [vec![b'\n'], vec![b'x'; 1 << 17]] {
             std::fs::write(&path, bytes).unwrap();
-            assert!(read_value(&path).await.is_err());
+            assert!(read_secret_file(&path).await.is_err());
         }
-        assert!(read_value(directory.path()).await.is_err());
+        assert!(read_secret_file(directory.path()).await.is_err());
     }
 }

@@ -3,15 +3,15 @@
 use std::collections::VecDeque;
 
 /// A buffer that keeps the last `bytes_max` bytes pushed.
-pub(super) struct Tail {
+pub(super) struct TailBuffer {
     bytes: VecDeque<u8>,
     bytes_max: usize,
     total: u64,
 }
 
-impl Tail {
+impl TailBuffer {
     pub(super) fn new(bytes_max: usize) -> Self {
-        Tail { bytes: VecDeque::new(), bytes_max, total: 0 }
+        TailBuffer { bytes: VecDeque::new(), bytes_max, total: 0 }
     }
 
     pub(super) fn push(&mut self, chunk: &[u8]) {
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn a_tail_buffer_keeps_only_the_last_bytes() {
-        let mut tail = Tail::new(4);
+        let mut tail = TailBuffer::new(4);
         for chunk in ["ab", "", "cde", "f"] {
             tail.push(chunk.as_bytes());
         }

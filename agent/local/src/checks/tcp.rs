@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use agent_core::health::spec::{Outcome, TlsOptions};
+use agent_core::health::spec::{CheckOutcome, TlsOptions};
 use agent_tls::TlsConnector;
 use tokio::time::{Instant, timeout_at};
 
 use super::dial::{dial, host_of};
 use super::{critical_outcome, passing_outcome};
 
-pub(super) async fn probe(address: &str, tls: Option<(&TlsConnector, &TlsOptions)>, timeout: Duration) -> Outcome {
+pub(super) async fn probe(address: &str, tls: Option<(&TlsConnector, &TlsOptions)>, timeout: Duration) -> CheckOutcome {
     let deadline = Instant::now() + timeout;
     let stream = match dial(address, deadline).await {
         Ok(stream) => stream,

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use Status::{Critical, Passing, Warning};
-use agent_core::health::spec::{CheckKind, CheckSpec, Outcome, TlsOptions};
+use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec, TlsOptions};
 use agent_core::state::tables::Status;
 use agent_tls::{TlsConnector, TrustedRoots};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
@@ -17,11 +17,11 @@ use tokio::task::JoinHandle;
 
 use super::*;
 
-async fn run(kind: CheckKind) -> Outcome {
+async fn run(kind: CheckKind) -> CheckOutcome {
     run_check_with_tls(kind, TlsConnector::default()).await
 }
 
-async fn run_check_with_tls(kind: CheckKind, tls: TlsConnector) -> Outcome {
+async fn run_check_with_tls(kind: CheckKind, tls: TlsConnector) -> CheckOutcome {
     SystemProber::new(tls).probe(&CheckSpec { timeout_ms: 5_000, ..CheckSpec::new("c", kind) }).await
 }
 
@@ -112,7 +112,7 @@ async fn the_http_status_code_determines_the_check_status_and_output() {
         let url = format!("http://{address}/{path}");
         let body = if path.starts_with("204") { "" } else { "hello\n" };
         let output = format!("HTTP GET {url}: {line} Output: {body}");
-        assert_eq!(run(http_check(url)).await, Outcome { status, output });
+        assert_eq!(run(http_check(url)).await, CheckOutcome { status, output });
     }
 }
 
@@ -211,7 +211,7 @@ async fn http_errors_match_go() {
 }
 
 /// Starts a check with a one-hour timeout.
-fn start_with_long_timeout(kind: CheckKind) -> JoinHandle<Outcome> {
+fn start_with_long_timeout(kind: CheckKind) -> JoinHandle<CheckOutcome> {
     let spec = CheckSpec { timeout_ms: 3_600_000, ..CheckSpec::new("c", kind) };
     tokio::spawn(async move { SystemProber::default().probe(&spec).await })
 }
@@ -342,7 +342,7 @@ async fn script_exit_code_determines_the_status() {
         ("kill -9 $$", Critical, script::KILLED_MESSAGE),
     ];
     for (program, status, output) in cases {
-        assert_eq!(run(script_check(program)).await, Outcome { status, output: output.into() }, "{program}");
+        assert_eq!(run(script_check(program)).await, CheckOutcome { status, output: output.into() }, "{program}");
     }
     let missing = |program: &str| run(CheckKind::Script { args: vec![program.to_owned()] });
     assert_eq!(missing("/no/such").await, critical_outcome("fork/exec /no/such: no such file or directory".into()));
@@ -361,7 +361,7 @@ async fn long_script_output_is_truncated_to_its_tail() {
 }
 
 /// Waits until the process whose PID is in `file` has exited.
-async fn wait_until_gone(file: &std::path::Path) {
+async fn wait_for_process_exit(file: &std::path::Path) {
     let pid: i32 = std::fs::read_to_string(file).unwrap().trim().parse().unwrap();
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
     let gone = async {
@@ -390,7 +390,7 @@ async fn a_timed_out_script_is_killed_with_its_children() {
     }
     advance_one_hour().await;
     assert_eq!(running.await.unwrap(), critical_outcome("Timed out (1h0m0s) running check\n\nbegin\n".into()));
-    wait_until_gone(&file).await;
+    wait_for_process_exit(&file).await;
 }
 
 #[tokio::test]
@@ -404,7 +404,7 @@ async fn a_canceled_script_leaves_no_process() {
     }
     running.abort();
     assert!(running.await.unwrap_err().is_cancelled());
-    wait_until_gone(&file).await;
+    wait_for_process_exit(&file).await;
 }
 
 /// The response of the fake gRPC server.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
-use agent_core::health::spec::{CheckKind, CheckSpec, Outcome, TlsOptions};
+use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec, TlsOptions};
 use agent_core::state::tables::Status;
 use agent_tls::{TlsConnector, TrustedRoots};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
@@ -44,7 +44,7 @@ fn h2ping_check(address: SocketAddr, tls: TlsOptions) -> CheckKind {
     CheckKind::H2ping { address: address.to_string(), use_tls: true, tls }
 }
 
-async fn run(kind: CheckKind, trusted: &[CertificateDer<'_>]) -> Outcome {
+async fn run(kind: CheckKind, trusted: &[CertificateDer<'_>]) -> CheckOutcome {
     let mut roots = TrustedRoots::none();
     for certificate in trusted {
         roots.add(certificate).unwrap();
@@ -152,14 +152,14 @@ async fn serve(certificate: CertificateDer<'static>, key: PrivateKeyDer<'static>
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(stream) = acceptor.accept(stream).await {
-                tokio::spawn(answer_any_check(stream));
+                tokio::spawn(serve_passing_response(stream));
             }
         }
     });
     address
 }
 
-async fn answer_any_check(mut stream: tokio_rustls::server::TlsStream<tokio::net::TcpStream>) {
+async fn serve_passing_response(mut stream: tokio_rustls::server::TlsStream<tokio::net::TcpStream>) {
     if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
         // Respond only if the client sends data, because a TCP check sends nothing.
         if stream.read(&mut [0; 1024]).await.is_ok_and(|read| read > 0) {

@@ -3,14 +3,14 @@
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use agent_core::health::spec::Outcome;
+use agent_core::health::spec::CheckOutcome;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
 use super::dial::{go_style_os_error, resolve};
 use super::{critical_outcome, passing_outcome};
 
-pub(super) async fn probe(address: &str, timeout: Duration) -> Outcome {
+pub(super) async fn probe(address: &str, timeout: Duration) -> CheckOutcome {
     let deadline = Instant::now() + timeout;
     let peer = match resolve("udp", address, deadline).await.map(|found| found.first().copied()) {
         Ok(Some(peer)) => peer,

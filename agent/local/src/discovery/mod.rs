@@ -9,7 +9,7 @@ mod task;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::discovery::{Reconciler, undeclared_discoverer_removals};
+use agent_core::discovery::{Reconciler, plan_orphaned_service_removals};
 use agent_core::local::Input;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
@@ -17,11 +17,11 @@ use agent_runtime::task::SpawnBoxed;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
 
-pub use settings::{DiscoverDeclarations, DiscoverSettings};
+pub use settings::{DiscoverSettings, DiscovererDeclarations};
 
 use crate::plugin::Plugins;
 use crate::sync::LocalHandle;
-use task::Task;
+use task::DiscovererTask;
 
 /// The discoverers of an agent, by name.
 pub type Discoverers = BTreeMap<String, Arc<Discoverer>>;
@@ -76,19 +76,20 @@ pub struct Discovery {
 }
 
 impl Discovery {
-    /// Replaces the discoverers, and removes the services of blocks that no longer exist. Each discoverer runs at once.
+    /// Replaces the discoverers with those in `declared`, and removes the services of `discover` blocks that no longer
+    /// exist. Each discoverer starts its first run immediately.
     pub async fn configure(
         &mut self,
-        declared: DiscoverDeclarations,
+        declared: DiscovererDeclarations,
         plugins: &Arc<Plugins>,
         local: &LocalHandle,
         env: &Env,
     ) {
         self.tasks.shutdown().await;
-        // Send a tick and wait for it. Inputs are applied in order, so the view then includes every change that the
-        // stopped tasks had queued.
+        // Wait for the changes that the stopped tasks may have queued. Inputs are applied in order, so it is enough to
+        // send a tick and wait for it.
         let _ = local.send(Input::Tick).await;
-        for removal in undeclared_discoverer_removals(&local.view(), |name| declared.contains_key(name)) {
+        for removal in plan_orphaned_service_removals(&local.view(), |name| declared.contains_key(name)) {
             if let Err(error) = local.send(removal).await {
                 tracing::warn!(%error, "could not deregister a service of a removed discover block");
             }
@@ -99,7 +100,8 @@ impl Discovery {
             let state = previous.get(&name).map(|old| Arc::clone(&old.state)).unwrap_or_default();
             let discoverer = Arc::new(Discoverer { settings, state });
             discoverers.insert(name, Arc::clone(&discoverer));
-            let task = Task { discoverer, plugins: Arc::clone(plugins), local: local.clone(), env: env.clone() };
+            let task =
+                DiscovererTask { discoverer, plugins: Arc::clone(plugins), local: local.clone(), env: env.clone() };
             task.apply_settings().await;
             self.tasks.spawn_boxed(task.run());
         }

@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::plugin::PluginDeclarations;
 
 /// The keys of the `allow` block of a discoverer.
-pub const ALLOW_KEYS: &[&str] = &["services", "addresses"];
+pub const ALLOW_BLOCK_KEYS: &[&str] = &["services", "addresses"];
 
 /// The keys of a `discover` block, without its TLS settings.
 pub const DISCOVER_BLOCK_KEYS: &[&str] =
@@ -50,12 +50,12 @@ pub struct DiscoverSettings {
     pub interval: Duration,
     /// The ACL token for the registrations; empty for the default token.
     pub token: Secret,
-    /// The rules for the results.
+    /// The rules for validating and registering the services that the plugin discovers.
     pub policy: Policy,
 }
 
 /// The `discover` blocks of an agent, by name.
-pub type DiscoverDeclarations = BTreeMap<String, DiscoverSettings>;
+pub type DiscovererDeclarations = BTreeMap<String, DiscoverSettings>;
 
 /// Why the `discover` blocks of an agent are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -73,7 +73,7 @@ pub enum DeclarationError {
     /// Two blocks have the same name.
     #[error("discover {name:?}: declared twice")]
     DuplicateName { name: String },
-    /// There are too many blocks.
+    /// There are too many `discover` blocks.
     #[error("an agent can have at most {DISCOVERERS_MAX} discover blocks")]
     TooMany,
 }
@@ -85,8 +85,8 @@ pub enum DeclarationError {
 pub fn parse_discover_blocks(
     blocks: &[Value],
     plugins: &PluginDeclarations,
-) -> Result<DiscoverDeclarations, DeclarationError> {
-    let mut declared = DiscoverDeclarations::new();
+) -> Result<DiscovererDeclarations, DeclarationError> {
+    let mut declared = DiscovererDeclarations::new();
     for block in blocks {
         let is_named = |named: &&serde_json::Map<String, Value>| {
             !named.is_empty() && named.values().all(|body| body.is_object() || body.is_array())
@@ -111,12 +111,12 @@ fn parse_discover_settings(
     body: &Value,
     plugins: &PluginDeclarations,
 ) -> Result<DiscoverSettings, DecodeError> {
-    let fields = block_fields(body, &[DISCOVER_BLOCK_KEYS, PLUGIN_TLS_KEYS].concat(), "")?;
+    let fields = parse_block_fields(body, &[DISCOVER_BLOCK_KEYS, PLUGIN_TLS_KEYS].concat(), "")?;
     let plugin = fields.string("plugin")?;
     if plugin.is_empty() {
         return Err(invalid_setting_error("plugin is required: set it to the name of a plugin block"));
     }
-    let policy = parse_result_policy(name, &fields)?;
+    let policy = parse_discovery_policy(name, &fields)?;
     let used = policy.checks.iter().filter_map(CheckTemplate::plugin).chain([plugin.as_str()]);
     if let Some(missing) = used.into_iter().find(|plugin| !plugins.contains_key(*plugin)) {
         return Err(invalid_setting_error(format!("plugin {missing:?} is not declared: add a plugin block for it")));
@@ -131,8 +131,8 @@ fn parse_discover_settings(
     Ok(DiscoverSettings { plugin, config: Value::Object(config).to_string(), tls, interval, token, policy })
 }
 
-fn parse_result_policy(name: &str, fields: &Fields<'_>) -> Result<Policy, DecodeError> {
-    let allow = block_fields(fields.get("allow").unwrap_or(&Value::Null), ALLOW_KEYS, "allow.")?;
+fn parse_discovery_policy(name: &str, fields: &Fields<'_>) -> Result<Policy, DecodeError> {
+    let allow = parse_block_fields(fields.get("allow").unwrap_or(&Value::Null), ALLOW_BLOCK_KEYS, "allow.")?;
     let services_max =
         fields.get("max_services").map_or(Ok(SERVICE_LIMIT_DEFAULT), |_| fields.integer("max_services"))?;
     if !(1..=SERVICES_MAX).contains(&services_max) {
@@ -190,7 +190,8 @@ fn parse_check_template(block: &Value) -> Result<CheckTemplate, DecodeError> {
     if let Some(key) = RESERVED_CHECK_KEYS.iter().find(|key| fields.get(key).is_some()) {
         return Err(invalid_setting_error(format!("{key} is not supported in a discover block: remove it")));
     }
-    // The decoder requires an ID or a name, so use a placeholder ID. Each service's copy of the check gets its own ID.
+    // The decoder requires an ID or a name, so use a placeholder ID. This check is a template: each discovered service
+    // gets a copy with its own ID.
     let mut named = block.as_object().cloned().unwrap_or_default();
     named.insert("id".to_owned(), "template".into());
     let mut spec: CheckSpec = decode_check(&Value::Object(named), &Defaults::file())?;
@@ -211,7 +212,7 @@ fn parse_duration_field(fields: &Fields<'_>, key: &str, default: Duration) -> Re
     Ok(Duration::from_nanos(nanoseconds))
 }
 
-fn block_fields<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>, DecodeError> {
+fn parse_block_fields<'a>(block: &'a Value, known: &[&str], prefix: &str) -> Result<Fields<'a>, DecodeError> {
     Fields::open(block, known, Source::File, "object").map_err(|error| match error {
         DecodeError::UnknownKey(key) => {
             invalid_setting_error(format!("unknown key {prefix}{key}; valid keys are {}", known.join(", ")))
@@ -234,7 +235,7 @@ mod tests {
 
     use super::*;
 
-    fn parse_hcl_blocks(text: &str) -> Result<DiscoverDeclarations, DeclarationError> {
+    fn parse_hcl_blocks(text: &str) -> Result<DiscovererDeclarations, DeclarationError> {
         let plugins = crate::plugin::settings::parse_declarations(&[json!({"p": {}})]).unwrap();
         match &hcl::parse(text).unwrap()["discover"] {
             Value::Array(blocks) => parse_discover_blocks(blocks, &plugins),

@@ -21,18 +21,18 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of rejected services whose reason is stored.
 const REJECTION_REASONS_MAX: usize = 20;
 
-pub(super) struct Task {
+pub(super) struct DiscovererTask {
     pub(super) discoverer: Arc<Discoverer>,
     pub(super) plugins: Arc<Plugins>,
     pub(super) local: LocalHandle,
     pub(super) env: Env,
 }
 
-impl Task {
-    /// Applies the block's restrictions, checks and token to the services that are already registered.
+impl DiscovererTask {
+    /// Applies the `discover` block's restrictions, checks and token to the services that are already registered.
     pub(super) async fn apply_settings(&self) {
         let DiscoverSettings { policy, token, .. } = &self.discoverer.settings;
-        let plan = self.discoverer.state().reconciler.configure(policy, &token.0, &self.local.view());
+        let plan = self.discoverer.state().reconciler.plan_policy_change(policy, &token.0, &self.local.view());
         for (service, error) in self.apply(plan).await {
             tracing::warn!(discoverer = %policy.name, %service, %error, "could not update a discovered service");
         }

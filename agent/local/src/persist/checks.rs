@@ -1,10 +1,14 @@
-//! Stores checks so that a rollback to 0.7 fails closed.
+//! Stores checks in a way that stays safe if the agent is rolled back to lictor 0.7.
 //!
-//! lictor 0.7 does not support the TLS settings of plugin checks: it would run such a check without the settings, and
-//! it erases unknown fields at startup. A plugin check with TLS settings is therefore stored in `checks/tls/`, which
-//! 0.7 ignores. The check's file in `checks/` is a placeholder that is always critical, so that the service does not
-//! appear healthy without being checked. A check whose placeholder is gone counts as removed, because 0.7 removes or
-//! replaces only the placeholder.
+//! Version 0.7 does not know the TLS settings of plugin checks. It would run such a check without them, and erase them
+//! from the file at startup. A plugin check with TLS settings is therefore stored as two files:
+//!
+//! - The full definition is in `checks/tls/`, which 0.7 ignores.
+//! - A placeholder is in `checks/`, and 0.7 loads that instead. The placeholder never runs and is always critical, so
+//!   the service does not appear healthy while nothing checks it.
+//!
+//! When 0.7 removes or replaces the check, it changes only the placeholder and leaves the full definition behind. After
+//! an upgrade, a full definition without a placeholder therefore counts as removed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,11 +19,15 @@ use tracing::warn;
 
 use super::{RecordStore, file_name, read_all, write};
 
-const PLACEHOLDER_NOTES: &str = "This check does not run, because this agent cannot read its TLS settings. Upgrade \
+const PLACEHOLDER_CHECK_NOTES: &str = "This check does not run, because this agent cannot read its TLS settings. Upgrade \
     the agent if it runs lictor 0.7, or register the check again.";
 
 impl RecordStore {
-    /// Loads all checks. A placeholder whose definition is damaged or missing stays critical.
+    /// Loads all checks.
+    ///
+    /// A plugin check with TLS settings has two files: a placeholder in `checks/`, and the full definition in
+    /// `checks/tls/`. Returns the full definition of such a check. If that file is damaged or missing, returns the
+    /// placeholder, which is always critical.
     pub(super) fn load_checks(&self) -> Vec<CheckSpec> {
         let definitions = read_all::<CheckSpec>(&self.tls_checks_directory()).into_iter();
         let mut definitions: BTreeMap<_, _> = definitions.map(|(path, spec)| (spec.id.clone(), (path, spec))).collect();
@@ -36,27 +44,30 @@ impl RecordStore {
         checks
     }
 
-    /// Stores a check. The full definition in `checks/tls/` is written before its placeholder in `checks/`. That
-    /// definition is removed only after the placeholder is gone.
+    /// Stores a check.
+    ///
+    /// A plugin check with TLS settings has two files: a placeholder in `checks/`, and the full definition in
+    /// `checks/tls/`. A crash must not leave a placeholder without its definition. The definition is therefore written
+    /// first and removed last.
     pub(super) fn store_check(&self, spec: &CheckSpec) -> io::Result<()> {
         if spec.plugin_tls.is_none() {
             write(&self.checks_directory(), &spec.id, spec, Durability::Synced)?;
-            return self.remove_tls_check(&spec.id);
+            return self.remove_tls_check_file(&spec.id);
         }
         write(&self.tls_checks_directory(), &spec.id, spec, Durability::Synced)?;
-        write(&self.checks_directory(), &spec.id, &placeholder_for(spec), Durability::Synced)
+        write(&self.checks_directory(), &spec.id, &build_placeholder_check(spec), Durability::Synced)
     }
 
-    pub(super) fn remove_tls_check(&self, id: &str) -> io::Result<()> {
+    pub(super) fn remove_tls_check_file(&self, id: &str) -> io::Result<()> {
         remove_durably(&self.tls_checks_directory().join(file_name(id)))
     }
 }
 
 /// Returns a check that never runs and is always critical, but never deregisters its service.
-fn placeholder_for(spec: &CheckSpec) -> CheckSpec {
+fn build_placeholder_check(spec: &CheckSpec) -> CheckSpec {
     CheckSpec {
         name: spec.name.clone(),
-        notes: PLACEHOLDER_NOTES.to_owned(),
+        notes: PLACEHOLDER_CHECK_NOTES.to_owned(),
         service_id: spec.service_id.clone(),
         token: spec.token.clone(),
         origin: spec.origin,

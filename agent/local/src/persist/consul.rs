@@ -2,16 +2,16 @@
 
 use agent_api::definition::{Defaults, decode_check, decode_service};
 use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::local::{Record, TtlState};
+use agent_core::local::{PersistedRecord, TtlCheckUpdate};
 use agent_core::state::tables::Status;
 use serde_json::{Map, Value};
 
 /// A file parser. Returns `None` if the file is not Consul's, and otherwise the record or an error.
-pub(super) type ConsulFileParser = fn(&[u8]) -> Option<Result<Record, String>>;
+pub(super) type ConsulFileParser = fn(&[u8]) -> Option<Result<PersistedRecord, String>>;
 
 /// Parses a service file.
-pub(super) fn parse_service_file(file: &[u8]) -> Option<Result<Record, String>> {
-    let (mut written, token) = record_and_token(file, "Service")?;
+pub(super) fn parse_service_file(file: &[u8]) -> Option<Result<PersistedRecord, String>> {
+    let (mut written, token) = extract_record_and_token(file, "Service")?;
     rename_field(&mut written, "Service", "Name");
     // Consul writes empty `Proxy` and `Connect` fields even if the service is not a proxy.
     let is_proxy = written.get("Kind").is_some();
@@ -21,14 +21,14 @@ pub(super) fn parse_service_file(file: &[u8]) -> Option<Result<Record, String>> 
     });
     written.insert("Token".to_owned(), token);
     let decoded = decode_service(&written.into(), &Defaults::http());
-    Some(decoded.map(|spec| Record::Service(Box::new(spec))).map_err(|error| error.to_string()))
+    Some(decoded.map(|spec| PersistedRecord::Service(Box::new(spec))).map_err(|error| error.to_string()))
 }
 
 /// Parses a check file.
-pub(super) fn parse_check_file(file: &[u8]) -> Option<Result<Record, String>> {
-    let (known, token) = record_and_token(file, "Check")?;
+pub(super) fn parse_check_file(file: &[u8]) -> Option<Result<PersistedRecord, String>> {
+    let (known, token) = extract_record_and_token(file, "Check")?;
     let Value::Object(mut written) = serde_json::from_slice::<Value>(file).ok()?["ChkType"].take() else {
-        return check_without_definition(&known, &token).map(Ok);
+        return convert_to_always_critical_check(&known, &token).map(Ok);
     };
     // Empty values mean that the field was not set.
     written.retain(|_, value| !matches!(value, Value::Null | Value::Bool(false)) && *value != 0 && *value != "");
@@ -38,14 +38,14 @@ pub(super) fn parse_check_file(file: &[u8]) -> Option<Result<Record, String>> {
     }
     written.insert("Token".to_owned(), token);
     let decoded = decode_check(&written.into(), &Defaults::http());
-    Some(decoded.map(|spec| Record::Check(Box::new(spec))).map_err(|error| error.to_string()))
+    Some(decoded.map(|spec| PersistedRecord::Check(Box::new(spec))).map_err(|error| error.to_string()))
 }
 
-/// Converts a check that has no definition into a check that is always critical. Consul stores maintenance mode as a
-/// check without a definition.
-fn check_without_definition(check: &Map<String, Value>, token: &Value) -> Option<Record> {
+/// Converts a Consul check that has no definition (`ChkType`) into a check that is always critical. Consul stores
+/// maintenance mode as such a check, and maintenance checks must stay critical.
+fn convert_to_always_critical_check(check: &Map<String, Value>, token: &Value) -> Option<PersistedRecord> {
     let string = |name: &str| check.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-    Some(Record::Check(Box::new(CheckSpec {
+    Some(PersistedRecord::Check(Box::new(CheckSpec {
         name: string("Name"),
         notes: string("Notes"),
         service_id: string("ServiceID"),
@@ -54,17 +54,21 @@ fn check_without_definition(check: &Map<String, Value>, token: &Value) -> Option
     })))
 }
 
-/// Parses a TTL state file. The record's `ttl_ms` is the absolute expiry time, in milliseconds.
-pub(super) fn parse_ttl_state_file(file: &[u8]) -> Option<Result<Record, String>> {
+/// Parses one of Consul's files with the state of a TTL check.
+///
+/// Consul stores an expiry time instead of a duration. The returned `ttl_ms` therefore holds that time, as Unix
+/// milliseconds.
+pub(super) fn parse_ttl_state_file(file: &[u8]) -> Option<Result<PersistedRecord, String>> {
     let written: Value = serde_json::from_slice(file).ok()?;
     let text = |name: &str| written[name].as_str().map(str::to_owned);
     let (id, status, ends) = (text("CheckID")?, Status::parse(&text("Status")?)?, written["Expires"].as_u64()?);
-    let state = TtlState { status, output: text("Output")? };
-    Some(Ok(Record::Ttl { id, state, ttl_ms: ends.saturating_mul(1_000) }))
+    let state = TtlCheckUpdate { status, output: text("Output")? };
+    Some(Ok(PersistedRecord::Ttl { id, state, ttl_ms: ends.saturating_mul(1_000) }))
 }
 
-/// Extracts the record and its token from a file. Returns `None` for lictor's own files, which have a version.
-fn record_and_token(file: &[u8], record: &str) -> Option<(Map<String, Value>, Value)> {
+/// Extracts the JSON object under the key `record`, such as `Check`, and the ACL token from one of Consul's files.
+/// Returns `None` for lictor's own files, which have a `version` field.
+fn extract_record_and_token(file: &[u8], record: &str) -> Option<(Map<String, Value>, Value)> {
     let Value::Object(mut members) = serde_json::from_slice(file).ok()? else { return None };
     let is_ours = members.contains_key("version");
     let Some(Value::Object(found)) = members.remove(record).filter(|_| !is_ours) else { return None };

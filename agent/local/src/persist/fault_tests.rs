@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_core::local::{PersistedState, Record, TtlState};
+use agent_core::local::{PersistedRecord, PersistedState, TtlCheckUpdate};
 use agent_core::state::tables::{Service, Status};
 use agent_raft::disk::verify::Finding;
 use agent_runtime::mirrored::{self, COPY_EXTENSIONS};
@@ -51,7 +51,7 @@ fn reading_a_damaged_file_never_returns_wrong_content() {
         assert!(capture_directory_image(&persist) == before, "seed {seed}: verification wrote to a file");
         for name in MIRRORED_FILE_NAMES {
             let path = persist.data_dir.join(name);
-            *outcomes.entry(assert_mirrored_read_outcome(seed, &path, &damaged, &findings[&path])).or_default() += 1;
+            *outcomes.entry(verify_read_of_mirrored_file(seed, &path, &damaged, &findings[&path])).or_default() += 1;
         }
         let is_intact = |directory: PathBuf, id: &str| {
             let path = directory.join(file_name(id));
@@ -79,7 +79,7 @@ fn a_ttl_state_file_is_not_loaded_as_a_check_even_if_it_is_in_the_checks_directo
     assert_eq!(persist.load(0).checks.len(), 1);
 }
 
-fn assert_mirrored_read_outcome(
+fn verify_read_of_mirrored_file(
     seed: u64,
     path: &Path,
     damaged: &BTreeSet<PathBuf>,
@@ -107,16 +107,16 @@ fn write_sample_files(persist: &RecordStore) {
     }
     for id in ["a", "b"] {
         let service = Service { id: id.into(), name: "web".into(), port: 8080, ..Service::default() };
-        let state = TtlState { status: Status::Passing, output: "ok".into() };
+        let state = TtlCheckUpdate { status: Status::Passing, output: "ok".into() };
         for record in [
-            Record::Service(Box::new(ServiceSpec {
+            PersistedRecord::Service(Box::new(ServiceSpec {
                 service,
                 checks: Vec::new(),
                 token: "secret".into(),
                 origin: Default::default(),
             })),
-            Record::Check(Box::new(CheckSpec::new(id, CheckKind::Ttl { ttl_ms: 1_000 }))),
-            Record::Ttl { id: id.into(), state, ttl_ms: 1_000 },
+            PersistedRecord::Check(Box::new(CheckSpec::new(id, CheckKind::Ttl { ttl_ms: 1_000 }))),
+            PersistedRecord::Ttl { id: id.into(), state, ttl_ms: 1_000 },
         ] {
             persist.store(&record, 0).unwrap();
         }

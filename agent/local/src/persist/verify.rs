@@ -12,13 +12,13 @@ use agent_core::state::plugin::FILE_BYTES_MAX;
 use agent_raft::disk::verify::Finding;
 use agent_runtime::mirrored::{self, COPY_EXTENSIONS, FileIntegrity};
 
-use super::{KeyedRecord, RecordStore, StoredTtl, list_files, read_record};
+use super::{KeyedRecord, RecordStore, StoredTtlCheckState, list_files, read_record};
 
-/// The mirrored files (files stored with a redundant copy) at the top level of the data directory.
-const MIRRORED_FILES: [&str; 2] = ["node-id", "acl-tokens.json"];
+/// The files with redundant copies (mirrored files) at the top level of the data directory.
+const FILES_WITH_REDUNDANT_COPIES: [&str; 2] = ["node-id", "acl-tokens.json"];
 
-/// The directories that hold mirrored files.
-const MIRRORED_DIRECTORIES: [&str; 4] = ["serf", "tls", "plugins/names", "plugins/state"];
+/// The directories whose files are stored with redundant copies.
+const DIRECTORIES_WITH_REDUNDANT_COPIES: [&str; 4] = ["serf", "tls", "plugins/names", "plugins/state"];
 
 impl RecordStore {
     /// Checks the node ID, keys, certificates, tokens, registrations and cached plugins.
@@ -28,11 +28,11 @@ impl RecordStore {
             let in_use = paths.into_iter().filter(|path| !has_extension(path, &["tmp", "consul"]));
             findings.extend(in_use.map(|path| (path.clone(), verify(&path))));
         };
-        check(self.mirrored_files(), verify_mirrored_file);
+        check(self.list_files_with_redundant_copies(), verify_mirrored_file);
         check(list_files(&self.services_directory()), verify_record::<ServiceSpec>);
         check(list_files(&self.checks_directory()), verify_record::<CheckSpec>);
         check(list_files(&self.tls_checks_directory()), verify_record::<CheckSpec>);
-        check(list_files(&self.ttl_states_directory()), |path| match verify_record::<StoredTtl>(path) {
+        check(list_files(&self.ttl_states_directory()), |path| match verify_record::<StoredTtlCheckState>(path) {
             // Report only a warning: TTL state files are not synced to disk, so a power cut is enough to lose one.
             Finding::Damaged(_) => warning(
                 "the saved TTL check status is unreadable; the check uses its initial status until its next update",
@@ -43,13 +43,17 @@ impl RecordStore {
         findings
     }
 
-    /// Lists the mirrored files, including those whose original is missing and whose copy remains.
-    fn mirrored_files(&self) -> Vec<PathBuf> {
+    /// Lists the files that are stored with redundant copies. A missing file is listed too if one of its copies
+    /// remains.
+    fn list_files_with_redundant_copies(&self) -> Vec<PathBuf> {
         let original =
             |path: PathBuf| if has_extension(&path, &COPY_EXTENSIONS) { path.with_extension("") } else { path };
         let top = list_files(&self.data_dir).into_iter().map(original);
-        let top = top.filter(|path| MIRRORED_FILES.iter().any(|name| path.ends_with(name)));
-        let nested = MIRRORED_DIRECTORIES.iter().flat_map(|name| list_files(&self.data_dir.join(name))).map(original);
+        let top = top.filter(|path| FILES_WITH_REDUNDANT_COPIES.iter().any(|name| path.ends_with(name)));
+        let nested = DIRECTORIES_WITH_REDUNDANT_COPIES
+            .iter()
+            .flat_map(|name| list_files(&self.data_dir.join(name)))
+            .map(original);
         top.chain(nested).collect::<BTreeSet<_>>().into_iter().collect()
     }
 }
@@ -72,7 +76,9 @@ fn verify_mirrored_file(path: &Path) -> Finding {
         Ok(FileIntegrity::Edited) => {
             warning("changed outside the agent; the agent uses the edited file if its content is valid")
         }
-        Ok(FileIntegrity::Truncated) => Finding::Damaged(format!("truncated; {}", mirrored::copy_recovery_hint(path))),
+        Ok(FileIntegrity::Truncated) => {
+            Finding::Damaged(format!("truncated; {}", mirrored::backup_recovery_hint(path)))
+        }
         Ok(FileIntegrity::Restorable) => {
             warning("damaged; the agent restores it from its backup copy at the next start")
         }

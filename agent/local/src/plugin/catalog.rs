@@ -5,19 +5,19 @@ use agent_api::kv::KvEntry;
 use agent_api::{Client, Error, Request};
 use agent_wasm::catalog::{Catalog, CatalogFailure, CatalogFuture, Entry, Health, Instance, Node};
 
-/// The catalog behind an agent's API.
-pub struct AgentCatalog {
+/// Gives a plugin access to the catalog and the KV store, through an agent's HTTP API.
+pub struct HttpApiCatalog {
     client: Client,
 }
 
-impl AgentCatalog {
+impl HttpApiCatalog {
     /// A catalog that reads through `client`.
-    pub fn new(client: Client) -> AgentCatalog {
-        AgentCatalog { client }
+    pub fn new(client: Client) -> HttpApiCatalog {
+        HttpApiCatalog { client }
     }
 }
 
-impl Catalog for AgentCatalog {
+impl Catalog for HttpApiCatalog {
     fn instances<'a>(
         &'a self,
         service: &'a str,

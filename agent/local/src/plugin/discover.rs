@@ -2,13 +2,13 @@
 
 use agent_core::plugin::discovery::DiscoveredService;
 use agent_core::secret::Redactor;
-use agent_wasm::World;
+use agent_wasm::WitWorld;
 
-use super::redaction::RunSecrets;
-use super::{LoadedVersion, PluginSlot, RunError};
+use super::redaction::SecretRedactor;
+use super::{LoadedPluginVersion, PluginSlot, RunError};
 use crate::discovery::DiscoverSettings;
 
-impl LoadedVersion {
+impl LoadedPluginVersion {
     /// Runs the discoverer of a `discover` block once, with the grants and limits of `slot`.
     ///
     /// # Errors
@@ -18,10 +18,10 @@ impl LoadedVersion {
         slot: &PluginSlot,
         block: &DiscoverSettings,
     ) -> Result<Vec<DiscoveredService>, RunError> {
-        self.check_kind_and_config(slot, World::Discoverer, &block.config)?;
+        self.validate_interface_and_config(slot, WitWorld::Discoverer, &block.config)?;
         let (grants, limits) = (&*slot.settings.grants.with_tls(block.tls.as_ref()), &slot.settings.limits);
         let subject = format!("discover:{}", block.policy.name);
-        let secrets = RunSecrets::new(Redactor::default(), grants, &block.config);
+        let secrets = SecretRedactor::new(Redactor::default(), grants, &block.config);
         let ran = secrets.run_with_redaction(self.plugin.discover(grants, limits, &subject, &block.config)).await;
         ran.result.map_err(|failure| RunError::Failed(secrets.redact(failure)))
     }

@@ -8,7 +8,7 @@
 pub enum RunError {
     /// The agent has no version of the plugin to run.
     #[error(transparent)]
-    Unavailable(#[from] UnavailableError),
+    Unavailable(#[from] PluginUnavailableError),
     /// The run did not start: the plugin is of the wrong kind, the config is invalid, or a secret cannot be read.
     #[error("{0}")]
     NotStarted(String),
@@ -31,7 +31,7 @@ impl RunError {
 /// Why a plugin has no active version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
-pub enum UnavailableError {
+pub enum PluginUnavailableError {
     /// The agent has no `plugin` block with this name.
     #[error("plugin {name:?} is not declared on this agent: add a plugin block to its configuration")]
     NotDeclared { name: String },

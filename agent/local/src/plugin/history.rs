@@ -6,7 +6,7 @@ use std::time::Duration;
 use agent_core::Instant;
 use agent_core::digest::Digest;
 use agent_core::health::spec::{CheckKind, CheckSpec};
-use agent_core::plugin::history::{History, Measurements, Sample};
+use agent_core::plugin::history::{CheckMeasurements, History, MetricSample};
 use agent_wasm::{Metric, MetricKind};
 use parking_lot::Mutex;
 
@@ -20,13 +20,13 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 const SERIES_MAX: usize = 4096;
 
 /// The histories by check ID.
-pub struct Histories {
+pub struct MetricHistories {
     started: tokio::time::Instant,
-    store: Mutex<Store>,
+    store: Mutex<HistoryStore>,
 }
 
 #[derive(Default)]
-struct Store {
+struct HistoryStore {
     checks: BTreeMap<String, Entry>,
     /// The number of series in `checks`.
     series: usize,
@@ -39,30 +39,30 @@ struct Entry {
     history: History,
 }
 
-impl Default for Histories {
-    fn default() -> Histories {
-        Histories { started: tokio::time::Instant::now(), store: Mutex::default() }
+impl Default for MetricHistories {
+    fn default() -> MetricHistories {
+        MetricHistories { started: tokio::time::Instant::now(), store: Mutex::default() }
     }
 }
 
-impl Histories {
+impl MetricHistories {
     /// Adds the values of one run of a plugin check.
     pub(super) fn record(&self, run: &CheckRunParameters<'_>, metrics: &[Metric]) {
         self.add_run(run.check, definition_digest(run), metrics);
     }
 
     /// Adds the values of one run of a script check.
-    pub(super) fn record_script(&self, check: &str, args: &[String], metrics: &[Metric]) {
+    pub(super) fn record_script_metrics(&self, check: &str, args: &[String], metrics: &[Metric]) {
         self.add_run(check, script_digest(args), metrics);
     }
 
     fn add_run(&self, check: &str, definition: Digest, metrics: &[Metric]) {
-        let Store { checks, series } = &mut *self.store.lock();
+        let HistoryStore { checks, series } = &mut *self.store.lock();
         let previous = checks.remove(check);
         *series -= previous.as_ref().map_or(0, |entry| entry.history.series_count());
         let previous = previous.filter(|entry| entry.definition == definition);
         let mut history = previous.map(|entry| entry.history).unwrap_or_default();
-        let samples = metrics.iter().map(|Metric { name, kind, value, labels }| Sample {
+        let samples = metrics.iter().map(|Metric { name, kind, value, labels }| MetricSample {
             name,
             labels,
             is_counter: *kind == MetricKind::Counter,
@@ -75,20 +75,22 @@ impl Histories {
         }
     }
 
-    /// The values that a check has measured with its current definition.
-    pub fn measurements_for_check(&self, spec: &CheckSpec) -> Measurements {
+    /// Returns the recent values that a check has measured. Ignores values from an earlier definition of the check.
+    pub fn measurements_for_check(&self, spec: &CheckSpec) -> CheckMeasurements {
         match &spec.kind {
             CheckKind::Script { args } => self.lookup(&spec.id, script_digest(args)),
-            _ => CheckRunParameters::of(spec).map(|run| self.measurements_for_plugin_run(&run)).unwrap_or_default(),
+            _ => CheckRunParameters::from_spec(spec)
+                .map(|run| self.measurements_for_plugin_run(&run))
+                .unwrap_or_default(),
         }
     }
 
     /// The values that a plugin check has measured with its current plugin and config.
-    pub fn measurements_for_plugin_run(&self, run: &CheckRunParameters<'_>) -> Measurements {
+    pub fn measurements_for_plugin_run(&self, run: &CheckRunParameters<'_>) -> CheckMeasurements {
         self.lookup(run.check, definition_digest(run))
     }
 
-    fn lookup(&self, check: &str, definition: Digest) -> Measurements {
+    fn lookup(&self, check: &str, definition: Digest) -> CheckMeasurements {
         let store = self.store.lock();
         let entry = store.checks.get(check).filter(|entry| entry.definition == definition);
         entry.map(|entry| entry.history.measurements(self.now())).unwrap_or_default()
@@ -100,14 +102,14 @@ impl Histories {
         loop {
             let view = local.wait_for_view_change(version).await;
             version = view.version;
-            self.retain(|check| view.checks.contains_key(check));
+            self.retain_registered_checks(|check| view.checks.contains_key(check));
             drop(view);
             tokio::time::sleep(PRUNE_INTERVAL).await;
         }
     }
 
-    fn retain(&self, is_registered: impl Fn(&str) -> bool) {
-        let Store { checks, series } = &mut *self.store.lock();
+    fn retain_registered_checks(&self, is_registered: impl Fn(&str) -> bool) {
+        let HistoryStore { checks, series } = &mut *self.store.lock();
         checks.retain(|check, _| is_registered(check));
         *series = checks.values().map(|entry| entry.history.series_count()).sum();
     }
@@ -121,8 +123,10 @@ fn definition_digest(run: &CheckRunParameters<'_>) -> Digest {
     Digest::of_chunks([run.plugin.as_bytes(), b"\0", run.config.as_bytes()])
 }
 
-/// The digest of a script check's command. It never equals the digest of a plugin check, because a plugin's name is
-/// never empty.
+/// The digest of a script check's command.
+///
+/// It cannot collide with the digest of a plugin check. The input here starts with a NUL byte, whereas the input for a
+/// plugin check starts with the plugin's name, which is never empty.
 fn script_digest(args: &[String]) -> Digest {
     Digest::of_chunks(args.iter().flat_map(|arg| [b"\0".as_slice(), arg.as_bytes()]))
 }
@@ -154,16 +158,16 @@ mod tests {
 
     #[test]
     fn a_changed_check_definition_starts_with_an_empty_history() {
-        let histories = Histories::default();
+        let histories = MetricHistories::default();
         histories.record(&sample_run("a", "old"), &metrics());
-        assert_eq!(histories.measurements_for_plugin_run(&sample_run("a", "new")), Measurements::default());
+        assert_eq!(histories.measurements_for_plugin_run(&sample_run("a", "new")), CheckMeasurements::default());
         histories.record(&sample_run("a", "new"), &metrics());
         assert_eq!(histories.measurements_for_plugin_run(&sample_run("a", "new")).ages_seconds.len(), 1);
     }
 
     #[test]
     fn new_series_are_dropped_while_the_series_limit_is_reached() {
-        let histories = Histories::default();
+        let histories = MetricHistories::default();
         for number in 0..SERIES_MAX / 2 {
             histories.record(&sample_run(&number.to_string(), ""), &metrics());
         }
@@ -171,7 +175,7 @@ mod tests {
         histories.record(&sample_run("0", ""), &metrics());
         assert_eq!(histories.measurements_for_plugin_run(&sample_run("late", "")).series.len(), 0);
         assert_eq!(histories.measurements_for_plugin_run(&sample_run("0", "")).series[1].values.len(), 2);
-        histories.retain(|check| check != "0");
+        histories.retain_registered_checks(|check| check != "0");
         histories.record(&sample_run("late", ""), &metrics());
         assert_eq!(histories.measurements_for_plugin_run(&sample_run("late", "")).series.len(), 2);
     }

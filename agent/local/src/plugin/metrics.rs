@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 /// The current value of a metric series.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PluginMetric {
-    /// The plugin's name for the metric, prefixed with `plugin.check.`.
+    /// The metric name: `plugin.check.` followed by the name that the plugin reported.
     pub name: String,
     /// The `plugin` and `check` labels, followed by the plugin's own labels.
     pub labels: Vec<(String, String)>,
@@ -18,7 +18,7 @@ pub struct PluginMetric {
 
 impl PluginMetric {
     /// The ID of the check that reported the metric.
-    pub fn check(&self) -> Option<&str> {
+    pub fn check_id(&self) -> Option<&str> {
         self.labels.iter().find(|(label, _)| label == "check").map(|(_, check)| check.as_str())
     }
 
@@ -83,7 +83,7 @@ impl ReportedMetrics {
     }
 
     /// Returns the series of the checks for which `current` is true, and drops the series of all other checks.
-    pub(super) fn current_series(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
+    pub(super) fn prune_and_list_series(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
         let mut kept = self.0.lock();
         kept.checks.retain(|check, _| current(check));
         let series = kept.checks.values().flat_map(|check| &check.series);
@@ -127,7 +127,7 @@ mod tests {
             let metrics = vec![metric("depth", MetricKind::Gauge, value), metric("seen", MetricKind::Counter, value)];
             kept.record_run("redis", "cache", metrics);
         }
-        let shown = kept.current_series(|_| true);
+        let shown = kept.prune_and_list_series(|_| true);
         let values: Vec<_> = shown.iter().map(|series| (series.name.as_str(), series.value)).collect();
         assert_eq!(values, [("plugin.check.depth", 5.0), ("plugin.check.seen", 7.0)]);
         let labels = [("plugin", "redis"), ("check", "cache"), ("unit", "a")];
@@ -140,7 +140,7 @@ mod tests {
         let metrics = vec![metric("rtt", MetricKind::Gauge, 2.0), metric("sent", MetricKind::Counter, 3.0)];
         kept.record_run("ping", "router", metrics);
         kept.record_run("ping", "router", Vec::new());
-        let names: Vec<_> = kept.current_series(|_| true).into_iter().map(|series| series.name).collect();
+        let names: Vec<_> = kept.prune_and_list_series(|_| true).into_iter().map(|series| series.name).collect();
         assert_eq!(names, ["plugin.check.sent"]);
     }
 
@@ -151,7 +151,7 @@ mod tests {
             kept.record_run("redis", "stays", vec![metric("depth", MetricKind::Gauge, 1.0)]);
             kept.record_run("redis", &format!("job-{number}"), vec![metric("depth", MetricKind::Gauge, 2.0)]);
         }
-        let shown = kept.current_series(|_| true);
+        let shown = kept.prune_and_list_series(|_| true);
         assert_eq!(shown.len(), CHECKS_MAX);
         assert!(shown.iter().any(|series| series.value == 1.0), "what still runs is kept");
     }
@@ -160,7 +160,7 @@ mod tests {
     fn metrics_of_a_removed_check_are_dropped() {
         let kept = ReportedMetrics::default();
         kept.record_run("redis", "cache", vec![metric("depth", MetricKind::Gauge, 1.0)]);
-        assert_eq!(kept.current_series(|check| check != "cache"), []);
-        assert_eq!(kept.current_series(|_| true), []);
+        assert_eq!(kept.prune_and_list_series(|check| check != "cache"), []);
+        assert_eq!(kept.prune_and_list_series(|_| true), []);
     }
 }

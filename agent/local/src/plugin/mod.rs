@@ -20,48 +20,50 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::health::perfdata;
-use agent_core::health::spec::{CheckKind, CheckSpec, Outcome};
+use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec};
 use agent_core::local;
-use agent_core::origin::Permit;
+use agent_core::origin::CheckRunPermissions;
 use agent_core::plugin::release::Platform;
 use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
-use agent_wasm::{Host, HostSettings, Metric, MetricKind, Plugin, SystemLookup};
+use agent_wasm::{Host, HostSettings, Metric, MetricKind, Plugin, SystemResolver};
 use arc_swap::ArcSwap;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::Instant;
 
-pub use catalog::AgentCatalog;
-pub use error::{ActivationError, RunError, UnavailableError};
-pub use history::Histories;
+pub use catalog::HttpApiCatalog;
+pub use error::{ActivationError, PluginUnavailableError, RunError};
+pub use history::MetricHistories;
 pub use metrics::PluginMetric;
 pub use settings::PluginDeclarations;
-pub use slot::{LoadedVersion, PluginRolloutState, PluginSlot};
+pub use slot::{LoadedPluginVersion, PluginRolloutState, PluginSlot};
 
 use crate::discovery::Discoverers;
 use metrics::ReportedMetrics;
 use tracing_log::TracingPluginLog;
 
 /// The `plugin` label of the metrics that come from a script check's performance data.
-const PERFDATA_PLUGIN_LABEL: &str = "nagios";
+const PERFDATA_PLUGIN_NAME: &str = "nagios";
 
 /// Options for the plugin host.
-pub struct HostOptions {
+pub struct PluginHostOptions {
     /// The cache directory for compiled plugins. With `None`, plugins are recompiled at every start.
     pub cache: Option<PathBuf>,
     /// The total memory limit for all runs, in bytes.
     pub memory_bytes_max: u64,
-    /// The kinds of code that this agent loads.
+    /// Determines which plugin code this agent can load: its engine version, its CPU architecture, and whether it has a
+    /// compiler.
     pub platform: Platform,
     /// The directory of the bundled plugins.
     pub bundled_directory: PathBuf,
 }
 
 /// The file of a plugin version.
-pub struct VersionFile {
+pub struct PluginVersionFile {
     /// The file's contents.
     pub component: Vec<u8>,
-    /// Whether precompiled native code is allowed: the file is local or has a trusted signature.
+    /// Whether the file may be loaded if it contains precompiled native code. True if the file is local or has a
+    /// trusted signature.
     pub may_be_native: bool,
 }
 
@@ -81,14 +83,14 @@ impl From<String> for LoadFailure {
 
 /// The plugins of one agent. Shared by reference.
 pub struct Plugins {
-    options: HostOptions,
+    options: PluginHostOptions,
     /// The Wasm host. It is created when the first plugin loads, so that an agent without plugins has no Wasm engine.
     host: OnceCell<Host>,
     slots: ArcSwap<BTreeMap<String, Arc<PluginSlot>>>,
     changes: watch::Sender<()>,
     measured: ReportedMetrics,
-    /// The recent values of each check.
-    pub histories: Histories,
+    /// The recent metric values that each check has reported.
+    pub histories: MetricHistories,
     /// The `discover` blocks that use these plugins. [`crate::discovery::Discovery`] replaces the blocks on a reload.
     pub discoverers: ArcSwap<Discoverers>,
 }
@@ -106,14 +108,14 @@ pub struct CheckRunParameters<'a> {
     /// The check's output limit in bytes, if set.
     pub output_bytes_max: Option<usize>,
     /// The restrictions on this run, which depend on the check's origin.
-    pub permit: &'a Permit,
+    pub permit: &'a CheckRunPermissions,
     /// The check's TLS settings, if set.
     pub tls: Option<&'a Arc<PluginTls>>,
 }
 
 impl<'a> CheckRunParameters<'a> {
     /// Extracts the parameters from a check. Returns `None` if it is not a plugin check.
-    pub fn of(spec: &'a CheckSpec) -> Option<CheckRunParameters<'a>> {
+    pub fn from_spec(spec: &'a CheckSpec) -> Option<CheckRunParameters<'a>> {
         let CheckKind::Plugin { plugin, config } = &spec.kind else { return None };
         Some(CheckRunParameters {
             plugin,
@@ -129,7 +131,7 @@ impl<'a> CheckRunParameters<'a> {
 
 impl Plugins {
     /// Creates the declared plugins, with no version loaded yet.
-    pub fn new(options: HostOptions, declared: PluginDeclarations) -> Arc<Plugins> {
+    pub fn new(options: PluginHostOptions, declared: PluginDeclarations) -> Arc<Plugins> {
         let changes = watch::Sender::default();
         let slot = |(name, settings): (String, _)| (name.clone(), PluginSlot::new(name, settings, changes.clone()));
         let slots = ArcSwap::from_pointee(declared.into_iter().map(slot).collect());
@@ -139,13 +141,16 @@ impl Plugins {
             slots,
             changes,
             measured: ReportedMetrics::default(),
-            histories: Histories::default(),
+            histories: MetricHistories::default(),
             discoverers: ArcSwap::default(),
         })
     }
 
-    /// Replaces the declarations. A plugin with the same name keeps its active version. The caller must then restart
-    /// the loops that update the plugins.
+    /// Replaces the set of declared plugins. Each plugin has a background task that looks for new versions, and the
+    /// caller must restart those tasks afterward.
+    ///
+    /// A plugin that was already declared keeps its active version. It loses that version if a hub's declaration
+    /// replaces a local one, or the reverse.
     pub fn replace_declarations(&self, declared: PluginDeclarations) {
         let old = self.slots.load();
         let slot = |(name, settings): (String, settings::PluginSettings)| {
@@ -159,13 +164,13 @@ impl Plugins {
         self.changes.send_replace(());
     }
 
-    /// Subscribes to changes of the declarations and of any plugin's [`PluginRolloutState`].
-    pub fn changes(&self) -> watch::Receiver<()> {
+    /// Subscribes to changes of the set of declared plugins, their settings, and any plugin's [`PluginRolloutState`].
+    pub fn subscribe_to_changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
     /// The settings of the plugin host.
-    pub fn options(&self) -> &HostOptions {
+    pub fn options(&self) -> &PluginHostOptions {
         &self.options
     }
 
@@ -175,14 +180,14 @@ impl Plugins {
     }
 
     /// The declared plugins and their config schemas, for validating registrations.
-    pub fn config_schemas(&self) -> local::Plugins {
+    pub fn config_schemas(&self) -> local::PluginSchemas {
         let slots = self.slots.load();
         slots.iter().map(|(name, slot)| (name.clone(), slot.schema())).collect()
     }
 
     /// Runs a check once. A failure is reported as a critical outcome.
-    pub async fn probe(&self, run: &CheckRunParameters<'_>) -> Outcome {
-        let critical = |output| Outcome { status: Status::Critical, output };
+    pub async fn probe(&self, run: &CheckRunParameters<'_>) -> CheckOutcome {
+        let critical = |output| CheckOutcome { status: Status::Critical, output };
         if let Some(slot) = self.slots().get(run.plugin) {
             slot.wait_for_first_load(run.timeout.unwrap_or(slot.settings.limits.wall)).await;
         }
@@ -200,30 +205,34 @@ impl Plugins {
     }
 
     /// Records the performance data of one run of a script check, in the same way as a plugin's metrics.
-    pub(crate) fn record_perfdata(&self, check: &str, args: &[String], values: Vec<perfdata::Value>) {
-        let gauge = |perfdata::Value { name, labels, value }| Metric { name, kind: MetricKind::Gauge, value, labels };
+    pub(crate) fn record_perfdata(&self, check: &str, args: &[String], values: Vec<perfdata::PerfDataValue>) {
+        let gauge =
+            |perfdata::PerfDataValue { name, labels, value }| Metric { name, kind: MetricKind::Gauge, value, labels };
         let metrics: Vec<Metric> = values.into_iter().map(gauge).collect();
-        self.histories.record_script(check, args, &metrics);
-        self.measured.record_run(PERFDATA_PLUGIN_LABEL, check, metrics);
+        self.histories.record_script_metrics(check, args, &metrics);
+        self.measured.record_run(PERFDATA_PLUGIN_NAME, check, metrics);
     }
 
     /// Returns a plugin and its active version.
     ///
     /// # Errors
     /// The plugin is not declared or not loaded.
-    pub fn active_version(&self, name: &str) -> Result<(Arc<PluginSlot>, Arc<LoadedVersion>), UnavailableError> {
+    pub fn active_version(
+        &self,
+        name: &str,
+    ) -> Result<(Arc<PluginSlot>, Arc<LoadedPluginVersion>), PluginUnavailableError> {
         let Some(slot) = self.slots.load().get(name).cloned() else {
-            return Err(UnavailableError::NotDeclared { name: name.to_owned() });
+            return Err(PluginUnavailableError::NotDeclared { name: name.to_owned() });
         };
         match slot.active_version() {
             Some(serving) => Ok((slot, serving)),
-            None => Err(UnavailableError::NotLoaded { name: name.to_owned(), reason: slot.why_not_loaded() }),
+            None => Err(PluginUnavailableError::NotLoaded { name: name.to_owned(), reason: slot.why_not_loaded() }),
         }
     }
 
     /// Returns the latest metrics of the checks for which `current` is true, and drops those of other checks.
-    pub fn latest_metrics_of_checks(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
-        self.measured.current_series(current)
+    pub fn prune_and_list_metrics(&self, current: impl Fn(&str) -> bool) -> Vec<PluginMetric> {
+        self.measured.prune_and_list_series(current)
     }
 
     /// The memory currently used by runs, in bytes.
@@ -231,13 +240,13 @@ impl Plugins {
         self.host.get().map_or(0, Host::memory_in_use)
     }
 
-    /// Waits until a plugin has been loaded, and then returns a receiver for the number of runs that are waiting for
-    /// memory.
-    pub async fn watch_runs_awaiting_memory(&self) -> watch::Receiver<usize> {
-        let mut changes = self.changes();
+    /// Returns a receiver for the number of plugin runs that are waiting for memory. First waits until a plugin has
+    /// been loaded, because the plugin host does not exist before then.
+    pub async fn watch_runs_waiting_for_memory(&self) -> watch::Receiver<usize> {
+        let mut changes = self.subscribe_to_changes();
         loop {
             if let Some(host) = self.host.get() {
-                return host.watch_delayed_runs();
+                return host.watch_memory_waiter_count();
             }
             changes.changed().await.expect("the sender is in `self`");
         }
@@ -247,22 +256,22 @@ impl Plugins {
     ///
     /// # Errors
     /// The file is not a component that this agent can run.
-    pub async fn load(&self, found: VersionFile) -> Result<Plugin, LoadFailure> {
-        let host = self.host.get_or_try_init(|| self.start_host()).await?;
+    pub async fn load(&self, found: PluginVersionFile) -> Result<Plugin, LoadFailure> {
+        let host = self.host.get_or_try_init(|| self.start_wasm_host()).await?;
         let loaded = match found.may_be_native {
-            true => host.load_trusted(found.component).await,
+            true => host.load_trusted_file(found.component).await,
             false => host.load(found.component).await,
         };
         loaded.map_err(|error| LoadFailure { reason: error.to_string(), retry_at: error.retry_at() })
     }
 
-    async fn start_host(&self) -> Result<Host, String> {
+    async fn start_wasm_host(&self) -> Result<Host, String> {
         let settings = HostSettings {
             cache: self.options.cache.clone(),
             memory_bytes_max: self.options.memory_bytes_max,
             http_tls: agent_tls::plugin::default_config().await.map_err(|error| error.to_string())?,
             log: Arc::new(TracingPluginLog),
-            lookup: Arc::new(SystemLookup),
+            lookup: Arc::new(SystemResolver),
         };
         Host::new(settings).map_err(|error| error.to_string())
     }

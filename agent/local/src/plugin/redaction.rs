@@ -12,12 +12,12 @@ tokio::task_local! {
 }
 
 /// The secrets of one run.
-pub(super) struct RunSecrets(Arc<Redactor>);
+pub(super) struct SecretRedactor(Arc<Redactor>);
 
-impl RunSecrets {
+impl SecretRedactor {
     /// Collects a run's secrets: those that `redactor` already knows, plus the credentials in the run's config and
     /// environment.
-    pub(super) fn new(mut redactor: Redactor, grants: &Grants, config: &str) -> RunSecrets {
+    pub(super) fn new(mut redactor: Redactor, grants: &Grants, config: &str) -> SecretRedactor {
         redactor.add_document(config);
         for name in &grants.environment {
             let Ok(value) = std::env::var(name) else { continue };
@@ -27,7 +27,7 @@ impl RunSecrets {
             }
             redactor.add_named_value(name, &value);
         }
-        RunSecrets(Arc::new(redactor))
+        SecretRedactor(Arc::new(redactor))
     }
 
     /// Runs a plugin, and redacts the lines that it logs.
@@ -35,9 +35,10 @@ impl RunSecrets {
         CURRENT_REDACTOR.scope(Arc::clone(&self.0), run).await
     }
 
-    /// Removes fragments of secrets from a check's output, which the host has truncated to `bytes_max`.
-    pub(super) fn redact_truncated_secrets(&self, output: String, bytes_max: u64) -> String {
-        self.0.hide_truncated_secrets(output, usize::try_from(bytes_max).unwrap_or(usize::MAX))
+    /// Removes partial secrets from a check's output. The host has truncated the output to `bytes_max`, which may have
+    /// cut a secret in two. Ordinary redaction would miss the remaining part.
+    pub(super) fn redact_partial_secrets(&self, output: String, bytes_max: u64) -> String {
+        self.0.hide_partial_secrets(output, usize::try_from(bytes_max).unwrap_or(usize::MAX))
     }
 
     pub(super) fn redact(&self, text: impl ToString) -> String {

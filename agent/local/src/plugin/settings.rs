@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use agent_api::definition::{DecodeError, Fields, Source, lacks_unit};
 use agent_core::digest::{Digest, InvalidDigest};
-use agent_core::origin::{PluginAccess, UsableBy, UsableByError};
+use agent_core::origin::{AllowedUsers, AllowedUsersError, PluginUsagePolicy};
 use agent_core::state::plugin::{InvalidPluginName, check_name};
 pub use agent_wasm::Grants;
 use agent_wasm::{
-    DirectoryGrant, GrantError, Hosts, Limits, NetworkGrant, UrlGrant, parse_environment_grant, parse_exact_path_grant,
-    parse_multicast_grant,
+    DirectoryGrant, GrantError, GrantedHosts, Limits, NetworkGrant, UrlGrant, parse_environment_grant,
+    parse_exact_path_grant, parse_multicast_grant,
 };
 use serde_json::Value;
 
 /// The default number of trial runs of a new version alongside the active version.
 const TRIAL_RUNS_DEFAULT: u32 = 3;
 
-/// The maximum value of `trials`.
+/// The maximum value of the `trials` setting, the number of trial runs of a new version.
 const TRIAL_RUNS_MAX: u32 = 100;
 
 /// The maximum number of plugins per agent.
@@ -49,7 +49,7 @@ pub const GRANT_KEYS: &[&str] = &[
 
 /// The source of a plugin's component.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum PluginOrigin {
     /// A local file. A change to the file is a new version.
     File(PathBuf),
     /// A specific file in the cluster's store, identified by its SHA-256.
@@ -62,17 +62,18 @@ pub enum Origin {
     Hub {
         /// The digest of the version to run.
         digest: Digest,
-        /// Whether the hub has rolled back to an earlier revision. If a rollback selects the previously active version,
-        /// that version skips its trial runs.
+        /// Whether the hub has undone a rollout, and so returned to an earlier revision. An undo that returns the
+        /// plugin to its previous version activates that version without trial runs.
         is_undo: bool,
     },
 }
 
-impl Origin {
-    /// Whether the code comes from a hub. When a plugin switches between a hub and another origin, the active version
-    /// is unloaded, because the grants may differ.
+impl PluginOrigin {
+    /// Whether the plugin's code comes from a hub.
+    ///
+    /// Switching a plugin's origin to or from a hub unloads its active version, because the grants may differ.
     pub fn is_hub(&self) -> bool {
-        matches!(self, Origin::Hub { .. })
+        matches!(self, PluginOrigin::Hub { .. })
     }
 }
 
@@ -80,7 +81,7 @@ impl Origin {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PluginSettings {
     /// The source of the component.
-    pub origin: Origin,
+    pub origin: PluginOrigin,
     /// The resources that the plugin may access.
     pub grants: Grants,
     /// The resource limits per run.
@@ -88,16 +89,17 @@ pub struct PluginSettings {
     /// The number of trial runs of a new version alongside the active version, before the new version takes over.
     pub trials: u32,
     /// The API callers that may use the plugin; `None` for the default.
-    pub usable_by: Option<UsableBy>,
+    pub usable_by: Option<AllowedUsers>,
 }
 
 impl PluginSettings {
-    /// Returns the rules for which callers may use the plugin.
-    pub fn access_rules(&self, is_usable_by_hub: bool) -> PluginAccess {
-        // The `state` grant does not count toward `has_grants`, because each check has its own saved state.
-        let has_grants = self.grants.first_key_exceeding(&Grants { state: true, ..Grants::default() }).is_some();
+    /// Returns the access rules that determine who may use the plugin.
+    pub fn access_rules(&self, is_usable_by_hub: bool) -> PluginUsagePolicy {
+        // Do not count the `state` grant. It gives no access to shared resources, because each check has its own saved
+        // state.
+        let has_grants = self.grants.first_setting_beyond_limit(&Grants { state: true, ..Grants::default() }).is_some();
         let tls_files = self.grants.tls_files.clone();
-        PluginAccess { has_grants, usable_by: self.usable_by.clone(), is_usable_by_hub, tls_files }
+        PluginUsagePolicy { has_grants, usable_by: self.usable_by.clone(), is_usable_by_hub, tls_files }
     }
 }
 
@@ -138,18 +140,18 @@ pub enum SettingsError {
     /// The block sets `bundled = true` together with `path` or `digest`.
     #[error("bundled = true cannot be combined with path or digest")]
     BundledWithSource,
-    /// The block names both a local and a published file.
+    /// The block sets both `path` and `digest`.
     #[error("path and digest can't both be set: use path for a local file, or digest for a published one")]
     PathWithDigest,
     /// `digest` is malformed.
     #[error(transparent)]
     Digest(#[from] InvalidDigest),
-    /// `trials` exceeds its maximum.
+    /// The `trials` setting, the number of trial runs of a new version, exceeds its maximum.
     #[error("trials is {0}; at most {TRIAL_RUNS_MAX} are allowed")]
     TooManyTrials(u32),
-    /// `usable_by` is invalid.
+    /// The `usable_by` setting is invalid.
     #[error(transparent)]
-    Users(#[from] UsableByError),
+    UsableBy(#[from] AllowedUsersError),
     /// A grant is invalid.
     #[error(transparent)]
     Grant(#[from] GrantError),
@@ -201,11 +203,11 @@ pub fn parse_plugin_settings(block: &Value) -> Result<PluginSettings, SettingsEr
     let fields = block_fields(block, BLOCK_KEYS, "")?;
     let is_bundled = fields.flag("bundled")? == Some(true);
     let origin = match (fields.string("path")?, fields.string("digest")?) {
-        (path, digest) if path.is_empty() && digest.is_empty() && is_bundled => Origin::Bundled,
+        (path, digest) if path.is_empty() && digest.is_empty() && is_bundled => PluginOrigin::Bundled,
         _ if is_bundled => return Err(SettingsError::BundledWithSource),
-        (path, digest) if path.is_empty() && digest.is_empty() => Origin::Published,
-        (path, digest) if digest.is_empty() => Origin::File(path.into()),
-        (path, digest) if path.is_empty() => Origin::Digest(Digest::parse(&digest)?),
+        (path, digest) if path.is_empty() && digest.is_empty() => PluginOrigin::Published,
+        (path, digest) if digest.is_empty() => PluginOrigin::File(path.into()),
+        (path, digest) if path.is_empty() => PluginOrigin::Digest(Digest::parse(&digest)?),
         _ => return Err(SettingsError::PathWithDigest),
     };
     let trials = match fields.get("trials") {
@@ -220,7 +222,7 @@ pub fn parse_plugin_settings(block: &Value) -> Result<PluginSettings, SettingsEr
     let limits = parse_limits(fields.get("limits").unwrap_or(&none))?;
     let usable_by = match fields.get("usable_by") {
         None => None,
-        Some(_) => Some(UsableBy::of_plugin(fields.strings("usable_by")?)?),
+        Some(_) => Some(AllowedUsers::parse_for_plugin(fields.strings("usable_by")?)?),
     };
     Ok(PluginSettings { origin, grants, limits, trials, usable_by })
 }
@@ -241,7 +243,7 @@ pub fn parse_grants(block: &Value) -> Result<Grants, SettingsError> {
         urls: parse_each(list("urls")?, UrlGrant::parse)?,
         directories: parse_each(list("directories")?, DirectoryGrant::parse)?,
         environment: parse_each(list("environment")?, parse_environment_grant)?,
-        icmp: parse_each(list("icmp")?, Hosts::parse_icmp)?,
+        icmp: parse_each(list("icmp")?, GrantedHosts::parse_icmp)?,
         multicast: parse_each(list("multicast")?, parse_multicast_grant)?,
         serial: parse_each(list("serial")?, |path| parse_exact_path_grant("serial", path))?,
         unix: parse_each(list("unix")?, |path| parse_exact_path_grant("unix", path))?,
@@ -350,13 +352,16 @@ mod tests {
         )
         .unwrap();
         let redis = &declared["redis"];
-        assert_eq!(redis.origin, Origin::File("/etc/redis.wasm".into()));
-        assert!(redis.grants.network_allows("127.0.0.1:6379".parse().unwrap()));
+        assert_eq!(redis.origin, PluginOrigin::File("/etc/redis.wasm".into()));
+        assert!(redis.grants.allows_address("127.0.0.1:6379".parse().unwrap()));
         assert_eq!(redis.grants.environment, ["REDIS_PASSWORD"]);
         let Limits { memory_bytes, cpu, sockets, output_bytes, .. } = redis.limits;
         assert_eq!((memory_bytes, cpu, sockets, output_bytes), (32 << 20, Duration::from_millis(50), 2, 512));
         assert_eq!(redis.trials, 1);
-        assert_eq!((&declared["other"].origin, declared["other"].trials), (&Origin::Published, TRIAL_RUNS_DEFAULT));
+        assert_eq!(
+            (&declared["other"].origin, declared["other"].trials),
+            (&PluginOrigin::Published, TRIAL_RUNS_DEFAULT)
+        );
     }
 
     #[test]

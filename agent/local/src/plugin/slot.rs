@@ -7,21 +7,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::fleet::applied::plugin_store_name;
-use agent_core::health::spec::Outcome;
+use agent_core::fleet::applied::plugin_name_with_hub_suffix;
+use agent_core::health::spec::CheckOutcome;
 use agent_core::plugin::Schema;
 use agent_core::plugin::report::PluginStatus;
 use agent_core::secret::Redactor;
-use agent_core::secret::reference::resolve_config;
+use agent_core::secret::reference::resolve_config_secrets;
 use agent_core::state::tables::Status;
 use agent_wasm::catalog::{Catalog, DataDependency};
-use agent_wasm::{Failure, FailureKind, File, Limits, Metric, Plugin, RenderRequest, World};
+use agent_wasm::{Failure, FailureKind, File, Limits, Metric, Plugin, RenderRequest, WitWorld};
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::redaction::RunSecrets;
-use super::settings::{Origin, PluginSettings};
+use super::redaction::SecretRedactor;
+use super::settings::{PluginOrigin, PluginSettings};
 use super::{ActivationError, CheckRunParameters, RunError};
 use crate::checks::secrets;
 
@@ -34,15 +34,16 @@ const VALIDATION_CACHE_MAX: usize = 256;
 pub struct PluginRolloutState {
     /// The source of the active version: `published`, `path` or `bundled`.
     pub source: &'static str,
-    /// The kind of code in the active version: `component`, `precompiled`, or a variant such as `aarch64/48.1`.
+    /// The kind of code in the active version: `component` or `precompiled`. For code that a release has precompiled
+    /// for this agent, the value names the target and the engine version instead, such as `aarch64/48.1`.
     pub code: String,
     /// The candidate version, and how many trials it has passed.
     pub candidate: Option<(String, u32)>,
     /// The most recently rejected version, and the reason.
     pub refused: Option<(String, String)>,
-    /// The version that the source offered last.
+    /// The latest version that was found at the plugin's source, such as its file or the cluster's plugin store.
     pub offered: Option<Digest>,
-    /// The current error from reading the source.
+    /// The current error from reading the plugin's source, such as its file or the cluster's plugin store.
     pub source_error: Option<String>,
     /// The number of times the active version was replaced.
     pub swapped: u64,
@@ -50,13 +51,13 @@ pub struct PluginRolloutState {
     pub refusals: u64,
 }
 
-/// A declared plugin.
+/// Holds one declared plugin's settings, its active version, and its rollout state.
 pub struct PluginSlot {
     /// The plugin name.
     pub name: String,
     /// The declared settings.
     pub settings: PluginSettings,
-    serving: Arc<ArcSwapOption<LoadedVersion>>,
+    serving: Arc<ArcSwapOption<LoadedPluginVersion>>,
     /// Signals a change of the active version.
     swaps: Arc<watch::Sender<()>>,
     state: watch::Sender<PluginRolloutState>,
@@ -75,7 +76,7 @@ impl PluginSlot {
     /// Returns a slot for the same plugin with new settings.
     pub(super) fn with_settings(&self, settings: PluginSettings) -> Arc<PluginSlot> {
         let (name, serving, swaps) = (self.name.clone(), Arc::clone(&self.serving), Arc::clone(&self.swaps));
-        let mut state = self.state();
+        let mut state = self.rollout_state();
         if settings != self.settings {
             (state.offered, state.refused, state.source_error) = (None, None, None);
         }
@@ -84,17 +85,17 @@ impl PluginSlot {
     }
 
     /// The active version.
-    pub fn active_version(&self) -> Option<Arc<LoadedVersion>> {
+    pub fn active_version(&self) -> Option<Arc<LoadedPluginVersion>> {
         self.serving.load_full()
     }
 
     /// The rollout status.
-    pub fn state(&self) -> PluginRolloutState {
+    pub fn rollout_state(&self) -> PluginRolloutState {
         self.state.borrow().clone()
     }
 
     /// Switches to `version`.
-    pub fn activate_version(&self, version: Arc<LoadedVersion>) {
+    pub fn activate_version(&self, version: Arc<LoadedPluginVersion>) {
         self.serving.store(Some(version));
         self.swaps.send_replace(());
     }
@@ -104,7 +105,7 @@ impl PluginSlot {
         self.swaps.subscribe()
     }
 
-    /// Updates the reported state.
+    /// Updates the plugin's rollout state, and notifies the subscribers.
     pub fn update_state(&self, change: impl FnOnce(&mut PluginRolloutState)) {
         self.state.send_modify(change);
         self.changes.send_replace(());
@@ -116,17 +117,20 @@ impl PluginSlot {
         self.swaps.send_replace(());
     }
 
-    /// Asks the update loop to load the rejected version again. With `force`, the version skips its trials.
+    /// Asks the plugin's update loop to load the most recently rejected version again. With `force`, that version is
+    /// activated without trial runs.
     pub fn retry_rejected_version(&self, force: bool) {
         self.retries.send_replace(force);
     }
 
-    /// Subscribes to calls of [`PluginSlot::retry_rejected_version`].
-    pub fn subscribe_to_retries(&self) -> watch::Receiver<bool> {
+    /// Returns a receiver for the requests made with [`PluginSlot::retry_rejected_version`]. The value is the request's
+    /// `force` flag.
+    pub fn subscribe_to_retry_requests(&self) -> watch::Receiver<bool> {
         self.retries.subscribe()
     }
 
-    /// Whether the first version is being fetched or compiled, and has not failed.
+    /// Whether the plugin has no active version yet because one is still being fetched or compiled. False once that has
+    /// failed.
     pub fn is_loading(&self) -> bool {
         let state = self.state.borrow();
         self.serving.load().is_none() && state.source_error.is_none() && state.refused.is_none()
@@ -151,10 +155,10 @@ impl PluginSlot {
     /// Returns the digest of the desired version if that version is active, or else the reason that it is not active.
     /// Returns `None` while the version is being fetched, loaded or tested.
     pub fn activation_result(&self) -> Option<Result<Digest, ActivationError>> {
-        let state = self.state();
+        let state = self.rollout_state();
         let wanted = match self.settings.origin {
-            Origin::Digest(digest) | Origin::Hub { digest, .. } => Some(digest),
-            Origin::File(_) | Origin::Published | Origin::Bundled => state.offered,
+            PluginOrigin::Digest(digest) | PluginOrigin::Hub { digest, .. } => Some(digest),
+            PluginOrigin::File(_) | PluginOrigin::Published | PluginOrigin::Bundled => state.offered,
         };
         let active = self.active_version().map(|active| active.digest).filter(|active| Some(*active) == wanted);
         let refused = state.refused.filter(|(version, _)| wanted.is_some_and(|wanted| wanted.to_string() == *version));
@@ -174,14 +178,14 @@ impl PluginSlot {
         }
     }
 
-    /// The plugin's name in the cluster's store.
-    pub fn store_name(&self) -> String {
-        if self.settings.origin.is_hub() { plugin_store_name(&self.name) } else { self.name.clone() }
+    /// The name under which this plugin is published in the servers' replicated plugin store.
+    pub fn name_in_store(&self) -> String {
+        if self.settings.origin.is_hub() { plugin_name_with_hub_suffix(&self.name) } else { self.name.clone() }
     }
 
     /// The status that the agent reports to the leader.
     pub fn status(&self) -> PluginStatus {
-        let state = self.state();
+        let state = self.rollout_state();
         let (rejected, reason) = state.refused.unwrap_or_default();
         let mut status = PluginStatus {
             candidate: state.candidate.map(|(digest, _)| digest).unwrap_or_default(),
@@ -202,7 +206,7 @@ impl PluginSlot {
     }
 
     pub(super) fn why_not_loaded(&self) -> String {
-        let PluginRolloutState { refused, source_error, candidate, .. } = self.state();
+        let PluginRolloutState { refused, source_error, candidate, .. } = self.rollout_state();
         match (source_error, refused, candidate) {
             (Some(reason), _, _) | (None, Some((_, reason)), _) => reason,
             (None, None, Some(_)) => "still loading".to_owned(),
@@ -212,7 +216,7 @@ impl PluginSlot {
 }
 
 /// A loaded version, with cached results of config validation.
-pub struct LoadedVersion {
+pub struct LoadedPluginVersion {
     /// The component.
     pub plugin: Plugin,
     digest: Digest,
@@ -221,13 +225,13 @@ pub struct LoadedVersion {
 }
 
 /// The result of a check run: its outcome or an error, and its metrics.
-pub type CheckRunResult = (Result<Outcome, RunError>, Vec<Metric>);
+pub type CheckRunResult = (Result<CheckOutcome, RunError>, Vec<Metric>);
 
-impl LoadedVersion {
+impl LoadedPluginVersion {
     /// Creates a version with an empty validation cache.
-    pub fn new(plugin: Plugin, digest: Digest) -> Arc<LoadedVersion> {
+    pub fn new(plugin: Plugin, digest: Digest) -> Arc<LoadedPluginVersion> {
         let schema = Arc::new(plugin.description().schema.clone());
-        Arc::new(LoadedVersion { plugin, digest, schema, verdicts: Mutex::default() })
+        Arc::new(LoadedPluginVersion { plugin, digest, schema, verdicts: Mutex::default() })
     }
 
     /// The SHA-256 of the version's file.
@@ -237,24 +241,25 @@ impl LoadedVersion {
 
     /// Runs a check with the grants of `slot`.
     pub async fn run(&self, slot: &PluginSlot, run: &CheckRunParameters<'_>) -> CheckRunResult {
-        let (values, redactor) = match secrets::read(run.permit).await {
+        let (values, redactor) = match secrets::read_check_secrets(run.permit).await {
             Ok(secrets) => secrets,
             Err(reason) => return (Err(RunError::NotStarted(reason)), Vec::new()),
         };
-        let config = if values.is_empty() { Cow::from(run.config) } else { resolve_config(run.config, &values).into() };
+        let config =
+            if values.is_empty() { Cow::from(run.config) } else { resolve_config_secrets(run.config, &values).into() };
         let mut grants = slot.settings.grants.with_tls(run.tls);
         if !run.permit.closed_ports.is_empty() {
             grants.to_mut().closed_ports.extend(&run.permit.closed_ports);
         }
-        let secrets = RunSecrets::new(redactor, &grants, &config);
-        if let Err(error) = self.check_kind_and_config(slot, World::HealthCheck, &config) {
+        let secrets = SecretRedactor::new(redactor, &grants, &config);
+        if let Err(error) = self.validate_interface_and_config(slot, WitWorld::HealthCheck, &config) {
             return (Err(error.redacted(|message| secrets.redact(message))), Vec::new());
         }
         let limits = effective_limits(&slot.settings.limits, run);
         let ran = secrets.run_with_redaction(self.plugin.check(&grants, &limits, run.check, &config)).await;
         match ran.result {
             Ok(mut found) => {
-                let mut output = secrets.redact_truncated_secrets(found.output, limits.output_bytes);
+                let mut output = secrets.redact_partial_secrets(found.output, limits.output_bytes);
                 let mut unreported = ran.denied;
                 unreported.retain(|clause| !output.contains(clause));
                 if found.status != Status::Passing && !unreported.is_empty() {
@@ -268,7 +273,7 @@ impl LoadedVersion {
                 for (_, value) in found.metrics.iter_mut().flat_map(|metric| &mut metric.labels) {
                     *value = secrets.redact(&*value);
                 }
-                (Ok(Outcome { status: found.status, output: secrets.redact(output) }), found.metrics)
+                (Ok(CheckOutcome { status: found.status, output: secrets.redact(output) }), found.metrics)
             }
             Err(failure) => (Err(RunError::Failed(secrets.redact(failure))), Vec::new()),
         }
@@ -285,11 +290,11 @@ impl LoadedVersion {
         catalog: Arc<dyn Catalog>,
         hides_values: bool,
     ) -> (Result<Vec<File>, RunError>, Vec<DataDependency>) {
-        if let Err(error) = self.check_kind_and_config(slot, World::TemplateRenderer, &request.config) {
+        if let Err(error) = self.validate_interface_and_config(slot, WitWorld::TemplateRenderer, &request.config) {
             return (Err(error), Vec::new());
         }
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
-        let secrets = RunSecrets::new(Redactor::default(), grants, &request.config);
+        let secrets = SecretRedactor::new(Redactor::default(), grants, &request.config);
         let ran = secrets.run_with_redaction(self.plugin.render(grants, limits, subject, request, catalog)).await;
         let denied = match &ran.denied[..] {
             [] => String::new(),
@@ -305,10 +310,16 @@ impl LoadedVersion {
         (ran.result.map_err(explain).map_err(RunError::Failed), ran.reads.into_iter().collect())
     }
 
-    /// Checks that the version is of the needed kind and that its schema accepts the config.
-    pub(super) fn check_kind_and_config(&self, slot: &PluginSlot, needed: World, config: &str) -> Result<(), RunError> {
+    /// Checks that this plugin version implements the interface `needed`, such as check or notifier, and that its
+    /// schema accepts `config`.
+    pub(super) fn validate_interface_and_config(
+        &self,
+        slot: &PluginSlot,
+        needed: WitWorld,
+        config: &str,
+    ) -> Result<(), RunError> {
         if !self.plugin.supports(needed) {
-            let (actual, needed) = (self.plugin.world().name(), needed.name());
+            let (actual, needed) = (self.plugin.world().display_name(), needed.display_name());
             return Err(RunError::NotStarted(format!("plugin {:?} is a {actual}, not a {needed}", slot.name)));
         }
         self.validate_config(config).map_err(RunError::NotStarted)

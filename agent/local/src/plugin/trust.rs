@@ -11,7 +11,7 @@ pub const SIG_FILE_BYTES_MAX: u64 = 1024;
 
 /// Why a string is not a public key, a signature or a `.sig` file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FormatError {
+pub enum TrustFormatError {
     /// The key is malformed. Holds up to 80 characters of the string.
     #[error("{0:?} is not a public key: expected 32 bytes in base64, as printed by `lictor plugin keygen`")]
     InvalidKey(String),
@@ -32,9 +32,9 @@ pub fn key_text(key: &PublicKey) -> String {
 ///
 /// # Errors
 /// The string is not 32 bytes in base64.
-pub fn parse_key(text: &str) -> Result<PublicKey, FormatError> {
+pub fn parse_key(text: &str) -> Result<PublicKey, TrustFormatError> {
     let bytes = STANDARD.decode(text.trim()).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
-    bytes.map(PublicKey).ok_or_else(|| FormatError::InvalidKey(text.chars().take(80).collect()))
+    bytes.map(PublicKey).ok_or_else(|| TrustFormatError::InvalidKey(text.chars().take(80).collect()))
 }
 
 /// Encodes the 64 bytes of a signature in base64.
@@ -46,10 +46,10 @@ pub fn signature_text(signature: &Signature) -> String {
 ///
 /// # Errors
 /// The key or the signature is invalid.
-pub fn parse_signature(key: &str, signature: &str) -> Result<Signature, FormatError> {
+pub fn parse_signature(key: &str, signature: &str) -> Result<Signature, TrustFormatError> {
     let key = parse_key(key)?;
     let bytes = STANDARD.decode(signature.trim()).ok().and_then(|bytes| <[u8; 64]>::try_from(bytes).ok());
-    let bytes = bytes.ok_or(FormatError::InvalidSignature)?;
+    let bytes = bytes.ok_or(TrustFormatError::InvalidSignature)?;
     Ok(Signature::new(key, &bytes))
 }
 
@@ -62,11 +62,11 @@ pub fn format_sig_file(signature: &Signature) -> String {
 ///
 /// # Errors
 /// The text is not a valid `.sig` file.
-pub fn parse_sig_file(text: &str) -> Result<Signature, FormatError> {
+pub fn parse_sig_file(text: &str) -> Result<Signature, TrustFormatError> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     match words[..] {
         [SIG_FILE, key, signature] => parse_signature(key, signature),
-        _ => Err(FormatError::InvalidSigFile),
+        _ => Err(TrustFormatError::InvalidSigFile),
     }
 }
 

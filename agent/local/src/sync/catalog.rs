@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::acl::{AccessControl, PERMISSION_DENIED_MESSAGE, TokenUse, UnknownToken};
-use agent_cluster::catalog::{Catalog, sync_result};
+use agent_cluster::acl::{AccessControl, PERMISSION_DENIED_MESSAGE, TokenPurpose, UnknownToken};
+use agent_cluster::catalog::{Catalog, to_sync_result};
 use agent_cluster::client::RemoteCatalog;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::propose::propose;
@@ -28,8 +28,9 @@ use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 use tracing::field::Empty;
 
-/// How long a write waits for the leader to create the configured management token.
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a write waits for the leader to create the `acl.tokens.initial_management` token. In a new datacenter, the
+/// first sync may run before that token exists.
+const ACL_BOOTSTRAP_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of in-flight commands per batch. Large enough that many commands share one disk sync.
 const IN_FLIGHT_WRITES_MAX: usize = 32;
@@ -48,20 +49,21 @@ pub struct RaftCatalog {
     pub access: Arc<AccessControl>,
     /// This server's own node.
     pub node: String,
-    /// The RPC connection pool, used to reach the leader while this server cannot write to its disk.
+    /// The RPC connection pool. While this server cannot write to its disk, it sends its catalog requests to the leader
+    /// through this pool, instead of using its own Raft state.
     pub pool: Pool,
 }
 
 impl RaftCatalog {
-    fn leader_catalog(&self) -> Option<RemoteCatalog<'_>> {
-        Some(RemoteCatalog { pool: &self.pool, address: self.consensus.leader_during_disk_fault()?.address })
+    fn leader_catalog_if_disk_is_faulty(&self) -> Option<RemoteCatalog<'_>> {
+        Some(RemoteCatalog { pool: &self.pool, address: self.consensus.leader_if_local_disk_is_faulty()?.address })
     }
 
     /// Writes on behalf of an agent. `own_node` is the node that the agent has authenticated as, if any.
     ///
     /// # Errors
     /// [`WriteError`].
-    pub async fn write_for_agent(
+    pub async fn write_on_behalf_of_agent(
         &self,
         command: Command,
         token: &str,
@@ -110,7 +112,7 @@ impl RaftCatalog {
     /// retried until the next full sync.
     async fn wait_for_bootstrap(&self) {
         let mut changed = self.store.watch(&[Topic::documents(Collection::AclToken)]);
-        let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
+        let deadline = Instant::now() + ACL_BOOTSTRAP_WAIT_TIMEOUT;
         while !self.store.read(is_bootstrapped) && timeout_at(deadline, &mut changed).await.is_ok() {}
     }
 
@@ -118,7 +120,7 @@ impl RaftCatalog {
     ///
     /// # Errors
     /// [`ReadError`].
-    pub async fn read_for_agent(
+    pub async fn read_node_filtered_by_acls(
         &self,
         name: &str,
         past: Index,
@@ -148,13 +150,13 @@ impl RaftCatalog {
 impl Catalog for RaftCatalog {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
         Box::pin(async move {
-            if let Some(leader) = self.leader_catalog() {
+            if let Some(leader) = self.leader_catalog_if_disk_is_faulty() {
                 return Box::pin(leader.write(&command, token)).await;
             }
             match self.denial_reason(&command, token, Some(&self.node)).await {
                 Ok(Some(denial)) => SyncResult::Blocked(denial),
-                Ok(None) => sync_result(self.propose(command).await),
-                Err(error) => sync_result(Err(error)),
+                Ok(None) => to_sync_result(self.propose(command).await),
+                Err(error) => to_sync_result(Err(error)),
             }
         })
     }
@@ -165,10 +167,10 @@ impl Catalog for RaftCatalog {
 
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
         Box::pin(async move {
-            self.metrics.count(Counter::Rpc);
+            self.metrics.increment(Counter::Rpc);
             let leadership = self.consensus.leadership();
-            if let Some(leader) = self.leader_catalog() {
-                let token = self.access.token(TokenUse::Agent);
+            if let Some(leader) = self.leader_catalog_if_disk_is_faulty() {
+                let token = self.access.token(TokenPurpose::Agent);
                 return tokio::select! {
                     biased;
                     records = Box::pin(leader.read(name, past, &token)) => records,
@@ -196,8 +198,8 @@ impl Catalog for RaftCatalog {
     fn wait_for_new_server<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let mut leadership = self.consensus.leadership();
-            // Compare terms to detect a new leader, because a term has at most one leader. A leader's term is never
-            // zero, so if `seen` is zero, any leader counts as new.
+            // `seen` is the Raft term of the last known leader. A term has at most one leader, so a different term
+            // counts as a new leader. No leader has term zero, so if `seen` is zero, any leader counts as new.
             while leadership.leader.is_none() || leadership.term == *seen {
                 leadership = self.consensus.wait_for_leadership_change(&leadership).await;
             }
@@ -206,8 +208,9 @@ impl Catalog for RaftCatalog {
     }
 }
 
-/// Writes the first command of a batch, then the rest concurrently, and reports the result of each.
-pub(super) async fn write_all(
+/// Writes the commands of one sync to the catalog, and reports the result of each. The first command, which may
+/// register the node, must be applied before the others. The others are written concurrently.
+pub(super) async fn write_sync_batch(
     catalog: Arc<dyn Catalog>,
     id: SyncId,
     writes: Vec<(Command, String)>,

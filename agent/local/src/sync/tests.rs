@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use agent_core::health::spec::{CheckKind, CheckSpec, Outcome, ServiceSpec};
-use agent_core::local::Source;
+use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec, ServiceSpec};
+use agent_core::local::DefinitionSource;
 use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::state::tables::{Index, Node, Service, State, Status};
@@ -16,13 +16,13 @@ use super::*;
 #[derive(Default)]
 struct MemoryCatalog {
     state: watch::Sender<State>,
-    /// The number of times the servers were replaced.
+    /// The number of times that the servers have been replaced. See `simulate_new_servers`.
     replaced: watch::Sender<u64>,
 }
 
 impl MemoryCatalog {
     /// Replaces the servers with new ones that have an empty catalog.
-    fn replace_servers(&self) {
+    fn simulate_new_servers(&self) {
         self.state.send_replace(State::default());
         self.replaced.send_modify(|count| *count += 1);
     }
@@ -39,7 +39,7 @@ impl Catalog for MemoryCatalog {
             let index = state.index + 1;
             reply = Some(apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply);
         });
-        Box::pin(async move { agent_cluster::catalog::sync_result(reply.ok_or(WriteError::NoLeader)) })
+        Box::pin(async move { agent_cluster::catalog::to_sync_result(reply.ok_or(WriteError::NoLeader)) })
     }
 
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
@@ -71,18 +71,18 @@ struct PanicOnceProber {
 }
 
 impl Prober for PanicOnceProber {
-    fn probe<'a>(&'a self, _spec: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
+    fn probe<'a>(&'a self, _spec: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome> {
         Box::pin(async move {
             assert!(self.runs.fetch_add(1, Ordering::Relaxed) > 0, "clumsy");
-            Outcome { status: Status::Passing, output: "fine".into() }
+            CheckOutcome { status: Status::Passing, output: "fine".into() }
         })
     }
 }
 
-fn deps(catalog: &Arc<MemoryCatalog>, persist: Option<RecordStore>, config: Definitions) -> Deps {
+fn deps(catalog: &Arc<MemoryCatalog>, persist: Option<RecordStore>, config: Definitions) -> SyncDependencies {
     let node = Node { id: "id-1".into(), name: "n1".into(), address: "10.0.0.1".into(), ..Node::default() };
     let (catalog, prober) = (catalog.clone(), Arc::new(PanicOnceProber::default()));
-    Deps { env: Env::real(), catalog, prober, persist, settings: Settings::new(node, 1), config }
+    SyncDependencies { env: Env::real(), catalog, prober, persist, settings: Settings::new(node, 1), config }
 }
 
 async fn start_with_empty_catalog(persist: Option<RecordStore>) -> (LocalHandle, JoinHandle<()>, Arc<MemoryCatalog>) {
@@ -92,12 +92,12 @@ async fn start_with_empty_catalog(persist: Option<RecordStore>) -> (LocalHandle,
     (handle, task, catalog)
 }
 
-fn add_web_service_input() -> Input {
+fn web_service_registration() -> Input {
     let kind = CheckKind::Udp { address: "a:1".into() };
     let service = Service { id: "web".into(), name: "web".into(), ..Service::default() };
     let checks = vec![CheckSpec { interval_ms: 10_000, ..CheckSpec::new("c", kind) }];
     let spec = Box::new(ServiceSpec::new(service, checks));
-    Input::AddService { spec, source: Source::Api, replace_existing_checks: false }
+    Input::AddService { spec, source: DefinitionSource::Api, replace_existing_checks: false }
 }
 
 async fn wait_for_check_result(handle: &LocalHandle, wanted: (Status, &str)) {
@@ -110,7 +110,7 @@ async fn wait_for_check_result(handle: &LocalHandle, wanted: (Status, &str)) {
 #[tokio::test(start_paused = true)]
 async fn a_probe_panic_makes_the_check_critical_but_does_not_stop_later_probes() {
     let (handle, _task, catalog) = start_with_empty_catalog(None).await;
-    assert_eq!(handle.send(add_web_service_input()).await, Ok(()));
+    assert_eq!(handle.send(web_service_registration()).await, Ok(()));
     let defect = "could not run the check because of a bug in the agent; the service's health is unknown";
     wait_for_check_result(&handle, (Status::Critical, defect)).await;
     wait_for_check_result(&handle, (Status::Passing, "fine")).await;
@@ -122,10 +122,10 @@ async fn a_probe_panic_makes_the_check_critical_but_does_not_stop_later_probes()
 #[tokio::test(start_paused = true)]
 async fn lost_catalog_records_are_restored_within_seconds() {
     let (handle, _task, catalog) = start_with_empty_catalog(None).await;
-    assert_eq!(handle.send(add_web_service_input()).await, Ok(()));
+    assert_eq!(handle.send(web_service_registration()).await, Ok(()));
     wait_for_check_result(&handle, (Status::Passing, "fine")).await;
     let node = || Command::Deregister { node: "n1".into(), service_id: None, check_id: None };
-    let losses: [&dyn Fn(); 2] = [&|| drop(catalog.write(node(), "")), &|| catalog.replace_servers()];
+    let losses: [&dyn Fn(); 2] = [&|| drop(catalog.write(node(), "")), &|| catalog.simulate_new_servers()];
     for lose in losses {
         tokio::time::sleep(std::time::Duration::from_secs(10)).await;
         assert_eq!(catalog.status("c"), Some(Status::Passing));
@@ -141,14 +141,14 @@ async fn api_registrations_survive_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let persist = || Some(RecordStore::new(folder.path()));
     let (handle, task, _catalog) = start_with_empty_catalog(persist()).await;
-    handle.send(add_web_service_input()).await.unwrap();
+    handle.send(web_service_registration()).await.unwrap();
     drop(handle);
     task.await.unwrap();
 
     let (handle, _task, _catalog) = start_with_empty_catalog(persist()).await;
     let view = handle.wait_for_view_change(0).await;
 
-    assert_eq!(view.services["web"].source, Source::Api);
+    assert_eq!(view.services["web"].source, DefinitionSource::Api);
     assert_eq!(view.checks["c"].check.service_id, "web");
 }
 
@@ -157,8 +157,8 @@ async fn a_registration_that_cannot_be_persisted_returns_an_error() {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("services"), "in the way").unwrap();
     let (handle, _task, _catalog) = start_with_empty_catalog(Some(RecordStore::new(folder.path()))).await;
-    let error = handle.send(add_web_service_input()).await.unwrap_err();
-    assert!(matches!(error, LocalError::NotPersisted(_)), "{error}");
+    let error = handle.send(web_service_registration()).await.unwrap_err();
+    assert!(matches!(error, LocalStateError::NotPersisted(_)), "{error}");
     assert!(handle.view().services.contains_key("web"));
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_core::local::{PersistedState, Record};
+use agent_core::local::{PersistedRecord, PersistedState};
 use agent_core::state::tables::{CheckId, ServiceId};
 use agent_runtime::env::Env;
 use agent_runtime::task::{spawn, spawn_blocking};
@@ -15,45 +15,45 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, error};
 
-use super::{LocalError, ReplySender};
+use super::{LocalStateError, ReplySender};
 use crate::persist::RecordStore;
 
 /// The capacity of the write queue. The event loop waits when the queue is full.
-const JOBS_MAX: usize = 256;
+const WRITE_QUEUE_CAPACITY: usize = 256;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A change to the persisted records.
-pub(super) enum Change {
-    Store(Record),
+pub(super) enum RecordChange {
+    Store(PersistedRecord),
     ForgetService(ServiceId),
     ForgetCheck(CheckId),
 }
 
-impl Change {
+impl RecordChange {
     /// Identifies the file that the change replaces or removes.
-    fn target_file_key(&self) -> (&'static str, String) {
+    fn file_key(&self) -> (&'static str, String) {
         match self {
-            Change::Store(Record::Service(spec)) => ("service", spec.service.id.clone()),
-            Change::ForgetService(id) => ("service", id.clone()),
-            Change::Store(Record::Check(spec)) => ("check", spec.id.clone()),
-            Change::ForgetCheck(id) => ("check", id.clone()),
-            Change::Store(Record::Ttl { id, .. }) => ("result", id.clone()),
+            RecordChange::Store(PersistedRecord::Service(spec)) => ("service", spec.service.id.clone()),
+            RecordChange::ForgetService(id) => ("service", id.clone()),
+            RecordChange::Store(PersistedRecord::Check(spec)) => ("check", spec.id.clone()),
+            RecordChange::ForgetCheck(id) => ("check", id.clone()),
+            RecordChange::Store(PersistedRecord::Ttl { id, .. }) => ("result", id.clone()),
         }
     }
 }
 
 /// The changes from one step of the state machine, and the channel for that step's reply.
-struct Job {
-    changes: Vec<Change>,
+struct WriteJob {
+    changes: Vec<RecordChange>,
     answer: Option<ReplySender>,
-    result: Result<(), LocalError>,
+    result: Result<(), LocalStateError>,
 }
 
-/// The single writer of the agent's records.
+/// The only writer of the services, checks and TTL states that are persisted in the data directory.
 pub(super) struct StateWriter {
     /// The job queue and the background task; `None` when persistence is disabled.
-    worker: Option<(mpsc::Sender<Job>, JoinHandle<()>)>,
+    worker: Option<(mpsc::Sender<WriteJob>, JoinHandle<()>)>,
 }
 
 impl StateWriter {
@@ -70,19 +70,19 @@ impl StateWriter {
             error!("could not load registered services and checks: {panic}");
             PersistedState::default()
         });
-        let (jobs, incoming) = mpsc::channel(JOBS_MAX);
+        let (jobs, incoming) = mpsc::channel(WRITE_QUEUE_CAPACITY);
         let worker = spawn(run_writer(persist, env, incoming, shortage));
         (StateWriter { worker: Some((jobs, worker)) }, persisted)
     }
 
     /// Queues the changes from one step of the state machine. The reply is sent once the changes are written.
-    pub(super) async fn write(
+    pub(super) async fn queue_changes(
         &mut self,
-        changes: Vec<Change>,
+        changes: Vec<RecordChange>,
         answer: Option<ReplySender>,
-        result: Result<(), LocalError>,
+        result: Result<(), LocalStateError>,
     ) {
-        let job = Job { changes, answer, result };
+        let job = WriteJob { changes, answer, result };
         match &self.worker {
             Some((jobs, _)) if !job.changes.is_empty() => {
                 if let Err(unsent) = jobs.send(job).await {
@@ -102,14 +102,14 @@ impl StateWriter {
     }
 }
 
-impl Job {
+impl WriteJob {
     fn finish(self, written: Result<(), String>) {
         if let Err(why) = &written {
             error!("could not persist a service or check: {why}");
         }
         if let Some(answer) = self.answer {
             // Ignore a send error, because the caller may have stopped waiting.
-            let _ = answer.send(self.result.and(written.map_err(LocalError::NotPersisted)));
+            let _ = answer.send(self.result.and(written.map_err(LocalStateError::NotPersisted)));
         }
     }
 }
@@ -117,12 +117,12 @@ impl Job {
 async fn run_writer(
     persist: RecordStore,
     env: Env,
-    mut incoming: mpsc::Receiver<Job>,
+    mut incoming: mpsc::Receiver<WriteJob>,
     shortage: watch::Sender<Option<String>>,
 ) {
     let (mut unsaved, mut retry_at) = (BTreeMap::new(), Instant::now());
     loop {
-        let (changes, job): (Vec<Change>, _) = tokio::select! {
+        let (changes, job): (Vec<RecordChange>, _) = tokio::select! {
             biased;
             () = sleep_until(retry_at), if !unsaved.is_empty() => (std::mem::take(&mut unsaved).into_values().collect(), None),
             job = incoming.recv() => match job {
@@ -135,13 +135,13 @@ async fn run_writer(
         }
         let (persist, now_ms) = (persist.clone(), env.clock.wall_ms());
         // One failed change must not prevent the others from being attempted.
-        let apply = move |change: Change| (apply(&persist, &change, now_ms), change);
+        let apply = move |change: RecordChange| (apply(&persist, &change, now_ms), change);
         let applied = spawn_blocking(move || changes.into_iter().map(apply).collect::<Vec<_>>()).await;
         let mut written = applied.as_ref().map(drop).map_err(ToString::to_string);
         for (result, change) in applied.unwrap_or_default() {
             match result {
-                Ok(()) => unsaved.remove(&change.target_file_key()),
-                Err(_) => unsaved.insert(change.target_file_key(), change),
+                Ok(()) => unsaved.remove(&change.file_key()),
+                Err(_) => unsaved.insert(change.file_key(), change),
             };
             written = written.and(result);
         }
@@ -156,19 +156,21 @@ async fn run_writer(
     }
 }
 
-fn apply(persist: &RecordStore, change: &Change, now_ms: u64) -> Result<(), String> {
+fn apply(persist: &RecordStore, change: &RecordChange, now_ms: u64) -> Result<(), String> {
     let applied = match change {
         // Ignore a failed write: the TTL result is already in effect, and the saved copy matters only after a restart.
         // A full disk must not fail a heartbeat.
-        Change::Store(record @ Record::Ttl { id, .. }) => persist.store(record, now_ms).or_else(|error| {
-            debug!(check = %id, %error, "could not save the result of a TTL check");
-            // Remove the previously saved result, which must not reappear after a restart.
-            let _ = persist.remove_ttl_record(id);
-            Ok(())
-        }),
-        Change::Store(record) => persist.store(record, now_ms),
-        Change::ForgetService(id) => persist.remove_service_record(id),
-        Change::ForgetCheck(id) => persist.remove_check_record(id),
+        RecordChange::Store(record @ PersistedRecord::Ttl { id, .. }) => {
+            persist.store(record, now_ms).or_else(|error| {
+                debug!(check = %id, %error, "could not save the result of a TTL check");
+                // Remove the previously saved result, which must not reappear after a restart.
+                let _ = persist.remove_ttl_record(id);
+                Ok(())
+            })
+        }
+        RecordChange::Store(record) => persist.store(record, now_ms),
+        RecordChange::ForgetService(id) => persist.remove_service_record(id),
+        RecordChange::ForgetCheck(id) => persist.remove_check_record(id),
     };
     applied.map_err(|error| error.to_string())
 }

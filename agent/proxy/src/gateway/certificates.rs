@@ -67,7 +67,7 @@ pub(super) async fn read_certificates(path: &str) -> Result<String, String> {
 pub(super) async fn read_key(path: &str, directory: Option<&Path>) -> Result<String, String> {
     let (path, directory) = (PathBuf::from(path), directory.map(Path::to_owned));
     run_blocking_read(move || {
-        let resolved = fs::canonicalize(&path).map_err(|error| read_error_message(&path, &error))?;
+        let resolved = fs::canonicalize(&path).map_err(|error| format_read_error(&path, &error))?;
         let directory = directory.and_then(|directory| fs::canonicalize(directory).ok());
         match directory.is_some_and(|directory| resolved.starts_with(directory)) {
             true => read(&resolved),
@@ -82,15 +82,15 @@ async fn run_blocking_read(read: impl FnOnce() -> Result<String, String> + Send 
 }
 
 fn read(path: &Path) -> Result<String, String> {
-    let metadata = fs::metadata(path).map_err(|error| read_error_message(path, &error))?;
+    let metadata = fs::metadata(path).map_err(|error| format_read_error(path, &error))?;
     // Reject empty files too: files in /proc report a length of 0, and reading some of them blocks.
     if !metadata.is_file() || !(1..=FILE_BYTES_MAX).contains(&metadata.len()) {
         return Err(format!("{} must be a regular file of 1 to {FILE_BYTES_MAX} bytes", path.display()));
     }
-    let bytes = fs::read(path).map_err(|error| read_error_message(path, &error))?;
+    let bytes = fs::read(path).map_err(|error| format_read_error(path, &error))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn read_error_message(path: &Path, error: &std::io::Error) -> String {
+fn format_read_error(path: &Path, error: &std::io::Error) -> String {
     format!("could not read {}: {error}", path.display())
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use agent_core::mesh::gateway::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, Snapshot};
-use agent_core::mesh::normalization::{Normalization, has_dot_segment};
+use agent_core::mesh::normalization::{RequestNormalizer, has_dot_segment};
 use agent_core::mesh::routing::{InboundSettings, RequestHead};
 use agent_runtime::env::{self, BoxFuture, Stream};
 use agent_runtime::task::SpawnBoxed;
@@ -24,8 +24,8 @@ use super::overload::OverloadGuard;
 use super::{Gateway, Snapshots};
 use crate::counter::ConcurrencyCounter;
 use crate::http::{
-    self, Body, FORWARDING_HEADERS, Handler, Head, apply_header_changes, apply_rewrite, apply_to_request, normalize,
-    remove_header, remove_identity_headers, text_response, with_connection_close,
+    self, Body, FORWARDING_HEADERS, Handler, Head, apply_header_changes, apply_request_header_changes, apply_rewrite,
+    normalize_or_reject, remove_header, remove_identity_headers, text_response, with_connection_close,
 };
 use crate::listener::{self, Caller, Shutdown, ShutdownGuard};
 use crate::source::latest_value;
@@ -74,7 +74,7 @@ struct MeshCertificate {
 struct ListenerState {
     tls: Option<TlsTermination>,
     routes: Routes,
-    normalization: Normalization,
+    normalization: RequestNormalizer,
     upstreams: Arc<Upstreams>,
 }
 
@@ -117,7 +117,7 @@ impl Ingress {
             let port = Arc::new(ListenerState {
                 tls: tls.map(|settings| self.build_tls_termination(settings, is_http)),
                 routes,
-                normalization: snapshot.normalization(),
+                normalization: snapshot.request_normalizer(),
                 upstreams: Arc::clone(&self.upstreams),
             });
             let listener = match before.remove(&key) {
@@ -160,14 +160,16 @@ impl Ingress {
         });
         let connection = move |stream, caller, shutdown| Arc::clone(&current).serve(stream, caller, shutdown);
         let name = self.gateway.spec.name.clone();
-        self.tasks.spawn_boxed(async move { listener::run(&env, &name, &address, opened, shutdown, connection).await });
+        self.tasks.spawn_boxed(async move {
+            listener::bind_and_serve(&env, &name, &address, opened, shutdown, connection).await
+        });
         (tx, guard)
     }
 }
 
 impl Upstreams {
-    /// Retains only the clients for `backends`. The client for a wildcard backend is not started until the first
-    /// request for that backend arrives.
+    /// Keeps or starts an upstream client for each of `backends`, and drops all other clients. The client for a
+    /// wildcard backend is not started until the first request for that backend arrives.
     fn update<'a>(&self, backends: impl Iterator<Item = &'a Backend>) {
         let mut clients = self.clients.lock();
         let before = std::mem::take(&mut *clients);
@@ -208,15 +210,20 @@ impl CurrentListenerState {
 
     async fn serve(self: Arc<Self>, stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
         let Some(_slot) = self.overload.admit_connection() else { return };
-        let stream = self.overload.with_input_accounting(stream);
+        let stream = self.overload.with_read_reporting(stream);
         tokio::select! {
             biased;
-            () = Arc::clone(&self).serve_admitted(stream, caller, shutdown) => {}
+            () = Arc::clone(&self).serve_admitted_connection(stream, caller, shutdown) => {}
             () = self.overload.until_out_of_memory() => {}
         }
     }
 
-    async fn serve_admitted(self: Arc<Self>, mut stream: Box<dyn Stream>, caller: Caller, shutdown: Shutdown) {
+    async fn serve_admitted_connection(
+        self: Arc<Self>,
+        mut stream: Box<dyn Stream>,
+        caller: Caller,
+        shutdown: Shutdown,
+    ) {
         let port = self.get();
         let context = &port.upstreams.context;
         let Ok(settings) = context.settings().await else { return };
@@ -268,7 +275,7 @@ impl Handler for CurrentListenerState {
 impl ListenerState {
     async fn forward(&self, request: Request<Body>, caller: Caller) -> Response<Body> {
         let (mut head, mut body) = request.into_parts();
-        if let Some(rejection) = normalize(&mut head, self.normalization) {
+        if let Some(rejection) = normalize_or_reject(&mut head, self.normalization) {
             return rejection;
         }
         if has_dot_segment(head.uri.path()) {
@@ -286,9 +293,10 @@ impl ListenerState {
         let Some(redirects) = apply_rewrite(&mut head, rewrite) else {
             return text_response(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
         };
-        apply_to_request(&backend.policy.request_headers, &mut head, &mut body);
+        apply_request_header_changes(&backend.policy.request_headers, &mut head, &mut body);
         let client = self.upstreams.get_or_start_client(backend);
-        let mut response = client.send_with_overrides(Request::from_parts(head, body), &caller, &backend.policy).await;
+        let mut response =
+            client.send_with_policy_overrides(Request::from_parts(head, body), &caller, &backend.policy).await;
         redirects.apply(response.headers_mut());
         apply_header_changes(&backend.policy.response_headers, response.headers_mut());
         response

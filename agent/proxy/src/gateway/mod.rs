@@ -5,8 +5,9 @@
 //! service ──▶ sidecar ══ mTLS ══▶ terminating ──▶ external service
 //! ```
 //!
-//! An ingress or API gateway is a set of listeners in front of upstream clients. A terminating gateway is one inbound
-//! proxy for each linked service, behind one port. Both keep their configuration while the servers are unreachable.
+//! An ingress or API gateway accepts traffic on its listeners, and forwards it into the mesh with the proxy's upstream
+//! clients. A terminating gateway listens on one port, and passes each connection to the inbound proxy of one of its
+//! linked services. Both kinds keep their configuration while the servers are unreachable.
 
 mod certificates;
 mod ingress;
@@ -31,7 +32,7 @@ use tokio::task::JoinSet;
 
 pub use self::overload::GatewayCapacity;
 use crate::source::{log_failure, next_value};
-use crate::{Endpoint, HostDependencies, LeafCertificate};
+use crate::{Endpoint, LeafCertificate, ProxyDependencies};
 
 /// The data that a gateway reads from its agent, in addition to the data that a proxy reads.
 pub trait GatewaySource: Send + Sync {
@@ -44,18 +45,19 @@ pub trait GatewaySource: Send + Sync {
     /// Watches a service that is outside the mesh, and returns its instances on failed nodes.
     fn failed_external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>>;
 
-    /// Watches the gateway's leaf certificate. A new certificate is signed for this watch, so that the certificate has
-    /// the gateway's current DNS names.
+    /// Watches the gateway's leaf certificate. Each call gets a newly signed certificate instead of a cached one, so
+    /// that the certificate has the gateway's current DNS names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate>;
 
-    /// Whether the gateway must not forward traffic for the linked `service` to `port` on the agent's own host.
+    /// Whether `port` on the agent's own host is a forbidden destination for `service`. `service` is one of the
+    /// external services that a terminating gateway forwards to.
     fn is_local_port_forbidden(&self, service: &str, port: u16) -> bool;
 
     /// Watches the agent's load shedding level; `None` if the agent has no memory limit.
     fn shedding_level(&self) -> Option<watch::Receiver<Level>>;
 
-    /// Reports an allocation that a client may have caused. During a burst, these reports make the agent measure its
-    /// memory usage sooner.
+    /// Reports that client traffic has increased the agent's memory usage by at most `bytes`. During a burst of
+    /// traffic, these reports make the agent check its memory usage earlier than scheduled.
     fn record_input(&self, bytes: u64);
 }
 
@@ -107,12 +109,13 @@ impl GatewaySpec {
     }
 }
 
-/// One gateway with everything that its agent provides.
+/// A gateway's registration, together with the data sources and limits that it needs to run.
 pub struct Gateway {
     /// The registration.
     pub spec: GatewaySpec,
-    /// The proxy dependencies, which use the gateway's ACL token.
-    pub host: HostDependencies,
+    /// The dependencies that the agent also gives to an ordinary proxy. `host.source` queries the agent with the
+    /// gateway's ACL token.
+    pub host: ProxyDependencies,
     /// The source of gateway-specific data.
     pub source: Arc<dyn GatewaySource>,
     /// The limits that this gateway shares with the agent's other gateways.
@@ -170,7 +173,7 @@ impl Gateway {
         }
     }
 
-    /// Watches the certificate for listeners that use the mesh CA.
+    /// Watches the gateway's leaf certificate. The listeners that use the mesh CA present this certificate to clients.
     fn watch_certificate(&self, tasks: &mut JoinSet<()>) -> watch::Receiver<Option<LeafCertificate>> {
         let (mut query, (tx, rx)) = (self.source.listener_certificate(&self.spec.name), watch::channel(None));
         tasks.spawn_boxed(async move {

@@ -8,12 +8,12 @@ use tokio::sync::watch;
 use tokio_util::io::InspectReader;
 
 use super::GatewaySource;
-use crate::counter::{ConcurrencyCounter, Slot};
+use crate::counter::{ConcurrencyCounter, ConcurrencySlot};
 use crate::http::WarningRateLimiter;
 
 /// The estimated buffer space that a connection or request can fill even if its client sends nothing. For example, a
 /// response fills buffers when the client does not read it.
-const BUFFER_ALLOWANCE_BYTES: u64 = 256 << 10;
+const BUFFER_ESTIMATE_BYTES: u64 = 256 << 10;
 
 /// The connection and request limits that all ingress and API gateways of an agent share.
 pub struct GatewayCapacity {
@@ -35,7 +35,7 @@ impl GatewayCapacity {
         }
     }
 
-    fn admit(&self, counter: &Arc<ConcurrencyCounter>) -> Option<Slot> {
+    fn admit(&self, counter: &Arc<ConcurrencyCounter>) -> Option<ConcurrencySlot> {
         let slot = counter.try_acquire_slot(Some(self.limit));
         if slot.is_none() && self.log.try_acquire() {
             tracing::warn!(
@@ -60,26 +60,32 @@ impl OverloadGuard {
         OverloadGuard { capacity: Arc::clone(capacity), source: Arc::clone(source), level: source.shedding_level() }
     }
 
-    fn admit(&self, counter: &Arc<ConcurrencyCounter>) -> Option<Slot> {
+    fn admit(&self, counter: &Arc<ConcurrencyCounter>) -> Option<ConcurrencySlot> {
         if self.level.as_ref().is_some_and(|level| level.borrow().rejects_gateway_clients()) {
             return None;
         }
-        self.capacity.admit(counter).inspect(|_| self.source.record_input(BUFFER_ALLOWANCE_BYTES))
+        self.capacity.admit(counter).inspect(|_| self.source.record_input(BUFFER_ESTIMATE_BYTES))
     }
 
-    /// Counts a connection until the slot is dropped.
-    pub fn admit_connection(&self) -> Option<Slot> {
+    /// Reserves a slot for a new connection. Dropping the slot releases it.
+    ///
+    /// Returns `None` if the connection limit is reached or the agent is shedding load. All ingress and API gateways of
+    /// the agent share that limit.
+    pub fn admit_connection(&self) -> Option<ConcurrencySlot> {
         self.admit(&self.capacity.connections)
     }
 
-    /// Counts a request until the slot is dropped.
-    pub fn admit_request(&self) -> Option<Slot> {
+    /// Reserves a slot for a new request. Dropping the slot releases it.
+    ///
+    /// Returns `None` if the request limit is reached or the agent is shedding load. All ingress and API gateways of
+    /// the agent share that limit.
+    pub fn admit_request(&self) -> Option<ConcurrencySlot> {
         self.admit(&self.capacity.requests)
     }
 
     /// Wraps a client's stream to report every read to the agent, so that heavy input makes the agent measure its
     /// memory usage sooner.
-    pub fn with_input_accounting(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
+    pub fn with_read_reporting(&self, stream: Box<dyn Stream>) -> Box<dyn Stream> {
         if self.level.is_none() {
             return stream;
         }

@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_core::health::spec::TlsOptions;
-use agent_core::mesh::gateway::Link;
+use agent_core::mesh::gateway::GatewayLink;
 use agent_core::mesh::routing::{InboundSettings, Protocol};
-use agent_runtime::dial::connect_unless_local_port_closed;
+use agent_runtime::dial::connect_unless_forbidden;
 use agent_runtime::env::{BoxFuture, Listener, Stream};
 use agent_runtime::task::SpawnBoxed;
 use agent_tls::gateway::{client_config, parse_certificate_and_key};
@@ -24,7 +24,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use super::certificates::{ReloadingTlsConfig, read_certificates, read_key};
 use super::{Gateway, Snapshots};
 use crate::http::Connect;
-use crate::inbound::{InboundProxy, probe_idle_callers};
+use crate::inbound::{InboundProxy, enable_keepalive_probes};
 use crate::listener::{self, Caller, DRAIN_TIMEOUT, Shutdown, ShutdownGuard};
 use crate::node_failure::NodeFailureSignal;
 use crate::source::{latest_value, next_value};
@@ -33,15 +33,15 @@ use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT};
 /// How many instances are tried for one connection.
 const INSTANCE_ATTEMPTS_MAX: usize = 3;
 
-/// Applies each configuration until the channel closes, and then drains the listener.
+/// Runs the gateway, and applies each configuration from `snapshots`. Drains the listener when `snapshots` closes.
 pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
-    let services = Arc::new(Services { gateway: Arc::clone(gateway), linked: Mutex::default() });
+    let services = Arc::new(LinkedServices { gateway: Arc::clone(gateway), linked: Mutex::default() });
     let (address, (guard, shutdown)) = (gateway.spec.listen_address(gateway.spec.port), Shutdown::channel());
     let (loaded, is_loaded) = watch::channel(());
     let configured = async {
         while snapshots.changed().await.is_ok() {
             let links = snapshots.borrow_and_update().links.clone();
-            services.apply(links);
+            services.replace_links(links);
             loaded.send_replace(());
         }
         services.linked.lock().clear();
@@ -51,40 +51,45 @@ pub(super) async fn run(gateway: &Arc<Gateway>, mut snapshots: Snapshots) {
         // Listen only once the gateway knows its services, so that a TCP health check does not pass too early.
         if is_loaded.clone().changed().await.is_ok() {
             let opened = |address: &str, listener: &dyn Listener| {
-                probe_idle_callers(listener);
+                enable_keepalive_probes(listener);
                 tracing::info!(gateway = gateway.spec.name, address, "Gateway is listening");
             };
             let connection = |stream, caller, _| Arc::clone(&services).serve(stream, caller);
-            listener::run(&gateway.host.env, &gateway.spec.name, &address, opened, shutdown, connection).await;
+            listener::bind_and_serve(&gateway.host.env, &gateway.spec.name, &address, opened, shutdown, connection)
+                .await;
         }
     };
     tokio::join!(configured, served);
 }
 
-struct Services {
+struct LinkedServices {
     gateway: Arc<Gateway>,
     /// The linked services, by lowercase service name.
     linked: Mutex<BTreeMap<String, LinkedService>>,
 }
 
-/// A linked service. Dropping it drains its connections.
+/// A service that the gateway's config entry covers, by name or by wildcard. Dropping this value drains the service's
+/// connections.
 struct LinkedService {
-    link: Link,
+    link: GatewayLink,
     /// The service's proxy. For a service that a wildcard covers, the proxy starts with the first connection.
     running: OnceLock<RunningProxy>,
     unlinked: Shutdown,
     _guard: ShutdownGuard,
 }
 
-/// The running proxy of a linked service. The proxy is reused when the link's settings change, so that draining
-/// connections also use the new TLS settings.
+/// The running proxy of a linked service.
+///
+/// When the link's settings change, this proxy is updated instead of replaced. Existing connections from callers keep
+/// using the proxy while they drain, so the new TLS settings apply to them too.
 struct RunningProxy {
-    target: Arc<Target>,
+    target: Arc<ForwardingTarget>,
     instances: watch::Receiver<Option<Instances>>,
     _task: JoinSet<()>,
 }
 
-/// An instance of a linked service. This value is kept when other instances of the service change.
+/// An instance of a linked service: its endpoint, and a signal for the failure of its node. The value is reused across
+/// updates of the instance list, for as long as `endpoint` is unchanged.
 struct ExternalInstance {
     endpoint: Endpoint,
     node_failure: NodeFailureSignal,
@@ -93,14 +98,14 @@ struct ExternalInstance {
 type Instances = Arc<[Arc<ExternalInstance>]>;
 
 /// Where a proxy forwards its traffic.
-struct Target {
+struct ForwardingTarget {
     proxy: Arc<InboundProxy>,
     settings: InboundSettings,
     service: Mutex<Arc<dyn Connect>>,
 }
 
-impl Target {
-    /// Replaces the proxy's connection pool. If `replacement` is set, the proxy uses that connector for its new
+impl ForwardingTarget {
+    /// Gives `self.proxy` a new connection pool. If `replacement` is set, it becomes the connector that opens new
     /// connections.
     fn reset_connection_pool(&self, replacement: Option<Arc<dyn Connect>>) {
         let mut service = self.service.lock();
@@ -111,8 +116,8 @@ impl Target {
     }
 }
 
-impl Services {
-    fn apply(&self, links: Vec<Link>) {
+impl LinkedServices {
+    fn replace_links(&self, links: Vec<GatewayLink>) {
         let mut linked = self.linked.lock();
         let mut before = std::mem::take(&mut *linked);
         for link in links {
@@ -127,7 +132,7 @@ impl Services {
             linked.insert(name, service);
         }
         for running in before.values().filter_map(|removed| removed.running.get()) {
-            running.target.reset_connection_pool(Some(Arc::new(UnlinkedService)));
+            running.target.reset_connection_pool(Some(Arc::new(AlwaysFailingConnector)));
         }
     }
 
@@ -170,29 +175,32 @@ fn service_of(server_name: &str) -> Option<&str> {
 }
 
 impl LinkedService {
-    fn new(gateway: &Arc<Gateway>, link: Link, running: Option<RunningProxy>) -> LinkedService {
-        running.iter().for_each(|running| running.apply_link(gateway, &link));
+    fn new(gateway: &Arc<Gateway>, link: GatewayLink, running: Option<RunningProxy>) -> LinkedService {
+        running.iter().for_each(|running| running.apply_link_settings(gateway, &link));
         let (guard, unlinked) = Shutdown::channel();
         LinkedService { link, running: running.map_or_else(OnceLock::new, OnceLock::from), unlinked, _guard: guard }
     }
 
     fn get_or_start_proxy(&self, gateway: &Arc<Gateway>) -> &RunningProxy {
         self.running.get_or_init(|| {
-            let (name, service): (_, Arc<dyn Connect>) = (&self.link.service, Arc::new(UnlinkedService));
+            let (name, service): (_, Arc<dyn Connect>) = (&self.link.service, Arc::new(AlwaysFailingConnector));
             let proxy = InboundProxy::start(&Context::start(&gateway.host, name), Arc::clone(&service));
-            let target =
-                Arc::new(Target { proxy, settings: gateway.spec.inbound_settings(), service: Mutex::new(service) });
+            let target = Arc::new(ForwardingTarget {
+                proxy,
+                settings: gateway.spec.inbound_settings(),
+                service: Mutex::new(service),
+            });
             let ((tx, instances), mut task) = (watch::channel(None), JoinSet::new());
             task.spawn_boxed(publish_instances(Arc::clone(gateway), name.clone(), Arc::clone(&target), tx));
             let running = RunningProxy { target, instances, _task: task };
-            running.apply_link(gateway, &self.link);
+            running.apply_link_settings(gateway, &self.link);
             running
         })
     }
 }
 
 impl RunningProxy {
-    fn apply_link(&self, gateway: &Arc<Gateway>, link: &Link) {
+    fn apply_link_settings(&self, gateway: &Arc<Gateway>, link: &GatewayLink) {
         let (gateway, instances) = (Arc::clone(gateway), self.instances.clone());
         self.target.reset_connection_pool(Some(Arc::new(ExternalService {
             gateway,
@@ -206,7 +214,7 @@ impl RunningProxy {
 async fn publish_instances(
     gateway: Arc<Gateway>,
     service: String,
-    target: Arc<Target>,
+    target: Arc<ForwardingTarget>,
     tx: watch::Sender<Option<Instances>>,
 ) {
     let (mut query, name) = (gateway.source.external_instances(&service), format!("instances of {service}"));
@@ -228,24 +236,26 @@ async fn publish_instances(
         // Reset the pool, because pooled connections may lead to an instance that is gone.
         target.reset_connection_pool(None);
         for unlisted in before.iter().filter(|known| !endpoints.contains(&known.endpoint)) {
-            unlisted.node_failure.watch(gateway.source.failed_external_instances(&service), &unlisted.endpoint);
+            unlisted
+                .node_failure
+                .watch_for_failure(gateway.source.failed_external_instances(&service), &unlisted.endpoint);
         }
     }
 }
 
-/// Rejects the requests that still arrive for a service after its link was removed.
-struct UnlinkedService;
+/// A connector that always fails. It rejects requests that arrive after their service was removed from the gateway.
+struct AlwaysFailingConnector;
 
-impl Connect for UnlinkedService {
+impl Connect for AlwaysFailingConnector {
     fn connect(&self, _timeout: Duration) -> BoxFuture<'_, Result<Box<dyn Stream>, String>> {
         Box::pin(async { Err("the service is no longer linked to the gateway".to_owned()) })
     }
 }
 
-/// The instances of a linked service.
+/// Connects to the instances of a linked service, which run outside the mesh.
 struct ExternalService {
     gateway: Arc<Gateway>,
-    link: Link,
+    link: GatewayLink,
     instances: watch::Receiver<Option<Instances>>,
     tls: ReloadingTlsConfig<Arc<ClientConfig>>,
 }
@@ -259,8 +269,12 @@ impl Connect for ExternalService {
             let (earlier, later) = instances.split_at(first);
             let mut failure = "the service has no healthy instance".to_owned();
             for instance in later.iter().chain(earlier).take(INSTANCE_ATTEMPTS_MAX) {
-                match instance.node_failure.run_unless_node_fails(self.open(&instance.endpoint, timeout)).await {
-                    Ok(stream) => return Ok(instance.node_failure.guard(stream)),
+                match instance
+                    .node_failure
+                    .run_unless_node_fails(self.connect_to_instance(&instance.endpoint, timeout))
+                    .await
+                {
+                    Ok(stream) => return Ok(instance.node_failure.wrap_stream(stream)),
                     Err(error) => failure = error,
                 }
             }
@@ -271,12 +285,11 @@ impl Connect for ExternalService {
 }
 
 impl ExternalService {
-    async fn open(&self, instance: &Endpoint, limit: Duration) -> Result<Box<dyn Stream>, String> {
+    async fn connect_to_instance(&self, instance: &Endpoint, limit: Duration) -> Result<Box<dyn Stream>, String> {
         let tls = if self.link.ca_file.is_empty() { None } else { Some(self.tls_config().await?) };
         let is_closed = self.gateway.source.is_local_port_forbidden(&self.link.service, instance.port);
         let stream =
-            connect_unless_local_port_closed(&self.gateway.host.env, (&instance.host, instance.port), is_closed, limit)
-                .await?;
+            connect_unless_forbidden(&self.gateway.host.env, (&instance.host, instance.port), is_closed, limit).await?;
         let Some(config) = tls else { return Ok(stream) };
         let options = TlsOptions { server_name: self.link.sni.clone(), skip_verify: false };
         let secured = timeout(HANDSHAKE_TIMEOUT, handshake(config, stream, &instance.host, &options)).await;
@@ -294,7 +307,7 @@ impl ExternalService {
 
     /// Reads the CA certificates and then, if configured, the client certificate and its key, as PEM.
     async fn read_pem_files(&self) -> Result<Vec<String>, String> {
-        let Link { ca_file, cert_file, key_file, .. } = &self.link;
+        let GatewayLink { ca_file, cert_file, key_file, .. } = &self.link;
         let mut pems = vec![read_certificates(ca_file).await?];
         if !cert_file.is_empty() {
             pems.push(read_certificates(cert_file).await?);

@@ -16,23 +16,26 @@ use tokio::time::Instant;
 
 /// The maximum size of one read on a slow connection. It is just below 8 KiB, because hyper doubles its 8 KiB buffer
 /// whenever a read fills it.
-const SLOW_READ_BYTES_MAX: u64 = 8_000;
+const SLOW_CONNECTION_READ_BYTES_MAX: u64 = 8_000;
 
-/// A connection counts as fast while it reads at least this many bytes per `THROUGHPUT_WINDOW`. The threshold is higher
-/// than the amount that socket buffers alone can absorb.
-const FAST_WINDOW_BYTES_MIN: usize = 8 << 20;
+/// The number of bytes that a connection must read within one `THROUGHPUT_WINDOW` to count as fast. Only a fast
+/// connection may make large reads.
+///
+/// Even a stalled transfer runs quickly until the socket buffers are full. This value is larger than those buffers, so
+/// such a burst does not reach it.
+const FAST_CONNECTION_BYTES_MIN: usize = 8 << 20;
 const THROUGHPUT_WINDOW: Duration = Duration::from_secs(2);
 
 /// Keeps the reads of a connection small, unless the connection is so fast that large reads save CPU time.
-pub(super) struct ReadLimit {
+pub(super) struct ReadSizeLimit {
     is_fast: bool,
     round_start: Instant,
     round_bytes: usize,
 }
 
-impl ReadLimit {
-    pub fn new() -> ReadLimit {
-        ReadLimit { is_fast: false, round_start: Instant::now(), round_bytes: 0 }
+impl ReadSizeLimit {
+    pub fn new() -> ReadSizeLimit {
+        ReadSizeLimit { is_fast: false, round_start: Instant::now(), round_bytes: 0 }
     }
 
     pub fn poll_read(
@@ -41,7 +44,8 @@ impl ReadLimit {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (start, bytes_max) = (buffer.filled().len(), if self.is_fast { u64::MAX } else { SLOW_READ_BYTES_MAX });
+        let (start, bytes_max) =
+            (buffer.filled().len(), if self.is_fast { u64::MAX } else { SLOW_CONNECTION_READ_BYTES_MAX });
         ready!(Pin::new(&mut stream.take(bytes_max)).poll_read(cx, buffer))?;
         self.record_read(buffer.filled().len() - start, Instant::now());
         Poll::Ready(Ok(()))
@@ -50,8 +54,8 @@ impl ReadLimit {
     fn record_read(&mut self, bytes: usize, now: Instant) {
         self.round_bytes += bytes;
         let is_in_time = now - self.round_start <= THROUGHPUT_WINDOW;
-        if !is_in_time || self.round_bytes >= FAST_WINDOW_BYTES_MIN {
-            *self = ReadLimit { is_fast: is_in_time, round_start: now, round_bytes: 0 };
+        if !is_in_time || self.round_bytes >= FAST_CONNECTION_BYTES_MIN {
+            *self = ReadSizeLimit { is_fast: is_in_time, round_start: now, round_bytes: 0 };
         }
     }
 }
@@ -63,7 +67,7 @@ pub(super) struct Backpressure(Arc<AtomicBool>);
 
 impl Backpressure {
     /// Records the result of a write or a flush, and returns it.
-    pub fn observe<T>(&self, polled: Poll<T>, cx: &Context<'_>) -> Poll<T> {
+    pub fn record_write<T>(&self, polled: Poll<T>, cx: &Context<'_>) -> Poll<T> {
         if self.0.swap(polled.is_pending(), Ordering::Relaxed) && polled.is_ready() {
             cx.waker().wake_by_ref();
         }
@@ -90,7 +94,7 @@ mod tests {
     use super::*;
     use crate::listener::{Caller, Shutdown};
 
-    /// The capacity of the stream from the service, which lets the proxy make large reads.
+    /// The buffer size of the stream from the service. It is big enough for the proxy to make large reads.
     const SERVICE_BUFFER_BYTES: usize = 64 << 10;
 
     /// Forwards each request to a service with an endless response, and counts the bytes that the service has written.
@@ -132,9 +136,9 @@ mod tests {
     }
 
     #[test]
-    fn large_reads_are_allowed_only_while_a_connection_is_fast() {
-        let (mut limit, start) = (ReadLimit::new(), Instant::now());
-        let reads = [(FAST_WINDOW_BYTES_MIN - 1, 0), (1, 0), (1, 1), (FAST_WINDOW_BYTES_MIN, 3)];
+    fn the_read_size_limit_is_lifted_while_throughput_is_high() {
+        let (mut limit, start) = (ReadSizeLimit::new(), Instant::now());
+        let reads = [(FAST_CONNECTION_BYTES_MIN - 1, 0), (1, 0), (1, 1), (FAST_CONNECTION_BYTES_MIN, 3)];
         let is_fast = reads.map(|(bytes, seconds)| {
             limit.record_read(bytes, start + Duration::from_secs(seconds));
             limit.is_fast

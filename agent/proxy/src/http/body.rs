@@ -8,14 +8,14 @@ use hyper::body::{Frame, Incoming, SizeHint};
 
 use super::backpressure::Backpressure;
 use super::message::{FORWARDING_HEADERS, IDENTITY_HEADERS, remove_header};
-use super::replay::Replay;
+use super::replay::ReplayBody;
 use super::upload::Upload;
 use super::{BoxError, Deadline};
 
 /// A streaming body. The default is empty.
 #[derive(Default)]
 pub(crate) struct Body {
-    source: Source,
+    source: BodySource,
     /// A future that must resolve before the source is read.
     delay: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
     backpressure: Option<Backpressure>,
@@ -25,23 +25,24 @@ pub(crate) struct Body {
 }
 
 #[derive(Default)]
-enum Source {
+enum BodySource {
     #[default]
     Empty,
     Bytes(Bytes),
     Incoming(Incoming),
     Upload(Upload),
-    Replay(Replay),
+    Replay(ReplayBody),
 }
 
 impl Body {
-    fn new(source: Source) -> Body {
+    fn new(source: BodySource) -> Body {
         Body { source, delay: None, backpressure: None, deadline: None, held: Vec::new(), removed_trailers: Vec::new() }
     }
 
-    /// Wraps the body of an HTTP/2 request. If the body is dropped early, the request's stream stays open for a moment.
+    /// Wraps the body of an HTTP/2 request. If the body is dropped early, its unread part is discarded in the
+    /// background for a short time, so that the stream is not reset at once.
     pub(super) fn from_http2_upload(incoming: Incoming) -> Body {
-        Body::new(Source::Upload(Upload(Some(incoming))))
+        Body::new(BodySource::Upload(Upload(Some(incoming))))
     }
 
     /// Keeps a value, such as a pooled connection, until the body ends or is dropped.
@@ -61,7 +62,7 @@ impl Body {
         self.delay = Some(Box::pin(delay));
     }
 
-    /// Leaves the source unread while the connection that sends the body is blocked.
+    /// Makes the body pause while `backpressure` reports that the outgoing connection is blocked.
     pub(super) fn set_backpressure(&mut self, backpressure: Backpressure) {
         self.backpressure = Some(backpressure);
     }
@@ -84,19 +85,19 @@ fn filter_trailers(mut frame: Frame<Bytes>, removed: &[String]) -> Option<Frame<
 
 impl From<String> for Body {
     fn from(text: String) -> Body {
-        Body::new(Source::Bytes(text.into()))
+        Body::new(BodySource::Bytes(text.into()))
     }
 }
 
 impl From<Incoming> for Body {
     fn from(incoming: Incoming) -> Body {
-        Body::new(Source::Incoming(incoming))
+        Body::new(BodySource::Incoming(incoming))
     }
 }
 
-impl From<Replay> for Body {
-    fn from(replay: Replay) -> Body {
-        Body::new(Source::Replay(replay))
+impl From<ReplayBody> for Body {
+    fn from(replay: ReplayBody) -> Body {
+        Body::new(BodySource::Replay(replay))
     }
 }
 
@@ -114,18 +115,18 @@ impl hyper::body::Body for Body {
             return Poll::Pending;
         }
         let polled = match source {
-            Source::Empty | Source::Upload(Upload(None)) => Poll::Ready(None),
-            Source::Bytes(bytes) => {
+            BodySource::Empty | BodySource::Upload(Upload(None)) => Poll::Ready(None),
+            BodySource::Bytes(bytes) => {
                 let frame = Frame::data(std::mem::take(bytes));
-                *source = Source::Empty;
+                *source = BodySource::Empty;
                 Poll::Ready(Some(Ok(frame)))
             }
-            Source::Incoming(incoming) | Source::Upload(Upload(Some(incoming))) => {
+            BodySource::Incoming(incoming) | BodySource::Upload(Upload(Some(incoming))) => {
                 Pin::new(incoming).poll_frame(cx).map(|frame| {
                     frame?.map(|frame| filter_trailers(frame, removed_trailers)).map_err(BoxError::from).transpose()
                 })
             }
-            Source::Replay(replay) => replay.poll_frame(cx),
+            BodySource::Replay(replay) => replay.poll_frame(cx),
         };
         let Some(deadline) = deadline else { return polled };
         if polled.is_ready() {
@@ -139,20 +140,20 @@ impl hyper::body::Body for Body {
 
     fn is_end_stream(&self) -> bool {
         match &self.source {
-            Source::Empty | Source::Upload(Upload(None)) => true,
-            Source::Bytes(_) => false,
-            Source::Incoming(incoming) | Source::Upload(Upload(Some(incoming))) => incoming.is_end_stream(),
-            Source::Replay(replay) => replay.is_end_stream(),
+            BodySource::Empty | BodySource::Upload(Upload(None)) => true,
+            BodySource::Bytes(_) => false,
+            BodySource::Incoming(incoming) | BodySource::Upload(Upload(Some(incoming))) => incoming.is_end_stream(),
+            BodySource::Replay(replay) => replay.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.source {
-            Source::Empty | Source::Upload(Upload(None)) => SizeHint::with_exact(0),
-            Source::Bytes(bytes) => SizeHint::with_exact(bytes.len() as u64),
-            Source::Incoming(incoming) | Source::Upload(Upload(Some(incoming))) => incoming.size_hint(),
+            BodySource::Empty | BodySource::Upload(Upload(None)) => SizeHint::with_exact(0),
+            BodySource::Bytes(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            BodySource::Incoming(incoming) | BodySource::Upload(Upload(Some(incoming))) => incoming.size_hint(),
             // No size hint is needed, because the request's `Content-Length` header applies.
-            Source::Replay(_) => SizeHint::default(),
+            BodySource::Replay(_) => SizeHint::default(),
         }
     }
 }

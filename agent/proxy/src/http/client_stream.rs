@@ -14,28 +14,30 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::backpressure::{Backpressure, ReadLimit};
+use super::backpressure::{Backpressure, ReadSizeLimit};
 use crate::BUFFER_BYTES;
 
 /// A client that closes its sending side within this time after its request is probably waiting for the response. A
 /// client that closes later has probably given up. In TCP, the two cases look the same until the proxy sends data.
-const HALF_CLOSE_WINDOW: Duration = Duration::from_secs(2);
+const EARLY_CLOSE_THRESHOLD: Duration = Duration::from_secs(2);
 
-/// How long a response may stall if the client closed its sending side within [`HALF_CLOSE_WINDOW`].
+/// How long a response may stall if the client closed its sending side within [`EARLY_CLOSE_THRESHOLD`] of its request.
+/// Such a client is probably still waiting for the response.
 const STALL_TIMEOUT_AFTER_EARLY_CLOSE: Duration = Duration::from_secs(15);
 
-/// How long a response may stall if the client closed its sending side later.
+/// How long a response may stall if the client closed its sending side more than `EARLY_CLOSE_THRESHOLD` after its
+/// request. Such a client has probably given up on the response.
 const STALL_TIMEOUT_AFTER_LATE_CLOSE: Duration = Duration::from_secs(1);
 
-/// The total timeout and the idle timeout for discarding the rest of a rejected request.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The total timeout for discarding the rest of a rejected request. `DISCARD_IDLE_TIMEOUT` limits each read.
+const DISCARD_TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A handle to the client's stream. Only one task may read and write through the handles.
+/// A cloneable handle to the client's stream. All reads and writes, through any clone, must come from the same task.
 #[derive(Clone)]
-pub(super) struct ClientStream(Arc<Mutex<State>>);
+pub(super) struct ClientStream(Arc<Mutex<StreamState>>);
 
-struct State {
+struct StreamState {
     stream: Box<dyn Stream>,
     scanner: FramingScanner,
     /// A byte that was read ahead while checking for the end of the stream.
@@ -43,15 +45,16 @@ struct State {
     last_read: Instant,
     /// Whether anything was written since this flag was last cleared.
     has_written: bool,
-    read_limit: ReadLimit,
+    read_limit: ReadSizeLimit,
     backpressure: Backpressure,
 }
 
 impl ClientStream {
     pub fn new(stream: Box<dyn Stream>) -> ClientStream {
         let (scanner, last_read) = (FramingScanner::default(), Instant::now());
-        let (read_limit, backpressure) = (ReadLimit::new(), Backpressure::default());
-        let state = State { stream, scanner, lookahead: None, last_read, has_written: false, read_limit, backpressure };
+        let (read_limit, backpressure) = (ReadSizeLimit::new(), Backpressure::default());
+        let state =
+            StreamState { stream, scanner, lookahead: None, last_read, has_written: false, read_limit, backpressure };
         ClientStream(Arc::new(Mutex::new(state)))
     }
 
@@ -59,27 +62,31 @@ impl ClientStream {
         self.0.lock().backpressure.clone()
     }
 
-    /// Whether the request with the sequence number `request`, or any earlier request, has both `Content-Length` and
+    /// Whether request number `request` (counted from 0) or an earlier request has both `Content-Length` and
     /// `Transfer-Encoding`.
-    pub fn is_ambiguous(&self, request: u64) -> bool {
-        self.0.lock().scanner.is_ambiguous(request)
+    pub fn has_ambiguous_length(&self, request: u64) -> bool {
+        self.0.lock().scanner.has_ambiguous_length(request)
     }
 
     /// Whether only a part of the last request has been read.
-    pub fn is_inside_request(&self) -> bool {
-        self.0.lock().scanner.is_inside_request()
+    pub fn has_partial_request(&self) -> bool {
+        self.0.lock().scanner.has_partial_request()
     }
 
-    /// Resolves when the connection is broken, or when the client has closed its sending side and the response stalls.
-    /// Poll this future after the future that reads the stream, in the same task.
-    pub async fn until_abandoned(&self) {
+    /// Resolves when the client appears to be gone. There are two cases:
+    ///
+    /// - The connection is broken.
+    /// - The client has closed its sending side, and the response has stalled.
+    ///
+    /// Poll this future in the task that reads the stream, after polling the read.
+    pub async fn until_client_is_gone(&self) {
         let ended = poll_fn(|cx| self.0.lock().poll_end_of_input(cx)).await;
         // Treat `UnexpectedEof` as a half-close, because many TLS clients close their sending side without a
         // `close_notify` alert.
         if ended.is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof) {
             return;
         }
-        let is_prompt = self.0.lock().last_read.elapsed() <= HALF_CLOSE_WINDOW;
+        let is_prompt = self.0.lock().last_read.elapsed() <= EARLY_CLOSE_THRESHOLD;
         self.0.lock().has_written = false;
         loop {
             sleep(if is_prompt { STALL_TIMEOUT_AFTER_EARLY_CLOSE } else { STALL_TIMEOUT_AFTER_LATE_CLOSE }).await;
@@ -92,7 +99,7 @@ impl ClientStream {
     /// Discards the rest of a request that has already been answered. Closing a socket with unread input resets the
     /// connection, and a client that is still sending would then never read the response.
     pub async fn discard_rest_of_request(mut self) {
-        if !self.is_inside_request() {
+        if !self.has_partial_request() {
             return;
         }
         let discarded = async {
@@ -101,17 +108,17 @@ impl ClientStream {
             let mut buffer = vec![0; BUFFER_BYTES];
             while let Ok(Ok(1..)) = timeout(DISCARD_IDLE_TIMEOUT, self.read(&mut buffer)).await {}
         };
-        // Ignore the timeout: by then, the client has had enough time to read the response.
-        let _ = timeout(DISCARD_TIMEOUT, discarded).await;
+        // Ignore an expired timeout: the client has then had enough time to read the response.
+        let _ = timeout(DISCARD_TOTAL_TIMEOUT, discarded).await;
     }
 }
 
-impl State {
+impl StreamState {
     /// Polls for the end of the stream after a complete request.
     fn poll_end_of_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Return `Pending` without registering a waker. If either condition holds, the stream's reader has more to
-        // read, and this task is polled again when the reader makes progress.
-        if self.lookahead.is_some() || self.scanner.is_inside_request() {
+        // If a byte was read ahead or a request is incomplete, the HTTP server still has input to read. Returning
+        // `Pending` needs no waker here: the server runs in this task, so its next read causes another poll.
+        if self.lookahead.is_some() || self.scanner.has_partial_request() {
             return Poll::Pending;
         }
         let mut byte = [0];
@@ -153,7 +160,7 @@ impl AsyncWrite for ClientStream {
         let mut state = self.0.lock();
         let written = Pin::new(&mut state.stream).poll_write_vectored(cx, slices);
         state.has_written |= written.is_ready();
-        state.backpressure.observe(written, cx)
+        state.backpressure.record_write(written, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -163,7 +170,7 @@ impl AsyncWrite for ClientStream {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.lock();
         let flushed = Pin::new(&mut state.stream).poll_flush(cx);
-        state.backpressure.observe(flushed, cx)
+        state.backpressure.record_write(flushed, cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

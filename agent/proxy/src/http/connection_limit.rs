@@ -1,7 +1,7 @@
 //! Enforces one connection limit across all pools that lead to the same service.
 //!
-//! A service can have several pools: some clients need private connections, and a replaced pool remains until its
-//! requests finish.
+//! A service can have several pools for two reasons. A client that uses NTLM or Negotiate gets a pool of its own. And
+//! when a pool is replaced, the old pool remains until its requests finish.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::pool::Connections;
-use crate::counter::{ConcurrencyCounter, Slot};
+use crate::counter::{ConcurrencyCounter, ConcurrencySlot};
 
-/// How long a request may wait for a free connection, and how many requests may wait.
+/// How long a request may wait for a free connection.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 const QUEUED_REQUESTS_MAX: usize = 1024;
 
-/// How often the first waiting request looks for an unused connection that can be closed to make room.
-const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the request at the front of the queue looks for an unused connection to close, which frees a slot.
+const CONNECTION_EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Counts the connections of a group of pools, and queues the requests that wait for one.
 #[derive(Default)]
@@ -51,13 +51,13 @@ impl ConnectionLimiter {
     }
 
     /// Waits until fewer than `limit` connections are open, and closes unused connections to free a slot.
-    pub async fn make_room(&self, limit: usize) -> Slot {
+    pub async fn acquire_slot_with_eviction(&self, limit: usize) -> ConcurrencySlot {
         loop {
             if let Some(slot) = self.open.try_acquire_slot(Some(limit)) {
                 return slot;
             }
             self.close_one_unused_connection();
-            if let Ok(slot) = timeout(RECLAIM_INTERVAL, self.open.acquire_slot(Some(limit))).await {
+            if let Ok(slot) = timeout(CONNECTION_EVICTION_INTERVAL, self.open.acquire_slot(Some(limit))).await {
                 return slot;
             }
         }

@@ -11,9 +11,9 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 /// The time at which data last moved in either direction.
 #[derive(Clone)]
-pub(crate) struct Activity(Arc<Mutex<Instant>>);
+pub(crate) struct LastActivity(Arc<Mutex<Instant>>);
 
-impl Activity {
+impl LastActivity {
     pub fn touch(&self) {
         *self.0.lock() = Instant::now();
     }
@@ -23,7 +23,7 @@ impl Activity {
 pub(crate) struct Deadline {
     end: Option<Instant>,
     idle: Option<Duration>,
-    activity: Activity,
+    activity: LastActivity,
     sleep: Pin<Box<Sleep>>,
 }
 
@@ -32,7 +32,7 @@ impl Deadline {
     pub fn new(total: Option<Duration>, idle: Option<Duration>) -> Option<Deadline> {
         let first = total.into_iter().chain(idle).min()?;
         let now = Instant::now();
-        let activity = Activity(Arc::new(Mutex::new(now)));
+        let activity = LastActivity(Arc::new(Mutex::new(now)));
         Some(Deadline {
             end: total.map(|total| now + total),
             idle,
@@ -41,7 +41,7 @@ impl Deadline {
         })
     }
 
-    pub(super) fn activity(&self) -> &Activity {
+    pub(super) fn activity(&self) -> &LastActivity {
         &self.activity
     }
 

@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::backpressure::{Backpressure, ReadLimit};
+use super::backpressure::{Backpressure, ReadSizeLimit};
 use super::{Body, HEAD_BYTES_MAX};
 
 /// How long a request body waits for `100 Continue`. Many services ignore `Expect`, and just wait for the body.
@@ -42,7 +42,7 @@ pub(super) async fn open_http1(stream: Box<dyn Stream>) -> hyper::Result<Http1Se
         stream,
         expects_head: Arc::clone(&expects_head),
         backpressure: backpressure.clone(),
-        read_limit: ReadLimit::new(),
+        read_limit: ReadSizeLimit::new(),
         repairer: None,
         repaired: Bytes::new(),
         has_input_ended: false,
@@ -70,13 +70,13 @@ impl Http1Sender {
         self.sender.ready().await
     }
 
-    /// Sends a request. The sender must be ready or closed.
+    /// Sends a request. Wait for `ready` first, unless the connection is known to be ready or closed.
     pub fn try_send_request(
         &mut self,
         mut request: Request<Body>,
     ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Body>>>> {
         if request.headers().get(EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
-            delay_body_until_continue(&mut request);
+            delay_body_until_100_continue(&mut request);
         }
         request.body_mut().set_backpressure(self.backpressure.clone());
         self.expects_head.store(true, Ordering::Release);
@@ -86,7 +86,7 @@ impl Http1Sender {
 
 /// Leaves the request body unread until the service responds with `100 Continue`. When the body is then read for the
 /// first time, the proxy sends `100 Continue` to its own client.
-fn delay_body_until_continue(request: &mut Request<Body>) {
+fn delay_body_until_100_continue(request: &mut Request<Body>) {
     let asked = Arc::new(Notify::new());
     let notifier = Arc::clone(&asked);
     hyper::ext::on_informational(request, move |response| {
@@ -100,24 +100,27 @@ fn delay_body_until_continue(request: &mut Request<Body>) {
     });
 }
 
-/// A stream that repairs response heads, and that stays readable after the service has stopped reading.
+/// The stream to a service. It repairs malformed response heads.
+///
+/// If the service closes the connection before the request is complete, write errors are ignored. The service's
+/// response can then still be read.
 struct ServiceStream {
     stream: Box<dyn Stream>,
     expects_head: Arc<AtomicBool>,
     backpressure: Backpressure,
-    read_limit: ReadLimit,
-    /// The repairer of the head that is being read.
+    read_limit: ReadSizeLimit,
+    /// Repairs the response head that is being read, if there is one.
     repairer: Option<ResponseHeadRepairer>,
-    /// The repairer's output that has not been read yet.
+    /// The bytes that `repairer` has produced and that have not been read yet.
     repaired: Bytes,
     has_input_ended: bool,
 }
 
 impl ServiceStream {
-    /// Hides a write error that means that the service has closed the connection, and returns the result of `success()`
-    /// instead. A service that rejects an upload may close at once, and the write error would keep the proxy from
-    /// reading the service's response. Once the input from the service has ended too, write errors are returned
-    /// unchanged.
+    /// Turns a write error into `Ok(success())` if the service has closed the connection.
+    ///
+    /// A service that rejects an upload may respond and close at once. The write error would then keep the proxy from
+    /// reading that response. Errors are hidden only until the proxy has read to the end of the stream.
     fn ignore_early_close<T>(&self, result: io::Result<T>, success: impl FnOnce() -> T) -> io::Result<T> {
         use io::ErrorKind::{BrokenPipe, ConnectionReset};
         match result {
@@ -168,7 +171,7 @@ impl AsyncWrite for ServiceStream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        let written = ready!(self.backpressure.observe(written, cx));
+        let written = ready!(self.backpressure.record_write(written, cx));
         Poll::Ready(self.ignore_early_close(written, || slices.iter().map(|slice| slice.len()).sum()))
     }
 
@@ -178,7 +181,7 @@ impl AsyncWrite for ServiceStream {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        let flushed = ready!(self.backpressure.observe(flushed, cx));
+        let flushed = ready!(self.backpressure.record_write(flushed, cx));
         Poll::Ready(self.ignore_early_close(flushed, || ()))
     }
 

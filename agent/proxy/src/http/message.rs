@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use agent_core::mesh::normalization::{HeaderAction, Normalization, PathError, has_dot_segment};
+use agent_core::mesh::normalization::{HeaderAction, PathError, RequestNormalizer, has_dot_segment};
 use agent_core::mesh::routing::{HeaderChanges, RequestHead};
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderName, HeaderValue, LOCATION, TE, TRANSFER_ENCODING,
@@ -89,7 +89,7 @@ pub(crate) fn remove_identity_headers(headers: &mut HeaderMap) {
 
 /// Applies header changes to a request. Also filters the trailers, so that the client cannot send a removed or replaced
 /// header as a trailer.
-pub(crate) fn apply_to_request(changes: &HeaderChanges, head: &mut Parts, body: &mut Body) {
+pub(crate) fn apply_request_header_changes(changes: &HeaderChanges, head: &mut Parts, body: &mut Body) {
     apply_header_changes(changes, &mut head.headers);
     body.remove_trailers(replaced_header_names(changes));
 }
@@ -126,7 +126,7 @@ fn set_path(head: &mut Parts, path: &str) -> bool {
 
 /// Normalizes the path and the headers, so that the proxy's rules and the service see the same request. If the request
 /// is rejected, returns the response to send to the client.
-pub(crate) fn normalize(head: &mut Parts, normalization: Normalization) -> Option<Response<Body>> {
+pub(crate) fn normalize_or_reject(head: &mut Parts, normalization: RequestNormalizer) -> Option<Response<Body>> {
     let bad_request = |why: &str| Some(text_response(StatusCode::BAD_REQUEST, why));
     let mut dropped = Vec::new();
     for name in head.headers.keys() {
@@ -171,7 +171,7 @@ pub(super) fn sanitize_request_head(head: &mut Parts) -> Result<(), &'static str
     if head.method == Method::CONNECT {
         return Err("CONNECT is not supported: use the tcp protocol for a forward proxy");
     }
-    if !is_plain_chunked(&head.headers) {
+    if !has_supported_transfer_encoding(&head.headers) {
         return Err("the only supported Transfer-Encoding is chunked");
     }
     if !head.uri.path().starts_with('/') && (head.method != Method::OPTIONS || head.uri.path() != "*") {
@@ -206,7 +206,7 @@ pub(super) fn sanitize_response_head<B>(response: &mut Response<B>) -> Result<()
     let is_switching = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     *response.version_mut() = Version::HTTP_11;
     let headers = response.headers_mut();
-    if !is_plain_chunked(headers) {
+    if !has_supported_transfer_encoding(headers) {
         return Err("the response has a Transfer-Encoding other than chunked");
     }
     if headers.contains_key(TRANSFER_ENCODING) {
@@ -246,7 +246,7 @@ fn take_host(head: &mut Parts) -> Result<Option<HeaderValue>, &'static str> {
     Ok(Some(host))
 }
 
-fn is_plain_chunked(headers: &HeaderMap) -> bool {
+fn has_supported_transfer_encoding(headers: &HeaderMap) -> bool {
     let mut encodings = headers.get_all(TRANSFER_ENCODING).into_iter();
     encodings.next().is_none_or(|first| first.as_bytes().eq_ignore_ascii_case(b"chunked")) && encodings.next().is_none()
 }
@@ -255,7 +255,7 @@ fn header_tokens(value: &HeaderValue) -> impl Iterator<Item = &str> {
     value.to_str().unwrap_or_default().split(',').map(str::trim)
 }
 
-/// Whether a header lists a token.
+/// Whether the comma-separated values of the header `name` include `token`, ignoring case.
 fn header_has_token(headers: &HeaderMap, name: HeaderName, token: &str) -> bool {
     headers.get_all(name).into_iter().flat_map(header_tokens).any(|listed| listed.eq_ignore_ascii_case(token))
 }

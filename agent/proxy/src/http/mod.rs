@@ -11,11 +11,11 @@ mod deadline;
 mod http1_client;
 mod message;
 mod multiplexed;
+mod path_rewrite;
+mod per_client_pools;
 mod pool;
 #[cfg(test)]
 mod pool_tests;
-mod prefix;
-mod private;
 mod replay;
 mod server;
 mod upload;
@@ -23,14 +23,14 @@ mod upload;
 pub(crate) use body::Body;
 pub(crate) use deadline::{Deadline, run_until_deadline};
 pub(crate) use message::{
-    FORWARDING_HEADERS, Head, PREFIX_HEADER, apply_header_changes, apply_to_request, host, is_upgrade, normalize,
-    remove_header, remove_identity_headers, text_response, with_connection_close,
+    FORWARDING_HEADERS, Head, PREFIX_HEADER, apply_header_changes, apply_request_header_changes, host, is_upgrade,
+    normalize_or_reject, remove_header, remove_identity_headers, text_response, with_connection_close,
 };
+pub(crate) use path_rewrite::apply_rewrite;
+pub(crate) use per_client_pools::PerClientPools;
 pub(crate) use pool::{
-    Connect, Failure, OutgoingRequest, Pool, PoolLimits, STREAMS_PER_CONNECTION, WarningRateLimiter,
+    AttemptFailure, Connect, OutgoingRequest, Pool, PoolLimits, STREAMS_PER_CONNECTION, WarningRateLimiter,
 };
-pub(crate) use prefix::apply_rewrite;
-pub(crate) use private::PrivatePools;
 pub(crate) use server::{Handler, serve};
 
 /// The size limit of a request or response head, in bytes.

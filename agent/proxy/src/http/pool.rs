@@ -4,7 +4,7 @@ use std::error::Error as _;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use agent_core::mesh::routing::{Outcome, Protocol, is_idempotent};
+use agent_core::mesh::routing::{AttemptOutcome, Protocol, is_idempotent};
 use agent_runtime::env::{BoxFuture, Stream};
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::{TrySendError, http2};
@@ -20,10 +20,10 @@ use super::connection_limit::ConnectionLimiter;
 use super::http1_client::{Http1Sender, open_http1};
 use super::message::sanitize_response_head;
 use super::multiplexed::Http2Connection;
-use super::private::PrivatePools;
-use super::replay::Recording;
+use super::per_client_pools::PerClientPools;
+use super::replay::RecordedBody;
 use super::{Body, Deadline, host, is_upgrade, text_response, with_connection_close};
-use crate::counter::Slot;
+use crate::counter::ConcurrencySlot;
 
 /// The maximum number of concurrent requests per HTTP/2 connection. A server may set a lower limit.
 pub(crate) const STREAMS_PER_CONNECTION: usize = 100;
@@ -35,9 +35,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of times that a request is resent after a pooled connection turned out to be closed.
 const RESENDS_MAX: usize = 2;
 
-/// How long an unused private connection stays open even if other requests are waiting because of the connection limit.
-/// A client needs this time, because NTLM or Negotiate authentication takes several requests on the same connection.
-const PRIVATE_CONNECTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// How long an idle connection stays reserved for a client that uses NTLM or Negotiate. During this time, the
+/// connection is not closed to make room for other requests. These schemes need several requests on one connection to
+/// authenticate.
+const CONNECTION_RESERVATION_PERIOD: Duration = Duration::from_secs(2);
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -58,15 +59,17 @@ pub(crate) struct PoolLimits {
 /// A request that may be sent several times.
 pub(crate) struct OutgoingRequest {
     head: Parts,
-    /// The recorded body; `None` if the body is empty.
-    body: Option<Recording>,
+    /// The body, which is recorded as it streams so that it can be sent again. `None` if the body is empty.
+    body: Option<RecordedBody>,
     is_http2: bool,
 }
 
 impl OutgoingRequest {
-    /// Prepares a request in the HTTP version that the service's `protocol` specifies. The version must match, because
-    /// the service's proxy may forward plain TCP and then cannot convert the request. If the request has no host,
+    /// Prepares a request in the HTTP version that the service's `protocol` specifies. If the request has no host,
     /// `service` is used as the host.
+    ///
+    /// The version is chosen here because the service's own proxy may just forward TCP bytes. Such a proxy cannot
+    /// convert between HTTP versions.
     pub fn new(
         mut head: Parts,
         body: Body,
@@ -82,26 +85,26 @@ impl OutgoingRequest {
             head.headers.insert(HOST, HeaderValue::try_from(service).unwrap_or(HeaderValue::from_static("localhost")));
         }
         let activity = deadline.map(|deadline| deadline.activity().clone());
-        OutgoingRequest { head, body: (!body.is_end_stream()).then(|| Recording::new(body, activity)), is_http2 }
+        OutgoingRequest { head, body: (!body.is_end_stream()).then(|| RecordedBody::new(body, activity)), is_http2 }
     }
 
     pub(crate) fn is_http2(&self) -> bool {
         self.is_http2
     }
 
-    /// The client's private connection pools, if the client must not share connections with other clients.
-    pub(crate) fn private_pools(&self) -> Option<&PrivatePools> {
+    /// The client's own connection pools, if the client must not share connections with other clients.
+    pub(crate) fn per_client_pools(&self) -> Option<&PerClientPools> {
         self.head.extensions.get()
     }
 
     /// Whether the whole body is still available for another attempt.
     pub(crate) fn can_resend(&self) -> bool {
-        self.body.as_ref().is_none_or(Recording::can_replay)
+        self.body.as_ref().is_none_or(RecordedBody::can_replay)
     }
 
     /// Whether an attempt failed because the client aborted the request body or sent a malformed one.
     pub(crate) fn is_aborted(&self) -> bool {
-        self.body.as_ref().is_some_and(Recording::has_failed)
+        self.body.as_ref().is_some_and(RecordedBody::has_failed)
     }
 
     fn is_idempotent(&self) -> bool {
@@ -144,14 +147,14 @@ impl WarningRateLimiter {
 }
 
 /// Why an attempt got no response.
-pub(crate) struct Failure {
-    pub outcome: Outcome,
+pub(crate) struct AttemptFailure {
+    pub outcome: AttemptOutcome,
     pub error: String,
 }
 
-impl Failure {
-    pub fn unreachable(error: String) -> Failure {
-        Failure { outcome: Outcome::ConnectFailure, error }
+impl AttemptFailure {
+    pub fn unreachable(error: String) -> AttemptFailure {
+        AttemptFailure { outcome: AttemptOutcome::ConnectFailure, error }
     }
 
     /// Logs the failure and converts it to a response. The response omits the details, because a gateway's clients must
@@ -167,12 +170,12 @@ impl Failure {
             tracing::warn!(service, error = self.error, "could not forward a request");
         }
         match self.outcome {
-            Outcome::Reset => text_response(StatusCode::BAD_GATEWAY, "the service sent no valid response"),
+            AttemptOutcome::Reset => text_response(StatusCode::BAD_GATEWAY, "the service sent no valid response"),
             _ => text_response(StatusCode::SERVICE_UNAVAILABLE, "no instance of the service is reachable"),
         }
     }
 
-    fn from_send_error(error: &TrySendError<Request<Body>>) -> Failure {
+    fn from_send_error(error: &TrySendError<Request<Body>>) -> AttemptFailure {
         // A request is safe to resend if it failed because of a graceful (`NO_ERROR`) GOAWAY frame. Such a frame ends
         // only the streams that the server has not processed.
         let is_unprocessed = |cause: &h2::Error| match cause.reason() {
@@ -183,8 +186,8 @@ impl Failure {
         let cause = error.error().source();
         let is_refused =
             error.message().is_some() || cause.and_then(|cause| cause.downcast_ref()).is_some_and(is_unprocessed);
-        Failure {
-            outcome: if is_refused { Outcome::Refused } else { Outcome::Reset },
+        AttemptFailure {
+            outcome: if is_refused { AttemptOutcome::Refused } else { AttemptOutcome::Reset },
             error: cause.map_or_else(|| error.error().to_string(), |cause| format!("{}: {cause}", error.error())),
         }
     }
@@ -193,12 +196,14 @@ impl Failure {
 /// A pool of reusable connections. Dropping the pool closes each connection after its last response.
 pub(crate) struct Pool {
     connections: Arc<Mutex<Connections>>,
-    /// A lock that lets concurrent requests share one new HTTP/2 connection. It holds the time and error of the last
-    /// failed connection attempt.
+    /// Locked while a new HTTP/2 connection is being opened, so that concurrent requests wait and share that
+    /// connection.
+    ///
+    /// The value inside is the last failed attempt to open one: its time and its error.
     opening: tokio::sync::Mutex<Option<(Instant, String)>>,
     limiter: Arc<ConnectionLimiter>,
-    /// A non-idempotent request reuses an HTTP/1.1 connection only if the connection has been idle for at most this
-    /// long.
+    /// A non-idempotent request does not reuse an HTTP/1.1 connection that has been idle for longer than this. The
+    /// service may be about to close such a connection.
     reuse_limit: Option<Duration>,
     /// Whether the pool belongs to one client, which needs the same connection for its next request.
     is_private: bool,
@@ -218,16 +223,19 @@ pub(super) struct Connections {
     /// The idle HTTP/1.1 connections, the most recently used one last.
     idle: Vec<(Instant, Http1Sender)>,
     /// The HTTP/2 connections. Each request in flight holds a reference.
-    shared: Vec<(Instant, Arc<Http2Connection>, Option<Slot>)>,
+    shared: Vec<(Instant, Arc<Http2Connection>, Option<ConcurrencySlot>)>,
     /// Signals that a connection was added to `idle`.
     returned: Arc<Notify>,
-    /// How long a connection must be unused before it may be closed to free a slot for another connection.
+    /// How long an idle connection stays reserved for this pool.
+    ///
+    /// Several pools share one connection limit. At the limit, a waiting request frees a slot by closing an idle
+    /// connection in any of those pools. It does not close a connection that is still reserved.
     reservation: Duration,
     has_reaper: bool,
 }
 
 /// A connection that one request uses.
-enum Lease {
+enum ConnectionLease {
     /// An HTTP/1.1 connection, which returns to the pool when the lease is dropped.
     Http1(Option<Http1Sender>, Weak<Mutex<Connections>>),
     Http2(Arc<Http2Connection>),
@@ -235,20 +243,20 @@ enum Lease {
 
 /// A resource that is available to an HTTP/1.1 request: an existing connection, or a slot for a new one.
 enum ConnectionOrSlot {
-    Connection(Lease),
-    /// A slot for opening a new connection.
-    Socket(Option<Slot>),
+    Connection(ConnectionLease),
+    /// A slot under the connection limit. The request may open a new connection.
+    Slot(Option<ConcurrencySlot>),
 }
 
-impl Drop for Lease {
+impl Drop for ConnectionLease {
     fn drop(&mut self) {
-        if let Lease::Http1(sender, pool) = self
+        if let ConnectionLease::Http1(sender, pool) = self
             && let (Some(sender), Some(pool)) = (sender.take().filter(|sender| !sender.is_closed()), pool.upgrade())
         {
             let mut connections = pool.lock();
             connections.idle.push((Instant::now(), sender));
             connections.returned.notify_waiters();
-            connections.start_reaper(&pool);
+            connections.start_idle_connection_reaper(&pool);
         }
     }
 }
@@ -261,7 +269,7 @@ impl Default for Pool {
 
 impl Pool {
     fn new(limiter: Arc<ConnectionLimiter>, reuse_limit: Option<Duration>, is_private: bool) -> Pool {
-        let reservation = if is_private { PRIVATE_CONNECTION_GRACE_PERIOD } else { Duration::ZERO };
+        let reservation = if is_private { CONNECTION_RESERVATION_PERIOD } else { Duration::ZERO };
         let connections = Arc::new(Mutex::new(Connections { reservation, ..Connections::default() }));
         limiter.add_pool(&connections);
         Pool { connections, opening: Default::default(), limiter, reuse_limit, is_private }
@@ -270,18 +278,17 @@ impl Pool {
     /// Creates a pool for connections to an application. Non-idempotent requests reuse only recently used connections,
     /// because many applications close a connection after 2 to 5 idle seconds, and that close could race with such a
     /// request.
-    pub(crate) fn for_application() -> Pool {
+    pub(crate) fn for_application_server() -> Pool {
         Pool::new(Arc::default(), Some(Duration::from_secs(1)), false)
     }
 
     /// Creates an empty pool that replaces this one. The connections of both pools count toward one limit.
-    pub(crate) fn new_successor(&self) -> Pool {
+    pub(crate) fn create_replacement_pool(&self) -> Pool {
         Pool::new(Arc::clone(&self.limiter), self.reuse_limit, self.is_private)
     }
 
-    /// Creates a private pool for one client. The connections of this pool and of the new pool count toward the same
-    /// limit.
-    pub(super) fn new_private(&self) -> Pool {
+    /// Creates a per-client pool, which only one client uses. The new pool shares its connection limit with `self`.
+    pub(super) fn new_per_client_pool(&self) -> Pool {
         Pool::new(Arc::clone(&self.limiter), None, true)
     }
 
@@ -313,17 +320,18 @@ impl Pool {
         to: &dyn Connect,
         limits: PoolLimits,
         outgoing: &OutgoingRequest,
-    ) -> Result<Response<Body>, Failure> {
-        let private = outgoing.private_pools().map(|pools| pools.replacement_for(self));
+    ) -> Result<Response<Body>, AttemptFailure> {
+        let private = outgoing.per_client_pools().map(|pools| pools.get_or_create_own_pool_for(self));
         let (pool, mut resends) = (private.as_deref().unwrap_or(self), 0);
         loop {
             let (lease, is_reused) =
-                pool.lease(to, limits, outgoing, resends > 0).await.map_err(Failure::unreachable)?;
-            let failure = match send_on_lease(lease, outgoing).await {
+                pool.lease_connection(to, limits, outgoing, resends > 0).await.map_err(AttemptFailure::unreachable)?;
+            let failure = match send_on_leased_connection(lease, outgoing).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            let is_safe = failure.outcome == Outcome::Refused || is_reused && resends == 0 && outgoing.is_idempotent();
+            let is_safe =
+                failure.outcome == AttemptOutcome::Refused || is_reused && resends == 0 && outgoing.is_idempotent();
             if !is_safe || resends == RESENDS_MAX || !outgoing.can_resend() {
                 return Err(failure);
             }
@@ -332,47 +340,49 @@ impl Pool {
     }
 
     /// Returns a connection for a request, and whether the connection has been used before.
-    async fn lease(
+    async fn lease_connection(
         &self,
         to: &dyn Connect,
         limits: PoolLimits,
         outgoing: &OutgoingRequest,
         is_resend: bool,
-    ) -> Result<(Lease, bool), String> {
+    ) -> Result<(ConnectionLease, bool), String> {
         if outgoing.is_http2 {
             return match self.lease_http2(limits) {
                 Some(lease) => Ok((lease, true)),
                 None => Ok((Box::pin(self.open_http2(to, limits)).await?, false)),
             };
         }
-        // A request on a private pool may skip the queue, because a private connection is reserved for its client.
+        // With a connection limit, requests normally wait their turn in the limiter's queue. A request to a
+        // per-client pool may take one of that pool's connections without waiting, because no other client could use it
+        // anyway.
         let may_skip_queue = !is_resend && (self.is_private || limits.max_connections.is_none());
-        let idle = may_skip_queue.then(|| self.lease_idle(outgoing, self.is_private)).flatten();
+        let idle = may_skip_queue.then(|| self.lease_pooled_http1_connection(outgoing, self.is_private)).flatten();
         let available = match (idle, limits.max_connections) {
             (Some(lease), _) => ConnectionOrSlot::Connection(lease),
             (None, Some(limit)) => Box::pin(self.wait_in_queue(limit, outgoing)).await?,
-            (None, None) => ConnectionOrSlot::Socket(self.limiter.open.try_acquire_slot(None)),
+            (None, None) => ConnectionOrSlot::Slot(self.limiter.open.try_acquire_slot(None)),
         };
         match available {
             ConnectionOrSlot::Connection(lease) => Ok((lease, true)),
-            ConnectionOrSlot::Socket(slot) => {
+            ConnectionOrSlot::Slot(slot) => {
                 let stream = hold_slot_until_closed(to.connect(limits.connect_timeout).await?, slot);
                 let sender = Box::pin(open_http1(stream)).await.map_err(|error| error.to_string())?;
-                Ok((Lease::Http1(Some(sender), Arc::downgrade(&self.connections)), false))
+                Ok((ConnectionLease::Http1(Some(sender), Arc::downgrade(&self.connections)), false))
             }
         }
     }
 
     /// Takes the most recently used idle HTTP/1.1 connection. If `accepts_busy` is set, the connection may still be
     /// finishing its last exchange.
-    fn lease_idle(&self, outgoing: &OutgoingRequest, accepts_busy: bool) -> Option<Lease> {
+    fn lease_pooled_http1_connection(&self, outgoing: &OutgoingRequest, accepts_busy: bool) -> Option<ConnectionLease> {
         let mut connections = self.connections.lock();
         connections.idle.retain(|(_, sender)| !sender.is_closed());
         let newest_ready = connections.idle.iter().rposition(|(_, sender)| sender.is_ready());
         let newest = newest_ready.or(connections.idle.len().checked_sub(1).filter(|_| accepts_busy))?;
         let (used, sender) = connections.idle.remove(newest);
         let is_stale = !outgoing.is_idempotent() && self.reuse_limit.is_some_and(|limit| used.elapsed() > limit);
-        (!is_stale).then(|| Lease::Http1(Some(sender), Arc::downgrade(&self.connections)))
+        (!is_stale).then(|| ConnectionLease::Http1(Some(sender), Arc::downgrade(&self.connections)))
     }
 
     /// Waits until an HTTP/1.1 connection is free, or fewer than `limit` connections are open.
@@ -381,22 +391,22 @@ impl Pool {
             tokio::select! {
                 biased;
                 lease = self.next_free_connection(outgoing) => ConnectionOrSlot::Connection(lease),
-                slot = self.limiter.make_room(limit) => ConnectionOrSlot::Socket(Some(slot)),
+                slot = self.limiter.acquire_slot_with_eviction(limit) => ConnectionOrSlot::Slot(Some(slot)),
             }
         };
         self.limiter.wait_in_queue(available).await
     }
 
-    async fn next_free_connection(&self, outgoing: &OutgoingRequest) -> Lease {
+    async fn next_free_connection(&self, outgoing: &OutgoingRequest) -> ConnectionLease {
         let returned = Arc::clone(&self.connections.lock().returned);
         loop {
             let notified = returned.notified();
-            let Some(mut lease) = self.lease_idle(outgoing, true) else {
+            let Some(mut lease) = self.lease_pooled_http1_connection(outgoing, true) else {
                 notified.await;
                 continue;
             };
             // Discard the connection if it fails to become ready, as happens after a response with `Connection: close`.
-            if let Lease::Http1(sender, _) = &mut lease
+            if let ConnectionLease::Http1(sender, _) = &mut lease
                 && let Some(open) = sender
                 && open.ready().await.is_err()
             {
@@ -409,7 +419,7 @@ impl Pool {
 
     /// Returns an HTTP/2 connection with capacity for another request. If all connections are full and no new one may
     /// be opened, returns the least used connection, which queues the request.
-    fn lease_http2(&self, limits: PoolLimits) -> Option<Lease> {
+    fn lease_http2(&self, limits: PoolLimits) -> Option<ConnectionLease> {
         let shared = &mut self.connections.lock().shared;
         shared.retain(|(_, connection, _)| !connection.sender.is_closed());
         let requests = |index: &usize| Arc::strong_count(&shared[*index].1) - 1;
@@ -418,10 +428,10 @@ impl Pool {
         let index = with_room.or_else(|| (0..shared.len()).min_by_key(requests).filter(|_| is_at_limit))?;
         let (used, connection, _) = &mut shared[index];
         *used = Instant::now();
-        Some(Lease::Http2(Arc::clone(connection)))
+        Some(ConnectionLease::Http2(Arc::clone(connection)))
     }
 
-    async fn open_http2(&self, to: &dyn Connect, limits: PoolLimits) -> Result<Lease, String> {
+    async fn open_http2(&self, to: &dyn Connect, limits: PoolLimits) -> Result<ConnectionLease, String> {
         let queued = Instant::now();
         let mut last_failure = self.opening.lock().await;
         if let Some(lease) = self.lease_http2(limits) {
@@ -434,7 +444,7 @@ impl Pool {
         }
         let opened = async {
             let slot = match limits.max_connections {
-                Some(limit) => Some(self.limiter.wait_in_queue(self.limiter.make_room(limit)).await?),
+                Some(limit) => Some(self.limiter.wait_in_queue(self.limiter.acquire_slot_with_eviction(limit)).await?),
                 None => self.limiter.open.try_acquire_slot(None),
             };
             Ok::<_, String>((Arc::new(Http2Connection::open(to.connect(limits.connect_timeout).await?).await?), slot))
@@ -442,8 +452,8 @@ impl Pool {
         let (opened, slot) = opened.await.inspect_err(|error| *last_failure = Some((Instant::now(), error.clone())))?;
         let mut connections = self.connections.lock();
         connections.shared.push((Instant::now(), Arc::clone(&opened), slot));
-        connections.start_reaper(&self.connections);
-        Ok(Lease::Http2(opened))
+        connections.start_idle_connection_reaper(&self.connections);
+        Ok(ConnectionLease::Http2(opened))
     }
 }
 
@@ -463,7 +473,7 @@ impl Connections {
 
     /// Starts the task that closes unused connections. The task ends with the last connection, so an idle proxy has no
     /// timer.
-    fn start_reaper(&mut self, pool: &Arc<Mutex<Connections>>) {
+    fn start_idle_connection_reaper(&mut self, pool: &Arc<Mutex<Connections>>) {
         // Check that a runtime is available, because a lease may be dropped while the runtime shuts down.
         if self.has_reaper || tokio::runtime::Handle::try_current().is_err() {
             return;
@@ -473,7 +483,7 @@ impl Connections {
         tokio::spawn(async move {
             loop {
                 sleep(IDLE_TIMEOUT).await;
-                if !pool.upgrade().is_some_and(|pool| pool.lock().reap()) {
+                if !pool.upgrade().is_some_and(|pool| pool.lock().close_expired_connections()) {
                     return;
                 }
             }
@@ -481,7 +491,7 @@ impl Connections {
     }
 
     /// Closes the connections that have been unused for too long. Returns whether any connection remains.
-    fn reap(&mut self) -> bool {
+    fn close_expired_connections(&mut self) -> bool {
         self.idle.retain(|(used, _)| used.elapsed() < IDLE_TIMEOUT);
         self.shared.retain(|(used, sender, _)| used.elapsed() < IDLE_TIMEOUT || Arc::strong_count(sender) > 1);
         self.has_reaper = !self.idle.is_empty() || !self.shared.is_empty();
@@ -490,26 +500,31 @@ impl Connections {
 }
 
 /// Makes a connection count toward its pool's limit until the connection is closed.
-fn hold_slot_until_closed(stream: Box<dyn Stream>, slot: Option<Slot>) -> Box<dyn Stream> {
+fn hold_slot_until_closed(stream: Box<dyn Stream>, slot: Option<ConcurrencySlot>) -> Box<dyn Stream> {
     Box::new(InspectReader::new(stream, move |_: &[u8]| {
         let _held = &slot;
     }))
 }
 
-async fn send_on_lease(mut lease: Lease, outgoing: &OutgoingRequest) -> Result<Response<Body>, Failure> {
-    let invalid = |error: String| Failure { outcome: Outcome::Reset, error };
+async fn send_on_leased_connection(
+    mut lease: ConnectionLease,
+    outgoing: &OutgoingRequest,
+) -> Result<Response<Body>, AttemptFailure> {
+    let invalid = |error: String| AttemptFailure { outcome: AttemptOutcome::Reset, error };
     let request = outgoing.build_request().map_err(invalid)?;
     let sent: Result<Response<Incoming>, _> = match &mut lease {
-        Lease::Http1(Some(sender), _) => {
-            // Wait, because a private connection may still be finishing its last response. Ignore an error: if the
-            // connection has closed, the send below fails too.
+        ConnectionLease::Http1(Some(sender), _) => {
+            // Wait, because a per-client pool may lease a connection that is still finishing its last response. Ignore
+            // an error: if the connection has closed, the send below fails too.
             let _ = sender.ready().await;
             sender.try_send_request(request).await
         }
-        Lease::Http1(None, _) => return Err(invalid("the connection is closed".to_owned())),
-        Lease::Http2(connection) => http2::SendRequest::clone(&connection.sender).try_send_request(request).await,
+        ConnectionLease::Http1(None, _) => return Err(invalid("the connection is closed".to_owned())),
+        ConnectionLease::Http2(connection) => {
+            http2::SendRequest::clone(&connection.sender).try_send_request(request).await
+        }
     };
-    let mut response = sent.map_err(|error| Failure::from_send_error(&error))?.map(Body::from);
+    let mut response = sent.map_err(|error| AttemptFailure::from_send_error(&error))?.map(Body::from);
     sanitize_response_head(&mut response).map_err(|why| invalid(why.to_owned()))?;
     response.body_mut().retain_until_end(lease);
     Ok(response)

@@ -11,14 +11,14 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex}
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Body, Connect, OutgoingRequest, Pool, PoolLimits, PrivatePools};
+use super::{Body, Connect, OutgoingRequest, PerClientPools, Pool, PoolLimits};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-const KEEPS_ALIVE: Behavior = Behavior::Responds("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+const KEEP_ALIVE_BEHAVIOR: ServiceBehavior = ServiceBehavior::Responds("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
 
 #[derive(Clone, Copy)]
-enum Behavior {
+enum ServiceBehavior {
     /// An HTTP/2 service that allows at most 10 streams, and never ends its responses.
     TenStreams,
     /// An HTTP/1.1 service that sends this response to every request.
@@ -26,18 +26,18 @@ enum Behavior {
 }
 
 struct Service {
-    behavior: Behavior,
+    behavior: ServiceBehavior,
     pool: Pool,
     accepted: AtomicUsize,
 }
 
 impl Service {
-    fn new(behavior: Behavior) -> Service {
-        Service { behavior, pool: Pool::for_application(), accepted: AtomicUsize::new(0) }
+    fn new(behavior: ServiceBehavior) -> Service {
+        Service { behavior, pool: Pool::for_application_server(), accepted: AtomicUsize::new(0) }
     }
 
     /// Sends a request through `pool` with a limit of one connection. Returns `None` if the request fails.
-    async fn send_with_limit(&self, pool: &Pool, client: Option<&PrivatePools>) -> Option<Response<Body>> {
+    async fn send_with_connection_limit(&self, pool: &Pool, client: Option<&PerClientPools>) -> Option<Response<Body>> {
         let mut head = Request::new(()).into_parts().0;
         if let Some(client) = client {
             head.extensions.insert(client.clone());
@@ -47,7 +47,7 @@ impl Service {
     }
 
     fn protocol(&self) -> Protocol {
-        if matches!(self.behavior, Behavior::TenStreams) { Protocol::Http2 } else { Protocol::Http }
+        if matches!(self.behavior, ServiceBehavior::TenStreams) { Protocol::Http2 } else { Protocol::Http }
     }
 }
 
@@ -56,8 +56,8 @@ impl Connect for Service {
         let (client, server) = duplex(1 << 16);
         self.accepted.fetch_add(1, Ordering::Relaxed);
         match self.behavior {
-            Behavior::TenStreams => tokio::spawn(serve_http2_with_stream_limit(server)),
-            Behavior::Responds(response) => tokio::spawn(serve_http1(server, response)),
+            ServiceBehavior::TenStreams => tokio::spawn(serve_http2_with_stream_limit(server)),
+            ServiceBehavior::Responds(response) => tokio::spawn(serve_http1(server, response)),
         };
         Box::pin(async { Ok(Box::new(client) as Box<dyn Stream>) })
     }
@@ -82,7 +82,7 @@ async fn serve_http1(stream: DuplexStream, response: &str) {
 }
 
 /// Sends concurrent requests. Returns how many got a response within a minute, and how many connections were opened.
-async fn send_concurrently(behavior: Behavior, max_connections: Option<usize>, count: usize) -> (usize, usize) {
+async fn send_concurrently(behavior: ServiceBehavior, max_connections: Option<usize>, count: usize) -> (usize, usize) {
     let service = Arc::new(Service::new(behavior));
     let protocol = service.protocol();
     let mut requests = JoinSet::new();
@@ -102,63 +102,63 @@ async fn send_concurrently(behavior: Behavior, max_connections: Option<usize>, c
 
 #[tokio::test(start_paused = true)]
 async fn another_connection_is_opened_when_requests_exceed_the_stream_limit() {
-    assert_eq!(send_concurrently(Behavior::TenStreams, None, 25).await, (25, 3));
+    assert_eq!(send_concurrently(ServiceBehavior::TenStreams, None, 25).await, (25, 3));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_low_stream_limit_does_not_override_the_connection_limit() {
-    assert_eq!(send_concurrently(Behavior::TenStreams, Some(2), 25).await, (20, 2));
+async fn the_connection_limit_applies_even_when_all_http2_streams_are_in_use() {
+    assert_eq!(send_concurrently(ServiceBehavior::TenStreams, Some(2), 25).await, (20, 2));
 }
 
 #[tokio::test(start_paused = true)]
 async fn queued_requests_share_the_only_allowed_connection() {
-    assert_eq!(send_concurrently(KEEPS_ALIVE, Some(1), 8).await, (8, 1));
+    assert_eq!(send_concurrently(KEEP_ALIVE_BEHAVIOR, Some(1), 8).await, (8, 1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn queued_requests_do_not_reuse_a_connection_after_a_connection_close_header() {
-    let behavior = Behavior::Responds("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
+    let behavior = ServiceBehavior::Responds("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
     assert_eq!(send_concurrently(behavior, Some(1), 8).await, (8, 8));
 }
 
 #[tokio::test(start_paused = true)]
-async fn private_connections_count_toward_the_connection_limit() {
-    for behavior in [KEEPS_ALIVE, Behavior::TenStreams] {
-        let (service, alice, bob) = (Service::new(behavior), PrivatePools::default(), PrivatePools::default());
-        let unfinished = service.send_with_limit(&service.pool, Some(&alice)).await.unwrap();
-        assert!(service.send_with_limit(&service.pool, Some(&bob)).await.is_none());
-        assert!(service.send_with_limit(&service.pool, None).await.is_none());
+async fn per_client_pools_count_toward_the_connection_limit() {
+    for behavior in [KEEP_ALIVE_BEHAVIOR, ServiceBehavior::TenStreams] {
+        let (service, alice, bob) = (Service::new(behavior), PerClientPools::default(), PerClientPools::default());
+        let unfinished = service.send_with_connection_limit(&service.pool, Some(&alice)).await.unwrap();
+        assert!(service.send_with_connection_limit(&service.pool, Some(&bob)).await.is_none());
+        assert!(service.send_with_connection_limit(&service.pool, None).await.is_none());
         assert_eq!(service.accepted.load(Ordering::Relaxed), 1);
 
         drop(unfinished);
         let started = Instant::now();
         for client in [None, Some(&bob)] {
-            assert!(service.send_with_limit(&service.pool, client).await.is_some());
+            assert!(service.send_with_connection_limit(&service.pool, client).await.is_some());
         }
         assert!(started.elapsed() < SECOND * 3);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_queued_request_does_not_evict_a_recently_used_private_connection() {
-    let (service, alice) = (Service::new(KEEPS_ALIVE), PrivatePools::default());
+async fn an_ntlm_client_keeps_its_connection_between_requests() {
+    let (service, alice) = (Service::new(KEEP_ALIVE_BEHAVIOR), PerClientPools::default());
     let authenticated = async {
         for _ in 0..3 {
-            assert!(service.send_with_limit(&service.pool, Some(&alice)).await.is_some());
+            assert!(service.send_with_connection_limit(&service.pool, Some(&alice)).await.is_some());
             sleep(SECOND).await;
         }
         assert_eq!(service.accepted.load(Ordering::Relaxed), 1);
     };
-    let ((), waiting) = tokio::join!(biased; authenticated, service.send_with_limit(&service.pool, None));
+    let ((), waiting) = tokio::join!(biased; authenticated, service.send_with_connection_limit(&service.pool, None));
     assert!(waiting.is_some());
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_connections_of_a_replaced_pool_count_toward_the_connection_limit() {
-    let service = Service::new(KEEPS_ALIVE);
-    let unfinished = service.send_with_limit(&service.pool, None).await.unwrap();
-    let successor = service.pool.new_successor();
-    assert!(service.send_with_limit(&successor, None).await.is_none());
+async fn the_connections_of_a_replaced_pool_still_count_toward_the_limit() {
+    let service = Service::new(KEEP_ALIVE_BEHAVIOR);
+    let unfinished = service.send_with_connection_limit(&service.pool, None).await.unwrap();
+    let successor = service.pool.create_replacement_pool();
+    assert!(service.send_with_connection_limit(&successor, None).await.is_none());
     drop(unfinished);
-    assert!(service.send_with_limit(&successor, None).await.is_some());
+    assert!(service.send_with_connection_limit(&successor, None).await.is_some());
 }

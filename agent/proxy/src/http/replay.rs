@@ -8,29 +8,29 @@ use bytes::Bytes;
 use hyper::body::{Body as _, Frame};
 use parking_lot::Mutex;
 
-use super::deadline::Activity;
+use super::deadline::LastActivity;
 use super::{Body, BoxError};
 
-/// The size limit of a recording. If more than this many bytes have been read from a request's body, the request is not
-/// retried.
+/// The maximum number of body bytes to record for a retry. If more bytes have been read from a request's body, the
+/// request is not retried.
 const RECORDED_BYTES_MAX: usize = 64 << 10;
 
-/// The maximum number of frames in a recording. Even a tiny frame keeps a whole read buffer allocated.
+/// The maximum number of body frames to record for a retry. Even a tiny frame keeps a whole read buffer allocated.
 const RECORDED_FRAMES_MAX: usize = 32;
 
 /// A request body that several attempts can read, one after another.
-pub(super) struct Recording(Arc<Mutex<State>>);
+pub(super) struct RecordedBody(Arc<Mutex<RecordingState>>);
 
 /// The body as one attempt reads it. Reading fails once a later attempt has started.
-pub(crate) struct Replay {
-    state: Arc<Mutex<State>>,
+pub(crate) struct ReplayBody {
+    state: Arc<Mutex<RecordingState>>,
     attempt: usize,
     position: usize,
 }
 
-struct State {
+struct RecordingState {
     source: Body,
-    activity: Option<Activity>,
+    activity: Option<LastActivity>,
     /// The frames read so far; `None` once they exceed the recording limits.
     frames: Option<Vec<Frame<Bytes>>>,
     bytes: usize,
@@ -40,21 +40,29 @@ struct State {
     reader: Option<Waker>,
 }
 
-impl Recording {
-    pub fn new(source: Body, activity: Option<Activity>) -> Recording {
+impl RecordedBody {
+    pub fn new(source: Body, activity: Option<LastActivity>) -> RecordedBody {
         let frames = Some(Vec::new());
-        let state =
-            State { source, activity, frames, bytes: 0, attempt: 0, has_ended: false, has_failed: false, reader: None };
-        Recording(Arc::new(Mutex::new(state)))
+        let state = RecordingState {
+            source,
+            activity,
+            frames,
+            bytes: 0,
+            attempt: 0,
+            has_ended: false,
+            has_failed: false,
+            reader: None,
+        };
+        RecordedBody(Arc::new(Mutex::new(state)))
     }
 
     /// Returns a reader of the body from its start; `None` if the start is no longer available.
-    pub fn replay(&self) -> Option<Replay> {
+    pub fn replay(&self) -> Option<ReplayBody> {
         let mut state = self.0.lock();
         state.frames.as_ref()?;
         state.attempt += 1;
         state.reader.take().into_iter().for_each(Waker::wake);
-        Some(Replay { state: Arc::clone(&self.0), attempt: state.attempt, position: 0 })
+        Some(ReplayBody { state: Arc::clone(&self.0), attempt: state.attempt, position: 0 })
     }
 
     pub(crate) fn can_replay(&self) -> bool {
@@ -67,7 +75,7 @@ impl Recording {
     }
 }
 
-impl Replay {
+impl ReplayBody {
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let mut state = self.state.lock();
         if state.attempt != self.attempt {
@@ -88,7 +96,7 @@ impl Replay {
     }
 }
 
-impl State {
+impl RecordingState {
     fn poll_source(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if self.has_ended {
             return Poll::Ready(None);
@@ -97,7 +105,7 @@ impl State {
             self.reader = Some(cx.waker().clone());
             return Poll::Pending;
         };
-        self.activity.iter().for_each(Activity::touch);
+        self.activity.iter().for_each(LastActivity::touch);
         match &frame {
             None => self.has_ended = true,
             Some(Err(_)) => (self.frames, self.has_failed) = (None, true),

@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 
 use super::client_stream::ClientStream;
 use super::message::sanitize_request_head;
-use super::private::{PrivatePools, authenticates_connection};
+use super::per_client_pools::{PerClientPools, uses_connection_based_auth};
 use super::{
     Body, CONNECTION_WINDOW_BYTES, HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, is_upgrade, text_response,
     with_connection_close,
@@ -32,8 +32,8 @@ use crate::copy_both_ways;
 use crate::counter::ConcurrencyCounter;
 use crate::listener::{Caller, Shutdown};
 
-/// How long a connection may wait for its next request. This timeout does not affect requests in flight. Pools close
-/// their idle connections much earlier.
+/// How long a connection may wait for its next request. This timeout does not affect requests in flight. A calling
+/// proxy's pool closes its idle connections much earlier.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long an idle HTTP/1.1 connection stays open after a shutdown. An immediate close could race with the client's
@@ -62,11 +62,11 @@ struct Connection {
     /// The client's stream, if the client speaks HTTP/1.
     http1: OnceLock<ClientStream>,
     requests: AtomicU64,
-    /// The client's private pools. They are set once the client starts to authenticate its connection with NTLM or
-    /// Negotiate.
-    private: OnceLock<PrivatePools>,
-    /// The client's side and the upstream's side of an accepted upgrade, and the response body, which holds the
-    /// upstream's resources.
+    /// The upstream connection pools that only this client uses. They are set once the client starts to authenticate
+    /// with NTLM or Negotiate.
+    private: OnceLock<PerClientPools>,
+    /// An accepted upgrade: (client side, upstream side, response body). The body is kept because it owns resources
+    /// that the tunnel still needs, such as the lease on the upstream connection.
     tunnel: Mutex<Option<(OnUpgrade, OnUpgrade, Body)>>,
 }
 
@@ -123,7 +123,7 @@ impl Connection {
         let served = tokio::select! {
             biased;
             served = self.serve_http1_requests(stream.clone()) => served,
-            () = stream.until_abandoned() => return Ok(()),
+            () = stream.until_client_is_gone() => return Ok(()),
         };
         let tunnel = self.tunnel.lock().take().filter(|_| served.is_ok());
         match tunnel {
@@ -227,7 +227,7 @@ impl Connection {
             }
             Err(why) => with_connection_close(text_response(StatusCode::BAD_REQUEST, why)),
         };
-        if self.shutdown.is_requested() || self.rejects_unfinished_upload(response.status()) {
+        if self.shutdown.is_requested() || self.is_early_rejection(response.status()) {
             response = with_connection_close(response);
         }
         if response.headers().contains_key(CONNECTION) {
@@ -239,29 +239,32 @@ impl Connection {
         Ok(response)
     }
 
-    /// Whether a response rejects a request that the client has not finished sending. The client may then omit the rest
-    /// of the request, so the connection cannot be reused. Returns false if the client authenticates its connection
-    /// (NTLM or Negotiate): such a client needs to keep the connection, so it sends the rest.
-    fn rejects_unfinished_upload(&self, status: StatusCode) -> bool {
+    /// Whether a response with `status` rejects a request that the client is still sending. The client may then omit
+    /// the rest of the request, so the connection cannot be reused.
+    ///
+    /// Always false for a client that uses NTLM or Negotiate. Such a client must keep its connection, so it sends the
+    /// rest.
+    fn is_early_rejection(&self, status: StatusCode) -> bool {
         !status.is_success()
             && self.private.get().is_none()
-            && self.http1.get().is_some_and(ClientStream::is_inside_request)
+            && self.http1.get().is_some_and(ClientStream::has_partial_request)
     }
 
     /// Validates a request. If the request asks for an upgrade, also returns the client's side of the upgrade.
     fn validate_request(&self, request: Request<Incoming>) -> Result<(Request<Body>, Option<OnUpgrade>), &'static str> {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        if self.http1.get().is_some_and(|stream| stream.is_ambiguous(number)) {
+        if self.http1.get().is_some_and(|stream| stream.has_ambiguous_length(number)) {
             return Err("the request has both Content-Length and Transfer-Encoding");
         }
         let (mut head, body) = request.into_parts();
         sanitize_request_head(&mut head)?;
-        if self.private.get().is_some() || authenticates_connection(&head.headers) {
-            head.extensions.insert(self.private.get_or_init(PrivatePools::default).clone());
+        if self.private.get().is_some() || uses_connection_based_auth(&head.headers) {
+            head.extensions.insert(self.private.get_or_init(PerClientPools::default).clone());
         }
         let client = head.extensions.remove::<OnUpgrade>().filter(|_| is_upgrade(&head));
-        // Only a body with a `Content-Length` counts as an upload. A stream of unknown length, as in gRPC, is reset as
-        // soon as its body is dropped.
+        // The service may reject an HTTP/2 upload before the client has sent all of it. The proxy then reads and
+        // discards the remaining data, instead of resetting the stream. It does so only for a request with a
+        // `Content-Length`. A stream of unknown length, as in gRPC, is reset at once.
         let is_http2_upload = self.http1.get().is_none() && head.headers.contains_key(CONTENT_LENGTH);
         let body = if is_http2_upload { Body::from_http2_upload(body) } else { body.into() };
         Ok((Request::from_parts(head, body), client))
@@ -311,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_half_close_ends_a_stalled_request_sooner_than_an_immediate_half_close() {
+    async fn the_response_timeout_is_shorter_if_a_client_half_closes_late() {
         for (closes_after, ends_after) in [(0, 15), (5, 6)] {
             let ((mut client, server), (_guard, shutdown), started) =
                 (duplex(4096), Shutdown::channel(), Instant::now());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
-use agent_core::mesh::access::Access;
+use agent_core::mesh::access::ConnectionAccess;
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::inbound::{InboundPolicy, InboundRules};
 use agent_core::mesh::jwt_provider::RemoteJwks;
@@ -16,19 +16,20 @@ use tokio::time::sleep;
 use super::remote::{RemoteAuthorizer, is_denial};
 use crate::source::{ProxySource, latest_value, log_failure};
 
-/// The interval between queries to a server that provides no inbound policy.
+/// The polling interval if the server provides no inbound policy, for example because it is too old.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The maximum backoff. It also bounds how long a policy change is delayed after an outage.
+/// The maximum backoff after a failed policy query. After an outage, a policy change is delayed by at most this time.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// On a hub, the delay between two policy queries is this time multiplied by the number of sites. The delay is needed
-/// because each query reads all site records to build the policy, and those records change constantly while sites
-/// enroll.
-const POLICY_QUERY_DELAY_PER_SITE: Duration = Duration::from_micros(200);
+/// The pause between two inbound policy queries on a hub is this value times the number of sites. For example, a hub
+/// with 5,000 sites pauses for 1 second.
+///
+/// The pause is needed because each query reads all site records. Those records change constantly while sites enroll.
+const POLICY_QUERY_PAUSE_PER_SITE: Duration = Duration::from_micros(200);
 
 /// A caller whose certificate has been verified.
-pub(crate) struct MeshClient {
+pub(crate) struct VerifiedMeshClient {
     pub id: SpiffeId,
     /// The peer whose CA roots verified the certificate; empty for this cluster.
     pub peer: String,
@@ -36,8 +37,8 @@ pub(crate) struct MeshClient {
 
 #[derive(Clone)]
 enum AuthorizationMode {
-    /// The rules to evaluate locally, and a revision number that changes when the config entries behind the rules
-    /// change.
+    /// The rules to evaluate locally, and their revision. The revision increases when the config entries that define
+    /// the rules change.
     Local(Arc<InboundRules>, u64),
     Remote(Arc<RemoteAuthorizer>),
 }
@@ -55,15 +56,18 @@ impl Authorizer {
         Authorizer { mode, _task: task }
     }
 
-    /// Returns a caller's current authorization, and the revision of the intentions.
-    pub async fn access_for_client(&self, client: &MeshClient) -> Result<(Access, u64), String> {
+    /// Returns what a caller may currently do, and a revision number.
+    ///
+    /// The number increases each time the proxy receives changed intentions. It is 0 if the proxy has no local copy of
+    /// the intentions and asked the servers instead.
+    pub async fn access_for_client(&self, client: &VerifiedMeshClient) -> Result<(ConnectionAccess, u64), String> {
         match latest_value(&self.mode).await.ok_or("timed out waiting for the intentions")? {
             AuthorizationMode::Local(rules, revision) => {
                 Ok((rules.authorize_connection(&client.id, &client.peer), revision))
             }
             AuthorizationMode::Remote(remote) => match Box::pin(remote.allows(&client.id, &client.peer)).await? {
-                true => Ok((Access::Allow, 0)),
-                false => Ok((Access::Deny("the servers denied the connection".to_owned()), 0)),
+                true => Ok((ConnectionAccess::Allow, 0)),
+                false => Ok((ConnectionAccess::Deny("the servers denied the connection".to_owned()), 0)),
             },
         }
     }
@@ -76,9 +80,13 @@ impl Authorizer {
         }
     }
 
-    /// Resolves once the result of [`Authorizer::access_for_client`] satisfies `condition`. A server outage does not
-    /// change that result.
-    pub(crate) async fn wait_for_access(&self, client: &MeshClient, mut condition: impl FnMut(&Access, u64) -> bool) {
+    /// Resolves once the result of [`Authorizer::access_for_client`] satisfies `condition`. During a server outage, the
+    /// last result remains in effect.
+    pub(crate) async fn wait_for_access_condition(
+        &self,
+        client: &VerifiedMeshClient,
+        mut condition: impl FnMut(&ConnectionAccess, u64) -> bool,
+    ) {
         let mut mode = self.mode.clone();
         loop {
             // Subscribe first, so that a change during the check is not missed.
@@ -110,8 +118,8 @@ async fn publish_authorization_mode(
     loop {
         let policy = match query.next().await {
             Ok(response) => response.value,
-            // Fall back to asking the servers about each caller, since the token may just lack `intentions:read`. If
-            // the token was deleted, the servers deny every caller.
+            // The token was denied, perhaps just because it has no `intentions:read` permission. Fall back to asking
+            // the servers about each caller. If the token was deleted, the servers deny every caller.
             Err(error) if is_denial(&error) => None,
             Err(error) => {
                 log_failure("intentions", &error);
@@ -128,7 +136,7 @@ async fn publish_authorization_mode(
             current = policy;
         }
         if let Some(policy) = current.as_ref().filter(|policy| policy.site_count > 0) {
-            sleep(POLICY_QUERY_DELAY_PER_SITE * policy.site_count).await;
+            sleep(POLICY_QUERY_PAUSE_PER_SITE * policy.site_count).await;
         }
     }
 }

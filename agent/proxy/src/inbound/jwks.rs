@@ -91,7 +91,7 @@ impl ProviderKeyCache {
     /// keys even if they have expired, and refreshes them in the background.
     fn cached_keys(self: &Arc<Self>, env: &Env, now: Instant) -> Option<Arc<KeySet>> {
         let cache = self.cache.lock();
-        if !cache.is_failing() {
+        if !cache.has_last_fetch_failed() {
             return cache.fresh_keys(now);
         }
         let keys = cache.usable_keys(now)?;
@@ -107,7 +107,7 @@ impl ProviderKeyCache {
         let due = self.cache.lock().next_fetch_time(arrived, env.now())?;
         let (provider, env) = (Arc::clone(self), env.clone());
         Some(spawn(async move {
-            sleep_until(env.deadline(due)).await;
+            sleep_until(env.to_tokio_instant(due)).await;
             let (started, source) = (env.now(), &provider.source);
             let fetched = timeout(source.timeout, fetch(&env, source)).await;
             let fetched = fetched.unwrap_or_else(|_| Err("the request timed out".to_owned()));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::mesh::routing::{InboundSettings, Outcome, Protocol};
+use agent_core::mesh::routing::{AttemptOutcome, InboundSettings, Protocol};
 use agent_runtime::dial::connect;
 use agent_runtime::env::{BoxFuture, Env, Stream};
 use hyper::header::{HeaderName, HeaderValue};
@@ -18,7 +18,7 @@ use crate::{CONNECT_TIMEOUT, NOT_DELIVERED_HEADER};
 /// The header that identifies the authenticated caller to the service.
 pub(super) const CLIENT_CERT_HEADER: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 
-/// A plaintext TCP address, as `HOST:PORT`.
+/// Opens plaintext TCP connections to an address of the form `HOST:PORT`.
 pub(crate) struct PlaintextConnector(pub Env, pub String);
 
 impl Connect for PlaintextConnector {
@@ -38,13 +38,13 @@ pub(crate) struct LocalService {
 
 impl LocalService {
     pub fn new(address: Arc<dyn Connect>, config: InboundSettings) -> LocalService {
-        LocalService { address, config, pool: Pool::for_application(), log: WarningRateLimiter::default() }
+        LocalService { address, config, pool: Pool::for_application_server(), log: WarningRateLimiter::default() }
     }
 
     /// Returns a copy of this service with a new address and new settings. Connections that are already open count
     /// toward the copy's connection limit.
-    pub fn reconfigured(&self, address: Arc<dyn Connect>, config: InboundSettings) -> LocalService {
-        LocalService { address, config, pool: self.pool.new_successor(), log: WarningRateLimiter::default() }
+    pub fn with_settings(&self, address: Arc<dyn Connect>, config: InboundSettings) -> LocalService {
+        LocalService { address, config, pool: self.pool.create_replacement_pool(), log: WarningRateLimiter::default() }
     }
 
     /// Whether any request waits because of the connection limit.
@@ -71,7 +71,7 @@ impl LocalService {
                 response.body_mut().set_deadline(deadline);
                 response
             }
-            Some(Err(failure)) if failure.outcome == Outcome::Reset => {
+            Some(Err(failure)) if failure.outcome == AttemptOutcome::Reset => {
                 failure.into_response(service, &outgoing, &self.log)
             }
             Some(Err(failure)) => mark_not_delivered(failure.into_response(service, &outgoing, &self.log), service),

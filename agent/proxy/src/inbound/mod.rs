@@ -9,7 +9,7 @@ mod request;
 
 use std::sync::Arc;
 
-use agent_core::mesh::access::Access;
+use agent_core::mesh::access::ConnectionAccess;
 use agent_core::mesh::routing::{InboundSettings, Protocol};
 use agent_runtime::env::Stream;
 use parking_lot::Mutex;
@@ -17,9 +17,9 @@ use rustls::server::Acceptor;
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
-use self::authorizer::{Authorizer, MeshClient};
+use self::authorizer::{Authorizer, VerifiedMeshClient};
 use self::dead_callers::DeadCallerDetector;
-pub(crate) use self::dead_callers::probe_idle_callers;
+pub(crate) use self::dead_callers::enable_keepalive_probes;
 use self::jwks::RemoteKeys;
 pub(crate) use self::local::{LocalService, PlaintextConnector};
 use self::request::InboundRequestHandler;
@@ -53,7 +53,7 @@ impl InboundProxy {
     /// Changes the service's address and settings. The change applies to new requests and new TCP connections.
     pub fn reconfigure(&self, service: Arc<dyn Connect>, config: InboundSettings) {
         let mut local = self.local.lock();
-        *local = Arc::new(local.reconfigured(service, config));
+        *local = Arc::new(local.with_settings(service, config));
     }
 
     fn local_service(&self) -> Arc<LocalService> {
@@ -73,8 +73,10 @@ impl InboundProxy {
         self.serve_after_client_hello(start, caller, shutdown).await;
     }
 
-    /// Serves a connection whose `ClientHello` has been read. `start` is boxed to save memory: each future that takes
-    /// it as an argument reserves space for it until the connection ends.
+    /// Serves a connection whose `ClientHello` has been read.
+    ///
+    /// `start` is large, so it is boxed. Otherwise it would be part of this function's future, and take up memory for
+    /// as long as the connection is open.
     pub async fn serve_after_client_hello(
         self: Arc<Self>,
         start: Box<StartHandshake<Box<dyn Stream>>>,
@@ -84,7 +86,7 @@ impl InboundProxy {
         let service = &self.context.service;
         tokio::select! {
             biased;
-            () = self.dead_callers.until_found_dead(caller) => {
+            () = self.dead_callers.until_caller_is_dead(caller) => {
                 let client = caller.address.map(|address| address.to_string());
                 tracing::warn!(service, client, "closing the connection of a caller that has stopped responding");
             }
@@ -106,15 +108,15 @@ impl InboundProxy {
             &self.context.service,
             self.context.settings().await?.effective_inbound_settings(self.local_service().config),
         );
-        // For HTTP/1.1, do not limit the callers' connections here, because one caller's idle connection would lock out
-        // the other callers. The limit applies to the proxy's connections to the service instead, and requests wait in
-        // a queue when that limit is reached.
+        // For HTTP/1.1, `max_connections` applies to the proxy's connections to the service, and excess requests wait
+        // in a queue. It does not apply to the connections from callers, because one caller's idle connection would
+        // then lock out the others.
         let limit = settings.max_connections.filter(|limit| *limit == 0 || settings.protocol != Some(Protocol::Http));
         // Rejecting before the handshake lets the caller try another instance.
         let Some(_slot) = self.connections.try_acquire_slot(limit) else {
             tracing::warn!(service, limit, "connection rejected: the proxy has reached its inbound connection limit");
             drop(start);
-            self.dead_callers.search(&self.context.host.env).await;
+            self.dead_callers.find_dead_callers(&self.context.host.env).await;
             return Ok(());
         };
         let is_http = settings.protocol.unwrap_or_default() != Protocol::Tcp;
@@ -123,8 +125,8 @@ impl InboundProxy {
         let (stream, client) = Box::pin(handshake).await.map_err(|_| "the TLS handshake timed out")??;
         let (access, revision) = self.authorizer.access_for_client(&client).await?;
         let denial = match &access {
-            Access::Deny(reason) => Some(reason.as_str()),
-            Access::PerRequest(_) if !is_http => {
+            ConnectionAccess::Deny(reason) => Some(reason.as_str()),
+            ConnectionAccess::PerRequest(_) if !is_http => {
                 Some("the intention checks requests, but the service's protocol is tcp")
             }
             _ => None,
@@ -139,7 +141,7 @@ impl InboundProxy {
             let local = self.local_service().connect(&settings).await?;
             tokio::select! {
                 biased;
-                () = self.authorizer.wait_for_access(&client, |access, _| !matches!(access, Access::Allow)) => {}
+                () = self.authorizer.wait_for_access_condition(&client, |access, _| !matches!(access, ConnectionAccess::Allow)) => {}
                 () = copy_both_ways(stream, local) => {}
             }
         }
@@ -150,7 +152,7 @@ impl InboundProxy {
         &self,
         start: Box<StartHandshake<Box<dyn Stream>>>,
         is_http: bool,
-    ) -> Result<(Box<dyn Stream>, MeshClient), String> {
+    ) -> Result<(Box<dyn Stream>, VerifiedMeshClient), String> {
         let identity = &self.context.identity;
         let tls = identity.current_tls_config().await?;
         let mut secured = start.into_stream(Arc::clone(&tls.incoming)).await.map_err(|error| error.to_string())?;
@@ -161,15 +163,19 @@ impl InboundProxy {
         }
         let verified = identity.verify(&tls, secured.get_ref().1.peer_certificates().unwrap_or_default()).await?;
         let id = verified.services.into_iter().next().ok_or("the client certificate has no service identity")?;
-        Ok((Box::new(secured), MeshClient { id, peer: verified.peer }))
+        Ok((Box::new(secured), VerifiedMeshClient { id, peer: verified.peer }))
     }
 
     /// Serves an HTTP connection, and authorizes each request when it starts.
     ///
-    /// Also ends long-lived requests, such as WebSockets, that outlive their authorization. They end at once if the
-    /// caller becomes denied, and after a drain period if the rules for the caller's requests change. `admitted` is the
-    /// revision of the intentions that allowed the connection, or `None` if the caller was denied. A denied caller
-    /// stays connected only long enough to receive its 403 response.
+    /// A long-lived request, such as a WebSocket, must not outlive its authorization:
+    ///
+    /// - If the caller becomes denied, the request ends at once.
+    /// - If the rules for the caller's requests change, the request ends after a drain period.
+    ///
+    /// To detect a change, the function compares the current revision of the intentions with `admitted`, their revision
+    /// when the connection was accepted. `admitted` is `None` if the caller was denied. Such a caller stays connected
+    /// only long enough to receive its 403 response.
     async fn serve_http(
         &self,
         stream: Box<dyn Stream>,
@@ -179,28 +185,29 @@ impl InboundProxy {
         listener: Shutdown,
     ) {
         let (guard, shutdown) = Shutdown::channel();
-        let (client, is_denied) = (&requests.client, |access: &Access, _: u64| matches!(access, Access::Deny(_)));
+        let (client, is_denied) =
+            (&requests.client, |access: &ConnectionAccess, _: u64| matches!(access, ConnectionAccess::Deny(_)));
         let supervised = async {
             if admitted.is_none() {
-                let allowed = self.authorizer.wait_for_access(client, |access, revision| {
+                let allowed = self.authorizer.wait_for_access_condition(client, |access, revision| {
                     admitted = Some(revision).filter(|_| !is_denied(access, revision));
                     admitted.is_some()
                 });
                 let Ok(()) = timeout(HANDSHAKE_TIMEOUT, allowed).await else { return };
             }
-            let is_outdated = |access: &Access, revision: u64| match access {
-                Access::Allow => false,
-                Access::PerRequest(_) => Some(revision) != admitted,
-                Access::Deny(_) => true,
+            let is_outdated = |access: &ConnectionAccess, revision: u64| match access {
+                ConnectionAccess::Allow => false,
+                ConnectionAccess::PerRequest(_) => Some(revision) != admitted,
+                ConnectionAccess::Deny(_) => true,
             };
             tokio::select! {
                 biased;
                 () = listener.until_requested() => {}
-                () = self.authorizer.wait_for_access(client, is_outdated) => {}
+                () = self.authorizer.wait_for_access_condition(client, is_outdated) => {}
             }
             drop(guard);
-            // A timeout is the normal end of the drain.
-            let _ = timeout(DRAIN_TIMEOUT, self.authorizer.wait_for_access(client, is_denied)).await;
+            // Let open requests finish until `DRAIN_TIMEOUT`, or until the caller is denied. A timeout is not an error.
+            let _ = timeout(DRAIN_TIMEOUT, self.authorizer.wait_for_access_condition(client, is_denied)).await;
         };
         tokio::select! {
             biased;

@@ -1,7 +1,8 @@
 //! Queries the servers to authorize each caller, and caches the decisions for use during outages.
 //!
-//! This module is the fallback for servers that provide no inbound policy: Consul, and lictor before 0.7. If a caller's
-//! intention depends on the request, those servers deny the caller.
+//! This module is the fallback for servers that provide no inbound policy: Consul, and lictor before 0.7. These servers
+//! only allow or deny a whole connection. Per-request (HTTP) rules therefore do not work here: a caller whose intention
+//! has such rules is denied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,19 +24,20 @@ use crate::source::{ProxySource, log_failure};
 const DECISION_TTL: Duration = Duration::from_secs(5);
 
 /// How long a connection waits for a cached decision to be refreshed.
-const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+const DECISION_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of cached decisions.
-const DECISIONS_MAX: usize = 4_096;
+const CACHED_DECISIONS_MAX: usize = 4_096;
 
 /// Decides which clients a service accepts.
 pub(super) struct RemoteAuthorizer {
     service: String,
     source: Arc<dyn ProxySource>,
-    /// Counts the changes that invalidate all decisions.
+    /// A counter that increases whenever all cached authorization decisions become invalid.
     pub generation: watch::Receiver<u64>,
-    /// The last decision for each client and peer. During an outage, a cached decision remains valid until `generation`
-    /// changes.
+    /// The last decision for each caller, by SPIFFE ID and peer name. While the servers are unreachable, a decision
+    /// stays in use even after `DECISION_TTL`. It becomes invalid when the intentions change, which increments
+    /// `self.generation`.
     decisions: Mutex<BTreeMap<(String, String), CachedDecision>>,
     _task: JoinSet<()>,
 }
@@ -50,7 +52,7 @@ struct CachedDecision {
 impl RemoteAuthorizer {
     pub fn start(source: Arc<dyn ProxySource>, service: &str) -> Self {
         let ((tx, generation), mut task) = (watch::channel(0), JoinSet::new());
-        task.spawn_boxed(count_changes(source.intention_changes(service), tx));
+        task.spawn_boxed(watch_intention_changes(source.intention_changes(service), tx));
         RemoteAuthorizer { service: service.to_owned(), source, generation, decisions: Mutex::default(), _task: task }
     }
 
@@ -59,7 +61,7 @@ impl RemoteAuthorizer {
         let cached = self.decisions().get(&key).copied().filter(|cached| cached.generation == generation);
         let allowed = match cached {
             Some(cached) if cached.at.elapsed() < DECISION_TTL => return Ok(cached.allowed),
-            Some(cached) => timeout(REFRESH_TIMEOUT, self.query(client, peer))
+            Some(cached) => timeout(DECISION_REFRESH_TIMEOUT, self.query(client, peer))
                 .await
                 .ok()
                 .and_then(Result::ok)
@@ -67,7 +69,7 @@ impl RemoteAuthorizer {
             None => self.query(client, peer).await?,
         };
         let mut decisions = self.decisions();
-        if decisions.len() >= DECISIONS_MAX {
+        if decisions.len() >= CACHED_DECISIONS_MAX {
             decisions.clear();
         }
         decisions.insert(key, CachedDecision { generation, at: Instant::now(), allowed });
@@ -97,8 +99,9 @@ impl RemoteAuthorizer {
     }
 }
 
-/// Starts a new generation when intentions change or the proxy's token is rejected.
-async fn count_changes(mut query: BlockingQuery<()>, generation: watch::Sender<u64>) {
+/// Increments `generation`, which invalidates the cached decisions, when intentions change or the proxy's token is
+/// rejected.
+async fn watch_intention_changes(mut query: BlockingQuery<()>, generation: watch::Sender<u64>) {
     let mut previous = None;
     loop {
         let index = match query.next().await.inspect_err(|error| log_failure("intentions", error)) {

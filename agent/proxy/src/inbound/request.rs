@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 
-use agent_core::mesh::access::{Access, RequestRules};
+use agent_core::mesh::access::{ConnectionAccess, RequestRules};
 use agent_runtime::env::BoxFuture;
 use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
 
 use super::InboundProxy;
-use super::authorizer::MeshClient;
+use super::authorizer::VerifiedMeshClient;
 use super::local::{CLIENT_CERT_HEADER, mark_not_delivered};
 use crate::context::Settings;
 use crate::http::{
-    Body, Handler, apply_to_request, normalize, remove_identity_headers, text_response, with_connection_close,
+    Body, Handler, apply_request_header_changes, normalize_or_reject, remove_identity_headers, text_response,
+    with_connection_close,
 };
 use crate::listener::Caller;
 
@@ -23,7 +24,7 @@ const ACCESS_DENIED_BODY: &str = "RBAC: access denied";
 /// Handles the requests of one authenticated caller.
 pub(super) struct InboundRequestHandler {
     proxy: Arc<InboundProxy>,
-    pub client: MeshClient,
+    pub client: VerifiedMeshClient,
     client_cert: Option<HeaderValue>,
 }
 
@@ -55,7 +56,7 @@ impl Handler for InboundRequestHandler {
 }
 
 impl InboundRequestHandler {
-    pub fn new(proxy: Arc<InboundProxy>, client: MeshClient) -> InboundRequestHandler {
+    pub fn new(proxy: Arc<InboundProxy>, client: VerifiedMeshClient) -> InboundRequestHandler {
         // Omit a URI that contains separators. A remote CA chooses the names in its certificates, and could use
         // separators to inject fields into the header.
         let uri = Some(client.id.uri()).filter(|uri| !uri.contains([',', ';', '=', '"']));
@@ -66,7 +67,7 @@ impl InboundRequestHandler {
     async fn send_to_service(&self, settings: &Settings, head: Parts, body: Body) -> Response<Body> {
         let (context, local) = (&self.proxy.context, self.proxy.local_service());
         let settings = settings.effective_inbound_settings(local.config);
-        let search = self.proxy.dead_callers.search_while_requests_wait(&context.host.env, &local);
+        let search = self.proxy.dead_callers.monitor_callers_while_requests_wait(&context.host.env, &local);
         tokio::select! {
             biased;
             response = local.send(&context.service, &settings, head, body) => response,
@@ -82,7 +83,7 @@ impl InboundRequestHandler {
         settings: &Settings,
     ) -> Option<Response<Body>> {
         let normalization = settings.mesh.normalization;
-        if let Some(rejection) = normalize(head, normalization) {
+        if let Some(rejection) = normalize_or_reject(head, normalization) {
             return Some(rejection);
         }
         remove_identity_headers(&mut head.headers);
@@ -90,9 +91,13 @@ impl InboundRequestHandler {
             head.headers.insert(CLIENT_CERT_HEADER, value);
         }
         match self.proxy.authorizer.access_for_client(&self.client).await {
-            Ok((Access::Allow, _)) => None,
-            Ok((Access::PerRequest(rules), _)) => Box::pin(self.enforce_request_rules(&rules, head, body)).await,
-            Ok((Access::Deny(reason), _)) => Some(with_connection_close(self.deny(StatusCode::FORBIDDEN, &reason))),
+            Ok((ConnectionAccess::Allow, _)) => None,
+            Ok((ConnectionAccess::PerRequest(rules), _)) => {
+                Box::pin(self.enforce_request_rules(&rules, head, body)).await
+            }
+            Ok((ConnectionAccess::Deny(reason), _)) => {
+                Some(with_connection_close(self.deny(StatusCode::FORBIDDEN, &reason)))
+            }
             Err(error) => Some(self.unavailable_response(&error)),
         }
     }
@@ -112,7 +117,7 @@ impl InboundRequestHandler {
         let env = &self.proxy.context.host.env;
         match self.proxy.keys.authorize(env, &self.proxy.authorizer.remote_jwks(), rules, head).await {
             Ok(changes) => {
-                apply_to_request(&changes, head, body);
+                apply_request_header_changes(&changes, head, body);
                 None
             }
             Err(denial) => {

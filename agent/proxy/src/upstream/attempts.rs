@@ -9,35 +9,35 @@ use agent_core::mesh::routing::{
 };
 use agent_runtime::dial::join_host_port;
 
-use super::destinations::{Instance, InstanceGroup, Routing};
+use super::destinations::{Instance, InstanceGroup, RoutingSnapshot};
 use super::dial::MeshDialer;
-use crate::http::{PoolLimits, PrivatePools};
+use crate::http::{PerClientPools, PoolLimits};
 use crate::{CONNECT_TIMEOUT, Context};
 
-/// The attempts of one request or connection.
-pub(super) struct Attempts<'a> {
+/// Selects the instances to try for one request or connection, and records which ones were tried.
+pub(super) struct InstanceSelector<'a> {
     context: &'a Context,
-    routing: &'a Routing,
+    routing: &'a RoutingSnapshot,
     resolution: &'a ResolvedDestinations,
     settings: &'a UpstreamSettings,
     hash: Option<u64>,
-    /// The caller's private connection pools. Set if the caller has authenticated on a connection and must therefore
-    /// keep using the same instance.
-    pub private: Option<&'a PrivatePools>,
+    /// The connection pools that only this caller uses. Set if the caller uses NTLM or Negotiate. These schemes
+    /// authenticate a connection, so the caller must keep using the instance that it is connected to.
+    pub private: Option<&'a PerClientPools>,
     pub history: AttemptHistory,
 }
 
-/// One attempt on an instance.
+/// One attempt to send a request or open a connection to an instance.
 pub(super) struct Attempt<'a> {
     group: &'a InstanceGroup,
     group_index: usize,
-    pub active: InstanceLoadGuard,
+    pub active: ActiveRequestGuard,
 }
 
 /// A guard that counts toward the load of an instance until the guard is dropped.
-pub(super) struct InstanceLoadGuard(pub Arc<Instance>);
+pub(super) struct ActiveRequestGuard(pub Arc<Instance>);
 
-impl Drop for InstanceLoadGuard {
+impl Drop for ActiveRequestGuard {
     fn drop(&mut self) {
         self.0.active.fetch_sub(1, Ordering::Relaxed);
     }
@@ -53,15 +53,23 @@ impl Attempt<'_> {
     }
 }
 
-impl<'a> Attempts<'a> {
+impl<'a> InstanceSelector<'a> {
     pub fn new(
         context: &'a Context,
-        routing: &'a Routing,
+        routing: &'a RoutingSnapshot,
         resolution: &'a ResolvedDestinations,
         settings: &'a UpstreamSettings,
         hash: Option<u64>,
     ) -> Self {
-        Attempts { context, routing, resolution, settings, hash, private: None, history: AttemptHistory::default() }
+        InstanceSelector {
+            context,
+            routing,
+            resolution,
+            settings,
+            hash,
+            private: None,
+            history: AttemptHistory::default(),
+        }
     }
 
     pub fn connect_timeout(&self) -> Duration {
@@ -88,28 +96,28 @@ impl<'a> Attempts<'a> {
         let passes = if self.settings.passive_health_check.is_some() { &[true, false][..] } else { &[false] };
         for skips_ejected in passes {
             for index in &self.resolution.destinations {
-                if self.history.is_exhausted(*index) {
+                if self.history.is_destination_exhausted(*index) {
                     continue;
                 }
                 let group: &'a InstanceGroup = &self.routing.groups[*index];
-                if let Some(instance) = self.pick(*index, &group.instances().await, *skips_ejected) {
+                if let Some(instance) = self.pick_instance(*index, &group.instances().await, *skips_ejected) {
                     instance.active.fetch_add(1, Ordering::Relaxed);
                     let (upstream, endpoint) = (&group.destination.service, &instance.endpoint);
                     tracing::debug!(upstream, host = endpoint.host, port = endpoint.port, "selected an instance");
-                    return Some(Attempt { group, group_index: *index, active: InstanceLoadGuard(instance) });
+                    return Some(Attempt { group, group_index: *index, active: ActiveRequestGuard(instance) });
                 }
             }
         }
         None
     }
 
-    fn pick(&self, group: usize, instances: &[Arc<Instance>], skips_ejected: bool) -> Option<Arc<Instance>> {
+    fn pick_instance(&self, group: usize, instances: &[Arc<Instance>], skips_ejected: bool) -> Option<Arc<Instance>> {
         let env = &self.context.host.env;
         let is_usable = |one: &&Arc<Instance>| !skips_ejected || !one.health.lock().is_ejected(env.now());
         let mut usable: Vec<&Arc<Instance>> = instances.iter().filter(is_usable).collect();
-        self.history.retain_usable(group, &mut usable, |one| one.id);
+        self.history.retain_usable_instances(group, &mut usable, |one| one.id);
         if let Some(used) =
-            self.private.and_then(|private| usable.iter().find(|one| private.has_replacement_for(&one.pool)))
+            self.private.and_then(|private| usable.iter().find(|one| private.has_own_pool_for(&one.pool)))
         {
             return Some(Arc::clone(used));
         }
@@ -129,14 +137,14 @@ impl<'a> Attempts<'a> {
     }
 
     /// Records the result of an attempt for the passive health check.
-    pub fn record_for_passive_health_check(&self, attempt: &Attempt<'_>, failed: bool) {
+    pub fn record_passive_health_result(&self, attempt: &Attempt<'_>, failed: bool) {
         let Some(check) = &self.settings.passive_health_check else { return };
         let (instance, env) = (&attempt.active.0, &self.context.host.env);
         let now = env.now();
-        if !instance.health.lock().record(check, failed, now, env.random.u64()) {
+        if !instance.health.lock().record_attempt(check, failed, now, env.random.u64()) {
             return;
         }
-        let all = attempt.group.loaded_instances();
+        let all = attempt.group.cached_instances();
         if check.may_eject(all.iter().filter(|one| one.health.lock().is_ejected(now)).count(), all.len()) {
             let duration = instance.health.lock().eject(check, now);
             let address = join_host_port(&instance.endpoint.host, instance.endpoint.port);
@@ -156,7 +164,7 @@ impl<'a> Attempts<'a> {
         };
         let mut keep = limit.saturating_sub(active);
         for group in &self.routing.groups {
-            group.loaded_instances().iter().for_each(|instance| keep -= instance.pool.trim(keep));
+            group.cached_instances().iter().for_each(|instance| keep -= instance.pool.trim(keep));
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::source::{Endpoint, ProxySource, is_site_offline, latest_value, log_fa
 type Instances = Arc<[Arc<Instance>]>;
 
 /// One version of an upstream's routes. A request keeps the version with which it started.
-pub(super) struct Routing {
+pub(super) struct RoutingSnapshot {
     pub table: RouteTable,
     /// One group for each of the table's destinations, in the same order.
     pub groups: Vec<Arc<InstanceGroup>>,
@@ -49,8 +49,10 @@ pub(super) struct Instance {
     pub node_failure: NodeFailureSignal,
 }
 
-/// Publishes the healthy instances of one destination. When an instance leaves that list, watches whether the
-/// instance's node fails.
+/// Publishes the list of healthy instances of one destination.
+///
+/// An instance can leave the list while it is still in use. The publisher then watches that instance's node, so that a
+/// node failure ends the remaining connections.
 struct InstancePublisher {
     source: Arc<dyn ProxySource>,
     destination: Destination,
@@ -71,7 +73,7 @@ impl InstanceGroup {
         let removals = group.removals.clone();
         group.task.spawn_boxed(async move {
             loop {
-                let endpoints = next_unless_datacenter_removed(&mut query, &name, &removals, &publisher).await;
+                let endpoints = next_query_result(&mut query, &name, &removals, &publisher).await;
                 publisher.publish(endpoints.unwrap_or_default());
             }
         });
@@ -84,15 +86,17 @@ impl InstanceGroup {
     }
 
     /// Returns the healthy instances. Unlike [`InstanceGroup::instances`], does not wait for the query's first result.
-    pub fn loaded_instances(&self) -> Instances {
+    pub fn cached_instances(&self) -> Instances {
         self.instances.borrow().clone().unwrap_or_default()
     }
 }
 
-/// Returns the next result of a query, or `None` if the query's datacenter is unknown. On `None`, the caller must stop
-/// using the cached addresses, even though they may still be routable. During an outage, by contrast, the cached
-/// addresses stay in use.
-async fn next_unless_datacenter_removed<T>(
+/// Returns the next result of `query`, and retries after errors such as an outage. The cached addresses stay in use
+/// meanwhile.
+///
+/// Returns `None` if the query's datacenter is unknown or was removed. The caller must then stop using the cached
+/// addresses, even though they may still be routable.
+async fn next_query_result<T>(
     query: &mut BlockingQuery<T>,
     name: &str,
     removals: &watch::Sender<()>,
@@ -108,7 +112,7 @@ async fn next_unless_datacenter_removed<T>(
             }
             Err(error) => {
                 log_failure(name, &error);
-                publisher.stop_waiting_if_offline(&error);
+                publisher.publish_empty_list_if_offline(&error);
             }
         }
     }
@@ -136,40 +140,41 @@ impl InstancePublisher {
         };
         self.tx.send_replace(Some(endpoints.iter().map(instance).collect()));
         let unlisted = before.iter().filter(|instance| endpoints.binary_search(&instance.endpoint).is_err());
-        unlisted.for_each(|instance| self.watch_node_if_in_use(instance));
+        unlisted.for_each(|instance| self.watch_node_of_busy_instance(instance));
     }
 
-    /// Publishes an empty list if the site is offline and the query has no result yet, so that requests do not wait for
-    /// a result that cannot arrive.
-    fn stop_waiting_if_offline(&self, error: &Error) {
+    /// Publishes an empty list if `error` says that the destination's site is offline and no list has been published
+    /// yet. Requests then do not wait for a list that cannot arrive.
+    fn publish_empty_list_if_offline(&self, error: &Error) {
         if self.tx.borrow().is_none() && is_site_offline(error) {
             self.publish(Vec::new());
         }
     }
 
-    fn watch_node_if_in_use(&self, instance: &Instance) {
+    fn watch_node_of_busy_instance(&self, instance: &Instance) {
         if instance.active.load(Ordering::Relaxed) > 0 {
-            // Drop the subset filter, because the instance may have left the destination's subset.
+            // Query all instances of the service, without the subset's filter, because this instance may no longer
+            // match that filter.
             let service = Destination { filter: String::new(), ..self.destination.clone() };
-            instance.node_failure.watch(self.source.failed_instances(&service), &instance.endpoint);
+            instance.node_failure.watch_for_failure(self.source.failed_instances(&service), &instance.endpoint);
         }
     }
 }
 
 impl Drop for InstancePublisher {
-    /// Starts a node failure watch for each instance that is still in use, because a connection can outlive the route
-    /// that selected its instance.
+    /// Keeps detecting node failures after this publisher is gone, by starting a watch for each instance that is still
+    /// in use. This is needed because a connection can outlive the route that selected its instance.
     fn drop(&mut self) {
         let instances = self.tx.borrow().clone().unwrap_or_default();
-        instances.iter().for_each(|instance| self.watch_node_if_in_use(instance));
+        instances.iter().for_each(|instance| self.watch_node_of_busy_instance(instance));
     }
 }
 
 /// Publishes the routing of an upstream for as long as this future is polled.
-pub(super) async fn publish_routing(
+pub(super) async fn publish_upstream_routing(
     source: Arc<dyn ProxySource>,
     upstream: Upstream,
-    tx: watch::Sender<Option<Arc<Routing>>>,
+    tx: watch::Sender<Option<Arc<RoutingSnapshot>>>,
 ) {
     if upstream.is_prepared_query {
         return publish_prepared_query_routing(&source, &upstream, &tx).await;
@@ -182,7 +187,7 @@ pub(super) async fn publish_routing(
             known.unwrap_or_else(|| InstanceGroup::watch(&source, destination))
         };
         let groups = table.destinations.iter().map(group).collect();
-        tx.send_replace(Some(Arc::new(Routing { table, groups })));
+        tx.send_replace(Some(Arc::new(RoutingSnapshot { table, groups })));
     };
     if !upstream.peer.is_empty() {
         let Upstream { service, peer, .. } = upstream;
@@ -203,12 +208,12 @@ pub(super) async fn publish_routing(
     }
 }
 
-/// Publishes the routing of a prepared query upstream. The query's result names the service and the datacenter, which
-/// change when the query fails over.
+/// Publishes the routing of an upstream whose destination is a prepared query. The query's result names the service and
+/// the datacenter, which change when the query fails over.
 async fn publish_prepared_query_routing(
     source: &Arc<dyn ProxySource>,
     upstream: &Upstream,
-    tx: &watch::Sender<Option<Arc<Routing>>>,
+    tx: &watch::Sender<Option<Arc<RoutingSnapshot>>>,
 ) {
     let mut query = source.prepared_query(&upstream.service, &upstream.datacenter);
     let name = format!("prepared query {}", upstream.service);
@@ -229,14 +234,14 @@ async fn publish_prepared_query_routing(
         let publisher = InstancePublisher::new(source, &destination);
         let group = InstanceGroup::new(&destination, publisher.tx.subscribe());
         let (removals, groups) = (group.removals.clone(), vec![Arc::new(group)]);
-        tx.send_replace(Some(Arc::new(Routing {
+        tx.send_replace(Some(Arc::new(RoutingSnapshot {
             table: RouteTable::for_single_destination(destination.clone()),
             groups,
         })));
         let current = destination.clone();
         while destination == current {
             publisher.publish(endpoints);
-            let next = next_unless_datacenter_removed(&mut query, &name, &removals, &publisher).await;
+            let next = next_query_result(&mut query, &name, &removals, &publisher).await;
             (destination, endpoints) = next.unwrap_or_else(|| (current.clone(), Vec::new()));
         }
     }

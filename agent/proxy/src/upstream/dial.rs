@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::chain::Destination;
-use agent_core::wan::target::OfflineDatacenter;
+use agent_core::wan::target::DatacenterOfflineError;
 use agent_runtime::dial::{connect, join_host_port};
 use agent_runtime::env::{BoxFuture, Stream};
 use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
@@ -14,19 +14,19 @@ use tokio_rustls::TlsConnector;
 
 use crate::http::Connect;
 use crate::node_failure::NodeFailureSignal;
-use crate::revocable::RevocableStream;
+use crate::revocable_stream::RevocableStream;
 use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT, TLS_BUFFER_LIMIT};
 
 /// The timeout for a direct connection to an offline site. The timeout is short because most sites are behind NAT,
 /// where the attempt cannot succeed. It is still long enough to reach a site on a nearby network.
 const OFFLINE_SITE_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Connects a service to one instance of a destination.
+/// Opens mTLS connections from this proxy to one instance of an upstream's destination.
 pub(super) struct MeshDialer<'a> {
     pub context: &'a Context,
     pub destination: &'a Destination,
     pub endpoint: &'a Endpoint,
-    /// Signals that the destination's datacenter was removed.
+    /// Signals that the destination's datacenter no longer exists, as after `site remove`.
     pub removals: &'a watch::Sender<()>,
     pub node_failure: &'a NodeFailureSignal,
 }
@@ -45,7 +45,7 @@ impl MeshDialer<'_> {
     async fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
         let identity = &self.context.identity;
         let tls = identity.current_tls_config().await?;
-        let stream = self.node_failure.guard(self.dial(address, timeout).await?);
+        let stream = self.node_failure.wrap_stream(self.dial(address, timeout).await?);
         let handshake = TlsConnector::from(Arc::clone(&tls.outgoing)).connect(self.server_name(), stream);
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
         let mut secured = handshake.map_err(|_| "the TLS handshake timed out")?.map_err(|error| error.to_string())?;
@@ -68,7 +68,8 @@ impl MeshDialer<'_> {
             .unwrap_or(ServerName::IpAddress(IpAddr::V4(Ipv4Addr::from([0; 4]))))
     }
 
-    /// Opens a tunnel if the instance is remote, and otherwise a direct connection.
+    /// Connects to the instance at `address`. If the instance is in another datacenter or a peer, first tries a tunnel
+    /// through the servers, if one is available.
     async fn dial(&self, address: &str, timeout: Duration) -> Result<Box<dyn Stream>, String> {
         let (host, destination) = (&self.context.host, self.destination);
         let target = crate::remote_target(&destination.datacenter, &destination.peer);
@@ -92,7 +93,7 @@ impl MeshDialer<'_> {
             // Fall back to a direct connection, because the instance may be routable even while the WAN connection is
             // down.
             Err(tunnel_error) => {
-                let is_offline = OfflineDatacenter::decode(&tunnel_error).is_some();
+                let is_offline = DatacenterOfflineError::decode(&tunnel_error).is_some();
                 let timeout = if is_offline { timeout.min(OFFLINE_SITE_CONNECT_TIMEOUT) } else { timeout };
                 direct(timeout).await.map_err(|error| format!("{tunnel_error}; {error}"))
             }

@@ -4,21 +4,25 @@ use std::sync::Arc;
 
 use agent_core::mesh::routing::UpstreamSettings;
 
-use crate::counter::{ConcurrencyCounter, Slot};
+use crate::counter::{ConcurrencyCounter, ConcurrencySlot};
 
 /// The default of `MaxPendingRequests`.
 const DEFAULT_PENDING_REQUESTS_MAX: usize = 1024;
 
-/// The requests and TCP connections of one upstream.
+/// Counts and limits the active and pending requests, and the TCP connections, of one upstream.
 #[derive(Default)]
-pub(super) struct Limiter {
+pub(super) struct UpstreamLimiter {
     pub active: Arc<ConcurrencyCounter>,
     pending: Arc<ConcurrencyCounter>,
 }
 
-impl Limiter {
+impl UpstreamLimiter {
     /// Admits a request, and waits if all allowed connections are busy. Each connection carries `streams` requests.
-    pub async fn admit_request(&self, settings: &UpstreamSettings, streams: usize) -> Result<Slot, &'static str> {
+    pub async fn admit_request(
+        &self,
+        settings: &UpstreamSettings,
+        streams: usize,
+    ) -> Result<ConcurrencySlot, &'static str> {
         let connections = settings.max_connections.map_or(usize::MAX, |limit| limit.saturating_mul(streams));
         let requests = settings.max_concurrent_requests.unwrap_or(usize::MAX);
         let limit = Some(connections.min(requests));

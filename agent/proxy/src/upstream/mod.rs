@@ -15,14 +15,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::attempts::{Attempts, InstanceLoadGuard};
-use self::destinations::Routing;
-use self::limits::Limiter;
+use self::attempts::{ActiveRequestGuard, InstanceSelector};
+use self::destinations::RoutingSnapshot;
+use self::limits::UpstreamLimiter;
 use crate::context::Settings;
-use crate::counter::Slot;
+use crate::counter::ConcurrencySlot;
 use crate::http::{Connect, WarningRateLimiter};
 use crate::listener::Caller;
-use crate::metrics::Meter;
+use crate::metrics::UpstreamMeter;
 use crate::source::latest_value;
 use crate::{Context, Upstream, copy_both_ways};
 
@@ -32,20 +32,24 @@ const NO_INSTANCE_MESSAGE: &str = "the service has no healthy instance in the me
 pub(crate) struct UpstreamClient {
     pub upstream: Upstream,
     pub context: Arc<Context>,
-    routing: watch::Receiver<Option<Arc<Routing>>>,
-    limiter: Limiter,
-    meter: Arc<Meter>,
+    routing: watch::Receiver<Option<Arc<RoutingSnapshot>>>,
+    limiter: UpstreamLimiter,
+    meter: Arc<UpstreamMeter>,
     log: WarningRateLimiter,
     _task: JoinSet<()>,
 }
 
 impl UpstreamClient {
-    /// Starts watching the upstream. Its `listen` field is not used.
+    /// Starts watching the upstream. Ignores `upstream.listen`.
     pub fn start(context: &Arc<Context>, upstream: Upstream) -> Arc<UpstreamClient> {
         let ((tx, routing), mut task) = (watch::channel(None), JoinSet::new());
-        task.spawn_boxed(destinations::publish_routing(Arc::clone(&context.host.source), upstream.clone(), tx));
-        let meter = context.host.metrics.meter(&context.service, &upstream.label());
-        let (context, limiter) = (Arc::clone(context), Limiter::default());
+        task.spawn_boxed(destinations::publish_upstream_routing(
+            Arc::clone(&context.host.source),
+            upstream.clone(),
+            tx,
+        ));
+        let meter = context.host.metrics.upstream_meter(&context.service, &upstream.label());
+        let (context, limiter) = (Arc::clone(context), UpstreamLimiter::default());
         Arc::new(UpstreamClient {
             upstream,
             context,
@@ -66,7 +70,7 @@ impl UpstreamClient {
     /// Forwards a TCP connection to an instance until both sides have closed it.
     pub async fn forward(&self, stream: Box<dyn Stream>, caller: &Caller) {
         let started = Instant::now();
-        let opened = Box::pin(self.open(caller)).await;
+        let opened = Box::pin(self.connect_to_instance(caller)).await;
         self.meter.record(started.elapsed(), opened.is_err());
         match opened {
             Ok((remote, _active, _slot)) => copy_both_ways(stream, remote).await,
@@ -77,7 +81,10 @@ impl UpstreamClient {
     }
 
     /// Connects to the first instance that responds with the expected identity.
-    async fn open(&self, caller: &Caller) -> Result<(Box<dyn Stream>, InstanceLoadGuard, Slot), String> {
+    async fn connect_to_instance(
+        &self,
+        caller: &Caller,
+    ) -> Result<(Box<dyn Stream>, ActiveRequestGuard, ConcurrencySlot), String> {
         let (settings, routing) = self.current_settings_and_routing().await?;
         let settings = settings.effective_upstream_settings(&self.upstream);
         let slot = self.limiter.active.try_acquire_slot(settings.max_connections);
@@ -85,11 +92,11 @@ impl UpstreamClient {
         let resolution =
             routing.table.route_connection(self.context.host.env.random.u64()).ok_or(NO_INSTANCE_MESSAGE)?;
         let hash = resolution.balancer.affinity(None, caller.address.map(|address| address.ip()), 0).hash;
-        let mut attempts = Attempts::new(&self.context, &routing, resolution, &settings, hash);
+        let mut attempts = InstanceSelector::new(&self.context, &routing, resolution, &settings, hash);
         let mut failure = NO_INSTANCE_MESSAGE.to_owned();
         while let Some(attempt) = attempts.next().await {
             let connected = attempts.dialer(&attempt).connect(attempts.connect_timeout()).await;
-            attempts.record_for_passive_health_check(&attempt, connected.is_err());
+            attempts.record_passive_health_result(&attempt, connected.is_err());
             match connected {
                 Ok(stream) => return Ok((stream, attempt.active, slot)),
                 Err(error) => failure = error,
@@ -99,8 +106,8 @@ impl UpstreamClient {
         Err(failure)
     }
 
-    async fn current_settings_and_routing(&self) -> Result<(Arc<Settings>, Arc<Routing>), &'static str> {
-        if self.context.is_revoked() {
+    async fn current_settings_and_routing(&self) -> Result<(Arc<Settings>, Arc<RoutingSnapshot>), &'static str> {
+        if self.context.is_token_revoked() {
             return Err("the proxy's ACL token was deleted or has expired");
         }
         let settings = self.context.settings().await?;

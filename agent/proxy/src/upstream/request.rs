@@ -1,19 +1,19 @@
 //! Sends one HTTP request to an upstream: routes it, rewrites it, and retries it.
 
-use agent_core::mesh::routing::{ActionAfterAttempt, Outcome, RetryPolicy, RoutePolicy, Selection};
+use agent_core::mesh::routing::{ActionAfterAttempt, AttemptOutcome, RetryPolicy, RoutePolicy, RoutingDecision};
 use hyper::header::{HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
 use tokio::time::{Instant, sleep};
 
-use super::attempts::{Attempt, Attempts};
-use super::destinations::Routing;
+use super::attempts::{Attempt, InstanceSelector};
+use super::destinations::RoutingSnapshot;
 use super::{NO_INSTANCE_MESSAGE, UpstreamClient};
 use crate::NOT_DELIVERED_HEADER;
 use crate::context::Settings;
 use crate::http::{
-    Body, Deadline, Failure, Head, OutgoingRequest, PREFIX_HEADER, STREAMS_PER_CONNECTION, apply_header_changes,
-    apply_rewrite, apply_to_request, normalize, remove_header, run_until_deadline, text_response,
+    AttemptFailure, Body, Deadline, Head, OutgoingRequest, PREFIX_HEADER, STREAMS_PER_CONNECTION, apply_header_changes,
+    apply_request_header_changes, apply_rewrite, normalize_or_reject, remove_header, run_until_deadline, text_response,
 };
 use crate::listener::Caller;
 
@@ -21,12 +21,12 @@ impl UpstreamClient {
     /// Sends a request. A failure becomes a response with status 502, 503 or 504.
     pub async fn send(&self, mut request: Request<Body>, caller: &Caller) -> Response<Body> {
         remove_header(request.headers_mut(), PREFIX_HEADER);
-        self.send_with_overrides(request, caller, &RoutePolicy::default()).await
+        self.send_with_policy_overrides(request, caller, &RoutePolicy::default()).await
     }
 
     /// Sends a gateway's request as [`UpstreamClient::send`] does, but keeps its `X-Forwarded-Prefix`. The timeouts and
     /// retries in `overrides` replace those of the discovery chain.
-    pub async fn send_with_overrides(
+    pub async fn send_with_policy_overrides(
         &self,
         request: Request<Body>,
         caller: &Caller,
@@ -42,7 +42,7 @@ impl UpstreamClient {
         };
         let (mut head, body) = request.into_parts();
         let logged = settings.start_access_log_entry(&head);
-        let response = match normalize(&mut head, settings.mesh.normalization) {
+        let response = match normalize_or_reject(&mut head, settings.mesh.normalization) {
             Some(rejection) => rejection,
             None => self.route_and_send(&settings, &routing, (head, body), caller, overrides).await,
         };
@@ -56,7 +56,7 @@ impl UpstreamClient {
     async fn route_and_send(
         &self,
         settings: &Settings,
-        routing: &Routing,
+        routing: &RoutingSnapshot,
         (mut head, mut body): (Parts, Body),
         caller: &Caller,
         overrides: &RoutePolicy,
@@ -66,13 +66,16 @@ impl UpstreamClient {
             Ok(selection) => selection,
             Err(error) => return text_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         };
-        let Selection { policy, resolution, .. } = selection;
+        let RoutingDecision { policy, resolution, .. } = selection;
         let source = caller.address.map(|address| address.ip());
         let affinity = resolution.balancer.affinity(Some(&Head(&head)), source, random.u64());
         let Some(redirects) = apply_rewrite(&mut head, selection.rewrite) else {
             return text_response(StatusCode::BAD_REQUEST, "the rewritten path is invalid");
         };
-        selection.request_headers.iter().for_each(|changes| apply_to_request(changes, &mut head, &mut body));
+        selection
+            .request_headers
+            .iter()
+            .for_each(|changes| apply_request_header_changes(changes, &mut head, &mut body));
 
         let total = overrides.request_timeout.or(policy.request_timeout).or(resolution.request_timeout);
         let mut deadline = Deadline::new(total, overrides.idle_timeout.or(policy.idle_timeout));
@@ -86,8 +89,8 @@ impl UpstreamClient {
                 Err(error) => return text_response(StatusCode::SERVICE_UNAVAILABLE, error),
             };
             let in_flight = self.context.host.metrics.in_flight.try_acquire_slot(None);
-            let mut attempts = Attempts::new(&self.context, routing, resolution, &settings, affinity.hash);
-            attempts.private = outgoing.private_pools();
+            let mut attempts = InstanceSelector::new(&self.context, routing, resolution, &settings, affinity.hash);
+            attempts.private = outgoing.per_client_pools();
             let result = self.send_with_retries(attempts, &outgoing, retry).await;
             let mut response =
                 result.unwrap_or_else(|failure| failure.into_response(&self.upstream.service, &outgoing, &self.log));
@@ -111,25 +114,25 @@ impl UpstreamClient {
     /// next instance. Otherwise, resends the request only if `retry` allows it.
     async fn send_with_retries(
         &self,
-        mut attempts: Attempts<'_>,
+        mut attempts: InstanceSelector<'_>,
         outgoing: &OutgoingRequest,
         retry: &RetryPolicy,
-    ) -> Result<Response<Body>, Failure> {
+    ) -> Result<Response<Body>, AttemptFailure> {
         let mut last_failure = None;
         loop {
             let attempt = attempts.next().await;
             let result = match &attempt {
                 Some(attempt) => self.send_to_instance(&attempts, attempt, outgoing).await,
-                None => {
-                    Err(last_failure.take().unwrap_or_else(|| Failure::unreachable(NO_INSTANCE_MESSAGE.to_owned())))
-                }
+                None => Err(last_failure
+                    .take()
+                    .unwrap_or_else(|| AttemptFailure::unreachable(NO_INSTANCE_MESSAGE.to_owned()))),
             };
             let outcome = result.as_ref().map_or_else(|failure| failure.outcome, outcome_of);
             if let Some(attempt) = attempt.as_ref().filter(|_| !outgoing.is_aborted()) {
-                attempts.record_for_passive_health_check(attempt, outcome.is_failure());
+                attempts.record_passive_health_result(attempt, outcome.is_failure());
             }
             let (instance, random) = (attempt.as_ref().map(Attempt::key), self.context.host.env.random.u64());
-            match outgoing.can_resend().then(|| attempts.history.step(instance, outcome, retry, random)) {
+            match outgoing.can_resend().then(|| attempts.history.record_attempt(instance, outcome, retry, random)) {
                 Some(ActionAfterAttempt::OtherInstance) => last_failure = result.err(),
                 Some(ActionAfterAttempt::Retry(backoff)) => {
                     drop((result, attempt));
@@ -146,10 +149,10 @@ impl UpstreamClient {
 
     async fn send_to_instance(
         &self,
-        attempts: &Attempts<'_>,
+        attempts: &InstanceSelector<'_>,
         attempt: &Attempt<'_>,
         outgoing: &OutgoingRequest,
-    ) -> Result<Response<Body>, Failure> {
+    ) -> Result<Response<Body>, AttemptFailure> {
         if !outgoing.is_http2() {
             attempts.trim_idle_connections(attempt, self.limiter.active.count());
         }
@@ -157,17 +160,18 @@ impl UpstreamClient {
         let mut response = pool.send(&attempts.dialer(attempt), attempts.pool_limits(), outgoing).await?;
         let undelivered = response.headers_mut().remove(NOT_DELIVERED_HEADER);
         match undelivered.is_some_and(|service| service.as_bytes().eq_ignore_ascii_case(attempt.service().as_bytes())) {
-            true => {
-                Err(Failure::unreachable(format!("the proxy of {} did not deliver the request", attempt.service())))
-            }
+            true => Err(AttemptFailure::unreachable(format!(
+                "the proxy of {} did not deliver the request",
+                attempt.service()
+            ))),
             false => Ok(response),
         }
     }
 }
 
-fn outcome_of(response: &Response<Body>) -> Outcome {
+fn outcome_of(response: &Response<Body>) -> AttemptOutcome {
     let headers = response.headers();
-    Outcome::Response {
+    AttemptOutcome::Response {
         status: response.status().as_u16(),
         grpc_status: headers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok()),
         rate_limited: headers.contains_key("x-envoy-ratelimited"),

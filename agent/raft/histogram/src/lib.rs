@@ -95,7 +95,7 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Several histograms, one line each.
+/// A text summary of several histograms, with one line for each.
 #[derive(Clone, Debug, Default)]
 pub struct AsciiChart {
     rows: Vec<(String, PercentileStats)>,

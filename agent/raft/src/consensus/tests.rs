@@ -12,8 +12,8 @@ use agent_core::store::Store;
 use super::*;
 use crate::disk::file::FileDisk;
 use crate::disk::memory::MemoryDisk;
-use crate::network::NoPeers;
-use crate::start::{Config, StartError, Timing};
+use crate::network::NoPeersTransport;
+use crate::start::{Config, RaftTiming, StartError};
 
 fn server(id: &str) -> Server {
     Server { id: id.into(), node: "n1".into(), address: "127.0.0.1:8300".parse().unwrap(), voter: true }
@@ -24,10 +24,10 @@ fn config(disk: Arc<dyn Disk>, store: &Arc<Store>) -> Config {
     Config {
         server: server("a"),
         bootstrap: true,
-        timing: Timing::default(),
+        timing: RaftTiming::default(),
         hold_time: Duration::from_secs(7),
         disk,
-        transport: Arc::new(NoPeers),
+        transport: Arc::new(NoPeersTransport),
         store: store.clone(),
         stamp: Arc::new(move || (u128::from(counter.fetch_add(1, Ordering::Relaxed)), 1_000)),
     }

@@ -1,10 +1,13 @@
 //! Storage backends that make redb safe on a disk that damages data.
 //!
-//! On its own, redb rewrites its only header in place, trusts its pages after a clean shutdown, and falls back to the
-//! previous commit when the newest commit is damaged. [`ManifestHeaderFile`] stores the header in the manifest after
-//! the pages are durable, so the newest commit is always complete. [`force_verification_on_open`] then makes redb check
-//! every page of that commit and accept no other commit. Only this module depends on the header layout of redb's file
-//! format 3.
+//! On its own, redb rewrites its only header in place and trusts its pages after a clean shutdown. It also falls back
+//! to the previous commit when the newest commit is damaged.
+//!
+//! [`ExternalHeaderBackend`] stores the header in the manifest after the pages are durable, so the newest commit is
+//! always complete. [`force_verification_on_open`] makes redb check every page of that commit, and prevents the
+//! fallback to the previous commit.
+//!
+//! Only this module depends on the header layout of redb's file format 3.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,57 +22,60 @@ use super::manifest::Manifest;
 pub(super) const HEADER_BYTES: usize = 320;
 
 const FLAGS_OFFSET: usize = 9;
-const PRIMARY_SLOT: u8 = 1;
-const RECOVERY_REQUIRED: u8 = 2;
-const TWO_PHASE_COMMIT: u8 = 4;
-const SLOT_OFFSETS: [usize; 2] = [64, 192];
-const SLOT_BYTES: usize = 128;
+const PRIMARY_SLOT_FLAG: u8 = 1;
+const RECOVERY_REQUIRED_FLAG: u8 = 2;
+const TWO_PHASE_COMMIT_FLAG: u8 = 4;
+const COMMIT_SLOT_OFFSETS: [usize; 2] = [64, 192];
+const COMMIT_SLOT_BYTES: usize = 128;
 
 /// Makes redb verify the file on open: sets the header's flags as if a crash had occurred, and copies the newest commit
 /// into both commit slots.
 pub(super) fn force_verification_on_open(header: &mut [u8]) {
-    let primary = usize::from(header[FLAGS_OFFSET] & PRIMARY_SLOT);
-    header.copy_within(SLOT_OFFSETS[primary]..SLOT_OFFSETS[primary] + SLOT_BYTES, SLOT_OFFSETS[1 - primary]);
-    header[FLAGS_OFFSET] = (header[FLAGS_OFFSET] | RECOVERY_REQUIRED) & !TWO_PHASE_COMMIT;
+    let primary = usize::from(header[FLAGS_OFFSET] & PRIMARY_SLOT_FLAG);
+    header.copy_within(
+        COMMIT_SLOT_OFFSETS[primary]..COMMIT_SLOT_OFFSETS[primary] + COMMIT_SLOT_BYTES,
+        COMMIT_SLOT_OFFSETS[1 - primary],
+    );
+    header[FLAGS_OFFSET] = (header[FLAGS_OFFSET] | RECOVERY_REQUIRED_FLAG) & !TWO_PHASE_COMMIT_FLAG;
 }
 
-/// Whether redb wrote this header only after the pages of its newest commit were durable.
-pub(super) fn is_two_phase(header: &[u8]) -> bool {
-    header[FLAGS_OFFSET] & TWO_PHASE_COMMIT != 0
+/// Whether the newest commit was a two-phase commit: redb first made the pages durable, and then wrote this header.
+pub(super) fn is_two_phase_commit(header: &[u8]) -> bool {
+    header[FLAGS_OFFSET] & TWO_PHASE_COMMIT_FLAG != 0
 }
 
-/// A database file whose header is in the manifest.
+/// A redb storage backend that keeps the database's header in the manifest, and everything else in the database file.
 #[derive(Debug)]
-pub(super) struct ManifestHeaderFile {
+pub(super) struct ExternalHeaderBackend {
     file: File,
     manifest: Manifest,
     header: Mutex<Vec<u8>>,
 }
 
-impl ManifestHeaderFile {
-    pub fn new(file: File, manifest: Manifest) -> ManifestHeaderFile {
-        let mut header = manifest.get(|contents| contents.header.clone());
+impl ExternalHeaderBackend {
+    pub fn new(file: File, manifest: Manifest) -> ExternalHeaderBackend {
+        let mut header = manifest.with_contents(|contents| contents.header.clone());
         match header.len() {
             HEADER_BYTES => force_verification_on_open(&mut header),
             _ => header = vec![0; HEADER_BYTES],
         }
-        ManifestHeaderFile { file, manifest, header: Mutex::new(header) }
+        ExternalHeaderBackend { file, manifest, header: Mutex::new(header) }
     }
 }
 
-/// Returns the range of the header that a read or write covers.
-fn header_range(offset: u64, length: usize) -> std::ops::Range<usize> {
+/// Returns the part of the range `offset..offset + length` that lies within the header.
+fn overlap_with_header(offset: u64, length: usize) -> std::ops::Range<usize> {
     let start = offset.min(HEADER_BYTES as u64) as usize;
     start..(start + length).min(HEADER_BYTES)
 }
 
-impl StorageBackend for ManifestHeaderFile {
+impl StorageBackend for ExternalHeaderBackend {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let range = header_range(offset, out.len());
+        let range = overlap_with_header(offset, out.len());
         let (header, rest) = out.split_at_mut(range.len());
         header.copy_from_slice(&self.header.lock()[range]);
         if rest.is_empty() { Ok(()) } else { self.file.read(offset + header.len() as u64, rest) }
@@ -85,7 +91,7 @@ impl StorageBackend for ManifestHeaderFile {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let range = header_range(offset, data.len());
+        let range = overlap_with_header(offset, data.len());
         let (header, rest) = data.split_at(range.len());
         self.header.lock()[range].copy_from_slice(header);
         if rest.is_empty() { Ok(()) } else { self.file.write(offset + header.len() as u64, rest) }
@@ -94,7 +100,7 @@ impl StorageBackend for ManifestHeaderFile {
 
 /// A file whose changes stay in memory. redb writes a few pages even if it is only opened and closed.
 #[derive(Debug)]
-pub(super) struct Overlay {
+pub(super) struct InMemoryFileOverlay {
     file: File,
     changes: Mutex<OverlayChanges>,
 }
@@ -108,14 +114,17 @@ struct OverlayChanges {
     blocks: BTreeMap<u64, Vec<u8>>,
 }
 
-impl Overlay {
-    pub fn new(file: File) -> io::Result<Overlay> {
+impl InMemoryFileOverlay {
+    pub fn new(file: File) -> io::Result<InMemoryFileOverlay> {
         let len = file.len()?;
-        Ok(Overlay { file, changes: Mutex::new(OverlayChanges { len, file_len: len, blocks: BTreeMap::new() }) })
+        Ok(InMemoryFileOverlay {
+            file,
+            changes: Mutex::new(OverlayChanges { len, file_len: len, blocks: BTreeMap::new() }),
+        })
     }
 
     /// Returns the block that contains `offset`, and the position of `offset` within that block.
-    fn block(&self, changes: &OverlayChanges, offset: u64) -> io::Result<(Vec<u8>, usize)> {
+    fn read_block(&self, changes: &OverlayChanges, offset: u64) -> io::Result<(Vec<u8>, usize)> {
         let skip = offset % BLOCK_BYTES as u64;
         let start = offset - skip;
         if let Some(block) = changes.blocks.get(&start) {
@@ -130,7 +139,7 @@ impl Overlay {
     }
 }
 
-impl StorageBackend for Overlay {
+impl StorageBackend for InMemoryFileOverlay {
     fn len(&self) -> io::Result<u64> {
         Ok(self.changes.lock().len)
     }
@@ -142,7 +151,7 @@ impl StorageBackend for Overlay {
         }
         let mut done = 0;
         while done < out.len() {
-            let (block, skip) = self.block(&changes, offset + done as u64)?;
+            let (block, skip) = self.read_block(&changes, offset + done as u64)?;
             let count = (BLOCK_BYTES - skip).min(out.len() - done);
             out[done..][..count].copy_from_slice(&block[skip..][..count]);
             done += count;
@@ -165,7 +174,7 @@ impl StorageBackend for Overlay {
         let mut changes = self.changes.lock();
         let mut done = 0;
         while done < data.len() {
-            let (mut block, skip) = self.block(&changes, offset + done as u64)?;
+            let (mut block, skip) = self.read_block(&changes, offset + done as u64)?;
             let count = (BLOCK_BYTES - skip).min(data.len() - done);
             block[skip..][..count].copy_from_slice(&data[done..][..count]);
             changes.blocks.insert(offset + done as u64 - skip as u64, block);

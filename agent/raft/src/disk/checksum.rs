@@ -16,11 +16,12 @@ use super::directory::damage_error;
 /// The size of a checksum, in bytes.
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
-/// The size of a frame before its value, in bytes.
+/// The size of the fields that precede a frame's value, in bytes.
 pub(super) const FRAME_HEAD_BYTES: usize = 24;
 
-/// The index of frames that are not log entries.
-pub(super) const NO_INDEX: u64 = u64::MAX;
+/// Every frame has an `index` field for the index of a log entry. A frame that holds other data, such as metadata,
+/// stores this value there.
+pub(super) const NO_ENTRY_INDEX: u64 = u64::MAX;
 
 /// Overwrites the end of `block` with the checksum of the rest.
 pub(super) fn write_checksum(block: &mut [u8]) {
@@ -34,11 +35,11 @@ pub(super) fn verify_and_strip_checksum(block: &[u8]) -> Option<&[u8]> {
     (crc32fast::hash(content).to_le_bytes() == *checksum).then_some(content)
 }
 
-/// A value and its position in a log.
+/// A decoded frame: a stored value, with its log ID, index and epoch.
 pub(super) struct Frame<'a> {
     pub log_id: u64,
     pub index: u64,
-    /// The number of log truncations before the value was appended; see [`super::manifest::Lineage`].
+    /// The number of log truncations before the value was appended; see [`super::manifest::LogHistory`].
     pub epoch: u32,
     pub value: &'a [u8],
 }
@@ -66,11 +67,11 @@ impl<'a> Frame<'a> {
         Some(Frame { log_id, index, epoch, value })
     }
 
-    /// The value of the frame that is expected at `index`.
+    /// Decodes the frame in `bytes` and returns its value. Fails if the frame is damaged or its index is not `index`.
     pub fn decode_value_at_index(bytes: &'a [u8], index: u64) -> io::Result<&'a [u8]> {
         match Frame::decode(bytes).filter(|frame| frame.index == index) {
             Some(frame) => Ok(frame.value),
-            None if index == NO_INDEX => Err(damage_error("checksum mismatch in the log metadata")),
+            None if index == NO_ENTRY_INDEX => Err(damage_error("checksum mismatch in the log metadata")),
             None => Err(damage_error(format!("checksum mismatch in log entry {index}"))),
         }
     }

@@ -1,14 +1,14 @@
 //! The redb database: log entries and the log's metadata.
 //!
 //! Every page is verified when the database is opened. Every value is also wrapped in a checksummed [`Frame`], so that
-//! damage after that point is detected too.
+//! damage is also detected while the database is open.
 
 use std::io;
 
 use redb::{ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
 
-use super::backend::ManifestHeaderFile;
-use super::checksum::{Frame, NO_INDEX};
+use super::backend::ExternalHeaderBackend;
+use super::checksum::{Frame, NO_ENTRY_INDEX};
 use super::directory::{File, damage_error};
 use super::manifest::Manifest;
 use super::{Bytes, DiskState, Op};
@@ -18,11 +18,12 @@ pub(super) const DATABASE_FILE_NAME: &str = "log.redb";
 pub(super) const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 pub(super) const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 
-pub(super) const COMMITTED_KEY: &str = "committed";
-pub(super) const PURGED_KEY: &str = "purged";
+pub(super) const COMMITTED_LOG_ID_KEY: &str = "committed";
+pub(super) const LAST_PURGED_LOG_ID_KEY: &str = "purged";
 pub(super) const SNAPSHOT_KEY: &str = "snapshot";
 pub(super) const SNAPSHOT_ID_KEY: &str = "snapshot_id";
-/// The metadata key for the number of the first journal round whose writes are not yet in the database.
+/// The metadata key for the journal's current round number. A round is one pass through the journal file. The writes of
+/// all earlier rounds are already in the database.
 pub(super) const JOURNAL_ROUND_KEY: &str = "journal_round";
 
 pub(super) struct Database {
@@ -31,22 +32,29 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// Opens and verifies a database, or creates one if the manifest has no header yet.
+    /// Opens and verifies the database in `file`.
+    ///
+    /// The database's header is stored in `manifest`, not in `file`. If `manifest` has no header yet, this function
+    /// creates a new database.
     pub fn open(file: File, manifest: &Manifest, cache_bytes: usize) -> io::Result<Database> {
-        let (log_id, is_new) = manifest.get(|contents| (contents.lineage.log_id, contents.header.is_empty()));
+        let (log_id, is_new) = manifest.with_contents(|contents| (contents.lineage.log_id, contents.header.is_empty()));
         if !is_new && file.len()? == 0 {
             return Err(damage_error("the file is empty"));
         }
-        Ok(Database { redb: open_redb(ManifestHeaderFile::new(file, manifest.clone()), cache_bytes)?, log_id })
+        Ok(Database { redb: open_redb(ExternalHeaderBackend::new(file, manifest.clone()), cache_bytes)?, log_id })
     }
 
-    /// Applies `ops`, whose entries are frames, in one transaction, and records the next journal round.
+    /// Applies `ops` in one transaction. Appended entries must already be encoded as frames.
+    ///
+    /// After this commit, the journal starts again at the beginning of its file. Each such pass through the file has a
+    /// number, and `round` is the number of the upcoming pass. The transaction stores `round` too.
     pub fn commit<'a>(&self, round: u64, ops: impl Iterator<Item = &'a Op>) -> io::Result<()> {
-        map_redb_error(|| {
+        run_redb_calls(|| {
             let transaction = self.redb.begin_write()?;
             let (mut meta, mut log) = (transaction.open_table(META)?, transaction.open_table(LOG)?);
             let mut set = |key, value: &[u8]| {
-                meta.insert(key, &*Frame { log_id: self.log_id, index: NO_INDEX, epoch: 0, value }.encode()).map(drop)
+                meta.insert(key, &*Frame { log_id: self.log_id, index: NO_ENTRY_INDEX, epoch: 0, value }.encode())
+                    .map(drop)
             };
             set(JOURNAL_ROUND_KEY, &round.to_le_bytes())?;
             let mut committed = None;
@@ -58,17 +66,17 @@ impl Database {
                     Op::Truncate { from } => log.retain_in::<u64, _>(from.., |_, _| false)?,
                     Op::Purge { up_to, record } => {
                         log.retain_in::<u64, _>(..=up_to, |_, _| false)?;
-                        set(PURGED_KEY, record)?;
+                        set(LAST_PURGED_LOG_ID_KEY, record)?;
                     }
                     Op::Committed(record) => committed = Some(record),
                     Op::Snapshot { id, record } => {
                         set(SNAPSHOT_KEY, record)?;
                         set(SNAPSHOT_ID_KEY, &id.to_le_bytes())?;
                     }
-                    Op::Vote(_) | Op::Standing(_) | Op::Format(_) | Op::SnapshotChunk { .. } | Op::Sync => {}
+                    Op::Vote(_) | Op::RecoveryState(_) | Op::Format(_) | Op::SnapshotChunk { .. } | Op::Sync => {}
                 }
             }
-            committed.map(|record| set(COMMITTED_KEY, record)).transpose()?;
+            committed.map(|record| set(COMMITTED_LOG_ID_KEY, record)).transpose()?;
             drop((meta, log));
             Ok(transaction.commit()?)
         })
@@ -76,7 +84,7 @@ impl Database {
 
     fn meta(&self, key: &str) -> io::Result<Option<Bytes>> {
         read_meta(&self.redb, key)?
-            .map(|frame| Frame::decode_value_at_index(&frame, NO_INDEX).map(Bytes::from))
+            .map(|frame| Frame::decode_value_at_index(&frame, NO_ENTRY_INDEX).map(Bytes::from))
             .transpose()
     }
 
@@ -90,16 +98,16 @@ impl Database {
 
     /// The log ID of the last purged entry.
     pub fn last_purged_log_id(&self) -> io::Result<Option<Bytes>> {
-        self.meta(PURGED_KEY)
+        self.meta(LAST_PURGED_LOG_ID_KEY)
     }
 
     pub fn last_index(&self) -> io::Result<Option<u64>> {
-        map_redb_error(|| Ok(self.redb.begin_read()?.open_table(LOG)?.last()?.map(|(index, _)| index.value())))
+        run_redb_calls(|| Ok(self.redb.begin_read()?.open_table(LOG)?.last()?.map(|(index, _)| index.value())))
     }
 
     /// Loads the database's part of [`DiskState`].
     pub fn load(&self) -> io::Result<DiskState> {
-        map_redb_error(|| {
+        run_redb_calls(|| {
             let log = self.redb.begin_read()?.open_table(LOG)?;
             let mut log_bytes = 0;
             for entry in log.iter()? {
@@ -110,14 +118,14 @@ impl Database {
                 .last()?
                 .map(|(index, frame)| Frame::decode_value_at_index(frame.value(), index.value()).map(Bytes::from));
             let (committed, purged, snapshot) =
-                (self.meta(COMMITTED_KEY)?, self.meta(PURGED_KEY)?, self.meta(SNAPSHOT_KEY)?);
+                (self.meta(COMMITTED_LOG_ID_KEY)?, self.meta(LAST_PURGED_LOG_ID_KEY)?, self.meta(SNAPSHOT_KEY)?);
             Ok(DiskState { committed, purged, last: last.transpose()?, log_bytes, snapshot, ..DiskState::default() })
         })
     }
 
     /// Reads the entries in `from..to`, up to `bytes_max`, as [`super::Disk::read`] specifies.
     pub fn read(&self, from: u64, to: u64, mut bytes_max: usize) -> io::Result<Vec<Bytes>> {
-        map_redb_error(|| {
+        run_redb_calls(|| {
             let mut entries = Vec::new();
             for entry in self.redb.begin_read()?.open_table(LOG)?.range(from..to.max(from))? {
                 let (index, frame) = entry?;
@@ -132,18 +140,18 @@ impl Database {
         })
     }
 
-    /// Returns free pages to the file system.
+    /// Shrinks the database file by releasing its free pages.
     pub fn compact(&mut self) -> io::Result<()> {
-        map_redb_error(|| Ok(self.redb.compact().map(drop)?))
+        run_redb_calls(|| Ok(self.redb.compact().map(drop)?))
     }
 }
 
 pub(super) fn open_redb(backend: impl StorageBackend, cache_bytes: usize) -> io::Result<redb::Database> {
-    map_redb_error(|| Ok(redb::Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)?))
+    run_redb_calls(|| Ok(redb::Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)?))
 }
 
 pub(super) fn read_meta(redb: &redb::Database, key: &str) -> io::Result<Option<Bytes>> {
-    map_redb_error(|| Ok(redb.begin_read()?.open_table(META)?.get(key)?.map(|value| Bytes::from(value.value()))))
+    run_redb_calls(|| Ok(redb.begin_read()?.open_table(META)?.get(key)?.map(|value| Bytes::from(value.value()))))
 }
 
 pub(super) fn decode_u64(bytes: &[u8]) -> io::Result<u64> {
@@ -151,7 +159,7 @@ pub(super) fn decode_u64(bytes: &[u8]) -> io::Result<u64> {
 }
 
 /// Runs redb calls and converts their error.
-pub(super) fn map_redb_error<T>(calls: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
+pub(super) fn run_redb_calls<T>(calls: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
     calls().map_err(|error| match error {
         redb::Error::Io(error) => error,
         redb::Error::PreviousIo => io::Error::other(error),

@@ -23,7 +23,7 @@ pub(crate) type File = Box<dyn StorageBackend>;
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum OpenMode {
     Read,
     Write,
     /// Open for writing, bypassing the page cache. Offsets, lengths and memory must be aligned to blocks.
@@ -36,7 +36,7 @@ pub(crate) enum Mode {
 pub(crate) trait Directory: Send + Sync {
     /// The path of a file, for messages.
     fn path(&self, name: &str) -> PathBuf;
-    fn open(&self, name: &str, mode: Mode) -> io::Result<File>;
+    fn open(&self, name: &str, mode: OpenMode) -> io::Result<File>;
     fn list(&self) -> io::Result<Vec<String>>;
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
@@ -83,7 +83,7 @@ impl Directory for PrefixedDirectory {
         self.dir.path(&self.prefixed_name(name))
     }
 
-    fn open(&self, name: &str, mode: Mode) -> io::Result<File> {
+    fn open(&self, name: &str, mode: OpenMode) -> io::Result<File> {
         self.dir.open(&self.prefixed_name(name), mode)
     }
 
@@ -136,18 +136,22 @@ impl Directory for SystemDirectory {
         self.path.join(name)
     }
 
-    fn open(&self, name: &str, mode: Mode) -> io::Result<File> {
+    fn open(&self, name: &str, mode: OpenMode) -> io::Result<File> {
         let open = |flags: OFlags| {
             let mut options = fs::File::options();
-            options.read(true).write(mode != Mode::Read).create(mode == Mode::Create).truncate(mode == Mode::Create);
+            options
+                .read(true)
+                .write(mode != OpenMode::Read)
+                .create(mode == OpenMode::Create)
+                .truncate(mode == OpenMode::Create);
             options.custom_flags(i32::try_from(flags.bits()).unwrap_or(0)).open(self.path(name))
         };
         let file = match mode {
             // Fall back to buffered I/O, because not every file system supports direct I/O.
-            Mode::Direct => open(OFlags::DIRECT).or_else(|_| open(OFlags::empty())),
-            Mode::Read | Mode::Write | Mode::Create => open(OFlags::empty()),
+            OpenMode::Direct => open(OFlags::DIRECT).or_else(|_| open(OFlags::empty())),
+            OpenMode::Read | OpenMode::Write | OpenMode::Create => open(OFlags::empty()),
         };
-        Ok(Box::new(SystemFile(file?)))
+        Ok(Box::new(OsFile(file?)))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -181,9 +185,9 @@ impl Directory for SystemDirectory {
 }
 
 #[derive(Debug)]
-struct SystemFile(fs::File);
+struct OsFile(fs::File);
 
-impl StorageBackend for SystemFile {
+impl StorageBackend for OsFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
     }
@@ -215,13 +219,13 @@ pub(super) fn damage_error(why: impl Into<String>) -> io::Error {
 }
 
 /// Whether an error means lost content, as opposed to a condition such as a full disk or missing permissions.
-pub(super) fn is_damage(error: &io::Error) -> bool {
+pub(super) fn is_damage_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof | io::ErrorKind::NotFound)
 }
 
-/// Converts an error that means damage to `Ok(None)`, and returns other errors unchanged.
+/// Returns `Ok(None)` if `result` is an error that indicates damaged or missing data. Returns other errors unchanged.
 pub(super) fn none_if_damaged<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    result.map(Some).or_else(|error| if is_damage(&error) { Ok(None) } else { Err(error) })
+    result.map(Some).or_else(|error| if is_damage_error(&error) { Ok(None) } else { Err(error) })
 }
 
 /// Reads exactly `length` bytes.

@@ -18,7 +18,8 @@ use super::snapshot_file::SnapshotFile;
 use super::storage::Storage;
 use super::writer::Writer;
 use super::{
-    BoxFuture, Bytes, Completion, Disk, DiskState, Health, Op, Spool, StoredSnapshot, disk_closed_error, is_transient,
+    BoxFuture, Bytes, Disk, DiskHealth, DiskState, Op, SnapshotSpool, StoredSnapshot, WriteCompletion,
+    disk_closed_error, is_transient,
 };
 
 /// The queue capacity in ops. Submitters wait when it is full.
@@ -32,8 +33,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The delay before a read is retried, for example while the process has no free file descriptor.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-enum Request {
-    Write { committed: Option<Op>, op: Op, done: Completion, _queued: Option<OwnedSemaphorePermit> },
+enum WriterRequest {
+    Write { committed: Option<Op>, op: Op, done: WriteCompletion, _queued: Option<OwnedSemaphorePermit> },
     Read(Box<dyn FnOnce(&mut Writer) + Send>),
     Close(oneshot::Sender<()>),
 }
@@ -41,18 +42,19 @@ enum Request {
 /// A server's Raft files, accessed through a dedicated thread.
 #[derive(Debug)]
 pub struct FileDisk {
-    requests: mpsc::Sender<Request>,
+    requests: mpsc::Sender<WriterRequest>,
     queue_bytes: Arc<Semaphore>,
     committed: PendingCommit,
-    health: Arc<Health>,
+    health: Arc<DiskHealth>,
     /// The directory. The reference is weak, so that closing the disk releases the directory's lock.
     dir: Weak<dyn Directory>,
 }
 
 /// Defers [`Op::Committed`] until the next write that needs a sync anyway.
 ///
-/// The deferred op enters the queue together with that write, so the op cannot overtake a queued truncation. If the op
-/// overtook a truncation, a restarted server could apply entries that had been replaced.
+/// The deferred op joins the end of the queue together with that write, so it is written after any truncation that is
+/// already queued. This order matters. If the commit index reached the disk before the truncation, a restarted server
+/// could apply the entries that the truncation was about to remove.
 #[derive(Debug, Default)]
 pub(super) struct PendingCommit(Mutex<Option<Op>>);
 
@@ -61,9 +63,12 @@ impl PendingCommit {
         self.0.lock()
     }
 
-    /// Returns `op` together with any pending commit that must be written before `op`. Returns `None` if `op` itself is
-    /// deferred.
-    pub(super) fn defer_or_attach_commit(&self, op: Op) -> Option<(Option<Op>, Op)> {
+    /// Takes a newly submitted `op`, and returns the ops that the caller must queue for writing:
+    ///
+    /// - `None`: queue nothing. `op` is an `Op::Committed`, and is deferred until a later write.
+    /// - `Some((None, op))`: queue only `op`.
+    /// - `Some((Some(committed), op))`: queue the `Op::Committed` that was deferred earlier, and then `op`.
+    pub(super) fn ops_to_write_now(&self, op: Op) -> Option<(Option<Op>, Op)> {
         match op {
             Op::Committed(_) => {
                 *self.slot() = Some(op);
@@ -74,7 +79,7 @@ impl PendingCommit {
             | Op::Truncate { .. }
             | Op::Purge { .. }
             | Op::Snapshot { .. }
-            | Op::Standing(_)
+            | Op::RecoveryState(_)
             | Op::Sync => Some((self.slot().take(), op)),
         }
     }
@@ -82,7 +87,7 @@ impl PendingCommit {
 
 /// Settings for the log's disk and memory use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tuning {
+pub struct DiskTuning {
     /// How long a batch waits for more writes when there are concurrent writers. The writes then share one sync, which
     /// reduces flash wear. A lone writer is not delayed.
     pub commit_pause: Duration,
@@ -90,11 +95,11 @@ pub struct Tuning {
     pub cache_bytes: usize,
 }
 
-impl Default for Tuning {
-    /// By default, writes are synced without delay. The cache is 2 MiB: a larger cache gains nothing, because the log
-    /// is written sequentially and read from a ring buffer.
+impl Default for DiskTuning {
+    /// By default, writes are synced without delay. The cache is 2 MiB. A larger cache gains nothing, because the log
+    /// is written sequentially and recent entries have their own in-memory cache.
     fn default() -> Self {
-        Tuning { commit_pause: Duration::ZERO, cache_bytes: 2 << 20 }
+        DiskTuning { commit_pause: Duration::ZERO, cache_bytes: 2 << 20 }
     }
 }
 
@@ -104,21 +109,21 @@ impl FileDisk {
     /// # Errors
     /// Returns an [`OpenError`] if the log cannot be opened. A failed attempt discards no stored data.
     pub async fn open(data_dir: &Path) -> Result<Arc<Self>, OpenError> {
-        Self::open_with(data_dir, Tuning::default(), OnDamage::Fail).await
+        Self::open_with(data_dir, DiskTuning::default(), OnDamage::Fail).await
     }
 
     /// Opens the log as [`FileDisk::open`] does, with the given tuning and handling of damage.
     ///
     /// # Errors
     /// Fails for the same reasons as [`FileDisk::open`].
-    pub async fn open_with(data_dir: &Path, tuning: Tuning, on_damage: OnDamage) -> Result<Arc<Self>, OpenError> {
+    pub async fn open_with(data_dir: &Path, tuning: DiskTuning, on_damage: OnDamage) -> Result<Arc<Self>, OpenError> {
         let data_dir = data_dir.to_owned();
         Self::start(move || open::create_directory(&data_dir), tuning, on_damage).await
     }
 
     pub(super) async fn start(
         directory: impl FnOnce() -> Result<Dir, OpenError> + Send + 'static,
-        tuning: Tuning,
+        tuning: DiskTuning,
         on_damage: OnDamage,
     ) -> Result<Arc<Self>, OpenError> {
         let (requests, queue) = mpsc::channel(QUEUE_MAX);
@@ -145,7 +150,7 @@ impl FileDisk {
     ) -> io::Result<T> {
         let (tx, rx) = oneshot::channel();
         // Ignore a send error, because the caller may have stopped waiting.
-        let request = Request::Read(Box::new(|writer| drop(tx.send(work(writer)))));
+        let request = WriterRequest::Read(Box::new(|writer| drop(tx.send(work(writer)))));
         self.requests.send(request).await.map_err(|_| disk_closed_error())?;
         rx.await.map_err(|_| disk_closed_error())
     }
@@ -169,13 +174,13 @@ impl Disk for FileDisk {
         Box::pin(self.query(Storage::load))
     }
 
-    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
+    fn submit(&self, op: Op, done: WriteCompletion) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let Some((committed, op)) = self.committed.defer_or_attach_commit(op) else { return done.complete(Ok(())) };
+            let Some((committed, op)) = self.committed.ops_to_write_now(op) else { return done.complete(Ok(())) };
             let size = u32::try_from(op.size_bytes()).unwrap_or(u32::MAX).min(QUEUE_BYTES_MAX);
             let _queued = Arc::clone(&self.queue_bytes).acquire_many_owned(size).await.ok();
             // If the disk is closed, the request is dropped. Dropping the request reports a failure through `done`.
-            drop(self.requests.send(Request::Write { committed, op, done, _queued }).await);
+            drop(self.requests.send(WriterRequest::Write { committed, op, done, _queued }).await);
         })
     }
 
@@ -187,11 +192,11 @@ impl Disk for FileDisk {
         Box::pin(self.query(Storage::read_snapshot))
     }
 
-    fn spool(&self) -> io::Result<Box<dyn Spool>> {
+    fn spool(&self) -> io::Result<Box<dyn SnapshotSpool>> {
         Ok(Box::new(SnapshotFile::create_spool(&self.dir.upgrade().ok_or_else(disk_closed_error)?)?))
     }
 
-    fn health(&self) -> Arc<Health> {
+    fn health(&self) -> Arc<DiskHealth> {
         Arc::clone(&self.health)
     }
 
@@ -202,9 +207,9 @@ impl Disk for FileDisk {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            self.submit(Op::Sync, Completion::detached()).await;
+            self.submit(Op::Sync, WriteCompletion::ignore_result()).await;
             let (tx, rx) = oneshot::channel();
-            if self.requests.send(Request::Close(tx)).await.is_ok() {
+            if self.requests.send(WriterRequest::Close(tx)).await.is_ok() {
                 // An error means that the thread has exited and closed the files.
                 drop(rx.await);
             }
@@ -212,20 +217,20 @@ impl Disk for FileDisk {
     }
 }
 
-fn run(mut writer: Writer, mut queue: mpsc::Receiver<Request>, commit_pause: Duration) {
+fn run(mut writer: Writer, mut queue: mpsc::Receiver<WriterRequest>, commit_pause: Duration) {
     while let Some(first) = queue.blocking_recv() {
         let mut next = Some(first);
         while let Some(request) = next {
             match request {
-                Request::Write { committed, op, done, .. } => writer.push(committed, op, done),
-                Request::Read(read) => read(&mut writer),
-                Request::Close(tx) => {
+                WriterRequest::Write { committed, op, done, .. } => writer.push(committed, op, done),
+                WriterRequest::Read(read) => read(&mut writer),
+                WriterRequest::Close(tx) => {
                     writer.close();
                     // Ignore a send error, because the caller may have stopped waiting.
                     return tx.send(()).unwrap_or_default();
                 }
             }
-            let (writes, bytes) = writer.batch_size();
+            let (writes, bytes) = writer.batch_count_and_bytes();
             if writes == 1 && writer.expects_concurrent_writes() {
                 #[expect(clippy::disallowed_methods, reason = "no runtime here; new requests wait in the queue")]
                 thread::sleep(commit_pause);

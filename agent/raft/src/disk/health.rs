@@ -6,26 +6,26 @@ use tokio::sync::watch;
 
 /// Whether a disk accepts writes, and how much space it has.
 #[derive(Debug)]
-pub struct Health {
+pub struct DiskHealth {
     fault: watch::Sender<Option<String>>,
     free_bytes: AtomicU64,
 }
 
-impl Default for Health {
+impl Default for DiskHealth {
     /// A working disk of unlimited size.
     fn default() -> Self {
-        Health { fault: watch::Sender::new(None), free_bytes: AtomicU64::new(u64::MAX) }
+        DiskHealth { fault: watch::Sender::new(None), free_bytes: AtomicU64::new(u64::MAX) }
     }
 }
 
-impl Health {
+impl DiskHealth {
     /// Why writes are suspended, if they are.
     pub fn fault(&self) -> Option<String> {
         self.fault.borrow().clone()
     }
 
     /// Waits until writes are suspended, and returns the cause.
-    pub(crate) async fn until_suspended(&self) -> String {
+    pub(crate) async fn until_writes_suspended(&self) -> String {
         let fault = self.fault.subscribe().wait_for(Option::is_some).await.map(|fault| fault.clone());
         fault.ok().flatten().expect("the sender is alive")
     }

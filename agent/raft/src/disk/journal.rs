@@ -1,9 +1,12 @@
 //! The journal: a fixed-size file that makes a batch durable with one write and one sync.
 //!
 //! Each record starts in a new block, so an append never touches a block with an acknowledged record. When the file is
-//! full, its records are moved to the database, and a new *round* of appends starts at the first block. Every block is
-//! checksummed from the moment the file is created. The journal therefore ends at an intact block of an earlier round,
-//! and a zeroed block is never mistaken for unused space. [`scan`] distinguishes an interrupted append from damage.
+//! full, its records are moved to the database, and appends start again at the first block. Each pass through the file
+//! is called a *round*, and each block stores the number of its round.
+//!
+//! Every block has a checksum from the moment the file is created, even if it is unused. The first intact block with an
+//! older round number therefore marks the end of the records. A zeroed block is never mistaken for unused space.
+//! [`scan`] distinguishes an interrupted append from damage.
 //!
 //! ```text
 //! block: log ID (8 bytes), round (8), position (8), first block of the record (8), record length (8), payload, CRC-32
@@ -18,19 +21,22 @@ use super::{Bytes, Op};
 
 pub(super) const JOURNAL_FILE_NAME: &str = "journal";
 
-/// The size of the file, in blocks. Up to this many batches share a database transaction.
+/// The size of the journal file, in blocks. Each batch of writes takes at least one block, so the journal holds at most
+/// this many batches. When it is full, they all move to the database in one transaction.
 pub(super) const JOURNAL_BLOCKS: usize = 256;
 
-/// The maximum size of a record, in blocks. Larger batches go directly to the database, so they are written only once.
-pub(super) const RECORD_BLOCKS_MAX: usize = 17;
+/// The maximum number of blocks in one record. Everything in the journal is later written again, to the database. A
+/// larger batch avoids that cost by going directly to the database.
+pub(super) const BLOCKS_PER_RECORD_MAX: usize = 17;
 
-const HEAD_BYTES: usize = 40;
-const PAYLOAD_BYTES: usize = BLOCK_BYTES - HEAD_BYTES - CHECKSUM_BYTES;
+const BLOCK_HEAD_BYTES: usize = 40;
+const PAYLOAD_BYTES: usize = BLOCK_BYTES - BLOCK_HEAD_BYTES - CHECKSUM_BYTES;
 
-/// The round number that marks blocks without a record.
-const UNUSED_ROUND: u64 = 0;
+/// Each block stores a `round` number, which says in which pass through the file it was written. An unused block stores
+/// this value instead.
+const NO_ROUND: u64 = 0;
 
-/// Operation codes.
+/// The operation code of a log entry.
 const ENTRY_OPCODE: u8 = 1;
 const TRUNCATE_OPCODE: u8 = 2;
 /// The operation code of a vote, which only format 3 journals contain.
@@ -48,8 +54,8 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Creates a journal whose first record will belong to `round`. The file must not contain any block of that round
-    /// yet.
+    /// Creates a journal that starts writing at the first block. New blocks get the round number `round`. No block in
+    /// the file may have that number yet.
     pub fn new(file: File, log_id: u64, round: u64) -> Journal {
         Journal { file, log_id, round, end: 0, buffer: Vec::new() }
     }
@@ -58,15 +64,16 @@ impl Journal {
         self.round
     }
 
-    /// Starts the next round. The database must already have all records of the current round.
-    pub fn next_round(&mut self) {
+    /// Starts the next pass through the file (the next round): new records overwrite the old ones, from the first block
+    /// on. The database must already have all the old records.
+    pub fn start_next_round(&mut self) {
         (self.round, self.end) = (self.round + 1, 0);
     }
 
     /// Marks blocks as unused. `positions` are ascending.
     pub fn mark_blocks_unused(&mut self, positions: &[usize]) -> io::Result<()> {
-        for run in positions.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(RECORD_BLOCKS_MAX)) {
-            self.write(run[0]..run[0] + run.len(), UNUSED_ROUND, &[])?;
+        for run in positions.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(BLOCKS_PER_RECORD_MAX)) {
+            self.write(run[0]..run[0] + run.len(), NO_ROUND, &[])?;
         }
         self.buffer = Vec::new();
         self.file.sync_data()
@@ -74,10 +81,10 @@ impl Journal {
 
     /// Makes `ops` durable. Returns false, and writes nothing, if they must go to the database instead.
     pub fn append(&mut self, ops: &[Op]) -> io::Result<bool> {
-        let is_small = ops.iter().map(Op::size_bytes).sum::<usize>() <= RECORD_BLOCKS_MAX * PAYLOAD_BYTES;
+        let is_small = ops.iter().map(Op::size_bytes).sum::<usize>() <= BLOCKS_PER_RECORD_MAX * PAYLOAD_BYTES;
         let Some(record) = is_small.then(|| encode(ops)).flatten() else { return Ok(false) };
-        let blocks = record_block_range(self.end, record.len());
-        if blocks.len() > RECORD_BLOCKS_MAX || blocks.end > JOURNAL_BLOCKS {
+        let blocks = blocks_of_record(self.end, record.len());
+        if blocks.len() > BLOCKS_PER_RECORD_MAX || blocks.end > JOURNAL_BLOCKS {
             return Ok(false);
         }
         self.end = blocks.end;
@@ -86,7 +93,8 @@ impl Journal {
     }
 
     fn write(&mut self, blocks: Range<usize>, round: u64, record: &[u8]) -> io::Result<()> {
-        // Direct I/O needs aligned memory.
+        // Direct I/O needs aligned memory. Make the buffer one block larger than needed, and use an aligned slice of
+        // it.
         self.buffer.clear();
         self.buffer.resize((blocks.len() + 1) * BLOCK_BYTES, 0);
         let address = self.buffer.as_ptr().addr();
@@ -94,9 +102,9 @@ impl Journal {
         let mut payloads = record.chunks(PAYLOAD_BYTES);
         for (block, position) in aligned.chunks_mut(BLOCK_BYTES).zip(blocks.clone()) {
             let head = [self.log_id, round, position as u64, blocks.start as u64, record.len() as u64];
-            block[..HEAD_BYTES].copy_from_slice(head.map(u64::to_le_bytes).as_flattened());
+            block[..BLOCK_HEAD_BYTES].copy_from_slice(head.map(u64::to_le_bytes).as_flattened());
             let payload = payloads.next().unwrap_or_default();
-            block[HEAD_BYTES..][..payload.len()].copy_from_slice(payload);
+            block[BLOCK_HEAD_BYTES..][..payload.len()].copy_from_slice(payload);
             write_checksum(block);
         }
         self.file.write((blocks.start * BLOCK_BYTES) as u64, aligned)
@@ -104,7 +112,7 @@ impl Journal {
 }
 
 /// Returns the range of blocks that a record occupies.
-fn record_block_range(first: usize, record_bytes: usize) -> Range<usize> {
+fn blocks_of_record(first: usize, record_bytes: usize) -> Range<usize> {
     first..first + record_bytes.div_ceil(PAYLOAD_BYTES).max(1)
 }
 
@@ -126,26 +134,26 @@ fn read_block(file: &File, position: usize) -> io::Result<(Option<BlockHeader>, 
         let head = BlockHeader { log_id, round, first: first as usize, record_bytes: record_bytes as usize };
         (at == position as u64).then_some(head)
     });
-    Ok((head, block[HEAD_BYTES..][..PAYLOAD_BYTES].to_vec()))
+    Ok((head, block[BLOCK_HEAD_BYTES..][..PAYLOAD_BYTES].to_vec()))
 }
 
 /// The result of reading a journal.
 #[derive(Debug, Default)]
-pub(super) struct Scan {
+pub(super) struct JournalScan {
     /// The operations of all complete records.
     pub ops: Vec<Op>,
     /// Whether the last record is unreadable: its write was interrupted, or it was damaged after it was acknowledged.
     pub has_torn_tail: bool,
-    /// The blocks that must be formatted again.
+    /// The blocks that are damaged or belong to another log. They must be rewritten as unused blocks.
     pub invalid: Vec<usize>,
 }
 
-/// Reads the records of `round`.
+/// Reads the records that were written in `round`, which is one pass through the file.
 ///
 /// # Errors
 /// Fails if the journal has damage that a single interrupted append cannot explain.
-pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
-    let mut scan = Scan::default();
+pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<JournalScan> {
+    let mut scan = JournalScan::default();
     let (mut heads, mut record, mut end) = (Vec::new(), Vec::new(), 0);
     for position in 0..JOURNAL_BLOCKS {
         let (head, payload) = read_block(file, position)?;
@@ -173,23 +181,27 @@ pub(super) fn scan(file: &File, log_id: u64, round: u64) -> io::Result<Scan> {
             }
         }
     }
-    // The tail (the blocks after the last complete record) ends at the first intact block of an earlier round. No
-    // complete record extends past that block, because writing the record would have overwritten the block.
+    // An interrupted append may have left partly written blocks after the last complete record. Count the blocks that
+    // could be such leftovers: those that are unreadable or have the current `round` number.
+    //
+    // Stop at the first intact block with an older round number. That block has not been overwritten in this round, so
+    // no record that includes it was written completely.
     let tail = heads[end..].iter().take_while(|head| head.is_none_or(|head| head.round == round)).count();
     let partial = heads[end..].iter().flatten().find(|head| head.round == round);
-    let expected = partial.map(|head| record_block_range(end, head.record_bytes).len());
+    let expected = partial.map(|head| blocks_of_record(end, head.record_bytes).len());
     if end + tail > (file.len()? / BLOCK_BYTES as u64) as usize {
         return Err(damage_error("the file is truncated"));
     }
-    if tail > expected.unwrap_or(RECORD_BLOCKS_MAX) {
+    if tail > expected.unwrap_or(BLOCKS_PER_RECORD_MAX) {
         return Err(damage_error(format!("{tail} blocks starting at block {end} are unreadable")));
     }
     scan.has_torn_tail = tail >= expected.unwrap_or(1);
     Ok(scan)
 }
 
-/// Returns the log ID of any intact block and the unverified payloads of all blocks, for salvage.
-pub(super) fn read_unverified(file: &File) -> io::Result<(Option<u64>, Vec<u8>)> {
+/// Reads the journal for salvage. Returns the log ID, if any block is intact. Also returns the payloads of all blocks,
+/// including damaged ones.
+pub(super) fn read_payloads_for_salvage(file: &File) -> io::Result<(Option<u64>, Vec<u8>)> {
     let (mut log_id, mut payloads) = (None, Vec::new());
     for position in 0..JOURNAL_BLOCKS {
         let (head, payload) = read_block(file, position)?;
@@ -216,7 +228,7 @@ fn encode(ops: &[Op]) -> Option<Vec<u8>> {
             Op::Truncate { from } => push(TRUNCATE_OPCODE, *from, &[]),
             Op::Committed(id) => push(COMMITTED_OPCODE, 0, id),
             Op::Purge { .. } | Op::Snapshot { .. } => return None,
-            Op::Vote(_) | Op::Standing(_) | Op::Format(_) | Op::SnapshotChunk { .. } | Op::Sync => return None,
+            Op::Vote(_) | Op::RecoveryState(_) | Op::Format(_) | Op::SnapshotChunk { .. } | Op::Sync => return None,
         }
     }
     Some(record)
@@ -264,14 +276,14 @@ mod tests {
 
     /// Scans a journal. Returns the number of operations and whether the tail is torn, or `None` if the journal is
     /// damaged.
-    fn scan_summary(journal: &Journal) -> Option<(usize, bool)> {
+    fn summarize_scan(journal: &Journal) -> Option<(usize, bool)> {
         scan(&journal.file, 9, journal.round).ok().map(|scan| (scan.ops.len(), scan.has_torn_tail))
     }
 
     #[test]
-    fn a_scan_accepts_only_records_with_the_expected_log_id_and_round_number() {
+    fn a_journal_scan_fails_with_a_wrong_log_id_or_an_old_round_number() {
         let mut journal = journal_with_three_records();
-        journal.next_round();
+        journal.start_next_round();
         let ops = [Op::Truncate { from: 3 }, entry(3, 0), Op::Committed([1].into())];
         journal.append(&ops).unwrap();
 
@@ -287,7 +299,7 @@ mod tests {
         for (blocks, expected) in cases {
             let journal = journal_with_three_records();
             journal.file.write((blocks.start * BLOCK_BYTES) as u64, &vec![0; blocks.len() * BLOCK_BYTES]).unwrap();
-            assert_eq!(scan_summary(&journal), expected, "{blocks:?}");
+            assert_eq!(summarize_scan(&journal), expected, "{blocks:?}");
         }
     }
 
@@ -296,7 +308,7 @@ mod tests {
         for unwritten in 2..5 {
             let mut journal = journal_with_three_records();
             journal.mark_blocks_unused(&[unwritten]).unwrap();
-            assert_eq!(scan_summary(&journal), Some((2, false)));
+            assert_eq!(summarize_scan(&journal), Some((2, false)));
         }
     }
 
@@ -304,6 +316,6 @@ mod tests {
     fn a_full_journal_rejects_appends_and_all_its_records_stay_readable() {
         let mut journal = journal_with_three_records();
         while journal.append(&[entry(4, 1)]).unwrap() {}
-        assert_eq!(scan_summary(&journal), Some((JOURNAL_BLOCKS - 2, false)));
+        assert_eq!(summarize_scan(&journal), Some((JOURNAL_BLOCKS - 2, false)));
     }
 }

@@ -1,20 +1,25 @@
 //! Reads disk formats 1 to 3 without changing them, and copies them into the current format.
 //!
 //! Format 1 has everything in `raft.redb`. Format 2 moves snapshots to files without checksums. Format 3 adds a journal
-//! of packed records. In the current format, `raft.redb` holds only the format version, which older agents reject.
+//! of packed records.
+//!
+//! The current format still has a `raft.redb`, which holds only the format version. Older agents read that version and
+//! refuse to start.
 
 use std::io;
 use std::sync::Arc;
 
 use redb::{ReadableDatabase, StorageBackend, TableDefinition};
 
-use super::backend::{HEADER_BYTES, Overlay, PassthroughFile, force_verification_on_open, is_two_phase};
-use super::database::{self, LOG, META, decode_u64, map_redb_error, open_redb, read_meta};
-use super::directory::{Dir, File, Mode, damage_error, none_if_damaged, read_at};
+use super::backend::{
+    HEADER_BYTES, InMemoryFileOverlay, PassthroughFile, force_verification_on_open, is_two_phase_commit,
+};
+use super::database::{self, LOG, META, decode_u64, open_redb, read_meta, run_redb_calls};
+use super::directory::{Dir, File, OpenMode, damage_error, none_if_damaged, read_at};
 use super::open::{BASE_FORMAT_VERSION, FORMAT_VERSION, OpenError, WithFileContext};
-use super::rebuild::Rebuild;
+use super::rebuild::DirectoryRebuild;
 use super::snapshot_data::{self, CHUNK_BYTES, SnapshotData, SnapshotSource};
-use super::storage::OFFLINE_CACHE_BYTES;
+use super::storage::MAINTENANCE_CACHE_BYTES;
 use super::{Bytes, Op, StoredSnapshot, journal, manifest, snapshot_file};
 use crate::record::decode_log_id;
 
@@ -24,14 +29,14 @@ pub(super) const SNAPSHOT_CHUNKS_TABLE: TableDefinition<'_, (u64, u32), &[u8]> =
 const VOTE_KEY: &str = "vote";
 const JOURNAL_BYTES: usize = 512 << 10;
 
-/// A verified directory of an older format.
+/// A Raft directory in an older disk format that has been opened and verified.
 pub(super) struct LegacyDirectory {
     dir: Dir,
     redb: redb::Database,
     pub snapshot: Option<(u64, StoredSnapshot)>,
     /// The intact prefix of the journal.
     pub journaled: Vec<Op>,
-    /// If the journal is damaged: the reason, and the operations that are readable after the damage.
+    /// If the journal is damaged: the error, and the readable operations that follow the damaged part.
     pub gap: Option<(OpenError, Vec<Op>)>,
 }
 
@@ -61,9 +66,9 @@ impl LegacyDirectory {
 
     fn read_snapshot(&self, id: u64) -> io::Result<StoredSnapshot> {
         let data: SnapshotData =
-            match none_if_damaged(self.dir.open(&snapshot_file::snapshot_file_name(id), Mode::Read))? {
-                Some(file) => Arc::new(PlainSnapshot { size_bytes: file.len()?, file }),
-                None => Arc::new(map_redb_error(|| {
+            match none_if_damaged(self.dir.open(&snapshot_file::snapshot_file_name(id), OpenMode::Read))? {
+                Some(file) => Arc::new(LegacySnapshotFile { size_bytes: file.len()?, file }),
+                None => Arc::new(run_redb_calls(|| {
                     let mut whole = Vec::new();
                     for chunk in
                         self.redb.begin_read()?.open_table(SNAPSHOT_CHUNKS_TABLE)?.range((id, 0)..=(id, u32::MAX))?
@@ -80,12 +85,13 @@ impl LegacyDirectory {
 
     fn read_journal(&mut self, round: u64) -> io::Result<()> {
         let read = |file: File| read_at(&file, 0, file.len()?.min(JOURNAL_BYTES as u64) as usize);
-        let bytes =
-            none_if_damaged(self.dir.open(journal::JOURNAL_FILE_NAME, Mode::Read).and_then(read))?.unwrap_or_default();
+        let bytes = none_if_damaged(self.dir.open(journal::JOURNAL_FILE_NAME, OpenMode::Read).and_then(read))?
+            .unwrap_or_default();
         let (mut at, mut expected, mut later) = (0, 0, Vec::new());
         while at < bytes.len() {
-            // This call also reads records of the next round. Such a record means that the database lost its last
-            // commit, so the record is added to `later` and the journal is reported as damaged.
+            // Each record is numbered with its round (its pass through the journal file). `round` is the current number
+            // according to the database. A record from `round + 1` means that the database has lost its last commit.
+            // Such records are collected in `later`, and reported as damage below.
             let Some((position, ops, size)) = read_journal_record(&bytes[at..], round) else {
                 at += 1;
                 continue;
@@ -110,42 +116,48 @@ impl LegacyDirectory {
 
     /// The entries in the database.
     pub fn entries(&self) -> io::Result<impl Iterator<Item = io::Result<(u64, Bytes)>>> {
-        let entries = map_redb_error(|| Ok(self.redb.begin_read()?.open_table(LOG)?.range::<u64>(..)?))?;
+        let entries = run_redb_calls(|| Ok(self.redb.begin_read()?.open_table(LOG)?.range::<u64>(..)?))?;
         Ok(entries
-            .map(|entry| map_redb_error(|| Ok(entry.map(|(index, bytes)| (index.value(), bytes.value().into()))?))))
+            .map(|entry| run_redb_calls(|| Ok(entry.map(|(index, bytes)| (index.value(), bytes.value().into()))?))))
     }
 
-    /// Copies all data, up to any damage in the journal, and the newest readable vote.
-    pub fn copy_to(self, rebuild: &mut Rebuild) -> io::Result<()> {
+    /// Copies all data into `rebuild`.
+    ///
+    /// If the journal is damaged, the log operations after the damaged part are skipped. Votes after that part are
+    /// still copied, because the server must keep its newest vote.
+    pub fn copy_to(self, rebuild: &mut DirectoryRebuild) -> io::Result<()> {
         if let Some((id, snapshot)) = &self.snapshot {
             rebuild.copy_snapshot(*id, snapshot)?;
         }
-        if let Some(record) = read_meta(&self.redb, database::PURGED_KEY)? {
+        if let Some(record) = read_meta(&self.redb, database::LAST_PURGED_LOG_ID_KEY)? {
             rebuild.storage.write([Op::Purge { up_to: decode_log_id("purged log id", &record)?.index, record }])?;
         }
         rebuild.copy_entries(self.entries()?)?;
         let vote = read_meta(&self.redb, VOTE_KEY)?.map(Op::Vote);
-        let committed = read_meta(&self.redb, database::COMMITTED_KEY)?.map(Op::Committed);
+        let committed = read_meta(&self.redb, database::COMMITTED_LOG_ID_KEY)?.map(Op::Committed);
         let later_votes = self.gap.into_iter().flat_map(|(_, ops)| ops).filter(|op| matches!(op, Op::Vote(_)));
         rebuild.storage.write(vote.into_iter().chain(committed).chain(self.journaled).chain(later_votes))
     }
 }
 
 fn open_without_modifying(dir: &Dir) -> io::Result<redb::Database> {
-    let file = Overlay::new(dir.open(LEGACY_DATABASE_FILE_NAME, Mode::Read)?)?;
+    let file = InMemoryFileOverlay::new(dir.open(LEGACY_DATABASE_FILE_NAME, OpenMode::Read)?)?;
     let mut header = [0; HEADER_BYTES];
     file.read(0, &mut header)?;
-    // Force verification only if the last commit was a two-phase commit. After any other kind of commit, redb verifies
-    // the file anyway, because that commit may be incomplete.
-    if is_two_phase(&header) {
+    // The file may be damaged, so redb should verify it on open. But redb skips the verification if the last commit was
+    // a two-phase commit, because a crash cannot leave such a commit incomplete. In that case, change the header to
+    // force the verification.
+    if is_two_phase_commit(&header) {
         force_verification_on_open(&mut header);
         file.write(0, &header)?;
     }
-    open_redb(file, OFFLINE_CACHE_BYTES)
+    open_redb(file, MAINTENANCE_CACHE_BYTES)
 }
 
-/// Reads a journal record that belongs to `round` or to the next round. Returns the record's round and number, its
-/// operations, and its size.
+/// Reads the journal record at the start of `bytes`. Returns `((record's round, record's number), operations, size)`.
+///
+/// Each pass through the journal file is called a round. The record must belong to `round` or `round + 1`. A record
+/// from `round + 1` lets the caller detect that the database is behind the journal.
 ///
 /// ```text
 /// record: CRC-32 of the rest (4 bytes), length of what follows (4), round (8), number (4), operations
@@ -162,12 +174,12 @@ fn read_journal_record(bytes: &[u8], round: u64) -> Option<((u64, u32), Vec<Op>,
     Some(((found, u32::from_le_bytes(*number)), journal::decode(ops)?, 4 + covered.len()))
 }
 
-struct PlainSnapshot {
+struct LegacySnapshotFile {
     file: File,
     size_bytes: u64,
 }
 
-impl SnapshotSource for PlainSnapshot {
+impl SnapshotSource for LegacySnapshotFile {
     fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
@@ -177,10 +189,12 @@ impl SnapshotSource for PlainSnapshot {
     }
 }
 
-/// Writes a marker `raft.redb`. Older agents then refuse the directory instead of starting with an empty log.
+/// Writes a `raft.redb` that holds only the format version. Older agents then refuse the directory instead of starting
+/// with an empty log.
 pub(super) fn write_downgrade_guard(dir: &Dir) -> io::Result<()> {
-    let redb = open_redb(PassthroughFile(dir.open(LEGACY_DATABASE_FILE_NAME, Mode::Create)?), OFFLINE_CACHE_BYTES)?;
-    map_redb_error(|| {
+    let redb =
+        open_redb(PassthroughFile(dir.open(LEGACY_DATABASE_FILE_NAME, OpenMode::Create)?), MAINTENANCE_CACHE_BYTES)?;
+    run_redb_calls(|| {
         let transaction = redb.begin_write()?;
         transaction.open_table(META)?.insert(FORMAT_KEY, [BASE_FORMAT_VERSION].as_slice())?;
         Ok(transaction.commit()?)

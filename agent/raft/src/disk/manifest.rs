@@ -1,4 +1,5 @@
-//! The manifest, which stores the few facts that no other server can supply. There are two copies of the manifest.
+//! The manifest: a small file for the data that cannot be fetched from another server, such as this server's vote and
+//! the database header. There are two copies of the manifest.
 //!
 //! Each copy is one block in its own file. An update writes and syncs one copy before it touches the other, so an
 //! intact copy always exists, and each copy by itself has every completed update.
@@ -10,17 +11,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use super::DurableRoleState;
+use super::LogRecoveryState;
 use super::checksum::{CHECKSUM_BYTES, verify_and_strip_checksum, write_checksum};
-use super::directory::{BLOCK_BYTES, Dir, File, Mode, damage_error, none_if_damaged, read_at};
+use super::directory::{BLOCK_BYTES, Dir, File, OpenMode, damage_error, none_if_damaged, read_at};
 use super::open::{BASE_FORMAT_VERSION, FORMAT_VERSION, OpenError, WithFileContext};
-use super::rebuild::Phase;
+use super::rebuild::RebuildPhase;
 
 pub(super) const MANIFEST_FILE_NAMES: [&str; 2] = ["manifest-a", "manifest-b"];
 
-/// The maximum number of truncations that a `Lineage` records. With this limit, the manifest's two lineages always fit
-/// in one block.
-const TRUNCATIONS_MAX: usize = 96;
+/// The maximum number of log truncations that a `LogHistory` records. The manifest holds up to two `LogHistory` values,
+/// and must fit in one block.
+const RECORDED_TRUNCATIONS_MAX: usize = 96;
 
 /// The data stored in the manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,43 +32,46 @@ pub(super) struct ManifestContents {
     /// The number of updates so far.
     pub sequence: u64,
     pub vote: Option<Vec<u8>>,
-    pub standing: DurableRoleState,
+    pub standing: LogRecoveryState,
     /// The header of the database; see [`super::backend`].
     pub header: Vec<u8>,
-    pub lineage: Lineage,
-    /// The lineage of the files that were set aside as damaged.
-    pub set_aside: Option<Lineage>,
+    pub lineage: LogHistory,
+    /// Describes the damaged log that a repair has set aside in the `damaged.*` files.
+    pub set_aside: Option<LogHistory>,
     /// The next step of an unfinished rebuild.
-    pub phase: Option<Phase>,
+    pub phase: Option<RebuildPhase>,
 }
 
-/// A log's ID and truncation history. Salvage uses them to distinguish current entries from replaced entries that
-/// remain in free space.
+/// A log's ID and the history of its truncations.
+///
+/// A truncation deletes entries, but their bytes can remain in the free space of a file. Salvage uses this history to
+/// skip those entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Lineage {
+pub(super) struct LogHistory {
     /// The log's ID, chosen at random when the files are created.
     pub log_id: u64,
-    /// The number of truncations so far. Each entry is stored with the epoch in which it was appended.
+    /// How many times the end of the log has been truncated. Each log entry is stamped with the current count when it
+    /// is appended, which shows whether it was written before or after a given truncation.
     pub epoch: u32,
-    /// The recent truncations. Each pair holds the first removed index and the epoch that began after the truncation.
+    /// The recent truncations. Each pair holds the first removed index and the value of `epoch` after the truncation.
     truncations: Vec<(u64, u32)>,
 }
 
-impl Lineage {
-    pub fn new(log_id: u64) -> Lineage {
-        Lineage { log_id, ..Lineage::default() }
+impl LogHistory {
+    pub fn new(log_id: u64) -> LogHistory {
+        LogHistory { log_id, ..LogHistory::default() }
     }
 
     pub fn record_truncation(&mut self, from: u64) {
         self.epoch += 1;
         self.truncations.retain(|(earlier, _)| *earlier < from);
-        if self.truncations.len() == TRUNCATIONS_MAX {
+        if self.truncations.len() == RECORDED_TRUNCATIONS_MAX {
             self.truncations.remove(0);
         }
         self.truncations.push((from, self.epoch));
     }
 
-    pub fn was_truncated(&self, index: u64, epoch: u32) -> bool {
+    pub fn was_entry_truncated(&self, index: u64, epoch: u32) -> bool {
         self.truncations.iter().any(|(from, next)| *from <= index && epoch < *next)
     }
 }
@@ -75,7 +79,7 @@ impl Lineage {
 /// Reads both copies; a missing or damaged one is `None`.
 pub(super) fn read_copies(dir: &Dir) -> Result<[Option<ManifestContents>; 2], OpenError> {
     let [a, b] = MANIFEST_FILE_NAMES.map(|name| {
-        let block = none_if_damaged(dir.open(name, Mode::Read).and_then(|file| read_at(&file, 0, BLOCK_BYTES)));
+        let block = none_if_damaged(dir.open(name, OpenMode::Read).and_then(|file| read_at(&file, 0, BLOCK_BYTES)));
         match block.at(dir.path(name))?.as_deref().and_then(verify_and_strip_checksum) {
             Some([format, rest @ ..]) if (BASE_FORMAT_VERSION..=FORMAT_VERSION).contains(format) => {
                 Ok(postcard::from_bytes(rest).ok().map(|contents| ManifestContents { format: *format, ..contents }))
@@ -89,12 +93,12 @@ pub(super) fn read_copies(dir: &Dir) -> Result<[Option<ManifestContents>; 2], Op
     Ok([a?, b?])
 }
 
-/// Reads the newest intact copy.
+/// Reads the newest intact copy of the manifest.
 pub(super) fn read(dir: &Dir) -> Result<Option<ManifestContents>, OpenError> {
     Ok(read_copies(dir)?.into_iter().flatten().max_by_key(|contents| contents.sequence))
 }
 
-/// The error for a directory without an intact copy.
+/// The error for a directory without an intact copy of the manifest.
 pub(super) fn missing_manifest_error(dir: &Dir) -> OpenError {
     OpenError::from_io_error(
         dir.path(MANIFEST_FILE_NAMES[0]),
@@ -107,8 +111,11 @@ pub(super) fn missing_manifest_error(dir: &Dir) -> OpenError {
 pub(super) struct Manifest {
     contents: Arc<Mutex<ManifestContents>>,
     files: Arc<[File]>,
-    /// Whether further updates are rejected. A failed update may leave just one copy intact. The manifest must then be
-    /// reopened with [`Manifest::store`], which identifies the intact copy.
+    /// Whether this manifest rejects further updates, as it does after a failed update.
+    ///
+    /// A failed update may have damaged one of the two manifest files, so another update could destroy the only intact
+    /// one. To continue, get a new `Manifest` from [`Manifest::store`], which checks both files and writes the damaged
+    /// one first.
     is_closed: Arc<AtomicBool>,
 }
 
@@ -121,7 +128,7 @@ impl Manifest {
     /// Writes `contents` to both copies, starting with the damaged or older copy.
     pub fn store(dir: &Dir, mut contents: ManifestContents) -> Result<Manifest, OpenError> {
         let copies = read_copies(dir)?;
-        // The format never decreases, even if a repair replaces the log.
+        // The disk format version never decreases, even if a repair replaces the log.
         contents.format = copies.iter().flatten().map(|copy| copy.format).fold(BASE_FORMAT_VERSION, u8::max);
         let is_stored = copies.iter().all(|copy| copy.as_ref() == Some(&contents));
         let sequences = copies.map(|copy| copy.map(|copy| copy.sequence));
@@ -130,11 +137,13 @@ impl Manifest {
         }
         // Sync the existing copies first: a killed process may have left its last update only in the page cache.
         for (name, _) in MANIFEST_FILE_NAMES.iter().zip(sequences).filter(|(_, sequence)| sequence.is_some()) {
-            dir.open(name, Mode::Write).and_then(|file| file.sync_data()).at(dir.path(name))?;
+            dir.open(name, OpenMode::Write).and_then(|file| file.sync_data()).at(dir.path(name))?;
         }
         let open = |copy: usize| {
-            let file = dir
-                .open(MANIFEST_FILE_NAMES[copy], if sequences[copy].is_some() { Mode::Write } else { Mode::Create })?;
+            let file = dir.open(
+                MANIFEST_FILE_NAMES[copy],
+                if sequences[copy].is_some() { OpenMode::Write } else { OpenMode::Create },
+            )?;
             if !is_stored {
                 write(&file, &contents)?;
             }
@@ -150,7 +159,7 @@ impl Manifest {
         self.contents.lock()
     }
 
-    pub fn get<T>(&self, read: impl FnOnce(&ManifestContents) -> T) -> T {
+    pub fn with_contents<T>(&self, read: impl FnOnce(&ManifestContents) -> T) -> T {
         read(&self.lock())
     }
 

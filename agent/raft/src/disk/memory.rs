@@ -6,21 +6,21 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{BoxFuture, Bytes, Completion, Disk, DiskState, DurableRoleState, Op, StoredSnapshot};
+use super::{BoxFuture, Bytes, Disk, DiskState, LogRecoveryState, Op, StoredSnapshot, WriteCompletion};
 
 /// The contents of a disk, as plain maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Records {
+pub struct DiskContents {
     log: BTreeMap<u64, Bytes>,
     vote: Option<Bytes>,
     committed: Option<Bytes>,
     purged: Option<Bytes>,
     chunks: BTreeMap<(u64, u32), Bytes>,
     snapshot: Option<(u64, Bytes)>,
-    standing: DurableRoleState,
+    standing: LogRecoveryState,
 }
 
-impl Records {
+impl DiskContents {
     /// Applies `op`.
     pub fn apply(&mut self, op: Op) {
         match op {
@@ -31,7 +31,7 @@ impl Records {
                 self.purged = Some(record);
             }
             Op::Sync | Op::Format(_) => {}
-            Op::Standing(standing) => self.standing = standing,
+            Op::RecoveryState(standing) => self.standing = standing,
             Op::Vote(record) => self.vote = Some(record),
             Op::Committed(record) => self.committed = Some(record),
             Op::SnapshotChunk { id, number, bytes } => drop(self.chunks.insert((id, number), bytes)),
@@ -42,10 +42,10 @@ impl Records {
         }
     }
 
-    /// Returns the stored state other than the entries.
+    /// Returns the vote and the other stored metadata. Use `read` for the log entries.
     pub fn load(&self) -> DiskState {
         DiskState {
-            standing: self.standing,
+            recovery_state: self.standing,
             vote: self.vote.clone(),
             committed: self.committed.clone(),
             purged: self.purged.clone(),
@@ -80,7 +80,7 @@ impl Records {
 
 /// A disk that stores everything in memory.
 #[derive(Debug, Default)]
-pub struct MemoryDisk(Mutex<Records>);
+pub struct MemoryDisk(Mutex<DiskContents>);
 
 impl MemoryDisk {
     /// Creates an empty disk.
@@ -88,7 +88,7 @@ impl MemoryDisk {
         Self::default()
     }
 
-    fn records(&self) -> MutexGuard<'_, Records> {
+    fn records(&self) -> MutexGuard<'_, DiskContents> {
         self.0.lock()
     }
 }
@@ -99,7 +99,7 @@ impl Disk for MemoryDisk {
         Box::pin(async move { Ok(loaded) })
     }
 
-    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
+    fn submit(&self, op: Op, done: WriteCompletion) -> BoxFuture<'_, ()> {
         self.records().apply(op);
         done.complete(Ok(()));
         Box::pin(async {})
@@ -129,8 +129,8 @@ mod tests {
     }
 
     #[test]
-    fn a_read_returns_at_least_one_entry_even_if_that_exceeds_the_byte_limit() {
-        let mut records = Records::default();
+    fn a_read_returns_one_entry_if_the_first_entry_exceeds_the_byte_limit() {
+        let mut records = DiskContents::default();
         records.apply(Op::Append((1..=5).map(entry).collect()));
 
         assert_eq!(records.read(1, 6, 25).len(), 2);
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_new_snapshot_replaces_the_old_snapshot() {
-        let mut records = Records::default();
+        let mut records = DiskContents::default();
         let chunk = |id, number, text: &[u8]| Op::SnapshotChunk { id, number, bytes: text.into() };
         records.apply(chunk(3, 0, b"old"));
         records.apply(Op::Snapshot { id: 3, record: b"3".as_slice().into() });

@@ -8,10 +8,11 @@
 //! file (queue, thread) -> writer -> storage -+-> journal        the newest batches
 //!                                            +-> database       the log, in redb
 //!                                            +-> snapshot_file  the state
-//!                                            +-> manifest       vote, role state and database header, in two copies
-//!
-//! open, verify -> legacy, repair -> rebuild           replaces all of these files at once
+//!                                            +-> manifest       vote, recovery state, database header (two copies)
 //! ```
+//!
+//! `open` and `verify` use `legacy` to read older formats, and `repair` to handle damage. A migration or repair uses
+//! `rebuild`, which replaces all of the files above at once.
 
 mod backend;
 mod checksum;
@@ -28,8 +29,8 @@ pub mod memory;
 pub mod open;
 mod overlay;
 mod rebuild;
-mod remains;
 mod repair;
+mod salvageable_log;
 pub(crate) mod snapshot_data;
 mod snapshot_file;
 mod storage;
@@ -44,33 +45,33 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-pub use self::health::Health;
-pub use self::snapshot_data::{SnapshotData, SnapshotSource, Spool};
+pub use self::health::DiskHealth;
+pub use self::snapshot_data::{SnapshotData, SnapshotSource, SnapshotSpool};
 pub use crate::record::Bytes;
 
 /// The facts about a server's role in the cluster that must survive even if its log is lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DurableRoleState {
+pub struct LogRecoveryState {
     /// The cluster ID; zero if unknown.
     pub cluster: u128,
     /// Whether the cluster has other voters, from which a damaged log can be restored. `None` until this server is a
     /// member.
     pub has_other_voters: Option<bool>,
-    /// The index that the log must reach before this server votes. Applies if the server started with an empty log.
+    /// If the server started with an empty log, it does not vote until its log reaches this index.
     pub required_index: u64,
     /// Whether acknowledged entries may be missing.
-    pub integrity: Integrity,
+    pub integrity: LogIntegrity,
 }
 
 /// Whether a log has every entry that its server acknowledged. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Integrity {
+pub enum LogIntegrity {
     /// Nothing is missing.
     #[default]
     Intact,
     /// The last write was unreadable. It was probably interrupted, but may have been acknowledged.
     TornTail,
-    /// The log was replaced, and the server has not caught up since.
+    /// A repair replaced the damaged log, and the server has not caught up since.
     Damaged,
 }
 
@@ -91,7 +92,7 @@ pub enum Op {
     Purge {
         /// The last index to delete.
         up_to: u64,
-        /// The encoded log ID of the entry at `up_to`. The disk keeps this ID after the purge.
+        /// The encoded log ID of the last deleted entry. The disk stores it, to remember where the log now starts.
         record: Bytes,
     },
     /// Replaces the vote.
@@ -99,10 +100,10 @@ pub enum Op {
     /// Replaces the committed log ID. The disk may defer this op until the next write, so that it never causes an extra
     /// flush.
     Committed(Bytes),
-    /// Writes the pending `Op::Committed`, if the disk has deferred one.
+    /// Makes the last `Op::Committed` durable now, instead of with the next write.
     Sync,
-    /// Replaces the role state.
-    Standing(DurableRoleState),
+    /// Replaces the stored `LogRecoveryState`.
+    RecoveryState(LogRecoveryState),
     /// Raises the disk format to at least this version.
     Format(u8),
     /// Stores a chunk of the snapshot being written.
@@ -128,7 +129,7 @@ impl Op {
     pub fn size_bytes(&self) -> usize {
         match self {
             Op::Append(entries) => entries.iter().map(|(_, bytes)| bytes.len() + 8).sum(),
-            Op::Truncate { .. } | Op::Sync | Op::Standing(_) | Op::Format(_) => 8,
+            Op::Truncate { .. } | Op::Sync | Op::RecoveryState(_) | Op::Format(_) => 8,
             Op::Purge { record, .. } | Op::Snapshot { record, .. } => record.len(),
             Op::Vote(bytes) | Op::Committed(bytes) | Op::SnapshotChunk { bytes, .. } => bytes.len(),
         }
@@ -137,17 +138,17 @@ impl Op {
 
 /// A callback for when an [`Op`] is durable. Called exactly once; dropping it reports a failure.
 #[must_use]
-pub struct Completion(Option<Box<dyn FnOnce(io::Result<()>) + Send>>);
+pub struct WriteCompletion(Option<Box<dyn FnOnce(io::Result<()>) + Send>>);
 
-impl Completion {
-    /// Creates a completion that calls `answer` on the disk's thread.
+impl WriteCompletion {
+    /// Wraps the callback `answer`, which is called on the disk's thread with the op's result.
     pub fn new(answer: impl FnOnce(io::Result<()>) + Send + 'static) -> Self {
-        Completion(Some(Box::new(answer)))
+        WriteCompletion(Some(Box::new(answer)))
     }
 
     /// A completion that discards the result.
-    pub fn detached() -> Self {
-        Completion(None)
+    pub fn ignore_result() -> Self {
+        WriteCompletion(None)
     }
 
     /// Reports that the op is durable, or why it failed.
@@ -158,7 +159,7 @@ impl Completion {
     }
 }
 
-impl Drop for Completion {
+impl Drop for WriteCompletion {
     fn drop(&mut self) {
         if let Some(answer) = self.0.take() {
             answer(Err(disk_closed_error()));
@@ -170,7 +171,7 @@ impl Drop for Completion {
 pub(crate) async fn write_durably(disk: &dyn Disk, op: Op) -> io::Result<()> {
     let (tx, rx) = oneshot::channel();
     // Ignore a send error, because the caller's future may have been dropped.
-    disk.submit(op, Completion::new(move |result| drop(tx.send(result)))).await;
+    disk.submit(op, WriteCompletion::new(move |result| drop(tx.send(result)))).await;
     rx.await.map_err(|_| disk_closed_error())?
 }
 
@@ -181,7 +182,7 @@ pub fn disk_closed_error() -> io::Error {
 
 /// Whether an operation that failed with `error` may succeed later.
 pub(crate) fn is_transient(error: &io::Error) -> bool {
-    error.kind() != io::ErrorKind::BrokenPipe && !directory::is_damage(error)
+    error.kind() != io::ErrorKind::BrokenPipe && !directory::is_damage_error(error)
 }
 
 /// The stored state other than the log entries.
@@ -199,8 +200,8 @@ pub struct DiskState {
     pub log_bytes: u64,
     /// The encoded snapshot metadata.
     pub snapshot: Option<Bytes>,
-    /// The role state.
-    pub standing: DurableRoleState,
+    /// The state that must survive the loss of the log, such as the cluster ID.
+    pub recovery_state: LogRecoveryState,
 }
 
 /// The snapshot that was current at the time of a read. A newer one may replace it at any time.
@@ -225,7 +226,7 @@ pub trait Disk: Send + Sync + 'static {
     fn load(&self) -> BoxFuture<'_, io::Result<DiskState>>;
 
     /// Queues `op`, waiting only while the queue is full. `done` is completed when the op is durable.
-    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()>;
+    fn submit(&self, op: Op, done: WriteCompletion) -> BoxFuture<'_, ()>;
 
     /// Reads the entries in `from..to`, in order, up to `bytes_max`. The first entry is returned regardless of its
     /// size.
@@ -244,16 +245,17 @@ pub trait Disk: Send + Sync + 'static {
     ///
     /// # Errors
     /// The disk failed.
-    fn spool(&self) -> io::Result<Box<dyn Spool>> {
+    fn spool(&self) -> io::Result<Box<dyn SnapshotSpool>> {
         Ok(Box::new(Vec::new()))
     }
 
     /// The condition of the disk.
-    fn health(&self) -> Arc<Health> {
+    fn health(&self) -> Arc<DiskHealth> {
         Arc::default()
     }
 
-    /// Updates [`Disk::health`] after all submitted operations, and tries to resume suspended writes.
+    /// Waits for the operations submitted so far, and then updates [`Disk::health`]. Also tries to resume suspended
+    /// writes.
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
@@ -269,10 +271,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dropping_a_completion_callback_reports_an_error() {
+    fn an_uncalled_completion_callback_gets_an_error_when_it_is_dropped() {
         let (sender, answers) = mpsc::channel();
 
-        drop(Completion::new(move |result| sender.send(result).unwrap()));
+        drop(WriteCompletion::new(move |result| sender.send(result).unwrap()));
 
         assert_eq!(answers.recv().unwrap().unwrap_err().kind(), io::ErrorKind::BrokenPipe);
     }

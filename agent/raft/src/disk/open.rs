@@ -5,13 +5,13 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use agent_core::level::{GATEWAYS, HIGHEST_SUPPORTED_LEVEL, Level};
+use agent_core::level::{GATEWAYS_LEVEL, HIGHEST_SUPPORTED_LEVEL, Level};
 use rustix::io::Errno;
 
-use super::directory::{self, Dir, is_damage};
+use super::directory::{self, Dir, is_damage_error};
 use super::legacy::{self, LegacyDirectory};
 use super::manifest::{self, Manifest, ManifestContents};
-use super::rebuild::{self, DAMAGED_FILE_PREFIX, Phase, Rebuild};
+use super::rebuild::{self, DAMAGED_FILE_PREFIX, DirectoryRebuild, RebuildPhase};
 use super::storage::Storage;
 use super::{database, journal, repair};
 
@@ -24,11 +24,11 @@ pub const FORMAT_VERSION: u8 = format_for_level(HIGHEST_SUPPORTED_LEVEL);
 /// The disk format of a directory whose state has the feature level `level`.
 ///
 /// Each feature level that was introduced after lictor 0.7 has its own format number, although the file layout is the
-/// same. If a version of lictor does not support the level, it therefore refuses the directory instead of misreading
-/// the state.
+/// same. A version of lictor that does not support the level therefore refuses the directory instead of misreading the
+/// state.
 pub(crate) const fn format_for_level(level: Level) -> u8 {
     let supported = if level < HIGHEST_SUPPORTED_LEVEL { level } else { HIGHEST_SUPPORTED_LEVEL };
-    BASE_FORMAT_VERSION + supported.saturating_sub(GATEWAYS) as u8
+    BASE_FORMAT_VERSION + supported.saturating_sub(GATEWAYS_LEVEL) as u8
 }
 
 /// The name of the Raft directory inside a data directory.
@@ -53,8 +53,8 @@ pub enum OnDamage {
     Fail,
     /// If the cluster has other voters, set the files aside and start with an empty log. Otherwise fail.
     Repair {
-        /// Whether the configuration implies that the cluster has other voters. Used only if the manifest does not
-        /// record whether there are other voters.
+        /// Whether the configuration implies that the cluster has other voters. Used only if the Raft directory's
+        /// manifest does not record this.
         expects_other_voters: bool,
     },
 }
@@ -113,7 +113,7 @@ impl OpenError {
 
     pub(super) fn from_io_error(file: PathBuf, source: io::Error) -> OpenError {
         let why = match source.kind() {
-            _ if !is_damage(&source) => return OpenError::Io { file, source },
+            _ if !is_damage_error(&source) => return OpenError::Io { file, source },
             io::ErrorKind::NotFound => "the file is missing".to_owned(),
             io::ErrorKind::UnexpectedEof => "the file is truncated".to_owned(),
             _ => source.to_string(),
@@ -146,23 +146,23 @@ impl<T> WithFileContext<T> for io::Result<T> {
 }
 
 /// The format of a Raft directory's contents.
-pub(super) enum Layout {
+pub(super) enum DirectoryLayout {
     Empty,
     Legacy,
     /// The current format. Holds the manifest, or `None` if both copies of the manifest are lost.
     Current(Option<Box<ManifestContents>>),
 }
 
-pub(super) fn detect_layout(dir: &Dir) -> Result<Layout, OpenError> {
+pub(super) fn detect_layout(dir: &Dir) -> Result<DirectoryLayout, OpenError> {
     let names = dir.list().at(dir.path(""))?;
     let has = |wanted: &str| names.iter().any(|name| name == wanted);
     let is_current = has(database::DATABASE_FILE_NAME) || manifest::MANIFEST_FILE_NAMES.into_iter().any(has);
     Ok(if is_current && !rebuild::has_uncommitted_migration(dir).at(dir.path(""))? {
-        Layout::Current(manifest::read(dir)?.map(Box::new))
+        DirectoryLayout::Current(manifest::read(dir)?.map(Box::new))
     } else if has(legacy::LEGACY_DATABASE_FILE_NAME) || names.iter().any(|name| rebuild::is_log_data_file(name)) {
-        Layout::Legacy
+        DirectoryLayout::Legacy
     } else {
-        Layout::Empty
+        DirectoryLayout::Empty
     })
 }
 
@@ -182,11 +182,11 @@ pub(super) fn create_directory(data_dir: &Path) -> Result<Dir, OpenError> {
 }
 
 pub(super) fn open(dir: &Dir, cache_bytes: usize, on_damage: OnDamage) -> Result<Storage, OpenError> {
-    let manifest = match (rebuild::resume(dir)?, detect_layout(dir)?) {
+    let manifest = match (rebuild::recover_and_open_manifest(dir)?, detect_layout(dir)?) {
         (Some(manifest), _) => Ok(manifest),
-        (None, Layout::Empty) => Ok(Rebuild::begin(dir)?.commit_migration(Phase::Install)?),
-        (None, Layout::Legacy) => Ok(migrate(dir)?),
-        (None, Layout::Current(_)) => Err(manifest::missing_manifest_error(dir)),
+        (None, DirectoryLayout::Empty) => Ok(DirectoryRebuild::begin(dir)?.commit_migration(RebuildPhase::Install)?),
+        (None, DirectoryLayout::Legacy) => Ok(migrate(dir)?),
+        (None, DirectoryLayout::Current(_)) => Err(manifest::missing_manifest_error(dir)),
     };
     let opened = manifest.and_then(|manifest| Storage::open(dir.clone(), manifest, cache_bytes));
     let (Err(OpenError::Damaged { file, why }), OnDamage::Repair { expects_other_voters }) = (&opened, on_damage)
@@ -203,7 +203,7 @@ pub(super) fn open(dir: &Dir, cache_bytes: usize, on_damage: OnDamage) -> Result
         file.display(),
         dir.path(DAMAGED_FILE_PREFIX).display()
     );
-    Storage::open(dir.clone(), repair::reset(dir, old.as_ref())?, cache_bytes)
+    Storage::open(dir.clone(), repair::reset_log(dir, old.as_ref())?, cache_bytes)
 }
 
 fn migrate(dir: &Dir) -> Result<Manifest, OpenError> {
@@ -212,7 +212,7 @@ fn migrate(dir: &Dir) -> Result<Manifest, OpenError> {
         return Err(error);
     }
     tracing::info!(directory = %dir.path("").display(), "migrating the raft log to format {BASE_FORMAT_VERSION}");
-    let mut rebuild = Rebuild::begin(dir)?;
+    let mut rebuild = DirectoryRebuild::begin(dir)?;
     legacy.copy_to(&mut rebuild).at(dir.path(""))?;
-    rebuild.commit_migration(Phase::Discard)
+    rebuild.commit_migration(RebuildPhase::Discard)
 }

@@ -10,13 +10,13 @@ use parking_lot::{Mutex, MutexGuard};
 use redb::StorageBackend;
 use redb::backends::InMemoryBackend;
 
-use super::backend::Overlay;
-use super::directory::{Dir, Directory, File, Mode};
+use super::backend::InMemoryFileOverlay;
+use super::directory::{Dir, Directory, File, OpenMode};
 
-/// Creates an overlay of the current files of `dir`.
-pub(super) fn overlay_directory(dir: &Dir) -> io::Result<Dir> {
+/// Returns a view of the current files of `dir` that keeps all changes in memory. The real files are not modified.
+pub(super) fn create_overlay_directory(dir: &Dir) -> io::Result<Dir> {
     let open = |name: String| {
-        let file = Overlay::new(dir.open(&name, Mode::Read)?)?;
+        let file = InMemoryFileOverlay::new(dir.open(&name, OpenMode::Read)?)?;
         Ok((name, Arc::new(file)))
     };
     let files = dir.list()?.into_iter().map(open).collect::<io::Result<_>>()?;
@@ -25,11 +25,11 @@ pub(super) fn overlay_directory(dir: &Dir) -> io::Result<Dir> {
 
 struct OverlayDirectory {
     dir: Dir,
-    files: Mutex<BTreeMap<String, Arc<Overlay>>>,
+    files: Mutex<BTreeMap<String, Arc<InMemoryFileOverlay>>>,
 }
 
 impl OverlayDirectory {
-    fn files(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Overlay>>> {
+    fn files(&self) -> MutexGuard<'_, BTreeMap<String, Arc<InMemoryFileOverlay>>> {
         self.files.lock()
     }
 }
@@ -39,10 +39,10 @@ impl Directory for OverlayDirectory {
         self.dir.path(name)
     }
 
-    fn open(&self, name: &str, mode: Mode) -> io::Result<File> {
+    fn open(&self, name: &str, mode: OpenMode) -> io::Result<File> {
         let mut files = self.files();
-        if mode == Mode::Create {
-            files.insert(name.to_owned(), Arc::new(Overlay::new(Box::new(InMemoryBackend::new()))?));
+        if mode == OpenMode::Create {
+            files.insert(name.to_owned(), Arc::new(InMemoryFileOverlay::new(Box::new(InMemoryBackend::new()))?));
         }
         Ok(Box::new(OverlayFileHandle(Arc::clone(files.get(name).ok_or(io::ErrorKind::NotFound)?))))
     }
@@ -68,7 +68,7 @@ impl Directory for OverlayDirectory {
 }
 
 #[derive(Debug)]
-struct OverlayFileHandle(Arc<Overlay>);
+struct OverlayFileHandle(Arc<InMemoryFileOverlay>);
 
 impl StorageBackend for OverlayFileHandle {
     fn len(&self) -> io::Result<u64> {

@@ -1,16 +1,18 @@
-//! Replaces all files of the directory atomically: for the first start, migration, repair and salvage.
+//! Replaces all files of the Raft directory atomically. This operation is called a rebuild. It is used for the first
+//! start, migration, repair and salvage.
 //!
 //! The new files are written as `new.*`. A rebuild is committed when the manifest of the new files is stored. The
-//! manifest records the progress of the renames, so the next start can finish an interrupted rebuild. A migration is
-//! committed one step later, when `raft.redb` is replaced. Until that step, the previous version of lictor can still
-//! run on the directory.
+//! manifest records the progress of the renames, so the next start can finish an interrupted rebuild.
+//!
+//! For a migration from an older disk format, storing the manifest is not enough. The migration is committed only when
+//! `raft.redb` is replaced. Until then, the previous version of lictor can still run on the directory.
 
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
 use super::directory::{Dir, prefixed_directory};
-use super::manifest::{self, Lineage, Manifest, ManifestContents};
+use super::manifest::{self, LogHistory, Manifest, ManifestContents};
 use super::open::{OpenError, WithFileContext};
 use super::storage::Storage;
 use super::{Bytes, Op, StoredSnapshot, database, journal, legacy, snapshot_file};
@@ -23,27 +25,28 @@ pub(super) const DAMAGED_FILE_PREFIX: &str = "damaged.";
 /// The approximate size of the batches in which entries are copied, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// A step of a rebuild. Each step can safely be repeated.
+/// A step in replacing the log's files with the `new.*` files. Each step can safely be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Phase {
+pub(super) enum RebuildPhase {
     /// Rename the old files to `damaged.*`.
     SetAside,
-    /// Remove the old files.
+    /// Remove the old database, journal and snapshot files.
     Discard,
     /// Rename the new files to their final names.
     Install,
 }
 
-/// New files that are not in use yet.
-pub(super) struct Rebuild {
+/// A rebuild in progress. It holds the `new.*` files, which replace the log's current files on commit.
+pub(super) struct DirectoryRebuild {
     pub storage: Storage,
     dir: Dir,
 }
 
-impl Rebuild {
-    pub fn begin(dir: &Dir) -> Result<Rebuild, OpenError> {
-        let storage = remove_new_files(dir).and_then(|()| Storage::create(prefixed_directory(dir, NEW_FILE_PREFIX)));
-        Ok(Rebuild { storage: storage.at(dir.path(""))?, dir: dir.clone() })
+impl DirectoryRebuild {
+    pub fn begin(dir: &Dir) -> Result<DirectoryRebuild, OpenError> {
+        let storage =
+            remove_rebuild_files(dir).and_then(|()| Storage::create(prefixed_directory(dir, NEW_FILE_PREFIX)));
+        Ok(DirectoryRebuild { storage: storage.at(dir.path(""))?, dir: dir.clone() })
     }
 
     pub(crate) fn copy_snapshot(
@@ -75,32 +78,43 @@ impl Rebuild {
         self.storage.write([Op::Append(batch)])
     }
 
-    /// Replaces existing files of the current format with the new files. `first` decides whether the old files are set
-    /// aside or discarded.
-    pub fn commit(self, first: Phase, set_aside: Option<Lineage>) -> Result<Manifest, OpenError> {
-        let Rebuild { storage, dir } = self;
+    /// Replaces the directory's files with the `new.*` files. To migrate from an older disk format, use
+    /// `commit_migration`.
+    ///
+    /// `first` is the first step of the replacement, which clears away the old files. `RebuildPhase::SetAside` renames
+    /// them to `damaged.*`, and `RebuildPhase::Discard` removes them.
+    ///
+    /// `set_aside` is the ID and truncation history of the log in the `damaged.*` files. It is stored in the manifest,
+    /// so that a later salvage can read those files.
+    pub fn commit(self, first: RebuildPhase, set_aside: Option<LogHistory>) -> Result<Manifest, OpenError> {
+        let DirectoryRebuild { storage, dir } = self;
         let contents = storage.close().at(dir.path(""))?;
-        let is_superseded = |name: &str| first == Phase::SetAside && name.starts_with(DAMAGED_FILE_PREFIX);
+        let is_superseded = |name: &str| first == RebuildPhase::SetAside && name.starts_with(DAMAGED_FILE_PREFIX);
         dir.remove_where(&is_superseded).and_then(|()| dir.sync()).at(dir.path(""))?;
         let manifest = Manifest::store(&dir, ManifestContents { phase: Some(first), set_aside, ..contents })?;
-        finish(&dir, &manifest).at(dir.path(""))?;
+        finish_rebuild(&dir, &manifest).at(dir.path(""))?;
         Ok(manifest)
     }
 
-    /// Replaces the files of an older format, if there are any, with the new files.
-    pub(crate) fn commit_migration(self, first: Phase) -> Result<Manifest, OpenError> {
+    /// Commits a migration to the current disk format: replaces the old files, if there are any, with the `new.*`
+    /// files.
+    ///
+    /// Pass `RebuildPhase::SetAside` as `first` to keep the old files as `damaged.*`, or `RebuildPhase::Discard` to
+    /// remove them.
+    pub(crate) fn commit_migration(self, first: RebuildPhase) -> Result<Manifest, OpenError> {
         legacy::write_downgrade_guard(&prefixed_directory(&self.dir, NEW_FILE_PREFIX)).at(self.dir.path(""))?;
         self.commit(first, None)
     }
 }
 
-/// Whether a migration stopped before its commit. The manifest of such a migration must be ignored.
+/// Whether a migration from an older disk format was interrupted before it was committed. The manifest of such a
+/// migration must be ignored.
 pub(super) fn has_uncommitted_migration(dir: &Dir) -> io::Result<bool> {
     prefixed_directory(dir, NEW_FILE_PREFIX).has(legacy::LEGACY_DATABASE_FILE_NAME)
 }
 
 /// Opens the manifest, if there is one, after finishing or undoing an interrupted rebuild.
-pub(super) fn resume(dir: &Dir) -> Result<Option<Manifest>, OpenError> {
+pub(super) fn recover_and_open_manifest(dir: &Dir) -> Result<Option<Manifest>, OpenError> {
     let contents = manifest::read(dir)?;
     if has_uncommitted_migration(dir).at(dir.path(""))? {
         dir.remove_where(&|name| manifest::MANIFEST_FILE_NAMES.contains(&name))
@@ -118,11 +132,11 @@ pub(super) fn resume(dir: &Dir) -> Result<Option<Manifest>, OpenError> {
         );
     }
     let manifest = Manifest::store(dir, contents)?;
-    finish(dir, &manifest).and_then(|()| remove_new_files(dir)).at(dir.path(""))?;
+    finish_rebuild(dir, &manifest).and_then(|()| remove_rebuild_files(dir)).at(dir.path(""))?;
     Ok(Some(manifest))
 }
 
-fn remove_new_files(dir: &Dir) -> io::Result<()> {
+fn remove_rebuild_files(dir: &Dir) -> io::Result<()> {
     dir.remove_where(&|name| name.starts_with(NEW_FILE_PREFIX))
 }
 
@@ -133,25 +147,26 @@ pub(super) fn is_log_data_file(name: &str) -> bool {
         || name.starts_with(snapshot_file::SNAPSHOT_FILE_PREFIX)
 }
 
-fn finish(dir: &Dir, manifest: &Manifest) -> io::Result<()> {
+fn finish_rebuild(dir: &Dir, manifest: &Manifest) -> io::Result<()> {
     let install = |name: &str| dir.rename(&format!("{NEW_FILE_PREFIX}{name}"), name);
     if has_uncommitted_migration(dir)? {
         install(legacy::LEGACY_DATABASE_FILE_NAME)?;
         dir.sync()?;
     }
-    while let Some(phase) = manifest.get(|contents| contents.phase) {
+    while let Some(phase) = manifest.with_contents(|contents| contents.phase) {
         match phase {
-            Phase::SetAside => {
+            RebuildPhase::SetAside => {
                 let set_aside = |name: &String| dir.rename(name, &format!("{DAMAGED_FILE_PREFIX}{name}"));
                 dir.list()?.iter().filter(|name| is_log_data_file(name)).try_for_each(set_aside)?;
             }
-            Phase::Discard => dir.remove_where(&is_log_data_file)?,
-            Phase::Install => {
+            RebuildPhase::Discard => dir.remove_where(&is_log_data_file)?,
+            RebuildPhase::Install => {
                 prefixed_directory(dir, NEW_FILE_PREFIX).list()?.iter().try_for_each(|name| install(name))?
             }
         }
         dir.sync()?;
-        manifest.update(|contents| contents.phase = (phase != Phase::Install).then_some(Phase::Install))?;
+        manifest
+            .update(|contents| contents.phase = (phase != RebuildPhase::Install).then_some(RebuildPhase::Install))?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use agent_core::state::{State, snapshot as encoding};
 /// The size of a chunk: small enough not to delay the log writes queued behind it. Part of the snapshot file format.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
-/// A complete snapshot.
+/// Read access to the encoded state of a complete snapshot.
 pub trait SnapshotSource: Send + Sync {
     /// The size of the encoded state.
     fn size_bytes(&self) -> u64;
@@ -24,7 +24,7 @@ pub trait SnapshotSource: Send + Sync {
 pub type SnapshotData = Arc<dyn SnapshotSource>;
 
 /// Temporary storage for a snapshot that is being received.
-pub trait Spool: SnapshotSource {
+pub trait SnapshotSpool: SnapshotSource {
     /// Appends bytes. May block.
     ///
     /// # Errors
@@ -46,7 +46,7 @@ impl SnapshotSource for Vec<u8> {
     }
 }
 
-impl Spool for Vec<u8> {
+impl SnapshotSpool for Vec<u8> {
     fn push_chunk(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.extend_from_slice(bytes);
         Ok(())

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use super::StoredSnapshot;
 use super::checksum::{CHECKSUM_BYTES, verify_and_strip_checksum, write_checksum};
-use super::directory::{Dir, File, Mode, damage_error, read_at};
+use super::directory::{Dir, File, OpenMode, damage_error, read_at};
 use super::open::WithFileContext;
-use super::snapshot_data::{CHUNK_BYTES, SnapshotData, SnapshotSource, Spool};
+use super::snapshot_data::{CHUNK_BYTES, SnapshotData, SnapshotSource, SnapshotSpool};
 
 pub(super) const SNAPSHOT_FILE_PREFIX: &str = "snapshot-";
 
@@ -27,7 +27,7 @@ const DRAFT_FILE_NAME: &str = "snapshot-draft";
 /// The temporary name of a spool file, which is unlinked right after its creation.
 const SPOOL_FILE_NAME: &str = "incoming";
 
-/// The maximum size of a trailer, which is enough for the checksums of 200 GB.
+/// The maximum size of a snapshot file's trailer. It can hold the chunk checksums of a 200 GB snapshot.
 const TRAILER_BYTES_MAX: u64 = 4 << 20;
 
 pub(super) fn snapshot_file_name(id: u64) -> String {
@@ -51,7 +51,7 @@ pub(super) struct SnapshotFile {
 
 impl SnapshotFile {
     fn create(dir: &Dir, name: &str) -> io::Result<SnapshotFile> {
-        Ok(SnapshotFile { file: dir.open(name, Mode::Create)?, path: dir.path(name), trailer: Trailer::default() })
+        Ok(SnapshotFile { file: dir.open(name, OpenMode::Create)?, path: dir.path(name), trailer: Trailer::default() })
     }
 
     pub fn create_draft(dir: &Dir) -> io::Result<SnapshotFile> {
@@ -81,9 +81,9 @@ impl SnapshotFile {
         dir.sync()
     }
 
-    /// Opens a published file and verifies its trailer.
+    /// Opens the completed file of snapshot `id`, and verifies its trailer.
     pub fn open(dir: &Dir, id: u64) -> io::Result<SnapshotFile> {
-        let file = dir.open(&snapshot_file_name(id), Mode::Read)?;
+        let file = dir.open(&snapshot_file_name(id), OpenMode::Read)?;
         let invalid = || damage_error("the end of the snapshot file is missing or has an invalid checksum");
         let end = file.len()?.checked_sub(4).ok_or_else(invalid)?;
         let mut length = [0; 4];
@@ -130,7 +130,7 @@ impl SnapshotSource for SnapshotFile {
     }
 }
 
-impl Spool for SnapshotFile {
+impl SnapshotSpool for SnapshotFile {
     fn push_chunk(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         let Trailer { size_bytes, checksums, .. } = &mut self.trailer;
         self.file.write(*size_bytes, bytes)?;
@@ -162,7 +162,7 @@ pub(super) fn remove_old_snapshots(dir: &Dir, current: Option<u64>) {
 }
 
 /// Frees the space of an unfinished snapshot.
-pub(super) fn remove_draft(dir: &Dir) {
+pub(super) fn remove_snapshot_draft(dir: &Dir) {
     // If this fails, the next draft replaces the file.
     let _ = dir.remove_where(&|name| name == DRAFT_FILE_NAME);
 }

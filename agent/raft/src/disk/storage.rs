@@ -2,20 +2,20 @@
 //!
 //! Small batches go to the journal, and a checkpoint moves them to the database. A checkpoint runs when the journal is
 //! full, before the log is read, on every snapshot or purge, and at startup and shutdown. All code in this module
-//! blocks, so [`super::file`] runs it on a dedicated thread. After an error, the caller must abandon the storage,
-//! unless only the write of a snapshot chunk failed.
+//! blocks, so [`super::file`] runs it on a dedicated thread. After an error, the caller must close the storage without
+//! committing, unless only the write of a snapshot chunk failed.
 
 use std::io;
 
 use super::checksum::Frame;
 use super::database::{self, Database};
-use super::directory::{Dir, Mode};
+use super::directory::{Dir, OpenMode};
 use super::journal::{self, Journal};
-use super::manifest::{Lineage, Manifest, ManifestContents};
+use super::manifest::{LogHistory, Manifest, ManifestContents};
 use super::open::{OpenError, WithFileContext};
-use super::snapshot_data::Spool;
+use super::snapshot_data::SnapshotSpool;
 use super::snapshot_file::{self, SnapshotFile};
-use super::{Bytes, DiskState, Integrity, Op, StoredSnapshot};
+use super::{Bytes, DiskState, LogIntegrity, Op, StoredSnapshot};
 use crate::record::decode_log_id;
 
 /// The size above which the database is compacted after a purge. Compacting a smaller database gains little, because
@@ -23,7 +23,7 @@ use crate::record::decode_log_id;
 const COMPACTION_THRESHOLD_BYTES: u64 = 64 << 20;
 
 /// The page cache size for migration, verification and salvage, in bytes.
-pub(super) const OFFLINE_CACHE_BYTES: usize = 512 << 10;
+pub(super) const MAINTENANCE_CACHE_BYTES: usize = 512 << 10;
 
 pub(super) struct Storage {
     database: Database,
@@ -32,25 +32,29 @@ pub(super) struct Storage {
     journaled: Vec<Op>,
     manifest: Manifest,
     draft: Option<(u64, SnapshotFile)>,
-    /// Whether the next purge is the first since the log was opened.
-    is_fresh: bool,
+    /// Whether the next purge must also compact the database. This is true for the first purge after the log is opened.
+    must_compact: bool,
     /// The directory. This field is dropped last, because it holds the directory's lock.
     dir: Dir,
 }
 
 impl Storage {
-    /// Creates empty files. Their manifest stays in memory until [`Storage::close`] returns it.
+    /// Creates the files of an empty log. The manifest is not written to disk: it stays in memory, and
+    /// [`Storage::close`] returns it.
     pub fn create(dir: Dir) -> io::Result<Storage> {
         let log_id = crate::runtime::random();
         let manifest =
-            Manifest::in_memory(ManifestContents { lineage: Lineage::new(log_id), ..ManifestContents::default() });
-        let database =
-            Database::open(dir.open(database::DATABASE_FILE_NAME, Mode::Create)?, &manifest, OFFLINE_CACHE_BYTES)?;
-        dir.open(journal::JOURNAL_FILE_NAME, Mode::Create)?;
-        let mut journal = Journal::new(dir.open(journal::JOURNAL_FILE_NAME, Mode::Direct)?, log_id, 0);
+            Manifest::in_memory(ManifestContents { lineage: LogHistory::new(log_id), ..ManifestContents::default() });
+        let database = Database::open(
+            dir.open(database::DATABASE_FILE_NAME, OpenMode::Create)?,
+            &manifest,
+            MAINTENANCE_CACHE_BYTES,
+        )?;
+        dir.open(journal::JOURNAL_FILE_NAME, OpenMode::Create)?;
+        let mut journal = Journal::new(dir.open(journal::JOURNAL_FILE_NAME, OpenMode::Direct)?, log_id, 0);
         journal.mark_blocks_unused(&Vec::from_iter(0..journal::JOURNAL_BLOCKS))?;
         let mut storage =
-            Storage { database, journal, journaled: Vec::new(), manifest, draft: None, is_fresh: true, dir };
+            Storage { database, journal, journaled: Vec::new(), manifest, draft: None, must_compact: true, dir };
         storage.checkpoint(&[]).map(|()| storage)
     }
 
@@ -58,7 +62,7 @@ impl Storage {
     pub fn open(dir: Dir, manifest: Manifest, cache_bytes: usize) -> Result<Storage, OpenError> {
         let (in_database, in_journal) =
             (|| dir.path(database::DATABASE_FILE_NAME), || dir.path(journal::JOURNAL_FILE_NAME));
-        let file = dir.open(database::DATABASE_FILE_NAME, Mode::Write).at(in_database())?;
+        let file = dir.open(database::DATABASE_FILE_NAME, OpenMode::Write).at(in_database())?;
         let database = Database::open(file, &manifest, cache_bytes).at(in_database())?;
         let (round, snapshot) =
             (database.journal_round().at(in_database())?, database.snapshot_id().at(in_database())?);
@@ -67,9 +71,9 @@ impl Storage {
                 .and_then(SnapshotFile::verify)
                 .at(dir.path(&snapshot_file::snapshot_file_name(id)))?;
         }
-        let log_id = manifest.get(|contents| contents.lineage.log_id);
+        let log_id = manifest.with_contents(|contents| contents.lineage.log_id);
         let scan =
-            dir.open(journal::JOURNAL_FILE_NAME, Mode::Read).and_then(|file| journal::scan(&file, log_id, round));
+            dir.open(journal::JOURNAL_FILE_NAME, OpenMode::Read).and_then(|file| journal::scan(&file, log_id, round));
         let scan = scan.at(in_journal())?;
         if scan.has_torn_tail {
             tracing::warn!(
@@ -77,28 +81,31 @@ impl Storage {
                 "discarded the last record of the Raft journal because it is unreadable. This is normal after a \
                  power failure; otherwise, check the disk"
             );
-            // Record the torn tail in the manifest now, because the unreadable blocks are the only evidence of it and
-            // are about to be overwritten.
+            // Record the torn write in the manifest before the journal is repaired below. The repair overwrites the
+            // unreadable blocks, so the next start could no longer detect the torn write.
             let mark = |ManifestContents { standing, .. }: &mut ManifestContents| {
-                standing.integrity = standing.integrity.max(Integrity::TornTail);
+                standing.integrity = standing.integrity.max(LogIntegrity::TornTail);
             };
             manifest.update(mark).at(dir.path(""))?;
         } else if !scan.invalid.is_empty() {
             tracing::warn!(file = %in_journal().display(), blocks = scan.invalid.len(), "found damage in an unused part of the Raft journal; repairing it");
         }
         let mut journal =
-            Journal::new(dir.open(journal::JOURNAL_FILE_NAME, Mode::Direct).at(in_journal())?, log_id, round);
+            Journal::new(dir.open(journal::JOURNAL_FILE_NAME, OpenMode::Direct).at(in_journal())?, log_id, round);
         journal.mark_blocks_unused(&scan.invalid).at(in_journal())?;
         snapshot_file::remove_old_snapshots(&dir, snapshot);
         let path = in_database();
         let mut storage =
-            Storage { database, journal, journaled: scan.ops, manifest, draft: None, is_fresh: true, dir };
+            Storage { database, journal, journaled: scan.ops, manifest, draft: None, must_compact: true, dir };
         storage.abandon_partial_writes().at(path)?;
         Ok(storage)
     }
 
-    /// Starts a new journal round and a new log epoch, so that the remains of an interrupted write never combine with
-    /// later writes.
+    /// Ensures that leftovers of an interrupted write are never mistaken for a part of a later write.
+    ///
+    /// Leftovers can be in two places. For the journal, a checkpoint moves the complete records to the database and
+    /// starts a new pass through the file, so all existing blocks are ignored from then on. For entries beyond the end
+    /// of the log, the manifest records a truncation, so that a later attempt to salvage a damaged log skips them.
     fn abandon_partial_writes(&mut self) -> io::Result<()> {
         self.checkpoint(&[])?;
         let next = self.database.last_index()?.map_or(0, |last| last + 1);
@@ -112,7 +119,7 @@ impl Storage {
             match op {
                 Op::Append(mut entries) => {
                     let (log_id, epoch) =
-                        self.manifest.get(|ManifestContents { lineage, .. }| (lineage.log_id, lineage.epoch));
+                        self.manifest.with_contents(|ManifestContents { lineage, .. }| (lineage.log_id, lineage.epoch));
                     for (index, value) in &mut entries {
                         *value = Frame { log_id, index: *index, epoch, value }.encode();
                     }
@@ -124,33 +131,34 @@ impl Storage {
                 }
                 Op::Purge { .. } | Op::Committed(_) => pending.push(op),
                 Op::Vote(vote) => {
-                    self.write_log(&mut pending)?;
+                    self.write_log_ops(&mut pending)?;
                     self.manifest.update(|contents| contents.vote = Some(vote.to_vec()))?;
                 }
-                Op::Standing(standing) => {
-                    self.write_log(&mut pending)?;
+                Op::RecoveryState(standing) => {
+                    self.write_log_ops(&mut pending)?;
                     self.manifest.update(|contents| contents.standing = standing)?;
                 }
                 Op::Format(format) => self.manifest.update(|contents| contents.format = contents.format.max(format))?,
                 Op::SnapshotChunk { id, number, bytes } => self.write_chunk(id, number, &bytes)?,
                 Op::Snapshot { id, ref record } => {
                     let draft = self.draft.take().filter(|(of, _)| *of == id);
-                    // The draft is missing if the storage was reopened after the snapshot's last chunk was written.
+                    // This error occurs if the storage was reopened after the snapshot's last chunk was written.
+                    // Reopening loses the unfinished snapshot file.
                     let (_, draft) = draft.ok_or_else(|| io::Error::other(format!("snapshot {id} has no chunks")))?;
                     // Make the snapshot file durable before the database refers to it.
                     draft.publish(&self.dir, id, record)?;
                     pending.push(op);
-                    self.write_log(&mut pending)?;
+                    self.write_log_ops(&mut pending)?;
                     snapshot_file::remove_old_snapshots(&self.dir, Some(id));
                 }
                 Op::Sync => {}
             }
         }
-        self.write_log(&mut pending)
+        self.write_log_ops(&mut pending)
     }
 
     /// Drains `ops` into the journal or the database.
-    fn write_log(&mut self, ops: &mut Vec<Op>) -> io::Result<()> {
+    fn write_log_ops(&mut self, ops: &mut Vec<Op>) -> io::Result<()> {
         if ops.is_empty() || self.journal.append(ops)? {
             self.journaled.append(ops);
             return Ok(());
@@ -158,7 +166,8 @@ impl Storage {
         self.checkpoint(&std::mem::take(ops))
     }
 
-    /// Appends a chunk to the snapshot draft. Syncs each chunk, so that completing the snapshot does not stall the log.
+    /// Appends a chunk to the unfinished snapshot file. Syncs each chunk, because one large sync at the end would delay
+    /// log writes.
     fn write_chunk(&mut self, id: u64, number: u32, bytes: &[u8]) -> io::Result<()> {
         if number == 0 {
             self.draft = Some((id, SnapshotFile::create_draft(&self.dir)?));
@@ -175,7 +184,7 @@ impl Storage {
     fn checkpoint(&mut self, ops: &[Op]) -> io::Result<()> {
         self.database.commit(self.journal.round() + 1, self.journaled.iter().chain(ops))?;
         self.journaled.clear();
-        self.journal.next_round();
+        self.journal.start_next_round();
         Ok(())
     }
 
@@ -187,8 +196,8 @@ impl Storage {
     }
 
     pub fn load(&mut self) -> io::Result<DiskState> {
-        let (vote, standing) = self.manifest.get(|contents| (contents.vote.clone(), contents.standing));
-        Ok(DiskState { vote: vote.map(Bytes::from), standing, ..self.query(Database::load)? })
+        let (vote, recovery_state) = self.manifest.with_contents(|contents| (contents.vote.clone(), contents.standing));
+        Ok(DiskState { vote: vote.map(Bytes::from), recovery_state, ..self.query(Database::load)? })
     }
 
     pub fn read(&mut self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Bytes>> {
@@ -205,7 +214,7 @@ impl Storage {
     }
 
     /// Returns the index after the last entry. Call this only on a storage that was just opened.
-    pub(crate) fn end_index(&self) -> io::Result<u64> {
+    pub(crate) fn next_log_index(&self) -> io::Result<u64> {
         let purged =
             self.database.last_purged_log_id()?.map(|record| decode_log_id("purged log id", &record)).transpose()?;
         Ok(self.database.last_index()?.or(purged.map(|id| id.index)).map_or(0, |last| last + 1))
@@ -213,30 +222,30 @@ impl Storage {
 
     /// Compacts the database if this is the first purge since the log was opened, if the file is large, or if disk
     /// space is low. Call this after a purge, because the log is short at that time.
-    pub fn shrink(&mut self) -> io::Result<()> {
-        let size = self.dir.open(database::DATABASE_FILE_NAME, Mode::Read).and_then(|file| file.len());
+    pub fn compact_database_if_needed(&mut self) -> io::Result<()> {
+        let size = self.dir.open(database::DATABASE_FILE_NAME, OpenMode::Read).and_then(|file| file.len());
         let size_max = COMPACTION_THRESHOLD_BYTES.min(self.dir.free_bytes() / 16);
-        if std::mem::take(&mut self.is_fresh) || size.is_ok_and(|size| size > size_max) {
+        if std::mem::take(&mut self.must_compact) || size.is_ok_and(|size| size > size_max) {
             self.database.compact()?;
         }
         Ok(())
     }
 
-    pub(crate) fn discard_draft(&mut self) {
+    pub(crate) fn discard_snapshot_draft(&mut self) {
         self.draft = None;
-        snapshot_file::remove_draft(&self.dir);
+        snapshot_file::remove_snapshot_draft(&self.dir);
     }
 
     /// Closes the files without committing anything more.
-    pub fn abandon(mut self) {
+    pub fn close_without_commit(mut self) {
         self.manifest.close();
-        self.discard_draft();
+        self.discard_snapshot_draft();
     }
 
     /// Empties the journal, closes the files and returns the final manifest.
     pub fn close(mut self) -> io::Result<ManifestContents> {
         self.query(|_| Ok(()))?;
         drop(self.database);
-        Ok(self.manifest.get(ManifestContents::clone))
+        Ok(self.manifest.with_contents(ManifestContents::clone))
     }
 }

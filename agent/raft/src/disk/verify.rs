@@ -2,16 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-use super::backend::Overlay;
+use super::backend::InMemoryFileOverlay;
 use super::database::{self, Database};
-use super::directory::{self, Dir, Mode};
+use super::directory::{self, Dir, OpenMode};
 use super::legacy::{self, LegacyDirectory};
 use super::manifest::{self, Manifest, ManifestContents};
-use super::open::{Layout, OpenError, RAFT_DIRECTORY_NAME, WithFileContext, detect_layout};
+use super::open::{DirectoryLayout, OpenError, RAFT_DIRECTORY_NAME, WithFileContext, detect_layout};
 pub use super::repair::SalvageReport;
 use super::snapshot_file::{self, SnapshotFile};
-use super::storage::OFFLINE_CACHE_BYTES;
-use super::{Integrity, journal, rebuild, repair};
+use super::storage::MAINTENANCE_CACHE_BYTES;
+use super::{LogIntegrity, journal, rebuild, repair};
 
 /// The result of checking one file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,18 +24,18 @@ pub enum Finding {
     Damaged(String),
 }
 
-/// The locked Raft directory of a stopped server.
-pub struct Inspection {
+/// Verifies or salvages the Raft directory of a stopped server. Holds the directory's lock.
+pub struct DirectoryInspector {
     pub(super) dir: Dir,
 }
 
-impl Inspection {
+impl DirectoryInspector {
     /// Locks the Raft directory under `data_dir`.
     ///
     /// # Errors
     /// The directory is missing or in use.
-    pub fn open(data_dir: &Path) -> Result<Inspection, OpenError> {
-        Ok(Inspection { dir: directory::lock(&data_dir.join(RAFT_DIRECTORY_NAME))? })
+    pub fn open(data_dir: &Path) -> Result<DirectoryInspector, OpenError> {
+        Ok(DirectoryInspector { dir: directory::lock(&data_dir.join(RAFT_DIRECTORY_NAME))? })
     }
 
     /// Checks every file. Writes nothing.
@@ -45,10 +45,10 @@ impl Inspection {
     pub fn verify(&self) -> Result<Vec<(PathBuf, Finding)>, OpenError> {
         let dir = &self.dir;
         let results = match detect_layout(dir)? {
-            Layout::Empty => Vec::new(),
-            Layout::Legacy => vec![verify_legacy(dir)],
-            Layout::Current(None) => vec![Err(manifest::missing_manifest_error(dir))],
-            Layout::Current(Some(contents)) if contents.phase.is_some() => {
+            DirectoryLayout::Empty => Vec::new(),
+            DirectoryLayout::Legacy => vec![verify_legacy_layout(dir)],
+            DirectoryLayout::Current(None) => vec![Err(manifest::missing_manifest_error(dir))],
+            DirectoryLayout::Current(Some(contents)) if contents.phase.is_some() => {
                 vec![Ok((
                     dir.path(""),
                     warning(
@@ -57,7 +57,7 @@ impl Inspection {
                     ),
                 ))]
             }
-            Layout::Current(Some(contents)) => verify_current_layout(dir, *contents)?,
+            DirectoryLayout::Current(Some(contents)) => verify_current_layout(dir, *contents)?,
         };
         let finding = |result| match result {
             Err(OpenError::Damaged { file, why }) => Ok((file, Finding::Damaged(why))),
@@ -72,17 +72,17 @@ impl Inspection {
     /// Returns an [`OpenError`] on failure. After an error, the log is either unchanged or completely salvaged.
     pub fn salvage(&self, apply: bool) -> Result<SalvageReport, OpenError> {
         if apply {
-            rebuild::resume(&self.dir)?;
+            rebuild::recover_and_open_manifest(&self.dir)?;
         }
         match detect_layout(&self.dir)? {
-            Layout::Empty => Ok(SalvageReport::default()),
-            Layout::Legacy => match repair::salvage_legacy(&self.dir, apply) {
-                // Report that nothing can be kept, because entries of older formats cannot be verified without their
-                // database.
+            DirectoryLayout::Empty => Ok(SalvageReport::default()),
+            DirectoryLayout::Legacy => match repair::salvage_legacy_log(&self.dir, apply) {
+                // The older formats have no way to verify entries once the database file is damaged, so report that
+                // nothing can be kept.
                 Err(OpenError::Damaged { .. }) => Ok(SalvageReport::default()),
                 other => other,
             },
-            Layout::Current(contents) => repair::salvage(&self.dir, contents.as_deref(), apply),
+            DirectoryLayout::Current(contents) => repair::salvage(&self.dir, contents.as_deref(), apply),
         }
     }
 }
@@ -93,7 +93,7 @@ fn warning(text: &str) -> Finding {
     Finding::Warning(text.to_owned())
 }
 
-fn verify_legacy(dir: &Dir) -> FileResult {
+fn verify_legacy_layout(dir: &Dir) -> FileResult {
     match LegacyDirectory::open(dir)?.gap {
         Some((error, _)) => Err(error),
         None => Ok((
@@ -117,7 +117,7 @@ fn verify_current_layout(dir: &Dir, contents: ManifestContents) -> Result<Vec<Fi
             )),
         );
     }
-    if contents.standing.integrity == Integrity::Damaged {
+    if contents.standing.integrity == LogIntegrity::Damaged {
         add(
             "",
             Ok(Finding::Damaged(
@@ -126,19 +126,21 @@ fn verify_current_layout(dir: &Dir, contents: ManifestContents) -> Result<Vec<Fi
         );
     }
     let log_id = contents.lineage.log_id;
-    let database = dir.open(database::DATABASE_FILE_NAME, Mode::Read).and_then(Overlay::new).and_then(|file| {
-        let database = Database::open(Box::new(file), &Manifest::in_memory(contents), OFFLINE_CACHE_BYTES)?;
-        database.load()?;
-        Ok((database.journal_round()?, database.snapshot_id()?))
-    });
+    let database =
+        dir.open(database::DATABASE_FILE_NAME, OpenMode::Read).and_then(InMemoryFileOverlay::new).and_then(|file| {
+            let database = Database::open(Box::new(file), &Manifest::in_memory(contents), MAINTENANCE_CACHE_BYTES)?;
+            database.load()?;
+            Ok((database.journal_round()?, database.snapshot_id()?))
+        });
     match database {
-        // Skip the journal and the snapshot, because only the database records which journal round and which snapshot
-        // are current.
+        // If the database cannot be read, skip the journal and the snapshot. Only the database records which journal
+        // records and which snapshot are current.
         Err(error) => add(database::DATABASE_FILE_NAME, Err(error)),
         Ok((round, snapshot)) => {
             add(database::DATABASE_FILE_NAME, Ok(Finding::Intact));
-            let scan =
-                dir.open(journal::JOURNAL_FILE_NAME, Mode::Read).and_then(|file| journal::scan(&file, log_id, round));
+            let scan = dir
+                .open(journal::JOURNAL_FILE_NAME, OpenMode::Read)
+                .and_then(|file| journal::scan(&file, log_id, round));
             let finding = scan.map(|scan| match (scan.has_torn_tail, scan.invalid.is_empty()) {
                 (true, _) => warning(
                     "the last record is unreadable, probably because of a power cut; the server discards it at the \

@@ -3,28 +3,32 @@
 //! After a failed write or sync, the content of the files and of the page cache is unknown, so the write is never
 //! simply repeated. The writer closes the files and *suspends* writes. To resume, it opens and verifies the files as
 //! after a power cut, checks that every acknowledged entry is there, and only then writes the waiting operations.
-//! Meanwhile, reads use an in-memory [`overlay`] of the files. Damage does not suspend writes: it makes every operation
-//! fail.
+//! Meanwhile, reads use an in-memory [`overlay`] of the files.
+//!
+//! Corrupt or missing data is handled differently, because waiting cannot fix it. Once such damage is found, every
+//! operation fails.
 
 use std::io;
 use std::sync::Arc;
 
-use super::directory::{Dir, damage_error, is_damage};
-use super::open::{self, Layout, OnDamage, OpenError};
+use super::directory::{Dir, damage_error, is_damage_error};
+use super::open::{self, DirectoryLayout, OnDamage, OpenError};
 use super::storage::Storage;
-use super::{Completion, Health, Op, overlay, snapshot_file};
+use super::{DiskHealth, Op, WriteCompletion, overlay, snapshot_file};
 
-/// The free space that a database transaction needs in addition to its entries.
+/// The free space that a database transaction needs in addition to the log entries that it writes.
 const TRANSACTION_OVERHEAD_BYTES: u64 = 128 << 10;
 
-/// The maximum number of `refresh` calls between two attempts to resume writes. The first limit applies while the disk
-/// has enough free space for the batch, and the second limit applies otherwise.
-const REFRESHES_BETWEEN_RETRIES_MAX: (u32, u32) = (8, 64);
+/// While writes are suspended, `refresh` tries to resume them, but only on every Nth call. These are the upper limits
+/// for N.
+///
+/// The first limit applies if the disk has enough free space for the pending writes, and the second if it does not.
+const WRITE_RESUME_BACKOFF_LIMITS: (u32, u32) = (8, 64);
 
 enum StorageState {
     Writable(Storage),
-    /// Writes are suspended. The variant holds a `Storage` for reads, which the first read opens on an in-memory
-    /// overlay of the files.
+    /// Writes are suspended. Reads are served from the `Storage` in this variant, which is opened by the first read. It
+    /// reads the real files, but applies the pending writes only in memory.
     Suspended(Option<Storage>),
     Failed(io::ErrorKind, String),
 }
@@ -33,16 +37,17 @@ pub(super) struct Writer {
     files: StorageState,
     batch: Vec<Op>,
     batch_bytes: usize,
-    waiting: Vec<Completion>,
-    /// The number of upcoming batches for which `expects_concurrent_writes` stays true.
+    waiting: Vec<WriteCompletion>,
+    /// A countdown that is nonzero while there seem to be concurrent writers. A batch with several writes sets it to 2,
+    /// and any other batch decrements it.
     busy_batches: u8,
     /// The index after the last entry that is known to be durable.
     durable_end: u64,
-    /// Two counts of `refresh` calls: the calls since the last attempt to resume writes, and the calls required between
-    /// that attempt and the next attempt.
+    /// The backoff between attempts to resume writes. The first value counts the calls to `refresh` since the last
+    /// attempt. The second is the count at which the next attempt is due.
     backoff: (u32, u32),
     cache_bytes: usize,
-    health: Arc<Health>,
+    health: Arc<DiskHealth>,
     /// The directory. This field is dropped last, because it holds the directory's lock.
     dir: Dir,
 }
@@ -50,14 +55,17 @@ pub(super) struct Writer {
 impl Writer {
     /// Opens the files. If the files can be read but not written, the writer starts with writes suspended.
     pub fn open(dir: Dir, cache_bytes: usize, on_damage: OnDamage) -> Result<Writer, OpenError> {
-        snapshot_file::remove_draft(&dir);
-        let health = Arc::new(Health::default());
+        snapshot_file::remove_snapshot_draft(&dir);
+        let health = Arc::new(DiskHealth::default());
         let (durable_end, files) = match open::open(&dir, cache_bytes, on_damage) {
-            Ok(storage) => (storage.end_index(), StorageState::Writable(storage)),
-            Err(error) if error.is_transient() && matches!(open::detect_layout(&dir), Ok(Layout::Current(Some(_)))) => {
-                let Ok(view) = open_overlay_storage(&dir, cache_bytes) else { return Err(error) };
+            Ok(storage) => (storage.next_log_index(), StorageState::Writable(storage)),
+            Err(error)
+                if error.is_transient()
+                    && matches!(open::detect_layout(&dir), Ok(DirectoryLayout::Current(Some(_)))) =>
+            {
+                let Ok(view) = open_storage_without_writing(&dir, cache_bytes) else { return Err(error) };
                 health.set_fault(Some(error.to_string()));
-                (view.end_index(), StorageState::Suspended(Some(view)))
+                (view.next_log_index(), StorageState::Suspended(Some(view)))
             }
             Err(error) => return Err(error),
         };
@@ -78,12 +86,12 @@ impl Writer {
         })
     }
 
-    pub fn health(&self) -> Arc<Health> {
+    pub fn health(&self) -> Arc<DiskHealth> {
         Arc::clone(&self.health)
     }
 
     /// The number of writes in the batch, and their size.
-    pub(crate) fn batch_size(&self) -> (usize, usize) {
+    pub(crate) fn batch_count_and_bytes(&self) -> (usize, usize) {
         (self.waiting.len(), self.batch_bytes)
     }
 
@@ -92,10 +100,10 @@ impl Writer {
         self.busy_batches > 0
     }
 
-    pub fn push(&mut self, committed: Option<Op>, op: Op, done: Completion) {
+    pub fn push(&mut self, committed: Option<Op>, op: Op, done: WriteCompletion) {
         if let Op::SnapshotChunk { .. } | Op::Snapshot { .. } = op {
             if let Some(committed) = committed {
-                self.push(None, committed, Completion::detached());
+                self.push(None, committed, WriteCompletion::ignore_result());
             }
             return done.complete(self.write_snapshot(op));
         }
@@ -117,7 +125,7 @@ impl Writer {
         let StorageState::Writable(storage) = &mut self.files else { return Err(self.unavailable_error()) };
         let written = storage.write([op]);
         if let Err(error) = &written {
-            storage.discard_draft();
+            storage.discard_snapshot_draft();
             if !is_chunk {
                 self.suspend("write to", error);
             }
@@ -150,7 +158,7 @@ impl Writer {
             });
         }
         if purges && let StorageState::Writable(storage) = &mut self.files {
-            if let Err(error) = storage.shrink() {
+            if let Err(error) = storage.compact_database_if_needed() {
                 self.suspend("compact", &error);
             }
             self.health.set_free_bytes(self.dir.free_bytes());
@@ -162,10 +170,11 @@ impl Writer {
     fn write_batch(&mut self) -> io::Result<()> {
         let StorageState::Writable(storage) = &mut self.files else { return Ok(()) };
         while !self.batch.is_empty() {
-            let in_manifest = self.batch.iter().position(|op| matches!(op, Op::Vote(_) | Op::Standing(_)));
+            let in_manifest = self.batch.iter().position(|op| matches!(op, Op::Vote(_) | Op::RecoveryState(_)));
             let count = in_manifest.map_or(self.batch.len(), |position| position + 1);
             storage.write(self.batch[..count].iter().cloned())?;
-            self.durable_end = self.batch.drain(..count).fold(self.durable_end, |end, op| end_index_after(end, &op));
+            self.durable_end =
+                self.batch.drain(..count).fold(self.durable_end, |end, op| next_log_index_after(end, &op));
         }
         Ok(())
     }
@@ -180,7 +189,7 @@ impl Writer {
             }
         }
         if let StorageState::Suspended(view @ None) = &mut self.files {
-            let mut opened = open_overlay_storage(&self.dir, self.cache_bytes)?;
+            let mut opened = open_storage_without_writing(&self.dir, self.cache_bytes)?;
             opened.write(self.batch.iter().cloned())?;
             *view = Some(opened);
         }
@@ -196,15 +205,15 @@ impl Writer {
         let free_bytes = self.dir.free_bytes();
         self.health.set_free_bytes(free_bytes);
         let StorageState::Suspended(view) = &mut self.files else { return };
-        // Wait longer between attempts while the disk lacks free space, because each attempt reads all files and writes
-        // to them.
+        // Each attempt to resume writes is expensive: it reads all files and writes to them. So try less often if the
+        // pending writes are unlikely to fit on the disk.
         let has_space = free_bytes >= 2 * self.batch_bytes as u64 + TRANSACTION_OVERHEAD_BYTES;
         let (refreshes, wanted) = (self.backoff.0 + 1, self.backoff.1);
-        if refreshes < if has_space { wanted } else { REFRESHES_BETWEEN_RETRIES_MAX.1 } {
+        if refreshes < if has_space { wanted } else { WRITE_RESUME_BACKOFF_LIMITS.1 } {
             self.backoff.0 = refreshes;
             return;
         }
-        (self.backoff, *view) = ((0, (2 * wanted).min(REFRESHES_BETWEEN_RETRIES_MAX.0)), None);
+        (self.backoff, *view) = ((0, (2 * wanted).min(WRITE_RESUME_BACKOFF_LIMITS.0)), None);
         match self.reopen() {
             Ok(storage) => self.files = StorageState::Writable(storage),
             Err(error) => self.suspend("reopen", &error),
@@ -219,17 +228,18 @@ impl Writer {
     fn reopen(&self) -> io::Result<Storage> {
         self.dir.drop_cache();
         // Fail if the files are missing, because opening the directory would then create an empty log.
-        if !matches!(open::detect_layout(&self.dir)?, Layout::Current(_)) {
+        if !matches!(open::detect_layout(&self.dir)?, DirectoryLayout::Current(_)) {
             return Err(damage_error("the files have been removed"));
         }
         let storage = open::open(&self.dir, self.cache_bytes, OnDamage::Fail)?;
-        // Some of the batch's ops, including truncations, may have reached the disk before the failure. Compute where
-        // the log would end after each op, and require only that the stored log reaches the lowest of these indexes.
+        // Check that no acknowledged entry is missing. Normally, the log must reach `durable_end`. But the failed batch
+        // may contain a truncation, which may have reached the disk before the failure. In that case, the log only has
+        // to reach the lowest index at which the batch truncates it.
         let ends = self.batch.iter().scan(self.durable_end, |end, op| {
-            *end = end_index_after(*end, op);
+            *end = next_log_index_after(*end, op);
             Some(*end)
         });
-        let (required, found) = (ends.fold(self.durable_end, u64::min), storage.end_index()?);
+        let (required, found) = (ends.fold(self.durable_end, u64::min), storage.next_log_index()?);
         if found < required {
             return Err(damage_error(format!("acknowledged log entries starting at index {found} are missing")));
         }
@@ -239,7 +249,7 @@ impl Writer {
     /// Closes the files after an error. Suspends writes, or fails the disk permanently if the error means damage.
     fn suspend(&mut self, action: &str, error: &io::Error) {
         let why = format!("could not {action} the raft log: {error}");
-        let next = if is_damage(error) {
+        let next = if is_damage_error(error) {
             tracing::error!(%error, "could not {action} the raft log");
             self.health.set_fault(None);
             StorageState::Failed(error.kind(), why)
@@ -248,7 +258,7 @@ impl Writer {
             StorageState::Suspended(None)
         };
         if let StorageState::Writable(storage) = std::mem::replace(&mut self.files, next) {
-            storage.abandon();
+            storage.close_without_commit();
         }
     }
 
@@ -261,7 +271,7 @@ impl Writer {
         }
     }
 
-    /// Flushes the batch and closes the files. Writes that are still held back fail.
+    /// Flushes the batch and closes the files. If writes are still suspended, the waiting writes fail.
     pub fn close(mut self) {
         self.flush();
         if let StorageState::Writable(storage) = self.files {
@@ -271,13 +281,13 @@ impl Writer {
     }
 }
 
-fn open_overlay_storage(dir: &Dir, cache_bytes: usize) -> io::Result<Storage> {
-    Ok(open::open(&overlay::overlay_directory(dir)?, cache_bytes, OnDamage::Fail)?)
+fn open_storage_without_writing(dir: &Dir, cache_bytes: usize) -> io::Result<Storage> {
+    Ok(open::open(&overlay::create_overlay_directory(dir)?, cache_bytes, OnDamage::Fail)?)
 }
 
 /// Returns the log's end index after `op` is applied, given the end index `end` before `op`. The end index is one past
 /// the last entry.
-fn end_index_after(end: u64, op: &Op) -> u64 {
+fn next_log_index_after(end: u64, op: &Op) -> u64 {
     match op {
         Op::Append(entries) => entries.last().map_or(end, |(index, _)| index + 1),
         Op::Truncate { from } => end.min(*from),

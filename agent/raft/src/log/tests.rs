@@ -1,4 +1,5 @@
-//! Runs openraft's conformance suite on both disks, and tests entries that were evicted from the ring.
+//! Runs openraft's conformance suite on the in-memory disk and the file-backed disk. Also tests entries that were
+//! evicted from the in-memory cache.
 
 use std::time::Duration;
 
@@ -11,30 +12,31 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use super::*;
 use crate::disk::faults::file_system::FileSystem;
 use crate::disk::memory::MemoryDisk;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::snapshot::SnapshotStore;
 use crate::types::{SharedProposal, log_id};
 
 struct MemoryStoreBuilder;
 struct RedbStoreBuilder;
 
-async fn store_on(disk: Arc<dyn Disk>) -> (LogStore, Machine) {
+async fn open_log_and_state_machine(disk: Arc<dyn Disk>) -> (LogStore, StateMachine) {
     let meter = Arc::new(CompactionMeter::default());
     let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await.unwrap();
-    let machine = Machine::new(Arc::new(Store::new(State::default())), snapshots);
+    let machine = StateMachine::new(Arc::new(Store::new(State::default())), snapshots);
     (LogStore::load(disk, meter).await.unwrap(), machine)
 }
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for MemoryStoreBuilder {
-    async fn build(&self) -> Result<((), LogStore, Machine), StorageError<TypeConfig>> {
-        let (log, machine) = store_on(Arc::new(MemoryDisk::new())).await;
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for MemoryStoreBuilder {
+    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<TypeConfig>> {
+        let (log, machine) = open_log_and_state_machine(Arc::new(MemoryDisk::new())).await;
         Ok(((), log, machine))
     }
 }
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for RedbStoreBuilder {
-    async fn build(&self) -> Result<((), LogStore, Machine), StorageError<TypeConfig>> {
-        let (log, machine) = store_on(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for RedbStoreBuilder {
+    async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError<TypeConfig>> {
+        let (log, machine) =
+            open_log_and_state_machine(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
         Ok(((), log, machine))
     }
 }
@@ -60,7 +62,7 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
 }
 
 async fn filled_log() -> LogStore {
-    let (mut log, _) = store_on(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
+    let (mut log, _) = open_log_and_state_machine(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
     for index in 1..=8 {
         log.append([large_entry(index)], IOFlushed::noop()).await.unwrap();
     }
@@ -79,12 +81,12 @@ async fn entries_evicted_from_the_ring_buffer_are_read_from_disk() {
 
 #[tokio::test]
 async fn the_ring_buffer_size_limit_includes_per_entry_overhead() {
-    let (mut log, _) = store_on(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
+    let (mut log, _) = open_log_and_state_machine(FileSystem::default().open_disk(Duration::ZERO).await.unwrap()).await;
     let small = |index| Entry { log_id: log_id(1, index), payload: Payload::Blank };
 
     log.append((1..=20_000).map(small), IOFlushed::noop()).await.unwrap();
 
-    assert!(log.log().ring.len() * size_of::<Proposal>() < RING_BYTES_MAX, "{}", log.log().ring.len());
+    assert!(log.log().ring.len() * size_of::<Proposal>() < ENTRY_CACHE_BYTES_MAX, "{}", log.log().ring.len());
 }
 
 #[tokio::test]
@@ -98,7 +100,7 @@ async fn entry_batches_from_memory_and_from_disk_are_limited_in_size() {
 }
 
 #[tokio::test]
-async fn truncation_also_removes_entries_that_exist_only_on_disk() {
+async fn truncation_removes_entries_that_were_evicted_from_the_cache() {
     let mut log = filled_log().await;
 
     log.truncate_after(Some(log_id(1, 2))).await.unwrap();
@@ -109,7 +111,7 @@ async fn truncation_also_removes_entries_that_exist_only_on_disk() {
 }
 
 #[tokio::test]
-async fn purging_also_removes_entries_that_exist_only_on_disk() {
+async fn purging_removes_entries_that_were_evicted_from_the_cache() {
     let mut log = filled_log().await;
 
     log.purge(log_id(1, 5)).await.unwrap();

@@ -14,7 +14,7 @@ use super::*;
 use crate::consensus::{ReadMode, WriteError};
 use crate::disk::memory::MemoryDisk;
 use crate::network::{ResponseFuture, Transport, TransportError};
-use crate::start::{Config, Timing};
+use crate::start::{Config, RaftTiming};
 use crate::types::TypeConfig;
 use crate::wire::{Envelope, RpcRejection, WIRE_VERSION, encode_with_envelope};
 
@@ -26,8 +26,8 @@ struct TestNetwork {
     frozen: Mutex<BTreeSet<String>>,
     /// The new addresses of servers that have moved.
     moved: Mutex<BTreeMap<String, SocketAddr>>,
-    /// Whether the other servers know the new addresses.
-    is_told: AtomicBool,
+    /// Whether the other servers know the addresses in `moved`.
+    knows_new_addresses: AtomicBool,
     /// Whether to drop appends while still delivering heartbeats.
     loses_entries: AtomicBool,
     sent: Mutex<BTreeMap<Rpc, u64>>,
@@ -60,7 +60,7 @@ impl Transport for TestTransport {
     }
 
     fn address_of(&self, node_id: &str) -> Option<SocketAddr> {
-        self.wires.address_of(node_id).filter(|_| self.wires.is_told.load(Ordering::Relaxed))
+        self.wires.address_of(node_id).filter(|_| self.wires.knows_new_addresses.load(Ordering::Relaxed))
     }
 }
 
@@ -69,7 +69,7 @@ fn server(id: &str) -> Server {
     Server { id: id.into(), node: id.into(), address: format!("10.0.0.{last}:8300").parse().unwrap(), voter: true }
 }
 
-fn moved_server(id: &str) -> Server {
+fn server_with_new_address(id: &str) -> Server {
     let last = id.bytes().last().unwrap();
     Server { address: format!("10.0.1.{last}:8300").parse().unwrap(), ..server(id) }
 }
@@ -84,7 +84,7 @@ impl TestNetwork {
         let config = Config {
             server: server(id),
             bootstrap,
-            timing: Timing::default(),
+            timing: RaftTiming::default(),
             hold_time: Duration::from_secs(7),
             disk: Arc::new(MemoryDisk::new()),
             transport: Arc::new(TestTransport { from: id.into(), wires: self.clone() }),
@@ -181,33 +181,36 @@ async fn a_partitioned_leader_is_replaced_and_rejoins_as_a_follower() {
 async fn relocated_servers_elect_a_leader_after_learning_the_new_addresses() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
-    wires.moved.lock().unwrap().extend(["a", "b", "c"].map(|id| (id.to_owned(), moved_server(id).address)));
+    wires.moved.lock().unwrap().extend(["a", "b", "c"].map(|id| (id.to_owned(), server_with_new_address(id).address)));
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert!(servers.iter().all(|(server, _)| !server.has_leader()));
 
-    wires.is_told.store(true, Ordering::Relaxed);
+    wires.knows_new_addresses.store(true, Ordering::Relaxed);
 
     for (server, _) in &servers {
         server.write(put_command("k", 1)).await.unwrap();
         let others: Vec<_> = server.servers().into_iter().filter(|other| other.id != id_of(server)).collect();
-        assert!(others.len() == 2 && others.iter().all(|other| *other == moved_server(&other.id)), "{others:?}");
+        assert!(
+            others.len() == 2 && others.iter().all(|other| *other == server_with_new_address(&other.id)),
+            "{others:?}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_moved_follower_is_reachable_before_its_new_address_is_recorded() {
+async fn a_follower_with_a_new_address_is_reachable_before_the_membership_is_updated() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let [leader, moved, other] = [0, 1, 2].map(|place| &servers[place].0);
-    let (id, to) = (id_of(moved), moved_server(&id_of(moved)));
+    let (id, to) = (id_of(moved), server_with_new_address(&id_of(moved)));
     wires.moved.lock().unwrap().insert(id.clone(), to.address);
-    wires.is_told.store(true, Ordering::Relaxed);
+    wires.knows_new_addresses.store(true, Ordering::Relaxed);
     moved.write(put_command("k", 1)).await.unwrap();
-    assert!(leader.recorded_servers().contains(&server(&id)));
+    assert!(leader.servers_as_recorded_in_log().contains(&server(&id)));
 
-    leader.change(&Change::Add(to.clone())).await.unwrap();
+    leader.change_membership(&Change::Add(to.clone())).await.unwrap();
 
-    assert!(leader.recorded_servers().contains(&to));
+    assert!(leader.servers_as_recorded_in_log().contains(&to));
     wires.cut.lock().unwrap().insert(id_of(other));
     moved.write(put_command("k", 2)).await.unwrap();
 }
@@ -220,25 +223,26 @@ async fn two_servers_that_swap_addresses_remain_voters() {
     let swapped =
         [(&ids[0], &ids[1]), (&ids[1], &ids[0])].map(|(id, of)| Server { address: server(of).address, ..server(id) });
     wires.moved.lock().unwrap().extend(swapped.iter().map(|server| (server.id.clone(), server.address)));
-    wires.is_told.store(true, Ordering::Relaxed);
+    wires.knows_new_addresses.store(true, Ordering::Relaxed);
 
     for server in &swapped {
-        servers[0].0.change(&Change::Add(server.clone())).await.unwrap();
-        assert!(servers[0].0.recorded_servers().iter().filter(|server| server.voter).count() == 3);
+        servers[0].0.change_membership(&Change::Add(server.clone())).await.unwrap();
+        assert!(servers[0].0.servers_as_recorded_in_log().iter().filter(|server| server.voter).count() == 3);
     }
 
-    let recorded = servers[0].0.recorded_servers();
+    let recorded = servers[0].0.servers_as_recorded_in_log();
     assert!(swapped.iter().all(|server| recorded.contains(server)), "{recorded:?}");
 }
 
-/// A wiped server keeps its old ID when the node ID is set in the configuration.
+/// This scenario occurs when the node ID is set in the configuration, because the ID then survives the loss of the
+/// disk.
 #[tokio::test(start_paused = true)]
 async fn a_wiped_server_rejoining_with_its_old_id_does_not_help_elect_a_stale_leader() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let ids = [0, 1, 2].map(|place| id_of(&servers[place].0));
     let [lagging, leader, unlucky] = [0, 1, 2].map(|place| &servers[place].0);
-    lagging.change(&Change::Transfer(Some(ids[1].clone()))).await.unwrap();
+    lagging.change_membership(&Change::Transfer(Some(ids[1].clone()))).await.unwrap();
     lagging.write(put_command("before", 1)).await.unwrap();
     lagging.barrier(ReadMode::Quorum).await.unwrap();
     wires.cut.lock().unwrap().insert(ids[0].clone());
@@ -304,7 +308,7 @@ async fn a_sole_voter_stays_leader_even_if_it_cannot_reach_the_non_voters() {
     let wires = Arc::<TestNetwork>::default();
     let (a, _) = wires.start("a", true).await;
     let (b, _) = wires.start("b", false).await;
-    a.change(&Change::Add(server("b"))).await.unwrap();
+    a.change_membership(&Change::Add(server("b"))).await.unwrap();
     wires.cut.lock().unwrap().insert(id_of(&b));
 
     tokio::time::sleep(Duration::from_secs(20)).await;
@@ -322,7 +326,7 @@ async fn a_heartbeat_from_a_deposed_leader_does_not_reset_the_last_contact_time(
     let (from, to) = (raft_id(&id_of(&servers[0].0)), raft_id(&id_of(&servers[1].0)));
     let vote = |server: &Consensus| server.inner.raft.server_metrics().borrow_watched().vote;
     let deposed = vote(&servers[1].0);
-    servers[0].0.change(&Change::Transfer(Some(id_of(&servers[2].0)))).await.unwrap();
+    servers[0].0.change_membership(&Change::Transfer(Some(id_of(&servers[2].0)))).await.unwrap();
     servers[1].0.write(put_command("k", 1)).await.unwrap();
     wires.cut.lock().unwrap().extend(servers.iter().map(|(server, _)| id_of(server)));
     tokio::time::sleep(Duration::from_secs(20)).await;
@@ -387,17 +391,17 @@ async fn a_single_server_can_add_a_voter_and_then_remove_itself() {
     assert!(a.inner.alone.load(Ordering::Acquire));
     let (b, b_store) = wires.start("b", false).await;
 
-    a.change(&Change::Add(server("b"))).await.unwrap();
-    a.change(&Change::Promote("b".into())).await.unwrap();
+    a.change_membership(&Change::Add(server("b"))).await.unwrap();
+    a.change_membership(&Change::Promote("b".into())).await.unwrap();
 
     assert!(!a.inner.alone.load(Ordering::Acquire));
     b.barrier(ReadMode::Quorum).await.unwrap();
     assert!(b_store.snapshot().kv.contains_key("k"));
-    a.change(&Change::Remove("a".into())).await.unwrap();
+    a.change_membership(&Change::Remove("a".into())).await.unwrap();
     assert!(b.leadership().is_self);
     assert_eq!(b.servers(), [server("b")]);
     b.write(put_command("l", 1)).await.unwrap();
-    let last = b.change(&Change::Remove("b".into())).await.unwrap_err();
+    let last = b.change_membership(&Change::Remove("b".into())).await.unwrap_err();
     assert_eq!(last.to_string(), "server b is the last voter; add another voting server first");
 }
 
@@ -409,18 +413,18 @@ async fn membership_changes_are_forwarded_and_idempotent() {
     let _learner = wires.start("d", false).await;
 
     for _ in 0..2 {
-        follower.change(&Change::Add(server("d"))).await.unwrap();
-        follower.change(&Change::Demote(other.clone())).await.unwrap();
+        follower.change_membership(&Change::Add(server("d"))).await.unwrap();
+        follower.change_membership(&Change::Demote(other.clone())).await.unwrap();
     }
     let mut moved = server("d");
     moved.address = "10.0.0.200:8300".parse().unwrap();
-    follower.change(&Change::Add(moved.clone())).await.unwrap();
+    follower.change_membership(&Change::Add(moved.clone())).await.unwrap();
     follower.barrier(ReadMode::Quorum).await.unwrap();
 
     let servers = follower.servers();
     assert!(servers.contains(&Server { voter: false, ..moved }), "{servers:?}");
     assert!(servers.contains(&Server { voter: false, ..server(&other) }), "{servers:?}");
-    let unknown = follower.change(&Change::Promote("x".into())).await.unwrap_err();
+    let unknown = follower.change_membership(&Change::Promote("x".into())).await.unwrap_err();
     assert_eq!(unknown.to_string(), "server x is not a member of the Raft cluster");
 }
 
@@ -430,12 +434,12 @@ async fn leadership_is_transferred_on_request() {
     let servers = wires.start_three_servers().await;
     let to = id_of(&servers[2].0);
 
-    servers[1].0.change(&Change::Transfer(Some(to.clone()))).await.unwrap();
+    servers[1].0.change_membership(&Change::Transfer(Some(to.clone()))).await.unwrap();
 
     servers[2].0.write(put_command("k", 1)).await.unwrap();
     assert!(servers[2].0.leadership().is_self);
     assert_eq!(servers[2].0.followers().len(), 2);
-    servers[0].0.change(&Change::Transfer(None)).await.unwrap();
+    servers[0].0.change_membership(&Change::Transfer(None)).await.unwrap();
     assert!(!servers[2].0.leadership().is_self);
 }
 
@@ -447,21 +451,21 @@ async fn a_leadership_transfer_fails_and_changes_nothing_if_the_target_is_unreac
     let term = leader.leadership().term;
     wires.cut.lock().unwrap().insert(to.clone());
 
-    let error = servers[1].0.change(&Change::Transfer(Some(to.clone()))).await.unwrap_err();
+    let error = servers[1].0.change_membership(&Change::Transfer(Some(to.clone()))).await.unwrap_err();
 
     assert_eq!(error.to_string(), format!("server {to} does not respond, so the leader stays the same"));
     assert_eq!((leader.leadership().is_self, leader.leadership().term), (true, term));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leadership_transfer_succeeds_with_the_vote_of_the_first_leader_while_the_third_server_is_down() {
+async fn a_leadership_transfer_succeeds_while_one_of_three_servers_is_down() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     let [first, successor, down] = [0, 1, 2].map(|place| &servers[place].0);
     wires.cut.lock().unwrap().insert(id_of(down));
     first.write(put_command("before", 1)).await.unwrap();
 
-    first.change(&Change::Transfer(Some(id_of(successor)))).await.unwrap();
+    first.change_membership(&Change::Transfer(Some(id_of(successor)))).await.unwrap();
 
     successor.write(put_command("after", 1)).await.unwrap();
     assert!(successor.leadership().is_self);
@@ -480,7 +484,7 @@ async fn a_new_server_receives_a_snapshot_in_chunks() {
     }
     let (b, store) = wires.start("b", false).await;
 
-    a.change(&Change::Add(server("b"))).await.unwrap();
+    a.change_membership(&Change::Add(server("b"))).await.unwrap();
     b.barrier(ReadMode::Lease).await.unwrap();
 
     assert_eq!(store.snapshot().kv.len(), 30);
@@ -518,7 +522,7 @@ async fn misaddressed_and_malformed_messages_are_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_can_read_a_new_write_without_extra_delay() {
+async fn a_read_on_a_follower_sees_a_new_write_within_10_ms() {
     let wires = Arc::<TestNetwork>::default();
     let servers = wires.start_three_servers().await;
     servers[0].0.write(put_command("k", 1)).await.unwrap();

@@ -15,7 +15,7 @@ fn membership_with_cluster_id(cluster: u128) -> Membership {
     Membership::new(vec![BTreeSet::from([3])], BTreeMap::from([(3, node)])).unwrap()
 }
 
-fn put_entry() -> Entry {
+fn kv_set_entry() -> Entry {
     let write = KvWrite { key: "k".into(), value: Arc::from(*b"v"), flags: 7 };
     let proposal = Proposal { id: 1, now_ms: 1000, command: Command::Kv(KvOp::Set(write)) };
     Entry { log_id: log_id(2, 300), payload: Payload::Normal(SharedProposal(Arc::new(proposal))) }
@@ -27,7 +27,7 @@ fn the_binary_encoding_of_records_is_stable() {
     assert_eq!(*encode_vote(&vote), [1, 2, 172, 2, 1]);
     assert_eq!(*encode_log_id(log_id(2, 300)), [1, 2, 172, 2]);
     assert_eq!(*encode_entry(&Entry { log_id: log_id(2, 300), payload: Payload::Blank }), [1, 2, 172, 2, 0]);
-    assert_eq!(*encode_entry(&put_entry()), [1, 2, 172, 2, 1, 1, 1, 232, 7, 2, 0, 1, b'k', 1, b'v', 7]);
+    assert_eq!(*encode_entry(&kv_set_entry()), [1, 2, 172, 2, 1, 1, 1, 232, 7, 2, 0, 1, b'k', 1, b'v', 7]);
     let entry = Entry { log_id: log_id(2, 300), payload: Payload::Membership(membership()) };
     let servers = b"\x01\x03\x04adf4\x02n1\x00\x0a\x00\x00\x01\xec\x40";
     assert_eq!(*encode_entry(&entry), [&[1, 2, 172, 2, 2, 1, 1, 3], servers.as_slice()].concat());
@@ -44,7 +44,7 @@ fn the_binary_encoding_of_records_is_stable() {
 #[test]
 fn records_are_unchanged_after_encoding_and_decoding() {
     let memberships = [membership(), membership_with_cluster_id(u128::MAX)].map(Payload::Membership);
-    for payload in [Payload::Blank, put_entry().payload].into_iter().chain(memberships) {
+    for payload in [Payload::Blank, kv_set_entry().payload].into_iter().chain(memberships) {
         let entry = Entry { log_id: log_id(9, 1 << 40), payload };
         assert_eq!(decode_entry(&encode_entry(&entry)).unwrap(), entry);
     }
@@ -56,7 +56,7 @@ fn records_are_unchanged_after_encoding_and_decoding() {
 
 #[test]
 fn a_record_is_rejected_if_it_is_truncated_or_has_a_newer_version() {
-    let whole = encode_entry(&put_entry());
+    let whole = encode_entry(&kv_set_entry());
     for cut in 0..whole.len() {
         assert!(decode_entry(&whole[..cut]).is_err(), "cut at {cut}");
     }

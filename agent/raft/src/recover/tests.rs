@@ -12,10 +12,10 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::consensus::Consensus;
 use crate::disk::file::FileDisk;
-use crate::disk::{Completion, Op};
-use crate::network::NoPeers;
+use crate::disk::{Op, WriteCompletion};
+use crate::network::NoPeersTransport;
 use crate::record::{encode_entry, encode_vote};
-use crate::start::{Config, Timing};
+use crate::start::{Config, RaftTiming};
 use crate::types::Entry;
 
 const OLD_CLUSTER_ID: u128 = 7;
@@ -31,14 +31,14 @@ fn membership_payload(ids: &[&str]) -> Payload {
     Payload::Membership(Membership::new(vec![nodes.keys().copied().collect()], nodes).unwrap())
 }
 
-fn put_payload(key: &str) -> Payload {
+fn kv_set_payload(key: &str) -> Payload {
     let write = KvWrite { key: key.into(), value: b"v".as_slice().into(), flags: 0 };
     Payload::Normal(SharedProposal(Arc::new(Proposal { id: 1, now_ms: 1, command: Command::Kv(KvOp::Set(write)) })))
 }
 
-async fn write(disk: &FileDisk, op: Op) {
+async fn write_op(disk: &FileDisk, op: Op) {
     let (sender, done) = oneshot::channel();
-    disk.submit(op, Completion::new(|result| sender.send(result).unwrap())).await;
+    disk.submit(op, WriteCompletion::new(|result| sender.send(result).unwrap())).await;
     done.await.unwrap().unwrap();
 }
 
@@ -47,11 +47,11 @@ async fn write(disk: &FileDisk, op: Op) {
 async fn survivor_disk(dir: &Path) -> Arc<FileDisk> {
     let disk = FileDisk::open(dir).await.unwrap();
     let payloads =
-        [membership_payload(&["a", "b", "c"]), Payload::Blank, put_payload("committed"), put_payload("perhaps")];
+        [membership_payload(&["a", "b", "c"]), Payload::Blank, kv_set_payload("committed"), kv_set_payload("perhaps")];
     let entries = (0..).zip(payloads).map(|(index, payload)| Entry { log_id: log_id(3, index), payload });
-    write(&disk, Op::Append(entries.map(|entry| (entry.log_id.index, encode_entry(&entry))).collect())).await;
+    write_op(&disk, Op::Append(entries.map(|entry| (entry.log_id.index, encode_entry(&entry))).collect())).await;
     let vote = Vote { leader_id: LeaderId { term: 4, voted_for: raft_id("c") }, committed: false };
-    write(&disk, Op::Vote(encode_vote(&vote))).await;
+    write_op(&disk, Op::Vote(encode_vote(&vote))).await;
     disk
 }
 
@@ -61,10 +61,10 @@ async fn start(disk: Arc<dyn Disk>) -> (Consensus, Arc<Store>) {
     let config = Config {
         server: server("a"),
         bootstrap: false,
-        timing: Timing::default(),
+        timing: RaftTiming::default(),
         hold_time: Duration::from_secs(7),
         disk,
-        transport: Arc::new(NoPeers),
+        transport: Arc::new(NoPeersTransport),
         store: store.clone(),
         stamp: Arc::new(move || (u128::from(counter.fetch_add(1, Ordering::Relaxed)), 1_000)),
     };
@@ -76,7 +76,7 @@ fn keys(state: &State) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn examining_a_surviving_server_reports_its_state_without_changing_the_disk() {
+async fn inspecting_a_server_for_recovery_does_not_change_its_disk() {
     let dir = tempfile::tempdir().unwrap();
     let disk = survivor_disk(dir.path()).await;
     let before = disk.load().await.unwrap();
@@ -143,7 +143,7 @@ async fn recovery_keeps_all_data_even_if_it_crashes_before_purging_the_log() {
 }
 
 #[tokio::test]
-async fn recovery_rejects_an_empty_disk_and_a_non_member() {
+async fn recovery_rejects_an_empty_disk_and_an_unknown_node_id() {
     let dir = tempfile::tempdir().unwrap();
     let empty = FileDisk::open(&dir.path().join("empty")).await.unwrap();
     let error = SurvivingServer::examine(empty, "a").await.unwrap_err();

@@ -6,12 +6,12 @@ use tokio::sync::Semaphore;
 
 use super::*;
 use crate::disk::memory::MemoryDisk;
-use crate::disk::{BoxFuture, Completion, DiskState};
+use crate::disk::{BoxFuture, DiskState, WriteCompletion};
 use crate::types::{StoredMembership, log_id};
 
 /// A disk that pauses snapshot reads and snapshot completions until the test releases them.
 #[derive(Default)]
-struct GatedDisk {
+struct PausableDisk {
     disk: MemoryDisk,
     reads: Gate,
     ends: Gate,
@@ -30,7 +30,7 @@ impl Default for Gate {
 }
 
 impl Gate {
-    async fn pass(&self) {
+    async fn wait_until_open(&self) {
         self.came.add_permits(1);
         self.may_pass.acquire().await.unwrap().forget();
     }
@@ -44,17 +44,17 @@ impl Gate {
     }
 }
 
-impl Disk for GatedDisk {
+impl Disk for PausableDisk {
     fn load(&self) -> BoxFuture<'_, io::Result<DiskState>> {
         self.disk.load()
     }
 
-    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
+    fn submit(&self, op: Op, done: WriteCompletion) -> BoxFuture<'_, ()> {
         let is_end = matches!(op, Op::Snapshot { .. });
         Box::pin(async move {
-            self.disk.submit(op, Completion::detached()).await;
+            self.disk.submit(op, WriteCompletion::ignore_result()).await;
             if is_end {
-                self.ends.pass().await;
+                self.ends.wait_until_open().await;
             }
             done.complete(Ok(()));
         })
@@ -66,7 +66,7 @@ impl Disk for GatedDisk {
 
     fn read_snapshot(&self) -> BoxFuture<'_, io::Result<Option<StoredSnapshot>>> {
         Box::pin(async {
-            self.reads.pass().await;
+            self.reads.wait_until_open().await;
             self.disk.read_snapshot().await
         })
     }
@@ -99,7 +99,7 @@ fn encoded_state(writes: u64) -> SnapshotData {
 
 #[tokio::test]
 async fn a_reader_gets_a_consistent_snapshot_while_the_snapshot_is_being_replaced() {
-    let disk = Arc::new(GatedDisk::default());
+    let disk = Arc::new(PausableDisk::default());
     let store = SnapshotStore::load(disk.clone(), Arc::default()).await.unwrap();
     let (old, new) = (encoded_state(3), encoded_state(9));
     disk.ends.open();

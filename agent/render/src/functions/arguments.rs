@@ -35,7 +35,7 @@ impl<'a> Arguments<'a> {
     }
 
     /// The arguments from `place` onward, as strings.
-    pub(crate) fn strings_from(&self, place: usize) -> Result<Vec<String>, FunctionError> {
+    pub(crate) fn strings_starting_at(&self, place: usize) -> Result<Vec<String>, FunctionError> {
         (place..self.count()).map(|place| Ok(self.text(place)?.into_owned())).collect()
     }
 

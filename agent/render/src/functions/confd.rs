@@ -8,17 +8,18 @@ use super::arguments::{Arguments, wrong_type};
 use super::sprig::convert::{path_base_name, path_directory};
 use super::sprig::list::range_with_step;
 use super::text::{join_strings, replace_occurrences};
-use super::{ANY_ARGUMENT_COUNT, Function, Scope, function, variadic};
-use crate::answer::field_text;
-use crate::language::{FunctionError, Key, Shape, Text, Value, is_record_of_type};
-use crate::notation::json::json_to_template_value;
+use super::{ANY_ARGUMENT_COUNT, Function, RenderScope, function, variadic_function};
+use crate::api_query::field_text;
+use crate::data_formats::json::json_to_template_value;
+use crate::language::{FunctionError, Key, RecordShape, Text, Value, is_record_of_type};
 
 /// The keys that a template may read, with their values. Each key starts with a slash.
 pub type Keys = BTreeMap<String, Text>;
 
-static KV_PAIR_SHAPE: Shape = Shape { name: "memkv.KVPair", fields: &["Key", "Value"] };
+static KV_PAIR_SHAPE: RecordShape = RecordShape { name: "memkv.KVPair", fields: &["Key", "Value"] };
 
-static SRV_RECORD_SHAPE: Shape = Shape { name: "*net.SRV", fields: &["Target", "Port", "Priority", "Weight"] };
+static SRV_RECORD_SHAPE: RecordShape =
+    RecordShape { name: "*net.SRV", fields: &["Target", "Port", "Priority", "Weight"] };
 
 pub const FUNCTIONS: &[Function] = &[
     function("add", 2, |_, given| apply_integer_operation(given, i64::wrapping_add)),
@@ -38,7 +39,7 @@ pub const FUNCTIONS: &[Function] = &[
             None => Err(format!("key does not exist: {key}").into()),
         }
     }),
-    variadic("getenv", 1, 2, |scope, given| {
+    variadic_function("getenv", 1, 2, |scope, given| {
         let value = scope.host.variable(&given.text(0)?).filter(|value| !value.is_empty());
         match value {
             Some(value) => Ok(Value::from(value)),
@@ -52,7 +53,7 @@ pub const FUNCTIONS: &[Function] = &[
             scope.keys.iter().filter(|(key, _)| matches(&pattern, key)).map(|(key, value)| kv_pair_value(key, value)),
         ))
     }),
-    variadic("getv", 1, 2, |scope, given| {
+    variadic_function("getv", 1, 2, |scope, given| {
         let key = given.text(0)?;
         match scope.keys.get(&*key) {
             Some(value) => Ok(Value::Text(value.clone())),
@@ -94,7 +95,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("ls", 1, |scope, given| Ok(Value::string_list(child_names(scope, &given.text(0)?, false)))),
     function("lsdir", 1, |scope, given| Ok(Value::string_list(child_names(scope, &given.text(0)?, true)))),
-    variadic("map", 0, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("map", 0, ANY_ARGUMENT_COUNT, |_, given| {
         if !given.count().is_multiple_of(2) {
             return Err("invalid map call".into());
         }
@@ -153,10 +154,10 @@ pub const FUNCTIONS: &[Function] = &[
         let text = given.text(0)?;
         Ok(Value::from(text.strip_suffix(&*given.text(1)?).unwrap_or(&text)))
     }),
-    variadic("cget", 0, ANY_ARGUMENT_COUNT, |_, _| encryption_unsupported()),
-    variadic("cgets", 0, ANY_ARGUMENT_COUNT, |_, _| encryption_unsupported()),
-    variadic("cgetv", 0, ANY_ARGUMENT_COUNT, |_, _| encryption_unsupported()),
-    variadic("cgetvs", 0, ANY_ARGUMENT_COUNT, |_, _| encryption_unsupported()),
+    variadic_function("cget", 0, ANY_ARGUMENT_COUNT, |_, _| reject_encrypted_values()),
+    variadic_function("cgets", 0, ANY_ARGUMENT_COUNT, |_, _| reject_encrypted_values()),
+    variadic_function("cgetv", 0, ANY_ARGUMENT_COUNT, |_, _| reject_encrypted_values()),
+    variadic_function("cgetvs", 0, ANY_ARGUMENT_COUNT, |_, _| reject_encrypted_values()),
 ];
 
 /// Functions that newer versions of confd adopted from Sprig.
@@ -208,7 +209,7 @@ fn parse_json_of_type(
 }
 
 /// Returns a network interface's first address of the given type.
-fn address_of_interface(scope: &Scope<'_>, name: &str, address_type: &str) -> Result<Value, FunctionError> {
+fn address_of_interface(scope: &RenderScope<'_>, name: &str, address_type: &str) -> Result<Value, FunctionError> {
     let pattern = go::quote(&format!("^{}$", regex::escape(name)));
     let expression = format!(
         "GetAllInterfaces | include \"name\" {pattern} | include \"type\" \"{address_type}\" | limit 1 | attr \"address\""
@@ -219,7 +220,7 @@ fn address_of_interface(scope: &Scope<'_>, name: &str, address_type: &str) -> Re
     }
 }
 
-fn encryption_unsupported() -> Result<Value, FunctionError> {
+fn reject_encrypted_values() -> Result<Value, FunctionError> {
     Err("values encrypted with OpenPGP are not supported".into())
 }
 
@@ -240,7 +241,7 @@ fn apply_integer_division(given: &Arguments<'_>, with: fn(i64, i64) -> i64) -> R
 
 /// Returns the names directly under a directory. If `only_folders` is set, names without children are omitted. As in
 /// confd, no subdirectories are listed for the root directory.
-fn child_names(scope: &Scope<'_>, folder: &str, only_folders: bool) -> BTreeSet<String> {
+fn child_names(scope: &RenderScope<'_>, folder: &str, only_folders: bool) -> BTreeSet<String> {
     let folder = clean_path(folder);
     let start = if folder == "/" { folder.clone() } else { format!("{folder}/") };
     let mut found = BTreeSet::new();

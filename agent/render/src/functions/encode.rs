@@ -7,8 +7,8 @@ use md5::{Digest, Md5};
 use ring::{digest, hmac};
 
 use super::{Function, function};
+use crate::data_formats::{json, toml, yaml};
 use crate::language::{FunctionError, Value};
-use crate::notation::{json, toml, yaml};
 
 pub const FUNCTIONS: &[Function] = &[
     function("base64Decode", 1, |_, given| {
@@ -35,24 +35,26 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("md5sum", 1, |_, given| Ok(encode_hex(&Md5::digest(given.bytes(0)?.bytes())))),
     function("parseBool", 1, |_, given| {
-        parse_or_default(&given.text(0)?, Value::Bool(false), "parseBool", |text| {
+        parse_text_or_default(&given.text(0)?, Value::Bool(false), "parseBool", |text| {
             parse_bool(text).map(Value::Bool).ok_or_else(|| strconv_error("ParseBool", text, StrconvError::Syntax))
         })
     }),
     function("parseFloat", 1, |_, given| {
-        parse_or_default(&given.text(0)?, Value::Float(0.0), "parseFloat", |text| {
+        parse_text_or_default(&given.text(0)?, Value::Float(0.0), "parseFloat", |text| {
             text.parse().map(Value::Float).map_err(|_| strconv_error("ParseFloat", text, StrconvError::Syntax))
         })
     }),
     function("parseInt", 1, |_, given| {
-        parse_or_default(&given.text(0)?, Value::Int(0), "parseInt", parse_signed_integer)
+        parse_text_or_default(&given.text(0)?, Value::Int(0), "parseInt", parse_signed_integer)
     }),
     function("parseJSON", 1, |_, given| match &*given.text(0)? {
         "" => Ok(Value::map(std::collections::BTreeMap::new())),
         text => Ok(json::read(text)?),
     }),
     function("parseUint", 1, |_, given| {
-        parse_or_default(&given.text(0)?, Value::Uint(0), "parseUint", |text| go::parse_uint(text).map(Value::Uint))
+        parse_text_or_default(&given.text(0)?, Value::Uint(0), "parseUint", |text| {
+            go::parse_uint(text).map(Value::Uint)
+        })
     }),
     function("parseYAML", 1, |_, given| match &*given.text(0)? {
         "" => Ok(Value::map(std::collections::BTreeMap::new())),
@@ -85,7 +87,7 @@ pub fn encode_hex(bytes: &[u8]) -> Value {
 
 /// Parses `text` with `read`. Returns `empty` for an empty string, because a template sees empty strings until its data
 /// has arrived.
-fn parse_or_default(
+fn parse_text_or_default(
     text: &str,
     empty: Value,
     name: &str,

@@ -7,7 +7,7 @@ use agent_compat::go::{self, atoi};
 use super::arguments::{Arguments, wrong_type};
 use super::text::split;
 use super::{Function, function};
-use crate::answer::{field_text, worst_status};
+use crate::api_query::{field_text, worst_status};
 use crate::language::{FunctionError, Key, Map, Record, Value, format_value};
 
 pub const FUNCTIONS: &[Function] = &[
@@ -26,15 +26,15 @@ pub const FUNCTIONS: &[Function] = &[
     }),
     function("byTag", 1, |_, given| {
         group_records(given.list(0)?, |record| match record.get("Tags").or(record.get("ServiceTags")) {
-            Some(Value::List(tags)) => tags.iter().filter_map(text_key).collect(),
+            Some(Value::List(tags)) => tags.iter().filter_map(string_to_map_key).collect(),
             _ => Vec::new(),
         })
     }),
     function("contains", 2, |_, given| Ok(Value::Bool(contains_value(given.value(1), given.value(0))))),
-    function("containsAll", 2, |_, given| test_contained_item_count(given, |found, all| found == all)),
-    function("containsAny", 2, |_, given| test_contained_item_count(given, |found, _| found > 0)),
-    function("containsNone", 2, |_, given| test_contained_item_count(given, |found, _| found == 0)),
-    function("containsNotAll", 2, |_, given| test_contained_item_count(given, |found, all| found < all)),
+    function("containsAll", 2, |_, given| evaluate_list_membership(given, |found, all| found == all)),
+    function("containsAny", 2, |_, given| evaluate_list_membership(given, |found, _| found > 0)),
+    function("containsNone", 2, |_, given| evaluate_list_membership(given, |found, _| found == 0)),
+    function("containsNotAll", 2, |_, given| evaluate_list_membership(given, |found, all| found < all)),
     function("explode", 1, |_, given| {
         let mut tree = KeyTree::default();
         for pair in given.list(0)? {
@@ -77,7 +77,7 @@ pub fn map_argument<'a>(given: &Arguments<'a>, place: usize) -> Result<&'a Map, 
     }
 }
 
-fn text_key(value: &Value) -> Option<Key> {
+fn string_to_map_key(value: &Value) -> Option<Key> {
     if let Value::Text(text) = value { Some(Key::Text(text.clone())) } else { None }
 }
 
@@ -164,9 +164,9 @@ fn contains_value(whole: &Value, part: &Value) -> bool {
     }
 }
 
-/// Counts how many items of the first argument (a list) occur in the second argument. Passes the count and the list's
-/// length to `decide`.
-fn test_contained_item_count(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
+/// Implements `containsAll` and the related functions. Returns `decide(found, total)`. `total` is the length of the
+/// first argument, a list, and `found` is how many of its items occur in the second argument.
+fn evaluate_list_membership(given: &Arguments<'_>, decide: fn(usize, usize) -> bool) -> Result<Value, FunctionError> {
     let wanted = given.list(0)?;
     let found = wanted.iter().filter(|item| contains_value(given.value(1), item)).count();
     Ok(Value::Bool(decide(found, wanted.len())))

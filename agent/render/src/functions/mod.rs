@@ -1,11 +1,11 @@
 //! The template functions of consul-template and confd, one file per family.
 //!
-//! Each family is a table of functions. [`Scope`] holds the functions' inputs and state during a render.
+//! Each family is a table of functions. [`RenderScope`] holds the functions' inputs and state during a render.
 
 mod arguments;
 mod confd;
-mod each;
 mod encode;
+mod for_each;
 mod group;
 mod number;
 mod pattern;
@@ -28,8 +28,8 @@ use super::dependency::Dependency;
 use super::language::{FunctionError, Functions, MissingKeyPolicy, Template, TemplateError, Value, memory};
 use arguments::Arguments;
 pub use confd::Keys;
-pub use each::ForEach;
-pub use policy_token::PolicyTokens;
+pub use for_each::ForEach;
+pub use policy_token::TokensByPolicy;
 pub use sprig::crypto::{CertificateRequest, Issuer, KeyType};
 
 /// The dependency values fetched so far. A KV key that does not exist has the value [`Value::Nil`].
@@ -38,7 +38,7 @@ pub type DependencyValues = BTreeMap<Arc<Dependency>, Value>;
 const NO_CRYPTOGRAPHY_MESSAGE: &str = "keys and certificates are not available on this host";
 
 /// The host facilities that template functions use.
-pub trait Host {
+pub trait RenderHost {
     /// The memory that one render may use, in bytes. `None` selects a limit that suits a large host.
     fn memory_bytes_max(&self) -> Option<usize> {
         None
@@ -110,7 +110,7 @@ pub trait Host {
 /// A host that returns only empty values, for tests and fuzzing.
 pub struct NullHost;
 
-impl Host for NullHost {
+impl RenderHost for NullHost {
     fn variable(&self, _: &str) -> Option<String> {
         None
     }
@@ -166,7 +166,7 @@ pub struct FileToWrite {
 
 /// The result of a render.
 #[derive(Debug, Default)]
-pub struct Rendering {
+pub struct RenderOutput {
     /// The rendered output. Valid only if no dependency is missing.
     pub printed: Vec<u8>,
     /// The path and contents of each output file, if the template uses `for_each`. In that case, `printed` is empty.
@@ -177,14 +177,14 @@ pub struct Rendering {
     pub missing: BTreeSet<Dependency>,
     /// Files to be written.
     pub files: Vec<FileToWrite>,
-    /// A certificate dependency, and the files in which an earlier run may have stored that certificate. Set only if
-    /// the certificate is the sole missing dependency.
+    /// Set if the render is waiting only for a `pkiCert` certificate. Holds that dependency, and the files in which an
+    /// earlier run may have stored the certificate.
     pub certificate_files: Option<(Dependency, CertificateFiles)>,
 }
 
 /// The settings and restrictions of template functions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Options {
+pub struct RenderOptions {
     /// Whether a missing map key is an error.
     pub error_on_missing_key: bool,
     /// Patterns of forbidden functions, with `*` as a wildcard.
@@ -193,13 +193,14 @@ pub struct Options {
     pub sandbox: String,
     /// Whether the Vault functions are available.
     pub has_vault: bool,
-    /// Whether to always omit values from error messages. Otherwise, values are omitted only after the template has
-    /// called a Vault function.
+    /// Whether error messages always omit the data values that the template handles. Otherwise, they omit those values
+    /// only after the template has called a Vault function.
     pub hides_values: bool,
-    /// The template's destination, which identifies its `pkiCert` certificates.
+    /// The path of the template's output file. It is part of each `pkiCert` dependency, so templates with different
+    /// destinations get separate certificates.
     pub destination: String,
-    /// The tokens that `policyToken` renders.
-    pub policy_tokens: PolicyTokens,
+    /// The ACL tokens that the `policyToken` template function can insert.
+    pub policy_tokens: TokensByPolicy,
 }
 
 /// Renders a template with the dependency values fetched so far.
@@ -211,10 +212,10 @@ pub fn render(
     template: &Template,
     for_each: Option<&ForEach>,
     facts: &DependencyValues,
-    host: &dyn Host,
-    options: &Options,
-) -> Result<Rendering, (TemplateError, BTreeSet<Dependency>)> {
-    let mut scope = Scope::new(Dialect::ConsulTemplate, facts, &NO_KEYS, host, options);
+    host: &dyn RenderHost,
+    options: &RenderOptions,
+) -> Result<RenderOutput, (TemplateError, BTreeSet<Dependency>)> {
+    let mut scope = RenderScope::new(Dialect::ConsulTemplate, facts, &NO_KEYS, host, options);
     let missing_key = if options.error_on_missing_key { MissingKeyPolicy::Refused } else { MissingKeyPolicy::Zero };
     let (mut printed, mut each) = (Vec::new(), None);
     let ran = memory::with_memory_limit(host.memory_bytes_max(), || match for_each {
@@ -224,11 +225,13 @@ pub fn render(
     let mut rendering = scope.rendering;
     (rendering.printed, rendering.each) = (printed, each);
     match missing_certificate(&rendering).cloned() {
-        // Do not request the certificate until the other missing data has been fetched, because the paths of the
-        // certificate's files may depend on that data.
+        // The render is missing both a `pkiCert` certificate and other data. Before a new certificate is requested, the
+        // template's output files are checked for one from an earlier run. But the paths of those files may depend on
+        // the missing data. So postpone the request, by removing the certificate from `used`, the dependencies to
+        // fetch.
         Some(certificate) if rendering.missing.len() > 1 => _ = rendering.used.remove(&certificate),
         Some(certificate) => {
-            let files = CertificateFiles::locate(&rendering, options, ran.is_err());
+            let files = CertificateFiles::from_render_output(&rendering, options, ran.is_err());
             rendering.certificate_files = Some((certificate, files));
         }
         None => {}
@@ -245,9 +248,13 @@ pub fn render(
 ///
 /// # Errors
 /// The template failed, for example on a missing key.
-pub fn render_confd_template(template: &Template, keys: &Keys, host: &dyn Host) -> Result<Vec<u8>, TemplateError> {
-    let options = Options::default();
-    let mut scope = Scope::new(Dialect::Confd, &NO_DEPENDENCY_VALUES, keys, host, &options);
+pub fn render_confd_template(
+    template: &Template,
+    keys: &Keys,
+    host: &dyn RenderHost,
+) -> Result<Vec<u8>, TemplateError> {
+    let options = RenderOptions::default();
+    let mut scope = RenderScope::new(Dialect::Confd, &NO_DEPENDENCY_VALUES, keys, host, &options);
     memory::with_memory_limit(host.memory_bytes_max(), || {
         template.run(&Value::Absent, MissingKeyPolicy::Absent, &mut scope)
     })
@@ -257,34 +264,34 @@ static NO_DEPENDENCY_VALUES: DependencyValues = DependencyValues::new();
 static NO_KEYS: Keys = Keys::new();
 
 /// The inputs and state of the functions during one render.
-pub struct Scope<'a> {
+pub struct RenderScope<'a> {
     dialect: Dialect,
     facts: &'a DependencyValues,
     /// The keys for confd templates.
     keys: &'a Keys,
-    host: &'a dyn Host,
-    options: &'a Options,
-    rendering: Rendering,
+    host: &'a dyn RenderHost,
+    options: &'a RenderOptions,
+    rendering: RenderOutput,
     scratch: BTreeMap<String, Value>,
-    /// Whether a Vault function has been called, or [`Options::hides_values`] is set.
+    /// Whether a Vault function has been called, or [`RenderOptions::hides_values`] is set.
     holds_secrets: bool,
 }
 
-impl<'a> Scope<'a> {
+impl<'a> RenderScope<'a> {
     fn new(
         dialect: Dialect,
         facts: &'a DependencyValues,
         keys: &'a Keys,
-        host: &'a dyn Host,
-        options: &'a Options,
+        host: &'a dyn RenderHost,
+        options: &'a RenderOptions,
     ) -> Self {
-        Scope {
+        RenderScope {
             dialect,
             facts,
             keys,
             host,
             options,
-            rendering: Rendering::default(),
+            rendering: RenderOutput::default(),
             scratch: BTreeMap::new(),
             holds_secrets: options.hides_values,
         }
@@ -301,7 +308,7 @@ pub enum Dialect {
 }
 
 impl Dialect {
-    fn find(self, name: &str) -> Option<&'static Function> {
+    fn find_function(self, name: &str) -> Option<&'static Function> {
         let among = |families: &[&'static [Function]], name: &str| {
             families.iter().copied().flatten().find(|function| function.name == name)
         };
@@ -319,7 +326,7 @@ impl Dialect {
 
 impl Functions for Dialect {
     fn knows(&self, name: &str) -> bool {
-        self.find(name).is_some()
+        self.find_function(name).is_some()
     }
 
     fn call(&mut self, name: &str, _: &[Value]) -> Result<Value, FunctionError> {
@@ -334,13 +341,13 @@ impl Functions for Dialect {
     }
 }
 
-impl Functions for Scope<'_> {
+impl Functions for RenderScope<'_> {
     fn knows(&self, name: &str) -> bool {
         self.dialect.knows(name)
     }
 
     fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError> {
-        let Some(function) = self.dialect.find(name) else {
+        let Some(function) = self.dialect.find_function(name) else {
             return Err(FunctionError::Call(format!("function {} not defined", go::quote(name))));
         };
         if self.options.denied.iter().any(|pattern| go::matches(pattern, name)) {
@@ -383,31 +390,31 @@ const METHODS: &[Function] = &[
     }),
 ];
 
-/// An entry in a family's function table.
+/// The definition of a template function, as listed in a module's `FUNCTIONS` table.
 struct Function {
     name: &'static str,
     /// The minimum number of arguments.
     least: usize,
     /// The maximum number of arguments.
     most: usize,
-    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, FunctionError>,
+    run: fn(&mut RenderScope<'_>, &Arguments<'_>) -> Result<Value, FunctionError>,
 }
 
 /// Defines a function with a fixed number of arguments.
 const fn function(
     name: &'static str,
     arguments: usize,
-    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, FunctionError>,
+    run: fn(&mut RenderScope<'_>, &Arguments<'_>) -> Result<Value, FunctionError>,
 ) -> Function {
     Function { name, least: arguments, most: arguments, run }
 }
 
 /// Defines a function that takes `least` to `most` arguments.
-const fn variadic(
+const fn variadic_function(
     name: &'static str,
     least: usize,
     most: usize,
-    run: fn(&mut Scope<'_>, &Arguments<'_>) -> Result<Value, FunctionError>,
+    run: fn(&mut RenderScope<'_>, &Arguments<'_>) -> Result<Value, FunctionError>,
 ) -> Function {
     Function { name, least, most, run }
 }
@@ -432,8 +439,8 @@ const FUNCTION_TABLES: &[&[Function]] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::data_formats::{json, toml, yaml};
     use crate::language::Key;
-    use crate::notation::{json, toml, yaml};
 
     /// Returns edge case values: nil, extreme numbers, multibyte characters, and strings with special syntax.
     fn edge_case_values() -> Vec<Value> {
@@ -448,19 +455,20 @@ mod tests {
     /// A panic in a template function would crash the agent.
     #[test]
     fn template_functions_do_not_panic_on_edge_case_arguments() {
-        let (values, facts, options) = (edge_case_values(), DependencyValues::new(), Options::default());
+        let (values, facts, options) = (edge_case_values(), DependencyValues::new(), RenderOptions::default());
         let families = FUNCTION_TABLES.iter().chain(sprig::FUNCTION_TABLES).copied().chain([confd::FUNCTIONS]);
         for function in families.flatten() {
             for count in function.least..=function.most.min(function.least.max(3)) {
-                // Try every combination of values for the first two arguments. Derive the remaining arguments from
-                // those two: if argument `n` is `values[i]`, then argument `n + 2` is `values[i + 1]`, wrapping around.
+                // Try every combination of values for the first two arguments. To limit the number of cases, derive the
+                // other arguments from those two. The arguments are `values[i]`, `values[j]`, `values[i + 1]`,
+                // `values[j + 1]` and so on, wrapping around.
                 let all = values.len().pow(u32::try_from(count.min(2)).expect("at most two"));
                 for number in 0..all {
                     let value = |place| {
                         values[(number / values.len().pow(place % 2) + place as usize / 2) % values.len()].clone()
                     };
                     let arguments: Vec<Value> = (0..u32::try_from(count).expect("a few")).map(value).collect();
-                    let mut scope = Scope::new(Dialect::Confd, &facts, &NO_KEYS, &NullHost, &options);
+                    let mut scope = RenderScope::new(Dialect::Confd, &facts, &NO_KEYS, &NullHost, &options);
                     let _ = (function.run)(&mut scope, &Arguments(&arguments));
                 }
             }

@@ -2,14 +2,15 @@
 
 use agent_compat::go;
 
-use super::{Function, function, variadic};
+use super::{Function, function, variadic_function};
 use crate::language::{FunctionError, Value, format_value};
 
-/// The arithmetic functions. The first operand is the last argument, to suit pipelines: `5 | subtract 2` is 3.
+/// The arithmetic functions. They take their operands in reverse order, because a pipeline passes its value last:
+/// `5 | subtract 2` is 3.
 pub const FUNCTIONS: &[Function] = &[
     function("add", 2, |_, given| calculate("add", given.value(1), given.value(0))),
     function("divide", 2, |_, given| calculate("divide", given.value(1), given.value(0))),
-    variadic("loop", 1, 2, |_, given| match given.count() {
+    variadic_function("loop", 1, 2, |_, given| match given.count() {
         1 => Ok(Value::Numbers(0, loop_bound(given.value(0))?)),
         _ => Ok(Value::Numbers(loop_bound(given.value(0))?, loop_bound(given.value(1))?)),
     }),

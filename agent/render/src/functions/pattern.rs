@@ -5,7 +5,7 @@
 //! syntax is passed through, so that the regex compiler reports it.
 
 /// Translates a Go pattern to the syntax of the `regex` crate.
-pub fn translate(pattern: &str) -> String {
+pub fn translate_go_regex(pattern: &str) -> String {
     let mut translator = Translator { rest: pattern, out: String::with_capacity(pattern.len()) };
     while let Some(letter) = translator.next() {
         match letter {
@@ -55,7 +55,7 @@ impl Translator<'_> {
     }
 
     /// Copies up to `count` characters unchanged.
-    fn copy(&mut self, count: usize) {
+    fn copy_chars(&mut self, count: usize) {
         let end = self.rest.char_indices().nth(count).map_or(self.rest.len(), |(end, _)| end);
         self.out.push_str(&self.rest[..end]);
         self.rest = &self.rest[end..];
@@ -89,10 +89,10 @@ impl Translator<'_> {
         self.out.extend(letter);
         match letter {
             Some('p' | 'P' | 'x') if self.rest.starts_with('{') => {
-                self.copy(self.rest.chars().take_while(|letter| *letter != '}').count() + 1);
+                self.copy_chars(self.rest.chars().take_while(|letter| *letter != '}').count() + 1);
             }
-            Some('p' | 'P') => self.copy(1),
-            Some('x') => self.copy(2),
+            Some('p' | 'P') => self.copy_chars(1),
+            Some('x') => self.copy_chars(2),
             _ => {}
         }
         !matches!(letter, Some('d' | 'D' | 'p' | 'P' | 's' | 'S' | 'w' | 'W'))
@@ -109,7 +109,7 @@ impl Translator<'_> {
                 .strip_prefix("[:")
                 .map(|name| name.trim_start_matches(|c: char| c == '^' || c.is_ascii_lowercase()));
             if let Some(after) = name.and_then(|after| after.strip_prefix(":]")) {
-                self.copy(self.rest.len() - after.len());
+                self.copy_chars(self.rest.len() - after.len());
             } else if self.translate_class_member() && !self.rest.starts_with("-]") && self.skip("-") {
                 self.out.push('-');
                 self.translate_class_member();

@@ -6,11 +6,12 @@ use std::fmt;
 use super::{Function, function};
 use crate::language::Value;
 
-/// The secrets that a template may render, by policy name. `Debug` shows only the names.
+/// Maps a policy name to the secret ID of the ACL token that a template may render for that policy. `Debug` shows only
+/// the names.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct PolicyTokens(pub BTreeMap<String, String>);
+pub struct TokensByPolicy(pub BTreeMap<String, String>);
 
-impl fmt::Debug for PolicyTokens {
+impl fmt::Debug for TokensByPolicy {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_set().entries(self.0.keys()).finish()
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use agent_compat::go;
 
 use super::arguments::Arguments;
-use super::{Function, Scope, function};
+use super::{Function, RenderScope, function};
 use crate::language::{FunctionError, Key, Value};
 
 pub const FUNCTIONS: &[Function] = &[
@@ -30,7 +30,7 @@ pub const FUNCTIONS: &[Function] = &[
     }),
 ];
 
-fn set_in_map(scope: &mut Scope<'_>, given: &Arguments<'_>, replaces: bool) -> Result<Value, FunctionError> {
+fn set_in_map(scope: &mut RenderScope<'_>, given: &Arguments<'_>, replaces: bool) -> Result<Value, FunctionError> {
     let (name, key) = (given.text(0)?, Key::Text(given.bytes(1)?.clone()));
     let known = scope.scratch.entry(name.clone().into_owned()).or_insert_with(|| Value::map(BTreeMap::new()));
     let Value::Map(map) = known else {

@@ -7,21 +7,23 @@ use std::fmt::Write;
 use agent_compat::go::quote;
 
 use super::arguments::Arguments;
-use super::{ANY_ARGUMENT_COUNT, Function, Scope, variadic};
+use super::{ANY_ARGUMENT_COUNT, Function, RenderScope, variadic_function};
 use crate::language::{FunctionError, Value, format_value, printf};
 
 pub const FUNCTIONS: &[Function] = &[
-    variadic("spew_sdump", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(dump_arguments(given)))),
-    variadic("spew_sprintf", 1, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(spew_sprintf(given)?))),
-    variadic("spew_dump", 0, ANY_ARGUMENT_COUNT, |scope, given| {
+    variadic_function("spew_sdump", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(dump_arguments(given)))),
+    variadic_function("spew_sprintf", 1, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(spew_sprintf(given)?))),
+    variadic_function("spew_dump", 0, ANY_ARGUMENT_COUNT, |scope, given| {
         Ok(print_debug_output(scope, dump_arguments(given).as_bytes()))
     }),
-    variadic("spew_printf", 1, ANY_ARGUMENT_COUNT, |scope, given| Ok(print_debug_output(scope, &spew_sprintf(given)?))),
+    variadic_function("spew_printf", 1, ANY_ARGUMENT_COUNT, |scope, given| {
+        Ok(print_debug_output(scope, &spew_sprintf(given)?))
+    }),
 ];
 
 /// Prints debugging output. Prints nothing while a dependency is missing, so that incomplete renders do not repeat the
 /// output.
-fn print_debug_output(scope: &Scope<'_>, text: &[u8]) -> Value {
+fn print_debug_output(scope: &RenderScope<'_>, text: &[u8]) -> Value {
     if scope.rendering.missing.is_empty() {
         // Hide secrets, because standard output often goes to the log.
         scope.host.print(if scope.holds_secrets { b"(hidden: the template reads from Vault)\n" } else { text });

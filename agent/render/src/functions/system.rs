@@ -2,7 +2,7 @@
 
 use agent_compat::go::{StrconvError, format_time, strconv_error};
 
-use super::{ANY_ARGUMENT_COUNT, FileToWrite, Function, function, variadic};
+use super::{ANY_ARGUMENT_COUNT, FileToWrite, Function, function, variadic_function};
 use crate::language::Value;
 
 /// The default layout of `timestamp`: RFC 3339.
@@ -21,8 +21,8 @@ pub const FUNCTIONS: &[Function] = &[
             None => Err(format!("required environment variable {name} is empty").into()),
         }
     }),
-    variadic("plugin", 1, ANY_ARGUMENT_COUNT, |scope, given| {
-        let mut words = given.strings_from(0)?;
+    variadic_function("plugin", 1, ANY_ARGUMENT_COUNT, |scope, given| {
+        let mut words = given.strings_starting_at(0)?;
         let program = words.remove(0);
         if program.is_empty() {
             return Ok(Value::from(""));
@@ -36,10 +36,10 @@ pub const FUNCTIONS: &[Function] = &[
         let printed = scope.host.plugin(&program, &arguments)?;
         Ok(Value::from(printed.trim_ascii()))
     }),
-    variadic("sockaddr", 0, ANY_ARGUMENT_COUNT, |scope, given| {
-        Ok(Value::from(scope.host.addresses(&given.strings_from(0)?.join(" "))?))
+    variadic_function("sockaddr", 0, ANY_ARGUMENT_COUNT, |scope, given| {
+        Ok(Value::from(scope.host.addresses(&given.strings_starting_at(0)?.join(" "))?))
     }),
-    variadic("timestamp", 0, 1, |scope, given| {
+    variadic_function("timestamp", 0, 1, |scope, given| {
         let now = scope.host.now_ms();
         if given.count() == 0 {
             return Ok(Value::from(format_time(now, RFC_3339)));
@@ -49,7 +49,7 @@ pub const FUNCTIONS: &[Function] = &[
             layout => format_time(now, layout),
         }))
     }),
-    variadic("writeToFile", 5, 6, |scope, given| {
+    variadic_function("writeToFile", 5, 6, |scope, given| {
         let mode = given.text(3)?;
         let mode =
             u32::from_str_radix(&mode, 8).map_err(|_| strconv_error("ParseUint", &mode, StrconvError::Syntax))?;

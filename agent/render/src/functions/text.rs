@@ -3,13 +3,13 @@
 use agent_compat::go;
 use regex::{Captures, Regex};
 
-use super::pattern::translate;
+use super::pattern::translate_go_regex;
 use super::{Function, function};
 use crate::language::memory::{self, text_bytes_max};
 use crate::language::{FunctionError, Value};
 
 /// The memory charged for each part of a split string.
-pub const SPLIT_PART_COST_BYTES: usize = 64;
+pub const SPLIT_PART_OVERHEAD_BYTES: usize = 64;
 
 pub const FUNCTIONS: &[Function] = &[
     function("indent", 2, |_, given| {
@@ -94,7 +94,7 @@ pub fn replace_regex_matches(pattern: &str, text: &str, to: &str) -> Result<Stri
     let (mut refused, references) = (Ok(()), to.matches('$').count());
     let new = pattern.replace_all(text, |found: &Captures<'_>| {
         let mut new = String::new();
-        if refused.is_ok() && memory::check_fits_in_budget(references.saturating_mul(found[0].len())) {
+        if refused.is_ok() && memory::admit_allocation(references.saturating_mul(found[0].len())) {
             found.expand(to, &mut new);
             length = length.saturating_add(new.len());
             refused = check_text_length(length);
@@ -109,7 +109,7 @@ pub fn replace_regex_matches(pattern: &str, text: &str, to: &str) -> Result<Stri
 pub fn split(text: &str, separator: &str) -> Vec<String> {
     match (text, separator) {
         _ if text.is_empty()
-            || !memory::check_fits_in_budget(text.matches(separator).count() * SPLIT_PART_COST_BYTES) =>
+            || !memory::admit_allocation(text.matches(separator).count() * SPLIT_PART_OVERHEAD_BYTES) =>
         {
             Vec::new()
         }
@@ -123,7 +123,8 @@ pub fn split(text: &str, separator: &str) -> Vec<String> {
 /// # Errors
 /// The expression is invalid. The message matches Go's and quotes the expression.
 pub fn compile_regex(written: &str) -> Result<Regex, FunctionError> {
-    go::regex(&translate(written)).map_err(|reason| format!("error parsing regexp: {reason}: `{written}`").into())
+    go::regex(&translate_go_regex(written))
+        .map_err(|reason| format!("error parsing regexp: {reason}: `{written}`").into())
 }
 
 /// Capitalizes the first letter of each word. An apostrophe within a word does not start a new word.

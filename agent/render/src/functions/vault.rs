@@ -5,29 +5,28 @@ use std::collections::BTreeMap;
 use agent_compat::go;
 
 use super::arguments::Arguments;
-use super::{ANY_ARGUMENT_COUNT, Function, Scope, variadic};
-use crate::certificate_files::placeholder;
+use super::{ANY_ARGUMENT_COUNT, Function, RenderScope, variadic_function};
+use crate::certificate_files::placeholder_certificate;
 use crate::dependency::Dependency;
 use crate::language::{FunctionError, Value};
 use crate::vault::{Operation, VaultQuery, certificate_value};
 
-pub const FUNCTIONS: &[Function] =
-    &[
-        variadic("pkiCert", 0, ANY_ARGUMENT_COUNT, |scope, given| {
-            let operation = Operation::Certificate { destination: scope.options.destination.clone() };
-            Ok(query_vault(scope, given, operation)?.unwrap_or(Value::Nil))
-        }),
-        variadic("secret", 0, ANY_ARGUMENT_COUNT, |scope, given| {
-            let operation = if given.count() > 1 { Operation::Write } else { Operation::Read };
-            Ok(query_vault(scope, given, operation)?.unwrap_or(Value::Nil))
-        }),
-        variadic("secrets", 1, 1, |scope, given| {
-            Ok(query_vault(scope, given, Operation::List)?.unwrap_or(Value::list([])))
-        }),
-    ];
+pub const FUNCTIONS: &[Function] = &[
+    variadic_function("pkiCert", 0, ANY_ARGUMENT_COUNT, |scope, given| {
+        let operation = Operation::Certificate { destination: scope.options.destination.clone() };
+        Ok(query_vault(scope, given, operation)?.unwrap_or(Value::Nil))
+    }),
+    variadic_function("secret", 0, ANY_ARGUMENT_COUNT, |scope, given| {
+        let operation = if given.count() > 1 { Operation::Write } else { Operation::Read };
+        Ok(query_vault(scope, given, operation)?.unwrap_or(Value::Nil))
+    }),
+    variadic_function("secrets", 1, 1, |scope, given| {
+        Ok(query_vault(scope, given, Operation::List)?.unwrap_or(Value::list([])))
+    }),
+];
 
 fn query_vault(
-    scope: &mut Scope<'_>,
+    scope: &mut RenderScope<'_>,
     given: &Arguments<'_>,
     operation: Operation,
 ) -> Result<Option<Value>, FunctionError> {
@@ -35,7 +34,7 @@ fn query_vault(
         return Err("Vault is not configured: add a vault block with an address".into());
     }
     scope.holds_secrets = true;
-    let arguments = given.strings_from(0)?;
+    let arguments = given.strings_starting_at(0)?;
     let Some((target, data)) = arguments.split_first().filter(|(target, _)| !target.trim().is_empty()) else {
         return Ok(None);
     };
@@ -55,9 +54,10 @@ fn query_vault(
     // placeholders could not be undone.
     let missing = &scope.rendering.missing;
     if is_write && !missing.is_empty() && !missing.contains(&dependency) && !scope.facts.contains_key(&dependency) {
-        // For `pkiCert`, return an empty certificate so that the render continues. The rest of the template may reveal
-        // the file paths of another certificate that is still missing.
+        // For `pkiCert`, return an empty certificate, so that the template runs to its end. This matters if the
+        // template has two `pkiCert` calls and is still waiting for the first certificate.
+        // `CertificateFiles::from_render_output` needs the complete output to find the files of that first certificate.
         return Ok(is_certificate.then(|| certificate_value("", "", &[])));
     }
-    Ok(scope.read(dependency).or_else(|| is_certificate.then(placeholder)))
+    Ok(scope.read(dependency).or_else(|| is_certificate.then(placeholder_certificate)))
 }

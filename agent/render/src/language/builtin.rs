@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use agent_compat::go;
 
 use super::compare::{equal, order};
-use super::print::print_all;
+use super::print::print_values_to_bytes;
 use super::value::{Key, Value};
 use super::{FunctionError, printf};
 
@@ -29,7 +29,7 @@ const FUNCTIONS: &[(&str, usize, bool, Function)] = &[
     ("lt", 2, false, |values| compare_values(values, Ordering::is_lt)),
     ("ne", 2, false, |values| Ok(Value::Bool(!equal(&values[0], &values[1])?))),
     ("not", 1, false, |values| Ok(Value::Bool(!values[0].is_true()))),
-    ("print", 0, true, |values| Ok(Value::from(print_all(values)))),
+    ("print", 0, true, |values| Ok(Value::from(print_values_to_bytes(values)))),
     ("printf", 1, true, |values| match &values[0] {
         Value::Text(format) => Ok(Value::from(printf(format.bytes(), &values[1..]))),
         other => Err(FunctionError::Call(format!("wrong type for value; expected string; got {}", other.type_name()))),
@@ -167,7 +167,7 @@ fn println(values: &[Value]) -> Result<Value, FunctionError> {
 
 /// Formats all values as one string.
 fn concatenate_values(values: &[Value]) -> String {
-    String::from_utf8_lossy(&print_all(values)).into_owned()
+    String::from_utf8_lossy(&print_values_to_bytes(values)).into_owned()
 }
 
 fn escape_html(text: &str) -> String {

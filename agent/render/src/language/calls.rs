@@ -1,14 +1,15 @@
-//! Finds the calls of a function in a syntax tree. The parser bounds the depth of the tree.
+//! Finds the calls of a function in a syntax tree. The search can safely recurse, because the parser limits the tree's
+//! depth.
 
-use super::tree::{Command, Kind, Node, Operand, Pipeline};
+use super::tree::{Command, Node, Operand, OperandKind, Pipeline};
 
-pub(super) struct CallSearch<'a> {
+pub(super) struct FunctionCallFinder<'a> {
     pub function: &'a str,
     /// The argument of each call found. An entry is `None` unless the call's only argument is a string literal.
     pub arguments: Vec<Option<String>>,
 }
 
-impl CallSearch<'_> {
+impl FunctionCallFinder<'_> {
     pub fn visit_nodes(&mut self, nodes: &[Node]) {
         for node in nodes {
             match node {
@@ -28,7 +29,7 @@ impl CallSearch<'_> {
             match &operands[..] {
                 // Match only the first command of a pipeline, because a later command gets the previous command's
                 // result as an extra argument.
-                [Operand { kind: Kind::Function(name), .. }, Operand { kind: Kind::Text(text), .. }]
+                [Operand { kind: OperandKind::Function(name), .. }, Operand { kind: OperandKind::Text(text), .. }]
                     if name == self.function && position == 0 =>
                 {
                     self.arguments.push(Some(text.chars().into_owned()));
@@ -40,9 +41,9 @@ impl CallSearch<'_> {
 
     fn visit_operand(&mut self, operand: &Operand) {
         match &operand.kind {
-            Kind::Function(name) if name == self.function => self.arguments.push(None),
-            Kind::Chain(receiver, _) => self.visit_operand(receiver),
-            Kind::Pipeline(pipeline) => self.visit_pipeline(pipeline),
+            OperandKind::Function(name) if name == self.function => self.arguments.push(None),
+            OperandKind::Chain(receiver, _) => self.visit_operand(receiver),
+            OperandKind::Pipeline(pipeline) => self.visit_pipeline(pipeline),
             _ => {}
         }
     }

@@ -8,7 +8,7 @@
 use std::cell::Cell;
 
 /// The default memory limit of a render, in bytes. It applies if the host sets no limit.
-const DEFAULT_BYTES_MAX: usize = 512 << 20;
+const DEFAULT_RENDER_BYTES_MAX: usize = 512 << 20;
 
 /// The size limit of a single string or output, in bytes, regardless of the host's memory limit.
 const TEXT_BYTES_MAX: usize = 64 << 20;
@@ -33,7 +33,7 @@ pub fn with_memory_limit<T>(bytes_max: Option<usize>, render: impl FnOnce() -> T
         }
     }
     let _reset = BUDGET.get().is_none().then(|| {
-        let max = bytes_max.unwrap_or(usize::MAX).min(DEFAULT_BYTES_MAX);
+        let max = bytes_max.unwrap_or(usize::MAX).min(DEFAULT_RENDER_BYTES_MAX);
         BUDGET.set(Some(Budget { max, used: 0, is_exceeded: false }));
         BudgetResetGuard
     });
@@ -48,29 +48,29 @@ fn update_budget(change: impl FnOnce(&mut Budget)) {
 }
 
 /// Returns the memory limit of the current render, in bytes.
-pub fn bytes_max() -> usize {
-    BUDGET.get().map_or(DEFAULT_BYTES_MAX, |budget| budget.max)
+pub fn render_bytes_max() -> usize {
+    BUDGET.get().map_or(DEFAULT_RENDER_BYTES_MAX, |budget| budget.max)
 }
 
 /// Returns the current render's size limit for its output or any single string, in bytes.
 pub fn text_bytes_max() -> usize {
-    TEXT_BYTES_MAX.min(bytes_max() / 2)
+    TEXT_BYTES_MAX.min(render_bytes_max() / 2)
 }
 
-/// Whether the current render has exceeded its limit.
-pub fn is_exceeded() -> bool {
+/// Whether the current render has exceeded its memory limit.
+pub fn is_memory_limit_exceeded() -> bool {
     BUDGET.get().is_some_and(|budget| budget.is_exceeded)
 }
 
 /// Whether an allocation of `bytes` fits within the limit. If not, this call marks the render as failed. The caller can
 /// then skip the allocation and return a dummy value.
-pub fn check_fits_in_budget(bytes: usize) -> bool {
+pub fn admit_allocation(bytes: usize) -> bool {
     update_budget(|budget| budget.is_exceeded |= budget.used.saturating_add(bytes) > budget.max);
-    !is_exceeded()
+    !is_memory_limit_exceeded()
 }
 
 pub(super) fn record_allocation(bytes: usize) {
-    check_fits_in_budget(bytes);
+    admit_allocation(bytes);
     update_budget(|budget| budget.used += bytes);
 }
 
@@ -94,7 +94,7 @@ impl MemoryCharge {
     pub fn add(&mut self, bytes: usize) -> bool {
         record_allocation(bytes);
         self.0 += bytes;
-        !is_exceeded()
+        !is_memory_limit_exceeded()
     }
 }
 

@@ -18,9 +18,9 @@ mod run;
 mod tree;
 mod value;
 
-pub use print::{format_value, print, print_all};
+pub use print::{format_value, print, print_values_to_bytes};
 pub use printf::printf;
-pub use value::{Key, Map, Record, Shape, Text, Value, is_record_of_type};
+pub use value::{Key, Map, Record, RecordShape, Text, Value, is_record_of_type};
 
 use parser::Templates;
 
@@ -47,7 +47,7 @@ pub enum MissingKeyPolicy {
     Absent,
     /// The zero value of the element type, such as an empty string in a map of strings.
     Zero,
-    /// An error.
+    /// The template fails with an error.
     Refused,
 }
 
@@ -77,7 +77,7 @@ impl From<&str> for FunctionError {
     }
 }
 
-/// Functions in addition to the built-in ones.
+/// Supplies the functions that a template can call besides Go's built-in ones.
 pub trait Functions {
     /// Whether a function with this name exists.
     fn knows(&self, name: &str) -> bool;
@@ -89,9 +89,11 @@ pub trait Functions {
     /// The call is invalid, or the function fails; see [`FunctionError`].
     fn call(&mut self, name: &str, arguments: &[Value]) -> Result<Value, FunctionError>;
 
-    /// Returns the name of the function that renders a named template to a string, such as `executeTemplate`. That
-    /// function renders templates that are defined in the same source as its caller. The name is empty if this dialect
-    /// has no such function.
+    /// Returns the name by which templates call the `executeTemplate` function, or an empty string if it is not
+    /// available.
+    ///
+    /// That function renders a named template to a string. The named template must be defined in the same source as its
+    /// caller.
     fn execute_template(&self) -> &'static str {
         ""
     }
@@ -139,7 +141,7 @@ impl Template {
     /// call whose arguments are not exactly one string literal.
     #[must_use]
     pub fn literal_arguments_of(&self, function: &str) -> Vec<Option<String>> {
-        let mut search = calls::CallSearch { function, arguments: Vec::new() };
+        let mut search = calls::FunctionCallFinder { function, arguments: Vec::new() };
         self.templates.values().for_each(|nodes| search.visit_nodes(nodes));
         search.arguments
     }

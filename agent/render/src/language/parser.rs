@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use agent_compat::go;
 
 use super::lexer::{SpannedToken, Token, is_space, tokenize_action};
-use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
+use super::tree::{Branch, Command, Node, Operand, OperandKind, Pipeline, Span};
 use super::{Delimiters, TemplateError};
 
 /// The maximum nesting depth of actions and parentheses.
@@ -53,7 +53,7 @@ type SyntaxError = (usize, String);
 
 /// The terminator of a node list.
 #[derive(Debug, PartialEq)]
-enum Terminator {
+enum NodeListTerminator {
     Source,
     End,
     Else,
@@ -65,7 +65,7 @@ struct Parser<'a> {
     knows: &'a dyn Fn(&str) -> bool,
     /// The current offset in the source.
     at: usize,
-    /// Whether the last action trims the whitespace after it.
+    /// Whether the last `{{ }}` action ended with `-}}`, which removes the whitespace after it.
     trims: bool,
     /// The tokens of the current action. `next` is the index of the next token.
     words: Vec<SpannedToken>,
@@ -80,7 +80,7 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     /// Parses nodes up to the enclosing block's `end` or `else`, or to the end of the source.
-    fn parse_nodes(&mut self, is_inner: bool) -> Result<(Vec<Node>, Terminator), SyntaxError> {
+    fn parse_nodes(&mut self, is_inner: bool) -> Result<(Vec<Node>, NodeListTerminator), SyntaxError> {
         self.depth += 1;
         if self.depth > NESTING_DEPTH_MAX {
             return Err((self.at, format!("actions are nested more than {NESTING_DEPTH_MAX} levels deep")));
@@ -91,12 +91,12 @@ impl Parser<'_> {
                 if is_inner {
                     return Err((self.at, "unexpected EOF".to_owned()));
                 }
-                break Terminator::Source;
+                break NodeListTerminator::Source;
             }
             let place = self.next_token_offset();
             let end = match self.peek_keyword().as_deref() {
-                Some("end") => Terminator::End,
-                Some("else") => Terminator::Else,
+                Some("end") => NodeListTerminator::End,
+                Some("else") => NodeListTerminator::Else,
                 _ => {
                     pieces.extend(self.parse_action()?);
                     continue;
@@ -104,7 +104,7 @@ impl Parser<'_> {
             };
             self.next += 1;
             if !is_inner {
-                let word = if end == Terminator::End { "end" } else { "else" };
+                let word = if end == NodeListTerminator::End { "end" } else { "else" };
                 return Err((place, format!("unexpected {{{{{word}}}}}")));
             }
             break end;
@@ -205,7 +205,7 @@ impl Parser<'_> {
             Some(_) => Some(self.parse_pipeline("template clause")?),
         };
         self.expect_end_of_action("template clause")?;
-        Ok(Node::Call { name, data, at: Span::new(place, self.end_of_tokens()) })
+        Ok(Node::Call { name, data, at: Span::new(place, self.last_token_end_offset()) })
     }
 
     fn parse_define_action(&mut self) -> Result<(), SyntaxError> {
@@ -223,7 +223,7 @@ impl Parser<'_> {
         let name = self.parse_quoted_name("block clause")?;
         let data = self.parse_pipeline("block clause")?;
         self.expect_end_of_action("block clause")?;
-        let at = Span::new(place, self.end_of_tokens());
+        let at = Span::new(place, self.last_token_end_offset());
         let nodes = self.parse_definition_body(place, "block clause")?;
         self.add_definition(&name, nodes, place)?;
         Ok(Node::Call { name, data: Some(data), at })
@@ -237,13 +237,15 @@ impl Parser<'_> {
         self.expect_end_of_action("end clause")?;
         (self.variables, self.loops) = (variables, loops);
         match end {
-            Terminator::End => Ok(nodes),
-            Terminator::Else | Terminator::Source => Err((place, format!("unexpected {{{{else}}}} in {context}"))),
+            NodeListTerminator::End => Ok(nodes),
+            NodeListTerminator::Else | NodeListTerminator::Source => {
+                Err((place, format!("unexpected {{{{else}}}} in {context}")))
+            }
         }
     }
 
-    /// Defines a template. A whitespace-only definition does not replace an existing definition. Two nonempty
-    /// definitions are an error.
+    /// Defines the template `name`. A definition that contains only whitespace counts as empty, and does not replace an
+    /// existing definition. Two nonempty definitions of one name are an error.
     fn add_definition(&mut self, name: &str, nodes: Vec<Node>, place: usize) -> Result<(), SyntaxError> {
         let is_empty = |nodes: &[Node]| {
             nodes.iter().all(|node| matches!(node, Node::Text(at) if self.source[at.start..at.end].trim().is_empty()))
@@ -278,8 +280,8 @@ impl Parser<'_> {
         let (then, end) = self.parse_nodes(true)?;
         self.loops -= usize::from(is_loop);
         let otherwise = match end {
-            Terminator::Else => self.parse_else(keyword)?,
-            Terminator::End | Terminator::Source => {
+            NodeListTerminator::Else => self.parse_else(keyword)?,
+            NodeListTerminator::End | NodeListTerminator::Source => {
                 self.expect_end_of_action("end clause")?;
                 Vec::new()
             }
@@ -293,17 +295,17 @@ impl Parser<'_> {
         match (keyword, self.peek_keyword().as_deref()) {
             ("if", Some("if")) => {
                 self.next += 1;
-                self.parse_nested(|parser| parser.parse_branch("if").map(Node::If))
+                self.parse_nested_action(|parser| parser.parse_branch("if").map(Node::If))
             }
             ("with", Some("with")) => {
                 self.next += 1;
-                self.parse_nested(|parser| parser.parse_branch("with").map(Node::With))
+                self.parse_nested_action(|parser| parser.parse_branch("with").map(Node::With))
             }
             _ => {
                 self.expect_end_of_action("else clause")?;
                 let place = self.at;
                 let (nodes, end) = self.parse_nodes(true)?;
-                if end == Terminator::Else {
+                if end == NodeListTerminator::Else {
                     return Err((place, "expected end; found {{else}}".to_owned()));
                 }
                 self.expect_end_of_action("end clause")?;
@@ -312,7 +314,7 @@ impl Parser<'_> {
         }
     }
 
-    fn parse_nested(
+    fn parse_nested_action(
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<Node, SyntaxError>,
     ) -> Result<Vec<Node>, SyntaxError> {
@@ -414,21 +416,27 @@ impl Parser<'_> {
         }
         let mut at = Span::new(term.at.start, self.end_of_previous_token());
         let kind = match term.kind {
-            Kind::Field(mut names) => {
+            OperandKind::Field(mut names) => {
                 names.append(&mut fields);
-                Kind::Field(names)
+                OperandKind::Field(names)
             }
-            Kind::Variable(name, mut names) => {
+            OperandKind::Variable(name, mut names) => {
                 names.append(&mut fields);
-                Kind::Variable(name, names)
+                OperandKind::Variable(name, names)
             }
-            Kind::Dot | Kind::Nil | Kind::Bool(_) | Kind::Text(_) | Kind::Int(_) | Kind::Uint(_) | Kind::Float(_) => {
+            OperandKind::Dot
+            | OperandKind::Nil
+            | OperandKind::Bool(_)
+            | OperandKind::Text(_)
+            | OperandKind::Int(_)
+            | OperandKind::Uint(_)
+            | OperandKind::Float(_) => {
                 let written = &self.source[term.at.start..term.at.end];
                 return Err((term.at.start, format!("unexpected . after term {}", go::quote(written))));
             }
-            Kind::Chain(..) | Kind::Function(_) | Kind::Pipeline(_) => {
-                at.mark = behind;
-                Kind::Chain(Box::new(term), fields)
+            OperandKind::Chain(..) | OperandKind::Function(_) | OperandKind::Pipeline(_) => {
+                at.error_offset = behind;
+                OperandKind::Chain(Box::new(term), fields)
             }
         };
         Ok(Operand { kind, at })
@@ -438,22 +446,22 @@ impl Parser<'_> {
         let Some(word) = self.words.get(self.next).cloned() else { return Err(self.unexpected_token_error("operand")) };
         let kind = match word.token {
             Token::Name(name) => match name.as_str() {
-                "true" | "false" => Kind::Bool(name == "true"),
-                "nil" => Kind::Nil,
+                "true" | "false" => OperandKind::Bool(name == "true"),
+                "nil" => OperandKind::Nil,
                 keyword if KEYWORDS.contains(&keyword) => return Err(self.unexpected_token_error("operand")),
-                _ if (self.knows)(&name) => Kind::Function(name),
+                _ if (self.knows)(&name) => OperandKind::Function(name),
                 _ => return Err((word.at.start, format!("function {} not defined", go::quote(&name)))),
             },
-            Token::Field(name) => Kind::Field(vec![name]),
+            Token::Field(name) => OperandKind::Field(vec![name]),
             Token::Variable(name) => {
                 self.require_declared(&name)?;
-                Kind::Variable(name, Vec::new())
+                OperandKind::Variable(name, Vec::new())
             }
-            Token::Text(text) => Kind::Text(text),
-            Token::Int(number) => Kind::Int(number),
-            Token::Uint(number) => Kind::Uint(number),
-            Token::Float(number) => Kind::Float(number),
-            Token::Dot => Kind::Dot,
+            Token::Text(text) => OperandKind::Text(text),
+            Token::Int(number) => OperandKind::Int(number),
+            Token::Uint(number) => OperandKind::Uint(number),
+            Token::Float(number) => OperandKind::Float(number),
+            Token::Dot => OperandKind::Dot,
             Token::Open => {
                 self.next += 1;
                 self.depth += 1;
@@ -470,7 +478,7 @@ impl Parser<'_> {
                 let end = self.words.get(self.next).map_or(pipeline.at.end, |word| word.at.end);
                 self.next += 1;
                 let at = Span::new(word.at.start, end);
-                return Ok(Operand { kind: Kind::Pipeline(Box::new(pipeline)), at });
+                return Ok(Operand { kind: OperandKind::Pipeline(Box::new(pipeline)), at });
             }
             Token::Error(reason) => return Err((word.at.start, reason)),
             Token::Declare | Token::Assign | Token::Comma | Token::Pipe | Token::Close | Token::Sign(_) => {
@@ -503,10 +511,10 @@ impl Parser<'_> {
 
     /// The offset of the next token, or of the end of the action.
     fn next_token_offset(&self) -> usize {
-        self.words.get(self.next).map_or_else(|| self.end_of_tokens(), |word| word.at.start)
+        self.words.get(self.next).map_or_else(|| self.last_token_end_offset(), |word| word.at.start)
     }
 
-    fn end_of_tokens(&self) -> usize {
+    fn last_token_end_offset(&self) -> usize {
         self.words.last().map_or(self.at, |word| word.at.end)
     }
 

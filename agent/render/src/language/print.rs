@@ -14,7 +14,7 @@ pub fn print(value: &Value, out: &mut Vec<u8>) {
 
 /// Prints several values like Go's `fmt.Sprint`, with a space between two values if neither is a string.
 #[must_use]
-pub fn print_all(values: &[Value]) -> Vec<u8> {
+pub fn print_values_to_bytes(values: &[Value]) -> Vec<u8> {
     let mut out = Vec::new();
     for (place, value) in values.iter().enumerate() {
         let is_text = |value: &Value| matches!(value, Value::Text(_));

@@ -1,4 +1,4 @@
-//! Removes values from the errors of templates that read secrets.
+//! Hides the details of an error if the template reads secrets, because the error could quote a secret value.
 //!
 //! A secret can be encoded or split before it reaches an error, so searching the message for the secret is not enough.
 //! Only messages that are known to quote no value are kept.

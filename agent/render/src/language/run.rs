@@ -5,8 +5,8 @@ use agent_compat::go;
 use super::edits::ModifiedMaps;
 use super::memory::{self, MemoryCharge, text_bytes_max};
 use super::redact::redact;
-use super::tree::{Branch, Command, Kind, Node, Operand, Pipeline, Span};
-use super::value::{DEPTH_MAX as NESTED_MAX, Key, Value, too_deep_message};
+use super::tree::{Branch, Command, Node, Operand, OperandKind, Pipeline, Span};
+use super::value::{DEPTH_MAX as NESTED_MAX, Key, Value, nesting_limit_message};
 use super::{FunctionError, Functions, MissingKeyPolicy, Template, TemplateError, builtin, print};
 
 /// The maximum nesting depth of template calls and actions.
@@ -17,7 +17,7 @@ const DEPTH_MAX: usize = 250;
 const STEPS_MAX: u64 = 50_000_000;
 
 /// The maximum number of source characters quoted in an error.
-const QUOTED_CHARS_MAX: usize = 200;
+const ERROR_EXCERPT_CHARS_MAX: usize = 200;
 
 pub fn run(
     template: &Template,
@@ -43,7 +43,7 @@ pub fn run(
 
 /// Loop control flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Flow {
+enum LoopControl {
     On,
     Break,
     Continue,
@@ -66,19 +66,19 @@ struct Evaluator<'t, 'f> {
 impl<'t> Evaluator<'t, '_> {
     fn fail<T>(&self, at: Span, reason: impl AsRef<str>) -> Result<T, TemplateError> {
         let source = &self.template.source;
-        let before = &source[..at.mark];
+        let before = &source[..at.error_offset];
         let line = 1 + before.matches('\n').count();
         let column = before.len() - before.rfind('\n').map_or(0, |place| place + 1);
         let written = &source[at.start..at.end];
-        let shown = match written.char_indices().nth(QUOTED_CHARS_MAX) {
+        let shown = match written.char_indices().nth(ERROR_EXCERPT_CHARS_MAX) {
             Some((end, _)) => format!("{}...", &written[..end]),
             None => written.to_owned(),
         };
         let (file, running) = (&self.template.name, go::quote(self.name));
         // If the memory limit was exceeded, report the limit instead of `reason`. Values created after the limit is
         // exceeded are empty, and these empty values cause misleading errors.
-        let exceeded = memory::is_exceeded().then(|| {
-            format!("the template needs more than {} bytes of memory, which is the limit", memory::bytes_max())
+        let exceeded = memory::is_memory_limit_exceeded().then(|| {
+            format!("the template needs more than {} bytes of memory, which is the limit", memory::render_bytes_max())
         });
         let reason = exceeded.as_deref().unwrap_or(reason.as_ref());
         if self.functions.holds_secrets() {
@@ -101,16 +101,16 @@ impl<'t> Evaluator<'t, '_> {
         Ok(())
     }
 
-    fn execute_nodes(&mut self, nodes: &'t [Node], dot: &Value, at: Span) -> Result<Flow, TemplateError> {
+    fn execute_nodes(&mut self, nodes: &'t [Node], dot: &Value, at: Span) -> Result<LoopControl, TemplateError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return self.fail(at, format!("exceeded maximum template depth ({DEPTH_MAX})"));
         }
         let known = self.variables.len();
-        let mut flow = Flow::On;
+        let mut flow = LoopControl::On;
         for node in nodes {
             flow = self.execute_node(node, dot)?;
-            if flow != Flow::On {
+            if flow != LoopControl::On {
                 break;
             }
         }
@@ -119,7 +119,7 @@ impl<'t> Evaluator<'t, '_> {
         Ok(flow)
     }
 
-    fn execute_node(&mut self, node: &'t Node, dot: &Value) -> Result<Flow, TemplateError> {
+    fn execute_node(&mut self, node: &'t Node, dot: &Value) -> Result<LoopControl, TemplateError> {
         match node {
             Node::Text(at) => {
                 self.count_step_and_check_limits(*at)?;
@@ -129,7 +129,7 @@ impl<'t> Evaluator<'t, '_> {
                 self.count_step_and_check_limits(pipeline.at)?;
                 let value = self.evaluate_pipeline(pipeline, dot)?;
                 if pipeline.variables.is_empty() {
-                    let value = self.edits.resolve_deep(&value).or_else(|reason| self.fail(pipeline.at, reason))?;
+                    let value = self.edits.apply_edits_deep(&value).or_else(|reason| self.fail(pipeline.at, reason))?;
                     self.check_printed_size(pipeline.at, std::slice::from_ref(&value))?;
                     print::print(&value, &mut self.printed);
                 }
@@ -144,10 +144,10 @@ impl<'t> Evaluator<'t, '_> {
                 };
                 self.execute_named_template(name, &data, *at)?;
             }
-            Node::Break => return Ok(Flow::Break),
-            Node::Continue => return Ok(Flow::Continue),
+            Node::Break => return Ok(LoopControl::Break),
+            Node::Continue => return Ok(LoopControl::Continue),
         }
-        Ok(Flow::On)
+        Ok(LoopControl::On)
     }
 
     /// Counts a step and enforces the step, output and memory limits.
@@ -164,21 +164,26 @@ impl<'t> Evaluator<'t, '_> {
     }
 
     fn check_memory(&self, at: Span) -> Result<(), TemplateError> {
-        if memory::is_exceeded() { self.fail(at, "") } else { Ok(()) }
+        if memory::is_memory_limit_exceeded() { self.fail(at, "") } else { Ok(()) }
     }
 
     /// Fails if printing or encoding `values` would expand them beyond the memory limit.
     fn check_printed_size(&self, at: Span, values: &[Value]) -> Result<(), TemplateError> {
         // Scale the estimate by the nesting depth, because more deeply nested values are printed with more indentation.
         let indented = |value: &Value| value.estimated_printed_bytes().saturating_mul(1 + value.depth() / 8);
-        let (bytes, max) = (values.iter().map(indented).fold(0, usize::saturating_add), memory::bytes_max() / 2);
+        let (bytes, max) = (values.iter().map(indented).fold(0, usize::saturating_add), memory::render_bytes_max() / 2);
         if bytes > max {
             return self.fail(at, format!("the values expand to more than {max} bytes, which is the limit"));
         }
         self.check_memory(at)
     }
 
-    fn execute_if_or_with(&mut self, node: &'t Node, branch: &'t Branch, dot: &Value) -> Result<Flow, TemplateError> {
+    fn execute_if_or_with(
+        &mut self,
+        node: &'t Node,
+        branch: &'t Branch,
+        dot: &Value,
+    ) -> Result<LoopControl, TemplateError> {
         let at = branch.test.at;
         self.count_step_and_check_limits(at)?;
         let known = self.variables.len();
@@ -192,7 +197,7 @@ impl<'t> Evaluator<'t, '_> {
         Ok(flow)
     }
 
-    fn execute_range(&mut self, branch: &'t Branch, dot: &Value) -> Result<Flow, TemplateError> {
+    fn execute_range(&mut self, branch: &'t Branch, dot: &Value) -> Result<LoopControl, TemplateError> {
         let at = branch.test.at;
         self.count_step_and_check_limits(at)?;
         let known = self.variables.len();
@@ -203,7 +208,7 @@ impl<'t> Evaluator<'t, '_> {
             run.count_step_and_check_limits(at)?;
             run.set_loop_variables(&branch.test, index, &element);
             let flow = run.execute_nodes(&branch.then, &element, at)?;
-            Ok(flow != Flow::Break)
+            Ok(flow != LoopControl::Break)
         };
         match &value {
             Value::List(items) => {
@@ -240,7 +245,7 @@ impl<'t> Evaluator<'t, '_> {
                 return self.fail(at, format!("range can't iterate over {}", print::format_value(other)));
             }
         }
-        let flow = if any { Flow::On } else { self.execute_nodes(&branch.otherwise, dot, at)? };
+        let flow = if any { LoopControl::On } else { self.execute_nodes(&branch.otherwise, dot, at)? };
         self.variables.truncate(known);
         Ok(flow)
     }
@@ -268,7 +273,7 @@ impl<'t> Evaluator<'t, '_> {
         let mut value = None;
         for command in &pipeline.commands {
             let result = self.evaluate_command(command, dot, value)?;
-            value = Some(self.edits.resolve_shallow(result));
+            value = Some(self.edits.apply_edits_shallow(result));
         }
         let value = value.unwrap_or(Value::Absent);
         for name in &pipeline.variables {
@@ -289,19 +294,19 @@ impl<'t> Evaluator<'t, '_> {
     ) -> Result<Value, TemplateError> {
         let Some((first, rest)) = command.operands.split_first() else { return Ok(Value::Absent) };
         let end = rest.last().map_or(first.at.end, |operand| operand.at.end);
-        let whole = Span { start: first.at.start, end, mark: first.at.mark };
+        let whole = Span { start: first.at.start, end, error_offset: first.at.error_offset };
         match &first.kind {
-            Kind::Function(name) => self.evaluate_function_call(name, [first.at, whole], rest, dot, last),
-            Kind::Field(names) => self.evaluate_field_or_method_call(first, dot, names, rest, dot, last),
-            Kind::Variable(name, names) if !names.is_empty() => {
+            OperandKind::Function(name) => self.evaluate_function_call(name, [first.at, whole], rest, dot, last),
+            OperandKind::Field(names) => self.evaluate_field_or_method_call(first, dot, names, rest, dot, last),
+            OperandKind::Variable(name, names) if !names.is_empty() => {
                 let value = self.look_up_variable(name);
                 self.evaluate_field_or_method_call(first, &value, names, rest, dot, last)
             }
-            Kind::Chain(inner, names) => {
+            OperandKind::Chain(inner, names) => {
                 let value = self.evaluate_operand(inner, dot)?;
                 self.evaluate_field_or_method_call(first, &value, names, rest, dot, last)
             }
-            Kind::Nil => self.fail(first.at, "nil is not a command"),
+            OperandKind::Nil => self.fail(first.at, "nil is not a command"),
             _ if !rest.is_empty() || last.is_some() => {
                 let written = &self.template.source[first.at.start..first.at.end];
                 self.fail(first.at, format!("can't give argument to non-function {written}"))
@@ -312,24 +317,24 @@ impl<'t> Evaluator<'t, '_> {
 
     fn evaluate_operand(&mut self, operand: &'t Operand, dot: &Value) -> Result<Value, TemplateError> {
         Ok(match &operand.kind {
-            Kind::Dot => dot.clone(),
-            Kind::Nil => Value::Nil,
-            Kind::Bool(on) => Value::Bool(*on),
-            Kind::Text(text) => Value::Text(text.clone()),
-            Kind::Int(number) => Value::Int(*number),
-            Kind::Uint(number) => return self.fail(operand.at, format!("{number} overflows int")),
-            Kind::Float(number) => Value::Float(*number),
-            Kind::Field(names) => return self.evaluate_field_chain(operand, dot, names),
-            Kind::Variable(name, names) => {
+            OperandKind::Dot => dot.clone(),
+            OperandKind::Nil => Value::Nil,
+            OperandKind::Bool(on) => Value::Bool(*on),
+            OperandKind::Text(text) => Value::Text(text.clone()),
+            OperandKind::Int(number) => Value::Int(*number),
+            OperandKind::Uint(number) => return self.fail(operand.at, format!("{number} overflows int")),
+            OperandKind::Float(number) => Value::Float(*number),
+            OperandKind::Field(names) => return self.evaluate_field_chain(operand, dot, names),
+            OperandKind::Variable(name, names) => {
                 let value = self.look_up_variable(name);
                 return self.evaluate_field_chain(operand, &value, names);
             }
-            Kind::Chain(inner, names) => {
+            OperandKind::Chain(inner, names) => {
                 let value = self.evaluate_operand(inner, dot)?;
                 return self.evaluate_field_or_method_call(operand, &value, names, &[], dot, None);
             }
-            Kind::Function(name) => return self.evaluate_function_call(name, [operand.at; 2], &[], dot, None),
-            Kind::Pipeline(pipeline) => return self.evaluate_pipeline(pipeline, dot),
+            OperandKind::Function(name) => return self.evaluate_function_call(name, [operand.at; 2], &[], dot, None),
+            OperandKind::Pipeline(pipeline) => return self.evaluate_pipeline(pipeline, dot),
         })
     }
 
@@ -345,13 +350,15 @@ impl<'t> Evaluator<'t, '_> {
     ) -> Result<Value, TemplateError> {
         let mut value = value.clone();
         for name in names {
-            value = self.edits.resolve_shallow(value);
+            value = self.edits.apply_edits_shallow(value);
             value = match look_up_field(&value, name, self.missing_key) {
                 Ok(field) => field,
-                Err(reason) => match method_function_name(&value, name).filter(|method| self.functions.knows(method)) {
-                    Some(method) => self.call(&method, name, [operand.at; 2], &[value])?,
-                    None => return self.fail(operand.at, reason),
-                },
+                Err(reason) => {
+                    match function_name_for_method(&value, name).filter(|method| self.functions.knows(method)) {
+                        Some(method) => self.call(&method, name, [operand.at; 2], &[value])?,
+                        None => return self.fail(operand.at, reason),
+                    }
+                }
             };
         }
         Ok(value)
@@ -369,7 +376,7 @@ impl<'t> Evaluator<'t, '_> {
     ) -> Result<Value, TemplateError> {
         let Some((name, before)) = names.split_last() else { return Ok(value.clone()) };
         let value = self.evaluate_field_chain(operand, value, before)?;
-        if let Some(method) = method_function_name(&value, name).filter(|method| self.functions.knows(method)) {
+        if let Some(method) = function_name_for_method(&value, name).filter(|method| self.functions.knows(method)) {
             let mut arguments = self.evaluate_arguments(arguments, dot, last)?;
             if !matches!(value, Value::Object(_)) {
                 arguments.insert(0, value);
@@ -413,7 +420,7 @@ impl<'t> Evaluator<'t, '_> {
         }
         let arguments = self.evaluate_arguments(operands, dot, last)?;
         if name == self.functions.execute_template() {
-            return self.evaluate_execute_template_call(&arguments, at[1]);
+            return self.render_template_to_string(&arguments, at[1]);
         }
         self.call(name, name, at, &arguments)
     }
@@ -430,7 +437,7 @@ impl<'t> Evaluator<'t, '_> {
         let mut value = None;
         for operand in operands {
             let found = self.evaluate_operand(operand, dot)?;
-            let found = self.edits.resolve_shallow(found);
+            let found = self.edits.apply_edits_shallow(found);
             let decides = found.is_true() == (name == "or");
             value = Some(found);
             if decides {
@@ -443,7 +450,7 @@ impl<'t> Evaluator<'t, '_> {
         }
     }
 
-    fn evaluate_execute_template_call(&mut self, arguments: &[Value], at: Span) -> Result<Value, TemplateError> {
+    fn render_template_to_string(&mut self, arguments: &[Value], at: Span) -> Result<Value, TemplateError> {
         let (name, data) = match arguments {
             [Value::Text(name)] => (name, Value::Absent),
             [Value::Text(name), data] => (name, data.clone()),
@@ -464,7 +471,7 @@ impl<'t> Evaluator<'t, '_> {
         arguments: &[Value],
     ) -> Result<Value, TemplateError> {
         let current: Result<Vec<Value>, String> =
-            arguments.iter().map(|value| self.edits.resolve_deep(value)).collect();
+            arguments.iter().map(|value| self.edits.apply_edits_deep(value)).collect();
         if let (Ok(arguments), false) = (&current, matches!(full_name, "len" | "index")) {
             self.check_printed_size(at, arguments)?;
         }
@@ -479,10 +486,10 @@ impl<'t> Evaluator<'t, '_> {
                 self.fail(at, format!("error calling {name}: the result has more than {max} bytes, which is the limit"))
             }
             Ok(value) if value.depth() > NESTED_MAX => {
-                self.fail(at, format!("error calling {name}: {}", too_deep_message()))
+                self.fail(at, format!("error calling {name}: {}", nesting_limit_message()))
             }
             Ok(value) => Ok(match arguments.first() {
-                Some(original) if self.functions.modifies_map(full_name) => self.edits.record(original, value),
+                Some(original) if self.functions.modifies_map(full_name) => self.edits.replace_map(original, value),
                 _ => value,
             }),
             Err(FunctionError::Call(reason)) => self.fail(name_at, reason),
@@ -492,7 +499,7 @@ impl<'t> Evaluator<'t, '_> {
 }
 
 /// Returns the name of the function that implements the method `name` of `value`, such as `time.Unix`.
-fn method_function_name(value: &Value, name: &str) -> Option<String> {
+fn function_name_for_method(value: &Value, name: &str) -> Option<String> {
     match value {
         Value::Object(object) => Some(format!("{object}.{name}")),
         Value::List(_) => Some(format!("[].{name}")),

@@ -9,7 +9,7 @@ use crate::tests::parse_cases;
 
 const CASES: &str = include_str!("../../../../tests/cases/template/language.txt");
 
-/// The functions that the cases were recorded with.
+/// The template functions that were available when Go produced the expected outputs in `CASES`.
 struct TestFunctions;
 
 impl Functions for TestFunctions {

@@ -9,14 +9,15 @@ pub struct Span {
     pub start: usize,
     /// The end offset.
     pub end: usize,
-    /// The offset that errors report: the start of the span, or the position of the called method.
-    pub mark: usize,
+    /// The offset to show in error messages. This is usually `start`. For a chain such as `scratch.Get`, it is the
+    /// position of the called method or field.
+    pub error_offset: usize,
 }
 
 impl Span {
     /// Creates a span from `start` to `end`.
     pub fn new(start: usize, end: usize) -> Span {
-        Span { start, end, mark: start }
+        Span { start, end, error_offset: start }
     }
 }
 
@@ -83,14 +84,14 @@ pub struct Command {
 #[derive(Debug, PartialEq)]
 pub struct Operand {
     /// The kind of operand.
-    pub kind: Kind,
+    pub kind: OperandKind,
     /// The position in the source.
     pub at: Span,
 }
 
 /// The kinds of operand in a command.
 #[derive(Debug, PartialEq)]
-pub enum Kind {
+pub enum OperandKind {
     /// `.`
     Dot,
     /// `nil`
@@ -118,13 +119,21 @@ pub enum Kind {
 }
 
 impl Operand {
-    /// Whether the operand is a literal or `.`, which cannot receive a piped value.
+    /// Whether the operand is a literal or `.`. Such an operand cannot receive a piped value.
     pub(crate) fn is_constant(&self) -> bool {
         match self.kind {
-            Kind::Dot | Kind::Nil | Kind::Bool(_) | Kind::Text(_) | Kind::Int(_) | Kind::Uint(_) | Kind::Float(_) => {
-                true
-            }
-            Kind::Field(_) | Kind::Variable(..) | Kind::Chain(..) | Kind::Function(_) | Kind::Pipeline(_) => false,
+            OperandKind::Dot
+            | OperandKind::Nil
+            | OperandKind::Bool(_)
+            | OperandKind::Text(_)
+            | OperandKind::Int(_)
+            | OperandKind::Uint(_)
+            | OperandKind::Float(_) => true,
+            OperandKind::Field(_)
+            | OperandKind::Variable(..)
+            | OperandKind::Chain(..)
+            | OperandKind::Function(_)
+            | OperandKind::Pipeline(_) => false,
         }
     }
 }

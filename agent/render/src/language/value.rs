@@ -14,7 +14,7 @@ const TEXT_OVERHEAD_BYTES: usize = 32;
 const MAP_ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// The estimated printed size of a number, or of the punctuation around a value, in bytes.
-const ESTIMATED_SCALAR_PRINTED_BYTES: usize = 8;
+const SCALAR_SIZE_ESTIMATE_BYTES: usize = 8;
 
 /// A string that may contain any bytes, so that KV values are rendered unchanged.
 #[derive(Clone)]
@@ -27,15 +27,15 @@ impl Text {
     /// Creates the equivalent of Go's `json.Number`. Functions and comparisons treat the value as a string, but JSON,
     /// YAML and TOML encode it as a number.
     #[must_use]
-    pub fn number(number: &serde_json::Number) -> Text {
+    pub fn from_json_number(number: &serde_json::Number) -> Text {
         let mut text = Text::from(number.to_string());
         text.is_number = true;
         text
     }
 
-    /// Whether this is a [`Text::number`].
+    /// Whether this string was created by [`Text::from_json_number`], and is therefore encoded as a number.
     #[must_use]
-    pub fn is_number(&self) -> bool {
+    pub fn is_json_number(&self) -> bool {
         self.is_number
     }
 
@@ -80,7 +80,7 @@ impl fmt::Debug for Text {
 
 impl<T: AsRef<[u8]>> From<T> for Text {
     fn from(bytes: T) -> Text {
-        let bytes = if memory::check_fits_in_budget(bytes.as_ref().len()) { bytes.as_ref() } else { &[] };
+        let bytes = if memory::admit_allocation(bytes.as_ref().len()) { bytes.as_ref() } else { &[] };
         memory::record_allocation(bytes.len() + TEXT_OVERHEAD_BYTES);
         Text { bytes: Arc::from(bytes), is_number: false }
     }
@@ -155,7 +155,7 @@ impl Deref for List {
     }
 }
 
-/// A map. Its entries are sorted by key, in the order in which Go prints them.
+/// A map. Its entries are sorted by key, which is also how Go prints a map.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Map {
     /// The entries.
@@ -193,7 +193,7 @@ impl Map {
     pub fn insert(&mut self, key: Key, value: Value) -> Result<(), String> {
         let depth = self.depth.max(1 + value.depth());
         if depth > DEPTH_MAX {
-            return Err(too_deep_message());
+            return Err(nesting_limit_message());
         }
         self.depth = depth;
         let key_bytes = key.value().estimated_printed_bytes();
@@ -210,13 +210,13 @@ impl Map {
 }
 
 /// The error message for values that are nested too deeply.
-pub fn too_deep_message() -> String {
+pub fn nesting_limit_message() -> String {
     format!("the value is nested more than {DEPTH_MAX} levels deep")
 }
 
 /// The type of a record: its Go type name, which error messages use, and its field names in order.
 #[derive(Debug)]
-pub struct Shape {
+pub struct RecordShape {
     /// The Go type name, such as `*dependency.Node`.
     pub name: &'static str,
     /// The fields' names.
@@ -227,7 +227,7 @@ pub struct Shape {
 #[derive(Clone, Debug)]
 pub struct Record {
     /// The struct type.
-    pub shape: &'static Shape,
+    pub shape: &'static RecordShape,
     /// The values of the fields, in the order of the shape's field names.
     pub values: Vec<Value>,
     depth: usize,
@@ -253,8 +253,8 @@ fn container_depth<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
     1 + values.into_iter().map(Value::depth).max().unwrap_or(0)
 }
 
-fn container_printed_bytes<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
-    values.into_iter().map(Value::estimated_printed_bytes).fold(ESTIMATED_SCALAR_PRINTED_BYTES, usize::saturating_add)
+fn sum_printed_bytes<'a>(values: impl IntoIterator<Item = &'a Value>) -> usize {
+    values.into_iter().map(Value::estimated_printed_bytes).fold(SCALAR_SIZE_ESTIMATE_BYTES, usize::saturating_add)
 }
 
 /// A template value. Cheap to clone.
@@ -285,7 +285,8 @@ pub enum Value {
     Time(i64),
     /// A half-open range of integers, for loops.
     Numbers(i64, i64),
-    /// An object that has only methods, which are functions named `object.Method`.
+    /// A named object with methods but no fields, such as `scratch`. A method call runs the template function whose
+    /// name is `OBJECT.METHOD`.
     Object(&'static str),
 }
 
@@ -295,7 +296,7 @@ impl Value {
     pub fn list(items: impl IntoIterator<Item = Value>) -> Value {
         let mut charge = MemoryCharge::new(size_of::<List>());
         let items: Vec<Value> = items.into_iter().take_while(|_| charge.add(size_of::<Value>())).collect();
-        let (depth, printed_bytes) = (container_depth(&items), container_printed_bytes(&items));
+        let (depth, printed_bytes) = (container_depth(&items), sum_printed_bytes(&items));
         Value::List(Arc::new(List { items, depth, printed_bytes, _charge: charge }))
     }
 
@@ -316,17 +317,17 @@ impl Value {
     pub(crate) fn map_with_default(entries: BTreeMap<Key, Value>, absent: Value) -> Value {
         let depth = container_depth(entries.values());
         let key_bytes = entries.keys().map(|key| key.value().estimated_printed_bytes());
-        let printed_bytes = key_bytes.fold(container_printed_bytes(entries.values()), usize::saturating_add);
+        let printed_bytes = key_bytes.fold(sum_printed_bytes(entries.values()), usize::saturating_add);
         let charge = MemoryCharge::new(size_of::<Map>() + entries.len().next_multiple_of(8) * MAP_ENTRY_OVERHEAD_BYTES);
         Value::Map(Arc::new(Map { entries, absent, depth, printed_bytes, charge, identity: MapIdentity::new() }))
     }
 
-    /// A struct.
+    /// Creates a struct value. `values` has one value for each field of `shape`, in the same order.
     #[must_use]
-    pub fn record(shape: &'static Shape, values: Vec<Value>) -> Value {
+    pub fn record(shape: &'static RecordShape, values: Vec<Value>) -> Value {
         debug_assert_eq!(shape.fields.len(), values.len(), "{}", shape.name);
         let depth = container_depth(&values);
-        let (printed_bytes, _charge) = (container_printed_bytes(&values), MemoryCharge::new(size_of_val(&*values)));
+        let (printed_bytes, _charge) = (sum_printed_bytes(&values), MemoryCharge::new(size_of_val(&*values)));
         Value::Record(Arc::new(Record { shape, values, depth, printed_bytes, _charge }))
     }
 
@@ -334,15 +335,15 @@ impl Value {
     /// exceed the memory use.
     pub(super) fn estimated_printed_bytes(&self) -> usize {
         match self {
-            Value::Text(text) => text.bytes().len() + ESTIMATED_SCALAR_PRINTED_BYTES,
+            Value::Text(text) => text.bytes().len() + SCALAR_SIZE_ESTIMATE_BYTES,
             Value::List(list) => list.printed_bytes,
             Value::Map(map) => map.printed_bytes,
             Value::Record(record) => record.printed_bytes,
-            // Cap the count, because the encoders write at most the first 2^20 numbers of a range.
+            // The JSON encoder writes at most the first 2^20 integers of a range, so count no more than that.
             Value::Numbers(start, end) => {
-                end.saturating_sub(*start).clamp(1, 1 << 20) as usize * ESTIMATED_SCALAR_PRINTED_BYTES
+                end.saturating_sub(*start).clamp(1, 1 << 20) as usize * SCALAR_SIZE_ESTIMATE_BYTES
             }
-            _ => ESTIMATED_SCALAR_PRINTED_BYTES,
+            _ => SCALAR_SIZE_ESTIMATE_BYTES,
         }
     }
 
@@ -407,6 +408,6 @@ impl<T: AsRef<[u8]>> From<T> for Value {
 
 /// Whether a value is a struct of the type `shape`.
 #[must_use]
-pub fn is_record_of_type(value: &Value, shape: &'static Shape) -> bool {
+pub fn is_record_of_type(value: &Value, shape: &'static RecordShape) -> bool {
     matches!(value, Value::Record(record) if std::ptr::eq(record.shape, shape))
 }

@@ -5,9 +5,9 @@ use std::cmp::Ordering;
 use super::Interface;
 
 /// A comparison function, and whether it is reversed.
-pub(super) type Order = (fn(&Interface, &Interface) -> Ordering, bool);
+pub(super) type SortKey = (fn(&Interface, &Interface) -> Ordering, bool);
 
-pub(super) fn parse_sort_key(key: &str) -> Result<Order, String> {
+pub(super) fn parse_sort_key(key: &str) -> Result<SortKey, String> {
     let key = key.trim().to_ascii_lowercase();
     let descending = key.starts_with('-');
     match key.trim_start_matches(['+', '-']) {
@@ -45,10 +45,12 @@ fn same_family(one: &Interface, other: &Interface) -> bool {
     one.address.is_ipv4() == other.address.is_ipv4()
 }
 
-/// Sorts with the algorithm that Consul 1.8's Go version uses for up to 12 items: one Shell sort pass with a gap of 6,
-/// then an insertion sort. Addresses of different families may compare as equal, so the order is not total and the
-/// result depends on the algorithm. Rust's own sort cannot be used, because it requires a total order.
-pub(super) fn sort(found: &mut [&Interface], orders: &[Order]) {
+/// Sorts addresses as Consul 1.8 does. Its version of Go sorts up to 12 items with one Shell sort pass (gap 6),
+/// followed by an insertion sort.
+///
+/// The result depends on the algorithm, because the order is not total: addresses of different families may compare as
+/// equal. Rust's own sort cannot be used, because it requires a total order.
+pub(super) fn sort(found: &mut [&Interface], orders: &[SortKey]) {
     let is_less = |one: &Interface, other: &Interface| {
         let compared = orders.iter().map(|(compare, descending)| {
             let ordering = compare(one, other);

@@ -1,10 +1,11 @@
-//! Expressions and their results in Consul 1.8.7 on a host with these addresses.
+//! Tests that expressions give the same results as in Consul 1.8.7, on a host with the addresses in
+//! `sample_interfaces`.
 
 use agent_compat::cidr::Cidr;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::choose::{ADDRESS_BLOCKS_BY_RFC, BROADCAST, LOOPBACK, MULTICAST, NON_FORWARDABLE_BLOCKS};
+use super::address_predicate::{BROADCAST, LOOPBACK, MULTICAST, NETWORKS_BY_RFC, NON_FORWARDABLE_NETWORKS};
 use super::*;
 
 const UP_BROADCAST_MULTICAST_FLAGS: u32 = UP | BROADCAST | MULTICAST;
@@ -123,7 +124,7 @@ fn errors_identify_the_unsupported_or_invalid_part_of_an_expression() {
 
 #[test]
 fn every_address_block_is_valid_cidr() {
-    let blocks = ADDRESS_BLOCKS_BY_RFC.iter().flat_map(|(_, blocks)| *blocks).chain(NON_FORWARDABLE_BLOCKS);
+    let blocks = NETWORKS_BY_RFC.iter().flat_map(|(_, blocks)| *blocks).chain(NON_FORWARDABLE_NETWORKS);
     assert!(blocks.map(|block| Cidr::parse(block)).all(|network| network.is_some()));
 }
 

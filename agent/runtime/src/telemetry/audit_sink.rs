@@ -17,7 +17,7 @@ use super::log::{Level, LogOptions, format_timestamp};
 use super::log_file::LogFile;
 use crate::env::Clock;
 
-/// The limits on the number and the total size of the events that are queued for the writer thread.
+/// The maximum number of events that are queued for the writer thread. `QUEUE_BYTES_MAX` limits their total size.
 const QUEUE_EVENTS_MAX: usize = 4096;
 const QUEUE_BYTES_MAX: usize = 2 << 20;
 
@@ -51,7 +51,7 @@ pub fn encode_audit_event(now_ms: u64, payload: &impl Serialize) -> Arc<str> {
     format!("{event}\n").into()
 }
 
-enum Message {
+enum WriterMessage {
     Event(Arc<str>),
     Flush(oneshot::Sender<()>),
 }
@@ -64,15 +64,15 @@ struct Counters {
 
 /// The handle to a sink. The writer thread ends when the handle is dropped.
 pub struct AuditSink {
-    queue: mpsc::SyncSender<Message>,
+    queue: mpsc::SyncSender<WriterMessage>,
     counters: Arc<Counters>,
 }
 
 impl AuditSink {
-    /// Opens the output and starts the writer thread. This function blocks.
+    /// Opens `output` and starts the writer thread. This function blocks.
     ///
     /// # Errors
-    /// The file cannot be created, for a reason other than a full or read-only disk, or the thread cannot be started.
+    /// The thread cannot be started, or the file cannot be created. A full or read-only disk is not an error.
     pub fn open(output: &AuditOutput, clock: Arc<dyn Clock>) -> io::Result<AuditSink> {
         let file = match output {
             AuditOutput::Stdout => None,
@@ -89,21 +89,21 @@ impl AuditSink {
     pub fn write(&self, line: &Arc<str>) {
         let Counters { queued_bytes, dropped } = &*self.counters;
         let fits = queued_bytes.fetch_add(line.len(), Ordering::Relaxed) < QUEUE_BYTES_MAX;
-        if !fits || self.queue.try_send(Message::Event(Arc::clone(line))).is_err() {
+        if !fits || self.queue.try_send(WriterMessage::Event(Arc::clone(line))).is_err() {
             queued_bytes.fetch_sub(line.len(), Ordering::Relaxed);
             dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// The number of events that this sink has dropped.
-    pub fn dropped(&self) -> u64 {
+    pub fn dropped_event_count(&self) -> u64 {
         self.counters.dropped.load(Ordering::Relaxed)
     }
 
     /// Resolves when the queued events have been written or dropped. Returns at once if the queue is full.
     pub async fn flush(&self) {
         let (done, written) = oneshot::channel();
-        if self.queue.try_send(Message::Flush(done)).is_ok() {
+        if self.queue.try_send(WriterMessage::Flush(done)).is_ok() {
             // An error means that the writer has exited, so there is nothing to wait for.
             let _ = written.await;
         }
@@ -131,23 +131,23 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(mut self, messages: &mpsc::Receiver<Message>) {
+    fn run(mut self, messages: &mpsc::Receiver<WriterMessage>) {
         while let Ok(message) = messages.recv() {
             match message {
-                Message::Event(line) => {
+                WriterMessage::Event(line) => {
                     self.write_event(&line);
                     self.counters.queued_bytes.fetch_sub(line.len(), Ordering::Relaxed);
                 }
                 // Ignore a failed send, because the caller of `flush` may have stopped waiting.
-                Message::Flush(done) => _ = done.send(()),
+                WriterMessage::Flush(done) => _ = done.send(()),
             }
         }
     }
 
     fn write_event(&mut self, line: &str) {
         let count = self.counters.dropped.load(Ordering::Relaxed) - self.announced_drops;
-        // Write the notice about dropped events and the new event in one call, so that a nearly full disk does not fill
-        // up with notices.
+        // Write the notice about dropped events and the new event in one call, so that the file gets both or neither.
+        // Otherwise a nearly full disk could fill up with only notices.
         let text =
             if count == 0 { line.to_owned() } else { format!("{}{line}", self.encode_dropped_events_notice(count)) };
         let (is_written, result) = self.write_text(&text);
@@ -171,8 +171,10 @@ impl Writer {
         encode_audit_event(now_ms, &payload)
     }
 
-    /// Writes `text` to the output. Returns whether the text was written, together with any rotation or write error. If
-    /// rotation fails, the text goes to the old file.
+    /// Writes `text` to the output. Returns whether the text was written, and any error from rotating or writing the
+    /// file.
+    ///
+    /// A failed rotation does not prevent the write: the text goes to the old file.
     fn write_text(&mut self, text: &str) -> (bool, io::Result<()>) {
         let Some(file) = &mut self.file else {
             let result = io::stdout().write_all(text.as_bytes());
@@ -247,6 +249,6 @@ mod tests {
         let text = contents(&directory);
         let (notice, rest) = text.split_once('\n').unwrap();
         assert!(notice.contains(r#""count":1"#), "{notice}");
-        assert_eq!((sink.dropped(), rest), (1, "second\nthird\n"));
+        assert_eq!((sink.dropped_event_count(), rest), (1, "second\nthird\n"));
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::exposition::{Gauge, Labels};
 use super::metrics::{COLLECTOR_QUEUE_MAX, Metrics};
-use super::names::Naming;
+use super::names::NamingConfig;
 use crate::env::BoxFuture;
 
 /// How long values are batched before they are sent.
@@ -36,7 +36,7 @@ const DATAGRAM_BYTES_MAX: usize = 1400;
 
 /// The protocol of a collector.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum CollectorKind {
     /// Lines over UDP. Labels become part of the name.
     Statsd,
     /// The statsd line format over TCP.
@@ -49,7 +49,7 @@ pub enum Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collector {
     /// The protocol.
-    pub kind: Kind,
+    pub kind: CollectorKind,
     /// The host and port.
     pub address: String,
 }
@@ -63,7 +63,10 @@ pub(super) struct StatsdMeasurement {
     pub unit: &'static str,
 }
 
-/// Sends the values that `metrics` records from now on, and the gauges that `look` returns.
+/// Sends metrics to `collectors`.
+///
+/// Each counter or timer value is sent shortly after it is recorded in `metrics`. Gauges are sent periodically: the
+/// callback `look` returns their current values.
 pub async fn send(
     metrics: Arc<Metrics>,
     collectors: Vec<Collector>,
@@ -85,7 +88,7 @@ pub async fn send(
                 look().await.into_iter().map(gauge).collect()
             }
         };
-        let naming = metrics.naming();
+        let naming = metrics.naming_config();
         for link in &mut links {
             link.send(&measures, &naming).await;
         }
@@ -110,7 +113,7 @@ impl CollectorConnection {
         CollectorConnection { collector, socket: None, failed_at: None }
     }
 
-    async fn send(&mut self, measures: &[StatsdMeasurement], naming: &Naming) {
+    async fn send(&mut self, measures: &[StatsdMeasurement], naming: &NamingConfig) {
         let packets = pack_into_packets(measures, &self.collector.kind, naming);
         let sent = timeout(SEND_TIMEOUT, self.try_send(&packets)).await;
         let address = &self.collector.address;
@@ -146,7 +149,7 @@ impl CollectorConnection {
 
 async fn connect(collector: &Collector) -> io::Result<Socket> {
     let addresses = crate::resolver::resolve_address(&collector.address).await?;
-    if collector.kind == Kind::Statsite {
+    if collector.kind == CollectorKind::Statsite {
         return Ok(Socket::Connection(TcpStream::connect(&addresses[..]).await?));
     }
     let to = *addresses.first().ok_or(io::ErrorKind::NotFound)?;
@@ -156,7 +159,7 @@ async fn connect(collector: &Collector) -> io::Result<Socket> {
 }
 
 /// Formats the measures that are not filtered out, and packs the lines into packets.
-fn pack_into_packets(measures: &[StatsdMeasurement], kind: &Kind, naming: &Naming) -> Vec<String> {
+fn pack_into_packets(measures: &[StatsdMeasurement], kind: &CollectorKind, naming: &NamingConfig) -> Vec<String> {
     let mut packets = vec![String::new()];
     for line in measures.iter().filter_map(|measure| format_statsd_line(measure, kind, naming)) {
         match packets.last_mut() {
@@ -175,11 +178,11 @@ fn route_metric_name(path: &str) -> String {
     parts.join(".")
 }
 
-fn format_statsd_line(measure: &StatsdMeasurement, kind: &Kind, naming: &Naming) -> Option<String> {
+fn format_statsd_line(measure: &StatsdMeasurement, kind: &CollectorKind, naming: &NamingConfig) -> Option<String> {
     let StatsdMeasurement { name, labels, value, unit } = measure;
     // Include the host in gauge names only if the collector's protocol does not support tags. DogStatsD identifies the
     // host by a tag.
-    let is_flat = !matches!(kind, Kind::Dogstatsd(_));
+    let is_flat = !matches!(kind, CollectorKind::Dogstatsd(_));
     let mut line =
         if *unit == "g" && is_flat { naming.gauge_name(name)? } else { naming.counter_or_timer_name(name)? };
     let labels = labels
@@ -193,7 +196,7 @@ fn format_statsd_line(measure: &StatsdMeasurement, kind: &Kind, naming: &Naming)
     line = line.replace([':', '|', '@', '#', ' ', '\n'], "_");
     // Writing to a String can't fail.
     let _ = write!(line, ":{value:.6}|{unit}");
-    if let Kind::Dogstatsd(tags) = kind {
+    if let CollectorKind::Dogstatsd(tags) = kind {
         let labels = labels.iter().map(|(label, value)| format!("{label}:{value}"));
         let tags: Vec<String> =
             tags.iter().cloned().chain(labels).map(|tag| tag.replace([',', '|', '\n'], "_")).collect();
@@ -221,27 +224,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_udp_port_causes_only_one_outage_even_if_several_datagrams_fail() {
+    async fn repeated_sends_to_a_closed_udp_port_count_as_one_outage() {
         // Simulate a closed port with a socket that is connected to itself. The socket rejects datagrams from other
         // senders, and prevents other tests from using the port.
         let closed = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let address = closed.local_addr().expect("it is bound");
         closed.connect(address).await.expect("it connects");
-        let mut link = CollectorConnection::new(Collector { kind: Kind::Statsd, address: address.to_string() });
+        let mut link =
+            CollectorConnection::new(Collector { kind: CollectorKind::Statsd, address: address.to_string() });
         let measures =
             [StatsdMeasurement { name: "raft.apply".to_owned(), labels: Labels::new(), value: 1.0, unit: "c" }];
         while link.failed_at.is_none() {
-            link.send(&measures, &Naming::default()).await;
+            link.send(&measures, &NamingConfig::default()).await;
         }
         for _ in 0..10 {
-            link.send(&measures, &Naming::default()).await;
+            link.send(&measures, &NamingConfig::default()).await;
             assert!(link.failed_at.is_some());
         }
     }
 
     #[tokio::test]
-    async fn each_collector_receives_its_own_format() {
-        let naming = Naming { host: "box".to_owned(), ..Naming::default() };
+    async fn statsd_dogstatsd_and_statsite_each_receive_metrics_in_their_own_format() {
+        let naming = NamingConfig { host: "box".to_owned(), ..NamingConfig::default() };
         let metrics = Arc::new(Metrics::new(Env::real().clock, naming, &["unknown", "/v1/kv/"]));
         let (statsd, dogstatsd) = (UdpSocket::bind("127.0.0.1:0").await, UdpSocket::bind("127.0.0.1:0").await);
         let (statsd, dogstatsd) = (statsd.expect("a port"), dogstatsd.expect("a port"));
@@ -251,9 +255,9 @@ mod tests {
             address: address.expect("it is bound").to_string(),
         };
         let collectors = vec![
-            at(Kind::Statsd, statsd.local_addr()),
-            at(Kind::Dogstatsd(vec!["env:lab".to_owned()]), dogstatsd.local_addr()),
-            at(Kind::Statsite, statsite.local_addr()),
+            at(CollectorKind::Statsd, statsd.local_addr()),
+            at(CollectorKind::Dogstatsd(vec!["env:lab".to_owned()]), dogstatsd.local_addr()),
+            at(CollectorKind::Statsite, statsite.local_addr()),
         ];
         let sending = tokio::spawn(send(Arc::clone(&metrics), collectors, gauges));
         let mut datagram = [0; 2000];
@@ -262,8 +266,8 @@ mod tests {
         let count = dogstatsd.recv(&mut datagram).await.expect("gauges come first");
         assert_eq!(&datagram[..count], b"consul.state.nodes:3.000000|g|#env:lab,datacenter:dc 1\n");
 
-        metrics.count(Counter::RaftApply);
-        metrics.count(Counter::RaftApply);
+        metrics.increment(Counter::RaftApply);
+        metrics.increment(Counter::RaftApply);
         metrics.record_duration(Timer::KvsApply, 1.5);
         metrics.record_http_request(&Method::PUT, 1, 2.5);
         let count = statsd.recv(&mut datagram).await.expect("what was counted follows");

@@ -9,9 +9,9 @@ use std::fmt::Write as _;
 use agent_core::state::tables::UnixMs;
 use serde::{Serialize, Serializer};
 
-use super::series::{Aggregate, Total};
+use super::series::{Aggregate, SeriesTotal};
 
-/// The length of an interval, in seconds.
+/// The length of the intervals over which metric values are aggregated, in seconds.
 const AGGREGATION_INTERVAL_S: f64 = 10.0;
 
 /// Labels of a series, in order.
@@ -37,7 +37,7 @@ pub(super) struct SeriesName {
 /// The metrics of one aggregation interval, in Consul's JSON format.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Interval {
+pub struct IntervalMetrics {
     timestamp: String,
     gauges: Vec<GaugeView>,
     points: [(); 0],
@@ -83,15 +83,15 @@ fn serialize_go_number<S: Serializer>(value: &f64, serializer: S) -> Result<S::O
     serializer.serialize_f64(*value)
 }
 
-/// Builds the interval that started at `start_ms`.
-pub(super) fn build_interval(
+/// Builds the metrics report for the aggregation interval that started at `start_ms`.
+pub(super) fn build_interval_metrics(
     start_ms: UnixMs,
     gauges: Vec<(SeriesName, f64)>,
     counters: Vec<(SeriesName, Aggregate)>,
     samples: Vec<(SeriesName, Aggregate)>,
-) -> Interval {
+) -> IntervalMetrics {
     let gauges = sort_series(gauges).into_iter();
-    Interval {
+    IntervalMetrics {
         timestamp: format_go_timestamp(start_ms),
         gauges: gauges
             .map(|(SeriesName { name, labels }, value)| GaugeView { name, value, labels: labels.into_iter().collect() })
@@ -132,8 +132,8 @@ fn format_go_timestamp(at_ms: UnixMs) -> String {
 /// Encodes metrics in the Prometheus text format 0.0.4.
 pub(super) fn encode_prometheus(
     gauges: Vec<(SeriesName, f64)>,
-    counters: Vec<(SeriesName, Total)>,
-    samples: Vec<(SeriesName, Total)>,
+    counters: Vec<(SeriesName, SeriesTotal)>,
+    samples: Vec<(SeriesName, SeriesTotal)>,
 ) -> String {
     let mut text = PrometheusWriter::default();
     for (shown, value) in sort_series(gauges) {

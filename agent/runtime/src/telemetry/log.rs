@@ -12,7 +12,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 
 use agent_core::fleet::diagnostics::recent_log::LineOrigin;
-use agent_core::trace::TARGET_SUFFIX;
+use agent_core::trace::TRACE_TARGET_SUFFIX;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 use tokio::sync::mpsc::error::TrySendError;
@@ -63,13 +63,13 @@ impl Level {
     }
 
     /// The level of an event or span. A `DEBUG` event or span is treated as `Trace` if its target ends with
-    /// `TARGET_SUFFIX`; see [`mod@agent_core::trace`].
+    /// `TRACE_TARGET_SUFFIX`; see [`mod@agent_core::trace`].
     fn of(metadata: &Metadata<'_>) -> Level {
         match *metadata.level() {
             tracing::Level::ERROR => Level::Error,
             tracing::Level::WARN => Level::Warn,
             tracing::Level::INFO => Level::Info,
-            tracing::Level::DEBUG if metadata.target().ends_with(TARGET_SUFFIX) => Level::Trace,
+            tracing::Level::DEBUG if metadata.target().ends_with(TRACE_TARGET_SUFFIX) => Level::Trace,
             tracing::Level::DEBUG => Level::Debug,
             tracing::Level::TRACE => Level::Trace,
         }
@@ -138,17 +138,17 @@ impl LogOptions {
 /// A handle to the process's log, for changing its level and subscribing to it.
 #[derive(Clone)]
 pub struct LogStream {
-    shared: Arc<Shared>,
+    shared: Arc<LogStreamState>,
 }
 
-struct Shared {
+struct LogStreamState {
     clock: Arc<dyn Clock>,
     level: AtomicU8,
     /// The most verbose level that the console or any subscriber needs. The level is cached, so that one atomic load is
     /// enough to check whether a line is enabled.
     most: AtomicU8,
     json: bool,
-    writer: mpsc::SyncSender<Line>,
+    writer: mpsc::SyncSender<WriterMessage>,
     dropped: AtomicU64,
     followers: Mutex<Vec<LogSubscriber>>,
 }
@@ -159,7 +159,7 @@ struct LogSubscriber {
     lines: tokio::sync::mpsc::Sender<String>,
 }
 
-enum Line {
+enum WriterMessage {
     Text(Level, String),
     /// Text for the console only, not for the log file.
     Console(String),
@@ -188,7 +188,7 @@ impl LogStream {
     ) -> io::Result<(LogStream, LogLayer)> {
         let outputs = Outputs::open(options, &*clock)?;
         let (writer, lines) = mpsc::sync_channel(WRITER_QUEUE_LINES_MAX);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LogStreamState {
             clock: Arc::clone(&clock),
             level: AtomicU8::new(options.level as u8),
             most: AtomicU8::new(options.level as u8),
@@ -199,7 +199,7 @@ impl LogStream {
         });
         if let Some(text) = outputs.startup_warning() {
             let record = shared.warning(text);
-            shared.write(Line::Text(record.level, record.to_line(options.json, "    ")));
+            shared.write(WriterMessage::Text(record.level, record.to_line(options.json, "    ")));
         }
         let writer = Writer { console, outputs, clock };
         thread::Builder::new().name("log".to_owned()).stack_size(128 * 1024).spawn(move || writer.run(&lines))?;
@@ -224,20 +224,20 @@ impl LogStream {
 
     /// Writes text verbatim to the console only, for the startup banner.
     pub fn print(&self, text: &str) {
-        self.shared.write(Line::Console(text.to_owned()));
+        self.shared.write(WriterMessage::Console(text.to_owned()));
     }
 
     /// Blocks until all queued lines have been written.
     pub fn flush(&self) {
         let (done, written) = mpsc::channel();
-        if self.shared.writer.send(Line::Flush(done)).is_ok() {
+        if self.shared.writer.send(WriterMessage::Flush(done)).is_ok() {
             // An error means that the writer has exited, so there is nothing to wait for.
             let _ = written.recv();
         }
     }
 }
 
-impl Shared {
+impl LogStreamState {
     fn is_event_enabled(&self, level: Level, target: &str) -> bool {
         level as u8 <= self.most.load(Ordering::Relaxed) && is_logged_target(level, target)
     }
@@ -254,13 +254,13 @@ impl Shared {
     }
 
     /// Creates a warning about the log itself.
-    fn warning(&self, message: String) -> Record {
-        let fields = Fields { message, pairs: Vec::new() };
-        Record { at_ms: self.clock.wall_ms(), level: Level::Warn, module: "agent".to_owned(), fields }
+    fn warning(&self, message: String) -> LogRecord {
+        let fields = EventFields { message, pairs: Vec::new() };
+        LogRecord { at_ms: self.clock.wall_ms(), level: Level::Warn, module: "agent".to_owned(), fields }
     }
 
     /// Sends a record to each subscriber whose level includes the record's level.
-    fn send_to_subscribers(&self, record: &Record) {
+    fn send_to_subscribers(&self, record: &LogRecord) {
         let mut followers = self.subscribers();
         let mut gone = false;
         for follower in followers.iter().filter(|follower| record.level <= follower.level) {
@@ -272,23 +272,23 @@ impl Shared {
         }
     }
 
-    fn add_to_recent_log(&self, record: &Record, statement: &'static Metadata<'static>) {
+    fn add_to_recent_log(&self, record: &LogRecord, statement: &'static Metadata<'static>) {
         let origin = match record.level > Level::Info {
             true => LineOrigin::Verbose,
             false => LineOrigin::Statement(std::ptr::from_ref(statement).addr()),
         };
         if crash_log::push(origin, &record.text("")) {
             // Ignore a full queue, because the next save of the crash log will include this line.
-            let _ = self.writer.try_send(Line::SaveCrashLog);
+            let _ = self.writer.try_send(WriterMessage::SaveCrashLog);
         }
     }
 
-    fn write(&self, line: Line) {
+    fn write(&self, line: WriterMessage) {
         let dropped = self.dropped.swap(0, Ordering::Relaxed);
         if dropped > 0 {
             let notice =
                 self.warning(format!("{dropped} log lines were dropped because the log output could not keep up"));
-            if self.writer.try_send(Line::Text(notice.level, notice.to_line(self.json, "    "))).is_err() {
+            if self.writer.try_send(WriterMessage::Text(notice.level, notice.to_line(self.json, "    "))).is_err() {
                 self.dropped.fetch_add(dropped, Ordering::Relaxed);
             }
         }
@@ -309,7 +309,7 @@ fn is_logged_target(level: Level, target: &str) -> bool {
 }
 
 struct LogLayer {
-    shared: Arc<Shared>,
+    shared: Arc<LogStreamState>,
 }
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
@@ -326,7 +326,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     }
 
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
-        let mut fields = Fields::default();
+        let mut fields = EventFields::default();
         attributes.record(&mut fields);
         if let Some(span) = context.span(id) {
             span.extensions_mut().insert(fields);
@@ -334,31 +334,31 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     }
 
     fn on_record(&self, id: &Id, values: &span::Record<'_>, context: Context<'_, S>) {
-        let mut fields = Fields::default();
+        let mut fields = EventFields::default();
         values.record(&mut fields);
         if let Some(span) = context.span(id) {
             let mut extensions = span.extensions_mut();
-            fields.inherit(extensions.get_mut().map(|fields: &mut Fields| &*fields));
+            fields.inherit_span_fields(extensions.get_mut().map(|fields: &mut EventFields| &*fields));
             extensions.replace(fields);
         }
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let level = Level::of(event.metadata());
-        let mut fields = Fields::default();
+        let mut fields = EventFields::default();
         event.record(&mut fields);
         for span in context.event_scope(event).into_iter().flatten() {
-            fields.inherit(span.extensions().get());
+            fields.inherit_span_fields(span.extensions().get());
         }
-        let record = Record {
+        let record = LogRecord {
             at_ms: self.shared.clock.wall_ms(),
             level,
-            module: log_module_name(event.metadata().target()),
+            module: module_name_for_target(event.metadata().target()),
             fields,
         };
         if level as u8 <= self.shared.level.load(Ordering::Relaxed) {
             self.shared.add_to_recent_log(&record, event.metadata());
-            self.shared.write(Line::Text(level, record.to_line(self.shared.json, "    ")));
+            self.shared.write(WriterMessage::Text(level, record.to_line(self.shared.json, "    ")));
         }
         self.shared.send_to_subscribers(&record);
     }
@@ -368,8 +368,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
 /// becomes `agent.http`.
 ///
 /// Operators filter logs by these names, so the names do not change when code moves in the source tree.
-fn log_module_name(target: &str) -> String {
-    let path: Vec<&str> = target.trim_end_matches(TARGET_SUFFIX).split("::").collect();
+fn module_name_for_target(target: &str) -> String {
+    let path: Vec<&str> = target.trim_end_matches(TRACE_TARGET_SUFFIX).split("::").collect();
     let name = match path[..] {
         ["agent_raft" | "openraft", ..] => "server.raft",
         ["agent_proxy", ..] | ["agent_daemon", "agent", "sidecars", ..] => "sidecar",
@@ -395,14 +395,14 @@ fn log_module_name(target: &str) -> String {
 }
 
 #[derive(Default)]
-struct Fields {
+struct EventFields {
     message: String,
     pairs: Vec<(&'static str, String)>,
 }
 
-impl Fields {
+impl EventFields {
     /// Adds the fields of an enclosing span, except for names that are already present.
-    fn inherit(&mut self, around: Option<&Fields>) {
+    fn inherit_span_fields(&mut self, around: Option<&EventFields>) {
         for (name, value) in around.into_iter().flat_map(|around| &around.pairs) {
             if self.pairs.iter().all(|(own, _)| own != name) {
                 self.pairs.push((name, value.clone()));
@@ -411,7 +411,7 @@ impl Fields {
     }
 }
 
-impl Visit for Fields {
+impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         match field.name() {
             "message" => self.message = format!("{value:?}"),
@@ -427,20 +427,20 @@ impl Visit for Fields {
     }
 }
 
-struct Record {
+struct LogRecord {
     at_ms: u64,
     level: Level,
     module: String,
-    fields: Fields,
+    fields: EventFields,
 }
 
-impl Record {
+impl LogRecord {
     fn to_line(&self, json: bool, indent: &str) -> String {
         if json { self.json() } else { self.text(indent) }
     }
 
     fn text(&self, indent: &str) -> String {
-        let Record { at_ms, level, module, fields } = self;
+        let LogRecord { at_ms, level, module, fields } = self;
         let mut line =
             format!("{indent}{} {} {module}: {}", format_timestamp(*at_ms), level.tag(), escape(&fields.message));
         for (place, (name, value)) in fields.pairs.iter().enumerate() {
@@ -481,8 +481,8 @@ pub fn format_log_line(
     message: &str,
     pairs: Vec<(&'static str, String)>,
 ) -> String {
-    let fields = Fields { message: message.to_owned(), pairs };
-    Record { at_ms, level, module: module.to_owned(), fields }.text("")
+    let fields = EventFields { message: message.to_owned(), pairs };
+    LogRecord { at_ms, level, module: module.to_owned(), fields }.text("")
 }
 
 /// Escapes line breaks to keep an event on one line, so that external input cannot forge another event.
@@ -504,13 +504,13 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(mut self, lines: &mpsc::Receiver<Line>) {
+    fn run(mut self, lines: &mpsc::Receiver<WriterMessage>) {
         while let Ok(line) = lines.recv() {
             match line {
-                Line::Text(level, text) => self.write(level, &text),
-                Line::Console(text) => self.write_to_console(&text),
-                Line::SaveCrashLog => crash_log::save(),
-                Line::Flush(done) => {
+                WriterMessage::Text(level, text) => self.write(level, &text),
+                WriterMessage::Console(text) => self.write_to_console(&text),
+                WriterMessage::SaveCrashLog => crash_log::save(),
+                WriterMessage::Flush(done) => {
                     // Ignore errors: the console may be closed, or the caller may have stopped waiting.
                     let _ = self.console.flush();
                     let _ = done.send(());

@@ -13,12 +13,12 @@ use hyper::Method;
 use tokio::sync::mpsc;
 
 use super::collector::StatsdMeasurement;
-use super::exposition::{self, Gauge, Interval, Labels, SeriesName};
-use super::names::{COUNTERS, Counter, HTTP_TIMER_NAME, Naming, TIMERS, Timer};
-use super::series::{Series, Total};
+use super::exposition::{self, Gauge, IntervalMetrics, Labels, SeriesName};
+use super::names::{COUNTERS, Counter, HTTP_TIMER_NAME, NamingConfig, TIMERS, Timer};
+use super::series::{Series, SeriesTotal};
 use crate::env::Clock;
 
-/// The length of an interval, in milliseconds.
+/// The length of the intervals over which metric values are aggregated, in milliseconds.
 const AGGREGATION_INTERVAL_MS: u64 = 10_000;
 
 /// The values of the `method` label. The last value covers all other methods, since clients can send arbitrary methods.
@@ -33,18 +33,18 @@ type SeriesValue = (usize, f64);
 /// The metrics of one agent. Shared by reference.
 pub struct Metrics {
     clock: Arc<dyn Clock>,
-    naming: ArcSwap<Naming>,
+    naming: ArcSwap<NamingConfig>,
     /// The HTTP API route names, by route index.
     routes: &'static [&'static str],
     /// The slots of all series: first the counters, then the timers, then one slot for each combination of HTTP route
     /// and method.
     places: Box<[OnceLock<Box<Series>>]>,
-    /// The interval in which the agent started.
+    /// The number of the aggregation interval in which the agent started. Intervals are counted from the Unix epoch.
     first: u64,
     /// The number of blocking queries in flight.
     blocking: AtomicU64,
-    /// The channel that forwards every value to the collectors, if there are any.
-    receiver: OnceLock<mpsc::Sender<SeriesValue>>,
+    /// Sends every recorded value to the collectors. Unset if there are no collectors.
+    collector_tx: OnceLock<mpsc::Sender<SeriesValue>>,
 }
 
 /// A guard that counts a blocking query as in flight until dropped.
@@ -58,37 +58,37 @@ impl Drop for BlockingQueryGuard<'_> {
 
 impl Metrics {
     /// Creates an empty registry. [`Metrics::record_http_request`] takes an index into the route names in `routes`.
-    pub fn new(clock: Arc<dyn Clock>, naming: Naming, routes: &'static [&'static str]) -> Self {
+    pub fn new(clock: Arc<dyn Clock>, naming: NamingConfig, routes: &'static [&'static str]) -> Self {
         let count = COUNTERS.len() + TIMERS.len() + routes.len() * METHODS.len();
         let places = (0..count).map(|_| OnceLock::new()).collect();
         let first = clock.wall_ms() / AGGREGATION_INTERVAL_MS;
         let naming = ArcSwap::from_pointee(naming);
-        Metrics { clock, naming, routes, places, first, blocking: AtomicU64::new(0), receiver: OnceLock::new() }
+        Metrics { clock, naming, routes, places, first, blocking: AtomicU64::new(0), collector_tx: OnceLock::new() }
     }
 
     /// Replaces the prefix filters that select which metrics are reported.
     pub fn set_filters(&self, allow: Vec<String>, block: Vec<String>) {
-        let naming = Naming { allow, block, ..Naming::clone(&self.naming.load()) };
+        let naming = NamingConfig { allow, block, ..NamingConfig::clone(&self.naming.load()) };
         self.naming.store(Arc::new(naming));
     }
 
     /// Increments a counter.
-    pub fn count(&self, counter: Counter) {
-        self.add(counter as usize, false, 1.0);
+    pub fn increment(&self, counter: Counter) {
+        self.record_value(counter as usize, false, 1.0);
     }
 
     /// Counts a client read as both an RPC and a query.
-    pub fn count_read(&self) {
+    pub fn count_read_request(&self) {
         let interval = self.clock.wall_ms() / AGGREGATION_INTERVAL_MS;
         for counter in [Counter::Rpc, Counter::Query] {
-            self.series(counter as usize, false).add(interval, 1.0);
+            self.get_or_create_series(counter as usize, false).add(interval, 1.0);
             self.forward_to_collectors(counter as usize, 1.0);
         }
     }
 
     /// Records a duration in milliseconds.
     pub fn record_duration(&self, timer: Timer, ms: f64) {
-        self.add(COUNTERS.len() + timer as usize, true, ms);
+        self.record_value(COUNTERS.len() + timer as usize, true, ms);
     }
 
     /// Records the duration of an HTTP API request in milliseconds. `route` is an index into the names passed to
@@ -96,7 +96,7 @@ impl Metrics {
     pub fn record_http_request(&self, method: &Method, route: usize, ms: f64) {
         let other = METHODS.len() - 1;
         let method = METHODS.iter().position(|name| *name == method.as_str()).unwrap_or(other);
-        self.add(COUNTERS.len() + TIMERS.len() + route * METHODS.len() + method, true, ms);
+        self.record_value(COUNTERS.len() + TIMERS.len() + route * METHODS.len() + method, true, ms);
     }
 
     /// Counts a blocking query until the returned guard is dropped.
@@ -112,14 +112,14 @@ impl Metrics {
 
     /// Returns the metrics of the last complete interval, for `/v1/agent/metrics`. During the agent's first interval,
     /// returns that incomplete interval instead.
-    pub fn last_complete_interval(&self, gauges: &[Gauge]) -> Interval {
+    pub fn last_complete_interval(&self, gauges: &[Gauge]) -> IntervalMetrics {
         let now = self.clock.wall_ms() / AGGREGATION_INTERVAL_MS;
         let interval = if now <= self.first { now } else { now - 1 };
         let shown = |range: std::ops::Range<usize>| {
-            let values = self.reported_series(range);
+            let values = self.series_to_report(range);
             values.filter_map(|(shown, series)| Some((shown, series.aggregate_for_interval(interval)?))).collect()
         };
-        exposition::build_interval(
+        exposition::build_interval_metrics(
             interval * AGGREGATION_INTERVAL_MS,
             self.reported_gauges(gauges),
             shown(0..COUNTERS.len()),
@@ -135,7 +135,7 @@ impl Metrics {
         let total = |place: usize| {
             let total = match self.places[place].get() {
                 Some(series) => series.total(now),
-                None if place < COUNTERS.len() + TIMERS.len() => Total::EMPTY_TOTAL,
+                None if place < COUNTERS.len() + TIMERS.len() => SeriesTotal::EMPTY_TOTAL,
                 None => return None,
             };
             let (name, labels) = self.series_name_and_labels(place);
@@ -149,13 +149,13 @@ impl Metrics {
         )
     }
 
-    fn add(&self, place: usize, timed: bool, value: f64) {
-        self.series(place, timed).add(self.clock.wall_ms() / AGGREGATION_INTERVAL_MS, value);
+    fn record_value(&self, place: usize, timed: bool, value: f64) {
+        self.get_or_create_series(place, timed).add(self.clock.wall_ms() / AGGREGATION_INTERVAL_MS, value);
         self.forward_to_collectors(place, value);
     }
 
     fn forward_to_collectors(&self, place: usize, value: f64) {
-        if let Some(receiver) = self.receiver.get() {
+        if let Some(receiver) = self.collector_tx.get() {
             // Drop the value if the queue is full, so that a slow collector never blocks the caller.
             let _ = receiver.try_send((place, value));
         }
@@ -164,12 +164,13 @@ impl Metrics {
     /// Subscribes to all future values, for collectors. Call this only once.
     pub(super) fn subscribe_to_values(&self) -> mpsc::Receiver<SeriesValue> {
         let (receiver, received) = mpsc::channel(COLLECTOR_QUEUE_MAX);
-        // Only the first call stores its sender, so a second subscriber receives nothing.
-        let _ = self.receiver.set(receiver);
+        // Only the first call's channel is stored, so a second subscriber receives nothing.
+        let _ = self.collector_tx.set(receiver);
         received
     }
 
-    /// Converts values to named measurements, summing each counter.
+    /// Converts recorded values to statsd measurements. The increments of each counter are summed into one measurement.
+    /// Each timer value becomes its own measurement.
     pub(super) fn to_measurements(&self, received: impl Iterator<Item = SeriesValue>) -> Vec<StatsdMeasurement> {
         let mut sums = [0.0; COUNTERS.len()];
         let mut measures = Vec::new();
@@ -189,11 +190,11 @@ impl Metrics {
     }
 
     /// Returns the current naming configuration.
-    pub(super) fn naming(&self) -> Arc<Naming> {
+    pub(super) fn naming_config(&self) -> Arc<NamingConfig> {
         self.naming.load_full()
     }
 
-    fn series(&self, place: usize, timed: bool) -> &Series {
+    fn get_or_create_series(&self, place: usize, timed: bool) -> &Series {
         self.places[place].get_or_init(|| Box::new(Series::new(timed)))
     }
 
@@ -206,7 +207,7 @@ impl Metrics {
     }
 
     /// Returns the series in this slot range that have values and pass the filters, with their full names.
-    fn reported_series(&self, range: std::ops::Range<usize>) -> impl Iterator<Item = (SeriesName, &Series)> {
+    fn series_to_report(&self, range: std::ops::Range<usize>) -> impl Iterator<Item = (SeriesName, &Series)> {
         let naming = self.naming.load_full();
         range.filter_map(move |place| {
             let series = self.places[place].get()?;
@@ -249,7 +250,7 @@ mod tests {
 
     fn metrics_at(now_ms: u64) -> (Arc<FixedClock>, Metrics) {
         let clock = Arc::new(FixedClock(AtomicU64::new(now_ms)));
-        let naming = Naming { host: "box".to_owned(), node: "n\"1".to_owned(), ..Naming::default() };
+        let naming = NamingConfig { host: "box".to_owned(), node: "n\"1".to_owned(), ..NamingConfig::default() };
         (Arc::clone(&clock), Metrics::new(clock, naming, &["unknown", "/v1/kv/"]))
     }
 
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_only_the_last_complete_interval() {
+    fn json_metrics_cover_only_the_last_complete_aggregation_interval() {
         let (clock, metrics) = metrics_at(1_000_000);
         metrics.record_duration(Timer::KvsApply, 2.0);
         metrics.record_duration(Timer::KvsApply, 4.0);
@@ -275,7 +276,7 @@ mod tests {
     #[test]
     fn the_json_output_matches_consuls_field_order_and_number_format() {
         let (_, metrics) = metrics_at(1_000_000);
-        metrics.count(Counter::RaftApply);
+        metrics.increment(Counter::RaftApply);
         let gauge = Gauge { name: "raft.applied_index".into(), labels: Vec::new(), value: 7.0 };
         let text = serde_json::to_string(&metrics.last_complete_interval(&[gauge])).expect("metrics are JSON");
         let expected = concat!(
@@ -290,8 +291,8 @@ mod tests {
     #[test]
     fn prometheus_output_has_help_and_type_lines_and_escaped_labels() {
         let (_, metrics) = metrics_at(1_000_000);
-        metrics.count(Counter::RaftApply);
-        metrics.count(Counter::RaftApply);
+        metrics.increment(Counter::RaftApply);
+        metrics.increment(Counter::RaftApply);
         metrics.record_duration(Timer::DnsPtrQuery, 0.5);
         let allowed = ["consul.box", "consul.raft.apply", "consul.raft.state.leader", "consul.dns.ptr"];
         metrics.set_filters(allowed.map(str::to_owned).into(), vec!["consul".to_owned()]);
@@ -326,9 +327,9 @@ mod tests {
     }
 
     #[test]
-    fn filters_can_be_changed_at_runtime() {
+    fn metric_filters_can_be_changed_at_runtime() {
         let (_, metrics) = metrics_at(1_000_000);
-        metrics.count(Counter::RaftApply);
+        metrics.increment(Counter::RaftApply);
         metrics.set_filters(Vec::new(), vec!["consul.raft".to_owned()]);
         assert_eq!(json_of(&metrics)["Counters"], json!([]));
         metrics.set_filters(Vec::new(), Vec::new());
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocking_query_is_counted_until_its_guard_drops() {
+    fn a_blocking_query_counts_as_in_flight_until_its_tracking_guard_is_dropped() {
         let (_, metrics) = metrics_at(1_000_000);
         let waiting = metrics.track_blocking_query();
         assert_eq!(metrics.blocking_query_count(), 1);

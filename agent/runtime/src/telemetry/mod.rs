@@ -17,7 +17,7 @@ mod syslog;
 
 pub use log::{Level, LogOptions, LogStream};
 pub use metrics::Metrics;
-pub use names::{Counter, Naming, Timer};
-pub use outputs::CommandLog;
+pub use names::{Counter, NamingConfig, Timer};
+pub use outputs::CliLogger;
 pub use request_id::RequestId;
 pub use syslog::SyslogOptions;

@@ -29,7 +29,7 @@ pub enum Counter {
     RateLimitExceeded,
     /// Updates that replaced a whole view.
     ViewSnapshot,
-    /// Updates that contained only changes.
+    /// View updates that contained only the changes, instead of the whole view.
     ViewDelta,
     /// Requests and DNS queries served from a view.
     ViewHit,
@@ -112,7 +112,7 @@ pub(super) const HTTP_TIMER_NAME: &str = "api.http";
 
 /// Metric naming and filtering, from the `telemetry` configuration block.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Naming {
+pub struct NamingConfig {
     /// The prefix of every metric name. May be empty.
     pub prefix: String,
     /// The host name that follows the prefix in gauge names, as in Consul. May be empty.
@@ -127,9 +127,9 @@ pub struct Naming {
     pub keep_unmatched: bool,
 }
 
-impl Default for Naming {
+impl Default for NamingConfig {
     fn default() -> Self {
-        Naming {
+        NamingConfig {
             prefix: "consul".to_owned(),
             host: String::new(),
             node: String::new(),
@@ -140,7 +140,7 @@ impl Default for Naming {
     }
 }
 
-impl Naming {
+impl NamingConfig {
     /// Returns the full name of a counter or timer, or `None` if it is filtered out.
     pub(super) fn counter_or_timer_name(&self, name: &str) -> Option<String> {
         self.filtered_name([&self.prefix, name])
@@ -177,12 +177,12 @@ mod tests {
     #[test]
     fn the_longest_matching_prefix_decides_whether_a_metric_is_allowed_or_blocked() {
         let rules = |rules: &[&str]| rules.iter().map(|rule| (*rule).to_owned()).collect();
-        let naming = Naming {
+        let naming = NamingConfig {
             prefix: "acme".to_owned(),
             host: "vm".to_owned(),
             allow: rules(&["acme.raft.apply", "acme.same"]),
             block: rules(&["acme.raft", "acme.vm.runtime.heap", "acme.same", "consul.kvs"]),
-            ..Naming::default()
+            ..NamingConfig::default()
         };
         for (name, shown) in [
             ("raft.apply", Some("acme.raft.apply")),
@@ -194,6 +194,6 @@ mod tests {
         }
         assert_eq!(naming.gauge_name("raft.applied_index").as_deref(), Some("acme.vm.raft.applied_index"));
         assert_eq!(naming.gauge_name("runtime.heap_objects"), None);
-        assert_eq!(Naming { keep_unmatched: false, ..naming }.counter_or_timer_name("kvs.apply"), None);
+        assert_eq!(NamingConfig { keep_unmatched: false, ..naming }.counter_or_timer_name("kvs.apply"), None);
     }
 }

@@ -52,20 +52,20 @@ impl Outputs {
 }
 
 /// The log of a long-running command other than the agent. Writes to standard error and the configured outputs.
-pub struct CommandLog {
+pub struct CliLogger {
     level: Level,
     outputs: Mutex<Outputs>,
 }
 
-impl CommandLog {
+impl CliLogger {
     /// Opens the configured outputs.
     ///
     /// # Errors
     /// An output cannot be opened.
-    pub fn open(options: &LogOptions) -> io::Result<CommandLog> {
+    pub fn open(options: &LogOptions) -> io::Result<CliLogger> {
         let outputs = Outputs::open(options, &SystemClock)?;
         let complaint = outputs.startup_warning();
-        let log = CommandLog { level: options.level, outputs: Mutex::new(outputs) };
+        let log = CliLogger { level: options.level, outputs: Mutex::new(outputs) };
         if let Some(text) = complaint {
             log.write(Level::Warn, "log", &text);
         }

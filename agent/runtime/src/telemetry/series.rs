@@ -65,7 +65,7 @@ impl Aggregate {
 
 /// Totals since startup, with quantiles of the recent values.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Total {
+pub struct SeriesTotal {
     /// The number of values.
     pub count: u64,
     /// The sum of the values.
@@ -74,25 +74,25 @@ pub struct Total {
     pub quantiles: [f64; 3],
 }
 
-impl Total {
+impl SeriesTotal {
     /// The total of a series with no values.
-    pub const EMPTY_TOTAL: Total = Total { count: 0, sum: 0.0, quantiles: [f64::NAN; 3] };
+    pub const EMPTY_TOTAL: SeriesTotal = SeriesTotal { count: 0, sum: 0.0, quantiles: [f64::NAN; 3] };
 }
 
-/// A thread-safe series. Each call locks a shard for only a few instructions.
+/// The recorded values of one counter or timer. Thread-safe: each call locks a shard for only a few instructions.
 pub struct Series([SeriesShard; SERIES_SHARDS]);
 
 /// A shard, aligned to avoid false sharing.
 #[repr(align(128))]
-struct SeriesShard(Mutex<Values>);
+struct SeriesShard(Mutex<ShardState>);
 
 impl SeriesShard {
-    fn lock(&self) -> MutexGuard<'_, Values> {
+    fn lock(&self) -> MutexGuard<'_, ShardState> {
         self.0.lock()
     }
 }
 
-struct Values {
+struct ShardState {
     total: Aggregate,
     running: (u64, Aggregate),
     finished: (u64, Aggregate),
@@ -114,10 +114,10 @@ fn thread_shard_index() -> usize {
 impl Series {
     /// Creates an empty series. A `timed` series keeps its recent values for quantiles.
     pub fn new(timed: bool) -> Self {
-        Series(std::array::from_fn(|_| SeriesShard(Mutex::new(Values::new(timed)))))
+        Series(std::array::from_fn(|_| SeriesShard(Mutex::new(ShardState::new(timed)))))
     }
 
-    /// Records `value` in `interval`.
+    /// Records `value` in the aggregation interval with the number `interval`.
     pub fn add(&self, interval: u64, value: f64) {
         let mut values = self.0[thread_shard_index()].lock();
         if values.running.0 != interval {
@@ -127,11 +127,12 @@ impl Series {
         values.running.1.add(value);
         values.total.add(value);
         if values.keeps_recent {
-            values.record_recent(value as f32);
+            values.record_quantile_sample(value as f32);
         }
     }
 
-    /// Returns the aggregate for `interval`. Only the last two intervals that have values are available.
+    /// Returns the aggregated values of one interval. `interval` is an interval number. Only the last two intervals
+    /// that have values are available.
     pub fn aggregate_for_interval(&self, interval: u64) -> Option<Aggregate> {
         let mut found = Aggregate::default();
         for part in &self.0 {
@@ -145,8 +146,9 @@ impl Series {
         Some(found).filter(|aggregate| aggregate.count > 0)
     }
 
-    /// Returns the totals as of `interval`.
-    pub fn total(&self, interval: u64) -> Total {
+    /// Returns the totals since startup. `interval` is the number of the current aggregation interval, and determines
+    /// which values are recent enough for the quantiles.
+    pub fn total(&self, interval: u64) -> SeriesTotal {
         let mut total = Aggregate::default();
         let mut recent: Vec<f32> = Vec::new();
         for part in &self.0 {
@@ -161,17 +163,17 @@ impl Series {
             0 => f64::NAN,
             count => f64::from(recent[((count as f64 * q).ceil() as usize).clamp(1, count) - 1]),
         };
-        Total { count: total.count, sum: total.sum, quantiles: [quantile(0.5), quantile(0.9), quantile(0.99)] }
+        SeriesTotal { count: total.count, sum: total.sum, quantiles: [quantile(0.5), quantile(0.9), quantile(0.99)] }
     }
 }
 
-impl Values {
+impl ShardState {
     fn new(keeps_recent: bool) -> Self {
         let none = (0, Aggregate::default());
-        Values { total: none.1, running: none, finished: none, recent: Vec::new(), oldest: 0, keeps_recent }
+        ShardState { total: none.1, running: none, finished: none, recent: Vec::new(), oldest: 0, keeps_recent }
     }
 
-    fn record_recent(&mut self, value: f32) {
+    fn record_quantile_sample(&mut self, value: f32) {
         if self.recent.len() < QUANTILE_SAMPLES_MAX {
             return self.recent.push(value);
         }
@@ -185,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_previous_interval_is_retained() {
+    fn a_series_keeps_the_statistics_of_the_previous_time_interval() {
         let series = Series::new(true);
         series.add(7, 2.0);
         series.add(7, 4.0);

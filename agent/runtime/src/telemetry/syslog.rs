@@ -71,7 +71,7 @@ impl Syslog {
         ))
     }
 
-    /// Sends a line to syslog. The line has no timestamp, because the daemon adds one.
+    /// Sends a line to syslog. The line has no timestamp, because the syslog daemon adds one.
     pub(super) fn write(&self, level: Level, text: &str) {
         let severity = match level {
             Level::Error => 3,
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn logging_resumes_after_the_daemon_restarts() {
+    fn logging_resumes_after_the_syslog_daemon_restarts() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("log");
         let options = SyslogOptions::new("local3", "lictor").expect("it is a facility");

@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use agent_compat::go::{io_error, join_path, matches};
+use agent_compat::go::{format_io_error, join_path, matches};
 use agent_compat::text;
+use agent_render::data_formats::yaml;
 use agent_render::language::{Text, format_value};
-use agent_render::notation::yaml;
 use agent_render::{Keys, Value};
 
 use crate::directory::files_below;
@@ -40,7 +40,7 @@ pub fn from_files(paths: &[PathBuf], filter: &str, keys: &[String]) -> Result<Ke
         let is_wanted = |file: &PathBuf| file == path || matches(filter, &file_name(file));
         for file in files.into_iter().filter(is_wanted) {
             let shown = file.display();
-            let bytes = fs::read(&file).map_err(|error| format!("{shown}: {}", io_error(&error)))?;
+            let bytes = fs::read(&file).map_err(|error| format!("{shown}: {}", format_io_error(&error)))?;
             let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
             let value = yaml::read(&text).map_err(|reason| format!("{shown}: {reason}"))?;
             flatten(&value, "/", &mut found);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use agent_compat::go::{clean_path, io_error, quote};
+use agent_compat::go::{clean_path, format_io_error, quote};
 use agent_compat::text;
 use agent_render::language::{Record, Text};
 use agent_render::{Delimiters, Dependency, Dialect, Keys, Template, Value, render_confd_template};
@@ -20,12 +20,12 @@ use tokio::sync::mpsc;
 use super::keys::{from_environment, from_files};
 use super::resource::{Resource, read_resources};
 use super::settings::{Backend, Settings};
-use crate::consul::Retry;
+use crate::consul::RetryPolicy;
 use crate::files::{Target, stage};
 use crate::host::SystemHost;
 use crate::program::{expand_command, run_shell_line};
 use crate::runner::LogCallback;
-use crate::watcher::{DataSource, QueryOptions, Update, build_dependency_request, watch_dependency};
+use crate::watcher::{DataSource, DependencyUpdate, QueryOptions, build_dependency_request, watch_dependency};
 
 /// The wait time of blocking queries.
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ pub struct Confd {
     pub settings: Settings,
     /// The data source for keys.
     pub data: Arc<dyn DataSource>,
-    /// The host that template functions use.
+    /// Gives template functions access to this machine's environment, clock, DNS and files.
     pub host: SystemHost,
     /// The log callback.
     pub report: LogCallback,
@@ -90,7 +90,7 @@ impl Confd {
                 self.render_all_resources(resources).await;
                 match watches.is_empty() {
                     true => tokio::time::sleep(self.settings.interval).await,
-                    false => any_changed(&watches).await,
+                    false => wait_for_any_change(&watches).await,
                 }
             },
         }
@@ -100,10 +100,10 @@ impl Confd {
         let (tx, mut updates) = mpsc::channel(1_024);
         let mut tasks = tokio::task::JoinSet::new();
         let mut all: Vec<Arc<Dependency>> =
-            resources.iter().flat_map(|resource| prefix_dependencies(&resource.full_keys())).collect();
+            resources.iter().flat_map(|resource| kv_prefix_dependencies(&resource.prefixed_keys())).collect();
         all.sort();
         all.dedup();
-        let retry = Retry { attempts: 0, ..Retry::default() };
+        let retry = RetryPolicy { attempts: 0, ..RetryPolicy::default() };
         let options = QueryOptions::new(BLOCKING_QUERY_WAIT, Duration::ZERO, retry);
         for dependency in all {
             tasks.spawn_boxed(watch_dependency(self.data.clone(), dependency, Arc::clone(&options), tx.clone()));
@@ -114,19 +114,20 @@ impl Confd {
             let mut next = Some(first);
             while let Some(told) = next {
                 match told {
-                    Update::Known(dependency, value) => {
+                    DependencyUpdate::Known(dependency, value) => {
                         known.insert(dependency.clone(), value);
                         changed.push(dependency);
                     }
-                    Update::Recovered(_) => {}
-                    Update::Failed(dependency, reason, _) | Update::RetriesExhausted(dependency, reason) => {
+                    DependencyUpdate::Recovered(_) => {}
+                    DependencyUpdate::Failed(dependency, reason, _)
+                    | DependencyUpdate::RetriesExhausted(dependency, reason) => {
                         (self.report)(Level::Error, &format!("{dependency}: {reason}"));
                     }
                 }
                 next = updates.try_recv().ok();
             }
             for resource in resources {
-                let needed = prefix_dependencies(&resource.full_keys());
+                let needed = kv_prefix_dependencies(&resource.prefixed_keys());
                 let is_ready = needed.iter().all(|dependency| known.contains_key(dependency));
                 if is_ready && needed.iter().any(|dependency| changed.contains(dependency)) {
                     self.render_and_log_error(resource, Some(&known)).await;
@@ -189,7 +190,7 @@ impl Confd {
         if self.settings.keeps_staged {
             let kept = staged.staged_path().with_extension("staged");
             fs::copy(staged.staged_path(), &kept)
-                .map_err(|error| format!("{}: {}", kept.display(), io_error(&error)))?;
+                .map_err(|error| format!("{}: {}", kept.display(), format_io_error(&error)))?;
             (self.report)(Level::Info, &format!("Keeping staged file: {}", kept.display()));
         }
         let placed = spawn_blocking(move || staged.install());
@@ -205,7 +206,7 @@ impl Confd {
 
     /// Loads a resource's keys and their values. The resource's prefix is stripped from each key.
     async fn load_resource_keys(&self, resource: &Resource, known: Option<&DependencyValues>) -> Result<Keys, String> {
-        let wanted = resource.full_keys();
+        let wanted = resource.prefixed_keys();
         let found = match &self.settings.backend {
             Backend::Env => from_environment(&wanted),
             Backend::File { paths, filter } => {
@@ -215,7 +216,7 @@ impl Confd {
             }
             Backend::Consul => {
                 let mut keys = Keys::new();
-                for dependency in prefix_dependencies(&wanted) {
+                for dependency in kv_prefix_dependencies(&wanted) {
                     let value = match known.and_then(|known| known.get(&dependency)) {
                         Some(value) => value.clone(),
                         None => self.fetch(&dependency).await?,
@@ -243,7 +244,7 @@ fn watch_path(path: &Path) -> Option<FileWatch> {
     if path.is_dir() { FileWatch::for_directory(path).ok() } else { FileWatch::new(path).ok() }
 }
 
-async fn any_changed(watches: &[FileWatch]) {
+async fn wait_for_any_change(watches: &[FileWatch]) {
     let mut changes: Vec<_> = watches.iter().map(|watch| Box::pin(watch.changed())).collect();
     poll_fn(|context| match changes.iter_mut().any(|change| change.as_mut().poll(context).is_ready()) {
         true => Poll::Ready(()),
@@ -253,7 +254,7 @@ async fn any_changed(watches: &[FileWatch]) {
 }
 
 /// Returns a KV prefix query for each key.
-fn prefix_dependencies(keys: &[String]) -> Vec<Arc<Dependency>> {
+fn kv_prefix_dependencies(keys: &[String]) -> Vec<Arc<Dependency>> {
     let prefix = |key: &String| key.trim_start_matches('/').to_owned();
     let dependency = |key: &String| Dependency::Keys { prefix: prefix(key), datacenter: String::new() };
     keys.iter().map(dependency).map(Arc::new).collect()
@@ -274,7 +275,8 @@ fn extract_kv_pairs(value: &Value) -> Vec<(String, Text)> {
 /// Renders a resource's template with its keys.
 fn render_resource_template(resource: &Resource, keys: &Keys, host: &SystemHost) -> Result<Vec<u8>, String> {
     let src = resource.src.display();
-    let bytes = fs::read(&resource.src).map_err(|error| format!("Missing template: {src}: {}", io_error(&error)))?;
+    let bytes =
+        fs::read(&resource.src).map_err(|error| format!("Missing template: {src}: {}", format_io_error(&error)))?;
     let text = text::decode(&bytes).map_err(|error| format!("{src}: {error}"))?;
     let name = resource.src.file_name().unwrap_or_default().to_string_lossy();
     let template = Template::parse(&name, text.into_owned(), &Delimiters::default(), &Dialect::Confd);

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_compat::go::{io_error, join_path};
+use agent_compat::go::{format_io_error, join_path};
 use agent_compat::text;
 use serde_json::{Map, Value};
 
-use crate::block::Block;
+use crate::config_block::ConfigBlock;
 use crate::directory::files_below;
 
 /// The maximum size of a TOML file, in bytes.
@@ -29,7 +29,7 @@ pub struct Resource {
     pub mode: Option<u32>,
     /// The file owner.
     pub user: String,
-    /// The file group.
+    /// The Unix group that owns the destination file.
     pub group: String,
     /// The command that must succeed before the file is replaced. `{{.src}}` expands to the staged file.
     pub check: Option<String>,
@@ -49,7 +49,7 @@ pub struct Resource {
 /// The file can't be read or parsed. The message includes the path and, for syntax errors, the line.
 pub fn read_toml(path: &Path) -> Result<Map<String, Value>, String> {
     let shown = path.display();
-    let bytes = fs::read(path).map_err(|error| format!("{shown}: {}", io_error(&error)))?;
+    let bytes = fs::read(path).map_err(|error| format!("{shown}: {}", format_io_error(&error)))?;
     if bytes.len() > FILE_BYTES_MAX {
         return Err(format!(
             "{shown}: the file size of {} bytes exceeds the limit of {FILE_BYTES_MAX} bytes",
@@ -87,7 +87,7 @@ pub fn read_resources(folder: &Path, prefix: &str) -> (Vec<Resource>, Vec<String
 }
 
 fn read_resource_file(file: &Path, folder: &Path, prefix: &str) -> Result<Resource, String> {
-    let mut all = Block::new(lowercase_keys(read_toml(file)?));
+    let mut all = ConfigBlock::new(lowercase_keys(read_toml(file)?));
     let named = |reason: String| format!("{}: {reason}", file.display());
     let block = all.take_block("template").map_err(named)?;
     let block = block.ok_or_else(|| named("the [template] section is missing".to_owned()))?;
@@ -103,7 +103,7 @@ fn lowercase_keys(table: Map<String, Value>) -> Map<String, Value> {
     table.into_iter().map(entry).collect()
 }
 
-fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, String> {
+fn decode(mut block: ConfigBlock, folder: &Path, prefix: &str) -> Result<Resource, String> {
     let needed = |text: Option<String>, name: &str| {
         text.filter(|text| !text.is_empty()).ok_or_else(|| format!("template.{name} is missing"))
     };
@@ -129,13 +129,13 @@ fn decode(mut block: Block, folder: &Path, prefix: &str) -> Result<Resource, Str
         reload: command(block.take_string("reload_cmd")?),
         check_timeout: block.take_duration("check_cmd_timeout")?.unwrap_or_default(),
         reload_timeout: block.take_duration("reload_cmd_timeout")?.unwrap_or_default(),
-        ignored: block.unread_keys(),
+        ignored: block.remaining_keys(),
     })
 }
 
 impl Resource {
     /// Returns the keys with the prefix prepended.
-    pub(crate) fn full_keys(&self) -> Vec<String> {
+    pub(crate) fn prefixed_keys(&self) -> Vec<String> {
         self.keys.iter().map(|key| join_path(&self.prefix, key)).collect()
     }
 }
@@ -160,13 +160,13 @@ mod tests {
         let (found, wrong) = read_resources(folder.path(), "");
         let [first, second] = &found[..] else { panic!("{found:?}") };
         assert_eq!(
-            (first.full_keys(), first.mode, first.user.as_str()),
+            (first.prefixed_keys(), first.mode, first.user.as_str()),
             (vec!["/prod/nginx".to_owned()], Some(0o600), "0")
         );
         assert_eq!(wrong.len(), 1, "{wrong:?}");
         assert!(wrong[0].ends_with("c.toml:2: string values must be quoted, expected literal string"), "{wrong:?}");
         assert_eq!(second.ignored, ["template.reload"]);
         let (replaced, _) = read_resources(folder.path(), "/test");
-        assert_eq!(replaced[0].full_keys(), ["/test/nginx"]);
+        assert_eq!(replaced[0].prefixed_keys(), ["/test/nginx"]);
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::resource::read_toml;
-use crate::block::Block;
+use crate::config_block::ConfigBlock;
 
-/// The source of keys.
+/// The source of the keys and values that confd templates read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Backend {
     /// The key/value store of the agent.
@@ -29,7 +29,7 @@ pub enum Backend {
 pub struct Settings {
     /// The source of keys.
     pub backend: Backend,
-    /// The agent's address, or `None` for the default.
+    /// The address of the agent to read keys from, or `None` for the default. confd calls this setting `node`.
     pub node: Option<String>,
     /// `http` or `https`.
     pub scheme: String,
@@ -81,7 +81,7 @@ pub fn load(file: &str, flags: &Map<String, Value>) -> Result<Settings, String> 
         }
     }
     keys.extend(flags.clone());
-    let mut block = Block::new(keys);
+    let mut block = ConfigBlock::new(keys);
     decode(&mut block).map_err(|reason| format!("{file}: {reason}")).map(|mut settings| {
         if let Err(reason) = block.finish() {
             settings.warnings.push(format!("{file}: {reason}"));
@@ -90,7 +90,7 @@ pub fn load(file: &str, flags: &Map<String, Value>) -> Result<Settings, String> 
     })
 }
 
-fn decode(block: &mut Block) -> Result<Settings, String> {
+fn decode(block: &mut ConfigBlock) -> Result<Settings, String> {
     let backend = block.take_string("backend")?.unwrap_or_else(|| "consul".to_owned());
     let paths = block.take_strings("file")?.unwrap_or_default();
     let filter = block.take_string("filter")?.unwrap_or_else(|| "*".to_owned());

@@ -5,40 +5,45 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::Path;
 
-use agent_compat::go::io_error;
+use agent_compat::go::format_io_error;
 use agent_core::fleet::blob::BlobRef;
 use agent_runtime::durable_file;
 use agent_runtime::telemetry::Level;
 
-use super::record::{Attributes, Found, ManagedFile, Undo};
-use super::store::{COPY_BYTES_MAX, Store};
+use super::record::{FileAttributes, ManagedFile, PathState, RevertAction};
+use super::store::{ORIGINAL_FILE_BYTES_MAX, Store};
 use crate::files::{self, Target};
 
 pub(super) fn describe_error(path: &Path, error: &io::Error) -> String {
-    format!("{}: {}", path.display(), io_error(error))
+    format!("{}: {}", path.display(), format_io_error(error))
 }
 
-/// Returns the current state of a resolved path. Never follows a symbolic link, even if a link has replaced a parent
-/// directory since the path was resolved. A file that is too large to back up is read only if it has the same size as
-/// one of the `expected` contents.
-pub(super) fn inspect(path: &Path, expected: &[BlobRef]) -> Result<Found, String> {
-    let read = || -> io::Result<Found> {
+/// Returns the current state of a resolved path.
+///
+/// Never follows a symbolic link, even if a link has replaced a parent directory since the path was resolved.
+///
+/// A file larger than `ORIGINAL_FILE_BYTES_MAX` is normally not read, and is reported as `PathState::Other`. However,
+/// the template's own output can be that large. The file is therefore read if it has the same size as an entry of
+/// `expected`.
+pub(super) fn inspect_path(path: &Path, expected: &[BlobRef]) -> Result<PathState, String> {
+    let read = || -> io::Result<PathState> {
         let (found, directory) = (fs::symlink_metadata(path)?, path.parent().unwrap_or(path));
-        let is_readable = found.len() <= COPY_BYTES_MAX || expected.iter().any(|content| content.size == found.len());
+        let is_readable =
+            found.len() <= ORIGINAL_FILE_BYTES_MAX || expected.iter().any(|content| content.size == found.len());
         Ok(if fs::canonicalize(directory)? != directory {
-            Found::Other
+            PathState::Other
         } else if found.is_symlink() {
-            Found::Link(fs::read_link(path)?)
+            PathState::Link(fs::read_link(path)?)
         } else if found.is_file() && is_readable {
-            let attributes = Attributes { mode: found.mode() & 0o777, user: found.uid(), group: found.gid() };
-            Found::File(BlobRef::of(&fs::read(path)?), attributes)
+            let attributes = FileAttributes { mode: found.mode() & 0o777, user: found.uid(), group: found.gid() };
+            PathState::File(BlobRef::of(&fs::read(path)?), attributes)
         } else {
-            Found::Other
+            PathState::Other
         })
     };
     match read() {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            Ok(Found::Nothing)
+            Ok(PathState::Nothing)
         }
         found => found.map_err(|error| describe_error(path, &error)),
     }
@@ -46,33 +51,33 @@ pub(super) fn inspect(path: &Path, expected: &[BlobRef]) -> Result<Found, String
 
 /// Reverts a file that its template no longer writes: restores the original, or deletes the file if there was no
 /// original. If the file was changed locally, or the original is unknown or lost, keeps the file and logs a warning.
-pub(super) fn take_back(store: &mut Store, path: &Path, file: &ManagedFile) -> Result<(), String> {
+pub(super) fn revert_file(store: &mut Store, path: &Path, file: &ManagedFile) -> Result<(), String> {
     let keep = |store: &mut Store, reason: &str| {
         store.log(Level::Warn, &format!("keeping {}, which the hub no longer assigns: {reason}", path.display()));
         store.kept_files.push(path.to_owned());
         Ok(())
     };
-    match file.undo(&inspect(path, &file.contents)?) {
-        Undo::Nothing => return Ok(()),
-        Undo::Keep(reason) => return keep(store, reason),
-        Undo::PutBack => {}
+    match file.revert_action(&inspect_path(path, &file.contents)?) {
+        RevertAction::Nothing => return Ok(()),
+        RevertAction::Keep(reason) => return keep(store, reason),
+        RevertAction::PutBack => {}
     }
     let failed = |error: io::Error| describe_error(path, &error);
     match &file.original {
-        Found::Nothing => durable_file::remove_durably(path).map_err(|error| error.to_string())?,
-        Found::Link(target) => restore_symlink(path, target).map_err(failed)?,
-        Found::File(content, attributes) => match store.read_copy(*content).map_err(failed)? {
+        PathState::Nothing => durable_file::remove_durably(path).map_err(|error| error.to_string())?,
+        PathState::Link(target) => restore_symlink(path, target).map_err(failed)?,
+        PathState::File(content, attributes) => match store.read_original_content(*content).map_err(failed)? {
             Some(bytes) => restore_file(path, &bytes, *attributes)?,
             None => return keep(store, "the copy of the original file is missing or damaged"),
         },
-        Found::Other => return keep(store, "there is no copy of the original file"),
+        PathState::Other => return keep(store, "there is no copy of the original file"),
     }
-    let action = if file.original == Found::Nothing { "deleted" } else { "put back the original of" };
+    let action = if file.original == PathState::Nothing { "deleted" } else { "put back the original of" };
     store.log(Level::Info, &format!("{action} {}, which the hub no longer assigns", path.display()));
     Ok(())
 }
 
-fn restore_file(path: &Path, bytes: &[u8], attributes: Attributes) -> Result<(), String> {
+fn restore_file(path: &Path, bytes: &[u8], attributes: FileAttributes) -> Result<(), String> {
     let (user, group) = Default::default();
     let target =
         Target { path: path.into(), mode: Some(attributes.mode), user, group, create_dirs: true, backup: false };
@@ -90,7 +95,7 @@ fn restore_symlink(path: &Path, target: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-pub(super) fn restore_owner(path: &Path, attributes: Attributes) {
+pub(super) fn restore_owner(path: &Path, attributes: FileAttributes) {
     // Ignore errors: only a privileged agent can change a file's owner. An unprivileged agent remains the owner of the
     // files that it writes.
     let _ = lchown(path, Some(attributes.user), Some(attributes.group));

@@ -30,7 +30,7 @@ impl Node {
         fs::read_to_string(self.path(name)).ok()
     }
 
-    fn entries(&self, directory: &str) -> usize {
+    fn count_entries(&self, directory: &str) -> usize {
         fs::read_dir(self.0.path().join(directory)).unwrap().count()
     }
 
@@ -50,7 +50,7 @@ impl Node {
     /// itself.
     async fn write_files(template: TemplateSettings, paths: &[&str], text: &str) -> Result<(), String> {
         let files = paths.iter().map(|path| File { path: (*path).to_owned(), content: text.into() }).collect();
-        let product = Arc::new(RenderedOutput::of_plugin(files, &template.destination));
+        let product = Arc::new(RenderedOutput::from_plugin_files(files, &template.destination));
         write_template(template, product).await.map(drop).map_err(|error| error.reason)
     }
 
@@ -58,8 +58,8 @@ impl Node {
         Node::write_files(self.template(name).await, &[""], text).await.unwrap();
     }
 
-    fn assignment(&self, names: &[&str]) -> Assignment {
-        Assignment {
+    fn cleanup_context(&self, names: &[&str]) -> CleanupContext {
+        CleanupContext {
             destinations: names.iter().map(|name| self.path(name).display().to_string()).collect(),
             own_destinations: Vec::new(),
             directories: vec![self.path("")],
@@ -67,12 +67,12 @@ impl Node {
         }
     }
 
-    async fn assign_only(&self, names: &[&str]) {
-        assert!(self.ledger().await.take_back_files(&self.assignment(names)).await);
-        assert!(self.ledger().await.run_removal_commands(&self.assignment(names)).await);
+    async fn remove_templates_except(&self, names: &[&str]) {
+        assert!(self.ledger().await.revert_removed_templates(&self.cleanup_context(names)).await);
+        assert!(self.ledger().await.run_cleanup_commands(&self.cleanup_context(names)).await);
     }
 
-    fn reloads(&self) -> usize {
+    fn reload_count(&self) -> usize {
         fs::read(self.0.path().join("reloads")).map_or(0, |lines| lines.len())
     }
 }
@@ -82,10 +82,10 @@ async fn cleanup_removes_the_directories_created_for_templates_once_they_are_emp
     let node = Node::new();
     node.render("new/deep/a", "1").await;
     node.render("new/deep/b", "1").await;
-    node.assign_only(&["new/deep/b"]).await;
+    node.remove_templates_except(&["new/deep/b"]).await;
     assert_eq!((node.read("new/deep/a"), node.read("new/deep/b")), (None, Some("1".into())));
-    node.assign_only(&[]).await;
-    assert_eq!((node.entries("out"), node.entries("data/hub-files"), node.reloads()), (0, 0, 2));
+    node.remove_templates_except(&[]).await;
+    assert_eq!((node.count_entries("out"), node.count_entries("data/hub-files"), node.reload_count()), (0, 0, 2));
 }
 
 #[tokio::test]
@@ -98,9 +98,9 @@ async fn removing_a_template_restores_the_original_file_with_its_mode_and_leaves
         Node::write_files(template, &[""], text).await.unwrap();
     }
     assert_eq!(node.read("a.bak").unwrap(), "1");
-    node.assign_only(&[]).await;
+    node.remove_templates_except(&[]).await;
     assert_eq!((node.read("a").unwrap(), node.path("a").metadata().unwrap().mode() & 0o777), ("local".into(), 0o600));
-    assert_eq!((node.entries("out"), node.entries("data/hub-files")), (1, 0));
+    assert_eq!((node.count_entries("out"), node.count_entries("data/hub-files")), (1, 0));
 }
 
 #[tokio::test]
@@ -122,9 +122,9 @@ async fn symlinks_at_destinations_are_intact_after_their_templates_are_removed()
         symlink(target, node.path(link)).unwrap();
         node.render(link, "hub").await;
     }
-    node.assign_only(&[]).await;
+    node.remove_templates_except(&[]).await;
     assert_eq!(["link", "dangling"].map(|link| node.path(link).is_symlink()), [true, true]);
-    assert_eq!((node.read("real").unwrap(), node.entries("out")), ("local".into(), 3));
+    assert_eq!((node.read("real").unwrap(), node.count_entries("out")), ("local".into(), 3));
 }
 
 #[tokio::test]
@@ -133,8 +133,8 @@ async fn cleanup_does_not_follow_a_symlink_that_replaced_a_directory() {
     node.render("new/a", "1").await;
     fs::rename(node.path("new"), node.0.path().join("moved")).unwrap();
     symlink("../moved", node.path("new")).unwrap();
-    node.assign_only(&[]).await;
-    assert_eq!(node.entries("moved"), 1);
+    node.remove_templates_except(&[]).await;
+    assert_eq!(node.count_entries("moved"), 1);
 }
 
 #[tokio::test]
@@ -142,28 +142,31 @@ async fn cleanup_keeps_a_rendered_file_that_was_overwritten_locally() {
     let node = Node::new();
     node.render("a", "hub").await;
     fs::write(node.path("a"), "local").unwrap();
-    node.assign_only(&[]).await;
-    assert_eq!((node.read("a").unwrap(), node.reloads()), ("local".into(), 0));
+    node.remove_templates_except(&[]).await;
+    assert_eq!((node.read("a").unwrap(), node.reload_count()), ("local".into(), 0));
 }
 
 #[tokio::test]
-async fn cleanup_reports_a_notice_if_it_cannot_revert_a_file() {
+async fn a_file_that_cannot_be_reverted_is_reported_as_a_problem() {
     let node = Node::new();
     node.render("a", "hub").await;
     fs::write(node.path("a"), "local").unwrap();
     let ledger = node.ledger().await;
-    assert!(ledger.take_back_files(&node.assignment(&[])).await);
+    assert!(ledger.revert_removed_templates(&node.cleanup_context(&[])).await);
     ledger.clear_problems();
-    assert_eq!(Vec::from_iter(ledger.problems().borrow().values().cloned()), [FILE_KEPT_NOTICE]);
+    assert_eq!(Vec::from_iter(ledger.problems().borrow().values().cloned()), [FILE_LEFT_IN_PLACE_NOTICE]);
 }
 
 #[tokio::test]
-async fn cleanup_deletes_a_rendered_file_only_if_the_hub_may_still_write_to_its_directory() {
+async fn cleanup_deletes_a_rendered_file_only_inside_the_permitted_directories() {
     let node = Node::new();
     node.render("a", "hub").await;
-    node.ledger().await.take_back_files(&Assignment { directories: Vec::new(), ..node.assignment(&[]) }).await;
+    node.ledger()
+        .await
+        .revert_removed_templates(&CleanupContext { directories: Vec::new(), ..node.cleanup_context(&[]) })
+        .await;
     assert!(node.path("a").exists());
-    node.assign_only(&[]).await;
+    node.remove_templates_except(&[]).await;
     assert!(!node.path("a").exists());
 }
 
@@ -171,38 +174,38 @@ async fn cleanup_deletes_a_rendered_file_only_if_the_hub_may_still_write_to_its_
 async fn cleanup_keeps_a_file_that_is_also_the_destination_of_a_local_template() {
     let node = Node::new();
     node.render("a", "same").await;
-    let assignment = Assignment { own_destinations: vec![node.path("a")], ..node.assignment(&[]) };
-    node.ledger().await.take_back_files(&assignment).await;
+    let assignment = CleanupContext { own_destinations: vec![node.path("a")], ..node.cleanup_context(&[]) };
+    node.ledger().await.revert_removed_templates(&assignment).await;
     assert!(node.path("a").exists() && node.ledger().await.is_empty().await);
 }
 
 #[tokio::test]
-async fn cleanup_keeps_a_file_that_was_first_rendered_by_version_0_7() {
+async fn a_file_first_rendered_by_version_0_7_is_kept_when_its_template_is_removed() {
     let node = Node::new();
     fs::write(node.path("a"), "old").unwrap();
     fs::create_dir(node.0.path().join("data")).unwrap();
     let receipts = BTreeMap::from([(node.path("a"), Digest::of(b"old"))]);
     fs::write(node.0.path().join("data/hub-template-receipts.json"), serde_json::to_vec(&receipts).unwrap()).unwrap();
     node.render("a", "new").await;
-    node.assign_only(&[]).await;
+    node.remove_templates_except(&[]).await;
     assert_eq!(node.read("a").unwrap(), "new");
 }
 
 #[tokio::test]
-async fn a_file_is_deleted_once_its_plugin_no_longer_renders_it() {
+async fn a_file_is_deleted_once_the_renderer_plugin_no_longer_outputs_it() {
     let node = Node::new();
     Node::write_files(node.template("set").await, &["a", "more/b"], "1").await.unwrap();
     Node::write_files(node.template("set").await, &["a"], "1").await.unwrap();
-    assert_eq!((node.read("set/a").unwrap(), node.entries("out/set")), ("1".into(), 1));
+    assert_eq!((node.read("set/a").unwrap(), node.count_entries("out/set")), ("1".into(), 1));
 }
 
 #[tokio::test]
 async fn an_existing_file_is_not_overwritten_if_it_is_too_large_to_back_up() {
     let node = Node::new();
-    fs::File::create(node.path("a")).unwrap().set_len(store::COPY_BYTES_MAX + 1).unwrap();
+    fs::File::create(node.path("a")).unwrap().set_len(store::ORIGINAL_FILE_BYTES_MAX + 1).unwrap();
     let error = Node::write_files(node.template("a").await, &[""], "1").await.unwrap_err();
     assert!(error.contains("larger than 4 MiB"), "{error}");
-    assert_eq!(node.path("a").metadata().unwrap().len(), store::COPY_BYTES_MAX + 1);
+    assert_eq!(node.path("a").metadata().unwrap().len(), store::ORIGINAL_FILE_BYTES_MAX + 1);
 }
 
 #[tokio::test]
@@ -210,5 +213,5 @@ async fn a_file_is_not_created_if_the_ledger_cannot_be_written() {
     let node = Node::new();
     fs::write(node.0.path().join("data"), "not a directory").unwrap();
     let error = Node::write_files(node.template("a").await, &[""], "1").await.unwrap_err();
-    assert!(error.contains("could not record") && node.entries("out") == 0, "{error}");
+    assert!(error.contains("could not record") && node.count_entries("out") == 0, "{error}");
 }

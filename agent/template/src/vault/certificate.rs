@@ -1,7 +1,7 @@
 //! Obtains certificates for the `pkiCert` template function.
 //!
-//! Vault issues a new certificate for every request. After a restart, the certificate in the template's files is
-//! therefore reused until Vault's clock shows that it is due for replacement.
+//! Vault issues a new certificate for every request. To avoid a new certificate at each restart, the one in the
+//! template's files is reused until Vault's clock shows that it is due for replacement.
 
 use std::time::Duration;
 
@@ -15,42 +15,42 @@ use serde_json::Value as Json;
 use tokio::time::timeout;
 
 use super::client::{Vault, VaultError};
-use super::lease::{Lease, new_certificate_lifetime, refresh_delay};
+use super::lease::{Lease, issued_certificate_lifetime, refresh_delay};
 use super::settings::VaultSettings;
-use super::stored::read_certificate;
+use super::stored_certificate::read_certificate;
 
-/// The timeout of the request for Vault's time. After a timeout, the local clock decides whether a certificate from a
-/// file is reused.
-const TIME_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for reading Vault's clock. That clock decides whether a stored certificate can be reused. After a
+/// timeout, the local clock decides instead.
+const VAULT_CLOCK_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The longest time between requests for Vault's time while Vault is unreachable.
-const TIME_REQUEST_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The maximum delay between attempts to read Vault's clock while Vault is unreachable.
+const VAULT_CLOCK_RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Where an earlier run may have left a certificate.
-pub struct CertificateReuse {
+/// Options for reusing a certificate that a template wrote to its files before a restart or reload.
+pub struct CertificateReuseOptions {
     /// The template's files.
     pub files: CertificateFiles,
-    /// Whether a certificate may still be used after it is due for replacement. If so, it is used until Vault has
-    /// issued a new one, provided that it is still valid.
+    /// Whether to reuse a certificate that is due for replacement but has not expired. Such a certificate is used until
+    /// Vault has issued a new one.
     pub accepts_due: bool,
 }
 
 /// A certificate from an earlier run.
-pub struct ReusedCertificate {
+pub struct StoredCertificate {
     pub value: Value,
     pub lease: Lease,
-    /// Whether Vault responded to the request for its current time. If not, `lease` only determines when the stored
-    /// certificate is checked again.
+    /// Whether the certificate's age was computed from Vault's clock. If Vault did not respond, the local clock was
+    /// used, and `lease` is shortened so that the age is checked again soon.
     pub is_confirmed: bool,
 }
 
 impl Vault {
     /// Returns the certificate that is stored in a template's files, or `None` if there is no reusable certificate.
-    pub(super) async fn reuse_certificate(
+    pub(super) async fn find_reusable_certificate(
         &self,
         query: &VaultQuery,
-        reuse: &mut CertificateReuse,
-    ) -> Option<ReusedCertificate> {
+        reuse: &mut CertificateReuseOptions,
+    ) -> Option<StoredCertificate> {
         let accepts_due = std::mem::take(&mut reuse.accepts_due);
         let (files, parameters) = (reuse.files.clone(), query.parameters.clone());
         let read = spawn_blocking(move || read_certificate(&files, &parameters));
@@ -58,9 +58,10 @@ impl Vault {
         // Request the health endpoint to get Vault's time, which every response contains. This endpoint needs no token
         // and is exempt from rate limits.
         let request = self.exchange(&self.settings.endpoint, Call::get("/v1/sys/health"), "");
-        let is_confirmed = matches!(timeout(TIME_REQUEST_TIMEOUT, request).await, Ok(Ok(_)));
-        // If Vault did not respond, treat a negative age as zero. A device without a real-time clock or an uplink can
-        // boot with a time that is earlier than the certificate's issue time.
+        let is_confirmed = matches!(timeout(VAULT_CLOCK_READ_TIMEOUT, request).await, Ok(Ok(_)));
+        // If Vault did not respond, `now_ms` falls back to the local clock. A device without a real-time clock or an
+        // uplink can boot with a time before the certificate was issued. In that case, treat the certificate as brand
+        // new.
         let age_ms = self.clock.now_ms().checked_sub(from_ms).or((!is_confirmed).then_some(0))?;
         let age = Duration::from_millis(age_ms);
         let lifetime = Duration::from_millis(until_ms.saturating_sub(from_ms));
@@ -69,9 +70,9 @@ impl Vault {
         let wait = if is_confirmed {
             wait
         } else {
-            wait.min(TIME_REQUEST_INTERVAL_MAX).min(self.settings.default_lease_duration)
+            wait.min(VAULT_CLOCK_RETRY_DELAY_MAX).min(self.settings.default_lease_duration)
         };
-        Some(ReusedCertificate { value, lease: Lease::Fixed(wait), is_confirmed })
+        Some(StoredCertificate { value, lease: Lease::Fixed(wait), is_confirmed })
     }
 }
 
@@ -91,7 +92,7 @@ pub fn parse_issued_certificate(
     if chain.is_empty() {
         chain.extend(pem(&data["issuing_ca"]));
     }
-    let lease = new_certificate_lifetime(validity, now_ms)
+    let lease = issued_certificate_lifetime(validity, now_ms)
         .map_or(Lease::Fixed(settings.default_lease_duration), |lifetime| Lease::expiring_after(lifetime, settings));
     let value = vault::certificate_value(&certificate, &pem(&data["private_key"]).unwrap_or_default(), &chain);
     Ok((value, lease))

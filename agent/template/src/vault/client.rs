@@ -20,13 +20,13 @@ use super::mounts::{Mount, Mounts};
 use super::settings::VaultSettings;
 
 /// The timeout of a request, as in Vault's own client.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The limit on concurrent requests.
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 
 /// The maximum number of characters that are reported from Vault's error message.
-const MESSAGE_CHARS_MAX: usize = 300;
+const ERROR_MESSAGE_CHARS_MAX: usize = 300;
 
 /// A client for one Vault server.
 pub struct Vault {
@@ -75,7 +75,7 @@ impl VaultError {
     fn mask_credentials(self, token: &str, endpoint: &Endpoint) -> VaultError {
         let VaultError::Status(status, message) = self else { return self };
         let mut encoded = Redactor::default();
-        endpoint.basic_auth.iter().for_each(|pair| encoded.add_secret_block_value(&Secret(pair.clone())));
+        endpoint.basic_auth.iter().for_each(|pair| encoded.add_configured_secret(&Secret(pair.clone())));
         let password = endpoint.basic_auth.iter().filter_map(|pair| Some(pair.split_once(':')?.1));
         let values: Vec<String> = password.chain([token]).map(str::to_owned).collect();
         VaultError::Status(status, encoded.apply(message)).mask_values(values.iter())
@@ -89,7 +89,7 @@ impl fmt::Display for VaultError {
                 let words = message.split(is_blank_or_control);
                 let line = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
                 let separator = if line.is_empty() { "" } else { ": " };
-                write!(out, "Vault responded with status {status}{separator}{line:.MESSAGE_CHARS_MAX$}")
+                write!(out, "Vault responded with status {status}{separator}{line:.ERROR_MESSAGE_CHARS_MAX$}")
             }
             VaultError::NotFound => out.write_str("Vault responded with status 404"),
             VaultError::Other(reason) => out.write_str(reason),
@@ -97,7 +97,7 @@ impl fmt::Display for VaultError {
     }
 }
 
-/// Whether a character is white space, a control character, or changes the direction of text.
+/// Whether `letter` is white space, a control character or a character that changes the text direction.
 fn is_blank_or_control(letter: char) -> bool {
     letter.is_whitespace() || letter.is_control() || matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
@@ -161,11 +161,11 @@ impl Vault {
         let transport = self.create_transport(to, token).await?;
         let call = Call { path: format!("{}{}", to.path_prefix, call.path), ..call };
         let (target, path) = (call.target(), call.path.clone());
-        let timed_out = |_| VaultError::Other(format!("Vault did not respond within {TIMEOUT:?}"));
-        let response = timeout(TIMEOUT, transport.send(call)).await.map_err(timed_out)?;
+        let timed_out = |_| VaultError::Other(format!("Vault did not respond within {REQUEST_TIMEOUT:?}"));
+        let response = timeout(REQUEST_TIMEOUT, transport.send(call)).await.map_err(timed_out)?;
         // Remove the query string from the URL in the error message, because the query string may be secret.
         let response = response.map_err(|error| VaultError::Other(error.to_string().replace(&target, &path)))?;
-        self.clock.observe(&response);
+        self.clock.record_date_header(&response);
         Ok(response)
     }
 
@@ -190,7 +190,8 @@ impl Vault {
     }
 }
 
-/// Builds the request for a query whose cleaned `path` is in `mount`.
+/// Builds the HTTP request for `query`. `path` is the query's normalized path, and `mount` is the mount that contains
+/// it.
 fn build_call(query: &VaultQuery, path: &str, mount: &Mount) -> Call {
     let segment = if query.operation == Operation::List { "metadata" } else { "data" };
     let path = format!("/v1/{}", escape_path(&mount.api_path(path, segment)));
@@ -212,15 +213,15 @@ fn decode_response(response: &RawResponse) -> Result<Json, VaultError> {
         (300..400, _) => failed("only one redirect from a standby node is followed"),
         (404, Err(_)) => failed(&format!(
             "the response is not from Vault's API: check the path in vault.address. {}",
-            error_page::reason(&response.body)
+            error_page::extract_reason(&response.body)
         )),
-        (_, Err(_)) => failed(&error_page::reason(&response.body)),
+        (_, Err(_)) => failed(&error_page::extract_reason(&response.body)),
         (_, Ok(body)) => {
             let lists = ["errors", "warnings"].into_iter().filter_map(|list| body[list].as_array());
             let from_gateway = [&body["message"], &body["error"]];
             let messages: Vec<&str> = lists.flatten().chain(from_gateway).filter_map(Json::as_str).collect();
-            // Vault adds a message to a 404 only if the path is wrong. Report that case as a failure, so that it is not
-            // mistaken for an empty list.
+            // A 404 without a message means that there is no secret. A 404 with a message means that the path is wrong.
+            // Report a wrong path as a failure, so that it is not mistaken for an empty list.
             if status == 404 && messages.is_empty() { Err(VaultError::NotFound) } else { failed(&messages.join("; ")) }
         }
     }

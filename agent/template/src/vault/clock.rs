@@ -14,7 +14,7 @@ pub struct VaultClock(Mutex<Option<(UnixMs, Instant)>>);
 
 impl VaultClock {
     /// Records the `Date` header of a response.
-    pub fn observe(&self, response: &RawResponse) {
+    pub fn record_date_header(&self, response: &RawResponse) {
         let date = response.headers.get("date");
         let time = date.and_then(|date| DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
         if let Some(time_ms) = time.and_then(|time| UnixMs::try_from(time.as_millisecond()).ok()) {

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_replaces_the_path_prefix_and_drops_the_credentials() {
+    fn a_redirect_keeps_neither_the_path_prefix_nor_the_credentials_of_the_old_url() {
         let standby = Endpoint::parse("https://me:secret@gateway/standby", true).unwrap();
         for (location, expected) in [
             ("https://[fd00::1]:8200/v1/a?b", "https://[fd00::1]:8200"),

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::client::{Vault, VaultError};
-use super::lease::{BACKOFF, INTERVAL_MIN, positive_seconds, retry_delay};
+use super::lease::{REQUEST_INTERVAL_MIN, RETRY_POLICY, positive_seconds, retry_delay};
 use super::settings::KubernetesLogin;
 use crate::runner::LogCallback;
 
@@ -29,7 +29,7 @@ pub struct Session {
 
 impl Vault {
     /// Returns the current session, logging in first if there is no session.
-    pub(super) async fn session(&self, login: &KubernetesLogin) -> Result<Session, VaultError> {
+    pub(super) async fn get_or_create_session(&self, login: &KubernetesLogin) -> Result<Session, VaultError> {
         let mut current = self.session.lock().await;
         if let Some(session) = &*current {
             return Ok(session.clone());
@@ -52,7 +52,7 @@ impl Vault {
     pub(super) async fn maintain_session(&self, login: &KubernetesLogin, report: &LogCallback) {
         let mut failures = 0;
         loop {
-            match self.session(login).await {
+            match self.get_or_create_session(login).await {
                 Ok(session) => {
                     failures = 0;
                     self.renew_until_login_is_due(&session, report).await;
@@ -61,7 +61,7 @@ impl Vault {
                 }
                 Err(error) => {
                     failures += 1;
-                    let wait = retry_delay(&BACKOFF, failures).unwrap_or(INTERVAL_MIN);
+                    let wait = retry_delay(&RETRY_POLICY, failures).unwrap_or(REQUEST_INTERVAL_MIN);
                     report(Level::Warn, &format!("Vault: {error} (retrying in {wait:?})"));
                     sleep(wait).await;
                 }
@@ -74,11 +74,11 @@ impl Vault {
     async fn renew_until_login_is_due(&self, session: &Session, report: &LogCallback) {
         let Some(lifetime) = session.lifetime else { return pending().await };
         if !session.is_renewable || !self.settings.renew_token {
-            return sleep_until(session.started + (lifetime / 2).max(INTERVAL_MIN)).await;
+            return sleep_until(session.started + (lifetime / 2).max(REQUEST_INTERVAL_MIN)).await;
         }
         let mut expires = session.started + lifetime;
         loop {
-            sleep((lifetime / 4).clamp(INTERVAL_MIN, RENEWAL_INTERVAL_MAX)).await;
+            sleep((lifetime / 4).clamp(REQUEST_INTERVAL_MIN, RENEWAL_INTERVAL_MAX)).await;
             match self.renew_token(&session.token).await {
                 Ok(granted) => expires = Instant::now() + granted.unwrap_or_default(),
                 Err(error) => {

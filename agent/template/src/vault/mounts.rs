@@ -30,7 +30,8 @@ impl Mounts {
     }
 }
 
-/// A secrets engine or an auth method. The default value represents a mount that Vault does not reveal.
+/// A secrets engine or an auth method. The default value stands for an unknown mount, for example after Vault rejected
+/// the lookup.
 #[derive(Default, PartialEq)]
 pub struct Mount {
     path: String,
@@ -38,8 +39,9 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Returns the API path for a template's `path` in this mount. For KV version 2, inserts `segment` after the mount,
-    /// unless the path already has such a segment.
+    /// Returns the API path for a template's `path` in this mount. For KV version 2, inserts `segment` (`data` or
+    /// `metadata`) after the mount's path: `secret/app` becomes `secret/data/app`. Inserts nothing if `path` already
+    /// has a suitable segment there.
     pub fn api_path(&self, path: &str, segment: &str) -> String {
         let Some(rest) = path.strip_prefix(&self.path).filter(|_| self.is_kv_v2) else { return path.to_owned() };
         let is_explicit = match segment {
@@ -66,7 +68,7 @@ impl Vault {
         let data = &response["data"];
         let is_kv_v2 = data["type"] == "kv" && data["options"]["version"] == "2";
         let reported = data["path"].as_str().unwrap_or_default();
-        match prefix_ending_with_mount(path, reported) {
+        match find_mount_prefix(path, reported) {
             Some(mount) => {
                 self.mounts.known.lock().insert(mount.to_owned(), is_kv_v2);
                 Ok(Mount { path: mount.to_owned(), is_kv_v2 })
@@ -84,14 +86,15 @@ fn is_within(path: &str, directory: &str) -> bool {
 }
 
 /// Returns the part of `path` up to and including the mount's path. `reported` is the mount's path as Vault reports it.
-fn prefix_ending_with_mount<'a>(path: &'a str, reported: &str) -> Option<&'a str> {
+fn find_mount_prefix<'a>(path: &'a str, reported: &str) -> Option<&'a str> {
     let reported = reported.trim_matches('/');
     // Also try the mount without its leading segments. In a child namespace, Vault reports the mount relative to the
     // root namespace, but `path` is relative to the client's namespace.
     let shortened = reported.match_indices('/').map(|(slash, _)| &reported[slash + 1..]);
     let end = match std::iter::once(reported).chain(shortened).find(|mount| is_within(path, mount)) {
         Some(mount) => mount.len(),
-        // `path` may also start with a namespace or with `auth/`. The reported mount omits that prefix.
+        // `path` may also start with a namespace or with `auth/`, which `reported` omits. So search for the mount
+        // anywhere in `path`.
         None => format!("/{path}/").find(&format!("/{reported}/"))? + reported.len(),
     };
     path.get(..end).filter(|mount| !mount.is_empty())
@@ -117,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_is_found_if_either_the_path_or_the_reported_mount_includes_a_namespace() {
+    fn a_vault_mount_is_found_in_a_path_with_or_without_a_namespace() {
         for (path, reported, expected) in [
             ("secret/app", "secret/", Some("secret")),
             ("secret", "secret/", Some("secret")),
@@ -129,7 +132,7 @@ mod tests {
             ("secrets/app", "secret/", None),
             ("secret/app", "", None),
         ] {
-            assert_eq!(prefix_ending_with_mount(path, reported), expected, "{path} in {reported}");
+            assert_eq!(find_mount_prefix(path, reported), expected, "{path} in {reported}");
         }
     }
 }

@@ -7,8 +7,8 @@ use agent_api::TlsConfig;
 use agent_compat::go::parse_bool;
 
 use super::endpoint::Endpoint;
-use crate::block::Block;
-use crate::consul::{Retry, parse_retry_block};
+use crate::config_block::ConfigBlock;
+use crate::consul::{RetryPolicy, parse_retry_block};
 
 /// Where Kubernetes mounts the token of a pod's service account.
 const SERVICE_ACCOUNT_TOKEN_FILE: &str = "/run/secrets/kubernetes.io/serviceaccount/token";
@@ -32,7 +32,7 @@ pub struct VaultSettings {
     pub(super) default_lease_duration: Duration,
     /// A non-renewable secret is replaced after this fraction of its lifetime.
     pub(super) lease_renewal_threshold: f64,
-    pub(crate) retry: Retry,
+    pub(crate) retry: RetryPolicy,
 }
 
 /// A login with Vault's Kubernetes auth method.
@@ -64,7 +64,7 @@ impl fmt::Debug for TokenSource {
 
 impl VaultSettings {
     /// Decodes the `vault` block. Returns `None` if Vault is disabled or no address is set.
-    pub(crate) fn decode(mut block: Block) -> Result<Option<VaultSettings>, String> {
+    pub(crate) fn decode(mut block: ConfigBlock) -> Result<Option<VaultSettings>, String> {
         let enabled = block.take_bool("enabled")?.unwrap_or(true);
         let address = string_setting_or_env(&mut block, "address", "VAULT_ADDR")?;
         let mut ssl = block.take_block("ssl")?.unwrap_or_default();
@@ -113,7 +113,7 @@ impl VaultSettings {
 
 /// Decodes the `k8s_*` settings into a login and the source of the service account token. Returns `None` if the
 /// settings name no role.
-fn decode_kubernetes_login(block: &mut Block) -> Result<Option<(KubernetesLogin, TokenSource)>, String> {
+fn decode_kubernetes_login(block: &mut ConfigBlock) -> Result<Option<(KubernetesLogin, TokenSource)>, String> {
     let role = string_setting_or_env(block, "k8s_auth_role_name", "VAULT_K8S_AUTH_ROLE_NAME")?;
     let mount = string_setting_or_env(block, "k8s_service_mount_path", "VAULT_K8S_SERVICE_MOUNT_PATH")?;
     let file = string_setting_or_env(block, "k8s_service_account_token_path", "VAULT_K8S_SERVICE_ACCOUNT_TOKEN_PATH")?;
@@ -125,7 +125,7 @@ fn decode_kubernetes_login(block: &mut Block) -> Result<Option<(KubernetesLogin,
 }
 
 /// Decodes the `ssl` block. Also returns whether an address without a scheme uses TLS.
-fn decode_ssl_block(mut block: Block) -> Result<(TlsConfig, bool), String> {
+fn decode_ssl_block(mut block: ConfigBlock) -> Result<(TlsConfig, bool), String> {
     let https = block.take_bool("enabled")?.unwrap_or(true);
     let skips_by_default =
         non_empty_env_variable("VAULT_SKIP_VERIFY").and_then(|value| parse_bool(&value)) == Some(true);
@@ -144,13 +144,13 @@ fn decode_ssl_block(mut block: Block) -> Result<(TlsConfig, bool), String> {
     Ok((tls, https))
 }
 
-fn string_setting_or_env(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<String>, String> {
+fn string_setting_or_env(block: &mut ConfigBlock, key: &'static str, fallback: &str) -> Result<Option<String>, String> {
     // Replace the usual error message, because it would quote the value, which may be secret.
     let value = block.take_string(key).map_err(|_| format!("{} must be a string", block.full_key_name(key)))?;
     Ok(value.filter(|value| !value.is_empty()).or_else(|| non_empty_env_variable(fallback)))
 }
 
-fn bool_setting_or_env(block: &mut Block, key: &'static str, fallback: &str) -> Result<Option<bool>, String> {
+fn bool_setting_or_env(block: &mut ConfigBlock, key: &'static str, fallback: &str) -> Result<Option<bool>, String> {
     Ok(block.take_bool(key)?.or_else(|| parse_bool(&non_empty_env_variable(fallback)?)))
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
 use super::client::{Vault, VaultError};
-use super::lease::{BACKOFF, INTERVAL_MIN, positive_seconds, retry_delay};
+use super::lease::{REQUEST_INTERVAL_MIN, RETRY_POLICY, positive_seconds, retry_delay};
 use super::settings::TokenSource;
 use crate::runner::LogCallback;
 
@@ -36,10 +36,10 @@ impl Vault {
     /// Returns the Vault token to send with requests.
     pub(super) async fn token(&self) -> Result<String, VaultError> {
         if let Some(login) = &self.settings.login {
-            return Ok(self.session(login).await?.token);
+            return Ok(self.get_or_create_session(login).await?.token);
         }
         let configured = self.configured_token().await.map_err(VaultError::Other)?;
-        // Vault Agent writes a wrapping token as JSON.
+        // Vault Agent writes a plain token as text, but a response-wrapping token as a JSON object.
         let json: Json = serde_json::from_str(&configured).unwrap_or_default();
         let token = json["token"].as_str().unwrap_or(&configured).to_owned();
         if !self.settings.unwrap_token {
@@ -112,13 +112,13 @@ impl Vault {
             let wait = match async { self.renew_token(&self.token().await?).await }.await {
                 Ok(Some(lifetime)) => {
                     failures = 0;
-                    (lifetime / 2).max(INTERVAL_MIN)
+                    (lifetime / 2).max(REQUEST_INTERVAL_MIN)
                 }
                 // Root tokens and batch tokens cannot be renewed.
                 Ok(None) | Err(VaultError::Status(400, _)) => break,
                 Err(error) => {
                     failures += 1;
-                    let wait = retry_delay(&BACKOFF, failures).unwrap_or(INTERVAL_MIN);
+                    let wait = retry_delay(&RETRY_POLICY, failures).unwrap_or(REQUEST_INTERVAL_MIN);
                     report(Level::Warn, &format!("could not renew the Vault token: {error} (retrying in {wait:?})"));
                     wait
                 }
@@ -150,7 +150,7 @@ pub fn read_token_file(path: &str) -> Result<String, String> {
     let failed = |cause: &str| format!("could not read the token for Vault from {path}: {cause}");
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-    read.map_err(|error| failed(&go::io_error(&error)))?;
+    read.map_err(|error| failed(&go::format_io_error(&error)))?;
     match text::decode(&bytes).map_err(|_| failed("the file is not text"))?.trim() {
         "" => Err(failed("the file is empty")),
         token => Ok(token.to_owned()),

@@ -28,7 +28,8 @@ impl AgentTls {
         self.policy.get_or_init(|| policy);
     }
 
-    /// Applies the policy to a verified chain. An empty chain is accepted.
+    /// Applies the `PeerPolicy`, if one is set, to a verified certificate chain. An empty chain has no certificate to
+    /// check, so it is accepted.
     ///
     /// # Errors
     /// Fails for the same reasons as [`PeerPolicy::check`].
@@ -38,7 +39,7 @@ impl AgentTls {
     }
 
     /// Resolves as soon as [`AgentTls::check_peer`] fails.
-    pub async fn until_peer_is_rejected(&self, chain: &[CertificateDer<'_>]) -> CertificateRejection {
+    pub async fn wait_until_peer_is_rejected(&self, chain: &[CertificateDer<'_>]) -> CertificateRejection {
         let Some(policy) = self.policy.get().filter(|_| !chain.is_empty()) else { return std::future::pending().await };
         loop {
             let changed = policy.changed(chain);

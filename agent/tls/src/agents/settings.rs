@@ -1,4 +1,4 @@
-//! The configuration of TLS between agents, and of the limits of port 8300.
+//! The settings for TLS between agents, and the limits on incoming connections to the RPC port (8300).
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub struct AgentTlsSettings {
     pub protocols: Protocols,
     /// Limits on incoming connections.
     pub limits: RpcLimits,
-    /// Whether health checks use these CAs and this certificate (`enable_agent_tls_for_checks`).
+    /// Whether health checks also use the agent's CAs and certificate (`enable_agent_tls_for_checks`).
     pub for_checks: bool,
     /// The server name that health checks expect unless they set `tls_server_name`. Comes from the `server_name`
     /// setting.
@@ -61,12 +61,12 @@ impl AgentTlsSettings {
 
     /// Whether a server with these settings cannot work without the built-in CA.
     pub fn needs_built_in_ca(&self) -> bool {
-        self.gives_certificates || self.verifies_without_tls_files()
+        self.gives_certificates || self.has_verify_setting_without_files()
     }
 
     /// Whether a `verify_*` setting is enabled but no TLS files are configured, so that only the built-in CA can supply
     /// the certificate.
-    pub fn verifies_without_tls_files(&self) -> bool {
+    pub fn has_verify_setting_without_files(&self) -> bool {
         self.has_any_verify_setting() && !self.uses_tls_files()
     }
 

@@ -10,18 +10,18 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, Error, ServerConfig};
 
-use super::{AgentTlsSettings, CaCoverage, ClientAuthRequirement, IssuedCertificate};
+use super::{AgentTlsSettings, CaRolloutStatus, ClientAuthRequirement, IssuedCertificate};
 use crate::clock::TlsClock;
 use crate::files::read_certificate_file;
-use crate::sites::verify_with_ca;
+use crate::sites::verify_chain_with_ca;
 use crate::trusted_client::TrustedClientVerifier;
 use crate::trusted_server::TrustedServerVerifier;
 use crate::{
-    ConfigError, Defect, Expiry, KeyError, MissingSetting, OwnCertificate, RootsError, TlsConnector, TrustedRoots,
-    WanTls,
+    CertificateDefect, CertificateExpiry, ConfigError, KeyError, MissingSetting, OwnCertificate, RootsError,
+    TlsConnector, TrustedRoots, WanTls,
 };
 
-/// The sources of certificates. Files take precedence.
+/// The sources of certificates. The files in `settings` take precedence over the `issued` certificate.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CertificateSources {
     pub settings: AgentTlsSettings,
@@ -35,7 +35,7 @@ pub(super) enum OutgoingTlsMode {
     /// Without TLS.
     #[default]
     Plain,
-    /// With TLS, unless the server has no certificate.
+    /// Tries TLS first. If the remote server has no certificate and so does not speak TLS, connects again without TLS.
     Preferred(Arc<ClientConfig>),
     /// Only with TLS.
     Required(Arc<ClientConfig>),
@@ -55,8 +55,8 @@ pub(super) struct ActiveTls {
     /// The connector for health checks, or `None` without `enable_agent_tls_for_checks`.
     pub checks: Option<Arc<TlsConnector>>,
     pub demand: ClientAuthRequirement,
-    pub expiry: Expiry,
-    pub defect: Option<Defect>,
+    pub expiry: CertificateExpiry,
+    pub defect: Option<CertificateDefect>,
     /// A digest of the loaded certificates, for detecting changes.
     pub digest: Option<Digest>,
 }
@@ -70,7 +70,7 @@ impl CertificateSources {
         let own = read_certificate_file(cert_file)?;
         let signer = read_certificate_file(ca_file)?
             .into_iter()
-            .find(|authority| verify_with_ca(authority, &own, &*self.clock.0).is_ok());
+            .find(|authority| verify_chain_with_ca(authority, &own, &*self.clock.0).is_ok());
         signer
             .map(Some)
             .ok_or_else(|| ConfigError::UnknownIssuer { ca_file: ca_file.clone(), cert_file: cert_file.clone() })
@@ -80,7 +80,7 @@ impl CertificateSources {
         let AgentTlsSettings { cert_file, key_file, ca_file, ca_path, .. } = &self.settings;
         let own = match (&self.issued, cert_file.is_empty()) {
             (_, false) => OwnCertificate::read(cert_file, key_file)?,
-            (Some(issued), true) => OwnCertificate::of_pem(&issued.chain, &issued.key)?,
+            (Some(issued), true) => OwnCertificate::from_pem(&issued.chain, &issued.key)?,
             (None, true) => return Ok(None),
         };
         let mut roots = TrustedRoots::read_cas(ca_file, ca_path)?.unwrap_or_else(TrustedRoots::none);
@@ -95,7 +95,7 @@ impl CertificateSources {
     }
 
     /// Reads the files that the settings name, and builds the configurations.
-    pub fn build(self) -> Result<ActiveTls, ConfigError> {
+    pub fn build_active_tls(self) -> Result<ActiveTls, ConfigError> {
         let settings = &self.settings;
         let (own, roots) = (self.own_certificate()?, self.roots()?);
         // A server without TLS files is allowed to start. It rejects every agent until it has obtained its own
@@ -108,7 +108,7 @@ impl CertificateSources {
         let client = |own, roots| self.build_client_config(own, roots).map_err(unusable);
         let holders = self.issued.as_ref().map(|issued| issued.holders);
         let is_required =
-            settings.verify_outgoing || settings.verify_server_name || holders == Some(CaCoverage::AllServers);
+            settings.verify_outgoing || settings.verify_server_name || holders == Some(CaRolloutStatus::AllServers);
         let outgoing = match &roots {
             Some(roots) if is_required => OutgoingTlsMode::Required(client(own.as_ref(), roots)?),
             Some(roots) if holders.is_some() => OutgoingTlsMode::Preferred(client(own.as_ref(), roots)?),
@@ -128,12 +128,12 @@ impl CertificateSources {
                 .map_err(unusable)?,
             outgoing,
             anonymous,
-            demand: match (settings.verify_incoming, self.verifies_names()) {
+            demand: match (settings.verify_incoming, self.verifies_server_name()) {
                 (false, _) => ClientAuthRequirement::Nothing,
                 (true, false) => ClientAuthRequirement::Certificate,
                 (true, true) => ClientAuthRequirement::Role,
             },
-            expiry: Expiry {
+            expiry: CertificateExpiry {
                 certificate_ms: own.as_ref().and_then(OwnCertificate::expiry_ms),
                 ca_ms: roots.as_ref().and_then(|roots| roots.earliest_expiry_ms()),
             },
@@ -147,18 +147,22 @@ impl CertificateSources {
         })
     }
 
-    /// Returns whether the server name in a certificate is verified. Certificates from the built-in CA always name the
-    /// agent's role, but certificates from other CAs may not.
-    fn verifies_names(&self) -> bool {
+    /// Returns whether a server's certificate must contain the server name.
+    ///
+    /// With CA files, the `verify_server_name` setting decides, because an external CA might omit the name. Without CA
+    /// files, the name is always required, because the built-in CA always includes it.
+    fn verifies_server_name(&self) -> bool {
         self.settings.verify_server_name || self.settings.ca_file.is_empty() && self.settings.ca_path.is_empty()
     }
 
     fn own_certificate(&self) -> Result<Option<OwnCertificate>, ConfigError> {
         let AgentTlsSettings { cert_file, key_file, .. } = &self.settings;
         match (cert_file.is_empty(), key_file.is_empty()) {
-            (true, true) => {
-                Ok(self.issued.as_ref().map(|issued| OwnCertificate::of_pem(&issued.chain, &issued.key)).transpose()?)
-            }
+            (true, true) => Ok(self
+                .issued
+                .as_ref()
+                .map(|issued| OwnCertificate::from_pem(&issued.chain, &issued.key))
+                .transpose()?),
             (false, false) => Ok(Some(OwnCertificate::read(cert_file, key_file)?)),
             (true, false) => Err(MissingSetting::CertFile.into()),
             (false, true) => Err(MissingSetting::KeyFile.into()),
@@ -173,13 +177,21 @@ impl CertificateSources {
         Ok(roots.map(Arc::new))
     }
 
-    fn find_own_certificate_defect(&self, own: &OwnCertificate, roots: Option<&Arc<TrustedRoots>>) -> Option<Defect> {
+    fn find_own_certificate_defect(
+        &self,
+        own: &OwnCertificate,
+        roots: Option<&Arc<TrustedRoots>>,
+    ) -> Option<CertificateDefect> {
         let settings = &self.settings;
         if settings.cert_file.is_empty() {
             return None;
         }
-        Defect::check_validity_period(own, &settings.cert_file).or_else(|| {
-            Defect::find_by_verifying_as_peer(own, roots.filter(|_| settings.has_any_verify_setting())?, settings)
+        CertificateDefect::check_validity_period(own, &settings.cert_file).or_else(|| {
+            CertificateDefect::check_own_certificate(
+                own,
+                roots.filter(|_| settings.has_any_verify_setting())?,
+                settings,
+            )
         })
     }
 
@@ -209,7 +221,7 @@ impl CertificateSources {
     ) -> Result<Arc<ClientConfig>, Error> {
         let algorithms = ring::default_provider().signature_verification_algorithms;
         let trusted =
-            TrustedServerVerifier { roots: Arc::clone(roots), verifies_name: self.verifies_names(), algorithms };
+            TrustedServerVerifier { roots: Arc::clone(roots), verifies_name: self.verifies_server_name(), algorithms };
         let builder = self
             .settings
             .protocols

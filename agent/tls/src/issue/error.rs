@@ -5,7 +5,7 @@ use rustls::server::VerifierBuilderError;
 
 use crate::files::UNSUPPORTED_KEY_MESSAGE;
 
-/// Why a certificate or a private key that is needed for issuing could not be parsed.
+/// Why a certificate or a private key could not be parsed for use in issuing certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
     /// The CA's certificate is not valid PEM.
@@ -40,7 +40,7 @@ pub enum ParseError {
 /// Why a key or a certificate could not be created.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
-pub enum IssueError {
+pub enum IssuanceError {
     /// A requested DNS name is invalid.
     #[error("{name:?} is not a valid DNS name")]
     InvalidDnsName { name: String },
@@ -71,7 +71,8 @@ pub enum IssueError {
     /// rcgen could not generate or parse a key, or could not encode or sign data.
     #[error("could not issue the certificate: {0}")]
     Rcgen(rcgen::Error),
-    /// The certificate could not be signed again after its issuer name was replaced.
+    /// The final signing step failed. That step replaces the issuer name with the exact bytes of the CA's subject, and
+    /// signs the certificate again.
     #[error("the certificate could not be signed")]
     Signing,
     /// No random bytes are available.

@@ -6,7 +6,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{
-    CertificateKeyPair, CertificateWithKey, IssueError, Names, ParseError, SigningCa, Validity,
+    CertificateKeyPair, CertificateNames, CertificateWithKey, IssuanceError, ParseError, SigningCa, Validity,
     base_certificate_params, parse_key_pair, uri_name,
 };
 use crate::certificate::Certificate;
@@ -33,14 +33,14 @@ pub fn create_mesh_root(
     serial: u64,
     key: Option<&str>,
     validity: Validity,
-) -> Result<CertificateWithKey, IssueError> {
+) -> Result<CertificateWithKey, IssuanceError> {
     let key = match key {
         Some(pem) => read_key(pem)?,
-        None => KeyPair::generate().map_err(IssueError::Rcgen)?,
+        None => KeyPair::generate().map_err(IssuanceError::Rcgen)?,
     };
-    let mut wanted = with_mesh_ca_params(base_certificate_params(name, validity)?, trust_domain)?;
+    let mut wanted = add_mesh_ca_params(base_certificate_params(name, validity)?, trust_domain)?;
     wanted.serial_number = Some(SerialNumber::from(serial));
-    let certificate = wanted.self_signed(&key).map_err(IssueError::Rcgen)?;
+    let certificate = wanted.self_signed(&key).map_err(IssuanceError::Rcgen)?;
     Ok(CertificateWithKey { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
@@ -54,10 +54,10 @@ pub fn cross_sign_root(
     next: &CertificateWithKey,
     trust_domain: &str,
     validity: Validity,
-) -> Result<String, IssueError> {
+) -> Result<String, IssuanceError> {
     let next_certificate = parse_first_certificate(&next.certificate)?;
     let known = Certificate::read(&next_certificate).ok_or(ParseError::MeshRoot)?;
-    let mut wanted = with_mesh_ca_params(base_certificate_params("", validity)?, trust_domain)?;
+    let mut wanted = add_mesh_ca_params(base_certificate_params("", validity)?, trust_domain)?;
     if let Some(id) = known.key_id {
         wanted.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(id);
     }
@@ -71,13 +71,18 @@ pub fn cross_sign_root(
 ///
 /// # Errors
 /// Issuing a test certificate failed.
-pub fn check_root(root: &CertificateWithKey, validity: Validity) -> Result<(), IssueError> {
+pub fn check_root(root: &CertificateWithKey, validity: Validity) -> Result<(), IssuanceError> {
     let signer = SigningCa::read(root.certificate.as_bytes(), root.key.as_bytes())?;
     let name = "web.consul".to_owned();
-    signer.issue(&Names { common_name: name.clone(), dns_names: vec![name], ..Names::default() }, validity).map(drop)
+    signer
+        .issue(
+            &CertificateNames { common_name: name.clone(), dns_names: vec![name], ..CertificateNames::default() },
+            validity,
+        )
+        .map(drop)
 }
 
-fn with_mesh_ca_params(mut wanted: CertificateParams, trust_domain: &str) -> Result<CertificateParams, IssueError> {
+fn add_mesh_ca_params(mut wanted: CertificateParams, trust_domain: &str) -> Result<CertificateParams, IssuanceError> {
     wanted.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     wanted.subject_alt_names = vec![uri_name(&format!("spiffe://{trust_domain}"))?];
@@ -124,7 +129,7 @@ pub fn common_name(pem: &str) -> Option<String> {
 
 impl CertificateKeyPair {
     /// Returns the private key as RFC 5915 PEM, which Consul uses and some programs expect.
-    pub fn ec_pem(&self) -> String {
+    pub fn private_key_ec_pem(&self) -> String {
         /// The DER-encoded key parameters for the P-256 curve.
         const P256_CURVE_PARAMETERS: &[u8] = &[0xa0, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07];
         let wrapped = self.0.serialize_der();
@@ -161,13 +166,13 @@ mod tests {
         });
         let vouched = cross_sign_root(&old, &new, "a.consul", TEN_DAY_VALIDITY).unwrap();
         let signer = SigningCa::read(new.certificate.as_bytes(), new.key.as_bytes()).unwrap();
-        let names = Names {
+        let names = CertificateNames {
             common_name: "web".to_owned(),
             uris: vec!["spiffe://a.consul/svc/web".to_owned()],
-            ..Names::default()
+            ..CertificateNames::default()
         };
         let leaf = signer.issue(&names, TEN_DAY_VALIDITY).unwrap();
-        let key = CertificateKeyPair::of_pem(&leaf.key).unwrap();
+        let key = CertificateKeyPair::from_pem(&leaf.key).unwrap();
         let of =
             |root: &str| verify_and_get_signer_names(root, &leaf.certificate, b"hello", &key.sign(b"hello").unwrap());
         assert_eq!(of(&new.certificate).unwrap(), names.uris);
@@ -185,7 +190,7 @@ mod tests {
     #[test]
     fn a_key_round_trips_through_consuls_encoding() {
         let key = CertificateKeyPair::generate().unwrap();
-        let text = key.ec_pem();
+        let text = key.private_key_ec_pem();
         assert!(text.starts_with("-----BEGIN EC PRIVATE KEY-----\n"), "{text}");
         assert_eq!(read_key(&text).unwrap().subject_public_key_info(), key.public_key_der());
         let again = create_mesh_root("mesh", "a.consul", 7, Some(&text), TEN_DAY_VALIDITY).unwrap();

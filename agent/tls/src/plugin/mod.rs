@@ -13,7 +13,7 @@ use std::{fs, io};
 
 use agent_core::digest::Digest;
 use agent_core::health::spec::TlsOptions;
-use agent_core::plugin::tls::{ClientCertificate, PluginTls, Trust};
+use agent_core::plugin::tls::{ClientCertificate, PluginTls, ServerTrust};
 use agent_runtime::env::Stream;
 use agent_runtime::task::spawn_blocking;
 use rustls::ClientConfig;
@@ -24,7 +24,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 pub use session::Session;
-use verifier::PluginVerifier;
+use verifier::PinningVerifier;
 
 use crate::any_server::AcceptAnyServerVerifier;
 use crate::certificate::Certificate;
@@ -72,7 +72,7 @@ impl From<HandshakeError> for TlsError {
 
 impl TlsError {
     /// Searches `error` and its sources for a `TlsError` that a [`Session`] has reported.
-    pub fn cause_of<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a TlsError> {
+    pub fn find_in_error_chain<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a TlsError> {
         let mut causes = std::iter::successors(Some(error), |error| (*error).source());
         causes.find_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref())
     }
@@ -85,15 +85,17 @@ impl TlsError {
 /// rustls rejects the protocol versions.
 pub async fn default_config() -> Result<Arc<ClientConfig>, ConfigError> {
     let system = SystemRoots::read(ring::default_provider().signature_verification_algorithms).await;
-    let verifier = Arc::new(PluginVerifier::new(Vec::new(), Some(system)));
+    let verifier = Arc::new(PinningVerifier::new(Vec::new(), Some(system)));
     let builder = Protocols::default().client_config_builder()?.dangerous();
     let mut config = builder.with_custom_certificate_verifier(verifier).with_no_client_auth();
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
 
-/// Performs the handshake over `stream`. `host` is the name or address that was dialed. `settings` override parts of
-/// `default`. The caller must already have checked that access to the files named in `settings` is allowed.
+/// Performs the TLS handshake over `stream`. `host` is the name or address that was dialed. `default` is the base
+/// configuration, and the plugin's `settings` override parts of it.
+///
+/// This function reads the files that `settings` names. The caller must first check that the plugin may use them.
 ///
 /// # Errors
 /// A file is unusable, or the handshake failed.
@@ -106,7 +108,7 @@ pub async fn connect(
     let (config, options) = match settings.cloned() {
         None => (Arc::clone(default), TlsOptions::default()),
         Some(settings) => {
-            let skip_verify = settings.trust == Trust::Any;
+            let skip_verify = settings.trust == ServerTrust::Any;
             let options = TlsOptions { server_name: settings.server_name.clone(), skip_verify };
             let default = ClientConfig::clone(default);
             let config = spawn_blocking(move || apply_settings(default, &settings)).await;
@@ -130,19 +132,19 @@ pub fn parse_ca_pem(pem: &str) -> Result<Vec<CertificateDer<'static>>, TlsError>
 
 /// Applies a plugin's TLS settings to `config`. Blocks on file I/O.
 fn apply_settings(mut config: ClientConfig, settings: &PluginTls) -> Result<ClientConfig, TlsError> {
-    // Check the files first, because opening a pipe would block the thread forever. A missing file is reported later,
-    // when it is opened.
+    // Reject special and oversized files before opening any, because opening a pipe would block the thread forever. A
+    // missing file is reported later, when it is opened.
     let is_unsuitable =
         |path: &&str| fs::metadata(path).is_ok_and(|file| !file.is_file() || file.len() > FILE_BYTES_MAX);
     if let Some(path) = settings.files().find(is_unsuitable) {
         return Err(TlsError::UnsuitableFile(path.to_owned()));
     }
     let verifier: Option<Arc<dyn ServerCertVerifier>> = match &settings.trust {
-        Trust::System => None,
-        Trust::Any => Some(Arc::new(AcceptAnyServerVerifier)),
-        Trust::Pins(pins) => Some(Arc::new(PluginVerifier::new(pins.clone(), None))),
-        Trust::CaFile(path) => Some(Arc::new(verifier_trusting(&read_ca_file(path).map_err(ConfigError::from)?))),
-        Trust::CaPem(pem) => Some(Arc::new(verifier_trusting(&parse_ca_pem(pem)?))),
+        ServerTrust::System => None,
+        ServerTrust::Any => Some(Arc::new(AcceptAnyServerVerifier)),
+        ServerTrust::Pins(pins) => Some(Arc::new(PinningVerifier::new(pins.clone(), None))),
+        ServerTrust::CaFile(path) => Some(Arc::new(verifier_trusting(&read_ca_file(path).map_err(ConfigError::from)?))),
+        ServerTrust::CaPem(pem) => Some(Arc::new(verifier_trusting(&parse_ca_pem(pem)?))),
     };
     if let Some(verifier) = verifier {
         config.dangerous().set_certificate_verifier(verifier);
@@ -163,7 +165,7 @@ fn read_ca_file(path: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
 
 /// Returns a verifier that accepts each of `certificates`, and also any certificate whose issuer is a CA in
 /// `certificates`.
-fn verifier_trusting(certificates: &[CertificateDer<'_>]) -> PluginVerifier {
+fn verifier_trusting(certificates: &[CertificateDer<'_>]) -> PinningVerifier {
     let mut roots = TrustedRoots::none();
     for authority in certificates.iter().filter(|certificate| can_act_as_ca(certificate)) {
         // Ignore errors, because a device's certificate may be too nonstandard to be used as a CA. Such a certificate
@@ -172,7 +174,7 @@ fn verifier_trusting(certificates: &[CertificateDer<'_>]) -> PluginVerifier {
     }
     let algorithms = ring::default_provider().signature_verification_algorithms;
     let issuers = TrustedServerVerifier { roots: Arc::new(roots), verifies_name: true, algorithms };
-    PluginVerifier::new(
+    PinningVerifier::new(
         certificates.iter().map(|certificate| Digest::of(certificate)).collect(),
         Some(Arc::new(issuers)),
     )

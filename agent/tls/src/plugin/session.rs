@@ -10,7 +10,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::TlsError;
 use crate::HandshakeError;
-use crate::first_bytes::FirstBytesRecorder;
+use crate::first_bytes_recorder::FirstBytesRecorder;
 
 /// A TLS connection. Many devices close a connection without `close_notify`, so such a close is treated as the end of
 /// the data, as in curl and Go. An alert from the server is an I/O error that contains a [`TlsError`].

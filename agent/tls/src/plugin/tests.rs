@@ -15,7 +15,7 @@ async fn read_text_from_server(
     tls12_only: bool,
     settings: PluginTls,
 ) -> Result<String, String> {
-    let own = OwnCertificate::of_pem(certificate, key).unwrap();
+    let own = OwnCertificate::from_pem(certificate, key).unwrap();
     let own = CertifiedKey::new(own.chain, ring::sign::any_supported_type(&own.key).unwrap());
     let version = if tls12_only { &rustls::version::TLS12 } else { &rustls::version::TLS13 };
     let config =
@@ -34,15 +34,16 @@ async fn read_text_from_server(
     Ok(text)
 }
 
-fn settings_with_trust(trust: Trust) -> PluginTls {
+fn settings_with_trust(trust: ServerTrust) -> PluginTls {
     PluginTls { trust, ..PluginTls::default() }
 }
 
 #[tokio::test]
 async fn a_pinned_certificate_is_accepted_only_if_the_server_has_the_private_key() {
     let files = Files::new();
-    let (expired, other) = (files.issue_until("other.test", 1_000_000_000_000), files.issue("other.test"));
-    let pinned = settings_with_trust(Trust::Pins(vec![Digest::of(&parse_ca_pem(&expired.certificate).unwrap()[0])]));
+    let (expired, other) = (files.issue_with_expiry("other.test", 1_000_000_000_000), files.issue("other.test"));
+    let pinned =
+        settings_with_trust(ServerTrust::Pins(vec![Digest::of(&parse_ca_pem(&expired.certificate).unwrap()[0])]));
     for tls12_only in [true, false] {
         assert_eq!(
             read_text_from_server(&expired.certificate, &expired.key, tls12_only, pinned.clone()).await.unwrap(),
@@ -58,13 +59,13 @@ async fn a_pinned_certificate_is_accepted_only_if_the_server_has_the_private_key
 #[tokio::test]
 async fn a_certificate_from_a_private_ca_must_have_the_server_name_and_valid_dates() {
     let files = Files::new();
-    let indented = settings_with_trust(Trust::CaPem(files.ca.certificate.replace('\n', "\n    ")));
+    let indented = settings_with_trust(ServerTrust::CaPem(files.ca.certificate.replace('\n', "\n    ")));
     let renamed = PluginTls { server_name: "other.test".to_owned(), ..indented.clone() };
     for (server, settings, expected) in [
         (files.issue("device.test"), &indented, "hello"),
         (files.issue("other.test"), &indented, "is not valid for device.test"),
         (files.issue("other.test"), &renamed, "hello"),
-        (files.issue_until("device.test", 1_000_000_000_000), &indented, "has expired"),
+        (files.issue_with_expiry("device.test", 1_000_000_000_000), &indented, "has expired"),
         (Files::new().issue("device.test"), &indented, "unknown authority"),
     ] {
         let (Ok(text) | Err(text)) =
@@ -78,7 +79,7 @@ async fn connecting_fails_if_the_ca_file_is_unusable() {
     let files = Files::new();
     let server = files.issue("device.test");
     for (name, expected) in [("missing", "no such file"), ("", "not a regular file"), ("leaf.key", "no certificate")] {
-        let settings = settings_with_trust(Trust::CaFile(files.path(name)));
+        let settings = settings_with_trust(ServerTrust::CaFile(files.path(name)));
         let error = read_text_from_server(&server.certificate, &server.key, false, settings).await.unwrap_err();
         assert!(error.contains(expected), "{error}");
     }

@@ -16,20 +16,20 @@ use crate::{HandshakeError, version1};
 /// Accepts a pinned certificate whatever its version, extensions, names and dates. The server must still prove that it
 /// holds the certificate's key.
 #[derive(Debug)]
-pub(super) struct PluginVerifier {
+pub(super) struct PinningVerifier {
     pins: Vec<Digest>,
     /// The verifier for certificates that are not pinned. If `None`, all such certificates are rejected.
     issuers: Option<Arc<dyn ServerCertVerifier>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl PluginVerifier {
-    pub(super) fn new(pins: Vec<Digest>, issuers: Option<Arc<dyn ServerCertVerifier>>) -> PluginVerifier {
-        PluginVerifier { pins, issuers, algorithms: ring::default_provider().signature_verification_algorithms }
+impl PinningVerifier {
+    pub(super) fn new(pins: Vec<Digest>, issuers: Option<Arc<dyn ServerCertVerifier>>) -> PinningVerifier {
+        PinningVerifier { pins, issuers, algorithms: ring::default_provider().signature_verification_algorithms }
     }
 }
 
-impl ServerCertVerifier for PluginVerifier {
+impl ServerCertVerifier for PinningVerifier {
     fn verify_server_cert(
         &self,
         sent: &CertificateDer<'_>,

@@ -1,4 +1,5 @@
-//! Byte streams over serial ports, Unix sockets and TLS connections. This module also connects to Unix sockets.
+//! Reads and writes the byte streams of serial ports, Unix sockets and TLS connections. Also implements the host
+//! function that opens a Unix socket.
 
 use agent_tls::plugin::Session;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -20,7 +21,7 @@ const READ_BYTES_MAX: u32 = 64 << 10;
 pub struct Channel(pub(super) Stream);
 
 pub(super) enum Stream {
-    Gateway(gateway::Connection),
+    Gateway(gateway::ExclusiveConnection),
     Serial(Port),
     Unix(UnixStream),
     Plain(PlainConnection),

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use agent_core::plugin::notification::Retry;
+use agent_core::plugin::notification::RetryTiming;
 
 use crate::bindings::delivery;
 use crate::state::RunState;
 
 impl delivery::Host for RunState {
     async fn retry_after(&mut self, seconds: u32) -> wasmtime::Result<()> {
-        self.capabilities.retry = Retry::After(Duration::from_secs(seconds.into()));
+        self.capabilities.retry = RetryTiming::After(Duration::from_secs(seconds.into()));
         Ok(())
     }
 
     async fn retry_never(&mut self) -> wasmtime::Result<()> {
-        self.capabilities.retry = Retry::Never;
+        self.capabilities.retry = RetryTiming::Never;
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use wasmtime::component::Resource;
 
 use super::channel::{Channel, Stream};
-use super::exclusive::{DeviceQueues, Turn};
+use super::device_queues::{DeviceGuard, DeviceQueues};
 use super::{Reply, os_failure};
 use crate::bindings::device::Failure;
 use crate::bindings::gateway;
@@ -34,13 +34,18 @@ impl gateway::Host for RunState {
     }
 }
 
-async fn connect(run: &mut RunState, address: &str, wait: Duration, timeout: Duration) -> Result<Connection, Failure> {
-    let granted = run.resolve_granted_for_tcp(address).await?;
+async fn connect(
+    run: &mut RunState,
+    address: &str,
+    wait: Duration,
+    timeout: Duration,
+) -> Result<ExclusiveConnection, Failure> {
+    let granted = run.resolve_granted_tcp_addresses(address).await?;
     run.consume_socket_quota()?;
     let mut wait_left = wait;
     let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());
     for to in granted {
-        connected = Connection::open(to, run.capabilities.job.clone(), &mut wait_left, timeout).await;
+        connected = ExclusiveConnection::open(to, run.capabilities.job.clone(), &mut wait_left, timeout).await;
         if connected.is_ok() {
             break;
         }
@@ -48,38 +53,44 @@ async fn connect(run: &mut RunState, address: &str, wait: Duration, timeout: Dur
     connected.map_err(os_failure(format!("could not connect to {address}")))
 }
 
-/// An open connection. The stream is `None` only while the connection is being dropped.
-pub(super) struct Connection(Option<(TcpStream, Turn)>);
+/// An open connection, with the guard for exclusive access to the device. The field is `None` only while the connection
+/// is being dropped.
+pub(super) struct ExclusiveConnection(Option<(TcpStream, DeviceGuard)>);
 
-impl Connection {
-    /// Waits for a turn, and connects. The waiting time is subtracted from `wait_left`.
-    async fn open(to: SocketAddr, job: Arc<str>, wait_left: &mut Duration, limit: Duration) -> io::Result<Connection> {
+impl ExclusiveConnection {
+    /// Waits for exclusive access to the device at `to`, and connects. The waiting time is subtracted from `wait_left`.
+    async fn open(
+        to: SocketAddr,
+        job: Arc<str>,
+        wait_left: &mut Duration,
+        limit: Duration,
+    ) -> io::Result<ExclusiveConnection> {
         let deadline = Instant::now() + *wait_left;
-        let turn = timeout_at(deadline, GATEWAY_QUEUES.wait(to, job)).await;
+        let turn = timeout_at(deadline, GATEWAY_QUEUES.wait_for_turn(to, job)).await;
         *wait_left = deadline.saturating_duration_since(Instant::now());
         let turn = turn.map_err(|_| io::Error::other("other checks kept the device busy for too long"))?;
         let stream = timeout(limit, TcpStream::connect(to)).await;
         let stream =
             stream.map_err(|_| io::Error::other(format!("no response within {} s", limit.as_secs_f64())))??;
         stream.set_nodelay(true)?;
-        Ok(Connection(Some((stream, turn))))
+        Ok(ExclusiveConnection(Some((stream, turn))))
     }
 
-    fn parts(&mut self) -> &mut (TcpStream, Turn) {
+    fn stream_and_guard_mut(&mut self) -> &mut (TcpStream, DeviceGuard) {
         self.0.as_mut().expect("the connection is open until it is dropped")
     }
 
     pub(super) async fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (stream, turn) = self.parts();
-        stream.read(buffer).await.inspect(|_| turn.record_input())
+        let (stream, turn) = self.stream_and_guard_mut();
+        stream.read(buffer).await.inspect(|_| turn.record_device_activity())
     }
 
     pub(super) async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.parts().0.write_all(bytes).await
+        self.stream_and_guard_mut().0.write_all(bytes).await
     }
 }
 
-impl Drop for Connection {
+impl Drop for ExclusiveConnection {
     fn drop(&mut self) {
         if let (Some((stream, turn)), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
             runtime.spawn(close(stream, turn));
@@ -87,8 +98,8 @@ impl Drop for Connection {
     }
 }
 
-/// Closes a connection, and ends its turn once the device is ready for the next connection.
-async fn close(mut stream: TcpStream, turn: Turn) {
+/// Closes a connection. Keeps exclusive access (`turn`) until the device is ready for the next connection.
+async fn close(mut stream: TcpStream, turn: DeviceGuard) {
     let closed_by_device = async {
         stream.shutdown().await?;
         while stream.read(&mut [0; 256]).await? > 0 {}

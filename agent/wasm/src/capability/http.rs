@@ -12,7 +12,7 @@ use hyper::{Method, Request, Uri};
 use wasmtime_wasi_http::{DEFAULT_FORBIDDEN_HEADERS, Error, WasiBody, WasiHttpView};
 
 use crate::bindings::http::{Host, Response};
-use crate::lines::sanitize_line;
+use crate::run_log::sanitize_line;
 use crate::state::RunState;
 
 /// The maximum number of headers in a request.
@@ -85,7 +85,7 @@ fn describe_http_error(error: Error) -> String {
     match error {
         Error::HttpRequestDenied => "access to the URL is not granted: add the URL to the plugin's allow.urls".into(),
         Error::ConnectionLimitReached => "the plugin sent too many requests: raise limits.sockets".into(),
-        Error::Connect(cause) => go::io_error(&cause),
+        Error::Connect(cause) => go::format_io_error(&cause),
         Error::DnsError { .. } => "the host name does not resolve".into(),
         Error::TlsProtocolError => "the TLS handshake failed".into(),
         Error::DestinationUnavailable => "the server is unreachable".into(),

@@ -26,7 +26,7 @@ const PAYLOAD_BYTES_MAX: u16 = 9000;
 /// The size of the ICMP header: type, code, checksum, identifier and sequence number.
 const HEADER_BYTES: usize = 8;
 /// The size of the random token at the start of the payload. The token identifies the reply.
-const TOKEN_BYTES: usize = 8;
+const ECHO_TOKEN_BYTES: usize = 8;
 
 /// A socket that is connected to one host.
 pub struct Target {
@@ -35,26 +35,26 @@ pub struct Target {
     ip: IpAddr,
     /// Whether received packets start with the IP header, as they do on raw IPv4 sockets.
     has_ip_header: bool,
-    token: [u8; TOKEN_BYTES],
+    token: [u8; ECHO_TOKEN_BYTES],
     sequence: u16,
 }
 
 impl icmp::Host for RunState {
     async fn open(&mut self, host: String) -> Reply<Resource<Target>> {
-        let opened = open(self, &canonical_host(&host)).await;
+        let opened = open_ping_target(self, &canonical_host(&host)).await;
         self.register_resource(opened)
     }
 }
 
-async fn open(run: &mut RunState, host: &str) -> Result<Target, Failure> {
+async fn open_ping_target(run: &mut RunState, host: &str) -> Result<Target, Failure> {
     let grants = run.grants.clone();
     let denied = |what: &str| format!("was not allowed to ping {host}: add {what:?} to allow.icmp");
     if !grants.icmp.iter().any(|grant| grant.allows_lookup(host)) {
-        return Err(run.deny(denied(host)));
+        return Err(run.record_denial(denied(host)));
     }
     let addresses = run.resolve(host).await?;
     let mut granted = addresses.iter().filter(|ip| grants.icmp.iter().any(|grant| grant.allows(host, **ip)));
-    let Some(first) = granted.next() else { return Err(run.deny(denied(&addresses[0].to_string()))) };
+    let Some(first) = granted.next() else { return Err(run.record_denial(denied(&addresses[0].to_string()))) };
     run.consume_socket_quota()?;
     // Try each granted address, because the name may resolve to IPv6 addresses for which this machine has no route.
     granted.fold(Target::connect(*first), |opened, ip| opened.or_else(|_| Target::connect(*ip)))
@@ -66,17 +66,17 @@ impl icmp::HostTarget for RunState {
     }
 
     async fn echo(&mut self, target: Resource<Target>, payload_bytes: u16, timeout_ms: u32) -> Reply<u64> {
-        if !(TOKEN_BYTES as u16..=PAYLOAD_BYTES_MAX).contains(&payload_bytes) {
-            let message = format!("the payload of a ping must have {TOKEN_BYTES} to {PAYLOAD_BYTES_MAX} bytes");
+        if !(ECHO_TOKEN_BYTES as u16..=PAYLOAD_BYTES_MAX).contains(&payload_bytes) {
+            let message = format!("the payload of a ping must have {ECHO_TOKEN_BYTES} to {PAYLOAD_BYTES_MAX} bytes");
             return Ok(Err(Failure::Failed(message)));
         }
         if self.capabilities.echoes_sent == ECHOES_MAX {
-            return Ok(Err(self.deny(format!("exceeded its limit of {ECHOES_MAX} pings per run"))));
+            return Ok(Err(self.record_denial(format!("exceeded its limit of {ECHOES_MAX} pings per run"))));
         }
         self.capabilities.echoes_sent += 1;
         let target = self.table.get_mut(&target)?;
         let ip = target.ip;
-        let echo = async { target.echo(payload_bytes).await.map_err(os_failure(format!("could not ping {ip}"))) };
+        let echo = async { target.ping(payload_bytes).await.map_err(os_failure(format!("could not ping {ip}"))) };
         Ok(with_timeout_ms(timeout_ms, echo).await)
     }
 
@@ -108,18 +108,18 @@ impl Target {
         };
         rustix::net::connect(&fd, &SocketAddr::new(ip, 0)).map_err(os_failure(format!("could not ping {ip}")))?;
         let socket = UdpSocket::from_std(fd.into()).map_err(os_failure("could not open an ICMP socket"))?;
-        let mut token = [0; TOKEN_BYTES];
+        let mut token = [0; ECHO_TOKEN_BYTES];
         SystemRandom::new().fill(&mut token).map_err(|_| Failure::Failed("could not read random bytes".to_owned()))?;
         Ok(Target { socket, ip, has_ip_header: is_raw && ip.is_ipv4(), token, sequence: 0 })
     }
 
     /// Sends an echo request and waits for the reply. Returns the round-trip time in nanoseconds.
-    async fn echo(&mut self, payload_bytes: u16) -> io::Result<u64> {
+    async fn ping(&mut self, payload_bytes: u16) -> io::Result<u64> {
         self.sequence += 1;
         let request = self.build_echo_request(payload_bytes);
-        // The buffer holds the longest IPv4 header, the ICMP header and the token. The kernel discards the rest of the
-        // packet.
-        let mut reply = [0; 60 + HEADER_BYTES + TOKEN_BYTES];
+        // The buffer holds the longest IPv4 header, the ICMP header and the random token that starts the payload. The
+        // kernel discards the rest of the packet.
+        let mut reply = [0; 60 + HEADER_BYTES + ECHO_TOKEN_BYTES];
         self.socket.writable().await?;
         let sent = Instant::now();
         self.socket.send(&request).await?;
@@ -135,15 +135,15 @@ impl Target {
     fn build_echo_request(&self, payload_bytes: u16) -> Vec<u8> {
         let kind = if self.ip.is_ipv4() { 8 } else { 128 };
         let mut packet = [&[kind, 0, 0, 0], &self.token[..2], &self.sequence.to_be_bytes(), &self.token].concat();
-        // The zero padding that is added below does not change the checksum.
+        // `resize` later pads the packet with zeros, which does not change the checksum.
         let checksum = checksum(&packet);
         packet[2..4].copy_from_slice(&checksum.to_be_bytes());
         packet.resize(HEADER_BYTES + usize::from(payload_bytes), 0);
         packet
     }
 
-    /// Returns whether `packet` is the reply to the last request. Ping sockets replace the identifier, so only the
-    /// sequence number and the token are compared.
+    /// Returns whether `packet` is the reply to the last request. Compares the sequence number and the random token in
+    /// the payload. The ICMP identifier is not compared, because the kernel overwrites it on ping sockets.
     fn is_reply(&self, packet: &[u8]) -> bool {
         let start = packet.first().filter(|_| self.has_ip_header).map_or(0, |first| usize::from(first & 0xf) * 4);
         let Some([kind, _, _, _, _, _, high, low, payload @ ..]) = packet.get(start..) else { return false };

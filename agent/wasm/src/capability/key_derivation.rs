@@ -1,6 +1,6 @@
-//! Host functions for the deliberately slow hashing that derives keys from passwords. Inside the sandbox, this hashing
-//! takes 50 times longer in portable bytecode than in native code, and on a slow CPU even native code exceeds the
-//! default CPU limit.
+//! Host functions that derive keys from passwords. This hashing is deliberately slow, and too slow to run inside the
+//! sandbox. On a slow CPU, a plugin that did the hashing itself would exceed the default CPU limit, even if compiled to
+//! native code. Portable bytecode would take 50 times as long as native code.
 //!
 //! The hashing time counts toward the run's `limits.cpu`. Each function yields regularly, so that the limit is enforced
 //! and other tasks keep running.
@@ -30,7 +30,7 @@ impl key_derivation::Host for RunState {
         if !(1..=INPUT_BYTES_MAX).contains(&password.len()) {
             return Ok(Err(Failure::Failed(format!("a password must have 1 to {INPUT_BYTES_MAX} bytes"))));
         }
-        Ok(Ok(hash_repeated(algorithm, &password, length as usize).await))
+        Ok(Ok(hash_repeated_password(algorithm, &password, length as usize).await))
     }
 
     async fn pbkdf2_sha256(&mut self, password: Vec<u8>, salt: Vec<u8>, iterations: u32) -> Reply<Vec<u8>> {
@@ -42,7 +42,7 @@ impl key_derivation::Host for RunState {
     }
 }
 
-async fn hash_repeated(algorithm: Algorithm, password: &[u8], length: usize) -> Vec<u8> {
+async fn hash_repeated_password(algorithm: Algorithm, password: &[u8], length: usize) -> Vec<u8> {
     let slice = password.repeat(BYTES_BETWEEN_YIELDS.div_ceil(password.len()));
     let mut hasher = Hasher::new(algorithm);
     for start in (0..length).step_by(slice.len()) {
@@ -116,8 +116,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn repeated_hashing_matches_the_rfc_3414_examples() {
-        let hash = async |algorithm| to_hex(&hash_repeated(algorithm, b"maplesyrup", 1 << 20).await);
+    async fn password_hashes_match_the_rfc_3414_examples() {
+        let hash = async |algorithm| to_hex(&hash_repeated_password(algorithm, b"maplesyrup", 1 << 20).await);
         assert_eq!(hash(Algorithm::Md5).await, "9faf3283884e92834ebc9847d8edd963");
         assert_eq!(hash(Algorithm::Sha1).await, "9fb5cc0381497b3793528939ff788d5d79145211");
     }

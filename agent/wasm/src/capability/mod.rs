@@ -4,7 +4,7 @@
 
 pub(crate) mod channel;
 mod delivery;
-mod exclusive;
+mod device_queues;
 mod gateway;
 mod http;
 pub(crate) mod icmp;
@@ -21,14 +21,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_compat::go::io_error;
-use agent_core::plugin::notification::Retry;
+use agent_compat::go::format_io_error;
+use agent_core::plugin::notification::RetryTiming;
 use wasmtime::component::{HasSelf, Linker, Resource};
 
 use crate::bindings::{self, device::Failure};
 use crate::grants::canonical_host;
-use crate::lines::sanitize_line;
-use crate::sockets::{ADDRESSES_MAX, CLOSED_PORT_REASON, DNS_LOOKUPS_MAX};
+use crate::run_log::sanitize_line;
+use crate::sockets::{ADDRESSES_PER_NAME_MAX, AGENT_API_DENIAL_SUFFIX, DNS_LOOKUPS_MAX};
 use crate::state::RunState;
 
 /// The maximum number of a host's addresses that are tried for a TCP connection.
@@ -37,15 +37,15 @@ const CONNECT_ATTEMPTS_MAX: usize = 4;
 /// The result of a capability function. The outer error traps the guest, and the inner error is returned to the guest.
 type Reply<T> = wasmtime::Result<Result<T, Failure>>;
 
-/// The per-run data of the capabilities.
+/// The data that the capability functions keep during one plugin run.
 #[derive(Default)]
 pub(crate) struct Capabilities {
-    /// Identifies the check, notifier or discoverer. The value is the same in all of its runs.
+    /// Identifies the check, notifier or discoverer that started this run. The value does not change between runs.
     job: Arc<str>,
-    /// The state that the next run receives if this run returns normally.
+    /// The plugin's saved state. If this run returns normally, the next run receives this value.
     pub(crate) state: Vec<u8>,
     /// When to retry the delivery. Applies if a notifier's run returns an error.
-    pub(crate) retry: Retry,
+    pub(crate) retry: RetryTiming,
     echoes_sent: u32,
     datagrams_sent: u32,
 }
@@ -56,7 +56,7 @@ impl Capabilities {
     }
 }
 
-pub(crate) fn link(linker: &mut Linker<RunState>) -> wasmtime::Result<()> {
+pub(crate) fn add_to_linker(linker: &mut Linker<RunState>) -> wasmtime::Result<()> {
     bindings::delivery::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::device::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
     bindings::gateway::add_to_linker::<RunState, HasSelf<RunState>>(linker, |state| state)?;
@@ -72,27 +72,30 @@ pub(crate) fn link(linker: &mut Linker<RunState>) -> wasmtime::Result<()> {
 }
 
 impl RunState {
-    /// Records a denial for the operator, in case the plugin hides the error. `clause` completes a sentence that starts
-    /// with "the plugin".
-    fn deny(&self, clause: String) -> Failure {
+    /// Returns a `Failure::Denied` for the plugin, and also records the denial for the operator, because the plugin
+    /// might not report the error. `clause` is the message without its leading "the plugin".
+    fn record_denial(&self, clause: String) -> Failure {
         let clause = sanitize_line(&clause);
         let failure = Failure::Denied(format!("the plugin {clause}"));
         self.denials.add(|| clause);
         failure
     }
 
-    /// Returns the entry of `granted` that equals `path`. `key` names the `allow` setting for the denial message. The
-    /// host opens the path as the operator spelled it, never as the plugin spelled it.
+    /// Looks up `path` in `granted`, and returns the granted entry. `key` names the `allow` setting for the denial
+    /// message.
+    ///
+    /// The comparison ignores redundant slashes and `.` components. The host always opens the path as the operator
+    /// spelled it, not as the plugin spelled it.
     fn granted_path(&self, granted: &[PathBuf], key: &str, path: &str) -> Result<PathBuf, Failure> {
         match granted.iter().find(|granted| *granted == Path::new(path)) {
             Some(granted) => Ok(granted.clone()),
-            None => Err(self.deny(format!("was not allowed to access {path}: add {path:?} to allow.{key}"))),
+            None => Err(self.record_denial(format!("was not allowed to access {path}: add {path:?} to allow.{key}"))),
         }
     }
 
     /// Counts a socket or serial port against `limits.sockets`.
     fn consume_socket_quota(&self) -> Result<(), Failure> {
-        match self.opened.try_consume_socket(&self.denials) {
+        match self.opened.try_take_socket(&self.denials) {
             true => Ok(()),
             false => Err(Failure::Denied("the plugin opened too many sockets: raise limits.sockets".to_owned())),
         }
@@ -107,11 +110,11 @@ impl RunState {
         if host.is_empty() || host.len() > 255 {
             return Err(Failure::Failed("a host name must have 1 to 255 characters".to_owned()));
         }
-        if !self.opened.try_consume_dns_lookup(&self.denials) {
+        if !self.opened.try_take_dns_lookup(&self.denials) {
             return Err(Failure::Denied(format!("the plugin exceeded its limit of {DNS_LOOKUPS_MAX} DNS lookups")));
         }
         let mut addresses = self.lookup.lookup(host).await.map_err(os_failure(format!("could not resolve {host}")))?;
-        addresses.truncate(ADDRESSES_MAX);
+        addresses.truncate(ADDRESSES_PER_NAME_MAX);
         match addresses.is_empty() {
             true => Err(Failure::Failed(format!("could not resolve {host}: the name has no addresses"))),
             false => Ok(addresses),
@@ -120,25 +123,27 @@ impl RunState {
 
     /// Resolves `HOST:PORT`, and returns the addresses that `allow.network` grants. Fails if it grants none. `action`,
     /// such as `send to`, describes the operation in the denial message.
-    async fn resolve_granted(&mut self, address: &str, action: &str) -> Result<Vec<SocketAddr>, Failure> {
+    async fn resolve_granted_addresses(&mut self, address: &str, action: &str) -> Result<Vec<SocketAddr>, Failure> {
         let (host, port) = parse_address(address)?;
         let denied = |what: &str| format!("was not allowed to {action} {address}: add {what:?} to allow.network");
-        if !self.grants.network_allows_lookup(&host) {
-            return Err(self.deny(denied(address)));
+        if !self.grants.allows_dns_lookup(&host) {
+            return Err(self.record_denial(denied(address)));
         }
         let mut addresses: Vec<_> =
             self.resolve(&host).await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
         let first = addresses[0];
-        addresses.retain(|to| self.grants.network_allows_resolved(&host, *to));
-        if addresses.is_empty() { Err(self.deny(denied(&first.to_string()))) } else { Ok(addresses) }
+        addresses.retain(|to| self.grants.allows_resolved_address(&host, *to));
+        if addresses.is_empty() { Err(self.record_denial(denied(&first.to_string()))) } else { Ok(addresses) }
     }
 
-    /// Like [`RunState::resolve_granted`], for a TCP connection, which must not reach the agent's own API.
-    async fn resolve_granted_for_tcp(&mut self, address: &str) -> Result<Vec<SocketAddr>, Failure> {
-        let mut addresses = self.resolve_granted(address, "connect to").await?;
-        addresses.retain(|to| !self.grants.is_closed_local_port(*to));
+    /// Like [`RunState::resolve_granted_addresses`], for a TCP connection, which must not reach the agent's own API.
+    async fn resolve_granted_tcp_addresses(&mut self, address: &str) -> Result<Vec<SocketAddr>, Failure> {
+        let mut addresses = self.resolve_granted_addresses(address, "connect to").await?;
+        addresses.retain(|to| !self.grants.is_forbidden_local_port(*to));
         if addresses.is_empty() {
-            return Err(self.deny(format!("was not allowed to connect to {address}, which {CLOSED_PORT_REASON}")));
+            return Err(
+                self.record_denial(format!("was not allowed to connect to {address}, which {AGENT_API_DENIAL_SUFFIX}"))
+            );
         }
         addresses.truncate(CONNECT_ATTEMPTS_MAX);
         Ok(addresses)
@@ -166,7 +171,7 @@ fn os_failure<E: Into<std::io::Error>>(operation: impl Display) -> impl FnOnce(E
 
 /// Formats an error. For an operating system error, omits the error number, which means nothing to an operator.
 pub(crate) fn describe_io_error(error: &std::io::Error) -> String {
-    if error.raw_os_error().is_some() { io_error(error) } else { error.to_string() }
+    if error.raw_os_error().is_some() { format_io_error(error) } else { error.to_string() }
 }
 
 async fn with_timeout_ms<T>(

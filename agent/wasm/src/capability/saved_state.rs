@@ -9,17 +9,17 @@ use agent_core::digest::Digest;
 use parking_lot::Mutex;
 
 use super::Reply;
-use crate::World;
+use crate::WitWorld;
 use crate::bindings::device::Failure;
 use crate::bindings::state;
 use crate::state::RunState;
 
-/// The maximum size of one state, in bytes.
+/// The maximum size of the state that a plugin run can save, in bytes.
 const STATE_BYTES_MAX: usize = 8 << 10;
-/// The maximum total size of one plugin's states, in bytes. Beyond this size, the least recently saved states are
-/// evicted.
+/// The maximum total size, in bytes, of the states that one plugin saves for all its checks, notifiers and discoverers.
+/// Beyond this size, the least recently saved states are evicted.
 const TOTAL_BYTES_MAX: usize = 4 << 20;
-/// The memory that an entry needs in addition to its state.
+/// The memory that each entry of `SavedStates` needs in addition to the saved bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// The key of a saved state. It identifies the state's owner (a check, notifier or discoverer) and the owner's config.
@@ -27,17 +27,17 @@ const ENTRY_OVERHEAD_BYTES: usize = 128;
 pub(crate) struct StateKey(Digest);
 
 impl StateKey {
-    pub(crate) fn new(world: World, subject: &str, config: &str) -> StateKey {
+    pub(crate) fn new(world: WitWorld, subject: &str, config: &str) -> StateKey {
         StateKey(Digest::of(format!("{world:?} {subject:?} {config}").as_bytes()))
     }
 }
 
-/// The states of one loaded plugin.
+/// The states that one loaded plugin has saved between runs, one per `StateKey`.
 #[derive(Default)]
-pub(crate) struct SavedStates(Mutex<States>);
+pub(crate) struct SavedStates(Mutex<SavedStatesInner>);
 
 #[derive(Default)]
-struct States {
+struct SavedStatesInner {
     /// The states by key, each with the sequence number of the save that wrote it.
     entries: BTreeMap<StateKey, (u64, Vec<u8>)>,
     saves: u64,
@@ -67,7 +67,7 @@ impl SavedStates {
     }
 }
 
-impl States {
+impl SavedStatesInner {
     fn remove(&mut self, key: &StateKey) {
         if let Some((_, state)) = self.entries.remove(key) {
             self.bytes -= ENTRY_OVERHEAD_BYTES + state.len();
@@ -83,9 +83,8 @@ impl state::Host for RunState {
     fn set(&mut self, bytes: Vec<u8>) -> Reply<()> {
         let allowed = require_state_grant(self).and_then(|()| match bytes.len() {
             0..=STATE_BYTES_MAX => Ok(()),
-            length => {
-                Err(self.deny(format!("tried to save {length} bytes of state, but the limit is {STATE_BYTES_MAX}")))
-            }
+            length => Err(self
+                .record_denial(format!("tried to save {length} bytes of state, but the limit is {STATE_BYTES_MAX}"))),
         });
         Ok(allowed.map(|()| self.capabilities.state = bytes))
     }
@@ -94,7 +93,9 @@ impl state::Host for RunState {
 fn require_state_grant(run: &RunState) -> Result<(), Failure> {
     match run.grants.state {
         true => Ok(()),
-        false => Err(run.deny("was not allowed to keep state between runs: set allow.state = true".to_owned())),
+        false => {
+            Err(run.record_denial("was not allowed to keep state between runs: set allow.state = true".to_owned()))
+        }
     }
 }
 
@@ -105,7 +106,7 @@ mod tests {
     #[test]
     fn saving_beyond_the_size_limit_evicts_the_least_recently_saved_state() {
         let states = SavedStates::default();
-        let key = |number: usize| StateKey::new(World::HealthCheck, &number.to_string(), "{}");
+        let key = |number: usize| StateKey::new(WitWorld::HealthCheck, &number.to_string(), "{}");
         for number in 1..2000 {
             states.set(key(0), vec![1]);
             states.set(key(number), vec![2; STATE_BYTES_MAX]);

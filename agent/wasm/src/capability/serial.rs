@@ -19,7 +19,7 @@ use tokio::io::unix::AsyncFd;
 use wasmtime::component::Resource;
 
 use super::channel::{Channel, Stream};
-use super::exclusive::{DeviceQueues, Turn};
+use super::device_queues::{DeviceGuard, DeviceQueues};
 use super::{Reply, os_failure, with_timeout_ms};
 use crate::bindings::device::Failure;
 use crate::bindings::serial::{self, Parity, Settings};
@@ -57,8 +57,9 @@ async fn open(run: &mut RunState, path: &str, settings: Settings, timeout_ms: u3
     }
 }
 
-/// An open port. The descriptor is `None` only while the port is being dropped.
-pub(super) struct Port(Option<(AsyncFd<OwnedFd>, Turn)>);
+/// An open port, with the guard for exclusive access to the bus. The field is `None` only while the port is being
+/// dropped.
+pub(super) struct Port(Option<(AsyncFd<OwnedFd>, DeviceGuard)>);
 
 impl Port {
     async fn open(path: PathBuf, settings: Settings, job: Arc<str>) -> io::Result<Port> {
@@ -66,12 +67,13 @@ impl Port {
         if !metadata.file_type().is_char_device() {
             return Err(not_a_serial_port_error());
         }
-        let mut turn = BUS_QUEUES.wait(metadata.rdev(), job).await;
+        let mut turn = BUS_QUEUES.wait_for_turn(metadata.rdev(), job).await;
         loop {
-            // Open the port on a blocking thread, because USB drivers block during the call. That thread takes
-            // ownership of `turn`, so that a stuck driver occupies at most one thread.
+            // Open the port on a blocking thread, because USB drivers block during the call. Move the bus lock (`turn`)
+            // to that thread, so that it stays held even if this run is canceled. If the driver hangs, later runs then
+            // wait for the lock instead of each blocking another thread.
             let path = path.clone();
-            let opened = spawn_blocking(move || (open_locked(&path, settings), turn));
+            let opened = spawn_blocking(move || (open_and_lock(&path, settings), turn));
             match opened.await.map_err(io::Error::other)? {
                 #[expect(deprecated, reason = "sound for an OwnedFd, and the replacement is unsafe")]
                 (Ok(Some(fd)), turn) => return Ok(Port(Some((AsyncFd::new(fd)?, turn)))),
@@ -89,7 +91,7 @@ impl Port {
     pub(super) async fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let (fd, turn) = self.0.as_mut().expect("the port is open until it is dropped");
         let read = fd.async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut *buffer)?)).await;
-        read.inspect(|_| turn.record_input())
+        read.inspect(|_| turn.record_device_activity())
     }
 
     pub(super) async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
@@ -120,7 +122,7 @@ impl Drop for Port {
 }
 
 /// Opens and configures a port. Returns `None`, and changes no setting, if another process has locked the port.
-fn open_locked(path: &Path, settings: Settings) -> io::Result<Option<OwnedFd>> {
+fn open_and_lock(path: &Path, settings: Settings) -> io::Result<Option<OwnedFd>> {
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let fd = match rustix::fs::open(path, flags, Mode::empty()) {
         Err(Errno::BUSY) => return Ok(None),

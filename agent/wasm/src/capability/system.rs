@@ -7,14 +7,14 @@ use std::path::PathBuf;
 
 use agent_runtime::task::spawn_blocking;
 
-use super::exclusive::Locks;
+use super::device_queues::Locks;
 use super::{Reply, os_failure};
 use crate::bindings::device::Failure;
 use crate::bindings::system::{self, DiskUsage, LoadAverage, MemoryUsage};
 use crate::state::RunState;
 
 /// One lock per path. If an unresponsive network file system blocks `statvfs`, at most one thread per path is stuck.
-static DISK_LOCKS: Locks<PathBuf> = Locks::new();
+static STATVFS_LOCKS: Locks<PathBuf> = Locks::new();
 
 impl system::Host for RunState {
     async fn memory(&mut self) -> Reply<MemoryUsage> {
@@ -30,7 +30,7 @@ impl system::Host for RunState {
             Ok(granted) => granted,
             Err(failure) => return Ok(Err(failure)),
         };
-        let guard = DISK_LOCKS.lock(granted.clone()).await;
+        let guard = STATVFS_LOCKS.lock(granted.clone()).await;
         let measured = spawn_blocking(move || {
             let _guard = guard;
             rustix::fs::statvfs(granted)
@@ -49,9 +49,9 @@ impl system::Host for RunState {
 /// Reads and parses a file in `/proc`. The kernel generates these files from memory, so reading them does not block.
 fn read_proc<T>(run: &RunState, path: &str, parse: fn(&str) -> Option<T>) -> Result<T, Failure> {
     if !run.grants.system {
-        return Err(
-            run.deny("was not allowed to read the host's memory usage and load: set allow.system = true".to_owned())
-        );
+        return Err(run.record_denial(
+            "was not allowed to read the host's memory usage and load: set allow.system = true".to_owned(),
+        ));
     }
     let text = std::fs::read_to_string(path).map_err(os_failure(format!("could not read {path}")))?;
     parse(&text).ok_or_else(|| Failure::Failed(format!("{path} has an unknown format")))

@@ -40,7 +40,7 @@ impl tls::Host for RunState {
 
 async fn connect(run: &mut RunState, address: &str, timeout_ms: u32) -> Result<PlainConnection, Failure> {
     let (host, port) = parse_address(address)?;
-    let granted = run.resolve_granted_for_tcp(address).await?;
+    let granted = run.resolve_granted_tcp_addresses(address).await?;
     run.consume_socket_quota()?;
     // Split the timeout among the addresses, so that an unresponsive address leaves time to try the others.
     let share_ms = timeout_ms / granted.len() as u32;

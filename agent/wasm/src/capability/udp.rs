@@ -33,10 +33,9 @@ impl udp::Host for RunState {
 
     async fn multicast(&mut self, group: String, interface: String, join: bool) -> Reply<Resource<Socket>> {
         let opened = match group.parse().ok().filter(|group| self.grants.multicast.contains(group)) {
-            None => {
-                Err(self
-                    .deny(format!("was not allowed to use multicast group {group}: add {group:?} to allow.multicast")))
-            }
+            None => Err(self.record_denial(format!(
+                "was not allowed to use multicast group {group}: add {group:?} to allow.multicast"
+            ))),
             Some(group) => self.consume_socket_quota().and_then(|()| {
                 let on = if interface.is_empty() { String::new() } else { format!(" on the interface {interface:?}") };
                 open_multicast_socket(group, &interface, join)
@@ -48,7 +47,7 @@ impl udp::Host for RunState {
 }
 
 async fn connect(run: &mut RunState, address: &str) -> Result<Socket, Failure> {
-    let granted = run.resolve_granted(address, "send to").await?;
+    let granted = run.resolve_granted_addresses(address, "send to").await?;
     run.consume_socket_quota()?;
     let first = open_unicast_socket(granted[0]);
     let connected = granted[1..].iter().fold(first, |connected, to| connected.or_else(|_| open_unicast_socket(*to)));
@@ -92,8 +91,8 @@ fn open_multicast_socket(group: SocketAddr, interface: &str, join: bool) -> io::
         }
     };
     if join {
-        // Bind to the group's address, so that the socket receives neither datagrams for other groups nor unicast
-        // datagrams meant for a daemon such as Avahi.
+        // Allow the port to be shared, and bind to the group's address. With that address, the socket receives no
+        // datagrams for other groups. It also receives no unicast datagrams meant for a daemon such as Avahi.
         sockopt::set_socket_reuseaddr(&fd, true)?;
         rustix::net::bind(&fd, &destination)?;
     } else {
@@ -105,7 +104,7 @@ fn open_multicast_socket(group: SocketAddr, interface: &str, join: bool) -> io::
 impl udp::HostSocket for RunState {
     async fn send(&mut self, socket: Resource<Socket>, payload: Vec<u8>) -> Reply<()> {
         if self.capabilities.datagrams_sent == DATAGRAMS_MAX {
-            return Ok(Err(self.deny(format!("exceeded its limit of {DATAGRAMS_MAX} datagrams per run"))));
+            return Ok(Err(self.record_denial(format!("exceeded its limit of {DATAGRAMS_MAX} datagrams per run"))));
         }
         self.capabilities.datagrams_sent += 1;
         let Socket { socket, destination } = self.table.get_mut(&socket)?;

@@ -9,17 +9,17 @@ use super::GrantError;
 
 /// A range of addresses, or the addresses that a host name resolves to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Hosts {
+pub enum GrantedHosts {
     /// One address or a subnet.
     Range(Cidr),
     /// A host name in lower case, without a final dot.
     Name(String),
 }
 
-impl Hosts {
+impl GrantedHosts {
     /// Parses an entry of `allow.icmp`, such as `10.0.0.0/8`, `fd00::1` or `router.example.com`.
-    pub fn parse_icmp(text: &str) -> Result<Hosts, GrantError> {
-        Hosts::parse(text).map_err(|why| {
+    pub fn parse_icmp(text: &str) -> Result<GrantedHosts, GrantError> {
+        GrantedHosts::parse(text).map_err(|why| {
             GrantError(format!(
                 "allow.icmp {text:?}: {why}; write an address, subnet or host name without a port, such as \
                  \"10.0.0.1\", \"10.0.0.0/8\" or \"router.example.com\""
@@ -27,7 +27,7 @@ impl Hosts {
         })
     }
 
-    fn parse(text: &str) -> Result<Hosts, String> {
+    fn parse(text: &str) -> Result<GrantedHosts, String> {
         let (address, prefix) = text.split_once('/').map_or((text, None), |(address, prefix)| (address, Some(prefix)));
         let Ok(address) = address.parse::<IpAddr>() else {
             let name = text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase();
@@ -35,7 +35,7 @@ impl Hosts {
             let last = name.rsplit('.').next().unwrap_or_default();
             let is_numeric = last.starts_with("0x") || last.bytes().all(|b| b.is_ascii_digit());
             return match is_host(&name) && !is_numeric && !name.contains(':') {
-                true => Ok(Hosts::Name(name)),
+                true => Ok(GrantedHosts::Name(name)),
                 false => Err("not a valid IP address, subnet or host name (wildcards are not supported)".to_owned()),
             };
         };
@@ -45,25 +45,25 @@ impl Hosts {
         let range = prefix
             .and_then(|prefix| Cidr::new(address, prefix))
             .ok_or_else(|| format!("the prefix length must be 0 to {bits}"))?;
-        match range.first() == address.to_canonical() {
-            true => Ok(Hosts::Range(range)),
+        match range.first_address() == address.to_canonical() {
+            true => Ok(GrantedHosts::Range(range)),
             false => Err("the subnet address has host bits set".to_owned()),
         }
     }
 
-    /// Returns whether these hosts include `ip`, which is an address of the canonical `name`. `name` is empty if there
-    /// was no lookup.
+    /// Returns whether these hosts include `ip`. `name` is the host name that resolved to `ip`, normalized with
+    /// `canonical_host`, or empty if there was no lookup.
     pub(crate) fn allows(&self, name: &str, ip: IpAddr) -> bool {
         match self {
-            Hosts::Range(range) => range.contains(ip),
-            Hosts::Name(granted) => granted == name && may_resolve_to(name, ip),
+            GrantedHosts::Range(range) => range.contains(ip),
+            GrantedHosts::Name(granted) => granted == name && may_resolve_to(name, ip),
         }
     }
 
     /// Returns whether these hosts include all hosts of `other`.
-    pub(super) fn covers(&self, other: &Hosts) -> bool {
+    pub(super) fn covers(&self, other: &GrantedHosts) -> bool {
         match (self, other) {
-            (Hosts::Range(range), Hosts::Range(other)) => range.covers(*other),
+            (GrantedHosts::Range(range), GrantedHosts::Range(other)) => range.covers(*other),
             _ => self == other,
         }
     }
@@ -71,8 +71,8 @@ impl Hosts {
     /// Whether a lookup of the canonical `name` could return a granted address.
     pub(crate) fn allows_lookup(&self, name: &str) -> bool {
         match self {
-            Hosts::Range(_) => true,
-            Hosts::Name(granted) => granted == name,
+            GrantedHosts::Range(_) => true,
+            GrantedHosts::Name(granted) => granted == name,
         }
     }
 }
@@ -80,7 +80,7 @@ impl Hosts {
 /// Access to a port range on a set of hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkGrant {
-    pub(crate) hosts: Hosts,
+    pub(crate) hosts: GrantedHosts,
     ports: (u16, u16),
 }
 
@@ -100,14 +100,14 @@ impl NetworkGrant {
         if !text.starts_with('[') && hosts.contains(':') {
             return Err(wrong("an IPv6 address must be enclosed in brackets"));
         }
-        let hosts = Hosts::parse(hosts).map_err(|why| wrong(&why))?;
+        let hosts = GrantedHosts::parse(hosts).map_err(|why| wrong(&why))?;
         Ok(NetworkGrant { hosts, ports: parse_port_range(ports).map_err(|why| wrong(&why))? })
     }
 
     /// Returns whether this grant allows the address and port without a DNS lookup. An IPv4-mapped IPv6 address counts
     /// as IPv4.
     pub fn allows(&self, to: SocketAddr) -> bool {
-        self.allows_resolved("", to)
+        self.allows_resolved_address("", to)
     }
 
     /// Returns whether this grant includes all hosts and ports of `other`.
@@ -116,22 +116,23 @@ impl NetworkGrant {
     }
 
     /// Returns whether this grant allows the address `to`, which was resolved from the canonical host name `name`.
-    pub(crate) fn allows_resolved(&self, name: &str, to: SocketAddr) -> bool {
+    pub(crate) fn allows_resolved_address(&self, name: &str, to: SocketAddr) -> bool {
         self.hosts.allows(name, to.ip()) && (self.ports.0..=self.ports.1).contains(&to.port())
     }
 
     /// Returns whether this grant is for the canonical `name` and includes `port`.
-    pub(super) fn lists_name(&self, name: &str, port: u16) -> bool {
-        matches!(&self.hosts, Hosts::Name(granted) if granted == name) && (self.ports.0..=self.ports.1).contains(&port)
+    pub(super) fn allows_exact_name(&self, name: &str, port: u16) -> bool {
+        matches!(&self.hosts, GrantedHosts::Name(granted) if granted == name)
+            && (self.ports.0..=self.ports.1).contains(&port)
     }
 }
 
 impl fmt::Display for NetworkGrant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.hosts {
-            Hosts::Range(range) if range.first().is_ipv6() => write!(f, "[{range}]:")?,
-            Hosts::Range(range) => write!(f, "{range}:")?,
-            Hosts::Name(name) => write!(f, "{name}:")?,
+            GrantedHosts::Range(range) if range.first_address().is_ipv6() => write!(f, "[{range}]:")?,
+            GrantedHosts::Range(range) => write!(f, "{range}:")?,
+            GrantedHosts::Name(name) => write!(f, "{name}:")?,
         }
         match self.ports {
             (1, u16::MAX) => f.write_str("*"),
@@ -190,29 +191,30 @@ pub(super) fn is_host(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok() || (host.len() <= 253 && host.split('.').all(label))
 }
 
-/// Whether a grant for `name` also covers `ip`, an address that `name` resolved to. Special addresses such as loopback
-/// and link-local need their own grant, so that a DNS server cannot use them to direct a plugin to this host or to a
-/// cloud metadata service. A grant for `localhost` covers loopback addresses.
+/// Whether a grant for `name` also covers `ip`, an address that `name` resolved to. Special-purpose addresses such as
+/// loopback and link-local need their own grant, so that a DNS server cannot use them to direct a plugin to this host
+/// or to a cloud metadata service. A grant for `localhost` covers loopback addresses.
 pub(crate) fn may_resolve_to(name: &str, ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
-    !is_special_address(ip) || (name == "localhost" && ip.is_loopback())
+    !is_special_purpose_address(ip) || (name == "localhost" && ip.is_loopback())
 }
 
 /// Whether a canonical address is a loopback, link-local, multicast or unspecified address.
-pub(crate) fn is_special_address(ip: IpAddr) -> bool {
+pub(crate) fn is_special_purpose_address(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
             ip.is_loopback() || ip.is_link_local() || ip.is_multicast() || ip.is_broadcast() || ip.octets()[0] == 0
         }
         IpAddr::V6(ip) => {
             // NAT64 forwards 64:ff9b::/96 (RFC 6052) to the IPv4 address in the last 32 bits.
-            let [a, b, 0, 0, 0, 0, high, low] = ip.segments() else { return is_special_ipv6_address(ip) };
+            let [a, b, 0, 0, 0, 0, high, low] = ip.segments() else { return is_special_purpose_ipv6_address(ip) };
             let inner = Ipv4Addr::from((u32::from(high) << 16) | u32::from(low));
-            is_special_ipv6_address(ip) || (a == 0x64 && b == 0xff9b && is_special_address(IpAddr::V4(inner)))
+            is_special_purpose_ipv6_address(ip)
+                || (a == 0x64 && b == 0xff9b && is_special_purpose_address(IpAddr::V4(inner)))
         }
     }
 }
 
-fn is_special_ipv6_address(ip: std::net::Ipv6Addr) -> bool {
+fn is_special_purpose_ipv6_address(ip: std::net::Ipv6Addr) -> bool {
     ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || ip.is_unicast_link_local()
 }

@@ -57,14 +57,14 @@ fn a_host_name_grant_covers_a_resolved_address_unless_it_is_loopback_or_link_loc
         ("db.example", "127.0.0.1:5432", false),
         ("db.example", "[::ffff:169.254.0.1]:5432", false),
     ] {
-        assert_eq!(grant.allows_resolved(name, to.parse().unwrap()), allowed, "{name} {to}");
+        assert_eq!(grant.allows_resolved_address(name, to.parse().unwrap()), allowed, "{name} {to}");
     }
 }
 
 #[test]
 fn the_error_for_an_invalid_grant_starts_with_the_name_of_the_setting() {
     for wrong in ["10.0.0.1:80", "10.0.0.1/8", "*", ""] {
-        assert!(Hosts::parse_icmp(wrong).unwrap_err().to_string().starts_with("allow.icmp"), "{wrong}");
+        assert!(GrantedHosts::parse_icmp(wrong).unwrap_err().to_string().starts_with("allow.icmp"), "{wrong}");
     }
     for wrong in ["10.0.0.1:5353", "224.0.0.251", "224.0.0.251:0"] {
         assert!(parse_multicast_grant(wrong).unwrap_err().to_string().starts_with("allow.multicast"), "{wrong}");
@@ -153,7 +153,7 @@ fn malformed_directory_and_environment_grants_are_rejected() {
     }
 }
 
-mod any_text {
+mod property_tests {
     use super::super::*;
     use proptest::prelude::*;
 
@@ -171,7 +171,7 @@ mod any_text {
             }
             let _ = DirectoryGrant::parse(&text);
             let _ = parse_environment_grant(&text);
-            let _ = Hosts::parse_icmp(&text);
+            let _ = GrantedHosts::parse_icmp(&text);
             let _ = parse_multicast_grant(&text);
         }
     }

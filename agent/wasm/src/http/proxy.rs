@@ -18,12 +18,14 @@ use wasmtime_wasi_http::Error;
 use super::{Destination, allowed_addresses, connect_to_first, resolve};
 use crate::Grants;
 use crate::failure::Denials;
-use crate::grants::is_special_address;
-use crate::lines::sanitize_line;
+use crate::grants::is_special_purpose_address;
+use crate::run_log::sanitize_line;
 
-/// The timeout of the local DNS lookup for a name that the proxy is allowed to resolve itself. The timeout is short,
-/// because a network that needs a proxy often cannot resolve public names.
-const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of the local DNS lookup for a host name that will be passed to the proxy unresolved. The lookup only
+/// serves to detect special-purpose addresses such as loopback. If it fails, the request goes to the proxy anyway.
+///
+/// The timeout is short, because a network that needs a proxy often cannot resolve public names.
+const LOCAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a request reaches its destination.
 #[derive(Debug)]
@@ -48,9 +50,9 @@ async fn choose_route<'a>(to: &'a Destination, grants: &Grants, denials: &Denial
         let found = resolve(&*to.lookup, &to.host).await?;
         return allowed_addresses(to, &found, grants, denials).map(Route::Direct);
     };
-    Ok(match resolve_unless_proxy_resolves(to, grants, denials).await? {
+    Ok(match resolve_locally_if_required(to, grants, denials).await? {
         None => Route::Tunnel(proxy, named),
-        Some(allowed) if is_special_address(allowed[0].ip()) => Route::Direct(allowed),
+        Some(allowed) if is_special_purpose_address(allowed[0].ip()) => Route::Direct(allowed),
         Some(allowed) => Route::Tunnel(proxy, HostPort::from(allowed[0])),
     })
 }
@@ -60,9 +62,9 @@ fn report_failure(to: &Destination, cause: impl Display, denials: &Denials) -> E
     Error::DestinationUnavailable
 }
 
-/// Tells the operator if the environment has a proxy for this destination but `allow.proxy` is not set. Call this after
-/// a direct connection has failed.
-pub(super) fn report_if_proxy_unused(to: &Destination, error: &Error, grants: &Grants, denials: &Denials) {
+/// Records a hint for the operator when `HTTPS_PROXY` applies to this destination but `allow.proxy` is not set. Call
+/// this after a direct connection has failed.
+pub(super) fn record_missing_proxy_grant(to: &Destination, error: &Error, grants: &Grants, denials: &Denials) {
     if !grants.proxy && !matches!(error, Error::DestinationIpProhibited) && !matches!(proxy_for(to), Ok(None)) {
         denials.add(|| "did not use HTTPS_PROXY because allow.proxy is not set".to_owned());
     }
@@ -71,26 +73,28 @@ pub(super) fn report_if_proxy_unused(to: &Destination, error: &Error, grants: &G
 /// Returns the proxy that the environment selects for a destination, and the destination's host and port.
 fn proxy_for(to: &Destination) -> Result<Option<(&Proxy, HostPort)>, ProxyUrlError> {
     let is_localhost = to.host.rsplit('.').next() == Some("localhost");
-    let is_local = is_localhost || to.host.parse::<IpAddr>().is_ok_and(|ip| is_special_address(ip.to_canonical()));
+    let is_local =
+        is_localhost || to.host.parse::<IpAddr>().is_ok_and(|ip| is_special_purpose_address(ip.to_canonical()));
     let Some(server) = HostPort::parse(&to.address(), to.port).filter(|_| to.https && !is_local) else {
         return Ok(None);
     };
     Ok(to.proxy.proxy_for(&server)?.map(|proxy| (proxy, server)))
 }
 
-/// Returns at least one allowed address of the destination, or `None` if the proxy may resolve the name itself.
-async fn resolve_unless_proxy_resolves(
+/// Resolves the destination locally, and returns its allowed addresses as a non-empty list. Returns `None` instead if
+/// the host name can be passed to the proxy unresolved.
+async fn resolve_locally_if_required(
     to: &Destination,
     grants: &Grants,
     denials: &Denials,
 ) -> Result<Option<Vec<SocketAddr>>, Error> {
-    let is_name_granted = grants.network.is_empty() || grants.network_lists_name(&to.host, to.port);
+    let is_name_granted = grants.network.is_empty() || grants.allows_host_by_name(&to.host, to.port);
     let lookup = resolve(&*to.lookup, &to.host);
     if !is_name_granted || grants.closed_ports.contains(&to.port) {
         return allowed_addresses(to, &lookup.await?, grants, denials).map(Some);
     }
-    let found = timeout(OPTIONAL_LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).unwrap_or_default();
-    match found.iter().any(|ip| is_special_address(ip.to_canonical())) {
+    let found = timeout(LOCAL_LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).unwrap_or_default();
+    match found.iter().any(|ip| is_special_purpose_address(ip.to_canonical())) {
         true => allowed_addresses(to, &found, grants, denials).map(Some),
         false => Ok(None),
     }
@@ -114,11 +118,11 @@ mod tests {
     use agent_tls::proxy::ProxySettings;
 
     use super::*;
-    use crate::{Lookup, LookupFuture, NetworkGrant};
+    use crate::{LookupFuture, NameResolver, NetworkGrant};
 
-    struct FixedNames;
+    struct FakeResolver;
 
-    impl Lookup for FixedNames {
+    impl NameResolver for FakeResolver {
         fn lookup(&self, name: &str) -> LookupFuture {
             let found = match name {
                 "public.test" | "exempt.test" => Ok(vec![[192, 0, 2, 1].into()]),
@@ -135,7 +139,7 @@ mod tests {
             https: true,
             host: host.to_owned(),
             port: 443,
-            lookup: Arc::new(FixedNames),
+            lookup: Arc::new(FakeResolver),
             tls: agent_tls::plugin::default_config().await.unwrap(),
             proxy: Arc::new(ProxySettings::new("proxy.test:3128", "exempt.test")),
         };
@@ -167,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_proxy_is_bypassed_if_the_host_is_local_or_exempt_or_the_proxy_is_not_granted() {
+    async fn a_request_connects_directly_when_the_proxy_does_not_apply() {
         for (host, proxy) in [("localhost", true), ("::1", true), ("exempt.test", true), ("public.test", false)] {
             let route = route(host, &Grants { proxy, ..Grants::default() }).await;
             assert!(route.starts_with("direct"), "{host}: {route}");

@@ -13,17 +13,17 @@ const STATUS_CODE_OFFSET: usize = 9;
 /// The maximum number of spaces to remove. The response is invalid if it has more.
 const EXTRA_SPACES_MAX: usize = 64;
 
-/// Reads a response without the extra spaces before its status code.
-pub(super) struct StatusLineRepair<R> {
+/// Wraps the reader of an HTTP response, and removes any extra spaces before the status code.
+pub(super) struct StatusLineNormalizer<R> {
     reader: R,
     /// The number of bytes that have been returned.
     position: usize,
     removed_spaces: usize,
 }
 
-impl<R> StatusLineRepair<R> {
-    pub(super) fn new(reader: R) -> StatusLineRepair<R> {
-        StatusLineRepair { reader, position: 0, removed_spaces: 0 }
+impl<R> StatusLineNormalizer<R> {
+    pub(super) fn new(reader: R) -> StatusLineNormalizer<R> {
+        StatusLineNormalizer { reader, position: 0, removed_spaces: 0 }
     }
 
     /// Removes the extra spaces from `bytes`, the next chunk of the response. Returns the chunk's new length.
@@ -38,7 +38,7 @@ impl<R> StatusLineRepair<R> {
     }
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for StatusLineRepair<R> {
+impl<R: AsyncRead + Unpin> AsyncRead for StatusLineNormalizer<R> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let start = into.filled().len();
         loop {
@@ -46,8 +46,8 @@ impl<R: AsyncRead + Unpin> AsyncRead for StatusLineRepair<R> {
             let is_closed = into.filled().len() == start;
             let length = self.remove_extra_spaces(&mut into.filled_mut()[start..]);
             into.set_filled(start + length);
-            // Read again if all bytes were removed, because the caller would interpret an empty read as the end of the
-            // stream.
+            // Read again if this read contained only extra spaces, because the caller would interpret an empty read as
+            // the end of the stream.
             if length > 0 || is_closed {
                 return Poll::Ready(Ok(()));
             }
@@ -62,13 +62,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_extra_spaces_before_the_status_code_are_removed_from_fragmented_input() {
+    async fn extra_spaces_before_the_status_code_are_removed_however_the_input_is_split() {
         let response = b"HTTP/1.1    200  OK\r\n\r\n          body";
         for first in 0..response.len() {
             for second in first..response.len() {
                 let reads = response[..first].chain(&response[first..second]).chain(&response[second..]);
                 let mut repaired = String::new();
-                StatusLineRepair::new(reads).read_to_string(&mut repaired).await.unwrap();
+                StatusLineNormalizer::new(reads).read_to_string(&mut repaired).await.unwrap();
                 assert_eq!(repaired, "HTTP/1.1 200  OK\r\n\r\n          body", "{first}, {second}");
             }
         }

@@ -2,7 +2,7 @@
 //! plugin that hangs.
 
 use crate::fixture::{CheckReport, Fixture, assert_report_contains, network_grants};
-use agent_wasm::{DirectoryGrant, Grants, Hosts, Limits, Plugin};
+use agent_wasm::{DirectoryGrant, GrantedHosts, Grants, Limits, Plugin};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -46,7 +46,7 @@ impl DevicePluginFixture {
         self.plugin.check(grants, &generous_limits(), "check", &config.to_string()).await
     }
 
-    async fn assert_capability_reports(&self, grants: &Grants, capability: &str, with: &str, words: &[&str]) {
+    async fn assert_capability_output(&self, grants: &Grants, capability: &str, with: &str, words: &[&str]) {
         assert_report_contains(&self.run(grants, json!({"use": capability, "with": with})).await, words);
     }
 
@@ -56,7 +56,7 @@ impl DevicePluginFixture {
 
     /// Runs a plugin that sleeps or spins while holding the resource that `capability` opens. Asserts that the run is
     /// stopped and that the resource is usable afterwards.
-    async fn assert_released_after_hang(&self, grants: &Grants, capability: &str, with: &str) {
+    async fn assert_resource_released_after_hang(&self, grants: &Grants, capability: &str, with: &str) {
         let descriptors = count_open_descriptors();
         let sleeping = Limits { wall: Duration::from_secs(2), ..generous_limits() };
         let spinning = Limits { cpu: Duration::from_millis(200), ..generous_limits() };
@@ -66,36 +66,31 @@ impl DevicePluginFixture {
             assert_report_contains(&self.plugin.check(grants, &limits, "check", &config).await, &[remedy]);
             assert_eq!(self.count_resource_acquisitions(), holders + 1, "the run got the resource");
             wait_until("the run's descriptors are closed", || count_open_descriptors() <= descriptors).await;
-            self.assert_capability_reports(grants, capability, with, &["Passing"]).await;
+            self.assert_capability_output(grants, capability, with, &["Passing"]).await;
         }
         self.fixture.assert_host_unharmed().await;
     }
 }
 
 fn icmp_grants(hosts: &str) -> Grants {
-    Grants { icmp: vec![Hosts::parse_icmp(hosts).unwrap()], ..Grants::default() }
+    Grants { icmp: vec![GrantedHosts::parse_icmp(hosts).unwrap()], ..Grants::default() }
 }
 
 #[tokio::test]
 async fn icmp_reaches_only_granted_hosts() {
     let devices = DevicePluginFixture::new().await;
     let denied = ["Critical", "add \"127.0.0.1\" to allow.icmp"];
-    devices.assert_capability_reports(&Grants::default(), "icmp", "127.0.0.1", &denied).await;
-    devices.assert_capability_reports(&network_grants(&["127.0.0.1:*"]), "icmp", "127.0.0.1", &denied).await;
-    devices.assert_capability_reports(&icmp_grants("127.0.0.2"), "icmp", "127.0.0.1", &denied).await;
+    devices.assert_capability_output(&Grants::default(), "icmp", "127.0.0.1", &denied).await;
+    devices.assert_capability_output(&network_grants(&["127.0.0.1:*"]), "icmp", "127.0.0.1", &denied).await;
+    devices.assert_capability_output(&icmp_grants("127.0.0.2"), "icmp", "127.0.0.1", &denied).await;
     devices
-        .assert_capability_reports(&icmp_grants("127.0.0.2"), "icmp", "::ffff:127.0.0.1", &["Critical", "allow.icmp"])
+        .assert_capability_output(&icmp_grants("127.0.0.2"), "icmp", "::ffff:127.0.0.1", &["Critical", "allow.icmp"])
         .await;
     devices
-        .assert_capability_reports(
-            &icmp_grants("127.0.0.0/24"),
-            "icmp",
-            "127.0.0.1",
-            &["Passing: reply from 127.0.0.1"],
-        )
+        .assert_capability_output(&icmp_grants("127.0.0.0/24"), "icmp", "127.0.0.1", &["Passing: reply from 127.0.0.1"])
         .await;
     devices
-        .assert_capability_reports(
+        .assert_capability_output(
             &icmp_grants("127.0.0.1"),
             "icmp flood",
             "127.0.0.1",
@@ -106,18 +101,18 @@ async fn icmp_reaches_only_granted_hosts() {
     devices.fixture.names.set("localhost", "127.0.0.1");
     devices.fixture.names.set("router.example", "127.0.0.1");
     devices
-        .assert_capability_reports(&icmp_grants("localhost"), "icmp", "localhost", &["Passing: reply from 127.0.0.1"])
+        .assert_capability_output(&icmp_grants("localhost"), "icmp", "localhost", &["Passing: reply from 127.0.0.1"])
         .await;
     devices
-        .assert_capability_reports(
+        .assert_capability_output(
             &icmp_grants("localhost"),
             "icmp",
             "router.example",
             &["add \"router.example\" to allow.icmp"],
         )
         .await;
-    devices.assert_capability_reports(&icmp_grants("router.example"), "icmp", "router.example", &denied).await;
-    devices.assert_released_after_hang(&icmp_grants("127.0.0.1"), "icmp", "127.0.0.1").await;
+    devices.assert_capability_output(&icmp_grants("router.example"), "icmp", "router.example", &denied).await;
+    devices.assert_resource_released_after_hang(&icmp_grants("127.0.0.1"), "icmp", "127.0.0.1").await;
 }
 
 /// A pseudo-terminal whose other end echoes all input in uppercase.
@@ -152,24 +147,24 @@ async fn only_granted_serial_ports_are_opened() {
     let devices = DevicePluginFixture::new().await;
     let (port, neighbor) = (UppercaseEchoTerminal::new(), UppercaseEchoTerminal::new());
     let denied = format!("add {:?} to allow.serial", port.path);
-    devices.assert_capability_reports(&Grants::default(), "serial", &port.path, &["Critical", &denied]).await;
+    devices.assert_capability_output(&Grants::default(), "serial", &port.path, &["Critical", &denied]).await;
     devices
-        .assert_capability_reports(&serial_grants(&neighbor.path), "serial", &port.path, &["Critical", &denied])
+        .assert_capability_output(&serial_grants(&neighbor.path), "serial", &port.path, &["Critical", &denied])
         .await;
-    devices.assert_capability_reports(&serial_grants("/dev/pts"), "serial", &port.path, &["Critical", &denied]).await;
+    devices.assert_capability_output(&serial_grants("/dev/pts"), "serial", &port.path, &["Critical", &denied]).await;
     devices
-        .assert_capability_reports(
+        .assert_capability_output(
             &serial_grants("/dev/null"),
             "serial",
             "/dev/null",
             &["Critical", "not a serial port"],
         )
         .await;
-    devices.assert_capability_reports(&serial_grants(&port.path), "serial", &port.path, &["Passing: HELLO"]).await;
+    devices.assert_capability_output(&serial_grants(&port.path), "serial", &port.path, &["Passing: HELLO"]).await;
     let settings = Command::new("stty").args(["-a", "-F", &port.path]).output().unwrap().stdout;
     let settings = String::from_utf8(settings).unwrap();
     assert!(["speed 19200", " cstopb", "-echo "].iter().all(|part| settings.contains(part)), "{settings}");
-    devices.assert_released_after_hang(&serial_grants(&port.path), "serial", &port.path).await;
+    devices.assert_resource_released_after_hang(&serial_grants(&port.path), "serial", &port.path).await;
 }
 
 #[tokio::test]
@@ -193,7 +188,7 @@ async fn a_serial_port_has_only_one_user_at_a_time() {
         ran = second => assert_report_contains(&ran, &["Critical", "another check or process is using the port"]),
     }
 
-    let queued = || devices.assert_capability_reports(&aliased, "serial", &alias, &["Passing: HELLO ["]);
+    let queued = || devices.assert_capability_output(&aliased, "serial", &alias, &["Passing: HELLO ["]);
     tokio::join!(queued(), queued(), queued(), queued());
 
     let flags = rustix::fs::OFlags::RDWR | rustix::fs::OFlags::NOCTTY;
@@ -208,7 +203,7 @@ async fn a_serial_port_has_only_one_user_at_a_time() {
 }
 
 /// Starts a TCP server that echoes `hello` in uppercase, and serves one connection at a time.
-async fn start_uppercase_gateway() -> SocketAddr {
+async fn start_uppercase_echo_server() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -223,21 +218,21 @@ async fn start_uppercase_gateway() -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_plugin_connects_only_to_granted_gateways() {
-    let (devices, address) = (DevicePluginFixture::new().await, start_uppercase_gateway().await);
+async fn connecting_to_an_exclusive_tcp_device_requires_a_network_grant() {
+    let (devices, address) = (DevicePluginFixture::new().await, start_uppercase_echo_server().await);
     let (with, granted) = (address.to_string(), network_grants(&["127.0.0.1:*"]));
     let denied = format!("add {with:?} to allow.network");
     for grants in [Grants::default(), network_grants(&["127.0.0.1:1"]), network_grants(&["127.0.0.2:*"])] {
-        devices.assert_capability_reports(&grants, "gateway", &with, &["Critical", &denied]).await;
+        devices.assert_capability_output(&grants, "gateway", &with, &["Critical", &denied]).await;
     }
     let closed = Grants { closed_ports: vec![address.port()], ..granted.clone() };
-    devices.assert_capability_reports(&closed, "gateway", &with, &["Critical", "the agent's own API"]).await;
-    devices.assert_released_after_hang(&granted, "gateway", &with).await;
+    devices.assert_capability_output(&closed, "gateway", &with, &["Critical", "the agent's own API"]).await;
+    devices.assert_resource_released_after_hang(&granted, "gateway", &with).await;
 }
 
 #[tokio::test]
-async fn a_gateway_is_locked_for_exclusive_use_even_across_host_name_aliases() {
-    let (devices, address) = (DevicePluginFixture::new().await, start_uppercase_gateway().await);
+async fn two_host_names_for_the_same_tcp_device_share_one_lock() {
+    let (devices, address) = (DevicePluginFixture::new().await, start_uppercase_echo_server().await);
     devices.fixture.names.set("localhost", "127.0.0.1");
     let (grants, alias) = (network_grants(&["127.0.0.1:*"]), format!("localhost:{}", address.port()));
     let holder = devices.run(&grants, json!({"use": "gateway", "with": address.to_string(), "then": "hang"}));
@@ -250,7 +245,7 @@ async fn a_gateway_is_locked_for_exclusive_use_even_across_host_name_aliases() {
         _ = holder => panic!("the first run ended"),
         ran = second => assert_report_contains(&ran, &["Critical", "other checks kept the device busy"]),
     }
-    devices.assert_capability_reports(&grants, "gateway", &alias, &["Passing: HELLO"]).await;
+    devices.assert_capability_output(&grants, "gateway", &alias, &["Passing: HELLO"]).await;
 }
 
 #[tokio::test]
@@ -276,16 +271,16 @@ async fn a_plugin_connects_only_to_granted_unix_sockets() {
         }
     });
     let unix = |name: &str| Grants { unix: vec![path(name).into()], ..Grants::default() };
-    devices.assert_capability_reports(&Grants::default(), "unix", &path("a"), &["Critical", "to allow.unix"]).await;
+    devices.assert_capability_output(&Grants::default(), "unix", &path("a"), &["Critical", "to allow.unix"]).await;
     for neighbor in ["ab", "a/../ab"] {
-        devices.assert_capability_reports(&unix("a"), "unix", &path(neighbor), &["Critical", "to allow.unix"]).await;
+        devices.assert_capability_output(&unix("a"), "unix", &path(neighbor), &["Critical", "to allow.unix"]).await;
     }
-    devices.assert_capability_reports(&unix("a"), "unix", &path("a"), &["Passing: welcome"]).await;
+    devices.assert_capability_output(&unix("a"), "unix", &path("a"), &["Passing: welcome"]).await;
     assert_report_contains(
         &devices.run(&unix("ab"), json!({"use": "unix", "with": path("ab"), "timeout_ms": 50})).await,
         &["TimedOut"],
     );
-    devices.assert_released_after_hang(&unix("a"), "unix", &path("a")).await;
+    devices.assert_resource_released_after_hang(&unix("a"), "unix", &path("a")).await;
 }
 
 fn answer_datagrams(socket: UdpSocket) {
@@ -304,12 +299,12 @@ async fn udp_reaches_only_granted_ports_and_has_a_timeout() {
     let (address, neighbor) = (server.local_addr().unwrap().to_string(), silent.local_addr().unwrap().to_string());
     answer_datagrams(server);
     let denied = format!("add {address:?} to allow.network");
-    devices.assert_capability_reports(&Grants::default(), "udp", &address, &["Critical", &denied]).await;
-    devices.assert_capability_reports(&network_grants(&[&neighbor]), "udp", &address, &["Critical", &denied]).await;
-    devices.assert_capability_reports(&network_grants(&[&address]), "udp", &address, &["Passing: welcome"]).await;
+    devices.assert_capability_output(&Grants::default(), "udp", &address, &["Critical", &denied]).await;
+    devices.assert_capability_output(&network_grants(&[&neighbor]), "udp", &address, &["Critical", &denied]).await;
+    devices.assert_capability_output(&network_grants(&[&address]), "udp", &address, &["Passing: welcome"]).await;
     let unanswered = json!({"use": "udp", "with": neighbor, "timeout_ms": 50});
     assert_report_contains(&devices.run(&network_grants(&[&neighbor]), unanswered).await, &["TimedOut"]);
-    devices.assert_released_after_hang(&network_grants(&[&address]), "udp", &address).await;
+    devices.assert_resource_released_after_hang(&network_grants(&[&address]), "udp", &address).await;
 }
 
 /// Checks multicast grants. All datagrams of this test stay on the loopback interface.
@@ -325,16 +320,16 @@ async fn multicast_reaches_only_granted_groups() {
     let (text, denied) = (group.to_string(), format!("add \"{group}\" to allow.multicast"));
     let neighbors = [(Ipv4Addr::new(239, 255, 77, 2), group.port()).into(), (ip, group.port() ^ 1).into()];
     for grants in [Grants::default(), network_grants(&[&text]), multicast(neighbors[0]), multicast(neighbors[1])] {
-        devices.assert_capability_reports(&grants, "multicast", &text, &["Critical", &denied]).await;
-        devices.assert_capability_reports(&grants, "join", &text, &["Critical", &denied]).await;
+        devices.assert_capability_output(&grants, "multicast", &text, &["Critical", &denied]).await;
+        devices.assert_capability_output(&grants, "join", &text, &["Critical", &denied]).await;
     }
-    devices.assert_capability_reports(&multicast(group), "multicast", &text, &["Passing: welcome"]).await;
-    devices.assert_released_after_hang(&multicast(group), "multicast", &text).await;
+    devices.assert_capability_output(&multicast(group), "multicast", &text, &["Passing: welcome"]).await;
+    devices.assert_resource_released_after_hang(&multicast(group), "multicast", &text).await;
 
     // A member of a group receives its own datagram.
     let joined = neighbors[0].to_string();
-    devices.assert_capability_reports(&multicast(neighbors[0]), "join", &joined, &["Passing: hello"]).await;
-    devices.assert_released_after_hang(&multicast(neighbors[0]), "join", &joined).await;
+    devices.assert_capability_output(&multicast(neighbors[0]), "join", &joined, &["Passing: hello"]).await;
+    devices.assert_resource_released_after_hang(&multicast(neighbors[0]), "join", &joined).await;
 }
 
 #[tokio::test]
@@ -353,20 +348,21 @@ async fn a_host_name_grant_covers_only_that_name_and_port() {
     let grants = network_grants(&[&granted]);
     let refused = ["Critical", "was not allowed to connect to 127.0.0.1", "allow.network"];
     devices
-        .assert_capability_reports(&Grants::default(), "tcp", &granted, &["Critical", "allow.network is empty"])
+        .assert_capability_output(&Grants::default(), "tcp", &granted, &["Critical", "allow.network is empty"])
         .await;
-    devices.assert_capability_reports(&grants, "tcp", &granted, &["Passing: welcome"]).await;
+    devices.assert_capability_output(&grants, "tcp", &granted, &["Passing: welcome"]).await;
     devices
-        .assert_capability_reports(&grants, "tcp", &other, &["Critical", "was not allowed to resolve db.example"])
+        .assert_capability_output(&grants, "tcp", &other, &["Critical", "was not allowed to resolve db.example"])
         .await;
-    devices.assert_capability_reports(&grants, "tcp", &format!("localhost:{}", port ^ 1), &refused).await;
-    devices.assert_capability_reports(&grants, "tcp", &format!("127.0.0.1:{port}"), &refused).await;
-    // A DNS server must not be able to direct a plugin to the agent's own host.
-    devices.assert_capability_reports(&network_grants(&[&other]), "tcp", &other, &refused).await;
+    devices.assert_capability_output(&grants, "tcp", &format!("localhost:{}", port ^ 1), &refused).await;
+    devices.assert_capability_output(&grants, "tcp", &format!("127.0.0.1:{port}"), &refused).await;
+    // A grant for `db.example` is not enough here, because the name resolves to loopback. If name grants covered
+    // loopback, a DNS server could direct a plugin to the agent's own host.
+    devices.assert_capability_output(&network_grants(&[&other]), "tcp", &other, &refused).await;
     devices
-        .assert_capability_reports(&network_grants(&[&other]), "udp", &other, &["Critical", "to allow.network"])
+        .assert_capability_output(&network_grants(&[&other]), "udp", &other, &["Critical", "to allow.network"])
         .await;
-    devices.assert_released_after_hang(&grants, "tcp", &granted).await;
+    devices.assert_resource_released_after_hang(&grants, "tcp", &granted).await;
 }
 
 #[tokio::test]
@@ -375,9 +371,9 @@ async fn a_sysfs_class_grant_allows_only_the_devices_of_that_class() {
     let directory = |path| Grants { directories: vec![DirectoryGrant::parse(path).unwrap()], ..Grants::default() };
     let (class, device, file) =
         (directory("/sys/class/mem"), directory("/sys/class/mem/null"), "/sys/class/mem/null/dev");
-    devices.assert_capability_reports(&Grants::default(), "file", file, &["Critical"]).await;
-    devices.assert_capability_reports(&class, "file", file, &["Passing: 1:3"]).await;
-    devices.assert_capability_reports(&device, "file", file, &["Passing: 1:3"]).await;
+    devices.assert_capability_output(&Grants::default(), "file", file, &["Critical"]).await;
+    devices.assert_capability_output(&class, "file", file, &["Passing: 1:3"]).await;
+    devices.assert_capability_output(&device, "file", file, &["Passing: 1:3"]).await;
     for (grants, neighbor) in [
         (&class, "/sys/class/net/lo/mtu"),
         (&class, "/sys/class/mem/../net/lo/mtu"),
@@ -386,17 +382,17 @@ async fn a_sysfs_class_grant_allows_only_the_devices_of_that_class() {
         (&device, "/sys/class/mem/null/subsystem/zero/dev"),
     ] {
         assert!(std::fs::exists(neighbor).unwrap(), "{neighbor}");
-        devices.assert_capability_reports(grants, "file", neighbor, &["Critical"]).await;
+        devices.assert_capability_output(grants, "file", neighbor, &["Critical"]).await;
     }
     devices
-        .assert_capability_reports(
+        .assert_capability_output(
             &directory("/sys/class/absent"),
             "file",
             "/sys/class/absent/a",
             &["Critical: Failure"],
         )
         .await;
-    devices.assert_released_after_hang(&class, "file", file).await;
+    devices.assert_resource_released_after_hang(&class, "file", file).await;
 }
 
 #[tokio::test]
@@ -426,8 +422,8 @@ async fn each_check_has_its_own_saved_state_and_keeps_it_after_a_hang() {
     assert_eq!(devices.count_resource_acquisitions(), 1);
     assert_report_contains(&devices.plugin.check(&grants, &generous_limits(), "a", count).await, &["run 4"]);
 
-    devices.assert_capability_reports(&grants, "state", &"x".repeat(8192), &["Passing"]).await;
-    devices.assert_capability_reports(&grants, "state", &"x".repeat(8193), &["Critical", "the limit is 8192"]).await;
+    devices.assert_capability_output(&grants, "state", &"x".repeat(8192), &["Passing"]).await;
+    devices.assert_capability_output(&grants, "state", &"x".repeat(8193), &["Critical", "the limit is 8192"]).await;
 }
 
 #[tokio::test]
@@ -436,11 +432,11 @@ async fn reading_system_or_disk_statistics_requires_the_matching_grant() {
     let system = Grants { system: true, ..Grants::default() };
     let disk = Grants { disks: vec!["/".into()], ..Grants::default() };
     for grants in [&Grants::default(), &disk] {
-        devices.assert_capability_reports(grants, "system", "", &["Critical", "set allow.system = true"]).await;
+        devices.assert_capability_output(grants, "system", "", &["Critical", "set allow.system = true"]).await;
     }
     for (grants, path) in [(&Grants::default(), "/"), (&system, "/"), (&disk, "/tmp")] {
         devices
-            .assert_capability_reports(grants, "disk", path, &["Critical", &format!("add {path:?} to allow.disks")])
+            .assert_capability_output(grants, "disk", path, &["Critical", &format!("add {path:?} to allow.disks")])
             .await;
     }
     let output = |command: &str| {
@@ -448,8 +444,8 @@ async fn reading_system_or_disk_statistics_requires_the_matching_grant() {
         format!("Passing: {} [", String::from_utf8(printed).unwrap().trim())
     };
     let memory = output("echo $(($(getconf _PHYS_PAGES) * $(getconf PAGESIZE))) $(getconf _NPROCESSORS_ONLN)");
-    devices.assert_capability_reports(&system, "system", "", &[&memory]).await;
-    devices.assert_capability_reports(&disk, "disk", "/", &[&output("df -B1 --output=size / | tail -n 1")]).await;
-    devices.assert_released_after_hang(&system, "system", "").await;
-    devices.assert_released_after_hang(&disk, "disk", "/").await;
+    devices.assert_capability_output(&system, "system", "", &[&memory]).await;
+    devices.assert_capability_output(&disk, "disk", "/", &[&output("df -B1 --output=size / | tail -n 1")]).await;
+    devices.assert_resource_released_after_hang(&system, "system", "").await;
+    devices.assert_resource_released_after_hang(&disk, "disk", "/").await;
 }

@@ -2,8 +2,8 @@
 //! host still works.
 
 use agent_wasm::{
-    CheckOutcome, Failure, Grants, Host, HostSettings, Limits, LogLevel, LogLine, Lookup, LookupFuture, NetworkGrant,
-    Plugin, PluginLog, RunReport, UrlGrant,
+    CheckOutcome, Failure, Grants, Host, HostSettings, Limits, LogLevel, LogLine, LookupFuture, NameResolver,
+    NetworkGrant, Plugin, PluginLog, RunReport, UrlGrant,
 };
 use real::guests::guest_component;
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ impl FakeResolver {
     }
 }
 
-impl Lookup for FakeResolver {
+impl NameResolver for FakeResolver {
     fn lookup(&self, name: &str) -> LookupFuture {
         let found = self.0.lock().unwrap().get(name).cloned();
         Box::pin(async move { found.ok_or_else(|| std::io::Error::other("no such name")) })
@@ -82,7 +82,8 @@ impl Fixture {
         self.host.load(guest_component(name)).await.unwrap()
     }
 
-    /// Runs the hostile guest once.
+    /// Runs the `hostile` test plugin once, which misbehaves on request. `what` names the action, and `with` is its
+    /// argument.
     pub async fn run_hostile_guest(&self, what: &str, with: &str, grants: &Grants, limits: &Limits) -> CheckReport {
         let plugin = self.load("hostile").await;
         let config = serde_json::json!({"do": what, "with": with});
@@ -104,7 +105,7 @@ impl Fixture {
 pub type CheckReport = RunReport<Result<CheckOutcome, Failure>>;
 
 /// Returns the failure message, or the guest's outcome together with the host's denials.
-pub fn report_text(ran: &CheckReport) -> String {
+pub fn format_report(ran: &CheckReport) -> String {
     match &ran.result {
         Err(failure) => failure.to_string(),
         Ok(outcome) => format!("{:?}: {} [{}]", outcome.status, outcome.output, ran.denied.join("; ")),
@@ -113,7 +114,7 @@ pub fn report_text(ran: &CheckReport) -> String {
 
 #[track_caller]
 pub fn assert_report_contains(ran: &CheckReport, words: &[&str]) {
-    let text = report_text(ran);
+    let text = format_report(ran);
     for word in words {
         assert!(text.contains(word), "{text:?} does not say {word:?}");
     }

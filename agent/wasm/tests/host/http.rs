@@ -1,4 +1,5 @@
-//! Tests that plugins can request only granted URLs, and only at the address that was checked.
+//! Tests that plugins can request only granted URLs, and connect only to the IP address that was checked against the
+//! grants.
 
 use crate::fixture::{Fixture, assert_report_contains, network_grants, url_grants};
 use agent_wasm::{Grants, Limits};
@@ -69,7 +70,7 @@ async fn a_granted_url_is_allowed_and_similar_urls_are_denied() {
 }
 
 #[tokio::test]
-async fn a_host_name_is_denied_if_it_resolves_to_a_special_or_ungranted_address() {
+async fn a_host_name_is_denied_if_it_resolves_to_an_ip_address_that_is_not_allowed() {
     let fixture = Fixture::new();
     let port = start_http_server().await;
     let url = format!("http://api.example:{port}");

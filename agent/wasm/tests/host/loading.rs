@@ -1,7 +1,7 @@
 //! Tests that invalid plugins are rejected with a clear error.
 
 use crate::fixture::Fixture;
-use agent_wasm::{Grants, Host, Limits, LoadError, Target, World};
+use agent_wasm::{CompileTarget, Grants, Host, Limits, LoadError, WitWorld};
 use proptest::prelude::*;
 use real::guests::guest_component;
 
@@ -10,7 +10,10 @@ async fn a_loaded_plugin_exposes_its_description() {
     let fixture = Fixture::new();
     let plugin = fixture.load("hostile").await;
     let said = plugin.description();
-    assert_eq!((said.name.as_str(), said.version.as_str(), plugin.world()), ("hostile", "1.2.3", World::HealthCheck));
+    assert_eq!(
+        (said.name.as_str(), said.version.as_str(), plugin.world()),
+        ("hostile", "1.2.3", WitWorld::HealthCheck)
+    );
     let wrong = said.schema.check(&serde_json::json!({"do": 1})).unwrap_err();
     assert_eq!(wrong.messages, ["/do: must be a string, not an integer"]);
     assert_eq!(said.wants.directories, ["/"]);
@@ -37,7 +40,7 @@ async fn load_error_message(component: Vec<u8>) -> String {
 }
 
 #[tokio::test]
-async fn non_components_are_rejected_with_the_reason() {
+async fn a_file_that_is_not_a_valid_component_is_rejected_with_the_reason() {
     let whole = guest_component("trivial");
     for (bytes, words) in [
         (vec![], "the file is empty"),
@@ -89,27 +92,27 @@ async fn precompiled_code_runs_only_on_its_target_architecture() {
     let fixture = Fixture::new();
     let trivial = guest_component("trivial");
     let (here, elsewhere) = match cfg!(target_arch = "aarch64") {
-        true => (Target::Aarch64, Target::X86_64),
-        false => (Target::X86_64, Target::Aarch64),
+        true => (CompileTarget::Aarch64, CompileTarget::X86_64),
+        false => (CompileTarget::X86_64, CompileTarget::Aarch64),
     };
-    for target in [here, Target::Portable] {
+    for target in [here, CompileTarget::Portable] {
         let compiled = Host::compile(&trivial, target).unwrap();
         assert_eq!(fixture.host.load(compiled.clone()).await.unwrap_err(), LoadError::Precompiled);
-        let plugin = fixture.host.load_trusted(compiled).await.unwrap();
+        let plugin = fixture.host.load_trusted_file(compiled).await.unwrap();
         let ran = plugin.check(&Grants::default(), &Limits::default(), "", "{}").await;
         assert_eq!(ran.result.unwrap().output, "ok");
     }
     let compiled = Host::compile(&trivial, elsewhere).unwrap();
-    let error = fixture.host.load_trusted(compiled).await.unwrap_err().to_string();
+    let error = fixture.host.load_trusted_file(compiled).await.unwrap_err().to_string();
     assert!(error.contains("incompatible with this agent") && error.contains("lictor plugin compile"), "{error}");
     fixture.assert_host_unharmed().await;
 }
 
 #[tokio::test]
-async fn the_cpu_limit_also_applies_to_portable_bytecode() {
+async fn the_cpu_limit_also_applies_to_interpreted_plugins() {
     let fixture = Fixture::new();
-    let compiled = Host::compile(&guest_component("hostile"), Target::Portable).unwrap();
-    let plugin = fixture.host.load_trusted(compiled).await.unwrap();
+    let compiled = Host::compile(&guest_component("hostile"), CompileTarget::Portable).unwrap();
+    let plugin = fixture.host.load_trusted_file(compiled).await.unwrap();
     let limits = Limits { portable_cpu: std::time::Duration::from_millis(300), ..Limits::default() };
     let ran = plugin.check(&Grants::default(), &limits, "", r#"{"do": "spin"}"#).await;
     crate::fixture::assert_report_contains(&ran, &["used its 300 ms of CPU time"]);

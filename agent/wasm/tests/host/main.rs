@@ -8,6 +8,6 @@ mod cache;
 mod capabilities;
 mod fixture;
 mod http;
-mod kinds;
 mod loading;
 mod network;
+mod plugin_kinds;

@@ -23,7 +23,7 @@ fn ptr_record<'a>(name: &'a str, instance: &'a str) -> ResourceRecord<'a> {
     record(name, RData::PTR(PTR(Name::new_unchecked(instance))))
 }
 
-fn a_record(ip: [u8; 4]) -> ResourceRecord<'static> {
+fn ipv4_record(ip: [u8; 4]) -> ResourceRecord<'static> {
     record("LOBBY.local", RData::A(Ipv4Addr::from(ip).into()))
 }
 
@@ -35,7 +35,7 @@ fn printer_records() -> [ResourceRecord<'static>; 4] {
         ptr_record("_ipp._tcp.local", INSTANCE),
         record(INSTANCE, RData::SRV(srv)),
         record(INSTANCE, RData::TXT(txt)),
-        a_record([10, 0, 0, 7]),
+        ipv4_record([10, 0, 0, 7]),
     ]
 }
 
@@ -52,7 +52,7 @@ fn questions_for_missing_records(browser: &Browser) -> Vec<String> {
 }
 
 #[test]
-fn missing_records_are_requested() {
+fn the_browser_queries_for_the_records_that_an_instance_still_lacks() {
     let (mut browser, [pointer, srv, txt, a]) = (browser("_IPP._tcp.local.").unwrap(), printer_records());
     browser.receive(&encode_response(&[pointer]), DEVICE).unwrap();
     assert_eq!(
@@ -62,7 +62,7 @@ fn missing_records_are_requested() {
     browser.receive(&encode_response(&[srv, txt]), DEVICE).unwrap();
     assert_eq!(questions_for_missing_records(&browser), ["lobby.local TYPE(A)", "lobby.local TYPE(AAAA)"]);
     assert!(browser.services().is_empty());
-    browser.receive(&encode_response(&[a_record([10, 0, 0, 1]), a]), DEVICE).unwrap();
+    browser.receive(&encode_response(&[ipv4_record([10, 0, 0, 1]), a]), DEVICE).unwrap();
     assert!(questions_for_missing_records(&browser).is_empty());
     let Service { id, name, address, port, meta, .. } = browser.services().remove(0);
     assert_eq!((&*id, &*name, &*address, port), ("lobby._ipp._tcp", "ipp", "10.0.0.7", 631));
@@ -106,14 +106,14 @@ fn a_malformed_record_does_not_hide_the_other_records_of_its_packet() {
 }
 
 #[test]
-fn a_device_is_found_despite_a_dotted_name_and_unusable_or_withdrawn_records() {
+fn a_device_is_found_despite_a_dot_in_its_name_and_some_unusable_records() {
     let instance = "Room 1.2._ipp._tcp.local";
     let location = |port| {
         record(instance, RData::SRV(SRV { priority: 0, weight: 0, port, target: Name::new_unchecked("lobby.local") }))
     };
     let mut records = vec![ptr_record("_ipp._tcp.local", instance), location(631)];
     records.push(ResourceRecord { ttl: 0, ..location(80) });
-    records.extend([[0, 0, 0, 0], [127, 0, 1, 1], [192, 168, 0, 9]].map(a_record));
+    records.extend([[0, 0, 0, 0], [127, 0, 1, 1], [192, 168, 0, 9]].map(ipv4_record));
     let mut browser = browser("_ipp._tcp").unwrap();
     browser.receive(&encode_response(&records), DEVICE).unwrap();
     let Service { id, address, port, .. } = browser.services().remove(0);
@@ -121,7 +121,7 @@ fn a_device_is_found_despite_a_dotted_name_and_unusable_or_withdrawn_records() {
 }
 
 #[test]
-fn only_the_wanted_type_or_subtype_is_returned() {
+fn browsing_for_a_service_subtype_returns_only_instances_of_that_subtype() {
     let mut browser = browser("_color._sub._ipp._tcp").unwrap();
     browser.receive(&encode_response(&printer_records()), DEVICE).unwrap();
     assert!(browser.services().is_empty());
@@ -145,11 +145,11 @@ fn browsing_fails_if_too_many_instances_are_announced() {
     };
     (0..INSTANCES_MAX).for_each(|number| announce(number).unwrap());
     assert!(announce(INSTANCES_MAX).is_err());
-    assert_eq!(browser.build_query_packets(true).unwrap().len(), PACKETS_PER_ROUND);
+    assert_eq!(browser.build_query_packets(true).unwrap().len(), PACKETS_PER_QUERY_ROUND);
 }
 
 #[test]
-fn a_damaged_packet_never_fails_the_run() {
+fn a_damaged_packet_never_causes_an_error() {
     let intact = encode_response(&printer_records());
     for position in 0..intact.len() {
         for byte in 0..=u8::MAX {

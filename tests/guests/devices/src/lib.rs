@@ -24,8 +24,8 @@ use lictor::plugin::{gateway, icmp, key_derivation, logging, serial, state, syst
 
 struct Devices;
 
-/// The check's output, and the resource that it opened.
-type OutputAndResource = Result<(String, Box<dyn Any>), Failure>;
+/// The check's output and the resource that the check opened, such as a serial port.
+type CapabilityResult = Result<(String, Box<dyn Any>), Failure>;
 
 fn lossy_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -35,17 +35,17 @@ fn io_error_to_failure(error: std::io::Error) -> Failure {
     Failure::Failed(error.to_string())
 }
 
-fn exchange_over_channel(channel: Channel, timeout_ms: u32) -> OutputAndResource {
+fn exchange_over_channel(channel: Channel, timeout_ms: u32) -> CapabilityResult {
     channel.write(b"hello", timeout_ms)?;
     Ok((lossy_string(&channel.read(100, timeout_ms)?), Box::new(channel)))
 }
 
-fn exchange_over_udp(socket: udp::Socket, timeout_ms: u32) -> OutputAndResource {
+fn exchange_over_udp(socket: udp::Socket, timeout_ms: u32) -> CapabilityResult {
     socket.send(b"hello")?;
     Ok((lossy_string(&socket.receive(timeout_ms)?.payload), Box::new(socket)))
 }
 
-fn ping(host: &str, count: u32, timeout_ms: u32) -> OutputAndResource {
+fn ping(host: &str, count: u32, timeout_ms: u32) -> CapabilityResult {
     let target = icmp::open(host)?;
     for _ in 0..count {
         assert!(target.echo(56, timeout_ms)? > 0);
@@ -53,8 +53,8 @@ fn ping(host: &str, count: u32, timeout_ms: u32) -> OutputAndResource {
     Ok((format!("reply from {}", target.address()), Box::new(target)))
 }
 
-fn use_capability(capability: &str, with: &str, timeout_ms: u32) -> OutputAndResource {
-    let nothing = |output: String| -> OutputAndResource { Ok((output, Box::new(()))) };
+fn use_capability(capability: &str, with: &str, timeout_ms: u32) -> CapabilityResult {
+    let nothing = |output: String| -> CapabilityResult { Ok((output, Box::new(()))) };
     match capability {
         "icmp" => ping(with, 2, timeout_ms),
         "icmp flood" => ping(with, 1000, timeout_ms),
@@ -120,8 +120,9 @@ impl check::Guest for Devices {
             Ok((output, held)) => (check::Status::Passing, output, Some(held)),
             Err(failure) => (check::Status::Critical, format!("{failure:?}"), None),
         };
-        // A test can make one run hang by passing this environment variable to the guest. The test cannot use the
-        // config for that, because a different config would select a different saved state for the run.
+        // There is a second way to request a hang: allow the plugin to read the environment variable `CARGO_PKG_NAME`,
+        // which Cargo always sets. Tests of saved state need this. Each config has its own saved state, so adding
+        // `then` to the config would hide the state of earlier runs.
         let then = std::env::var("CARGO_PKG_NAME").map_or(field("then"), |_| "hang");
         if status == check::Status::Passing && !then.is_empty() {
             logging::log(logging::Level::Info, "holding");

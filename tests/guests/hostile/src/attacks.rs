@@ -25,24 +25,24 @@ pub fn attack(what: &str, with: &str) -> Result<String, String> {
         "recurse" => Ok(recurse(1).to_string()),
         "panic" => panic!("told to panic: {with}"),
         "exit" => std::process::exit(3),
-        "output" => Ok("x".repeat(number(with))),
+        "output" => Ok("x".repeat(parse_number(with))),
         "print" => loop {
             println!("{}", "noise ".repeat(1000));
         },
         "log" => {
-            (0..number(with)).for_each(|i| logging::log(logging::Level::Info, &format!("line {i}\nforged")));
+            (0..parse_number(with)).for_each(|i| logging::log(logging::Level::Info, &format!("line {i}\nforged")));
             Ok(String::new())
         }
-        "alias" => log_large_message(number(with)),
-        "tcp sockets" => open_tcp_sockets(number(with)),
-        "udp sockets" => open_udp_sockets(number(with)),
-        "names" => resolve_name_repeatedly(number(with)),
+        "alias" => log_large_message(parse_number(with)),
+        "tcp sockets" => open_tcp_sockets(parse_number(with)),
+        "udp sockets" => open_udp_sockets(parse_number(with)),
+        "names" => resolve_name_repeatedly(parse_number(with)),
         "connect" => connect(with),
-        "listen" => TcpListener::bind(with).map(|_| String::new()).map_err(text),
+        "listen" => TcpListener::bind(with).map(|_| String::new()).map_err(error_to_string),
         "send" => send_udp_datagram(with),
-        "read" => std::fs::read_to_string(with).map_err(text),
-        "modify" => attempt_directory_changes(with).map_err(text),
-        "write" => std::fs::write(with, "here").map(|()| String::new()).map_err(text),
+        "read" => std::fs::read_to_string(with).map_err(error_to_string),
+        "modify" => attempt_directory_changes(with).map_err(error_to_string),
+        "write" => std::fs::write(with, "here").map(|()| String::new()).map_err(error_to_string),
         "variable" => std::env::var(with).map_err(|error| error.to_string()),
         "variables" => Ok(std::env::vars().map(|(name, value)| format!("{name}={value} ")).collect()),
         "get" => get(with),
@@ -51,16 +51,16 @@ pub fn attack(what: &str, with: &str) -> Result<String, String> {
     }
 }
 
-pub fn metrics() -> Vec<Metric> {
+pub fn valid_and_invalid_metrics() -> Vec<Metric> {
     let metric = |name: &str, value| Metric { name: name.into(), kind: Kind::Gauge, value, labels: vec![] };
     vec![metric("good", 1.5), metric("Bad name", 1.0), metric("no_number", f64::NAN)]
 }
 
-fn number(text: &str) -> usize {
+fn parse_number(text: &str) -> usize {
     text.parse().expect("a number")
 }
 
-fn text(error: std::io::Error) -> String {
+fn error_to_string(error: std::io::Error) -> String {
     error.to_string()
 }
 
@@ -114,16 +114,16 @@ fn resolve_name_repeatedly(count: usize) -> Result<String, String> {
 }
 
 fn connect(to: &str) -> Result<String, String> {
-    let mut stream = TcpStream::connect(to).map_err(text)?;
-    stream.write_all(b"hello").map_err(text)?;
+    let mut stream = TcpStream::connect(to).map_err(error_to_string)?;
+    stream.write_all(b"hello").map_err(error_to_string)?;
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).map_err(text)?;
+    stream.read_to_string(&mut answer).map_err(error_to_string)?;
     Ok(answer)
 }
 
 fn send_udp_datagram(to: &str) -> Result<String, String> {
-    let socket = UdpSocket::bind("0.0.0.0:0").map_err(text)?;
-    socket.send_to(b"hello", to).map(|sent| sent.to_string()).map_err(text)
+    let socket = UdpSocket::bind("0.0.0.0:0").map_err(error_to_string)?;
+    socket.send_to(b"hello", to).map(|sent| sent.to_string()).map_err(error_to_string)
 }
 
 /// Requests a URL of the form `http://host:port/path`, with minimal parsing.

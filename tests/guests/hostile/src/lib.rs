@@ -35,7 +35,9 @@ impl check::Guest for Hostile {
         let config: serde_json::Value = serde_json::from_str(&config).expect("the config is JSON");
         let word = |name: &str| config[name].as_str().unwrap_or_default().to_owned();
         match attacks::attack(&word("do"), &word("with")) {
-            Ok(output) => check::Outcome { status: check::Status::Passing, output, metrics: attacks::metrics() },
+            Ok(output) => {
+                check::Outcome { status: check::Status::Passing, output, metrics: attacks::valid_and_invalid_metrics() }
+            }
             Err(output) => check::Outcome { status: check::Status::Critical, output, metrics: vec![] },
         }
     }

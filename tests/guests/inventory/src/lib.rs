@@ -5,9 +5,9 @@ wit_bindgen::generate!({ path: "../../../wit", world: "service-discoverer" });
 use exports::lictor::plugin::{about, discoverer};
 use serde_json::Value;
 
-struct Inventory;
+struct InventoryDiscoverer;
 
-impl about::Guest for Inventory {
+impl about::Guest for InventoryDiscoverer {
     fn describe() -> about::Description {
         about::Description {
             name: "inventory".into(),
@@ -19,7 +19,7 @@ impl about::Guest for Inventory {
     }
 }
 
-impl discoverer::Guest for Inventory {
+impl discoverer::Guest for InventoryDiscoverer {
     fn discover(config: String) -> Result<Vec<discoverer::Service>, String> {
         let config: Value = serde_json::from_str(&config).map_err(|error| error.to_string())?;
         let file = std::fs::read(config["file"].as_str().unwrap_or_default()).map_err(|_| "no inventory file")?;
@@ -31,4 +31,4 @@ impl discoverer::Guest for Inventory {
     }
 }
 
-export!(Inventory);
+export!(InventoryDiscoverer);

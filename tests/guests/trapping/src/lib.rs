@@ -13,18 +13,18 @@ extern "C" fn constructor() {
 #[unsafe(link_section = ".init_array")]
 static CONSTRUCTOR: extern "C" fn() = constructor;
 
-struct Trapping;
+struct TrappingPlugin;
 
-impl about::Guest for Trapping {
+impl about::Guest for TrappingPlugin {
     fn describe() -> about::Description {
         unreachable!("the constructor traps first")
     }
 }
 
-impl check::Guest for Trapping {
+impl check::Guest for TrappingPlugin {
     fn run(_config: String) -> check::Outcome {
         unreachable!("the constructor traps first")
     }
 }
 
-export!(Trapping);
+export!(TrappingPlugin);

@@ -29,7 +29,7 @@ pub fn replay_and_record_answers(case: &str, world: &mut impl DnsTarget) -> Stri
         if let Some(json) = line.strip_prefix("register ") {
             world.register(json);
         } else if let Some(question) = line.strip_prefix("? ") {
-            for line in ask(question, world) {
+            for line in ask_question(question, world) {
                 writeln!(out, "  {line}").expect("a String takes all that is written");
             }
         }
@@ -38,7 +38,7 @@ pub fn replay_and_record_answers(case: &str, world: &mut impl DnsTarget) -> Stri
 }
 
 /// Returns the answer to one question. The question and the answer use the case file notation.
-pub fn ask(question: &str, world: &mut impl DnsTarget) -> Vec<String> {
+pub fn ask_question(question: &str, world: &mut impl DnsTarget) -> Vec<String> {
     let reply = world.ask(&encode_question(question), question.contains(" tcp"));
     format_reply(&reply, question.ends_with(" count"))
 }
@@ -92,7 +92,8 @@ pub fn format_reply(reply: &[u8], count: bool) -> Vec<String> {
         }
     };
     if message.edns.is_some() {
-        // Read the payload size from the wire, because the library rounds small values up.
+        // Read the EDNS payload size from the raw reply, where it starts 8 bytes before the end. The DNS library would
+        // round small values up.
         let at = reply.len() - 8;
         lines.push(format!("edns {}", u16::from_be_bytes([reply[at], reply[at + 1]])));
     }

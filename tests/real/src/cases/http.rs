@@ -1,4 +1,4 @@
-//! HTTP stories: sequences of requests with their expected responses.
+//! Recorded HTTP test cases. Each case, called a story, is a sequence of requests with their expected responses.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::http::Response;
 
-/// One request of a story.
+/// One request in a recorded sequence of HTTP requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     /// The method.
@@ -19,10 +19,10 @@ pub struct Request {
     pub body: Vec<u8>,
 }
 
-/// Replays the story in `file` through `send`, and returns the differences from the recorded responses.
+/// Sends the requests recorded in `file` through `send`, and returns the differences from the recorded responses.
 ///
 /// # Panics
-/// If the file is not a valid story.
+/// If the file is not a valid recording.
 pub async fn replay(file: &Path, mut send: impl AsyncFnMut(Request) -> Response) -> Vec<String> {
     let text = fs::read(file).expect("the story is readable");
     let story: Value = serde_json::from_slice(&text).expect("a story is JSON");
@@ -72,7 +72,7 @@ fn compare(step: &Value, response: &Response, kept: &mut Captures) -> Result<(),
         }
     }
     if let Some(expected) = step["says"].as_str()
-        && normalize_cycle(&expand_captures(expected, kept)) != normalize_cycle(text.trim_end_matches('\n'))
+        && normalize_cycle_order(&expand_captures(expected, kept)) != normalize_cycle_order(text.trim_end_matches('\n'))
     {
         return Err(format!("body {text:?}"));
     }
@@ -93,7 +93,7 @@ fn compare(step: &Value, response: &Response, kept: &mut Captures) -> Result<(),
 }
 
 /// Rotates a trailing cycle such as `[b -> a -> b]` to start at its smallest member. Consul starts at a random member.
-fn normalize_cycle(message: &str) -> String {
+fn normalize_cycle_order(message: &str) -> String {
     let Some((prefix, cycle)) = message.strip_suffix(']').and_then(|rest| rest.rsplit_once('[')) else {
         return message.to_owned();
     };

@@ -6,12 +6,12 @@ use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use serde_json::json;
 
-use super::api::{Api, default_deny_flag, dig, eventually, start_default_deny_server};
+use super::api::{Api, default_deny_acl_flag, dig, eventually, start_default_deny_server};
 
 /// Starts the client agent `c1`, whose agent token has only its node identity.
 fn start_client(directory: &Path, root: &Api, flags: &[&str]) -> Agent {
-    let own = root.create_token(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
-    let acl = default_deny_flag(&format!("tokens {{ agent = {:?} }}", own.secret));
+    let own = root.client_with_new_token(&json!({"NodeIdentities": [{"NodeName": "c1", "Datacenter": "dc1"}]}));
+    let acl = default_deny_acl_flag(&format!("tokens {{ agent = {:?} }}", own.secret));
     let mut agent =
         Agent::start_member(directory, "c1", unique_address(), &[root.address], &[&[acl.as_str()], flags].concat());
     agent.wait_for_line("Synced node info");
@@ -54,12 +54,12 @@ fn a_client_agent_obeys_the_acl_down_policy_while_servers_are_down() {
         deleted.call_ok("GET kv/a?stale");
         assert_ne!(dig(&client, "agent.node.consul"), "");
         root.delete_token(&deleted);
-        assert_eq!(deleted.status("GET catalog/nodes"), 403);
+        assert_eq!(deleted.call_for_status("GET catalog/nodes"), 403);
 
         server.kill();
 
-        assert_ne!(deleted.status("GET kv/a?stale"), 200, "{policy}");
-        assert_eq!(valid.status("GET kv/a?stale") == 200, serves_cached, "{policy}");
+        assert_ne!(deleted.call_for_status("GET kv/a?stale"), 200, "{policy}");
+        assert_eq!(valid.call_for_status("GET kv/a?stale") == 200, serves_cached, "{policy}");
         assert_eq!(!dig(&client, "agent.node.consul").is_empty(), serves_cached, "{policy}");
     }
 }

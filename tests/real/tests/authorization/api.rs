@@ -5,14 +5,15 @@ use std::net::Ipv4Addr;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{Response, request};
 use real::pool::poll_until;
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use serde_json::{Value, json};
 
 /// The secret of the configured management token.
 pub const ROOT_TOKEN: &str = "b5b5ee15-5c7b-4b0f-9f6a-3d7e4f6f1a01";
 
-/// Returns the flag that enables ACLs with a default policy of `deny`, and adds `settings` to the `acl` block.
-pub fn default_deny_flag(settings: &str) -> String {
+/// Returns an `-hcl` flag that enables ACLs with a default policy of `deny`. The flag's `acl` block also contains
+/// `settings`.
+pub fn default_deny_acl_flag(settings: &str) -> String {
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" {settings} }}"#)
 }
 
@@ -25,10 +26,11 @@ pub fn root_token_flag() -> String {
 /// management token.
 pub fn start_default_deny_server(binary: Binary, flags: &[&str]) -> (Agent, Api) {
     let base = ["-dev", "-node=agent", "-log-level=info", r#"-hcl=primary_datacenter = "dc1" ports { grpc = -1 }"#];
-    let mut agent = Agent::start(binary, &[&base[..], &[&default_deny_flag(""), &root_token_flag()], flags].concat());
+    let mut agent =
+        Agent::start(binary, &[&base[..], &[&default_deny_acl_flag(""), &root_token_flag()], flags].concat());
     agent.wait_for_leadership();
     let root = Api::of(&agent, ROOT_TOKEN);
-    eventually("management token", || root.status("PUT acl/token {}") == 200);
+    eventually("management token", || root.call_for_status("PUT acl/token {}") == 200);
     eventually("registered node", || root.call("GET catalog/node/agent").text().contains("consul-network-segment"));
     (agent, root)
 }
@@ -38,7 +40,8 @@ pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 pub fn dig(agent: &Agent, name: &str) -> String {
-    let output = installed_command("dig").args([&format!("@{}", agent.address), "-p", "8600", "+short", name]).output();
+    let output =
+        installed_tool_command("dig").args([&format!("@{}", agent.address), "-p", "8600", "+short", name]).output();
     String::from_utf8_lossy(&output.expect("tests/setup installs dig").stdout).trim().to_owned()
 }
 
@@ -69,7 +72,7 @@ impl Api {
         request(self.address, method, &path, words.next().unwrap_or_default().as_bytes())
     }
 
-    pub fn status(&self, line: &str) -> u16 {
+    pub fn call_for_status(&self, line: &str) -> u16 {
         self.call(line).status
     }
 
@@ -95,10 +98,10 @@ impl Api {
     /// Creates a policy and a token that is linked to the policy.
     pub fn create_token_with_policy(&self, policy: &str, rules: &str) -> Api {
         self.call_ok(&format!("PUT acl/policy {}", json!({"Name": policy, "Rules": rules})));
-        self.create_token(&json!({"Policies": [{"Name": policy}]}))
+        self.client_with_new_token(&json!({"Policies": [{"Name": policy}]}))
     }
 
-    pub fn create_token(&self, body: &Value) -> Api {
+    pub fn client_with_new_token(&self, body: &Value) -> Api {
         Api {
             secret: json_str_or_empty(&self.call_ok(&format!("PUT acl/token {body}"))["SecretID"]).to_owned(),
             ..*self

@@ -18,7 +18,7 @@ const SERVICE_IDS: &[&str] = &["s1", "s2", "s3", "web"];
 const CHECK_IDS: &[&str] = &["c1", "c2", "c3", "c4"];
 
 /// Returns the seeds to run. The environment variable `CASES` is their count, and `SEED` is the first seed.
-pub fn seeds(default_count: u64) -> Range<u64> {
+pub fn seeds_to_run(default_count: u64) -> Range<u64> {
     let number = |name| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let first = number("SEED").unwrap_or(0);
     first..first + number("CASES").unwrap_or(default_count)
@@ -35,8 +35,9 @@ pub enum ApiFamily {
     Other,
 }
 
-/// A unique number embedded in a record, and the ACL resource that controls read access to the record.
-pub struct Marker {
+/// A unique number embedded in a record, so that a test can detect the record in any response. `kind` and `name`
+/// identify the ACL resource that controls read access to the record.
+pub struct UniqueMarker {
     pub number: String,
     pub kind: &'static str,
     pub name: &'static str,
@@ -48,10 +49,10 @@ pub struct Case {
     pub family: ApiFamily,
     pub default_allow: bool,
     pub policy: Policy,
-    /// The requests that create the state.
+    /// The setup requests, which create the records that exist before the request under test.
     state: Vec<String>,
-    pub markers: Vec<Marker>,
-    /// The request under test. `$ID` is replaced by the last ID that the agent generated while the state was created.
+    pub markers: Vec<UniqueMarker>,
+    /// The request under test. `$ID` is replaced by the ID in the response to the last setup request.
     pub request: String,
 }
 
@@ -90,7 +91,7 @@ impl Case {
             Keys => case.generate_kv_requests(),
             Queries => case.generate_prepared_query_requests(),
             Mesh => case.generate_mesh_requests(),
-            Other => case.generate_other_requests(),
+            Other => case.generate_miscellaneous_requests(),
         };
         case.request = requests[case.random.random_range(..requests.len())].clone();
         case
@@ -100,16 +101,17 @@ impl Case {
         pick(&mut self.random, items)
     }
 
-    fn new_marker(&mut self, kind: &'static str, name: &'static str) -> String {
+    fn new_unique_marker(&mut self, kind: &'static str, name: &'static str) -> String {
         let number = format!("77{:08}{:02}", self.seed % 100_000_000, self.markers.len());
-        self.markers.push(Marker { number: number.clone(), kind, name });
+        self.markers.push(UniqueMarker { number: number.clone(), kind, name });
         number
     }
 
     /// Generates a service, which is sometimes a proxy. The service's name goes into the field `name_field`, because
     /// the catalog API and the agent API use different fields for the name.
     fn generate_service(&mut self, name_field: &str, id: &str, name: &'static str) -> Value {
-        let mut service = json!({"ID": id, name_field: name, "Port": 80, "Tags": [self.new_marker("service", name)]});
+        let mut service =
+            json!({"ID": id, name_field: name, "Port": 80, "Tags": [self.new_unique_marker("service", name)]});
         if self.random.random_bool(0.5) {
             service["Kind"] = "connect-proxy".into();
             service["Proxy"] = json!({"DestinationServiceName": self.pick(SERVICES)});
@@ -137,19 +139,19 @@ impl Case {
 
     fn generate_catalog_requests(&mut self) -> Vec<String> {
         for node in ["n1", "n2"] {
-            let meta = json!({"m": self.new_marker("node", node)});
-            let own =
-                json!({"CheckID": "c3", "Name": "c3", "Status": "passing", "Notes": self.new_marker("node", node)});
+            let meta = json!({"m": self.new_unique_marker("node", node)});
+            let own = json!({"CheckID": "c3", "Name": "c3", "Status": "passing", "Notes": self.new_unique_marker("node", node)});
             for (id, check) in [("s1", "c1"), ("s2", "c2")] {
                 let name = self.pick(SERVICES);
-                let check = json!({"CheckID": check, "Name": check, "ServiceID": id, "Status": "passing", "Notes": self.new_marker("service", name)});
+                let check = json!({"CheckID": check, "Name": check, "ServiceID": id, "Status": "passing", "Notes": self.new_unique_marker("service", name)});
                 let service = self.generate_service("Service", id, name);
                 let body = json!({"Node": node, "ID": node_id(node), "Address": "10.0.0.1", "NodeMeta": meta,
                     "Service": service, "Checks": [check, own]});
                 self.state.push(format!("PUT catalog/register {body}"));
             }
         }
-        let session = json!({"Node": "n2", "Name": self.new_marker("session", "n2"), "Checks": [], "NodeChecks": []});
+        let session =
+            json!({"Node": "n2", "Name": self.new_unique_marker("session", "n2"), "Checks": [], "NodeChecks": []});
         self.state.push(format!("PUT session/create {session}"));
         match self.random.random_range(0..10) {
             0..3 => self.generate_catalog_reads(),
@@ -221,11 +223,11 @@ impl Case {
         for (id, check) in [("s1", "c1"), ("s2", "c2")] {
             let name = self.pick(SERVICES);
             let mut service = self.generate_service("Name", id, name);
-            service["Check"] =
-                json!({"CheckID": check, "TTL": "1h", "Status": "passing", "Notes": self.new_marker("service", name)});
+            service["Check"] = json!({"CheckID": check, "TTL": "1h", "Status": "passing", "Notes": self.new_unique_marker("service", name)});
             self.state.push(format!("PUT agent/service/register {service}"));
         }
-        let own = json!({"Name": "c3", "TTL": "1h", "Status": "passing", "Notes": self.new_marker("node", "agent")});
+        let own =
+            json!({"Name": "c3", "TTL": "1h", "Status": "passing", "Notes": self.new_unique_marker("node", "agent")});
         self.state.push(format!("PUT agent/check/register {own}"));
         let (id, check) = (self.pick(SERVICE_IDS), self.pick(CHECK_IDS));
         let mut service = self.random_service("Name");
@@ -256,7 +258,7 @@ impl Case {
     fn generate_kv_requests(&mut self) -> Vec<String> {
         for key in KEYS {
             if self.random.random_bool(0.8) {
-                let marker = self.new_marker("key", key);
+                let marker = self.new_unique_marker("key", key);
                 self.state.push(format!("PUT kv/{key}?flags={marker} {marker}"));
             }
         }
@@ -278,7 +280,7 @@ impl Case {
     fn generate_prepared_query_requests(&mut self) -> Vec<String> {
         let names = [self.pick(SERVICES), self.pick(SERVICES)];
         let [old, new] =
-            names.map(|name| json!({"Name": name, "Service": {"Service": self.new_marker("query", name)}}));
+            names.map(|name| json!({"Name": name, "Service": {"Service": self.new_unique_marker("query", name)}}));
         self.state.push(format!("POST query {old}"));
         let fixed = ["GET query", "GET query/$ID", "GET query/$ID/explain", "DELETE query/$ID"].map(str::to_owned);
         [&fixed[..], &[format!("POST query {new}"), format!("PUT query/$ID {new}")]].concat()
@@ -287,12 +289,12 @@ impl Case {
     fn generate_mesh_requests(&mut self) -> Vec<String> {
         let names = [self.pick(SERVICES), self.pick(SERVICES)];
         let [old_entry, entry] = names.map(
-            |name| json!({"Kind": "service-defaults", "Name": name, "ExternalSNI": self.new_marker("service", name)}),
+            |name| json!({"Kind": "service-defaults", "Name": name, "ExternalSNI": self.new_unique_marker("service", name)}),
         );
         // A token can read an intention through its permissions on either the source or the destination. Use the same
         // service name for both, to keep the model simple.
         let [old, new] = names.map(|name| {
-            let marker = self.new_marker("intention", name);
+            let marker = self.new_unique_marker("intention", name);
             json!({"SourceName": name, "DestinationName": name, "Action": "deny", "Description": marker})
         });
         self.state.extend([format!("PUT config {old_entry}"), format!("POST connect/intentions {old}")]);
@@ -311,7 +313,7 @@ impl Case {
         ]
     }
 
-    fn generate_other_requests(&mut self) -> Vec<String> {
+    fn generate_miscellaneous_requests(&mut self) -> Vec<String> {
         let reads = [
             "agent/self",
             "agent/metrics",
@@ -334,7 +336,8 @@ fn node_id(node: &str) -> String {
     format!("11111111-2222-3333-4444-55555555555{}", &node[1..])
 }
 
-/// Two agents of the same binary that run cases: one with default deny, and one with default allow.
+/// The two agents that test cases run against: one with the default ACL policy `deny`, and one with `allow`. Both are
+/// lictor, or both are Consul.
 pub struct AgentPair([(Agent, Api, Api); 2]);
 
 impl AgentPair {
@@ -348,17 +351,17 @@ impl AgentPair {
     }
 
     /// Installs the policy and state of a case. Returns the management API, the caller's API and the request.
-    pub fn prepare(&self, case: &Case) -> (&Api, &Api, String) {
+    pub fn set_up_case(&self, case: &Case) -> (&Api, &Api, String) {
         let (_, root, caller) = &self.0[usize::from(case.default_allow)];
         root.set_rules("case", &case.policy.text);
-        delete_family_records(root, case.family);
+        delete_records_of_api_family(root, case.family);
         let ids: Vec<Value> = case.state.iter().map(|line| root.call_ok(line)["ID"].clone()).collect();
         (root, caller, case.request.replace("$ID", ids.last().map_or("", json_str_or_empty)))
     }
 }
 
 /// Removes the records that earlier cases left in one part of the API.
-fn delete_family_records(root: &Api, family: ApiFamily) {
+fn delete_records_of_api_family(root: &Api, family: ApiFamily) {
     let remove = |list: &str, field: &str, request: &str| {
         root.list(list)
             .iter()

@@ -1,5 +1,5 @@
-//! A token for one service must not give access to the agent's own token, to the capabilities granted to plugins, or to
-//! local ports.
+//! A token that may register one service must not be able to use that registration to reach the agent's own token, the
+//! capabilities granted to plugins, or other local ports on the agent's host.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -15,7 +15,7 @@ use real::servers::start_mock_server;
 use serde_json::{Value, json};
 
 use super::api::{
-    Api, ROOT_TOKEN, default_deny_flag, eventually, json_str_or_empty, root_token_flag, start_default_deny_server,
+    Api, ROOT_TOKEN, default_deny_acl_flag, eventually, json_str_or_empty, root_token_flag, start_default_deny_server,
 };
 
 const WRITE_WEB_RULES: &str = r#"service "web" { policy = "write" } service "web-sidecar-proxy" { policy = "write" }"#;
@@ -104,7 +104,7 @@ fn a_check_never_gets_the_default_token_if_it_was_registered_with_a_service_toke
 }
 
 #[test]
-fn a_plugin_with_grants_is_usable_only_by_the_listed_services() {
+fn the_usable_by_setting_restricts_a_plugin_to_the_listed_services() {
     let directory = tempfile::tempdir().unwrap();
     let file = write_file(directory.path(), "trivial.wasm", &guest_component("trivial"));
     let config =
@@ -129,7 +129,7 @@ fn a_plugin_with_grants_is_usable_only_by_the_listed_services() {
     eventually("a denied run", || {
         json_str_or_empty(&web.call_ok("GET agent/checks")["query"]["Output"]).contains("Permission denied")
     });
-    assert_eq!(root.status(register), 403);
+    assert_eq!(root.call_for_status(register), 403);
 }
 
 #[test]
@@ -146,12 +146,12 @@ fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
     let register = |caller: &Api, name: &str, local: SocketAddr| {
         let proxy = json!({"LocalServiceAddress": local.ip(), "LocalServicePort": local.port()});
         let service = json!({"Name": name, "Address": agent.address, "Connect": {"SidecarService": {"Proxy": proxy}}});
-        caller.status(&format!("PUT agent/service/register {service}"))
+        caller.call_for_status(&format!("PUT agent/service/register {service}"))
     };
     assert_eq!(register(&root, "db", db), 200);
     assert_eq!([db, (agent.address, 8500).into(), app].map(|local| register(&web, "web", local)), [403, 403, 200]);
     let peek = json!({"Name": "web", "Check": {"HTTP": format!("http://{db}/"), "Interval": "1s"}});
-    assert_eq!(web.status(&format!("PUT agent/service/register {peek}")), 403);
+    assert_eq!(web.call_for_status(&format!("PUT agent/service/register {peek}")), 403);
     let redirect = start_fixed_response_server("302 Found", &format!("Location: http://{db}/\r\n"), "");
     let check = register_and_await_check_output(&web, "peek", json!({"HTTP": format!("http://{redirect}/")}));
     assert!(check.contains("another service of the mesh"), "{check}");
@@ -176,7 +176,7 @@ fn a_sidecar_cannot_expose_the_local_port_of_another_service_or_the_agent() {
 }
 
 #[test]
-fn a_proxy_cannot_claim_a_port_that_is_checked_by_another_service() {
+fn a_sidecar_is_refused_a_port_that_another_service_uses_for_its_check() {
     let directory = tempfile::tempdir().unwrap();
     let (_agent, root) = start(directory.path(), "connect { sidecars = true }");
     let (web, shop) = (
@@ -196,8 +196,9 @@ fn a_proxy_cannot_claim_a_port_that_is_checked_by_another_service() {
     web.call_ok(&format!("PUT agent/service/register {own}"));
 }
 
-/// Version 0.7 did not store the origin of a registration. The agent treats a registration without a stored origin as
-/// if its token lacked `agent:write`.
+/// This test also covers checks that version 0.7 persisted. That version did not store whether a check's token had
+/// `agent:write`. Until the agent has looked up the token, it treats such a check as registered without that
+/// permission. The checks in this test are registered without it too.
 #[test]
 fn a_persisted_check_runs_after_a_restart_only_if_its_token_may_use_the_plugin() {
     let directory = tempfile::tempdir().unwrap();
@@ -213,7 +214,7 @@ fn a_persisted_check_runs_after_a_restart_only_if_its_token_may_use_the_plugin()
             "-server",
             "-bootstrap",
             "-node=agent",
-            &default_deny_flag(""),
+            &default_deny_acl_flag(""),
             &root_token_flag(),
             "-config-file",
             &config,
@@ -221,7 +222,7 @@ fn a_persisted_check_runs_after_a_restart_only_if_its_token_may_use_the_plugin()
         let mut agent = Agent::start_at(address, Binary::Lictor, &flags);
         agent.wait_for_line("activated a plugin version");
         let root = Api::of(&agent, ROOT_TOKEN);
-        eventually("management token", || root.status("PUT acl/token {}") == 200);
+        eventually("management token", || root.call_for_status("PUT acl/token {}") == 200);
         (agent, root)
     };
     let (agent, root) = start(r#"usable_by = ["api"]"#);
@@ -239,7 +240,7 @@ fn a_persisted_check_runs_after_a_restart_only_if_its_token_may_use_the_plugin()
 }
 
 #[test]
-fn validate_rejects_an_unknown_secret_and_warns_if_shared_ports_includes_the_api_port() {
+fn validate_reports_undefined_secrets_and_an_api_port_in_shared_ports() {
     let directory = tempfile::tempdir().unwrap();
     let config = r#"data_dir = "/data" bind_addr = "127.0.0.1" shared_ports = ["8000-9000"]
         check { name = "meter" http = "http://h/?k=${secret:typo}" interval = "5s" }"#;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use real::agent::Binary;
 use real::http::Response;
 
-use super::case::{AgentPair, Case, seeds};
+use super::case::{AgentPair, Case, seeds_to_run};
 
 /// Returns whether a response is an ACL denial. Transactions report a denial with 409, and some Consul endpoints with
 /// 500.
@@ -13,8 +13,9 @@ fn is_denied(response: &Response) -> bool {
     response.status == 403 || response.text().contains("Permission denied")
 }
 
-/// The markers or key names in a response.
-fn returned_markers(case: &Case, response: &Response) -> BTreeSet<String> {
+/// Identifies the records in a response by the unique numbers embedded in them. For a `?keys` request, returns the key
+/// names instead.
+fn markers_in_response(case: &Case, response: &Response) -> BTreeSet<String> {
     if case.request.contains("?keys") {
         return serde_json::from_slice(&response.body).unwrap_or_default();
     }
@@ -26,20 +27,21 @@ fn returned_markers(case: &Case, response: &Response) -> BTreeSet<String> {
 fn lictor_allows_nothing_that_consul_denies() {
     let [lictor, consul] = [Binary::Lictor, Binary::Consul].map(AgentPair::start);
     let (mut differences, mut both_deny, mut both_allow, mut stricter) = (Vec::new(), 0, 0, 0);
-    let seeds = seeds(400);
+    let seeds = seeds_to_run(400);
     for case in seeds.clone().map(Case::new) {
-        let (_, caller, request) = lictor.prepare(&case);
+        let (_, caller, request) = lictor.set_up_case(&case);
         let ours = caller.call(&request);
-        let (root, caller, request) = consul.prepare(&case);
+        let (root, caller, request) = consul.set_up_case(&case);
         // Send the request to Consul's `catalog/node-services` endpoint instead, which matches service rules against
         // service names. In Consul 1.8.7, `catalog/node` matches the rules against service IDs.
         let request = request.replace("catalog/node/", "catalog/node-services/");
         let theirs = caller.call(&request);
-        // If Consul omits a record even for a management token, the omission is not caused by ACLs.
-        let extra = &returned_markers(&case, &ours) - &returned_markers(&case, &theirs);
+        // `extra` holds the records that only lictor returned. Consul may have omitted them for a reason other than
+        // ACLs. To find out, repeat the request to Consul with a management token.
+        let extra = &markers_in_response(&case, &ours) - &markers_in_response(&case, &theirs);
         let is_filtered = theirs.status < 405
             && !extra.is_empty()
-            && !extra.is_disjoint(&returned_markers(&case, &root.call(&request)));
+            && !extra.is_disjoint(&markers_in_response(&case, &root.call(&request)));
         if ours.status == 200 && is_denied(&theirs) || is_filtered {
             differences.push(format!(
                 "{case}\nlictor: {} {}\nConsul: {} {}",

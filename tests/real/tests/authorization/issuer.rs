@@ -52,27 +52,27 @@ impl SigningKey {
 }
 
 #[derive(Default)]
-struct Exchanges {
+struct MockServerState {
     /// Complete responses, by path.
     responses: BTreeMap<String, String>,
     requests: Vec<String>,
 }
 
-pub struct Provider {
+pub struct MockIdentityProvider {
     pub url: String,
     /// The server's self-signed certificate.
     pub ca_pem: String,
-    exchanges: Arc<Mutex<Exchanges>>,
+    exchanges: Arc<Mutex<MockServerState>>,
 }
 
-impl Provider {
-    pub fn start(scheme: &'static str) -> Provider {
+impl MockIdentityProvider {
+    pub fn start(scheme: &'static str) -> MockIdentityProvider {
         let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
         let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
         let config = ServerConfig::builder().with_no_client_auth();
         let config =
             Arc::new(config.with_single_cert(vec![issued.cert.der().clone()], key.into()).expect("a key pair"));
-        let exchanges = Arc::new(Mutex::new(Exchanges::default()));
+        let exchanges = Arc::new(Mutex::new(MockServerState::default()));
         let shared = Arc::clone(&exchanges);
         let address = start_mock_server(move |stream| {
             let session = ServerConnection::new(Arc::clone(&config)).expect("a TLS session");
@@ -83,31 +83,31 @@ impl Provider {
                 _ => respond(stream, &shared),
             };
         });
-        Provider { url: format!("{scheme}://{address}"), ca_pem: issued.cert.pem(), exchanges }
+        MockIdentityProvider { url: format!("{scheme}://{address}"), ca_pem: issued.cert.pem(), exchanges }
     }
 
-    fn exchanges(&self) -> MutexGuard<'_, Exchanges> {
+    fn lock_state(&self) -> MutexGuard<'_, MockServerState> {
         self.exchanges.lock().expect("no thread panicked")
     }
 
     /// Sets the response for a path. `status` may be followed by header lines.
-    pub fn respond(&self, path: &str, status: &str, body: &Value) {
+    pub fn set_response(&self, path: &str, status: &str, body: &Value) {
         let body = body.to_string();
         let response = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-        self.exchanges().responses.insert(path.to_owned(), response);
+        self.lock_state().responses.insert(path.to_owned(), response);
     }
 
-    pub fn serve(&self, path: &str, body: &Value) {
-        self.respond(path, "200 OK", body);
+    pub fn set_ok_response(&self, path: &str, body: &Value) {
+        self.set_response(path, "200 OK", body);
     }
 
     /// The requests so far, each with its headers and body.
     pub fn requests(&self) -> Vec<String> {
-        self.exchanges().requests.clone()
+        self.lock_state().requests.clone()
     }
 }
 
-fn respond(stream: impl Read + Write, exchanges: &Mutex<Exchanges>) -> io::Result<()> {
+fn respond(stream: impl Read + Write, exchanges: &Mutex<MockServerState>) -> io::Result<()> {
     let (mut stream, mut request) = (BufReader::new(stream), String::new());
     while stream.read_line(&mut request)? > "\r\n".len() {}
     let length = request.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());

@@ -3,11 +3,11 @@
 use std::net::TcpListener;
 
 use real::agent::Binary;
-use real::tools::{expect_success, installed_command};
+use real::tools::{expect_success, installed_tool_command};
 use serde_json::{Value, json};
 
 use super::api::{Api, ROOT_TOKEN, eventually, json_str_or_empty, start_default_deny_server};
-use super::issuer::{Provider, SigningKey, encode_base64_url, jwt_signing_input};
+use super::issuer::{MockIdentityProvider, SigningKey, encode_base64_url, jwt_signing_input};
 
 const UNKNOWN_KEY_ERROR: &str = "no known key successfully validated the token signature";
 const KEY_FETCH_ERROR: &str = "could not fetch the signing keys";
@@ -41,10 +41,10 @@ fn assert_rejected(result: Result<Value, String>, reason: &str) {
 #[test]
 fn login_picks_up_rotated_signing_keys_and_uses_cached_keys_during_an_issuer_outage() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let issuer = Provider::start("http");
+    let issuer = MockIdentityProvider::start("http");
     let [old, new, unknown] = ["old", "new", "unknown"].map(SigningKey::new);
     let attempt = |key: &SigningKey| login(&root, "m", &key.sign(&json!({})));
-    issuer.serve("/keys", &old.key_set());
+    issuer.set_ok_response("/keys", &old.key_set());
     create_jwt_method(&root, "m", &json!({"jwksurl": format!("{}/keys?access=hunter2", issuer.url)}));
 
     assert_rejected(login(&root, "m", "malformed"), "three parts");
@@ -53,11 +53,11 @@ fn login_picks_up_rotated_signing_keys_and_uses_cached_keys_during_an_issuer_out
     attempt(&old).unwrap();
     assert_eq!(issuer.requests().len(), 1);
 
-    issuer.serve("/keys", &new.key_set());
+    issuer.set_ok_response("/keys", &new.key_set());
     attempt(&new).unwrap();
     assert_rejected(attempt(&old), UNKNOWN_KEY_ERROR);
 
-    issuer.respond("/keys", "503 Service Unavailable", &json!({}));
+    issuer.set_response("/keys", "503 Service Unavailable", &json!({}));
     eventually("failed fetch", || attempt(&unknown).unwrap_err().contains(KEY_FETCH_ERROR));
     attempt(&new).unwrap();
     let warning = agent.wait_for_line(KEY_FETCH_ERROR);
@@ -68,17 +68,21 @@ fn login_picks_up_rotated_signing_keys_and_uses_cached_keys_during_an_issuer_out
     method["Description"] = "changed".into();
     root.call_ok(&format!("PUT acl/auth-method/m {method}"));
     assert_rejected(attempt(&new), KEY_FETCH_ERROR);
-    issuer.serve("/keys", &new.key_set());
+    issuer.set_ok_response("/keys", &new.key_set());
     eventually("login after the outage", || attempt(&new).is_ok());
 }
 
 #[test]
 fn oidc_discovery_verifies_the_issuer_and_requires_a_trusted_certificate() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let (issuer, other, key) = (Provider::start("https"), Provider::start("https"), SigningKey::new("a"));
-    issuer.serve(OIDC_DISCOVERY_PATH, &json!({"issuer": issuer.url, "jwks_uri": format!("{}/moved", issuer.url)}));
-    issuer.respond("/moved", "302 Found\r\nlocation: /keys", &json!({}));
-    issuer.serve("/keys", &key.key_set());
+    let (issuer, other, key) =
+        (MockIdentityProvider::start("https"), MockIdentityProvider::start("https"), SigningKey::new("a"));
+    issuer.set_ok_response(
+        OIDC_DISCOVERY_PATH,
+        &json!({"issuer": issuer.url, "jwks_uri": format!("{}/moved", issuer.url)}),
+    );
+    issuer.set_response("/moved", "302 Found\r\nlocation: /keys", &json!({}));
+    issuer.set_ok_response("/keys", &key.key_set());
     let jwt = key.sign(&json!({"iss": issuer.url}));
 
     create_jwt_method(&root, "oidc", &json!({"OIDCDiscoveryURL": issuer.url, "OIDCDiscoveryCACert": issuer.ca_pem}));
@@ -97,16 +101,20 @@ fn oidc_discovery_verifies_the_issuer_and_requires_a_trusted_certificate() {
 #[test]
 fn a_login_fails_and_the_cause_is_logged_if_the_issuer_misbehaves() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let (issuer, plain, key) = (Provider::start("https"), Provider::start("http"), SigningKey::new("a"));
+    let (issuer, plain, key) =
+        (MockIdentityProvider::start("https"), MockIdentityProvider::start("http"), SigningKey::new("a"));
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let (url, plain_keys) = (&issuer.url, format!("{}/keys", plain.url));
-    plain.serve("/keys", &key.key_set());
-    issuer.serve("/huge", &json!({"keys": key.key_set()["keys"], "padding": "x".repeat(1 << 20)}));
-    issuer.serve("/text", &json!("not a key set"));
-    issuer.respond("/loop", "302 Found\r\nlocation: /loop", &json!({}));
-    issuer.respond("/downgrade", &format!("302 Found\r\nlocation: {plain_keys}"), &json!({}));
-    issuer.serve(&format!("/a{OIDC_DISCOVERY_PATH}"), &json!({"issuer": format!("{url}/a"), "jwks_uri": plain_keys}));
-    issuer.serve(&format!("/b{OIDC_DISCOVERY_PATH}"), &json!({"issuer": url, "jwks_uri": plain_keys}));
+    plain.set_ok_response("/keys", &key.key_set());
+    issuer.set_ok_response("/huge", &json!({"keys": key.key_set()["keys"], "padding": "x".repeat(1 << 20)}));
+    issuer.set_ok_response("/text", &json!("not a key set"));
+    issuer.set_response("/loop", "302 Found\r\nlocation: /loop", &json!({}));
+    issuer.set_response("/downgrade", &format!("302 Found\r\nlocation: {plain_keys}"), &json!({}));
+    issuer.set_ok_response(
+        &format!("/a{OIDC_DISCOVERY_PATH}"),
+        &json!({"issuer": format!("{url}/a"), "jwks_uri": plain_keys}),
+    );
+    issuer.set_ok_response(&format!("/b{OIDC_DISCOVERY_PATH}"), &json!({"issuer": url, "jwks_uri": plain_keys}));
     let jwks = |path: &str| json!({"JWKSURL": format!("{url}{path}"), "JWKSCACert": issuer.ca_pem});
     let oidc = |path: &str| json!({"OIDCDiscoveryURL": format!("{url}{path}"), "OIDCDiscoveryCACert": issuer.ca_pem});
 
@@ -130,10 +138,14 @@ fn a_login_fails_and_the_cause_is_logged_if_the_issuer_misbehaves() {
 #[test]
 fn rsa_signatures_made_by_openssl_are_verified() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let (issuer, directory) = (Provider::start("http"), tempfile::tempdir().unwrap());
+    let (issuer, directory) = (MockIdentityProvider::start("http"), tempfile::tempdir().unwrap());
     let openssl = |arguments: &str| {
         expect_success(
-            installed_command("openssl").args(arguments.split_whitespace()).current_dir(&directory).output().unwrap(),
+            installed_tool_command("openssl")
+                .args(arguments.split_whitespace())
+                .current_dir(&directory)
+                .output()
+                .unwrap(),
         )
     };
     openssl("genrsa -out key.pem 2048");
@@ -141,7 +153,7 @@ fn rsa_signatures_made_by_openssl_are_verified() {
     let hex = modulus.trim().trim_start_matches("Modulus=");
     let modulus: Vec<u8> =
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
-    issuer.serve("/", &json!({"keys": [{"kty": "RSA", "n": encode_base64_url(modulus), "e": "AQAB"}]}));
+    issuer.set_ok_response("/", &json!({"keys": [{"kty": "RSA", "n": encode_base64_url(modulus), "e": "AQAB"}]}));
     create_jwt_method(&root, "remote", &json!({"JWKSURL": issuer.url}));
     create_jwt_method(&root, "static", &json!({"JWTValidationPubKeys": [openssl("rsa -in key.pem -pubout")]}));
     let certificate = openssl("req -x509 -key key.pem -subj /CN=issuer");
@@ -165,7 +177,7 @@ fn rsa_signatures_made_by_openssl_are_verified() {
 #[test]
 fn an_unsafe_auth_method_setting_is_rejected_with_the_reason() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let (plain, jwt) = (Provider::start("http"), SigningKey::new("a").sign(&json!({})));
+    let (plain, jwt) = (MockIdentityProvider::start("http"), SigningKey::new("a").sign(&json!({})));
     let https = plain.url.replace("http", "https");
     for (kind, config, reason) in [
         ("jwt", json!({"JWKSURL": "file:///keys"}), "JWKSURL must be an http:// or https:// URL"),
@@ -187,7 +199,7 @@ fn an_unsafe_auth_method_setting_is_rejected_with_the_reason() {
 #[test]
 fn a_kubernetes_login_gets_the_permissions_that_are_bound_to_its_service_account() {
     let (mut agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    let (cluster, key) = (Provider::start("https"), SigningKey::new("a"));
+    let (cluster, key) = (MockIdentityProvider::start("https"), SigningKey::new("a"));
     let [expired, reviewer, pod] = ["expired", "reviewer", "pod"].map(|subject| key.sign(&json!({"sub": subject})));
     let acl = |words: &[&str]| {
         let (succeeded, output) = agent.run_cli(&[&["acl"], words, &["-token", ROOT_TOKEN]].concat());
@@ -206,16 +218,20 @@ fn a_kubernetes_login_gets_the_permissions_that_are_bound_to_its_service_account
     assert!(root.call(&format!("PUT acl/binding-rule {of_jwt}")).text().contains("Selector is invalid"));
     let authenticate = |namespace: &str, annotations: Value| {
         let user = json!({"username": format!("system:serviceaccount:{namespace}:web"), "uid": "u1"});
-        cluster.respond(TOKEN_REVIEWS_PATH, "201 Created", &json!({"status": {"authenticated": true, "user": user}}));
+        cluster.set_response(
+            TOKEN_REVIEWS_PATH,
+            "201 Created",
+            &json!({"status": {"authenticated": true, "user": user}}),
+        );
         let object = json!({"metadata": {"uid": "u1", "annotations": annotations}});
-        cluster.serve(&format!("/api/v1/namespaces/{namespace}/serviceaccounts/web"), &object);
+        cluster.set_ok_response(&format!("/api/v1/namespaces/{namespace}/serviceaccounts/web"), &object);
         login(&root, "k8s", &pod)
     };
 
     let token = authenticate("shop", json!(null)).unwrap();
     assert_eq!(token["ServiceIdentities"][0]["ServiceName"], "web");
     let holder = Api::of(&agent, json_str_or_empty(&token["SecretID"]));
-    assert_eq!(["PUT kv/shop/a v", "PUT kv/other v"].map(|line| holder.status(line)), [200, 403]);
+    assert_eq!(["PUT kv/shop/a v", "PUT kv/other v"].map(|line| holder.call_for_status(line)), [200, 403]);
     let requests = cluster.requests();
     assert!(requests[0].starts_with("POST") && requests[0].contains(&pod), "{requests:?}");
     assert!(requests.iter().all(|request| request.contains(&format!("Bearer {reviewer}"))), "{requests:?}");
@@ -223,9 +239,13 @@ fn a_kubernetes_login_gets_the_permissions_that_are_bound_to_its_service_account
     assert_eq!(renamed["ServiceIdentities"][0]["ServiceName"], "front");
     assert_rejected(authenticate("other", json!(null)), "Permission denied");
 
-    cluster.respond(TOKEN_REVIEWS_PATH, "201 Created", &json!({"status": {"error": format!("{pod} was revoked")}}));
+    cluster.set_response(
+        TOKEN_REVIEWS_PATH,
+        "201 Created",
+        &json!({"status": {"error": format!("{pod} was revoked")}}),
+    );
     assert_eq!(login(&root, "k8s", &pod).unwrap_err().trim(), "lookup failed: service account jwt not valid");
-    cluster.respond(TOKEN_REVIEWS_PATH, "403 Forbidden", &json!({"message": reviewer}));
+    cluster.set_response(TOKEN_REVIEWS_PATH, "403 Forbidden", &json!({"message": reviewer}));
     assert_rejected(login(&root, "k8s", &pod), "could not query the Kubernetes API server");
     agent.wait_for_line("to create tokenreviews");
     assert!(!agent.output_lines().iter().any(|line| line.contains(&reviewer) || line.contains(&pod)));

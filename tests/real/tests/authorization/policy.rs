@@ -70,7 +70,8 @@ impl Policy {
         self.rules.push(rule);
     }
 
-    /// Whether `access` (`read` or `write`) to a record may be granted. Only key names are case-sensitive.
+    /// Whether the policy allows `access` (`read` or `write`) to the resource with this `kind` and `name`. KV key names
+    /// are case-sensitive, and all other names are not.
     pub fn allows(&self, default_allow: bool, access: &str, kind: &str, name: &str) -> bool {
         let fold = |name: &str| if kind == "key" { name.to_owned() } else { name.to_lowercase() };
         let matches = |rule: &&Rule| {

@@ -9,10 +9,10 @@ use real::http::Response;
 use serde_json::Value;
 
 use super::api::{Api, json_str_or_empty};
-use super::case::{AgentPair, Case, seeds};
+use super::case::{AgentPair, Case, seeds_to_run};
 
 #[derive(Debug, PartialEq)]
-struct Record {
+struct StoredRecord {
     /// The kind and name of the resource that owns the record.
     owner: (&'static str, String),
     /// The record's catalog node. A token that may write this node may also remove the record.
@@ -22,7 +22,7 @@ struct Record {
 
 /// Returns all records, keyed by table, node and ID. The services and checks of the agent's own node come from the
 /// agent API, because the catalog's copy of them is updated asynchronously.
-fn read_all_records(root: &Api) -> BTreeMap<String, Record> {
+fn read_all_records(root: &Api) -> BTreeMap<String, StoredRecord> {
     let mut records = BTreeMap::new();
     let mut add = |table: &str, items: Vec<Value>, id: &str, (kind, name): (&'static str, &str), node: Option<&str>| {
         for content in items {
@@ -30,7 +30,7 @@ fn read_all_records(root: &Api) -> BTreeMap<String, Record> {
                 if table == "check" && content["ServiceID"] == "" { ("node", "Node") } else { (kind, name) };
             let (identity, owner) =
                 (format!("{table} {node:?} {}", content[id]), (kind, json_str_or_empty(&content[name]).to_owned()));
-            records.insert(identity, Record { owner, node: node.map(str::to_owned), content });
+            records.insert(identity, StoredRecord { owner, node: node.map(str::to_owned), content });
         }
     };
     for node in root.list("catalog/nodes").into_iter().filter(|node| node["Node"] != "agent") {
@@ -50,9 +50,9 @@ fn read_all_records(root: &Api) -> BTreeMap<String, Record> {
     records
 }
 
-fn describe_forbidden_change(case: &Case, old: Option<&Record>, new: Option<&Record>) -> Option<String> {
+fn describe_forbidden_change(case: &Case, old: Option<&StoredRecord>, new: Option<&StoredRecord>) -> Option<String> {
     let may_write = |kind: &str, name: &str| case.policy.allows(case.default_allow, "write", kind, name);
-    let owns = |record: &Record| may_write(record.owner.0, &record.owner.1);
+    let owns = |record: &StoredRecord| may_write(record.owner.0, &record.owner.1);
     if let Some(old) = old.filter(|old| !owns(old) && !old.node.as_ref().is_some_and(|node| may_write("node", node))) {
         return Some(format!("replaced or removed a record of another {}", old.owner.0));
     }
@@ -83,10 +83,10 @@ fn describe_forbidden_read(case: &Case, response: &Response) -> Option<String> {
 
 #[test]
 fn a_request_can_read_and_modify_only_the_records_that_its_token_allows() {
-    let (subject, seeds) = (AgentPair::start(Binary::Lictor), seeds(1_000));
+    let (subject, seeds) = (AgentPair::start(Binary::Lictor), seeds_to_run(1_000));
     let (mut violations, mut writes, mut reads) = (BTreeMap::new(), 0, 0);
     for case in seeds.clone().map(Case::new) {
-        let (root, caller, request) = subject.prepare(&case);
+        let (root, caller, request) = subject.set_up_case(&case);
         let before = read_all_records(root);
         let response = caller.call(&request);
         let after = read_all_records(root);

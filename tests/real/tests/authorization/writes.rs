@@ -11,7 +11,7 @@ const WRITE_WEB_RULES: &str = r#"service "web" { policy = "write" }"#;
 const NODE_ID: &str = "11111111-2222-3333-4444-555555555555";
 
 /// Registers node `n1` with the services `db` and `web`, a node check, and a check for each service.
-fn register_n1(root: &Api) {
+fn register_node_with_services(root: &Api) {
     for name in ["db", "web"] {
         let checks = json!([{"Name": "disk"}, {"Name": format!("{name}-alive"), "ServiceID": name}]);
         let body =
@@ -23,7 +23,7 @@ fn register_n1(root: &Api) {
 #[test]
 fn creating_or_renaming_a_node_requires_permission_for_every_affected_node_name() {
     let (agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    register_n1(&root);
+    register_node_with_services(&root);
     let (anonymous, n2) =
         (Api::of(&agent, ""), root.create_token_with_policy("n2", r#"node "n2" { policy = "write" }"#));
     let register = |node: &str, id: &str| {
@@ -33,19 +33,19 @@ fn creating_or_renaming_a_node_requires_permission_for_every_affected_node_name(
         )
     };
     for (node, id) in [("n2", ""), ("n2", NODE_ID), ("n1", NODE_ID), (NODE_ID, NODE_ID)] {
-        assert_eq!(anonymous.status(&register(node, id)), 403, "{node} {id}");
+        assert_eq!(anonymous.call_for_status(&register(node, id)), 403, "{node} {id}");
     }
-    assert_eq!(n2.status(&register("n2", NODE_ID)), 403);
+    assert_eq!(n2.call_for_status(&register("n2", NODE_ID)), 403);
     let rename = json!([{"Node": {"Verb": "set", "Node": {"Node": "n2", "ID": NODE_ID, "Address": "10.0.0.2"}}}]);
-    assert_eq!(n2.status(&format!("PUT txn {rename}")), 409);
+    assert_eq!(n2.call_for_status(&format!("PUT txn {rename}")), 409);
     assert_eq!(root.list("catalog/service/db").len(), 1);
     n2.call_ok(&register("n2", ""));
 }
 
 #[test]
-fn a_catalog_write_cannot_reuse_the_id_of_a_protected_check_or_service() {
+fn a_catalog_write_cannot_replace_a_check_or_service_without_permission_on_it() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
-    register_n1(&root);
+    register_node_with_services(&root);
     let web = root.create_token_with_policy("web", WRITE_WEB_RULES);
     let proxy =
         json!({"Service": "web", "Port": 1, "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "db"}});
@@ -58,7 +58,7 @@ fn a_catalog_write_cannot_reuse_the_id_of_a_protected_check_or_service() {
         ("Check", json!({"Node": "n1", "CheckID": "serfHealth", "Name": "x", "ServiceID": "web"})),
     ] {
         let body = json!({"Node": "n1", "Address": "10.0.0.1", "SkipNodeUpdate": true, field: record});
-        assert_eq!(web.status(&format!("PUT catalog/register {body}")), 403, "{record}");
+        assert_eq!(web.call_for_status(&format!("PUT catalog/register {body}")), 403, "{record}");
         for verb in ["set", "delete"] {
             let mut op = json!({"Verb": verb, field: record});
             if field == "Service" {
@@ -74,7 +74,7 @@ fn a_catalog_write_cannot_reuse_the_id_of_a_protected_check_or_service() {
 }
 
 #[test]
-fn an_agent_registration_cannot_reuse_the_id_of_a_protected_check_or_service() {
+fn an_agent_registration_cannot_replace_a_check_or_service_without_permission_on_it() {
     let (_agent, root) = start_default_deny_server(Binary::Lictor, &[]);
     root.call_ok(r#"PUT agent/service/register {"Name": "db", "Check": {"CheckID": "db-alive", "TTL": "1h"}}"#);
     let web = root.create_token_with_policy("web", WRITE_WEB_RULES);
@@ -89,11 +89,11 @@ fn an_agent_registration_cannot_reuse_the_id_of_a_protected_check_or_service() {
         json!({"Name": "web", "Port": 1, "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "db"}}),
         json!({"Name": "web", "Port": 1, "Connect": {"SidecarService": {}}}),
     ] {
-        assert_eq!(web.status(&format!("PUT agent/service/register {service}")), 403, "{service}");
+        assert_eq!(web.call_for_status(&format!("PUT agent/service/register {service}")), 403, "{service}");
     }
     for id in ["db-alive", "serfHealth", "_node_maintenance", "_service_maintenance:db"] {
         let check = json!({"ID": id, "Name": "x", "ServiceID": "web", "TTL": "1h"});
-        assert_eq!(web.status(&format!("PUT agent/check/register {check}")), 403, "{id}");
+        assert_eq!(web.call_for_status(&format!("PUT agent/check/register {check}")), 403, "{id}");
     }
     assert_eq!((root.list("agent/services"), root.list("agent/checks")), before);
 }
@@ -108,7 +108,11 @@ fn a_deny_rule_cannot_be_bypassed_by_changing_the_letter_case_of_a_name() {
         "GET agent/connect/ca/leaf/NAME",
         r#"POST connect/intentions {"SourceName": "x", "DestinationName": "NAME", "Action": "allow"}"#,
     ] {
-        assert_eq!(["DB", "Web"].map(|name| caller.status(&request.replace("NAME", name))), [403, 200], "{request}");
+        assert_eq!(
+            ["DB", "Web"].map(|name| caller.call_for_status(&request.replace("NAME", name))),
+            [403, 200],
+            "{request}"
+        );
     }
 }
 
@@ -135,8 +139,8 @@ fn a_large_body_is_read_only_after_its_token_is_checked() {
         "that datacenter must authorize it first"
     );
 
-    // The agent must read these bodies before it can authorize the requests, so it limits the anonymous uploads with a
-    // shared memory budget.
+    // The agent must read the body of a catalog registration before it can authorize the request. It therefore limits
+    // the total memory that all anonymous uploads may use.
     let uploads: Vec<_> = (0..9).map(|_| send_upload_head(&anonymous, "catalog/register", 1 << 20)).collect();
     assert_eq!((uploads[7].0, uploads[8].0), (100, 429));
     assert_eq!(send_upload_head(&root, "catalog/register", 1 << 20).0, 100);

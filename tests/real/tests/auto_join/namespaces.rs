@@ -20,11 +20,11 @@ fn start_server(host: &Host) -> Agent {
 fn an_agent_retries_joining_until_a_server_is_announced_over_mdns() {
     let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let mut responder = Responder::start(network.host(1));
-    responder.toggle_instance("Printer", "_ipp._tcp", 631);
+    responder.publish_or_withdraw_instance("Printer", "_ipp._tcp", 631);
     let mut server = start_server(network.host(1));
     // Another responder holds port 5353 on the client's host, as Avahi does.
     let mut neighbor = Responder::start(network.host(0));
-    neighbor.toggle_instance("Shell", "_ssh._tcp", 22);
+    neighbor.publish_or_withdraw_instance("Shell", "_ssh._tcp", 22);
     let join = "-retry-join=provider=mdns service=_lictor._tcp timeout=3s".to_owned();
     let data_dir = format!("-data-dir={}", directory.path().display());
     let mut client = Agent::start_on_host(
@@ -34,19 +34,19 @@ fn an_agent_retries_joining_until_a_server_is_announced_over_mdns() {
     );
     client.wait_for_line("Join cluster failed");
 
-    responder.toggle_instance("Büro 1", "_lictor._tcp", 8301);
+    responder.publish_or_withdraw_instance("Büro 1", "_lictor._tcp", 8301);
     client.wait_for_line(&format!("{}:8301", server.address));
     client.wait_for_line("Join cluster completed");
     server.wait_for_line("finder");
 }
 
 #[test]
-fn a_server_announces_itself_on_a_shared_mdns_port_once_its_interface_gets_an_address() {
+fn a_server_announces_itself_by_mdns_once_its_interface_gets_an_address() {
     let (network, directory) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let host = network.host(1);
     let ip = |words: &str| assert!(host.command(Path::new("ip")).args(words.split(' ')).status().unwrap().success());
     let mut neighbor = Responder::start(host);
-    neighbor.toggle_instance("Shell", "_ssh._tcp", 22);
+    neighbor.publish_or_withdraw_instance("Shell", "_ssh._tcp", 22);
     ip("address flush dev eth0");
     ip(&format!("address add {}/32 dev lo", host.address));
     let mut server = Agent::start_on_host(host, &[], &["-dev".to_owned(), "-hcl=announce = true".to_owned()]);

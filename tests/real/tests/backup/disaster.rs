@@ -9,8 +9,8 @@ use real::guests::{sha256_of_file, write_file};
 use real::pool::poll_until;
 use serde_json::json;
 
-use super::lab::Lab;
-use crate::authorization::api::{Api, default_deny_flag, eventually, json_str_or_empty, root_token_flag};
+use super::named_hosts::Lab;
+use crate::authorization::api::{Api, default_deny_acl_flag, eventually, json_str_or_empty, root_token_flag};
 
 const GOSSIP_KEY_FLAG: &str = "-encrypt=pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 const VERIFY_TLS_FLAG: &str = "-hcl=verify_incoming = true verify_outgoing = true";
@@ -25,7 +25,7 @@ fn all_agents_reconnect_after_a_hub_is_rebuilt_from_its_backup() {
     let root = &hub[0];
     let client = lab.start(
         "client",
-        &[&create_invitation_flag(&lab, root, "invite"), &default_deny_flag(""), &root_token_flag(), ENABLE_MESH_FLAG],
+        &[&new_invitation_flag(&lab, root, "invite"), &default_deny_acl_flag(""), &root_token_flag(), ENABLE_MESH_FLAG],
     );
     let invitation = format!("-retry-join-wan={}", lab.run(root, "invite -wan"));
     let site = lab.bootstrap("site", &["-datacenter=dc2", &invitation]);
@@ -43,9 +43,9 @@ fn all_agents_reconnect_after_a_hub_is_rebuilt_from_its_backup() {
     let all_connected = || {
         for agent in hub.iter().chain([&client, &site]) {
             let app = Api { address: agent.address, ..app.clone() };
-            wait_for_reconnection("write to the hub", || app.status("PUT kv/k?dc=dc1 v") == 200);
+            wait_for_reconnection("write to the hub", || app.call_for_status("PUT kv/k?dc=dc1 v") == 200);
         }
-        wait_for_reconnection("write to the site", || client.status("PUT kv/k?dc=dc2 v") == 200);
+        wait_for_reconnection("write to the site", || client.call_for_status("PUT kv/k?dc=dc2 v") == 200);
         wait_for_reconnection("exported service", || {
             peer.call("GET health/service/db?peer=hub").text().contains("client")
         });
@@ -79,7 +79,7 @@ fn all_agents_reconnect_after_a_hub_is_rebuilt_from_its_backup() {
                 GOSSIP_KEY_FLAG,
                 VERIFY_TLS_FLAG,
                 ENABLE_MESH_FLAG,
-                &default_deny_flag(""),
+                &default_deny_acl_flag(""),
                 &root_token_flag(),
             ],
         )
@@ -88,24 +88,24 @@ fn all_agents_reconnect_after_a_hub_is_rebuilt_from_its_backup() {
 }
 
 #[test]
-fn client_certificates_from_the_old_and_new_cas_are_renewed_after_a_restore() {
+fn old_and_new_clients_renew_their_certificates_after_a_restore() {
     let (mut lab, flags) = (Lab::new(), [VERIFY_TLS_FLAG, r#"-hcl=certificate_lifetime = "1m""#]);
     let server = lab.bootstrap("server", &flags);
-    let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&create_invitation_flag(&lab, &server, "invite")]));
+    let [old, _] = ["old", "revoked"].map(|name| lab.start(name, &[&new_invitation_flag(&lab, &server, "invite")]));
     lab.run(&server, "revoke revoked");
     lab.run(&server, "snapshot save backup.snap");
     lab.destroy("server");
     lab.bootstrap("server", &flags);
-    let early = lab.start("early", &[&create_invitation_flag(&lab, &server, "invite")]);
+    let early = lab.start("early", &[&new_invitation_flag(&lab, &server, "invite")]);
 
     lab.run(&server, "snapshot restore backup.snap");
 
     let certificates = || ["old", "early"].map(|name| fs::read(lab.path(&format!("{name}/tls/agent.pem"))).unwrap());
     let before = certificates();
     wait_for_reconnection("renewals", || certificates().iter().all(|certificate| !before.contains(certificate)));
-    let late = lab.start("late", &[&create_invitation_flag(&lab, &server, "invite")]);
+    let late = lab.start("late", &[&new_invitation_flag(&lab, &server, "invite")]);
     for client in [old, early, late] {
-        wait_for_reconnection("write", || client.status("PUT kv/k v") == 200);
+        wait_for_reconnection("write", || client.call_for_status("PUT kv/k v") == 200);
     }
     wait_for_reconnection("rejection", || {
         lab.agent("revoked").output_lines().iter().any(|line| line.contains("was revoked"))
@@ -124,7 +124,7 @@ fn an_auto_encrypt_client_reconnects_after_a_restore() {
     let server = lab.bootstrap("server", &[VERIFY_TLS_FLAG, &ca, &own]);
     let client =
         lab.start("client", &[&ca, "-hcl=auto_encrypt { tls = true }", &format!("-retry-join={}", server.address)]);
-    eventually("first write", || client.status("PUT kv/k v") == 200);
+    eventually("first write", || client.call_for_status("PUT kv/k v") == 200);
     lab.run(&server, "snapshot save backup.snap");
     lab.destroy("server");
     lab.bootstrap("server", &[VERIFY_TLS_FLAG, &ca, &own]);
@@ -141,7 +141,7 @@ fn the_bootstrap_token_survives_the_restore_of_a_backup_made_without_acls() {
     anonymous.call_ok("PUT kv/k v");
     lab.run(&anonymous, "snapshot save backup.snap");
     lab.destroy("server");
-    lab.start("server", &["-server", "-bootstrap", &default_deny_flag("")]);
+    lab.start("server", &["-server", "-bootstrap", &default_deny_acl_flag("")]);
     let root = Api {
         secret: json_str_or_empty(&anonymous.call_ok("PUT acl/bootstrap")["SecretID"]).to_owned(),
         ..anonymous.clone()
@@ -150,7 +150,7 @@ fn the_bootstrap_token_survives_the_restore_of_a_backup_made_without_acls() {
     lab.run(&root, "snapshot restore backup.snap");
 
     assert_eq!(root.call("GET kv/k?raw").text(), "v");
-    assert_eq!(["GET kv/k", "PUT acl/bootstrap"].map(|line| anonymous.status(line)), [403, 403]);
+    assert_eq!(["GET kv/k", "PUT acl/bootstrap"].map(|line| anonymous.call_for_status(line)), [403, 403]);
 }
 
 /// Polls until `holds` returns true. The timeout allows for the backoff of an agent that has lost its servers.
@@ -158,7 +158,7 @@ fn wait_for_reconnection(what: &str, mut holds: impl FnMut() -> bool) {
     poll_until(3 * AGENT_TIMEOUT, what, || holds().then_some(()));
 }
 
-fn create_invitation_flag(lab: &Lab, inviter: &Api, command: &str) -> String {
+fn new_invitation_flag(lab: &Lab, inviter: &Api, command: &str) -> String {
     format!("-join={}", lab.run(inviter, command))
 }
 
@@ -167,13 +167,13 @@ fn start_hub(lab: &mut Lab) -> Vec<Api> {
         GOSSIP_KEY_FLAG,
         VERIFY_TLS_FLAG,
         ENABLE_MESH_FLAG,
-        &default_deny_flag(""),
+        &default_deny_acl_flag(""),
         &root_token_flag(),
         r#"-hcl=autopilot { server_stabilization_time = "1s" }"#,
     ];
     let mut hub = vec![lab.bootstrap(SERVERS[0], &flags)];
     for name in &SERVERS[1..] {
-        let invitation = create_invitation_flag(lab, &hub[0], "invite -server");
+        let invitation = new_invitation_flag(lab, &hub[0], "invite -server");
         hub.push(lab.start(name, &[&flags[..], &["-server", &invitation]].concat()));
     }
     let voters = || hub[0].call("GET operator/raft/configuration").text().matches(r#""Voter":true"#).count();
@@ -199,7 +199,7 @@ fn register_services(client: &Api) {
     {
         let connect = json!({"SidecarService": {"Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}}});
         let service = json!({"Name": name, "Address": address, "Port": db.port(), "Connect": connect});
-        eventually("registration", || client.status(&format!("PUT agent/service/register {service}")) == 200);
+        eventually("registration", || client.call_for_status(&format!("PUT agent/service/register {service}")) == 200);
     }
 }
 

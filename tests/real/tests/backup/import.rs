@@ -4,7 +4,7 @@
 use real::agent::Binary;
 use serde_json::json;
 
-use super::lab::Lab;
+use super::named_hosts::Lab;
 use crate::authorization::api::{Api, eventually, json_str_or_empty, start_default_deny_server};
 
 const READ_KEYS_RULES: &str = r#"key_prefix "" { policy = "read" }"#;
@@ -43,7 +43,7 @@ fn an_import_from_consul_preserves_token_permissions_and_stored_data() {
         assert!(succeeded && said.contains(r#"without policy "deleted""#), "{said}");
     }
 
-    let access = |token: &Api| ["GET kv/k", "PUT kv/k v"].map(|line| token.for_agent(&lictor).status(line));
+    let access = |token: &Api| ["GET kv/k", "PUT kv/k v"].map(|line| token.for_agent(&lictor).call_for_status(line));
     assert_eq!([&deleted, &reused, &renamed].map(access), [[403, 403], [403, 403], [200, 403]]);
     assert_eq!(new.call_ok("GET kv/k")[0]["Flags"], u64::MAX);
     assert_eq!(new.call_ok("GET acl/auth-method/k8s")["Config"], config);
@@ -69,7 +69,7 @@ fn an_import_from_consul_preserves_token_permissions_and_stored_data() {
         json_str_or_empty(&new.list("query")[0]["ID"])
     );
     let author = new.create_token_with_policy("author", r#"query_prefix "" { policy = "write" }"#);
-    assert_eq!([author.status(&chosen), new.status(&chosen)], [403, 400]);
+    assert_eq!([author.call_for_status(&chosen), new.call_for_status(&chosen)], [403, 400]);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn a_rejected_record_is_reported_and_the_others_are_imported() {
 }
 
 #[test]
-fn every_kind_of_config_entry_is_imported_and_an_unusable_secret_is_skipped() {
+fn every_kind_of_config_entry_is_imported_unchanged() {
     let entries = json!([
         {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http", "n": 5, "deep": {"a": ["b"]}},
             "MeshGateway": {"Mode": "local"}, "Expose": {"Checks": true}},

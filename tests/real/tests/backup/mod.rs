@@ -3,6 +3,6 @@
 
 mod disaster;
 mod import;
-mod lab;
+mod named_hosts;
 mod schedule;
 mod transfer;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use real::pool::repeat_for;
 
-use super::lab::Lab;
+use super::named_hosts::Lab;
 use crate::authorization::api::{Api, eventually, json_str_or_empty};
 
 #[test]
@@ -33,7 +33,7 @@ fn backup_rotation_deletes_only_the_files_of_its_own_cluster() {
 }
 
 #[test]
-fn backups_resume_after_a_command_fails_or_an_archive_is_damaged() {
+fn backups_resume_after_the_backup_command_fails_or_an_archive_is_damaged() {
     let mut lab = Lab::new();
     let block =
         format!(r#"-hcl=backup {{ interval = "1s" command = "cp $LICTOR_BACKUP_FILE {}/" }}"#, lab.path("remote"));

@@ -1,12 +1,13 @@
-//! A restore is all-or-nothing. It works through any agent, and for archives of any size and age.
+//! A restore is all-or-nothing. It works through any agent, for archives of any size, and for archives from older
+//! versions.
 
 use std::fs;
 
 use real::http::{Connection, request};
 use serde_json::Value;
 
-use super::lab::Lab;
-use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_flag, eventually, root_token_flag};
+use super::named_hosts::Lab;
+use crate::authorization::api::{Api, ROOT_TOKEN, default_deny_acl_flag, eventually, root_token_flag};
 
 const VALUE_BYTES: usize = 500_000;
 
@@ -17,26 +18,26 @@ fn a_client_agent_can_save_and_restore_a_large_snapshot_of_another_datacenter() 
     let site =
         lab.bootstrap("site", &["-datacenter=dc2", &format!("-retry-join-wan={}", lab.run(&hub, "invite -wan"))]);
     let client = lab.start("client", &[&format!("-retry-join={}", hub.address)]);
-    eventually("federation", || client.status("PUT kv/k?dc=dc2 v") == 200);
+    eventually("federation", || client.call_for_status("PUT kv/k?dc=dc2 v") == 200);
     write_large_keys(&site, 140);
 
     save_delete_and_restore(&lab, &client, "-datacenter=dc2");
 
     assert!(fs::metadata(lab.path("backup.snap")).unwrap().len() > 64 << 20);
     assert_large_keys_exist(&site, 140);
-    assert_eq!(hub.status("GET kv/big/0"), 404);
+    assert_eq!(hub.call_for_status("GET kv/big/0"), 404);
 }
 
 #[test]
 fn snapshots_can_be_saved_and_restored_through_any_kind_of_agent() {
-    let (mut lab, acl, token) = (Lab::new(), default_deny_flag(""), root_token_flag());
+    let (mut lab, acl, token) = (Lab::new(), default_deny_acl_flag(""), root_token_flag());
     let leader = lab.bootstrap("leader", &[&acl, &token]);
     let join = format!("-retry-join={}", leader.address);
     let follower = lab.start("follower", &["-server", &join, &acl, &token]);
     let client = lab.start("client", &[&join, &acl, &token]);
     write_large_keys(&leader, 8);
     for agent in [&leader, &follower, &client] {
-        eventually("joined agent", || agent.status("GET kv/big/7") == 200);
+        eventually("joined agent", || agent.call_for_status("GET kv/big/7") == 200);
         save_delete_and_restore(&lab, agent, "-datacenter=dc1");
         assert_large_keys_exist(&follower, 8);
         let saved = agent.call("GET snapshot");
@@ -44,7 +45,7 @@ fn snapshots_can_be_saved_and_restored_through_any_kind_of_agent() {
 
         let anonymous = Api { secret: String::new(), ..agent.clone() };
         assert_eq!(begin_upload(&anonymous, 1 << 30).read_response().unwrap().status, 403, "rejected without a body");
-        assert_eq!(anonymous.status("PUT snapshot/part?id=1&size=1&records=1&offset=0 x"), 403);
+        assert_eq!(anonymous.call_for_status("PUT snapshot/part?id=1&size=1&records=1&offset=0 x"), 403);
         let error = lab.try_run(&anonymous, "snapshot restore backup.snap").unwrap_err();
         assert!(error.contains("403 (Permission denied)"), "{error}");
     }
@@ -97,7 +98,7 @@ fn a_snapshot_response_has_a_content_length_even_if_no_temp_file_can_be_created(
 }
 
 #[test]
-fn a_large_upload_to_a_blocked_endpoint_is_rejected() {
+fn the_block_endpoints_setting_rejects_a_large_snapshot_upload() {
     let mut lab = Lab::new();
     let server = lab.bootstrap("server", &[r#"-hcl=http_config { block_endpoints = ["/v1/snapshot"] }"#]);
     assert_eq!(begin_upload(&server, 1 << 30).read_response().unwrap().status, 403);
@@ -106,7 +107,7 @@ fn a_large_upload_to_a_blocked_endpoint_is_rejected() {
 #[test]
 fn an_archive_from_version_0_6_is_fully_restored_on_a_new_server() {
     let mut lab = Lab::new();
-    let root = lab.bootstrap("server", &[&default_deny_flag(""), &root_token_flag()]);
+    let root = lab.bootstrap("server", &[&default_deny_acl_flag(""), &root_token_flag()]);
     let archive = include_bytes!("../../../cases/data/backup-0.6.snap");
 
     let restored = request(root.address, "PUT", &format!("/v1/snapshot?token={ROOT_TOKEN}"), archive);

@@ -6,7 +6,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::request;
 use real::pool::poll_until;
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 
 const REQUEST_ID_HEADER: &str = "x-lictor-request-id";
 const DEBUG_LOG_FLAG: &str = "-log-level=debug";
@@ -79,7 +79,7 @@ fn send_and_get_request_id(agent: &Agent, method: &str, path: &str) -> Option<St
 
 /// Sends a DNS query, and returns its request ID from the agent's log. This must be the agent's first DNS query.
 fn dig_and_get_request_id(agent: &mut Agent, name: &str) -> String {
-    let output = installed_command("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
+    let output = installed_tool_command("dig").args([&format!("@{}", agent.address), "-p", "8600", name]).output();
     output.expect("tests/setup has installed dig");
     let line = agent.wait_for_line("DNS query finished");
     line.split_once("request_id=").expect("the line has an ID").1[..16].to_owned()

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::Shell;
 
 #[test]
-fn imported_keys_can_be_found_in_a_snapshot() {
+fn snapshot_inspect_and_decode_show_the_keys_written_by_kv_import() {
     let shell = Shell::with_agent("");
     shell.write("keys.json", r#"[{"key": "a/1", "value": "aGk="}, {"key": "a/2"}, {"key": "b/"}]"#);
     assert_eq!(shell.run_ok("kv import -prefix=x/ @keys.json"), "Imported: x/a/1\nImported: x/a/2\nImported: x/b/\n");
@@ -41,7 +41,7 @@ fn exporting_a_service_adds_it_to_the_exported_services_config_entry() {
 }
 
 #[test]
-fn commands_select_records_by_filter_expression_or_file() {
+fn filter_and_filename_flags_select_the_records_that_a_command_acts_on() {
     let shell = Shell::with_agent("");
     for name in ["web", "db"] {
         shell.write(name, &format!(r#"Kind = "service-defaults" Name = "{name}""#));

@@ -83,9 +83,11 @@ fn validate(shell: &Shell, file: &str) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// One valid key from each configuration block, written as a dotted path. The suffix `[]` marks a block that is written
-/// as a list in JSON. A `kind=` segment sets the kind of a config entry.
-const SAMPLE_KEY_PER_BLOCK: &str = "\
+/// One valid key from each configuration block, written as a dotted path such as `acl.tokens.agent`.
+///
+/// - `checks[]` means that JSON writes the `checks` block as a list.
+/// - `kind=service-router` sets the kind of a config entry. It does not open a block.
+const SAMPLE_CONFIG_KEYS: &str = "\
     acl.enabled acl.tokens.agent addresses.https audit.enabled audit.sink.a.rotate_bytes auto_config.enabled \
     auto_encrypt.allow_tls autopilot.min_quorum backup.retain cache.entry_fetch_rate config_entries.bootstrap \
     connect.enabled connect.ca_config.LeafCertTTL containers.socket dns_config.node_ttl dns_config.soa.expire \
@@ -130,7 +132,7 @@ fn a_misspelled_key_in_any_block_is_reported_with_its_location_and_a_suggestion(
     let shell = Shell::without_agent();
     shell.write("base.hcl", "data_dir = \"data\"\nbind_addr = \"127.0.0.1\"");
     let mut failures = Vec::new();
-    for path in SAMPLE_KEY_PER_BLOCK.split(' ') {
+    for path in SAMPLE_CONFIG_KEYS.split(' ') {
         let (blocks, key) = path.rsplit_once('.').unwrap();
         let (blocks, wrong) = (blocks.split('.').collect::<Vec<_>>(), format!("{key}q"));
         for (file, text) in ["a.hcl", "a.json"].into_iter().zip(nest_in_blocks(&blocks, &wrong)) {

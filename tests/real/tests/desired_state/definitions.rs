@@ -13,7 +13,7 @@ const FLEET_LIMITS_CONFIG: &str = r#"fleet {
   commands = { note = "echo ran >> $LAB/commands", probe = ["test", "-e", "$LAB/out/till.conf"] }
 }"#;
 
-fn assignment_with_currency(currency: &str) -> String {
+fn assignment_with_currency_key(currency: &str) -> String {
     format!(
         r#"assignment "all" {{
           keys "config/" {{ values = {{ currency = "{currency}" }} }}
@@ -37,8 +37,9 @@ fn put(agent: &Agent, path: &str, body: &Value) {
     poll_until(WAIT_TIMEOUT, path, || (send().status == 200).then_some(()));
 }
 
-/// Whether the node `site` has recorded that the command of the template with this destination ran successfully.
-fn is_success_recorded(lab: &Lab, destination: &str) -> bool {
+/// Whether a template's command is recorded as done, which normally means that it succeeded. `destination` identifies
+/// the template. The records are read from the data directory of the agent named `site`.
+fn has_template_command_succeeded(lab: &Lab, destination: &str) -> bool {
     let files = fs::read_dir(lab.path("site/hub-files")).expect("the ledger exists").flatten();
     let files = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|ending| ending == "json"));
     let mut records = files.filter_map(|path| serde_json::from_slice::<Value>(&fs::read(path).ok()?).ok());
@@ -65,7 +66,8 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     let server = start_server();
     lab.apply(
         &hub,
-        &assignment_with_currency("EUR").replace("nodes       = { role = \"till\" }", "nodes = { role = \"none\" }"),
+        &assignment_with_currency_key("EUR")
+            .replace("nodes       = { role = \"till\" }", "nodes = { role = \"none\" }"),
     );
     wait_for_key_value(&server, "config/currency", ROOT_TOKEN, "EUR");
     wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["AppliedRevision"] == 1);
@@ -79,13 +81,16 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     let (server, client) = (start_server(), start_client());
     wait_for_json(&server, "/v1/catalog/service/till", |found| found.as_array().is_some_and(|all| all.len() == 2));
 
-    // The hourly check runs again after the template is rendered, and the token stays linked to the changed policy.
-    lab.apply(&hub, &assignment_with_currency("CHF"));
+    // Apply a second revision, with CHF instead of EUR. The assignment uses the currency in two places:
+    // - In the rendered file. After the file is rendered, the service's check must run again, although its interval is
+    //   an hour.
+    // - In the description of the ACL policy. The agent token must stay linked to the changed policy.
+    lab.apply(&hub, &assignment_with_currency_key("CHF"));
     wait_until_converged(&hub, 2);
     assert_eq!(get_json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
     assert_eq!(fs::read_to_string(lab.path("out/till.conf")).expect("it is rendered"), "CHF");
     lab.wait_for_file_content("commands", "ran\n");
-    run(&client, &["reload", "-token", ROOT_TOKEN]);
+    run_cli_ok(&client, &["reload", "-token", ROOT_TOKEN]);
     assert_eq!(get_json(&client, "/v1/agent/checks")["service:till"]["Status"], "passing");
 
     [hub, server, client].into_iter().for_each(Agent::kill);
@@ -102,7 +107,7 @@ fn a_site_with_acls_keeps_its_revision_across_offline_reboots() {
     let anonymous = request(server.address, "GET", "/v1/internal/hub-definitions/client?token=anonymous", b"");
     assert_eq!(anonymous.status, 403);
 
-    run(&server, &["site", "remove", "-token", ROOT_TOKEN, "hub"]);
+    run_cli_ok(&server, &["site", "remove", "-token", ROOT_TOKEN, "hub"]);
     wait_for_json(&client, "/v1/agent/services", |services| *services == json!({}));
     assert_eq!(read_key(&server, "config/currency", AGENT_TOKEN), "CHF");
 }
@@ -120,8 +125,8 @@ fn a_client_agent_without_an_agent_token_logs_the_command_to_create_the_token() 
     let line = client.wait_for_line("set acl.tokens.agent to a token from");
     let command = line.split('`').nth(1).expect("a command");
     let words: Vec<&str> = command.split(' ').skip(1).chain(["-secret", AGENT_TOKEN, "-token", ROOT_TOKEN]).collect();
-    run(&server, &words);
-    run(&client, &["acl", "set-agent-token", "-token", ROOT_TOKEN, "agent", AGENT_TOKEN]);
+    run_cli_ok(&server, &words);
+    run_cli_ok(&client, &["acl", "set-agent-token", "-token", ROOT_TOKEN, "agent", AGENT_TOKEN]);
     wait_until_converged(&hub, 1);
 }
 
@@ -134,7 +139,7 @@ fn a_client_agent_keeps_hub_definitions_across_a_restart_while_no_server_is_reac
     let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
     lab.apply(&hub, r#"assignment "all" { service { name = "till" check { ttl = "1h" } } }"#);
     wait_for_json(&client, "/v1/agent/services", |services| services["till"].is_object());
-    run(&client, &["maint", "-enable", "-service=till"]);
+    run_cli_ok(&client, &["maint", "-enable", "-service=till"]);
 
     [hub, server, client].into_iter().for_each(Agent::kill);
     let client = lab.start("client", address, &seeds, r#"datacenter = "shop""#);
@@ -148,7 +153,7 @@ fn a_site_rejects_a_whole_revision_that_exceeds_its_limits() {
     let hub = lab.start_hub("hub", "");
     let config = site_config(&[&hub], 1) + "node_meta { role = \"till\" }\n";
     let site = lab.start("site", unique_address(), &[], &config);
-    lab.apply(&hub, &assignment_with_currency("EUR"));
+    lab.apply(&hub, &assignment_with_currency_key("EUR"));
     let rejected = wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"]["Revision"] == 1);
     assert!(rejected["Report"]["Rejected"]["Error"].to_string().contains("fleet.commands"), "{rejected}");
     assert_eq!(
@@ -157,7 +162,7 @@ fn a_site_rejects_a_whole_revision_that_exceeds_its_limits() {
     );
 
     lab.write("site.hcl", &format!("{config} {FLEET_LIMITS_CONFIG}"));
-    run(&site, &["reload"]);
+    run_cli_ok(&site, &["reload"]);
     let report = wait_until_converged(&hub, 1);
     assert_eq!((&report["Rejected"], &report["ProblemCount"]), (&Value::Null, &json!(0)), "{report}");
     lab.wait_for_file_content("out/till.conf", "EUR");
@@ -165,8 +170,8 @@ fn a_site_rejects_a_whole_revision_that_exceeds_its_limits() {
     fs::create_dir(lab.path("private")).expect("the directory is writable");
     symlink(lab.path("private"), lab.path("out/link")).expect("the directory is writable");
     lab.write("site.hcl", &format!("{config} {FLEET_LIMITS_CONFIG} service {{ name = \"till\" port = 81 }}"));
-    run(&site, &["reload"]);
-    lab.apply(&hub, &assignment_with_currency("CHF").replace("out/till.conf", "out/link/till.conf"));
+    run_cli_ok(&site, &["reload"]);
+    lab.apply(&hub, &assignment_with_currency_key("CHF").replace("out/till.conf", "out/link/till.conf"));
     let problems = problem_details(&wait_until_converged(&hub, 2));
     assert!(problems.contains("leads out of") && problems.contains("its own definition"), "{problems}");
     assert_eq!(fs::read_dir(lab.path("private")).expect("it exists").count(), 0);
@@ -185,7 +190,7 @@ fn a_template_command_failure_is_reported_only_for_the_revision_that_causes_it()
         &format!("{} node_meta {{ role = \"till\" }} {limits}", site_config(&[&hub], 1)),
     );
     for (revision, currency) in [(1, "EUR"), (2, "broken"), (3, "EUR")] {
-        lab.apply(&hub, &assignment_with_currency(currency));
+        lab.apply(&hub, &assignment_with_currency_key(currency));
         let problems = problem_details(&wait_until_converged(&hub, revision));
         assert_eq!(problems.contains("failed to execute command"), currency == "broken", "{problems}");
     }
@@ -213,7 +218,7 @@ fn a_failing_template_command_is_reported_even_if_the_rendered_file_is_current()
     lab.apply(&hub, &format!(r#"assignment "all" {{ {} {} }}"#, template("steady", good), template("changing", bad)));
     assert_eq!(wait_until_converged(&hub, 7)["ProblemCount"], 1);
 
-    assert!(is_success_recorded(&lab, "out/steady"));
+    assert!(has_template_command_succeeded(&lab, "out/steady"));
     site.kill();
     let mut site = lab.start("site", address, &[], &config);
     site.wait_for_line("failed to execute command");
@@ -232,7 +237,7 @@ fn a_reported_template_command_failure_is_cleared_when_a_retry_succeeds() {
         r#"assignment "all" { template { contents = "a" destination = "$LAB/out/late" command = "reload" } }"#,
     );
     assert_eq!(wait_until_converged(&hub, 1)["ProblemCount"], 1);
-    let has_receipt = || is_success_recorded(&lab, "out/late");
+    let has_receipt = || has_template_command_succeeded(&lab, "out/late");
     assert!(!has_receipt());
     lab.write("flag", "");
     poll_until(WAIT_TIMEOUT * 3, "the receipt", || has_receipt().then_some(()));

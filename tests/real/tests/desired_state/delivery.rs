@@ -5,7 +5,7 @@ use real::guests::{guest_component, pad_component};
 use super::relay::Relay;
 use super::*;
 
-fn key_assignment(text: &str) -> String {
+fn assignment_with_kv_value(text: &str) -> String {
     format!(r#"assignment "all" {{ keys "config/" {{ values = {{ a = "{text}" }} }} }}"#)
 }
 
@@ -36,7 +36,7 @@ fn an_interrupted_transfer_resumes_instead_of_starting_over() {
     poll_until(WAIT_TIMEOUT, "interruption", || relay.is_cut().then_some(()));
     assert_eq!(read_key(&servers[0], "config/a", ""), "", "nothing is applied before everything is there");
     servers.into_iter().for_each(Agent::kill);
-    relay.restore();
+    relay.restore_uplink();
     let servers = [0, 1, 2].map(start);
     assert_eq!(wait_until_converged(&hub, 1)["ProblemCount"], 0);
     assert_eq!(get_json(&client, "/v1/agent/checks")["big"]["Status"], "passing");
@@ -45,17 +45,17 @@ fn an_interrupted_transfer_resumes_instead_of_starting_over() {
     // The upper bound shows that the transfer resumed: restarting it would have sent over 8 MB in total.
     assert!((SIZE..7_000_000).contains(&transferred), "{transferred} bytes");
 
-    lab.apply(&hub, &key_assignment("small"));
+    lab.apply(&hub, &assignment_with_kv_value("small"));
     wait_until_converged(&hub, 2);
     let before = relay.relayed_bytes();
-    run(&hub, &["rollout", "undo"]);
+    run_cli_ok(&hub, &["rollout", "undo"]);
     wait_for_key_value(&servers[0], "config/a", "", "big");
     wait_until_converged(&hub, 1);
     assert!(relay.relayed_bytes() - before < 100_000, "the undo took {} bytes", relay.relayed_bytes() - before);
 }
 
 #[test]
-fn a_site_downloads_only_the_changes_that_it_needs() {
+fn a_site_downloads_only_the_difference_from_its_current_revision() {
     let (lab, relay) = (Lab::new(), Relay::new());
     let hub = lab.start_hub("hub", &relay.hub_config());
     relay.forward_to(hub.address);
@@ -66,7 +66,7 @@ fn a_site_downloads_only_the_changes_that_it_needs() {
     // Measure several changes, so that at least one measurement is free of keepalives and retransmissions.
     let costs = (1..=4).map(|revision| {
         let before = relay.relayed_bytes();
-        lab.apply(&hub, &format!("{others}\n{}", key_assignment(&revision.to_string().repeat(1024))));
+        lab.apply(&hub, &format!("{others}\n{}", assignment_with_kv_value(&revision.to_string().repeat(1024))));
         wait_until_converged(&hub, revision);
         relay.relayed_bytes() - before
     });
@@ -75,12 +75,12 @@ fn a_site_downloads_only_the_changes_that_it_needs() {
     assert!(costs.iter().any(|cost| *cost < 3 << 10), "{costs:?}");
 
     site.kill();
-    lab.apply(&hub, &key_assignment("skipped"));
+    lab.apply(&hub, &assignment_with_kv_value("skipped"));
     lab.apply(
         &hub,
         &format!(
             r#"{} assignment "ring" {{ sites = {{ ring = "2" }} keys "ring/" {{ values = {{ a = "2" }} }} }}"#,
-            key_assignment("last")
+            assignment_with_kv_value("last")
         ),
     );
     let mut site = lab.start("site", address, &[], &config);
@@ -89,7 +89,7 @@ fn a_site_downloads_only_the_changes_that_it_needs() {
         [read_key(&site, "config/a", ""), read_key(&site, "others/key1", ""), read_key(&site, "ring/a", "")],
         ["last", "", ""]
     );
-    run(&hub, &["site", "label", "shop", "ring=2"]);
+    run_cli_ok(&hub, &["site", "label", "shop", "ring=2"]);
     wait_for_key_value(&site, "ring/a", "", "2");
 }
 
@@ -97,25 +97,25 @@ fn a_site_downloads_only_the_changes_that_it_needs() {
 fn a_site_with_two_hubs_accepts_revisions_from_only_one_of_them() {
     let lab = Lab::new();
     let (first, second) = (lab.start_hub("west", ""), lab.start_hub("east", ""));
-    lab.apply(&second, &key_assignment("east"));
+    lab.apply(&second, &assignment_with_kv_value("east"));
     let config = site_config(&[&first, &second], 1);
     let mut site = lab.start("site", unique_address(), &[], &config);
     wait_until_converged(&second, 0);
-    lab.apply(&first, &key_assignment("west 1"));
+    lab.apply(&first, &assignment_with_kv_value("west 1"));
     assert!(site.wait_for_line("applied the desired state").contains("west"));
 
     let backup = lab.path("backup.snap").display().to_string();
-    run(&first, &["snapshot", "save", &backup]);
-    lab.apply(&first, &key_assignment("west 2"));
+    run_cli_ok(&first, &["snapshot", "save", &backup]);
+    lab.apply(&first, &assignment_with_kv_value("west 2"));
     wait_for_key_value(&site, "config/a", "", "west 2");
-    run(&first, &["snapshot", "restore", &backup]);
-    run(&first, &["rollout", "confirm", "1"]);
+    run_cli_ok(&first, &["snapshot", "restore", &backup]);
+    run_cli_ok(&first, &["rollout", "confirm", "1"]);
     wait_for_key_value(&site, "config/a", "", "west 1");
-    lab.apply(&first, &key_assignment("west 2 again"));
+    lab.apply(&first, &assignment_with_kv_value("west 2 again"));
     wait_for_key_value(&site, "config/a", "", "west 2 again");
 
     lab.write("site.hcl", &format!("{config} fleet {{ hub = \"east\" }}"));
-    run(&site, &["reload"]);
+    run_cli_ok(&site, &["reload"]);
     wait_for_key_value(&site, "config/a", "", "east");
     wait_until_converged(&second, 1);
 }

@@ -64,7 +64,7 @@ fn a_node_restores_its_original_files_if_a_rollout_was_undone_during_its_downtim
     shop.lab.wait_for_file_content("reloads", "conf.d main hub\n");
     till.kill();
 
-    run(&shop.hub, &["rollout", "undo"]);
+    run_cli_ok(&shop.hub, &["rollout", "undo"]);
     wait_for_json(&server, "/v1/internal/hub-definitions/till", |definitions| definitions["Revision"] == 0);
     let _till = shop.start_client();
     poll_until(WAIT_TIMEOUT, "a reload without the files", || shop.read("reloads").contains("local").then_some(()));
@@ -84,13 +84,13 @@ fn the_reload_command_runs_once_when_a_revision_renames_a_rendered_file() {
     }
     assert_eq!(shop.read("reloads"), "old\nnew\n");
 
-    run(&server, &["site", "remove", "hub"]);
+    run_cli_ok(&server, &["site", "remove", "hub"]);
     wait_for_json(&server, "/v1/agent/templates", |all| all.as_array().is_some_and(Vec::is_empty));
     assert_eq!((shop.read("out/new"), shop.read("reloads")), ("hub".into(), "old\nnew\n".into()));
 }
 
 #[test]
-fn no_template_is_rendered_with_the_keys_of_another_revision() {
+fn a_template_is_rendered_only_with_the_kv_keys_of_its_own_revision() {
     let shop = HubAndSite::new("for file in $LAB/out/*; do echo $(cat $file) >> $LAB/reloads; done");
     let (_server, till) = (shop.start_server(), shop.start_client());
     let apply = |version: u32| {
@@ -103,8 +103,8 @@ fn no_template_is_rendered_with_the_keys_of_another_revision() {
         apply(version);
         shop.lab.wait_for_file_content("out/till", &format!("{version}={version}"));
     }
-    // The node `till` restarts with its stored definitions from revision 8. The template in those definitions reads
-    // keys that revision 9 has removed.
+    // Stop the node `till`, and start it again after revision 9 is applied. It starts with the template of revision 8,
+    // which it has stored on disk. That template reads keys that revision 9 has removed.
     till.kill();
     apply(9);
     let _till = shop.start_client();
@@ -141,7 +141,7 @@ fn a_rollout_completes_even_if_a_locally_edited_file_has_to_be_restored() {
         &format!("assignment \"all\" {{ {}\n{check} }}", template_block("server", "a", "2")),
     );
     let directory = shop.lab.path("staged");
-    run(&shop.hub, &["fleet", "apply", "-detach", "-stages=1", "-wait=1s", directory.to_str().expect("UTF-8")]);
+    run_cli_ok(&shop.hub, &["fleet", "apply", "-detach", "-stages=1", "-wait=1s", directory.to_str().expect("UTF-8")]);
     shop.lab.wait_for_file_content("out/a", "2");
     shop.lab.write("out/a", "edited");
     shop.wait_for_problem("has been restored");
@@ -151,15 +151,16 @@ fn a_rollout_completes_even_if_a_locally_edited_file_has_to_be_restored() {
 }
 
 #[test]
-fn a_site_reports_a_problem_if_an_undo_leaves_a_locally_edited_file_in_place() {
+fn undoing_a_rollout_keeps_a_locally_edited_file_and_reports_a_problem() {
     let shop = HubAndSite::new("echo local > $LAB/out/a");
     let _server = shop.start_server();
     shop.apply(&[template_block("server", "a", "hub")]);
-    // The site backs off before it restores the file again, so the file keeps the local content until `rollout undo`
-    // runs.
+    // The template's command simulates a local edit: it overwrites the file each time the site writes it. The site
+    // restores the file, and the command overwrites it again. The site then waits before its next attempt, so
+    // `rollout undo` finds the edited file.
     shop.wait_for_problem("has been restored");
     shop.lab.wait_for_file_content("out/a", "local\n");
-    run(&shop.hub, &["rollout", "undo"]);
+    run_cli_ok(&shop.hub, &["rollout", "undo"]);
     shop.wait_for_problem("no longer assigns the file");
 }
 
@@ -175,9 +176,11 @@ fn a_failed_write_is_retried_until_it_succeeds() {
     wait_for_json(&shop.hub, "/v1/site/shop", |site| site["Report"]["ProblemCount"] == 0);
 }
 
-/// Applies two templates whose command sends `signal` to the agent that runs the command. Restarts the agent whenever
-/// it exits. Returns how many times the command ran before the site converged.
-fn count_self_signaling_command_runs(signal: &str) -> usize {
+/// Returns how many times a template command runs if it keeps stopping the agent.
+///
+/// Two templates share one command, which sends `signal` to the agent that started it. This function restarts the agent
+/// whenever it exits, until the site reports that it has fully applied the revision.
+fn count_agent_killing_command_runs(signal: &str) -> usize {
     let shop = HubAndSite::new(&format!(
         "echo >> $LAB/runs; kill -{signal} $PPID; while kill -0 $PPID 2>/dev/null; do sleep 0.1; done; false"
     ));
@@ -196,8 +199,8 @@ fn count_self_signaling_command_runs(signal: &str) -> usize {
 }
 
 #[test]
-fn a_template_command_runs_only_twice_if_it_restarts_the_agent() {
-    assert_eq!(count_self_signaling_command_runs("TERM"), 2);
+fn a_template_command_that_stops_the_agent_is_rerun_only_once() {
+    assert_eq!(count_agent_killing_command_runs("TERM"), 2);
 }
 
 #[test]
@@ -217,5 +220,5 @@ fn an_interrupted_template_command_runs_again_after_the_agent_restarts() {
 
 #[test]
 fn a_template_command_runs_only_three_times_if_it_keeps_killing_the_agent() {
-    assert_eq!(count_self_signaling_command_runs("KILL"), 3);
+    assert_eq!(count_agent_killing_command_runs("KILL"), 3);
 }

@@ -1,6 +1,6 @@
 //! The desired state at a site: delivery, limits, restarts and plugins.
 
-mod check_values;
+mod check_metrics;
 mod definitions;
 mod delivery;
 mod files;
@@ -74,7 +74,7 @@ impl Lab {
     /// Applies a fleet directory whose `fleet.hcl` is `text`, without rollout stages.
     fn apply(&self, hub: &Agent, text: &str) {
         self.write("fleet/fleet.hcl", text);
-        run(hub, &["fleet", "apply", "-detach", "-allow-empty", &self.path("fleet").display().to_string()]);
+        run_cli_ok(hub, &["fleet", "apply", "-detach", "-allow-empty", &self.path("fleet").display().to_string()]);
     }
 
     fn wait_for_file_content(&self, name: &str, expected: &str) {
@@ -82,7 +82,7 @@ impl Lab {
     }
 }
 
-fn run(agent: &Agent, words: &[&str]) -> String {
+fn run_cli_ok(agent: &Agent, words: &[&str]) -> String {
     let (succeeded, output) = agent.run_cli(words);
     assert!(succeeded, "{words:?}: {output}");
     output
@@ -90,7 +90,7 @@ fn run(agent: &Agent, words: &[&str]) -> String {
 
 /// The configuration of a server of the site `shop`.
 fn site_config(hubs: &[&Agent], servers: usize) -> String {
-    let invite = |hub: &&Agent| run(hub, &["invite", "-site"]).lines().next().expect("an invitation").to_owned();
+    let invite = |hub: &&Agent| run_cli_ok(hub, &["invite", "-site"]).lines().next().expect("an invitation").to_owned();
     let invitations: Vec<String> = hubs.iter().map(invite).collect();
     format!(
         "server = true bootstrap_expect = {servers} datacenter = \"shop\" retry_join_wan = {invitations:?}\n\

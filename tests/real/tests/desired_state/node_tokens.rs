@@ -11,7 +11,7 @@ use crate::authorization::api::dig;
 
 const RECOVERY_TOKEN: &str = "9a1f4c2e-7b3d-4e6a-8c5f-2d0b6e8a4c17";
 
-const BASE_ITEMS: &str = r#"
+const BASE_ASSIGNMENT_HCL: &str = r#"
   keys "config/" { values = { currency = "EUR" } }
   policy "pos" { rules = "key_prefix \"sales/\" { policy = \"write\" }" }
   plugin "trivial" { source = "files/trivial.wasm" }
@@ -103,7 +103,7 @@ impl HubAndSite {
 fn a_site_with_acls_needs_no_configured_tokens_to_run_hub_definitions() {
     let shop = HubAndSite::start();
     let mut till = shop.start_client();
-    shop.apply(1, &[BASE_ITEMS]);
+    shop.apply(1, &[BASE_ASSIGNMENT_HCL]);
     shop.lab.wait_for_file_content("out/till.conf", "EUR 1 till");
     let passing = format!("/v1/health/service/till?passing&token={ROOT_TOKEN}");
     wait_for_json(&shop.server, &passing, |found| found[0]["Node"]["Node"] == "till");
@@ -125,7 +125,7 @@ fn a_site_with_acls_needs_no_configured_tokens_to_run_hub_definitions() {
         assert_eq!(dig(agent, "office.service.consul"), "");
     }
 
-    shop.apply(2, &[BASE_ITEMS, DNS_POLICY]);
+    shop.apply(2, &[BASE_ASSIGNMENT_HCL, DNS_POLICY]);
     for agent in [&shop.server, &till] {
         poll_until(WAIT_TIMEOUT, "a DNS answer", || (!dig(agent, "office.service.consul").is_empty()).then_some(()));
         assert_eq!(dig(agent, "till.service.consul"), "");
@@ -139,10 +139,10 @@ fn a_site_with_acls_needs_no_configured_tokens_to_run_hub_definitions() {
 }
 
 #[test]
-fn a_rendered_token_survives_restarts_and_is_revoked_when_its_template_is_removed() {
+fn a_token_rendered_by_a_template_is_revoked_when_the_template_is_removed() {
     let shop = HubAndSite::start();
     let till = shop.start_client();
-    shop.apply(1, &[BASE_ITEMS, TOKEN_TEMPLATE]);
+    shop.apply(1, &[BASE_ASSIGNMENT_HCL, TOKEN_TEMPLATE]);
     let first = shop.rendered_token();
     assert_eq!(["sales/1", "config/currency"].map(|key| shop.status_of_write(key, &first)), [200, 403]);
     let mode = fs::metadata(shop.lab.path("till/node-tokens.json")).expect("the tokens are stored").mode();
@@ -150,24 +150,26 @@ fn a_rendered_token_survives_restarts_and_is_revoked_when_its_template_is_remove
 
     let token = get_json(&shop.server, &format!("/v1/acl/token/self?token={first}"));
     let accessor = token["AccessorID"].as_str().expect("an accessor ID");
-    run(&shop.server, &["acl", "token", "delete", "-id", accessor, "-token", ROOT_TOKEN]);
+    run_cli_ok(&shop.server, &["acl", "token", "delete", "-id", accessor, "-token", ROOT_TOKEN]);
     let second = poll_until(WAIT_TIMEOUT, "a new token", || Some(shop.rendered_token()).filter(|new| *new != first));
     assert_eq!([&first, &second].map(|token| shop.status_of_write("sales/1", token)), [403, 200]);
 
-    // The node `till` leaves the catalog, and restarts while its server is paused.
+    // Restarting a node must not rewrite its token file, so the file's inode must stay the same. Use a difficult
+    // restart: the node `till` first leaves the cluster, which removes it from the catalog. It then starts again while
+    // its server is paused.
     let inode = || fs::metadata(shop.lab.path("out/pos.token")).expect("the file exists").ino();
     let before = inode();
-    run(&till, &["leave", "-token", RECOVERY_TOKEN]);
+    run_cli_ok(&till, &["leave", "-token", RECOVERY_TOKEN]);
     till.wait();
     shop.server.signal(Signal::STOP);
     let mut till = shop.start_client();
     shop.server.signal(Signal::CONT);
-    shop.apply(2, &[BASE_ITEMS, TOKEN_TEMPLATE, DNS_POLICY]);
+    shop.apply(2, &[BASE_ASSIGNMENT_HCL, TOKEN_TEMPLATE, DNS_POLICY]);
     wait_for_json(&shop.server, &format!("/v1/catalog/service/till?token={ROOT_TOKEN}"), |found| found[0].is_object());
     assert_eq!((shop.rendered_token(), inode()), (second.clone(), before));
     assert!(!till.output_lines().iter().any(|line| line.contains(&second)));
 
-    shop.apply(3, &[BASE_ITEMS]);
+    shop.apply(3, &[BASE_ASSIGNMENT_HCL]);
     poll_until(WAIT_TIMEOUT, "the end of the token", || {
         (shop.status_of_write("sales/1", &second) == 403).then_some(())
     });

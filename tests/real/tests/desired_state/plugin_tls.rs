@@ -48,7 +48,7 @@ fn a_check_from_the_hub_can_pin_a_certificate_but_cannot_use_ungranted_tls_files
 }
 
 /// Returns an assignment that contains `items` and has placeholder expansion enabled.
-fn expanding_assignment(items: &str) -> String {
+fn assignment_with_placeholders(items: &str) -> String {
     format!(r#"assignment "all" {{ expand = true {items} }}"#)
 }
 
@@ -62,13 +62,13 @@ fn a_check_from_the_hub_can_take_its_certificate_pin_from_a_site_label() {
     let site = lab.start("site", unique_address(), &[], &config);
     wait_for_json(&hub, "/v1/site/shop", |site| site["Status"] == "online");
     write_file(&lab.path("fleet/files"), "http.wasm", &fs::read(built_component_path("http-json")).expect("a plugin"));
-    let assignment = expanding_assignment(&format!(
+    let assignment = assignment_with_placeholders(&format!(
         r#"plugin "http" {{ source = "files/http.wasm" allow {{ urls = [{url:?}] }} limits {{ cpu = "2s" }} }}
         check {{
           name = "ups" plugin = "http" interval = "1s" config = {{ url = {url:?} }} tls_pins = ["${{label.ups-pin}}"]
         }}"#
     ));
-    let set_label = |pin: &str| run(&hub, &["site", "label", "shop", &format!("ups-pin={pin}")]);
+    let set_label = |pin: &str| run_cli_ok(&hub, &["site", "label", "shop", &format!("ups-pin={pin}")]);
 
     set_label("abcd");
     lab.write("fleet/fleet.hcl", &assignment);
@@ -83,7 +83,7 @@ fn a_check_from_the_hub_can_take_its_certificate_pin_from_a_site_label() {
 }
 
 #[test]
-fn fleet_validate_accepts_a_placeholder_as_a_pin_and_rejects_a_malformed_pin() {
+fn fleet_validate_accepts_label_placeholders_in_tls_pins_but_not_malformed_pins() {
     let lab = Lab::new();
     for (pins, is_valid) in [
         (r#"["${label.old}", "sha256:${label.new}"]"#, true),
@@ -94,7 +94,7 @@ fn fleet_validate_accepts_a_placeholder_as_a_pin_and_rejects_a_malformed_pin() {
         let check = format!(r#"check {{ name = "ups" plugin = "http-json" interval = "1s" tls_pins = {pins} }}"#);
         let service = format!(r#"service {{ name = "ups" address = "${{label.ups}}" {check} }}"#);
         for item in [check, service] {
-            lab.write("fleet/fleet.hcl", &expanding_assignment(&item));
+            lab.write("fleet/fleet.hcl", &assignment_with_placeholders(&item));
             let done = lictor_command(&["fleet", "validate"]).arg(lab.path("fleet")).output().expect("the binary runs");
             let errors = String::from_utf8_lossy(&done.stderr);
             assert_eq!(done.status.success(), is_valid, "{item}: {errors}");

@@ -1,6 +1,6 @@
 //! Plugins that are delivered to a site by a revision or by a `replicate` block.
 
-use real::guests::{guest_component, only_plugin_status, sha256_of_file, with_different_digest, write_file};
+use real::guests::{guest_component, sha256_of_file, status_of_only_plugin, with_different_digest, write_file};
 
 use super::*;
 
@@ -16,7 +16,7 @@ fn broken_component() -> Vec<u8> {
 /// Generates a signing key, and returns the key file and the setting that trusts the key.
 fn generate_signing_key(lab: &Lab, hub: &Agent) -> (String, String) {
     let file = lab.path("release.key").display().to_string();
-    let output = run(hub, &["plugin", "keygen", "-out", &file]);
+    let output = run_cli_ok(hub, &["plugin", "keygen", "-out", &file]);
     (file, format!("plugin_trust = [{:?}]\n", output.lines().next().expect("the public key")))
 }
 
@@ -26,7 +26,7 @@ const FLEET_ASSIGNMENT: &str = r#"assignment "all" {
 }"#;
 
 #[test]
-fn a_converged_site_reports_check_results_from_the_active_plugin_version() {
+fn a_site_reports_check_results_from_the_active_version_of_a_delivered_plugin() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
@@ -35,14 +35,14 @@ fn a_converged_site_reports_check_results_from_the_active_plugin_version() {
         lab.apply(&hub, FLEET_ASSIGNMENT);
         sha256_of_file(&file)
     };
-    let active = || only_plugin_status(site.address)["Serving"]["Digest"].take();
+    let active = || status_of_only_plugin(site.address)["Serving"]["Digest"].take();
     let first = apply(&broken_component());
     assert_eq!(wait_until_converged(&hub, 1)["ChecksCritical"], 1);
     let good = apply(&guest_component("trivial"));
     assert_eq!((wait_until_converged(&hub, 2)["ProblemCount"].take(), active()), (0.into(), good.clone().into()));
 
     // `rollout undo` activates the first plugin version even though that version is broken and would fail a trial run.
-    run(&hub, &["rollout", "undo"]);
+    run_cli_ok(&hub, &["rollout", "undo"]);
     assert_eq!((wait_until_converged(&hub, 1)["ChecksCritical"].take(), active()), (1.into(), first.into()));
 
     apply(&guest_component("trivial"));
@@ -56,7 +56,7 @@ fn a_converged_site_reports_check_results_from_the_active_plugin_version() {
     let own = r#"plugin "trivial" { path = "$LAB/missing.wasm" allow { system = true } }"#;
     let config = fs::read_to_string(lab.path("site.hcl")).expect("it was written");
     lab.write("site.hcl", &(config + own));
-    run(&site, &["reload"]);
+    run_cli_ok(&site, &["reload"]);
     assert_eq!(active(), Value::Null);
     wait_for_json(&hub, "/v1/site/shop", |site| {
         site["Report"]["Problems"].to_string().contains("fleet.usable_plugins")
@@ -75,8 +75,8 @@ fn a_signed_plugin_from_a_revision_or_from_kv_replication_runs_without_a_compile
     lab.apply(&hub, FLEET_ASSIGNMENT);
     wait_for_json(&hub, "/v1/site/shop", |site| site["Report"]["Rejected"].to_string().contains("not signed"));
 
-    run(&hub, &["plugin", "sign", &file, "-key", &key, "-release", "-target=portable"]);
-    run(&hub, &["plugin", "push", &file, "-name=pushed"]);
+    run_cli_ok(&hub, &["plugin", "sign", &file, "-key", &key, "-release", "-target=portable"]);
+    run_cli_ok(&hub, &["plugin", "push", &file, "-name=pushed"]);
     lab.apply(&hub, FLEET_ASSIGNMENT);
     let own = r#"plugin "pushed" {} check { id = "pushed" plugin = "pushed" interval = "1s" }"#;
     let config = format!("datacenter = \"shop\" plugin_compile = false {trust} {own}");
@@ -84,7 +84,7 @@ fn a_signed_plugin_from_a_revision_or_from_kv_replication_runs_without_a_compile
     let is_passing = |checks: &Value| ["pushed", "service:till"].iter().all(|id| checks[id]["Status"] == "passing");
     wait_for_json(&client, "/v1/agent/checks", is_passing);
 
-    run(&hub, &["plugin", "remove", "pushed"]);
+    run_cli_ok(&hub, &["plugin", "remove", "pushed"]);
     let names = |all: &Value| all.as_array().into_iter().flatten().map(|one| one["Name"].clone()).collect::<Vec<_>>();
     wait_for_json(&server, "/v1/plugins", |all| names(all) == ["trivial--hub", "trivial--hub--release"]);
 }

@@ -104,8 +104,8 @@ impl Relay {
         self.blocks_new_flows.store(true, Ordering::Relaxed);
     }
 
-    /// Stalls new flows, which are flows from source ports that the relay has not seen yet. On a stalled flow, the
-    /// relay forwards the hub's handshake packets and drops the hub's other packets.
+    /// Makes new connections stall after their handshake. On such a connection, the relay drops all packets from the
+    /// hub except handshake packets. A connection is new if the relay has not seen its source port yet.
     pub fn stall_new_flows(&self) {
         self.stalls_new_flows.store(true, Ordering::Relaxed);
     }
@@ -114,7 +114,7 @@ impl Relay {
         self.relayed_bytes() >= self.limit.load(Ordering::Relaxed)
     }
 
-    pub fn restore(&self) {
+    pub fn restore_uplink(&self) {
         self.cut_after(u64::MAX);
         self.blocks_new_flows.store(false, Ordering::Relaxed);
     }

@@ -25,12 +25,12 @@ fn firewall_assignment(rule: &str) -> String {
 
 impl HubAndRelayedSite {
     fn start() -> HubAndRelayedSite {
-        let mut scene = HubAndRelayedSite::without_revision();
+        let mut scene = HubAndRelayedSite::start_without_revision();
         scene.confirm_first_revision();
         scene
     }
 
-    fn without_revision() -> HubAndRelayedSite {
+    fn start_without_revision() -> HubAndRelayedSite {
         let (lab, relay) = (Lab::new(), Relay::new());
         let hub = lab.start_hub("hub", &relay.hub_config());
         relay.forward_to(hub.address);
@@ -47,7 +47,7 @@ impl HubAndRelayedSite {
             let phase = get_json(&self.hub, "/v1/fleet/rollout")["Rollout"]["Phase"].take();
             // Resume a halted rollout, because a busy machine may exceed the rollout's short timeout.
             if phase == "halted" {
-                run(&self.hub, &["rollout", "resume"]);
+                run_cli_ok(&self.hub, &["rollout", "resume"]);
             }
             (phase == "complete").then_some(())
         });
@@ -59,7 +59,7 @@ impl HubAndRelayedSite {
         self.lab.write("fleet/fleet.hcl", text);
         let directory = self.lab.path("fleet").display().to_string();
         let flags = ["-detach", "-stages=1", wait, "-timeout=10s", "-on-failure=halt"];
-        run(&self.hub, &[&["fleet", "apply"][..], &flags, &[&directory]].concat());
+        run_cli_ok(&self.hub, &[&["fleet", "apply"][..], &flags, &[&directory]].concat());
     }
 
     /// Defines a maintenance window that stays closed for the next several hours.
@@ -67,7 +67,7 @@ impl HubAndRelayedSite {
         let since = get_json(&self.hub, "/v1/site/shop")["Since"].take();
         let hour = (since.as_str().expect("a time")[11..13].parse::<u32>().expect("an hour") + 12) % 24;
         let (start, end) = (format!("-start={hour}:00"), format!("-end={hour}:30"));
-        run(&self.hub, &["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]);
+        run_cli_ok(&self.hub, &["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]);
     }
 
     /// Starts the site's agent again, after its process has ended.
@@ -89,8 +89,9 @@ fn has_reverted(site: &Value) -> bool {
 #[test]
 fn a_revision_is_reverted_after_breaking_the_uplink_even_if_the_agent_is_killed() {
     let mut scene = HubAndRelayedSite::start();
-    // Block new flows first. Otherwise the site could open a test connection after it renders the file but before the
-    // test cuts the uplink.
+    // The test cuts the uplink only after the site has rendered `out/firewall`. Until then, the site could open a new
+    // connection to the hub, which would confirm the revision. Prevent that by blocking new connections before the
+    // rollout starts.
     scene.relay.block_new_flows();
     scene.roll_out(&firewall_assignment("drop"), "-wait=1h");
     scene.lab.wait_for_file_content("out/firewall", "drop");
@@ -100,19 +101,19 @@ fn a_revision_is_reverted_after_breaking_the_uplink_even_if_the_agent_is_killed(
     scene.restart_site();
 
     scene.lab.wait_for_file_content("out/firewall", "accept");
-    scene.relay.restore();
+    scene.relay.restore_uplink();
     wait_for_json(&scene.hub, "/v1/site/shop", has_reverted);
-    let details = run(&scene.hub, &["site", "read", "shop"]);
+    let details = run_cli_ok(&scene.hub, &["site", "read", "shop"]);
     assert!(details.contains("revision 2: reverted because the site could not open a connection"), "{details}");
 
-    run(&scene.hub, &["rollout", "undo"]);
+    run_cli_ok(&scene.hub, &["rollout", "undo"]);
     wait_for_json(&scene.hub, "/v1/site/shop", |site| site["Health"] == "passing");
-    let list = run(&scene.hub, &["site", "list"]);
+    let list = run_cli_ok(&scene.hub, &["site", "list"]);
     assert!(list.contains("reverted revision 2") && !list.contains("rejected"), "{list}");
 }
 
 #[test]
-fn a_revision_is_reverted_if_it_blocks_only_new_connections() {
+fn a_revision_is_reverted_if_the_old_hub_connection_works_but_new_ones_fail() {
     let scene = HubAndRelayedSite::start();
     scene.relay.block_new_flows();
     scene.roll_out(&firewall_assignment("established only"), "-wait=1h");
@@ -143,9 +144,9 @@ fn a_revision_is_reverted_if_it_crashes_the_agent_at_every_start() {
 }
 
 #[test]
-fn a_revision_is_reapplied_if_it_was_reverted_because_of_clean_restarts() {
+fn a_site_reverts_a_revision_after_repeated_restarts_and_retries_it_later() {
     let mut scene = HubAndRelayedSite::start();
-    // Block new flows, so that the revision stays unconfirmed during the restarts.
+    // Block new connections to the hub, so that the revision stays unconfirmed during the restarts.
     scene.relay.block_new_flows();
     scene.roll_out(&firewall_assignment("harmless"), "-wait=1h");
     scene.lab.wait_for_file_content("out/firewall", "harmless");
@@ -155,7 +156,7 @@ fn a_revision_is_reapplied_if_it_was_reverted_because_of_clean_restarts() {
         scene.restart_site();
         scene.site.wait_for_line("agent running!");
     }
-    scene.relay.restore();
+    scene.relay.restore_uplink();
     let site = wait_for_json(&scene.hub, "/v1/site/shop", has_reverted);
     assert_eq!(site["Report"]["Reverted"]["Reason"], "on one node, the agent restarted repeatedly with this revision");
     wait_until_converged(&scene.hub, 2);
@@ -171,18 +172,21 @@ fn a_site_retries_a_reverted_revision_only_in_its_maintenance_window() {
     scene.define_closed_maintenance_window();
     scene.site.wait_for_line("the site will try the revision again");
 
-    // Edit a key locally. The site overwrites the edit only after it has applied the revision that the hub currently
-    // offers. The restored value therefore shows which revision the site runs while the maintenance window is closed.
-    run(&scene.site, &["kv", "put", "config/rule", "edited"]);
+    // The site must stay on the old revision while its maintenance window is closed. To check this without sleeping,
+    // edit a key locally, and wait until the site restores it.
+    //
+    // The site applies any revision that the hub offers before it restores a key. So the restored value shows which
+    // revision the site has. "accept" is the value in the old revision.
+    run_cli_ok(&scene.site, &["kv", "put", "config/rule", "edited"]);
     let read_rule = || Some(read_key(&scene.site, "config/rule", "")).filter(|rule| rule != "edited");
     assert_eq!(poll_until(WAIT_TIMEOUT, "repair of the key", read_rule), "accept");
-    run(&scene.hub, &["site", "window", "delete", "nights"]);
+    run_cli_ok(&scene.hub, &["site", "window", "delete", "nights"]);
     scene.lab.wait_for_file_content("out/firewall", "established only");
 }
 
 #[test]
-fn an_isolated_node_reverts_a_file_that_it_rendered_from_a_kv_key() {
-    let mut scene = HubAndRelayedSite::without_revision();
+fn a_node_reverts_an_unconfirmed_file_change_when_it_loses_its_server() {
+    let mut scene = HubAndRelayedSite::start_without_revision();
     let config = r#"datacenter = "shop" fleet { template_directories = ["$LAB/out"] }"#;
     let _till = scene.lab.start("till", unique_address(), &[scene.site.address], config);
     wait_for_json(&scene.site, "/v1/catalog/node/till", Value::is_object);
@@ -203,7 +207,7 @@ fn a_site_marks_an_undone_revision_as_a_last_resort_fallback() {
     let mut scene = HubAndRelayedSite::start();
     scene.roll_out(&firewall_assignment("wrong"), "-wait=1h");
     scene.site.wait_for_line("confirmed the revision");
-    run(&scene.hub, &["rollout", "undo"]);
+    run_cli_ok(&scene.hub, &["rollout", "undo"]);
     let definitions = wait_for_json(&scene.site, "/v1/internal/hub-definitions/site", |it| it["Revision"] == 1);
     assert_eq!(definitions["Unconfirmed"]["IsLastResort"], true, "{definitions}");
 }

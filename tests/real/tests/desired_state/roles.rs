@@ -53,7 +53,7 @@ impl Hub {
     }
 }
 
-fn price_keys_block(value: &str) -> String {
+fn app_keys_block(value: &str) -> String {
     format!(r#"keys "app/" {{ values = {{ price = "{value}" }} }}"#)
 }
 
@@ -69,16 +69,16 @@ fn assert_denied((succeeded, output): (bool, String), reason: &str) {
 }
 
 #[test]
-fn a_pipeline_token_can_change_only_the_items_that_its_acl_rules_allow() {
+fn a_token_without_acl_write_can_apply_only_the_items_that_its_rules_allow() {
     let hub = Hub::start("deny");
     let pipeline = &hub.create_token("pipeline", PIPELINE_RULES);
-    assert_allowed(hub.apply(ROOT_TOKEN, &[], "write", &price_keys_block("1.00")));
-    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &price_keys_block("1.00")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "write", &app_keys_block("1.00")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &app_keys_block("1.00")));
     let plan =
-        assert_allowed(hub.apply(pipeline, &[], "read", &(price_keys_block("2.00") + r#" service { name = "till" }"#)));
+        assert_allowed(hub.apply(pipeline, &[], "read", &(app_keys_block("2.00") + r#" service { name = "till" }"#)));
     assert!(plan.contains("- 1.00") && plan.contains("Stored revision 3"), "{plan}");
 
-    assert_denied(hub.apply(pipeline, &[], "deny", &price_keys_block("2.00")), r#"policy "till" needs acl = "write""#);
+    assert_denied(hub.apply(pipeline, &[], "deny", &app_keys_block("2.00")), r#"policy "till" needs acl = "write""#);
     assert_denied(hub.run(pipeline, &["rollout", "start", "1"]), r#"policy "till" needs acl = "write""#);
     assert_denied(hub.run(pipeline, &["rollout", "undo"]), "");
     let leak = r#"service { name = "till" check { http = "http://127.0.0.1:1/?${secret:meter}" interval = "9s" } }"#;
@@ -87,7 +87,7 @@ fn a_pipeline_token_can_change_only_the_items_that_its_acl_rules_allow() {
         (r#"service { id = "till" name = "payments" }"#, r#"write on the service "payments""#),
         (r#"template { contents = "text" destination = "/etc/till/a" }"#, "read on all keys"),
         (leak, r#"needs acl = "write""#),
-        (price_keys_block("hunter2").as_str(), "same content as a stored item"),
+        (app_keys_block("hunter2").as_str(), "same content as a stored item"),
     ] {
         assert_denied(hub.apply(pipeline, &[], "read", items), reason);
     }
@@ -102,11 +102,11 @@ fn a_pipeline_token_can_change_only_the_items_that_its_acl_rules_allow() {
     let backup = hub.lab.path("backup.snap").display().to_string();
     assert_allowed(hub.run(ROOT_TOKEN, &["snapshot", "save", &backup]));
     assert_allowed(hub.run(ROOT_TOKEN, &["snapshot", "restore", &backup]));
-    assert_denied(hub.apply(pipeline, &[], "read", &price_keys_block("3.00")), "restore");
+    assert_denied(hub.apply(pipeline, &[], "read", &app_keys_block("3.00")), "restore");
 }
 
 #[test]
-fn uploading_release_files_requires_permission_to_assign_a_release() {
+fn uploading_release_files_requires_write_access_to_the_release_key_prefix() {
     let hub = Hub::start("deny");
     let pipeline = hub.create_token("pipeline", PIPELINE_RULES);
     let rules = r#"fleet = "write" key_prefix "lictor-release/" { policy = "write" }"#;
@@ -123,27 +123,27 @@ fn uploading_release_files_requires_permission_to_assign_a_release() {
 }
 
 #[test]
-fn an_on_call_token_can_undo_a_rollout_unless_the_undo_restores_an_acl_policy() {
+fn an_on_call_engineer_can_undo_a_rollout_without_acl_write() {
     let hub = Hub::start("deny");
     let on_call = &hub.create_token("on-call", ON_CALL_RULES);
     let invitation = assert_allowed(hub.run(ROOT_TOKEN, &["invite", "-site"]));
     let invitation = invitation.lines().next().unwrap();
     let config = format!(r#"server = true bootstrap = true datacenter = "shop" retry_join_wan = [{invitation:?}]"#);
     let site = hub.lab.start("site", unique_address(), &[], &config);
-    assert_allowed(hub.apply(ROOT_TOKEN, &[], "write", &price_keys_block("1.00")));
-    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &price_keys_block("1.00")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "write", &app_keys_block("1.00")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &app_keys_block("1.00")));
     assert_denied(hub.run(on_call, &["rollout", "undo"]), "ACL policy");
-    assert_denied(hub.apply(on_call, &[], "read", &price_keys_block("0.10")), "");
+    assert_denied(hub.apply(on_call, &[], "read", &app_keys_block("0.10")), "");
     wait_for_key_value(&site, "app/price", "", "1.00");
 
-    assert_allowed(hub.apply(ROOT_TOKEN, &["-stages=1", "-wait=1h", "-detach"], "deny", &price_keys_block("0.10")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &["-stages=1", "-wait=1h", "-detach"], "deny", &app_keys_block("0.10")));
     wait_for_key_value(&site, "app/price", "", "0.10");
     assert_allowed(hub.run(on_call, &["rollout", "pause"]));
     assert_denied(hub.run(on_call, &["rollout", "resume"]), "");
     assert_allowed(hub.run(on_call, &["rollout", "undo"]));
     wait_for_key_value(&site, "app/price", "", "1.00");
 
-    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &price_keys_block("0.20")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &app_keys_block("0.20")));
     assert_allowed(hub.run(on_call, &["rollout", "undo"]));
     assert!(assert_allowed(hub.run(on_call, &["rollout", "status"])).contains("Revision 4 was undone"));
 }
@@ -151,15 +151,15 @@ fn an_on_call_token_can_undo_a_rollout_unless_the_undo_restores_an_acl_policy() 
 #[test]
 fn anonymous_requests_cannot_apply_or_undo_revisions_even_under_default_allow() {
     let hub = Hub::start("allow");
-    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &price_keys_block("1.00")));
-    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &price_keys_block("2.00")));
-    assert_denied(hub.apply("", &[], "read", &price_keys_block("3.00")), "");
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &app_keys_block("1.00")));
+    assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &app_keys_block("2.00")));
+    assert_denied(hub.apply("", &[], "read", &app_keys_block("3.00")), "");
     assert_denied(hub.run("", &["rollout", "start", "1"]), "");
     assert_denied(hub.run("", &["rollout", "undo"]), "");
 }
 
 #[test]
-fn the_hub_logs_an_unknown_acl_resource_in_both_fleet_policies_and_site_policies() {
+fn the_hub_logs_a_misspelled_resource_name_in_a_policy() {
     let mut hub = Hub::start("deny");
     let rules = r#"servce "web" { policy = "read" } key "a" { policy = "read" }"#;
     assert_allowed(hub.apply(ROOT_TOKEN, &[], "read", &format!(r#"policy "web" {{ rules = {rules:?} }}"#)));

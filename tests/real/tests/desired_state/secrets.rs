@@ -1,5 +1,5 @@
-//! Plants a distinct marker in every field that can hold a secret, provokes failures, and searches all output for the
-//! markers.
+//! Plants a distinct fake secret (a "marker") in every field that can hold a secret, provokes failures, and searches
+//! all output for the fake secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -13,12 +13,12 @@ use real::servers::start_mock_server;
 
 use super::*;
 
-/// The prefix of every marker. A lowercase name follows the prefix.
-const MARKER_PREFIX: &str = "MARK7";
+/// The prefix of every fake secret that the test searches for. A lowercase name follows the prefix, as in `MARK7root`.
+const FAKE_SECRET_PREFIX: &str = "MARK7";
 
-/// The names of the markers that the target server must receive. Receiving a marker shows that the definition with that
-/// marker has run.
-const MARKERS_SENT_TO_TARGET: &str = "query header body fileurl fileheader filebody pluginquery pluginheader pluginfile apiquery hubquery \
+/// The names of the fake secrets that the mock server `$TARGET` must receive. Their arrival proves that the checks,
+/// watches and notifiers that use them have run.
+const SECRETS_SENT_TO_MOCK_SERVER: &str = "query header body fileurl fileheader filebody pluginquery pluginheader pluginfile apiquery hubquery \
     hubfile watch hook hookenv";
 
 /// The site's configuration. `$TARGET` is a server that fails every request and quotes the request in its response.
@@ -67,19 +67,20 @@ const FLEET_ASSIGNMENT: &str = r#"assignment "all" {
   template { contents = "{{ parseInt \"MARK7template\" }}" destination = "$LAB/out/b" sensitive = true }
 }"#;
 
-const CHECKS: [&str; 7] = ["http", "refused", "invalid", "file", "plugin", "api", "hub"];
+const CHECK_IDS: [&str; 7] = ["http", "refused", "invalid", "file", "plugin", "api", "hub"];
 
-/// The API routes that are searched on both agents. The web UI reads the same routes.
-const SEARCHED_API_ROUTES: &str = "agent/self agent/checks agent/services agent/service/meter agent/health/service/name/meter \
+/// The API routes whose responses are searched for secrets, at both the site and the hub. The web UI reads the same
+/// routes.
+const ROUTES_CHECKED_FOR_LEAKS: &str = "agent/self agent/checks agent/services agent/service/meter agent/health/service/name/meter \
     agent/plugins agent/templates agent/metrics agent/metrics?format=prometheus agent/members agent/doctor agent/host \
     health/state/any health/service/meter catalog/node/site notify/status internal/ui/nodes internal/ui/services \
     internal/ui/node/site sites site/shop site/shop/agent/templates site/shop/agent/metrics site/shop/agent/plugins";
 
-type Requests = Arc<Mutex<String>>;
+type SharedRequestLog = Arc<Mutex<String>>;
 
 /// Starts a server that records every request, and quotes the request in a response with this status.
-fn start_request_echo_server(status: u16) -> (SocketAddr, Requests) {
-    let requests = Requests::default();
+fn start_request_echo_server(status: u16) -> (SocketAddr, SharedRequestLog) {
+    let requests = SharedRequestLog::default();
     let recorded = Arc::clone(&requests);
     let address = start_mock_server(move |mut stream| {
         let mut reader = BufReader::new(&stream);
@@ -95,8 +96,11 @@ fn start_request_echo_server(status: u16) -> (SocketAddr, Requests) {
     (address, requests)
 }
 
-fn find_markers(text: &str) -> BTreeSet<String> {
-    text.split(MARKER_PREFIX).skip(1).map(|rest| rest.chars().take_while(char::is_ascii_lowercase).collect()).collect()
+fn find_fake_secret_names(text: &str) -> BTreeSet<String> {
+    text.split(FAKE_SECRET_PREFIX)
+        .skip(1)
+        .map(|rest| rest.chars().take_while(char::is_ascii_lowercase).collect())
+        .collect()
 }
 
 fn unpack_archive(archive: &PathBuf) -> String {
@@ -118,10 +122,10 @@ fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
         text.replace("$TARGET", &target.to_string()).replace("$ALERTS", &alerts.to_string()).replace("$CLOSED", &closed)
     };
     for name in ["fileurl", "fileheader", "filebody", "pluginfile", "hubfile"] {
-        lab.write(name, &format!("{MARKER_PREFIX}{name}\n"));
+        lab.write(name, &format!("{FAKE_SECRET_PREFIX}{name}\n"));
     }
     let mut hub = lab.start_hub("hub", "log_level = \"trace\"");
-    let invitation = run(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
+    let invitation = run_cli_ok(&hub, &["invite", "-site"]).lines().next().unwrap().to_owned();
     let rules = ["key", "node", "service", "agent"]
         .map(|kind| format!("{kind}_prefix \"\" {{ policy = \"write\" }}"))
         .join(" ");
@@ -129,7 +133,7 @@ fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
     let (data, join) =
         (format!("-data-dir={}", lab.path("site").display()), format!("-retry-join-wan=\"{invitation}\""));
     let flags = ["-server", "-bootstrap", "-node=site", "-datacenter=shop", &data, &join, "-config-file", &config];
-    let mut site = Agent::start_with_env(Binary::Lictor, &[("HOOK", format!("{MARKER_PREFIX}hookenv"))], &flags);
+    let mut site = Agent::start_with_env(Binary::Lictor, &[("HOOK", format!("{FAKE_SECRET_PREFIX}hookenv"))], &flags);
     site.wait_for_leadership();
     lab.apply(&hub, &fill(FLEET_ASSIGNMENT));
     let check = fill(r#"{"Name": "api", "HTTP": "http://$TARGET/?key=MARK7apiquery", "Interval": "1s"}"#);
@@ -137,17 +141,19 @@ fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
     poll_until(WAIT_TIMEOUT, "a registration", || (register().status == 200).then_some(()));
     assert_eq!(request(site.address, "GET", "/v1/kv/x?token=MARK7unknown", b"").status, 403);
 
-    let sent: BTreeSet<String> = MARKERS_SENT_TO_TARGET.split_whitespace().map(str::to_owned).collect();
+    let sent: BTreeSet<String> = SECRETS_SENT_TO_MOCK_SERVER.split_whitespace().map(str::to_owned).collect();
     poll_until(WAIT_TIMEOUT, "every request", || {
-        sent.is_subset(&find_markers(&received.lock().unwrap())).then_some(())
+        sent.is_subset(&find_fake_secret_names(&received.lock().unwrap())).then_some(())
     });
     poll_until(WAIT_TIMEOUT, "an alert", || alerted.lock().unwrap().contains("<hidden>").then_some(()));
-    wait_for_json(&site, "/v1/agent/checks", |checks| CHECKS.iter().all(|id| checks[id]["Output"].as_str() > Some("")));
+    wait_for_json(&site, "/v1/agent/checks", |checks| {
+        CHECK_IDS.iter().all(|id| checks[id]["Output"].as_str() > Some(""))
+    });
     wait_for_json(&site, "/v1/notify/status", |status| status.to_string().contains("500"));
     wait_for_json(&hub, "/v1/site/shop", |site| site.to_string().matches("error calling parseInt").count() == 2);
 
     let mut places = BTreeMap::from([("alerts".to_owned(), alerted.lock().unwrap().clone())]);
-    for route in SEARCHED_API_ROUTES.split_whitespace() {
+    for route in ROUTES_CHECKED_FOR_LEAKS.split_whitespace() {
         let responses = [&site, &hub].map(|agent| request(agent.address, "GET", &format!("/v1/{route}"), b""));
         assert!(
             responses.iter().any(|response| [200, 503].contains(&response.status)),
@@ -157,23 +163,23 @@ fn secrets_do_not_leak_into_api_responses_or_logs_or_debug_archives() {
         places.insert(route.to_owned(), responses.map(|response| response.text()).concat());
     }
     let (debug, snapshot) = (lab.path("debug"), lab.path("site.snap"));
-    run(&site, &["debug", "-duration=2s", "-interval=1s", "-output", debug.to_str().unwrap()]);
+    run_cli_ok(&site, &["debug", "-duration=2s", "-interval=1s", "-output", debug.to_str().unwrap()]);
     places.insert("debug archive".to_owned(), unpack_archive(&debug.with_extension("tar.gz")));
     places.insert("doctor".to_owned(), site.run_cli(&["doctor"]).1);
-    places.insert("site read".to_owned(), run(&hub, &["site", "read", "shop"]));
+    places.insert("site read".to_owned(), run_cli_ok(&hub, &["site", "read", "shop"]));
     places.insert("logs".to_owned(), site.output_lines().join("\n") + &hub.output_lines().join("\n"));
     for (place, text) in &places {
-        let lines: Vec<&str> = text.lines().filter(|line| line.contains(MARKER_PREFIX)).take(3).collect();
-        assert!(lines.is_empty(), "{place} has {:?}: {lines:#?}", find_markers(text));
+        let lines: Vec<&str> = text.lines().filter(|line| line.contains(FAKE_SECRET_PREFIX)).take(3).collect();
+        assert!(lines.is_empty(), "{place} has {:?}: {lines:#?}", find_fake_secret_names(text));
         assert!(!text.contains(&invitation[invitation.len() - 30..]), "{place} has the invitation");
     }
 
     // Saving a snapshot requires `acl = "write"`, so the snapshot is allowed to contain the tokens and the desired
     // state. It must contain no secret from the node's files.
-    run(&site, &["snapshot", "save", snapshot.to_str().unwrap()]);
-    let found = find_markers(&unpack_archive(&snapshot));
-    // Match by prefix, because in binary data the byte after a marker may be a letter, which then looks like part of
-    // the marker's name.
+    run_cli_ok(&site, &["snapshot", "save", snapshot.to_str().unwrap()]);
+    let found = find_fake_secret_names(&unpack_archive(&snapshot));
+    // Compare only the start of each name. The snapshot is binary, so unrelated bytes can look like more letters of a
+    // name: `root` may be found as `rootx`.
     let is_one_of = |marker: &String, names: &[&str]| names.iter().any(|name| marker.starts_with(name));
     assert!(found.iter().any(|marker| is_one_of(marker, &["root"])), "{found:?}");
     assert!(found.iter().all(|marker| is_one_of(marker, &["hubquery", "key", "root", "template"])), "{found:?}");

@@ -2,57 +2,57 @@
 
 use super::*;
 
-fn price_assignment(value: &str) -> String {
+fn assignment_with_kv_value(value: &str) -> String {
     format!(r#"assignment "all" {{ expand = true keys "config/" {{ values = {{ price = "{value}" }} }} }}"#)
 }
 
 #[test]
-fn an_undo_lists_the_sites_that_lack_a_label_required_by_the_previous_revision() {
+fn rollout_undo_lists_sites_that_cannot_roll_back() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
     wait_for_json(&hub, "/v1/site/shop", |site| site["Status"] == "online");
-    run(&hub, &["site", "label", "shop", "price=1"]);
-    lab.apply(&hub, &price_assignment("${label.price}"));
-    lab.apply(&hub, &price_assignment("wrong"));
+    run_cli_ok(&hub, &["site", "label", "shop", "price=1"]);
+    lab.apply(&hub, &assignment_with_kv_value("${label.price}"));
+    lab.apply(&hub, &assignment_with_kv_value("wrong"));
     wait_until_converged(&hub, 2);
-    run(&hub, &["site", "label", "shop", "price="]);
+    run_cli_ok(&hub, &["site", "label", "shop", "price="]);
 
     for command in ["undo", "status"] {
-        let output = run(&hub, &["rollout", command]);
+        let output = run_cli_ok(&hub, &["rollout", command]);
         let texts = ["cannot return to revision 1, and still run revision 2", "  shop: ", "`lictor site label`"];
         assert!(texts.iter().all(|text| output.contains(text)), "{output}");
     }
-    run(&hub, &["site", "label", "shop", "price=1"]);
+    run_cli_ok(&hub, &["site", "label", "shop", "price=1"]);
     wait_for_key_value(&site, "config/price", "", "1");
     assert_eq!(get_json(&hub, "/v1/fleet/rollout")["Rollout"]["UndoFailureCount"], 0);
 }
 
 #[test]
-fn undoing_the_first_revision_prints_how_to_restore_its_items() {
+fn undoing_the_first_revision_prints_how_to_roll_it_out_again() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
-    lab.apply(&hub, &price_assignment("1"));
+    lab.apply(&hub, &assignment_with_kv_value("1"));
     wait_until_converged(&hub, 1);
 
-    let output = run(&hub, &["rollout", "undo"]);
+    let output = run_cli_ok(&hub, &["rollout", "undo"]);
     assert!(output.contains("removes every item") && output.contains("`lictor rollout start 1`"), "{output}");
     wait_until_converged(&hub, 0);
-    run(&hub, &["rollout", "start", "1"]);
+    run_cli_ok(&hub, &["rollout", "start", "1"]);
     wait_for_key_value(&site, "config/price", "", "1");
 }
 
 #[test]
-fn a_second_undo_changes_nothing_and_prints_how_to_reach_an_older_revision() {
+fn a_second_undo_changes_nothing_and_prints_a_hint() {
     let lab = Lab::new();
     let hub = lab.start_hub("hub", "");
     site_config(&[&hub], 1);
     for value in ["good", "bad", "worse"] {
-        lab.apply(&hub, &price_assignment(value));
+        lab.apply(&hub, &assignment_with_kv_value(value));
     }
-    assert!(run(&hub, &["rollout", "undo"]).contains("Revision 3 was undone"));
-    let output = run(&hub, &["rollout", "undo"]);
+    assert!(run_cli_ok(&hub, &["rollout", "undo"]).contains("Revision 3 was undone"));
+    let output = run_cli_ok(&hub, &["rollout", "undo"]);
     assert!(output.contains("Nothing changed") && output.contains("`lictor rollout start REVISION`"), "{output}");
     assert_eq!(get_json(&hub, "/v1/fleet/rollout")["Stable"], 2);
 }

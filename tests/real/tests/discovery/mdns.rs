@@ -24,7 +24,7 @@ impl Responder {
     }
 
     /// Publishes an instance, or withdraws the instance if it is already published.
-    pub fn toggle_instance(&mut self, instance: &str, service_type: &str, port: u16) {
+    pub fn publish_or_withdraw_instance(&mut self, instance: &str, service_type: &str, port: u16) {
         writeln!(self.0.stdin.as_mut().expect("the responder is running"), "{}", json!([instance, service_type, port]))
             .expect("the responder is running");
         let mut reply = String::new();
@@ -48,12 +48,12 @@ fn mdns_devices_are_registered_as_services_until_they_leave() {
     let (host, device) = (network.host(0), network.host(1));
     let _printer_port = device.listen(631).unwrap();
     let mut responder = Responder::start(device);
-    responder.toggle_instance("Büro 1", "_ipp._tcp", 631);
-    responder.toggle_instance("Gate", "_rtsp._tcp", 554);
-    responder.toggle_instance("Shell", "_ssh._tcp", 22);
+    responder.publish_or_withdraw_instance("Büro 1", "_ipp._tcp", 631);
+    responder.publish_or_withdraw_instance("Gate", "_rtsp._tcp", 554);
+    responder.publish_or_withdraw_instance("Shell", "_ssh._tcp", 22);
     // Another responder holds port 5353 on the agent's host, as Avahi does.
     let mut neighbor = Responder::start(host);
-    neighbor.toggle_instance("Local", "_ipp._tcp", 632);
+    neighbor.publish_or_withdraw_instance("Local", "_ipp._tcp", 632);
     let config = format!(
         r#"plugin "mdns" {{ path = {:?} allow {{ multicast = ["224.0.0.251:5353"] }} limits {{ cpu = "2s" }} }}
         discover "lan" {{
@@ -87,13 +87,13 @@ fn mdns_devices_are_registered_as_services_until_they_leave() {
     assert_eq!(printer["Meta"], meta);
     assert_eq!(json_array_len(&get(host.address, "/v1/catalog/service/ssh")), 0);
 
-    responder.toggle_instance("Gate", "_rtsp._tcp", 554);
+    responder.publish_or_withdraw_instance("Gate", "_rtsp._tcp", 554);
     wait("/v1/catalog/service/rtsp", 0);
     wait("/v1/catalog/service/printer", 2);
 }
 
 #[test]
-fn an_mdns_error_names_the_missing_multicast_grant_or_interface_setting() {
+fn an_mdns_error_names_the_missing_setting() {
     let network = Network::with_hosts(1);
     for (flags, expected) in [
         (&[][..], r#"add "224.0.0.251:5353" to allow.multicast"#),

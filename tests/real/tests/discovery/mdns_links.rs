@@ -49,7 +49,7 @@ fn browsing_an_interface_returns_only_the_devices_on_that_interface() {
             }}"#
         );
         let mut responder = Responder::start(device);
-        responder.toggle_instance(&format!("Printer {interface}"), "_ipp._tcp", 631);
+        responder.publish_or_withdraw_instance(&format!("Printer {interface}"), "_ipp._tcp", 631);
         responder
     });
     let config = format!("-config-file={}", write_config_file(folder.path(), "agent.hcl", &config));

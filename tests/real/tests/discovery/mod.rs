@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 const ALLOW_LOOPBACK_CONFIG: &str = r#"allow { addresses = ["127.0.0.1"] }"#;
 
-/// The files of a single server.
+/// The temporary directory and address of the single server that a test runs.
 struct Lab {
     folder: TempDir,
     address: Ipv4Addr,
@@ -68,14 +68,14 @@ impl Lab {
     }
 
     /// Polls a route until the response satisfies `is_wanted`.
-    fn wait(&self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
+    fn wait_for_json(&self, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
         poll_until(AGENT_TIMEOUT, &format!("expected response from {path}"), || {
             serde_json::from_str(&request(self.address, "GET", path, b"").text()).ok().filter(&is_wanted)
         })
     }
 
     fn wait_for_status(&self, is_wanted: impl Fn(&Value) -> bool) -> Value {
-        self.wait("/v1/agent/discovery", |all| is_wanted(&all[0]))[0].take()
+        self.wait_for_json("/v1/agent/discovery", |all| is_wanted(&all[0]))[0].take()
     }
 
     /// Waits for a successful discovery run that starts after this call.
@@ -86,7 +86,7 @@ impl Lab {
         }
     }
 
-    fn local_ids(&self) -> Vec<String> {
+    fn local_service_ids(&self) -> Vec<String> {
         get(self.address, "/v1/agent/services").as_object().expect("an object").keys().cloned().collect()
     }
 }
@@ -118,7 +118,7 @@ fn a_discovered_device_is_deregistered_only_after_the_grace_period() {
     lab.configure(Some(&format!(r#"{ALLOW_LOOPBACK_CONFIG} {checks} tags = ["lan"] grace_period = "1h""#)), &plugin);
     lab.set_reported_devices(&json!([camera_device("a", device), camera_device("b", device)]));
     let agent = lab.start();
-    let healthy = lab.wait("/v1/health/service/camera?passing", |found| {
+    let healthy = lab.wait_for_json("/v1/health/service/camera?passing", |found| {
         json_array_len(found) == 2 && json_array_len(&found[0]["Checks"]) == 4
     });
     let service = &healthy[0]["Service"];
@@ -141,14 +141,14 @@ fn a_discovered_device_is_deregistered_only_after_the_grace_period() {
 
     lab.configure(Some(&format!(r#"{ALLOW_LOOPBACK_CONFIG} grace_period = "1s""#)), &plugin);
     reload(&agent);
-    lab.wait("/v1/health/service/camera", |found| {
+    lab.wait_for_json("/v1/health/service/camera", |found| {
         json_array_len(found) == 1 && json_array_len(&found[0]["Checks"]) == 1
     });
 
     lab.configure(None, "");
     reload(&agent);
-    assert_eq!(lab.local_ids(), [""; 0]);
-    lab.wait("/v1/catalog/service/camera", |found| *found == json!([]));
+    assert_eq!(lab.local_service_ids(), [""; 0]);
+    lab.wait_for_json("/v1/catalog/service/camera", |found| *found == json!([]));
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn a_failed_discovery_run_is_reported_and_removes_no_services() {
     let status =
         lab.wait_for_status(|status| is_failing(status) && status["Error"].to_string().contains("no inventory"));
     assert!(!status.to_string().contains("s3cret"), "{status}");
-    assert_eq!(lab.local_ids(), ["discover:lan:a"]);
+    assert_eq!(lab.local_service_ids(), ["discover:lan:a"]);
     let metrics = request(lab.address, "GET", "/v1/agent/metrics?format=prometheus", b"").text();
     let failures = metrics.lines().find_map(|line| line.split_once(r#"discovery_failures{discoverer="lan"} "#));
     assert!(failures.is_some_and(|(_, value)| value.parse::<f64>().unwrap() >= 2.0), "{metrics}");
@@ -177,14 +177,14 @@ fn a_failed_discovery_run_is_reported_and_removes_no_services() {
 
     lab.set_reported_devices(&json!([["b", "camera", "127.0.0.1", 554]]));
     lab.wait_for_status(|status| status["Failures"] == 0);
-    assert_eq!(lab.local_ids(), ["discover:lan:b"]);
+    assert_eq!(lab.local_service_ids(), ["discover:lan:b"]);
     assert!(!agent.run_cli(&["doctor"]).1.contains("Discoverer"));
 
-    // Remove the `discover` block while the agent is down.
+    // Stop the agent, and remove the `discover` block. After the restart, the discovered services must be gone.
     agent.kill();
     lab.configure(None, "");
     let _agent = lab.start();
-    lab.wait("/v1/agent/services", |services| *services == json!({}));
+    lab.wait_for_json("/v1/agent/services", |services| *services == json!({}));
 }
 
 #[test]
@@ -207,14 +207,14 @@ fn a_disallowed_service_is_rejected_and_listed_in_the_discovery_status() {
     for (rejection, reason) in status["Rejections"].as_array().unwrap().iter().zip(reasons) {
         assert!(rejection["Reason"].as_str().unwrap().contains(reason), "{rejection}");
     }
-    assert_eq!(lab.local_ids(), ["discover:lan:good", "discover:lan:taken"]);
+    assert_eq!(lab.local_service_ids(), ["discover:lan:good", "discover:lan:taken"]);
     assert!(agent.run_cli(&["doctor"]).1.contains("Discoverer lan did not register 5 of its results"));
 
     // A narrower `allow` rule takes effect even while the plugin is failing.
     lab.break_plugin();
     lab.configure(Some(r#"allow { services = ["door"] addresses = ["127.0.0.1"] }"#), operator);
     reload(&agent);
-    assert_eq!(lab.local_ids(), ["discover:lan:taken"]);
+    assert_eq!(lab.local_service_ids(), ["discover:lan:taken"]);
     assert_eq!(get(lab.address, "/v1/agent/service/discover:lan:taken")["Port"], 5432);
 }
 
@@ -226,17 +226,18 @@ fn discovered_services_are_registered_with_the_discoverer_token_not_the_agent_to
     lab.configure(Some(ALLOW_LOOPBACK_CONFIG), acl);
     lab.set_reported_devices(&json!([["a", "camera", "127.0.0.1", 1], ["b", "door", "127.0.0.1", 1]]));
     let agent = lab.start();
-    let wait_for_blocked = |count: u32| lab.wait("/v1/agent/discovery?token=root", |all| all[0]["Blocked"] == count);
+    let wait_for_blocked =
+        |count: u32| lab.wait_for_json("/v1/agent/discovery?token=root", |all| all[0]["Blocked"] == count);
     wait_for_blocked(2);
     assert!(agent.run_cli(&["doctor", "-token=root"]).1.contains("ACLs prevent discoverer lan from writing 2"));
-    let services = || lab.wait("/v1/catalog/services?token=root", |found| found["consul"].is_array());
+    let services = || lab.wait_for_json("/v1/catalog/services?token=root", |found| found["consul"].is_array());
     assert_eq!(services(), json!({"consul": []}));
 
     let token = json!({"SecretID": TOKEN, "ServiceIdentities": [{"ServiceName": "camera"}]}).to_string();
     assert_eq!(request(lab.address, "PUT", "/v1/acl/token?token=root", token.as_bytes()).status, 200);
     lab.configure(Some(&format!(r#"{ALLOW_LOOPBACK_CONFIG} token = "{TOKEN}""#)), acl);
     assert!(agent.run_cli(&["reload", "-token=root"]).0);
-    lab.wait("/v1/catalog/service/camera?token=root", |found| json_array_len(found) == 1);
+    lab.wait_for_json("/v1/catalog/service/camera?token=root", |found| json_array_len(found) == 1);
     wait_for_blocked(1);
     assert_eq!(services(), json!({"camera": [], "consul": []}));
 }

@@ -2,65 +2,66 @@
 
 use std::collections::BTreeMap;
 
-use real::machines::{Internet, Machine};
+use real::machines::{Machine, SimulatedInternet};
 use real::readme;
 
 use super::{
-    assert_closed_to_anonymous_callers, installed_image, kill_agent, retry_script_until_success, wait_for_clean_doctor,
+    assert_anonymous_access_denied, disk_image_with_lictor, kill_agent, retry_script_until_success,
+    wait_until_doctor_passes,
 };
 
 const SECURITY_PAGE: &str = include_str!("../../../../docs/security.md");
 
 #[test]
 fn the_documented_example_sets_up_three_servers_and_a_client_with_invite_and_init() {
-    let (internet, image) = (Internet::with_names(&[]), installed_image());
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
     let names = ["server1", "server2", "server3", "client1"].into_iter().zip(2..);
     let machines: BTreeMap<_, _> =
         names.map(|(name, number)| (name, internet.add(Machine::boot(name, Some(&image)), number))).collect();
     let (server1, server2, client1) = (&machines["server1"], &machines["server2"], &machines["client1"]);
 
-    // Pass the first server's shell variables to each code block. An operator would copy them to the other machines by
-    // hand.
+    // Run the shell blocks of the first example. Each block starts with a comment, such as `# server1`, that says which
+    // machine runs it. Pass the first server's shell variables to each block, as an operator would do by hand.
     let (example, _) = SECURITY_PAGE.split_once("\n## Without init").expect("the second example");
     for block in readme::blocks(example).iter().filter(|block| block.language == "sh") {
-        let variables = server1.expect(r#"export -p | grep -E ' (SERVER|CLIENT|WEB_)' || true"#);
+        let variables = server1.run_ok(r#"export -p | grep -E ' (SERVER|CLIENT|WEB_)' || true"#);
         let name = block.text.lines().next().unwrap().trim_start_matches("# ");
-        machines[name].expect(&format!("{variables}\nset -a\n{}", block.text));
+        machines[name].run_ok(&format!("{variables}\nset -a\n{}", block.text));
     }
     retry_script_until_success(server1, "[ $(lictor operator raft list-peers | grep -c ' true ') = 3 ]");
     retry_script_until_success(server1, "lictor catalog services | grep web");
-    server1.expect("lictor kv put config/a 1");
+    server1.run_ok("lictor kv put config/a 1");
     for machine in machines.values() {
-        wait_for_clean_doctor(machine);
-        assert_closed_to_anonymous_callers(machine);
+        wait_until_doctor_passes(machine);
+        assert_anonymous_access_denied(machine);
     }
 
-    let modes = server1.expect("cd /etc/lictor.d; stat -c '%n %a %U' init-secrets.hcl *.token /var/lib/lictor");
+    let modes = server1.run_ok("cd /etc/lictor.d; stat -c '%n %a %U' init-secrets.hcl *.token /var/lib/lictor");
     assert_eq!(
         modes,
         "init-secrets.hcl 600 lictor\nagent.token 600 root\nmanagement.token 600 root\n/var/lib/lictor 700 lictor"
     );
     for machine in [server2, client1] {
-        machine.expect("grep 'Gossip: true' /var/lib/lictor/agent.log");
-        machine.expect("[ ! -e /etc/lictor.d/management.token ]");
-        assert!(!machine.expect("cat /etc/lictor.d/*").contains("lictor-invitation"), "{}", machine.name);
+        machine.run_ok("grep 'Gossip: true' /var/lib/lictor/agent.log");
+        machine.run_ok("[ ! -e /etc/lictor.d/management.token ]");
+        assert!(!machine.run_ok("cat /etc/lictor.d/*").contains("lictor-invitation"), "{}", machine.name);
     }
 
     // The client must be able to restart while the first server is down, although the client's invitation listed only
     // that server.
-    let token = server1.expect("cat /etc/lictor.d/management.token");
+    let token = server1.run_ok("cat /etc/lictor.d/management.token");
     kill_agent(server1);
-    client1.expect(
+    client1.run_ok(
         "id=$(cat /var/lib/lictor/agent.pid); kill -INT $id; while grep -qs . /proc/$id/cmdline; do sleep 0.1; done",
     );
-    assert!(client1.expect("lictor init -start").contains("already initialized as a client agent"));
+    assert!(client1.run_ok("lictor init -start").contains("already initialized as a client agent"));
     retry_script_until_success(client1, &format!("lictor kv get -token={token} config/a"));
 
-    // The first server rejoins its cluster. If its data directory is empty, `init` fails instead of forming a second
-    // cluster.
-    server1.expect("lictor init -start");
+    // Restart the first server twice with `init`. With its data, the server rejoins its cluster. With an empty data
+    // directory, `init` must fail instead of forming a second cluster.
+    server1.run_ok("lictor init -start");
     retry_script_until_success(server1, "lictor kv get config/a");
     kill_agent(server1);
-    let error = server1.expect("rm -r /var/lib/lictor/*; ! lictor init -start 2>&1");
+    let error = server1.run_ok("rm -r /var/lib/lictor/*; ! lictor init -start 2>&1");
     assert!(error.contains("lacks the data that belongs to it"), "{error}");
 }

@@ -1,12 +1,12 @@
 //! A failed `init` prints one error and leaves nothing behind, and a repeated `init` changes nothing.
 
-use real::machines::{Internet, Machine};
+use real::machines::{Machine, SimulatedInternet};
 
-use super::{USE_MANAGEMENT_TOKEN_COMMAND, installed_image, retry_script_until_success};
+use super::{SET_TOKEN_ENV_COMMAND, disk_image_with_lictor, retry_script_until_success};
 
 /// Lists every file and directory that `init` may touch, with the files' checksums.
 fn disk_state(machine: &Machine) -> String {
-    machine.expect("find /etc/lictor.d /var/lib/lictor* /srv/x -type f -exec md5sum {} + -o -print 2>/dev/null | sort")
+    machine.run_ok("find /etc/lictor.d /var/lib/lictor* /srv/x -type f -exec md5sum {} + -o -print 2>/dev/null | sort")
 }
 
 #[track_caller]
@@ -21,16 +21,16 @@ fn assert_fails_cleanly(machine: &Machine, command: &str, expected: &str) {
 
 #[test]
 fn init_leaves_the_disk_unchanged_if_the_invitation_is_bad_or_the_hub_is_unreachable() {
-    let (internet, image) = (Internet::with_names(&[]), installed_image());
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
     let hub = internet.add(Machine::boot("hub1", Some(&image)), 2);
     let host = internet.add(Machine::boot("shop-1", Some(&image)), 3);
-    hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN_COMMAND}"));
-    let invite = |flags: &str| hub.expect(&format!("lictor invite {flags}"));
+    hub.run_ok(&format!("lictor init -start -datacenter=hub; {SET_TOKEN_ENV_COMMAND}"));
+    let invite = |flags: &str| hub.run_ok(&format!("lictor invite {flags}"));
     let fails = |flags: &str, expected: &str| assert_fails_cleanly(&host, &format!("lictor init {flags}"), expected);
 
     let (expiring_site, expiring_client) = (invite("-site -ttl=1s"), invite("-ttl=1s"));
     let (site, client, canceled) = (invite("-site -names=shop-*"), invite(""), invite("-site"));
-    hub.expect(&format!("lictor invite cancel {canceled}"));
+    hub.run_ok(&format!("lictor invite cancel {canceled}"));
     retry_script_until_success(&hub, "[ $(lictor invite list | wc -l) = 3 ]");
     fails("-join=", "-join is empty");
     fails("-join=10.88.0.2", "must start with");
@@ -50,85 +50,85 @@ fn init_leaves_the_disk_unchanged_if_the_invitation_is_bad_or_the_hub_is_unreach
     fails(&format!("-join={}", invite("-site -address=10.88.0.2:9")), "could not reach the hub");
     fails(&format!("-join={}", invite("-site -address=unknown.example.com")), "could not reach the hub");
 
-    // The invitation must remain usable after each of the following failures.
-    host.expect("mount -t tmpfs -o ro tmpfs /srv");
+    // Provoke local failures, starting with a read-only directory. None of them may use up the invitation.
+    host.run_ok("mount -t tmpfs -o ro tmpfs /srv");
     fails(&format!("-join={client} -config-dir=/srv/x"), "could not write /srv/x");
     fails(&format!("-join={client} -config-dir=/etc/lictor.d/x -data-dir=/srv/x"), "could not write /srv/x");
-    host.expect("mount -t tmpfs -o size=4k tmpfs /srv; echo full >/srv/filler");
+    host.run_ok("mount -t tmpfs -o size=4k tmpfs /srv; echo full >/srv/filler");
     fails(&format!("-join={client} -config-dir=/etc/lictor.d/x -data-dir=/srv/x"), "no space left");
     fails(&format!("-join={client} -hcl='acl {{ default_policy = \"allow\" }}'"), "acl.default_policy");
-    host.expect("echo 'tls { internal_rpc { verify_server_hostname = false } }' >/etc/lictor.d/a.hcl");
+    host.run_ok("echo 'tls { internal_rpc { verify_server_hostname = false } }' >/etc/lictor.d/a.hcl");
     fails(&format!("-join={client}"), "a verify option");
-    host.expect("rm /etc/lictor.d/a.hcl");
+    host.run_ok("rm /etc/lictor.d/a.hcl");
 
     let (start, end) = client.split_at(60);
-    host.expect(&format!("printf '\\xef\\xbb\\xbf\"%s\\r\\n  %s\"\\r\\n' {start} {end} >invitation"));
-    // `init` keeps the invitation file until the systemd service is enabled, so that the first-boot service can retry.
-    host.expect("mkdir -p /run/systemd/system /etc/systemd/system; touch /etc/systemd/system/lictor.service");
-    host.expect("! lictor init -start -join-file=invitation || exit 1; [ -e invitation ]; rm -r /run/systemd");
-    host.expect("lictor init -start -join-file=invitation; [ ! -e invitation ]");
+    host.run_ok(&format!("printf '\\xef\\xbb\\xbf\"%s\\r\\n  %s\"\\r\\n' {start} {end} >invitation"));
+    // `init -start` must keep the invitation file if it cannot enable the agent's systemd service. The first-boot
+    // service `lictor-init` needs that file to retry. To cause this failure, create the files that indicate systemd,
+    // although systemd is not running.
+    host.run_ok("mkdir -p /run/systemd/system /etc/systemd/system; touch /etc/systemd/system/lictor.service");
+    host.run_ok("! lictor init -start -join-file=invitation || exit 1; [ -e invitation ]; rm -r /run/systemd");
+    host.run_ok("lictor init -start -join-file=invitation; [ ! -e invitation ]");
     retry_script_until_success(&hub, "lictor catalog nodes | grep shop-1");
 }
 
 #[test]
-fn init_never_replaces_a_cluster_or_joins_an_unsecured_one() {
-    let (internet, image) = (Internet::with_names(&[]), installed_image());
+fn init_refuses_to_reconfigure_a_host_or_to_join_an_unsecured_cluster() {
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
     let [first, manual] =
         [("first", 2), ("manual", 3)].map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
-    manual.expect("lictor agent -server -bootstrap -config-dir=/etc/lictor.d &>agent.log &");
+    manual.run_ok("lictor agent -server -bootstrap -config-dir=/etc/lictor.d &>agent.log &");
     retry_script_until_success(&manual, "lictor kv put key value");
-    let unsecured = manual.expect("lictor invite");
+    let unsecured = manual.run_ok("lictor invite");
     assert_fails_cleanly(&first, &format!("lictor init -join={unsecured}"), "lacks its own default-deny ACLs");
-    let error = manual.expect("! lictor init 2>&1; [ ! -e /etc/lictor.d/management.token ]; lictor kv get key");
+    let error = manual.run_ok("! lictor init 2>&1; [ ! -e /etc/lictor.d/management.token ]; lictor kv get key");
     assert!(error.contains("an agent that init did not set up"), "{error}");
 
-    let printed = first.expect("lictor init");
+    let printed = first.run_ok("lictor init");
     assert!(
-        printed.contains(USE_MANAGEMENT_TOKEN_COMMAND) && printed.contains("lictor agent -config-dir=/etc/lictor.d"),
+        printed.contains(SET_TOKEN_ENV_COMMAND) && printed.contains("lictor agent -config-dir=/etc/lictor.d"),
         "{printed}"
     );
-    assert!(!printed.contains(&first.expect("cat /etc/lictor.d/management.token")));
-    assert_eq!(first.expect("lictor validate /etc/lictor.d 2>&1"), "Configuration is valid!");
+    assert!(!printed.contains(&first.run_ok("cat /etc/lictor.d/management.token")));
+    assert_eq!(first.run_ok("lictor validate /etc/lictor.d 2>&1"), "Configuration is valid!");
     let before = disk_state(&first);
-    assert!(first.expect("lictor init").contains("already initialized"));
+    assert!(first.run_ok("lictor init").contains("already initialized"));
     assert_eq!(disk_state(&first), before);
     assert_fails_cleanly(&first, "lictor init -datacenter=other", "already initialized in datacenter dc1");
     assert_fails_cleanly(&first, &format!("lictor init -join={unsecured}"), "already initialized in datacenter dc1");
-    first.expect(&format!("lictor init -start; {USE_MANAGEMENT_TOKEN_COMMAND}; lictor kv put key value"));
-    first.expect("id=$(cat /var/lib/lictor/agent.pid); lictor init -start | grep \"process $id \"; lictor kv get key");
+    first.run_ok(&format!("lictor init -start; {SET_TOKEN_ENV_COMMAND}; lictor kv put key value"));
+    first.run_ok("id=$(cat /var/lib/lictor/agent.pid); lictor init -start | grep \"process $id \"; lictor kv get key");
 }
 
 #[test]
 fn an_interrupted_init_can_be_rerun_even_though_its_invitation_is_used_up() {
-    let (internet, image) = (Internet::with_names(&[]), installed_image());
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
     let hub = internet.add(Machine::boot("hub1", Some(&image)), 2);
-    hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN_COMMAND}"));
+    hub.run_ok(&format!("lictor init -start -datacenter=hub; {SET_TOKEN_ENV_COMMAND}"));
     for (name, number, flags, listing) in [("client1", 3, "", "catalog nodes"), ("shop-1", 4, "-site", "site list")] {
         let host = internet.add(Machine::boot(name, Some(&image)), number);
-        let init = format!("lictor init -join={}", hub.expect(&format!("lictor invite {flags}")));
+        let init = format!("lictor init -join={}", hub.run_ok(&format!("lictor invite {flags}")));
         // Undo the last file rename that `init` performs, to simulate a power cut just before that rename.
-        host.expect(&format!("{init}; mv /etc/lictor.d/init.hcl{{,.new}}; {init} -start"));
+        host.run_ok(&format!("{init}; mv /etc/lictor.d/init.hcl{{,.new}}; {init} -start"));
         retry_script_until_success(&hub, &format!("lictor {listing} | grep {name} | grep -v 'offline\\|pending'"));
     }
 }
 
 #[test]
-fn a_pinned_release_key_survives_a_repeated_init() {
-    let (internet, image) = (Internet::with_names(&[]), installed_image());
+fn rerunning_init_keeps_the_configured_release_keys() {
+    let (internet, image) = (SimulatedInternet::with_names(&[]), disk_image_with_lictor());
     let [hub, pinned, plain] = [("hub1", 2), ("shop-1", 3), ("shop-2", 4)]
         .map(|(name, at)| internet.add(Machine::boot(name, Some(&image)), at));
     let offer = "pass -release-key";
-    assert!(
-        !hub.expect(&format!("lictor init -start -datacenter=hub; {USE_MANAGEMENT_TOKEN_COMMAND}")).contains(offer)
-    );
-    let init = format!("lictor init -join={}", hub.expect("lictor invite -site -uses=2"));
-    assert!(plain.expect(&init).contains(offer));
+    assert!(!hub.run_ok(&format!("lictor init -start -datacenter=hub; {SET_TOKEN_ENV_COMMAND}")).contains(offer));
+    let init = format!("lictor init -join={}", hub.run_ok("lictor invite -site -uses=2"));
+    assert!(plain.run_ok(&init).contains(offer));
 
     let [first, second, other] = ["A", "E", "I"].map(|last| format!("{}{last}=", "A".repeat(42)));
     let pinning = format!("{init} -release-key={first} -release-key={second}");
     for command in [&pinning, &pinning, &init] {
-        assert!(!pinned.expect(command).contains(offer), "{command}");
-        pinned.expect(&format!(r#"grep -Fx '  release_keys = ["{first}", "{second}"]' /etc/lictor.d/init.hcl"#));
+        assert!(!pinned.run_ok(command).contains(offer), "{command}");
+        pinned.run_ok(&format!(r#"grep -Fx '  release_keys = ["{first}", "{second}"]' /etc/lictor.d/init.hcl"#));
     }
     assert_fails_cleanly(&pinned, &format!("{init} -release-key={other}"), "without the release key");
 }

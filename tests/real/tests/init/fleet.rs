@@ -1,11 +1,11 @@
 //! A fleet with a hub and several shops behind NAT. Each shop has a server and a till (a point-of-sale client agent).
 //! All machines boot from one disk image. `SHOPS` sets the number of shops.
 
-use real::machines::{Image, Internet, Lan, Machine};
+use real::machines::{Image, Lan, Machine, SimulatedInternet};
 
 use super::{
-    USE_MANAGEMENT_TOKEN_COMMAND, assert_closed_to_anonymous_callers, installed_image, retry_script_until_success,
-    wait_for_clean_doctor,
+    SET_TOKEN_ENV_COMMAND, assert_anonymous_access_denied, disk_image_with_lictor, retry_script_until_success,
+    wait_until_doctor_passes,
 };
 
 const JOIN_COMMAND: &str = "lictor init -start -join-file=/etc/lictor.d/invitation";
@@ -35,7 +35,7 @@ struct SiteMachines {
 
 fn start_server(lan: &Lan, image: &Image, name: &str, number: u8) -> (Machine, String) {
     let server = lan.add(Machine::boot(name, Some(image)), number);
-    let printed = server.expect(JOIN_COMMAND);
+    let printed = server.run_ok(JOIN_COMMAND);
     (server, printed)
 }
 
@@ -43,11 +43,11 @@ fn apply(hub: &Machine, revision: &str) {
     std::fs::create_dir_all(hub.home().join("fleet")).expect("the directory is writable");
     std::fs::write(hub.home().join("fleet/fleet.hcl"), FLEET_ASSIGNMENT.replace("REVISION", revision))
         .expect("the directory is writable");
-    hub.expect("lictor fleet apply -detach fleet");
+    hub.run_ok("lictor fleet apply -detach fleet");
 }
 
-/// Waits until the hub's template has rendered `revision` on the till, and the token in the rendered file can read that
-/// revision from the key `config/a`.
+/// Waits until the client agent `till` runs `revision`. The file rendered from the hub's template must contain
+/// `revision` and a token. Reading the key `config/a` with that token must also return `revision`.
 fn wait_for_revision(till: &Machine, revision: &str) {
     let read = "( . /var/lib/lictor-files/pos.env; echo $A $(lictor kv get -token=$TOKEN config/a) )";
     retry_script_until_success(till, &format!("[ \"$( {read} )\" = '{revision} {revision}' ]"));
@@ -67,25 +67,25 @@ fn assert_has_no_copy_of(machine: &Machine, invitation: &str) {
 #[test]
 fn a_hub_and_sites_with_client_agents_can_be_set_up_from_one_disk_image() {
     let count: u8 = std::env::var("SHOPS").map_or(2, |count| count.parse().unwrap());
-    let (internet, installed) = (Internet::with_names(&[("hub.example.com", 2)]), installed_image());
+    let (internet, installed) = (SimulatedInternet::with_names(&[("hub.example.com", 2)]), disk_image_with_lictor());
     let hubs = [2, 3, 4].map(|number| internet.add(Machine::boot(&format!("hub{number}"), Some(&installed)), number));
     let hub = &hubs[0];
-    hub.expect(&format!("lictor init -start -datacenter=hub -address=hub.example.com; {USE_MANAGEMENT_TOKEN_COMMAND}"));
+    hub.run_ok(&format!("lictor init -start -datacenter=hub -address=hub.example.com; {SET_TOKEN_ENV_COMMAND}"));
     for other in &hubs[1..] {
-        other.expect(&format!("lictor init -start -join={}", hub.expect("lictor invite -server")));
-        other.expect("grep hub.example.com /etc/lictor.d/init.hcl");
+        other.run_ok(&format!("lictor init -start -join={}", hub.run_ok("lictor invite -server")));
+        other.run_ok("grep hub.example.com /etc/lictor.d/init.hcl");
     }
-    hub.expect("lictor kv put config/a hub");
-    let invitation = hub.expect(&format!("lictor invite -site -uses={count} -clients=4 -names='shop-*'"));
+    hub.run_ok("lictor kv put config/a hub");
+    let invitation = hub.run_ok(&format!("lictor invite -site -uses={count} -clients=4 -names='shop-*'"));
     let builder = Machine::boot("builder", Some(&installed));
-    builder.expect(&format!("echo {invitation} >/etc/lictor.d/invitation"));
+    builder.run_ok(&format!("echo {invitation} >/etc/lictor.d/invitation"));
     let image = builder.into_image();
 
     let start_shop = |number: u8| {
         let (name, lan) = (format!("shop-{number}"), internet.add_lan(10 + number));
         let (server, _) = start_server(&lan, &image, &name, 2);
         let till = lan.add(Machine::boot("till-1", Some(&image)), 3);
-        till.expect(&format!("{JOIN_COMMAND} -role=client -hcl='node_meta {{ role = \"till\" }}'"));
+        till.run_ok(&format!("{JOIN_COMMAND} -role=client -hcl='node_meta {{ role = \"till\" }}'"));
         SiteMachines { name, server, till, lan }
     };
     let mut shops: Vec<SiteMachines> = (1..=count).map(start_shop).collect();
@@ -94,31 +94,33 @@ fn a_hub_and_sites_with_client_agents_can_be_set_up_from_one_disk_image() {
         wait_for_revision(till, "one");
         retry_script_until_success(hub, &format!("lictor catalog services -datacenter={name} | grep pos"));
         for machine in [server, till] {
-            wait_for_clean_doctor(machine);
-            assert_closed_to_anonymous_callers(machine);
+            wait_until_doctor_passes(machine);
+            assert_anonymous_access_denied(machine);
             assert_has_no_copy_of(machine, &invitation);
         }
     }
     retry_script_until_success(hub, &format!("[ $(lictor site list | grep online | grep -cw passing) = {count} ]"));
     for machine in &hubs {
-        wait_for_clean_doctor(machine);
-        assert_closed_to_anonymous_callers(machine);
+        wait_until_doctor_passes(machine);
+        assert_anonymous_access_denied(machine);
     }
-    let secrets = |shop: &SiteMachines| shop.server.expect("grep -o '\".*\"' /etc/lictor.d/init-secrets.hcl");
+    let secrets = |shop: &SiteMachines| shop.server.run_ok("grep -o '\".*\"' /etc/lictor.d/init-secrets.hcl");
     assert!(secrets(&shops[0]).lines().all(|secret| !secrets(&shops[1]).contains(secret)));
 
-    // A host without the invitation is not admitted, although it is on the shop's network.
+    // Take the first shop, and add a visitor's host to its network. The visitor lacks the shop's invitation, so it is
+    // not admitted.
     let SiteMachines { name, server, till, lan } = shops.remove(0);
     let visitor = lan.add(Machine::boot("visitor", Some(&installed)), 9);
-    let sites_only = hub.expect("lictor invite -site");
-    let error = visitor.expect(&format!("! lictor init -role=client -join={sites_only} 2>&1"));
+    let sites_only = hub.run_ok("lictor invite -site");
+    let error = visitor.run_ok(&format!("! lictor init -role=client -join={sites_only} 2>&1"));
     assert!(error.contains("the invitation admits no client agents"), "{error}");
 
-    // Replace the shop's server with one at another address. The shop's till reconnects automatically.
+    // Shut down the shop's server, and start a replacement at another address. The shop's client agent, `till`,
+    // reconnects automatically.
     drop(server);
     let (_replacement, printed) = start_server(&lan, &image, &name, 4);
     assert!(printed.contains(&format!("lictor site replace {name}")), "{printed}");
-    hub.expect(&format!("lictor site replace {name}"));
+    hub.run_ok(&format!("lictor site replace {name}"));
     apply(hub, "two");
     wait_for_revision(&till, "two");
     retry_script_until_success(hub, &format!("lictor catalog services -datacenter={name} | grep pos"));

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use real::machines::{Internet, Machine, make_release};
+use real::machines::{Machine, SimulatedInternet, make_release};
 use real::readme;
 
 use super::TIMEOUT;
@@ -47,7 +47,7 @@ fn receive_alerts(listener: TcpListener) -> mpsc::Receiver<String> {
 
 #[test]
 fn the_getting_started_guide_works_as_printed_in_at_most_ten_commands() {
-    let internet = Internet::with_names(&[("hub.example.com", 2), ("alerts.example.com", 3)]);
+    let internet = SimulatedInternet::with_names(&[("hub.example.com", 2), ("alerts.example.com", 3)]);
     let (hub, receiver) =
         (internet.add(Machine::boot("hub1", None), 2), internet.add(Machine::boot("alerts", None), 3));
     let lan = internet.add_lan(4);
@@ -76,7 +76,7 @@ fn the_getting_started_guide_works_as_printed_in_at_most_ten_commands() {
         }
         let machine = if block.text.starts_with("# On the hub") { &hub } else { &site };
         // Replace the placeholder with the invitation, as a reader of the guide would.
-        output = machine.expect(&format!("exec 2>&1\n{}", block.text.replace("INVITATION", &invitation)));
+        output = machine.run_ok(&format!("exec 2>&1\n{}", block.text.replace("INVITATION", &invitation)));
         invitation.extend(output.lines().filter(|line| line.starts_with("lictor-invitation:")));
     }
 

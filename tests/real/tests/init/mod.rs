@@ -15,13 +15,13 @@ use real::pool::poll_until;
 /// The timeout for each wait. It allows for many unoptimized agents that share two cores.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-const USE_MANAGEMENT_TOKEN_COMMAND: &str = "export CONSUL_HTTP_TOKEN_FILE=/etc/lictor.d/management.token";
+const SET_TOKEN_ENV_COMMAND: &str = "export CONSUL_HTTP_TOKEN_FILE=/etc/lictor.d/management.token";
 
 /// Returns the disk of a machine on which `install.sh` has run.
-fn installed_image() -> Image {
+fn disk_image_with_lictor() -> Image {
     let machine = Machine::boot("builder", None);
     make_release(&machine.home().join("dist"), &["webhook"]);
-    machine.expect("sh dist/install.sh; rm -r dist");
+    machine.run_ok("sh dist/install.sh; rm -r dist");
     machine.into_image()
 }
 
@@ -34,20 +34,20 @@ fn retry_script_until_success(machine: &Machine, script: &str) {
         })
     };
     if std::panic::catch_unwind(std::panic::AssertUnwindSafe(wait)).is_err() {
-        machine.expect(script);
+        machine.run_ok(script);
         panic!("no {what} in time");
     }
 }
 
-fn wait_for_clean_doctor(machine: &Machine) {
+fn wait_until_doctor_passes(machine: &Machine) {
     // Skip the disk check, because the disk belongs to the host that runs the test.
     retry_script_until_success(machine, "lictor doctor -skip=disk -token-file=/etc/lictor.d/agent.token");
 }
 
 /// Checks that a caller without a token can neither read nor write. The datacenter must have the key `config/a`.
-fn assert_closed_to_anonymous_callers(machine: &Machine) {
+fn assert_anonymous_access_denied(machine: &Machine) {
     let request =
-        |arguments: &str| machine.expect(&format!("curl -s -w ' %{{http_code}}' localhost:8500/v1/{arguments}"));
+        |arguments: &str| machine.run_ok(&format!("curl -s -w ' %{{http_code}}' localhost:8500/v1/{arguments}"));
     let denied = [
         "kv/config/a",
         "kv/config/a -XPUT -d1",
@@ -65,12 +65,12 @@ fn assert_closed_to_anonymous_callers(machine: &Machine) {
     for (path, empty) in [("catalog/nodes", "[]"), ("agent/members", "[]"), ("catalog/services", "{}")] {
         assert_eq!(request(path).split_whitespace().collect::<Vec<_>>(), [empty, "200"], "{}: {path}", machine.name);
     }
-    assert_eq!(machine.expect(&format!("dig @127.0.0.1 -p 8600 +short {}.node.consul", machine.name)), "");
+    assert_eq!(machine.run_ok(&format!("dig @127.0.0.1 -p 8600 +short {}.node.consul", machine.name)), "");
 }
 
 /// Stops the agent as a power cut would.
 fn kill_agent(machine: &Machine) {
-    machine.expect(
+    machine.run_ok(
         "id=$(cat /var/lib/lictor/agent.pid); kill -9 $id; while grep -qs . /proc/$id/cmdline; do sleep 0.1; done",
     );
 }

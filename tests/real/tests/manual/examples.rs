@@ -10,12 +10,12 @@ use real::agent::Binary;
 use real::readme::{blocks, contains_lines};
 use real::tools::target_dir;
 
-use super::{read, task_pages};
+use super::{read_page, user_guide_pages};
 
-/// Shell functions that set up the prerequisites of each page.
+/// Shell functions that set up what the examples on each documentation page need.
 const FIXTURES: &str = include_str!("fixtures.sh");
 
-/// The line that is printed before each block, to split the output.
+/// The line that is printed before each shell code block runs, so that the script's output can be split by block.
 const SEPARATOR: &str = "=== next block ===";
 
 /// The time limit for a page's script. It stops a page whose `until` loop never finishes.
@@ -66,8 +66,9 @@ pages! {
 #[test]
 fn every_page_with_an_example_is_tested() {
     // Skip two pages whose examples span several machines. The modules `init` and `secure_example` run those examples.
-    for page in
-        task_pages().iter().filter(|page| !["docs/getting-started.md", "docs/security.md"].contains(&page.as_str()))
+    for page in user_guide_pages()
+        .iter()
+        .filter(|page| !["docs/getting-started.md", "docs/security.md"].contains(&page.as_str()))
     {
         assert_eq!(
             TESTED_PAGES.contains(&page.as_str()),
@@ -84,7 +85,7 @@ struct Example {
 }
 
 fn extract_examples(page: &str) -> Vec<Example> {
-    let mut blocks = blocks(&read(page)).into_iter().peekable();
+    let mut blocks = blocks(&read_page(page)).into_iter().peekable();
     let mut examples = Vec::new();
     while let Some(block) = blocks.find(|block| block.language == "sh") {
         let expected = blocks.next_if(|next| next.language == "text").map(|next| next.text).unwrap_or_default();
@@ -140,7 +141,7 @@ fn run(script: &str) -> String {
 }
 
 #[test]
-fn the_output_matcher_requires_whole_lines_in_order() {
+fn expected_output_matches_only_whole_lines_in_order() {
     assert!(contains_lines("a  1 x\nb\nc\n", "a ... x\nc\n"));
     assert!(!contains_lines("a\nb\n", "b\na\n"));
     assert!(!contains_lines("not passing\n", "passing\n"));
@@ -148,6 +149,6 @@ fn the_output_matcher_requires_whole_lines_in_order() {
 
 #[test]
 #[should_panic(expected = "failed: lictor members")]
-fn a_page_test_fails_if_a_command_on_the_page_fails() {
+fn a_documentation_example_fails_if_any_of_its_commands_fails() {
     run(&format!("{FIXTURES}\nlictor members\ntrue"));
 }

@@ -5,7 +5,7 @@ use std::fs;
 
 use regex::Regex;
 
-use super::{markdown_files, read, repository_root, task_pages};
+use super::{markdown_files, read_page, repository_root, user_guide_pages};
 
 /// The lines outside fenced blocks.
 fn lines_outside_fences(text: &str) -> impl Iterator<Item = &str> {
@@ -54,7 +54,7 @@ fn link_target_exists(page: &str, link: &str) -> bool {
 fn all_links_resolve() {
     let mut broken = Vec::new();
     for page in markdown_files() {
-        let unresolved = links(&read(&page)).into_iter().filter(|link| !link_target_exists(&page, link));
+        let unresolved = links(&read_page(&page)).into_iter().filter(|link| !link_target_exists(&page, link));
         broken.extend(unresolved.map(|link| format!("{page}: {link}")));
     }
     assert!(broken.is_empty(), "broken links: {broken:#?}");
@@ -62,8 +62,8 @@ fn all_links_resolve() {
 
 #[test]
 fn the_readme_links_to_every_page() {
-    let linked = links(&read("README.md"));
-    for page in task_pages() {
+    let linked = links(&read_page("README.md"));
+    for page in user_guide_pages() {
         assert!(page == "README.md" || linked.contains(&page), "add {page} to the README");
     }
 }

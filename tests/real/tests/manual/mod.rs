@@ -13,7 +13,7 @@ fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-fn read(page: &str) -> String {
+fn read_page(page: &str) -> String {
     fs::read_to_string(repository_root().join(page)).expect(page)
 }
 
@@ -36,7 +36,7 @@ fn markdown_files() -> Vec<String> {
 }
 
 /// The README and the pages in `docs/`, except the generated reference, the benchmark results and the navigation pages.
-fn task_pages() -> Vec<String> {
+fn user_guide_pages() -> Vec<String> {
     let is_task =
         |page: &str| !page.starts_with("reference/") && !["performance.md", "SUMMARY.md", "sites.md"].contains(&page);
     let mut pages = markdown_files();

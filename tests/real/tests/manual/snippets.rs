@@ -1,4 +1,5 @@
-//! Checks the blocks that are not run: configuration snippets, and commands that build or install.
+//! Checks the code blocks in the documentation that no test runs: configuration snippets, and commands that build or
+//! install.
 
 use std::fs;
 use std::process::Command;
@@ -7,12 +8,12 @@ use real::plugins::lictor_command;
 use real::readme::blocks;
 use real::tools::expect_success;
 
-use super::{markdown_files, read, task_pages};
+use super::{markdown_files, read_page, user_guide_pages};
 
 #[test]
 fn code_blocks_have_a_known_language_and_valid_shell_syntax() {
-    for page in task_pages() {
-        for block in blocks(&read(&page)) {
+    for page in user_guide_pages() {
+        for block in blocks(&read_page(&page)) {
             if block.language.starts_with("sh not-run: ") {
                 expect_success(Command::new("bash").args(["-nc", &block.text]).output().unwrap());
             } else {
@@ -29,8 +30,8 @@ fn configuration_snippets_are_valid() {
     fs::write(directory.path().join("base.hcl"), "data_dir = \"data\"\nbind_addr = \"127.0.0.1\"").unwrap();
     let plugin_pages = markdown_files().into_iter().filter(|page| page.starts_with("plugins/"));
     let mut errors = Vec::new();
-    for page in task_pages().into_iter().chain(plugin_pages) {
-        for block in blocks(&read(&page)).iter().filter(|block| block.language == "hcl") {
+    for page in user_guide_pages().into_iter().chain(plugin_pages) {
+        for block in blocks(&read_page(&page)).iter().filter(|block| block.language == "hcl") {
             fs::write(directory.path().join("snippet.hcl"), &block.text).unwrap();
             let done = lictor_command(&["validate", "."]).current_dir(&directory).output().unwrap();
             if !done.status.success() {

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 pub struct Backend {
     pub port: u16,
-    pub state: Arc<State>,
+    pub state: Arc<BackendState>,
 }
 
 #[derive(Default)]
-pub struct State {
+pub struct BackendState {
     /// The method and target of each request.
     requests: Mutex<Vec<String>>,
     pub connections: AtomicUsize,
@@ -27,7 +27,7 @@ pub struct State {
     pub is_failing: AtomicBool,
     /// Whether `/bytes/N` has had to wait for its reader.
     pub has_stalled: AtomicBool,
-    /// Whether `/count` has received the head of a request.
+    /// Whether the service has started to count the body bytes of a request to `/count`.
     pub is_counting: AtomicBool,
     /// The body of `/keys`.
     pub keys: Mutex<String>,
@@ -57,7 +57,7 @@ impl Backend {
     }
 }
 
-fn serve(mut stream: TcpStream, id: &str, state: &State) -> io::Result<()> {
+fn serve(mut stream: TcpStream, id: &str, state: &BackendState) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
@@ -115,7 +115,7 @@ fn send_events(stream: &mut TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-fn send_bytes(stream: &mut TcpStream, mut remaining: usize, state: &State) -> io::Result<()> {
+fn send_bytes(stream: &mut TcpStream, mut remaining: usize, state: &BackendState) -> io::Result<()> {
     stream
         .write_all(format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {remaining}\r\n\r\n").as_bytes())?;
     stream.set_write_timeout(Some(Duration::from_millis(500)))?;

@@ -104,7 +104,7 @@ fn anonymous_memory_mib(agent: &Agent) -> usize {
 
 #[test]
 fn agent_memory_does_not_grow_with_a_large_body_or_a_slow_reader() {
-    const MIB: usize = 128;
+    const BODY_SIZE_MIB: usize = 128;
     let mesh = Mesh::start();
     let backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");
@@ -118,17 +118,21 @@ fn agent_memory_does_not_grow_with_a_large_body_or_a_slow_reader() {
     };
     let mut block = vec![0; 1 << 20];
 
-    let mut download = open(format!("GET /bytes/{} HTTP/1.1\r\nHost: api\r\n\r\n", MIB << 20));
+    let mut download = open(format!("GET /bytes/{} HTTP/1.1\r\nHost: api\r\n\r\n", BODY_SIZE_MIB << 20));
     poll_until(AGENT_TIMEOUT, "backpressure", || backend.state.has_stalled.load(Ordering::Relaxed).then_some(()));
-    for _ in 0..MIB {
+    for _ in 0..BODY_SIZE_MIB {
         assert_flat();
         download.read_exact(&mut block).unwrap();
     }
 
-    let mut upload = open(format!("POST /count HTTP/1.1\r\nHost: api\r\nContent-Length: {}\r\n\r\n", MIB << 20));
-    for _ in 0..MIB {
+    let mut upload =
+        open(format!("POST /count HTTP/1.1\r\nHost: api\r\nContent-Length: {}\r\n\r\n", BODY_SIZE_MIB << 20));
+    for _ in 0..BODY_SIZE_MIB {
         upload.write_all(&block).unwrap();
         assert_flat();
     }
-    assert_eq!(Connection::from_stream(upload).unwrap().read_response().unwrap().text(), (MIB << 20).to_string());
+    assert_eq!(
+        Connection::from_stream(upload).unwrap().read_response().unwrap().text(),
+        (BODY_SIZE_MIB << 20).to_string()
+    );
 }

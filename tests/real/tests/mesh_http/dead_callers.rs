@@ -1,16 +1,17 @@
-//! Callers that lose power while they hold the only connection to a service.
+//! Tests how a proxy frees the connection of a caller that has lost power. This matters if the service allows only one
+//! inbound connection.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use real::namespaces::Network;
-use real::routed::request_on_host;
-use real::tools::{expect_success, installed_command};
+use real::nat_datacenters::request_on_host;
+use real::tools::{expect_success, installed_tool_command};
 
 use super::*;
 
-/// The name and protocol of each service. The caller of the first two services dies. The caller of the last service
-/// stops reading.
+/// The name and protocol of each service. In the test, the host that calls `events` and `raw` is cut off from the
+/// network. The caller of `download` stays reachable, but stops reading.
 const SERVICES: [(&str, &str); 3] = [("events", "http"), ("raw", "tcp"), ("download", "http")];
 
 /// Starts an agent on a host. The agent of the first host is the server.
@@ -38,7 +39,7 @@ fn put(network: &Network, place: usize, path: &str, body: &Value) {
 
 /// Registers a caller with an upstream for each of [`SERVICES`]. The upstreams listen on consecutive ports, starting at
 /// [`UPSTREAM_PORT`].
-fn register_caller(network: &Network, place: usize, agent: &Agent) {
+fn register_calling_service(network: &Network, place: usize, agent: &Agent) {
     let address = agent.address.to_string();
     let upstream = |(port, (name, _)): (u16, (&str, &str))| json!({"DestinationName": name, "LocalBindAddress": address, "LocalBindPort": port});
     let proxy = json!({"Upstreams": (UPSTREAM_PORT..).zip(SERVICES).map(upstream).collect::<Vec<_>>()});
@@ -59,7 +60,7 @@ fn try_request(network: &Network, place: usize, service: u16, path: &str) -> Opt
 }
 
 #[test]
-fn a_connection_slot_is_reclaimed_from_a_dead_caller_but_not_from_a_stalled_reader() {
+fn a_connection_slot_is_reclaimed_from_an_unreachable_caller_but_not_a_slow_one() {
     let (network, data) = (Network::with_hosts(2), tempfile::tempdir().unwrap());
     let agents = [0, 1].map(|place| start_agent(&network, place, &data));
     let host = network.host(0);
@@ -76,7 +77,7 @@ fn a_connection_slot_is_reclaimed_from_a_dead_caller_but_not_from_a_stalled_read
         put(&network, 0, "/v1/agent/service/register", &definition);
         backend
     });
-    agents.iter().enumerate().for_each(|(place, agent)| register_caller(&network, place, agent));
+    agents.iter().enumerate().for_each(|(place, agent)| register_calling_service(&network, place, agent));
     let request = |place, service, path| {
         poll_until(Duration::from_secs(90), "a response", || try_request(&network, place, service, path))
     };
@@ -86,8 +87,9 @@ fn a_connection_slot_is_reclaimed_from_a_dead_caller_but_not_from_a_stalled_read
 
     network.cut_off(&[1]);
 
-    // The stalled reader holds the only connection to `download`, so this request has to wait. The waiting request
-    // makes the proxy of `download` search for dead callers too.
+    // A proxy looks for dead callers when a request has to wait for a connection. Trigger that for `download` with a
+    // second request. It has to wait, because the first caller has stopped reading and still holds the only connection.
+    // That caller is slow but alive, so the proxy must not disconnect it.
     let mut waiting = host.connect_to_port(UPSTREAM_PORT + 2).and_then(Connection::from_stream).unwrap();
     waiting.send(b"GET / HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
     for service in [0, 1] {
@@ -97,14 +99,14 @@ fn a_connection_slot_is_reclaimed_from_a_dead_caller_but_not_from_a_stalled_read
 }
 
 #[test]
-fn an_inbound_proxy_probes_an_idle_caller_within_a_minute() {
+fn an_inbound_proxy_sets_a_tcp_keepalive_of_less_than_a_minute() {
     let mesh = Mesh::start();
     let _backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");
     let port = &real::http::get(mesh.agent.address, "/v1/agent/service/api-sidecar-proxy")["Port"];
     let filter = format!("src {}:{port}", mesh.agent.address);
     poll_until(AGENT_TIMEOUT, "a keepalive timer of less than a minute", || {
-        let listed = installed_command("ss").args(["-Hnto", "state", "established", &filter]).output().unwrap();
+        let listed = installed_tool_command("ss").args(["-Hnto", "state", "established", &filter]).output().unwrap();
         let listed = expect_success(listed);
         (listed.contains("timer:(keepalive") && !listed.contains("min")).then_some(())
     });

@@ -1,4 +1,4 @@
-//! Intentions that check requests, and the validation of requests in the inbound proxy.
+//! Intentions that allow or deny individual HTTP requests, and the validation of requests in the inbound proxy.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -69,7 +69,7 @@ fn a_denied_path_never_reaches_the_service_under_any_spelling() {
 fn http_requests_with_ambiguous_framing_never_reach_the_service() {
     let (mesh, backend) = start_mesh_with_tcp_upstream();
     let send = |port, headers: &str, body: &str| {
-        let mut connection = mesh.open(port).unwrap();
+        let mut connection = mesh.open_connection(port).unwrap();
         connection.send(format!("POST /framed HTTP/1.1\r\nHost: api\r\n{headers}\r\n{body}").as_bytes()).unwrap();
         connection.read_response().unwrap()
     };
@@ -97,7 +97,7 @@ fn a_deny_intention_aborts_in_flight_requests() {
     let mesh = Mesh::start();
     let backend = mesh.add_instance("api", "api");
     mesh.wait_for_instance("GET /", "api");
-    let mut hanging = mesh.open(UPSTREAM_PORT).unwrap();
+    let mut hanging = mesh.open_connection(UPSTREAM_PORT).unwrap();
     hanging.send(b"POST /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
     poll_until(AGENT_TIMEOUT, "the hanging request", || (backend.request_count("POST /hang") == 1).then_some(()));
 
@@ -144,7 +144,7 @@ fn key_set_and_token() -> (Value, String) {
 }
 
 #[test]
-fn a_jwt_is_verified_with_the_current_remote_keys() {
+fn a_jwt_is_verified_with_the_latest_keys_fetched_from_its_provider() {
     let mesh = Mesh::start();
     let (_backend, provider) = (mesh.add_instance("api", "api"), Backend::start(mesh.agent.address, "idp"));
     mesh.wait_for_instance("GET /", "api");
@@ -213,7 +213,7 @@ fn an_https_fetch_of_jwt_keys_requires_a_trusted_server_certificate() {
 }
 
 #[test]
-fn a_caller_cannot_forge_identity_headers_through_underscore_names_or_trailers() {
+fn a_caller_cannot_forge_identity_headers_in_trailers_or_by_using_underscores_for_hyphens() {
     let ((mesh, _backend), (keys, token)) = (start_mesh_with_tcp_upstream(), key_set_and_token());
     let (provider, ca) = start_https_jwks_server(&keys);
     require_jwt(&mesh, provider, &ca);
@@ -222,7 +222,7 @@ fn a_caller_cannot_forge_identity_headers_through_underscore_names_or_trailers()
     let framing = "Transfer-Encoding: chunked\r\nTrailer: x-user, x_user, x-forwarded-client-cert, sum\r\n";
     let forged = "x-user: forged\r\nx_user: forged\r\nx-forwarded-client-cert: forged\r\n";
     for (port, kept) in [(UPSTREAM_PORT, "Sum: 7\r\n"), (TCP_UPSTREAM_PORT, "Sum: 7\r\n"), (TCP_UPSTREAM_PORT, "")] {
-        let mut connection = mesh.open(port).unwrap();
+        let mut connection = mesh.open_connection(port).unwrap();
         let sent = format!("POST / HTTP/1.1\r\nHost: api\r\n{headers}{framing}\r\n1\r\na\r\n0\r\n{forged}{kept}\r\n");
         connection.send(sent.as_bytes()).unwrap();
         let echo = connection.read_response().unwrap().text();
@@ -231,7 +231,7 @@ fn a_caller_cannot_forge_identity_headers_through_underscore_names_or_trailers()
 }
 
 #[test]
-fn a_deny_rule_cannot_be_bypassed_by_repeating_a_header_or_respelling_the_host() {
+fn a_deny_rule_also_matches_repeated_headers_and_other_spellings_of_the_host() {
     let (mesh, _backend) = start_mesh_with_tcp_upstream();
     let deny =
         |name: &str, value: &str| json!({"Action": "deny", "HTTP": {"Header": [{"Name": name, "Exact": value}]}});

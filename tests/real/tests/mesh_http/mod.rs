@@ -25,7 +25,7 @@ use self::backend::Backend;
 /// The upstream port through which `web` reaches `api`, on the test's own address.
 const UPSTREAM_PORT: u16 = 9191;
 
-/// An agent whose services speak HTTP. The service `web` is the caller.
+/// An agent whose services speak HTTP. Requests enter the mesh through the sidecar of the service `web`.
 struct Mesh {
     agent: Agent,
 }
@@ -45,13 +45,13 @@ impl Mesh {
         mesh
     }
 
-    fn write(&self, method: &str, path: &str, body: &Value) {
+    fn send_api_write(&self, method: &str, path: &str, body: &Value) {
         let response = request(self.agent.address, method, path, body.to_string().as_bytes());
         assert_eq!(response.status, 200, "{path}: {}", response.text());
     }
 
     fn write_config_entry(&self, entry: &Value) {
-        self.write("PUT", "/v1/config", entry);
+        self.send_api_write("PUT", "/v1/config", entry);
     }
 
     fn upstream_definition(&self, service: &str, port: u16) -> Value {
@@ -63,7 +63,7 @@ impl Mesh {
     }
 
     fn register(&self, service: &str, id: &str, port: u16, proxy: Value) {
-        self.write(
+        self.send_api_write(
             "PUT",
             "/v1/agent/service/register",
             &service_definition_with_sidecar(&self.agent, service, id, port, proxy),
@@ -77,13 +77,13 @@ impl Mesh {
         backend
     }
 
-    fn open(&self, port: u16) -> io::Result<Connection> {
+    fn open_connection(&self, port: u16) -> io::Result<Connection> {
         Connection::from_stream(TcpStream::connect((self.agent.address, port))?)
     }
 
     /// Sends a request on a new connection. Each line of `headers` ends with CRLF.
     fn send_to(&self, port: u16, target: &str, headers: &str, body: &str) -> io::Result<Response> {
-        let mut connection = self.open(port)?;
+        let mut connection = self.open_connection(port)?;
         let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
         connection.send(format!("{target} HTTP/1.1\r\nHost: api\r\n{headers}{length}\r\n{body}").as_bytes())?;
         connection.read_response()

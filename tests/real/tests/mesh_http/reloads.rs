@@ -26,7 +26,7 @@ fn an_open_connection_survives_both_successful_and_failed_config_reloads() {
     assert!(reload(json!({}), upstreams(&[UPSTREAM_PORT])).0);
     mesh.wait_for_instance("GET /", "api");
     // The protocol is `tcp`, so the client has a single end-to-end connection to the service.
-    let mut open = mesh.open(UPSTREAM_PORT).unwrap();
+    let mut open = mesh.open_connection(UPSTREAM_PORT).unwrap();
     assert_eq!(open.request("GET", "/", b"").unwrap().status, 200);
 
     assert!(reload(upstreams(&[9193]), upstreams(&[UPSTREAM_PORT, 9192])).0);

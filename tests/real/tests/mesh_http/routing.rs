@@ -163,7 +163,7 @@ fn requests_beyond_the_limits_of_an_upstream_are_queued_or_rejected() {
     (0..50).for_each(|_| assert_eq!(mesh.send("GET /", "").status, 200));
     assert!(backend.state.connections.load(Ordering::Relaxed) < 25);
 
-    let mut hanging = mesh.open(UPSTREAM_PORT).unwrap();
+    let mut hanging = mesh.open_connection(UPSTREAM_PORT).unwrap();
     hanging.send(b"GET /hang HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
     poll_until(AGENT_TIMEOUT, "the hanging request", || (backend.request_count("GET /hang") == 1).then_some(()));
     mesh.write_config_entry(&upstream_defaults(&json!({"Limits": {"MaxConcurrentRequests": 1}})));
@@ -197,7 +197,7 @@ fn a_service_is_reachable_through_a_prepared_query_upstream_and_an_exposed_path(
     let path = json!({"Path": "/health", "LocalPathPort": backend.port, "ListenerPort": 9300});
     mesh.register("api", "api", backend.port, json!({"Expose": {"Paths": [path]}}));
     mesh.wait_for_instance("GET /", "api");
-    mesh.write("POST", "/v1/query", &json!({"Name": "nearest", "Service": {"Service": "api"}}));
+    mesh.send_api_write("POST", "/v1/query", &json!({"Name": "nearest", "Service": {"Service": "api"}}));
     let mut upstream = mesh.upstream_definition("nearest", 9192);
     upstream["DestinationType"] = "prepared_query".into();
     mesh.register_caller(&[upstream]);
@@ -264,8 +264,9 @@ fn no_request_is_lost_during_a_canary_rollout_with_a_ca_rotation() {
     let load = LoadGenerator::default();
     thread::scope(|scope| {
         let (load, _stop) = (&load, StopOnDrop(&load));
-        let clients =
-            [(); 4].map(|()| mesh.open(UPSTREAM_PORT).unwrap()).map(|open| scope.spawn(move || load.run(open)));
+        let clients = [(); 4]
+            .map(|()| mesh.open_connection(UPSTREAM_PORT).unwrap())
+            .map(|open| scope.spawn(move || load.run(open)));
         let continue_load = || {
             let target = load.posts.load(Ordering::Relaxed) + 60;
             let is_done =
@@ -276,15 +277,16 @@ fn no_request_is_lost_during_a_canary_rollout_with_a_ca_rotation() {
         assert_eq!(backends[2].request_count("POST"), 0);
         split(25);
         let root = json!({"Provider": "consul", "Config": crate::mesh::generate_custom_root()});
-        mesh.write("PUT", "/v1/connect/ca/configuration", &root);
+        mesh.send_api_write("PUT", "/v1/connect/ca/configuration", &root);
         continue_load();
-        // Add an instance, so that new TLS handshakes use certificates from the new root.
+        // Add an instance, to force new TLS handshakes after the rotation. Connections to this instance use
+        // certificates from the new root.
         backends.push(mesh.add_instance("api", "v2-b"));
         mesh.wait_for_instance("GET /", "v2-b");
-        mesh.write("PUT", "/v1/agent/service/deregister/v1-a", &Value::Null);
+        mesh.send_api_write("PUT", "/v1/agent/service/deregister/v1-a", &Value::Null);
         continue_load();
         split(100);
-        mesh.write("PUT", "/v1/agent/service/deregister/v1-b", &Value::Null);
+        mesh.send_api_write("PUT", "/v1/agent/service/deregister/v1-b", &Value::Null);
         continue_load();
         assert!((0..20).all(|_| responding_instance_id(&mesh.send("GET /", "")).starts_with("v2")));
     });
@@ -293,7 +295,7 @@ fn no_request_is_lost_during_a_canary_rollout_with_a_ca_rotation() {
 }
 
 #[test]
-fn an_occupied_upstream_port_is_retried_without_blocking_other_upstreams() {
+fn a_proxy_retries_binding_an_upstream_port_that_is_in_use() {
     let mesh = Mesh::start();
     let _backend = mesh.add_instance("api", "api");
     let occupied = TcpListener::bind((mesh.agent.address, 9192)).unwrap();

@@ -18,9 +18,10 @@ fn a_request_fails_with_504_when_the_local_request_timeout_or_idle_timeout_expir
 }
 
 #[test]
-fn the_local_connect_timeout_ends_a_connection_attempt() {
+fn an_inbound_proxy_returns_503_when_connecting_to_its_service_times_out() {
     let mesh = Mesh::start();
-    // Once the backlog is full, the kernel ignores further connection attempts.
+    // Create a service that times out on connect: listen, never accept, and fill the backlog. The kernel then ignores
+    // further connection attempts.
     let listener = TcpListener::bind((mesh.agent.address, 0)).unwrap();
     let address = listener.local_addr().unwrap();
     let failure = (0..10_000).find_map(|_| TcpStream::connect_timeout(&address, Duration::from_millis(500)).err());

@@ -1,4 +1,8 @@
-//! Proxies do not share an authenticated connection between users, and do not keep connections to a removed site.
+//! Tests when a proxy must stop reusing a connection.
+//!
+//! - Some authentication schemes, such as NTLM, apply to a whole connection. Other clients must not share that
+//!   connection.
+//! - Connections to a removed site must not stay open.
 
 use std::io::{BufRead, BufReader, Write};
 
@@ -38,11 +42,11 @@ fn a_connection_is_not_shared_between_clients_after_ntlm_or_negotiate_authentica
             json!({}),
         );
         service["Connect"]["SidecarService"]["Proxy"]["LocalServiceAddress"] = "127.0.0.1".into();
-        mesh.write("PUT", "/v1/agent/service/register", &service);
+        mesh.send_api_write("PUT", "/v1/agent/service/register", &service);
         mesh.wait_for_instance("GET /", id);
     }
     for credentials in ["NTLM alice", "negotiate bob"] {
-        let mut client = mesh.open(UPSTREAM_PORT).unwrap();
+        let mut client = mesh.open_connection(UPSTREAM_PORT).unwrap();
         client.send(format!("GET / HTTP/1.1\r\nHost: api\r\nAuthorization: {credentials}\r\n\r\n").as_bytes()).unwrap();
         assert_eq!(client.read_response().unwrap().text(), credentials);
         for _ in 0..5 {

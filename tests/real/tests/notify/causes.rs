@@ -1,5 +1,5 @@
-//! The problems that a hub reports in three cases: a site has already failed once, a rollout has completed, or a site
-//! is relabeled.
+//! What a hub reports in three cases: another check fails at a site that is already unhealthy, a revision fails after
+//! its rollout has completed, or a new label changes a site's desired state.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -40,20 +40,20 @@ impl Hub {
         Agent::start_at(address, Binary::Lictor, &[&["-datacenter=shop", "-node", name, &data], more].concat())
     }
 
-    fn start_shop(&self, address: Ipv4Addr) -> Agent {
+    fn start_site_server(&self, address: Ipv4Addr) -> Agent {
         let keep_alive = r#"-hcl=wan { keep_alive = "5s" }"#;
         let shop = self.start_node(
             "box",
             address,
             &["-server", "-bootstrap", "-retry-join-wan", &self.invitation, keep_alive],
         );
-        self.wait_for_shop("a report", |site| site["Status"] == "online" && site["Report"]["Converged"] == true);
+        self.wait_for_site("a report", |site| site["Status"] == "online" && site["Report"]["Converged"] == true);
         shop
     }
 
-    fn stop_shop(&self, shop: Agent) {
+    fn stop_site_server(&self, shop: Agent) {
         shop.signal(rustix::process::Signal::TERM);
-        self.wait_for_shop("an offline site", |site| site["Status"] == "offline");
+        self.wait_for_site("an offline site", |site| site["Status"] == "offline");
     }
 
     fn run(&self, words: &[&str]) -> String {
@@ -62,14 +62,14 @@ impl Hub {
         output
     }
 
-    fn apply(&self, text: &str) {
+    fn apply_fleet_config(&self, text: &str) {
         let directory = self.server.directory.path().join("fleet");
         fs::create_dir_all(&directory).expect("a writable directory");
         fs::write(directory.join("fleet.hcl"), text).expect("a writable directory");
         self.run(&["fleet", "apply", directory.to_str().expect("a UTF-8 path")]);
     }
 
-    fn wait_for_shop(&self, what: &str, condition: impl Fn(&Value) -> bool) {
+    fn wait_for_site(&self, what: &str, condition: impl Fn(&Value) -> bool) {
         poll_until(TIMEOUT, what, || condition(&get(self.server.agent.address, "/v1/sites")[0]).then_some(()));
     }
 
@@ -82,7 +82,7 @@ impl Hub {
 #[test]
 fn a_second_failure_at_an_already_unhealthy_site_triggers_another_notification() {
     let hub = Hub::start("unhealthy-sites");
-    let shop = hub.start_shop(unique_address());
+    let shop = hub.start_site_server(unique_address());
     for (number, service) in [(1, "printer"), (2, "till")] {
         let body = json!({"Name": service, "Check": {"TTL": "1h", "Status": "critical"}}).to_string();
         assert_eq!(request(shop.address, "PUT", "/v1/agent/service/register", body.as_bytes()).status, 200);
@@ -92,15 +92,15 @@ fn a_second_failure_at_an_already_unhealthy_site_triggers_another_notification()
 }
 
 #[test]
-fn an_alert_is_raised_when_the_stable_revision_fails_on_a_newly_joined_node() {
+fn an_alert_is_raised_when_a_fully_rolled_out_revision_fails_on_a_new_node() {
     let hub = Hub::start("rollouts");
-    let shop = hub.start_shop(unique_address());
-    hub.apply(
+    let shop = hub.start_site_server(unique_address());
+    hub.apply_fleet_config(
         r#"assignment "all" {
           service { nodes = { name = "till" } name = "drawer" check { ttl = "1s" } }
         }"#,
     );
-    hub.wait_for_shop("revision 1", |site| site["Report"]["AppliedRevision"] == 1);
+    hub.wait_for_site("revision 1", |site| site["Report"]["AppliedRevision"] == 1);
     let _till = hub.start_node("till", unique_address(), &["-retry-join", &shop.address.to_string()]);
 
     let message = hub.message(1);
@@ -113,19 +113,21 @@ fn an_alert_is_raised_when_the_stable_revision_fails_on_a_newly_joined_node() {
 }
 
 #[test]
-fn an_offline_site_is_marked_as_behind_when_a_new_label_alters_its_desired_state() {
+fn an_offline_site_is_listed_as_behind_after_a_relevant_label_change() {
     let (hub, address) = (Hub::start("rollouts"), unique_address());
-    let shop = hub.start_shop(address);
-    hub.apply(r#"assignment "large" { sites = { size = "large" } keys "config/" { values = { tills = "9" } } }"#);
-    hub.wait_for_shop("revision 1", |site| site["Report"]["AppliedRevision"] == 1);
-    hub.stop_shop(shop);
+    let shop = hub.start_site_server(address);
+    hub.apply_fleet_config(
+        r#"assignment "large" { sites = { size = "large" } keys "config/" { values = { tills = "9" } } }"#,
+    );
+    hub.wait_for_site("revision 1", |site| site["Report"]["AppliedRevision"] == 1);
+    hub.stop_site_server(shop);
     for (label, is_behind) in [("owner=kim", false), ("size=large", true), ("size=small", false), ("size=large", true)]
     {
         hub.run(&["site", "label", "shop", label]);
         assert_eq!(hub.run(&["site", "list", "-behind"]).contains("shop"), is_behind, "{label}");
     }
-    let shop = hub.start_shop(address);
-    hub.wait_for_shop("the new items", |site| site["Behind"] == false);
+    let shop = hub.start_site_server(address);
+    hub.wait_for_site("the new items", |site| site["Behind"] == false);
     poll_until(TIMEOUT, "the key", || {
         (request(shop.address, "GET", "/v1/kv/config/tills", b"").status == 200).then_some(())
     });

@@ -8,7 +8,7 @@ use real::pool::poll_until;
 use super::receiver::Receiver;
 use super::{TIMEOUT, notifier_status, plugin_block, try_set_check_status};
 
-fn set_check_status(agent: &Agent, status: &str) {
+fn set_pressure_check_status(agent: &Agent, status: &str) {
     poll_until(TIMEOUT, "accepted registration", || try_set_check_status(agent, "pressure", status, "").then_some(()));
 }
 
@@ -45,14 +45,14 @@ fn failure_and_recovery_are_delivered_in_order_despite_outages_and_flapping() {
     }
 
     receiver.set_offline(true);
-    set_check_status(&servers[0], "critical");
+    set_pressure_check_status(&servers[0], "critical");
     poll_until(TIMEOUT, "failed delivery", || {
         (notifier_status(&servers[0], "ops")["FailedAttempts"].as_u64()? > 0).then_some(())
     });
     let killed = servers.remove(wait_for_leader_index(&servers));
     let killed_name = format!("s{}", addresses.iter().position(|address| *address == killed.address).unwrap());
     killed.kill();
-    set_check_status(&servers[0], "passing");
+    set_pressure_check_status(&servers[0], "passing");
     poll_until(TIMEOUT, "queued recovery", || (notifier_status(&servers[0], "ops")["Queued"] == 2).then_some(()));
     assert!(receiver.requests("/hook/ops").is_empty());
     receiver.set_offline(false);
@@ -61,8 +61,8 @@ fn failure_and_recovery_are_delivered_in_order_despite_outages_and_flapping() {
     assert_eq!(delivered[0]["alert_id"], delivered[1]["alert_id"]);
 
     for _ in 0..200 {
-        set_check_status(&servers[0], "critical");
-        set_check_status(&servers[0], "passing");
+        set_pressure_check_status(&servers[0], "critical");
+        set_pressure_check_status(&servers[0], "passing");
     }
     receiver.wait_for("/hook/ops", 4);
     poll_until(TIMEOUT, "closed alert", || {

@@ -39,7 +39,8 @@ fn notify_block(name: &str, plugin: &str, config: impl Display) -> String {
     )
 }
 
-/// Registers a check of the service `pump` on the node `device`, which has no agent. Returns whether that succeeded.
+/// Sets the status of the check `pressure` by registering the check in the catalog. The check belongs to the service
+/// `pump` on the node `device`, which has no agent. Returns whether the registration succeeded.
 fn try_set_check_status(agent: &Agent, name: &str, status: &str, output: &str) -> bool {
     let check = json!({"CheckID": "pressure", "Name": name, "ServiceID": "pump", "Status": status, "Output": output});
     let body = json!({"Node": "device", "Address": "192.0.2.1", "Service": {"Service": "pump"}, "Check": check});

@@ -7,7 +7,7 @@ use std::process::Output;
 use real::http::Connection;
 use real::pool::poll_until;
 use real::servers::{self, Server as Peer};
-use real::tools::{expect_success, faketime_library, installed_command};
+use real::tools::{expect_success, faketime_library, installed_tool_command};
 use serde_json::{Value, json};
 
 use super::receiver::Receiver;
@@ -19,7 +19,7 @@ fn start_alertmanager() -> Peer {
         let config = directory.join("alertmanager.yml");
         fs::write(&config, "global: {resolve_timeout: 2s}\nroute: {receiver: none}\nreceivers: [{name: none}]\n")
             .expect("the directory is writable");
-        let mut command = installed_command("prometheus-alertmanager");
+        let mut command = installed_tool_command("prometheus-alertmanager");
         command.arg("--config.file").arg(config).arg("--storage.path").arg(directory);
         command.args([&format!("--web.listen-address={address}"), "--cluster.listen-address="]);
         command
@@ -57,8 +57,11 @@ fn an_alertmanager_alert_keeps_firing_until_the_check_recovers() {
         (&json!(OUTPUT_WITH_MARKUP), &json!("pump"))
     );
 
-    // Use `notify test` as a timer. The command sends a sample alert, which is newer than the real alert. Once the
-    // sample has expired, the real alert must also be older than `resolve_timeout`.
+    // This Alertmanager drops an alert without an end time after 2 seconds (`resolve_timeout`). The test must show that
+    // the check's alert survives longer than that.
+    //
+    // Instead of sleeping, use a second alert as a timer. After the check's alert is delivered, send a sample alert
+    // with `notify test`, and wait until Alertmanager drops it. By then, more than 2 seconds have passed.
     poll_until(TIMEOUT, "empty queue", || (notifier_status(&server.agent, "am")["Queued"] == 0).then_some(()));
     let (is_ok, output) = server.agent.run_cli(&["notify", "test"]);
     assert!(is_ok, "{output}");
@@ -116,7 +119,7 @@ fn open_alerts_are_resent_to_a_restarted_alertmanager_but_not_to_a_chat_webhook(
 /// Runs a subscriber with a persistent session. While the subscriber is offline, the broker keeps only messages of QoS
 /// 1 or higher for it.
 fn subscribe(broker: &Peer, arguments: &[&str]) -> Output {
-    let mut command = installed_command("mosquitto_sub");
+    let mut command = installed_tool_command("mosquitto_sub");
     command.args(["-h", &broker.address.ip().to_string(), "-p", &broker.address.port().to_string()]);
     command.args(["-u", "edge", "-P", "secret", "-c", "-i", "test", "-q", "1", "-t", "alerts/dc1", "-W", "60"]);
     command.args(arguments).output().expect("mosquitto_sub is installed")

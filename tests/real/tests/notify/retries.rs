@@ -46,7 +46,8 @@ fn a_rejected_message_is_reported_as_dropped_and_does_not_block_later_messages()
     assert!(metrics.contains("notify_dropped{notifier=\"ops\"} 1"), "{metrics}");
     assert!(server.agent.wait_for_line("dropped a notification").contains("<html>"));
 
-    // If the receiver rejects an alert only because of the check's output, the alert is sent again without that output.
+    // Close the first alert by deregistering its node. Then raise an alert that the receiver rejects only because of
+    // the check's output. That alert must be sent again without the output.
     assert_eq!(request(server.agent.address, "PUT", "/v1/catalog/deregister", br#"{"Node": "device"}"#).status, 200);
     assert_eq!(next()["event"], "recovery");
     set_check_status(&server.agent, "critical", "<html>");

@@ -22,7 +22,7 @@ fn a_bundled_plugin_runs_until_a_published_version_passes_its_trial_runs() {
     let mut server = site.start_server(&config);
     let status = wait_until_running(&server, &bundled);
     assert_eq!((&status["Serving"]["Source"], &status["SourceError"]), (&"bundled".into(), &Value::Null));
-    site.wait_for_plugin_show_row("server", &[" active ", " bundled "]);
+    site.wait_for_node_status_line("server", &[" active ", " bundled "]);
 
     site.run(&["plugin", "push", &broken]);
     wait_until_rejected(&mut server, &broken, &bundled);
@@ -43,16 +43,16 @@ fn a_bundled_plugin_runs_until_a_published_version_passes_its_trial_runs() {
 }
 
 #[test]
-fn a_new_agent_uses_the_bundled_plugin_until_the_servers_respond() {
+fn an_agent_runs_the_bundled_plugin_until_it_can_download_the_published_one() {
     let site = Site::new();
-    // The `published` version would fail a trial run. It still replaces the bundled plugin, because it is published
-    // before the agent starts.
+    // The `published` version is broken, and would fail a trial run. It still replaces the bundled plugin. The agent
+    // runs the bundled plugin only as a fallback, and does not test new versions against a fallback.
     let (bundled, published) = (install_bundled_plugin(&site), site.write_broken_version());
     let server = site.start_server(&[]);
     site.push(&published);
     server.kill();
 
-    let edge = site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
+    let edge = site.start_edge_client(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
     wait_until_running(&edge, &bundled);
     wait_for_plugin_status(&edge, "/SourceError", "set `bundled = true`");
 
@@ -61,7 +61,7 @@ fn a_new_agent_uses_the_bundled_plugin_until_the_servers_respond() {
 }
 
 #[test]
-fn a_plugin_block_can_require_the_bundled_plugin() {
+fn setting_bundled_to_true_selects_the_bundled_plugin_over_a_published_one() {
     let site = Site::new();
     let (bundled, block) = (install_bundled_plugin(&site), r#"plugin "trivial" { bundled = true }"#);
     let server = site.start_server(&[PUBLISHED_PLUGIN_BLOCK]);
@@ -80,7 +80,8 @@ fn a_plugin_block_can_require_the_bundled_plugin() {
     code[20_000..24_000].fill(0);
     std::fs::write(&bundled, code).unwrap();
     wait_until_running(&site.start_server(&[block, SERVICE_WITH_PLUGIN_CHECK]), &site.write_working_version(1));
-    let warnings = site.run(&["validate", &site.config("edge", &[block, r#"plugin "absent" { bundled = true }"#])]);
+    let warnings =
+        site.run(&["validate", &site.write_config("edge", &[block, r#"plugin "absent" { bundled = true }"#])]);
     assert!(warnings.contains("could not use the bundled plugin"), "{warnings}");
     assert!(warnings.contains("there is no bundled plugin \"absent\""), "{warnings}");
 }

@@ -1,4 +1,4 @@
-//! The agent's other work must not fail because a plugin crashes the agent or cannot allocate memory.
+//! If a plugin crashes the agent or cannot allocate memory, everything else in the agent must keep working.
 
 use std::env::consts::ARCH;
 use std::fs;
@@ -29,7 +29,7 @@ fn plugin_block(file: &str) -> String {
 fn a_plugin_is_disabled_after_crashing_the_agent_repeatedly() {
     let site = Site::new();
     let crashing = plugin_block(&write_crashing_plugin(&site));
-    let config = site.config("server", &[&crashing, SERVICE_WITH_PLUGIN_CHECK]);
+    let config = site.write_config("server", &[&crashing, SERVICE_WITH_PLUGIN_CHECK]);
     fs::create_dir(site.path("server")).expect("the directory is writable");
     for _ in 0..3 {
         let mut agent = Agent::start_at(site.server, Binary::Peer, &["-server", "-bootstrap", "-config-file", &config]);
@@ -71,10 +71,10 @@ fn a_plugin_check_keeps_its_status_while_memory_allocation_fails() {
 }
 
 #[test]
-fn plugin_checks_pass_in_a_small_address_space() {
+fn plugin_checks_pass_under_a_low_virtual_memory_limit() {
     let site = Site::new();
     let plugin = site.write_working_version(1);
-    let config = site.config("server", &[&plugin_block(&plugin), SERVICE_WITH_PLUGIN_CHECK]);
+    let config = site.write_config("server", &[&plugin_block(&plugin), SERVICE_WITH_PLUGIN_CHECK]);
     // Limit the address space to the size of the binary plus 230 MiB. For a release binary, that is about
     // `ulimit -v 262144`.
     let binary_kib = fs::metadata(Binary::Peer.path()).expect("the binary exists").len() >> 10;
@@ -91,7 +91,7 @@ fn plugin_checks_pass_in_a_small_address_space() {
 }
 
 #[test]
-fn native_code_is_loaded_only_from_a_cwasm_file() {
+fn a_precompiled_plugin_is_loaded_only_if_its_file_name_ends_in_cwasm() {
     let site = Site::new();
     let (native, misnamed) =
         (site.path("trivial.cwasm").display().to_string(), site.path("x.wasm").display().to_string());

@@ -1,5 +1,5 @@
-//! A single plugin push reaches both a full server and an edge client agent. `tests/edge` also runs these tests with
-//! the edge build.
+//! A single plugin push reaches both a server that has the plugin compiler and an edge client agent that does not.
+//! `tests/edge` also runs these tests with the edge build.
 
 use std::env::consts::ARCH;
 
@@ -14,7 +14,7 @@ use super::*;
 fn a_server_and_an_edge_agent_run_a_pushed_plugin_but_reject_a_broken_version() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
-    let (mut server, mut edge) = (site.start_server(&config), site.start_edge(&config));
+    let (mut server, mut edge) = (site.start_server(&config), site.start_edge_client(&config));
     let (good, broken) = (site.write_working_version(1), site.write_broken_version());
 
     site.run(&["plugin", "push", &good, "-key", &site.key]);
@@ -39,11 +39,11 @@ fn a_server_and_an_edge_agent_run_a_pushed_plugin_but_reject_a_broken_version() 
 
     edge.kill();
     server.kill();
-    let mut edge = site.start_edge(&config);
+    let mut edge = site.start_edge_client(&config);
     wait_until_rejected(&mut edge, &broken, &good);
     let mut server = site.start_server(&config);
     for (name, agent) in [("server", &mut server), ("edge", &mut edge)] {
-        site.wait_for_plugin_show_row(name, &[" rejected ", &sha256_of_file(&good)[7..19], "a trial run of check"]);
+        site.wait_for_node_status_line(name, &[" rejected ", &sha256_of_file(&good)[7..19], "a trial run of check"]);
         assert_eq!(wait_until_rejected(agent, &broken, &good)["Refusals"], 0, "{name} did not test the version again");
         assert!(
             !agent.output_lines().iter().any(|line| line.contains("Check is now critical")),
@@ -54,10 +54,12 @@ fn a_server_and_an_edge_agent_run_a_pushed_plugin_but_reject_a_broken_version() 
 }
 
 #[test]
-fn an_edge_agent_waits_for_a_trusted_precompiled_variant() {
+fn an_edge_agent_runs_a_plugin_only_once_it_is_precompiled_and_signed_by_a_trusted_key() {
     let site = Site::new();
-    let (_server, edge) =
-        (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]));
+    let (_server, edge) = (
+        site.start_server(&[]),
+        site.start_edge_client(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]),
+    );
     let (good, (foreign_key, _)) = (site.write_working_version(1), site.keygen("foreign.key"));
 
     assert!(site.run(&["plugin", "push", &good]).contains("If the cluster has edge agents, push again with -key"));
@@ -85,8 +87,10 @@ fn an_edge_agent_waits_for_a_trusted_precompiled_variant() {
 #[test]
 fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() {
     let site = Site::new();
-    let (server, edge) =
-        (site.start_server(&[]), site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]));
+    let (server, edge) = (
+        site.start_server(&[]),
+        site.start_edge_client(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]),
+    );
     let (good, (new_key, new_trust)) = (site.write_working_version(1), site.keygen("new.key"));
     site.push(&good);
     wait_until_running(&edge, &good);
@@ -94,10 +98,10 @@ fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() 
     server.kill();
 
     for trust in ["", &new_trust] {
-        let warnings = site.run(&["validate", &site.config("edge", &[trust, PUBLISHED_PLUGIN_BLOCK])]);
+        let warnings = site.run(&["validate", &site.write_config("edge", &[trust, PUBLISHED_PLUGIN_BLOCK])]);
         assert!(warnings.contains("is not trusted"), "{warnings}");
     }
-    let mut edge = site.start_edge(&[&new_trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
+    let mut edge = site.start_edge_client(&[&new_trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]);
     let is_distrust = |line: &String| line.contains("which is not one of the keys of plugin_trust");
     poll_until(WAIT_TIMEOUT, "warning about the key", || edge.output_lines().iter().any(is_distrust).then_some(()));
     let _server = site.start_server(&[]);
@@ -110,7 +114,7 @@ fn a_cached_precompiled_plugin_does_not_run_once_its_signing_key_is_untrusted() 
 }
 
 #[test]
-fn an_old_version_keeps_its_precompiled_variants_after_a_rollback_and_another_push() {
+fn an_old_plugin_version_keeps_its_precompiled_code_after_a_rollback() {
     let site = Site::new();
     let _server = site.start_server(&[]);
     let versions = [1, 2, 3, 4].map(|number| site.write_working_version(number));
@@ -121,7 +125,7 @@ fn an_old_version_keeps_its_precompiled_variants_after_a_rollback_and_another_pu
     roll_back();
 
     wait_until_running(
-        &site.start_edge(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]),
+        &site.start_edge_client(&[&site.trust, PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK]),
         &versions[0],
     );
     let shown = site.run(&["plugin", "show", "trivial"]);
@@ -135,7 +139,7 @@ fn an_old_version_keeps_its_precompiled_variants_after_a_rollback_and_another_pu
 fn a_signed_precompiled_plugin_runs_on_a_server_and_an_edge_agent_after_a_push() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
-    let (server, edge) = (site.start_server(&config), site.start_edge(&config));
+    let (server, edge) = (site.start_server(&config), site.start_edge_client(&config));
     let file = site.path("trivial.cwasm").display().to_string();
     site.run(&["plugin", "compile", &site.write_working_version(1), "-target=portable", "-out", &file]);
     site.run(&["plugin", "sign", &file, "-key", &site.key]);
@@ -145,8 +149,9 @@ fn a_signed_precompiled_plugin_runs_on_a_server_and_an_edge_agent_after_a_push()
     }
 }
 
-/// Writes `FILE.release` with one variant, as if built by a binary whose wasmtime is `offset` major versions newer.
-fn write_release_of_another_engine(site: &Site, file: &str, offset: i32) -> EngineVersion {
+/// Writes `FILE.release` with fake precompiled code for another major version of wasmtime. An `offset` of 1 selects the
+/// version after this binary's, and -1 selects the version before it.
+fn write_release_for_other_wasmtime(site: &Site, file: &str, offset: i32) -> EngineVersion {
     let path = format!("{file}.release");
     site.run(&["plugin", "sign", file, "-key", &site.key, "-release", "-target", ARCH]);
     let ours = Release::decode(&std::fs::read(&path).expect("the release file")).expect("a release").manifest().clone();
@@ -155,22 +160,22 @@ fn write_release_of_another_engine(site: &Site, file: &str, offset: i32) -> Engi
     let key = SigningKey::from_pkcs8(&der).expect("a key");
     let engine = EngineVersion { wasmtime: ours.variants[0].engine.wasmtime.strict_add_signed(offset), revision: 1 };
     let mut release = Release::new(ours.component, &ours.name, &ours.version, &ours.summary);
-    release.add(engine, ARCH, b"code for another engine".to_vec(), &key);
+    release.add_variant(engine, ARCH, b"code for another engine".to_vec(), &key);
     std::fs::write(&path, release.encode().expect("a small release")).expect("the directory is writable");
     site.run(&["plugin", "sign", &path, "-key", &site.key]);
     engine
 }
 
 #[test]
-fn an_agent_prefetches_code_for_the_next_wasm_engine_without_reloading_the_plugin() {
+fn an_agent_prefetches_plugin_code_for_the_next_wasmtime_version() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
     let (_server, mut edge, good) =
-        (site.start_server(&config), site.start_edge(&config), site.write_working_version(1));
+        (site.start_server(&config), site.start_edge_client(&config), site.write_working_version(1));
     site.push(&good);
     let before = wait_until_running(&edge, &good);
 
-    let next = write_release_of_another_engine(&site, &good, 1);
+    let next = write_release_for_other_wasmtime(&site, &good, 1);
     let incomplete = site.try_run(&["plugin", "push", &good, "-variants-only"]).unwrap_err();
     assert!(
         incomplete.contains("the local .release file lacks precompiled variants that are already published"),
@@ -192,12 +197,13 @@ fn an_agent_prefetches_code_for_the_next_wasm_engine_without_reloading_the_plugi
 }
 
 #[test]
-fn the_validate_command_warns_when_the_binary_cannot_load_a_plugin() {
+fn the_validate_command_warns_about_an_unloadable_plugin() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
-    let (_server, edge, good) = (site.start_server(&config), site.start_edge(&config), site.write_working_version(1));
-    let validate = |lines: &[&str]| edge.run_cli(&["validate", &site.config("edge", lines)]).1;
-    write_release_of_another_engine(&site, &good, -1);
+    let (_server, edge, good) =
+        (site.start_server(&config), site.start_edge_client(&config), site.write_working_version(1));
+    let validate = |lines: &[&str]| edge.run_cli(&["validate", &site.write_config("edge", lines)]).1;
+    write_release_for_other_wasmtime(&site, &good, -1);
     site.run(&["plugin", "push", &good]);
     wait_for_plugin_status(&edge, "/SourceError", "has no precompiled variant");
 

@@ -1,8 +1,10 @@
 //! Plugin distribution: releases, restarts, the status of each node, and bundled plugins.
 //!
-//! The servers and the CLI commands use the `Peer` binary. The client agent `edge` uses the `Lictor` binary, which
-//! `tests/edge` replaces with the edge build. The regular suite imitates the edge build by setting
-//! `plugin_compile = false` on that agent.
+//! The client agent in these tests cannot compile plugins. In the regular suite, `plugin_compile = false` disables its
+//! compiler. The script `tests/edge` instead points `Binary::Lictor` at the `edge` binary, which has no compiler.
+//!
+//! The servers and the CLI commands still need a compiler. They therefore use `Binary::Peer`, which remains the full
+//! binary under that script.
 
 mod bundled;
 mod faults;
@@ -26,11 +28,12 @@ use tempfile::TempDir;
 /// The timeout for each wait. It allows for several compilations on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The configuration of a published plugin. `SERVICE_WITH_PLUGIN_CHECK` configures a check that uses the plugin.
+/// A `plugin` block without a path, which makes the agent use the published version of the plugin.
 const PUBLISHED_PLUGIN_BLOCK: &str = r#"plugin "trivial" {}"#;
 const SERVICE_WITH_PLUGIN_CHECK: &str = r#"service { name = "web" check { plugin = "trivial" interval = "1s" } }"#;
 
-/// A directory with a signing key, and the addresses of a server and a client agent.
+/// The setup of a test site with one server and one client agent. Holds their addresses, a temporary directory, and a
+/// key for signing plugins.
 struct Site {
     directory: TempDir,
     key: String,
@@ -79,7 +82,7 @@ impl Site {
     }
 
     /// Writes the configuration of the agent `name`, and returns its path.
-    fn config(&self, name: &str, lines: &[&str]) -> String {
+    fn write_config(&self, name: &str, lines: &[&str]) -> String {
         let is_edge_build = std::env::var_os("LICTOR").is_some();
         let text = format!(
             "node_name = {name:?} data_dir = {:?} bind_addr = \"127.0.0.1\" plugin_dir = {:?} plugin_compile = {}
@@ -94,14 +97,14 @@ impl Site {
     }
 
     fn start_server(&self, lines: &[&str]) -> Agent {
-        let config = self.config("server", lines);
+        let config = self.write_config("server", lines);
         let mut agent = Agent::start_at(self.server, Binary::Peer, &["-server", "-bootstrap", "-config-file", &config]);
         agent.wait_for_leadership();
         agent
     }
 
-    fn start_edge(&self, lines: &[&str]) -> Agent {
-        let (config, join) = (self.config("edge", lines), format!("-retry-join={}", self.server));
+    fn start_edge_client(&self, lines: &[&str]) -> Agent {
+        let (config, join) = (self.write_config("edge", lines), format!("-retry-join={}", self.server));
         let mut agent =
             Agent::start_at(self.edge, Binary::Lictor, &[&join, "-retry-interval=1s", "-config-file", &config]);
         agent.wait_for_line("agent running!");
@@ -128,7 +131,7 @@ impl Site {
     }
 
     /// Waits until `plugin show` prints a line for `node` that contains every string in `parts`.
-    fn wait_for_plugin_show_row(&self, node: &str, parts: &[&str]) {
+    fn wait_for_node_status_line(&self, node: &str, parts: &[&str]) {
         let is_row = |line: &str| line.starts_with(&format!("{node} ")) && parts.iter().all(|part| line.contains(part));
         poll_until(WAIT_TIMEOUT, &format!("row of {node} with {parts:?}"), || {
             self.try_run(&["plugin", "show", "trivial"]).ok()?.lines().any(is_row).then_some(())

@@ -17,7 +17,7 @@ fn plugin_status_reports_are_filtered_by_acls() {
         serde_json::from_str::<Value>(&created).unwrap()["SecretID"].as_str().unwrap().to_owned()
     };
     let agent_token = token("edge", r#"node "edge" { policy = "write" }"#);
-    let _edge = site.start_edge(&[&acl(&format!("agent = {agent_token:?}")), PUBLISHED_PLUGIN_BLOCK]);
+    let _edge = site.start_edge_client(&[&acl(&format!("agent = {agent_token:?}")), PUBLISHED_PLUGIN_BLOCK]);
     site.run(&["plugin", "push", "-token=root", &site.write_working_version(1)]);
     let show = |token: &str| site.try_run(&["plugin", "show", "trivial", "-token", token]);
 
@@ -65,5 +65,5 @@ fn a_new_leader_reports_the_plugin_status_of_every_node() {
     servers.remove(leader).kill();
 
     counts("Nodes: 1 unreachable, 2 active, 1 not-reported");
-    site.wait_for_plugin_show_row(names[leader], &[" unreachable "]);
+    site.wait_for_node_status_line(names[leader], &[" unreachable "]);
 }

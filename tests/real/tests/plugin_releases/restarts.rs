@@ -80,7 +80,7 @@ fn a_rejected_version_is_tested_again_after_its_plugin_block_changes() {
         site.start_server(&[&format!("plugin \"trivial\" {{ path = {broken:?} }}"), SERVICE_WITH_PLUGIN_CHECK]);
     assert_eq!(wait_for_plugin_status(&server, "/Serving/Digest", &sha256_of_file(&broken))["Swapped"], 0);
 
-    site.config("server", &[]);
+    site.write_config("server", &[]);
     server.signal(Signal::HUP);
     let saved =
         || [files_in(&site.path("server/plugins/state")), files_in(&site.path("server/plugins/active"))].concat();
@@ -88,7 +88,7 @@ fn a_rejected_version_is_tested_again_after_its_plugin_block_changes() {
 }
 
 #[test]
-fn a_rejected_version_does_not_run_even_if_the_saved_working_version_is_damaged() {
+fn a_rejected_plugin_version_does_not_run_even_if_the_last_good_version_is_damaged() {
     let site = Site::new();
     let (server, good, _) = start_with_rejected_version(&site);
     server.kill();
@@ -127,19 +127,20 @@ fn a_damaged_copy_of_a_published_version_is_downloaded_again() {
 fn a_restarted_agent_does_not_run_a_plugin_that_was_removed_during_its_downtime() {
     let site = Site::new();
     let config = [site.trust.as_str(), PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK];
-    let (_server, edge, good) = (site.start_server(&[]), site.start_edge(&config), site.write_working_version(1));
+    let (_server, edge, good) =
+        (site.start_server(&[]), site.start_edge_client(&config), site.write_working_version(1));
     site.push(&good);
     wait_until_running(&edge, &good);
     edge.kill();
     site.run(&["plugin", "remove", "trivial"]);
 
-    let edge = site.start_edge(&config);
+    let edge = site.start_edge_client(&config);
 
     assert!(wait_for_plugin_status(&edge, "/SourceError", "no plugin is published")["Serving"].is_null());
 }
 
 #[test]
-fn a_new_version_must_implement_every_plugin_kind_of_the_active_version() {
+fn a_new_plugin_version_is_rejected_if_it_no_longer_implements_the_health_check() {
     let site = Site::new();
     let good = site.write_working_version(1);
     install(&site, &good);
@@ -157,7 +158,7 @@ fn a_new_version_must_implement_every_plugin_kind_of_the_active_version() {
 }
 
 /// Writes a copy of `component` whose schema requires a field that no config has.
-fn write_with_extra_required_field(site: &Site, component: &[u8], field: &str) -> String {
+fn write_plugin_with_broken_schema(site: &Site, component: &[u8], field: &str) -> String {
     let required = format!("\"required\": [\"{field}\"");
     let start = component.windows(required.len()).position(|window| window == required.as_bytes());
     let mut changed = component.to_vec();
@@ -176,7 +177,7 @@ fn a_broken_discoverer_is_rejected() {
     let server = site.start_server(&[&plugin, &block]);
     wait_for_plugin_status(&server, "/Serving/Digest", &sha256_of_file(&good));
 
-    install(&site, write_with_extra_required_field(&site, &guest_component("inventory"), "file"));
+    install(&site, write_plugin_with_broken_schema(&site, &guest_component("inventory"), "file"));
 
     let status = wait_for_plugin_status(&server, "/Refused/Reason", "a trial run of the discover block \"lan\" failed");
     assert_eq!(status["Serving"]["Digest"], sha256_of_file(&good));
@@ -197,7 +198,7 @@ fn a_broken_notifier_version_is_rejected_without_sending_a_notification() {
     let good = write_file(site.directory.path(), "good.wasm", &with_different_digest(&mqtt, 1));
     install(&site, &good);
     wait_for_plugin_status(&server, "/Serving/Digest", &sha256_of_file(&good));
-    install(&site, write_with_extra_required_field(&site, &mqtt, "address"));
+    install(&site, write_plugin_with_broken_schema(&site, &mqtt, "address"));
 
     let status = wait_for_plugin_status(&server, "/Refused/Reason", "a trial run of the notify block \"ops\" failed");
     assert_eq!(status["Serving"]["Digest"], sha256_of_file(&good));
@@ -209,10 +210,10 @@ fn a_broken_notifier_version_is_rejected_without_sending_a_notification() {
 fn the_validate_command_warns_when_a_check_uses_an_undeclared_plugin() {
     let site = Site::new();
     let warning = "uses the plugin \"trivial\", which has no plugin block";
-    assert!(site.run(&["validate", &site.config("server", &[SERVICE_WITH_PLUGIN_CHECK])]).contains(warning));
+    assert!(site.run(&["validate", &site.write_config("server", &[SERVICE_WITH_PLUGIN_CHECK])]).contains(warning));
     assert!(
         !site
-            .run(&["validate", &site.config("server", &[PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK])])
+            .run(&["validate", &site.write_config("server", &[PUBLISHED_PLUGIN_BLOCK, SERVICE_WITH_PLUGIN_CHECK])])
             .contains(warning)
     );
 }

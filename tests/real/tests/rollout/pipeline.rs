@@ -18,7 +18,7 @@ const PIPELINE_RULES: &str = r#"operator = "read" fleet = "write"
     key_prefix "config/" { policy = "write" } service "till" { policy = "write" }
     key_prefix "" { policy = "read" } service_prefix "" { policy = "read" } node_prefix "" { policy = "write" }"#;
 
-fn default_deny_flag(more_tokens: &str) -> String {
+fn acl_config_flag(more_tokens: &str) -> String {
     let tokens = format!(r#"initial_management = "{ROOT_TOKEN}" {more_tokens}"#);
     format!(r#"-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}"#)
 }
@@ -45,7 +45,7 @@ struct PipelineFleet {
 impl PipelineFleet {
     fn start(count: usize) -> PipelineFleet {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let mut hub = start_server(root.path(), "hub", unique_address(), &[&default_deny_flag("")]);
+        let mut hub = start_server(root.path(), "hub", unique_address(), &[&acl_config_flag("")]);
         hub.wait_for_leadership();
         let pipeline_accessor = create_token(&hub, "pipeline", PIPELINE_TOKEN, PIPELINE_RULES);
         let (_, invitation) = hub.run_cli(&["invite", "-site", "-token", ROOT_TOKEN, &format!("-uses={count}")]);
@@ -67,7 +67,7 @@ impl PipelineFleet {
         fs::create_dir_all(&output).expect("a writable directory");
         let commands = r#"commands = { good = "true", failing = "exit 2", crashing = "kill -9 $PPID" }"#;
         let limits = format!("-hcl=fleet {{ template_directories = [{output:?}] {commands} }}");
-        let acl = default_deny_flag(&format!(
+        let acl = acl_config_flag(&format!(
             r#"agent = "{AGENT_TOKEN}" config_file_service_registration = "{AGENT_TOKEN}" default = "{TEMPLATE_TOKEN}""#
         ));
         let arguments = ["-retry-join-wan", &self.fleet.invitation, &limits, &acl];
@@ -106,15 +106,19 @@ impl PipelineFleet {
         });
     }
 
-    fn run_as_pipeline(&self, command: &str, arguments: &[&str]) -> String {
+    fn run_fleet_cli_with_pipeline_token(&self, command: &str, arguments: &[&str]) -> String {
         let words = [&["fleet", command, "-token", PIPELINE_TOKEN], arguments].concat();
         let (succeeded, output) = self.fleet.hub.run_cli(&words);
         assert!(succeeded, "{output}");
         output
     }
 
-    /// Rolls out a check that runs the site's command `name`, and returns the phase in which the rollout ends. The
-    /// revision also writes `name` to `till.conf`, and creates the file `NAME.conf`.
+    /// Rolls out a revision, and returns the phase in which the rollout ends.
+    ///
+    /// The revision uses `name` in several places. For example, with "good":
+    /// - The health check runs the site's command named "good".
+    /// - Two templates write the text "good", one to `good.conf` and one to `till.conf`. Every revision has
+    ///   `till.conf`.
     fn roll_out(&mut self, name: &str, wait: &str) -> Value {
         let mut text = format!(
             r#"assignment "all" {{
@@ -134,13 +138,17 @@ impl PipelineFleet {
         fs::create_dir_all(&directory).expect("a writable directory");
         fs::write(directory.join("fleet.hcl"), text).expect("a writable directory");
         let directory = directory.to_str().expect("a UTF-8 path");
-        self.run_as_pipeline("apply", &["-detach", "-stages=10%,50%", wait, "-author=ci", "-message", name, directory]);
+        self.run_fleet_cli_with_pipeline_token(
+            "apply",
+            &["-detach", "-stages=10%,50%", wait, "-author=ci", "-message", name, directory],
+        );
         let has_ended = |status: &Value| status["Rollout"]["Phase"] != "running";
         self.wait_for_hub_json("end of the rollout", "/v1/fleet/rollout", has_ended)["Rollout"]["Phase"].take()
     }
 
-    /// Queries each site directly, because after a site crashes, the hub still shows that site's last report.
-    fn wait_until_all_sites_have_only_the_good_key_and_files(&mut self) {
+    /// Waits until every site has the key and the files of the revision `good`, and no other files. Queries each site
+    /// directly, because the hub keeps showing the last report of a site that has crashed.
+    fn wait_until_sites_are_rolled_back(&mut self) {
         let expected = BTreeMap::from(["good.conf", "till.conf"].map(|name| (name.into(), "good".to_owned())));
         for site in 0..self.sites.len() {
             poll_until(WAIT_TIMEOUT, &format!("key and files of the good revision at shop-{site}"), || {
@@ -162,16 +170,17 @@ impl PipelineFleet {
     }
 
     /// Returns `ACTOR KIND` for each event that concerns the whole fleet rather than specific sites.
-    fn fleet_events(&self, events: &[Value]) -> Vec<String> {
+    fn describe_fleet_wide_events(&self, events: &[Value]) -> Vec<String> {
         let describe = |event: &Value| {
-            let actor = if event["AccessorID"] == self.pipeline_accessor { "pipeline" } else { text(&event["Actor"]) };
-            format!("{actor} {}", text(&event["Kind"]))
+            let actor =
+                if event["AccessorID"] == self.pipeline_accessor { "pipeline" } else { expect_str(&event["Actor"]) };
+            format!("{actor} {}", expect_str(&event["Kind"]))
         };
         events.iter().filter(|event| event["Sites"] == json!([])).map(describe).collect()
     }
 }
 
-fn text(value: &Value) -> &str {
+fn expect_str(value: &Value) -> &str {
     value.as_str().expect("a string")
 }
 
@@ -182,25 +191,30 @@ fn three_bad_revisions_are_undone_at_every_site_and_the_history_records_each_cau
 
     assert_eq!(scene.roll_out("good", "-wait=1s"), "complete");
     let events = scene.wait_for_event(1, "rollout-complete");
-    assert_eq!(scene.fleet_events(&events), [stored, started, passed, passed, passed, "hub rollout-complete"]);
+    assert_eq!(
+        scene.describe_fleet_wide_events(&events),
+        [stored, started, passed, passed, passed, "hub rollout-complete"]
+    );
 
-    // Roll out the `crashing` revision with a long `-wait`. With a short one, the hub could mark a crashing site as
-    // failed before the site has reverted the revision.
+    // Each row has a bad revision, and the event that the history must record for it.
+    //
+    // The "crashing" revision must be recorded as `site-reverted`, but the site needs time to revert it. That row
+    // therefore has a long `-wait`. With a short one, the hub could mark the site as failed first.
     for (revision, name, wait, kind, cause) in [
         (2, "failing", "-wait=1s", "site-failed", "check service:till is critical"),
         (3, "unknown", "-wait=1s", "site-rejected", r#"the command "unknown" is not in the site's fleet.commands"#),
         (4, "crashing", "-wait=1h", "site-reverted", "the agent restarted repeatedly"),
     ] {
         assert_eq!(scene.roll_out(name, wait), "undone", "{name}");
-        scene.wait_until_all_sites_have_only_the_good_key_and_files();
+        scene.wait_until_sites_are_rolled_back();
         scene.wait_until_all_sites_are_healthy(1);
 
         let events = scene.wait_for_event(revision, kind);
-        assert_eq!(scene.fleet_events(&events), [stored, started, "hub rollout-undone"], "{name}");
+        assert_eq!(scene.describe_fleet_wide_events(&events), [stored, started, "hub rollout-undone"], "{name}");
         let find = |kind: &str| events.iter().find(|event| event["Kind"] == kind).unwrap();
-        assert!(text(&find(kind)["Sites"][0]["Text"]).contains(cause), "{events:#?}");
-        let verdict = text(&find("rollout-undone")["Text"]);
+        assert!(expect_str(&find(kind)["Sites"][0]["Text"]).contains(cause), "{events:#?}");
+        let verdict = expect_str(&find("rollout-undone")["Text"]);
         assert!(verdict.starts_with("back to revision 1") && verdict.contains(cause), "{verdict}");
     }
-    println!("{}", scene.run_as_pipeline("history", &[]));
+    println!("{}", scene.run_fleet_cli_with_pipeline_token("history", &[]));
 }

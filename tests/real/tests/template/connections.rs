@@ -7,7 +7,7 @@ use super::*;
 
 /// Renders a template that reads `count` keys and a prefix, changes some keys, and waits for each change to be
 /// rendered.
-fn render_and_change_keys(agent: &Agent, folder: &Path, count: usize) -> RunningCommand {
+fn start_and_verify_template_process(agent: &Agent, folder: &Path, count: usize) -> RunningCommand {
     let mut text = r#"{{ range ls "tree" }}{{ .Value }}{{ end }}"#.to_owned();
     text.extend((0..count).map(|number| format!(r#"{{{{ keyOrDefault "a b/{number}" "" }}}}"#)));
     write_config_file(folder, "t", &text);
@@ -37,7 +37,7 @@ fn a_template_can_watch_many_keys_without_exceeding_the_connection_limit() {
         agent
     };
     let agent = start();
-    let _running = render_and_change_keys(&agent, folder, 100);
+    let _running = start_and_verify_template_process(&agent, folder, 100);
     assert!(get(address, "/v1/status/leader").is_string());
     agent.kill();
     let _agent = start();
@@ -46,7 +46,7 @@ fn a_template_can_watch_many_keys_without_exceeding_the_connection_limit() {
 }
 
 #[test]
-fn a_template_receives_changes_from_a_consul_agent_without_streaming_support() {
+fn a_template_receives_changes_from_a_consul_agent_that_cannot_stream() {
     let directory = tempfile::tempdir().unwrap();
-    drop(render_and_change_keys(&start_agent(Binary::Consul), directory.path(), 5));
+    drop(start_and_verify_template_process(&start_agent(Binary::Consul), directory.path(), 5));
 }

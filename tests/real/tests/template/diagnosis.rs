@@ -1,4 +1,5 @@
-//! How an operator learns that a template cannot work: `lictor validate`, the status, the gauge and `lictor doctor`.
+//! How an operator learns that a template cannot work: from `lictor validate`, `/v1/agent/templates`, the
+//! `template.failing` gauge and `lictor doctor`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +33,7 @@ fn wait_for_error(agent: &Agent, text: &str) -> Value {
     })
 }
 
-fn failing_count(agent: &Agent) -> f64 {
+fn failing_template_count(agent: &Agent) -> f64 {
     let metrics = get(agent.address, "/v1/agent/metrics");
     let gauges = metrics["Gauges"].as_array().expect("a list of gauges").iter();
     let ours = gauges.filter(|gauge| gauge["Name"].as_str().is_some_and(|name| name.ends_with("template.failing")));
@@ -71,7 +72,7 @@ fn a_template_reports_an_error_while_vault_is_sealed() {
     is_sealed.store(true, Ordering::SeqCst);
     let states = wait_for_error(&agent, "vault.read(app): Vault responded with status 503: Vault is sealed");
     assert_eq!(states[1]["Error"], "", "a missing key is no error");
-    assert_eq!(failing_count(&agent), 1.0);
+    assert_eq!(failing_template_count(&agent), 1.0);
     let report = doctor_finding(&agent);
     assert!(report.contains("Vault is sealed") && report.contains("Vault token"), "{report}");
     for unwanted in ["acl.tokens.default", "t0ken", "hunter2"] {
@@ -80,7 +81,7 @@ fn a_template_reports_an_error_while_vault_is_sealed() {
 
     is_sealed.store(false, Ordering::SeqCst);
     wait_for_error(&agent, "");
-    assert_eq!((failing_count(&agent), doctor_finding(&agent)), (0.0, String::new()));
+    assert_eq!((failing_template_count(&agent), doctor_finding(&agent)), (0.0, String::new()));
 }
 
 #[test]
@@ -104,12 +105,12 @@ fn a_template_reports_an_error_while_acls_deny_access_to_its_key() {
     as_root(anonymous, json!({"Policies": [{"Name": "deny"}]}));
     put(agent.address, "/v1/kv/on", "1");
     wait_for_error(&agent, "kv.get(private): Unexpected response code: 403");
-    assert_eq!(failing_count(&agent), 1.0);
+    assert_eq!(failing_template_count(&agent), 1.0);
     assert!(doctor_finding(&agent).contains("acl.tokens.default"));
 
     as_root(anonymous, json!({"Policies": []}));
     assert_eq!(wait_for_error(&agent, "")[0]["WaitsFor"], json!(["kv.get(private)"]));
-    assert_eq!(failing_count(&agent), 0.0);
+    assert_eq!(failing_template_count(&agent), 0.0);
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn start_with_log_file(folder: &Path, words: &[&str]) -> RunningCommand {
     RunningCommand(command.spawn().expect("the binary can be started"))
 }
 
-fn wait_for_message(folder: &Path, text: &str) -> String {
+fn wait_for_stderr_text(folder: &Path, text: &str) -> String {
     poll_until(AGENT_TIMEOUT, text, || fs::read_to_string(folder.join("stderr")).ok().filter(|log| log.contains(text)))
 }
 
@@ -79,7 +79,7 @@ fn no_orphan_process_remains_when_the_reload_signal_kills_a_wrapper_shell() {
 }
 
 #[test]
-fn signals_are_forwarded_in_once_mode_and_during_the_exec_splay_delay() {
+fn signals_are_forwarded_to_the_child_in_once_mode_or_during_a_splay_delay() {
     for flag in ["-once", "-exec-splay=10000h"] {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path();
@@ -94,7 +94,7 @@ fn signals_are_forwarded_in_once_mode_and_during_the_exec_splay_delay() {
 }
 
 #[test]
-fn a_template_process_without_a_child_ignores_sigwinch_but_exits_on_sigterm() {
+fn outside_exec_mode_the_template_command_ignores_sigwinch_but_exits_on_sigterm() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
     write_config_file(folder, "input", "1");
@@ -176,17 +176,17 @@ fn a_failed_reload_keeps_the_child_running() {
     let mut running = start_exec_mode(folder, &["-exec=./program", "-config=c.hcl"]);
     write_config_file(folder, "c.hcl", "exec {{");
     running.signal(Signal::HUP);
-    wait_for_message(folder, "keeping the current configuration: c.hcl");
+    wait_for_stderr_text(folder, "keeping the current configuration: c.hcl");
     write_config_file(folder, "c.hcl", "");
     write_config_file(folder, "t", "{{ misspelled }}");
     running.signal(Signal::HUP);
-    wait_for_message(folder, "misspelled");
+    wait_for_stderr_text(folder, "misspelled");
     running.signal(Signal::ALARM);
     wait_for_file_content(&log, "started\nALRM\n");
 
     write_config_file(folder, "t", r#"{{ file "late" }}"#);
     running.signal(Signal::HUP);
-    wait_for_message(folder, "the child process has not started: templates are waiting for file(late)");
+    wait_for_stderr_text(folder, "the child process has not started: templates are waiting for file(late)");
     write_config_file(folder, "late", "x");
     wait_for_file_content(&log, "started\nALRM\nINT\nstarted\n");
     running.signal(Signal::INT);
@@ -194,7 +194,7 @@ fn a_failed_reload_keeps_the_child_running() {
 }
 
 #[test]
-fn a_stop_signal_during_a_restart_reaches_the_old_child_and_cancels_the_restart() {
+fn sigterm_during_a_child_restart_prevents_the_start_of_a_new_child() {
     let directory = tempfile::tempdir().unwrap();
     let (folder, log) = (directory.path(), directory.path().join("log"));
     let mut running =
@@ -214,7 +214,7 @@ fn a_message_is_logged_when_the_child_is_killed_after_the_kill_timeout() {
         start_exec_mode(folder, &["-exec=./program", "-exec-kill-signal=SIGALRM", "-exec-kill-timeout=50ms"]);
     running.signal(Signal::INT);
     assert_eq!(running.wait_for_exit_code(), Some(12));
-    wait_for_message(folder, "the child process did not exit within exec.kill_timeout (50ms)");
+    wait_for_stderr_text(folder, "the child process did not exit within exec.kill_timeout (50ms)");
     wait_for_exit(&program_pid(folder));
 }
 

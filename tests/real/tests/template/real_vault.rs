@@ -77,8 +77,11 @@ fn a_template_is_rendered_again_when_its_vault_secret_changes() {
     let reader = RunningCommand::start(vault.lictor_template_command(text, &words));
     assert_eq!(vault.wait_for_changed_output(""), "[app] one");
 
-    // This second template creates a token, which must be renewed up to its maximum TTL. That TTL is longer than the
-    // renewal period of the token that `reader` uses.
+    // Test token renewal. Start a second `lictor template` process, whose template creates a token. That process must
+    // keep renewing the new token until its maximum TTL of 15 seconds ends.
+    //
+    // This also tests the first process. Its own token has a period of 6 seconds, so that token expires in the meantime
+    // unless the first process renews it.
     let text = r#"{{ with secret "auth/token/create" "policies=reader" "ttl=6s" "explicit_max_ttl=15s" }}{{ .Auth.ClientToken }}{{ end }}"#;
     let folder = vault.directory.path();
     write_config_file(folder, "token.ctmpl", text);

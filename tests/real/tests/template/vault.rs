@@ -16,9 +16,11 @@ pub(super) struct MockVault {
 }
 
 impl MockVault {
-    /// Starts the server. `respond` receives the path below `/v1/` and the number of earlier requests for that path.
-    /// Mount lookups are passed to `respond` only for paths that start with `team`. If the JSON from `respond` has the
-    /// fields `location` or `date`, they become response headers.
+    /// Starts the server. `respond` receives the path below `/v1/` and the number of earlier requests for that path. If
+    /// the JSON from `respond` has the fields `location` or `date`, they become response headers.
+    ///
+    /// Mount lookups (`sys/internal/ui/mounts/PATH`) are special. If `PATH` starts with `team`, the lookup goes to
+    /// `respond`. All other lookups get a built-in response.
     pub(super) fn start(respond: impl Fn(&str, usize) -> (u16, Value) + Send + 'static) -> MockVault {
         let listener = TcpListener::bind((unique_address(), 0)).expect("a free port");
         let vault = MockVault {
@@ -68,7 +70,7 @@ impl MockVault {
 }
 
 #[test]
-fn secrets_are_read_listed_and_written() {
+fn a_template_can_read_list_and_write_vault_secrets() {
     let vault = MockVault::start(|path, _| match path {
         "kv/data/app?version=2" => (200, json!({"data": {"data": {"password": "p", "port": 12_345_678}}})),
         "kv/metadata?list=true" => (200, json!({"data": {"keys": ["b", "a"]}})),

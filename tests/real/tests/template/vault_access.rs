@@ -59,7 +59,7 @@ fn listing_secrets_still_works_after_the_mount_is_upgraded_to_kv_version_2() {
 }
 
 #[test]
-fn kv_version_2_is_read_and_listed_in_a_child_namespace() {
+fn a_template_can_read_and_list_kv_v2_secrets_in_a_child_namespace() {
     let vault = MockVault::start(|path, _| match path {
         "team/secret/data/app" => (200, json!({"data": {"data": {"v": "x"}}})),
         "team/secret/metadata?list=true" => (200, json!({"data": {"keys": ["app"]}})),
@@ -112,7 +112,7 @@ fn read_request_line(stream: impl Read) -> io::Result<String> {
 
 /// Acts as an HTTP proxy and as the Vault server behind it. The returned secret contains two request lines: the one
 /// sent to the proxy and the one sent to Vault.
-fn answer_as_proxy_and_vault(mut stream: TcpStream, config: &Arc<ServerConfig>) -> io::Result<()> {
+fn serve_proxied_vault_request(mut stream: TcpStream, config: &Arc<ServerConfig>) -> io::Result<()> {
     let tunnel = read_request_line(&stream)?;
     stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
     let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(config)).map_err(io::Error::other)?, stream);
@@ -128,7 +128,7 @@ fn the_vault_client_reads_its_address_and_proxy_and_ca_from_environment_variable
     let config = ServerConfig::builder().with_no_client_auth();
     let config = Arc::new(config.with_single_cert(vec![issued.cert.der().clone()], key.into()).unwrap());
     // Ignore I/O errors, because `lictor template` closes the connection if it rejects the certificate.
-    let proxy = start_mock_server(move |stream| drop(answer_as_proxy_and_vault(stream, &config)));
+    let proxy = start_mock_server(move |stream| drop(serve_proxied_vault_request(stream, &config)));
     let directory = tempfile::tempdir().unwrap();
     write_config_file(directory.path(), "t", r#"{{ (secret "a//b").Data.lines }}"#);
     let words = ["-template=t:out", "-vault-retry=false", "-vault-renew-token=false", "-vault-token=t0ken"];

@@ -28,7 +28,7 @@ fn issue_certificate(from_year: i32, until_year: i32) -> Value {
     json!({"certificate": leaf.pem(), "private_key": key.serialize_pem(), "ca_chain": [issuer.pem(), root.pem()]})
 }
 
-fn issuing_vault(from_year: i32, until_year: i32) -> MockVault {
+fn vault_with_certificate_validity(from_year: i32, until_year: i32) -> MockVault {
     MockVault::start(move |_, _| (200, json!({"data": issue_certificate(from_year, until_year)})))
 }
 
@@ -36,7 +36,7 @@ fn issuing_vault(from_year: i32, until_year: i32) -> MockVault {
 fn vault_with_recent_certificates() -> MockVault {
     let days = UNIX_EPOCH.elapsed().expect("the clock is set").as_secs() / 86_400;
     let past_year = 1970 + i32::try_from(days / 366).expect("a year");
-    issuing_vault(past_year, past_year + 10)
+    vault_with_certificate_validity(past_year, past_year + 10)
 }
 
 /// Starts a mock Vault that responds with an invalid HTTP status code, so that every request fails.
@@ -44,7 +44,7 @@ fn unreachable_vault() -> MockVault {
     MockVault::start(|_, _| (0, Value::Null))
 }
 
-fn command(vault: &MockVault, folder: &Path, name: &str, body: &str) -> Command {
+fn pki_template_command(vault: &MockVault, folder: &Path, name: &str, body: &str) -> Command {
     let text = format!(r#"{{{{ with pkiCert "pki/issue/web" "common_name={name}" }}}}{body}{{{{ end }}}}"#);
     write_config_file(folder, "t", &text);
     let mut command = template_command(folder, unique_address(), &["-template=t:out:echo >>runs"]);
@@ -53,7 +53,7 @@ fn command(vault: &MockVault, folder: &Path, name: &str, body: &str) -> Command 
 }
 
 fn run_once(vault: &MockVault, folder: &Path, name: &str, body: &str) -> Option<i32> {
-    let mut command = command(vault, folder, name, body);
+    let mut command = pki_template_command(vault, folder, name, body);
     command.args(["-once", "-vault-retry=false"]).status().expect("the binary can be started").code()
 }
 
@@ -65,7 +65,7 @@ fn read_output_files(folder: &Path) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn a_restart_does_not_rewrite_files_or_run_commands_whether_vault_is_up_or_down() {
+fn a_restart_with_a_valid_certificate_rewrites_no_files_and_runs_no_commands() {
     let (online, offline) = (vault_with_recent_certificates(), unreachable_vault());
     for body in [
         SPLIT_INTO_FILES_TEMPLATE,
@@ -87,7 +87,7 @@ fn a_restart_does_not_rewrite_files_or_run_commands_whether_vault_is_up_or_down(
 }
 
 #[test]
-fn incomplete_or_mismatched_files_stay_unchanged_until_vault_issues_a_certificate() {
+fn unusable_certificate_files_stay_unchanged_until_vault_issues_a_new_certificate() {
     let (online, offline) = (vault_with_recent_certificates(), unreachable_vault());
     let other_key = KeyPair::generate().unwrap().serialize_pem();
     for (name, file, text) in
@@ -110,16 +110,19 @@ fn incomplete_or_mismatched_files_stay_unchanged_until_vault_issues_a_certificat
 }
 
 #[test]
-fn the_child_starts_during_a_vault_outage_even_if_the_certificate_needs_renewal_or_is_not_yet_valid() {
+fn exec_mode_starts_its_child_with_the_saved_certificate_during_a_vault_outage() {
     for (from_year, until_year) in [(2001, 2200), (2150, 2200)] {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path();
-        assert_eq!(run_once(&issuing_vault(from_year, until_year), folder, "web", SPLIT_INTO_FILES_TEMPLATE), Some(0));
+        assert_eq!(
+            run_once(&vault_with_certificate_validity(from_year, until_year), folder, "web", SPLIT_INTO_FILES_TEMPLATE),
+            Some(0)
+        );
         let mut expected = read_output_files(folder);
         expected.insert("started".to_owned(), String::new());
         let settings = tempfile::tempdir().unwrap();
         let config = write_config_file(settings.path(), "c.hcl", "vault { lease_renewal_threshold = 0.01 }");
-        let mut restart = command(&unreachable_vault(), folder, "web", SPLIT_INTO_FILES_TEMPLATE);
+        let mut restart = pki_template_command(&unreachable_vault(), folder, "web", SPLIT_INTO_FILES_TEMPLATE);
         restart.args([&format!("-config={config}"), "-exec=touch started"]);
         assert_eq!(
             (RunningCommand::start(restart).wait_for_exit_code(), read_output_files(folder)),
@@ -134,6 +137,9 @@ fn the_key_file_is_kept_if_the_certificate_cannot_be_written() {
     let folder = directory.path();
     fs::write(folder.join("key"), "previous").unwrap();
     fs::create_dir(folder.join("out")).unwrap();
-    assert_eq!(run_once(&issuing_vault(2001, 2200), folder, "web", SPLIT_INTO_FILES_TEMPLATE), Some(14));
+    assert_eq!(
+        run_once(&vault_with_certificate_validity(2001, 2200), folder, "web", SPLIT_INTO_FILES_TEMPLATE),
+        Some(14)
+    );
     assert_eq!(read_output_files(folder), [("key".to_owned(), "previous".to_owned())].into());
 }

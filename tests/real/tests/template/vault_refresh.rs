@@ -10,14 +10,15 @@ use super::*;
 
 const CERTIFICATE_TEMPLATE: &str = r#"{{ with pkiCert "pki/issue/web" }}{{ .Cert }}{{ .Key }}{{ end }}"#;
 
-/// A template that measures elapsed time. It reads a secret every second, and renders the number of earlier reads.
-const TICKS_TEMPLATE: &str = r#"{{ (secret "ticks").Data.count }}"#;
+/// A template that serves as a clock. It reads a secret once per second. The mock Vault returns the number of earlier
+/// reads, so the rendered number is roughly the elapsed seconds.
+const CLOCK_TEMPLATE: &str = r#"{{ (secret "ticks").Data.count }}"#;
 
-fn ticks_response(count: usize) -> Value {
+fn clock_secret_response(count: usize) -> Value {
     json!({"lease_duration": 1, "data": {"count": count}})
 }
 
-fn wait_for_ticks(folder: &Path, count: u32) {
+fn wait_for_clock_ticks(folder: &Path, count: u32) {
     let ticks = || fs::read_to_string(folder.join("out")).ok()?.parse::<u32>().ok();
     poll_until(AGENT_TIMEOUT, "reads of the fastest secret", || ticks().filter(|ticks| *ticks >= count));
 }
@@ -54,18 +55,18 @@ fn an_approle_secret_id_is_replaced_before_its_ttl_ends() {
 }
 
 #[test]
-fn a_secret_without_a_future_expiry_is_not_fetched_every_second() {
+fn a_secret_with_a_past_or_missing_expiry_is_not_fetched_every_second() {
     let vault = MockVault::start(|path, count| match path {
-        "ticks" => (200, ticks_response(count)),
+        "ticks" => (200, clock_secret_response(count)),
         "settings" => (200, json!({"data": {"rotation_period": 3_600}})),
         "overdue" => (200, json!({"data": {"rotation_period": 3_600, "ttl": 0}})),
         _ => (200, json!({"data": certificate_data(2001, 2002)})),
     });
     let directory = tempfile::tempdir().unwrap();
     let others = r#"{{ $a := secret "pki" "" }}{{ $b := secret "settings" }}{{ $c := secret "overdue" }}"#;
-    let command = vault.lictor_template_command(directory.path(), &format!("{others}{TICKS_TEMPLATE}"), &[]);
+    let command = vault.lictor_template_command(directory.path(), &format!("{others}{CLOCK_TEMPLATE}"), &[]);
     let _running = RunningCommand::start(command);
-    wait_for_ticks(directory.path(), 6);
+    wait_for_clock_ticks(directory.path(), 6);
     assert_eq!(["PUT pki t0ken {}", "GET settings t0ken"].map(|request| vault.request_count(request)), [1, 1]);
     let (overdue, ticks) = (vault.request_count("GET overdue t0ken"), vault.request_count("GET ticks t0ken"));
     assert!(overdue > 1 && overdue + 2 <= ticks, "{overdue} reads of the overdue secret, and {ticks} ticks");
@@ -100,7 +101,7 @@ fn an_existing_certificate_is_reused_only_if_it_is_valid_according_to_the_vault_
 }
 
 #[test]
-fn a_reused_certificate_is_checked_again_if_the_first_read_of_the_vault_clock_fails() {
+fn a_failed_read_of_the_vault_clock_is_retried() {
     let new = certificate_data(2100, 2200);
     let expected = certificate_and_key_pem(&new);
     let vault = MockVault::start(move |path, count| match (path, count) {

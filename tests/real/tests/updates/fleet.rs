@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 
 /// The flags of a rollout whose first stage is one site.
-const ONE_SITE_FIRST_FLAGS: [&str; 3] = ["-stages=name=shop-0", "-wait=1s", "-timeout=20s"];
+const SINGLE_CANARY_FLAGS: [&str; 3] = ["-stages=name=shop-0", "-wait=1s", "-timeout=20s"];
 
 /// Starts `count` sites. Every fifth site has three servers, and every third site has a client agent.
 fn start_sites(hub: &Hub, count: usize) -> Vec<Vec<Node>> {
@@ -23,7 +23,7 @@ fn site_count() -> usize {
 }
 
 /// Returns the header of an ELF executable for another CPU.
-fn foreign_executable() -> Vec<u8> {
+fn executable_for_other_cpu() -> Vec<u8> {
     let machine: u8 = if cfg!(target_arch = "x86_64") { 0xb7 } else { 0x3e };
     [&b"\x7fELF\x02\x01\x01"[..], &[0; 9], &[2, 0, machine, 0, 1, 0, 0, 0], &[0; 200]].concat()
 }
@@ -33,22 +33,23 @@ fn a_bad_release_is_undone_in_the_first_stage_of_its_rollout() {
     let (hub, count) = (Hub::start(), site_count());
     let mut sites = start_sites(&hub, count);
     let foreign = hub.root.path().join("foreign");
-    fs::write(&foreign, foreign_executable()).unwrap();
+    fs::write(&foreign, executable_for_other_cpu()).unwrap();
     let release = || hub.publisher.release();
-    // If a release hangs or cuts the uplink, the hub reports only that the site stopped responding, because the hub's
-    // timeout starts before the node's timeout. Only the node learns the actual cause.
+    // The expected failure reason for the cases "hangs" and "cuts-uplink" below. In those cases, both the hub and the
+    // node wait for a timeout. The hub starts waiting earlier, so it gives up before the node has found the actual
+    // cause. It can therefore report only that the site stopped responding.
     let silent = "shop-0: stopped responding after it was sent the revision";
     let cases = [
         ("exits-at-once", release().script("#!/bin/sh\nexit 3\n"), "exited with status 3"),
-        ("exits", release().script(&script_that_runs("exit 0")), "exited with status 0"),
+        ("exits", release().script(&fake_agent_script("exit 0")), "exited with status 0"),
         ("mislabeled", release().binary(&foreign), "release mislabeled could not be executed"),
-        ("other-cpu", release().script(&working_script()).platform("riscv64-edge"), "has no binary for"),
-        ("hangs", release().script(&script_that_runs("exec sleep 1000")), silent),
-        ("cuts-uplink", release().fragment(DISABLE_WAN_PORT_CONFIG), silent),
+        ("other-cpu", release().script(&lictor_wrapper_script()).platform("riscv64-edge"), "has no binary for"),
+        ("hangs", release().script(&fake_agent_script("exec sleep 1000")), silent),
+        ("cuts-uplink", release().add_config_fragment(DISABLE_WAN_PORT_CONFIG), silent),
     ];
     for (name, release, reason) in cases {
         hub.publish(name, release);
-        let (code, output) = hub.apply(name, &ONE_SITE_FIRST_FLAGS);
+        let (code, output) = hub.apply(name, &SINGLE_CANARY_FLAGS);
         assert!(code == Some(2) && output.contains("was undone") && output.contains(reason), "{name}: {output}");
         hub.wait_until_healthy(count);
         sites[0][0].wait_for_release("");
@@ -61,13 +62,18 @@ fn a_bad_release_is_undone_in_the_first_stage_of_its_rollout() {
             });
         }
     }
-    assert!(sites[0][0].count_lines("release cuts-uplink did not reach the hub for 20s") >= 1);
-    assert_eq!(sites[0][0].count_lines("restarting the agent with release"), 3, "the others fail before a restart");
-    assert!(sites[0][0].count_lines("restarting the agent with the installed version") >= 1);
+    assert!(sites[0][0].count_output_lines_with("release cuts-uplink did not reach the hub for 20s") >= 1);
+    assert_eq!(
+        sites[0][0].count_output_lines_with("restarting the agent with release"),
+        3,
+        "the others fail before a restart"
+    );
+    assert!(sites[0][0].count_output_lines_with("restarting the agent with the installed version") >= 1);
     for node in sites[1..].iter_mut().flatten() {
-        assert_eq!(node.count_lines("release: "), 0);
+        assert_eq!(node.count_output_lines_with("release: "), 0);
     }
-    let only_records = || fs::read_dir(sites[0][0].releases()).unwrap().flatten().all(|it| it.file_name().len() < 64);
+    let only_records =
+        || fs::read_dir(sites[0][0].releases_dir()).unwrap().flatten().all(|it| it.file_name().len() < 64);
     poll_until(WAIT_TIMEOUT, "the removal of the failed releases", || only_records().then_some(()));
 }
 
@@ -79,9 +85,9 @@ fn one_command_updates_every_node_and_restarts_the_servers_of_a_site_one_at_a_ti
     let second_build = std::env::var_os("SECOND_BUILD").map(PathBuf::from);
     let release = match &second_build {
         Some(binary) => hub.publisher.release().binary(binary),
-        None => hub.publisher.release().script(&working_script()),
+        None => hub.publisher.release().script(&lictor_wrapper_script()),
     };
-    hub.publish("next", release.fragment(r#"node_meta { updated = "yes" }"#));
+    hub.publish("next", release.add_config_fragment(r#"node_meta { updated = "yes" }"#));
 
     let timeout = format!("-timeout={}s", 40 * count);
     let (is_done, servers) = (AtomicBool::new(false), [0, 1, 2].map(|number| sites[1][number].agent.address));
@@ -105,7 +111,7 @@ fn one_command_updates_every_node_and_restarts_the_servers_of_a_site_one_at_a_ti
     for node in sites.iter_mut().flatten() {
         node.wait_for_release("next");
         assert_eq!(node.try_get("/v1/agent/self").unwrap()["Meta"]["updated"], "yes");
-        assert_eq!(node.count_lines("restarting the agent with"), 1, "{}", node.name);
+        assert_eq!(node.count_output_lines_with("restarting the agent with"), 1, "{}", node.name);
         if let Some(binary) = &second_build {
             let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", node.agent.id())).unwrap();
             assert!(fs::read(format!("/proc/{}/exe", children.trim())).unwrap() == fs::read(binary).unwrap());

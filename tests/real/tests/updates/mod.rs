@@ -27,13 +27,13 @@ const DISABLE_WAN_PORT_CONFIG: &str = "ports { serf_wan = -1 }";
 
 /// Returns a script that runs `command` in place of the agent. For `-validate`, the script runs the real binary, so
 /// configuration validation succeeds.
-fn script_that_runs(command: &str) -> String {
+fn fake_agent_script(command: &str) -> String {
     let binary = Binary::Lictor.path();
     format!("#!/bin/sh\ncase \"$*\" in *-validate) exec {binary:?} \"$@\" ;; esac\n{command}\n")
 }
 
-fn working_script() -> String {
-    script_that_runs(&format!("exec {:?} \"$@\"", Binary::Lictor.path()))
+fn lictor_wrapper_script() -> String {
+    fake_agent_script(&format!("exec {:?} \"$@\"", Binary::Lictor.path()))
 }
 
 struct Hub {
@@ -62,8 +62,8 @@ impl Hub {
         Hub { root, agent, invitation, publisher: Publisher::generate() }
     }
 
-    /// Starts a site's servers and then its client agents (`tills`). Every node pins the publisher's key, unless
-    /// `pins_key` is false.
+    /// Starts a site: first its servers, and then its client agents. `tills` is the number of client agents. If
+    /// `pins_key` is true, every node pins the publisher's key.
     fn start_site(&self, site: &str, servers: usize, tills: usize, pins_key: bool) -> Vec<Node> {
         let directory = self.root.path().join(site);
         fs::create_dir(&directory).expect("a writable directory");
@@ -149,7 +149,7 @@ impl Node {
         Node::start(name, directory, address, arguments)
     }
 
-    fn releases(&self) -> PathBuf {
+    fn releases_dir(&self) -> PathBuf {
         self.directory.join(&self.name).join("releases")
     }
 
@@ -171,11 +171,11 @@ impl Node {
     fn wait_for_confirmation(&self, name: &str) {
         self.wait_for_release(name);
         poll_until(WAIT_TIMEOUT, &format!("the confirmation on {}", self.name), || {
-            read_json(&self.releases().join("record.json"))["Trial"].is_null().then_some(())
+            read_json(&self.releases_dir().join("record.json"))["Trial"].is_null().then_some(())
         });
     }
 
-    fn count_lines(&mut self, text: &str) -> usize {
+    fn count_output_lines_with(&mut self, text: &str) -> usize {
         self.agent.output_lines().iter().filter(|line| line.contains(text)).count()
     }
 }

@@ -15,20 +15,20 @@ fn start_hub_and_site() -> (Hub, Node) {
 
 /// Assigns arbitrary text as a release, as a compromised hub could. Writes the KV key directly, because an assignment's
 /// `release` field would reject the text.
-fn assign_unchecked(hub: &Hub, text: &str) {
+fn assign_raw_release(hub: &Hub, text: &str) {
     let keys = format!(r#"assignment "all" {{ keys "lictor-release/" {{ values = {{ config = {text:?} }} }} }}"#);
     let (code, output) = hub.apply_text(&keys, &["-detach"]);
     assert_eq!(code, Some(0), "{output}");
 }
 
 #[test]
-fn a_node_rejects_unauthorized_or_replayed_releases_and_accepts_a_key_rotation() {
+fn a_node_installs_only_newer_releases_signed_with_a_currently_trusted_key() {
     let (hub, mut node) = start_hub_and_site();
     let (successor, fragment) = (Publisher::generate(), |name: &str| format!("node_meta {{ release = {name:?} }}"));
     let text_of = |directory: PathBuf| fs::read_to_string(directory.join("release.json")).unwrap();
-    let old = text_of(hub.publish("old", hub.publisher.release().fragment(&fragment("old"))));
-    let foreign = text_of(hub.publish("foreign", successor.release().fragment(&fragment("foreign"))));
-    let elsewhere = hub.publisher.release().fragment(&fragment("elsewhere")).argument("-sites=depot-*");
+    let old = text_of(hub.publish("old", hub.publisher.release().add_config_fragment(&fragment("old"))));
+    let foreign = text_of(hub.publish("foreign", successor.release().add_config_fragment(&fragment("foreign"))));
+    let elsewhere = hub.publisher.release().add_config_fragment(&fragment("elsewhere")).argument("-sites=depot-*");
     let elsewhere = text_of(hub.publish("elsewhere", elsewhere));
     let mut unsigned: Value = serde_json::from_str(&old).unwrap();
     unsigned["Signatures"] = Value::Array(Vec::new());
@@ -38,31 +38,31 @@ fn a_node_rejects_unauthorized_or_replayed_releases_and_accepts_a_key_rotation()
         (foreign, "release foreign is not signed with a trusted key"),
         (elsewhere, "release elsewhere is signed only for other sites"),
     ] {
-        assign_unchecked(&hub, &text);
+        assign_raw_release(&hub, &text);
         hub.wait_for_problem("shop", problem);
     }
-    assert_eq!(node.count_lines("restarting the agent"), 0);
+    assert_eq!(node.count_output_lines_with("restarting the agent"), 0);
 
     let trust = |publisher: &Publisher| format!("-trust={}", publisher.public_key());
-    let both = hub.publisher.release().fragment(&fragment("both")).argument(&trust(&hub.publisher));
+    let both = hub.publisher.release().add_config_fragment(&fragment("both")).argument(&trust(&hub.publisher));
     hub.publish("both", both.argument(&trust(&successor)));
     assert_eq!(hub.apply("both", &QUICK_ROLLOUT_FLAGS).0, Some(0));
     node.wait_for_confirmation("both");
     hub.apply("old", &["-detach"]);
     hub.wait_for_problem("shop", "release old is not newer than the confirmed one");
 
-    hub.publish("rotated", successor.release().fragment(&fragment("rotated")).argument(&trust(&successor)));
+    hub.publish("rotated", successor.release().add_config_fragment(&fragment("rotated")).argument(&trust(&successor)));
     assert_eq!(hub.apply("rotated", &QUICK_ROLLOUT_FLAGS).0, Some(0));
     node.wait_for_confirmation("rotated");
-    hub.publish("stolen", hub.publisher.release().fragment(&fragment("stolen")));
+    hub.publish("stolen", hub.publisher.release().add_config_fragment(&fragment("stolen")));
     hub.apply("stolen", &["-detach"]);
     hub.wait_for_problem("shop", "release stolen is not signed with a trusted key");
 
-    // Withdrawing a confirmed release does not downgrade the node.
+    // Withdraw the confirmed release by applying an assignment without a release. This must not downgrade the node.
     hub.apply_text("assignment \"all\" { keys \"a/\" { values = { b = \"c\" } } }", &["-detach"]);
     hub.wait_for_problem("shop", "release rotated is confirmed and cannot be withdrawn");
     node.wait_for_release("rotated");
-    assert_eq!(node.count_lines("restarting the agent"), 2);
+    assert_eq!(node.count_output_lines_with("restarting the agent"), 2);
 }
 
 #[test]
@@ -70,16 +70,16 @@ fn a_node_without_a_release_key_installs_nothing() {
     let hub = Hub::start();
     let node = hub.start_site("shop", 1, 0, false).remove(0);
     hub.wait_until_healthy(1);
-    hub.publish("next", hub.publisher.release().script(&working_script()));
+    hub.publish("next", hub.publisher.release().script(&lictor_wrapper_script()));
     let (code, output) = hub.apply("next", &QUICK_ROLLOUT_FLAGS);
     assert!(code == Some(2) && output.contains("set fleet.release_keys"), "{output}");
-    assert!(!node.releases().join("record.json").exists());
+    assert!(!node.releases_dir().join("record.json").exists());
 }
 
 #[test]
-fn a_config_only_release_can_be_undone_mid_rollout_and_reapplied_to_allow_a_check_command() {
+fn a_config_only_release_can_be_undone_and_applied_again() {
     let (hub, node) = start_hub_and_site();
-    hub.publish("permit", hub.publisher.release().fragment(r#"fleet { commands { probe = "true" } }"#));
+    hub.publish("permit", hub.publisher.release().add_config_fragment(r#"fleet { commands { probe = "true" } }"#));
     hub.apply("permit", &["-stages=1", "-wait=1h", "-timeout=20s", "-detach"]);
     node.wait_for_release("permit");
     hub.wait_until_healthy(1);
@@ -97,7 +97,7 @@ fn a_config_only_release_can_be_undone_mid_rollout_and_reapplied_to_allow_a_chec
 #[test]
 fn the_supervisor_forwards_signals_and_falls_back_to_the_installed_binary() {
     let (hub, node) = start_hub_and_site();
-    hub.publish("next", hub.publisher.release().script(&working_script()));
+    hub.publish("next", hub.publisher.release().script(&lictor_wrapper_script()));
     assert_eq!(hub.apply("next", &QUICK_ROLLOUT_FLAGS).0, Some(0));
     node.wait_for_confirmation("next");
 
@@ -106,8 +106,8 @@ fn the_supervisor_forwards_signals_and_falls_back_to_the_installed_binary() {
     node.agent.signal(Signal::HUP);
     node.agent.wait_for_line("Configuration reload complete");
 
-    let id = read_json(&node.releases().join("record.json"))["Confirmed"]["Agent"]["ID"].take();
-    let binary = node.releases().join(id.as_str().unwrap().trim_start_matches("sha256:")).join("lictor");
+    let id = read_json(&node.releases_dir().join("record.json"))["Confirmed"]["Agent"]["ID"].take();
+    let binary = node.releases_dir().join(id.as_str().unwrap().trim_start_matches("sha256:")).join("lictor");
     fs::write(&binary, "#!/bin/sh\nexit 9\n").unwrap();
     let node = node.restart();
     hub.wait_for_problem("shop", "release next exited with status 9; the node runs the installed version");
@@ -118,7 +118,7 @@ fn the_supervisor_forwards_signals_and_falls_back_to_the_installed_binary() {
 }
 
 #[test]
-fn a_node_restarts_in_the_next_maintenance_window_if_the_download_takes_too_long() {
+fn a_node_postpones_its_restart_if_the_maintenance_window_closes_during_an_update() {
     let (hub, mut node) = start_hub_and_site();
     let (waiting, gate) = (hub.root.path().join("waiting"), hub.root.path().join("gate"));
     let script = format!(
@@ -142,7 +142,7 @@ fn a_node_restarts_in_the_next_maintenance_window_if_the_download_takes_too_long
     poll_until(WAIT_TIMEOUT, "the wait at the hub", || {
         hub.agent.run_cli(&["rollout", "status"]).1.contains("1 site waits for its maintenance window").then_some(())
     });
-    assert_eq!(node.count_lines("restarting the agent"), 0);
+    assert_eq!(node.count_output_lines_with("restarting the agent"), 0);
     assert_eq!(real::http::get(hub.agent.address, "/v1/sites")[0]["Window"]["Waiting"], true);
 
     write_window("-start=00:00", "-end=24:00");
@@ -160,7 +160,7 @@ fn a_pending_release_still_waits_for_the_maintenance_window_after_an_emergency_r
     let hour = (std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 12) % 24;
     let (start, end) = (format!("-start={hour:02}:00"), format!("-end={hour:02}:30"));
     assert!(hub.agent.run_cli(&["site", "window", "write", &start, &end, "-time-zone=UTC", "nights"]).0);
-    hub.publish("next", hub.publisher.release().fragment(r#"node_meta { release = "next" }"#));
+    hub.publish("next", hub.publisher.release().add_config_fragment(r#"node_meta { release = "next" }"#));
     assert_eq!(hub.apply("next", &["-detach"]).0, Some(0));
 
     let price = r#"assignment "all" { release = "next" keys "config/" { values = { price = "2" } } }"#;
@@ -173,7 +173,7 @@ fn a_pending_release_still_waits_for_the_maintenance_window_after_an_emergency_r
         (sites[0]["Report"]["AppliedRevision"] == 2 && sites[0]["Window"]["Waiting"] == true).then_some(())
     });
     assert_eq!(node.try_get("/v1/kv/config/price?raw").unwrap(), 2);
-    assert_eq!(node.count_lines("restarting the agent"), 0);
+    assert_eq!(node.count_output_lines_with("restarting the agent"), 0);
 }
 
 #[test]
@@ -182,5 +182,5 @@ fn a_node_ignores_a_release_that_is_older_than_its_installed_version() {
     hub.publish("ancient", hub.publisher.release().script("#!/bin/sh\nexit 1\n").version("0.1.0"));
     let (code, output) = hub.apply("ancient", &QUICK_ROLLOUT_FLAGS);
     assert_eq!(code, Some(0), "{output}");
-    assert_eq!(node.count_lines("release: "), 0);
+    assert_eq!(node.count_output_lines_with("release: "), 0);
 }

@@ -3,24 +3,24 @@
 use std::time::Duration;
 
 use agent_core::acl::record::{MANAGEMENT_POLICY_ID, Record};
-use agent_core::level::ACLS;
+use agent_core::level::ACLS_LEVEL;
 use agent_core::state::tables::Collection;
 
+use super::agent_process::AgentProcess;
 use super::clients::{self, request_with_timeout};
 use super::hosts::Host;
-use super::life::AgentProcess;
 use super::{Plan, World};
 use crate::world::Report;
 
 /// The timeout for the cluster to reach an expected state.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the test keeps checking that no second management token appears.
 const DUPLICATE_TOKEN_CHECK_DURATION: Duration = Duration::from_secs(2);
 
 fn world_with_acls(seed: u64) -> World {
-    agent_raft::runtime::seed(seed);
-    let mut world = World::new(seed, Plan { servers: 3, clients: 0, ..Plan::of(seed) });
+    agent_raft::runtime::set_random_seed(seed);
+    let mut world = World::new(seed, Plan { servers: 3, clients: 0, ..Plan::from_seed(seed) });
     world.hosts.iter_mut().for_each(Host::enable_acls);
     world
 }
@@ -45,7 +45,7 @@ pub fn simulate_acl_bootstrap(seed: u64) -> Report {
 /// When a client panics.
 pub fn simulate_acl_upgrade(seed: u64) -> Report {
     let mut world = world_with_acls(seed);
-    world.hosts[1].set_level(ACLS - 1);
+    world.hosts[1].set_feature_level(ACLS_LEVEL - 1);
     if world.boot_cluster() {
         let verdict = world.upgrade_and_bootstrap_acls();
         world.scene.record_violation(verdict);
@@ -68,14 +68,14 @@ impl World {
         path: &'static str,
         statuses: &'static [u16],
     ) -> Result<String, String> {
-        let asked = self.spawn_request_until_status(method, path, statuses);
-        match self.run_until(TIMEOUT, |_| asked.is_finished()) {
+        let asked = self.spawn_retrying_request(method, path, statuses);
+        match self.run_until(WAIT_TIMEOUT, |_| asked.is_finished()) {
             true => Ok(self.people.block_on(asked).expect("clients do not panic")),
             false => Err(format!("access: nobody answers {method} {path}")),
         }
     }
 
-    fn spawn_request_until_status(
+    fn spawn_retrying_request(
         &self,
         method: &'static str,
         path: &'static str,
@@ -96,21 +96,21 @@ impl World {
     }
 
     fn bootstrap_while_the_leader_dies(&mut self) -> Result<(), String> {
-        let asked = self.spawn_request_until_status("PUT", "/v1/acl/bootstrap", &[200, 403]);
+        let asked = self.spawn_retrying_request("PUT", "/v1/acl/bootstrap", &[200, 403]);
         let moment = Duration::from_millis(self.random.below(40));
         self.run_for(moment);
-        let leads = |place: &usize| self.scene.believes_is_leader(*place);
+        let leads = |place: &usize| self.scene.considers_itself_leader(*place);
         let leader = (0..3).find(leads).unwrap_or_default();
         let power_failed = self.random.below(2) == 0;
         self.crash(leader, power_failed);
         let away = Duration::from_millis(self.random.below(4_000));
         self.run_for(away);
         self.boot(leader);
-        if !self.run_until(TIMEOUT, |_| asked.is_finished()) {
+        if !self.run_until(WAIT_TIMEOUT, |_| asked.is_finished()) {
             return Err("access: nobody says whether there is a token".to_owned());
         }
         let is_one = |world: &mut World| world.servers().all(|host| management_token_count(host) == Some(1));
-        if !self.run_until(TIMEOUT, is_one) {
+        if !self.run_until(WAIT_TIMEOUT, is_one) {
             return Err("access: there is no token on some server".to_owned());
         }
         self.run_for(DUPLICATE_TOKEN_CHECK_DURATION);
@@ -125,17 +125,17 @@ impl World {
         self.request_until_status("PUT", "/v1/kv/early", &[403])?;
 
         self.crash(1, false);
-        self.hosts[1].set_level(ACLS);
+        self.hosts[1].set_feature_level(ACLS_LEVEL);
         self.boot(1);
         let is_raised = |host: &Host| {
-            host.life.as_ref().and_then(AgentProcess::store).is_some_and(|store| store.snapshot().level() == ACLS)
+            host.life.as_ref().and_then(AgentProcess::store).is_some_and(|store| store.snapshot().level() == ACLS_LEVEL)
         };
-        if !self.run_until(TIMEOUT, |world| world.servers().all(is_raised)) {
+        if !self.run_until(WAIT_TIMEOUT, |world| world.servers().all(is_raised)) {
             return Err("access: the level does not rise although all understand it".to_owned());
         }
         self.request_until_status("PUT", "/v1/kv/late", &[403])?;
         self.request_until_status("PUT", "/v1/acl/bootstrap", &[200])?;
-        if !self.run_until(TIMEOUT, |world| world.servers().all(|host| management_token_count(host) == Some(1))) {
+        if !self.run_until(WAIT_TIMEOUT, |world| world.servers().all(|host| management_token_count(host) == Some(1))) {
             return Err("access: there is no token on some server".to_owned());
         }
         let said = self.request_until_status("PUT", "/v1/kv/late", &[200, 403])?;

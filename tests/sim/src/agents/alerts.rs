@@ -1,4 +1,5 @@
-//! Notifiers on three servers, with uplink outages, crashes, partitions, clock steps, a restore and a rolling change.
+//! Tests that notifiers on three servers deliver their messages despite faults. The faults are uplink outages, crashes,
+//! partitions, clock steps and a restore. The test also removes the notifiers in a rolling configuration change.
 //!
 //! An in-memory receiver takes the place of the notifier plugin. The receiver sometimes accepts a message without
 //! acknowledging it.
@@ -9,8 +10,10 @@ use std::time::Duration;
 
 use agent_cluster::notify::NotificationSender;
 use agent_core::alert::queue::Queue;
-use agent_core::alert::repetition::RepeatResult;
-use agent_core::alert::settings::{CheckFilter, NotifierDeclarations, NotifierSettings, Policy, SecretConfig};
+use agent_core::alert::repetition::RepeatAlertsResult;
+use agent_core::alert::settings::{
+    AlertPolicy, CheckFilter, NotifierDeclarations, NotifierSettings, SensitivePluginConfig,
+};
 use agent_core::plugin::notification::{DeliveryError, Event, Notification, RepeatedAlert};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
@@ -18,9 +21,9 @@ use agent_runtime::env::BoxFuture;
 use bytes::Bytes;
 use serde_json::json;
 
-use super::life::AgentProcess;
+use super::agent_process::AgentProcess;
 use super::{Plan, World};
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 use crate::world::Report;
 
 const SERVERS: usize = 3;
@@ -31,8 +34,8 @@ const OPS_NOTIFIER: &str = "ops";
 /// A notifier whose receiver never responds. It must not delay the notifier under test.
 const HANGING_NOTIFIER: &str = "hanging";
 
-/// The notifiers' flap window. It is longer than an election, so that a failover does not look like a pause in the
-/// flapping.
+/// The notifiers' `flap_window`: how long a check must keep passing before its recovery is reported. It is longer than
+/// an election, so that a flapping check does not seem to recover during a failover.
 const FLAP_WINDOW: Duration = Duration::from_secs(15);
 
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,7 +49,8 @@ struct Inbox {
     /// The message IDs of all delivery attempts, including failed attempts.
     attempted: BTreeSet<String>,
     received: Vec<Notification>,
-    /// The `check` label of every repeated alert.
+    /// The checks whose alerts were repeated. The leader periodically sends each open alert again, and each repetition
+    /// adds the alert's `check` label here.
     repeated: Vec<String>,
 }
 
@@ -98,7 +102,7 @@ impl NotificationSender for Receiver {
         _: &'a str,
         _: &'a NotifierSettings,
         alerts: &'a [RepeatedAlert],
-    ) -> BoxFuture<'a, RepeatResult> {
+    ) -> BoxFuture<'a, RepeatAlertsResult> {
         self.inbox().repeated.extend(alerts.iter().map(|alert| alert.labels["check"].clone()));
         Box::pin(std::future::ready(Ok(Some(REPEAT_INTERVAL))))
     }
@@ -107,11 +111,11 @@ impl NotificationSender for Receiver {
 fn notifier_declarations() -> NotifierDeclarations {
     let settings = NotifierSettings {
         plugin: "simulated".to_owned(),
-        config: SecretConfig::default(),
+        config: SensitivePluginConfig::default(),
         tls: None,
         filter: CheckFilter::compile("Node == device").expect("a valid filter"),
         sources: Default::default(),
-        policy: Policy { delay: Duration::ZERO, flap_window: FLAP_WINDOW, ..Policy::default() },
+        policy: AlertPolicy { delay: Duration::ZERO, flap_window: FLAP_WINDOW, ..AlertPolicy::default() },
     };
     [OPS_NOTIFIER, HANGING_NOTIFIER].map(|name| (name.to_owned(), settings.clone())).into()
 }
@@ -121,28 +125,28 @@ fn notifier_declarations() -> NotifierDeclarations {
 /// # Panics
 /// When a client panics.
 pub fn run(seed: u64) -> Report {
-    agent_raft::runtime::seed(seed);
-    let mut world = World::new(seed, Plan { servers: SERVERS, clients: 0, ..Plan::of(seed) });
+    agent_raft::runtime::set_random_seed(seed);
+    let mut world = World::new(seed, Plan { servers: SERVERS, clients: 0, ..Plan::from_seed(seed) });
     let receiver = Arc::new(Receiver { inbox: Mutex::default(), random: SimRandom::new(!seed) });
     world.hosts.iter_mut().for_each(|host| host.set_notifiers(notifier_declarations(), receiver.clone()));
     if world.boot_cluster() {
-        let verdict = Scenarios { world: &mut world, receiver }.run();
+        let verdict = ScenarioRunner { world: &mut world, receiver }.run();
         world.scene.record_violation(verdict);
     }
     world.report()
 }
 
-struct Scenarios<'a> {
+struct ScenarioRunner<'a> {
     world: &'a mut World,
     receiver: Arc<Receiver>,
 }
 
-impl Scenarios<'_> {
+impl ScenarioRunner<'_> {
     fn run(&mut self) -> Result<(), String> {
-        self.check_outage_and_leader_loss()?;
+        self.check_delivery_after_leader_loss()?;
         self.check_flapping()?;
         self.check_recovery_after_restore()?;
-        self.check_rolling_removal()?;
+        self.check_notifier_removal()?;
         let inbox = self.receiver.inbox();
         let received: BTreeSet<String> = inbox.received.iter().map(|message| message.id.clone()).collect();
         match received == inbox.attempted {
@@ -151,7 +155,7 @@ impl Scenarios<'_> {
         }
     }
 
-    fn check_outage_and_leader_loss(&mut self) -> Result<(), String> {
+    fn check_delivery_after_leader_loss(&mut self) -> Result<(), String> {
         self.receiver.inbox().is_offline = true;
         self.set_check_status("pump", "critical")?;
         self.wait_until("the failure is queued", |this| this.queued_message_count() == Some(1))?;
@@ -180,10 +184,11 @@ impl Scenarios<'_> {
             }
         }
         self.wait_for_events("link", &[Event::Failure])?;
-        // While a check keeps failing, neither its repeated alerts nor a clock step may cause a write to the alert
-        // collection.
+        // The check has stopped flapping, and now keeps failing. The leader then sends its alert again periodically.
+        // These repetitions must not write to the stored alerts. A jump of the wall clock must not cause a write
+        // either, so also set all clocks back by a day.
         self.receiver.inbox().repeated.clear();
-        let index = |this: &Self| this.read_leader_state(|state| state.documents_change_index(Collection::Alert));
+        let index = |this: &Self| this.read_leader_state(|state| state.last_document_change_index(Collection::Alert));
         let before = index(self);
         self.world.hosts.iter().for_each(|host| host.wall.set_offset_ms(-86_400_000));
         self.world.run_for(FLAP_WINDOW + Duration::from_secs(2));
@@ -197,8 +202,8 @@ impl Scenarios<'_> {
         self.wait_for_events("link", &[Event::Failure, Event::Recovery])
     }
 
-    /// Restores a backup taken before a check failed, and verifies that the receiver still gets the recovery
-    /// notification.
+    /// Takes a backup, makes a check fail, and then restores the backup. Verifies that the receiver still gets the
+    /// recovery notification.
     fn check_recovery_after_restore(&mut self) -> Result<(), String> {
         let backup = self.world.request_until_ok("GET", "/v1/snapshot".to_owned(), Bytes::new())?;
         self.set_check_status("fan", "critical")?;
@@ -207,7 +212,7 @@ impl Scenarios<'_> {
         self.wait_for_events("fan", &[Event::Failure, Event::Recovery])
     }
 
-    fn check_rolling_removal(&mut self) -> Result<(), String> {
+    fn check_notifier_removal(&mut self) -> Result<(), String> {
         self.receiver.inbox().is_offline = true;
         self.set_check_status("door", "critical")?;
         self.wait_until("the failure is queued", |this| this.queued_message_count() == Some(1))?;
@@ -236,7 +241,7 @@ impl Scenarios<'_> {
             _ => self.world.ground.net.set_partitions(&self.world.ips(), |from, to| from == ip || to == ip),
         }
         self.world.run_until(TIMEOUT, |world| {
-            (0..SERVERS).any(|other| other != leader && world.scene.believes_is_leader(other))
+            (0..SERVERS).any(|other| other != leader && world.scene.considers_itself_leader(other))
         });
         self.world.heal();
     }

@@ -15,7 +15,8 @@ enum WorkerState {
     Absent,
     Waiting,
     Running,
-    /// The runtime is shutting down and will not be idle again.
+    /// The runtime is shutting down. A new blocking thread now starts at once, without waiting for the runtime to be
+    /// idle.
     Released,
 }
 
@@ -27,10 +28,10 @@ struct GateState {
 
 /// A gate that makes a runtime and its blocking thread take turns. Drop the gate before the runtime, because dropping
 /// the runtime joins that thread.
-pub(super) struct BlockingGate(Arc<GateState>);
+pub(super) struct SpawnBlockingGate(Arc<GateState>);
 
-impl BlockingGate {
-    pub(super) fn install(builder: &mut Builder) -> BlockingGate {
+impl SpawnBlockingGate {
+    pub(super) fn install(builder: &mut Builder) -> SpawnBlockingGate {
         let shared = Arc::<GateState>::default();
         let [spawn, start, stop, park] = std::array::from_fn(|_| Arc::clone(&shared));
         builder
@@ -41,16 +42,16 @@ impl BlockingGate {
                 spawn.transition_worker_state(WorkerState::Absent, WorkerState::Waiting);
                 "blocking".to_owned()
             })
-            .on_thread_start(move || start.wait_while(WorkerState::Waiting))
+            .on_thread_start(move || start.wait_while_worker_is(WorkerState::Waiting))
             .on_thread_stop(move || stop.transition_worker_state(WorkerState::Running, WorkerState::Absent))
-            .on_thread_park(move || park.run_worker());
-        BlockingGate(shared)
+            .on_thread_park(move || park.let_waiting_worker_run());
+        SpawnBlockingGate(shared)
     }
 }
 
-impl Drop for BlockingGate {
+impl Drop for SpawnBlockingGate {
     fn drop(&mut self) {
-        self.0.run_worker();
+        self.0.let_waiting_worker_run();
         self.0.transition_worker_state(WorkerState::Absent, WorkerState::Released);
     }
 }
@@ -68,12 +69,12 @@ impl GateState {
         }
     }
 
-    fn wait_while(&self, state: WorkerState) {
+    fn wait_while_worker_is(&self, state: WorkerState) {
         drop(self.changed.wait_while(self.lock_worker_state(), |worker| *worker == state));
     }
 
-    fn run_worker(&self) {
+    fn let_waiting_worker_run(&self) {
         self.transition_worker_state(WorkerState::Waiting, WorkerState::Running);
-        self.wait_while(WorkerState::Running);
+        self.wait_while_worker_is(WorkerState::Running);
     }
 }

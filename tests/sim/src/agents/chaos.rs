@@ -21,7 +21,7 @@ impl World {
         }
         // If the `stale_leader_reads` bug is injected, isolate the leader. The bug is visible only if the old leader
         // stays cut off until the new leader has accepted writes.
-        let leader = (0..self.hosts.len()).find(|place| self.scene.believes_is_leader(*place));
+        let leader = (0..self.hosts.len()).find(|place| self.scene.considers_itself_leader(*place));
         if let Some(leader) = leader.filter(|_| self.plan.bugs.stale_leader_reads) {
             let (ip, ips) = (self.hosts[leader].ip, self.ips());
             self.ground.net.set_partitions(&ips, |from, to| from == ip || to == ip);
@@ -51,7 +51,7 @@ impl World {
     /// Picks the leader 50% of the time, and otherwise a random host.
     pub(super) fn pick_fault_target(&self) -> usize {
         let other = self.random_below(self.hosts.len());
-        let leader = (0..self.hosts.len()).find(|place| self.scene.believes_is_leader(*place));
+        let leader = (0..self.hosts.len()).find(|place| self.scene.considers_itself_leader(*place));
         leader.filter(|_| self.random.chance_per_mille(500)).unwrap_or(other)
     }
 
@@ -82,18 +82,18 @@ impl World {
                 self.hosts[place].pause_process(&self.ground, time, clock_goes_on);
             }
             15..18 => self.ground.net.set_conditions(NetworkConditions::LOSSY),
-            18 => self.hosts[place].disks.set_speed(FlushLatency::SLOW),
-            19 => self.hosts[place].disks.set_speed(FlushLatency::FAST),
+            18 => self.hosts[place].disks.set_flush_latency(FlushLatency::SLOW),
+            19 => self.hosts[place].disks.set_flush_latency(FlushLatency::FAST),
             20 => {
                 let wrong_by = i64::try_from(self.random.below(2 * CLOCK_OFFSET_MAX_MS)).expect("minutes");
                 self.hosts[place].wall.set_offset_ms(wrong_by - i64::try_from(CLOCK_OFFSET_MAX_MS).expect("minutes"));
             }
-            _ => self.spawn_raft_snapshot(place),
+            _ => self.trigger_raft_snapshot(place),
         }
     }
 
-    /// Spawns a Raft snapshot on the agent's runtime.
-    pub(super) fn spawn_raft_snapshot(&mut self, place: usize) {
+    /// Spawns a task that takes a Raft snapshot on the agent at index `place`.
+    pub(super) fn trigger_raft_snapshot(&mut self, place: usize) {
         let life = self.hosts[place].life.as_ref();
         if let Some((life, consensus)) = life.and_then(|life| Some((life, life.consensus()?))) {
             life.spawn(async move { consensus.compact().await });

@@ -28,7 +28,7 @@ impl Clock {
     }
 
     /// Advances by one step.
-    pub fn step(&self) {
+    pub fn advance_one_step(&self) {
         self.advance(1);
     }
 

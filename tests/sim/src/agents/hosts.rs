@@ -10,9 +10,9 @@ use std::time::Duration;
 use agent_cluster::acl::Secret;
 use agent_cluster::gossip::{self, RetryJoin};
 use agent_cluster::notify::NotificationSender;
-use agent_core::acl::Default as ByDefault;
+use agent_core::acl::DefaultPolicy as ByDefault;
 use agent_core::alert::settings::NotifierDeclarations;
-use agent_core::health::spec::{CheckSpec, Outcome};
+use agent_core::health::spec::{CheckOutcome, CheckSpec};
 use agent_core::level::Level;
 use agent_core::state::tables::Status;
 use agent_daemon::agent::Settings;
@@ -21,12 +21,12 @@ use agent_local::checks::Prober;
 use agent_local::plugin::PluginMetric;
 use agent_runtime::env::{BoxFuture, ListenAddress};
 
+use super::agent_process::{AgentProcess, HostDependencies};
 use super::clock::{Clock, STEP_US, WallClock};
-use super::life::{AgentProcess, HostDependencies};
 use super::net::Net;
 use super::sockets::HostNetwork;
 use crate::disk::SimDisks;
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 use crate::trace::Trace;
 
 /// A simulated host.
@@ -51,7 +51,8 @@ pub struct Host {
     peers: Vec<String>,
     stopped: Option<ProcessPause>,
     stopped_until: u64,
-    /// The local time, in microseconds, by which the process still has to advance.
+    /// How far the process lags behind the host's clock, in microseconds. The process advances only in whole steps of
+    /// `STEP_US`, so this remainder is carried over.
     owed_us: u64,
 }
 
@@ -104,7 +105,7 @@ impl Host {
     }
 
     /// Sets the feature level that the agent will advertise when it next starts.
-    pub fn set_level(&mut self, level: Level) {
+    pub fn set_feature_level(&mut self, level: Level) {
         self.settings.gossip.identity.level = level;
     }
 
@@ -139,7 +140,7 @@ impl Host {
             random: self.random.clone(),
             network: HostNetwork { net: ground.net.clone(), host: self.ip.into() },
             disks: self.disks.clone(),
-            prober: Arc::new(AlwaysPassing),
+            prober: Arc::new(AlwaysPassingProber),
             notification_sender: self.notification_sender.clone(),
         };
         let peers = RetryJoin { addresses: self.peers.clone(), interval: Duration::from_secs(1), attempts_max: 0 };
@@ -212,17 +213,17 @@ fn settings(name: &str, number: usize, expect: Option<usize>, seed: u64) -> Sett
     settings
 }
 
-/// `CHECK_ID_WITH_METRICS` is the ID of the only check for which [`AlwaysPassing`] reports metrics.
-/// `METRICS_PER_CHECK` is the number of those metrics.
+/// The ID of the only check for which [`AlwaysPassingProber`] reports metrics. That check has `METRICS_PER_CHECK`
+/// metrics.
 pub(crate) const CHECK_ID_WITH_METRICS: &str = "freezer";
 pub(crate) const METRICS_PER_CHECK: usize = 10;
 
 /// A prober whose checks always pass, because their targets are not simulated.
-pub(crate) struct AlwaysPassing;
+pub(crate) struct AlwaysPassingProber;
 
-impl Prober for AlwaysPassing {
-    fn probe<'a>(&'a self, _: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
-        Box::pin(async { Outcome { status: Status::Passing, output: String::new() } })
+impl Prober for AlwaysPassingProber {
+    fn probe<'a>(&'a self, _: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome> {
+        Box::pin(async { CheckOutcome { status: Status::Passing, output: String::new() } })
     }
 
     /// Returns values that use the full precision of an `f64`, which is the most expensive case for the uplink.

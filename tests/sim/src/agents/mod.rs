@@ -5,23 +5,23 @@
 //! Agents start as they do in the real process; the network, disks, clocks and randomness are simulated.
 
 pub mod access;
+pub mod address_changes;
+pub mod agent_process;
 pub mod alerts;
 mod blocking;
 pub mod chaos;
 pub mod clients;
 pub mod clock;
-pub mod end;
+pub mod final_checks;
 pub mod hosts;
-pub mod life;
 pub mod mesh;
-pub mod moves;
 pub mod nat;
 pub mod net;
 pub mod observe;
 pub mod outages;
 pub mod plugin_reports;
 mod quic;
-pub mod scene;
+pub mod shared_client_state;
 pub mod snapshot;
 pub mod sockets;
 pub mod streams;
@@ -38,19 +38,19 @@ use tokio::task::JoinSet;
 use self::clock::{Clock, STEP_US};
 use self::hosts::{Host, SharedEnvironment};
 use self::net::Net;
-use self::scene::{CLIENT_IP, ClientContext};
-use crate::outside::SimRandom;
+use self::shared_client_state::{CLIENT_IP, SharedClientState};
+use crate::environment::SimRandom;
 use crate::trace::Trace;
 use crate::world::Report;
 
 /// Deliberately injected bugs, each of which the simulation must detect.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Bugs {
+pub struct InjectedBugs {
     /// Disks acknowledge before they flush.
     pub lying_disks: bool,
     /// A server that believes it is the leader serves reads without confirming its leadership.
     pub stale_leader_reads: bool,
-    /// Blocking queries miss the next change.
+    /// Blocking queries subscribe to changes too late, so they miss the next change.
     pub late_subscriptions: bool,
 }
 
@@ -69,12 +69,12 @@ pub struct Plan {
     /// Whether one agent is permanently lost at the end.
     pub loses_one: bool,
     /// The injected bugs.
-    pub bugs: Bugs,
+    pub bugs: InjectedBugs,
 }
 
 impl Plan {
     /// Derives a plan from a seed. Most plans have three servers; a few have up to seven.
-    pub fn of(seed: u64) -> Plan {
+    pub fn from_seed(seed: u64) -> Plan {
         let servers = [3, 3, 5, 3, 3, 4, 3, 3, 5, 3, 3, 7][usize::try_from(seed % 12).expect("below 12")];
         Plan {
             servers,
@@ -82,13 +82,13 @@ impl Plan {
             freezes_clocks: seed % 5 == 3,
             chaos: Duration::from_secs(6),
             loses_one: seed % 3 == 1,
-            bugs: Bugs::default(),
+            bugs: InjectedBugs::default(),
         }
     }
 }
 
 /// The timeout for a cluster to form.
-const FORMATION_TIMEOUT: Duration = Duration::from_secs(30);
+const CLUSTER_FORMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The timeout for in-flight requests to finish after the clients are stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -100,7 +100,7 @@ pub struct World {
     random: SimRandom,
     hosts: Vec<Host>,
     people: Runtime,
-    scene: ClientContext,
+    scene: SharedClientState,
     lives: u64,
     /// Whether an agent may exit on its own and be restarted.
     may_exit: bool,
@@ -111,14 +111,14 @@ pub struct World {
 /// # Panics
 /// When a client panics.
 pub fn run(seed: u64, plan: Plan) -> Report {
-    agent_raft::runtime::seed(seed);
+    agent_raft::runtime::set_random_seed(seed);
     let mut world = World::new(seed, plan);
     if world.form_cluster() {
         let mut clients = world.spawn_clients();
         world.inject_faults();
         world.heal();
         world.stop_clients(&mut clients);
-        world.converge();
+        world.check_convergence();
         if plan.loses_one {
             world.crash_one_agent_permanently();
         }
@@ -136,18 +136,18 @@ impl World {
         let hosts = (0..plan.servers + plan.clients).map(|number| Host::new(seed, number, plan.servers, &ground));
         let hosts: Vec<Host> = hosts.collect();
         if plan.bugs.lying_disks {
-            hosts.iter().for_each(|host| host.disks.acknowledge_before_flush());
+            hosts.iter().for_each(|host| host.disks.acknowledge_writes_before_flush());
         }
         let doors = hosts.iter().map(Host::http_address).collect();
-        let scene = ClientContext::new(seed, plan, &ground.net, &ground.trace, doors);
+        let scene = SharedClientState::new(seed, plan, &ground.net, &ground.trace, doors);
         let people = crate::runtime::new(seed);
         World { plan, ground, random, hosts, people, scene, lives: 0, may_exit: true }
     }
 
     /// Advances the simulation by 1 ms.
     fn step(&mut self) {
-        self.ground.clock.step();
-        self.ground.net.deliver();
+        self.ground.clock.advance_one_step();
+        self.ground.net.deliver_due_events();
         for host in &mut self.hosts {
             host.step(&self.ground.clock);
         }
@@ -204,7 +204,7 @@ impl World {
             let late = Duration::from_millis(self.random.below(300));
             self.run_for(late);
         }
-        let is_formed = self.run_until(FORMATION_TIMEOUT, |world| {
+        let is_formed = self.run_until(CLUSTER_FORMATION_TIMEOUT, |world| {
             world.servers().all(|host| {
                 let servers = host.life.as_ref().and_then(|life| life.consensus()).map(|consensus| consensus.servers());
                 servers.is_some_and(|servers| servers.len() == world.plan.servers)
@@ -223,7 +223,7 @@ impl World {
         }
         let scene = self.scene.clone();
         let prepared = self.people.spawn(clients::create_node_and_sessions(scene));
-        if !self.run_until(FORMATION_TIMEOUT, |_| prepared.is_finished()) {
+        if !self.run_until(CLUSTER_FORMATION_TIMEOUT, |_| prepared.is_finished()) {
             self.scene.record_violation(Err("convergence: the cluster takes no write".to_owned()));
             return false;
         }
@@ -237,7 +237,7 @@ impl World {
         let _inside = self.people.enter();
         let (mut clients, scene) = (JoinSet::new(), || self.scene.clone());
         (0..4).for_each(|number| drop(clients.spawn(clients::run_kv_client(scene(), number))));
-        (0..2).for_each(|number| drop(clients.spawn(clients::run_ledger_writer(scene(), number))));
+        (0..2).for_each(|number| drop(clients.spawn(clients::run_durability_writer(scene(), number))));
         (0..3).for_each(|number| drop(clients.spawn(clients::run_watcher(scene(), number))));
         clients.spawn(clients::change_watched_key(scene()));
         clients.spawn(clients::run_registrar(scene()));
@@ -250,7 +250,7 @@ impl World {
         self.ground.net.heal();
         for place in 0..self.hosts.len() {
             self.hosts[place].resume();
-            self.hosts[place].disks.set_speed(crate::disk::FlushLatency::FAST);
+            self.hosts[place].disks.set_flush_latency(crate::disk::FlushLatency::FAST);
             self.hosts[place].disks.set_outage(None);
             self.boot(place);
         }
@@ -275,18 +275,18 @@ impl World {
     }
 
     fn report(mut self) -> Report {
-        let verdict = self.scene.checks().histories.check();
+        let verdict = self.scene.checkers().histories.check_linearizability();
         self.scene.record_violation(verdict);
         for place in 0..self.hosts.len() {
             self.crash(place, false);
         }
         let (operations, leaders) = {
-            let checks = self.scene.checks();
+            let checks = self.scene.checkers();
             (checks.histories.completed_operation_count(), checks.leaders.term_count())
         };
         let summary = format!("{operations} operations were answered, {leaders} terms had a leader");
         self.note(&summary);
         let trace = &self.ground.trace;
-        Report { digest: trace.digest(), broken: self.scene.checks().broken.clone(), tail: trace.tail() }
+        Report { digest: trace.digest(), broken: self.scene.checkers().broken.clone(), tail: trace.tail() }
     }
 }

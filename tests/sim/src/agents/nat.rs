@@ -9,16 +9,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use super::net::Net;
-use super::scene::CLIENT_IP;
+use super::shared_client_state::CLIENT_IP;
 
 /// The default lifetime of a UDP mapping after its last outbound datagram, in microseconds.
 const MAPPING_LIFETIME_US: u64 = 30_000_000;
 
-/// The sizes of the UDP and TCP headers, each including the IPv4 header.
-const UDP_HEADER_BYTES: usize = 28;
-const TCP_HEADER_BYTES: usize = 52;
+/// The per-packet overhead of UDP. Like `TCP_OVERHEAD_BYTES`, it includes the IPv4 header.
+const UDP_OVERHEAD_BYTES: usize = 28;
+const TCP_OVERHEAD_BYTES: usize = 52;
 
-const FIRST_CHANGING_PORT: u16 = 20_000;
+const PUBLIC_PORT_BASE: u16 = 20_000;
 const FIRST_PUBLIC_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 
 /// The bit in a QUIC packet's first byte that is set only in handshake packets.
@@ -32,7 +32,7 @@ struct QuicFirewall {
 }
 
 impl QuicFirewall {
-    fn passes(&mut self, datagram: &[u8], now_us: u64) -> bool {
+    fn admit_datagram(&mut self, datagram: &[u8], now_us: u64) -> bool {
         let is_handshake = datagram.first().is_some_and(|byte| byte & LONG_HEADER_BIT != 0);
         if is_handshake {
             self.open_until_us = now_us + self.lifetime_us;
@@ -43,8 +43,8 @@ impl QuicFirewall {
 
 /// How a NAT chooses the public port of a new mapping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PublicPorts {
-    /// The public port is the host's port.
+pub enum PortAllocation {
+    /// The public port is the same as the host's source port.
     Kept,
     /// Each mapping gets a port that the NAT has not used before.
     Changing,
@@ -58,7 +58,7 @@ struct Mapping {
 struct Nat {
     public: IpAddr,
     blocks_udp: bool,
-    ports: PublicPorts,
+    ports: PortAllocation,
     last_port: u16,
     mapping_lifetime_us: u64,
     /// The mappings, by local port and remote address.
@@ -71,8 +71,8 @@ impl Nat {
         Nat {
             public,
             blocks_udp,
-            ports: PublicPorts::Kept,
-            last_port: FIRST_CHANGING_PORT,
+            ports: PortAllocation::Kept,
+            last_port: PUBLIC_PORT_BASE,
             mapping_lifetime_us: MAPPING_LIFETIME_US,
             mappings: BTreeMap::new(),
             bytes: 0,
@@ -83,8 +83,8 @@ impl Nat {
     fn map_outbound(&mut self, port: u16, to: SocketAddr, now_us: u64) -> SocketAddr {
         let public_port = match (self.mappings.get(&(port, to)), self.ports) {
             (Some(mapping), _) if now_us <= mapping.expires_us => mapping.public_port,
-            (_, PublicPorts::Kept) => port,
-            (_, PublicPorts::Changing) => {
+            (_, PortAllocation::Kept) => port,
+            (_, PortAllocation::Changing) => {
                 self.last_port += 1;
                 self.last_port
             }
@@ -121,7 +121,7 @@ impl Nats {
 
     /// If `address` is the public address of a NAT, returns the address of the host behind that NAT. Otherwise returns
     /// `address` unchanged.
-    pub fn host_at(&self, address: IpAddr) -> IpAddr {
+    pub fn host_ip_behind_nat(&self, address: IpAddr) -> IpAddr {
         self.by_host.iter().find(|(_, nat)| nat.public == address).map_or(address, |(host, _)| *host)
     }
 
@@ -137,15 +137,15 @@ impl Nats {
         datagram: &[u8],
         now_us: u64,
     ) -> Option<(SocketAddr, SocketAddr)> {
-        let (length, receiver) = (datagram.len(), self.host_at(to.ip()));
+        let (length, receiver) = (datagram.len(), self.host_ip_behind_nat(to.ip()));
         for (host, other) in [(from.ip(), receiver), (receiver, from.ip())] {
             let firewall = self.firewalls.get_mut(&host).filter(|_| is_remote(host, other));
-            if firewall.is_some_and(|firewall| !firewall.passes(datagram, now_us)) {
+            if firewall.is_some_and(|firewall| !firewall.admit_datagram(datagram, now_us)) {
                 return None;
             }
         }
         if let Some(nat) = self.nat_toward(from.ip(), to.ip()) {
-            nat.bytes += length + UDP_HEADER_BYTES;
+            nat.bytes += length + UDP_OVERHEAD_BYTES;
             if nat.blocks_udp {
                 return None;
             }
@@ -153,7 +153,7 @@ impl Nats {
         }
         let mut port = to.port();
         if let Some(nat) = self.nat_toward(receiver, from.ip()) {
-            nat.bytes += length + UDP_HEADER_BYTES;
+            nat.bytes += length + UDP_OVERHEAD_BYTES;
             if nat.blocks_udp {
                 return None;
             }
@@ -165,7 +165,7 @@ impl Nats {
     /// Counts a TCP segment in either direction, and its acknowledgment.
     pub fn count_segment(&mut self, [client, server]: [IpAddr; 2], length: usize) {
         if let Some(nat) = self.nat_toward(client, server) {
-            nat.bytes += length + 2 * TCP_HEADER_BYTES;
+            nat.bytes += length + 2 * TCP_OVERHEAD_BYTES;
         }
     }
 }
@@ -182,9 +182,9 @@ impl Net {
         }
     }
 
-    /// Sets the idle timeout for UDP flows in a host's current NAT. `ports` determines which public port a flow gets
-    /// after it has expired.
-    pub fn set_nat_timeout(&self, host: IpAddr, timeout: Duration, ports: PublicPorts) {
+    /// Sets the idle timeout for UDP mappings in a host's current NAT. `ports` determines how the NAT chooses the
+    /// public port when it replaces an expired mapping.
+    pub fn set_nat_timeout(&self, host: IpAddr, timeout: Duration, ports: PortAllocation) {
         let mut inner = self.inner();
         let nat = inner.nats.by_host.get_mut(&host).expect("the host is behind a NAT");
         (nat.mapping_lifetime_us, nat.ports) = (u64::try_from(timeout.as_micros()).expect("a short time"), ports);
@@ -197,7 +197,8 @@ impl Net {
         self.inner().nats.firewalls.insert(host, QuicFirewall { lifetime_us, open_until_us: 0 });
     }
 
-    /// The bytes that have reached a host's current NAT from either side, including IP headers.
+    /// The traffic that a host's current NAT has counted, in bytes. Covers both directions, and includes IP headers and
+    /// the packets that the NAT dropped.
     pub fn uplink_bytes(&self, host: IpAddr) -> usize {
         self.inner().nats.by_host.get(&host).map_or(0, |nat| nat.bytes)
     }

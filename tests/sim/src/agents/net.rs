@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::clock::Clock;
 use super::nat::Nats;
 use super::streams::{Connection, SimStream};
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 use crate::trace::Trace;
 
 /// The timeout for an unanswered connection attempt, in microseconds.
@@ -71,7 +71,7 @@ pub(super) enum Event {
         bytes: Vec<u8>,
     },
     Dial(Dial),
-    /// The next segment of a stream arrives at the end `to`.
+    /// The next segment of a stream arrives. `to` is the index of the receiving end of the connection.
     Piece {
         connection: u64,
         to: usize,
@@ -133,7 +133,7 @@ pub struct Net {
 pub(super) struct Inner {
     weather: NetworkConditions,
     pub(super) patience_us: (u64, u64),
-    /// Whether [`Net::forbid_reconnects`] has injected its bug.
+    /// Whether [`Net::forbid_reconnects`] has been called, which injects a bug that prevents WAN reconnections.
     pub(super) forbids_reconnects: bool,
     /// The blocked directions, as (from, to).
     cut: BTreeSet<(IpAddr, IpAddr)>,
@@ -251,7 +251,7 @@ impl Net {
     }
 
     /// Processes all events that are due.
-    pub fn deliver(&self) {
+    pub fn deliver_due_events(&self) {
         loop {
             let (event, number) = {
                 let mut inner = self.inner();
@@ -262,7 +262,7 @@ impl Net {
                 let number = first.key().1;
                 (first.remove(), number)
             };
-            self.trace.hash_value(self.clock.elapsed_us() ^ (number << 40));
+            self.trace.add_to_hash(self.clock.elapsed_us() ^ (number << 40));
             match event {
                 Event::Letter { from, to, bytes } => self.deliver_datagram(from, to, bytes),
                 Event::Dial(dial) => self.deliver_dial(dial),
@@ -285,7 +285,7 @@ impl Net {
 
     /// Sends a datagram.
     pub(super) fn send_datagram(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
-        self.trace.hash_value(bytes.len() as u64);
+        self.trace.add_to_hash(bytes.len() as u64);
         self.send_datagram_untraced(from, to, bytes);
     }
 
@@ -306,7 +306,7 @@ impl Net {
 
     fn deliver_datagram(&self, from: SocketAddr, to: SocketAddr, bytes: Vec<u8>) {
         let mut inner = self.inner();
-        if inner.is_cut(from.ip(), inner.nats.host_at(to.ip())) {
+        if inner.is_cut(from.ip(), inner.nats.host_ip_behind_nat(to.ip())) {
             return;
         }
         let Some((from, to)) = inner.nats.translate(from, to, &bytes, self.clock.elapsed_us()) else { return };
@@ -378,17 +378,23 @@ impl Net {
             let Some(open) = inner.connections.get(&connection) else { return };
             let (sender, receiver) = (&open.ends[1 - to], &open.ends[to]);
             let is_up = inner.boot_number(receiver.host);
-            // The segment stalls if the sender's address has changed, because a host cannot send from its old address.
+            // A host can change its IP address while it runs. It cannot send from its old address, so the segment then
+            // stalls.
+            //
+            // Each address maps to the boot number of the host that runs there. If the sender has not closed the
+            // connection, but its boot number is no longer found at its address, the sender must have moved.
             let has_moved = !sender.is_gone && inner.boot_number(sender.host) != Some(sender.life);
             if inner.is_cut(sender.host, receiver.host) || has_moved || open.is_unmapped || is_up.is_none() {
                 let open = inner.connections.get_mut(&connection).expect("it was there");
-                if open.is_stuck(to, now) {
+                if open.has_stalled_too_long(to, now) {
                     break_connection(&mut inner, connection)
                 } else {
                     inner.schedule_event(now + PARTITION_RETRY_INTERVAL_US, Event::Piece { connection, to });
                     DeferredActions::default()
                 }
-            } else if is_up != Some(receiver.life) || receiver.is_gone && (sender.is_gone || !open.is_closing(to)) {
+            } else if is_up != Some(receiver.life)
+                || receiver.is_gone && (sender.is_gone || !open.is_direction_closing(to))
+            {
                 break_connection(&mut inner, connection)
             } else {
                 let open = inner.connections.get_mut(&connection).expect("it was there");

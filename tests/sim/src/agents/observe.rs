@@ -4,13 +4,13 @@ use agent_core::state::State;
 use agent_core::state::tables::Status;
 
 use super::World;
+use super::agent_process::AgentProcess;
 use super::clients::WATCHED_KEY;
 use super::hosts::Host;
-use super::life::AgentProcess;
 use crate::invariants::prefix::digest;
 
-/// The maximum time that a blocking query may stay blocked after its agent applies a change, in milliseconds on the
-/// agent's clock.
+/// The maximum time that a blocking query may stay blocked after its agent has applied a change to the watched key, in
+/// milliseconds on the agent's clock.
 pub(super) const WAKE_DELAY_MS_MAX: u64 = 2_000;
 
 impl World {
@@ -24,7 +24,7 @@ impl World {
             let leads = leadership.filter(|leadership| leadership.is_self);
             leading.push(leads.is_some());
             if let Some(leadership) = leads {
-                let verdict = self.scene.checks().leaders.record_leader(leadership.term, &host.name);
+                let verdict = self.scene.checkers().leaders.record_leader(leadership.term, &host.name);
                 self.scene.record_violation(verdict);
             }
             if self.random.chance_per_mille(20) {
@@ -32,8 +32,8 @@ impl World {
             }
         }
         let lives = self.hosts.iter().map(|host| host.life.as_ref().map_or(0, |life| life.number)).collect();
-        let mut checks = self.scene.checks();
-        (checks.leading, checks.lives) = (leading, lives);
+        let mut checks = self.scene.checkers();
+        (checks.leading, checks.process_numbers) = (leading, lives);
         drop(checks);
         self.check_blocking_queries();
     }
@@ -59,23 +59,26 @@ impl World {
         if state.index == 0 {
             return;
         }
-        let verdict = self.scene.checks().prefixes.record_digest(&host.name, state.index, digest(&state));
+        let verdict = self.scene.checkers().prefixes.record_digest(&host.name, state.index, digest(&state));
         self.scene.record_violation(verdict);
         self.scene.record_violation(check_dns_matches_health(host, &state));
     }
 
     /// Checks that blocking queries return soon after their agent applies a change.
     fn check_blocking_queries(&self) {
-        let mut checks = self.scene.checks();
+        let mut checks = self.scene.checkers();
         let mut overslept = None;
-        for (number, asleep) in &mut checks.asleep {
-            let host = &self.hosts[asleep.door];
+        for (number, asleep) in &mut checks.pending_queries {
+            let host = &self.hosts[asleep.agent_index];
             let Some((life, store)) = host.life.as_ref().and_then(|life| Some((life, life.store()?))) else { continue };
             let index = store.snapshot().kv.get(WATCHED_KEY).map_or(0, |entry| entry.modify_index);
-            // Skip queries that were sent to an earlier process, because a power loss does not close client
-            // connections. Also skip a restarted server that is still catching up. Such a server must not respond yet,
-            // because it may have returned newer data before the restart.
-            if index <= asleep.seen || life.number != asleep.life || store.is_behind() {
+            // A query may stay blocked in three cases:
+            // - The watched key has not changed.
+            // - The agent process that received the query has died. The query stays open, because a power loss closes
+            //   no connections.
+            // - The server has restarted and is still catching up. It must not respond yet, because it may have
+            //   returned newer data before the restart.
+            if index <= asleep.seen || life.number != asleep.process_number || store.is_behind_leader() {
                 continue;
             }
             let since_ms = *asleep.overdue_since_ms.get_or_insert(life.ran_ms);
@@ -85,7 +88,7 @@ impl World {
         }
         drop(checks);
         if let Some((number, what)) = overslept {
-            self.scene.unregister_query(number);
+            self.scene.unregister_blocking_query(number);
             self.scene.record_violation(Err(what));
         }
     }

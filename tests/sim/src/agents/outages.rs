@@ -14,10 +14,10 @@ use crate::world::Report;
 /// The maximum time until writes work again after the last outage has ended.
 const WRITE_RESUME_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Runs a seed with this number of servers.
+/// Runs the simulation for `seed`, in a cluster of `servers` servers.
 pub fn run(seed: u64, servers: usize) -> Report {
-    agent_raft::runtime::seed(seed);
-    let plan = Plan { servers, clients: 1, freezes_clocks: false, loses_one: false, ..Plan::of(seed) };
+    agent_raft::runtime::set_random_seed(seed);
+    let plan = Plan { servers, clients: 1, freezes_clocks: false, loses_one: false, ..Plan::from_seed(seed) };
     let mut world = World::new(seed, plan);
     world.may_exit = false;
     if world.form_cluster() {
@@ -26,7 +26,7 @@ pub fn run(seed: u64, servers: usize) -> Report {
         world.heal();
         world.check_writes_resume();
         world.stop_clients(&mut clients);
-        world.converge();
+        world.check_convergence();
     }
     world.report()
 }
@@ -42,7 +42,7 @@ impl World {
             0..2 => disks.set_outage(Some(Outage::Full)),
             2..4 => disks.set_outage(Some(Outage::ReadOnly)),
             4 => self.hosts.iter().for_each(|host| host.disks.set_outage(None)),
-            5 => self.spawn_raft_snapshot(place),
+            5 => self.trigger_raft_snapshot(place),
             _ => {
                 self.crash(place, what == 6);
                 self.boot(place);

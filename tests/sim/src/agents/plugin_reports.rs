@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use agent_core::plugin::report::{NodeState, PluginStatus, Report};
+use agent_core::plugin::report::{NodePluginState, PluginStatus, Report};
 use agent_endpoints::Api;
-use agent_endpoints::own_api::OwnApi;
+use agent_endpoints::in_process_api::InProcessApi;
 use agent_endpoints::plugin::reporter;
-use agent_endpoints::plugin::view::NodesView;
+use agent_endpoints::plugin::view::PluginStatusByNode;
 use tokio::sync::Notify;
 
-use super::life::AgentProcess;
+use super::agent_process::AgentProcess;
 use super::{Plan, World};
 use crate::world::Report as Outcome;
 
@@ -22,17 +22,18 @@ const SERVERS: usize = 3;
 /// The timeout for each wait. It allows for failure detection, an election and the reporter's longest backoff.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The plugin version that all servers report, and one signal per server that notifies its reporter of a change.
+/// The plugin version that all servers report, and one signal per server. Each signal tells that server's reporter task
+/// that the version has changed.
 #[derive(Default)]
-struct ReporterInputs {
+struct StatusReporterInputs {
     version: Arc<Mutex<String>>,
     changed: [Arc<Notify>; SERVERS],
 }
 
 /// Runs the scenario for `seed`. Call outside a runtime.
 pub fn run(seed: u64) -> Outcome {
-    agent_raft::runtime::seed(seed);
-    let mut world = World::new(seed, Plan { servers: SERVERS, clients: 1, ..Plan::of(seed) });
+    agent_raft::runtime::set_random_seed(seed);
+    let mut world = World::new(seed, Plan { servers: SERVERS, clients: 1, ..Plan::from_seed(seed) });
     if world.form_cluster() {
         let result = world.check_reports_survive_failures();
         world.scene.record_violation(result);
@@ -42,13 +43,13 @@ pub fn run(seed: u64) -> Outcome {
 
 impl World {
     fn check_reports_survive_failures(&mut self) -> Result<(), String> {
-        let fleet = ReporterInputs::default();
+        let fleet = StatusReporterInputs::default();
         (0..SERVERS).try_for_each(|place| self.start_reporter(place, &fleet))?;
         for round in 0..2 {
             let version = format!("1.0.{round}");
             fleet.version.lock().expect("no task panicked").clone_from(&version);
             fleet.changed.iter().for_each(|changed| changed.notify_one());
-            self.expect_reports(0, &version, None)?;
+            self.wait_for_plugin_statuses(0, &version, None)?;
 
             // Crash the leader. The plugin status does not change, so only the election can cause the agents to resend
             // their reports.
@@ -57,10 +58,10 @@ impl World {
             let leader = self.hosts.iter().position(|host| host.life.as_ref().is_some_and(is_leader)).unwrap_or(0);
             let power_failed = self.random.below(2) == 0;
             self.crash(leader, power_failed);
-            self.expect_reports((leader + 1) % SERVERS, &version, Some(leader))?;
+            self.wait_for_plugin_statuses((leader + 1) % SERVERS, &version, Some(leader))?;
             self.boot(leader);
             self.start_reporter(leader, &fleet)?;
-            self.expect_reports(leader, &version, None)?;
+            self.wait_for_plugin_statuses(leader, &version, None)?;
         }
         Ok(())
     }
@@ -70,7 +71,7 @@ impl World {
         Some((life, Arc::new(Api::Server(life.with_agent(|agent| agent.server().cloned())??))))
     }
 
-    fn start_reporter(&mut self, place: usize, fleet: &ReporterInputs) -> Result<(), String> {
+    fn start_reporter(&mut self, place: usize, fleet: &StatusReporterInputs) -> Result<(), String> {
         self.run_until(TIMEOUT, |world| world.server_api(place).is_some());
         let (life, api) = self.server_api(place).ok_or("plugin reports: a server did not start")?;
         let version = Arc::clone(&fleet.version);
@@ -82,8 +83,11 @@ impl World {
         Ok(())
     }
 
-    /// Queries the server at `place` until every server is listed with `version`, except the server `down`.
-    fn expect_reports(&mut self, place: usize, version: &str, down: Option<usize>) -> Result<(), String> {
+    /// Waits until the server at index `place` lists the expected plugin status for every server.
+    ///
+    /// The plugin must be active, with `version`. The exception is the server at index `down`, where it must not be
+    /// active.
+    fn wait_for_plugin_statuses(&mut self, place: usize, version: &str, down: Option<usize>) -> Result<(), String> {
         let entry =
             |server: usize| (self.hosts[server].name.clone(), (Some(server) != down).then(|| version.to_owned()));
         let expected: BTreeMap<_, _> = (0..SERVERS).map(entry).collect();
@@ -93,12 +97,13 @@ impl World {
         life.spawn(async move {
             while *latest.lock().expect("no task panicked") != goal {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                let response = OwnApi::new(Arc::clone(&api)).get_as_agent("/v1/plugin/nodes/ping").await;
-                let view =
-                    response.ok().and_then(|response| serde_json::from_slice::<NodesView>(response.body_bytes()).ok());
+                let response = InProcessApi::new(Arc::clone(&api)).get_as_agent("/v1/plugin/nodes/ping").await;
+                let view = response
+                    .ok()
+                    .and_then(|response| serde_json::from_slice::<PluginStatusByNode>(response.body_bytes()).ok());
                 let nodes = view.into_iter().flat_map(|view| view.nodes);
-                let active =
-                    nodes.map(|node| (node.node, (node.state == NodeState::Active).then_some(node.status.version)));
+                let active = nodes
+                    .map(|node| (node.node, (node.state == NodePluginState::Active).then_some(node.status.version)));
                 *latest.lock().expect("no task panicked") = active.collect();
             }
         });

@@ -15,13 +15,17 @@ use tokio::sync::mpsc;
 
 use super::net::{Datagram, Net};
 
-/// The MTU of the QUIC socket. It allows jumbo frames, because ECDSA signatures vary in length and their randomness
-/// cannot be seeded. A whole handshake flight then fits in one datagram, so the number of datagrams depends only on the
-/// seed.
+/// The MTU of the QUIC socket. It is large enough for a whole handshake flight to fit in one datagram.
+///
+/// ECDSA signatures vary in length, and their randomness cannot be seeded. With a smaller MTU, two runs of the same
+/// seed could therefore send different numbers of datagrams.
 const MTU: u16 = 9_000;
 
-/// The grace period of the injected reconnect bug, in microseconds. The period starts when the first datagram arrives
-/// from an address. Until the period ends, the socket still sends handshakes to that address.
+/// The time allowed for the first QUIC handshake with an address, in microseconds. It counts from the first datagram
+/// received from that address.
+///
+/// The injected bug `Net::forbid_reconnects` uses this time to recognize reconnects. Once it has passed, the socket
+/// drops all handshake packets that it would send to that address.
 const RECONNECT_GRACE_PERIOD_US: u64 = 10_000_000;
 
 struct Socket {

@@ -5,9 +5,9 @@ use std::time::Duration;
 use agent_core::state::State;
 use bytes::Bytes;
 
+use super::agent_process::AgentProcess;
 use super::clients::{self, request_with_timeout};
 use super::hosts::Host;
-use super::life::AgentProcess;
 use super::{Plan, World};
 use crate::world::Report;
 
@@ -23,8 +23,8 @@ const VALUE_BYTES: usize = 20_000;
 /// # Panics
 /// When a client panics.
 pub fn simulate_snapshot_restore(seed: u64) -> Report {
-    agent_raft::runtime::seed(seed);
-    let mut world = World::new(seed, Plan { servers: 3, clients: 0, ..Plan::of(seed) });
+    agent_raft::runtime::set_random_seed(seed);
+    let mut world = World::new(seed, Plan { servers: 3, clients: 0, ..Plan::from_seed(seed) });
     if world.boot_cluster() {
         let verdict = world.restore_while_the_leader_dies();
         world.scene.record_violation(verdict);
@@ -32,7 +32,10 @@ pub fn simulate_snapshot_restore(seed: u64) -> Report {
     world.report()
 }
 
-/// Returns the first letters of a server's KV values, with consecutive duplicates removed.
+/// Summarizes a server's KV values as a string of letters. For example, `"a"` means that every value starts with `a`.
+///
+/// Each key contributes the first letter of its value, or `-` if the key is missing. Consecutive duplicates are
+/// removed.
 fn first_letters_of_kv_values(host: &Host) -> Option<String> {
     let state = host.life.as_ref().and_then(AgentProcess::store)?.snapshot();
     let value = |number| {
@@ -103,7 +106,7 @@ impl World {
         });
         let moment = Duration::from_millis(self.random.below(60));
         self.run_for(moment);
-        let leader = (0..3).find(|place| self.scene.believes_is_leader(*place)).unwrap_or_default();
+        let leader = (0..3).find(|place| self.scene.considers_itself_leader(*place)).unwrap_or_default();
         let power_failed = self.random.below(2) == 0;
         self.crash(leader, power_failed);
         let away = Duration::from_millis(self.random.below(4_000));

@@ -6,7 +6,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use agent_runtime::env::{AcceptedStream, BoxFuture, Datagrams, ListenAddress, Listener, Network, QuicSocket, Stream};
+use agent_runtime::env::{
+    AcceptedStream, BoxFuture, DatagramSocket, ListenAddress, Listener, Network, QuicSocket, Stream,
+};
 use tokio::sync::{Mutex, mpsc};
 
 use super::net::{Datagram, IncomingConnection, Net};
@@ -91,11 +93,11 @@ impl Network for HostNetwork {
         })
     }
 
-    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Datagrams>>> {
+    fn datagrams(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn DatagramSocket>>> {
         Box::pin(async move {
             let letters = self.bind_udp(address)?;
             let (net, host) = (self.net.clone(), self.host.clone());
-            Ok(Box::new(SimSocket { net, host, address, letters: Mutex::new(letters) }) as Box<dyn Datagrams>)
+            Ok(Box::new(SimSocket { net, host, address, letters: Mutex::new(letters) }) as Box<dyn DatagramSocket>)
         })
     }
 
@@ -139,7 +141,7 @@ struct SimSocket {
     letters: Mutex<mpsc::Receiver<Datagram>>,
 }
 
-impl Datagrams for SimSocket {
+impl DatagramSocket for SimSocket {
     fn receive<'a>(&'a self, buffer: &'a mut [u8]) -> BoxFuture<'a, io::Result<(usize, SocketAddr)>> {
         Box::pin(async move {
             let (bytes, from) = self.letters.lock().await.recv().await.ok_or(io::ErrorKind::BrokenPipe)?;

@@ -20,7 +20,7 @@ const WINDOW_BYTES: usize = 64 << 10;
 const SEGMENT_BYTES: usize = 16 << 10;
 
 /// One end of a connection.
-pub(super) struct End {
+pub(super) struct ConnectionEnd {
     pub host: IpAddr,
     /// The boot number of the host when the connection was opened.
     pub life: u64,
@@ -30,18 +30,18 @@ pub(super) struct End {
 
 /// The state of a connection. `ends[0]` is the end that dialed. `ways[i]` is the direction that delivers to `ends[i]`.
 pub(super) struct Connection {
-    pub ends: [End; 2],
-    ways: [Direction; 2],
+    pub ends: [ConnectionEnd; 2],
+    ways: [OneWayStream; 2],
     is_broken: bool,
     /// Whether a NAT has lost the connection's mapping and therefore drops the connection's packets.
     pub is_unmapped: bool,
-    /// The time that a direction may stall before the connection breaks, in microseconds.
+    /// How long delivery to either end may stall before the connection breaks, in microseconds.
     breaks_after: u64,
 }
 
 /// One direction of a connection. An empty segment closes the direction.
 #[derive(Default)]
-struct Direction {
+struct OneWayStream {
     coming: VecDeque<(u64, Bytes)>,
     arrived: BytesMut,
     /// The bytes that are in flight or unread.
@@ -56,17 +56,18 @@ struct Direction {
 
 impl Connection {
     pub fn new(hosts: [(IpAddr, u64); 2], breaks_after: u64) -> Self {
-        let ends = hosts.map(|(host, life)| End { host, life, is_gone: false });
+        let ends = hosts.map(|(host, life)| ConnectionEnd { host, life, is_gone: false });
         Connection { ends, ways: Default::default(), is_broken: false, is_unmapped: false, breaks_after }
     }
 
-    /// Returns whether a direction has stalled for too long.
-    pub fn is_stuck(&mut self, to: usize, now: u64) -> bool {
+    /// Returns whether data in one direction has been stalled for too long. `to` is the index of the receiving end.
+    pub fn has_stalled_too_long(&mut self, to: usize, now: u64) -> bool {
         now - *self.ways[to].stuck_since.get_or_insert(now) > self.breaks_after
     }
 
-    /// Returns whether the next segment, if any, only closes the direction.
-    pub fn is_closing(&self, to: usize) -> bool {
+    /// Returns whether the next segment in one direction is the empty one that closes the stream. Also returns true if
+    /// no segment is queued. `to` is the index of the receiving end.
+    pub fn is_direction_closing(&self, to: usize) -> bool {
         self.ways[to].coming.front().is_none_or(|(_, piece)| piece.is_empty())
     }
 
@@ -194,7 +195,7 @@ impl Drop for SimStream {
         let (is_open, effects) = {
             let mut inner = self.net.inner();
             let Some(open) = inner.connections.get_mut(&self.connection) else { return };
-            // A crashed host sends nothing.
+            // Mark this end as gone. If it was already gone, its host has crashed and must not send anything.
             let was_gone = std::mem::replace(&mut open.ends[self.side].is_gone, true);
             let is_open = !was_gone && !open.is_broken && !open.ways[1 - self.side].is_closed;
             let is_over = open.is_broken || open.ways.iter().all(|way| way.has_ended);

@@ -1,4 +1,5 @@
-//! A rolling upgrade: one server still runs the first release while the others try to use a newer feature.
+//! A rolling upgrade: one server still runs lictor's oldest version (feature level 0) while the others try to use a
+//! newer feature.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -7,8 +8,8 @@ use agent_core::state::Command;
 use agent_core::state::command::{DocumentOp, KvOp, KvWrite};
 use agent_core::state::tables::{Collection, Document};
 
+use super::agent_process::AgentProcess;
 use super::hosts::Host;
-use super::life::AgentProcess;
 use super::{Plan, World};
 use crate::world::Report;
 
@@ -16,38 +17,38 @@ use crate::world::Report;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the simulation keeps checking that an outdated server is not added to the cluster.
-const OUTDATED_SERVER_CHECK_DURATION: Duration = Duration::from_secs(20);
+const OUTDATED_SERVER_WAIT: Duration = Duration::from_secs(20);
 
 /// Runs the upgrade for `seed`. Call outside a runtime.
 ///
 /// # Panics
 /// When a client panics.
 pub fn run(seed: u64) -> Report {
-    agent_raft::runtime::seed(seed);
-    let mut world = World::new(seed, Plan { servers: 3, clients: 1, ..Plan::of(seed) });
-    world.hosts[1].set_level(0);
+    agent_raft::runtime::set_random_seed(seed);
+    let mut world = World::new(seed, Plan { servers: 3, clients: 1, ..Plan::from_seed(seed) });
+    world.hosts[1].set_feature_level(0);
     if world.form_cluster() {
-        let verdict = world.upgrade(seed);
+        let verdict = world.check_rolling_upgrade(seed);
         world.scene.record_violation(verdict);
     }
     world.report()
 }
 
 impl World {
-    fn upgrade(&mut self, seed: u64) -> Result<(), String> {
+    fn check_rolling_upgrade(&mut self, seed: u64) -> Result<(), String> {
         for place in 0..3 {
-            let refused = self.submit_command(place, put_document_command("early"))?;
+            let refused = self.submit_command(place, command_to_put_document("early"))?;
             if !refused
                 .as_ref()
                 .is_err_and(|why| why.contains("requires lictor 0.2 or later on every agent") && why.contains("s1"))
             {
                 return Err(format!("level: s{place} answers {refused:?} while s1 is old"));
             }
-            self.submit_command(place, set_key_command("early"))??;
+            self.submit_command(place, command_to_set_key("early"))??;
         }
 
         self.crash(1, false);
-        self.hosts[1].set_level(1);
+        self.hosts[1].set_feature_level(1);
         self.boot(1);
         let is_raised = |host: &Host| {
             host.life.as_ref().and_then(AgentProcess::store).is_some_and(|store| store.snapshot().level() == 1)
@@ -56,23 +57,23 @@ impl World {
             return Err("level: it does not rise although all understand it".to_owned());
         }
         for place in 0..3 {
-            self.submit_command(place, put_document_command(&format!("late{place}")))??;
+            self.submit_command(place, command_to_put_document(&format!("late{place}")))??;
         }
 
         // An outdated server that joins later is not added until it is upgraded.
         let mut old = Host::new(seed, 4, 5, &self.ground);
-        old.set_level(0);
+        old.set_feature_level(0);
         self.hosts.push(old);
         self.boot(4);
         let is_in = |world: &mut World| {
             let consensus = world.hosts[0].life.as_ref().and_then(AgentProcess::consensus);
             consensus.is_some_and(|consensus| consensus.servers().iter().any(|server| server.node == "s4"))
         };
-        if self.run_until(OUTDATED_SERVER_CHECK_DURATION, is_in) {
+        if self.run_until(OUTDATED_SERVER_WAIT, is_in) {
             return Err("level: a server is added that cannot read the log".to_owned());
         }
         self.crash(4, false);
-        self.hosts[4].set_level(1);
+        self.hosts[4].set_feature_level(1);
         self.boot(4);
         if self.run_until(TIMEOUT, is_in) { Ok(()) } else { Err("level: an upgraded server is not added".to_owned()) }
     }
@@ -97,11 +98,11 @@ impl World {
     }
 }
 
-fn put_document_command(id: &str) -> Command {
+fn command_to_put_document(id: &str) -> Command {
     let document = Box::new(Document::new(Collection::Setting, id, "{}".into()));
     Command::Documents(vec![DocumentOp::Put { document, cas: None }])
 }
 
-fn set_key_command(key: &str) -> Command {
+fn command_to_set_key(key: &str) -> Command {
     Command::Kv(KvOp::Set(KvWrite { key: key.to_owned(), value: b"value".as_slice().into(), flags: 0 }))
 }

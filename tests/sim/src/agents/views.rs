@@ -13,13 +13,13 @@ use serde_json::{Value, json};
 
 use super::clients::request_with_timeout;
 use super::hosts::Host;
-use super::scene::ClientContext;
+use super::shared_client_state::SharedClientState;
 use super::{Plan, World};
 use crate::client::Response;
 use crate::world::Report;
 
-const SERVERS: usize = 3;
-const CHANGES: usize = 14;
+const SERVER_COUNT: usize = 3;
+const CHANGE_COUNT: usize = 14;
 
 /// The time limit for each phase.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -39,12 +39,13 @@ const QUERIES: [(&str, &str); 3] = [
 const WATCHERS: [(usize, &str); 4] = [(0, ""), (1, ""), (1, "&cached"), (2, "&stale")];
 
 #[derive(Default)]
-struct Observations {
-    /// The bodies of direct reads, by query and index.
+struct ObservedResponses {
+    /// The response bodies of the queries that were sent directly to a server, by query and index.
     direct: BTreeMap<(usize, u64), Bytes>,
-    /// The last direct read of each query.
+    /// The last response to each query that was sent directly to a server.
     expected: BTreeMap<usize, Response>,
-    /// The query, the index and the body of every response to a watcher.
+    /// Every response that a watcher got from the client agent: the query's position in `QUERIES`, the response's index
+    /// and its body.
     watched: Vec<(usize, u64, Bytes)>,
     /// The last response to each watcher.
     latest: BTreeMap<usize, Response>,
@@ -53,8 +54,8 @@ struct Observations {
 
 #[derive(Clone)]
 struct Workload {
-    scene: ClientContext,
-    observations: Arc<Mutex<Observations>>,
+    scene: SharedClientState,
+    observations: Arc<Mutex<ObservedResponses>>,
 }
 
 /// Runs one seed. Call outside a runtime.
@@ -62,21 +63,21 @@ struct Workload {
 /// # Panics
 /// When a client panics.
 pub fn run(seed: u64) -> Report {
-    agent_raft::runtime::seed(seed);
-    let mut world = World::new(seed, Plan { servers: SERVERS, clients: 1, ..Plan::of(seed) });
+    agent_raft::runtime::set_random_seed(seed);
+    let mut world = World::new(seed, Plan { servers: SERVER_COUNT, clients: 1, ..Plan::from_seed(seed) });
     world.hosts.iter_mut().for_each(Host::enable_acls);
     if world.boot_cluster() {
-        let verdict = world.watch_through_faults();
+        let verdict = world.check_views_during_leader_change();
         world.scene.record_violation(verdict);
     }
     world.report()
 }
 
 impl World {
-    fn watch_through_faults(&mut self) -> Result<(), String> {
+    fn check_views_during_leader_change(&mut self) -> Result<(), String> {
         let workload = Workload { scene: self.scene.clone(), observations: Arc::default() };
         let operator = self.people.spawn(workload.clone().run_operator());
-        let fault_after = 2 + self.scene.random_below(CHANGES - 4);
+        let fault_after = 2 + self.scene.random_below(CHANGE_COUNT - 4);
         self.run_until(PHASE_TIMEOUT, |_| workload.observations().changes >= fault_after);
         self.replace_leader();
         if !self.run_until(PHASE_TIMEOUT, |_| operator.is_finished()) {
@@ -88,7 +89,7 @@ impl World {
             ));
         }
         self.people.block_on(operator).expect("the operator does not panic");
-        let metrics = self.hosts[SERVERS]
+        let metrics = self.hosts[SERVER_COUNT]
             .life
             .as_ref()
             .and_then(|life| life.with_agent(|agent| agent.metrics().render_prometheus(&[])));
@@ -96,7 +97,7 @@ impl World {
         if !metrics.is_some_and(|metrics| metrics.lines().any(is_used)) {
             return Err("views: no view answered a query".to_owned());
         }
-        let compared = workload.observations().compare_with_direct_reads()?;
+        let compared = workload.observations().compare_with_server_responses()?;
         self.note(&format!("{compared} responses equal direct reads"));
         Ok(())
     }
@@ -104,9 +105,9 @@ impl World {
     /// Crashes or freezes the leader, and waits until another server becomes the leader. A follower may crash as well,
     /// so that subscriptions move to another server.
     fn replace_leader(&mut self) {
-        let leader = (0..SERVERS).find(|place| self.scene.believes_is_leader(*place)).unwrap_or_default();
+        let leader = (0..SERVER_COUNT).find(|place| self.scene.considers_itself_leader(*place)).unwrap_or_default();
         if self.random.below(2) == 0 {
-            let follower = (leader + 1 + self.scene.random_below(SERVERS - 1)) % SERVERS;
+            let follower = (leader + 1 + self.scene.random_below(SERVER_COUNT - 1)) % SERVER_COUNT;
             self.crash(follower, false);
             self.run_for(Duration::from_millis(50));
             self.boot(follower);
@@ -115,14 +116,15 @@ impl World {
             0 => self.hosts[leader].pause_process(&self.ground, PHASE_TIMEOUT, true),
             _ => self.crash(leader, false),
         }
-        let has_successor =
-            |world: &mut World| (0..SERVERS).any(|place| place != leader && world.scene.believes_is_leader(place));
+        let has_successor = |world: &mut World| {
+            (0..SERVER_COUNT).any(|place| place != leader && world.scene.considers_itself_leader(place))
+        };
         self.run_until(Duration::from_secs(10), has_successor);
         self.heal();
     }
 }
 
-impl Observations {
+impl ObservedResponses {
     /// Finds a watcher whose last response differs from the last direct read in status or body. Indexes are not
     /// compared, because unrelated writes advance the index of a mesh query without waking the query.
     fn find_lagging_watcher(&self) -> Option<(usize, Option<&Response>, &Response)> {
@@ -135,10 +137,12 @@ impl Observations {
         })
     }
 
-    /// Compares each watcher response with the direct read at the same index, and returns the number of responses
-    /// compared. Skips responses that have no such direct read, because the cluster's own writes create a few extra
-    /// indexes.
-    fn compare_with_direct_reads(&self) -> Result<usize, String> {
+    /// Checks that the watchers got the same responses as a server gave directly at the same index. Returns the number
+    /// of responses compared.
+    ///
+    /// The test queries a server only after its own changes, but the cluster also writes by itself. A watcher can
+    /// therefore see an index for which there is no server response. Such responses are skipped.
+    fn compare_with_server_responses(&self) -> Result<usize, String> {
         let mut compared = 0;
         for (query, index, body) in &self.watched {
             match self.direct.get(&(*query, *index)) {
@@ -160,19 +164,22 @@ fn reader_policy(hidden: &str) -> Value {
 }
 
 impl Workload {
-    fn observations(&self) -> MutexGuard<'_, Observations> {
+    fn observations(&self) -> MutexGuard<'_, ObservedResponses> {
         self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Repeats a request at the leader until the status is not a server error.
     async fn send(&self, token: &str, method: &str, path: &str, body: impl Into<Bytes> + Clone) -> Response {
         loop {
-            let leaders: Vec<usize> = (0..SERVERS).filter(|place| self.scene.believes_is_leader(*place)).collect();
+            let leaders: Vec<usize> =
+                (0..SERVER_COUNT).filter(|place| self.scene.considers_itself_leader(*place)).collect();
             if !leaders.is_empty() {
                 let mut client =
                     self.scene.client("operator", leaders[self.scene.random_below(leaders.len())]).with_token(token);
                 match request_with_timeout(&mut client, method, path, body.clone(), Duration::from_millis(500)).await {
-                    Some(response) if response.status < 500 || is_already_applied_error(&response) => return response,
+                    Some(response) if response.status < 500 || was_applied_by_earlier_attempt(&response) => {
+                        return response;
+                    }
                     _ => {}
                 }
             }
@@ -184,7 +191,7 @@ impl Workload {
         self.send(ROOT_TOKEN, "PUT", path, body.to_string()).await
     }
 
-    async fn create_reader(&self) {
+    async fn create_reader_token(&self) {
         let token = json!({"AccessorID": READER_ACCESSOR, "SecretID": READER_TOKEN, "Policies": [{"Name": "reader"}]});
         self.put("/v1/acl/token", token).await;
     }
@@ -194,35 +201,36 @@ impl Workload {
         self.put("/v1/acl/policy", reader_policy("")).await;
         let found = self.send(ROOT_TOKEN, "GET", "/v1/acl/policy/name/reader", "").await.json();
         let policy_path = format!("/v1/acl/policy/{}", found["ID"].as_str().unwrap_or_default());
-        self.create_reader().await;
+        self.create_reader_token().await;
         for _ in 0..4 {
             self.register_random_instance().await;
         }
         let snapshot = self.send(ROOT_TOKEN, "GET", "/v1/snapshot", "").await.body;
-        self.read_directly().await;
+        self.read_from_server().await;
         (0..WATCHERS.len()).for_each(|watcher| drop(tokio::spawn(self.clone().watch(watcher))));
         // Decide in advance when the restore and the permission change happen, so that every seed includes both.
-        let restore_at = self.scene.random_below(CHANGES);
-        let restrict_at = (restore_at + 1 + self.scene.random_below(CHANGES - 1)) % CHANGES;
-        for change in 0..CHANGES {
+        let restore_at = self.scene.random_below(CHANGE_COUNT);
+        let restrict_at = (restore_at + 1 + self.scene.random_below(CHANGE_COUNT - 1)) % CHANGE_COUNT;
+        for change in 0..CHANGE_COUNT {
             self.scene.pause(0, 30).await;
             match self.scene.random_below(12) {
                 _ if change == restore_at => drop(self.send(ROOT_TOKEN, "PUT", "/v1/snapshot", snapshot.clone()).await),
-                kind if kind == 0 || change == restrict_at => self.deny_random_resource(&policy_path).await,
+                kind if kind == 0 || change == restrict_at => self.hide_random_resource_from_reader(&policy_path).await,
                 1 if self.observations().expected[&1].status == 200 => {
                     self.send(ROOT_TOKEN, "DELETE", &format!("/v1/acl/token/{READER_ACCESSOR}"), "").await;
                 }
-                1..=6 if self.observations().expected[&1].status == 403 => self.create_reader().await,
+                1..=6 if self.observations().expected[&1].status == 403 => self.create_reader_token().await,
                 2..=4 => self.deregister_random_entry().await,
                 _ => self.register_random_instance().await,
             }
-            self.read_directly().await;
+            self.read_from_server().await;
             self.observations().changes += 1;
         }
-        // Repeat the direct reads while any watcher differs, because a write that timed out may still be applied.
+        // Wait until all watchers agree with the server. A write that timed out may still be applied late and change
+        // the server's state, so keep rereading the expected responses from the server.
         while self.observations().find_lagging_watcher().is_some() {
             self.scene.pause(100, 200).await;
-            self.read_directly().await;
+            self.read_from_server().await;
         }
     }
 
@@ -230,7 +238,7 @@ impl Workload {
         choices[self.scene.random_below(choices.len())]
     }
 
-    async fn deny_random_resource(&self, policy_path: &str) {
+    async fn hide_random_resource_from_reader(&self, policy_path: &str) {
         let hidden = self.pick(&[r#"node "n0""#, r#"node "n1""#, r#"service "api""#, r#"service "proxy""#]);
         self.put(policy_path, reader_policy(&format!(r#"{hidden} {{ policy = "deny" }}"#))).await;
     }
@@ -255,7 +263,7 @@ impl Workload {
         self.put("/v1/catalog/deregister", json!({"Node": self.pick(&["n0", "n1", "n2"]), field: id})).await;
     }
 
-    async fn read_directly(&self) {
+    async fn read_from_server(&self) {
         for (query, (token, path)) in QUERIES.into_iter().enumerate() {
             let response = self.send(token, "GET", &format!("{path}&consistent"), "").await;
             let mut observations = self.observations();
@@ -267,7 +275,7 @@ impl Workload {
     async fn watch(self, watcher: usize) {
         let (query, mode) = WATCHERS[watcher];
         let (token, path) = QUERIES[query];
-        let (mut client, mut index) = (self.scene.client("watcher", SERVERS).with_token(token), 1);
+        let (mut client, mut index) = (self.scene.client("watcher", SERVER_COUNT).with_token(token), 1);
         loop {
             match request_with_timeout(
                 &mut client,
@@ -300,6 +308,6 @@ impl Workload {
 }
 
 /// Returns whether a retried write was rejected because an earlier attempt succeeded and its response was lost.
-fn is_already_applied_error(response: &Response) -> bool {
+fn was_applied_by_earlier_attempt(response: &Response) -> bool {
     String::from_utf8_lossy(&response.body).contains("already")
 }

@@ -16,17 +16,17 @@ use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use crate::agents::hosts::SharedEnvironment;
+use crate::environment::SimRandom;
 use crate::federation::api::{Api, RECOVERY_TIMEOUT, retry};
-use crate::federation::driver::{self, Driver, STEP_MS};
-use crate::federation::host::{Address, Host};
-use crate::outside::SimRandom;
+use crate::federation::driver::{self, STEP_MS, SimulationDriver};
+use crate::federation::host::{Host, HostId};
 use crate::world::Report;
 
-/// The lifetime of a certificate, which is also the grace period of a former CA.
+/// The lifetime of a certificate. After a CA rotation, the former CA stays fully trusted for the same time.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(120);
 
-/// The time limit for connected agents and sites to learn of a new CA. It is so short that they cannot rely on a
-/// scheduled certificate renewal.
+/// The time limit for connected agents and sites to learn of a new CA. The limit is deliberately short, so that waiting
+/// for the next scheduled certificate renewal would be too slow.
 const CA_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The DNS name at which sites dial the hub.
@@ -40,7 +40,7 @@ const ABSENT_CLIENT: Node = Node::hub("absent", 12);
 const SITE: Node = Node { datacenter: "shop", name: "shop", number: 21 };
 const ABSENT_SITE: Node = Node { datacenter: "closed", name: "closed", number: 22 };
 const THIEF: Node = Node::hub("thief", 31);
-/// A client agent with a certificate from [`THIEF`].
+/// A client agent with a forged certificate. [`THIEF`] signs that certificate with a stolen CA key.
 const FORGED_CLIENT: Node = Node::hub("forged", 32);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl Node {
     }
 }
 
-impl Address for Node {
+impl HostId for Node {
     fn name(self) -> String {
         self.name.to_owned()
     }
@@ -113,7 +113,8 @@ impl World {
         Ok(self.request(at, "", "PUT operator/invitation", options.to_string())?.json()["Invitation"].take())
     }
 
-    /// Starts the first server of the hub, and returns an invitation for sites. Sites may read the key `owner`.
+    /// Starts the first server of the hub, and returns an invitation for sites. Also writes the KV key `owner`, which
+    /// identifies the real hub, and lets sites read it.
     fn install_hub(&mut self) -> Result<Value, String> {
         self.ground.net.set_dns_name(HUB_NAME, HUB[0].ip());
         self.start(
@@ -140,17 +141,17 @@ impl World {
 
     fn add_client(&mut self, node: Node, invitation: &Value) -> Result<(), String> {
         self.start(self.new_host(node, json!({ "retry_join": [invitation] })))?;
-        self.expect_accepted(node)
+        self.expect_write_accepted(node)
     }
 
     /// Starts a datacenter with one server, which joins the hub with a site invitation or a WAN invitation.
     fn add_datacenter(&mut self, node: Node, invitation: &Value) -> Result<(), String> {
         self.start(self.new_host(node, json!({ "server": true, "bootstrap": true, "retry_join_wan": [invitation] })))?;
-        self.expect_reaches_hub(node, "operator")
+        self.expect_hub_reachable(node, "operator")
     }
 
     /// Starts [`THIEF`] on a copy of the disk of `victim`.
-    fn steal(&mut self, victim: Node) -> Result<(), String> {
+    fn start_thief_with_disk_of(&mut self, victim: Node) -> Result<(), String> {
         let mut settings = self.host(victim).config.clone();
         (settings["advertise_addr"], settings["advertise_addr_wan"]) = (json!(THIEF.ip()), json!(THIEF.ip()));
         let mut thief = self.new_host(THIEF, settings);
@@ -158,10 +159,12 @@ impl World {
         self.start(thief)
     }
 
-    /// Starts a thief on a copy of the disk of the hub's only server, and makes the thief issue a certificate to
-    /// [`FORGED_CLIENT`]. Then powers off the thief and that client.
+    /// Simulates the theft of the CA key. Call this while the hub has only one server.
+    ///
+    /// Starts the agent `THIEF` on a copy of that server's disk. The copy issues a certificate to [`FORGED_CLIENT`].
+    /// Then both agents are powered off.
     fn steal_ca_key(&mut self) -> Result<(), String> {
-        self.steal(HUB[0])?;
+        self.start_thief_with_disk_of(HUB[0])?;
         self.request(THIEF, "", "PUT kv/owner", "\"thief\"")?;
         let invitation = self.invite(THIEF, json!({}))?;
         self.add_client(FORGED_CLIENT, &invitation)?;
@@ -191,7 +194,7 @@ impl World {
 /// Methods that check the expected outcomes.
 impl World {
     /// Sends a request without retries, because retrying a rotation request would rotate the CA again.
-    fn send_once(&mut self, node: Node, request: &str) -> Result<Value, String> {
+    fn request_without_retry(&mut self, node: Node, request: &str) -> Result<Value, String> {
         let (api, request) = (Api::new(&self.ground), request.to_owned());
         self.complete(async move { Ok(api.send_ok(node, &request, "").await?.json()) })
     }
@@ -216,11 +219,11 @@ impl World {
     }
 
     /// Fails if `request` succeeds at any time within [`CA_PROPAGATION_TIMEOUT`].
-    fn expect_failure(&mut self, node: Node, request: &str) -> Result<(), String> {
+    fn expect_request_to_keep_failing(&mut self, node: Node, request: &str) -> Result<(), String> {
         self.request(node, "", "GET agent/self", "")?;
         let end_us = self.ground.clock.deadline_us(CA_PROPAGATION_TIMEOUT);
         while self.ground.clock.elapsed_us() < end_us {
-            if let Ok(found) = self.send_once(node, request) {
+            if let Ok(found) = self.request_without_retry(node, request) {
                 return Err(format!("rejection: {}: {request} returned {found}", node.name));
             }
             self.run_for(Duration::from_secs(1))?;
@@ -228,22 +231,23 @@ impl World {
         Ok(())
     }
 
-    fn expect_accepted(&mut self, node: Node) -> Result<(), String> {
+    fn expect_write_accepted(&mut self, node: Node) -> Result<(), String> {
         self.wait_for(node, "PUT kv/probe", RECOVERY_TIMEOUT, |_| true)
     }
 
-    fn expect_rejected(&mut self, node: Node) -> Result<(), String> {
-        self.expect_failure(node, "PUT kv/probe")
+    fn expect_write_rejected(&mut self, node: Node) -> Result<(), String> {
+        self.expect_request_to_keep_failing(node, "PUT kv/probe")
     }
 
-    /// Waits until a site or a federated datacenter reaches a hub whose KV key `owner` has the given value. That value
-    /// distinguishes the real hub from the thief.
-    fn expect_reaches_hub(&mut self, node: Node, owner: &'static str) -> Result<(), String> {
+    /// Waits until `node` reaches the expected hub. `node` is a site or a federated datacenter.
+    ///
+    /// The hub's KV key `owner` must have the given value: `"operator"` at the real hub, or `"thief"` at the fake hub.
+    fn expect_hub_reachable(&mut self, node: Node, owner: &'static str) -> Result<(), String> {
         self.wait_for(node, "GET kv/owner?raw&consistent&dc=hub", RECOVERY_TIMEOUT, move |found| found == owner)
     }
 
     fn expect_hub_unreachable(&mut self, node: Node) -> Result<(), String> {
-        self.expect_failure(node, "GET kv/owner?raw&consistent&dc=hub")
+        self.expect_request_to_keep_failing(node, "GET kv/owner?raw&consistent&dc=hub")
     }
 
     fn wait_for_voters(&mut self, at: Node, count: usize) -> Result<(), String> {
@@ -262,7 +266,7 @@ impl World {
     }
 
     /// Waits until `node` has disappeared from both the member list and the catalog of the server `at`.
-    fn expect_expelled(&mut self, at: Node, node: Node) -> Result<(), String> {
+    fn expect_removed_from_cluster(&mut self, at: Node, node: Node) -> Result<(), String> {
         for (request, field) in [("GET agent/members", "Name"), ("GET catalog/nodes", "Node")] {
             self.wait_for(at, request, CA_PROPAGATION_TIMEOUT, move |found| {
                 found.as_array().is_some_and(|all| all.iter().all(|listed| listed[field] != node.name))
@@ -272,7 +276,7 @@ impl World {
     }
 }
 
-impl Driver for World {
+impl SimulationDriver for World {
     fn ground(&self) -> &SharedEnvironment {
         &self.ground
     }
@@ -284,6 +288,11 @@ impl Driver for World {
     fn step(&mut self) -> Result<(), String> {
         let SharedEnvironment { clock, net, .. } = &self.ground;
         let is_idle = net.next_event_time_us().is_none_or(|due| due > clock.elapsed_us() + IDLE_STEP_MS * 1_000);
-        driver::advance(&self.ground, &mut self.hosts, &self.users, if is_idle { IDLE_STEP_MS } else { STEP_MS })
+        driver::advance_simulation(
+            &self.ground,
+            &mut self.hosts,
+            &self.users,
+            if is_idle { IDLE_STEP_MS } else { STEP_MS },
+        )
     }
 }

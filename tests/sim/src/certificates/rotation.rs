@@ -11,16 +11,16 @@ use super::{
     Node, SITE, THIEF, World, simulate,
 };
 use crate::federation::api::{Api, RECOVERY_TIMEOUT};
-use crate::federation::driver::Driver;
-use crate::federation::host::Address;
+use crate::federation::driver::SimulationDriver;
+use crate::federation::host::HostId;
 use crate::world::Report;
 
 const ROTATE_CA_REQUEST: &str = "POST operator/ca/rotate";
-const LATE_CLIENT: Node = Node::hub("late", 13);
-const LATE_SITE: Node = Node { datacenter: "late", name: "late-shop", number: 23 };
+const CLIENT_ADDED_AFTER_ROTATION: Node = Node::hub("late", 13);
+const SITE_ADDED_AFTER_ROTATION: Node = Node { datacenter: "late", name: "late-shop", number: 23 };
 
-/// Rotates a hub's CA the maximum number of times, under load. One client agent and one site stay powered off during
-/// the rotations. Some invitations are created before the rotations and used afterward.
+/// Rotates a hub's CA `FORMER_CAS_MAX` times, under load. One client agent and one site stay powered off during the
+/// rotations. Some invitations are created before the rotations and used afterward.
 pub fn run_hub_rotation(seed: u64) -> Report {
     simulate(seed, |world| {
         let image = world.install_hub()?;
@@ -37,17 +37,18 @@ pub fn run_hub_rotation(seed: u64) -> Report {
         world.rotate_under_load()?;
         world.run_for(CERTIFICATE_LIFETIME)?;
         world.boot(&[ABSENT_CLIENT, ABSENT_SITE, FORGED_CLIENT]);
-        world.expect_accepted(ABSENT_CLIENT)?;
-        world.expect_reaches_hub(ABSENT_SITE, "operator")?;
-        world.expect_rejected(FORGED_CLIENT)?;
-        world.add_client(LATE_CLIENT, &unused)?;
-        world.add_datacenter(LATE_SITE, &image)?;
-        world.expect_current_ca(HUB[0], &[HUB[0], HUB[1], HUB[2], CLIENT, ABSENT_CLIENT, LATE_CLIENT])?;
+        world.expect_write_accepted(ABSENT_CLIENT)?;
+        world.expect_hub_reachable(ABSENT_SITE, "operator")?;
+        world.expect_write_rejected(FORGED_CLIENT)?;
+        world.add_client(CLIENT_ADDED_AFTER_ROTATION, &unused)?;
+        world.add_datacenter(SITE_ADDED_AFTER_ROTATION, &image)?;
+        world
+            .expect_current_ca(HUB[0], &[HUB[0], HUB[1], HUB[2], CLIENT, ABSENT_CLIENT, CLIENT_ADDED_AFTER_ROTATION])?;
 
         world.remove_former_cas()?;
         world.restart(&[HUB[0], HUB[1], HUB[2], CLIENT, SITE, ABSENT_SITE]);
-        world.expect_accepted(CLIENT)?;
-        [SITE, ABSENT_SITE].into_iter().try_for_each(|site| world.expect_reaches_hub(site, "operator"))
+        world.expect_write_accepted(CLIENT)?;
+        [SITE, ABSENT_SITE].into_iter().try_for_each(|site| world.expect_hub_reachable(site, "operator"))
     })
 }
 
@@ -56,15 +57,15 @@ pub fn run_site_rotation(seed: u64) -> Report {
     simulate(seed, |world| {
         let image = world.install_hub()?;
         world.add_datacenter(SITE, &image)?;
-        world.steal(SITE)?;
+        world.start_thief_with_disk_of(SITE)?;
         world.cut_power(&[THIEF]);
-        world.send_once(SITE, ROTATE_CA_REQUEST)?;
-        world.expect_hub_accepts_site_ca(CA_PROPAGATION_TIMEOUT)?;
+        world.request_without_retry(SITE, ROTATE_CA_REQUEST)?;
+        world.expect_hub_to_accept_site_ca(CA_PROPAGATION_TIMEOUT)?;
 
         world.cut_power(&[HUB[0]]);
-        (1..FORMER_CAS_MAX).try_for_each(|_| world.send_once(SITE, ROTATE_CA_REQUEST).map(drop))?;
+        (1..FORMER_CAS_MAX).try_for_each(|_| world.request_without_retry(SITE, ROTATE_CA_REQUEST).map(drop))?;
         world.boot(&[HUB[0]]);
-        world.expect_hub_accepts_site_ca(RECOVERY_TIMEOUT)?;
+        world.expect_hub_to_accept_site_ca(RECOVERY_TIMEOUT)?;
 
         world.cut_power(&[SITE]);
         world.boot(&[THIEF]);
@@ -73,7 +74,7 @@ pub fn run_site_rotation(seed: u64) -> Report {
         world.restart(&[THIEF]);
         world.expect_hub_unreachable(THIEF)?;
         world.boot(&[SITE]);
-        world.expect_hub_accepts_site_ca(RECOVERY_TIMEOUT)
+        world.expect_hub_to_accept_site_ca(RECOVERY_TIMEOUT)
     })
 }
 
@@ -86,15 +87,20 @@ pub fn run_federation_rotation(seed: u64) -> Report {
         world.steal_ca_key()?;
         world.add_datacenter(SITE, &invitation)?;
         for node in [HUB[0], SITE] {
-            let former = world.send_once(node, "POST operator/ca/rotate?compromised")?["CAs"][1]["Fingerprint"].take();
+            let former =
+                world.request_without_retry(node, "POST operator/ca/rotate?compromised")?["CAs"][1]["Fingerprint"]
+                    .take();
             world.run_for(CA_PROPAGATION_TIMEOUT * 2)?;
-            world.expect_reaches_hub(SITE, "operator")?;
+            world.expect_hub_reachable(SITE, "operator")?;
             if node == SITE {
-                world.send_once(SITE, &format!("DELETE operator/ca/former/{}", former.as_str().unwrap_or_default()))?;
+                world.request_without_retry(
+                    SITE,
+                    &format!("DELETE operator/ca/former/{}", former.as_str().unwrap_or_default()),
+                )?;
             }
         }
         world.restart(&[HUB[0], SITE]);
-        world.expect_reaches_hub(SITE, "operator")?;
+        world.expect_hub_reachable(SITE, "operator")?;
 
         world.cut_power(&[HUB[0]]);
         world.ground.net.set_dns_name(HUB_NAME, THIEF.ip());
@@ -105,8 +111,8 @@ pub fn run_federation_rotation(seed: u64) -> Report {
 }
 
 impl World {
-    /// Rotates the hub's CA until the limit on former CAs is reached. Fails if any request from the client agent or the
-    /// site fails during that time.
+    /// Rotates the hub's CA `FORMER_CAS_MAX` times, and verifies that one more rotation is rejected. Fails if any
+    /// request from the client agent or the site fails during that time.
     fn rotate_under_load(&mut self) -> Result<(), String> {
         let api = Api::new(&self.ground);
         let load = self.users.spawn(async move {
@@ -121,15 +127,16 @@ impl World {
         });
         for _ in 0..FORMER_CAS_MAX {
             self.run_for(Duration::from_millis(self.random.below(3_000)))?;
-            self.send_once(HUB[self.random.below(3) as usize], ROTATE_CA_REQUEST)?;
+            self.request_without_retry(HUB[self.random.below(3) as usize], ROTATE_CA_REQUEST)?;
         }
         self.expect_current_ca(HUB[0], &[HUB[0], HUB[1], HUB[2], CLIENT])?;
-        if self.send_once(HUB[0], ROTATE_CA_REQUEST).is_ok() {
+        if self.request_without_retry(HUB[0], ROTATE_CA_REQUEST).is_ok() {
             return Err("limit: the number of former CAs is unlimited".to_owned());
         }
         self.run_for(CA_PROPAGATION_TIMEOUT)?;
         load.abort();
-        // Ignore a `JoinError`, which only means that the load task was canceled.
+        // The load task returns only if a request has failed. Otherwise it was canceled above, and the resulting
+        // `JoinError` counts as success.
         self.users.block_on(load).map_or(Ok(()), |error| Err(format!("availability: {error}")))
     }
 
@@ -139,7 +146,7 @@ impl World {
             ("GET operator/invitations", "", "ID", "invitation"),
             ("GET operator/ca", "/CAs", "Fingerprint", "ca/former"),
         ] {
-            let listed = self.send_once(HUB[0], list)?;
+            let listed = self.request_without_retry(HUB[0], list)?;
             let items = listed.pointer(pointer).and_then(|items| items.as_array()).into_iter().flatten();
             for id in items.filter(|item| item["Status"] != "current").filter_map(|item| item[field].as_str()) {
                 self.request(HUB[0], "", &format!("DELETE operator/{path}/{id}"), "")?;
@@ -150,11 +157,11 @@ impl World {
 
     /// Waits until the hub has recorded the fingerprint of the site's current CA, lists no pending device for the site,
     /// and serves the site's requests.
-    fn expect_hub_accepts_site_ca(&mut self, limit: Duration) -> Result<(), String> {
+    fn expect_hub_to_accept_site_ca(&mut self, limit: Duration) -> Result<(), String> {
         let current = self.request(SITE, "", "GET operator/ca", "")?.json()["CAs"][0]["Fingerprint"].take();
         self.wait_for(HUB[0], "GET sites", limit, move |sites| {
             sites[0]["Device"]["Fingerprint"] == current && sites[0]["Pending"] == json!([])
         })?;
-        self.expect_reaches_hub(SITE, "operator")
+        self.expect_hub_reachable(SITE, "operator")
     }
 }

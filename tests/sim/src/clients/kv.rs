@@ -8,14 +8,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::ClientContext;
+use super::SharedClientState;
 use crate::client::{Client, Response};
 
 /// The number of keys under one prefix.
 const KEYS_PER_PREFIX: u64 = 5;
 
 /// Runs a KV client until `writes_end`.
-pub async fn run(scene: ClientContext, number: u64) {
+pub async fn run(scene: SharedClientState, number: u64) {
     let mut user = KvClient { client: scene.client(&format!("kv{number}")), scene, number, generation: 0, values: 0 };
     while tokio::time::Instant::now() < user.scene.writes_end {
         let known = match user.scene.random.below(10) {
@@ -35,7 +35,7 @@ pub async fn run(scene: ClientContext, number: u64) {
 
 struct KvClient {
     client: Client,
-    scene: ClientContext,
+    scene: SharedClientState,
     number: u64,
     generation: u64,
     values: u64,
@@ -57,10 +57,10 @@ impl KvClient {
 
     /// Writes a key. Returns `None` if the outcome is unknown.
     async fn write(&mut self, key: &str, parameters: &str, value: &str) -> Option<bool> {
-        self.scene.oracle.checks().durability.record_write_started(key, Some(value));
+        self.scene.oracle.checkers().durability.record_write_started(key, Some(value));
         let answer = self.scene.write(&mut self.client, &format!("/v1/kv/{key}{parameters}"), value).await?;
         let written = answer.trim() == "true";
-        let mut checks = self.scene.oracle.checks();
+        let mut checks = self.scene.oracle.checkers();
         match written {
             true => checks.durability.record_acknowledged(key, Some(value)),
             false => checks.durability.record_rejected(key),
@@ -78,7 +78,7 @@ impl KvClient {
     /// Performs a check-and-set with either the current index or a deliberately wrong index.
     async fn cas(&mut self) -> Option<()> {
         let (key, value) = (self.random_key(), self.next_value());
-        let Some(index) = self.modify_index(&key).await else { return Some(()) };
+        let Some(index) = self.read_modify_index(&key).await else { return Some(()) };
         let right = self.scene.random.chance_per_mille(600);
         let index = if right { index } else { index + 1_000_000 };
         let written = self.write(&key, &format!("?cas={index}"), &value).await?;
@@ -88,31 +88,31 @@ impl KvClient {
         Some(())
     }
 
-    async fn modify_index(&mut self, key: &str) -> Option<u64> {
+    async fn read_modify_index(&mut self, key: &str) -> Option<u64> {
         let response = self.read(&format!("/v1/kv/{key}"), "").await?;
         Some(response.json()[0]["ModifyIndex"].as_u64().unwrap_or(0))
     }
 
     async fn delete(&mut self) -> Option<()> {
         let key = self.random_key();
-        self.scene.oracle.checks().durability.record_write_started(&key, None);
+        self.scene.oracle.checkers().durability.record_write_started(&key, None);
         let response = self.client.request("DELETE", &format!("/v1/kv/{key}"), "").await.ok()?;
         if response.status != 200 {
             return None;
         }
-        self.scene.oracle.checks().durability.record_acknowledged(&key, None);
+        self.scene.oracle.checkers().durability.record_acknowledged(&key, None);
         Some(())
     }
 
     async fn delete_all(&mut self) -> Option<()> {
         let prefix = self.prefix();
-        let keys = self.scene.oracle.checks().durability.records_with_prefix(&prefix);
-        keys.iter().for_each(|key| self.scene.oracle.checks().durability.record_write_started(key, None));
+        let keys = self.scene.oracle.checkers().durability.records_with_prefix(&prefix);
+        keys.iter().for_each(|key| self.scene.oracle.checkers().durability.record_write_started(key, None));
         let response = self.client.request("DELETE", &format!("/v1/kv/{prefix}?recurse"), "").await.ok()?;
         if response.status != 200 {
             return None;
         }
-        keys.iter().for_each(|key| self.scene.oracle.checks().durability.record_acknowledged(key, None));
+        keys.iter().for_each(|key| self.scene.oracle.checkers().durability.record_acknowledged(key, None));
         Some(())
     }
 
@@ -121,7 +121,7 @@ impl KvClient {
         let mode = ["", "?consistent", "?stale"][usize::try_from(self.scene.random.below(3)).expect("below three")];
         if let Some(response) = self.read(&format!("/v1/kv/{key}"), mode).await {
             let found = decode_entry_value(&response.json()[0]);
-            let verdict = self.scene.oracle.checks().durability.check_read(&key, found.as_deref());
+            let verdict = self.scene.oracle.checkers().durability.check_read(&key, found.as_deref());
             self.scene.oracle.record_violation(verdict);
         }
         Some(())
@@ -133,13 +133,13 @@ impl KvClient {
         if let Some(response) = self.read(&format!("/v1/kv/{prefix}"), "?recurse").await {
             let json = response.json();
             let listed = json.as_array().cloned().unwrap_or_default();
-            let keys = self.scene.oracle.checks().durability.records_with_prefix(&prefix);
+            let keys = self.scene.oracle.checkers().durability.records_with_prefix(&prefix);
             for key in keys {
                 let entry = listed.iter().find(|entry| entry["Key"] == *key);
                 let verdict = self
                     .scene
                     .oracle
-                    .checks()
+                    .checkers()
                     .durability
                     .check_read(&key, entry.and_then(decode_entry_value).as_deref());
                 self.scene.oracle.record_violation(verdict);

@@ -2,8 +2,8 @@
 
 use tokio::time::Instant;
 
-use super::ClientContext;
-use super::session::{TTL, create, renew};
+use super::SharedClientState;
+use super::session::{TTL, create, renew_session};
 use crate::client::Client;
 use crate::invariants::ttl::TrackedSession;
 
@@ -11,7 +11,7 @@ use crate::invariants::ttl::TrackedSession;
 const LOCK_KEY: &str = "lock/one";
 
 /// Competes for the lock until the run ends.
-pub async fn run(scene: ClientContext, number: u64) {
+pub async fn run(scene: SharedClientState, number: u64) {
     let mut client = scene.client(&format!("lock{number}"));
     while Instant::now() < scene.ends {
         if let Some(mut left) = create(&scene, &mut client).await {
@@ -22,7 +22,7 @@ pub async fn run(scene: ClientContext, number: u64) {
 }
 
 /// Makes up to 10 attempts to acquire the lock with one session, then destroys the session.
-async fn contend_for_lock(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) {
+async fn contend_for_lock(scene: &SharedClientState, client: &mut Client, left: &mut TrackedSession) {
     for _ in 0..10 {
         if Instant::now() > scene.ends {
             return;
@@ -31,8 +31,8 @@ async fn contend_for_lock(scene: &ClientContext, client: &mut Client, left: &mut
         let acquire = format!("/v1/kv/{LOCK_KEY}?acquire={}", left.session);
         match scene.write(client, &acquire, &left.session).await.as_deref().map(str::trim) {
             Some("true") => {
-                let alive_until = left.renewed_from + TTL;
-                let verdict = scene.oracle.checks().lock.record_acquired(
+                let alive_until = left.renewal_sent_at + TTL;
+                let verdict = scene.oracle.checkers().lock.record_acquired(
                     LOCK_KEY,
                     &left.session,
                     sent_at,
@@ -44,7 +44,7 @@ async fn contend_for_lock(scene: &ClientContext, client: &mut Client, left: &mut
                     return;
                 }
             }
-            Some(_) => renew_and_record(scene, client, left).await,
+            Some(_) => renew_session_and_record_expiry(scene, client, left).await,
             // The request failed, its outcome is unknown, or the session is gone. The client must not assume that it
             // holds the lock.
             None => break,
@@ -55,10 +55,10 @@ async fn contend_for_lock(scene: &ClientContext, client: &mut Client, left: &mut
 }
 
 /// Holds the lock for a while. Returns whether the session is still usable.
-async fn hold_lock(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) -> bool {
+async fn hold_lock(scene: &SharedClientState, client: &mut Client, left: &mut TrackedSession) -> bool {
     for _ in 0..scene.random.below(4) {
         scene.pause(100, 2_000).await;
-        renew_and_record(scene, client, left).await;
+        renew_session_and_record_expiry(scene, client, left).await;
     }
     match scene.random.below(4) {
         // Simulate a client crash: the lock stays held until the session expires.
@@ -68,21 +68,21 @@ async fn hold_lock(scene: &ClientContext, client: &mut Client, left: &mut Tracke
             false
         }
         _ => {
-            scene.oracle.checks().lock.record_release_started(&left.session);
+            scene.oracle.checkers().lock.record_release_started(&left.session);
             let release = format!("/v1/kv/{LOCK_KEY}?release={}", left.session);
             scene.write(client, &release, "").await.is_some()
         }
     }
 }
 
-async fn renew_and_record(scene: &ClientContext, client: &mut Client, left: &mut TrackedSession) {
-    if renew(scene, client, left).await {
-        scene.oracle.checks().lock.record_renewal(&left.session, left.renewed_from + TTL);
+async fn renew_session_and_record_expiry(scene: &SharedClientState, client: &mut Client, left: &mut TrackedSession) {
+    if renew_session(scene, client, left).await {
+        scene.oracle.checkers().lock.record_renewal(&left.session, left.renewal_sent_at + TTL);
     }
 }
 
-async fn destroy_session(scene: &ClientContext, client: &mut Client, left: &TrackedSession) {
-    scene.oracle.checks().lock.record_release_started(&left.session);
+async fn destroy_session(scene: &SharedClientState, client: &mut Client, left: &TrackedSession) {
+    scene.oracle.checkers().lock.record_release_started(&left.session);
     // If the request fails, the session expires on its own.
     let _ = scene.write(client, &format!("/v1/session/destroy/{}", left.session), "").await;
 }

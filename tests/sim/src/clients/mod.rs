@@ -14,14 +14,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::client::{Client, Response};
-use crate::invariants::Oracle;
+use crate::environment::SimRandom;
+use crate::invariants::InvariantOracle;
 use crate::network::SimNetwork;
-use crate::outside::SimRandom;
 use crate::trace::Trace;
 
-/// The context shared by all clients.
+/// The state shared by all clients.
 #[derive(Clone)]
-pub struct ClientContext {
+pub struct SharedClientState {
     /// The random number generator.
     pub random: SimRandom,
     /// The network to the agent.
@@ -31,20 +31,20 @@ pub struct ClientContext {
     /// The event trace.
     pub trace: Trace,
     /// The invariant checkers.
-    pub oracle: Oracle,
+    pub oracle: InvariantOracle,
     /// The time at which writers stop.
     pub writes_end: Instant,
     /// The time at which all clients stop.
     pub ends: Instant,
 }
 
-impl ClientContext {
+impl SharedClientState {
     /// Returns a new client for the agent.
     pub fn client(&self, name: &str) -> Client {
         Client::new(name, self.agent, Arc::new(self.network.clone()), &self.trace)
     }
 
-    /// Waits between `from_ms` and `to_ms`.
+    /// Sleeps for a random duration of `from_ms` to `to_ms` milliseconds.
     pub async fn pause(&self, from_ms: u64, to_ms: u64) {
         tokio::time::sleep(Duration::from_millis(from_ms + self.random.below(to_ms - from_ms + 1))).await;
     }
@@ -54,10 +54,10 @@ impl ClientContext {
     /// # Errors
     /// Fails if the connection is refused or breaks.
     pub async fn read(&self, client: &mut Client, query: &str, parameters: &str) -> io::Result<Response> {
-        let floor = self.oracle.checks().index.min_valid_index(query);
+        let floor = self.oracle.checkers().index.min_response_index(query);
         let response = client.request("GET", &format!("{query}{parameters}"), "").await?;
         if matches!(response.status, 200 | 404) {
-            let verdict = self.oracle.checks().index.check_response_index(query, floor, response.index);
+            let verdict = self.oracle.checkers().index.check_response_index(query, floor, response.index);
             self.oracle.record_violation(verdict);
         }
         Ok(response)

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::ClientContext;
-use crate::invariants::wake::BlockingQuery;
+use super::SharedClientState;
+use crate::invariants::query_wakeup::BlockingQuery;
 
 /// The target of a watcher's queries.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchTarget {
-    /// The name used by the invariant checker.
+    /// The name under which the invariant checker records this target's changes.
     pub name: &'static str,
     /// The query.
     pub query: &'static str,
@@ -18,13 +18,14 @@ pub struct WatchTarget {
     pub parameters: &'static str,
 }
 
-/// One key, changed by [`write()`].
-pub const KEY: WatchTarget = WatchTarget { name: "key", query: "/v1/kv/watch/key", parameters: "" };
-/// All keys under a prefix, changed by [`write()`].
-pub const PREFIX: WatchTarget = WatchTarget { name: "key", query: "/v1/kv/watch/", parameters: "&recurse" };
-/// A service, changed by [`super::catalog::run`].
-pub const SERVICE: WatchTarget = WatchTarget { name: "service", query: "/v1/health/service/web", parameters: "" };
-/// Targets that never change.
+/// One key, changed by [`change_watched_key`].
+pub const KEY_TARGET: WatchTarget = WatchTarget { name: "key", query: "/v1/kv/watch/key", parameters: "" };
+/// The target for watching all keys under a prefix. [`change_watched_key`] changes one of these keys.
+pub const PREFIX_TARGET: WatchTarget = WatchTarget { name: "key", query: "/v1/kv/watch/", parameters: "&recurse" };
+/// The target for watching the service `web`, which [`super::catalog::run`] keeps changing.
+pub const SERVICE_TARGET: WatchTarget =
+    WatchTarget { name: "service", query: "/v1/health/service/web", parameters: "" };
+/// Watch targets that no client changes. They reveal blocking queries that wake up for no reason.
 pub const UNCHANGING_TARGETS: [WatchTarget; 3] = [
     WatchTarget { name: "quiet key", query: "/v1/kv/quiet/key", parameters: "" },
     WatchTarget { name: "absent key", query: "/v1/kv/quiet/absent", parameters: "" },
@@ -32,21 +33,21 @@ pub const UNCHANGING_TARGETS: [WatchTarget; 3] = [
 ];
 
 /// Changes the watched key at random intervals.
-pub async fn write(scene: ClientContext) {
+pub async fn change_watched_key(scene: SharedClientState) {
     let mut client = scene.client("changer");
     let mut number = 0;
     while Instant::now() < scene.writes_end {
         number += 1;
         let sent_at = Instant::now();
         if scene.write(&mut client, "/v1/kv/watch/key", &number.to_string()).await.is_some() {
-            scene.oracle.checks().wake.record_change("key", sent_at, Instant::now());
+            scene.oracle.checkers().wake.record_change("key", sent_at, Instant::now());
         }
         scene.pause(50, 2_500).await;
     }
 }
 
 /// Repeats blocking queries on `subject`. `quiet` means that the subject never changes.
-pub async fn watch(scene: ClientContext, number: u64, subject: WatchTarget, quiet: bool) {
+pub async fn watch(scene: SharedClientState, number: u64, subject: WatchTarget, quiet: bool) {
     let mut client = scene.client(&format!("watch{number}"));
     let mut known: Option<(u64, Instant)> = None;
     while Instant::now() < scene.ends {
@@ -73,8 +74,8 @@ pub async fn watch(scene: ClientContext, number: u64, subject: WatchTarget, quie
     }
 }
 
-fn check_wakeup(scene: &ClientContext, query: &BlockingQuery<'_>, now: Instant, quiet: bool) {
-    let checks = scene.oracle.checks();
+fn check_wakeup(scene: &SharedClientState, query: &BlockingQuery<'_>, now: Instant, quiet: bool) {
+    let checks = scene.oracle.checkers();
     let verdict = if quiet {
         checks.wake.check_no_spurious_wakeup(query, now)
     } else {
@@ -85,7 +86,7 @@ fn check_wakeup(scene: &ClientContext, query: &BlockingQuery<'_>, now: Instant, 
 }
 
 /// Starts blocking queries and disconnects while the queries are pending.
-pub async fn abandon_queries(scene: ClientContext) {
+pub async fn abandon_blocking_queries(scene: SharedClientState) {
     while Instant::now() < scene.ends {
         let mut client = scene.client("leaver");
         let patience = Duration::from_millis(scene.random.below(1_500));

@@ -10,17 +10,17 @@ use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, Reply, State};
 use agent_core::watch::Topic;
 use agent_raft::{Change, ReadMode, WriteError};
-use linear::{Call, KeyOperation, KeyResponse, KeyState};
+use linear::{KeyOperation, KeyResponse, KeyState, PendingOperation};
 use tokio::time::{Instant, timeout};
 
-use super::ClientContext;
+use super::SharedRunState;
 use super::servers::ServerProcess;
 
 /// The keys shared by all KV clients.
 pub const KEYS: [&str; 3] = ["x", "y", "z"];
 
 /// The number of sessions. They never expire.
-pub const SESSIONS: u8 = 3;
+pub const SESSION_COUNT: u8 = 3;
 
 /// The client request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -50,15 +50,15 @@ fn kv_write(key: &str, value: u64) -> KvWrite {
 }
 
 /// Reads and writes the shared keys.
-pub async fn run_kv_client(scene: ClientContext, number: u64) {
+pub async fn run_kv_client(scene: SharedRunState, number: u64) {
     let mut seen = [(None, 0); KEYS.len()];
     while Instant::now() < scene.writes_end {
         scene.pause(2, 60).await;
         let Some((id, life)) = scene.servers.random_running_server() else { continue };
         let place = usize::try_from(scene.random.below(KEYS.len() as u64)).expect("a small number");
         let key = KEYS[place];
-        let value = scene.next_value();
-        let session_of = u8::try_from(scene.random.below(u64::from(SESSIONS))).expect("a small number");
+        let value = scene.next_unique_value();
+        let session_of = u8::try_from(scene.random.below(u64::from(SESSION_COUNT))).expect("a small number");
         let write = kv_write(key, value);
         let (asked, op) = match scene.random.below(100) {
             0..50 => (KeyOperation::Get, None),
@@ -75,13 +75,13 @@ pub async fn run_kv_client(scene: ClientContext, number: u64) {
             }
             _ => (KeyOperation::Delete, Some(KvOp::Delete { key: key.to_owned() })),
         };
-        let call = scene.checks().histories.record_call(key, asked);
+        let call = scene.checkers().histories.record_call(key, asked);
         match op {
             None => {
                 if let Some(read) = get(&scene, &id, &life, key).await {
                     scene.trace.note(format_args!("client {number} at {id} read {key} {read:?}"));
                     seen[place] = (read.0.value, read.1);
-                    scene.checks().histories.record_response(&call, KeyResponse::Read(read.0));
+                    scene.checkers().histories.record_response(&call, KeyResponse::Read(read.0));
                 }
             }
             Some(op) => put(&scene, &life, op, &call, number).await,
@@ -90,23 +90,23 @@ pub async fn run_kv_client(scene: ClientContext, number: u64) {
 }
 
 /// Performs a linearizable read of a key.
-async fn get(scene: &ClientContext, id: &str, life: &ServerProcess, key: &str) -> Option<(KeyState, u64)> {
+async fn get(scene: &SharedRunState, id: &str, life: &ServerProcess, key: &str) -> Option<(KeyState, u64)> {
     let mode = if scene.random.chance_per_mille(300) { ReadMode::Quorum } else { ReadMode::Lease };
-    let floor = scene.checks().index.min_valid_index(id);
+    let floor = scene.checkers().index.min_response_index(id);
     let believes_itself = scene.plan.bugs.stale_leader_reads && life.consensus.leadership().is_self;
     if !believes_itself {
         timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.barrier(mode))).await.ok()??.ok()?;
     }
     let state = life.store.snapshot();
-    let verdict = scene.checks().index.check_response_index(id, floor, Some(state.index));
+    let verdict = scene.checkers().index.check_response_index(id, floor, Some(state.index));
     scene.record_violation(verdict);
     Some(key_state(&state, key))
 }
 
-async fn put(scene: &ClientContext, life: &ServerProcess, op: KvOp, call: &Call, number: u64) {
+async fn put(scene: &SharedRunState, life: &ServerProcess, op: KvOp, call: &PendingOperation, number: u64) {
     let answer = timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.write(Command::Kv(op)))).await;
     scene.trace.note(format_args!("client {number} {answer:?}"));
-    let mut checks = scene.checks();
+    let mut checks = scene.checkers();
     match answer {
         Ok(Some(Ok(applied))) => match applied.reply {
             Reply::Done => checks.histories.record_response(call, KeyResponse::Done(true)),
@@ -118,8 +118,9 @@ async fn put(scene: &ClientContext, life: &ServerProcess, op: KvOp, call: &Call,
     }
 }
 
-/// Runs a ledger writer, which writes each of its records once and tracks which writes were acknowledged.
-pub async fn run_ledger_writer(scene: ClientContext, number: u64) {
+/// Runs a client that writes a series of distinct KV keys, each once. It records which writes were acknowledged,
+/// because those must survive.
+pub async fn run_durability_writer(scene: SharedRunState, number: u64) {
     for page in 0u64.. {
         scene.pause(20, 200).await;
         if Instant::now() > scene.writes_end {
@@ -127,20 +128,20 @@ pub async fn run_ledger_writer(scene: ClientContext, number: u64) {
         }
         let Some((_, life)) = scene.servers.random_running_server() else { continue };
         let key = format!("ledger/{number}/{page}");
-        scene.checks().durability.record_write_started(&key, Some("1"));
+        scene.checkers().durability.record_write_started(&key, Some("1"));
         let write = Command::Kv(KvOp::Set(kv_write(&key, 1)));
         let answer = timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.write(write))).await;
         scene.trace.note(format_args!("ledger {number} {answer:?}"));
         match answer {
-            Ok(Some(Ok(_))) => scene.checks().durability.record_acknowledged(&key, Some("1")),
-            Ok(Some(Err(WriteError::NoLeader))) => scene.checks().durability.record_rejected(&key),
+            Ok(Some(Ok(_))) => scene.checkers().durability.record_acknowledged(&key, Some("1")),
+            Ok(Some(Err(WriteError::NoLeader))) => scene.checkers().durability.record_rejected(&key),
             _ => {}
         }
     }
 }
 
 /// Watches a key on a random server, as a blocking query does, and switches servers on a crash or timeout.
-pub async fn run_watcher(scene: ClientContext, key: &'static str) {
+pub async fn run_watcher(scene: SharedRunState, key: &'static str) {
     while Instant::now() < scene.ends {
         let Some((id, life)) = scene.servers.random_running_server() else {
             scene.pause(50, 50).await;
@@ -148,11 +149,11 @@ pub async fn run_watcher(scene: ClientContext, key: &'static str) {
         };
         let woken = life.gone.run_until_crashed(watch(&scene, &life, key));
         drop(timeout(Duration::from_secs(2), woken).await);
-        scene.checks().asleep.retain(|asleep| asleep.server != id || asleep.key != key);
+        scene.checkers().pending_queries.retain(|asleep| asleep.server != id || asleep.key != key);
     }
 }
 
-async fn watch(scene: &ClientContext, life: &ServerProcess, key: &'static str) {
+async fn watch(scene: &SharedRunState, life: &ServerProcess, key: &'static str) {
     let topics = [Topic::KvKey(key.to_owned())];
     let mut seen = 0;
     loop {
@@ -169,15 +170,15 @@ async fn watch(scene: &ClientContext, life: &ServerProcess, key: &'static str) {
             seen = index;
             continue;
         }
-        let sleeper = scene.register_query(life, key, seen);
+        let sleeper = scene.register_blocking_query(life, key, seen);
         watch.await;
-        scene.unregister_query(sleeper);
+        scene.unregister_blocking_query(sleeper);
     }
 }
 
 /// A watcher that is blocked until its key changes.
 pub struct PendingQuery {
-    /// The ID that `register_query` assigned to this query.
+    /// The ID that `register_blocking_query` assigned to this query.
     pub number: u64,
     /// The ID of the server.
     pub server: String,
@@ -187,13 +188,13 @@ pub struct PendingQuery {
     pub seen: u64,
     /// The store that the watcher watches.
     pub store: Arc<agent_core::store::Store>,
-    /// The time at which a check first noticed that the watched key's index differs from `seen`.
+    /// When `is_overdue` first noticed that the watched key had changed.
     pub overdue_since: Option<Instant>,
 }
 
 impl PendingQuery {
-    /// Returns whether the watcher has stayed blocked after a change of its key for longer than a normal wake-up can
-    /// take.
+    /// Returns whether the watcher should have woken up by now: its key has changed, and the time for a normal wake-up
+    /// has passed.
     pub fn is_overdue(&mut self) -> bool {
         if key_state(&self.store.snapshot(), self.key).1 == self.seen {
             self.overdue_since = None;
@@ -205,7 +206,7 @@ impl PendingQuery {
 }
 
 /// Transfers leadership and changes the membership at random.
-pub async fn run_operator(scene: ClientContext) {
+pub async fn run_operator(scene: SharedRunState) {
     let ids = scene.servers.ids();
     while Instant::now() < scene.writes_end {
         scene.pause(300, 2_000).await;
@@ -218,7 +219,8 @@ pub async fn run_operator(scene: ClientContext) {
             15..17 if ids.len() > 3 => Change::Remove(id),
             _ => Change::Add(super::Servers::server(&id)),
         };
-        let answer = timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.change(&change))).await;
+        let answer =
+            timeout(REQUEST_TIMEOUT, life.gone.run_until_crashed(life.consensus.change_membership(&change))).await;
         scene.trace.note(format_args!("operator at {at}: {change:?} {answer:?}"));
     }
 }

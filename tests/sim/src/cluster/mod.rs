@@ -5,8 +5,8 @@
 
 pub mod clients;
 pub mod crash_signal;
+pub mod raft_network;
 pub mod servers;
-pub mod wires;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -19,22 +19,22 @@ use linear::Histories;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use self::clients::{KEYS, PendingQuery, SESSIONS};
+use self::clients::{KEYS, PendingQuery, SESSION_COUNT};
+use self::raft_network::{NetworkConditions, RaftNetwork};
 use self::servers::ServerProcess;
 pub use self::servers::Servers;
-use self::wires::{NetworkConditions, RaftNetwork};
 use crate::disk::FlushLatency;
-use crate::invariants::durability::Durability;
+use crate::environment::SimRandom;
+use crate::invariants::durability::DurabilityChecker;
 use crate::invariants::index::IndexOrderChecker;
 use crate::invariants::leader::SingleLeaderChecker;
-use crate::invariants::prefix::{AppliedPrefixChecker, digest};
-use crate::outside::SimRandom;
+use crate::invariants::prefix::{StateAgreementChecker, digest};
 use crate::trace::Trace;
 use crate::world::Report;
 
 /// Deliberately injected bugs, each of which the simulation must detect.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Bugs {
+pub struct InjectedBugs {
     /// Disks acknowledge before they flush.
     pub lying_disks: bool,
     /// A server that believes it is the leader serves reads without confirming its leadership.
@@ -51,14 +51,14 @@ pub struct Plan {
     /// The duration of fault injection.
     pub chaos: Duration,
     /// The injected bugs.
-    pub bugs: Bugs,
+    pub bugs: InjectedBugs,
 }
 
 impl Plan {
     /// Derives a plan from a seed. Half of the plans have three servers; a few have up to seven.
-    pub fn of(seed: u64) -> Plan {
+    pub fn from_seed(seed: u64) -> Plan {
         let servers = [3, 5, 3, 4, 3, 5, 3, 7][usize::try_from(seed % 8).expect("below 8")];
-        Plan { servers, chaos: Duration::from_secs(8), bugs: Bugs::default() }
+        Plan { servers, chaos: Duration::from_secs(8), bugs: InjectedBugs::default() }
     }
 }
 
@@ -67,7 +67,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state shared by all tasks of a run. Cheap to clone.
 #[derive(Clone)]
-pub struct ClientContext {
+pub struct SharedRunState {
     /// The parameters of the run.
     pub plan: Plan,
     /// The seeded random number generator.
@@ -82,30 +82,30 @@ pub struct ClientContext {
     pub writes_end: Instant,
     /// The time at which all clients stop.
     pub ends: Instant,
-    checks: Arc<Mutex<Checks>>,
+    checks: Arc<Mutex<InvariantCheckers>>,
 }
 
 /// The invariant checkers.
 #[derive(Default)]
-pub struct Checks {
+pub struct InvariantCheckers {
     /// Checks that each term has at most one leader.
     pub leaders: SingleLeaderChecker,
     /// Checks that all servers apply the same log prefix.
-    pub prefixes: AppliedPrefixChecker,
+    pub prefixes: StateAgreementChecker,
     /// Checks that acknowledged writes survive.
-    pub durability: Durability,
+    pub durability: DurabilityChecker,
     /// Checks that an agent's indexes never decrease.
     pub index: IndexOrderChecker,
     /// Checks that the history of each key is linearizable.
     pub histories: Histories,
     /// The pending blocking queries, which must not miss a change.
-    pub asleep: Vec<PendingQuery>,
+    pub pending_queries: Vec<PendingQuery>,
     /// The violations found.
     pub broken: Vec<String>,
     values: u64,
 }
 
-impl ClientContext {
+impl SharedRunState {
     fn new(seed: u64, plan: Plan) -> Self {
         let random = SimRandom::new(seed);
         let trace = Trace::new();
@@ -113,11 +113,11 @@ impl ClientContext {
         let servers = Servers::new(plan.servers, &random, &wires, &trace, plan.bugs.lying_disks);
         let now = Instant::now();
         let checks = Arc::default();
-        ClientContext { plan, random, trace, wires, servers, writes_end: now, ends: now, checks }
+        SharedRunState { plan, random, trace, wires, servers, writes_end: now, ends: now, checks }
     }
 
     /// Locks the invariant checkers.
-    pub fn checks(&self) -> MutexGuard<'_, Checks> {
+    pub fn checkers(&self) -> MutexGuard<'_, InvariantCheckers> {
         self.checks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -125,7 +125,7 @@ impl ClientContext {
     pub fn record_violation(&self, verdict: Result<(), String>) {
         if let Err(broken) = verdict {
             self.trace.note(format_args!("BROKEN {broken}"));
-            self.checks().broken.push(broken);
+            self.checkers().broken.push(broken);
         }
     }
 
@@ -135,24 +135,24 @@ impl ClientContext {
     }
 
     /// Returns a unique value to write.
-    pub fn next_value(&self) -> u64 {
-        let mut checks = self.checks();
+    pub fn next_unique_value(&self) -> u64 {
+        let mut checks = self.checkers();
         checks.values += 1;
         checks.values
     }
 
     /// Registers the query of a blocked watcher, and returns the query's ID.
-    pub fn register_query(&self, life: &ServerProcess, key: &'static str, seen: u64) -> u64 {
-        let number = self.next_value();
+    pub fn register_blocking_query(&self, life: &ServerProcess, key: &'static str, seen: u64) -> u64 {
+        let number = self.next_unique_value();
         let server = life.id.clone();
         let asleep = PendingQuery { number, server, key, seen, store: life.store.clone(), overdue_since: None };
-        self.checks().asleep.push(asleep);
+        self.checkers().pending_queries.push(asleep);
         number
     }
 
     /// Unregisters a watcher that has woken up.
-    pub fn unregister_query(&self, number: u64) {
-        self.checks().asleep.retain(|asleep| asleep.number != number);
+    pub fn unregister_blocking_query(&self, number: u64) {
+        self.checkers().pending_queries.retain(|asleep| asleep.number != number);
     }
 }
 
@@ -161,38 +161,38 @@ impl ClientContext {
 /// # Panics
 /// If a client panics, or if the cluster fails to form before any fault is injected.
 pub async fn run(seed: u64, plan: Plan) -> Report {
-    agent_raft::runtime::seed(seed);
-    let mut scene = ClientContext::new(seed, plan);
+    agent_raft::runtime::set_random_seed(seed);
+    let mut scene = SharedRunState::new(seed, plan);
     form_cluster(&scene).await;
     scene.writes_end = Instant::now() + plan.chaos;
     scene.ends = scene.writes_end + Duration::from_secs(1);
     let mut clients = JoinSet::new();
     (0..4).for_each(|number| drop(clients.spawn(clients::run_kv_client(scene.clone(), number))));
-    (0..2).for_each(|number| drop(clients.spawn(clients::run_ledger_writer(scene.clone(), number))));
+    (0..2).for_each(|number| drop(clients.spawn(clients::run_durability_writer(scene.clone(), number))));
     KEYS.iter().for_each(|key| drop(clients.spawn(clients::run_watcher(scene.clone(), key))));
     clients.spawn(clients::run_operator(scene.clone()));
     clients.spawn(monitor_invariants(scene.clone()));
     inject_faults(&scene).await;
-    heal(&scene).await;
+    heal_all_faults(&scene).await;
     while let Some(ended) = clients.join_next().await {
         ended.expect("clients do not panic");
     }
-    converge(&scene).await;
-    let verdict = scene.checks().histories.check();
+    check_convergence(&scene).await;
+    let verdict = scene.checkers().histories.check_linearizability();
     scene.record_violation(verdict);
     scene.servers.ids().iter().for_each(|id| scene.servers.crash(id));
     let (operations, leaders) = {
-        let checks = scene.checks();
+        let checks = scene.checkers();
         (checks.histories.completed_operation_count(), checks.leaders.term_count())
     };
     scene.trace.note(format_args!("{operations} operations were answered, {leaders} terms had a leader"));
-    let mut broken = scene.checks().broken.clone();
+    let mut broken = scene.checkers().broken.clone();
     broken.append(&mut scene.servers.startup_errors());
     Report { digest: scene.trace.digest(), broken, tail: scene.trace.tail() }
 }
 
 /// Starts all servers, forms the cluster, and creates the node and sessions that the clients need.
-async fn form_cluster(scene: &ClientContext) {
+async fn form_cluster(scene: &SharedRunState) {
     let ids = scene.servers.ids();
     for id in &ids {
         scene.servers.boot(id).await;
@@ -205,7 +205,7 @@ async fn form_cluster(scene: &ClientContext) {
     let node = Node { name: "n".to_owned(), address: "10.1.0.1".to_owned(), ..Node::default() };
     let register = Register { node, ..Register::default() };
     let mut commands = vec![Command::Register(Box::new(register))];
-    for number in 0..SESSIONS {
+    for number in 0..SESSION_COUNT {
         let session = Session { id: clients::session_id(number), node: "n".to_owned(), ..Session::default() };
         commands.push(Command::SessionCreate(Box::new(session)));
     }
@@ -219,8 +219,8 @@ async fn form_cluster(scene: &ClientContext) {
 }
 
 /// Injects faults for the duration in the plan.
-async fn inject_faults(scene: &ClientContext) {
-    let ClientContext { random, wires, servers, .. } = scene;
+async fn inject_faults(scene: &SharedRunState) {
+    let SharedRunState { random, wires, servers, .. } = scene;
     let ids = servers.ids();
     let any = || ids[usize::try_from(random.below(ids.len() as u64)).expect("a small number")].clone();
     while Instant::now() < scene.writes_end {
@@ -229,7 +229,7 @@ async fn inject_faults(scene: &ClientContext) {
         if random.chance_per_mille(450) {
             wires.heal();
         }
-        let id = pick_leader_or(scene, any());
+        let id = pick_leader_half_the_time(scene, any());
         let what = random.below(20);
         scene.trace.note(format_args!("chaos {what} {id}"));
         match what {
@@ -245,8 +245,8 @@ async fn inject_faults(scene: &ClientContext) {
             }
             10..14 => wires.pause(&id, Duration::from_millis(random.below(3_000))),
             14 => wires.set_conditions(NetworkConditions::LOSSY),
-            15 => servers.set_speed(&id, FlushLatency::SLOW),
-            16 => servers.set_speed(&id, FlushLatency::FAST),
+            15 => servers.set_flush_latency(&id, FlushLatency::SLOW),
+            16 => servers.set_flush_latency(&id, FlushLatency::FAST),
             _ => {
                 for (_, life) in servers.running_servers() {
                     life.consensus.compact().await;
@@ -263,30 +263,30 @@ async fn inject_faults(scene: &ClientContext) {
 }
 
 /// Returns the leader 50% of the time, and otherwise `other`.
-fn pick_leader_or(scene: &ClientContext, other: String) -> String {
+fn pick_leader_half_the_time(scene: &SharedRunState, other: String) -> String {
     let up = scene.servers.running_servers();
     let leader = up.into_iter().find(|(_, life)| life.consensus.leadership().is_self);
     leader.filter(|_| scene.random.chance_per_mille(500)).map_or(other, |(id, _)| id)
 }
 
 /// Removes all faults and starts all stopped servers.
-async fn heal(scene: &ClientContext) {
+async fn heal_all_faults(scene: &SharedRunState) {
     scene.trace.note(format_args!("healed"));
     scene.wires.heal();
     for id in scene.servers.ids() {
-        scene.servers.set_speed(&id, FlushLatency::FAST);
+        scene.servers.set_flush_latency(&id, FlushLatency::FAST);
         scene.servers.boot(&id).await;
     }
 }
 
 /// Periodically checks the invariants on all running servers.
-async fn monitor_invariants(scene: ClientContext) {
+async fn monitor_invariants(scene: SharedRunState) {
     while Instant::now() < scene.ends {
         tokio::time::sleep(Duration::from_millis(10)).await;
         for (id, life) in scene.servers.running_servers() {
             let leadership = life.consensus.leadership();
             if leadership.is_self {
-                let verdict = scene.checks().leaders.record_leader(leadership.term, &id);
+                let verdict = scene.checkers().leaders.record_leader(leadership.term, &id);
                 scene.record_violation(verdict);
             }
             if scene.random.chance_per_mille(100) {
@@ -294,9 +294,9 @@ async fn monitor_invariants(scene: ClientContext) {
             }
         }
         let oversleep = {
-            let mut checks = scene.checks();
-            let late = checks.asleep.iter_mut().position(PendingQuery::is_overdue);
-            late.map(|place| checks.asleep.remove(place))
+            let mut checks = scene.checkers();
+            let late = checks.pending_queries.iter_mut().position(PendingQuery::is_overdue);
+            late.map(|place| checks.pending_queries.remove(place))
         };
         if let Some(PendingQuery { server, key, seen, .. }) = oversleep {
             scene
@@ -305,19 +305,19 @@ async fn monitor_invariants(scene: ClientContext) {
     }
 }
 
-fn check_state_digest(scene: &ClientContext, id: &str, state: &State) {
-    let verdict = scene.checks().prefixes.record_digest(id, state.index, digest(state));
+fn check_state_digest(scene: &SharedRunState, id: &str, state: &State) {
+    let verdict = scene.checkers().prefixes.record_digest(id, state.index, digest(state));
     scene.record_violation(verdict);
 }
 
 /// Makes every server a voter again, and checks that all servers converge on a state that has every acknowledged write.
-async fn converge(scene: &ClientContext) {
+async fn check_convergence(scene: &SharedRunState) {
     for id in scene.servers.ids() {
         for change in [Change::Add(Servers::server(&id)), Change::Promote(id.clone())] {
             let ends = Instant::now() + CONVERGENCE_TIMEOUT;
             loop {
                 let Some((_, life)) = scene.servers.random_running_server() else { return };
-                let answer = timeout(CONVERGENCE_TIMEOUT, life.consensus.change(&change)).await;
+                let answer = timeout(CONVERGENCE_TIMEOUT, life.consensus.change_membership(&change)).await;
                 scene.trace.note(format_args!("converge {change:?} {answer:?}"));
                 if matches!(answer, Ok(Ok(()))) {
                     break;
@@ -337,7 +337,7 @@ async fn converge(scene: &ClientContext) {
         check_state_digest(scene, &id, &state);
         scene.record_violation(agent_core::state::invariants::check(&state).map_err(|error| error.to_string()));
         let missing = {
-            let checks = scene.checks();
+            let checks = scene.checkers();
             let records = checks.durability.records_with_prefix("ledger/");
             let found = |record: &str| state.kv.contains_key(record).then_some("1");
             records.iter().find_map(|record| checks.durability.check_read(record, found(record)).err())

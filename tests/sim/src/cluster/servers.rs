@@ -10,13 +10,13 @@ use std::time::Duration;
 use agent_core::state::State;
 use agent_core::store::Store;
 use agent_daemon::agent::disks::Disks;
-use agent_raft::{Config, Consensus, Server, Timing};
+use agent_raft::{Config, Consensus, RaftTiming, Server};
 use agent_runtime::env::Random;
 
 use super::crash_signal::CrashSignal;
-use super::wires::{RaftNetwork, SimTransport};
+use super::raft_network::{RaftNetwork, SimTransport};
 use crate::disk::{FlushLatency, SimDisks};
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 use crate::trace::Trace;
 
 /// How long a request waits for a leader.
@@ -43,7 +43,7 @@ enum ServerStatus {
 
 struct Host {
     disks: SimDisks,
-    timing: Timing,
+    timing: RaftTiming,
     standing: ServerStatus,
 }
 
@@ -63,7 +63,7 @@ impl Servers {
         let hosts = (0..count).map(|number| {
             let disks = SimDisks::new(random.clone());
             if disks_lie {
-                disks.acknowledge_before_flush();
+                disks.acknowledge_writes_before_flush();
             }
             let timing = scaled_timing(90 + u32::try_from(random.below(21)).expect("below 21"));
             (format!("s{number}"), Host { disks, timing, standing: ServerStatus::Down })
@@ -126,9 +126,9 @@ impl Servers {
     }
 
     /// Changes how long a server's flushes take.
-    pub fn set_speed(&self, id: &str, speed: FlushLatency) {
+    pub fn set_flush_latency(&self, id: &str, speed: FlushLatency) {
         if let Some(host) = self.hosts().get(id) {
-            host.disks.set_speed(speed);
+            host.disks.set_flush_latency(speed);
         }
     }
 
@@ -168,7 +168,7 @@ impl Servers {
         };
         self.trace.note(format_args!("{id} is up"));
         self.wires.connect_server(id, consensus.clone());
-        tokio::spawn(crash_when_stopped(self.clone(), id.to_owned(), consensus.clone(), gone.clone()));
+        tokio::spawn(crash_on_fatal_error(self.clone(), id.to_owned(), consensus.clone(), gone.clone()));
         let life = ServerProcess { id: id.to_owned(), consensus, store, gone };
         if let Some(host) = self.hosts().get_mut(id) {
             host.standing = ServerStatus::Up(life);
@@ -198,7 +198,7 @@ impl Servers {
 
 /// Waits for a fatal Raft error and then crashes the server. The simulation can then restart the server, as a
 /// supervisor would.
-async fn crash_when_stopped(servers: Servers, id: String, consensus: Consensus, gone: Arc<CrashSignal>) {
+async fn crash_on_fatal_error(servers: Servers, id: String, consensus: Consensus, gone: Arc<CrashSignal>) {
     if let Some(why) = gone.run_until_crashed(consensus.wait_for_fatal_error()).await {
         servers.trace.note(format_args!("{id} stopped: {why}"));
         drop(consensus);
@@ -207,8 +207,8 @@ async fn crash_when_stopped(servers: Servers, id: String, consensus: Consensus, 
 }
 
 /// Returns the default timing scaled to `percent`, to simulate a fast or slow clock.
-fn scaled_timing(percent: u32) -> Timing {
-    let Timing { heartbeat, election_min, election_max } = Timing::default();
+fn scaled_timing(percent: u32) -> RaftTiming {
+    let RaftTiming { heartbeat, election_min, election_max } = RaftTiming::default();
     let scaled = |time: Duration| Duration::from_millis(u64::from((time * percent / 100).subsec_millis()));
-    Timing { heartbeat: scaled(heartbeat), election_min: scaled(election_min), election_max: scaled(election_max) }
+    RaftTiming { heartbeat: scaled(heartbeat), election_min: scaled(election_min), election_max: scaled(election_max) }
 }

@@ -8,18 +8,20 @@ use bytes::Bytes;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::host::Address;
+use super::host::HostId;
 use crate::agents::clients::request_with_timeout;
 use crate::agents::hosts::SharedEnvironment;
-use crate::agents::scene::CLIENT_IP;
+use crate::agents::shared_client_state::CLIENT_IP;
 use crate::agents::sockets::HostNetwork;
 use crate::client::{Client, Response};
 use crate::trace::Trace;
 
 /// The management token of the hub and of the peer.
 pub(crate) const ROOT_TOKEN: &str = "00000000-0000-4000-8000-100000000001";
-/// The management token of a secondary datacenter's replacement servers. These servers need their own token, because
-/// they cannot reach the hub until the backup is restored.
+/// The management token of replacement servers in a secondary datacenter.
+///
+/// Restoring a backup on these servers requires a token. They cannot resolve the hub's tokens, because they reach the
+/// hub only after the restore. They therefore start with a token of their own.
 pub(crate) const REPLACEMENT_SERVER_TOKEN: &str = "00000000-0000-4000-8000-100000000002";
 pub(crate) const AGENT_TOKEN: &str = "00000000-0000-4000-8000-100000000003";
 pub(crate) const REPLICATION_TOKEN: &str = "00000000-0000-4000-8000-100000000004";
@@ -56,7 +58,7 @@ impl Api {
     }
 
     /// Sends a request such as `GET kv/a`. Fails if there is no response.
-    pub async fn send(&self, node: impl Address, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+    pub async fn send(&self, node: impl HostId, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         let (method, path) = request.split_once(' ').expect("a method and a path");
         let client = Client::new("user", SocketAddr::new(node.ip(), 8500), self.network.clone(), &self.trace);
         let response = request_with_timeout(
@@ -71,7 +73,7 @@ impl Api {
     }
 
     /// Sends a request like [`Api::send`], but also fails unless the status is 200.
-    pub async fn send_ok(&self, node: impl Address, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
+    pub async fn send_ok(&self, node: impl HostId, request: &str, body: impl Into<Bytes>) -> Result<Response, String> {
         let response = self.send(node, request, body).await?;
         match response.status {
             200 => Ok(response),
@@ -80,7 +82,7 @@ impl Api {
     }
 
     /// Reads a JSON array. `pointer` locates the array in the response.
-    pub async fn list(&self, node: impl Address, path: &str, pointer: &str) -> Result<Vec<Value>, String> {
+    pub async fn list(&self, node: impl HostId, path: &str, pointer: &str) -> Result<Vec<Value>, String> {
         let body = self.send_ok(node, &format!("GET {path}"), "").await?.json();
         let list = body.pointer(pointer).and_then(Value::as_array).cloned();
         list.ok_or_else(|| format!("{}: GET {path}: unexpected response {body}", node.name()))

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::api::{Api, RECOVERY_TIMEOUT, retry, uuid};
-use super::host::Address;
+use super::host::HostId;
 use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
 use super::plan::{Node, Plan};
 use super::workload::{READER_TOKEN_NUMBERS, Workload};
@@ -15,21 +15,22 @@ use super::workload::{READER_TOKEN_NUMBERS, Workload};
 /// A certificate's validity starts this many seconds before the certificate is issued.
 const CERTIFICATE_BACKDATING_SECONDS: f64 = 3600.0;
 
-pub(super) struct Checks {
+pub(super) struct RecoveryChecks {
     pub api: Api,
     pub plan: Plan,
     pub workload: Workload,
 }
 
-impl Checks {
-    /// Waits for each check in turn, with one deadline for all checks. An error starts with the name of the failed
-    /// check.
+impl RecoveryChecks {
+    /// Retries each check in turn until it passes, with one deadline for all checks. An error starts with the name of
+    /// the failed check.
     pub async fn run(self) -> Result<(), String> {
         if let Some(node) = self.workload.ledger().unauthorized {
             return Err(format!("acl: {} accepted an unauthorized write", node.name()));
         }
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
-        // Check the hub first, because the other federated datacenters need the WAN to authorize requests.
+        // The order matters. Most checks send requests to secondary datacenters, which get their ACL tokens from the
+        // hub over the WAN. So check the hub's certificates and the WAN pool first.
         retry("renewal", deadline, || self.check_certificates_are_valid(&[Hub])).await?;
         retry("federation", deadline, || self.check_wan_members()).await?;
         retry("renewal", deadline, || self.check_certificates_are_valid(&[Replica, Edge, Peer])).await?;
@@ -177,7 +178,7 @@ pub(crate) fn json_to_plain_string(value: &Value) -> String {
 }
 
 pub(crate) fn check_equal<T: PartialEq + Debug>(
-    node: impl Address,
+    node: impl HostId,
     what: &str,
     found: &T,
     expected: &T,

@@ -8,22 +8,23 @@ use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use super::api::{Api, RECOVERY_TIMEOUT, retry};
-use super::host::{Address, Host};
+use super::host::{Host, HostId};
 use crate::agents::clock::Clock;
 use crate::agents::hosts::SharedEnvironment;
 use crate::agents::net::Net;
-use crate::agents::scene::CLIENT_IP;
+use crate::agents::shared_client_state::CLIENT_IP;
 use crate::client::Response;
+use crate::environment::SimRandom;
 use crate::log;
-use crate::outside::SimRandom;
 use crate::trace::Trace;
 
-/// The length of a simulation step while a packet is due for delivery. This length is also the minimum one-way latency.
+/// The length of a short simulation step, which is used when a packet is due to arrive soon. This length is also the
+/// minimum one-way latency.
 pub(crate) const STEP_MS: u64 = 10;
 
 /// Creates an empty network, the run's random number generator, and the runtime for the simulated users.
 pub(crate) fn create_environment(seed: u64) -> (SharedEnvironment, SimRandom, Runtime) {
-    agent_raft::runtime::seed(seed);
+    agent_raft::runtime::set_random_seed(seed);
     let (clock, random) = (Clock::default(), SimRandom::new(seed));
     let trace = Trace::with_clock(&clock);
     let net = Net::new(&clock, &SimRandom::new(random.u64()), &trace);
@@ -34,14 +35,14 @@ pub(crate) fn create_environment(seed: u64) -> (SharedEnvironment, SimRandom, Ru
 }
 
 /// Runs one step. Fails if an agent has stopped or could not start.
-pub(crate) fn advance<N>(
+pub(crate) fn advance_simulation<N>(
     ground: &SharedEnvironment,
     hosts: &mut [Host<N>],
     users: &Runtime,
     step_ms: u64,
 ) -> Result<(), String> {
     ground.clock.advance(step_ms);
-    ground.net.deliver();
+    ground.net.deliver_due_events();
     for Host { name, life, .. } in hosts {
         let Some(life) = life else { continue };
         log::set_log_prefix(name, ground.clock.elapsed_us());
@@ -55,13 +56,14 @@ pub(crate) fn advance<N>(
 }
 
 /// A simulation that advances step by step while a simulated operator waits for results.
-pub(crate) trait Driver {
+pub(crate) trait SimulationDriver {
     fn ground(&self) -> &SharedEnvironment;
 
-    /// Returns the runtime that runs the operator's requests, the workload and the checks.
+    /// Returns the runtime for the simulated users' tasks: the operator's requests, the workload and the recovery
+    /// checks.
     fn users(&self) -> &Runtime;
 
-    /// Calls [`advance`] once.
+    /// Advances the simulation by one step, using [`advance_simulation`].
     fn step(&mut self) -> Result<(), String>;
 
     fn run_for(&mut self, time: Duration) -> Result<(), String> {
@@ -72,7 +74,8 @@ pub(crate) trait Driver {
         Ok(())
     }
 
-    /// Advances time until a user's task has finished.
+    /// Spawns `task` on the simulated users' runtime, advances the simulation until the task has finished, and returns
+    /// its result.
     fn complete<T: Send + 'static>(
         &mut self,
         task: impl Future<Output = Result<T, String>> + Send + 'static,
@@ -87,7 +90,7 @@ pub(crate) trait Driver {
     /// Repeats an operator's request until it succeeds.
     fn request(
         &mut self,
-        node: impl Address,
+        node: impl HostId,
         token: &str,
         request: &str,
         body: impl Into<Bytes>,

@@ -7,23 +7,23 @@ use std::{fs, io};
 
 use agent_daemon::agent::Settings;
 use agent_daemon::config::{self, LoadedConfig};
-use agent_daemon::release::UpdateDependencies;
+use agent_daemon::release::UpdaterDependencies;
 use agent_runtime::env::{Env, Random};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 use super::api::{AGENT_TOKEN, REPLICATION_TOKEN, uuid};
-use super::plan::{Bug, Datacenter, Node, Plan};
+use super::plan::{Datacenter, InjectedBug, Node, Plan};
+use crate::agents::agent_process::{AgentProcess, HostDependencies};
 use crate::agents::clock::WallClock;
-use crate::agents::hosts::{AlwaysPassing, SharedEnvironment};
-use crate::agents::life::{AgentProcess, HostDependencies};
+use crate::agents::hosts::{AlwaysPassingProber, SharedEnvironment};
 use crate::agents::sockets::HostNetwork;
 use crate::disk::SimDisks;
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 
 /// Identifies a host in a simulation's topology.
-pub(crate) trait Address: Copy + Send + Sync + 'static {
+pub(crate) trait HostId: Copy + Send + Sync + 'static {
     fn name(self) -> String;
     fn ip(self) -> IpAddr;
 }
@@ -40,19 +40,19 @@ pub(crate) struct Host<N = Node> {
     /// The data directory, which holds certificates and other small files. The Raft log is in `disks`.
     directory: TempDir,
     random: SimRandom,
-    /// Whether this host has the planted bug [`Bug::StaleCertificate`].
+    /// Whether this host has the injected bug [`InjectedBug::StaleCertificate`].
     has_stale_certificate: bool,
 }
 
 impl Host {
     /// Creates a machine of the federation.
     pub fn new(node: Node, plan: &Plan, seed: u64, ground: &SharedEnvironment) -> Host {
-        let has_stale_certificate = plan.bug == Some(Bug::StaleCertificate) && !node.is_server;
+        let has_stale_certificate = plan.bug == Some(InjectedBug::StaleCertificate) && !node.is_server;
         Host { has_stale_certificate, ..Host::with_config(node, configuration(node, plan), seed, ground) }
     }
 }
 
-impl<N: Address> Host<N> {
+impl<N: HostId> Host<N> {
     /// Creates a machine with this configuration. The machine is switched off.
     pub fn with_config(node: N, mut config: Value, seed: u64, ground: &SharedEnvironment) -> Self {
         // Prefer a RAM disk, where fsync takes no time.
@@ -85,7 +85,7 @@ impl<N: Address> Host<N> {
         self.boot_with_updates(ground, None);
     }
 
-    pub fn boot_with_updates(&mut self, ground: &SharedEnvironment, updates: Option<UpdateDependencies>) {
+    pub fn boot_with_updates(&mut self, ground: &SharedEnvironment, updates: Option<UpdaterDependencies>) {
         ground.trace.note(format_args!("{} boots", self.name));
         ground.net.boot(self.node.ip());
         let outside = HostDependencies {
@@ -95,7 +95,7 @@ impl<N: Address> Host<N> {
             random: self.random.clone(),
             network: HostNetwork { net: ground.net.clone(), host: self.node.ip().into() },
             disks: self.disks.clone(),
-            prober: Arc::new(AlwaysPassing),
+            prober: Arc::new(AlwaysPassingProber),
         };
         let settings = self.settings();
         let retry_join = settings.gossip.retry_join.clone();
@@ -113,7 +113,7 @@ impl<N: Address> Host<N> {
         self.directory.path()
     }
 
-    /// Returns the environment of a command on this host. The command runs on `runtime`.
+    /// Returns an `Env` with this host's wall clock, randomness and network, for a command that runs on `runtime`.
     pub fn env(&self, ground: &SharedEnvironment, runtime: &Runtime) -> Env {
         let _entered = runtime.enter();
         let network = HostNetwork { net: ground.net.clone(), host: self.node.ip().into() };
@@ -125,7 +125,7 @@ impl<N: Address> Host<N> {
         fs::write(path("config.json"), self.config.to_string()).expect("a writable directory");
         let LoadedConfig { config, definitions, .. } =
             config::validate(&[path("config.json")], None).expect("a valid configuration");
-        let mut settings = Settings::of(&config, self.id.clone(), definitions, self.random.u64());
+        let mut settings = Settings::from_config(&config, self.id.clone(), definitions, self.random.u64());
         if self.has_stale_certificate && fs::copy(path("tls/agent.pem"), path("stale.pem")).is_ok() {
             let stale = path("stale.pem").display().to_string();
             (settings.config.agent_tls.cert_file, settings.config.agent_tls.key_file) = (stale.clone(), stale);
@@ -177,7 +177,7 @@ fn configuration(node: Node, plan: &Plan) -> Value {
     };
     config["acl"]["tokens"]["replication"] = json!(REPLICATION_TOKEN);
     config["acl"]["enable_token_replication"] = json!(node.datacenter == Datacenter::Replica);
-    if node.number == 0 || plan.bug != Some(Bug::NoReplicationFailover) {
+    if node.number == 0 || plan.bug != Some(InjectedBug::NoReplicationFailover) {
         config["replicate"] = json!([{ "datacenter": source.name(), "source": "app/" }]);
     }
     config

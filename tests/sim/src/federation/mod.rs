@@ -20,13 +20,13 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use self::api::Api;
-use self::checks::Checks;
-use self::driver::{Driver, STEP_MS};
+use self::checks::RecoveryChecks;
+use self::driver::{STEP_MS, SimulationDriver};
 use self::host::Host;
-pub use self::plan::{Bug, Datacenter, Fault, Node, Plan, SECONDS_PER_DAY, Scope};
+pub use self::plan::{Datacenter, Fault, FaultScope, InjectedBug, Node, Plan, SECONDS_PER_DAY};
 use self::workload::Workload;
 use crate::agents::hosts::SharedEnvironment;
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 use crate::world::Report;
 
 /// The length of a simulation step while no packet is due for delivery.
@@ -37,7 +37,7 @@ struct Federation {
     ground: SharedEnvironment,
     random: SimRandom,
     hosts: Vec<Host>,
-    /// The runtime that runs the operator's requests, the workload and the checks.
+    /// The runtime for the simulated users' tasks: the operator's requests, the workload and the recovery checks.
     users: Runtime,
     api: Api,
     workload: Workload,
@@ -48,14 +48,14 @@ struct Federation {
 pub fn run(seed: u64, plan: Plan) -> Report {
     let mut world = Federation::new(seed, plan);
     let broken = world.run().err().into_iter().collect();
-    world.cut_power(Scope::All);
+    world.cut_power(FaultScope::All);
     Report { digest: world.ground.trace.digest(), broken, tail: world.ground.trace.tail() }
 }
 
 impl Federation {
     fn new(seed: u64, plan: Plan) -> Federation {
         let (ground, random, users) = driver::create_environment(seed);
-        if plan.bug == Some(Bug::NoReconnect) {
+        if plan.bug == Some(InjectedBug::NoReconnect) {
             ground.net.forbid_reconnects();
         }
         let hosts = plan.nodes.iter().map(|node| Host::new(*node, &plan, random.u64(), &ground)).collect();
@@ -66,23 +66,23 @@ impl Federation {
 
     fn run(&mut self) -> Result<(), String> {
         self.set_up_datacenters()?;
-        self.check()?;
+        self.check_recovery()?;
         for fault in self.plan.faults.clone() {
             self.writer = Some(self.users.spawn(self.workload.clone().run()));
             self.run_for(Duration::from_millis(2_000 + self.random.below(4_000)))?;
             self.ground.trace.note(format_args!("{fault:?}"));
             self.inject(fault)?;
             self.stop_workload();
-            self.check()?;
+            self.check_recovery()?;
         }
         Ok(())
     }
 
-    fn check(&mut self) -> Result<(), String> {
+    fn check_recovery(&mut self) -> Result<(), String> {
         let started_us = self.ground.clock.elapsed_us();
         self.ground.trace.note(format_args!("checking"));
         self.complete(
-            Checks { api: self.api.clone(), plan: self.plan.clone(), workload: self.workload.clone() }.run(),
+            RecoveryChecks { api: self.api.clone(), plan: self.plan.clone(), workload: self.workload.clone() }.run(),
         )?;
         let (seconds, writes) =
             ((self.ground.clock.elapsed_us() - started_us) / 1_000_000, self.workload.ledger().acknowledged.len());
@@ -102,16 +102,16 @@ impl Federation {
         self.hosts.iter_mut().find(|host| host.node == node).expect("every node has a host")
     }
 
-    fn nodes(&self, scope: Scope) -> Vec<Node> {
+    fn nodes(&self, scope: FaultScope) -> Vec<Node> {
         self.plan.nodes.iter().copied().filter(|node| scope.contains(*node)).collect()
     }
 
     fn servers(&self, datacenter: Datacenter) -> Vec<Node> {
-        self.nodes(Scope::Datacenter(datacenter)).into_iter().filter(|node| node.is_server).collect()
+        self.nodes(FaultScope::Datacenter(datacenter)).into_iter().filter(|node| node.is_server).collect()
     }
 }
 
-impl Driver for Federation {
+impl SimulationDriver for Federation {
     fn ground(&self) -> &SharedEnvironment {
         &self.ground
     }
@@ -123,6 +123,11 @@ impl Driver for Federation {
     fn step(&mut self) -> Result<(), String> {
         let SharedEnvironment { clock, net, .. } = &self.ground;
         let is_idle = net.next_event_time_us().is_none_or(|due| due > clock.elapsed_us() + IDLE_STEP_MS * 1_000);
-        driver::advance(&self.ground, &mut self.hosts, &self.users, if is_idle { IDLE_STEP_MS } else { STEP_MS })
+        driver::advance_simulation(
+            &self.ground,
+            &mut self.hosts,
+            &self.users,
+            if is_idle { IDLE_STEP_MS } else { STEP_MS },
+        )
     }
 }

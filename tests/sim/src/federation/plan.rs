@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::host::Address;
-use crate::outside::SimRandom;
+use super::host::HostId;
+use crate::environment::SimRandom;
 
 /// The number of faults in a seeded run.
 const FAULTS_PER_RUN: usize = 3;
@@ -12,7 +12,7 @@ const FAULTS_PER_RUN: usize = 3;
 /// A day, in seconds.
 pub const SECONDS_PER_DAY: i64 = 24 * 3600;
 
-/// A cluster, named after its role.
+/// One of the simulated datacenters. Each variant is named after the datacenter's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Datacenter {
     /// The primary datacenter. The other datacenters can reach each other only through the hub.
@@ -49,7 +49,7 @@ pub struct Node {
     pub number: u8,
 }
 
-impl Address for Node {
+impl HostId for Node {
     fn name(self) -> String {
         format!("{}-{}{}", self.datacenter.name(), if self.is_server { 's' } else { 'c' }, self.number)
     }
@@ -61,7 +61,7 @@ impl Address for Node {
 
 /// The hosts that a fault affects.
 #[derive(Clone, Copy, Debug)]
-pub enum Scope {
+pub enum FaultScope {
     /// One host.
     Node(Node),
     /// All hosts of a datacenter.
@@ -70,12 +70,12 @@ pub enum Scope {
     All,
 }
 
-impl Scope {
+impl FaultScope {
     pub(super) fn contains(self, node: Node) -> bool {
         match self {
-            Scope::Node(only) => node == only,
-            Scope::Datacenter(datacenter) => node.datacenter == datacenter,
-            Scope::All => true,
+            FaultScope::Node(only) => node == only,
+            FaultScope::Datacenter(datacenter) => node.datacenter == datacenter,
+            FaultScope::All => true,
         }
     }
 }
@@ -84,29 +84,32 @@ impl Scope {
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
     /// Hosts lose power for this long.
-    PowerCut(Scope, Duration),
+    PowerCut(FaultScope, Duration),
     /// Hosts lose power and boot with their clocks set to 1970. NTP corrects the clocks after this long.
-    BootIn1970(Scope, Duration),
+    BootIn1970(FaultScope, Duration),
     /// All hosts are off until every certificate has expired.
     LongOutage,
     /// Clocks are wrong by this many seconds, for this long.
-    ClockStep(Scope, i64, Duration),
-    /// Hosts are disconnected from all others for this long. [`Scope::All`] disconnects each host.
-    Partition(Scope, Duration),
+    ClockStep(FaultScope, i64, Duration),
+    /// The hosts in the scope are disconnected from the hosts outside it for this long. With [`FaultScope::All`], no
+    /// host can reach any other.
+    Partition(FaultScope, Duration),
     /// The network loses, delays and duplicates packets for this long.
     PacketLoss(Duration),
     /// A datacenter restores its own backup.
     Restore(Datacenter),
-    /// All servers of a datacenter are destroyed. New servers restore the backup.
+    /// A datacenter is rebuilt: all its servers are destroyed, and new servers restore its backup.
     Rebuild(Datacenter),
-    /// All servers of a datacenter are replaced as in `Rebuild`, but the datacenter is first disconnected from the WAN.
-    /// It is reconnected when the new cluster's Raft index exceeds the old cluster's index.
+    /// A datacenter is rebuilt on new servers while it is disconnected from the WAN.
+    ///
+    /// It is reconnected only when its new Raft index exceeds the old one. Replicas therefore never see the index
+    /// decrease.
     RebuildOffline(Datacenter),
 }
 
-/// A planted bug that the checks must detect.
+/// An injected bug that the checks must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
+pub enum InjectedBug {
     /// Servers never reopen a lost WAN connection.
     NoReconnect,
     /// A restarted client renews its certificate, but keeps presenting the certificate that it started with.
@@ -124,14 +127,14 @@ pub struct Plan {
     pub certificate_lifetime: Duration,
     /// The faults, in order.
     pub faults: Vec<Fault>,
-    /// The planted bug, if any.
-    pub bug: Option<Bug>,
+    /// The injected bug, if any.
+    pub bug: Option<InjectedBug>,
 }
 
 impl Plan {
     /// Derives a plan from a seed. With an odd seed, agents renew their certificates every 30 seconds. With an even
     /// seed, certificates have the default lifetime, so that a routine renewal cannot hide a bad certificate.
-    pub fn of(seed: u64) -> Plan {
+    pub fn from_seed(seed: u64) -> Plan {
         let (hub, replica) = [(3, 1), (1, 3), (3, 3)][(seed % 3) as usize];
         let sizes = Datacenter::ALL.into_iter().zip([(hub, 1), (replica, 1), (1, 0), (1, 0)]);
         let nodes = sizes.flat_map(|(datacenter, (servers, clients))| {
@@ -149,8 +152,8 @@ impl Plan {
 
 fn random_fault(random: &SimRandom, nodes: &[Node]) -> Fault {
     let node = random.pick(nodes);
-    let (one, datacenter) = (Scope::Node(node), Scope::Datacenter(node.datacenter));
-    let scope = random.pick(&[one, one, datacenter, datacenter, Scope::All]);
+    let (one, datacenter) = (FaultScope::Node(node), FaultScope::Datacenter(node.datacenter));
+    let scope = random.pick(&[one, one, datacenter, datacenter, FaultScope::All]);
     // Pick an upper limit of 15 or 90 seconds, then a duration up to that limit. With the higher limit, a fault can
     // outlast the QUIC idle timeout and the WAN failure detection time.
     let time = Duration::from_secs(1 + random.below(random.pick(&[15, 90])));

@@ -4,9 +4,9 @@ use serde_json::{Value, json};
 
 use super::Federation;
 use super::api::{AGENT_TOKEN, REPLICATION_TOKEN, ROOT_TOKEN};
-use super::driver::Driver;
+use super::driver::SimulationDriver;
 use super::plan::Datacenter::{self, Edge, Hub, Peer, Replica};
-use super::plan::{Node, Scope};
+use super::plan::{FaultScope, Node};
 
 /// Each policy's name, its rules, and the secret of its token if it has one.
 const POLICIES: [(&str, &str, Option<&str>); 3] = [
@@ -48,9 +48,9 @@ impl Federation {
         self.establish_peering()
     }
 
-    /// Invites and starts each agent of a datacenter that is not already running.
+    /// Invites and starts those agents of a datacenter that are not yet running.
     pub(super) fn invite_members(&mut self, datacenter: Datacenter, token: &str) -> Result<(), String> {
-        for node in self.nodes(Scope::Datacenter(datacenter)) {
+        for node in self.nodes(FaultScope::Datacenter(datacenter)) {
             if self.host(node).life.is_none() {
                 let body = json!({ "Server": node.is_server }).to_string();
                 let response = self.request(datacenter.first_server(), token, "PUT operator/invitation", body)?;
@@ -63,7 +63,7 @@ impl Federation {
 
     /// Boots a host and waits for its HTTP API.
     pub(super) fn start(&mut self, node: Node) -> Result<(), String> {
-        self.boot(Scope::Node(node))?;
+        self.boot(FaultScope::Node(node))?;
         self.request(node, "", "GET status/leader", "").map(drop)
     }
 

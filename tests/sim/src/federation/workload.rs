@@ -10,13 +10,13 @@ use tokio::task::JoinSet;
 
 use super::api::{Api, uuid};
 use super::plan::{Datacenter, Node};
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 
 /// The read-only tokens that are created and deleted. Token `n` has the secret `uuid(n)`.
 pub(super) const READER_TOKEN_NUMBERS: Range<u64> = 100..103;
 
-/// The number of replicated keys. There are enough keys that a failed replication is rarely hidden by a later write to
-/// the same key.
+/// The number of replicated keys. With too few keys, a later write to the same key would often hide a failed
+/// replication.
 const REPLICATED_KEY_COUNT: u64 = 16;
 
 /// The results that the workload has observed.
@@ -90,7 +90,8 @@ impl Workload {
             }
             _ => (format!("DELETE config/service-defaults/{service}"), None),
         };
-        // The outcome does not matter: the checks compare the replicas with the hub.
+        // Ignore the result. The recovery checks only require that the replicas match the hub, whether or not this
+        // write succeeded.
         let _ =
             api.send(node, &format!("{request}?dc=hub"), body.map(|body| body.to_string()).unwrap_or_default()).await;
     }

@@ -16,18 +16,18 @@ pub(super) const RECONNECT_TIME_LIMIT: Duration = Duration::from_secs(120);
 
 /// Returns the time limit for all sites to reconnect after an episode. The limit is longer after a week-long outage,
 /// because a site that has been offline for a day retries only every 5 minutes.
-pub(super) fn recovery_time_limit(episode: Episode) -> Duration {
+pub(super) fn reconnect_time_limit_after(episode: Episode) -> Duration {
     if matches!(episode.fault, Some(Fault::DownForAWeek(_))) { Duration::from_secs(330) } else { RECONNECT_TIME_LIMIT }
 }
 
-pub(super) struct Checks {
+pub(super) struct RecoveryChecks {
     pub api: Api,
     pub hub: Vec<Node>,
     /// The admitted devices.
     pub devices: Vec<Device>,
 }
 
-impl Checks {
+impl RecoveryChecks {
     /// Waits for each check in turn, with one deadline for all checks. An error starts with the name of the failed
     /// check.
     pub async fn run(self, limit: Duration) -> Result<(), String> {
@@ -59,7 +59,8 @@ impl Checks {
         Ok(())
     }
 
-    /// Checks that every server of a device can use each site policy that applies to the device.
+    /// Checks that a device can reach the hub. Each of the device's servers sends one request for each site policy that
+    /// applies to the device.
     async fn check_device_reaches_hub(&self, device: &Device) -> Result<(), String> {
         let api = self.api.with_token(device.token);
         for node in device.servers.iter().copied() {

@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::checks::{Checks, RECONNECT_TIME_LIMIT};
+use super::checks::{RECONNECT_TIME_LIMIT, RecoveryChecks};
 use super::model::{Node, site_name};
 use super::{Fault, Fleet, Outage, Plan, simulate};
 use crate::federation::api::{ROOT_TOKEN, retry};
-use crate::federation::driver::Driver;
-use crate::federation::host::Address;
+use crate::federation::driver::SimulationDriver;
+use crate::federation::host::HostId;
 use crate::world::Report;
 
 /// The time limit for a hub to announce a new server to its sites.
@@ -23,10 +23,11 @@ const TCP_FALLBACK_TIME_LIMIT: Duration = Duration::from_secs(180);
 /// The time limit for the sites of a dead hub server to connect to another hub server.
 const FAILOVER_TIME_LIMIT: Duration = Duration::from_secs(45);
 
-/// The time limit for sites to move from an isolated hub server to another hub server. The isolated server disconnects
-/// its sites after 20 seconds. The remaining time is enough for two connection attempts, but too short for a site to
-/// wait for a leader.
-const ISOLATION_FAILOVER_TIME_LIMIT: Duration = Duration::from_secs(27);
+/// The time limit for sites to move from an isolated hub server to another hub server.
+///
+/// The limit has two parts: 20 seconds until the isolated server disconnects its sites, and 7 seconds for two
+/// connection attempts. It is deliberately tight, so the test fails if a site spends time waiting for a leader.
+const ISOLATED_SERVER_FAILOVER_LIMIT: Duration = Duration::from_secs(27);
 
 /// The length of a short outage. The outage ends before the idle timeout, but lasts long enough for a site to send a
 /// keepalive and to search for another server.
@@ -36,7 +37,7 @@ const SHORT_OUTAGE: Duration = Duration::from_secs(45);
 /// connected to.
 pub fn run_hub_server_failure(seed: u64) -> Report {
     let plan = Plan { hub_is_cluster: true, hub_has_names: seed % 2 == 1, ..Plan::default() };
-    simulate(seed, plan, Fleet::check_site_leaves_only_a_dead_server)
+    simulate(seed, plan, Fleet::check_failover_only_from_dead_server)
 }
 
 /// Connects all sites to one of three hub servers, and then isolates that server from the other two. Each of the hub's
@@ -49,19 +50,19 @@ pub fn run_hub_server_isolation(seed: u64) -> Report {
 
 /// Grows a hub from one server to three, and destroys the first server. One site keeps running, and another site is
 /// switched off until the first server is gone.
-pub fn run_hub_growth(seed: u64) -> Report {
-    simulate(seed, Plan::default(), Fleet::check_sites_follow_a_growing_hub)
+pub fn run_hub_server_addition(seed: u64) -> Report {
+    simulate(seed, Plan::default(), Fleet::check_sites_learn_new_hub_servers)
 }
 
 /// Puts a site behind a firewall that cuts each QUIC connection `lifetime` after its handshake.
-pub fn run_quic_firewall(seed: u64, lifetime: Duration) -> Report {
+pub fn run_firewall_cutting_quic(seed: u64, lifetime: Duration) -> Report {
     simulate(seed, Plan::default(), |fleet| fleet.check_site_falls_back_to_tcp(lifetime))
 }
 
 impl Fleet {
-    fn check_site_leaves_only_a_dead_server(&mut self) -> Result<(), String> {
-        self.install()?;
-        self.check(RECONNECT_TIME_LIMIT)?;
+    fn check_failover_only_from_dead_server(&mut self) -> Result<(), String> {
+        self.install_hub_and_sites()?;
+        self.check_recovery(RECONNECT_TIME_LIMIT)?;
         self.run_for(SERVER_ANNOUNCEMENT_TIME_LIMIT)?;
         self.check_connection_survives_short_outage()?;
 
@@ -78,15 +79,16 @@ impl Fleet {
         }
         self.wait_until_hub_reaches_all_sites()?;
 
-        // After losing a recently opened connection, the site temporarily suspects that a firewall cuts QUIC. Wait for
-        // that suspicion to expire.
+        // The hub server died soon after the site had connected to it. To the site, this looks like a firewall that
+        // cuts QUIC connections, so it watches for such a firewall for a while. Let that time pass before the next
+        // check.
         self.run_for(TCP_FALLBACK_TIME_LIMIT)?;
         self.check_connection_survives_short_outage()
     }
 
     fn check_sites_leave_an_isolated_server(&mut self) -> Result<(), String> {
-        self.install()?;
-        self.check(RECONNECT_TIME_LIMIT)?;
+        self.install_hub_and_sites()?;
+        self.check_recovery(RECONNECT_TIME_LIMIT)?;
         // Isolate a follower, so that the other servers need no election.
         let hub = self.hub_servers();
         let follower = hub.iter().copied().find(|node| {
@@ -107,7 +109,7 @@ impl Fleet {
         self.resolve_hub_names_to(&[vec![isolated; 14], others.clone()].concat());
         self.fault.isolated = Some(isolated);
         self.apply_partitions();
-        self.run_for(ISOLATION_FAILOVER_TIME_LIMIT)?;
+        self.run_for(ISOLATED_SERVER_FAILOVER_LIMIT)?;
         self.check_sites_are_connected_to(&others)
     }
 
@@ -141,9 +143,9 @@ impl Fleet {
         Ok(())
     }
 
-    fn check_sites_follow_a_growing_hub(&mut self) -> Result<(), String> {
-        self.install()?;
-        self.check(RECONNECT_TIME_LIMIT)?;
+    fn check_sites_learn_new_hub_servers(&mut self) -> Result<(), String> {
+        self.install_hub_and_sites()?;
+        self.check_recovery(RECONNECT_TIME_LIMIT)?;
         let first = self.hub_servers()[0];
         for node in [1, 2].map(|number| Node::Hub { subnet: 0, number }) {
             let response = self.request(first, ROOT_TOKEN, "PUT operator/invitation", r#"{"Server": true}"#)?;
@@ -152,7 +154,7 @@ impl Fleet {
             self.model.lock().hub.push(node);
             self.start(host)?;
         }
-        self.check(RECONNECT_TIME_LIMIT)?;
+        self.check_recovery(RECONNECT_TIME_LIMIT)?;
         self.run_for(SERVER_ANNOUNCEMENT_TIME_LIMIT)?;
 
         self.cut_power(&self.nodes(|node| node.site() == Some(0)));
@@ -163,7 +165,7 @@ impl Fleet {
     }
 
     fn check_site_falls_back_to_tcp(&mut self, lifetime: Duration) -> Result<(), String> {
-        self.install()?;
+        self.install_hub_and_sites()?;
         let servers = self.nodes(|node| node.site() == Some(0));
         self.cut_power(&servers);
         self.ground.net.cut_quic_connections_after(servers[0].ip(), lifetime);
@@ -175,7 +177,7 @@ impl Fleet {
             }
             self.run_for(Duration::from_secs(1))?;
         }
-        self.check(RECONNECT_TIME_LIMIT)?;
+        self.check_recovery(RECONNECT_TIME_LIMIT)?;
         match self.read_site(1)?["Transport"] == "quic" {
             true => Ok(()),
             false => Err(format!("transport: {} has left QUIC without a reason", site_name(1))),
@@ -188,7 +190,7 @@ impl Fleet {
 
     fn wait_until_hub_reaches_all_sites(&mut self) -> Result<(), String> {
         let devices = self.model.lock().admitted_devices();
-        let checks = Checks { api: self.api.clone(), hub: self.hub_servers(), devices };
+        let checks = RecoveryChecks { api: self.api.clone(), hub: self.hub_servers(), devices };
         self.complete(async move {
             let deadline = Instant::now() + RECONNECT_TIME_LIMIT;
             for device in &checks.devices {

@@ -10,15 +10,17 @@ use super::{Fault, Fleet, Outage, SiteClock};
 use crate::agents::clock::WallClock;
 use crate::agents::net::NetworkConditions;
 use crate::federation::SECONDS_PER_DAY;
-use crate::federation::driver::Driver;
-use crate::federation::host::Address;
+use crate::federation::driver::SimulationDriver;
+use crate::federation::host::HostId;
 
-/// How long the hub may take to notice an outage. The hub lists a site as offline after 80 seconds of silence. The 80
-/// seconds start again once, when the hub sends its first request to the silent site.
+/// How long the hub may take to notice an outage.
+///
+/// The hub lists a site as offline after 80 seconds of silence. That timer restarts once, when the hub sends its first
+/// request to the silent site. This limit adds 30 seconds to allow for the restart.
 const OUTAGE_DETECTION_TIME: Duration = Duration::from_secs(110);
 
 /// How much of each day of a long outage is simulated. This is enough time for an election and a connection attempt.
-const SIMULATED_TIME_PER_OUTAGE_DAY: Duration = Duration::from_secs(12);
+const RUN_TIME_PER_OUTAGE_DAY: Duration = Duration::from_secs(12);
 
 #[derive(Default)]
 pub(super) struct ActiveFault {
@@ -27,12 +29,14 @@ pub(super) struct ActiveFault {
     pub offline: Vec<Node>,
     /// The hub server that cannot reach the other hub servers.
     pub isolated: Option<Node>,
-    /// A server that is being installed. It stays disconnected even when a fault ends.
+    /// A server that is kept disconnected from the hub while the simulation sets it up as a clone of another server.
+    /// Unlike the other fields, this one is not reset when a fault ends, because the clone must not reach the hub
+    /// before the setup is complete.
     pub unplugged: Option<Node>,
 }
 
 impl SiteClock {
-    pub(super) fn apply(self, wall: &WallClock) {
+    pub(super) fn apply_to(self, wall: &WallClock) {
         wall.set_offset_ms(0);
         wall.set_offset_ms(match self {
             SiteClock::Correct => 0,
@@ -44,7 +48,8 @@ impl SiteClock {
 }
 
 impl Fleet {
-    /// Starts a fault. For an outage of a week, returns shortly before the outage ends.
+    /// Starts a fault and schedules its end. For a week-long outage, this method also skips ahead through the week, so
+    /// only a few seconds of the outage remain when it returns.
     pub(super) fn inject(&mut self, fault: Fault, site: usize) -> Result<(), String> {
         let servers = self.nodes(|node| node.site() == Some(site));
         let remaining = match fault {
@@ -52,10 +57,10 @@ impl Fleet {
             Fault::DownForAWeek(outage) => {
                 self.start_outage(outage, site)?;
                 self.skip_week()?;
-                if outage != Outage::Hub && self.device_at(site).is_some() {
-                    self.check_listed_offline(site)?;
+                if outage != Outage::Hub && self.admitted_device_of_site(site).is_some() {
+                    self.check_site_is_listed_as_offline(site)?;
                 }
-                SIMULATED_TIME_PER_OUTAGE_DAY
+                RUN_TIME_PER_OUTAGE_DAY
             }
             Fault::PacketLoss(time) => {
                 self.ground.net.set_conditions(NetworkConditions { lost: 100, ..NetworkConditions::LOSSY });
@@ -71,7 +76,7 @@ impl Fleet {
                     self.cut_power(&servers);
                 }
                 self.plan.sites[site].clock = clock;
-                servers.iter().for_each(|node| clock.apply(&self.host(*node).wall));
+                servers.iter().for_each(|node| clock.apply_to(&self.host(*node).wall));
                 Duration::ZERO
             }
         };
@@ -110,7 +115,7 @@ impl Fleet {
             let day = Duration::from_secs(SECONDS_PER_DAY.cast_unsigned());
             self.ground.clock.advance(day.as_secs() * 1_000);
             self.hosts.iter().filter_map(|host| host.life.as_ref()).for_each(|life| life.advance_clock(day));
-            self.run_for(SIMULATED_TIME_PER_OUTAGE_DAY)
+            self.run_for(RUN_TIME_PER_OUTAGE_DAY)
         })
     }
 

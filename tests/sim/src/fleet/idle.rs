@@ -1,4 +1,5 @@
-//! The end of a run: one site goes offline and the others are idle. No time is skipped.
+//! Simulates the idle period at the end of a run: one site goes offline, and the others are idle. The clock never skips
+//! ahead during this period.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,14 +8,14 @@ use agent_core::state::State;
 use agent_core::state::tables::Document;
 use agent_runtime::env::Clock;
 
-use super::checks::Checks;
+use super::checks::RecoveryChecks;
 use super::model::{Device, Node, site_name};
 use super::{Fleet, Outage};
 use crate::federation::SECONDS_PER_DAY;
 use crate::federation::api::ROOT_TOKEN;
 use crate::federation::checks::{check_equal, json_to_plain_string};
-use crate::federation::driver::Driver;
-use crate::federation::host::Address;
+use crate::federation::driver::SimulationDriver;
+use crate::federation::host::HostId;
 
 /// The time after which the hub must list a silent site as offline: the idle timeout of 80 seconds, with a margin for
 /// packets in flight.
@@ -27,8 +28,8 @@ const IDLE_PERIOD: Duration = Duration::from_secs(600);
 const IDLE_TRAFFIC_BYTES_MAX: usize =
     (20_000_000 * IDLE_PERIOD.as_secs() / (30 * SECONDS_PER_DAY.cast_unsigned())) as usize;
 
-/// The time in which an idle site must be reachable at a new address: the keepalive interval, with a margin for
-/// validating the new path.
+/// The time limit for an idle site to become reachable after its NAT has given it a new address: the keepalive
+/// interval, with a margin for validating the new path.
 const NAT_REBIND_TIMEOUT: Duration = Duration::from_secs(27);
 
 /// The longest simulation step while traffic is measured. The jitter of longer steps causes retransmissions, which
@@ -42,9 +43,9 @@ impl Fleet {
         self.start_outage(Outage::Uplink, offline.site)?;
         let cut_ms = self.host(self.hub_servers()[0]).wall.wall_ms();
         self.run_for(OFFLINE_DETECTION_TIMEOUT)?;
-        self.check_listed_offline(offline.site)?;
-        self.check_budgets(&online)?;
-        self.check_listed_offline(offline.site)?;
+        self.check_site_is_listed_as_offline(offline.site)?;
+        self.check_idle_traffic_and_writes(&online)?;
+        self.check_site_is_listed_as_offline(offline.site)?;
         let (name, expected) = (site_name(offline.site), cut_ms..cut_ms + OFFLINE_DETECTION_TIMEOUT.as_secs() * 1_000);
         for node in self.hub_servers() {
             let stored = self.read_state(node, |state| state.site(&name)?.content.known.offline_since_ms);
@@ -52,10 +53,10 @@ impl Fleet {
                 return Err(format!("offline: {} stores {stored:?} for {name}, expected {expected:?}", node.name()));
             }
         }
-        self.check_idle_rebind(online.swap_remove(0))
+        self.check_reachable_after_nat_rebind(online.swap_remove(0))
     }
 
-    pub(super) fn check_listed_offline(&mut self, site: usize) -> Result<(), String> {
+    pub(super) fn check_site_is_listed_as_offline(&mut self, site: usize) -> Result<(), String> {
         self.hub_servers().into_iter().try_for_each(|node| {
             let sites = self.request(node, ROOT_TOKEN, "GET sites", "")?.json();
             let view = sites.as_array().into_iter().flatten().find(|view| view["Name"] == site_name(site));
@@ -72,7 +73,7 @@ impl Fleet {
     /// Checks the traffic and the Raft writes of an idle period. The hub may write one Raft entry for the status of the
     /// sites, and one entry for each site report that it has not yet saved. Devices must write nothing, even if the hub
     /// has rejected them.
-    fn check_budgets(&mut self, online: &[Device]) -> Result<(), String> {
+    fn check_idle_traffic_and_writes(&mut self, online: &[Device]) -> Result<(), String> {
         let net = self.ground.net.clone();
         let bytes = |device: &Device| device.servers.iter().map(|node| net.uplink_bytes(node.ip())).sum::<usize>();
         let (nodes, bytes_before) = (self.nodes(|_| true), online.iter().map(bytes).collect::<Vec<_>>());
@@ -101,12 +102,12 @@ impl Fleet {
     }
 
     /// Checks that an idle site that uses QUIC is reachable at a new address after its next keepalive.
-    fn check_idle_rebind(&mut self, device: Device) -> Result<(), String> {
+    fn check_reachable_after_nat_rebind(&mut self, device: Device) -> Result<(), String> {
         if self.read_site(device.site)?["Transport"] == "quic" {
             self.replace_site_nat(device.site);
             self.run_for(NAT_REBIND_TIMEOUT)?;
         }
-        let checks = Checks { api: self.api.clone(), hub: self.hub_servers(), devices: Vec::new() };
+        let checks = RecoveryChecks { api: self.api.clone(), hub: self.hub_servers(), devices: Vec::new() };
         self.complete(async move {
             checks.check_hub_reaches_device(&device).await.map_err(|error| format!("keepalive: {error}"))
         })

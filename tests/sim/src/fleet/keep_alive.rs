@@ -9,16 +9,16 @@ use super::checks::RECONNECT_TIME_LIMIT;
 use super::idle::{OFFLINE_DETECTION_TIMEOUT, TRAFFIC_MEASUREMENT_STEP_MS_MAX};
 use super::model::{Node, site_name};
 use super::{Fleet, Plan, simulate};
-use crate::agents::nat::PublicPorts;
+use crate::agents::nat::PortAllocation;
 use crate::federation::SECONDS_PER_DAY;
-use crate::federation::driver::Driver;
-use crate::federation::host::Address;
+use crate::federation::driver::SimulationDriver;
+use crate::federation::host::HostId;
 use crate::world::Report;
 
 /// A site's NAT behavior and `keep_alive` setting, and the expected result after the site has adapted to the NAT.
-struct Case {
+struct NatCase {
     timeout_s: u64,
-    ports: PublicPorts,
+    ports: PortAllocation,
     keep_alive: &'static str,
     transport: &'static str,
     interval_s: u64,
@@ -26,26 +26,26 @@ struct Case {
 }
 
 /// One case for each installed site.
-const CASES: [Case; 3] = [
-    Case {
+const CASES: [NatCase; 3] = [
+    NatCase {
         timeout_s: 20,
-        ports: PublicPorts::Changing,
+        ports: PortAllocation::Changing,
         keep_alive: "25s",
         transport: "tcp",
         interval_s: 55,
         monthly_megabytes_max: 35,
     },
-    Case {
+    NatCase {
         timeout_s: 10,
-        ports: PublicPorts::Kept,
+        ports: PortAllocation::Kept,
         keep_alive: "25s",
         transport: "tcp",
         interval_s: 55,
         monthly_megabytes_max: 35,
     },
-    Case {
+    NatCase {
         timeout_s: 60,
-        ports: PublicPorts::Changing,
+        ports: PortAllocation::Changing,
         keep_alive: "80s",
         transport: "quic",
         interval_s: 55,
@@ -53,34 +53,39 @@ const CASES: [Case; 3] = [
     },
 ];
 
-/// How long the sites have to adapt to their NATs. This time covers several probes, because other traffic makes some
-/// probes inconclusive.
-const ADAPTATION_TIME: Duration = Duration::from_secs(400);
+/// How long the sites have to adapt their keepalives to their NATs.
+///
+/// A site sends probes to measure its NAT's timeout. Other traffic during a probe can spoil the measurement, so this
+/// time allows for several probes.
+const TIME_TO_ADAPT_TO_NAT: Duration = Duration::from_secs(400);
 
 /// How long traffic is measured: six keepalive intervals.
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(330);
 
-/// How long no requests are sent. This period is longer than the short NAT timeouts, and shorter than the adapted
-/// keepalive interval.
-const NO_REQUESTS_PERIOD: Duration = Duration::from_secs(45);
+/// How long the scenario leaves the sites idle before it checks that they are still reachable.
+///
+/// This is long enough for the NATs with short timeouts in `CASES` (10 and 20 seconds) to drop their UDP mappings. It
+/// is also shorter than the sites' keepalive interval (55 seconds), so that the sites can stay silent for the whole
+/// period.
+const QUIET_PERIOD: Duration = Duration::from_secs(45);
 
 /// The time limit for reading from the sites. It is short, because a read must not wait for a site's next keepalive.
 const READ_TIME_MAX_US: u64 = 2_000_000;
 
-/// The time from connecting until a site's first probe is pending: the site has sent the probe, but the hub has not
-/// responded yet.
-const TIME_UNTIL_PROBE_PENDING: Duration = Duration::from_secs(6);
+/// How long to wait after a site has connected, so that the site has sent its first NAT probe but the hub has not yet
+/// responded.
+const FIRST_PROBE_WAIT_TIME: Duration = Duration::from_secs(6);
 
-/// Cuts the power of a site while its probe is pending. Checks that the hub lists the site as offline within the usual
-/// time.
+/// Cuts the power of a site while the hub has not yet responded to the site's NAT probe. Checks that the hub still
+/// lists the site as offline within `OFFLINE_DETECTION_TIMEOUT`.
 pub fn run_power_cut_during_probe(seed: u64) -> Report {
     simulate(seed, Plan::default(), |fleet| {
-        fleet.install()?;
-        fleet.run_for(TIME_UNTIL_PROBE_PENDING)?;
+        fleet.install_hub_and_sites()?;
+        fleet.run_for(FIRST_PROBE_WAIT_TIME)?;
         let newest = CASES.len() - 1;
         fleet.cut_power(&fleet.nodes(|node| node.site() == Some(newest)));
         fleet.run_for(OFFLINE_DETECTION_TIMEOUT)?;
-        fleet.check_listed_offline(newest)
+        fleet.check_site_is_listed_as_offline(newest)
     })
 }
 
@@ -92,7 +97,7 @@ pub fn run_short_nat_timeouts(seed: u64) -> Report {
 
 impl Fleet {
     fn check_sites_adapt_to_their_nats(&mut self) -> Result<(), String> {
-        self.install()?;
+        self.install_hub_and_sites()?;
         let servers = self.nodes(|node| node.site().is_some());
         self.cut_power(&servers);
         for host in &mut self.hosts {
@@ -101,19 +106,20 @@ impl Fleet {
             self.ground.net.set_nat_timeout(host.node.ip(), Duration::from_secs(case.timeout_s), case.ports);
         }
         self.boot_stopped_hosts();
-        self.check(RECONNECT_TIME_LIMIT)?;
-        self.run_for(ADAPTATION_TIME)?;
-        self.check_adapted_traffic(&servers)?;
+        self.check_recovery(RECONNECT_TIME_LIMIT)?;
+        self.run_for(TIME_TO_ADAPT_TO_NAT)?;
+        self.check_traffic_and_keepalives(&servers)?;
         self.read_from_each_site()?;
-        self.run_for(NO_REQUESTS_PERIOD)?;
+        self.run_for(QUIET_PERIOD)?;
         match self.read_from_each_site()? {
             0..READ_TIME_MAX_US => Ok(()),
             time_us => Err(format!("keepalive: reading from the silent sites took {time_us} microseconds")),
         }
     }
 
-    /// Checks the traffic of each site's server, and the hub's listing of each site.
-    fn check_adapted_traffic(&mut self, servers: &[Node]) -> Result<(), String> {
+    /// Checks that each site's traffic stays within its monthly limit. Also checks that the hub lists each site with
+    /// the expected transport and keepalive interval, and with a nonzero traffic count.
+    fn check_traffic_and_keepalives(&mut self, servers: &[Node]) -> Result<(), String> {
         let before: Vec<_> = servers.iter().map(|node| self.ground.net.uplink_bytes(node.ip())).collect();
         self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;
         self.run_for(MEASUREMENT_PERIOD)?;

@@ -27,22 +27,23 @@ use agent_runtime::env::Random;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use self::checks::{Checks, RECONNECT_TIME_LIMIT};
+use self::checks::{RECONNECT_TIME_LIMIT, RecoveryChecks};
 use self::faults::ActiveFault;
 use self::model::{Node, SharedModel};
-pub use self::plan::{Bug, Change, Episode, Fault, Outage, Plan, Restore, Site, SiteClock};
+pub use self::plan::{Episode, Fault, InjectedBug, OperatorChange, Outage, Plan, RestoreTarget, Site, SiteClock};
 use self::workload::Workload;
 use crate::agents::hosts::SharedEnvironment;
+use crate::environment::SimRandom;
 use crate::federation::api::Api;
-use crate::federation::driver::{self, Driver, STEP_MS};
+use crate::federation::driver::{self, STEP_MS, SimulationDriver};
 use crate::federation::host::Host;
-use crate::outside::SimRandom;
 use crate::world::Report;
 
 const STEP_MS_MAX: u64 = 200;
 
 struct Fleet {
-    /// The plan of the run. Faults update the conditions in `plan.sites`.
+    /// The plan of the run. The entries in `plan.sites` are updated when a fault changes a site's clock or its UDP
+    /// blocking.
     plan: Plan,
     ground: SharedEnvironment,
     random: SimRandom,
@@ -53,7 +54,8 @@ struct Fleet {
     /// The site invitation in the disk image from which all devices are installed.
     invitation: Value,
     fault: ActiveFault,
-    /// The longest simulation step, which is also the longest delay that stepping adds to a packet.
+    /// The length of the longest simulation step. Packets are delivered only between steps, so a packet may arrive late
+    /// by up to this time.
     step_ms_max: u64,
 }
 
@@ -74,8 +76,8 @@ fn simulate(seed: u64, plan: Plan, story: impl FnOnce(&mut Fleet) -> Result<(), 
 
 impl Fleet {
     fn run(&mut self) -> Result<(), String> {
-        self.install()?;
-        self.check(RECONNECT_TIME_LIMIT)?;
+        self.install_hub_and_sites()?;
+        self.check_recovery(RECONNECT_TIME_LIMIT)?;
         self.plan.episodes.clone().into_iter().try_for_each(|episode| self.play_episode(episode))?;
         if self.plan.ends_idle { self.run_idle_period() } else { Ok(()) }
     }
@@ -89,15 +91,15 @@ impl Fleet {
             self.inject(fault, episode.site)?;
         }
         self.run_for(Duration::from_millis(self.random.below(4_000)))?;
-        self.apply_change(episode)?;
+        self.apply_operator_change(episode)?;
         if let Some(backup) = backup {
             self.restore(episode, backup)?;
         }
         self.wait_until_fault_ends()?;
         workload.abort();
-        // The join error only reports that the workload was canceled.
+        // Ignore the task's `JoinError`, which only reports that the workload was canceled.
         let _ = self.users.block_on(workload);
-        self.check(checks::recovery_time_limit(episode))
+        self.check_recovery(checks::reconnect_time_limit_after(episode))
     }
 
     fn workload(&self, focus: usize) -> Workload {
@@ -111,11 +113,11 @@ impl Fleet {
         }
     }
 
-    fn check(&mut self, limit: Duration) -> Result<(), String> {
+    fn check_recovery(&mut self, limit: Duration) -> Result<(), String> {
         let (started_us, devices) = (self.ground.clock.elapsed_us(), self.model.lock().admitted_devices());
         let writes: usize = devices.iter().map(|device| device.acknowledged.len()).sum();
         self.ground.trace.note(format_args!("checking"));
-        self.complete(Checks { api: self.api.clone(), hub: self.hub_servers(), devices }.run(limit))?;
+        self.complete(RecoveryChecks { api: self.api.clone(), hub: self.hub_servers(), devices }.run(limit))?;
         let seconds = (self.ground.clock.elapsed_us() - started_us) / 1_000_000;
         self.ground.trace.note(format_args!("recovered after {seconds} s with {writes} ledger writes"));
         Ok(())
@@ -140,7 +142,7 @@ impl Fleet {
     }
 }
 
-impl Driver for Fleet {
+impl SimulationDriver for Fleet {
     fn ground(&self) -> &SharedEnvironment {
         &self.ground
     }
@@ -154,7 +156,7 @@ impl Driver for Fleet {
         let due_us =
             self.ground.net.next_event_time_us().unwrap_or(u64::MAX).saturating_sub(self.ground.clock.elapsed_us());
         let step_ms = due_us.div_ceil(1_000).clamp(STEP_MS, self.step_ms_max);
-        driver::advance(&self.ground, &mut self.hosts, &self.users, step_ms)?;
+        driver::advance_simulation(&self.ground, &mut self.hosts, &self.users, step_ms)?;
         self.model.lock().violation.take().map_or(Ok(()), Err)
     }
 }

@@ -1,15 +1,19 @@
-//! The fleet state that the operator expects, and the rules that decide which devices the hub may serve.
+//! A model of the fleet state that the operator expects. The model decides which devices may exchange requests with the
+//! hub.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::federation::host::Address;
+use crate::federation::host::HostId;
 
-/// Two devices compete for one site name if the hub switches between them twice within this many microseconds. The
-/// competition must end within `NAME_CONFLICT_DURATION_US_MAX`.
+/// The time window for detecting a name conflict, in microseconds.
+///
+/// Two devices can claim the same site name. A single switch from one device to the other is normal. If the hub keeps
+/// switching between them, with less than this time between switches, the devices are in conflict. The run fails if
+/// that continues for longer than `NAME_CONFLICT_TIME_LIMIT_US`.
 const NAME_CONFLICT_WINDOW_US: u64 = 10_000_000;
-const NAME_CONFLICT_DURATION_US_MAX: u64 = 30_000_000;
+const NAME_CONFLICT_TIME_LIMIT_US: u64 = 30_000_000;
 
 /// The site that other sites may query.
 pub(super) const DEPOT_SITE: usize = 0;
@@ -18,7 +22,7 @@ pub(super) fn site_name(site: usize) -> String {
     format!("shop-{site}")
 }
 
-/// One server.
+/// Identifies an agent of the hub or of a site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Node {
     Hub { subnet: u8, number: u8 },
@@ -34,7 +38,7 @@ impl Node {
     }
 }
 
-impl Address for Node {
+impl HostId for Node {
     fn name(self) -> String {
         match self {
             Node::Hub { number, .. } => format!("hub-s{number}"),
@@ -50,7 +54,7 @@ impl Address for Node {
     }
 }
 
-/// Whether the hub may serve a device.
+/// Whether the hub has admitted a device, so that requests between the two may succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AdmissionStatus {
     Unapproved,
@@ -61,11 +65,13 @@ pub(super) enum AdmissionStatus {
     },
 }
 
-/// A device: the servers that share one site CA, or a copy of those servers. Each device stores its `id` in its own KV
-/// store, under the key `device`.
+/// The equipment that is installed at a site: one or more servers that share a site CA.
+///
+/// A clone of a device counts as a separate device. Each device stores its `id` in its own KV store, under the key
+/// `device`.
 #[derive(Clone)]
 pub(super) struct Device {
-    /// The index in [`Model::devices`].
+    /// The index in [`FleetModel::devices`].
     pub id: usize,
     pub site: usize,
     pub servers: Vec<Node>,
@@ -73,28 +79,29 @@ pub(super) struct Device {
     pub token: &'static str,
     pub standing: AdmissionStatus,
     pub is_destroyed: bool,
-    /// The keys that were written to this device through the hub.
+    /// The KV keys of the acknowledged writes that were sent to this device through the hub.
     pub acknowledged: BTreeSet<String>,
 }
 
-/// The device that was last served under a site name.
-struct LastServedDevice {
+/// The device that the hub has most recently served under one site's name. A device counts as served when a request
+/// between it and the hub succeeds.
+struct LastActiveDevice {
     device: usize,
     since_us: u64,
     contested_since_us: u64,
 }
 
 #[derive(Default)]
-pub(super) struct Model {
+pub(super) struct FleetModel {
     pub hub: Vec<Node>,
     pub devices: Vec<Device>,
     /// The first violation that the workload has observed.
     pub violation: Option<String>,
-    turns: BTreeMap<usize, LastServedDevice>,
+    turns: BTreeMap<usize, LastActiveDevice>,
 }
 
-impl Model {
-    /// The devices that must be reachable.
+impl FleetModel {
+    /// Returns the admitted devices, except destroyed ones. All of these devices must be reachable.
     pub fn admitted_devices(&self) -> Vec<Device> {
         let working = self.devices.iter().filter(|device| !device.is_destroyed);
         working.filter(|device| device.standing == AdmissionStatus::Admitted).cloned().collect()
@@ -124,8 +131,8 @@ impl Model {
             Some(turn) if started_us < turn.since_us + NAME_CONFLICT_WINDOW_US => turn.contested_since_us,
             _ => started_us,
         };
-        self.turns.insert(site, LastServedDevice { device, since_us: started_us, contested_since_us });
-        if started_us > contested_since_us + NAME_CONFLICT_DURATION_US_MAX {
+        self.turns.insert(site, LastActiveDevice { device, since_us: started_us, contested_since_us });
+        if started_us > contested_since_us + NAME_CONFLICT_TIME_LIMIT_US {
             self.record_violation(format!("uniqueness: two devices have been served as {} for 30 s", site_name(site)));
         }
     }
@@ -133,10 +140,10 @@ impl Model {
 
 /// A shared handle to the model. Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct SharedModel(Arc<Mutex<Model>>);
+pub(super) struct SharedModel(Arc<Mutex<FleetModel>>);
 
 impl SharedModel {
-    pub fn lock(&self) -> MutexGuard<'_, Model> {
+    pub fn lock(&self) -> MutexGuard<'_, FleetModel> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

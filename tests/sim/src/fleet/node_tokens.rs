@@ -1,10 +1,9 @@
-//! A scenario with a secured site whose agents have no configured tokens. The site's till (a client agent) receives
-//! node tokens along with its certificate. The till must keep, replace or lose those tokens as the site and the hub
-//! change.
+//! A scenario with a secured site whose agents have no configured tokens. The site's client agent receives node tokens
+//! along with its certificate. The client agent must keep, replace or lose those tokens as the site and the hub change.
 
 use std::time::Duration;
 
-use agent_core::acl::node_token::{NodeTokens, Purpose};
+use agent_core::acl::node_token::{NodeTokenPurpose, NodeTokens};
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, Revision};
 use base64::Engine;
@@ -15,12 +14,12 @@ use tokio::time::Instant;
 use super::model::Node;
 use super::{Fleet, Plan, simulate};
 use crate::federation::api::{RECOVERY_TIMEOUT, ROOT_TOKEN, retry};
-use crate::federation::driver::Driver;
-use crate::federation::host::Address;
+use crate::federation::driver::SimulationDriver;
+use crate::federation::host::HostId;
 use crate::world::Report;
 
 const SERVER: Node = Node::Site { site: 0, device: 0, number: 0 };
-const TILL: Node = Node::Site { site: 0, device: 0, number: 1 };
+const CLIENT_AGENT: Node = Node::Site { site: 0, device: 0, number: 1 };
 
 const SITE_TOKEN: &str = "00000000-0000-4000-8000-200000000002";
 
@@ -38,25 +37,28 @@ fn require(holds: bool, failure: &str) -> Result<(), String> {
 
 impl Fleet {
     fn check_node_tokens(&mut self) -> Result<(), String> {
-        self.install_secured_site()?;
-        self.assign_service_to_till("first")?;
+        self.install_site_with_acls_and_tls()?;
+        self.assign_service_to_client_agent("first")?;
         self.wait_for_service("first")?;
-        let issued = self.till_tokens();
+        let issued = self.client_agent_tokens();
 
-        self.cut_power(&[SERVER, TILL]);
+        self.cut_power(&[SERVER, CLIENT_AGENT]);
         self.boot_stopped_hosts();
-        self.assign_service_to_till("second")?;
+        self.assign_service_to_client_agent("second")?;
         self.wait_for_service("second")?;
-        require(self.till_tokens().get(&Purpose::Hub) == issued.get(&Purpose::Hub), "a power cut replaced a token")?;
+        require(
+            self.client_agent_tokens().get(&NodeTokenPurpose::Hub) == issued.get(&NodeTokenPurpose::Hub),
+            "a power cut replaced a token",
+        )?;
 
         for secret in issued.secrets() {
             let token = self.request(SERVER, secret, "GET acl/token/self", "")?.json();
             let accessor = token["AccessorID"].as_str().unwrap_or_default();
             self.request(SERVER, SITE_TOKEN, &format!("DELETE acl/token/{accessor}"), "")?;
         }
-        self.assign_service_to_till("third")?;
+        self.assign_service_to_client_agent("third")?;
         self.wait_for_service("third")?;
-        let replaced = self.till_tokens();
+        let replaced = self.client_agent_tokens();
         require(replaced.secrets().all(|new| issued.secrets().all(|old| old != new)), "a deleted secret returned")?;
 
         self.run_for(SETTLE_TIME)?;
@@ -64,24 +66,27 @@ impl Fleet {
         self.run_for(SETTLE_TIME)?;
         require(self.site_raft_index() == index, "an idle site writes")?;
 
-        self.cut_power(&[TILL]);
+        self.cut_power(&[CLIENT_AGENT]);
         let prefix = Item { kind: ItemKind::Prefix, name: "config/".to_owned(), content: BlobRef::of(&[]) };
         self.apply_items(vec![prefix], vec![Vec::new()])?;
         self.run_for(SETTLE_TIME)?;
-        require(self.till_tokens().get(&Purpose::Hub).is_none(), "an absent till kept the token of a removed service")?;
+        require(
+            self.client_agent_tokens().get(&NodeTokenPurpose::Hub).is_none(),
+            "an absent till kept the token of a removed service",
+        )?;
 
         self.boot_stopped_hosts();
-        self.request(SERVER, SITE_TOKEN, &format!("PUT operator/revocation/{}", TILL.name()), "")?;
+        self.request(SERVER, SITE_TOKEN, &format!("PUT operator/revocation/{}", CLIENT_AGENT.name()), "")?;
         self.run_for(SETTLE_TIME)?;
-        require(self.till_tokens() == NodeTokens::default(), "a revoked till has tokens")
+        require(self.client_agent_tokens() == NodeTokens::default(), "a revoked till has tokens")
     }
 
-    fn install_secured_site(&mut self) -> Result<(), String> {
+    fn install_site_with_acls_and_tls(&mut self) -> Result<(), String> {
         self.install_hub()?;
         let hub = self.hub_servers()[0];
         self.invitation =
             self.request(hub, ROOT_TOKEN, "PUT operator/invitation", r#"{"Site": true}"#)?.json()["Invitation"].take();
-        for node in [SERVER, TILL] {
+        for node in [SERVER, CLIENT_AGENT] {
             let mut host = self.new_host(node);
             let config = host.config.as_object_mut().expect("the configuration is an object");
             config.extend(["verify_incoming", "verify_outgoing"].map(|key| (key.to_owned(), json!(true))));
@@ -100,8 +105,9 @@ impl Fleet {
         Ok(())
     }
 
-    fn assign_service_to_till(&mut self, name: &str) -> Result<(), String> {
-        let definition = Definition { nodes: [("name".to_owned(), TILL.name())].into(), body: json!({ "name": name }) };
+    fn assign_service_to_client_agent(&mut self, name: &str) -> Result<(), String> {
+        let definition =
+            Definition { nodes: [("name".to_owned(), CLIENT_AGENT.name())].into(), body: json!({ "name": name }) };
         let content = serde_json::to_vec(&definition).expect("JSON");
         let item = Item { kind: ItemKind::Service, name: name.to_owned(), content: BlobRef::of(&content) };
         self.apply_items(vec![item], vec![content])
@@ -133,9 +139,9 @@ impl Fleet {
         })
     }
 
-    fn till_tokens(&self) -> NodeTokens {
+    fn client_agent_tokens(&self) -> NodeTokens {
         let store = self.host(SERVER).life.as_ref().and_then(|life| life.store());
-        store.expect("the server runs").read(|state| NodeTokens::of(state, &TILL.name()))
+        store.expect("the server runs").read(|state| NodeTokens::for_node(state, &CLIENT_AGENT.name()))
     }
 
     fn site_raft_index(&self) -> Option<u64> {

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::checks::recovery_time_limit;
+use super::checks::reconnect_time_limit_after;
 use super::model::{AdmissionStatus, DEPOT_SITE, Device, site_name};
-use super::{Bug, Change, Episode, Fault, Fleet, Outage, Restore};
+use super::{Episode, Fault, Fleet, InjectedBug, OperatorChange, Outage, RestoreTarget};
 use crate::client::Response;
 use crate::federation::api::{RECOVERY_TIMEOUT, retry};
 use crate::federation::checks::json_to_plain_string;
-use crate::federation::driver::Driver;
-use crate::federation::host::Address;
+use crate::federation::driver::SimulationDriver;
+use crate::federation::host::HostId;
 
 /// How long the workload keeps testing a revoked device after its revocation deadline.
 const REVOCATION_CHECK_DURATION: Duration = Duration::from_secs(8);
@@ -53,18 +53,18 @@ impl Fleet {
         Ok(view.cloned().unwrap_or_default())
     }
 
-    pub(super) fn device_at(&self, site: usize) -> Option<Device> {
+    pub(super) fn admitted_device_of_site(&self, site: usize) -> Option<Device> {
         self.model.lock().admitted_devices().into_iter().find(|device| device.site == site)
     }
 
-    pub(super) fn apply_change(&mut self, episode: Episode) -> Result<(), String> {
+    pub(super) fn apply_operator_change(&mut self, episode: Episode) -> Result<(), String> {
         let Some(change) = episode.change else { return Ok(()) };
-        let current = self.device_at(episode.site).ok_or("plan: the site has no device");
+        let current = self.admitted_device_of_site(episode.site).ok_or("plan: the site has no device");
         match change {
-            Change::Remove => return self.remove_site(episode),
-            Change::CloneDisk => return self.run_cloned_device(&current?, episode),
-            Change::ReplaceDisk => self.destroy(&current?.servers),
-            Change::Install => {}
+            OperatorChange::Remove => return self.remove_site(episode),
+            OperatorChange::CloneDisk => return self.run_cloned_device(&current?, episode),
+            OperatorChange::ReplaceDisk => self.destroy(&current?.servers),
+            OperatorChange::Install => {}
         }
         let device = self.install_device(episode.site)?;
         self.admit(&device, episode)
@@ -74,7 +74,7 @@ impl Fleet {
     pub(super) fn admit(&mut self, device: &Device, episode: Episode) -> Result<(), String> {
         let is_device = |view: &Value| device.servers.iter().any(|node| view["Node"] == node.name());
         let name = site_name(device.site);
-        let deadline_us = self.ground.clock.deadline_us(RECOVERY_TIMEOUT + recovery_time_limit(episode));
+        let deadline_us = self.ground.clock.deadline_us(RECOVERY_TIMEOUT + reconnect_time_limit_after(episode));
         loop {
             let view = self.read_site(device.site)?;
             if is_device(&view["Device"]) {
@@ -90,8 +90,8 @@ impl Fleet {
                     format!("PUT sites/{action}/{name}?fingerprint={}", json_to_plain_string(&pending["Fingerprint"]));
                 let (api, server) = (self.api.clone(), self.random.pick(&self.hub_servers()));
                 self.model.lock().devices[device.id].standing = AdmissionStatus::Admitted;
-                // Do not simply retry the request, because it is not idempotent. After a failure, the loop reads the
-                // site's entry again.
+                // Send the request only once, because it is not idempotent. If it fails, the loop reads the site's
+                // entry again.
                 if self.complete(async move { Ok(api.send_ok(server, &request, "").await.is_ok()) })? {
                     break;
                 }
@@ -101,7 +101,10 @@ impl Fleet {
             return Err(format!("admission: device {} was registered without approval", device.id));
         }
         if self.mark_devices_revoked(episode, |other| other.site == device.site && other.id != device.id) {
-            // This device replaces another device and inherits the site's labels, so skip the labeling below.
+            // This device has replaced another one, which the hub must now stop serving. Keep the simulation running
+            // long enough to verify that.
+            //
+            // Return without labeling the site, because the new device inherits the site's labels.
             return self.run_for(revocation_grace_period(episode) + REVOCATION_CHECK_DURATION);
         }
         let labels = json!({ "role": if device.site == DEPOT_SITE { "depot" } else { "shop" } });
@@ -109,7 +112,7 @@ impl Fleet {
     }
 
     fn remove_site(&mut self, episode: Episode) -> Result<(), String> {
-        if self.plan.bug == Some(Bug::LateRemoval) {
+        if self.plan.bug == Some(InjectedBug::LateRemoval) {
             self.mark_devices_revoked(episode, |device| device.site == episode.site);
             self.run_for(Duration::from_secs(10))?;
         }
@@ -132,8 +135,9 @@ impl Fleet {
     }
 
     fn run_cloned_device(&mut self, original: &Device, episode: Episode) -> Result<(), String> {
-        // The hub cannot tell the copy from the original, so the copy may take over if a fault interrupts the original.
-        // The model therefore treats the copy as admitted if the episode has a fault.
+        // The hub cannot tell a clone from the original device. Normally the original stays connected, and the hub must
+        // not serve the clone. A fault can disconnect the original, and then the hub may accept the clone. In an
+        // episode with a fault, the model therefore treats the clone as admitted.
         let standing = if episode.fault.is_some() { AdmissionStatus::Admitted } else { AdmissionStatus::Unapproved };
         let copy = self.install_cloned_device(original, standing)?;
         self.run_for(CLONED_DEVICE_LIFETIME)?;
@@ -151,23 +155,24 @@ impl Fleet {
 
     pub(super) fn restore(&mut self, episode: Episode, backup: Backup) -> Result<(), String> {
         self.ground.trace.note(format_args!("restoring"));
-        if episode.restore == Some(Restore::InPlace) {
+        if episode.restore == Some(RestoreTarget::InPlace) {
             self.send_management_request("PUT snapshot", backup.snapshot)?;
             return self.run_for(REVOCATION_CHECK_DURATION);
         }
-        let current = self.device_at(episode.site);
+        let current = self.admitted_device_of_site(episode.site);
         self.fault.isolated = None;
         self.install_hub()?;
-        // The new servers have only the state in the backup. Devices that were admitted at backup time therefore count
-        // as admitted again, until the operator repeats the episode's change.
+        // The new hub servers start from the backup, which does not include the operator's latest change. So reset the
+        // model too: mark all devices that were admitted at backup time as admitted. After the restore, redo the lost
+        // change, which either removed the site or admitted its new device.
         backup
             .admitted
             .iter()
             .for_each(|device| self.model.lock().devices[device.id].standing = AdmissionStatus::Admitted);
         self.send_management_request("PUT snapshot", backup.snapshot)?;
         match (episode.change, current) {
-            (Some(Change::Remove), _) => self.remove_site(episode),
-            (Some(Change::Install | Change::ReplaceDisk), Some(device)) => self.admit(&device, episode),
+            (Some(OperatorChange::Remove), _) => self.remove_site(episode),
+            (Some(OperatorChange::Install | OperatorChange::ReplaceDisk), Some(device)) => self.admit(&device, episode),
             _ => Ok(()),
         }
     }

@@ -1,11 +1,11 @@
-//! The topology and the history of a run, derived from its seed.
+//! The topology of a simulation run and the events that happen in it, derived from its seed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 
-const EPISODES: usize = 3;
+const EPISODE_COUNT: usize = 3;
 
 /// The wall clock of a site.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct Site {
     pub has_acls: bool,
     /// Whether the site's NAT blocks UDP.
     pub blocks_udp: bool,
-    /// The site's wall clock, from the first boot on.
+    /// The site's wall clock. The site uses this clock from its first boot.
     pub clock: SiteClock,
 }
 
@@ -47,9 +47,9 @@ pub enum Outage {
     Hub,
     /// The hub server that holds the site's connection has no power.
     Holder,
-    /// The hub server that holds the site's connection is cut off from the other hub servers.
+    /// The hub server that holds the site's connection cannot reach the other hub servers over the LAN.
     HolderLan,
-    /// A hub server that does not hold the site's connection is cut off from the other hub servers.
+    /// One hub server is isolated from the other hub servers. The site is connected to a different hub server.
     SiblingLan,
 }
 
@@ -72,47 +72,51 @@ pub enum Fault {
     RebootWithClock(SiteClock),
 }
 
-/// An event that needs an operator.
+/// A change that the operator makes to a site, such as installing or replacing its device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum OperatorChange {
     /// A new device is installed. The previous device, if any, keeps running.
     Install,
-    /// The device is destroyed, and a new device is installed.
+    /// The device is destroyed together with its disk, and a new device is installed.
     ReplaceDisk,
-    /// A copy of the device runs for a while.
+    /// A second device starts from a copy of the device's disk, runs beside the original for a while, and is then
+    /// destroyed.
     CloneDisk,
     /// The site is removed. Its device keeps running.
     Remove,
 }
 
-/// The servers on which the hub restores a backup.
+/// Where a backup of the hub is restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Restore {
-    /// The running servers.
+pub enum RestoreTarget {
+    /// The backup is restored on the hub's running servers.
     InPlace,
-    /// New servers, after the old servers were destroyed.
+    /// The hub's servers are destroyed, and the backup is restored on new servers.
     NewServers,
 }
 
-/// Overlapping events, after which the fleet must recover.
+/// An episode is one round of a run. It can combine a fault, an operator's change and a hub restore, which overlap in
+/// time. The fleet must recover after each episode.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Episode {
     /// The affected site, as an index into [`Plan::sites`].
     pub site: usize,
-    /// The fault, which starts first.
+    /// The fault. It starts before `change` and `restore`.
     pub fault: Option<Fault>,
     /// The operator's change, which starts within a few seconds of the fault.
-    pub change: Option<Change>,
-    /// The restore of a hub backup, which happens after the change. The backup is taken before the episode.
-    pub restore: Option<Restore>,
+    pub change: Option<OperatorChange>,
+    /// The restore of a hub backup, if this episode has one. The backup is taken at the start of the episode, and is
+    /// restored after `change`.
+    pub restore: Option<RestoreTarget>,
 }
 
-/// A planted bug that the checks must detect.
+/// An injected bug that the checks must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
-    /// A removal takes effect 10 seconds late.
+pub enum InjectedBug {
+    /// The removal of a site takes effect 10 seconds late.
     LateRemoval,
-    /// A site policy ignores the site's name.
+    /// The site policy for KV writes lets each site write the keys of all sites, instead of only the keys under its own
+    /// name.
     WidePolicy,
     /// Sites send a keepalive every 10 seconds.
     FrequentKeepalives,
@@ -125,22 +129,23 @@ pub struct Plan {
     pub hub_is_cluster: bool,
     /// Whether the hub has ACLs.
     pub hub_has_acls: bool,
-    /// Whether sites dial DNS names. If so, new hub servers get new addresses.
+    /// Whether sites reach the hub by DNS names. In that case, replacement hub servers get new IP addresses. Otherwise
+    /// they reuse the old addresses.
     pub hub_has_names: bool,
     /// The sites. The first site is the depot, which the other sites may query. The last site has no device at the
     /// start.
     pub sites: [Site; 4],
-    /// The episodes, in order.
+    /// The episodes, in order. Each is one round of faults and operator changes, after which the fleet must recover.
     pub episodes: Vec<Episode>,
     /// Whether the run ends with an idle period.
     pub ends_idle: bool,
-    /// The planted bug, if any.
-    pub bug: Option<Bug>,
+    /// The injected bug, if any.
+    pub bug: Option<InjectedBug>,
 }
 
 impl Plan {
     /// Derives a plan from a seed.
-    pub fn of(seed: u64) -> Plan {
+    pub fn from_seed(seed: u64) -> Plan {
         let random = SimRandom::new(!seed);
         let sites = std::array::from_fn(|_| Site {
             is_cluster: random.chance_per_mille(30),
@@ -152,9 +157,9 @@ impl Plan {
             (seed % 3 == 1, seed % 2 == 1, random.chance_per_mille(500));
         let mut plan = Plan { hub_is_cluster, hub_has_acls, hub_has_names, sites, ..Plan::default() };
         let mut vacant = BTreeSet::from([sites.len() - 1]);
-        plan.episodes = (0..EPISODES).map(|_| plan.random_episode(&random, &mut vacant)).collect();
-        // Most plans with a multi-server cluster skip the idle period, because simulating the cluster's heartbeats for
-        // that long costs more than simulating all episodes.
+        plan.episodes = (0..EPISODE_COUNT).map(|_| plan.random_episode(&random, &mut vacant)).collect();
+        // Most plans with a multi-server cluster skip the idle period. Simulating the cluster's heartbeats for the
+        // whole idle period costs more than simulating all faults and operator changes.
         plan.ends_idle = !(hub_is_cluster || sites.iter().any(|site| site.is_cluster)) || random.chance_per_mille(200);
         plan
     }
@@ -163,21 +168,24 @@ impl Plan {
         let site = random.below(self.sites.len() as u64) as usize;
         let fault = random.chance_per_mille(900).then(|| self.random_fault(random));
         let change = match random.below(9) {
-            _ if vacant.remove(&site) => Some(Change::Install),
-            0 => Some(Change::Install),
-            1 => Some(Change::ReplaceDisk),
-            2..4 if !self.sites[site].is_cluster => Some(Change::CloneDisk),
-            // Limit the removals, because the final idle period needs two sites.
-            4..7 if vacant.len() < 2 && vacant.insert(site) => Some(Change::Remove),
+            _ if vacant.remove(&site) => Some(OperatorChange::Install),
+            0 => Some(OperatorChange::Install),
+            1 => Some(OperatorChange::ReplaceDisk),
+            2..4 if !self.sites[site].is_cluster => Some(OperatorChange::CloneDisk),
+            // `vacant` holds the sites that have no admitted device. Allow at most two of the four sites to be in that
+            // state. The final idle period needs two working sites: one that goes offline, and one that stays online.
+            4..7 if vacant.len() < 2 && vacant.insert(site) => Some(OperatorChange::Remove),
             _ => None,
         };
-        let restore = random.chance_per_mille(250).then(|| random.pick(&[Restore::InPlace, Restore::NewServers]));
+        let restore =
+            random.chance_per_mille(250).then(|| random.pick(&[RestoreTarget::InPlace, RestoreTarget::NewServers]));
         Episode { site, fault, change, restore }
     }
 
     fn random_fault(&self, random: &SimRandom) -> Fault {
         use Outage::{Holder, HolderLan, Hub, SiblingLan, Site, SiteLeader, Uplink};
-        // With the higher limit of 120 seconds, a fault can outlast the idle timeout of a site's connection.
+        // A fault lasts up to about 30 or 120 seconds. The longer faults can outlast the idle timeout of a site's
+        // connection.
         let time = Duration::from_secs(5 + random.below(random.pick(&[30, 120])));
         match random.below(if self.hub_is_cluster { 20 } else { 14 }) {
             0..4 => Fault::Down(random.pick(&[Uplink, Uplink, Site, SiteLeader, Hub, Hub]), time),

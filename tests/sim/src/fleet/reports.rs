@@ -1,4 +1,5 @@
-//! Two scenarios for site reports: the traffic that reports cause, and the hub's view of its sites after failures.
+//! Two scenarios for the status reports that sites send to the hub. One measures the traffic that the reports cause.
+//! The other checks the hub's view of its sites after failures.
 
 use std::time::Duration;
 
@@ -11,38 +12,39 @@ use super::model::{Device, Node, site_name};
 use super::{Fleet, Plan, Site, simulate};
 use crate::federation::SECONDS_PER_DAY;
 use crate::federation::api::ROOT_TOKEN;
-use crate::federation::driver::Driver;
-use crate::federation::host::Address;
+use crate::federation::driver::SimulationDriver;
+use crate::federation::host::HostId;
 use crate::world::Report;
 
-const SERVICES: usize = 40;
+const SERVICE_COUNT: usize = 40;
 
-/// How long the flapping check keeps each status. This interval is not a divisor of the longest report interval.
+/// How long the flapping check keeps each status. This interval is not a divisor of the longest report interval, so
+/// that the flapping is not in step with the reports.
 const FLAP_INTERVAL: Duration = Duration::from_secs(7);
 
-/// The time until the report interval has reached its maximum. After this time, traffic is counted for
-/// `MEASUREMENT_PERIOD`.
-const WARM_UP: Duration = Duration::from_secs(600);
+/// The warm-up time before traffic is measured. During this time, the report interval grows to its maximum.
+const WARM_UP_TIME: Duration = Duration::from_secs(600);
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(1200);
 
-/// The timeout for each wait. It allows for an election, a reconnection and the longest backoff of a report.
+/// The time limit for each condition that a scenario waits for. It allows for an election, a reconnection and the
+/// longest interval between two reports of a site.
 const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Measures the monthly traffic of an idle site and of a site with a flapping check. Writes the results to the trace.
-pub fn measure_report_traffic(seed: u64) -> Report {
+pub fn measure_status_report_traffic(seed: u64) -> Report {
     simulate(seed, Plan::default(), Fleet::measure_traffic)
 }
 
 /// Restarts servers of a site and of the hub, and removes a site.
-pub fn run_report_failures(seed: u64) -> Report {
+pub fn run_reporting_with_failures(seed: u64) -> Report {
     let mut plan = Plan { hub_is_cluster: true, hub_has_acls: true, ..Plan::default() };
     plan.sites[0] = Site { is_cluster: true, has_acls: true, ..Site::default() };
     simulate(seed, plan, Fleet::check_reports_survive_failures)
 }
 
 impl Fleet {
-    fn device(&self, site: usize) -> Result<Device, String> {
-        self.device_at(site).ok_or_else(|| format!("reports: {} is not admitted", site_name(site)))
+    fn require_admitted_device(&self, site: usize) -> Result<Device, String> {
+        self.admitted_device_of_site(site).ok_or_else(|| format!("reports: {} is not admitted", site_name(site)))
     }
 
     /// Registers a service on a node without an agent.
@@ -72,7 +74,7 @@ impl Fleet {
         Ok(())
     }
 
-    fn flap(&mut self, device: &Device, time: Duration) -> Result<(), String> {
+    fn flap_check_status(&mut self, device: &Device, time: Duration) -> Result<(), String> {
         let end_us = self.ground.clock.deadline_us(time);
         for status in ["critical", "passing"].into_iter().cycle() {
             if self.ground.clock.elapsed_us() >= end_us {
@@ -85,14 +87,15 @@ impl Fleet {
     }
 
     fn measure_traffic(&mut self) -> Result<(), String> {
-        self.install()?;
-        let devices = [self.device(0)?, self.device(1)?];
-        self.cut_power(&self.device(2)?.servers);
-        for (device, number) in devices.iter().flat_map(|device| (0..SERVICES).map(move |number| (device, number))) {
+        self.install_hub_and_sites()?;
+        let devices = [self.require_admitted_device(0)?, self.require_admitted_device(1)?];
+        self.cut_power(&self.require_admitted_device(2)?.servers);
+        for (device, number) in devices.iter().flat_map(|device| (0..SERVICE_COUNT).map(move |number| (device, number)))
+        {
             self.set_service(device, &format!("service-number-{number}"), "passing")?;
         }
-        self.flap(&devices[1], WARM_UP)?;
-        self.wait_for_site_values(0, &[("/Report/ServiceCount", json!(SERVICES))])?;
+        self.flap_check_status(&devices[1], WARM_UP_TIME)?;
+        self.wait_for_site_values(0, &[("/Report/ServiceCount", json!(SERVICE_COUNT))])?;
         let (net, hub) = (self.ground.net.clone(), self.hub_servers()[0]);
         let bytes = || devices.each_ref().map(|device| net.uplink_bytes(device.servers[0].ip()));
         let saved = |state: &State| {
@@ -100,7 +103,7 @@ impl Fleet {
         };
         let (before, saved_before, started_us) = (bytes(), self.read_state(hub, saved), self.ground.clock.elapsed_us());
         self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;
-        self.flap(&devices[1], MEASUREMENT_PERIOD)?;
+        self.flap_check_status(&devices[1], MEASUREMENT_PERIOD)?;
         let months = (self.ground.clock.elapsed_us() - started_us) as f64 / 1e6 / (30 * SECONDS_PER_DAY) as f64;
         let [idle, flapping] = [0, 1].map(|site| (bytes()[site] - before[site]) as f64 / 1e6 / months);
         self.ground.trace.note(format_args!("MB per month: {idle:.1} idle, {flapping:.1} with a flapping check"));
@@ -121,7 +124,7 @@ impl Fleet {
     }
 
     fn check_reports_survive_failures(&mut self) -> Result<(), String> {
-        self.install()?;
+        self.install_hub_and_sites()?;
         let till = || ("/Report/Problems/0/Service", json!("till"));
         for site in 0..3 {
             self.wait_for_site_values(site, &[("/Health", json!("passing")), ("/Report/Converged", json!(true))])?;
@@ -129,12 +132,12 @@ impl Fleet {
         // Give the hub time to save the first reports, so that the next reports must replace saved reports.
         self.run_for(Duration::from_secs(30))?;
         for site in 0..3 {
-            self.set_service(&self.device(site)?, "till", "critical")?;
+            self.set_service(&self.require_admitted_device(site)?, "till", "critical")?;
             self.wait_for_site_values(site, &[till()])?;
         }
 
         let leader = self.read_site(0)?["Device"]["Node"].clone();
-        self.cut_power(&[self.nodes(|node| leader == node.name()), self.device(1)?.servers].concat());
+        self.cut_power(&[self.nodes(|node| leader == node.name()), self.require_admitted_device(1)?.servers].concat());
         self.wait_for_site_values(0, &[("/Report/Problems/0/Node", leader), ("/Report/ProblemCount", json!(2))])?;
         self.wait_for_site_values(1, &[("/Status", json!("offline")), till()])?;
 

@@ -11,34 +11,34 @@ pub mod revert;
 use std::time::Duration;
 
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::{Assignment, Definition, Item, ItemKind, Revision, RevisionId, Tier};
+use agent_core::fleet::desired::{Assignment, AssignmentTier, Definition, Item, ItemKind, Revision, RevisionId};
 use agent_core::fleet::rollout::Phase;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 
-use self::ledger::{Ledger, NEW_REVISION, OLD_REVISION};
+use self::ledger::{NEW_REVISION, OLD_REVISION, RolloutLedger};
 use super::checks::RECONNECT_TIME_LIMIT;
 use super::model::{Node, site_name};
 use super::{Fleet, Plan, Site};
-use crate::federation::driver::Driver;
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
+use crate::federation::driver::SimulationDriver;
 use crate::world::Report;
 
-const SITES: usize = 4;
+const SITE_COUNT: usize = 4;
 
 /// The wait time of each stage.
-const STAGE_WAIT: Duration = Duration::from_secs(4);
+const STAGE_WAIT_TIME: Duration = Duration::from_secs(4);
 
 /// The approximate number of Raft writes in a rollout without faults.
-const ROLLOUT_RAFT_WRITES: u64 = 16;
+const TYPICAL_WRITES_PER_ROLLOUT: u64 = 16;
 
-/// The time limit for a rollout. It allows for twice as long as a rollout waits for a silent site.
+/// The time limit for a rollout. It is long enough for the rollout to wait twice for a site that does not respond.
 const ROLLOUT_DURATION_MAX: Duration = Duration::from_secs(400);
 
 /// The target of a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Victim {
+pub enum PowerCutTarget {
     /// The hub's leader.
     HubLeader,
     /// All servers of this site.
@@ -49,10 +49,10 @@ pub enum Victim {
 #[derive(Clone, Copy, Debug)]
 pub struct PowerCut {
     /// The hosts that lose power.
-    pub victim: Victim,
-    /// How many Raft writes the rollout makes before `delay` starts.
+    pub victim: PowerCutTarget,
+    /// How many Raft writes the rollout makes before this power cut is triggered.
     pub after_writes: u64,
-    /// The time from the triggering write to the power cut.
+    /// The delay between the Raft write that triggers this power cut and the loss of power.
     pub delay: Duration,
     /// How long the power is off. `None` means that the power stays off until the rollout has ended.
     pub length: Option<Duration>,
@@ -69,31 +69,34 @@ pub struct RolloutPlan {
     pub broken_site: Option<usize>,
     /// Whether the last site is off during the whole rollout.
     pub has_offline_site: bool,
-    /// The faults.
+    /// The power cuts during the rollout.
     pub cuts: Vec<PowerCut>,
-    /// A planted bug: the hub waits less time at each stage than the simulator's checks require.
+    /// An injected bug: the hub waits less time at each stage than the simulator's checks require.
     pub waits_too_little: bool,
 }
 
 impl RolloutPlan {
     /// Derives a plan from a seed.
-    pub fn of(seed: u64) -> RolloutPlan {
+    pub fn from_seed(seed: u64) -> RolloutPlan {
         let random = SimRandom::new(!seed);
-        let site = || random.below(SITES as u64 - 1) as usize;
+        let site = || random.below(SITE_COUNT as u64 - 1) as usize;
         let cut = |victim, after_writes| PowerCut {
             victim,
             after_writes,
             delay: Duration::from_millis(random.below(random.pick(&[30, 300, 3_000]))),
-            length: (victim == Victim::HubLeader || random.chance_per_mille(850))
+            length: (victim == PowerCutTarget::HubLeader || random.chance_per_mille(850))
                 .then(|| Duration::from_millis(500 + random.below(random.pick(&[3_000, 15_000])))),
         };
-        let first =
-            if (seed / ROLLOUT_RAFT_WRITES).is_multiple_of(2) { Victim::HubLeader } else { Victim::Site(site()) };
-        let mut cuts = vec![cut(first, 1 + seed % ROLLOUT_RAFT_WRITES)];
+        let first = if (seed / TYPICAL_WRITES_PER_ROLLOUT).is_multiple_of(2) {
+            PowerCutTarget::HubLeader
+        } else {
+            PowerCutTarget::Site(site())
+        };
+        let mut cuts = vec![cut(first, 1 + seed % TYPICAL_WRITES_PER_ROLLOUT)];
         if random.chance_per_mille(300) {
             cuts.push(cut(
-                random.pick(&[Victim::HubLeader, Victim::Site(site())]),
-                1 + random.below(ROLLOUT_RAFT_WRITES),
+                random.pick(&[PowerCutTarget::HubLeader, PowerCutTarget::Site(site())]),
+                1 + random.below(TYPICAL_WRITES_PER_ROLLOUT),
             ));
         }
         RolloutPlan {
@@ -109,13 +112,13 @@ impl RolloutPlan {
 
 /// Runs a plan. Call outside a runtime.
 pub fn run(seed: u64, plan: &RolloutPlan) -> Report {
-    let mut sites = [Site::default(); SITES];
+    let mut sites = [Site::default(); SITE_COUNT];
     sites[0].has_acls = plan.has_acls;
     let topology = Plan { hub_is_cluster: plan.hub_is_cluster, hub_has_acls: plan.has_acls, sites, ..Plan::default() };
     super::simulate(seed, topology, |fleet| fleet.roll_out(plan))
 }
 
-/// A scheduled step of a triggered power cut: either the cut itself or the subsequent boot.
+/// An event that a `PowerCut` has scheduled: either the loss of power, or the later boot of the affected hosts.
 enum PendingPowerEvent {
     Cut(PowerCut),
     Boot(Vec<Node>),
@@ -124,31 +127,31 @@ enum PendingPowerEvent {
 impl Fleet {
     fn roll_out(&mut self, plan: &RolloutPlan) -> Result<(), String> {
         self.ground.trace.note(format_args!("{plan:?}"));
-        self.install()?;
-        let last = self.install_device(SITES - 1)?;
+        self.install_hub_and_sites()?;
+        let last = self.install_device(SITE_COUNT - 1)?;
         self.admit(&last, Default::default())?;
         self.store_revision(OLD_REVISION, None)?;
         self.send_management_request("PUT fleet/rollout", json!({ "Revision": OLD_REVISION, "Base": 0 }).to_string())?;
         self.store_revision(NEW_REVISION, plan.broken_site)?;
-        let mut ledger = Ledger::default();
+        let mut ledger = RolloutLedger::default();
         self.wait_until_all_sites_run(OLD_REVISION, &mut ledger)?;
         if plan.has_offline_site {
             self.cut_power(&last.servers);
-            ledger.offline = Some(SITES - 1);
+            ledger.offline = Some(SITE_COUNT - 1);
             self.wait_for_listed_site_count("GET sites?status=offline", 1)?;
         }
-        let wait = if plan.waits_too_little { 1 } else { STAGE_WAIT.as_secs() };
+        let wait = if plan.waits_too_little { 1 } else { STAGE_WAIT_TIME.as_secs() };
         let stages = [format!("name={}", site_name(0)), "2".to_owned()];
         let request =
             json!({ "Revision": NEW_REVISION, "Base": OLD_REVISION, "Stages": stages, "Wait": format!("{wait}s") });
         self.send_management_request("PUT fleet/rollout", request.to_string())?;
         self.run_until_rollout_ends(plan, &mut ledger)?;
-        let stable = ledger.check_outcome(plan)?;
+        let stable = ledger.check_rollout_outcome(plan)?;
         self.hosts.iter_mut().filter(|host| host.life.is_none()).for_each(|host| host.boot(&self.ground));
         self.wait_until_all_sites_run(stable, &mut ledger)
     }
 
-    /// Stores a revision at the hub. The revision sets both of the ledger's keys to the revision number.
+    /// Stores a revision at the hub. The revision sets both KV keys in `ledger::KEYS` to the revision number.
     fn store_revision(&mut self, id: RevisionId, broken_site: Option<usize>) -> Result<(), String> {
         let value = id.to_string().into_bytes();
         let body = json!({ "id": "till", "name": "till", "ttl": "1s" });
@@ -159,7 +162,7 @@ impl Fleet {
         let mut assignments = vec![Assignment { name: "all".into(), items, ..Assignment::default() }];
         assignments.extend(broken_site.map(|site| Assignment {
             name: site_name(site),
-            tier: Tier::Site,
+            tier: AssignmentTier::Site,
             items: vec![item(ItemKind::Check, "till", &check)],
             ..Assignment::default()
         }));
@@ -174,17 +177,17 @@ impl Fleet {
     }
 
     /// Waits until every site runs this revision, and the hub lists every site with that revision.
-    fn wait_until_all_sites_run(&mut self, revision: RevisionId, ledger: &mut Ledger) -> Result<(), String> {
+    fn wait_until_all_sites_run(&mut self, revision: RevisionId, ledger: &mut RolloutLedger) -> Result<(), String> {
         let deadline_us = self.ground.clock.deadline_us(RECONNECT_TIME_LIMIT + RECONNECT_TIME_LIMIT);
         while !ledger.all_sites_have_applied(revision) {
             if self.ground.clock.elapsed_us() > deadline_us {
                 return Err(format!("delivery: not all sites run revision {revision}: {ledger:?}"));
             }
             self.step()?;
-            ledger.observe(self)?;
+            ledger.observe_fleet(self)?;
         }
         let filter = format!("Report.AppliedRevision=={revision}%20and%20Report.Converged==true");
-        self.wait_for_listed_site_count(&format!("GET sites?status=online&filter={filter}"), SITES)
+        self.wait_for_listed_site_count(&format!("GET sites?status=online&filter={filter}"), SITE_COUNT)
     }
 
     fn wait_for_listed_site_count(&mut self, query: &str, count: usize) -> Result<(), String> {
@@ -201,17 +204,17 @@ impl Fleet {
         }
     }
 
-    fn run_until_rollout_ends(&mut self, plan: &RolloutPlan, ledger: &mut Ledger) -> Result<(), String> {
+    fn run_until_rollout_ends(&mut self, plan: &RolloutPlan, ledger: &mut RolloutLedger) -> Result<(), String> {
         let (deadline_us, mut armed, mut due) =
             (self.ground.clock.deadline_us(ROLLOUT_DURATION_MAX), plan.cuts.clone(), Vec::new());
         loop {
-            ledger.observe(self)?;
+            ledger.observe_fleet(self)?;
             let now_us = self.ground.clock.elapsed_us();
             for cut in armed.extract_if(.., |cut| cut.after_writes <= ledger.writes) {
                 due.push((self.ground.clock.deadline_us(cut.delay), PendingPowerEvent::Cut(cut)));
             }
             for (_, event) in due.extract_if(.., |(at_us, _)| *at_us <= now_us).collect::<Vec<_>>() {
-                due.extend(self.execute_power_event(event, ledger));
+                due.extend(self.cut_or_restore_power(event, ledger));
             }
             if ledger.phase().is_some_and(|phase| phase != Phase::Running) && due.is_empty() {
                 return Ok(());
@@ -223,11 +226,12 @@ impl Fleet {
         }
     }
 
-    /// Executes a pending power cut or boot. Returns the event that follows, with its time.
-    fn execute_power_event(
+    /// Cuts or restores the power, depending on `event`. After a temporary power cut, returns the `Boot` event and the
+    /// time at which it is due.
+    fn cut_or_restore_power(
         &mut self,
         event: PendingPowerEvent,
-        ledger: &mut Ledger,
+        ledger: &mut RolloutLedger,
     ) -> Option<(u64, PendingPowerEvent)> {
         let cut = match event {
             PendingPowerEvent::Cut(cut) => cut,
@@ -239,8 +243,8 @@ impl Fleet {
         };
         let is_victim = |node: &Node| match (cut.victim, self.host(*node).life.as_ref()) {
             (_, None) => false,
-            (Victim::Site(site), _) => node.site() == Some(site),
-            (Victim::HubLeader, Some(life)) => {
+            (PowerCutTarget::Site(site), _) => node.site() == Some(site),
+            (PowerCutTarget::HubLeader, Some(life)) => {
                 node.site().is_none() && life.consensus().is_some_and(|raft| raft.leadership().is_self)
             }
         };

@@ -1,13 +1,13 @@
-//! Installs hub servers and devices with configuration files, invitations and API calls.
+//! Sets up the hub servers and the sites' devices. The setup uses configuration files, invitations and API calls.
 
 use agent_runtime::env::Random;
 use serde_json::{Value, json};
 
 use super::model::{AdmissionStatus, Device, Node, site_name};
-use super::{Bug, Fleet};
+use super::{Fleet, InjectedBug};
 use crate::federation::api::ROOT_TOKEN;
-use crate::federation::driver::Driver;
-use crate::federation::host::{Address, Host};
+use crate::federation::driver::SimulationDriver;
+use crate::federation::host::{Host, HostId};
 
 /// The management token of sites with ACLs.
 const SITE_TOKEN: &str = "00000000-0000-4000-8000-200000000001";
@@ -21,9 +21,9 @@ fn key_rule(prefix: &str, policy: &str) -> String {
 }
 
 impl Fleet {
-    pub(super) fn install(&mut self) -> Result<(), String> {
+    pub(super) fn install_hub_and_sites(&mut self) -> Result<(), String> {
         self.install_hub()?;
-        let own_keys = if self.plan.bug == Some(Bug::WidePolicy) { "sites/" } else { "sites/${site}/" };
+        let own_keys = if self.plan.bug == Some(InjectedBug::WidePolicy) { "sites/" } else { "sites/${site}/" };
         for (name, policy) in [
             ("own-keys", json!({ "Rules": key_rule(own_keys, "write") })),
             ("orders", json!({ "From": { "role": "depot" }, "Rules": key_rule("orders", "read") })),
@@ -42,7 +42,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Starts an empty hub in place of the current hub.
+    /// Destroys the current hub servers, if any, and starts new hub servers that have no data.
     pub(super) fn install_hub(&mut self) -> Result<(), String> {
         let subnet = match self.hub_servers().first() {
             Some(Node::Hub { subnet, .. }) => subnet + u8::from(self.plan.hub_has_names),
@@ -56,8 +56,10 @@ impl Fleet {
         self.start_cluster(&servers, ROOT_TOKEN)
     }
 
-    /// Starts a device from the shared disk image. Only the first device with a given site name is admitted without
-    /// approval.
+    /// Installs and starts a new device at `site`. All devices use the same invitation, as if they came from one disk
+    /// image.
+    ///
+    /// The hub admits a site's first device automatically. Later devices of that site need approval.
     pub(super) fn install_device(&mut self, site: usize) -> Result<Device, String> {
         let is_first = self.model.lock().devices.iter().all(|device| device.site != site);
         let device =
@@ -66,8 +68,10 @@ impl Fleet {
         self.write_device_id(&device).map(|()| device)
     }
 
-    /// Starts a copy of a single-server device. The copy stays offline until its `device` key distinguishes it from the
-    /// original.
+    /// Starts a clone of `original`, which must have only one server.
+    ///
+    /// The clone gets its own ID in the KV key `device`, to distinguish it from the original. Until that key is
+    /// written, the clone is disconnected from the hub.
     pub(super) fn install_cloned_device(
         &mut self,
         original: &Device,
@@ -94,8 +98,8 @@ impl Fleet {
         self.ground.trace.note(format_args!("device {id}: {conditions:?}"));
         let servers =
             server_numbers(conditions.is_cluster).map(|number| Node::Site { site, device: id, number }).collect();
-        // At a site without ACLs, applications send the hub's management token. This verifies that the token gives the
-        // site no extra permissions.
+        // A site must not gain permissions at the hub by sending the hub's management token. To test that, the
+        // applications at a site without ACLs always send that token.
         let token = if conditions.has_acls { SITE_TOKEN } else { ROOT_TOKEN };
         let device = Device { id, site, servers, token, standing, is_destroyed: false, acknowledged: [].into() };
         model.devices.push(device.clone());
@@ -125,7 +129,7 @@ impl Fleet {
         let host = Host::with_config(node, self.configuration(node), self.random.u64(), &self.ground);
         if let Some(site) = node.site().map(|site| self.plan.sites[site]) {
             self.ground.net.replace_nat(node.ip(), site.blocks_udp);
-            site.clock.apply(&host.wall);
+            site.clock.apply_to(&host.wall);
         }
         host
     }
@@ -158,7 +162,7 @@ impl Fleet {
             if has_acls && !self.plan.hub_has_acls {
                 config["wan"]["hub_policy"] = json!(key_rule("", "write"));
             }
-            if self.plan.bug == Some(Bug::FrequentKeepalives) {
+            if self.plan.bug == Some(InjectedBug::FrequentKeepalives) {
                 config["wan"]["keep_alive"] = json!("10s");
             }
         } else if self.plan.hub_has_names {

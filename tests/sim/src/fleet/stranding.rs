@@ -1,22 +1,22 @@
-//! Rollouts that could strand a site: bad revisions, absent tills, outages, restores, relabeling and maintenance
-//! windows.
+//! Simulates rollouts that could leave a site disconnected or broken ("stranded"). They involve bad revisions, client
+//! agents that are switched off, outages, restores, label changes and maintenance windows.
 //!
-//! Each site is a shop with a server and a till (a client agent). The simulator produces the effects of a bad revision.
-//! It watches which version of a service each agent has registered, and cuts the uplink or crashes the agent for as
-//! long as a bad version runs.
+//! Each site models a shop, with one server and one client agent (the "till"). The simulator produces the effects of a
+//! bad revision. It watches which version of a service each agent has registered, and cuts the uplink or crashes the
+//! agent for as long as a bad version runs.
 //!
 //! ```text
-//! plan.rs      the episodes of a seed, and the planted bugs
-//! shops.rs     installs the shops, observes what they run, and controls their power and uplinks
-//! content.rs   the revisions
-//! operator.rs  what the operator does at the hub
-//! ledger.rs    the invariants
+//! plan.rs       the operator actions and faults that a seed selects, and the injected bugs
+//! shops.rs      installs the sites, observes what they run, and controls their power and uplinks
+//! revisions.rs  the revisions
+//! operator.rs   what the operator does at the hub
+//! ledger.rs     the invariants
 //! ```
 
-mod content;
 mod ledger;
 mod operator;
 mod plan;
+mod revisions;
 mod shops;
 
 use std::fs;
@@ -24,23 +24,24 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
-use self::content::EXTRA_FILE_NAME;
-use self::ledger::Ledger;
+use self::ledger::InvariantTracker;
 pub use self::plan::{
-    Bug, Change, ClockStep, Episode, Flaw, Outage, OutageKind, Stages, StrandingPlan, TillDowntime, TillShutdown,
-    WindowClosure,
+    ClientAgentDowntime, ClientAgentShutdown, ClockStep, ClosedMaintenanceWindow, Episode, FirstRolloutStage,
+    InjectedBug, OperatorAction, Outage, OutageKind, RevisionFlaw, StrandingPlan,
 };
-use self::shops::Shops;
+use self::revisions::EXTRA_FILE_NAME;
+use self::shops::SiteEnvironment;
 use super::checks::RECONNECT_TIME_LIMIT;
 use super::{Fleet, Plan, Site};
 use crate::agents::hosts::SharedEnvironment;
-use crate::federation::driver::Driver;
+use crate::federation::driver::SimulationDriver;
 use crate::world::Report;
 
-const SITES: usize = 3;
+const SITE_COUNT: usize = 3;
 
-/// The wait time of each stage. It is long enough for a crashing agent to give up on a revision.
-const STAGE_WAIT: Duration = Duration::from_secs(30);
+/// The wait time of each stage. If a revision crashes an agent, this is enough time for the agent to return to the
+/// previous revision.
+const STAGE_WAIT_TIME: Duration = Duration::from_secs(30);
 
 /// How long a site waits before it reverts a revision that was rolled out without stages.
 const REVERT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -48,11 +49,11 @@ const REVERT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The time limit for each condition that the simulation waits for.
 const WAIT_MAX: Duration = Duration::from_secs(20 * 60);
 
-struct Run<'a> {
+struct StrandingScenario<'a> {
     fleet: &'a mut Fleet,
-    bug: Option<Bug>,
-    shops: Shops,
-    ledger: Ledger,
+    bug: Option<InjectedBug>,
+    shops: SiteEnvironment,
+    ledger: InvariantTracker,
 }
 
 /// Runs a plan. Call outside a runtime.
@@ -63,47 +64,53 @@ pub fn run(seed: u64, plan: &StrandingPlan) -> Report {
     }
     super::simulate(seed, topology, |fleet| {
         fleet.ground.trace.note(format_args!("{plan:?}"));
-        let mut run = Run { fleet, bug: plan.bug, shops: Shops::new(), ledger: Ledger::default() };
-        run.install()?;
-        run.apply(None, Stages::None)?;
-        run.wait_until_settled()?;
+        let mut run = StrandingScenario {
+            fleet,
+            bug: plan.bug,
+            shops: SiteEnvironment::new(),
+            ledger: InvariantTracker::default(),
+        };
+        run.install_hub_and_sites()?;
+        run.start_new_rollout(None, FirstRolloutStage::None)?;
+        run.wait_until_sites_run_stable_revision()?;
         for episode in &plan.episodes {
-            run.play(episode).map_err(|error| format!("{error}\nin {episode:?}"))?;
+            run.play_episode(episode).map_err(|error| format!("{error}\nin {episode:?}"))?;
         }
-        run.shops.damage_files();
-        run.wait_until_confirmed()
+        run.shops.damage_rendered_files();
+        run.wait_until_sites_confirm_revision()
     })
 }
 
-impl Run<'_> {
-    fn play(&mut self, episode: &Episode) -> Result<(), String> {
+impl StrandingScenario<'_> {
+    fn play_episode(&mut self, episode: &Episode) -> Result<(), String> {
         if episode.starts_confirmed {
-            self.wait_until_confirmed()?;
+            self.wait_until_sites_confirm_revision()?;
         }
         self.fleet.ground.trace.note(format_args!("{episode:?}"));
         self.ledger.start_episode();
         if let Some(absence) = episode.absence {
-            self.switch_off_tills(absence)?;
+            self.switch_off_client_agents(absence)?;
         }
         if let Some(closure) = episode.closure {
-            self.close_window(closure)?;
+            self.close_maintenance_window(closure)?;
         }
         if let Some(step) = episode.clock_step {
             self.schedule_clock_step(step);
         }
         match episode.change {
-            Change::Rollout { flaw, stages } => self.roll_out(flaw, stages, episode)?,
-            Change::Relabel(site) => self.relabel(site, episode.outage)?,
-            Change::Restore(restore) => self.restore_older_backup(restore, episode.outage)?,
+            OperatorAction::Rollout { flaw, stages } => self.roll_out_revision(flaw, stages, episode)?,
+            OperatorAction::Relabel(site) => self.relabel(site, episode.outage)?,
+            OperatorAction::Restore(restore) => self.restore_older_backup(restore, episode.outage)?,
         }
         if let Some(outage) = episode.outage.filter(|outage| outage.length > REVERT_TIMEOUT) {
-            // Wait for the outage to end before starting the `WAIT_MAX` timeout. If a site blames the revision for the
-            // outage, the site needs all of `WAIT_MAX` to settle after it has reconnected to the hub.
+            // During an outage this long, a site reverts the new revision, and may blame it for the outage. After
+            // reconnecting, the site can then take up to `WAIT_MAX` to apply the revision again. The wait below also
+            // times out after `WAIT_MAX`, so do not start it until the outage is over.
             self.run_for(outage.delay + outage.length + RECONNECT_TIME_LIMIT)?;
         }
-        self.wait_until_settled()?;
+        self.wait_until_sites_run_stable_revision()?;
         if episode.closure.is_some() {
-            self.delete_window()?;
+            self.delete_maintenance_window()?;
         }
         Ok(())
     }
@@ -125,27 +132,31 @@ impl Run<'_> {
     }
 
     /// Checks that all faults have ended, that every node runs the stable revision, and that the hub's listing agrees.
-    fn check_settled(&mut self) -> Result<(), String> {
-        let stable = self.rollout_head().ok_or("convergence: the hub has no leader")?.stable;
+    fn check_sites_run_stable_revision(&mut self) -> Result<(), String> {
+        let stable = self.rollout_state_at_hub().ok_or("convergence: the hub has no leader")?.stable;
         self.check_faults_have_ended()?;
-        (0..SITES).try_for_each(|site| self.ledger.check_settled(site, stable, &self.shops.files(site)))?;
-        self.check_listed_as_current()
+        (0..SITE_COUNT).try_for_each(|site| {
+            self.ledger.check_site_runs_stable_revision(site, stable, &self.shops.rendered_files(site))
+        })?;
+        self.check_hub_lists_sites_as_up_to_date()
     }
 
-    fn wait_until_settled(&mut self) -> Result<(), String> {
-        self.wait_for(Run::check_settled)?;
+    fn wait_until_sites_run_stable_revision(&mut self) -> Result<(), String> {
+        self.wait_for(StrandingScenario::check_sites_run_stable_revision)?;
         self.fleet.ground.trace.note(format_args!("all sites run the stable revision"));
         Ok(())
     }
 
-    fn wait_until_confirmed(&mut self) -> Result<(), String> {
-        self.wait_for(|run| run.check_confirmed().and_then(|()| run.check_settled()))?;
+    fn wait_until_sites_confirm_revision(&mut self) -> Result<(), String> {
+        self.wait_for(|run| {
+            run.check_sites_have_confirmed_revision().and_then(|()| run.check_sites_run_stable_revision())
+        })?;
         self.fleet.ground.trace.note(format_args!("all sites have confirmed the stable revision"));
         Ok(())
     }
 }
 
-impl Driver for Run<'_> {
+impl SimulationDriver for StrandingScenario<'_> {
     fn ground(&self) -> &SharedEnvironment {
         &self.fleet.ground
     }
@@ -157,17 +168,17 @@ impl Driver for Run<'_> {
     fn step(&mut self) -> Result<(), String> {
         self.fleet.step()?;
         let now_us = self.now_us();
-        for site in 0..SITES {
-            let seen = self.observe(site);
+        for site in 0..SITE_COUNT {
+            let seen = self.observe_site(site);
             if seen != self.ledger.shops[site] {
                 self.fleet.ground.trace.note(format_args!("shop-{site}: {seen:?}"));
             }
-            self.ledger.observe_shop(site, seen, now_us)?;
-            if let Ok(content) = fs::read_to_string(self.shops.directory(site).join(EXTRA_FILE_NAME)) {
-                self.ledger.observe_extra_file(site, &content)?;
+            self.ledger.observe_site(site, seen, now_us)?;
+            if let Ok(content) = fs::read_to_string(self.shops.template_output_directory(site).join(EXTRA_FILE_NAME)) {
+                self.ledger.check_revisions_are_not_mixed(site, &content)?;
             }
         }
-        if let Some(head) = self.rollout_head() {
+        if let Some(head) = self.rollout_state_at_hub() {
             self.ledger.observe_rollout(&head.rollout, &self.fleet.ground.trace)?;
         }
         self.apply_faults()

@@ -16,21 +16,23 @@ use super::{Fault, Fleet, Outage, Plan, Site, SiteClock, simulate};
 use crate::agents::hosts::{CHECK_ID_WITH_METRICS, METRICS_PER_CHECK};
 use crate::federation::SECONDS_PER_DAY;
 use crate::federation::api::ROOT_TOKEN;
-use crate::federation::driver::Driver;
-use crate::federation::host::Address;
+use crate::federation::driver::SimulationDriver;
+use crate::federation::host::HostId;
 use crate::world::Report;
 
-/// The time until a new revision stops causing traffic. This includes the connection that confirms the revision.
-const WARM_UP: Duration = Duration::from_secs(1000);
+/// The warm-up time before traffic is measured. It lets the traffic of a rollout die down, including the connection
+/// with which a site confirms the revision.
+const WARM_UP_TIME: Duration = Duration::from_secs(1000);
 
-/// How long traffic is measured. This is a common multiple of three intervals: the reporting interval for values, and
-/// the two keepalive intervals.
+/// How long traffic is measured. This is a common multiple of the reporting interval for values, and of the keepalive
+/// intervals over QUIC and over TCP.
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(3300);
 
-/// The maximum additional traffic that value reports may cause, in megabytes per month. The TCP limit is higher,
-/// because a batch of values needs more and larger packets over TCP.
-const QUIC_MEGABYTES_MAX: f64 = 3.0;
-const TCP_MEGABYTES_MAX: f64 = 5.0;
+/// How much additional traffic the value reports may cause over QUIC, in megabytes per month.
+///
+/// The limit for TCP below is higher, because a batch of values needs more and larger packets over TCP.
+const QUIC_MONTHLY_MEGABYTES_MAX: f64 = 3.0;
+const TCP_MONTHLY_MEGABYTES_MAX: f64 = 5.0;
 
 /// The reporting interval for values in the failure scenario, in seconds.
 const SHORT_INTERVAL_S: u32 = 10;
@@ -46,8 +48,9 @@ pub fn measure_value_traffic(seed: u64) -> Report {
     simulate(seed, plan, Fleet::measure_value_traffic)
 }
 
-/// Cuts the uplink of a site whose clock is in 1970, stops servers of the site and of the hub, and removes a site.
-pub fn run_value_failures(seed: u64) -> Report {
+/// Checks the delivery of check values to the hub during failures. Cuts the uplink of a site whose clock is set to
+/// 1970, stops servers of that site and of the hub, and removes another site.
+pub fn run_value_delivery_with_failures(seed: u64) -> Report {
     let mut plan = Plan { hub_is_cluster: true, hub_has_acls: true, ..Plan::default() };
     plan.sites[0] = Site { is_cluster: true, has_acls: true, clock: SiteClock::In1970, ..Site::default() };
     simulate(seed, plan, Fleet::check_values_survive_failures)
@@ -58,8 +61,9 @@ fn to_json(value: Value) -> Vec<u8> {
 }
 
 impl Fleet {
-    /// Registers `CHECK_ID_WITH_METRICS` on every node. If `interval_seconds` is set, also selects the check's values
-    /// for reporting at that interval.
+    /// Rolls out a revision that registers the check `CHECK_ID_WITH_METRICS` on every node. If `interval_seconds` is
+    /// set, the revision also makes the sites send that check's metrics to the hub at that interval. `base` is the
+    /// number of the previous revision, or 0.
     fn configure_value_reporting(&mut self, interval_seconds: Option<u32>, base: u64) -> Result<(), String> {
         let body =
             json!({ "id": CHECK_ID_WITH_METRICS, "name": CHECK_ID_WITH_METRICS, "ttl": "24h", "status": "passing" });
@@ -110,8 +114,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Checks that the history of a site's values has no gaps on any hub server. Every series must have a value for
-    /// each reporting interval in the last `span_s` seconds.
+    /// Checks that no hub server has gaps in its history of the metric values from `site`. Every series must have a
+    /// value for each reporting interval in the last `span_s` seconds.
     fn check_history_has_no_gaps(&mut self, site: usize, span_s: u64) -> Result<(), String> {
         for server in self.hub_servers() {
             let view = self.request(server, ROOT_TOKEN, &format!("GET sites/values/{}", site_name(site)), "")?.json();
@@ -129,7 +133,7 @@ impl Fleet {
 
     /// Returns the traffic of the first two sites in megabytes per month.
     fn measure_monthly_traffic(&mut self) -> Result<[f64; 2], String> {
-        self.run_for(WARM_UP)?;
+        self.run_for(WARM_UP_TIME)?;
         let net = self.ground.net.clone();
         let servers = [0, 1].map(|site| self.nodes(|node| node.site() == Some(site))[0]);
         let before = servers.map(|node| net.uplink_bytes(node.ip()));
@@ -139,7 +143,7 @@ impl Fleet {
     }
 
     fn measure_value_traffic(&mut self) -> Result<(), String> {
-        self.install()?;
+        self.install_hub_and_sites()?;
         self.cut_power(&self.nodes(|node| node.site() == Some(2)));
         self.step_ms_max = TRAFFIC_MEASUREMENT_STEP_MS_MAX;
         self.configure_value_reporting(None, 0)?;
@@ -151,11 +155,15 @@ impl Fleet {
         let [quic, tcp] = [0, 1].map(|site| busy[site] - idle[site]);
         let figures = format!("MB per month for values: {quic:.1} over QUIC, {tcp:.1} over TCP (idle: {idle:.1?})");
         self.ground.trace.note(format_args!("{figures}"));
-        if quic > QUIC_MEGABYTES_MAX || tcp > TCP_MEGABYTES_MAX { Err(format!("traffic: {figures}")) } else { Ok(()) }
+        if quic > QUIC_MONTHLY_MEGABYTES_MAX || tcp > TCP_MONTHLY_MEGABYTES_MAX {
+            Err(format!("traffic: {figures}"))
+        } else {
+            Ok(())
+        }
     }
 
     fn check_values_survive_failures(&mut self) -> Result<(), String> {
-        self.install()?;
+        self.install_hub_and_sites()?;
         self.configure_value_reporting(Some(SHORT_INTERVAL_S), 0)?;
         [(0, 3), (1, 1), (2, 1)]
             .into_iter()

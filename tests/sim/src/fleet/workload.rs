@@ -1,5 +1,5 @@
-//! The allowed and forbidden requests that run during an episode. The workload also includes revoked and pending
-//! devices.
+//! The workload that runs while faults are injected. It sends both allowed and forbidden requests. It also sends
+//! requests to and from devices that are revoked or not yet approved.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use tokio::task::JoinSet;
 
 use super::model::{DEPOT_SITE, Device, Node, SharedModel, site_name};
 use crate::agents::clock::Clock;
+use crate::environment::SimRandom;
 use crate::federation::api::Api;
-use crate::federation::host::Address;
-use crate::outside::SimRandom;
+use crate::federation::host::HostId;
 
 /// The client that sends requests during an episode. Cheap to clone.
 #[derive(Clone)]
@@ -89,18 +89,18 @@ impl Workload {
             // no cached response.
             _ => format!("GET kv/sites/{name}/{unique}?dc=hub&stale"),
         };
-        if self.is_served(server, device.token, &request).await {
+        if self.is_request_served(server, device.token, &request).await {
             self.model.lock().record_served_request(device.id, started_us);
         }
     }
 
-    async fn is_served(&self, node: Node, token: &str, request: &str) -> bool {
+    async fn is_request_served(&self, node: Node, token: &str, request: &str) -> bool {
         let response = self.api.with_token(token).send(node, request, "").await;
         response.is_ok_and(|response| [200, 404].contains(&response.status))
     }
 
     async fn expect_forbidden(&self, node: Node, token: &str, request: &str) {
-        if self.is_served(node, token, request).await {
+        if self.is_request_served(node, token, request).await {
             self.model.lock().record_violation(format!("policy: {}: {request} was served", node.name()));
         }
     }

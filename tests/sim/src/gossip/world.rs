@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use agent_core::Instant;
 use agent_gossip::{
-    Config, Diagnostic, Event, FRAME_HEADER_BYTES, Gossip, Input, NodeId, Output, Profile, RESPONSE_FRAME_BYTES_MAX,
-    RequestId, Status, StreamId, Tags, frame_length,
+    Config, Diagnostic, Event, FRAME_HEADER_BYTES, Gossip, Input, MemberProfile, NodeId, Output,
+    RESPONSE_FRAME_BYTES_MAX, RequestId, Status, StreamId, Tags, frame_length,
 };
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -18,7 +18,7 @@ use super::NetworkConditions;
 
 /// A message or timer event for one member.
 #[derive(Debug)]
-enum Arrival {
+enum MemberInput {
     Wake,
     Datagram { from: SocketAddr, bytes: Vec<u8> },
     Request { from: usize, stream: StreamId, bytes: Vec<u8> },
@@ -35,7 +35,7 @@ pub struct World {
     /// The network conditions.
     pub weather: NetworkConditions,
     queue: BinaryHeap<Reverse<(Instant, u64, usize)>>,
-    arrivals: BTreeMap<u64, Arrival>,
+    arrivals: BTreeMap<u64, MemberInput>,
     next: u64,
     /// The time of each member's next scheduled wake-up.
     wakes: Vec<Option<Instant>>,
@@ -93,8 +93,8 @@ impl World {
         config: impl Fn(usize) -> Config,
     ) -> World {
         let mut world = World::new(weather);
-        (0..count).for_each(|number| world.add(config(number)));
-        let profiles: Vec<Arc<Profile>> = world.members.iter().map(|member| member.me().profile).collect();
+        (0..count).for_each(|number| world.add_member(config(number)));
+        let profiles: Vec<Arc<MemberProfile>> = world.members.iter().map(|member| member.me().profile).collect();
         for number in 0..count {
             world.members[number].assume_alive(Instant::START, &profiles);
             world.schedule_next_wakeup(number);
@@ -103,7 +103,7 @@ impl World {
     }
 
     /// Adds a member that has not joined the pool.
-    pub fn add(&mut self, config: Config) {
+    pub fn add_member(&mut self, config: Config) {
         let rng = StdRng::seed_from_u64(0x5eed ^ self.members.len() as u64);
         self.members.push(Gossip::new(self.now, config, rng));
         self.wakes.push(None);
@@ -157,7 +157,7 @@ impl World {
     }
 
     /// Returns the live members that were marked as failed since `since`, and the number of such events.
-    pub fn false_failures_since(&self, since: Instant) -> (BTreeSet<usize>, usize) {
+    pub fn false_positives_since(&self, since: Instant) -> (BTreeSet<usize>, usize) {
         let mut accused = BTreeSet::new();
         let mut opinions = 0;
         for (at, _, event) in &self.events {
@@ -175,7 +175,7 @@ impl World {
     }
 
     /// Returns the status of member `of` as seen by member `at`.
-    pub fn status(&self, of: usize, at: usize) -> Option<Status> {
+    pub fn status_as_seen_by(&self, of: usize, at: usize) -> Option<Status> {
         let profile = self.members[of].me().profile;
         self.members[at].member(&profile.name).map(|member| member.status)
     }
@@ -185,13 +185,13 @@ impl World {
         self.events.iter().filter(move |(_, at, _)| *at == number).map(|(_, _, event)| event)
     }
 
-    /// Returns the members' log notes.
-    pub fn notes(&self) -> &[(usize, Diagnostic)] {
+    /// Returns the diagnostics that the members have reported, each with the member's number.
+    pub fn diagnostics(&self) -> &[(usize, Diagnostic)] {
         &self.notes
     }
 
     /// Returns a digest of the run, and the number of inputs processed.
-    pub fn digest(&self) -> (u64, u64) {
+    pub fn digest_and_input_count(&self) -> (u64, u64) {
         (self.digest, self.steps)
     }
 
@@ -199,31 +199,31 @@ impl World {
         let Some(Reverse((at, id, member))) = self.queue.pop() else { return };
         self.now = at;
         let Some(arrival) = self.arrivals.remove(&id) else { return };
-        let is_stale = matches!(arrival, Arrival::Wake) && self.wakes[member] != Some(at);
+        let is_stale = matches!(arrival, MemberInput::Wake) && self.wakes[member] != Some(at);
         if self.down.contains(&member) || is_stale {
             return;
         }
         let awake = self.weather.next_runnable_at(member, at);
         if awake > at {
-            if matches!(arrival, Arrival::Wake) {
+            if matches!(arrival, MemberInput::Wake) {
                 self.wakes[member] = Some(awake);
             }
             return self.schedule_arrival(awake, member, arrival);
         }
         match arrival {
-            Arrival::Wake => {
+            MemberInput::Wake => {
                 self.wakes[member] = None;
                 self.step(member, Input::Tick);
             }
-            Arrival::Datagram { from, bytes } => self.step(member, Input::Datagram { from, bytes }),
-            Arrival::Request { from, stream, bytes } => {
+            MemberInput::Datagram { from, bytes } => self.step(member, Input::Datagram { from, bytes }),
+            MemberInput::Request { from, stream, bytes } => {
                 let request = RequestId(id);
                 self.requests.insert(request, (from, stream));
                 let from = SocketAddr::new(member_address(from).ip(), 40_000);
                 self.step(member, Input::StreamRequest { request, from, bytes });
             }
-            Arrival::Answer { stream, bytes } => self.step(member, Input::StreamReply { stream, bytes }),
-            Arrival::Failed { stream } => {
+            MemberInput::Answer { stream, bytes } => self.step(member, Input::StreamReply { stream, bytes }),
+            MemberInput::Failed { stream } => {
                 self.step(member, Input::StreamFailed { stream, reason: "connection refused".to_owned() });
             }
         }
@@ -244,7 +244,7 @@ impl World {
                 let Some(to) = self.member_number_at(to) else { return };
                 if !self.weather.loses_datagram(number, to) {
                     let from = self.members[number].me().profile.address;
-                    self.send(to, Arrival::Datagram { from, bytes });
+                    self.send(to, MemberInput::Datagram { from, bytes });
                 }
             }
             Output::OpenStream { stream, to, bytes, timeout } => {
@@ -255,22 +255,22 @@ impl World {
                 {
                     Some(to) => {
                         self.streams.insert((number, stream), self.now + timeout);
-                        let request = Arrival::Request { from: number, stream, bytes: body_of(&bytes) };
-                        self.send_by_stream((number, stream), to, request, true);
+                        let request = MemberInput::Request { from: number, stream, bytes: body_of(&bytes) };
+                        self.send_stream_message((number, stream), to, request, true);
                     }
-                    None => self.send(number, Arrival::Failed { stream }),
+                    None => self.send(number, MemberInput::Failed { stream }),
                 }
             }
             Output::Reply { request, bytes } => {
                 if let Some((to, stream)) = self.requests.remove(&request) {
-                    let answer = Arrival::Answer { stream, bytes: body_of(&bytes) };
-                    self.send_by_stream((to, stream), to, answer, false);
+                    let answer = MemberInput::Answer { stream, bytes: body_of(&bytes) };
+                    self.send_stream_message((to, stream), to, answer, false);
                 }
             }
             Output::Close { request } => {
                 if let Some((to, stream)) = self.requests.remove(&request) {
                     self.streams.remove(&(to, stream));
-                    self.send(to, Arrival::Failed { stream });
+                    self.send(to, MemberInput::Failed { stream });
                 }
             }
             Output::Event(event) => {
@@ -281,13 +281,13 @@ impl World {
         }
     }
 
-    fn send(&mut self, to: usize, arrival: Arrival) {
+    fn send(&mut self, to: usize, arrival: MemberInput) {
         let at = self.now + self.weather.latency(to);
         self.schedule_arrival(at, to, arrival);
     }
 
     /// Sends a stream message, unless the stream would time out before the message arrives.
-    fn send_by_stream(&mut self, opened: (usize, StreamId), to: usize, arrival: Arrival, connects: bool) {
+    fn send_stream_message(&mut self, opened: (usize, StreamId), to: usize, arrival: MemberInput, connects: bool) {
         let Some(deadline) = self.streams.get(&opened).copied() else { return };
         let at = self.now + self.weather.retransmission_delay(connects) + self.weather.latency(to);
         let is_late = at > deadline;
@@ -296,23 +296,23 @@ impl World {
         }
         if is_late {
             let (opener, stream) = opened;
-            return self.schedule_arrival(deadline, opener, Arrival::Failed { stream });
+            return self.schedule_arrival(deadline, opener, MemberInput::Failed { stream });
         }
         self.schedule_arrival(at, to, arrival);
     }
 
-    fn schedule_arrival(&mut self, at: Instant, member: usize, arrival: Arrival) {
+    fn schedule_arrival(&mut self, at: Instant, member: usize, arrival: MemberInput) {
         self.next += 1;
         self.arrivals.insert(self.next, arrival);
         self.queue.push(Reverse((at, self.next, member)));
     }
 
     fn schedule_next_wakeup(&mut self, number: usize) {
-        let due = self.members[number].deadline().map(|(at, _)| at.max(self.now));
+        let due = self.members[number].next_timer_deadline().map(|(at, _)| at.max(self.now));
         if due != self.wakes[number] {
             self.wakes[number] = due;
             if let Some(at) = due {
-                self.schedule_arrival(at, number, Arrival::Wake);
+                self.schedule_arrival(at, number, MemberInput::Wake);
             }
         }
     }
@@ -332,7 +332,8 @@ impl World {
     }
 }
 
-/// Returns tags that distinguish one version of a member from another.
+/// Returns gossip tags whose only entry is `build` = `value`. Tests change `value` to tell a member's new tags from its
+/// old ones.
 pub fn build_tags(value: &str) -> Tags {
     Tags::new([("build".to_owned(), value.to_owned())].into()).expect("a short tag is within bounds")
 }

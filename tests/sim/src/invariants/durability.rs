@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-/// The possible values of each record.
+/// Checks that acknowledged writes survive, by tracking which values a read of each record may return.
 #[derive(Default)]
-pub struct Durability {
+pub struct DurabilityChecker {
     records: BTreeMap<String, Vec<Option<String>>>,
 }
 
-impl Durability {
+impl DurabilityChecker {
     /// Records that a write of `value` (`None` deletes) is in flight, so reads may return that value.
     pub fn record_write_started(&mut self, record: &str, value: Option<&str>) {
         let possible = self.records.entry(record.to_owned()).or_insert_with(|| vec![None]);
@@ -31,7 +31,7 @@ impl Durability {
     }
 
     /// Returns a record's value, if only one value is possible.
-    pub fn certain_value(&self, record: &str) -> Option<Option<&str>> {
+    pub fn known_value(&self, record: &str) -> Option<Option<&str>> {
         match self.records.get(record).map(Vec::as_slice) {
             None => Some(None),
             Some([only]) => Some(only.as_deref()),
@@ -45,10 +45,11 @@ impl Durability {
         from_prefix.take_while(|record| record.starts_with(prefix)).cloned().collect()
     }
 
-    /// Checks the result of a read that started after all acknowledgments so far.
+    /// Checks the value `found` that a read of `record` returned. The read must have started after the last recorded
+    /// acknowledgment.
     ///
     /// # Errors
-    /// `found` is not a possible value.
+    /// `found` is neither the last acknowledged value nor the value of a write with an unknown outcome.
     pub fn check_read(&self, record: &str, found: Option<&str>) -> Result<(), String> {
         let never = [None];
         let possible = self.records.get(record).map_or(never.as_slice(), Vec::as_slice);
@@ -65,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_read_after_an_acknowledged_write_must_return_the_written_value() {
-        let mut durability = Durability::default();
+        let mut durability = DurabilityChecker::default();
         durability.record_write_started("k", Some("1"));
         assert!(durability.check_read("k", None).is_ok() && durability.check_read("k", Some("1")).is_ok());
 
@@ -78,7 +79,7 @@ mod tests {
 
     #[test]
     fn a_refused_write_changes_nothing() {
-        let mut durability = Durability::default();
+        let mut durability = DurabilityChecker::default();
         durability.record_write_started("k", Some("1"));
 
         durability.record_rejected("k");

@@ -10,11 +10,11 @@ pub struct IndexOrderChecker {
 
 impl IndexOrderChecker {
     /// Returns the minimum valid index for a request sent now.
-    pub fn min_valid_index(&self, query: &str) -> u64 {
+    pub fn min_response_index(&self, query: &str) -> u64 {
         self.highest.get(query).copied().unwrap_or(1)
     }
 
-    /// Checks the response to a request that was sent when [`IndexOrderChecker::min_valid_index`] was `floor`.
+    /// Checks the response to a request that was sent when [`IndexOrderChecker::min_response_index`] was `floor`.
     ///
     /// # Errors
     /// The index is missing, zero or below `floor`.
@@ -35,16 +35,16 @@ mod tests {
         let mut order = IndexOrderChecker::default();
         let answers = [(Some(5), true), (Some(5), true), (Some(4), false), (Some(7), true), (None, false)];
         for (index, fine) in answers {
-            let floor = order.min_valid_index("q");
+            let floor = order.min_response_index("q");
             assert_eq!(order.check_response_index("q", floor, index).is_ok(), fine, "{index:?}");
         }
-        assert!(order.check_response_index("new", order.min_valid_index("new"), Some(0)).is_err());
+        assert!(order.check_response_index("new", order.min_response_index("new"), Some(0)).is_err());
     }
 
     #[test]
-    fn concurrent_responses_may_arrive_out_of_order() {
+    fn concurrent_requests_may_return_indexes_out_of_order() {
         let mut order = IndexOrderChecker::default();
-        let (first, second) = (order.min_valid_index("q"), order.min_valid_index("q"));
+        let (first, second) = (order.min_response_index("q"), order.min_response_index("q"));
 
         assert!(order.check_response_index("q", first, Some(9)).is_ok());
         assert!(order.check_response_index("q", second, Some(8)).is_ok());

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use tokio::time::Instant;
 
-/// The definite holder of each lock.
+/// Tracks, for each lock, the session that is known for certain to hold it.
 #[derive(Default)]
-pub struct Locks {
+pub struct LockChecker {
     holders: BTreeMap<String, Holder>,
 }
 
@@ -20,7 +20,7 @@ struct Holder {
     alive_until: Instant,
 }
 
-impl Locks {
+impl LockChecker {
     /// Records that an acquire sent at `sent_at` was granted at `now`. The session lives at least until `alive_until`.
     ///
     /// # Errors
@@ -68,7 +68,7 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let held = || {
-            let mut locks = Locks::default();
+            let mut locks = LockChecker::default();
             locks.record_acquired("l", "a", at(0), at(1), at(10)).unwrap();
             locks
         };

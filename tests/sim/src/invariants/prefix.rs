@@ -1,4 +1,4 @@
-//! Equal applied prefixes: two servers that have applied the same entry have the same state.
+//! Servers agree on the state: two servers that have applied the log up to the same index have the same state.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,11 @@ pub fn digest(state: &State) -> u64 {
 
 /// The first state digest observed at each index, and the server that the digest came from.
 #[derive(Default)]
-pub struct AppliedPrefixChecker {
+pub struct StateAgreementChecker {
     states: BTreeMap<u64, (String, u64)>,
 }
 
-impl AppliedPrefixChecker {
+impl StateAgreementChecker {
     /// Records the digest of a server's state at `index`.
     ///
     /// # Errors
@@ -36,8 +36,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn different_states_at_one_index_are_detected() {
-        let mut prefixes = AppliedPrefixChecker::default();
+    fn two_servers_with_different_states_at_the_same_index_are_detected() {
+        let mut prefixes = StateAgreementChecker::default();
         assert!(
             prefixes.record_digest("a", 5, 1).is_ok()
                 && prefixes.record_digest("b", 5, 1).is_ok()

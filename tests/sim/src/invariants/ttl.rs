@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The slack beyond twice the TTL, which covers two destroy attempts, a slow disk and the network.
+/// A session must expire within twice its TTL plus this margin. The margin allows for two attempts to destroy the
+/// session, a slow disk and network delays.
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(4);
 
 /// The TTL checker, which is stateless.
@@ -17,10 +18,11 @@ pub struct TrackedSession {
     pub session: String,
     /// The session's TTL.
     pub ttl: Duration,
-    /// The time at which the last renewal was sent.
-    pub renewed_from: Instant,
-    /// The time at which the last renewal was acknowledged.
-    pub renewed_by: Instant,
+    /// When the last acknowledged renewal was sent. The TTL timer restarted no earlier than this.
+    pub renewal_sent_at: Instant,
+    /// When the last renewal attempt ended, whether or not it was acknowledged. Even an unacknowledged attempt may have
+    /// restarted the TTL timer.
+    pub renewal_ended_at: Instant,
 }
 
 impl SessionTtlChecker {
@@ -37,11 +39,11 @@ impl SessionTtlChecker {
         now: Instant,
         exists: bool,
     ) -> Result<(), String> {
-        let TrackedSession { session, ttl, renewed_from, renewed_by } = left;
-        if !exists && now < *renewed_from + *ttl {
-            return Err(format!("ttl: session {session} ended {:?} after its renewal", now - *renewed_from));
+        let TrackedSession { session, ttl, renewal_sent_at, renewal_ended_at } = left;
+        if !exists && now < *renewal_sent_at + *ttl {
+            return Err(format!("ttl: session {session} ended {:?} after its renewal", now - *renewal_sent_at));
         }
-        let last = booted.max(*renewed_by);
+        let last = booted.max(*renewal_ended_at);
         if exists && sent_at > last + 2 * *ttl + EXPIRY_TOLERANCE {
             return Err(format!("ttl: session {session} still lives {:?} after its renewal", sent_at - last));
         }
@@ -58,7 +60,7 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let ttl = Duration::from_secs(10);
-        let left = TrackedSession { session: "s".into(), ttl, renewed_from: start, renewed_by: at(1) };
+        let left = TrackedSession { session: "s".into(), ttl, renewal_sent_at: start, renewal_ended_at: at(1) };
         let looked = |booted_s, now_s, exists| {
             SessionTtlChecker.check_lookup(&left, at(booted_s), at(now_s), at(now_s), exists).is_ok()
         };

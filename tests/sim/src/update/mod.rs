@@ -1,13 +1,14 @@
 //! Simulates the update logic for releases on virtual time, without the rest of the agent.
 //!
-//! The real `Updater`, `Supervisor` and `TurnQueue` are driven as the daemon drives them, with signed releases. The
-//! hub, the leader, the network and the disks are models. Time jumps from event to event, so a seed covers days.
+//! The real `Updater`, `Supervisor` and `RestartCoordinator` are driven as the daemon drives them, with signed
+//! releases. The hub, the leader, the network and the disks are models. Time jumps from event to event, so a seed
+//! covers days.
 //!
 //! ```text
-//! plan.rs        the episodes of a seed, and the planted bugs
+//! plan.rs        the updates and faults that a seed selects, and the bugs that tests can inject
 //! hub.rs         the releases, and the revisions that assign them
 //! site.rs        the event loop, the faults, the leader and the uplink
-//! supervisor.rs  starts and watches a node's agent, and plays the flaws of releases
+//! supervisor.rs  starts and watches a node's agent, and simulates the failures of a flawed release
 //! agent.rs       performs the actions of the updater
 //! checks.rs      the invariants
 //! ```
@@ -22,14 +23,14 @@ mod supervisor;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::release::Part;
+use agent_core::fleet::release::ReleasePart;
 use agent_core::state::State;
 
 use self::hub::Hub;
-pub use self::plan::{Bug, Change, Ending, Episode, Fault, Flaw, Forgery, Plan};
+pub use self::plan::{Episode, Fault, InjectedBug, Plan, ReleaseChange, ReleaseFlaw, ReleaseForgery, RolloutEnding};
 use self::supervisor::Node;
 use crate::agents::clock::Clock;
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 use crate::trace::Trace;
 use crate::world::Report;
 
@@ -49,7 +50,7 @@ struct World<'a> {
     hub: Hub,
     /// The servers, and then the client agents.
     nodes: Vec<Node>,
-    /// The site's replicated state, which records whose turn it is to restart.
+    /// The site's replicated state, which records the holder of the restart lock.
     state: State,
     /// The revision that the site's servers have applied.
     applied: hub::Revision,
@@ -83,54 +84,66 @@ pub fn run(seed: u64, plan: &Plan) -> Report {
         faults_end: Instant::START,
         server_lost: Instant::START,
     };
-    let result = world.converge().and_then(|()| plan.episodes.iter().try_for_each(|episode| world.play(episode)));
-    let broken = result.and_then(|()| world.check_idle()).err().into_iter().collect();
+    let result =
+        world.converge().and_then(|()| plan.episodes.iter().try_for_each(|episode| world.play_episode(episode)));
+    let broken = result.and_then(|()| world.check_site_stays_idle()).err().into_iter().collect();
     Report { digest: world.trace.digest(), broken, tail: world.trace.tail() }
 }
 
 impl World<'_> {
-    fn play(&mut self, episode: &Episode) -> Result<(), String> {
+    fn play_episode(&mut self, episode: &Episode) -> Result<(), String> {
         self.trace.note(format_args!("{episode:?}"));
         let (now, before) = (self.now(), self.hub.stable.releases.clone());
         self.faults = episode.faults.iter().map(|(delay, fault)| (now + *delay, *fault)).collect();
         match episode.change {
-            Change::Release { parts, flaw, rotates_key, ending } => {
-                let releases = self.hub.release(parts, flaw, rotates_key);
-                self.hub.publish(releases, matches!(ending, Ending::Unstaged(_)));
+            ReleaseChange::Release { parts, flaw, rotates_key, ending } => {
+                let releases = self.hub.create_release(parts, flaw, rotates_key);
+                self.hub.publish(releases, matches!(ending, RolloutEnding::Unstaged(_)));
                 self.end_rollout(parts, flaw, ending)?;
             }
-            Change::Forge(part, forgery) => {
+            ReleaseChange::Forge(part, forgery) => {
                 let confirmed = self.nodes.iter().map(|node| node.sequences[part as usize]).min().unwrap_or(0);
-                let releases = self.hub.forge(part, forgery, confirmed);
+                let releases = self.hub.forge_release(part, forgery, confirmed);
                 self.hub.publish(releases, true);
-                self.wait_for(|world| world.check_problem_reported(world.nodes.len()))?;
+                self.wait_for(|world| world.check_nodes_report_problem(world.nodes.len()))?;
                 self.hub.publish(before, true);
             }
-            Change::Withdraw => self.hub.publish(Default::default(), true),
+            ReleaseChange::Withdraw => self.hub.publish(Default::default(), true),
         }
         self.converge()?;
-        self.hub.switch_to_confirmed_key();
+        self.hub.switch_to_rotated_signing_key();
         Ok(())
     }
 
-    fn end_rollout(&mut self, parts: &[Part], flaw: Option<Flaw>, ending: Ending) -> Result<(), String> {
-        let (Ending::Gate(time) | Ending::Unstaged(time) | Ending::Undo(time) | Ending::FixForward(time)) = ending;
-        let passes_gate = flaw.is_none_or(Flaw::shows_after_confirmation);
-        if matches!(ending, Ending::Gate(_)) && passes_gate {
-            self.wait_for(World::check_all_report_success)?;
+    fn end_rollout(
+        &mut self,
+        parts: &[ReleasePart],
+        flaw: Option<ReleaseFlaw>,
+        ending: RolloutEnding,
+    ) -> Result<(), String> {
+        let (RolloutEnding::Gate(time)
+        | RolloutEnding::Unstaged(time)
+        | RolloutEnding::Undo(time)
+        | RolloutEnding::FixForward(time)) = ending;
+        let passes_gate = flaw.is_none_or(ReleaseFlaw::appears_only_after_confirmation);
+        if matches!(ending, RolloutEnding::Gate(_)) && passes_gate {
+            self.wait_for(World::check_all_nodes_succeeded)?;
             self.run_for(time)?;
             self.hub.stable = self.hub.target.clone();
         }
-        if flaw.is_some() && (self.hub.is_target_stable() || matches!(ending, Ending::Gate(_))) {
-            // Wait until a node reports the flaw, or until all nodes report success. All nodes may report success
-            // because a dead server or a newer package can prevent every node from trying the release.
+        if flaw.is_some() && (self.hub.is_target_stable() || matches!(ending, RolloutEnding::Gate(_))) {
+            // The release is faulty, so wait until a node reports a problem. However, the nodes may never try the
+            // release, because a server is dead or because they already have a newer package installed. They then
+            // report success, so that ends the wait too.
             self.wait_for(|world| {
-                world.check_problem_reported(1).or_else(|error| world.check_all_report_success().map_err(|_| error))
+                world
+                    .check_nodes_report_problem(1)
+                    .or_else(|error| world.check_all_nodes_succeeded().map_err(|_| error))
             })?;
         }
         self.run_for(time)?;
-        if matches!(ending, Ending::FixForward(_)) || flaw.is_some() && self.hub.is_target_stable() {
-            let releases = self.hub.release(parts, None, false);
+        if matches!(ending, RolloutEnding::FixForward(_)) || flaw.is_some() && self.hub.is_target_stable() {
+            let releases = self.hub.create_release(parts, None, false);
             self.hub.publish(releases, true);
         } else {
             self.hub.target = self.hub.stable.clone();
@@ -144,9 +157,11 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Runs until `check` succeeds. If `check` still fails [`WAIT_MAX`] after the last fault, returns its error. There
-    /// is one exception: if the faults have made a node give up on good releases, the operator publishes those releases
-    /// once more, and the wait starts again.
+    /// Runs until `check` succeeds. If `check` still fails [`WAIT_MAX`] after the last fault, returns its error.
+    ///
+    /// There is one exception. If faults have interrupted too many attempts, a node gives up on a revision, even a good
+    /// one. The operator then publishes the same releases as a new revision, and the wait starts over. This happens at
+    /// most once.
     fn wait_for(&mut self, check: impl Fn(&Self) -> Result<(), String>) -> Result<(), String> {
         let (started, mut pause, mut may_repeat) = (self.now(), 5 * SECOND, true);
         loop {
@@ -156,7 +171,10 @@ impl World<'_> {
             if self.now() < started.max(self.faults_end) + WAIT_MAX {
                 continue;
             }
-            if !std::mem::take(&mut may_repeat) || self.faults_end == Instant::START || !self.has_node_given_up() {
+            if !std::mem::take(&mut may_repeat)
+                || self.faults_end == Instant::START
+                || !self.has_any_node_given_up_on_revision()
+            {
                 return Err(error);
             }
             self.faults_end = self.now();
@@ -173,7 +191,7 @@ impl World<'_> {
         Duration::from_millis(1 + self.random.below(limit.as_millis() as u64))
     }
 
-    fn has_bug(&self, bug: Bug) -> bool {
+    fn has_bug(&self, bug: InjectedBug) -> bool {
         self.plan.bug == Some(bug)
     }
 }

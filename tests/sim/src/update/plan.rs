@@ -1,66 +1,71 @@
-//! The site and the episodes of a seed, and the planted bugs.
+//! The plan that a seed selects: the size of the site, and a series of updates with their faults. Also lists the bugs
+//! that tests can inject to verify the simulator's checks.
 
 use std::time::Duration;
 
-use agent_core::fleet::release::Part;
+use agent_core::fleet::release::ReleasePart;
 
 use super::{HOUR, MINUTE, SECOND};
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 
-/// The parameters of a run.
+/// The parameters of one run of the update simulation.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The number of servers.
     pub servers: usize,
     /// The number of client agents.
     pub clients: usize,
-    /// The timeout of every revision.
+    /// The rollout timeout of every revision. It determines how long a node waits for a new release to work.
     pub timeout: Duration,
-    /// The episodes. The site must converge after each.
+    /// The episodes, in order. Each is one change at the hub, together with faults. The site must converge after each
+    /// episode.
     pub episodes: Vec<Episode>,
-    /// A planted bug.
-    pub bug: Option<Bug>,
+    /// An injected bug.
+    pub bug: Option<InjectedBug>,
 }
 
 /// One change at the hub, and the faults that overlap with it.
 #[derive(Clone, Debug)]
 pub struct Episode {
-    /// The change.
-    pub change: Change,
-    /// The faults, each with the delay from the change to the fault.
+    /// The change to the releases that the hub assigns.
+    pub change: ReleaseChange,
+    /// The faults, each with its delay from the start of the episode.
     pub faults: Vec<(Duration, Fault)>,
 }
 
-/// What the hub does.
+/// A change to the releases that the hub assigns to the site.
 #[derive(Clone, Copy, Debug)]
-pub enum Change {
+pub enum ReleaseChange {
     /// The hub assigns a validly signed release.
     Release {
-        /// The parts of the release.
-        parts: &'static [Part],
+        /// What the release contains: the agent binary, a configuration fragment, or both.
+        parts: &'static [ReleasePart],
         /// What is wrong with the release.
-        flaw: Option<Flaw>,
+        flaw: Option<ReleaseFlaw>,
         /// Whether the release replaces the trusted key.
         rotates_key: bool,
         /// How the rollout ends.
-        ending: Ending,
+        ending: RolloutEnding,
     },
-    /// The hub assigns a release that nodes must reject, and declares the revision stable.
-    Forge(Part, Forgery),
+    /// A hostile hub assigns a forged release, which nodes must reject. The hub marks the revision as stable at once.
+    Forge(ReleasePart, ReleaseForgery),
     /// The hub stops assigning any release.
     Withdraw,
 }
 
-/// How a rollout ends, and how long the hub waits before ending the rollout. If a flawed release has become stable, the
-/// operator replaces that release with a good one.
+/// How a rollout ends. The `Duration` in each variant is how long the hub waits before it ends the rollout.
+///
+/// A flawed release can end up as the stable release. In that case, the operator replaces it with a good release.
 #[derive(Clone, Copy, Debug)]
-pub enum Ending {
-    /// The revision becomes stable once it has passed its trial on all nodes, or is undone once a node has reported its
-    /// flaw.
+pub enum RolloutEnding {
+    /// The nodes' reports decide the outcome, as at the gate of a rollout stage. If all nodes report success, the
+    /// revision becomes stable. If a node reports the release's flaw, the revision is undone. The hub waits for the
+    /// `Duration` between the reports and its decision.
     Gate(Duration),
-    /// The revision is stable from the start.
+    /// The rollout has no stages, so the revision is stable from the start. If the release is flawed, the operator
+    /// waits for the `Duration` before replacing it.
     Unstaged(Duration),
-    /// The operator undoes the revision, whatever the nodes report.
+    /// The operator undoes the revision after this long, whatever the nodes report.
     Undo(Duration),
     /// The operator replaces the release, whatever the nodes report.
     FixForward(Duration),
@@ -68,14 +73,14 @@ pub enum Ending {
 
 /// What is wrong with a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum ReleaseFlaw {
     /// The binary exits or hangs when the agent test-runs it during staging.
     FailsValidation,
     /// The binary cannot be executed, or exits while it starts.
     ExitsAtStart,
     /// The agent hangs while it starts.
     HangsAtStart,
-    /// The agent exits after its release has passed the trial. Such a release is called "proven".
+    /// The agent exits after it has proven its release, that is, after it has rejoined its site and reached the hub.
     ExitsAfterProof,
     /// The agent hangs after its release has passed the trial. Such a release is called "proven".
     HangsAfterProof,
@@ -83,43 +88,45 @@ pub enum Flaw {
     ExitsAfterConfirmation,
     /// The agent hangs after its release has been confirmed.
     HangsAfterConfirmation,
-    /// The agent responds to its supervisor, but its updater does nothing.
+    /// The agent responds to its supervisor, but its updater does nothing. The agent therefore never proves that the
+    /// release can reach the hub.
     NeverProves,
-    /// A server cannot connect to the hub. Only the leader needs that connection.
+    /// A server that runs the release cannot connect to the hub. Only the leader needs that connection, so the flaw has
+    /// no effect on a follower.
     CutsUplink,
     /// The agent cannot reach the other nodes.
     CutsLan,
 }
 
-impl Flaw {
-    const ALL: [Flaw; 10] = [
-        Flaw::FailsValidation,
-        Flaw::ExitsAtStart,
-        Flaw::HangsAtStart,
-        Flaw::ExitsAfterProof,
-        Flaw::HangsAfterProof,
-        Flaw::ExitsAfterConfirmation,
-        Flaw::HangsAfterConfirmation,
-        Flaw::NeverProves,
-        Flaw::CutsUplink,
-        Flaw::CutsLan,
+impl ReleaseFlaw {
+    const ALL: [ReleaseFlaw; 10] = [
+        ReleaseFlaw::FailsValidation,
+        ReleaseFlaw::ExitsAtStart,
+        ReleaseFlaw::HangsAtStart,
+        ReleaseFlaw::ExitsAfterProof,
+        ReleaseFlaw::HangsAfterProof,
+        ReleaseFlaw::ExitsAfterConfirmation,
+        ReleaseFlaw::HangsAfterConfirmation,
+        ReleaseFlaw::NeverProves,
+        ReleaseFlaw::CutsUplink,
+        ReleaseFlaw::CutsLan,
     ];
 
-    pub(super) fn shows_after_confirmation(self) -> bool {
-        matches!(self, Flaw::ExitsAfterConfirmation | Flaw::HangsAfterConfirmation)
+    pub(super) fn appears_only_after_confirmation(self) -> bool {
+        matches!(self, ReleaseFlaw::ExitsAfterConfirmation | ReleaseFlaw::HangsAfterConfirmation)
     }
 }
 
 /// Why a node must reject a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Forgery {
+pub enum ReleaseForgery {
     /// The release has no signature.
     Unsigned,
     /// The release's manifest was changed after signing.
     Altered,
     /// The hub has signed the release with the hub's own key.
     WrongKey,
-    /// The release is signed with a former key, which a confirmed release has replaced.
+    /// The release is signed with a former key, which the nodes have stopped trusting after a key rotation.
     RotatedKey,
     /// The release is signed for another site.
     OtherSite,
@@ -132,12 +139,15 @@ pub enum Forgery {
 pub enum Fault {
     /// A node has no power for this long.
     PowerCut(usize, Duration),
-    /// A node briefly loses power while its agent is performing an action. The second field is the number of actions
-    /// that complete before the interrupted action. The actions `Wait`, `Test` and `TakeTurn` are not counted.
+    /// A node briefly loses power during an action of its updater.
+    ///
+    /// The second field is the number of actions to skip: 0 interrupts the next action, 1 the action after that. Only
+    /// the actions `Stage`, `Store`, `FreeRestartLock` and `Restart` count.
     PowerCutInAction(usize, u64),
     /// All nodes have no power for this long.
     SitePowerCut(Duration),
-    /// A node's disk has space for the node's record, but not for a release.
+    /// For this long, a node's disk has space for the small `ReleaseRecord` that lists the node's releases, but not for
+    /// a release's files.
     FullDisk(usize, Duration),
     /// A node can write nothing.
     ReadOnlyDisk(usize, Duration),
@@ -145,27 +155,29 @@ pub enum Fault {
     UplinkOutage(Duration),
     /// A node's package manager installs a version above all releases so far, and restarts the service.
     NewerPackage(usize),
-    /// The maintenance window is closed for this long, although the site still receives its revision. [`Plan::of`]
-    /// never generates this fault.
+    /// The maintenance window is closed for this long. Nodes still receive new revisions, but must not restart to
+    /// install a release.
+    ///
+    /// A test must add this fault explicitly, because [`Plan::from_seed`] never generates it.
     ClosedWindow(Duration),
 }
 
 /// A deliberate bug in the simulator's model of the daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bug {
-    /// A server restarts without waiting for its turn.
-    IgnoredTurn,
-    /// A server assumes that all voters are up.
+pub enum InjectedBug {
+    /// A server restarts without waiting for the restart lock.
+    IgnoredRestartLock,
+    /// When a server checks whether its restart would break the quorum, it assumes that all voters are up.
     StaleVoters,
-    /// A server never ends its turn.
-    KeptTurn,
+    /// A server never frees the restart lock.
+    KeptRestartLock,
     /// The hub reports every revision as stable.
     AlwaysStable,
-    /// Nodes also trust a key that is on the hub.
+    /// Nodes also trust the hub's own signing key, so a hostile hub can forge releases.
     KeyOnHub,
-    /// A power cut undoes the last write of the record.
+    /// A power cut undoes the last write of a node's `ReleaseRecord`, which lists the node's releases.
     UnsyncedRecord,
-    /// The supervisor sets no deadline for a release to pass its trial.
+    /// The supervisor sets no deadline for a new release to prove itself by reaching the hub.
     NoProofLimit,
     /// The supervisor ends a failed trial without counting the failure.
     ForgottenFailures,
@@ -177,14 +189,17 @@ pub enum Bug {
 
 impl Plan {
     /// Derives a plan from a seed.
-    pub fn of(seed: u64) -> Plan {
+    pub fn from_seed(seed: u64) -> Plan {
         let random = SimRandom::new(!seed);
         let (servers, clients) = (random.pick(&[1, 3, 3, 5]), random.pick(&[0, 1, 2]));
         let episode = |_| {
             let faults = (0..random.pick(&[0, 1, 2, 5])).map(|_| {
-                (time(&random, &[30 * SECOND, 3 * MINUTE, 20 * MINUTE]), random_fault(&random, servers + clients))
+                (
+                    random_duration_up_to(&random, &[30 * SECOND, 3 * MINUTE, 20 * MINUTE]),
+                    random_fault(&random, servers + clients),
+                )
             });
-            Episode { faults: faults.collect(), change: change(&random) }
+            Episode { faults: faults.collect(), change: random_change(&random) }
         };
         let episodes = (0..5).map(episode).collect();
         Plan { servers, clients, timeout: random.pick(&[MINUTE, 3 * MINUTE, 10 * MINUTE]), episodes, bug: None }
@@ -192,30 +207,41 @@ impl Plan {
 }
 
 /// Picks one of `limits` at random, and returns a random duration up to that limit.
-fn time(random: &SimRandom, limits: &[Duration]) -> Duration {
+fn random_duration_up_to(random: &SimRandom, limits: &[Duration]) -> Duration {
     Duration::from_millis(1 + random.below(random.pick(limits).as_millis() as u64))
 }
 
-fn change(random: &SimRandom) -> Change {
-    use Forgery::{Altered, OtherSite, Replayed, RotatedKey, Unsigned, WrongKey};
-    let parts: &[Part] = random.pick(&[&[Part::Agent], &[Part::Config], &Part::ALL]);
-    let flaw = random.chance_per_mille(550).then(|| random.pick(&Flaw::ALL));
-    // Allow a wait of up to 40 hours if nodes can give up on the release, because giving up takes a day.
-    let can_give_up = flaw.is_some_and(|flaw| !flaw.shows_after_confirmation());
-    let wait = time(random, &[30 * SECOND, 5 * MINUTE, HOUR, if can_give_up { 40 * HOUR } else { 2 * HOUR }]);
-    let ending = random.pick(&[Ending::Gate, Ending::Gate, Ending::Unstaged, Ending::Undo, Ending::FixForward])(wait);
-    // Rotate the key only in a release that has a config part. A node with a newer package skips a release that has
-    // only binaries, and would therefore miss the new key.
-    let rotates_key = flaw.is_none() && parts.contains(&Part::Config) && random.chance_per_mille(400);
+fn random_change(random: &SimRandom) -> ReleaseChange {
+    use ReleaseForgery::{Altered, OtherSite, Replayed, RotatedKey, Unsigned, WrongKey};
+    let parts: &[ReleasePart] = random.pick(&[&[ReleasePart::Agent], &[ReleasePart::Config], &ReleasePart::ALL]);
+    let flaw = random.chance_per_mille(550).then(|| random.pick(&ReleaseFlaw::ALL));
+    // If a flaw shows before the release is confirmed, nodes keep retrying the release, and give up only after a day.
+    // For such flaws, allow a wait of up to 40 hours, so that some runs last until the nodes give up.
+    let can_give_up = flaw.is_some_and(|flaw| !flaw.appears_only_after_confirmation());
+    let wait =
+        random_duration_up_to(random, &[30 * SECOND, 5 * MINUTE, HOUR, if can_give_up { 40 * HOUR } else { 2 * HOUR }]);
+    let ending = random.pick(&[
+        RolloutEnding::Gate,
+        RolloutEnding::Gate,
+        RolloutEnding::Unstaged,
+        RolloutEnding::Undo,
+        RolloutEnding::FixForward,
+    ])(wait);
+    // Rotate the key only in a release that includes a configuration fragment. A node skips a binary-only release if
+    // its package manager has already installed a newer version. That node would never learn the new key.
+    let rotates_key = flaw.is_none() && parts.contains(&ReleasePart::Config) && random.chance_per_mille(400);
     match random.below(12) {
-        0 => Change::Withdraw,
-        1..=3 => Change::Forge(parts[0], random.pick(&[Unsigned, Altered, WrongKey, RotatedKey, OtherSite, Replayed])),
-        _ => Change::Release { parts, flaw, rotates_key, ending },
+        0 => ReleaseChange::Withdraw,
+        1..=3 => {
+            ReleaseChange::Forge(parts[0], random.pick(&[Unsigned, Altered, WrongKey, RotatedKey, OtherSite, Replayed]))
+        }
+        _ => ReleaseChange::Release { parts, flaw, rotates_key, ending },
     }
 }
 
 fn random_fault(random: &SimRandom, nodes: usize) -> Fault {
-    let (node, length) = (random.below(nodes as u64) as usize, time(random, &[20 * SECOND, 5 * MINUTE, HOUR]));
+    let (node, length) =
+        (random.below(nodes as u64) as usize, random_duration_up_to(random, &[20 * SECOND, 5 * MINUTE, HOUR]));
     match random.below(12) {
         0..=2 => Fault::PowerCut(node, length),
         3..=5 => Fault::PowerCutInAction(node, random.below(6)),

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::fleet::release::Action;
+use agent_core::fleet::release::UpdateAction;
 
-use super::supervisor::Process;
-use super::{Bug, Fault, Flaw, World};
+use super::supervisor::ProcessState;
+use super::{Fault, InjectedBug, ReleaseFlaw, World};
 
 /// The maximum number of events at one instant. With more events, the update logic is considered to be stuck in a loop.
 const SIMULTANEOUS_EVENTS_MAX: u32 = 100;
@@ -15,7 +15,7 @@ impl World<'_> {
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), String> {
         let (end, mut simultaneous) = (self.now() + time, 0);
         loop {
-            self.spread_revision()?;
+            self.propagate_revision()?;
             let now = self.now();
             let events = self.nodes.iter().filter_map(|node| node.next_event());
             let uplink = Some(self.uplink_returns).filter(|at| *at > now);
@@ -26,7 +26,7 @@ impl World<'_> {
             }
             self.clock.advance(next.saturating_since(now).as_micros().div_ceil(1000) as u64);
             let now = self.now();
-            (0..self.nodes.len()).try_for_each(|node| self.check_trial_time(node))?;
+            (0..self.nodes.len()).try_for_each(|node| self.check_bad_release_is_rolled_back(node))?;
             if let Some(index) = self.faults.iter().position(|(at, _)| *at <= now) {
                 let (_, fault) = self.faults.remove(index);
                 self.inject(fault)?;
@@ -62,31 +62,32 @@ impl World<'_> {
             Fault::NewerPackage(node) => {
                 let end = end_after(Duration::from_secs(2));
                 self.cut_power(node, end)?;
-                self.nodes[node].installed = self.hub.package_version();
+                self.nodes[node].installed = self.hub.next_package_version();
             }
         }
         Ok(())
     }
 
     fn cut_power(&mut self, node: usize, until: Instant) -> Result<(), String> {
-        if let Process::Running(agent) = &self.nodes[node].process
-            && let Action::Store(record) = &agent.action
+        if let ProcessState::Running(agent) = &self.nodes[node].process
+            && let UpdateAction::Store(record) = &agent.action
             && self.random.chance_per_mille(500)
         {
-            self.store(node, &record.clone())?;
+            self.try_store_record(node, &record.clone())?;
         }
-        if self.has_bug(Bug::UnsyncedRecord) {
-            self.store(node, &self.nodes[node].previous_disk.clone())?;
+        if self.has_bug(InjectedBug::UnsyncedRecord) {
+            self.try_store_record(node, &self.nodes[node].previous_disk.clone())?;
         }
-        let is_off = matches!(self.nodes[node].process, Process::Off);
+        let is_off = matches!(self.nodes[node].process, ProcessState::Off);
         let until = self.nodes[node].due.filter(|_| is_off).map_or(until, |earlier| earlier.max(until));
-        self.stop_agent_unplanned(node, Process::Off, until);
+        self.record_unplanned_stop(node, ProcessState::Off, until);
         Ok(())
     }
 
     /// Whether the node's agent runs, and can reach the other nodes.
     pub(super) fn is_up(&self, node: usize) -> bool {
-        matches!(self.nodes[node].process, Process::Running(_)) && self.nodes[node].flaw != Some(Flaw::CutsLan)
+        matches!(self.nodes[node].process, ProcessState::Running(_))
+            && self.nodes[node].flaw != Some(ReleaseFlaw::CutsLan)
     }
 
     pub(super) fn reaches_leader(&self, node: usize) -> bool {
@@ -94,7 +95,7 @@ impl World<'_> {
     }
 
     pub(super) fn can_dial_hub(&self, server: usize) -> bool {
-        self.now() >= self.uplink_returns && self.nodes[server].flaw != Some(Flaw::CutsUplink)
+        self.now() >= self.uplink_returns && self.nodes[server].flaw != Some(ReleaseFlaw::CutsUplink)
     }
 
     pub(super) fn reaches_hub(&self, node: usize) -> bool {
@@ -103,7 +104,7 @@ impl World<'_> {
 
     /// Elects a leader if necessary. Then passes the hub's revision to the servers, and the servers' revision to the
     /// agents.
-    fn spread_revision(&mut self) -> Result<(), String> {
+    fn propagate_revision(&mut self) -> Result<(), String> {
         let up = || (0..self.plan.servers).filter(|server| self.is_up(*server));
         let elect = || up().nth(self.random.below(up().count() as u64) as usize);
         let has_quorum = up().count() > self.plan.servers / 2;
@@ -111,6 +112,6 @@ impl World<'_> {
         if self.leader.is_some_and(|leader| self.can_dial_hub(leader)) {
             self.applied.clone_from(&self.hub.target);
         }
-        (0..self.nodes.len()).try_for_each(|node| self.notify_of_assignment(node))
+        (0..self.nodes.len()).try_for_each(|node| self.notify_agent_of_new_revision(node))
     }
 }

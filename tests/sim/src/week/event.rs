@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::host::SERVERS;
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 
 /// An event. Hosts are identified by index.
 #[derive(Clone, Debug)]
@@ -24,14 +24,14 @@ pub enum Event {
     Replaced {
         /// The affected host.
         host: usize,
-        /// The time until the replacement starts.
+        /// How long the host is down until the new container starts.
         off: Duration,
     },
     /// Network cables are unplugged and later plugged back in.
     CablesPulled {
         /// The affected hosts.
         hosts: Vec<usize>,
-        /// How long the cables are unplugged.
+        /// How long the hosts' network cables stay unplugged.
         out: Duration,
     },
     /// The power fails.
@@ -40,8 +40,8 @@ pub enum Event {
     ClockJumps {
         /// The affected host.
         host: usize,
-        /// The wrong time.
-        shows: ClockError,
+        /// How the clock is wrong after the jump.
+        shows: ClockSkew,
         /// How long the clock stays wrong.
         wrong: Duration,
     },
@@ -66,9 +66,9 @@ pub struct PowerCut {
     pub disk_lost: Option<usize>,
 }
 
-/// The error of a wall clock.
+/// How a wall clock deviates from the correct time.
 #[derive(Clone, Copy, Debug)]
-pub enum ClockError {
+pub enum ClockSkew {
     /// The clock is reset to January 1, 1970.
     Epoch,
     /// The clock is off by this many hours.
@@ -141,7 +141,7 @@ impl EventGenerator {
             16 | 17 => {
                 let hours = i64::try_from(self.random_below(48)).expect("a small number") - 24;
                 let shows =
-                    if self.random.chance_per_mille(300) { ClockError::Epoch } else { ClockError::ByHours(hours) };
+                    if self.random.chance_per_mille(300) { ClockSkew::Epoch } else { ClockSkew::ByHours(hours) };
                 Event::ClockJumps { host: self.random_host(), shows, wrong: self.random_duration(5, 120) }
             }
             18 => Event::Renamed(self.random_host()),

@@ -10,16 +10,16 @@ use std::time::Duration;
 use agent_cluster::gossip::{self, RetryJoin};
 use agent_core::state::tables::Node;
 use agent_daemon::agent::Settings;
-use agent_raft::{Server, Timing};
+use agent_raft::{RaftTiming, Server};
 use agent_runtime::env::{ListenAddress, Random};
 
-use super::services::{Services, definitions};
+use super::services::{HostServices, service_definitions};
+use crate::agents::agent_process::{AgentProcess, HostDependencies};
 use crate::agents::clock::WallClock;
 use crate::agents::hosts::SharedEnvironment;
-use crate::agents::life::{AgentProcess, HostDependencies};
 use crate::agents::sockets::{HostAddress, HostNetwork, WILDCARD_IP};
 use crate::disk::SimDisks;
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
 
 /// The number of servers at the site, which is also their `bootstrap_expect`.
 pub const SERVERS: usize = 3;
@@ -56,7 +56,7 @@ pub struct Host {
     /// The node name to use from the next start.
     pub next_name: Option<String>,
     /// The host's services and their health.
-    pub services: Services,
+    pub services: HostServices,
     /// The running agent process, if any.
     pub life: Option<AgentProcess>,
     disks: SimDisks,
@@ -80,7 +80,7 @@ impl Host {
             boots_at: None,
             is_stopping: false,
             next_name: None,
-            services: Services::default(),
+            services: HostServices::default(),
             life: None,
             disks: SimDisks::new(random.clone()),
             random,
@@ -148,10 +148,10 @@ impl Host {
         settings.config.network.http = vec![ListenAddress::Tcp(everywhere(HTTP_PORT))];
         (settings.rpc_address, settings.rpc_bind) = (SocketAddr::new(ip, RPC_PORT), everywhere(RPC_PORT));
         (settings.expect, settings.elects_itself) = (if self.is_server { SERVERS } else { 0 }, false);
-        let Timing { heartbeat, election_min, election_max } = Timing::default();
+        let RaftTiming { heartbeat, election_min, election_max } = RaftTiming::default();
         // Use the Raft timing of `raft_multiplier = 10`, which is meant for small hosts.
         settings.timing =
-            Timing { heartbeat: 4 * heartbeat, election_min: 4 * election_min, election_max: 4 * election_max };
+            RaftTiming { heartbeat: 4 * heartbeat, election_min: 4 * election_min, election_max: 4 * election_max };
         let who = gossip::MemberIdentity {
             bootstrap: false,
             expect: u32::try_from(settings.expect).expect("few servers"),
@@ -162,7 +162,7 @@ impl Host {
             bind: everywhere(GOSSIP_PORT),
             ..gossip::PoolSettings::lan(who, SocketAddr::new(ip, GOSSIP_PORT))
         };
-        settings.definitions = definitions(&self.services);
+        settings.definitions = service_definitions(&self.services);
         let node = Node { address: ip.to_string(), ..settings.local.node };
         settings.local.node = node;
         settings

@@ -9,34 +9,34 @@ use agent_core::state::State;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::truth::{EXTERNAL_NODE_ADDRESS, EXTERNAL_NODE_NAME};
+use super::catalog_comparison::{EXTERNAL_NODE_ADDRESS, EXTERNAL_NODE_NAME};
 use crate::agents::net::Net;
-use crate::agents::scene::CLIENT_IP;
+use crate::agents::shared_client_state::CLIENT_IP;
 use crate::agents::sockets::HostNetwork;
 use crate::client::Client;
-use crate::invariants::durability::Durability;
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
+use crate::invariants::durability::DurabilityChecker;
 use crate::trace::Trace;
 
 /// The request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of writes in a burst.
-const BURST_WRITES: usize = 15;
+const WRITES_PER_BURST: usize = 15;
 
 /// The probability that a written key is deleted again, per 1,000.
-const DELETE_PER_MILLE: u64 = 200;
+const DELETE_CHANCE_PER_MILLE: u64 = 200;
 
 /// The state shared by the clients. Cheap to clone.
 #[derive(Clone)]
-pub struct Users {
+pub struct Workload {
     network: Arc<HostNetwork>,
     trace: Trace,
     random: SimRandom,
     doors: Arc<Mutex<Vec<SocketAddr>>>,
-    written: Arc<Mutex<Durability>>,
-    /// The number of writes left in the current burst.
-    urgent: Arc<AtomicUsize>,
+    written: Arc<Mutex<DurabilityChecker>>,
+    /// The number of writes left in the current write burst. During a burst, the writer does not sleep between writes.
+    burst_writes_left: Arc<AtomicUsize>,
     is_over: Arc<AtomicBool>,
 }
 
@@ -50,16 +50,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Users {
-    /// Creates the clients, with no agent addresses yet.
-    pub fn new(net: &Net, trace: &Trace, random: SimRandom) -> Users {
-        Users {
+impl Workload {
+    /// Creates the shared state of the simulated HTTP clients, with no agent addresses yet.
+    pub fn new(net: &Net, trace: &Trace, random: SimRandom) -> Workload {
+        Workload {
             network: Arc::new(HostNetwork { net: net.clone(), host: CLIENT_IP.into() }),
             trace: trace.clone(),
             random,
             doors: Arc::default(),
             written: Arc::default(),
-            urgent: Arc::default(),
+            burst_writes_left: Arc::default(),
             is_over: Arc::default(),
         }
     }
@@ -84,7 +84,7 @@ impl Users {
     }
 
     /// Writes new keys until the week ends, and deletes some of them. An acknowledged write or deletion must persist.
-    pub async fn write(self) {
+    pub async fn run_kv_writer(self) {
         for page in 0u64.. {
             self.pause().await;
             if self.is_over.load(Ordering::Relaxed) {
@@ -94,26 +94,26 @@ impl Users {
             // Delete the key only if its write was acknowledged, because a write that is still in flight could be
             // applied after the deletion.
             let is_written = self.write_or_delete(&key, Some("written")).await;
-            if is_written && self.random.chance_per_mille(DELETE_PER_MILLE) {
+            if is_written && self.random.chance_per_mille(DELETE_CHANCE_PER_MILLE) {
                 self.write_or_delete(&key, None).await;
             }
         }
     }
 
-    /// Sleeps for a few seconds, except during a burst.
+    /// Sleeps for a few seconds between two writes, unless `start_write_burst` has requested a rapid series of writes.
     async fn pause(&self) {
         for _ in 0..self.random.below(8) {
-            if self.urgent.load(Ordering::Relaxed) > 0 {
-                self.urgent.fetch_sub(1, Ordering::Relaxed);
+            if self.burst_writes_left.load(Ordering::Relaxed) > 0 {
+                self.burst_writes_left.fetch_sub(1, Ordering::Relaxed);
                 return;
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
 
-    /// Starts a burst of writes, so that the next event happens in the middle of the burst.
+    /// Starts a rapid series of writes, so that the week's next `Event` happens while writes are in flight.
     pub fn start_write_burst(&self) {
-        self.urgent.store(BURST_WRITES, Ordering::Relaxed);
+        self.burst_writes_left.store(WRITES_PER_BURST, Ordering::Relaxed);
     }
 
     /// Writes or deletes a key. Returns whether the request was acknowledged.
@@ -153,7 +153,7 @@ impl Users {
 
     /// Discards the record of writes. Call this when all writes may have been lost.
     pub fn clear_recorded_writes(&self) {
-        *lock(&self.written) = Durability::default();
+        *lock(&self.written) = DurabilityChecker::default();
     }
 
     /// Checks that `state` reflects every acknowledged write.

@@ -2,36 +2,36 @@
 //! power, and have clock jumps.
 //!
 //! This module drives the week: the cluster forms, events happen in sequence, and after each event the catalog must be
-//! correct within 2 minutes. All acknowledged writes must be present at the end. [`event`] defines the events, `happen`
-//! executes them, `truth` computes the expected catalog, `settle` enforces the deadline, `ask` queries the agents, and
-//! `ledger` writes keys.
+//! correct within 2 minutes. All acknowledged writes must be present at the end. [`event`] defines the events,
+//! `event_execution` executes them, `catalog_comparison` computes the expected catalog, `settle` enforces the deadline,
+//! `service_lookups` queries the agents, and `ledger` writes keys.
 
-mod ask;
+mod catalog_comparison;
 pub mod event;
-mod happen;
+mod event_execution;
 mod host;
 mod ledger;
+mod service_lookups;
 mod services;
 mod settle;
-mod truth;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
+use self::catalog_comparison::CONVERGENCE_TIMEOUT;
 use self::event::{Event, EventGenerator};
 use self::host::{HTTP_PORT, Host, SERVERS};
-use self::ledger::Users;
-use self::truth::CONVERGENCE_TIMEOUT;
+use self::ledger::Workload;
 use crate::agents::clock::Clock;
 use crate::agents::hosts::SharedEnvironment;
 use crate::agents::net::Net;
-use crate::agents::scene::CLIENT_IP;
+use crate::agents::shared_client_state::CLIENT_IP;
+use crate::environment::SimRandom;
 use crate::invariants::leader::SingleLeaderChecker;
-use crate::invariants::prefix::AppliedPrefixChecker;
+use crate::invariants::prefix::StateAgreementChecker;
 use crate::log;
-use crate::outside::SimRandom;
 use crate::trace::Trace;
 use crate::world::Report;
 
@@ -45,9 +45,11 @@ const QUIET_STEP_MS: u64 = 20;
 const HOSTS: usize = 6;
 
 /// The services on each host.
-const SERVICES: [&[&str]; HOSTS] = [&["store"], &["store", "mail"], &["clock"], &["web"], &["web", "mail"], &["web"]];
+const SERVICES_BY_HOST: [&[&str]; HOSTS] =
+    [&["store"], &["store", "mail"], &["clock"], &["web"], &["web", "mail"], &["web"]];
 
-/// The maximum delay from the start of a write burst to the next event, in milliseconds.
+/// Before each `Event`, the simulation starts a rapid series of KV writes. This is the maximum delay from the start of
+/// those writes to the event, in milliseconds.
 const EVENT_DELAY_MAX_MS: u64 = 500;
 
 /// How long the catalog must stay correct at the end.
@@ -57,18 +59,18 @@ const FINAL_STABLE_PERIOD: Duration = Duration::from_secs(60);
 const POLL_INTERVAL_MS: u64 = 1_000;
 
 /// The state of a simulated week.
-pub struct Week {
+pub struct WeekSimulation {
     ground: SharedEnvironment,
     random: SimRandom,
     fate: EventGenerator,
     hosts: Vec<Host>,
     people: Runtime,
-    users: Users,
+    users: Workload,
     leaders: SingleLeaderChecker,
-    prefixes: AppliedPrefixChecker,
+    prefixes: StateAgreementChecker,
     /// The number of agent starts so far.
     lives: u64,
-    /// The number of renames so far.
+    /// The number of times that any host has been renamed. Used to make each new node name unique.
     names: u64,
     /// The simulation time by which the catalog must be correct.
     due: u64,
@@ -76,9 +78,9 @@ pub struct Week {
     broken: Vec<String>,
 }
 
-/// Runs the week for `seed` with this number of events. Call outside a runtime.
+/// Simulates a site's week for `seed`, with `events` random events such as power cuts. Call outside a runtime.
 pub fn run(seed: u64, events: usize) -> Report {
-    let mut week = Week::new(seed);
+    let mut week = WeekSimulation::new(seed);
     if week.start_cluster_and_writer() {
         week.run_events(events);
         week.stop_writer_and_verify();
@@ -86,9 +88,9 @@ pub fn run(seed: u64, events: usize) -> Report {
     week.report()
 }
 
-/// Runs the week like `run`, but all servers first lose their disks, and therefore all data.
+/// Runs the same simulation as `run`, but all servers first lose their disks, and therefore all data.
 pub fn run_after_total_disk_loss(seed: u64, events: usize) -> Report {
-    let mut week = Week::new(seed);
+    let mut week = WeekSimulation::new(seed);
     if week.start_cluster_and_writer() {
         week.lose_all_servers();
         week.run_events(events);
@@ -97,9 +99,9 @@ pub fn run_after_total_disk_loss(seed: u64, events: usize) -> Report {
     week.report()
 }
 
-impl Week {
-    fn new(seed: u64) -> Week {
-        agent_raft::runtime::seed(seed);
+impl WeekSimulation {
+    fn new(seed: u64) -> WeekSimulation {
+        agent_raft::runtime::set_random_seed(seed);
         let (clock, random) = (Clock::default(), SimRandom::new(seed));
         let trace = Trace::with_clock(&clock);
         let net = Net::new(&clock, &random, &trace);
@@ -110,13 +112,13 @@ impl Week {
         let host = |number: usize| {
             let ip = IpAddr::from([10, 0, 0, u8::try_from(number + 1).expect("few hosts")]);
             let host = Host::new(number, ip, seed.wrapping_mul(1_000).wrapping_add(number as u64), &ground);
-            SERVICES[number].iter().for_each(|name| host.services.set(name, true));
+            SERVICES_BY_HOST[number].iter().for_each(|name| host.services.set_health(name, true));
             host
         };
         let hosts = (0..HOSTS).map(host).collect();
         let people = crate::runtime::new(seed);
-        let users = Users::new(&ground.net, &ground.trace, SimRandom::new(seed.rotate_left(32)));
-        Week {
+        let users = Workload::new(&ground.net, &ground.trace, SimRandom::new(seed.rotate_left(32)));
+        WeekSimulation {
             ground,
             random,
             fate: EventGenerator::new(SimRandom::new(!seed), HOSTS),
@@ -124,7 +126,7 @@ impl Week {
             people,
             users,
             leaders: SingleLeaderChecker::default(),
-            prefixes: AppliedPrefixChecker::default(),
+            prefixes: StateAgreementChecker::default(),
             lives: 0,
             names: 0,
             due: 0,
@@ -151,7 +153,7 @@ impl Week {
         self.ground.trace.note(format_args!("{event:?}"));
         self.execute_event(event);
         if self.wait_for_convergence() {
-            self.verify_stable(self.fate.random_duration(2, 60));
+            self.verify_catalog_stays_correct(self.fate.random_duration(2, 60));
         }
     }
 
@@ -175,7 +177,7 @@ impl Week {
         let is_quiet = self.ground.net.next_event_time_us().is_none_or(|due| due > quiet_until);
         let step_ms = if is_quiet && now.is_multiple_of(QUIET_STEP_MS * 1_000) { QUIET_STEP_MS } else { STEP_MS };
         self.ground.clock.advance(step_ms);
-        self.ground.net.deliver();
+        self.ground.net.deliver_due_events();
         let now = self.ground.clock.elapsed_us();
         for host in &mut self.hosts {
             if host.boots_at.is_some_and(|at| at <= now) {
@@ -190,13 +192,13 @@ impl Week {
         }
         self.people.block_on(async { tokio::time::sleep(Duration::from_millis(step_ms)).await });
         if now.is_multiple_of(POLL_INTERVAL_MS * 1_000) {
-            self.supervise_and_check();
+            self.restart_agents_and_check_leaders();
         }
     }
 
     /// Schedules a restart for each agent that has exited, as a supervisor would. Also updates the agent addresses that
     /// the clients use, and checks that no term has two leaders.
-    fn supervise_and_check(&mut self) {
+    fn restart_agents_and_check_leaders(&mut self) {
         for host in &mut self.hosts {
             if let Some(why) = host.life.as_ref().and_then(|life| life.failure()) {
                 self.ground.trace.note(format_args!("{} {why}", host.name));
@@ -219,7 +221,7 @@ impl Week {
 
     /// Runs until `is_done` returns true or `limit` elapses. Polls `is_done` every `POLL_INTERVAL_MS`. Returns whether
     /// `is_done` returned true.
-    fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut Week) -> bool) -> bool {
+    fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&mut WeekSimulation) -> bool) -> bool {
         let ends = self.ground.clock.deadline_us(limit);
         while self.ground.clock.elapsed_us() < ends {
             self.step();
@@ -247,12 +249,12 @@ impl Week {
 
     /// Starts all agents and the writer. Returns whether the cluster converged.
     fn start_cluster_and_writer(&mut self) -> bool {
-        self.supervise_and_check();
+        self.restart_agents_and_check_leaders();
         for host in &mut self.hosts {
             host.boots_at = Some(self.ground.clock.deadline_us(Duration::from_millis(self.random.below(5_000))));
         }
         let printer = self.people.spawn(self.users.clone().register_external_node());
-        let writes = self.users.clone().write();
+        let writes = self.users.clone().run_kv_writer();
         let is_there = self.run_until(CONVERGENCE_TIMEOUT, |_| printer.is_finished()) && self.wait_for_convergence();
         drop(self.people.spawn(writes));
         is_there
@@ -262,7 +264,7 @@ impl Week {
     fn stop_writer_and_verify(&mut self) {
         self.users.stop_writing();
         let until_due = Duration::from_micros(self.due.saturating_sub(self.ground.clock.elapsed_us()));
-        self.verify_stable(until_due + FINAL_STABLE_PERIOD);
+        self.verify_catalog_stays_correct(until_due + FINAL_STABLE_PERIOD);
         let stores: Vec<_> = self.servers().filter_map(|host| host.life.as_ref()?.store()).collect();
         for store in stores {
             let state = store.snapshot();

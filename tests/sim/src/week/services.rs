@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use agent_core::health::spec::{CheckKind, CheckSpec, Outcome, ServiceSpec};
+use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec, ServiceSpec};
 use agent_core::local::Definitions;
 use agent_core::state::tables::{Service, Status, Weights};
 use agent_local::checks::Prober;
@@ -15,15 +15,15 @@ const CHECK_INTERVAL_MS: u64 = 10_000;
 
 /// The services of one host by name, and whether each is healthy. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Services(Arc<Mutex<BTreeMap<&'static str, bool>>>);
+pub struct HostServices(Arc<Mutex<BTreeMap<&'static str, bool>>>);
 
-impl Services {
+impl HostServices {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, bool>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a service or updates its health.
-    pub fn set(&self, name: &'static str, works: bool) {
+    pub fn set_health(&self, name: &'static str, works: bool) {
         self.lock().insert(name, works);
     }
 
@@ -35,11 +35,11 @@ impl Services {
 }
 
 /// Reports a service's actual health.
-impl Prober for Services {
-    fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, Outcome> {
+impl Prober for HostServices {
+    fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome> {
         let works = self.lock().get(&*spec.service_id).copied().unwrap_or(false);
         let status = if works { Status::Passing } else { Status::Critical };
-        Box::pin(async move { Outcome { status, output: String::new() } })
+        Box::pin(async move { CheckOutcome { status, output: String::new() } })
     }
 }
 
@@ -49,7 +49,7 @@ pub fn port(name: &str) -> u16 {
 }
 
 /// Returns the host's services as definitions in the agent's configuration.
-pub fn definitions(services: &Services) -> Definitions {
+pub fn service_definitions(services: &HostServices) -> Definitions {
     let service = |name: &str| {
         let address = SocketAddr::from(([127, 0, 0, 1], port(name))).to_string();
         let check = CheckSpec {

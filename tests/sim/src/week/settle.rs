@@ -5,18 +5,18 @@
 
 use std::time::Duration;
 
-use super::Week;
-use super::truth::CONVERGENCE_TIMEOUT;
+use super::WeekSimulation;
+use super::catalog_comparison::CONVERGENCE_TIMEOUT;
 use crate::invariants::prefix::digest;
 
-impl Week {
+impl WeekSimulation {
     /// Waits until the catalog and all agents' responses are correct. Returns whether there were no violations.
     pub(super) fn wait_for_convergence(&mut self) -> bool {
         let began = self.ground.clock.elapsed_us();
         self.due = self.ground.clock.deadline_us(CONVERGENCE_TIMEOUT);
         let mut why = String::new();
         let is_true = loop {
-            if !self.run_until_correct(&mut why) {
+            if !self.run_until_catalog_is_correct(&mut why) {
                 break false;
             }
             match self.verify_all_agents() {
@@ -32,14 +32,14 @@ impl Week {
         if !is_true {
             self.record_violation(Err(format!("catalog: two minutes later {why}")));
         }
-        self.verify_writes();
+        self.verify_acknowledged_writes();
         self.compare_states();
         self.broken.is_empty()
     }
 
     /// Runs until every server's catalog is correct or the deadline passes. Returns whether the catalogs are correct,
     /// and stores the last discrepancy in `why`.
-    fn run_until_correct(&mut self, why: &mut String) -> bool {
+    fn run_until_catalog_is_correct(&mut self, why: &mut String) -> bool {
         let left = Duration::from_micros(self.due.saturating_sub(self.ground.clock.elapsed_us()));
         self.run_until(left, |week| match week.find_discrepancy() {
             None => true,
@@ -51,7 +51,7 @@ impl Week {
     }
 
     /// Runs for `time` without events, and checks that the catalog stays correct.
-    pub(super) fn verify_stable(&mut self, time: Duration) {
+    pub(super) fn verify_catalog_stays_correct(&mut self, time: Duration) {
         let ends = self.ground.clock.deadline_us(time);
         loop {
             let left = Duration::from_micros(ends.saturating_sub(self.ground.clock.elapsed_us()));
@@ -64,14 +64,14 @@ impl Week {
                 return;
             }
             self.ground.trace.note(format_args!("wrong again: {why}"));
-            if !self.run_until_correct(&mut why) {
+            if !self.run_until_catalog_is_correct(&mut why) {
                 return self.record_violation(Err(format!("catalog: long after anything happened {why}")));
             }
         }
     }
 
     /// Checks that the leader has every acknowledged write.
-    fn verify_writes(&mut self) {
+    fn verify_acknowledged_writes(&mut self) {
         let leading = self.hosts.iter().filter(|host| host.is_reachable()).filter_map(|host| host.life.as_ref());
         let leading = leading.filter(|life| life.consensus().is_some_and(|consensus| consensus.leadership().is_self));
         let verdicts: Vec<_> =

@@ -83,7 +83,7 @@ impl Config {
 }
 
 fn read_token(file: &str) -> Result<String, String> {
-    let bytes = std::fs::read(file).map_err(|error| format!("open {file}: {}", go::io_error(&error)))?;
+    let bytes = std::fs::read(file).map_err(|error| format!("open {file}: {}", go::format_io_error(&error)))?;
     Ok(text::decode(&bytes).map_err(|error| format!("{file}: {error}"))?.trim().to_owned())
 }
 

@@ -45,9 +45,9 @@ impl Events {
         Ok(None)
     }
 
-    /// Waits for the next event or keepalive of `/v1/stream`, and returns the index of each query. `None` when the
-    /// stream has ended or a query was rejected.
-    pub(crate) async fn next_indexes(&mut self) -> Result<Option<Vec<u64>>, Error> {
+    /// Waits for the next event or keepalive of `/v1/stream`, and returns the latest index of each query that shares
+    /// the stream. Returns `None` if the stream has ended or a query was rejected.
+    pub(crate) async fn next_query_indexes(&mut self) -> Result<Option<Vec<u64>>, Error> {
         let block = self.read_event_block().await?.unwrap_or_default();
         let id = block.lines().find_map(|line| line.strip_prefix("id: "));
         Ok(id.and_then(|id| id.split(',').map(|index| index.parse().ok()).collect()))

@@ -141,7 +141,7 @@ impl HttpTransport {
         self.send_with_body(call, body, length).await?.read_whole_body().await
     }
 
-    /// Sends a request without a body that switches the connection to `protocol`, and returns the connection.
+    /// Upgrades a new connection to `protocol`, and returns the connection. The upgrade request has no body.
     ///
     /// # Errors
     /// The request failed, or the status is not 101.
@@ -221,7 +221,7 @@ impl HttpTransport {
         if let Target::Unix(path) = &self.config.address.target {
             return match UnixStream::connect(path).await {
                 Ok(stream) => Ok(Box::new(stream)),
-                Err(error) => Err(failed(format!("unix {path}: connect: {}", go::io_error(&error)))),
+                Err(error) => Err(failed(format!("unix {path}: connect: {}", go::format_io_error(&error)))),
             };
         }
         let address = self.config.address.dial_target();
@@ -264,7 +264,7 @@ async fn dial_tcp(address: &str) -> Result<Box<dyn Stream>, String> {
     let addresses = agent_runtime::resolver::resolve_address(address).await;
     let addresses = addresses.map_err(|_| format!("tcp: lookup {}: no such host", host_of(address)))?;
     let stream = TcpStream::connect(&addresses[..]).await;
-    let stream = stream.map_err(|error| format!("tcp {address}: connect: {}", go::io_error(&error)))?;
+    let stream = stream.map_err(|error| format!("tcp {address}: connect: {}", go::format_io_error(&error)))?;
     // Send small writes immediately, because an upgraded connection may carry keystrokes. Ignore a failure to set
     // `TCP_NODELAY`, because the only consequence is that keystrokes are delayed.
     let _ = stream.set_nodelay(true);

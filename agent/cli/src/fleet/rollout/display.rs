@@ -2,7 +2,7 @@
 
 use agent_api::rollout::{Activity, DeliveryStatus, FailedSite, Phase, RolloutDetails, StageDetails};
 
-use crate::fleet::window::describe_window_wait;
+use crate::fleet::window::describe_waiting_sites;
 use crate::table::{format_columns, format_pairs};
 
 /// The maximum number of failed sites that are listed. `-format=json` lists more.
@@ -25,7 +25,11 @@ pub(super) fn format_headline(status: &DeliveryStatus) -> String {
         Phase::Undone if *from == 0 => format!("Revision {to} was undone. The sites return to an empty desired state."),
         Phase::Undone => format!("Revision {to} was undone. The sites return to revision {from}."),
     };
-    [headline].into_iter().chain(rollout.window_wait.as_ref().map(describe_window_wait)).collect::<Vec<_>>().join("\n")
+    [headline]
+        .into_iter()
+        .chain(rollout.window_wait.as_ref().map(describe_waiting_sites))
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 fn describe_activity(rollout: &RolloutDetails) -> String {
@@ -41,7 +45,8 @@ fn describe_activity(rollout: &RolloutDetails) -> String {
     }
 }
 
-/// The table of stages. Its lines are short, so that a terminal can redraw them.
+/// Formats the table of stages. Its lines are kept short, because the live progress display disables line wrapping to
+/// redraw them.
 pub(super) fn format_stage_table(rollout: &RolloutDetails) -> String {
     let header = ["Stage", "Status", "Sites", "Updating", "Healthy", "Unhealthy", "Silent", "Failed", "Untested"];
     let row = |(position, StageDetails { name, sites, counts }): (usize, &StageDetails)| {

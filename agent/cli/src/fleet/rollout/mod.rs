@@ -7,14 +7,14 @@ mod watch;
 use agent_api::rollout::{DeliveryStatus, PolicyText, RevisionId, StartRollout};
 use agent_api::site::SiteDetails;
 use agent_compat::goflag::FlagSpec;
-use agent_core::fleet::rollout::Scope;
+use agent_core::fleet::rollout::StageScope;
 use agent_core::fleet::rollout::operations::RolloutError;
 use serde_json::json;
 
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use crate::fleet::hold::{fetch_delivery_hold, format_hold};
-use crate::fleet::site::{FORMAT, only_positional_argument, print, request_json};
+use crate::fleet::site::{FORMAT, only_positional_argument, print_in_selected_format, request_json};
 
 const ROLLOUT_PATH: &str = "/v1/fleet/rollout";
 
@@ -71,7 +71,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Roll out a fleet revision in stages",
         about: "A rollout gives a revision of the desired state to a hub's sites in stages, and checks the health of\n\
             the sites after each stage. `lictor fleet apply` stores a revision and starts its rollout.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "rollout start",
@@ -91,7 +91,7 @@ pub const COMMANDS: &[Command] = &[
             DETACH,
             FlagSpec::uint("base", "Start only if this revision is the stable one."),
         ],
-        run: Some(start_stored_revision),
+        run: Some(start_rollout_of_revision),
         ..COMMAND_DEFAULTS
     },
     Command {
@@ -147,7 +147,8 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
-/// Reads and validates the rollout flags. Set `revision` and `base` before passing the result to [`start`].
+/// Builds a rollout request from the flags, and validates them. The caller must set the request's `revision` and `base`
+/// fields before passing it to [`start`].
 ///
 /// # Errors
 /// A flag is invalid, or a stage matches no site.
@@ -164,7 +165,7 @@ pub fn rollout_request_from_flags(run: &Invocation) -> Result<StartRollout, Fail
     };
     let invalid = |error: String| Failure::new(format!("Invalid rollout options: {error}"));
     for scope in PolicyText::from(&options).parse().map_err(invalid)?.0 {
-        let Scope::Labels(selector) = &scope else { continue };
+        let StageScope::Labels(selector) = &scope else { continue };
         let label = |call: Call, (key, value)| call.with("label", format!("{key}={value}"));
         let call = selector.iter().fold(Call::get("/v1/sites").with("limit", "1"), label);
         if request_json::<Vec<SiteDetails>>(run, "listing sites", call)?.is_empty() {
@@ -188,7 +189,7 @@ pub fn fetch_rollout_status(run: &Invocation) -> Result<DeliveryStatus, Failure>
 /// Fails if the hub rejects the rollout. Also fails, with exit code 2, if the rollout starts and then fails.
 pub fn start(run: &mut Invocation, options: &StartRollout) -> Result<(), Failure> {
     if options.emergency {
-        warn_about_waiting_changes(run, !options.stages.is_empty());
+        warn_about_undelivered_changes(run, !options.stages.is_empty());
     }
     let status: DeliveryStatus =
         request_json(run, "starting the rollout", Call::new("PUT", ROLLOUT_PATH).json(&json!(options)))?;
@@ -204,7 +205,7 @@ pub fn start(run: &mut Invocation, options: &StartRollout) -> Result<(), Failure
 
 /// Warns that an emergency rollout also delivers earlier changes that are still waiting for a maintenance window. The
 /// rollout's plan does not show those changes.
-fn warn_about_waiting_changes(run: &mut Invocation, is_staged: bool) {
+fn warn_about_undelivered_changes(run: &mut Invocation, is_staged: bool) {
     let Ok(DeliveryStatus { stable, rollout: Some(rollout), .. }) = fetch_rollout_status(run) else { return };
     if let Some(wait) = rollout.window_wait.filter(|_| !rollout.phase.is_active()) {
         run.eprint_line(&format!(
@@ -223,7 +224,7 @@ fn format_site_count(count: usize) -> String {
     format!("{count} {}", if count == 1 { "site" } else { "sites" })
 }
 
-fn start_stored_revision(run: &mut Invocation) -> Result<(), Failure> {
+fn start_rollout_of_revision(run: &mut Invocation) -> Result<(), Failure> {
     let text = only_positional_argument(run, "revision")?;
     let revision: RevisionId = text.parse().map_err(|_| {
         Failure::new(format!(
@@ -241,14 +242,14 @@ fn status(run: &mut Invocation) -> Result<(), Failure> {
     let status = fetch_rollout_status(run)?;
     match (fetch_delivery_hold(run)?, run.flags.last("format")) {
         (Some(hold), _) if run.flags.bool("watch") => return Err(Failure::new(format_hold(&hold))),
-        (Some(hold), None | Some("pretty")) => return print(run, &hold, format_hold),
+        (Some(hold), None | Some("pretty")) => return print_in_selected_format(run, &hold, format_hold),
         (Some(hold), Some(_)) => run.eprint_line(&format_hold(&hold)),
         (None, _) => {}
     }
     match (run.flags.bool("watch"), run.flags.last("format")) {
         (true, None | Some("pretty")) => watch::watch_until_end(run, status),
         (true, Some(_)) => Err(Failure::new("-watch cannot be combined with -format")),
-        (false, _) => print(run, &status, display::format_status_details),
+        (false, _) => print_in_selected_format(run, &status, display::format_status_details),
     }
 }
 

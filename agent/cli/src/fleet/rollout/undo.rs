@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use agent_api::rollout::{DeliveryStatus, Phase, RolloutDetails};
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::{Revision, RevisionId};
-use agent_core::fleet::release::transfer::part_of_item;
+use agent_core::fleet::release::transfer::release_part_for_bundle_item;
 
 use super::{ROLLOUT_PATH, display, fetch_rollout_status, format_site_count};
 use crate::client::Call;
@@ -21,10 +21,9 @@ pub(super) fn undo(run: &mut Invocation) -> Result<(), Failure> {
     let status: DeliveryStatus = request_json(run, "undoing the rollout", call)?;
     let after = status.rollout.as_ref();
     let mut lines = match before.filter(|before| after.is_some_and(|after| after.id == before.id)) {
-        Some(before) if before.phase == Phase::Undone => vec![describe_repeated_undo(&before)],
+        Some(before) if before.phase == Phase::Undone => vec![already_undone_message(&before)],
         Some(before) => {
-            let effects =
-                describe_side_effects(&before).into_iter().chain(warning_about_retained_release(run, &before));
+            let effects = describe_side_effects(&before).into_iter().chain(warning_if_release_remains(run, &before));
             [display::format_headline(&status)].into_iter().chain(effects).collect()
         }
         None => vec![display::format_headline(&status)],
@@ -34,7 +33,7 @@ pub(super) fn undo(run: &mut Invocation) -> Result<(), Failure> {
     Ok(())
 }
 
-fn describe_repeated_undo(RolloutDetails { from, to, failure, .. }: &RolloutDetails) -> String {
+fn already_undone_message(RolloutDetails { from, to, failure, .. }: &RolloutDetails) -> String {
     let effect = if failure.is_some() { "Resolved the rollout's alert. No site changes" } else { "Nothing changed" };
     let stable =
         if *from == 0 { "the desired state is empty".to_owned() } else { format!("revision {from} is stable") };
@@ -64,16 +63,16 @@ fn describe_side_effects(rollout: &RolloutDetails) -> Vec<String> {
     effects
 }
 
-/// Returns a warning if the rollout was complete and had delivered a new release, because nodes keep running that
-/// release after the undo. Returns `None` if the token is not authorized to read the revisions.
-fn warning_about_retained_release(
+/// Returns a warning that the undo does not remove a release: nodes keep running it. This applies if the undone rollout
+/// was complete and included a new release. Returns `None` if the token is not authorized to read the revisions.
+fn warning_if_release_remains(
     run: &Invocation,
     RolloutDetails { from, to, phase, .. }: &RolloutDetails,
 ) -> Option<String> {
     let releases = |id: RevisionId| {
         let call = Call::get(format!("/v1/fleet/revision/{id}"));
         let revision: Revision = request_json(run, "reading a revision", call).ok()?;
-        let items = revision.items().filter(|item| part_of_item(item.kind, &item.name).is_some());
+        let items = revision.items().filter(|item| release_part_for_bundle_item(item.kind, &item.name).is_some());
         Some(items.map(|item| item.content).collect::<BTreeSet<BlobRef>>())
     };
     (*phase == Phase::Complete && !releases(*to)?.is_subset(&releases(*from)?)).then(|| {

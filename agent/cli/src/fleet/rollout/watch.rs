@@ -21,7 +21,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// a restart of the hub.
 const RETRIES_MAX: u32 = 120;
 
-/// The wait time of a blocking query. If no response arrives within `QUERY_TIMEOUT`, the request counts as failed.
+/// The `wait` parameter of each blocking query. It is shorter than `QUERY_TIMEOUT`, after which an unanswered request
+/// counts as failed.
 const QUERY_WAIT: &str = "30s";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -61,7 +62,8 @@ pub(super) fn watch_until_end(run: &mut Invocation, mut status: DeliveryStatus) 
         };
         let has_ended = !matches!(rollout.phase, Phase::Running | Phase::Paused);
         let text = match !rollout.stages.is_empty() && (screen.is_terminal || has_ended) {
-            // Break the headline into shorter lines. Line wrapping is off, so a terminal would truncate a long line.
+            // Show the table of stages, followed by the summary from `format_headline`. Split the summary into short
+            // lines: `ProgressDisplay` turns off the terminal's line wrapping, so a long line would be cut off.
             true => format!(
                 "{}\n{}",
                 display::format_stage_table(rollout).trim_end(),
@@ -84,12 +86,13 @@ pub(super) fn watch_until_end(run: &mut Invocation, mut status: DeliveryStatus) 
     }
 }
 
-/// Waits for a change after `index`.
+/// Sends a blocking query for the rollout status at `index`, and returns the status with its new index. Retries failed
+/// requests.
 fn wait_for_status_change(client: &Client, index: u64) -> Result<(DeliveryStatus, u64), Failure> {
     let mut error = String::new();
     for _ in 0..RETRIES_MAX {
         let call = Call::get(ROLLOUT_PATH).with("index", index.to_string()).with("wait", QUERY_WAIT);
-        match client.wait_for(async { tokio::time::timeout(QUERY_TIMEOUT, client.api().send(call)).await }) {
+        match client.block_on(async { tokio::time::timeout(QUERY_TIMEOUT, client.api().send(call)).await }) {
             Ok(Ok(response)) => {
                 let (index, is_final) = (response.index(), response.status == 403);
                 match response.json() {
@@ -101,7 +104,7 @@ fn wait_for_status_change(client: &Client, index: u64) -> Result<(DeliveryStatus
             Ok(Err(cause)) => error = cause.to_string(),
             Err(_) => error = "the agent did not respond".to_owned(),
         }
-        client.wait_for(async { tokio::time::sleep(RETRY_DELAY).await });
+        client.block_on(async { tokio::time::sleep(RETRY_DELAY).await });
     }
     Err(rollout_watch_error(&error))
 }

@@ -1,5 +1,5 @@
-//! Lets a site's client agent catch up after a rotation of the gossip key or of the hub's CA. Neither rotation
-//! invalidates the agent's certificate.
+//! Lets a site's client agent learn a new gossip key or a new CA of the hub, after either was rotated. The agent's
+//! certificate stays valid through both rotations, so the agent need not enroll again.
 //!
 //! The agent learns of a rotation by sending a certificate renewal request to its server. That request stays on the LAN
 //! and causes no write.
@@ -11,9 +11,9 @@ use agent_tls::issue::CertificateKeyPair;
 
 use super::Reenrollment;
 use crate::ca::certificate_file::CertificateFile;
-use crate::ca::joining::{Credentials, renew};
+use crate::ca::joining::{Credentials, renew_certificate};
 use crate::ca::site_client::{
-    Applicant, Device, HubTrust, Membership, ServerConnection, on_blocking_thread, store_credentials,
+    Applicant, Device, HubTrust, ServerConnection, SiteMembership, on_blocking_thread, store_credentials,
 };
 use crate::gossip::{GossipHandle, encode_key};
 
@@ -32,21 +32,21 @@ impl Reenrollment {
             return false;
         }
         tracing::warn!("this agent has missed a rotation of the gossip key: restarting with the server's keys");
-        self.store(None, renewed).await;
+        self.persist_credentials(None, renewed).await;
         true
     }
 
-    /// Pins the hub's new CA after a rotation. The site's server only reports that the CA has changed. The agent
-    /// accepts the new CA only from a response that the hub has signed.
+    /// Pins the hub's new CA after a rotation. The site's server reports that the CA has changed, but is not trusted to
+    /// supply the new CA. The agent takes that CA from a response that the hub has signed.
     pub(super) async fn pin_rotated_hub_ca(&mut self, server: SocketAddr) {
         let (Some(renewed), Some(device)) = (self.renew_certificate_via_server(server).await, &self.device) else {
             return;
         };
-        let Membership { hub, hub_ca, .. } = &device.membership;
+        let SiteMembership { hub, hub_ca, .. } = &device.membership;
         if renewed.hub_cas.get(hub).is_none_or(|fingerprint| *fingerprint == hub_ca.fingerprint()) {
             return;
         }
-        match self.fetch_and_store_membership(device, server, &renewed).await {
+        match self.refresh_site_membership(device, server, &renewed).await {
             Ok(membership) => self.device.iter_mut().for_each(|device| device.membership = membership.clone()),
             Err(error) => tracing::warn!(%error, "could not learn the hub's new CA; retrying within a day"),
         }
@@ -55,18 +55,18 @@ impl Reenrollment {
     async fn renew_certificate_via_server(&self, server: SocketAddr) -> Option<Credentials> {
         self.device.as_ref()?;
         let held = CertificateFile::for_agent(&self.data_dir).load_or_warn().await?;
-        renew(&self.env, &self.applicant, [server], &held).await.ok()
+        renew_certificate(&self.env, &self.applicant, [server], &held).await.ok()
     }
 
-    async fn fetch_and_store_membership(
+    async fn refresh_site_membership(
         &self,
         Device { key, membership }: &Device,
         server: SocketAddr,
         held: &Credentials,
-    ) -> Result<Membership, Box<dyn std::error::Error + Send + Sync>> {
+    ) -> Result<SiteMembership, Box<dyn std::error::Error + Send + Sync>> {
         let (node, domain, trust) = (&self.applicant.node, &self.domain, HubTrust::Pinned(&membership.hub_ca));
         let applicant = Applicant { node, domain, hub: &membership.hub, site: Some(&membership.site), key, trust };
-        let certificate_key = CertificateKeyPair::of_pem(&held.agent.key)?;
+        let certificate_key = CertificateKeyPair::from_pem(&held.agent.key)?;
         let connection = ServerConnection::open(&self.env, server).await?;
         let current = connection.apply_for_admission_with_key(&self.env, &applicant, certificate_key).await?.membership;
         let stored = current.clone();

@@ -1,4 +1,5 @@
-//! Stores a client agent's device key and its site under `tls/` in the data directory, readable only by their owner.
+//! Stores a client agent's device key and site membership under `tls/` in the data directory. Only the files' owner can
+//! read them.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,7 +9,7 @@ use agent_core::fleet::PinnedCa;
 use agent_core::fleet::clients::application::{DEVICE_KEY_BYTES, DeviceId};
 use agent_runtime::mirrored;
 use agent_runtime::task::spawn_blocking;
-use agent_tls::issue::{CertificateKeyPair, IssueError};
+use agent_tls::issue::{CertificateKeyPair, IssuanceError};
 use serde::{Deserialize, Serialize};
 
 use crate::ca::certificate_file::{CertificateFile, CertificateFileError};
@@ -26,7 +27,7 @@ pub enum StorageError {
     #[error("could not write {}: {error}", path.display())]
     Write { path: PathBuf, error: io::Error },
     #[error("could not generate the device key: {0}")]
-    Key(IssueError),
+    Key(IssuanceError),
     #[error(transparent)]
     Certificate(#[from] CertificateFileError),
     #[error(transparent)]
@@ -38,21 +39,21 @@ pub enum StorageError {
 /// A device's membership in a site, as confirmed by the hub.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(in crate::ca) struct Membership {
+pub(in crate::ca) struct SiteMembership {
     pub hub: String,
     /// The newest CA of the hub that the device has seen.
     #[serde(rename = "HubCA")]
     pub hub_ca: PinnedCa,
     pub site: String,
-    /// The server that relayed the hub's confirmation. The agent tries this server even if multicast DNS finds no
-    /// servers.
+    /// The server through which the hub confirmed this membership. The agent tries this server even if multicast DNS
+    /// finds no servers.
     pub server: SocketAddr,
 }
 
 /// A device that has joined a site through the hub, or is waiting for approval.
 pub struct Device {
     pub(in crate::ca) key: CertificateKeyPair,
-    pub(in crate::ca) membership: Membership,
+    pub(in crate::ca) membership: SiteMembership,
 }
 
 impl Device {
@@ -61,7 +62,7 @@ impl Device {
     /// # Errors
     /// A file is unreadable or damaged.
     pub fn load(data_dir: &Path) -> Result<Option<Device>, StorageError> {
-        let files = DeviceFiles::of(data_dir);
+        let files = DeviceFiles::in_data_dir(data_dir);
         let Some(text) = read(&files.membership)? else { return Ok(None) };
         let membership = serde_json::from_str(&text).map_err(|_| StorageError::Damaged(files.membership.clone()))?;
         let key = files.load_key()?.ok_or(StorageError::Damaged(files.key))?;
@@ -79,8 +80,8 @@ impl Device {
     }
 }
 
-/// Returns the public key in the form used in an `Application`. That form is the curve point, which is the last part of
-/// the key's DER encoding.
+/// Returns the public key in the form used in a `JoinApplication`. That form is the curve point, which is the last part
+/// of the key's DER encoding.
 pub(super) fn public_key(key: &CertificateKeyPair) -> Vec<u8> {
     let mut der = key.public_key_der();
     der.split_off(der.len().saturating_sub(DEVICE_KEY_BYTES))
@@ -97,14 +98,14 @@ pub(super) struct DeviceFiles {
 }
 
 impl DeviceFiles {
-    pub fn of(data_dir: &Path) -> DeviceFiles {
+    pub fn in_data_dir(data_dir: &Path) -> DeviceFiles {
         let directory = data_dir.join("tls");
         DeviceFiles { key: directory.join("device.key"), membership: directory.join("site.json"), directory }
     }
 
     fn load_key(&self) -> Result<Option<CertificateKeyPair>, StorageError> {
         let parse =
-            |text: String| CertificateKeyPair::of_pem(&text).map_err(|_| StorageError::Damaged(self.key.clone()));
+            |text: String| CertificateKeyPair::from_pem(&text).map_err(|_| StorageError::Damaged(self.key.clone()));
         read(&self.key)?.map(parse).transpose()
     }
 
@@ -119,7 +120,7 @@ impl DeviceFiles {
     }
 
     /// Removes the device key, unless the device has joined a site with it.
-    pub fn remove_unused_key(&self) -> Result<(), StorageError> {
+    pub fn remove_key_if_no_membership(&self) -> Result<(), StorageError> {
         if read(&self.membership)?.is_none() {
             mirrored::remove(&self.key).map_err(|error| StorageError::Write { path: self.key.clone(), error })?;
             // Ignore the error: the removal fails if the directory contains other files, and those must stay.
@@ -133,12 +134,12 @@ impl DeviceFiles {
 /// the agent enrolls again while its certificate is missing or from another CA.
 pub(in crate::ca) fn store_credentials(
     data_dir: &Path,
-    membership: Option<&Membership>,
+    membership: Option<&SiteMembership>,
     credentials: Option<&Credentials>,
 ) -> Result<(), StorageError> {
     if let Some(membership) = membership {
         let text = serde_json::to_vec_pretty(membership).expect("strings can be serialized");
-        write(&DeviceFiles::of(data_dir).membership, &text)?;
+        write(&DeviceFiles::in_data_dir(data_dir).membership, &text)?;
     }
     if let Some(credentials) = credentials {
         replace_keyring(data_dir, &credentials.gossip_keys)?;

@@ -7,21 +7,21 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use agent_core::ca::identity::{Name, Principal};
+use agent_core::ca::identity::{Principal, SubjectAltName};
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
-use agent_core::fleet::clients::application::{Application, Base64, HubSignature, Outcome};
+use agent_core::fleet::clients::application::{ApplicationOutcome, Base64, HubSignature, JoinApplication};
 use agent_runtime::env::{Env, Stream};
 use agent_tls::connect_unverified;
 use agent_tls::issue::CertificateKeyPair;
-use agent_tls::sites::{issuing_root, verify_ignoring_dates, verify_statement};
+use agent_tls::sites::{issuing_root, verify_ignoring_dates, verify_signed_message};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::device::{Membership, public_key};
+use super::device::{SiteMembership, public_key};
 use crate::ca::EnrollResponse;
 use crate::ca::joining::{Credentials, credentials_from_response};
 use crate::rpc::{CallError, enroll};
@@ -32,23 +32,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum length of an error message from an unauthenticated server.
 const REASON_CHARACTERS_MAX: usize = 400;
 
-/// The payload of an `Enrol` request that contains an application for admission. A server running lictor 0.7 cannot
-/// decode this payload.
+/// A device's request to be admitted to a site. The device sends it to a server on the LAN, as the payload of the
+/// `Enrol` RPC. A server running lictor 0.7 cannot decode this payload, so it cannot relay the request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct LanRequest {
+pub struct SiteAdmissionRequest {
     /// The application, which the server relays to the hub.
-    pub client_application: Application,
+    pub client_application: JoinApplication,
     /// The public key for the certificate, as DER.
     pub certificate_key: Base64,
 }
 
-/// The response to a [`LanRequest`]. It has no `Debug`, because it contains the gossip keys.
+/// The response to a [`SiteAdmissionRequest`]. It has no `Debug`, because it contains the gossip keys.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct LanResponse {
-    /// The decision.
-    pub outcome: Outcome,
+pub struct SiteAdmissionResponse {
+    /// The hub's decision on admitting the device, or the reason why there is none.
+    pub outcome: ApplicationOutcome,
     /// The certificate and the gossip keys of an admitted device.
     pub enrollment: Option<EnrollResponse>,
 }
@@ -56,8 +56,8 @@ pub struct LanResponse {
 /// The CA against which the device authenticates the hub.
 #[derive(Clone, Copy)]
 pub(in crate::ca) enum HubTrust<'a> {
-    /// The CA whose digest is in this invitation. The device's application then also proves possession of the
-    /// invitation.
+    /// The device trusts the CA whose digest is in this invitation. The invitation also serves as the device's
+    /// credential at the hub.
     Invitation(&'a Invitation),
     /// The CA that the device has stored.
     Pinned(&'a PinnedCa),
@@ -74,21 +74,23 @@ pub(in crate::ca) struct Applicant<'a> {
     pub trust: HubTrust<'a>,
 }
 
-/// A decision that the hub has signed.
-pub(in crate::ca) struct Answer {
-    pub membership: Membership,
+/// The hub's signed decision that the device is admitted to the site, or is waiting for approval.
+pub(in crate::ca) struct AdmissionDecision {
+    pub membership: SiteMembership,
     /// The credentials; `None` while the device is pending.
     pub credentials: Option<Credentials>,
 }
 
-/// Why an application got no signed decision from the hub. The messages in the variants are not authenticated.
+/// Why a device's request for admission got no signed decision from the hub. The strings in the variants are not
+/// authenticated, so they may come from an impostor.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::ca) enum ApplyError {
+pub(in crate::ca) enum SiteAdmissionError {
     #[error("{0}")]
     Unreachable(String),
     #[error("{0}")]
     NotRelayed(String),
-    /// No usable decision was received, but the hub may have recorded the application.
+    /// The outcome is unknown. The hub may have received and recorded the device's request, but no valid response came
+    /// back.
     #[error("{0}")]
     Unconfirmed(String),
     #[error("{0}")]
@@ -101,17 +103,17 @@ fn sanitize_reason(reason: &str) -> String {
     reason.chars().filter(|character| !character.is_control()).take(REASON_CHARACTERS_MAX).collect()
 }
 
-fn not_relayed(cause: impl ToString) -> ApplyError {
-    ApplyError::NotRelayed(sanitize_reason(&cause.to_string()))
+fn relay_error(cause: impl ToString) -> SiteAdmissionError {
+    SiteAdmissionError::NotRelayed(sanitize_reason(&cause.to_string()))
 }
 
-fn unconfirmed(cause: impl ToString) -> ApplyError {
-    ApplyError::Unconfirmed(sanitize_reason(&cause.to_string()))
+fn unconfirmed_error(cause: impl ToString) -> SiteAdmissionError {
+    SiteAdmissionError::Unconfirmed(sanitize_reason(&cause.to_string()))
 }
 
 /// If `names` are those of a server certificate, returns the server's datacenter.
-fn server_datacenter(names: &[String], domain: &str, expected: &str) -> Option<String> {
-    match Principal::of(names.iter().map(|name| Name::from(&**name)), domain, expected) {
+fn datacenter_from_server_names(names: &[String], domain: &str, expected: &str) -> Option<String> {
+    match Principal::of(names.iter().map(|name| SubjectAltName::from(&**name)), domain, expected) {
         Principal::Server { datacenter, .. } => Some(datacenter),
         Principal::Client { .. } | Principal::Anonymous => None,
     }
@@ -125,14 +127,14 @@ pub(in crate::ca) struct ServerConnection {
 }
 
 impl ServerConnection {
-    pub async fn open(env: &Env, address: SocketAddr) -> Result<ServerConnection, ApplyError> {
+    pub async fn open(env: &Env, address: SocketAddr) -> Result<ServerConnection, SiteAdmissionError> {
         let connecting = async {
             let stream = env.network.connect(address).await.map_err(|error| error.to_string())?;
             connect_unverified(stream).await.map_err(|error| error.to_string())
         };
         let connected = timeout(CONNECT_TIMEOUT, connecting).await;
         let connected = connected.unwrap_or_else(|_| Err("the connection attempt timed out".to_owned()));
-        let (stream, chain) = connected.map_err(ApplyError::Unreachable)?;
+        let (stream, chain) = connected.map_err(SiteAdmissionError::Unreachable)?;
         Ok(ServerConnection { address, stream, chain })
     }
 
@@ -141,40 +143,47 @@ impl ServerConnection {
         chains_to_any_ca(&self.chain, cas)
     }
 
-    pub async fn apply(self, env: &Env, applicant: &Applicant<'_>) -> Result<Answer, ApplyError> {
-        self.apply_for_admission_with_key(env, applicant, CertificateKeyPair::generate().map_err(not_relayed)?).await
+    pub async fn apply_for_admission(
+        self,
+        env: &Env,
+        applicant: &Applicant<'_>,
+    ) -> Result<AdmissionDecision, SiteAdmissionError> {
+        self.apply_for_admission_with_key(env, applicant, CertificateKeyPair::generate().map_err(relay_error)?).await
     }
 
-    /// Requests a certificate for `key` by sending an application for admission. If the site has already recorded that
-    /// key for the node, the node's record stays unchanged.
+    /// Asks the hub to admit the device, and requests a certificate for `key`.
+    ///
+    /// The site records the key of each node. Pass the node's current key to leave that record unchanged.
     pub async fn apply_for_admission_with_key(
         self,
         env: &Env,
         applicant: &Applicant<'_>,
         key: CertificateKeyPair,
-    ) -> Result<Answer, ApplyError> {
+    ) -> Result<AdmissionDecision, SiteAdmissionError> {
         let ServerConnection { address, stream, chain } = self;
         let application = applicant.application(env, &chain)?;
-        let request =
-            LanRequest { client_application: application.clone(), certificate_key: Base64(key.public_key_der()) };
-        let LanResponse { outcome, enrollment } = send(stream, &request).await?;
-        let (signature, enrollment) = match outcome {
-            Outcome::Admitted(signature) => (signature, enrollment),
-            Outcome::Pending(Some(signature)) => (signature, None),
-            Outcome::Pending(None) => return Err(ApplyError::Pending),
-            Outcome::Removed(reason) | Outcome::Rejected(reason) => {
-                return Err(ApplyError::Rejected(sanitize_reason(&reason)));
-            }
-            Outcome::NotRelayed(reason) => return Err(not_relayed(reason)),
-            Outcome::Unknown(reason) => return Err(unconfirmed(reason)),
+        let request = SiteAdmissionRequest {
+            client_application: application.clone(),
+            certificate_key: Base64(key.public_key_der()),
         };
-        let hub_ca = applicant.verify(&application.statement(enrollment.is_some()), &signature)?;
+        let SiteAdmissionResponse { outcome, enrollment } = send_admission_request(stream, &request).await?;
+        let (signature, enrollment) = match outcome {
+            ApplicationOutcome::Admitted(signature) => (signature, enrollment),
+            ApplicationOutcome::Pending(Some(signature)) => (signature, None),
+            ApplicationOutcome::Pending(None) => return Err(SiteAdmissionError::Pending),
+            ApplicationOutcome::Removed(reason) | ApplicationOutcome::Rejected(reason) => {
+                return Err(SiteAdmissionError::Rejected(sanitize_reason(&reason)));
+            }
+            ApplicationOutcome::NotRelayed(reason) => return Err(relay_error(reason)),
+            ApplicationOutcome::Unknown(reason) => return Err(unconfirmed_error(reason)),
+        };
+        let hub_ca = applicant.verify(&application.decision_bytes_to_sign(enrollment.is_some()), &signature)?;
         let credentials = enrollment.map(|response| credentials_from_response(response, &key));
         if credentials.as_ref().is_some_and(|issued| !chains_to_any_ca(&chain, &issued.agent.authority)) {
-            return Err(unconfirmed("the server's own certificate is not from the site's built-in CA"));
+            return Err(unconfirmed_error("the server's own certificate is not from the site's built-in CA"));
         }
-        let membership = Membership { hub: application.hub, hub_ca, site: application.site, server: address };
-        Ok(Answer { membership, credentials })
+        let membership = SiteMembership { hub: application.hub, hub_ca, site: application.site, server: address };
+        Ok(AdmissionDecision { membership, credentials })
     }
 }
 
@@ -182,30 +191,33 @@ fn chains_to_any_ca(chain: &[CertificateDer<'_>], cas: &str) -> bool {
     CertificateDer::pem_slice_iter(cas.as_bytes()).flatten().any(|ca| verify_ignoring_dates(&ca, chain).is_ok())
 }
 
-async fn send(stream: Box<dyn Stream>, request: &LanRequest) -> Result<LanResponse, ApplyError> {
-    match enroll(stream, serde_json::to_vec(request).map_err(not_relayed)?.into()).await {
+async fn send_admission_request(
+    stream: Box<dyn Stream>,
+    request: &SiteAdmissionRequest,
+) -> Result<SiteAdmissionResponse, SiteAdmissionError> {
+    match enroll(stream, serde_json::to_vec(request).map_err(relay_error)?.into()).await {
         // Discard the decoder's error, because its message could quote a gossip key.
-        Ok(response) => serde_json::from_slice(&response).map_err(|_| unconfirmed("the response is malformed")),
-        Err(CallError::Refused(reason)) => Err(not_relayed(format!(
+        Ok(response) => serde_json::from_slice(&response).map_err(|_| unconfirmed_error("the response is malformed")),
+        Err(CallError::Refused(reason)) => Err(relay_error(format!(
             "the server cannot relay applications to its hub: upgrade the site's servers to lictor 0.8 ({reason})"
         ))),
-        Err(error @ CallError::NotSent(_)) => Err(not_relayed(error)),
-        Err(error @ CallError::Lost(_)) => Err(unconfirmed(error)),
+        Err(error @ CallError::NotSent(_)) => Err(relay_error(error)),
+        Err(error @ CallError::Lost(_)) => Err(unconfirmed_error(error)),
     }
 }
 
 impl Applicant<'_> {
     /// Creates the application for the server that has presented `chain`.
-    fn application(&self, env: &Env, chain: &[CertificateDer<'_>]) -> Result<Application, ApplyError> {
+    fn application(&self, env: &Env, chain: &[CertificateDer<'_>]) -> Result<JoinApplication, SiteAdmissionError> {
         let names = agent_tls::mesh::unverified_leaf_names(chain);
-        let site = server_datacenter(&names, self.domain, self.site.unwrap_or_default());
+        let site = datacenter_from_server_names(&names, self.domain, self.site.unwrap_or_default());
         let (Some(site), Some(leaf)) = (site, chain.first()) else {
-            return Err(not_relayed(format!("the certificate does not name a server in the domain {}", self.domain)));
+            return Err(relay_error(format!("the certificate does not name a server in the domain {}", self.domain)));
         };
         if let Some(wanted) = self.site.filter(|wanted| *wanted != site) {
-            return Err(not_relayed(format!("the server belongs to {site}, not to {wanted}")));
+            return Err(relay_error(format!("the server belongs to {site}, not to {wanted}")));
         }
-        let mut application = Application {
+        let mut application = JoinApplication {
             hub: self.hub.to_owned(),
             site,
             node: self.node.to_owned(),
@@ -215,16 +227,16 @@ impl Applicant<'_> {
             invitation: None,
             signature: Base64::default(),
         };
-        application.signature = Base64(self.key.sign(&application.signed_bytes()).map_err(not_relayed)?);
+        application.signature = Base64(self.key.sign(&application.bytes_to_sign()).map_err(relay_error)?);
         if let HubTrust::Invitation(invitation) = self.trust {
             application.add_invitation(invitation.id, &invitation.secret);
         }
         Ok(application)
     }
 
-    /// Verifies that a server of the hub has signed `statement`. Returns the hub's newest CA.
-    fn verify(&self, statement: &[u8], signed: &HubSignature) -> Result<PinnedCa, ApplyError> {
-        let invalid = |cause: &str| unconfirmed(format!("the decision is not from hub {}: {cause}", self.hub));
+    /// Verifies that a server of the hub has signed the message `statement`. Returns the hub's newest CA.
+    fn verify(&self, statement: &[u8], signed: &HubSignature) -> Result<PinnedCa, SiteAdmissionError> {
+        let invalid = |cause: &str| unconfirmed_error(format!("the decision is not from hub {}: {cause}", self.hub));
         let chain: Vec<_> = signed.chain.iter().map(|der| CertificateDer::from(der.0.as_slice())).collect();
         let ca = match self.trust {
             HubTrust::Pinned(ca) => CertificateDer::from(ca.der()),
@@ -233,9 +245,11 @@ impl Applicant<'_> {
                 named.ok_or_else(|| invalid("its signer's certificate is not from the CA in the invitation"))?.clone()
             }
         };
-        let names = verify_statement(&ca, &chain, statement, &signed.signature.0);
+        let names = verify_signed_message(&ca, &chain, statement, &signed.signature.0);
         let names = names.map_err(|error| invalid(&error.to_string()))?;
-        match server_datacenter(&names, self.domain, self.hub).is_some_and(|hub| hub.eq_ignore_ascii_case(self.hub)) {
+        match datacenter_from_server_names(&names, self.domain, self.hub)
+            .is_some_and(|hub| hub.eq_ignore_ascii_case(self.hub))
+        {
             true => Ok(PinnedCa::new(issuing_root(&chain).unwrap_or(&ca))),
             false => Err(invalid("its signer is not a server of the hub")),
         }
@@ -252,12 +266,12 @@ mod tests {
 
     const VALIDITY: Validity = Validity { from_ms: 1_000_000, until_ms: 2_000_000 };
 
-    fn sign_test_statement(ca: &CertificateWithKey, is_server: bool, datacenter: &str) -> HubSignature {
+    fn test_hub_signature(ca: &CertificateWithKey, is_server: bool, datacenter: &str) -> HubSignature {
         let signer = SigningCa::read(ca.certificate.as_bytes(), ca.key.as_bytes()).unwrap();
         let leaf = signer.issue(&agent_certificate_names("n1", is_server, datacenter, "consul"), VALIDITY).unwrap();
         let tls = WanTls::from_pem(&leaf.certificate, &leaf.key, &ca.certificate).unwrap();
         let chain = tls.own_chain().iter().map(|der| Base64(der.to_vec())).collect();
-        HubSignature { signature: Base64(tls.sign_statement(b"statement").unwrap()), chain }
+        HubSignature { signature: Base64(tls.sign_message(b"statement").unwrap()), chain }
     }
 
     #[test]
@@ -266,12 +280,12 @@ mod tests {
         let pinned = PinnedCa::new(&CertificateDer::from_pem_slice(ours.certificate.as_bytes()).unwrap());
         let (key, trust) = (CertificateKeyPair::generate().unwrap(), HubTrust::Pinned(&pinned));
         let applicant = Applicant { node: "till", domain: "consul", hub: "hub", site: None, key: &key, trust };
-        assert_eq!(applicant.verify(b"statement", &sign_test_statement(&ours, true, "hub")).unwrap(), pinned);
-        assert!(applicant.verify(b"another statement", &sign_test_statement(&ours, true, "hub")).is_err());
+        assert_eq!(applicant.verify(b"statement", &test_hub_signature(&ours, true, "hub")).unwrap(), pinned);
+        assert!(applicant.verify(b"another statement", &test_hub_signature(&ours, true, "hub")).is_err());
         for forged in [
-            sign_test_statement(&other, true, "hub"),
-            sign_test_statement(&ours, false, "hub"),
-            sign_test_statement(&ours, true, "shop"),
+            test_hub_signature(&other, true, "hub"),
+            test_hub_signature(&ours, false, "hub"),
+            test_hub_signature(&ours, true, "shop"),
         ] {
             assert!(applicant.verify(b"statement", &forged).is_err());
         }

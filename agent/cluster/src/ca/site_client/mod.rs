@@ -1,8 +1,8 @@
 //! Joins a site as a client agent, with the hub's site invitation. The rules are in [`agent_core::fleet::clients`].
 //!
 //! ```text
-//! device.rs    the device key and the site, in the data directory
-//! exchange.rs  one application to one server
+//! device.rs    the device key and the site membership, in the data directory
+//! exchange.rs  sends the device's request for admission to one server
 //! ```
 //!
 //! When the agent must enroll again, [`super::reenrollment`] authenticates with the device key and needs no site
@@ -19,9 +19,9 @@ use agent_core::ca::invitation::Invitation;
 use agent_runtime::env::Env;
 
 pub use device::{Device, StorageError};
-pub(super) use device::{Membership, on_blocking_thread, store_credentials};
-pub(super) use exchange::{Answer, Applicant, ApplyError, HubTrust, ServerConnection};
-pub use exchange::{LanRequest, LanResponse};
+pub(super) use device::{SiteMembership, on_blocking_thread, store_credentials};
+pub(super) use exchange::{AdmissionDecision, Applicant, HubTrust, ServerConnection, SiteAdmissionError};
+pub use exchange::{SiteAdmissionRequest, SiteAdmissionResponse};
 
 use device::DeviceFiles;
 
@@ -44,9 +44,9 @@ pub struct JoinRequest<'a> {
     pub data_dir: &'a Path,
 }
 
-/// A device that the hub has recorded.
+/// The result of a successful join: the hub has admitted the device, or has recorded it as waiting for approval.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Joined {
+pub struct SiteJoinOutcome {
     /// The name of the site, which is the agent's datacenter.
     pub site: String,
     /// Whether the device is waiting for `site approve`. After the approval, the agent gets its certificate
@@ -77,7 +77,8 @@ pub enum JoinError {
     /// No server has relayed the device's application to the hub. The string lists the error from each server.
     #[error("could not apply to the hub: {0}")]
     Unreachable(String),
-    /// The hub may have recorded the device, so the device key stays in the data directory for the next attempt.
+    /// No signed decision arrived from the hub. The hub may still have recorded the device, so the device key stays in
+    /// the data directory for the next attempt.
     #[error("the hub's decision did not arrive, so try again: {0}")]
     Unconfirmed(String),
 }
@@ -86,8 +87,9 @@ pub enum JoinError {
 /// The invitation is not stored. The call can be repeated, even after a power cut.
 ///
 /// # Errors
-/// See [`JoinError`]. A failed call leaves no new file behind, except when the hub may have recorded the device.
-pub async fn join(env: &Env, request: JoinRequest<'_>, servers: &[SocketAddr]) -> Result<Joined, JoinError> {
+/// See [`JoinError`]. A failed call leaves no new file behind, with one exception: if the hub may already have recorded
+/// the device key, the key is kept for the next attempt.
+pub async fn join(env: &Env, request: JoinRequest<'_>, servers: &[SocketAddr]) -> Result<SiteJoinOutcome, JoinError> {
     let JoinRequest { node, domain, invitation, site, data_dir } = request;
     if !invitation.is_site {
         return Err(JoinError::NotForSites);
@@ -95,20 +97,24 @@ pub async fn join(env: &Env, request: JoinRequest<'_>, servers: &[SocketAddr]) -
     check_node_name(node)?;
     // Store the key durably before sending it to the hub. Otherwise a power cut could lose the key while the hub still
     // reserves the node name for it.
-    let (key, is_new) = on_blocking_thread(data_dir, |data_dir| DeviceFiles::of(data_dir).load_or_create_key()).await?;
+    let (key, is_new) =
+        on_blocking_thread(data_dir, |data_dir| DeviceFiles::in_data_dir(data_dir).load_or_create_key()).await?;
     let (hub, site) = (invitation.datacenter.as_str(), site.map(str::to_ascii_lowercase));
     let applicant =
         Applicant { node, domain, hub, site: site.as_deref(), key: &key, trust: HubTrust::Invitation(invitation) };
-    let (membership, credentials) = match apply_to_any_server(env, &applicant, servers).await {
+    let (membership, credentials) = match request_admission(env, &applicant, servers).await {
         Ok(answer) => (answer.membership, answer.credentials),
         Err(error) => {
             if matches!(error, JoinError::Rejected(_)) || (is_new && !matches!(error, JoinError::Unconfirmed(_))) {
-                on_blocking_thread(data_dir, |data_dir| DeviceFiles::of(data_dir).remove_unused_key()).await?;
+                on_blocking_thread(data_dir, |data_dir| {
+                    DeviceFiles::in_data_dir(data_dir).remove_key_if_no_membership()
+                })
+                .await?;
             }
             return Err(error);
         }
     };
-    let joined = Joined {
+    let joined = SiteJoinOutcome {
         site: membership.site.clone(),
         is_pending: credentials.is_none(),
         fingerprint: device::fingerprint(&key),
@@ -118,25 +124,27 @@ pub async fn join(env: &Env, request: JoinRequest<'_>, servers: &[SocketAddr]) -
     Ok(joined)
 }
 
-/// Tries each server until one returns the hub's signed decision. A rejection does not end the loop, because it may
-/// come from an impostor.
-async fn apply_to_any_server(
+/// Asks the hub to admit the device, through each server in turn. Stops at the first response that the hub has signed,
+/// which says that the device is admitted or is waiting for approval.
+///
+/// A rejection does not stop the loop. Rejections are not signed, so an impostor could have sent it.
+async fn request_admission(
     env: &Env,
     applicant: &Applicant<'_>,
     servers: &[SocketAddr],
-) -> Result<Answer, JoinError> {
+) -> Result<AdmissionDecision, JoinError> {
     let (mut reasons, mut rejection, mut is_unconfirmed) = (Vec::new(), None, false);
     for server in servers.iter().take(SERVERS_MAX) {
-        let applying = async { ServerConnection::open(env, *server).await?.apply(env, applicant).await };
+        let applying = async { ServerConnection::open(env, *server).await?.apply_for_admission(env, applicant).await };
         let error = match applying.await {
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
         reasons.push(format!("{server}: {error}"));
         match error {
-            ApplyError::Rejected(reason) => rejection = Some(reason),
-            ApplyError::Unconfirmed(_) | ApplyError::Pending => is_unconfirmed = true,
-            ApplyError::NotRelayed(_) | ApplyError::Unreachable(_) => {}
+            SiteAdmissionError::Rejected(reason) => rejection = Some(reason),
+            SiteAdmissionError::Unconfirmed(_) | SiteAdmissionError::Pending => is_unconfirmed = true,
+            SiteAdmissionError::NotRelayed(_) | SiteAdmissionError::Unreachable(_) => {}
         }
     }
     Err(match rejection {

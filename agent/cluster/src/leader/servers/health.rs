@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use agent_core::Instant;
-use agent_core::leader::autopilot::{self, GossipServer, Health, Peer, Report, Settings, View};
+use agent_core::leader::autopilot::{self, ClusterView, GossipServer, Health, Peer, Report, Settings};
 use agent_core::state::State;
 use agent_core::state::tables::AutopilotConfig;
 use agent_raft::{Consensus, Server};
@@ -66,13 +66,13 @@ impl ServerHealth {
         known: &[GossipServer],
     ) -> Report {
         let peers = raft_peers(consensus);
-        let view = View { own_id, known, peers: &peers };
+        let view = ClusterView { own_id, known, peers: &peers };
         let noted = self.health.lock();
-        autopilot::report(now, &self.settings(state), view, &noted)
+        autopilot::build_health_report(now, &self.settings(state), view, &noted)
     }
 }
 
-/// The recorded Raft membership, including this server, with each server's last contact and log lag.
+/// The servers in the Raft log's membership, including this server, each with its last contact and log lag.
 pub(super) fn raft_peers(consensus: &Consensus) -> Vec<Peer> {
     let last = consensus.stats().last_log_index;
     let followers = consensus.followers();
@@ -87,7 +87,7 @@ pub(super) fn raft_peers(consensus: &Consensus) -> Vec<Peer> {
             voter: server.voter,
         }
     };
-    consensus.recorded_servers().into_iter().map(peer).collect()
+    consensus.servers_as_recorded_in_log().into_iter().map(peer).collect()
 }
 
 #[cfg(test)]

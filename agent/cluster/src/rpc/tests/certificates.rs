@@ -28,7 +28,7 @@ fn identity_with_tls(tls: &Arc<AgentTls>) -> PeerIdentity {
 }
 
 async fn send_test_request(pool: &Pool, server: std::net::SocketAddr) -> Result<Bytes, CallError> {
-    pool.call_unary(server, Lane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await
+    pool.call_unary(server, TrafficLane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn the_ca_is_rotated_without_interrupting_requests() {
     let pool = Pool::new(Env::real(), identity_with_tls(&client));
     let waits = tokio::spawn({
         let pool = pool.clone();
-        async move { pool.call(address, Lane::Requests, &http_get_head("/blocks"), Bytes::new()).await }
+        async move { pool.call(address, TrafficLane::Requests, &head_of_get_request("/blocks"), Bytes::new()).await }
     });
 
     while counts.served.load(Ordering::Relaxed) == 0 {
@@ -151,7 +151,7 @@ async fn a_client_cannot_impersonate_a_server_even_if_verify_server_hostname_is_
 #[tokio::test]
 async fn the_current_certificates_stay_in_use_if_a_reload_finds_invalid_files() {
     let files = Files::new();
-    files.write_certificate("old", &files.issue_until("localhost", 1000));
+    files.write_certificate("old", &files.issue_with_expiry("localhost", 1000));
     let good = tls_settings(&files, "leaf");
     let server = load_agent_tls(&good).await;
     let (address, _) = start_with_identity(identity_with_tls(&server)).await;

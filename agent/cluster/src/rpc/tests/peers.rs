@@ -16,11 +16,12 @@ async fn other_datacenters_and_clusters_are_rejected_at_the_handshake() {
 
     for (identity, why) in cases {
         let pool = Pool::new(Env::real(), identity);
-        let refused = pool.call_unary(address, Lane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await;
+        let refused =
+            pool.call_unary(address, TrafficLane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await;
         assert_eq!(refused, Err(CallError::NotSent(why.to_owned())));
     }
     let ours = Pool::new(Env::real(), peer_identity("DC1", Some(7)));
-    assert!(ours.call_unary(address, Lane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await.is_ok());
+    assert!(ours.call_unary(address, TrafficLane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await.is_ok());
     assert_eq!((counts.served.load(Ordering::Relaxed), counts.refused.load(Ordering::Relaxed)), (1, 2));
 }
 
@@ -33,7 +34,7 @@ async fn malformed_requests_are_rejected_without_closing_the_connection() {
         (vec![99, 0], "RPC message cannot be decoded: "),
         (encode_hello("x"), "the calling agent sent a second handshake on the same RPC connection"),
         (
-            [encode(&http_get_head(&"a".repeat(HEAD_BYTES_MAX - 100))), vec![7; 50]].concat()[..20].to_vec(),
+            [encode(&head_of_get_request(&"a".repeat(HEAD_BYTES_MAX - 100))), vec![7; 50]].concat()[..20].to_vec(),
             "RPC message cannot be decoded: ",
         ),
     ];
@@ -53,7 +54,7 @@ async fn malformed_requests_are_rejected_without_closing_the_connection() {
 async fn invalid_frames_close_the_connection() {
     let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let long = u32::try_from(HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX + 1).unwrap().to_be_bytes();
-    let blocks = encode(&http_get_head("/blocks"));
+    let blocks = encode(&head_of_get_request("/blocks"));
     let cases: [&[(FrameKind, &[u8])]; 9] = [
         &[(FrameKind::Whole, &[0; wire::BODY_BYTES_MAX + 1])],
         &[(FrameKind::Begin, &[1, 2, 3])],
@@ -77,7 +78,7 @@ async fn invalid_frames_close_the_connection() {
 }
 
 #[tokio::test]
-async fn the_server_replies_with_its_own_protocol_version_after_a_version_mismatch() {
+async fn the_server_answers_a_version_mismatch_with_its_own_protocol_version() {
     let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(b"lictor\n\x03").await.unwrap();
@@ -99,7 +100,8 @@ async fn no_request_is_sent_to_a_server_with_another_protocol_version() {
         std::future::pending::<()>().await;
     });
 
-    let refused = client_pool().call_unary(address, Lane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await;
+    let refused =
+        client_pool().call_unary(address, TrafficLane::Urgent, &RequestHead::Raft(Rpc::Append), Bytes::new()).await;
 
     let why = "the peer uses RPC protocol version 3, but this agent uses version 2: upgrade the older agent";
     assert!(matches!(&refused, Err(CallError::NotSent(text)) if text.ends_with(why)), "{refused:?}");
@@ -120,7 +122,12 @@ async fn the_server_closes_a_connection_that_uses_an_unknown_protocol() {
     while counts.refused.load(Ordering::Relaxed) < 2 {
         tokio::task::yield_now().await;
     }
-    assert!(client_pool().call_unary(address, Lane::Bulk, &RequestHead::Raft(Rpc::Append), Bytes::new()).await.is_ok());
+    assert!(
+        client_pool()
+            .call_unary(address, TrafficLane::Bulk, &RequestHead::Raft(Rpc::Append), Bytes::new())
+            .await
+            .is_ok()
+    );
     assert_eq!(counts.refused.load(Ordering::Relaxed), 2);
 }
 
@@ -129,7 +136,7 @@ async fn a_request_that_is_too_large_is_not_sent() {
     let (address, counts) = start_echo_server(EchoHandlers::default()).await;
     let large = Bytes::from(vec![0; PAYLOAD_BYTES_MAX + 1]);
 
-    let refused = client_pool().call_unary(address, Lane::Bulk, &RequestHead::Raft(Rpc::Append), large).await;
+    let refused = client_pool().call_unary(address, TrafficLane::Bulk, &RequestHead::Raft(Rpc::Append), large).await;
 
     assert!(matches!(refused, Err(CallError::NotSent(_))));
     assert_eq!(counts.served.load(Ordering::Relaxed), 0);
@@ -140,7 +147,7 @@ async fn the_pool_fails_a_request_and_backs_off_if_the_connection_is_refused() {
     // A port that the OS never assigns.
     let closed = "127.0.0.1:1".parse().unwrap();
     let pool = client_pool();
-    let ask = || pool.call_unary(closed, Lane::Urgent, &RequestHead::Raft(Rpc::Heartbeat), Bytes::new());
+    let ask = || pool.call_unary(closed, TrafficLane::Urgent, &RequestHead::Raft(Rpc::Heartbeat), Bytes::new());
 
     let (first, second) = (ask().await, ask().await);
 
@@ -162,7 +169,7 @@ async fn a_request_times_out_if_the_peer_accepts_the_connection_but_never_respon
     let began = tokio::time::Instant::now();
     tokio::time::pause();
 
-    let answer = pool.call_unary(address, Lane::Urgent, &RequestHead::Raft(Rpc::Heartbeat), Bytes::new()).await;
+    let answer = pool.call_unary(address, TrafficLane::Urgent, &RequestHead::Raft(Rpc::Heartbeat), Bytes::new()).await;
 
     assert!(matches!(answer, Err(CallError::NotSent(_))), "{answer:?}");
     assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
@@ -186,7 +193,7 @@ async fn a_request_times_out_if_the_peer_goes_silent_after_the_handshake() {
         std::future::pending::<()>().await;
     });
     let pool = client_pool();
-    let ask = || pool.call_unary(between, Lane::Urgent, &RequestHead::Raft(Rpc::Heartbeat), Bytes::new());
+    let ask = || pool.call_unary(between, TrafficLane::Urgent, &RequestHead::Raft(Rpc::Heartbeat), Bytes::new());
     assert!(ask().await.is_ok());
     silence.send(true).unwrap();
     tokio::time::pause();

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::digest::Digest;
-use agent_core::wan::cache::{CacheKey, CacheValue, Protocol};
+use agent_core::wan::cache::{CacheKey, CacheValue, QueryProtocol};
 use tokio::time::timeout;
 
 use crate::rpc::frame::{DnsAnswer, DnsQuestion};
-use crate::wan::remote::DENIED_DNS_ANSWER;
+use crate::wan::remote::DNS_ANSWER_FOR_REJECTED_TOKEN;
 use crate::wan::{RemoteError, Wan};
 
 /// A DNS query for another datacenter.
@@ -23,8 +23,8 @@ pub struct RemoteDnsQuery {
     pub cache_key: Option<Vec<u8>>,
     /// The function that hashes an answer packet, excluding the parts that change with every answer.
     pub fingerprint: fn(&[u8]) -> Digest,
-    /// How long the caller waits for a fresh answer if a cached answer exists; `None` to wait until the query succeeds
-    /// or fails.
+    /// How long to wait for a fresh answer before falling back to a cached answer, if there is one. `None` waits until
+    /// the query succeeds or fails.
     pub stale_after: Option<Duration>,
 }
 
@@ -34,11 +34,11 @@ impl Wan {
     /// # Errors
     /// Returns a [`RemoteError`] if the datacenter is unknown, or if there is no usable answer from a server or from
     /// the cache.
-    pub async fn cached_dns(self: &Arc<Self>, query: RemoteDnsQuery) -> Result<DnsAnswer, RemoteError> {
+    pub async fn query_dns_with_cache(self: &Arc<Self>, query: RemoteDnsQuery) -> Result<DnsAnswer, RemoteError> {
         let Some(cache_key) = &query.cache_key else {
             return self.query_remote_dns(&query.datacenter, &query.question, &query.token).await;
         };
-        let key = CacheKey::new(Protocol::Dns, cache_key, &query.token, &query.datacenter);
+        let key = CacheKey::new(QueryProtocol::Dns, cache_key, &query.token, &query.datacenter);
         let (datacenter, stale_after) = (query.datacenter.clone(), query.stale_after);
         let stale = || self.stale_answer(&key).filter(|_| self.datacenter_may_exist(&datacenter));
         let mut refresh = Box::pin(Arc::clone(self).refresh_answer(query, key.clone()));
@@ -63,7 +63,9 @@ impl Wan {
     async fn refresh_answer(self: Arc<Self>, query: RemoteDnsQuery, key: CacheKey) -> Result<DnsAnswer, RemoteError> {
         let result = self.query_remote_dns(&query.datacenter, &query.question, &query.token).await;
         match &result {
-            Ok(answer) if *answer == DENIED_DNS_ANSWER => self.evict_token(&query.datacenter, &query.token),
+            Ok(answer) if *answer == DNS_ANSWER_FOR_REJECTED_TOKEN => {
+                self.evict_responses_for_token(&query.datacenter, &query.token)
+            }
             Ok(DnsAnswer { head, packet }) => {
                 let bytes = postcard::to_allocvec(&(head, &packet[..])).expect("strings and bytes can be serialized");
                 let fingerprint = Some(*(query.fingerprint)(packet).as_bytes());

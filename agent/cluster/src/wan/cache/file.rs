@@ -1,7 +1,7 @@
-//! The cache file, which only its owner can read.
+//! The file that persists cached responses of remote datacenters. Only the file's owner can read it.
 //!
 //! ```text
-//! format version (1 byte), CRC-32 of the rest (4 bytes), the image in postcard
+//! format version (1 byte), CRC-32 of the rest (4 bytes), the postcard-encoded cache
 //! ```
 
 use std::io;

@@ -2,7 +2,7 @@
 
 use agent_api::Rejection;
 use agent_core::digest::Digest;
-use agent_core::wan::cache::{CacheKey, CacheValue, Protocol};
+use agent_core::wan::cache::{CacheKey, CacheValue, QueryProtocol};
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::response::names;
 use agent_http::message::{Request, Response};
@@ -31,14 +31,14 @@ impl Wan {
     /// # Errors
     /// Returns a [`RemoteError`] if the datacenter is unknown, or if no server responds and no cached response can be
     /// used. Also fails for a request that came over a site connection, because such a request is not forwarded again.
-    pub async fn cached_http(
+    pub async fn forward_and_cache_read(
         &self,
         datacenter: &str,
         request: &Request,
         query: &str,
         allows_stale: bool,
     ) -> Result<Response, RemoteError> {
-        let key = CacheKey::new(Protocol::Http, query.as_bytes(), request.authorizer.token(), datacenter);
+        let key = CacheKey::new(QueryProtocol::Http, query.as_bytes(), request.authorizer.token(), datacenter);
         let stale = || allows_stale.then(|| self.stale_response(&key)).flatten();
         let has_stale = stale().is_some();
         let result = self.send_remote_http(RemoteTarget::Datacenter(datacenter), request, has_stale).await;
@@ -51,8 +51,7 @@ impl Wan {
             Ok(response) if lacks_leader(response) => return stale().map_or(result, Ok),
             Ok(response) => self.cache_http_response(datacenter, request, query, response),
             Err(RemoteError::NoPath) => self.evict_nonexistent_datacenter(datacenter),
-            // Use the cache only if the datacenter may still exist. It may have been removed while the request was in
-            // flight.
+            // The datacenter may have been removed while the request was in flight. In that case, do not use the cache.
             Err(RemoteError::NoResponse(_)) => {
                 return stale().filter(|_| self.datacenter_may_exist(datacenter)).map_or(result, Ok);
             }
@@ -63,14 +62,14 @@ impl Wan {
     /// Caches a response under `query`, if it is cacheable.
     pub fn cache_http_response(&self, datacenter: &str, request: &Request, query: &str, response: &Response) {
         if let Some(cached) = CachedResponse::from_cacheable_response(response) {
-            let key = CacheKey::new(Protocol::Http, query.as_bytes(), request.authorizer.token(), datacenter);
-            let value = CacheValue { bytes: cached.encode(), fingerprint: fingerprint(request, response) };
+            let key = CacheKey::new(QueryProtocol::Http, query.as_bytes(), request.authorizer.token(), datacenter);
+            let value = CacheValue { bytes: cached.encode(), fingerprint: response_fingerprint(request, response) };
             self.cache_response(datacenter, &key, value);
         }
     }
 
     /// Evicts the HTTP responses and DNS answers for a token that a datacenter no longer knows.
-    pub fn evict_token(&self, datacenter: &str, token: &str) {
+    pub fn evict_responses_for_token(&self, datacenter: &str, token: &str) {
         self.cache.update(|cache, now| cache.evict_token(now, token, datacenter));
     }
 
@@ -86,8 +85,11 @@ fn lacks_leader(response: &Response) -> bool {
         && Rejection::classify(response.status.as_u16(), response.body_bytes()) == Rejection::NoLeader
 }
 
-/// Returns the fingerprint of a response, or `None` if the response must not be written to disk.
-fn fingerprint(request: &Request, response: &Response) -> Option<[u8; 32]> {
+/// Returns the fingerprint of a response: a digest of its status and body.
+///
+/// Returns `None` if the response must not be written to disk. The cache keeps a response without a fingerprint only in
+/// memory.
+fn response_fingerprint(request: &Request, response: &Response) -> Option<[u8; 32]> {
     let (path, token, body) = (&request.path, request.authorizer.token(), response.body_bytes());
     let is_query_result = path.starts_with("/v1/query/") && path.ends_with("/execute");
     let is_storable = (is_query_result || PERSISTED_ROUTES.iter().any(|prefix| path.starts_with(prefix)))

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use agent_core::Instant;
 use agent_core::wan::cache::{
-    CacheKey, CacheValue, ClockReadings, DatacenterLinkKind, PersistedRemoteCache, RemoteCache,
+    CacheKey, CacheValue, ClockReadings, DatacenterLinkKind, PersistedRemoteCache, RemoteDatacenterCache,
 };
 use agent_runtime::env::Env;
 use parking_lot::{Mutex, MutexGuard};
@@ -24,18 +24,18 @@ pub use dns::RemoteDnsQuery;
 /// answer.
 const BACKGROUND_REFRESHES_MAX: usize = 64;
 
-/// The cache of one server.
+/// This server's cache of responses from remote datacenters.
 pub(super) struct SharedRemoteCache {
     env: Env,
-    cache: Mutex<RemoteCache>,
-    /// Notified when the time of the next write changes.
+    cache: Mutex<RemoteDatacenterCache>,
+    /// Notified when the deadline for saving the cache to disk changes.
     rescheduled: Notify,
     refreshes: Arc<Semaphore>,
 }
 
 impl SharedRemoteCache {
     pub fn new(env: Env) -> Arc<SharedRemoteCache> {
-        let cache = Mutex::new(RemoteCache::new(env.now(), PersistedRemoteCache::default()));
+        let cache = Mutex::new(RemoteDatacenterCache::new(env.now(), PersistedRemoteCache::default()));
         Arc::new(SharedRemoteCache {
             env,
             cache,
@@ -44,7 +44,7 @@ impl SharedRemoteCache {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, RemoteCache> {
+    fn lock(&self) -> MutexGuard<'_, RemoteDatacenterCache> {
         self.cache.lock()
     }
 
@@ -52,12 +52,12 @@ impl SharedRemoteCache {
         ClockReadings { instant: self.env.now(), wall_ms: self.env.clock.wall_ms() }
     }
 
-    /// Changes the cache, and wakes its writer if necessary.
-    pub fn update<T>(&self, change: impl FnOnce(&mut RemoteCache, Instant) -> T) -> T {
+    /// Changes the cache. If that moves the deadline for saving the cache, wakes the task that saves it.
+    pub fn update<T>(&self, change: impl FnOnce(&mut RemoteDatacenterCache, Instant) -> T) -> T {
         let mut cache = self.lock();
-        let deadline = cache.deadline();
+        let deadline = cache.next_save_time();
         let result = change(&mut cache, self.env.now());
-        if cache.deadline() != deadline {
+        if cache.next_save_time() != deadline {
             self.rescheduled.notify_one();
         }
         result
@@ -84,9 +84,9 @@ impl SharedRemoteCache {
             .collect()
     }
 
-    /// Evicts a datacenter from the cache if that datacenter belongs to the WAN pool. Returns whether the datacenter
-    /// was known. A fleet site with the same name is not affected.
-    pub fn remove_pool_datacenter(&self, name: &str) -> bool {
+    /// Evicts a federated datacenter (a member of the WAN pool) from the cache. Returns whether the cache had such a
+    /// datacenter. A fleet site with the same name is not affected.
+    pub fn remove_federated_datacenter(&self, name: &str) -> bool {
         self.datacenter_link_kind(name) == Some(DatacenterLinkKind::Pool)
             && self.update(|cache, now| cache.remove_datacenter(now, name))
     }
@@ -97,7 +97,7 @@ impl Wan {
     pub async fn load_cache(&self) {
         let Some(data_dir) = &self.settings.data_dir else { return };
         match file::load(data_dir).await {
-            Ok(image) => self.cache.update(|cache, now| *cache = RemoteCache::new(now, image)),
+            Ok(image) => self.cache.update(|cache, now| *cache = RemoteDatacenterCache::new(now, image)),
             Err(error) => {
                 tracing::warn!(%error, "could not load the cached responses of remote datacenters; starting with an empty cache")
             }
@@ -109,17 +109,17 @@ impl Wan {
         let Some(data_dir) = &self.settings.data_dir else { return };
         let (mut stop, mut is_stopping) = (pin!(stop), false);
         while !is_stopping {
-            let deadline = self.cache.lock().deadline();
+            let deadline = self.cache.lock().next_save_time();
             tokio::select! {
                 biased;
                 () = &mut stop => is_stopping = true,
                 () = self.cache.rescheduled.notified() => continue,
-                () = sleep_until(self.env.deadline(deadline.unwrap_or(Instant::START))), if deadline.is_some() => {}
+                () = sleep_until(self.env.to_tokio_instant(deadline.unwrap_or(Instant::START))), if deadline.is_some() => {}
             }
-            let Some(image) = self.cache.lock().take_image_to_save(self.cache.now()) else { continue };
+            let Some(image) = self.cache.lock().take_contents_to_save(self.cache.now()) else { continue };
             if let Err(error) = file::store(data_dir, image).await {
                 tracing::warn!(%error, "could not save the cached responses of remote datacenters to disk");
-                self.cache.update(RemoteCache::reschedule_failed_save);
+                self.cache.update(RemoteDatacenterCache::reschedule_failed_save);
             }
         }
     }
@@ -127,7 +127,7 @@ impl Wan {
     fn cache_response(&self, datacenter: &str, key: &CacheKey, value: CacheValue) {
         let relation = match self.is_in_pool(datacenter) {
             true => DatacenterLinkKind::Pool,
-            false if self.is_in_fleet(datacenter) => DatacenterLinkKind::Fleet,
+            false if self.has_fleet_route_to(datacenter) => DatacenterLinkKind::Fleet,
             // The datacenter was removed while the request was in flight.
             false => return,
         };

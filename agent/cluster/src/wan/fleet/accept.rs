@@ -1,5 +1,5 @@
-//! The hub's side of a site connection: authenticates the device, admits it, and holds the connection for as long as
-//! the registry allows.
+//! The hub's side of a site connection: authenticates the device and admits it. The connection stays open for as long
+//! as the hub's site registry accepts the device.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use agent_core::digest::Digest;
 use agent_core::fleet::admission::{Applicant, Decision, Rejection, decide};
 use agent_core::fleet::report::ConnectionDetails;
-use agent_core::fleet::wire::{Hello, Verdict, Welcome};
+use agent_core::fleet::wire::{HandshakeResponse, Hello, Welcome};
 use agent_core::fleet::{Labels, PinnedCa, is_valid_name};
 use agent_raft::ReadError;
 use agent_tls::WanTls;
@@ -18,13 +18,13 @@ use tokio::time::timeout;
 use tracing::{Instrument, info_span};
 
 use super::Fleet;
-use super::connections::new_connection_details;
+use super::connections::build_connection_details;
 use super::hub_updates::live_server_addresses;
 use super::inbound::{self, RemoteEnd};
 use crate::ServerError;
-use crate::wan::exchange::{Challenge, read_up_to, split_message, write};
+use crate::wan::exchange::{DuplicateConnectionCheck, read_message_up_to, split_message, write_message};
 use crate::wan::links::Links;
-use crate::wan::site_connections::ServeSiteFuture;
+use crate::wan::site_connections::SiteConnectionFuture;
 use crate::wan::trust::verify_against_pinned_ca;
 
 const HELLO_BYTES_MAX: usize = 4 << 10;
@@ -32,23 +32,24 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for the hub's decision to accept or reject a connection. It leaves time to wait for a leader, to write
 /// to Raft, and to check whether the site's older connection is still alive.
-pub(super) const DECISION_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const SITE_ADMISSION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a rejected site has to read the reason.
-const REJECTION_READ_TIMEOUT: Duration = Duration::from_secs(3);
+const REJECTION_DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A device that has been accepted, or that waits for approval.
+/// A device that passed the handshake. It is either admitted as a site, or still waiting for approval.
 pub(super) struct AcceptedSite {
     name: String,
     ca: PinnedCa,
     /// The digest of the hub's CA, as sent to the site in the handshake.
     hub_ca: Digest,
-    /// The labels in the site's ticket, as sent in the handshake.
+    /// The site's labels, as sent to the site in the handshake. The hub sends them in an admission ticket, which is a
+    /// signed record of the site. When the labels change, the hub sends a new ticket.
     labels: Labels,
     /// The addresses of the hub's servers, as sent to the site in the handshake.
     servers: Vec<SocketAddr>,
-    /// The details of the connection; `None` while the device waits for approval. They are boxed to save memory: the
-    /// future that serves the connection keeps space for its arguments until the connection ends.
+    /// The details of the connection; `None` while the device waits for approval. Boxed to save memory, because the
+    /// future that serves the connection would otherwise reserve space for them for its whole life.
     presence: Option<Box<ConnectionDetails>>,
 }
 
@@ -60,7 +61,7 @@ enum AdmitError {
     Unavailable(#[from] ServerError),
 }
 
-/// Performs the handshake.
+/// Performs the hub's side of the site handshake: reads the site's `Hello`, and sends the admission decision.
 ///
 /// # Errors
 /// Why the connection must be closed.
@@ -72,32 +73,33 @@ pub(super) async fn handshake(
 ) -> Result<AcceptedSite, String> {
     let receiving = async {
         let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
-        let message = read_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
+        let message = read_message_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
         Ok::<_, String>((split_message::<Hello>(&message).map_err(|error| error.to_string())?.0, stream))
     };
     let received = timeout(HELLO_TIMEOUT, receiving).await;
     let (hello, mut stream) = received.map_err(|_| "timed out waiting for the site's handshake")??;
-    let admitted = timeout(DECISION_TIMEOUT, admit(fleet, links, uplink, &hello, Digest::of(&tls.authority))).await;
+    let admitted =
+        timeout(SITE_ADMISSION_TIMEOUT, admit_site(fleet, links, uplink, &hello, Digest::of(&tls.authority))).await;
     let admitted = admitted.map_err(|_| "timed out registering the site")?;
     let verdict = match &admitted {
-        Ok(AcceptedSite { presence: None, .. }) => Verdict::Pending,
-        Ok(site) => Verdict::Accepted(Box::new(build_welcome(fleet, site))),
-        Err(AdmitError::Rejected(reason)) => Verdict::Rejected(*reason),
-        Err(AdmitError::Unavailable(_)) => Verdict::Unavailable,
+        Ok(AcceptedSite { presence: None, .. }) => HandshakeResponse::Pending,
+        Ok(site) => HandshakeResponse::Accepted(Box::new(build_welcome(fleet, site))),
+        Err(AdmitError::Rejected(reason)) => HandshakeResponse::Rejected(*reason),
+        Err(AdmitError::Unavailable(_)) => HandshakeResponse::Unavailable,
     };
     let sending = async {
-        if write(&mut stream, &verdict, &[]).await.is_ok() && admitted.is_err() {
+        if write_message(&mut stream, &verdict, &[]).await.is_ok() && admitted.is_err() {
             // Wait for the site to end the stream, which it does after reading the decision. Closing the connection
             // earlier could discard the decision in flight.
             let _ = stream.read(&mut [0]).await;
         }
     };
-    // Ignore a timeout, because the site closes the connection if it does not receive the decision.
-    let _ = timeout(REJECTION_READ_TIMEOUT, sending).await;
+    // A timeout can be ignored: a site that receives no handshake response closes the connection itself.
+    let _ = timeout(REJECTION_DELIVERY_TIMEOUT, sending).await;
     admitted.map_err(|error| format!("site {:.63}: {error}", hello.site.escape_debug().to_string()))
 }
 
-async fn admit(
+async fn admit_site(
     fleet: &Fleet,
     links: &Links,
     uplink: &Uplink,
@@ -110,14 +112,14 @@ async fn admit(
     }
     // If this server is isolated, fail at once. Waiting for a leader would only keep the site from trying another
     // server.
-    if fleet.is_isolated() {
+    if fleet.is_isolated_from_leader() {
         return Err(ServerError::Read(ReadError::NoLeader).into());
     }
     // Catch up with the leader first, because a lagging server may not know that the site was removed.
     fleet.server().barrier().await?;
     let ca = fleet.authenticate(uplink, hello).ok_or(Rejection::Certificate)?;
     let reserved = [&fleet.identity.datacenter, &fleet.deps.access.settings.primary];
-    let is_name_reserved = reserved.contains(&name) || links.is_pool_datacenter(name);
+    let is_name_reserved = reserved.contains(&name) || links.is_in_wan_pool(name);
     let is_admitted = fleet.register(Applicant { hello, ca: &ca, address: uplink.address(), is_name_reserved }).await?;
     let ca = Box::pin(fleet.pin_rotated_site_ca(uplink, hello, ca)).await?;
     if !is_admitted {
@@ -132,10 +134,10 @@ async fn admit(
     }
     let presence = ConnectionDetails {
         instance: hello.instance,
-        ..new_connection_details(fleet, uplink, hello.server.clone(), hello.wall_ms)
+        ..build_connection_details(fleet, uplink, hello.server.clone(), hello.wall_ms)
     };
     for route in fleet.connections.routes(name) {
-        if fleet.is_connected_from_other_process(&route, Challenge::new(name, &presence)).await {
+        if fleet.has_conflicting_connection(&route, DuplicateConnectionCheck::new(name, &presence)).await {
             return Err(Rejection::Duplicate.into());
         }
     }
@@ -161,15 +163,20 @@ fn build_welcome(fleet: &Fleet, site: &AcceptedSite) -> Welcome {
         ticket: fleet
             .deps
             .store
-            .read(|state| state.site_ticket(&site.name, &site.ca, &site.labels))
+            .read(|state| state.issue_admission_ticket(&site.name, &site.ca, &site.labels))
             .unwrap_or_default(),
     }
 }
 
 impl Fleet {
-    /// Returns the CA that authenticates the connection's remote end as `hello.site`. Tries the site's registered CA
-    /// first, and then the CA that the device presents. If the presented CA is cross-signed by an earlier CA that the
-    /// hub knows for this device, returns that earlier CA.
+    /// Verifies that the connecting device has a certificate for the site `hello.site`. Returns the CA that identifies
+    /// the device.
+    ///
+    /// The certificate is checked against the CA in the site's registry record, and then against the CA that the device
+    /// presents.
+    ///
+    /// A device that has rotated its CA presents a new CA, which its former CA has cross-signed. If the hub has only
+    /// the former CA on record, this method returns the former CA, so that the device is still recognized.
     fn authenticate(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
         let registered = self.site(&hello.site).and_then(|site| site.device.clone());
         let presented = uplink.chain.iter().find(|certificate| Digest::of(certificate) == hello.ca);
@@ -179,9 +186,9 @@ impl Fleet {
             let validity = verify_against_pinned_ca(&ca.der(), &uplink.chain, &hello.site, &self.identity).ok()?;
             Some((ca, is_external, validity))
         })?;
-        let former = (!is_external).then(|| self.known_predecessor_ca(uplink, hello, &ca)).flatten();
-        // Check the validity period only for an external CA. A site's own CA relies on the site's clock, which may be
-        // wrong.
+        let former = (!is_external).then(|| self.find_former_ca_of_device(uplink, hello, &ca)).flatten();
+        // Check the validity period only for an external CA (one from `ca_file`). A site's built-in CA takes
+        // certificate dates from the site's clock, which may be wrong.
         (!is_external || validity.contains(&self.env.clock.wall_ms())).then(|| former.unwrap_or(ca))
     }
 
@@ -193,15 +200,16 @@ impl Fleet {
                 Decision::Accept => return Ok(true),
                 Decision::Wait => return Ok(false),
                 Decision::Write(_) if turn.is_none() => turn = Some(self.admissions.lock().await),
-                Decision::Write(ops) => _ = self.server().write_documents(self.append_history_ops(ops)).await?,
+                Decision::Write(ops) => _ = self.server().write_documents(self.with_history_events(ops)).await?,
             }
         }
     }
 }
 
 impl AcceptedSite {
-    /// Returns a future that serves the connection until the connection ends or the device's record changes.
-    pub fn serve(self, fleet: Arc<Fleet>, links: Arc<Links>, mut uplink: Uplink) -> ServeSiteFuture {
+    /// Returns a future that serves the connection until it ends, or until the site registry changes this device's
+    /// admission status.
+    pub fn serve(self, fleet: Arc<Fleet>, links: Arc<Links>, mut uplink: Uplink) -> SiteConnectionFuture {
         // Free the site's certificates, which take about 1 kB. Only the handshake needs them.
         uplink.chain = Arc::default();
         let span = info_span!("site_connection", site = self.name);
@@ -214,20 +222,20 @@ impl AcceptedSite {
             return Box::pin(keep_open_while_awaiting_approval(fleet, &name, &ca, &uplink)).await;
         };
         tracing::info!(site = name, address = %uplink.address(), "site connected");
-        let _registration = fleet.connections.add_local(&name, &uplink, *presence);
+        let _registration = fleet.connections.add_local_connection(&name, &uplink, *presence);
         // Check for a duplicate connection, because another server may have announced its own connection to this site
         // during the handshake.
         let check_duplicate = async {
-            Box::pin(fleet.close_if_duplicate(&name)).await;
+            Box::pin(fleet.close_duplicate_site_connection(&name)).await;
             std::future::pending().await
         };
         let reason = tokio::select! {
             biased;
-            () = fleet.wait_while_record_matches(&name, |site| site.admits(&ca)) => Rejection::Revoked.to_string(),
+            () = fleet.wait_while_record_matches(&name, |site| site.admits_device(&ca)) => Rejection::Revoked.to_string(),
             reason = inbound::serve(fleet, &links, &uplink, RemoteEnd::Site(name.clone())) => reason,
-            reason = fleet.renew_tickets(&name, &ca, labels, &uplink) => reason,
+            reason = fleet.renew_admission_tickets(&name, &ca, labels, &uplink) => reason,
             reason = fleet.announce_new_servers(servers, &uplink) => reason,
-            reason = fleet.announce_new_ca(&links, hub_ca, &uplink) => reason,
+            reason = fleet.announce_ca_changes(&links, hub_ca, &uplink) => reason,
             never = fleet.deliver_client_revocations(&name, &uplink) => match never {},
             never = check_duplicate => never,
             never = fleet.count_traffic_periodically(&name, &uplink) => match never {},
@@ -249,7 +257,7 @@ async fn keep_open_while_awaiting_approval(fleet: &Fleet, name: &str, ca: &Pinne
     fleet.connections.track_pending_device(device.clone(), uplink);
     tokio::select! {
         biased;
-        () = fleet.wait_while_record_matches(name, |site| site.is_pending(ca)) => uplink.close("the hub closed the connection because the device is no longer pending approval"),
+        () = fleet.wait_while_record_matches(name, |site| site.has_pending_device(ca)) => uplink.close("the hub closed the connection because the device is no longer pending approval"),
         _ = uplink.closed() => {}
     }
     fleet.connections.untrack_pending_device(&device);

@@ -4,44 +4,45 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use agent_core::fleet::report::SiteState;
-use agent_core::fleet::rollout::Targets;
+use agent_core::fleet::report::SiteOverview;
+use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
 
 use super::Fleet;
-use super::connections::Subscription;
+use super::connections::SiteChangeSubscription;
 use crate::wan::links::ServerName;
 
-/// The sites that one pass of a task must visit.
+/// The sites that a periodic task must process in one run.
 pub(super) enum SitesToVisit {
     All,
     Only(BTreeSet<ServerName>),
 }
 
-/// The indexes of the replicated state that a pass has seen.
+/// The Raft indexes at which the site registry and the target revisions last changed, as seen by one call to
+/// `ChangedSites::take_changes`.
 #[derive(Clone, Copy)]
-struct SeenIndexes {
+struct RegistryChangeIndexes {
     records: Index,
-    /// The indexes of the last removal from the registry and of the last change to the target revisions. Either event
-    /// can affect any site.
+    /// Two indexes: when a site was last removed from the registry, and when the sites' target revisions last changed.
+    /// Either event can affect any site.
     fleet: (Index, Index),
 }
 
 /// Collects the sites whose record, connection or report has changed since a task's previous pass.
 pub(super) struct ChangedSites {
-    names: Arc<Subscription>,
-    seen: Option<SeenIndexes>,
+    names: Arc<SiteChangeSubscription>,
+    seen: Option<RegistryChangeIndexes>,
 }
 
 impl ChangedSites {
-    /// Starts a pass. The first pass visits all sites.
-    pub fn take(&mut self, state: &State) -> SitesToVisit {
-        let now = SeenIndexes {
-            records: state.documents_change_index(Collection::Site),
-            fleet: (state.documents_removed_index(Collection::Site), Targets::index(state)),
+    /// Returns the sites that have changed since the previous call. The first call returns `SitesToVisit::All`.
+    pub fn take_changes(&mut self, state: &State) -> SitesToVisit {
+        let now = RegistryChangeIndexes {
+            records: state.last_document_change_index(Collection::Site),
+            fleet: (state.last_document_removal_index(Collection::Site), TargetRevisions::last_change_index(state)),
         };
-        let mut names = self.names.take();
+        let mut names = self.names.take_changed_names();
         let Some(seen) = self.seen.replace(now).filter(|seen| seen.fleet == now.fleet) else {
             return SitesToVisit::All;
         };
@@ -53,28 +54,28 @@ impl ChangedSites {
         SitesToVisit::Only(names)
     }
 
-    /// Adds a site to the next pass.
-    pub fn revisit(&self, name: &str) {
-        self.names.add(&ServerName::from(name));
+    /// Makes the next call to `ChangedSites::take_changes` include the site `name`.
+    pub fn mark_changed(&self, name: &str) {
+        self.names.mark_changed(&ServerName::from(name));
     }
 
-    /// Makes the next pass visit all sites.
-    pub fn revisit_all(&mut self) {
+    /// Makes the next call to `ChangedSites::take_changes` return all sites.
+    pub fn mark_all_changed(&mut self) {
         self.seen = None;
     }
 }
 
 impl Fleet {
-    /// Starts to collect the changed sites for one task.
+    /// Returns a new tracker of changed sites. Each periodic task needs its own tracker.
     pub(super) fn changed_sites(&self) -> ChangedSites {
         ChangedSites { names: self.connections.subscribe_to_site_changes(), seen: None }
     }
 
-    /// Returns the states of the sites in `visit`, sorted by name. Skips sites that are not in the registry.
-    pub(super) fn states_of_sites_to_visit(&self, visit: &SitesToVisit) -> Vec<SiteState> {
+    /// Returns an overview of each site in `visit`, sorted by name. Skips sites that are not in the registry.
+    pub(super) fn overviews_of_selected_sites(&self, visit: &SitesToVisit) -> Vec<SiteOverview> {
         match visit {
-            SitesToVisit::All => self.site_states(),
-            SitesToVisit::Only(names) => names.iter().filter_map(|name| self.site_state(name)).collect(),
+            SitesToVisit::All => self.site_overviews(),
+            SitesToVisit::Only(names) => names.iter().filter_map(|name| self.site_overview(name)).collect(),
         }
     }
 }
@@ -99,65 +100,66 @@ mod tests {
         commit(state, DocumentOp::Put { document, cas: None });
     }
 
-    /// Starts a pass. Returns the names of the sites to visit, or `*` for all sites.
-    fn start_pass_and_list_sites(changed: &mut ChangedSites, state: &State) -> String {
-        match changed.take(state) {
+    /// Calls `ChangedSites::take_changes`. Returns the site names separated by commas, or `*` for all sites.
+    fn take_changed_names(changed: &mut ChangedSites, state: &State) -> String {
+        match changed.take_changes(state) {
             SitesToVisit::All => "*".to_owned(),
             SitesToVisit::Only(names) => names.into_iter().collect::<Vec<ServerName>>().join(","),
         }
     }
 
-    /// Returns a registry with the sites `a`, `b` and `c`, and a collector that has made its first pass.
-    fn state_and_tracker_after_first_pass(names: Arc<Subscription>) -> (State, ChangedSites) {
+    /// Returns a state with the sites `a`, `b` and `c`, and a tracker on which `ChangedSites::take_changes` has been
+    /// called once.
+    fn three_sites_with_tracker(names: Arc<SiteChangeSubscription>) -> (State, ChangedSites) {
         let (mut state, mut changed) = (State::default(), ChangedSites { names, seen: None });
         for id in ["site/a", "site/b", "site/c"] {
             write_changed_document(&mut state, Collection::Site, id);
         }
-        assert_eq!(start_pass_and_list_sites(&mut changed, &state), "*");
+        assert_eq!(take_changed_names(&mut changed, &state), "*");
         (state, changed)
     }
 
     #[test]
     fn a_scan_visits_only_the_sites_that_were_changed_or_added_since_the_last_scan() {
-        let (mut state, mut changed) = state_and_tracker_after_first_pass(Arc::default());
+        let (mut state, mut changed) = three_sites_with_tracker(Arc::default());
         write_changed_document(&mut state, Collection::Site, "site/b");
         write_changed_document(&mut state, Collection::Site, "site/d");
-        assert_eq!(start_pass_and_list_sites(&mut changed, &state), "b,d");
+        assert_eq!(take_changed_names(&mut changed, &state), "b,d");
         write_changed_document(&mut state, Collection::Rollout, "head");
-        assert_eq!(start_pass_and_list_sites(&mut changed, &state), "");
+        assert_eq!(take_changed_names(&mut changed, &state), "");
     }
 
     #[tokio::test]
-    async fn a_change_to_a_site_is_reported_once_to_each_observing_task() {
+    async fn each_subscriber_sees_a_site_change_exactly_once() {
         let connections = Connections::new(Env::real());
         let tasks = [connections.subscribe_to_site_changes(), connections.subscribe_to_site_changes()]
-            .map(state_and_tracker_after_first_pass);
+            .map(three_sites_with_tracker);
         connections.signal_site_change(&ServerName::from("c"));
         for (state, mut changed) in tasks {
-            assert_eq!(start_pass_and_list_sites(&mut changed, &state), "c");
-            assert_eq!(start_pass_and_list_sites(&mut changed, &state), "");
+            assert_eq!(take_changed_names(&mut changed, &state), "c");
+            assert_eq!(take_changed_names(&mut changed, &state), "");
         }
     }
 
     #[test]
-    fn all_sites_are_scanned_after_a_site_is_removed_or_the_rollout_targets_are_changed() {
-        let (mut state, mut changed) = state_and_tracker_after_first_pass(Arc::default());
+    fn removing_a_site_or_changing_target_revisions_marks_all_sites_as_changed() {
+        let (mut state, mut changed) = three_sites_with_tracker(Arc::default());
         commit(&mut state, DocumentOp::Delete { collection: Collection::Site, id: "site/a".to_owned(), cas: None });
-        assert_eq!(start_pass_and_list_sites(&mut changed, &state), "*");
-        assert_eq!(start_pass_and_list_sites(&mut changed, &state), "");
+        assert_eq!(take_changed_names(&mut changed, &state), "*");
+        assert_eq!(take_changed_names(&mut changed, &state), "");
         write_changed_document(&mut state, Collection::Rollout, "targets");
-        assert_eq!(start_pass_and_list_sites(&mut changed, &state), "*");
-        assert_eq!(start_pass_and_list_sites(&mut changed, &state), "");
+        assert_eq!(take_changed_names(&mut changed, &state), "*");
+        assert_eq!(take_changed_names(&mut changed, &state), "");
     }
 
     #[test]
-    fn a_task_can_revisit_one_site_or_all_sites() {
-        let (state, mut changed) = state_and_tracker_after_first_pass(Arc::default());
-        changed.revisit("a");
-        assert_eq!(start_pass_and_list_sites(&mut changed, &state), "a");
-        changed.revisit("b");
-        changed.revisit_all();
-        assert_eq!(start_pass_and_list_sites(&mut changed, &state), "*");
-        assert_eq!(start_pass_and_list_sites(&mut changed, &state), "");
+    fn one_site_or_all_sites_can_be_marked_as_changed_explicitly() {
+        let (state, mut changed) = three_sites_with_tracker(Arc::default());
+        changed.mark_changed("a");
+        assert_eq!(take_changed_names(&mut changed, &state), "a");
+        changed.mark_changed("b");
+        changed.mark_all_changed();
+        assert_eq!(take_changed_names(&mut changed, &state), "*");
+        assert_eq!(take_changed_names(&mut changed, &state), "");
     }
 }

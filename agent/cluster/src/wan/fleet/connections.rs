@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use agent_core::fleet::report::{ConnectionDetails, SiteState};
+use agent_core::fleet::report::{ConnectionDetails, SiteOverview};
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::tables::UnixMs;
 use agent_runtime::env::Env;
@@ -14,12 +14,12 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::quota::FORWARDED_REQUESTS_PER_DESTINATION_MAX;
-use super::sorted_lookup::SortedLookup;
+use super::sorted_lookup::SortedCursor;
 use super::tunnel_quota::TunnelQuota;
 use crate::wan::links::ServerName;
 
 /// Builds the description of a new site connection. `wall_ms` is the wall clock time that the other end reported.
-pub(super) fn new_connection_details(
+pub(super) fn build_connection_details(
     fleet: &super::Fleet,
     uplink: &Uplink,
     server: ServerInfo,
@@ -41,7 +41,7 @@ pub(super) fn new_connection_details(
 /// A route to a site or a hub.
 #[derive(Clone)]
 pub(super) struct Route {
-    /// Identifies the [`Registration`] that added the route.
+    /// Identifies the [`RouteRegistration`] that added the route.
     owner: u64,
     /// The connection to send on. If `is_local` is set, this is the site connection itself. Otherwise it is a
     /// connection to another server of this datacenter, which holds the site connection.
@@ -49,36 +49,36 @@ pub(super) struct Route {
     pub is_local: bool,
     pub since: Instant,
     pub presence: Arc<ConnectionDetails>,
-    /// The permits that limit how many requests from other sites are forwarded over this route.
+    /// Limits the number of concurrent requests that the hub forwards from other sites to this route's destination.
     pub forwarding: Arc<Semaphore>,
     /// The permits that limit how many tunnels from other sites are forwarded over this route.
     pub forwarded_tunnels: Arc<Semaphore>,
-    /// The tunnels that this server has opened on this route.
+    /// The quota that counts the tunnels that this server has opened on this route.
     pub tunnels: Arc<TunnelQuota>,
 }
 
 /// The pending changes for one subscriber, which is either another server of this datacenter or a local task. Each
 /// entry names a site or hub whose connection or report has changed.
 #[derive(Default)]
-pub(super) struct Subscription {
+pub(super) struct SiteChangeSubscription {
     names: Mutex<BTreeSet<ServerName>>,
     wake: Notify,
 }
 
-impl Subscription {
-    /// Records a change.
-    pub fn add(&self, name: &ServerName) {
+impl SiteChangeSubscription {
+    /// Records that the named site or hub has changed, and wakes the subscriber.
+    pub fn mark_changed(&self, name: &ServerName) {
         self.names.lock().insert(Arc::clone(name));
         self.wake.notify_one();
     }
 
-    /// Removes and returns all changed names.
-    pub fn take(&self) -> BTreeSet<ServerName> {
+    /// Removes and returns the names of all sites and hubs that have changed.
+    pub fn take_changed_names(&self) -> BTreeSet<ServerName> {
         std::mem::take(&mut *self.names.lock())
     }
 
-    /// Waits for a changed name.
-    pub async fn next(&self) -> ServerName {
+    /// Waits until a site or hub has changed, then removes and returns its name.
+    pub async fn next_changed_name(&self) -> ServerName {
         loop {
             if let Some(name) = self.names.lock().pop_first() {
                 return name;
@@ -96,13 +96,14 @@ struct RouteTable {
     lost_ms: BTreeMap<ServerName, UnixMs>,
     /// The connections of devices that wait for approval, by name and fingerprint.
     waiting: BTreeMap<(String, String), Uplink>,
-    subscriptions: Vec<Weak<Subscription>>,
+    subscriptions: Vec<Weak<SiteChangeSubscription>>,
     owners: u64,
 }
 
 impl RouteTable {
     fn notify_subscribers(&mut self, name: &ServerName) {
-        self.subscriptions.retain(|subscription| subscription.upgrade().inspect(|open| open.add(name)).is_some());
+        self.subscriptions
+            .retain(|subscription| subscription.upgrade().inspect(|open| open.mark_changed(name)).is_some());
     }
 }
 
@@ -111,7 +112,7 @@ pub(super) struct Connections {
     started: Instant,
     table: Mutex<RouteTable>,
     /// The subscriptions of [`Connections::subscribe_to_site_changes`].
-    observers: Mutex<Vec<Weak<Subscription>>>,
+    observers: Mutex<Vec<Weak<SiteChangeSubscription>>>,
     /// A counter that grows with each change of a connection or a report. The counter is based on the wall clock, so it
     /// also grows across restarts.
     pub changes: watch::Sender<u64>,
@@ -123,16 +124,17 @@ impl Connections {
         Connections { env, started: Instant::now(), table: Mutex::default(), observers: Mutex::default(), changes }
     }
 
-    /// Subscribes to the changes of all connections and reports, on any server of this datacenter.
-    pub(super) fn subscribe_to_site_changes(&self) -> Arc<Subscription> {
-        let subscription = Arc::<Subscription>::default();
+    /// Returns a subscription that reports each site whose connection or report changes, on any server of this
+    /// datacenter.
+    pub(super) fn subscribe_to_site_changes(&self) -> Arc<SiteChangeSubscription> {
+        let subscription = Arc::<SiteChangeSubscription>::default();
         self.observers.lock().push(Arc::downgrade(&subscription));
         subscription
     }
 
     /// Signals a change of one site's connection or report.
     pub(super) fn signal_site_change(&self, name: &ServerName) {
-        self.observers.lock().retain(|observer| observer.upgrade().inspect(|open| open.add(name)).is_some());
+        self.observers.lock().retain(|observer| observer.upgrade().inspect(|open| open.mark_changed(name)).is_some());
         self.signal_change();
     }
 
@@ -143,9 +145,14 @@ impl Connections {
 
     /// Registers a connection that this server holds, and closes this server's older connections to the same site or
     /// hub. Dropping the returned guard closes the new connection.
-    pub(crate) fn add_local(&self, name: &str, uplink: &Uplink, presence: ConnectionDetails) -> Registration<'_> {
+    pub(crate) fn add_local_connection(
+        &self,
+        name: &str,
+        uplink: &Uplink,
+        presence: ConnectionDetails,
+    ) -> RouteRegistration<'_> {
         let mut registration = self.register(uplink, true);
-        registration.set(name.into(), Some(presence));
+        registration.set_route(name.into(), Some(presence));
         for older in self.routes(name).iter().filter(|route| route.is_local).skip(1) {
             older.uplink.close("this connection was closed because the site opened a newer connection");
         }
@@ -154,14 +161,14 @@ impl Connections {
 
     /// Starts to track the site connections of another server of this datacenter. `uplink` is the connection to that
     /// server.
-    pub(crate) fn add_sibling(&self, uplink: &Uplink) -> Registration<'_> {
+    pub(crate) fn track_sibling_routes(&self, uplink: &Uplink) -> RouteRegistration<'_> {
         self.register(uplink, false)
     }
 
-    fn register(&self, uplink: &Uplink, is_local: bool) -> Registration<'_> {
+    fn register(&self, uplink: &Uplink, is_local: bool) -> RouteRegistration<'_> {
         let mut table = self.table.lock();
         table.owners += 1;
-        Registration {
+        RouteRegistration {
             connections: self,
             owner: table.owners,
             uplink: uplink.clone(),
@@ -177,7 +184,7 @@ impl Connections {
         }
     }
 
-    /// Stops tracking the connection of a pending device, if the connection is closed.
+    /// Stops tracking the connection of a device that waited for approval, if the connection is closed.
     pub(crate) fn untrack_pending_device(&self, device: &(String, String)) {
         let waiting = &mut self.table.lock().waiting;
         if waiting.get(device).is_some_and(Uplink::has_ended) {
@@ -190,12 +197,13 @@ impl Connections {
         self.table.lock().routes.get(name).cloned().unwrap_or_default()
     }
 
-    /// This server's own connection to the named site or hub.
+    /// The route to the named site or hub over a connection that this server holds itself, rather than through another
+    /// server.
     pub(crate) fn local_route(&self, name: &str) -> Option<Route> {
         self.table.lock().routes.get(name)?.iter().find(|route| route.is_local).cloned()
     }
 
-    /// All connections of this server.
+    /// The routes of this server's own site connections. Excludes routes through other servers.
     pub(crate) fn all_local_routes(&self) -> Vec<(ServerName, Route)> {
         let table = self.table.lock();
         let routes = table.routes.iter().flat_map(|(name, routes)| routes.iter().map(move |route| (name, route)));
@@ -209,9 +217,9 @@ impl Connections {
 
     /// Sets the `connection` field of each admitted site to the site's newest connection. `sites` must be sorted by
     /// name.
-    pub fn fill_in_connections(&self, sites: &mut [SiteState]) {
+    pub fn fill_in_connections(&self, sites: &mut [SiteOverview]) {
         let table = self.table.lock();
-        let mut routes = SortedLookup::new(table.routes.iter());
+        let mut routes = SortedCursor::new(table.routes.iter());
         for site in sites.iter_mut().filter(|site| site.record.device.is_some()) {
             let newest = routes.advance_to(&site.name).and_then(|routes| routes.first());
             site.connection = newest.map(|route| Arc::clone(&route.presence));
@@ -239,8 +247,8 @@ impl Connections {
 
     /// Subscribes to changes of this server's connections. The subscription starts with an entry for each connection
     /// that is already open.
-    pub fn subscribe(&self) -> Arc<Subscription> {
-        let subscription = Arc::<Subscription>::default();
+    pub fn subscribe(&self) -> Arc<SiteChangeSubscription> {
+        let subscription = Arc::<SiteChangeSubscription>::default();
         let mut table = self.table.lock();
         table.subscriptions.retain(|subscription| subscription.strong_count() > 0);
         table.subscriptions.push(Arc::downgrade(&subscription));
@@ -250,8 +258,8 @@ impl Connections {
     }
 }
 
-/// A guard for the routes over one uplink. The routes are removed when the guard is dropped.
-pub(super) struct Registration<'a> {
+/// A guard that owns the routes that use one connection. Dropping the guard removes those routes.
+pub(super) struct RouteRegistration<'a> {
     connections: &'a Connections,
     owner: u64,
     uplink: Uplink,
@@ -259,9 +267,9 @@ pub(super) struct Registration<'a> {
     names: BTreeSet<ServerName>,
 }
 
-impl Registration<'_> {
+impl RouteRegistration<'_> {
     /// Adds, updates or removes the route to the named site or hub.
-    pub fn set(&mut self, name: ServerName, presence: Option<ConnectionDetails>) {
+    pub fn set_route(&mut self, name: ServerName, presence: Option<ConnectionDetails>) {
         let (owner, is_local) = (self.owner, self.is_local);
         let mut table = self.connections.table.lock();
         let mut routes = table.routes.remove(&name).unwrap_or_default();
@@ -297,10 +305,10 @@ impl Registration<'_> {
     }
 }
 
-impl Drop for Registration<'_> {
+impl Drop for RouteRegistration<'_> {
     fn drop(&mut self) {
         while let Some(name) = self.names.pop_first() {
-            self.set(name, None);
+            self.set_route(name, None);
         }
         if self.is_local && !self.uplink.has_ended() {
             self.uplink.close(

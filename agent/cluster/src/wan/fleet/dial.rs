@@ -10,35 +10,35 @@ use agent_core::ca::invitation::{Invitation, check_site_eligibility};
 use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
-use agent_core::fleet::dial::{AvoidedServers, HubSchedule, Outcome, find_same_host_other_port};
-use agent_core::fleet::failover::address_for_search;
-use agent_core::fleet::hub::{self, Hub, Stage};
+use agent_core::fleet::dial::{AvoidedServers, HubDialOutcome, HubDialSchedule, find_address_with_other_port};
+use agent_core::fleet::failover::failover_address;
+use agent_core::fleet::hub::{self, FleetMembership, Hub};
 use agent_core::fleet::keep_alive::TcpFallback;
-use agent_core::fleet::wire::{Credential, Hello, Verdict, Welcome};
+use agent_core::fleet::wire::{HandshakeResponse, Hello, SiteInvitationCredential, Welcome};
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_runtime::task::SpawnBoxed;
 use agent_tls::WanTls;
-use agent_uplink::{Dialer, HubDialOptions, Stalled, Transport, TransportChoice, Uplink};
+use agent_uplink::{Dialer, HubDialOptions, StallError, Transport, TransportChoice, Uplink};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, info_span};
 
 use super::Fleet;
-use super::accept::DECISION_TIMEOUT;
-use super::connections::new_connection_details;
+use super::accept::SITE_ADMISSION_TIMEOUT;
+use super::connections::build_connection_details;
 use super::inbound::{self, RemoteEnd};
-use super::keep_alive::{HubPath, MOVE_TO_TCP_REASON};
+use super::keep_alive::{HubConnectionRef, MOVE_TO_TCP_REASON};
 use crate::ServerError;
-use crate::wan::FailureView;
-use crate::wan::exchange::{read_up_to, split_message, write};
+use crate::wan::DialFailureView;
+use crate::wan::exchange::{read_message_up_to, split_message, write_message};
 use crate::wan::links::Links;
 use crate::wan::trust::verify_against_pinned_ca;
 
-const VERDICT_BYTES_MAX: usize = 32 << 10;
+const HANDSHAKE_RESPONSE_BYTES_MAX: usize = 32 << 10;
 
 /// The timeout for trying QUIC on another port of the hub, after a site has connected over TCP.
-const ALTERNATE_QUIC_PORT_TIMEOUT: Duration = Duration::from_secs(3);
+const ALTERNATE_QUIC_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long `join -wan` waits for the connection.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -47,15 +47,15 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Default)]
 pub(super) struct HubConnectionAttempts {
     /// The last connection failure of each disconnected hub, by hub name.
-    pub failures: BTreeMap<String, FailureView>,
+    pub failures: BTreeMap<String, DialFailureView>,
     /// The addresses at which a hub has authenticated itself.
     pub hub_addresses: BTreeSet<String>,
-    /// The latest accepted connection to each hub, by hub name.
-    pub reached: BTreeMap<String, ReachedHub>,
+    /// The details of the latest connection that each hub accepted, by hub name.
+    pub reached: BTreeMap<String, HubConnectionInfo>,
 }
 
-/// A hub, as seen through one connection.
-pub(super) struct ReachedHub {
+/// What the site learned about a hub from one connection.
+pub(super) struct HubConnectionInfo {
     /// The address at which the site reached the hub.
     pub address: SocketAddr,
     /// The number of servers in the hub's latest announcement.
@@ -72,13 +72,13 @@ struct DialedHub {
 }
 
 /// A connection on which the hub has responded to the site's handshake.
-struct AnsweredHandshake {
+struct HandshakeResult {
     uplink: Uplink,
     /// The CA that authenticated the hub.
     ca: PinnedCa,
-    /// The digest of the CA that the site presented.
+    /// The digest of this site's own CA, as presented to the hub.
     own_ca: Digest,
-    verdict: Verdict,
+    verdict: HandshakeResponse,
     /// How long the hub took to respond.
     waited: Duration,
 }
@@ -94,15 +94,15 @@ pub(super) enum AttemptError {
     #[error("the hub rejected this site: {0}")]
     Rejected(Rejection),
     #[error(transparent)]
-    Stalled(#[from] Stalled),
+    Stalled(#[from] StallError),
 }
 
-fn attempt_error(cause: impl ToString) -> AttemptError {
+fn failed_attempt_error(cause: impl ToString) -> AttemptError {
     AttemptError::Failed(cause.to_string())
 }
 
 /// Runs one task for each hub while this server is the leader.
-pub(super) async fn run(fleet: &Arc<Fleet>, links: &Arc<Links>) {
+pub(super) async fn maintain_hub_connections(fleet: &Arc<Fleet>, links: &Arc<Links>) {
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
     let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Site)]);
     loop {
@@ -149,41 +149,41 @@ struct HubConnection {
 impl HubConnection {
     async fn run(mut self) {
         let fleet = Arc::clone(&self.fleet);
-        let mut schedule = HubSchedule::new(fleet.env.random.u64());
+        let mut schedule = HubDialSchedule::new(fleet.env.random.u64());
         loop {
             let hub = fleet.deps.store.read(|state| state.hub(&self.name)).map(|record| record.content.known);
             let hub = hub.unwrap_or_default();
             let addresses = fleet.hub_addresses(&self.name, &hub);
             let address = match &self.replacement {
                 Some((_, dialed)) => {
-                    schedule.select(&addresses, &dialed.address);
+                    schedule.set_current_address(&addresses, &dialed.address);
                     dialed.address.clone()
                 }
-                None => schedule.address(&addresses).cloned().unwrap_or_default(),
+                None => schedule.next_address(&addresses).cloned().unwrap_or_default(),
             };
             let outcome = match self.connect_and_serve(&hub, &address).await {
-                Ok(lasted) => Outcome::Closed(lasted),
+                Ok(lasted) => HubDialOutcome::Closed(lasted),
                 Err(error) => self.record_failed_attempt(&address, &error),
             };
             let delay = schedule.record_outcome(fleet.env.now(), outcome, fleet.env.random.u64());
             if self.replacement.is_none() && timeout(delay, self.wait_for_operator_action(&hub)).await.is_ok() {
-                schedule = HubSchedule::new(fleet.env.random.u64());
+                schedule = HubDialSchedule::new(fleet.env.random.u64());
             }
         }
     }
 
     /// Records why an attempt has failed and which server to avoid. Returns the outcome, which the caller passes to the
     /// retry schedule.
-    fn record_failed_attempt(&mut self, address: &str, error: &AttemptError) -> Outcome {
+    fn record_failed_attempt(&mut self, address: &str, error: &AttemptError) -> HubDialOutcome {
         self.record_connection_failure(address, error.to_string());
         if let AttemptError::Unavailable { server, .. } | AttemptError::Unanswered { server, .. } = error {
-            self.avoided.record(self.fleet.env.now(), *server);
+            self.avoided.record_failure(self.fleet.env.now(), *server);
         }
         match error {
-            AttemptError::Rejected(_) => Outcome::Rejected,
-            AttemptError::Unavailable { waited, .. } => Outcome::Unavailable(*waited),
+            AttemptError::Rejected(_) => HubDialOutcome::Rejected,
+            AttemptError::Unavailable { waited, .. } => HubDialOutcome::Unavailable(*waited),
             AttemptError::Failed(_) | AttemptError::Unanswered { .. } | AttemptError::Stalled(_) => {
-                Outcome::Unreachable
+                HubDialOutcome::Unreachable
             }
         }
     }
@@ -202,20 +202,20 @@ impl HubConnection {
         }
     }
 
-    /// Connects, and returns how long the connection lasted.
+    /// Connects to the hub, and serves the connection until it ends. Returns how long the connection lasted.
     async fn connect_and_serve(&mut self, hub: &Hub, address: &str) -> Result<Duration, AttemptError> {
-        let AnsweredHandshake { uplink, ca, own_ca, verdict, waited } = match self.replacement.take() {
+        let HandshakeResult { uplink, ca, own_ca, verdict, waited } = match self.replacement.take() {
             Some((uplink, dialed)) => Box::pin(self.send_hello_and_await_verdict(hub, uplink, dialed)).await?,
             None => self.connect(hub, address).await?,
         };
         self.transports.record_connected(uplink.transport());
         let connected = Instant::now();
         match verdict {
-            Verdict::Accepted(welcome) => {
+            HandshakeResponse::Accepted(welcome) => {
                 let replacement = self.serve_hub_connection(&uplink, address, *welcome, ca, own_ca).await?;
                 self.replacement = replacement;
             }
-            Verdict::Pending => {
+            HandshakeResponse::Pending => {
                 let fingerprint = self.own_fingerprint();
                 self.record_connection_failure(
                     address,
@@ -223,22 +223,24 @@ impl HubConnection {
                 );
                 uplink.closed().await;
             }
-            Verdict::Unavailable => return Err(AttemptError::Unavailable { server: uplink.address().ip(), waited }),
-            Verdict::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
+            HandshakeResponse::Unavailable => {
+                return Err(AttemptError::Unavailable { server: uplink.address().ip(), waited });
+            }
+            HandshakeResponse::Rejected(reason) => return Err(AttemptError::Rejected(reason)),
         }
-        self.transports.record_end(uplink.describe_end(connected.elapsed(), self.keep_alive()));
+        self.transports.record_outcome(uplink.connection_outcome(connected.elapsed(), self.keep_alive_interval()));
         if uplink.closed().await == MOVE_TO_TCP_REASON {
-            self.tcp_move.start(self.fleet.env.now());
+            self.tcp_move.activate(self.fleet.env.now());
         } else {
-            self.tcp_move.finish(self.fleet.env.now());
+            self.tcp_move.record_disconnect(self.fleet.env.now());
         }
-        self.transports.set_cheaper(if self.tcp_move.is_active() { Transport::Tcp } else { Transport::Quic });
+        self.transports.set_cheaper_transport(if self.tcp_move.is_active() { Transport::Tcp } else { Transport::Quic });
         Ok(connected.elapsed())
     }
 
     /// The keepalive interval to dial with.
-    fn keep_alive(&self) -> Duration {
-        self.tcp_move.dial_interval(self.fleet.settings.keep_alive)
+    fn keep_alive_interval(&self) -> Duration {
+        self.tcp_move.next_keep_alive_interval(self.fleet.settings.keep_alive)
     }
 
     fn own_fingerprint(&self) -> String {
@@ -247,7 +249,7 @@ impl HubConnection {
     }
 
     /// Performs the handshake over the preferred transport. If that transport stalls, tries the other transport.
-    async fn connect(&self, hub: &Hub, address: &str) -> Result<AnsweredHandshake, AttemptError> {
+    async fn connect(&self, hub: &Hub, address: &str) -> Result<HandshakeResult, AttemptError> {
         match Box::pin(self.handshake(hub, address, self.transports.preferred())).await {
             Err(AttemptError::Stalled(stalled)) => {
                 self.record_connection_failure(address, stalled.to_string());
@@ -259,16 +261,17 @@ impl HubConnection {
 
     async fn dial(&self, dialer: &Dialer, hub: &Hub, address: &str, prefer: Transport) -> Result<Uplink, AttemptError> {
         let fleet = &self.fleet;
-        let (keep_alive, proxy) = (self.keep_alive(), fleet.settings.proxy.clone());
+        let (keep_alive, proxy) = (self.keep_alive_interval(), fleet.settings.proxy.clone());
         let options = HubDialOptions { keep_alive, prefer, proxy };
         let avoided = self.avoided.list(fleet.env.now());
-        let mut uplink = dialer.dial_hub_avoiding(address, &options, avoided).await.map_err(attempt_error)?;
+        let mut uplink =
+            dialer.dial_hub_avoiding_addresses(address, &options, avoided).await.map_err(failed_attempt_error)?;
         // If the dial fell back to TCP, try QUIC on another port of the same host. The dialed port may be the hub's
         // `wan.extra_tcp_port`, which does not accept QUIC.
         if (prefer, uplink.transport()) == (Transport::Quic, Transport::Tcp)
-            && let Some(other) = find_same_host_other_port(address, &fleet.hub_addresses(&self.name, hub))
+            && let Some(other) = find_address_with_other_port(address, &fleet.hub_addresses(&self.name, hub))
             && let Ok(Ok(better)) =
-                timeout(ALTERNATE_QUIC_PORT_TIMEOUT, dialer.dial_hub_avoiding(other, &options, avoided)).await
+                timeout(ALTERNATE_QUIC_DIAL_TIMEOUT, dialer.dial_hub_avoiding_addresses(other, &options, avoided)).await
             && fleet.authenticate_hub(&self.name, hub, &better).is_ok()
         {
             std::mem::replace(&mut uplink, better)
@@ -277,7 +280,7 @@ impl HubConnection {
         Ok(uplink)
     }
 
-    async fn handshake(&self, hub: &Hub, address: &str, prefer: Transport) -> Result<AnsweredHandshake, AttemptError> {
+    async fn handshake(&self, hub: &Hub, address: &str, prefer: Transport) -> Result<HandshakeResult, AttemptError> {
         let (uplink, dialed) = self.dial_and_authenticate(hub, address, prefer).await?;
         self.send_hello_and_await_verdict(hub, uplink, dialed).await
     }
@@ -293,20 +296,20 @@ impl HubConnection {
             .endpoint
             .borrow()
             .clone()
-            .ok_or_else(|| attempt_error("this server is not listening on its WAN port"))?;
+            .ok_or_else(|| failed_attempt_error("this server is not listening on its WAN port"))?;
         let uplink = self.dial(&dialer, hub, address, prefer).await?;
-        let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(attempt_error)?;
+        let ca = fleet.authenticate_hub(&self.name, hub, &uplink).map_err(failed_attempt_error)?;
         fleet.attempts.send_modify(|attempts| _ = attempts.hub_addresses.insert(address.to_owned()));
         Ok((uplink, DialedHub { address: address.to_owned(), ca, tls }))
     }
 
-    /// Sends the site's hello, and waits for the hub's verdict.
+    /// Sends the site's hello, and waits for the hub's handshake response (its verdict on admitting the site).
     async fn send_hello_and_await_verdict(
         &self,
         hub: &Hub,
         uplink: Uplink,
         dialed: DialedHub,
-    ) -> Result<AnsweredHandshake, AttemptError> {
+    ) -> Result<HandshakeResult, AttemptError> {
         let (fleet, DialedHub { ca, tls, .. }) = (&self.fleet, dialed);
         let hello = Hello {
             site: fleet.identity.datacenter.clone(),
@@ -314,15 +317,17 @@ impl HubConnection {
             instance: fleet.instance,
             ca: Digest::of(&tls.authority),
             external_ca: self.links.deps.tls.uses_certificate_files(),
-            invitation: hub.invitation().map(|Invitation { id, secret, .. }| Credential { id, secret }),
+            invitation: hub.invitation().map(|Invitation { id, secret, .. }| SiteInvitationCredential { id, secret }),
             ticket: hub.ticket.clone(),
             wall_ms: fleet.env.clock.wall_ms(),
         };
         let (server, sent) = (uplink.address().ip(), Instant::now());
-        let verdict = uplink.unless_stalled(timeout(DECISION_TIMEOUT, send_hello(&uplink, &hello))).await?;
-        let verdict = verdict.unwrap_or_else(|_| Err(attempt_error("the hub did not complete the handshake in time")));
+        let verdict =
+            uplink.run_with_stall_detection(timeout(SITE_ADMISSION_TIMEOUT, send_hello(&uplink, &hello))).await?;
+        let verdict =
+            verdict.unwrap_or_else(|_| Err(failed_attempt_error("the hub did not complete the handshake in time")));
         let verdict = verdict.map_err(|error| AttemptError::Unanswered { server, cause: error.to_string() })?;
-        Ok(AnsweredHandshake { uplink, ca, own_ca: hello.ca, verdict, waited: sent.elapsed() })
+        Ok(HandshakeResult { uplink, ca, own_ca: hello.ca, verdict, waited: sent.elapsed() })
     }
 
     /// Serves a connection until it ends. Returns its replacement if the site has moved to another hub server.
@@ -336,45 +341,53 @@ impl HubConnection {
     ) -> Result<Option<(Uplink, DialedHub)>, AttemptError> {
         let (fleet, name) = (&self.fleet, &self.name);
         if !welcome.server.is_valid() {
-            return Err(attempt_error("the hub sent an invalid node name or version"));
+            return Err(failed_attempt_error("the hub sent an invalid node name or version"));
         }
-        // After a CA rotation or a restore, a hub authenticates with a cross-signed certificate. The welcome message
-        // names the hub's current CA. Pin that CA if it verifies the hub's certificate.
+        // Choose the CA to pin for future connections. So far, the site has trusted `verified_by`. But the hub may have
+        // a new CA after a rotation or a restore. The handshake then still succeeds, because the old CA has
+        // cross-signed the new one.
+        //
+        // `welcome.ca` is the digest of the hub's current CA. Pin that CA if it can verify the hub's certificate.
+        // Otherwise keep `verified_by`.
         let is_usable = |ca: &[u8]| verify_against_pinned_ca(ca, &uplink.chain, name, &fleet.identity).is_ok();
         let current = uplink.chain.iter().find(|ca| Digest::of(ca) == welcome.ca && is_usable(ca));
         let ca = current.map_or(verified_by, |ca| PinnedCa::new(ca));
-        // For TCP, prefer the dialed address. A TCP connection may go through a proxy, in which case `uplink.address()`
-        // is the proxy's address.
+        // A QUIC connection is direct, so `uplink.address()` is the hub's address. A TCP connection may go through a
+        // proxy, so prefer the dialed address for TCP.
         let is_direct = uplink.transport() == Transport::Quic;
         let address = dialed.parse().ok().filter(|_| !is_direct).unwrap_or_else(|| uplink.address());
         let learn = |hub: &mut Hub| {
-            if hub.stage != Stage::Left {
+            if hub.stage != FleetMembership::Left {
                 hub.update_from_handshake(&welcome, ca, address, fleet.env.clock.wall_ms());
             }
         };
-        if let Some(op) = fleet.deps.store.read(|state| hub::update(state, name, learn)) {
+        if let Some(op) = fleet.deps.store.read(|state| hub::update_hub_op(state, name, learn)) {
             let written = fleet.server().update_documents(vec![op]).await;
-            written.map_err(|error| attempt_error(format!("could not store the hub's CA and addresses: {error}")))?;
+            written.map_err(|error| {
+                failed_attempt_error(format!("could not store the hub's CA and addresses: {error}"))
+            })?;
         }
-        let presence = new_connection_details(fleet, uplink, welcome.server, welcome.wall_ms);
-        let _registration = fleet.connections.add_local(name, uplink, presence);
+        let presence = build_connection_details(fleet, uplink, welcome.server, welcome.wall_ms);
+        let _registration = fleet.connections.add_local_connection(name, uplink, presence);
         fleet.attempts.send_modify(|attempts| {
             attempts.failures.remove(name);
-            attempts.reached.insert(name.clone(), ReachedHub { address, servers: welcome.server_addresses.len() });
+            attempts
+                .reached
+                .insert(name.clone(), HubConnectionInfo { address, servers: welcome.server_addresses.len() });
         });
         tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
-        fleet.set_keep_alive_interval(name, uplink.keep_alive_interval(self.keep_alive()));
-        let path = HubPath { hub: name, address: dialed, uplink };
+        fleet.set_keep_alive_interval(name, uplink.effective_keep_alive_interval(self.keep_alive_interval()));
+        let path = HubConnectionRef { hub: name, address: dialed, uplink };
         let (mut replacement, announces_servers) = (None, welcome.configured_addresses.is_empty());
         let reason = tokio::select! {
             biased;
             reason = inbound::serve(fleet, &self.links, uplink, RemoteEnd::Hub(name.clone())) => reason,
             never = super::reporting::run(fleet, &self.links.deps.gossip, name, uplink) => match never {},
-            found = self.close_or_replace_when_silent(path, announces_servers) => {
+            found = self.handle_silent_connection(path, announces_servers) => {
                 replacement = found;
                 uplink.closed().await
             }
-            reason = fleet.close_after_own_rotation(&self.links, own_ca, uplink) => reason,
+            reason = fleet.disconnect_after_site_ca_rotation(&self.links, own_ca, uplink) => reason,
             reason = fleet.adapt_keep_alive(path, self.tcp_move) => reason,
             never = fleet.subscribe_to_desired_state(name, uplink) => match never {},
             never = fleet.send_values(name, uplink) => match never {},
@@ -383,26 +396,32 @@ impl HubConnection {
         Ok(replacement)
     }
 
-    /// Closes a connection that has gone silent, without waiting for its idle timeout. This method opens no replacement
-    /// if a firewall may have cut the connection, or if the connection uses TCP, which does not survive an address
-    /// change. Otherwise this method first connects to another hub server, and returns the new connection. If no other
-    /// server responds, the silent connection stays open until the idle timeout, which saves a handshake after a short
-    /// outage.
+    /// Waits until the hub stops responding on this connection, and then recovers without waiting for the idle timeout.
     ///
-    /// `announces_servers` is false for a hub with `wan.addresses`. Such a hub does not announce its new servers, so
-    /// the site always assumes that another server may exist.
-    async fn close_or_replace_when_silent(
+    /// Normally connects to another hub server, and returns the new connection. While no other server responds, the old
+    /// connection stays open until its idle timeout. After a short outage, the site then needs no new handshake.
+    ///
+    /// In two cases, closes the connection instead and returns `None`:
+    ///
+    /// - The connection uses TCP, which does not survive an address change.
+    /// - Both this connection and the previous one went silent soon after the handshake. A firewall may be cutting
+    ///   them.
+    ///
+    /// `announces_servers` says whether the hub tells the site about each new hub server. If so, failover stays off for
+    /// as long as the hub has only one server. A hub with `wan.addresses` does not announce its servers, so the site
+    /// always tries to fail over.
+    async fn handle_silent_connection(
         &self,
-        path: HubPath<'_>,
+        path: HubConnectionRef<'_>,
         announces_servers: bool,
     ) -> Option<(Uplink, DialedHub)> {
-        let HubPath { address: dialed, uplink, .. } = path;
+        let HubConnectionRef { address: dialed, uplink, .. } = path;
         if uplink.transport() == Transport::Tcp {
-            uplink.close_when_silent(self.keep_alive()).await;
+            uplink.close_when_silent(self.keep_alive_interval()).await;
             return None;
         }
-        if let Some(period) = self.transports.trial_period_after_stall(self.keep_alive())
-            && timeout(period, uplink.close_when_silent(self.keep_alive())).await.is_ok()
+        if let Some(period) = self.transports.probation_period(self.keep_alive_interval())
+            && timeout(period, uplink.close_when_silent(self.keep_alive_interval())).await.is_ok()
         {
             return None;
         }
@@ -413,15 +432,15 @@ impl HubConnection {
         }
         let random = self.fleet.env.random.u64();
         let search = move |number| self.dial_other_server(dialed, random, number);
-        Some(uplink.fail_over_when_silent(self.keep_alive(), search).await)
+        Some(uplink.fail_over_when_silent(self.keep_alive_interval(), search).await)
     }
 
-    /// Makes one attempt to connect to a hub server that can replace the silent server at `dialed`.
-    /// [`address_for_search`] selects the address.
+    /// Makes one attempt to connect to another hub server, because the server at `dialed` has stopped responding. The
+    /// `search` parameter counts the earlier attempts. [`failover_address`] selects the new address.
     async fn dial_other_server(&self, dialed: &str, random: u64, search: usize) -> Option<(Uplink, DialedHub)> {
         let hub = self.fleet.deps.store.read(|state| state.hub(&self.name))?.content.known;
         let addresses = self.fleet.hub_addresses(&self.name, &hub);
-        let address = address_for_search(&addresses, dialed, random, search)?.as_str();
+        let address = failover_address(&addresses, dialed, random, search)?.as_str();
         let result = self.dial_and_authenticate(&hub, address, Transport::Quic).await;
         result.inspect_err(|error| tracing::debug!(address, %error, "could not reach another hub server")).ok()
     }
@@ -432,16 +451,16 @@ impl HubConnection {
             if attempts.failures.get(&self.name).is_none_or(|before| before.last_error != last_error) {
                 tracing::warn!(hub = self.name, address, "not connected to the hub: {last_error}");
             }
-            attempts.failures.insert(self.name.clone(), FailureView { address: address.to_owned(), last_error });
+            attempts.failures.insert(self.name.clone(), DialFailureView { address: address.to_owned(), last_error });
         });
     }
 }
 
-pub(super) async fn send_hello(uplink: &Uplink, hello: &Hello) -> Result<Verdict, AttemptError> {
-    let mut stream = uplink.open().await.map_err(attempt_error)?;
-    write(&mut stream, hello, &[]).await.map_err(attempt_error)?;
-    let message = read_up_to(&mut stream, VERDICT_BYTES_MAX).await.map_err(attempt_error)?;
-    Ok(split_message(&message).map_err(attempt_error)?.0)
+pub(super) async fn send_hello(uplink: &Uplink, hello: &Hello) -> Result<HandshakeResponse, AttemptError> {
+    let mut stream = uplink.open_stream().await.map_err(failed_attempt_error)?;
+    write_message(&mut stream, hello, &[]).await.map_err(failed_attempt_error)?;
+    let message = read_message_up_to(&mut stream, HANDSHAKE_RESPONSE_BYTES_MAX).await.map_err(failed_attempt_error)?;
+    Ok(split_message(&message).map_err(failed_attempt_error)?.0)
 }
 
 impl Fleet {
@@ -461,7 +480,10 @@ impl Fleet {
         Err(format!("could not verify the server's certificate for hub {name}: {cause}"))
     }
 
-    /// The stored addresses of a hub, and the addresses in `retry_join_wan` that may belong to that hub.
+    /// Returns a hub's addresses: the stored ones, and those from `retry_join_wan`.
+    ///
+    /// An entry in `retry_join_wan` is either an address or an invitation. An invitation's addresses are included only
+    /// if this hub issued it.
     pub(super) fn hub_addresses(&self, name: &str, hub: &Hub) -> Vec<String> {
         let configured = self.configured.iter().flat_map(|text| match Invitation::parse(text) {
             Ok(invitation) if invitation.datacenter == name => invitation.wan_addresses(),
@@ -472,9 +494,11 @@ impl Fleet {
     }
 
     /// Whether the remote end of a WAN pool connection is a hub that this datacenter has joined.
-    pub(super) fn has_reached_joined_hub(&self, uplink: &Uplink) -> bool {
+    pub(super) fn is_connection_to_joined_hub(&self, uplink: &Uplink) -> bool {
         let state = self.deps.store.snapshot();
-        state.hubs().any(|(name, hub)| hub.stage == Stage::Joined && self.authenticate_hub(name, &hub, uplink).is_ok())
+        state.hubs().any(|(name, hub)| {
+            hub.stage == FleetMembership::Joined && self.authenticate_hub(name, &hub, uplink).is_ok()
+        })
     }
 
     pub(super) fn configured_invitations(&self) -> impl Iterator<Item = Invitation> {
@@ -492,7 +516,7 @@ impl Fleet {
     }
 
     async fn store_invitation(&self, invitation: &Invitation, again: bool) -> Result<(), ServerError> {
-        while let Some(op) = self.deps.store.read(|state| hub::join(state, invitation, again)) {
+        while let Some(op) = self.deps.store.read(|state| hub::join_hub_op(state, invitation, again)) {
             self.server().write_documents(vec![op]).await?;
         }
         Ok(())

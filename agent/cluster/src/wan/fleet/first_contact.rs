@@ -12,7 +12,7 @@ use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
-use agent_core::fleet::wire::{Credential, Hello, ServerInfo, Verdict};
+use agent_core::fleet::wire::{HandshakeResponse, Hello, ServerInfo, SiteInvitationCredential};
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
 use agent_tls::issue::SigningCa;
@@ -20,13 +20,13 @@ use agent_uplink::{Dialer, HubDialOptions, QuicEndpoint, Transport, Uplink, rese
 use tokio::time::timeout;
 
 use super::FleetSettings;
-use super::accept::DECISION_TIMEOUT;
+use super::accept::SITE_ADMISSION_TIMEOUT;
 use super::dial::send_hello;
 use crate::ca::{agent_certificate_names, validity_from_now};
-use crate::wan::Identity;
+use crate::wan::ServerIdentity;
 use crate::wan::trust::verify_against_pinned_ca;
 
-/// The lifetime of the certificate that is used for this one connection.
+/// The lifetime of the temporary certificate that the site presents when it redeems the invitation.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// How long to wait for the hub to learn that the connection is closed.
@@ -35,18 +35,18 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A site that has no running server yet.
 pub struct NewSite<'a> {
     /// The names of the site and of its first server.
-    pub identity: &'a Identity,
+    pub identity: &'a ServerIdentity,
     /// The site's CA.
     pub ca: &'a AgentCa,
     /// The local address to dial from.
     pub bind: IpAddr,
-    /// The site's `wan` block.
+    /// The site's settings from the `wan` block of its configuration.
     pub settings: &'a FleetSettings,
 }
 
 /// The hub's decision about a site with a valid invitation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Admission {
+pub enum SiteAdmission {
     /// The site is registered.
     Accepted,
     /// An operator must approve the device with this fingerprint.
@@ -56,16 +56,16 @@ pub enum Admission {
 /// Why a site has not joined its hub.
 #[derive(Debug, thiserror::Error)]
 pub enum FirstContactError {
-    /// No connection can be attempted.
+    /// The site could not set up its own certificate or QUIC endpoint, so it made no connection attempt.
     #[error("could not prepare the connection to the hub: {0}")]
     Local(String),
-    /// The invitation was not presented to the hub.
+    /// No hub server was reached and authenticated, so the invitation was not sent.
     #[error("could not reach the hub: {0}. Check the address, and that the hub's WAN port is open for UDP or TCP")]
     Unreachable(String),
     /// The hub has rejected the invitation or the site.
     #[error("the hub rejected this site: {0}")]
     Rejected(Rejection),
-    /// The hub may have registered the site.
+    /// The invitation may have reached the hub, but the hub returned no decision. The hub may have registered the site.
     #[error("the hub did not complete the handshake: {0}")]
     Undecided(String),
 }
@@ -78,7 +78,7 @@ pub async fn redeem_site_invitation(
     env: &Env,
     site: &NewSite<'_>,
     invitation: &Invitation,
-) -> Result<Admission, FirstContactError> {
+) -> Result<SiteAdmission, FirstContactError> {
     let (endpoint, tls) = open_endpoint(env, site).map_err(|error| FirstContactError::Local(error.to_string()))?;
     let version = env!("CARGO_PKG_VERSION").to_owned();
     let hello = Hello {
@@ -87,32 +87,27 @@ pub async fn redeem_site_invitation(
         instance: env.random.u64(),
         ca: Digest::of(&tls.authority),
         external_ca: false,
-        invitation: Some(Credential { id: invitation.id, secret: invitation.secret }),
+        invitation: Some(SiteInvitationCredential { id: invitation.id, secret: invitation.secret }),
         ticket: String::new(),
         wall_ms: env.clock.wall_ms(),
     };
-    let mut attempts = FirstContactAttempts {
-        dialer: endpoint.dialer(),
-        site,
-        invitation,
-        hello,
-        causes: Vec::new(),
-        was_sent: false,
-    };
+    let mut attempts =
+        RedemptionAttempts { dialer: endpoint.dialer(), site, invitation, hello, causes: Vec::new(), was_sent: false };
     let verdict = attempts.try_each_address().await;
     // Ignore a timeout, because the hub eventually closes a silent connection anyway.
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_until_idle()).await;
     match verdict {
-        Some(Verdict::Accepted(_)) => Ok(Admission::Accepted),
-        Some(Verdict::Pending) => Ok(Admission::Pending(PinnedCa::new(&tls.authority).fingerprint())),
-        Some(Verdict::Rejected(reason)) => Err(FirstContactError::Rejected(reason)),
+        Some(HandshakeResponse::Accepted(_)) => Ok(SiteAdmission::Accepted),
+        Some(HandshakeResponse::Pending) => Ok(SiteAdmission::Pending(PinnedCa::new(&tls.authority).fingerprint())),
+        Some(HandshakeResponse::Rejected(reason)) => Err(FirstContactError::Rejected(reason)),
         _ if attempts.was_sent => Err(FirstContactError::Undecided(attempts.causes.join("; "))),
         _ => Err(FirstContactError::Unreachable(attempts.causes.join("; "))),
     }
 }
 
 fn open_endpoint(env: &Env, site: &NewSite<'_>) -> Result<(QuicEndpoint, WanTls), Box<dyn std::error::Error>> {
-    let (AgentCa { certificate, private_key }, Identity { node, datacenter, domain, .. }) = (site.ca, site.identity);
+    let (AgentCa { certificate, private_key }, ServerIdentity { node, datacenter, domain, .. }) =
+        (site.ca, site.identity);
     let names = agent_certificate_names(node, true, datacenter, domain);
     let validity = validity_from_now(env.clock.wall_ms(), CERTIFICATE_LIFETIME);
     let issued = SigningCa::read(certificate.as_bytes(), private_key.as_bytes())?.issue(&names, validity)?;
@@ -121,7 +116,7 @@ fn open_endpoint(env: &Env, site: &NewSite<'_>) -> Result<(QuicEndpoint, WanTls)
     Ok((endpoint, tls))
 }
 
-struct FirstContactAttempts<'a> {
+struct RedemptionAttempts<'a> {
     dialer: Dialer,
     site: &'a NewSite<'a>,
     invitation: &'a Invitation,
@@ -132,17 +127,19 @@ struct FirstContactAttempts<'a> {
     was_sent: bool,
 }
 
-impl FirstContactAttempts<'_> {
-    async fn try_each_address(&mut self) -> Option<Verdict> {
+impl RedemptionAttempts<'_> {
+    async fn try_each_address(&mut self) -> Option<HandshakeResponse> {
         for address in self.invitation.wan_addresses() {
             for prefer in [Transport::Quic, Transport::Tcp] {
                 let Some(uplink) = self.connect(&address, prefer).await else { break };
                 self.was_sent = true;
-                let verdict = uplink.unless_stalled(timeout(DECISION_TIMEOUT, send_hello(&uplink, &self.hello))).await;
+                let verdict = uplink
+                    .run_with_stall_detection(timeout(SITE_ADMISSION_TIMEOUT, send_hello(&uplink, &self.hello)))
+                    .await;
                 uplink.close("the site has redeemed its invitation, and will connect again when its agent starts");
                 let is_stalled = verdict.is_err();
                 self.causes.push(match verdict {
-                    Ok(Ok(Ok(Verdict::Unavailable))) => format!("{address} has no leader"),
+                    Ok(Ok(Ok(HandshakeResponse::Unavailable))) => format!("{address} has no leader"),
                     Ok(Ok(Ok(verdict))) => return Some(verdict),
                     Ok(Ok(Err(error))) => format!("{address}: {error}"),
                     Ok(Err(_)) => format!("{address} did not respond in time"),
@@ -165,8 +162,8 @@ impl FirstContactAttempts<'_> {
         let dialed = self.dialer.dial_hub(address, &options).await;
         let uplink = dialed.map_err(|error| self.causes.push(error.to_string())).ok()?;
         let Invitation { authority, datacenter: hub, .. } = self.invitation;
-        // Do not check the validity period of the hub's certificate. That check uses a previously recorded time, which
-        // a new site does not have.
+        // The validity period of the hub's certificate is not checked, because a new site has no reliable time. Its own
+        // clock may be wrong, and it has never connected to the hub, so it has not learned the time from there either.
         let verified = match uplink.chain.iter().find(|ca| Digest::of(ca) == *authority) {
             Some(ca) => verify_against_pinned_ca(ca, &uplink.chain, hub, self.site.identity).map(drop),
             None => Err("its certificate is not signed by the CA in the invitation".to_owned()),

@@ -16,8 +16,8 @@ use tokio::time::timeout;
 
 use super::Fleet;
 use super::tunnel::{self, Framing};
-use super::tunnel_quota::{TunnelQuota, Window};
-use crate::wan::exchange::{read_up_to, split_message, write};
+use super::tunnel_quota::{ReceiveWindow, TunnelQuota};
+use crate::wan::exchange::{read_message_up_to, split_message, write_message};
 
 /// The maximum number of connections that one hub server forwards to all sites.
 const CONNECTIONS_PER_HUB_SERVER_MAX: u32 = 1_024;
@@ -38,15 +38,15 @@ pub(super) struct PortForwardState {
     to_sites: Arc<TunnelQuota>,
 }
 
-/// An admitted connection's share of its quota.
-pub struct ForwardSlot(Window);
+/// One forwarded connection's slot in the quota for such connections. It holds the connection's flow control window.
+pub struct PortForwardSlot(ReceiveWindow);
 
-impl ForwardSlot {
+impl PortForwardSlot {
     /// Copies between the stream of a site connection and a local connection, until both directions have ended.
     ///
     /// # Errors
     /// One of the two connections failed, or the other side closed the stream early.
-    pub async fn copy(self, remote: Box<dyn Stream>, local: Box<dyn Stream>) -> io::Result<()> {
+    pub async fn copy_bidirectional(self, remote: Box<dyn Stream>, local: Box<dyn Stream>) -> io::Result<()> {
         tunnel::copy(remote, local, Framing::Frames, self.0).await
     }
 }
@@ -54,7 +54,7 @@ impl ForwardSlot {
 /// Sends the reply that precedes the data of a forwarded connection.
 pub async fn write_reply(stream: &mut Box<dyn Stream>, reply: Result<(), Refusal>) {
     // Ignore the error: if the requester is gone, the next use of the stream fails too.
-    let _ = write(stream, &reply, &[]).await;
+    let _ = write_message(stream, &reply, &[]).await;
 }
 
 /// Reads the reply that [`write_reply`] sends.
@@ -64,10 +64,11 @@ pub async fn write_reply(stream: &mut Box<dyn Stream>, reply: Result<(), Refusal
 /// [`Refusal::NoResponse`] if no reply can be read or decoded. That happens, for example, with version 0.7, which does
 /// not know the request and closes the stream without a reply.
 pub async fn read_reply(stream: &mut Box<dyn Stream>) -> Result<(), Refusal> {
-    let message = read_up_to(stream, REPLY_BYTES_MAX).await.map_err(|_| Refusal::NoResponse)?;
+    let message = read_message_up_to(stream, REPLY_BYTES_MAX).await.map_err(|_| Refusal::NoResponse)?;
     let (reply, rest) = split_message::<Result<(), Refusal>>(&message).map_err(|_| Refusal::NoResponse)?;
-    // Treat extra bytes as a refusal. An overloaded site rejects any request with an HTTP response, whose first byte
-    // would decode as success.
+    // An overloaded site answers every request with an HTTP error, even a request to forward a port. The first byte of
+    // that response happens to decode as `Ok(())`. It can be told from a real reply because more bytes follow, so treat
+    // any extra bytes as a refusal.
     if rest.is_empty() { reply } else { Err(Refusal::Unavailable) }
 }
 
@@ -78,17 +79,17 @@ impl Fleet {
     }
 
     /// Watches the policy that decides which targets this server may connect to on behalf of its hub.
-    pub fn forward_policy(&self) -> watch::Receiver<ForwardPolicy> {
+    pub fn watch_forward_policy(&self) -> watch::Receiver<ForwardPolicy> {
         self.forwards.policy.subscribe()
     }
 
-    /// On a site: admits a connection from the hub.
+    /// On a site: admits a connection that the hub forwards to one of the site's ports.
     ///
     /// # Errors
     /// Returns [`Refusal::TooMany`] if the quota for forwarded connections is used up.
-    pub fn admit_forward(&self) -> Result<ForwardSlot, Refusal> {
+    pub fn admit_port_forward(&self) -> Result<PortForwardSlot, Refusal> {
         let window = self.forwards.from_hub.admit(CONNECTIONS_PER_SITE_MAX, &self.tunnel_windows);
-        window.map(ForwardSlot).map_err(|_| Refusal::TooMany)
+        window.map(PortForwardSlot).map_err(|_| Refusal::TooMany)
     }
 
     /// On a hub: asks a site for a connection, through another server if necessary. The caller must have authorized the
@@ -96,19 +97,21 @@ impl Fleet {
     ///
     /// # Errors
     /// The site is unknown or offline, or has refused the request.
-    pub async fn open_forward(
+    pub async fn open_port_forward(
         &self,
         site: &str,
         request: &ForwardRequest,
-    ) -> Result<(Box<dyn Stream>, ForwardSlot), Refusal> {
+    ) -> Result<(Box<dyn Stream>, PortForwardSlot), Refusal> {
         self.site(site).ok_or(Refusal::UnknownSite)?;
         let route = self.wait_for_routes(site, RECONNECT_GRACE).await.into_iter().next().ok_or(Refusal::Offline)?;
         let window = self.forwards.to_sites.admit(CONNECTIONS_PER_HUB_SERVER_MAX, &self.tunnel_windows);
-        let slot = window.map(ForwardSlot).map_err(|_| Refusal::TooMany)?;
+        let slot = window.map(PortForwardSlot).map_err(|_| Refusal::TooMany)?;
         let exchange = async {
-            let (mut stream, class) = route.open(site).await.map_err(|_| Refusal::Offline)?;
+            let (mut stream, class) = route.open_stream(site).await.map_err(|_| Refusal::Offline)?;
             class.mark_as_tunnel();
-            write(&mut stream, &SiteRequest::Forward(request.clone()), &[]).await.map_err(|_| Refusal::Offline)?;
+            write_message(&mut stream, &SiteRequest::Forward(request.clone()), &[])
+                .await
+                .map_err(|_| Refusal::Offline)?;
             let reply = read_reply(&mut stream).await;
             reply.map(|()| stream)
         };

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use agent_core::fleet::history::{self, Change, EventKind, Origin};
-use agent_core::fleet::report::{Report, late_failures};
+use agent_core::fleet::history::{self, Change, ChangeOrigin, EventKind};
+use agent_core::fleet::report::{Report, failures_after_rollout};
 use agent_core::fleet::rollout::Phase;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, DocumentOp};
@@ -17,28 +17,30 @@ use tokio::time::sleep;
 use super::Fleet;
 use super::changed_sites::ChangedSites;
 
-/// The minimum time between two writes of reported failures.
+/// The minimum time between two Raft writes that add the sites' rejections and reverts to the history.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The minimum time between two searches for late failures: sites that fail after a rollout is complete.
+/// The minimum time between two searches for late (post-rollout) failures: sites that fail after a rollout is complete.
 const LATE_FAILURE_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The maximum number of sites in one write, chosen so that the write stays below the size limit of a command.
+/// The maximum number of sites that get a history event in one Raft write. This limit keeps the write below the size
+/// limit of a command.
 const SITES_PER_WRITE_MAX: usize = 500;
 
 /// The rejections and reverts that sites have reported. Every hub server collects them, so that a new leader can record
 /// those that its predecessor missed.
 #[derive(Default)]
 pub(super) struct ReportedFailures {
-    /// The last failure of each site, and whether it still has to be compared with the history.
+    /// The last failure of each site, with an `is_pending` flag. A failure is pending until the leader has made sure
+    /// that the history contains it.
     by_site: Mutex<BTreeMap<String, (Change, bool)>>,
     added: Notify,
 }
 
 impl ReportedFailures {
     /// Stores the failure that `report` contains, unless it equals the site's last failure.
-    pub(super) fn observe(&self, site: &str, report: &Report) {
-        let Some(failure) = Change::from_report_failure(site, report) else { return };
+    pub(super) fn observe_report(&self, site: &str, report: &Report) {
+        let Some(failure) = Change::from_reported_failure(site, report) else { return };
         let mut by_site = self.by_site.lock();
         if by_site.get(site).is_none_or(|(known, _)| *known != failure) {
             by_site.insert(site.to_owned(), (failure, true));
@@ -62,9 +64,11 @@ impl ReportedFailures {
     }
 }
 
-/// The sites for which a late failure of one rollout has already been recorded. A failure is late if it occurs after
-/// the rollout is complete. This set cannot be derived from the history, because the history has a size limit and may
-/// have dropped those events.
+/// The sites whose late failure is already in the history. A late failure is one that occurs after the rollout is
+/// complete.
+///
+/// This set keeps a failure from being recorded twice. Searching the history would not be enough, because the history
+/// has a size limit and may have dropped the event.
 #[derive(Default)]
 struct RecordedLateFailures {
     rollout: u64,
@@ -74,8 +78,10 @@ struct RecordedLateFailures {
 impl Fleet {
     /// Returns `ops` together with the history events that describe them. Use this for changes that the hub itself
     /// makes.
-    pub(super) fn append_history_ops(&self, ops: Vec<DocumentOp>) -> Vec<DocumentOp> {
-        self.deps.store.read(|state| history::with_events(state, ops, &Origin::hub(self.env.clock.wall_ms())))
+    pub(super) fn with_history_events(&self, ops: Vec<DocumentOp>) -> Vec<DocumentOp> {
+        self.deps
+            .store
+            .read(|state| history::add_history_events(state, ops, &ChangeOrigin::hub(self.env.clock.wall_ms())))
     }
 
     /// Records reported failures while this server is the leader.
@@ -91,7 +97,9 @@ impl Fleet {
                 self.reported_failures.added.notified().await;
                 continue;
             }
-            let ops = self.deps.store.read(|state| failure_ops(state, &batch, &Origin::hub(self.env.clock.wall_ms())));
+            let ops = self.deps.store.read(|state| {
+                ops_to_record_reported_failures(state, &batch, &ChangeOrigin::hub(self.env.clock.wall_ms()))
+            });
             // If the write fails, the batch stays pending and is retried. The error is not logged, because other tasks
             // report why the hub cannot write.
             if ops.is_empty() || matches!(self.server().write_documents(ops).await, Ok(true)) {
@@ -101,8 +109,9 @@ impl Fleet {
         }
     }
 
-    /// While this server is the leader, records the sites that fail after a rollout is complete.
-    pub(super) async fn record_late_failures(&self) {
+    /// Adds a history event for each site that fails after a rollout is complete. Does so only while this server is the
+    /// leader.
+    pub(super) async fn record_post_rollout_failures(&self) {
         let mut records =
             self.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
         let (mut sites, mut recorded) = (self.site_changes(), RecordedLateFailures::default());
@@ -114,9 +123,9 @@ impl Fleet {
                 continue;
             }
             sites.mark_unchanged();
-            let may_have_more = self.record_batch_of_late_failures(&mut recorded, &mut changed).await;
+            let may_have_more = self.record_late_failures_batch(&mut recorded, &mut changed).await;
             if may_have_more {
-                changed.revisit_all();
+                changed.mark_all_changed();
             }
             sleep(LATE_FAILURE_SCAN_INTERVAL).await;
             if !may_have_more {
@@ -130,9 +139,9 @@ impl Fleet {
         }
     }
 
-    /// Records one batch of late failures. Returns true if more failures may remain, which is the case if the batch was
-    /// full or the write failed.
-    async fn record_batch_of_late_failures(
+    /// Records one batch of sites that have failed after the rollout completed. Returns true if more failures may
+    /// remain, which is the case if the batch was full or the write failed.
+    async fn record_late_failures_batch(
         &self,
         recorded: &mut RecordedLateFailures,
         changed: &mut ChangedSites,
@@ -141,25 +150,31 @@ impl Fleet {
         let Some(rollout) = latest.filter(|rollout| rollout.phase == Phase::Complete) else { return false };
         if recorded.rollout != rollout.id {
             *recorded = RecordedLateFailures { rollout: rollout.id, sites: BTreeSet::new() };
-            changed.revisit_all();
+            changed.mark_all_changed();
         }
-        let visit = self.deps.store.read(|state| changed.take(state));
+        let visit = self.deps.store.read(|state| changed.take_changes(state));
         let (names, failures): (Vec<String>, Vec<Change>) =
-            late_failures(&rollout, &self.states_of_sites_to_visit(&visit))
+            failures_after_rollout(&rollout, &self.overviews_of_selected_sites(&visit))
                 .into_iter()
                 .filter(|late| !recorded.sites.contains(late.site))
                 .take(SITES_PER_WRITE_MAX)
                 .map(|late| {
-                    let failure = Change::of_site(EventKind::SiteFailedLate, Some(rollout.to), late.site, &late.reason);
+                    let failure =
+                        Change::for_site(EventKind::SiteFailedLate, Some(rollout.to), late.site, &late.reason);
                     (late.site.to_owned(), failure)
                 })
                 .unzip();
         if names.is_empty() {
             return false;
         }
-        let origin = Origin::hub(self.env.clock.wall_ms());
+        let origin = ChangeOrigin::hub(self.env.clock.wall_ms());
         let ops = self.deps.store.read(|state| {
-            history::append(state, Vec::new(), history::unrecorded(state, failures, rollout.started_ms), &origin)
+            history::append_history_ops(
+                state,
+                Vec::new(),
+                history::unrecorded_failures(state, failures, rollout.started_ms),
+                &origin,
+            )
         });
         let is_written = ops.is_empty() || matches!(self.server().write_documents(ops).await, Ok(true));
         let is_full = names.len() == SITES_PER_WRITE_MAX;
@@ -170,10 +185,19 @@ impl Fleet {
     }
 }
 
-/// Returns the operations that record the failures in `batch`. Ignores failures of revisions that the hub does not
-/// store, so that a site cannot fill the history by reporting unknown revisions.
-fn failure_ops(state: &State, batch: &[(String, Change)], origin: &Origin) -> Vec<DocumentOp> {
+/// Returns the operations that add the failures in `batch` to the history. Skips a failure if the hub does not store
+/// its revision. A site could otherwise fill the history by reporting unknown revisions.
+fn ops_to_record_reported_failures(
+    state: &State,
+    batch: &[(String, Change)],
+    origin: &ChangeOrigin,
+) -> Vec<DocumentOp> {
     let failures = batch.iter().map(|(_, failure)| failure);
     let failures = failures.filter(|failure| failure.revision().is_some_and(|id| state.revision_header(id).is_some()));
-    history::append(state, Vec::new(), history::unrecorded(state, failures.cloned().collect(), 0), origin)
+    history::append_history_ops(
+        state,
+        Vec::new(),
+        history::unrecorded_failures(state, failures.cloned().collect(), 0),
+        origin,
+    )
 }

@@ -1,14 +1,15 @@
-//! Keeps a connected site's record of its hub current: renews the site's ticket when the site's labels change, and
-//! announces new hub servers. The rules are in [`agent_core::fleet::hub`] and [`agent_core::fleet::ticket`].
+//! Sends updates from the hub to a connected site. The hub announces its new servers. It also sends a new admission
+//! ticket when the site's labels change. The ticket is the hub's signed record of the site. The rules are in
+//! [`agent_core::fleet::hub`] and [`agent_core::fleet::ticket`].
 
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use agent_core::backoff::{Backoff, with_jitter};
-use agent_core::fleet::hub::{self, Hub, Stage};
-use agent_core::fleet::ticket::TICKET_BYTES_MAX;
-use agent_core::fleet::wire::{HubUpdate, HubUpdateReceipt, SiteRequest};
+use agent_core::fleet::hub::{self, FleetMembership, Hub};
+use agent_core::fleet::ticket::ADMISSION_TICKET_BYTES_MAX;
+use agent_core::fleet::wire::{HubUpdateAck, SiteRequest, UpdateFromHub};
 use agent_core::fleet::{Labels, PinnedCa, trailer};
 use agent_core::wan::pool::Status;
 use agent_uplink::Uplink;
@@ -16,18 +17,18 @@ use tokio::time::sleep;
 
 use super::Fleet;
 use super::quota::with_transfer_timeout;
-use crate::wan::exchange::{read_up_to, write};
+use crate::wan::exchange::{read_message_up_to, write_message};
 use crate::wan::links::Links;
 
-const RECEIPT_BYTES_MAX: usize = 256;
+const UPDATE_ACK_BYTES_MAX: usize = 256;
 const CA_BYTES_MAX: usize = 4 << 10;
 
 /// The delay before resending an update that the site could not store.
-pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3600));
+pub(super) const UPDATE_RESEND_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(3600));
 
-/// The longest delay before a new server is announced. The delay spreads the sites' updates over time, and combines
-/// servers that join together into one update.
-pub(super) const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(4);
+/// The maximum random delay before the hub announces a new server or CA to a site. The delay keeps the hub from
+/// updating all sites at once, and combines servers that join together into one update.
+pub(super) const ANNOUNCEMENT_JITTER_MAX: Duration = Duration::from_secs(4);
 
 /// Returns the advertised addresses of this datacenter's live servers.
 pub(super) fn live_server_addresses(links: &Links) -> Vec<SocketAddr> {
@@ -56,19 +57,22 @@ impl Fleet {
         }
     }
 
-    /// Sends a site the addresses of the hub's servers whenever a live server is missing from `announced`. Nothing is
-    /// sent when an announced server fails or recovers. If the site's version accepts addresses only in a handshake,
-    /// returns a reason for closing the connection, so that the site reconnects.
+    /// Sends a site the hub's server addresses whenever the hub has a new live server. `announced` lists the addresses
+    /// that the site already knows. Nothing is sent when a known server fails or recovers.
+    ///
+    /// Normally never returns. A site of an older version, however, learns addresses only in a handshake, so it has to
+    /// reconnect. The method then returns a message, and the caller closes the connection with that message as the
+    /// reason.
     pub(super) async fn announce_new_servers(&self, mut announced: Vec<SocketAddr>, uplink: &Uplink) -> String {
-        let (mut live, mut backoff) = (self.server_addresses.subscribe(), BACKOFF);
+        let (mut live, mut backoff) = (self.server_addresses.subscribe(), UPDATE_RESEND_BACKOFF);
         loop {
             // This cannot fail, because `self` owns the sender.
             let _ = live.wait_for(|live| live.iter().any(|address| !announced.contains(address))).await;
-            Box::pin(sleep(with_jitter(ANNOUNCEMENT_DELAY_MAX, self.env.random.u64()))).await;
+            Box::pin(sleep(with_jitter(ANNOUNCEMENT_JITTER_MAX, self.env.random.u64()))).await;
             let servers = live.borrow().clone();
-            let update = HubUpdate { server_addresses: servers.clone(), ..HubUpdate::default() };
+            let update = UpdateFromHub { server_addresses: servers.clone(), ..UpdateFromHub::default() };
             match Box::pin(send_update(uplink, update)).await {
-                Ok(Some(HubUpdateReceipt {})) => {
+                Ok(Some(HubUpdateAck {})) => {
                     announced = servers;
                     backoff.reset();
                 }
@@ -83,17 +87,29 @@ impl Fleet {
         }
     }
 
-    /// Sends a site a new ticket whenever the site's labels differ from the labels in its ticket. `labels` are the
-    /// labels in the initial ticket. If the site's version accepts tickets only in a handshake, returns a reason for
-    /// closing the connection, so that the site reconnects.
-    pub(super) async fn renew_tickets(&self, name: &str, ca: &PinnedCa, mut labels: Labels, uplink: &Uplink) -> String {
-        let mut backoff = BACKOFF;
+    /// Sends a site a new admission ticket whenever the site's labels change. `labels` are the labels in the initial
+    /// ticket.
+    ///
+    /// Normally never returns. A site of an older version, however, accepts a ticket only in a handshake, so it has to
+    /// reconnect. The method then returns a message, and the caller closes the connection with that message as the
+    /// reason.
+    pub(super) async fn renew_admission_tickets(
+        &self,
+        name: &str,
+        ca: &PinnedCa,
+        mut labels: Labels,
+        uplink: &Uplink,
+    ) -> String {
+        let mut backoff = UPDATE_RESEND_BACKOFF;
         loop {
             self.wait_while_record_matches(name, |site| site.labels == labels).await;
             let Some(site) = self.site(name) else { return std::future::pending().await };
-            let ticket = self.deps.store.read(|state| state.site_ticket(name, ca, &site.labels)).unwrap_or_default();
-            match Box::pin(send_update(uplink, HubUpdate { ticket: Some(ticket), ..HubUpdate::default() })).await {
-                Ok(Some(HubUpdateReceipt {})) => {
+            let ticket =
+                self.deps.store.read(|state| state.issue_admission_ticket(name, ca, &site.labels)).unwrap_or_default();
+            match Box::pin(send_update(uplink, UpdateFromHub { ticket: Some(ticket), ..UpdateFromHub::default() }))
+                .await
+            {
+                Ok(Some(HubUpdateAck {})) => {
                     labels.clone_from(&site.labels);
                     backoff.reset();
                 }
@@ -106,15 +122,16 @@ impl Fleet {
         }
     }
 
-    /// Stores the update that the hub `name` has sent in the trailer of a ping. Returns the trailer for the response.
-    pub(super) async fn store_hub_update(&self, name: &str, ping_trailer: &[u8]) -> io::Result<Vec<u8>> {
-        let Some(HubUpdate { ticket, server_addresses, ca }) =
+    /// Stores the `UpdateFromHub` that the hub `name` has appended to a ping as a JSON trailer. Returns the trailer to
+    /// append to the response.
+    pub(super) async fn store_update_from_hub(&self, name: &str, ping_trailer: &[u8]) -> io::Result<Vec<u8>> {
+        let Some(UpdateFromHub { ticket, server_addresses, ca }) =
             trailer::decode(ping_trailer).map_err(io::Error::other)?
         else {
             return Ok(Vec::new());
         };
         if let Some(ticket) = ticket {
-            if ticket.len() > TICKET_BYTES_MAX {
+            if ticket.len() > ADMISSION_TICKET_BYTES_MAX {
                 return Err(io::Error::other("the hub's ticket is too large"));
             }
             if self.update_hub_record(name, |hub| hub.ticket = ticket).await? {
@@ -132,7 +149,7 @@ impl Fleet {
         if !server_addresses.is_empty() {
             self.store_server_addresses(name, &server_addresses).await?;
         }
-        Ok(trailer::encode(&HubUpdateReceipt {}))
+        Ok(trailer::encode(&HubUpdateAck {}))
     }
 
     async fn store_server_addresses(&self, name: &str, servers: &[SocketAddr]) -> io::Result<()> {
@@ -155,11 +172,11 @@ impl Fleet {
     /// was written.
     async fn update_hub_record(&self, name: &str, change: impl FnOnce(&mut Hub)) -> io::Result<bool> {
         let change_unless_left = |hub: &mut Hub| {
-            if hub.stage != Stage::Left {
+            if hub.stage != FleetMembership::Left {
                 change(hub);
             }
         };
-        let Some(op) = self.deps.store.read(|state| hub::update(state, name, change_unless_left)) else {
+        let Some(op) = self.deps.store.read(|state| hub::update_hub_op(state, name, change_unless_left)) else {
             return Ok(false);
         };
         self.server().update_documents(vec![op]).await.map_err(io::Error::other)?;
@@ -167,13 +184,14 @@ impl Fleet {
     }
 }
 
-pub(super) async fn send_update(uplink: &Uplink, update: HubUpdate) -> io::Result<Option<HubUpdateReceipt>> {
+pub(super) async fn send_update(uplink: &Uplink, update: UpdateFromHub) -> io::Result<Option<HubUpdateAck>> {
     let update = trailer::encode(&update);
     let exchange = async {
-        let mut stream = uplink.open().await.map_err(io::Error::other)?;
-        write(&mut stream, &SiteRequest::Ping, &update).await?;
-        read_up_to(&mut stream, RECEIPT_BYTES_MAX).await
+        let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
+        write_message(&mut stream, &SiteRequest::Ping, &update).await?;
+        read_message_up_to(&mut stream, UPDATE_ACK_BYTES_MAX).await
     };
-    // A ping's own response is empty on the wire, so the whole message is the trailer.
+    // Most responses are a postcard message followed by a JSON trailer. The update was sent as a ping, and the response
+    // to a ping has no postcard part. So decode all of the site's response as JSON.
     trailer::decode(&with_transfer_timeout(update.len(), exchange).await?).map_err(io::Error::other)
 }

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use agent_core::fleet::clients::application::RelayedApplication;
-use agent_core::fleet::delivery::{BundleVersion, ChunkId, FetchReply};
+use agent_core::fleet::delivery::{BundleVersion, ChunkFetchReply, ChunkId};
 use agent_core::fleet::release::FILE_BYTES_MAX;
 use agent_core::fleet::release::transfer::{self, ReleaseRequest};
 use agent_core::fleet::trailer::{decode, encode};
-use agent_core::fleet::values::wire::OpenValueStream;
-use agent_core::fleet::wire::{Call, Operation, RuleSet, SiteRequest};
+use agent_core::fleet::values::wire::ValueStreamRequest;
+use agent_core::fleet::wire::{AclRuleSet, Operation, RemoteCall, SiteRequest};
 use agent_core::token_bucket::TokenBucket;
 use agent_http::message::{ApiError, Response};
 use agent_runtime::env::Stream;
@@ -32,14 +32,14 @@ use tracing::Instrument;
 use self::tunnels::TunnelLimits;
 use super::Fleet;
 use super::connections::Route;
-use super::quota::{self, ByteAllowance, with_transfer_timeout};
+use super::quota::{self, BufferQuota, with_transfer_timeout};
 use super::reply::{BODY_BYTES_MAX, Reply, UNKNOWN_DATACENTER_STATUS, write_response};
-use super::reports::StreamEnd;
+use super::reports::StreamEndReason;
 use super::tunnel_quota::{TUNNELS_FROM_HUB_MAX, TUNNELS_FROM_SITE_MAX};
 use crate::rpc::HttpHead;
 use crate::rpc::RpcHandlers;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress};
-use crate::wan::exchange::{read_exactly, split_message, write};
+use crate::wan::exchange::{read_exactly, split_message, write_message};
 use crate::wan::links::Links;
 use crate::wan::serving::until_closed;
 
@@ -50,15 +50,15 @@ const HUB_STREAMS_MAX: u32 = 4_096;
 /// receives an error at once instead of waiting for a timeout.
 const STREAMS_RESERVED_FOR_REJECTIONS: u32 = 64;
 
-/// The cost of a subscription for the request rate limit, expressed as transferred bytes. The cost is high because a
-/// subscription may require decoding an old revision.
+/// A subscription to the desired state counts against the site's rate limit like a transfer of this many bytes. The
+/// number is high because the hub may have to decode an old revision for the subscription.
 const SUBSCRIPTION_COST_BYTES: usize = 512 << 10;
 
-/// The number of hashed bytes that count as one transferred byte for the request rate limit. Hashing is charged because
-/// the server hashes a whole release file when a site requests the file's first chunk.
-const HASHED_BYTES_PER_CHARGED_BYTE: u64 = 16;
+/// Converts the work of hashing a release file into a cost for the site's rate limit. The server hashes the whole file
+/// when a site requests the first chunk. Hashing 16 MiB costs the site as much as transferring 1 MiB.
+const HASHING_COST_DIVISOR: u64 = 16;
 
-/// The maximum size of the data after a tunnel request, in bytes.
+/// The maximum size of the `FlowControlOffer` that follows a tunnel request, in bytes.
 const TUNNEL_TRAILER_BYTES_MAX: usize = 4 << 10;
 
 /// The other end of a connection.
@@ -81,7 +81,7 @@ enum ServeError {
 
 /// The two permits that a call holds while it is forwarded to another site. One counts against the limit of the call's
 /// source, and the other against the limit of the call's destination.
-type ForwardingSlots<'a> = (SemaphorePermit<'a>, OwnedSemaphorePermit);
+type ForwardingPermits<'a> = (SemaphorePermit<'a>, OwnedSemaphorePermit);
 
 /// The requests that every site keeps open for as long as it is connected.
 enum LongLivedRequest {
@@ -89,7 +89,7 @@ enum LongLivedRequest {
     Follow(BundleVersion),
 }
 
-/// A long-lived request, with its stream and its permit from the limit on open requests.
+/// A long-lived request, its stream, and the semaphore permit that counts it as an open request.
 type LongLivedStream<'a> = (LongLivedRequest, Box<dyn Stream>, SemaphorePermit<'a>);
 
 struct Connection {
@@ -97,8 +97,9 @@ struct Connection {
     handlers: Arc<dyn RpcHandlers>,
     uplink: Uplink,
     remote: RemoteEnd,
-    buffers: ByteAllowance,
-    /// The bytes that have yet to be counted against the request rate.
+    buffers: BufferQuota,
+    /// The bytes that were transferred but have not been counted against the rate limit yet. The limit is in requests,
+    /// so every `BYTES_COUNTED_AS_ONE_REQUEST` bytes count as one more request.
     transferred: AtomicUsize,
     /// The semaphore that limits open requests to `requests_max`. Tunnels are not counted.
     requests: Semaphore,
@@ -107,8 +108,8 @@ struct Connection {
     tunnels: TunnelLimits,
     /// The token bucket that limits the rate of a site's reports.
     reports: Mutex<TokenBucket>,
-    /// The permit that limits a site to one subscription to its desired state.
-    following: Semaphore,
+    /// A semaphore with one permit, which limits a site to one subscription to its desired state.
+    subscription_limit: Semaphore,
     /// The permit that limits a site to one chunk of a release file at a time.
     downloading: Semaphore,
     /// The token bucket that limits how fast a site may send values. The mutex also limits the site to one stream of
@@ -116,7 +117,7 @@ struct Connection {
     values: tokio::sync::Mutex<TokenBucket>,
 }
 
-/// Serves a connection until it must end, and returns the reason.
+/// Serves requests until the connection closes or a site sends a malformed request. Returns the reason.
 pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, remote: RemoteEnd) -> String {
     let is_site = matches!(remote, RemoteEnd::Site(_));
     let (mut allowed, requests_max) =
@@ -130,14 +131,14 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
         handlers: Arc::clone(&links.deps.serve),
         uplink: uplink.clone(),
         remote,
-        buffers: ByteAllowance::of_site(),
+        buffers: BufferQuota::for_one_site(),
         transferred: AtomicUsize::new(0),
         requests: Semaphore::new(requests_max as usize),
         requests_max,
         forwarding: Semaphore::new(quota::FORWARDED_REQUESTS_PER_SOURCE_MAX),
         tunnels: TunnelLimits::new(tunnels_max),
         reports: Mutex::default(),
-        following: Semaphore::new(1),
+        subscription_limit: Semaphore::new(1),
         downloading: Semaphore::new(1),
         values: tokio::sync::Mutex::default(),
     });
@@ -149,7 +150,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
                 Ok(Err(error @ ServeError::Malformed(_))) if is_site => return error.to_string(),
                 _ => continue,
             },
-            stream = uplink.accept_with_class() => match stream {
+            stream = uplink.accept_stream_with_class() => match stream {
                 Ok(stream) => stream,
                 Err(error) => return error.to_string(),
             },
@@ -164,7 +165,7 @@ pub(super) async fn serve(fleet: &Arc<Fleet>, links: &Links, uplink: &Uplink, re
             uplink.set_stream_limit(allowed);
         }
         if is_site {
-            let unpaid_requests = usize::from(!connection.tunnels.take_rate_limit_exemption());
+            let unpaid_requests = usize::from(!connection.tunnels.try_take_rate_limit_refund());
             let bytes = connection.transferred.swap(0, Ordering::Relaxed);
             quota::throttle(&mut bucket, unpaid_requests, bytes, &fleet.env).await;
         }
@@ -195,14 +196,15 @@ impl Connection {
         Some([self.buffers.reserve(bytes)?, self.fleet.buffers.reserve(bytes)?])
     }
 
-    /// Serves one stream. Each step is boxed, so that the long-lived streams of an idle site hold only their own state.
+    /// Serves one stream. Each awaited future is boxed to keep this future small, because even an idle site has
+    /// long-lived streams.
     async fn serve_stream(self: Arc<Self>, stream: Box<dyn Stream>, class: TrafficClass) -> Result<(), ServeError> {
         let Some((kind, stream, _open)) = Box::pin(self.serve_request(stream, class)).await? else { return Ok(()) };
         match kind {
             LongLivedRequest::Reports => Box::pin(self.serve_reports(stream)).await,
             LongLivedRequest::Follow(from) => {
                 self.transferred.fetch_add(SUBSCRIPTION_COST_BYTES, Ordering::Relaxed);
-                let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.following.try_acquire()) else {
+                let (RemoteEnd::Site(name), Ok(_only)) = (&self.remote, self.subscription_limit.try_acquire()) else {
                     return Ok(());
                 };
                 Ok(Box::pin(self.fleet.send_updates(name, from, stream)).await?)
@@ -229,7 +231,7 @@ impl Connection {
         };
         let message = with_transfer_timeout(length, read_exactly(&mut stream, length)).await?;
         let request = match split_message(&message).map_err(|error| ServeError::Malformed(error.to_string()))? {
-            (SiteRequest::Call(call @ Call { operation: Operation::Tunnel { .. }, .. }), trailer)
+            (SiteRequest::Call(call @ RemoteCall { operation: Operation::Tunnel { .. }, .. }), trailer)
                 if trailer.len() <= TUNNEL_TRAILER_BYTES_MAX =>
             {
                 drop(message);
@@ -264,14 +266,17 @@ impl Connection {
         Ok(None)
     }
 
-    /// Serves a ping that carries a client agent's join request or the hub's revocations, and returns the trailer for
-    /// the response. Returns `None` if the ping carries neither.
-    async fn serve_client_ping(&self, trailer: &[u8]) -> Option<Vec<u8>> {
+    /// Handles a message about a site's client agents. A hub receives join applications, and a site receives
+    /// revocations.
+    ///
+    /// The message is the JSON in `trailer`, which was appended to a ping. Returns the JSON for the response, or `None`
+    /// if `trailer` is not such a message.
+    async fn handle_client_agent_message(&self, trailer: &[u8]) -> Option<Vec<u8>> {
         Some(match &self.remote {
             RemoteEnd::Hub(_) => encode(&self.fleet.store_client_revocations(decode(trailer).ok()??).await),
             RemoteEnd::Site(name) => {
                 let RelayedApplication { client_application } = decode(trailer).ok()??;
-                encode(&self.fleet.answer_application(name, &client_application).await)
+                encode(&self.fleet.answer_join_application(name, &client_application).await)
             }
         })
     }
@@ -280,13 +285,15 @@ impl Connection {
         if let (RemoteEnd::Site(name), Ok(Some(request))) = (&self.remote, decode::<ReleaseRequest>(trailer)) {
             return Box::pin(self.serve_release_request(name, request, stream)).await;
         }
-        if let Some(response) = Box::pin(self.serve_client_ping(trailer)).await {
-            return write(&mut stream, &(), &response).await;
+        if let Some(response) = Box::pin(self.handle_client_agent_message(trailer)).await {
+            return write_message(&mut stream, &(), &response).await;
         }
         match &self.remote {
-            RemoteEnd::Hub(name) => write(&mut stream, &(), &self.fleet.store_hub_update(name, trailer).await?).await,
+            RemoteEnd::Hub(name) => {
+                write_message(&mut stream, &(), &self.fleet.store_update_from_hub(name, trailer).await?).await
+            }
             RemoteEnd::Site(name) => match decode(trailer) {
-                Ok(Some(request @ OpenValueStream { .. })) => {
+                Ok(Some(request @ ValueStreamRequest { .. })) => {
                     let Ok(mut bucket) = self.values.try_lock() else { return Ok(()) };
                     Box::pin(self.fleet.receive_values(name, request, &mut bucket, stream)).await
                 }
@@ -303,12 +310,12 @@ impl Connection {
     ) -> io::Result<()> {
         match request {
             ReleaseRequest::ReleaseRevision(revision) => {
-                let reply = encode(&self.fleet.revision_stability(site, revision).await);
-                write(&mut stream, &(), &reply).await
+                let reply = encode(&self.fleet.check_whether_revision_is_stable(site, revision).await);
+                write_message(&mut stream, &(), &reply).await
             }
             ReleaseRequest::ReleaseChunk(chunk) => {
                 let size = chunk.blob.size.min(FILE_BYTES_MAX);
-                let hashing = if chunk.offset == 0 { size / HASHED_BYTES_PER_CHARGED_BYTE } else { 0 };
+                let hashing = if chunk.offset == 0 { size / HASHING_COST_DIVISOR } else { 0 };
                 let sending = size.min(transfer::CHUNK_BYTES as u64);
                 self.transferred.fetch_add((hashing + sending) as usize, Ordering::Relaxed);
                 let _only = self.downloading.acquire().await;
@@ -320,8 +327,8 @@ impl Connection {
     async fn serve_reports(&self, stream: Box<dyn Stream>) -> Result<(), ServeError> {
         let RemoteEnd::Site(name) = &self.remote else { return Ok(()) };
         Err(match self.fleet.receive_reports(name, &self.reports, stream).await {
-            StreamEnd::Malformed(cause) => ServeError::Malformed(cause),
-            StreamEnd::Lost(error) => error.into(),
+            StreamEndReason::Malformed(cause) => ServeError::Malformed(cause),
+            StreamEndReason::Lost(error) => error.into(),
         })
     }
 
@@ -329,20 +336,20 @@ impl Connection {
         let RemoteEnd::Site(name) = &self.remote else { return Ok(()) };
         let data = self.fleet.read_chunks_for_site(name, chunks).await;
         let (reply, data, _reserved) = match data.map(|data| (self.reserve_buffer_bytes(data.len()), data)) {
-            Some((Some(reserved), data)) => (FetchReply::Chunks, data, Some(reserved)),
-            Some((None, _)) => (FetchReply::Busy, Vec::new(), None),
-            None => (FetchReply::Denied, Vec::new(), None),
+            Some((Some(reserved), data)) => (ChunkFetchReply::Chunks, data, Some(reserved)),
+            Some((None, _)) => (ChunkFetchReply::Busy, Vec::new(), None),
+            None => (ChunkFetchReply::Denied, Vec::new(), None),
         };
-        with_transfer_timeout(data.len(), write(&mut stream, &reply, &data)).await
+        with_transfer_timeout(data.len(), write_message(&mut stream, &reply, &data)).await
     }
 
     /// Serves an HTTP request. Restarts a blocking read if the site's permissions change.
-    async fn serve_call(&self, call: &Call, body: &Bytes, mut stream: Box<dyn Stream>) -> Result<(), ServeError> {
+    async fn serve_call(&self, call: &RemoteCall, body: &Bytes, mut stream: Box<dyn Stream>) -> Result<(), ServeError> {
         let Operation::Http { method, .. } = &call.operation else {
             return Err(ServeError::Malformed("the trailer of a tunnel request is too large".into()));
         };
         let is_read = method == "GET";
-        let Ok(_slots) = self.reserve_forwarding_slots(&call.to, &self.forwarding, |route| route.forwarding) else {
+        let Ok(_slots) = self.acquire_forwarding_permits(&call.to, &self.forwarding, |route| route.forwarding) else {
             return Ok(Box::pin(self.respond(stream, overloaded_response())).await?);
         };
         let reply = loop {
@@ -363,14 +370,14 @@ impl Connection {
         Ok(Box::pin(self.respond(stream, response)).await?)
     }
 
-    /// Reserves a forwarding slot for both the source and the destination, if the call will be forwarded to another
-    /// site.
-    fn reserve_forwarding_slots<'a>(
+    /// If the call will be forwarded to the site `to`, acquires two permits: one from the calling site's forwarding
+    /// limit, and one from the destination's.
+    fn acquire_forwarding_permits<'a>(
         &self,
         to: &str,
         source: &'a Semaphore,
         destination: fn(Route) -> Arc<Semaphore>,
-    ) -> Result<Option<ForwardingSlots<'a>>, TryAcquireError> {
+    ) -> Result<Option<ForwardingPermits<'a>>, TryAcquireError> {
         let (fleet, RemoteEnd::Site(from)) = (&self.fleet, &self.remote) else { return Ok(None) };
         let route = fleet
             .connections
@@ -383,23 +390,24 @@ impl Connection {
 
     /// Restricts a call to the permissions that this connection allows. Returns `None` if the call's datacenter cannot
     /// be reached through this connection.
-    async fn restrict_permissions(&self, mut call: Call) -> Option<Call> {
+    async fn restrict_permissions(&self, mut call: RemoteCall) -> Option<RemoteCall> {
         let fleet = &self.fleet;
         let limit = match (&self.remote, &fleet.settings.hub_policy) {
             (RemoteEnd::Site(name), _) => {
                 call.caller.site = Some(name.clone());
-                // Keep only the first rule set, because a site sends just one. Extra sets could only restrict the
-                // site's own request, and would add work for the hub.
+                // A well-behaved site sends exactly one ACL rule set. Drop any further sets, because evaluating them
+                // would cost the hub time. This is safe: each set can only narrow the permissions of the site's own
+                // request, and the hub adds its own limit afterward.
                 call.caller.limits.truncate(1);
                 Some(fleet.site_permissions_in_datacenter(name, &call.to)?)
             }
             (RemoteEnd::Hub(_), _) if call.to != fleet.identity.datacenter => return None,
-            (RemoteEnd::Hub(_), Some(rules)) => Some(RuleSet::deny_by_default(rules.clone())),
+            (RemoteEnd::Hub(_), Some(rules)) => Some(AclRuleSet::deny_by_default(rules.clone())),
             // A hub without ACLs has not authenticated its client, so this site's ACLs treat the client as anonymous.
             (RemoteEnd::Hub(_), None) if call.caller.limits.is_empty() => {
                 match fleet.deps.access.resolve(&fleet.deps.store, "").await {
-                    Ok(anonymous) => anonymous.map(|token| RuleSet::from(&token.rights)),
-                    Err(_) => Some(RuleSet::deny_by_default(Vec::new())),
+                    Ok(anonymous) => anonymous.map(|token| AclRuleSet::from(&token.rights)),
+                    Err(_) => Some(AclRuleSet::deny_by_default(Vec::new())),
                 }
             }
             (RemoteEnd::Hub(_), None) => None,
@@ -408,7 +416,7 @@ impl Connection {
         Some(call)
     }
 
-    async fn wait_for_permission_change(&self, to: &str, before: Option<&RuleSet>) {
+    async fn wait_for_permission_change(&self, to: &str, before: Option<&AclRuleSet>) {
         match (&self.remote, before) {
             (RemoteEnd::Site(name), Some(before)) => {
                 self.fleet.wait_for_site_permissions_change(name, to, before).await
@@ -417,15 +425,15 @@ impl Connection {
         }
     }
 
-    /// Runs a call whose permissions have been limited, or forwards the call to another site.
-    async fn execute(&self, call: Call, body: &Bytes) -> Reply {
+    /// Runs a call, or forwards it to another site. The call must already have passed through `restrict_permissions`.
+    async fn execute(&self, call: RemoteCall, body: &Bytes) -> Reply {
         let (fleet, handlers) = (&self.fleet, &self.handlers);
         if call.to != fleet.identity.datacenter {
             let forwarded = Box::pin(fleet.send(&call.to, &call, body, None)).await;
             return forwarded.unwrap_or_else(|error| error_reply(StatusCode::BAD_GATEWAY, error.to_string()));
         }
         let index = if let RemoteEnd::Site(name) = &self.remote { fleet.site_permissions_index(name) } else { 0 };
-        let delegation = fleet.deps.access.delegate(call.caller, index);
+        let delegation = fleet.deps.access.create_delegated_token(call.caller, index);
         let token = delegation.secret();
         match call.operation {
             Operation::Http { method, uri } => {

@@ -5,7 +5,7 @@ use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
-use agent_core::fleet::keep_alive::{IntervalSearch, Probe, ProbeReply, ProbeResult, TcpFallback};
+use agent_core::fleet::keep_alive::{KeepAliveTuner, NatProbe, NatProbeReply, NatProbeResult, TcpFallback};
 use agent_core::fleet::trailer;
 use agent_core::fleet::wire::SiteRequest;
 use agent_runtime::env::Stream;
@@ -13,36 +13,41 @@ use agent_uplink::{Transport, Uplink};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::Fleet;
-use crate::wan::exchange::{read_up_to, write};
+use crate::wan::exchange::{read_message_up_to, write_message};
 
 /// The close reason that a site sends when it closes its QUIC connection to move to TCP.
 pub(super) const MOVE_TO_TCP_REASON: &str = "the site reconnects over TCP, which is cheaper behind its NAT";
 
-/// The delay before the first probe. A new connection's initial traffic normally ends within this time.
+/// The delay before the first probe of how long the NAT keeps an idle connection. A new connection's initial traffic
+/// normally ends within this time.
 const FIRST_PROBE_DELAY: Duration = Duration::from_secs(3);
 
-/// The time from the moment when the reply to a probe is due until the next keepalive is sent.
-const REPLY_TO_KEEP_ALIVE_MARGIN: Duration = Duration::from_secs(1);
+/// To probe the NAT, the site asks the hub to send a reply after a delay. That delay is the keepalive interval minus
+/// this duration, so that the reply is due before the site's next keepalive.
+const KEEP_ALIVE_DELAY_AFTER_REPLY: Duration = Duration::from_secs(1);
 
 /// The time allowed for sending a probe and receiving its acknowledgment, in addition to one round trip.
-const PROBE_SEND_ALLOWANCE: Duration = Duration::from_secs(1);
+const PROBE_SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long before a probe's reply is due the site checks that the connection has stayed silent.
-const SILENCE_CHECK_TO_REPLY_MARGIN: Duration = Duration::from_millis(250);
+/// How long before a probe's reply is due the site checks that the connection has stayed idle. Any other traffic would
+/// make the probe meaningless. The check runs early so that it does not mistake the reply for such traffic.
+const SILENCE_CHECK_MARGIN: Duration = Duration::from_millis(250);
 
-/// How long after its due time a probe's reply may arrive and still count as on time. Some replies get through only
-/// after the next keepalive. The value is below [`REPLY_TO_KEEP_ALIVE_MARGIN`], so such a reply counts as late even if
-/// the round-trip estimate is too high.
-const REPLY_TOLERANCE: Duration = Duration::from_millis(500);
+/// The extra delay that a probe's reply may have and still count as on time.
+///
+/// If the NAT has forgotten the connection, the reply gets through only after the site's next keepalive. Such a reply
+/// must count as late, even if the round-trip estimate is too high. So keep this value smaller than
+/// [`KEEP_ALIVE_DELAY_AFTER_REPLY`], the time until that keepalive.
+const REPLY_DELAY_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// How long the site waits for a late reply after sending a keepalive. A longer delay indicates an outage.
-const LATE_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT_AFTER_KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 const REPLY_BYTES_MAX: usize = 256;
 
 /// A site's connection to a hub.
 #[derive(Clone, Copy)]
-pub(super) struct HubPath<'a> {
+pub(super) struct HubConnectionRef<'a> {
     pub hub: &'a str,
     /// The address that the site has dialed.
     pub address: &'a str,
@@ -55,28 +60,32 @@ impl Fleet {
         self.keep_alive_intervals.send_if_modified(|all| all.insert(hub.to_owned(), interval) != Some(interval));
     }
 
-    /// Keeps the path to the hub open. Returns only when the site should move to TCP. Before returning, closes the
-    /// connection with [`MOVE_TO_TCP_REASON`].
-    pub(super) async fn adapt_keep_alive(&self, path: HubPath<'_>, tcp: TcpFallback) -> String {
-        let (HubPath { hub, uplink, .. }, limit) = (path, tcp.dial_interval(self.settings.keep_alive));
+    /// Sends keepalives to the hub, and adapts their interval to the NAT or firewall on the path.
+    ///
+    /// Returns only when the site should move to TCP. In that case, closes the connection with [`MOVE_TO_TCP_REASON`],
+    /// and returns the close reason.
+    pub(super) async fn adapt_keep_alive(&self, path: HubConnectionRef<'_>, tcp: TcpFallback) -> String {
+        let (HubConnectionRef { hub, uplink, .. }, limit) =
+            (path, tcp.next_keep_alive_interval(self.settings.keep_alive));
         if uplink.transport() == Transport::Tcp {
             return std::future::pending().await;
         }
-        let mut search = IntervalSearch::new(limit);
+        let mut search = KeepAliveTuner::new(limit);
         sleep(FIRST_PROBE_DELAY).await;
         loop {
-            let (interval, validations) = (search.interval(), uplink.address_validations());
+            let (interval, validations) = (search.interval(), uplink.path_challenges_received());
             let result = if search.is_probe_due(self.env.now()) {
-                Some(probe(uplink, interval).await.unwrap_or(ProbeResult::Inconclusive))
+                Some(probe(uplink, interval).await.unwrap_or(NatProbeResult::Inconclusive))
             } else {
                 sleep(interval).await;
                 None
             };
-            if interval < limit && result != Some(ProbeResult::OnTime) {
+            if interval < limit && result != Some(NatProbeResult::OnTime) {
                 uplink.send_keep_alive();
             }
             let settled = search.settled_interval();
-            let is_shortened = search.record(self.env.now(), result, uplink.address_validations() != validations);
+            let is_shortened =
+                search.adjust_interval(self.env.now(), result, uplink.path_challenges_received() != validations);
             if search.settled_interval() < settled {
                 tracing::warn!(
                     hub,
@@ -85,7 +94,7 @@ impl Fleet {
                     search.interval()
                 );
             }
-            if is_shortened && search.is_tcp_cheaper() && tcp.is_allowed(self.env.now()) {
+            if is_shortened && search.is_tcp_cheaper_than_quic() && tcp.is_allowed(self.env.now()) {
                 let is_tcp_open = tokio::select! {
                     biased;
                     is_open = self.can_connect_over_tcp(path) => is_open,
@@ -101,56 +110,66 @@ impl Fleet {
         }
     }
 
-    /// Tests TCP while the QUIC connection is still open, so that a blocked port does not take the site offline.
-    async fn can_connect_over_tcp(&self, path: HubPath<'_>) -> bool {
+    /// Whether a TCP connection to the hub works. The site checks this before it gives up its QUIC connection, so that
+    /// a blocked TCP port does not take the site offline.
+    async fn can_connect_over_tcp(&self, path: HubConnectionRef<'_>) -> bool {
         let Some((dialer, _)) = self.endpoint.borrow().clone() else { return false };
-        Box::pin(self.test_address(&dialer, path.hub, path.address, Transport::Tcp)).await == Some(Transport::Tcp)
+        Box::pin(self.test_connection_to_address(&dialer, path.hub, path.address, Transport::Tcp)).await
+            == Some(Transport::Tcp)
     }
 }
 
 /// Tests whether the hub can still reach the site after the connection has been silent for `interval`.
-async fn probe(uplink: &Uplink, interval: Duration) -> io::Result<ProbeResult> {
-    let delay = interval.saturating_sub(REPLY_TO_KEEP_ALIVE_MARGIN);
-    let mut stream = timeout(PROBE_SEND_ALLOWANCE, send_probe(uplink, delay)).await??;
+async fn probe(uplink: &Uplink, interval: Duration) -> io::Result<NatProbeResult> {
+    let delay = interval.saturating_sub(KEEP_ALIVE_DELAY_AFTER_REPLY);
+    let mut stream = timeout(PROBE_SEND_TIMEOUT, send_probe(uplink, delay)).await??;
     let (sent, round_trip) = (Instant::now(), Duration::from_micros(uplink.rtt_us().into()));
-    sleep((PROBE_SEND_ALLOWANCE + round_trip).min(delay / 2)).await;
+    sleep((PROBE_SEND_TIMEOUT + round_trip).min(delay / 2)).await;
     let datagrams = uplink.traffic_counters().datagrams;
-    sleep_until(sent + delay.saturating_sub(SILENCE_CHECK_TO_REPLY_MARGIN)).await;
+    sleep_until(sent + delay.saturating_sub(SILENCE_CHECK_MARGIN)).await;
     let was_silent = uplink.traffic_counters().datagrams == datagrams;
-    let mut reading = pin!(read_up_to(&mut stream, REPLY_BYTES_MAX));
-    let (reply, result) = match timeout_at(sent + delay + round_trip + REPLY_TOLERANCE, &mut reading).await {
-        Ok(reply) => (reply?, ProbeResult::OnTime),
+    let mut reading = pin!(read_message_up_to(&mut stream, REPLY_BYTES_MAX));
+    let (reply, result) = match timeout_at(sent + delay + round_trip + REPLY_DELAY_TOLERANCE, &mut reading).await {
+        Ok(reply) => (reply?, NatProbeResult::OnTime),
         Err(_) => {
             uplink.send_keep_alive();
-            (timeout(LATE_REPLY_TIMEOUT, reading).await??, ProbeResult::Late)
+            (timeout(REPLY_TIMEOUT_AFTER_KEEP_ALIVE, reading).await??, NatProbeResult::Late)
         }
     };
-    // A ping's own response is empty on the wire, so the whole message is the trailer.
+    // Most responses are a postcard message followed by a JSON trailer. The probe was a ping, and the response to a
+    // ping has no postcard part. So decode all of `reply` as JSON.
     Ok(match trailer::decode(&reply).map_err(io::Error::other)? {
-        None => ProbeResult::Unsupported,
-        Some(ProbeReply {}) if was_silent => result,
-        Some(ProbeReply {}) => ProbeResult::Inconclusive,
+        None => NatProbeResult::Unsupported,
+        Some(NatProbeReply {}) if was_silent => result,
+        Some(NatProbeReply {}) => NatProbeResult::Inconclusive,
     })
 }
 
 async fn send_probe(uplink: &Uplink, delay: Duration) -> io::Result<Box<dyn Stream>> {
-    let probe = Probe { delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX) };
-    let mut stream = uplink.open().await.map_err(io::Error::other)?;
-    write(&mut stream, &SiteRequest::Ping, &trailer::encode(&probe)).await?;
+    let probe = NatProbe { delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX) };
+    let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
+    write_message(&mut stream, &SiteRequest::Ping, &trailer::encode(&probe)).await?;
     Ok(stream)
 }
 
-/// Answers a site's ping, after the delay that its trailer requests.
+/// Answers a site's ping. If `ping_trailer` contains a `NatProbe`, first waits for the delay that the probe requests.
 pub(super) async fn answer_ping(uplink: &Uplink, ping_trailer: &[u8], mut stream: Box<dyn Stream>) -> io::Result<()> {
-    let Ok(Some(probe)) = trailer::decode::<Probe>(ping_trailer) else { return write(&mut stream, &(), &[]).await };
-    sleep(probe.delay()).await;
+    let Ok(Some(probe)) = trailer::decode::<NatProbe>(ping_trailer) else {
+        return write_message(&mut stream, &(), &[]).await;
+    };
+    sleep(probe.reply_delay()).await;
     let received = uplink.traffic_counters().bytes_received;
-    write(&mut stream, &(), &trailer::encode(&ProbeReply {})).await?;
+    write_message(&mut stream, &(), &trailer::encode(&NatProbeReply {})).await?;
     drop(stream);
-    // Enforce the original idle timeout here. Sending the reply has restarted QUIC's idle timer, which would keep a
-    // dead site online for another interval. The timeout is 3 keepalive intervals plus 5 seconds, and the probe's delay
-    // has already used part of it.
-    sleep((probe.delay() + REPLY_TO_KEEP_ALIVE_MARGIN) * 3 + Duration::from_secs(5) - probe.delay()).await;
+    // QUIC's idle timer started when the probe arrived, but sending the reply has just restarted it. QUIC would
+    // therefore notice a dead site one keepalive interval later than usual. To avoid that delay, sleep until the
+    // original timer would have expired, and close the connection if nothing has arrived.
+    //
+    // - The site's keepalive interval is `reply_delay()` plus `KEEP_ALIVE_DELAY_AFTER_REPLY`.
+    // - The idle timeout is 3 such intervals plus 5 seconds.
+    // - Of that timeout, `reply_delay()` has already passed.
+    sleep((probe.reply_delay() + KEEP_ALIVE_DELAY_AFTER_REPLY) * 3 + Duration::from_secs(5) - probe.reply_delay())
+        .await;
     if uplink.traffic_counters().bytes_received == received {
         uplink.close("timed out");
     }

@@ -3,36 +3,37 @@
 
 use std::time::Duration;
 
-use agent_core::fleet::evidence::update_known_nodes_ops;
-use agent_core::level::ROLLOUTS;
+use agent_core::fleet::evidence::ops_to_update_known_nodes;
+use agent_core::level::ROLLOUTS_LEVEL;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use tokio::time::sleep;
 
 use super::Fleet;
 
-/// How often the leader checks for nodes that have been gone long enough to be removed from the list.
+/// How often the leader checks for nodes that have been gone long enough to be removed from the site's known nodes.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The time during which changes are collected into one write.
-const BATCH_DELAY: Duration = Duration::from_millis(200);
+const WRITE_BATCH_DELAY: Duration = Duration::from_millis(200);
 
-const RETRY_DELAY: Duration = Duration::from_secs(10);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Keeps the stored list of nodes current while this server is the leader. This task runs on every server.
-pub(super) async fn run(fleet: &Fleet) {
+/// Keeps the site's stored list of known nodes current while this server is the leader. This task runs on every server.
+pub(super) async fn maintain_known_nodes(fleet: &Fleet) {
     let (store, consensus) = (&fleet.deps.store, &fleet.deps.consensus);
     loop {
-        // Watch the settings too, because the feature level is stored as a setting.
+        // This task may write only once the feature level `ROLLOUTS_LEVEL` is reached. The level is stored as a
+        // setting, so watch the settings too.
         let records = store.watch(&[Collection::Site, Collection::Setting].map(Topic::documents));
         let (nodes, leadership) = (store.watch(&[Topic::Nodes]), consensus.leadership());
-        let may_write = leadership.is_self && fleet.deps.levels.has_reached(ROLLOUTS);
+        let may_write = leadership.is_self && fleet.deps.levels.has_reached(ROLLOUTS_LEVEL);
         let now_ms = fleet.env.clock.wall_ms();
-        let ops = if may_write { store.read(|state| update_known_nodes_ops(state, now_ms)) } else { Vec::new() };
+        let ops = if may_write { store.read(|state| ops_to_update_known_nodes(state, now_ms)) } else { Vec::new() };
         if !ops.is_empty() {
             if let Err(error) = fleet.server().write_documents(ops).await {
                 tracing::warn!(%error, "could not store the list of this site's nodes; retrying");
-                sleep(RETRY_DELAY).await;
+                sleep(WRITE_RETRY_DELAY).await;
             }
             continue;
         }
@@ -41,7 +42,7 @@ pub(super) async fn run(fleet: &Fleet) {
             biased;
             _ = consensus.wait_for_leadership_change(&leadership) => {}
             () = records, if leadership.is_self => {}
-            () = nodes, if is_site_leader => sleep(BATCH_DELAY).await,
+            () = nodes, if is_site_leader => sleep(WRITE_BATCH_DELAY).await,
             () = sleep(EXPIRY_CHECK_INTERVAL), if is_site_leader => {}
         }
     }

@@ -2,40 +2,40 @@
 //! [`agent_core::fleet`].
 //!
 //! ```text
-//! accept.rs       the hub's side of the handshake
-//! dial.rs         the site's side: its leader keeps one connection to each hub
-//! first_contact.rs `lictor init` redeems an invitation before the site's server has started
-//! reachability.rs the site tests whether it could connect again
-//! changed_sites.rs the sites that a periodic task must visit
-//! clients.rs      the hub admits and revokes the client agents of a site
-//! connections.rs  the connections of this server and of the other local servers
-//! delivery/       sends the desired state to sites, and applies it there
-//! forward.rs      carries the connections of `site forward`
-//! keep_alive.rs   the site adapts its keepalives to its NAT
-//! known_nodes.rs  the site remembers the nodes that have shut down
-//! siblings.rs     shares connections between the local servers
-//! outbound.rs     sends requests, with permissions in place of tokens
-//! inbound.rs      serves requests within the connection's permissions
-//! reply.rs        encodes responses, and filters received ones
-//! quota.rs        limits on what one site can use
-//! records.rs      decoded registry records and policies
-//! releases/       carries the files of releases from the hub to a site's servers
-//! reporting.rs    the site builds and sends its report
-//! reports.rs      the hub receives, shares and saves reports
-//! rollout.rs      the hub's leader drives staged rollouts
-//! rotation.rs     carries CA rotations across the connection
-//! history.rs      the events that the hub causes or observes
-//! sorted_lookup.rs joins the tables of all sites
-//! status.rs       the sites as operators see them
-//! hub_updates.rs  tells a connected site its new ticket and the hub's new servers
-//! targets_cache.rs the revision that each site should run
-//! traffic.rs      the hub counts each site's traffic
-//! transport.rs    the interface that the rest of `wan` calls
-//! tunnel.rs       the flow control of a mesh tunnel
-//! tunnel_quota.rs limits on the number and the memory of tunnels
-//! upkeep.rs       the hub's periodic work
-//! values/         carries the values of checks to the hub
-//! windows.rs      the hub's maintenance windows
+//! accept.rs          the hub's side of the handshake
+//! dial.rs            the site's side: its leader keeps one connection to each hub
+//! first_contact.rs   `lictor init` redeems an invitation before the site's server has started
+//! reachability.rs    the site tests whether it could open a new connection to its hub
+//! changed_sites.rs   tracks changed sites for the hub's periodic tasks
+//! clients.rs         the hub admits and revokes the client agents of a site
+//! connections.rs     the site connections of all servers in this datacenter
+//! delivery/          sends the desired state to sites, and applies it there
+//! forward.rs         carries the connections of `site forward`
+//! keep_alive.rs      the site adapts its keepalives to its NAT
+//! known_nodes.rs     the site remembers the nodes that have shut down
+//! siblings.rs        shares connections between the servers of this datacenter
+//! outbound.rs        sends requests, with permissions in place of tokens
+//! inbound.rs         serves requests within the connection's permissions
+//! reply.rs           encodes responses, and filters received ones
+//! quota.rs           limits the memory, time and request rate of one site
+//! records.rs         caches decoded site records and policies
+//! releases/          carries the files of releases from the hub to a site's servers
+//! reporting.rs       the site builds and sends its report
+//! reports.rs         the hub receives, shares and saves reports
+//! rollout.rs         the hub's leader drives staged rollouts
+//! rotation.rs        carries CA rotations across the connection
+//! history.rs         records the events that the hub causes or observes
+//! sorted_lookup.rs   merge-joins tables that are sorted by site name
+//! status.rs          the sites as operators see them
+//! hub_updates.rs     sends a connected site its renewed admission ticket and the hub's new servers
+//! targets_cache.rs   caches the revision that each site should run
+//! traffic.rs         the hub counts each site's traffic
+//! transport.rs       the interface that the rest of `wan` calls
+//! tunnel.rs          the flow control of a mesh tunnel
+//! tunnel_quota.rs    limits on the number and the memory of tunnels
+//! periodic_tasks.rs  the hub's periodic work
+//! values/            carries the values of checks to the hub
+//! windows.rs         the hub's maintenance windows
 //! ```
 //!
 //! Work for one site never iterates over the other sites. Opening or closing a connection causes no Raft write.
@@ -54,6 +54,7 @@ mod inbound;
 mod keep_alive;
 mod known_nodes;
 mod outbound;
+mod periodic_tasks;
 mod quota;
 mod reachability;
 mod records;
@@ -71,7 +72,6 @@ mod traffic;
 mod transport;
 mod tunnel;
 mod tunnel_quota;
-mod upkeep;
 mod values;
 mod windows;
 
@@ -82,8 +82,8 @@ use std::time::Duration;
 
 use agent_core::acl::rules::Rule;
 use agent_core::fleet::PinnedCa;
-use agent_core::fleet::clients::relay_limit::RelayLimit;
-use agent_core::fleet::hub::Stage;
+use agent_core::fleet::clients::relay_limit::RelayRateLimiter;
+use agent_core::fleet::hub::FleetMembership;
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::store::Store;
 use agent_raft::Consensus;
@@ -94,7 +94,7 @@ use agent_tls::WanTls;
 use agent_uplink::{Dialer, KEEP_ALIVE_DEFAULT, ProxySettings};
 use tokio::sync::{Notify, watch};
 
-use super::{Identity, Wan};
+use super::{ServerIdentity, Wan};
 use crate::Server;
 use crate::acl::AccessControl;
 use crate::leader::levels::FeatureLevels;
@@ -149,9 +149,9 @@ pub struct FleetDeps {
     pub store: Arc<Store>,
     /// The Raft node.
     pub consensus: Consensus,
-    /// The feature level.
+    /// Tracks the cluster's feature level.
     pub levels: Arc<FeatureLevels>,
-    /// The metrics registry, which counts writes.
+    /// The metrics registry, which counts Raft writes.
     pub metrics: Arc<Metrics>,
     /// The ACL resolver, which resolves the tokens of local clients and creates temporary tokens for remote clients.
     pub access: Arc<AccessControl>,
@@ -162,7 +162,7 @@ pub struct FleetDeps {
 /// One server's fleet state. The server's datacenter can be a hub, a site or both.
 pub struct Fleet {
     env: Env,
-    identity: Identity,
+    identity: ServerIdentity,
     settings: FleetSettings,
     /// The entries of `retry_join_wan`.
     configured: Vec<String>,
@@ -170,25 +170,25 @@ pub struct Fleet {
     /// The instance ID that this server sends in its handshakes. See [`agent_core::fleet::wire::Hello::instance`].
     instance: u64,
     connections: connections::Connections,
-    records: records::RecordCache,
-    targets: targets_cache::TargetsCache,
+    records: records::SiteRecordCache,
+    targets: targets_cache::TargetRevisionsCache,
     reports: reports::Reports,
     reported_failures: history::ReportedFailures,
-    statuses: reporting::ReceivedStatuses,
-    outbox: values::Outbox,
+    statuses: reporting::ReceivedNodeStatuses,
+    outbox: values::ValueOutbox,
     values: values::ReceivedValues,
-    views: status::ViewCache,
+    views: status::SiteStatusCache,
     windows: windows::MaintenanceWindows,
-    buffers: quota::ByteAllowance,
-    tunnel_windows: Arc<tunnel_quota::WindowGrowth>,
-    delivery: delivery::Delivery,
-    releases: releases::Releases,
+    buffers: quota::BufferQuota,
+    tunnel_windows: Arc<tunnel_quota::TotalWindowGrowth>,
+    delivery: delivery::BundleDelivery,
+    releases: releases::ReleaseFileState,
     forwards: forward::PortForwardState,
     /// The lock that serializes admissions. Concurrent admissions would otherwise race to update the same invitation
     /// record.
     admissions: tokio::sync::Mutex<()>,
-    relay_limit: parking_lot::Mutex<RelayLimit>,
-    /// The endpoint and the current certificate, once the WAN port is open.
+    relay_limit: parking_lot::Mutex<RelayRateLimiter>,
+    /// The dialer of the WAN endpoint and the current TLS certificate; `None` until the WAN port is open.
     endpoint: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
     attempts: watch::Sender<dial::HubConnectionAttempts>,
     /// On a hub: the addresses of the live servers; empty if `wan.addresses` is set.
@@ -201,7 +201,7 @@ pub struct Fleet {
 
 impl Fleet {
     /// Creates this server's fleet state, and registers it with `wan`. The Raft node must already be running.
-    pub fn attach(wan: &Wan, settings: FleetSettings, deps: FleetDeps) -> Arc<Fleet> {
+    pub fn new_attached_to_wan(wan: &Wan, settings: FleetSettings, deps: FleetDeps) -> Arc<Fleet> {
         let fleet = Arc::new(Fleet {
             env: wan.env.clone(),
             identity: wan.identity.clone(),
@@ -210,19 +210,19 @@ impl Fleet {
             deps,
             instance: wan.env.random.u64(),
             connections: connections::Connections::new(wan.env.clone()),
-            records: records::RecordCache::default(),
-            targets: targets_cache::TargetsCache::default(),
+            records: records::SiteRecordCache::default(),
+            targets: targets_cache::TargetRevisionsCache::default(),
             reports: reports::Reports::default(),
             reported_failures: history::ReportedFailures::default(),
-            statuses: reporting::ReceivedStatuses::default(),
-            outbox: values::Outbox::default(),
+            statuses: reporting::ReceivedNodeStatuses::default(),
+            outbox: values::ValueOutbox::default(),
             values: values::ReceivedValues::default(),
-            views: status::ViewCache::default(),
+            views: status::SiteStatusCache::default(),
             windows: windows::MaintenanceWindows::default(),
-            buffers: quota::ByteAllowance::shared(),
+            buffers: quota::BufferQuota::for_all_sites(),
             tunnel_windows: Arc::default(),
-            delivery: delivery::Delivery::default(),
-            releases: releases::Releases::default(),
+            delivery: delivery::BundleDelivery::default(),
+            releases: releases::ReleaseFileState::default(),
             forwards: forward::PortForwardState::default(),
             admissions: tokio::sync::Mutex::default(),
             relay_limit: parking_lot::Mutex::default(),
@@ -236,7 +236,7 @@ impl Fleet {
         fleet
     }
 
-    /// The `wan` block of the configuration.
+    /// The fleet settings, which come from the `wan` and `remote_write` blocks of the configuration.
     pub fn settings(&self) -> &FleetSettings {
         &self.settings
     }
@@ -244,7 +244,8 @@ impl Fleet {
     /// The hubs of this datacenter.
     pub fn hubs(&self) -> Vec<String> {
         let state = self.deps.store.snapshot();
-        let joined = state.hubs().filter(|(_, hub)| hub.stage == Stage::Joined).map(|(name, _)| name.to_owned());
+        let joined =
+            state.hubs().filter(|(_, hub)| hub.stage == FleetMembership::Joined).map(|(name, _)| name.to_owned());
         let configured = self.configured_invitations().map(|invitation| invitation.datacenter);
         joined.chain(configured.filter(|name| state.hub(name).is_none())).collect()
     }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::acl::record::ANONYMOUS_SECRET;
-use agent_core::fleet::wire::{Call, Caller, Operation, SiteRequest};
+use agent_core::fleet::wire::{Caller, Operation, RemoteCall, SiteRequest};
 use agent_core::state::tables::Collection;
-use agent_core::wan::target::OfflineDatacenter;
+use agent_core::wan::target::DatacenterOfflineError;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::Stream;
@@ -18,26 +18,26 @@ use hyper::{Method, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::Route;
-use super::reply::{REPLY_START_BYTES_MAX, Reply, ReplyStart, UNKNOWN_DATACENTER_STATUS};
-use super::tunnel::{self, FramingTrailer};
-use super::tunnel_quota::{TUNNELS_FROM_HUB_MAX, TUNNELS_FROM_SITE_MAX, TooManyTunnels, Window};
+use super::reply::{REPLY_HEADER_BYTES_MAX, Reply, ReplyHeader, UNKNOWN_DATACENTER_STATUS};
+use super::tunnel::{self, FlowControlOffer};
+use super::tunnel_quota::{ReceiveWindow, TUNNELS_FROM_HUB_MAX, TUNNELS_FROM_SITE_MAX, TooManyTunnels};
 use super::{Fleet, quota};
 use crate::acl::UnknownToken;
 use crate::client::ForwardError;
 use crate::rpc::frame::{HEAD_BYTES_MAX, ProxyAddress};
 use crate::rpc::{CallError, HttpHead};
 use crate::wan::RemoteError;
-use crate::wan::exchange::{read_up_to, split_message, write};
+use crate::wan::exchange::{read_message_up_to, split_message, write_message};
 
 /// How long a request waits for a connection that is being reopened. The request checks for the connection every
-/// `POLL_INTERVAL`.
+/// `RECONNECT_POLL_INTERVAL`.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The timeout for a response. The timeout is longer than any blocking query.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
 
-const TUNNEL_TIMEOUT: Duration = Duration::from_secs(10);
+const TUNNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn unreachable_error(cause: impl ToString) -> RemoteError {
     RemoteError::NoResponse(ForwardError::Unreachable(cause.to_string()))
@@ -48,11 +48,11 @@ fn error_body_excerpt(response: &Response) -> String {
     response.body_bytes()[..response.body_bytes().len().min(200)].escape_ascii().to_string()
 }
 
-fn is_read(call: &Call) -> bool {
+fn is_read(call: &RemoteCall) -> bool {
     !matches!(&call.operation, Operation::Http { method, .. } if method != "GET")
 }
 
-/// The destination of a request: a datacenter, and the sites or hubs whose connections may lead to that datacenter.
+/// The destination of a request: a datacenter, and the possible next hops (sites or hubs) toward it.
 pub(super) struct Destination<'a> {
     pub fleet: &'a Fleet,
     pub datacenter: &'a str,
@@ -100,22 +100,22 @@ impl Destination<'_> {
         }
     }
 
-    /// Whether a request would disclose the secret of a local token. Prepared queries and the ACL API take tokens in
-    /// their bodies and paths.
+    /// Whether sending `request` would disclose the secret of one of this datacenter's ACL tokens to the other
+    /// datacenter. Prepared queries and the ACL API take tokens in their bodies and paths.
     fn discloses_token(&self, request: &Request) -> bool {
         let state = self.fleet.deps.store.snapshot();
         let is_secret =
-            |text: &str| text != ANONYMOUS_SECRET && state.document_named(Collection::AclToken, text).value.is_some();
+            |text: &str| text != ANONYMOUS_SECRET && state.document_by_name(Collection::AclToken, text).value.is_some();
         ["/v1/acl/", "/v1/query"].iter().any(|prefix| request.path.starts_with(prefix))
-            && (is_secret(request.path_after_pattern())
+            && (is_secret(request.path_after_route())
                 || String::from_utf8_lossy(&request.body).split('"').any(is_secret))
     }
 
     /// Opens a tunnel to a mesh proxy.
-    pub async fn tunnel(&self, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
+    pub async fn open_tunnel_to_proxy(&self, to: &ProxyAddress<'_>) -> Result<Box<dyn Stream>, RemoteError> {
         let (caller, _) = self.resolve_caller(&to.token).await.map_err(unreachable_error)?;
         let operation = Operation::Tunnel { service: to.service.to_string(), host: to.host.to_string(), port: to.port };
-        match self.call(caller, operation, &Bytes::new(), Some(TUNNEL_TIMEOUT)).await? {
+        match self.call(caller, operation, &Bytes::new(), Some(TUNNEL_OPEN_TIMEOUT)).await? {
             Reply::Tunnel(stream) => Ok(stream),
             Reply::Http(response) => Err(unreachable_error(error_body_excerpt(&response))),
         }
@@ -138,14 +138,14 @@ impl Destination<'_> {
         body: &Bytes,
         limit: Option<Duration>,
     ) -> Result<Reply, RemoteError> {
-        let call = Call { to: self.datacenter.to_owned(), caller, operation };
+        let call = RemoteCall { to: self.datacenter.to_owned(), caller, operation };
         let mut failure = RemoteError::NoPath;
         for hop in &self.next_hops {
             let is_relayed = hop != self.datacenter;
             match self.fleet.send(hop, &call, body, limit).await {
                 Ok(Reply::Http(response)) if response.status == UNKNOWN_DATACENTER_STATUS => {}
-                // The hub could not reach the destination site. Report that site as unreachable, so that a cached
-                // response can be used.
+                // A 502 response means that the hub could not reach the destination site. Report that site as
+                // unreachable, so that a cached response can be used.
                 Ok(Reply::Http(response))
                     if response.status == StatusCode::BAD_GATEWAY && is_relayed && is_read(&call) =>
                 {
@@ -167,14 +167,17 @@ impl Fleet {
     pub(super) async fn wait_for_routes(&self, name: &str, wait: Duration) -> Vec<Route> {
         let deadline = Instant::now() + wait;
         while self.connections.newest_connection_details(name).is_none() && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
+            sleep(RECONNECT_POLL_INTERVAL).await;
         }
         self.connections.routes(name)
     }
 
-    /// Returns the routes for a call. A tunnel waits for a reconnection only if the connection was lost very recently,
-    /// because the calling proxy may have other instances to try.
-    async fn routes_for_call(&self, hop: &str, call: &Call) -> Vec<Route> {
+    /// Returns the routes to the site or hub named `hop`. If there is none, waits up to `RECONNECT_GRACE` for a
+    /// reconnection.
+    ///
+    /// A call that opens a mesh tunnel waits less, because the calling proxy may have other instances to try. For such
+    /// a call, `RECONNECT_GRACE` counts from the moment when `hop` went offline.
+    async fn routes_for_call(&self, hop: &str, call: &RemoteCall) -> Vec<Route> {
         let mut wait = RECONNECT_GRACE;
         if matches!(call.operation, Operation::Tunnel { .. }) {
             let offline_ms = self.env.clock.wall_ms().saturating_sub(self.connections.offline_since(hop, None));
@@ -183,18 +186,21 @@ impl Fleet {
         self.wait_for_routes(hop, wait).await
     }
 
-    /// Admits a tunnel on a route, or fails if the route is at its tunnel limit. The check happens before the tunnel
-    /// request is sent, so that an excess tunnel request does not delay other requests.
-    fn admit_outbound_tunnel(&self, hop: &str, route: &Route) -> Result<Window, TooManyTunnels> {
+    /// Admits a new tunnel on `route`, and returns its flow control window. Fails if the route is at its tunnel limit.
+    ///
+    /// The receiver enforces the same limit. Checking it here avoids sending a request that would be refused anyway,
+    /// and that would delay other requests.
+    fn admit_outbound_tunnel(&self, hop: &str, route: &Route) -> Result<ReceiveWindow, TooManyTunnels> {
         let tunnels_max = if self.site(hop).is_some() { TUNNELS_FROM_HUB_MAX } else { TUNNELS_FROM_SITE_MAX };
         route.tunnels.admit(tunnels_max, &self.tunnel_windows)
     }
 
-    /// Sends a call on the connection to `hop`. Never retries a write that may have been received.
+    /// Sends an HTTP or tunnel request over the connection to the site or hub named `hop`. Never retries a write that
+    /// may have been received.
     pub(super) async fn send(
         &self,
         hop: &str,
-        call: &Call,
+        call: &RemoteCall,
         body: &Bytes,
         limit: Option<Duration>,
     ) -> Result<Reply, RemoteError> {
@@ -207,8 +213,8 @@ impl Fleet {
             ));
         }
         let is_tunnel = matches!(call.operation, Operation::Tunnel { .. });
-        let body = if is_tunnel { FramingTrailer::encode(hop).into() } else { body.clone() };
-        let mut failure = ForwardError::Unreachable(OfflineDatacenter(hop).to_string());
+        let body = if is_tunnel { FlowControlOffer::encode_for_datacenter(hop).into() } else { body.clone() };
+        let mut failure = ForwardError::Unreachable(DatacenterOfflineError(hop).to_string());
         for route in self.routes_for_call(hop, call).await {
             tracing::debug!(server = route.presence.server.node, "forwarding to datacenter {hop}");
             let lost = |error: std::io::Error| CallError::Lost(format!("request to datacenter {hop} failed: {error}"));
@@ -216,27 +222,29 @@ impl Fleet {
             let window = window.transpose().map_err(unreachable_error)?;
             let start = async {
                 let (mut stream, class) =
-                    route.open(hop).await.map_err(|error| CallError::NotSent(error.to_string()))?;
+                    route.open_stream(hop).await.map_err(|error| CallError::NotSent(error.to_string()))?;
                 if is_tunnel {
                     class.mark_as_tunnel();
                 }
                 // Read the reply even if the write fails, because the other end may reject a request without reading
                 // all of it.
-                let written = write(&mut stream, &request, &body).await;
-                let head = read_up_to(&mut stream, REPLY_START_BYTES_MAX).await;
+                let written = write_message(&mut stream, &request, &body).await;
+                let head = read_message_up_to(&mut stream, REPLY_HEADER_BYTES_MAX).await;
                 Ok((head.map_err(|error| lost(written.err().unwrap_or(error)))?, stream))
             };
             let result = match timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start).await {
                 Ok(Ok((head, stream))) => match (split_message(&head), window) {
-                    (Ok((ReplyStart::Tunnel, trailer)), Some(window)) => {
-                        Ok(Reply::Tunnel(tunnel::open(stream, FramingTrailer::decode(&trailer, hop), window)))
-                    }
+                    (Ok((ReplyHeader::Tunnel, trailer)), Some(window)) => Ok(Reply::Tunnel(tunnel::open(
+                        stream,
+                        FlowControlOffer::negotiated_framing(&trailer, hop),
+                        window,
+                    ))),
                     _ => Reply::read(&head, stream, call, self.site(hop).is_some()).await.map_err(lost),
                 },
                 Ok(Err(error)) => Err(error),
                 Err(elapsed) => Err(lost(elapsed.into())),
             };
-            match result.map_err(|error| ForwardError::of(error, is_read(call))) {
+            match result.map_err(|error| ForwardError::from_call_error(error, is_read(call))) {
                 Ok(reply) => return Ok(reply),
                 Err(error @ ForwardError::Unknown(_)) => return Err(RemoteError::NoResponse(error)),
                 Err(error) => failure = error,

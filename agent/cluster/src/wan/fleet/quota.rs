@@ -20,21 +20,23 @@ const SITE_REQUEST_RATE: Rate = Rate { per_second: 50.0, burst: 250.0 };
 /// The number of request or response bytes that count as one additional request against the rate limit.
 const BYTES_COUNTED_AS_ONE_REQUEST: usize = 32 << 10;
 
-/// The maximum number of concurrent requests that a hub server forwards on behalf of one site.
-/// `FORWARDED_REQUESTS_PER_DESTINATION_MAX` is the corresponding limit per destination site. The per-destination limit
-/// is far below the destination's stream limit, so that the hub's own requests always get a stream. Mesh tunnels
-/// are counted separately, with the same limits.
+/// The maximum number of concurrent requests that a hub server forwards from one site to other sites.
+/// `FORWARDED_REQUESTS_PER_DESTINATION_MAX` is the maximum number that it forwards to one site.
+///
+/// Each request uses a stream of the site connection. A site accepts far more streams than the forwarded requests can
+/// use up, so there are always streams left for the hub's own requests. Mesh tunnels are counted separately, with the
+/// same two limits.
 pub(super) const FORWARDED_REQUESTS_PER_SOURCE_MAX: usize = 64;
 pub(super) const FORWARDED_REQUESTS_PER_DESTINATION_MAX: usize = 512;
 
-/// The maximum total size of the requests and responses in flight for one site. `ALL_SITES_BUFFERED_BYTES_MAX` is the
+/// The maximum total size of the requests and responses in flight for one site. `FLEET_BUFFERED_BYTES_MAX` is the
 /// limit for all sites combined.
 const SITE_BUFFERED_BYTES_MAX: usize = 4 << 20;
-const ALL_SITES_BUFFERED_BYTES_MAX: usize = 128 << 20;
+const FLEET_BUFFERED_BYTES_MAX: usize = 128 << 20;
 
-/// The size in bytes up to which a message is exempt from the buffer allowances. Because of this exemption, small
-/// messages pass even if other sites have used up the shared allowance.
-const UNCOUNTED_MESSAGE_BYTES_MAX: usize = 8 << 10;
+/// Messages up to this size, in bytes, do not count against the buffer quotas. Small messages therefore pass even if
+/// other sites have filled the shared quota.
+const QUOTA_EXEMPT_MESSAGE_BYTES_MAX: usize = 8 << 10;
 
 /// The minimum transfer rate, in bytes per second. A transfer's timeout is [`TRANSFER_BASE_TIMEOUT`] plus the time that
 /// the transfer would take at this rate.
@@ -42,21 +44,21 @@ const TRANSFER_BYTES_PER_SECOND_MIN: u64 = 2 << 10;
 const TRANSFER_BASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A budget of bytes that may be buffered at the same time.
-pub(super) struct ByteAllowance(Arc<Semaphore>, usize);
+pub(super) struct BufferQuota(Arc<Semaphore>, usize);
 
-impl ByteAllowance {
-    pub fn shared() -> ByteAllowance {
-        ByteAllowance(Arc::new(Semaphore::new(ALL_SITES_BUFFERED_BYTES_MAX)), ALL_SITES_BUFFERED_BYTES_MAX)
+impl BufferQuota {
+    pub fn for_all_sites() -> BufferQuota {
+        BufferQuota(Arc::new(Semaphore::new(FLEET_BUFFERED_BYTES_MAX)), FLEET_BUFFERED_BYTES_MAX)
     }
 
-    pub fn of_site() -> ByteAllowance {
-        ByteAllowance(Arc::new(Semaphore::new(SITE_BUFFERED_BYTES_MAX)), SITE_BUFFERED_BYTES_MAX)
+    pub fn for_one_site() -> BufferQuota {
+        BufferQuota(Arc::new(Semaphore::new(SITE_BUFFERED_BYTES_MAX)), SITE_BUFFERED_BYTES_MAX)
     }
 
     /// Reserves capacity for a message until the returned permit is dropped. A message that is larger than the whole
-    /// allowance gets a permit only if no other message holds a reservation.
+    /// quota gets a permit only if no other message holds a reservation.
     pub fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let counted = if bytes <= UNCOUNTED_MESSAGE_BYTES_MAX { 0 } else { bytes.min(self.1) };
+        let counted = if bytes <= QUOTA_EXEMPT_MESSAGE_BYTES_MAX { 0 } else { bytes.min(self.1) };
         Arc::clone(&self.0).try_acquire_many_owned(u32::try_from(counted).ok()?).ok()
     }
 }
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_rate_limit_charges_one_extra_request_for_every_32_kib() {
+    async fn the_rate_limit_counts_every_32_kib_as_one_extra_request() {
         assert_eq!(total_throttle_delay([(32 << 10) - 1; 250]).await, Duration::ZERO);
         assert_about_seconds(total_throttle_delay([32 << 10; 250]).await, 5);
         assert_about_seconds(total_throttle_delay([349 * (32 << 10)]).await, 2);
@@ -111,7 +113,7 @@ mod tests {
 
     #[test]
     fn only_small_messages_are_admitted_while_the_byte_quota_is_used_up() {
-        for (allowance, bytes) in [(ByteAllowance::of_site(), 4 << 20), (ByteAllowance::shared(), 128 << 20)] {
+        for (allowance, bytes) in [(BufferQuota::for_one_site(), 4 << 20), (BufferQuota::for_all_sites(), 128 << 20)] {
             let first = allowance.reserve(bytes / 2).unwrap();
             assert!(allowance.reserve(bytes / 2 + 1).is_none());
             let _second = allowance.reserve(bytes / 2).unwrap();
@@ -123,8 +125,8 @@ mod tests {
     }
 
     #[test]
-    fn a_message_larger_than_the_byte_quota_is_admitted_only_if_the_quota_is_unused() {
-        let allowance = ByteAllowance::of_site();
+    fn a_message_larger_than_the_quota_needs_the_whole_quota_to_be_free() {
+        let allowance = BufferQuota::for_one_site();
         let other = allowance.reserve(9 << 10).unwrap();
         assert!(allowance.reserve(16 << 20).is_none());
         drop(other);

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use agent_core::fleet::wire::{Call, Operation};
+use agent_core::fleet::wire::{Operation, RemoteCall};
 use agent_http::message::Response;
 use agent_http::message::response::{Content, names};
 use agent_runtime::env::Stream;
@@ -18,27 +18,30 @@ use tokio::time::timeout;
 
 use super::quota::with_transfer_timeout;
 use crate::rpc::forward::header_map;
-use crate::wan::exchange::{read_exactly, split_message, write, write_stream_head};
+use crate::wan::exchange::{read_exactly, split_message, write_message, write_stream_head};
 use crate::wan::remote::read_body;
 use crate::wan::serving::until_closed;
 
-/// The status that is returned if a datacenter does not exist, or if the site is not allowed to know about it.
+/// The status for a request whose destination datacenter does not exist, or is hidden from the calling site.
 pub(super) const UNKNOWN_DATACENTER_STATUS: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 
 /// The maximum size of a response body, in bytes.
 pub(super) const BODY_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum size, in bytes, of a site's response that the hub forwards or might parse. Only responses to the hub's
-/// own KV reads are exempt from this limit; their limit is `BODY_BYTES_MAX`.
+/// The maximum size of a site's response, in bytes. It is lower than `BODY_BYTES_MAX`, because the hub may have to
+/// parse the response or forward it to another site.
+///
+/// There is one exception: if a client of the hub itself sends a `/v1/kv/` request to a site, the response may be as
+/// large as `BODY_BYTES_MAX`.
 const SITE_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
 /// The maximum size of a streamed site log, in bytes. Size and duration are limited because a client that is left
 /// running would use up a metered uplink.
-const LOG_BYTES_MAX: u64 = 16 << 20;
-const LOG_DURATION_MAX: Duration = Duration::from_secs(3600);
+const LOG_STREAM_BYTES_MAX: u64 = 16 << 20;
+const LOG_STREAM_DURATION_MAX: Duration = Duration::from_secs(3600);
 
-/// The maximum size of an encoded [`ReplyStart`], in bytes.
-pub(super) const REPLY_START_BYTES_MAX: usize = 4 << 10;
+/// The maximum size of an encoded [`ReplyHeader`], in bytes.
+pub(super) const REPLY_HEADER_BYTES_MAX: usize = 4 << 10;
 
 /// The content types that a browser does not execute.
 const SAFE_CONTENT_TYPES: [&str; 6] = [
@@ -52,24 +55,25 @@ const SAFE_CONTENT_TYPES: [&str; 6] = [
 
 /// The result of a call.
 pub(super) enum Reply {
-    /// A response, or the reason why a tunnel was not opened.
+    /// An HTTP response. A tunnel request that fails also gets one, which gives the reason.
     Http(Response),
     /// An open tunnel.
     Tunnel(Box<dyn Stream>),
 }
 
-/// The message that starts a reply. New variants must be appended at the end.
+/// The header of a reply, which is its first message. New variants must be appended at the end.
 #[derive(Serialize, Deserialize)]
-pub(super) enum ReplyStart<'a> {
-    /// An HTTP response, whose body follows. `length` is `None` only for a streamed log or a snapshot. A snapshot has
-    /// its own checksum.
+pub(super) enum ReplyHeader<'a> {
+    /// An HTTP response, whose body follows. `length` is `None` only for a streamed log or a snapshot. A snapshot needs
+    /// no length to detect truncation, because it has its own checksum.
     Http {
         status: u16,
         #[serde(borrow)]
         headers: Vec<(&'a str, &'a [u8])>,
         length: Option<usize>,
     },
-    /// The rest of the stream is the tunnel. A [`super::tunnel::FramingTrailer`] trailer may follow this message.
+    /// The tunnel is open, and the rest of the stream carries its data. This message may include a
+    /// [`super::tunnel::FlowControlOffer`].
     Tunnel,
 }
 
@@ -77,13 +81,13 @@ pub(super) enum ReplyStart<'a> {
 pub(super) async fn write_response(stream: &mut Box<dyn Stream>, response: Response) -> io::Result<()> {
     let Response { status, headers, body } = response;
     let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-    let head = |length| ReplyStart::Http { status: status.as_u16(), headers, length };
+    let head = |length| ReplyHeader::Http { status: status.as_u16(), headers, length };
     match body {
         Content::Whole(bytes) => {
             with_transfer_timeout(bytes.len(), write_stream_head(stream, &head(Some(bytes.len())), &bytes)).await?
         }
         Content::Stream(mut chunks) => {
-            with_transfer_timeout(0, write(stream, &head(None), &[])).await?;
+            with_transfer_timeout(0, write_message(stream, &head(None), &[])).await?;
             while let Some(chunk) =
                 tokio::select! { biased; () = until_closed(stream) => None, chunk = chunks.recv() => chunk }
             {
@@ -99,12 +103,12 @@ impl Reply {
     pub(super) async fn read(
         message: &Bytes,
         mut stream: Box<dyn Stream>,
-        call: &Call,
+        call: &RemoteCall,
         is_from_site: bool,
     ) -> io::Result<Reply> {
         let uri = if let Operation::Http { uri, .. } = &call.operation { Some(uri) } else { None };
         let (status, headers, length) = match split_message(message).map_err(io::Error::other)?.0 {
-            ReplyStart::Http { status: status @ 200..600, headers, length } => (status, headers, length),
+            ReplyHeader::Http { status: status @ 200..600, headers, length } => (status, headers, length),
             _ => return Err(io::Error::other("the remote datacenter's response is malformed")),
         };
         let is_forwarded = call.caller.site.is_some();
@@ -123,15 +127,15 @@ impl Reply {
             _ => return Err(io::Error::other(format!("the response exceeds {} MiB", bytes_max >> 20))),
         };
         let status = StatusCode::from_u16(status).map_err(io::Error::other)?;
-        Ok(Reply::Http(Response { status, headers: safe_headers(&header_map(&headers, message)), body }))
+        Ok(Reply::Http(Response { status, headers: sanitize_response_headers(&header_map(&headers, message)), body }))
     }
 }
 
 /// Forwards a log stream as it arrives, until the client disconnects or a limit is reached.
 fn forward_log_stream(stream: Box<dyn Stream>) -> Content {
     let (tx, rx) = mpsc::channel(1);
-    spawn(timeout(LOG_DURATION_MAX, async move {
-        let (mut stream, mut buffer) = (stream.take(LOG_BYTES_MAX), vec![0; 8 << 10]);
+    spawn(timeout(LOG_STREAM_DURATION_MAX, async move {
+        let (mut stream, mut buffer) = (stream.take(LOG_STREAM_BYTES_MAX), vec![0; 8 << 10]);
         while let Ok(length @ 1..) =
             tokio::select! { biased; () = tx.closed() => Ok(0), read = stream.read(&mut buffer) => read }
             && tx.send(Bytes::copy_from_slice(&buffer[..length])).await.is_ok()
@@ -141,7 +145,7 @@ fn forward_log_stream(stream: Box<dyn Stream>) -> Content {
 }
 
 /// Drops any headers that a site could use to set cookies, redirect clients or run scripts in the hub's origin.
-fn safe_headers(received: &HeaderMap) -> HeaderMap {
+fn sanitize_response_headers(received: &HeaderMap) -> HeaderMap {
     let is_api_header =
         |name: &str| name.starts_with("x-consul-") || name.starts_with("x-lictor-") || name == "x-cache";
     let kept = received.iter().filter(|(name, _)| is_api_header(name.as_str()) && **name != names::TOKEN_EXPIRES);

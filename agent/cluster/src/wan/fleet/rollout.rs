@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::fleet::report::{Report, SiteState};
-use agent_core::fleet::rollout::{Controller, Phase, Probe, Rollout, SiteFacts, Sites};
+use agent_core::fleet::report::{Report, SiteOverview};
+use agent_core::fleet::rollout::{Controller, Phase, ReportRequest, Rollout, SiteFacts, Sites};
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::watch::Topic;
@@ -16,18 +16,18 @@ use tracing::{Instrument, info_span};
 
 use super::Fleet;
 
-/// The minimum time between two rollout steps that write nothing. A step visits every site, so changes are handled in
-/// batches.
-const STEP_INTERVAL: Duration = Duration::from_millis(200);
+/// The minimum pause after a controller step that writes nothing. Each step examines every site, so the pause lets one
+/// step handle many changes.
+const CONTROLLER_PAUSE_MIN: Duration = Duration::from_millis(200);
 
-/// Scales the interval between two rollout steps that write nothing. The interval is this value times the number of
-/// sites, but at least `STEP_INTERVAL`. The CPU share of those steps therefore stays constant in a large fleet.
-const STEP_INTERVAL_PER_SITE: Duration = Duration::from_micros(40);
+/// The pause between two controller steps, per site in the fleet. The total pause is never shorter than
+/// `CONTROLLER_PAUSE_MIN`. Scaling the pause keeps the CPU share of the steps constant as the fleet grows.
+const CONTROLLER_PAUSE_PER_SITE: Duration = Duration::from_micros(40);
 
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The maximum number of probes (requests for a new report) in flight.
-const PROBES_MAX: usize = 256;
+/// The maximum number of report requests in flight. Each one asks a site for a new report.
+const REPORT_REQUESTS_IN_FLIGHT_MAX: usize = 256;
 
 /// Drives rollouts while this server is the leader. This task runs on every server.
 pub(super) async fn run(fleet: &Arc<Fleet>) {
@@ -50,20 +50,21 @@ pub(super) async fn run(fleet: &Arc<Fleet>) {
 async fn drive_rollouts(fleet: &Arc<Fleet>) {
     let mut records =
         fleet.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
-    let (mut sites, mut controller, mut probes) = (fleet.site_changes(), Controller::default(), Probes::default());
+    let (mut sites, mut controller, mut probes) =
+        (fleet.site_changes(), Controller::default(), PendingReportRequests::default());
     loop {
         sites.mark_unchanged();
         let (now, state) = (fleet.env.now(), fleet.deps.store.snapshot());
         let mut site_count = 0;
         let step = controller.step(now, fleet.env.clock.wall_ms(), &state, || {
-            let facts = fleet.rollout_sites();
+            let facts = fleet.sites_for_rollout();
             site_count = u32::try_from(facts.len()).unwrap_or(u32::MAX);
             facts
         });
         let before = state.rollout_head().unwrap_or_default().rollout;
         drop(state);
         if before.phase != Phase::Running {
-            probes = Probes::default();
+            probes = PendingReportRequests::default();
         }
         probes.queued.extend(step.probes);
         if !step.ops.is_empty() {
@@ -75,40 +76,41 @@ async fn drive_rollouts(fleet: &Arc<Fleet>) {
             () = probes.process_next_result(fleet, &mut controller) => {}
             () = &mut records => {}
             Ok(()) = sites.changed(), if before.phase == Phase::Running => {}
-            () = sleep_until(fleet.env.deadline(step.deadline.unwrap_or(now))), if step.deadline.is_some() => {}
+            () = sleep_until(fleet.env.to_tokio_instant(step.deadline.unwrap_or(now))), if step.deadline.is_some() => {}
         }
         let answer_more = async {
             loop {
                 probes.process_next_result(fleet, &mut controller).await;
             }
         };
-        let _elapsed = timeout(STEP_INTERVAL.max(STEP_INTERVAL_PER_SITE * site_count), answer_more).await;
+        let _elapsed = timeout(CONTROLLER_PAUSE_MIN.max(CONTROLLER_PAUSE_PER_SITE * site_count), answer_more).await;
     }
 }
 
-/// Writes the operations of one controller step. After a failure, waits for `RETRY_DELAY`.
+/// Writes the document operations from one step of the rollout controller to Raft. After a failure, waits for
+/// `WRITE_RETRY_DELAY`.
 async fn store_progress(fleet: &Fleet, before: &Rollout, ops: Vec<DocumentOp>) {
-    match fleet.server().write_documents(fleet.append_history_ops(ops)).await {
+    match fleet.server().write_documents(fleet.with_history_events(ops)).await {
         Ok(true) => log_change(before, &fleet.deps.store.read(State::rollout_head).unwrap_or_default().rollout),
         Ok(false) => {}
         Err(error) => {
             tracing::warn!(%error, "could not store the progress of the rollout; retrying");
-            sleep(RETRY_DELAY).await;
+            sleep(WRITE_RETRY_DELAY).await;
         }
     }
 }
 
 #[derive(Default)]
-struct Probes {
-    queued: VecDeque<Probe>,
-    in_flight: JoinSet<(Probe, Option<Arc<Report>>)>,
+struct PendingReportRequests {
+    queued: VecDeque<ReportRequest>,
+    in_flight: JoinSet<(ReportRequest, Option<Arc<Report>>)>,
 }
 
-impl Probes {
-    /// Sends queued probes, and passes the next result to the controller. Never resolves if no probe is queued or in
-    /// flight.
+impl PendingReportRequests {
+    /// Sends the queued report requests, and passes the next result to the controller. Never resolves if no request
+    /// is queued or in flight.
     async fn process_next_result(&mut self, fleet: &Arc<Fleet>, controller: &mut Controller) {
-        while self.in_flight.len() < PROBES_MAX
+        while self.in_flight.len() < REPORT_REQUESTS_IN_FLIGHT_MAX
             && let Some(probe) = self.queued.pop_front()
         {
             let fleet = Arc::clone(fleet);
@@ -122,7 +124,7 @@ impl Probes {
             self.in_flight.spawn_boxed(request.instrument(span));
         }
         match self.in_flight.join_next().await {
-            Some(Ok((probe, report))) => controller.record_probe_result(fleet.env.now(), &probe, report.as_deref()),
+            Some(Ok((probe, report))) => controller.record_requested_report(fleet.env.now(), &probe, report.as_deref()),
             Some(Err(error)) => tracing::error!(%error, "the health probe of a rollout failed"),
             None => std::future::pending().await,
         }
@@ -144,16 +146,17 @@ fn log_change(before: &Rollout, after: &Rollout) {
 
 impl Fleet {
     /// Returns the admitted sites in the form that the rollout controller uses.
-    pub fn rollout_sites(&self) -> Sites {
+    pub fn sites_for_rollout(&self) -> Sites {
         let (sites, has_windows) =
-            (self.site_states_without_desired_revisions(&self.deps.store.snapshot()), self.has_windows());
+            (self.basic_site_overviews(&self.deps.store.snapshot()), self.has_maintenance_windows());
         let admitted = sites.into_iter().filter(|site| site.record.device.is_some());
-        let facts = admitted.map(|SiteState { name, record, connection, report, .. }| {
+        let facts = admitted.map(|SiteOverview { name, record, connection, report, .. }| {
             let stored = connection.and(report);
             let (report, attribution) = stored.map(|stored| (stored.report, stored.attribution)).unzip();
             let attribution = attribution.unwrap_or_default();
-            let window = if has_windows { self.window_delaying_rollout(&name, &record) } else { None };
-            let (is_outside_window, window_opens_ms) = (window.is_some(), window.and_then(|window| window.opens_ms()));
+            let window = if has_windows { self.window_blocking_rollout(&name, &record) } else { None };
+            let (is_outside_window, window_opens_ms) =
+                (window.is_some(), window.and_then(|window| window.next_opening_ms()));
             (name, SiteFacts { record, report, attribution, is_outside_window, window_opens_ms })
         });
         facts.collect()

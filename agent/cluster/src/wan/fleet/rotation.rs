@@ -1,19 +1,19 @@
 //! Propagates CA rotations across site connections, in both directions.
 //!
 //! A hub announces its new CA on each open connection. A site with a new CA reconnects instead, because the CA is the
-//! site's identity: see [`agent_core::fleet::succession`].
+//! site's identity: see [`agent_core::fleet::ca_rotation`].
 
 use agent_core::backoff::with_jitter;
 use agent_core::ca::rotation::current_ca_topic;
 use agent_core::digest::Digest;
-use agent_core::fleet::wire::{Hello, HubUpdate, HubUpdateReceipt};
-use agent_core::fleet::{PinnedCa, succession};
+use agent_core::fleet::wire::{Hello, HubUpdateAck, UpdateFromHub};
+use agent_core::fleet::{PinnedCa, ca_rotation};
 use agent_core::state::State;
 use agent_uplink::Uplink;
 use tokio::time::sleep;
 
 use super::Fleet;
-use super::hub_updates::{ANNOUNCEMENT_DELAY_MAX, BACKOFF, send_update};
+use super::hub_updates::{ANNOUNCEMENT_JITTER_MAX, UPDATE_RESEND_BACKOFF, send_update};
 use crate::ServerError;
 use crate::wan::links::Links;
 use crate::wan::trust::verify_against_pinned_ca;
@@ -22,10 +22,14 @@ use crate::wan::trust::verify_against_pinned_ca;
 const CHAIN_CERTIFICATES_MAX: usize = 32;
 
 impl Fleet {
-    /// Sends a site the hub's CA whenever that CA differs from `announced`. If the site's version accepts a CA only in
-    /// a handshake, returns a reason for closing the connection, so that the site reconnects.
-    pub(super) async fn announce_new_ca(&self, links: &Links, mut announced: Digest, uplink: &Uplink) -> String {
-        let (mut changed, mut backoff) = (self.deps.store.watch(&[current_ca_topic()]), BACKOFF);
+    /// Sends a site the hub's CA whenever the CA changes. `announced` is the digest of the CA that the site already
+    /// knows.
+    ///
+    /// Normally never returns. A site of an older version, however, accepts a CA only in a handshake, so it has to
+    /// reconnect. The method then returns a message, and the caller closes the connection with that message as the
+    /// reason.
+    pub(super) async fn announce_ca_changes(&self, links: &Links, mut announced: Digest, uplink: &Uplink) -> String {
+        let (mut changed, mut backoff) = (self.deps.store.watch(&[current_ca_topic()]), UPDATE_RESEND_BACKOFF);
         let current = || {
             let ca = self.deps.store.read(State::agent_ca).filter(|_| !links.deps.tls.uses_certificate_files());
             ca.map(|ca| ca.der())
@@ -34,12 +38,15 @@ impl Fleet {
             while current().is_none_or(|ca| Digest::of(&ca) == announced) {
                 (&mut changed).await;
             }
-            Box::pin(sleep(with_jitter(ANNOUNCEMENT_DELAY_MAX, self.env.random.u64()))).await;
+            Box::pin(sleep(with_jitter(ANNOUNCEMENT_JITTER_MAX, self.env.random.u64()))).await;
             let Some(ca) = current() else { continue };
-            match Box::pin(send_update(uplink, HubUpdate { ca: Some(PinnedCa::new(&ca)), ..HubUpdate::default() }))
-                .await
+            match Box::pin(send_update(
+                uplink,
+                UpdateFromHub { ca: Some(PinnedCa::new(&ca)), ..UpdateFromHub::default() },
+            ))
+            .await
             {
-                Ok(Some(HubUpdateReceipt {})) => {
+                Ok(Some(HubUpdateAck {})) => {
                     announced = Digest::of(&ca);
                     backoff.reset();
                 }
@@ -52,9 +59,15 @@ impl Fleet {
         }
     }
 
-    /// Runs at a site. Closes the connection once the site's built-in CA differs from `presented`, and returns the
-    /// reason for closing it.
-    pub(super) async fn close_after_own_rotation(&self, links: &Links, presented: Digest, uplink: &Uplink) -> String {
+    /// At a site: closes the connection to the hub once the site has rotated its CA, and returns the close reason.
+    /// `presented` is the digest of the CA that the site presented in the handshake. A site that uses certificate files
+    /// never closes the connection for this reason.
+    pub(super) async fn disconnect_after_site_ca_rotation(
+        &self,
+        links: &Links,
+        presented: Digest,
+        uplink: &Uplink,
+    ) -> String {
         let reason = "the site has a new CA, and connects again to present it";
         let mut endpoint = self.endpoint.subscribe();
         let is_new = |ca: &[u8]| Digest::of(ca) != presented && !links.deps.tls.uses_certificate_files();
@@ -65,14 +78,16 @@ impl Fleet {
     }
 
     /// Returns the CA that a site presents as its own, if that CA has issued the site's certificate.
-    pub(super) fn presented_ca(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
+    pub(super) fn ca_presented_by_site(&self, uplink: &Uplink, hello: &Hello) -> Option<PinnedCa> {
         let ca = uplink.chain.iter().find(|certificate| Digest::of(certificate) == hello.ca)?;
         verify_against_pinned_ca(ca, &uplink.chain, &hello.site, &self.identity).ok().map(|_| PinnedCa::new(ca))
     }
 
-    /// For an unregistered device that presents the CA `presented`, returns the earlier CA that the hub has on record
-    /// for the device. Returns `None` unless that earlier CA has cross-signed `presented`.
-    pub(super) fn known_predecessor_ca(
+    /// For a device that has rotated its CA, returns the former CA that the hub has on record.
+    ///
+    /// `presented` is the device's new CA. Returns `None` if the hub already has the new CA on record, or if no
+    /// recorded CA has cross-signed it.
+    pub(super) fn find_former_ca_of_device(
         &self,
         uplink: &Uplink,
         hello: &Hello,
@@ -80,12 +95,17 @@ impl Fleet {
     ) -> Option<PinnedCa> {
         let chain: Vec<_> =
             uplink.chain.iter().take(CHAIN_CERTIFICATES_MAX).map(|certificate| PinnedCa::new(certificate)).collect();
-        let former = self.deps.store.read(|state| succession::known_predecessor(state, hello, presented, &chain))?;
+        let former =
+            self.deps.store.read(|state| ca_rotation::find_known_former_ca(state, hello, presented, &chain))?;
         verify_against_pinned_ca(&former.der(), &uplink.chain, &hello.site, &self.identity).ok().map(|_| former)
     }
 
-    /// If a device presents a new CA, pins the new CA in place of `known`. `known` is the CA that authenticated the
-    /// device. Returns the CA that identifies the device from now on.
+    /// Stores a site's new CA at the hub, if the site has rotated its CA.
+    ///
+    /// The hub recognizes a site's device by its CA. `known` is the CA by which the hub has just authenticated the
+    /// device. If the device presents a different CA as its current one, that CA replaces `known` in the site registry.
+    ///
+    /// Returns the CA that identifies the device from now on.
     pub(super) async fn pin_rotated_site_ca(
         &self,
         uplink: &Uplink,
@@ -93,10 +113,14 @@ impl Fleet {
         known: PinnedCa,
     ) -> Result<PinnedCa, ServerError> {
         let has_rotated = !hello.external_ca && Digest::of(&known.der()) != hello.ca;
-        let Some(next) = has_rotated.then(|| self.presented_ca(uplink, hello)).flatten() else { return Ok(known) };
-        while let Some(op) = self.deps.store.read(|state| succession::follow(state, &hello.site, &known, &next)) {
-            let is_registered = self.site(&hello.site).is_some_and(|site| site.admits(&known));
-            let ops = if is_registered { self.append_history_ops(vec![op]) } else { vec![op] };
+        let Some(next) = has_rotated.then(|| self.ca_presented_by_site(uplink, hello)).flatten() else {
+            return Ok(known);
+        };
+        while let Some(op) =
+            self.deps.store.read(|state| ca_rotation::accept_ca_rotation(state, &hello.site, &known, &next))
+        {
+            let is_registered = self.site(&hello.site).is_some_and(|site| site.admits_device(&known));
+            let ops = if is_registered { self.with_history_events(vec![op]) } else { vec![op] };
             if self.server().write_documents(ops).await? {
                 tracing::info!(site = hello.site, fingerprint = next.fingerprint(), "stored the new CA of a site");
                 return Ok(next);

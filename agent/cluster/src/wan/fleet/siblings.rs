@@ -1,7 +1,9 @@
-//! Shares site connections between the servers of one datacenter, over their WAN connections to each other.
+//! Lets the servers of one datacenter (siblings) use each other's site connections. The siblings communicate over their
+//! WAN connections to each other.
 //!
 //! Each server streams updates about its own connections to the other servers, and relays their requests. Any hub
-//! server can therefore reach any site. In the same way, a site's followers reach the hub through their leader.
+//! server can therefore reach any site. At a site, only the Raft leader connects to the hub, and it relays for the
+//! other servers.
 
 use std::io;
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use std::time::Duration;
 
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::report::ConnectionDetails;
-use agent_core::fleet::wire::{Call, Operation, SiteRequest};
+use agent_core::fleet::wire::{Operation, RemoteCall, SiteRequest};
 use agent_runtime::env::Stream;
 use agent_runtime::task::SpawnBoxed;
 use agent_uplink::{TrafficClass, Uplink};
@@ -21,25 +23,27 @@ use super::Fleet;
 use super::connections::Route;
 use crate::rpc::frame::HEAD_BYTES_MAX;
 use crate::wan::exchange::{
-    Challenge, Envelope, SiblingRequest, WanRequest, read_exactly, read_up_to, split_message, write,
+    DuplicateConnectionCheck, RequestEnvelope, SiblingRequest, WanRequest, read_exactly, read_message_up_to,
+    split_message, write_message,
 };
 use crate::wan::links::ServerName;
 
 /// The time limit for a connected site to respond to a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time limit for a request that asks another server of this datacenter to ping a site.
-const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for asking another server of this datacenter whether a site's connection is a duplicate. That server
+/// pings the site to find out.
+const DUPLICATE_CONNECTION_CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The time limit for a request that asks another server to close a site's former connection. The limit is needed
+/// The time limit for a request that asks another server to close a site's old connection. The limit is needed
 /// because that server may have failed.
-const CLOSE_FORMER_CONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
+const OLD_CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
-impl Challenge {
-    pub(super) fn new(site: &str, presence: &ConnectionDetails) -> Challenge {
-        Challenge { site: site.to_owned(), instance: presence.instance, address: presence.address }
+impl DuplicateConnectionCheck {
+    pub(super) fn new(site: &str, presence: &ConnectionDetails) -> DuplicateConnectionCheck {
+        DuplicateConnectionCheck { site: site.to_owned(), instance: presence.instance, address: presence.address }
     }
 }
 
@@ -48,18 +52,24 @@ pub(super) async fn send_sibling_request(sibling: &Uplink, request: SiblingReque
 }
 
 async fn open_sibling_stream(sibling: &Uplink, request: SiblingRequest) -> io::Result<(Box<dyn Stream>, TrafficClass)> {
-    let (mut stream, class) = sibling.open_with_class().await.map_err(io::Error::other)?;
-    write(&mut stream, &Envelope { through: Vec::new(), asks: WanRequest::Sibling(request) }, &[]).await?;
+    let (mut stream, class) = sibling.open_stream_with_class().await.map_err(io::Error::other)?;
+    write_message(&mut stream, &RequestEnvelope { through: Vec::new(), asks: WanRequest::Sibling(request) }, &[])
+        .await?;
     Ok((stream, class))
 }
 
-/// Relays another server's stream to a site connection. Reads the request first, to learn whether it opens a tunnel.
+/// Relays a stream from another server of this datacenter to a site connection.
+///
+/// First reads the request at the start of the stream. If the request opens a tunnel, marks both streams as tunnel
+/// traffic.
 async fn relay(mut from: Box<dyn Stream>, from_class: TrafficClass, uplink: &Uplink) -> io::Result<()> {
     let length = from.read_u32().await?;
     let start = read_exactly(&mut from, HEAD_BYTES_MAX.min(length as usize)).await?;
-    let (mut to, class) = uplink.open_with_class().await.map_err(io::Error::other)?;
-    if let Ok((SiteRequest::Call(Call { operation: Operation::Tunnel { .. }, .. }) | SiteRequest::Forward(_), _)) =
-        split_message(&start)
+    let (mut to, class) = uplink.open_stream_with_class().await.map_err(io::Error::other)?;
+    if let Ok((
+        SiteRequest::Call(RemoteCall { operation: Operation::Tunnel { .. }, .. }) | SiteRequest::Forward(_),
+        _,
+    )) = split_message(&start)
     {
         from_class.mark_as_tunnel();
         class.mark_as_tunnel();
@@ -70,85 +80,91 @@ async fn relay(mut from: Box<dyn Stream>, from_class: TrafficClass, uplink: &Upl
 }
 
 async fn receive<T: serde::de::DeserializeOwned>(stream: &mut Box<dyn Stream>) -> io::Result<T> {
-    Ok(split_message(&read_up_to(stream, MESSAGE_BYTES_MAX).await?).map_err(io::Error::other)?.0)
+    Ok(split_message(&read_message_up_to(stream, MESSAGE_BYTES_MAX).await?).map_err(io::Error::other)?.0)
 }
 
 impl Route {
     /// Opens a stream to the site or hub `name`.
-    pub(super) async fn open(&self, name: &str) -> io::Result<(Box<dyn Stream>, TrafficClass)> {
+    pub(super) async fn open_stream(&self, name: &str) -> io::Result<(Box<dyn Stream>, TrafficClass)> {
         match self.is_local {
-            true => self.uplink.open_with_class().await.map_err(io::Error::other),
+            true => self.uplink.open_stream_with_class().await.map_err(io::Error::other),
             false => open_sibling_stream(&self.uplink, SiblingRequest::Relay(name.to_owned())).await,
         }
     }
 }
 
 impl Fleet {
-    /// Tracks the connections, reports and values of another server of this datacenter until the connection to that
-    /// server ends. A server that runs version 0.6 ends the stream at once.
+    /// Tracks the site connections, reports and values of another server of this datacenter. Runs until the connection
+    /// to that server ends. Returns at once if that server runs version 0.6, which does not support the subscription.
     pub(super) async fn track_sibling(self: Arc<Self>, sibling: Uplink) {
         self.releases.add_sibling(&sibling);
         let reports = async {
-            let _ = tokio::join!(self.receive_sibling_reports(&sibling), self.receive_sibling_values(&sibling));
+            let _ =
+                tokio::join!(self.receive_reports_from_sibling(&sibling), self.receive_values_from_sibling(&sibling));
             std::future::pending().await
         };
         tokio::select! {
             biased;
-            () = self.watch_sibling_site_connections(&sibling) => {}
+            () = self.watch_connections_of_sibling(&sibling) => {}
             () = reports => {}
         }
     }
 
-    async fn watch_sibling_site_connections(self: &Arc<Self>, sibling: &Uplink) {
+    async fn watch_connections_of_sibling(self: &Arc<Self>, sibling: &Uplink) {
         let Ok(mut stream) = send_sibling_request(sibling, SiblingRequest::Subscribe).await else { return };
-        let (mut registration, mut conflicts) = (self.connections.add_sibling(sibling), JoinSet::new());
+        let (mut registration, mut conflicts) = (self.connections.track_sibling_routes(sibling), JoinSet::new());
         while let Ok((name, presence)) = receive::<(ServerName, Option<ConnectionDetails>)>(&mut stream).await {
             let is_conflict = presence.is_some() && self.connections.local_route(&name).is_some();
-            registration.set(Arc::clone(&name), presence);
+            registration.set_route(Arc::clone(&name), presence);
             while conflicts.try_join_next().is_some() {}
             if is_conflict && self.site(&name).is_some() {
-                conflicts.spawn_boxed(Arc::clone(self).resolve_conflict(name));
+                conflicts.spawn_boxed(Arc::clone(self).resolve_duplicate_connection(name));
             }
         }
     }
 
-    /// Resolves the conflict that arises when two servers have accepted the same site, at the same moment or during a
-    /// partition.
-    async fn resolve_conflict(self: Arc<Self>, name: ServerName) {
+    /// Handles a site that is connected to both this server and another one. That happens if both accept the site at
+    /// the same moment, or during a partition.
+    ///
+    /// Pings the site first. If the site responds, calls `close_duplicate_site_connection`.
+    async fn resolve_duplicate_connection(self: Arc<Self>, name: ServerName) {
         if let Some(own) = self.connections.local_route(&name)
             && ping(&own.uplink).await
         {
-            self.close_if_duplicate(&name).await;
+            self.close_duplicate_site_connection(&name).await;
         }
     }
 
     /// Closes this server's connection to a site if another server has a working connection to the same site, and the
     /// other server's name sorts first.
-    pub(super) async fn close_if_duplicate(&self, name: &str) {
+    pub(super) async fn close_duplicate_site_connection(&self, name: &str) {
         let Some(own) = self.connections.local_route(name) else { return };
         let routes = self.connections.routes(name);
         for other in routes.iter().filter(|other| own.presence.must_close_in_favor_of(&other.presence)) {
-            if self.is_connected_from_other_process(other, Challenge::new(name, &own.presence)).await {
+            if self.has_conflicting_connection(other, DuplicateConnectionCheck::new(name, &own.presence)).await {
                 own.uplink.close(&Rejection::Duplicate.to_string());
             }
         }
     }
 
-    /// Checks for a duplicate site connection. Returns true if the existing connection on `route` still works, and was
-    /// opened by a process other than the one in `challenge`.
-    pub(super) async fn is_connected_from_other_process(&self, route: &Route, challenge: Challenge) -> bool {
+    /// Checks whether a site's new connection is a duplicate. The `challenge` parameter describes the new connection,
+    /// and `route` leads to the site's existing connection.
+    ///
+    /// Returns true if the existing connection still works and comes from a different agent process. Two processes then
+    /// claim to be the same site.
+    pub(super) async fn has_conflicting_connection(&self, route: &Route, challenge: DuplicateConnectionCheck) -> bool {
         if route.is_local {
-            return self.answer_challenge(&challenge).await;
+            return self.answer_duplicate_connection_check(&challenge).await;
         }
         let is_reconnection = route.presence.instance == challenge.instance;
-        let limit = if is_reconnection { CLOSE_FORMER_CONNECTION_TIMEOUT } else { CHALLENGE_TIMEOUT };
+        let limit = if is_reconnection { OLD_CONNECTION_CLOSE_TIMEOUT } else { DUPLICATE_CONNECTION_CHECK_TIMEOUT };
         let asked = async {
             receive(&mut send_sibling_request(&route.uplink, SiblingRequest::Challenge(challenge)).await?).await
         };
         matches!(timeout(limit, asked).await, Ok(Ok(true)))
     }
 
-    async fn answer_challenge(&self, challenge: &Challenge) -> bool {
+    async fn answer_duplicate_connection_check(&self, challenge: &DuplicateConnectionCheck) -> bool {
         let Some(own) = self.connections.local_route(&challenge.site) else { return false };
         if own.presence.instance == challenge.instance {
             own.uplink.close("the hub closed this connection because the site has reconnected");
@@ -161,8 +177,8 @@ impl Fleet {
         is_alive
     }
 
-    /// Serves a sibling request. The caller has verified that the request comes directly from a server of this
-    /// datacenter.
+    /// Serves a request from a sibling: another server of this datacenter. The caller has verified that the request
+    /// comes directly from such a server.
     pub(super) async fn serve_sibling_request(
         &self,
         request: SiblingRequest,
@@ -173,9 +189,9 @@ impl Fleet {
             SiblingRequest::Subscribe => {
                 let subscription = self.connections.subscribe();
                 loop {
-                    let name = subscription.next().await;
+                    let name = subscription.next_changed_name().await;
                     let presence = self.connections.local_route(&name).map(|route| route.presence);
-                    write(&mut stream, &(name, presence), &[]).await?;
+                    write_message(&mut stream, &(name, presence), &[]).await?;
                 }
             }
             SiblingRequest::Relay(name) => {
@@ -183,16 +199,21 @@ impl Fleet {
                 relay(stream, class, &route.uplink).await
             }
             SiblingRequest::Challenge(challenge) => {
-                write(&mut stream, &self.answer_challenge(&challenge).await, &[]).await
+                write_message(&mut stream, &self.answer_duplicate_connection_check(&challenge).await, &[]).await
             }
-            SiblingRequest::Reports => self.share_reports(&mut stream).await,
-            SiblingRequest::Values => self.share_values(&mut stream).await,
+            SiblingRequest::Reports => self.stream_reports_to_sibling(&mut stream).await,
+            SiblingRequest::Values => self.stream_values_to_sibling(&mut stream).await,
             SiblingRequest::ReleaseChunk(chunk, scope) => {
                 Box::pin(self.send_release_chunk_to_sibling(chunk, scope, stream)).await
             }
             SiblingRequest::RefreshReport(site) => {
                 let stored = self.request_report(&site).await;
-                write(&mut stream, &stored, &stored.as_ref().map(|stored| stored.trailer()).unwrap_or_default()).await
+                write_message(
+                    &mut stream,
+                    &stored,
+                    &stored.as_ref().map(|stored| stored.encode_json_fields()).unwrap_or_default(),
+                )
+                .await
             }
         }
     }
@@ -201,9 +222,9 @@ impl Fleet {
 /// Tests a connection, and closes it if the other end does not respond.
 async fn ping(uplink: &Uplink) -> bool {
     let exchange = async {
-        let mut stream = uplink.open().await.map_err(io::Error::other)?;
-        write(&mut stream, &SiteRequest::Ping, &[]).await?;
-        read_up_to(&mut stream, MESSAGE_BYTES_MAX).await
+        let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
+        write_message(&mut stream, &SiteRequest::Ping, &[]).await?;
+        read_message_up_to(&mut stream, MESSAGE_BYTES_MAX).await
     };
     let is_alive = matches!(timeout(PING_TIMEOUT, exchange).await, Ok(Ok(_)));
     if !is_alive {

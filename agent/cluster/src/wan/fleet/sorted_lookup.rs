@@ -5,11 +5,11 @@ use std::cmp::Ordering;
 use std::iter::Peekable;
 
 /// A cursor over entries that are sorted by name. Names must be looked up in ascending order.
-pub(super) struct SortedLookup<I: Iterator>(Peekable<I>);
+pub(super) struct SortedCursor<I: Iterator>(Peekable<I>);
 
-impl<K: AsRef<str>, V, I: Iterator<Item = (K, V)>> SortedLookup<I> {
-    pub fn new(entries: I) -> SortedLookup<I> {
-        SortedLookup(entries.peekable())
+impl<K: AsRef<str>, V, I: Iterator<Item = (K, V)>> SortedCursor<I> {
+    pub fn new(entries: I) -> SortedCursor<I> {
+        SortedCursor(entries.peekable())
     }
 
     /// Returns the value of `name`, which must sort after every name that was looked up before.
@@ -29,8 +29,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_entries_are_still_found_after_a_lookup_of_a_missing_name() {
-        let mut lookup = SortedLookup::new([("b", 1), ("c", 2), ("shop", 3), ("shop-1", 4), ("x", 5)].into_iter());
+    fn the_cursor_finds_later_names_after_a_missing_name() {
+        let mut lookup = SortedCursor::new([("b", 1), ("c", 2), ("shop", 3), ("shop-1", 4), ("x", 5)].into_iter());
         let found = ["a", "b", "d", "shop-1", "w", "x", "z"].map(|name| lookup.advance_to(name));
         assert_eq!(found, [None, Some(1), None, Some(4), None, Some(5), None]);
     }

@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 
 use agent_api::site::{DeviceView, ReportDetails, ServiceHealth, SiteDetails, timestamp};
 use agent_core::fleet::registry::{Device, Site};
-use agent_core::fleet::report::{RelabeledSites, SiteState, StoredReport};
-use agent_core::fleet::rollout::Targets;
+use agent_core::fleet::report::{RelabeledSites, SiteOverview, StoredReport};
+use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index, UnixMs};
@@ -19,22 +19,24 @@ use tokio::sync::watch;
 use super::Fleet;
 use crate::wan::LinkView;
 
-/// How long a duplicate device stays listed. This exceeds the 15 minutes within which a rejected device retries.
-const DUPLICATE_DEVICE_RETENTION_MS: u64 = 20 * 60 * 1000;
+/// How long a site's details show that a second device tried to connect as the same site. This exceeds the 15 minutes
+/// within which a rejected device retries.
+const DUPLICATE_DEVICE_WARNING_TTL_MS: u64 = 20 * 60 * 1000;
 
 /// How far the clock of another hub server may be ahead.
 const CLOCK_SKEW_MS_MAX: u64 = 60 * 60 * 1000;
 
-/// A cache of the values that would be too slow to compute for each site in each query.
+/// Caches two results that would be too slow to compute for each site in each query. One is the description of each
+/// site's device. The other is whether a label change has altered a site's bundle.
 #[derive(Default)]
-pub(super) struct ViewCache {
+pub(super) struct SiteStatusCache {
     /// The device views by site name, each with the site record that the view was computed from.
     devices: Mutex<BTreeMap<String, (Weak<Site>, DeviceView)>>,
     relabeled: Mutex<RelabeledSites>,
 }
 
-impl ViewCache {
-    fn device(&self, site: &SiteState) -> Option<DeviceView> {
+impl SiteStatusCache {
+    fn describe_device(&self, site: &SiteOverview) -> Option<DeviceView> {
         let (mut devices, record) = (self.devices.lock(), Arc::downgrade(&site.record));
         if let Some((_, view)) = devices.get(&site.name).filter(|(known, _)| known.ptr_eq(&record)) {
             return Some(view.clone());
@@ -45,8 +47,8 @@ impl ViewCache {
     }
 }
 
-fn site_state_from_record(name: String, record: Arc<Site>) -> SiteState {
-    SiteState { name, record, connection: None, desired: None, report: None, has_outdated_items: false }
+fn site_overview_from_record(name: String, record: Arc<Site>) -> SiteOverview {
+    SiteOverview { name, record, connection: None, desired: None, report: None, has_outdated_items: false }
 }
 
 fn report_view(stored: &StoredReport, now_ms: UnixMs, is_listed: impl Fn(&str) -> bool) -> ReportDetails {
@@ -104,12 +106,16 @@ impl Fleet {
         self.connections.changes.subscribe()
     }
 
-    /// Returns this server's index for blocking fleet queries. The client's index, `of_client`, may come from another
-    /// server and be higher. In that case, this server's index advances past `of_client`, unless `of_client` is
-    /// implausibly high.
+    /// Returns this server's current index for blocking fleet queries. `of_client` is the index in the client's
+    /// request.
+    ///
+    /// Each hub server counts changes separately, so a client that was last served by another server may send a higher
+    /// index than this server's. An index must not go backward, so this server then raises its own index above the
+    /// client's. It does not do so for an implausibly high index.
     pub fn blocking_query_index(&self, of_client: Index) -> Index {
-        let replicated =
-            self.deps.store.read(|state| state.documents_change_index(Collection::Site) + Targets::index(state));
+        let replicated = self.deps.store.read(|state| {
+            state.last_document_change_index(Collection::Site) + TargetRevisions::last_change_index(state)
+        });
         let (theirs, changes) = (of_client.saturating_sub(replicated), &self.connections.changes);
         let is_plausible = theirs <= self.env.clock.wall_ms() + CLOCK_SKEW_MS_MAX;
         changes.send_if_modified(|count| {
@@ -119,71 +125,72 @@ impl Fleet {
         replicated + *changes.borrow()
     }
 
-    pub(super) fn current_targets(&self, state: &State) -> Option<Arc<Targets>> {
+    pub(super) fn current_target_revisions(&self, state: &State) -> Option<Arc<TargetRevisions>> {
         self.targets.get(state)
     }
 
-    /// Returns the state of every site in the registry, sorted by name. Omits the data that depends on a site's desired
-    /// revision.
-    pub(super) fn site_states_without_desired_revisions(&self, state: &State) -> Vec<SiteState> {
+    /// Returns an overview of every site in the registry, sorted by name. Omits the data that depends on a site's
+    /// desired revision.
+    pub(super) fn basic_site_overviews(&self, state: &State) -> Vec<SiteOverview> {
         let records = self.records.all_sites(state).into_iter();
-        let mut sites: Vec<SiteState> = records.map(|(name, record)| site_state_from_record(name, record)).collect();
+        let mut sites: Vec<SiteOverview> =
+            records.map(|(name, record)| site_overview_from_record(name, record)).collect();
         self.connections.fill_in_connections(&mut sites);
-        self.reports.add_reports(state, &mut sites);
+        self.reports.fill_in_reports(state, &mut sites);
         sites
     }
 
-    fn fill_in_desired_revisions(&self, state: &State, sites: &mut [SiteState]) {
-        let (targets, mut relabeled) = (self.current_targets(state), self.views.relabeled.lock());
+    fn fill_in_desired_revisions(&self, state: &State, sites: &mut [SiteOverview]) {
+        let (targets, mut relabeled) = (self.current_target_revisions(state), self.views.relabeled.lock());
         for site in &mut *sites {
             let targets = targets.as_ref().filter(|_| site.record.device.is_some());
             site.desired = targets.map(|targets| targets.revision(&site.name));
-            site.has_outdated_items = relabeled.has_outdated_items(state, site);
+            site.has_outdated_items = relabeled.has_outdated_bundle(state, site);
         }
         drop(relabeled);
-        self.add_withheld_revisions_to_reports(state, sites);
+        self.add_expansion_errors_to_reports(state, sites);
     }
 
-    /// Returns the state of every site in the registry, sorted by name.
-    pub fn site_states(&self) -> Vec<SiteState> {
+    /// Returns an overview of every site in the registry, sorted by name.
+    pub fn site_overviews(&self) -> Vec<SiteOverview> {
         let state = self.deps.store.snapshot();
-        let mut sites = self.site_states_without_desired_revisions(&state);
+        let mut sites = self.basic_site_overviews(&state);
         self.fill_in_desired_revisions(&state, &mut sites);
         sites
     }
 
     /// Returns the state of one site in the registry.
-    pub fn site_state(&self, name: &str) -> Option<SiteState> {
+    pub fn site_overview(&self, name: &str) -> Option<SiteOverview> {
         let (state, record) = (self.deps.store.snapshot(), self.registry_record(name)?);
-        let mut site = SiteState {
+        let mut site = SiteOverview {
             connection: self.connections.newest_connection_details(name).filter(|_| record.device.is_some()),
-            report: self.reports.current(&state, name, &record),
-            ..site_state_from_record(name.to_owned(), record)
+            report: self.reports.current_report(&state, name, &record),
+            ..site_overview_from_record(name.to_owned(), record)
         };
         self.fill_in_desired_revisions(&state, std::slice::from_mut(&mut site));
         Some(site)
     }
 
     /// Describes one site in the registry, with all its services.
-    pub fn site_view(&self, name: &str) -> Option<SiteDetails> {
-        Some(self.build_site_view(&self.site_state(name)?, |_| true))
+    pub fn site_details(&self, name: &str) -> Option<SiteDetails> {
+        Some(self.build_site_details(&self.site_overview(name)?, |_| true))
     }
 
     /// Describes a site. A healthy service is listed only if `is_listed` selects its name.
-    pub fn build_site_view(&self, site: &SiteState, is_listed: impl Fn(&str) -> bool) -> SiteDetails {
+    pub fn build_site_details(&self, site: &SiteOverview, is_listed: impl Fn(&str) -> bool) -> SiteDetails {
         let (record, now_ms) = (&site.record, self.env.clock.wall_ms());
         let mut view = SiteDetails {
             name: site.name.clone(),
             status: site.status(),
             labels: record.labels.clone(),
-            device: self.views.device(site),
+            device: self.views.describe_device(site),
             pending: record.pending.iter().map(|pending| device_view(&pending.device)).collect(),
             health: site.health(),
             desired_revision: site.desired,
             behind: site.is_behind_desired_revision(),
-            window: self.window_view(site),
+            window: self.maintenance_window_view(site),
             report: site.report.as_ref().map(|stored| report_view(stored, now_ms, is_listed)),
-            bytes_this_month: site.bytes_this_month(now_ms),
+            bytes_this_month: site.traffic_bytes_this_month(now_ms),
             ..SiteDetails::default()
         };
         let (Some(device), Some(stored)) = (&mut view.device, &record.device) else { return view };
@@ -194,7 +201,7 @@ impl Fleet {
         let ServerInfo { node, version, .. } = presence.server.clone();
         let address = self.connections.local_route(&view.name).map_or(presence.address, |route| route.uplink.address());
         (device.node, device.version, device.address) = (node, version, address);
-        let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_DEVICE_RETENTION_MS);
+        let duplicate = presence.duplicate.filter(|(_, at_ms)| now_ms < at_ms + DUPLICATE_DEVICE_WARNING_TTL_MS);
         SiteDetails {
             since: Some(timestamp(presence.since_ms)),
             hub_server: Some(presence.holder.clone()),
@@ -214,12 +221,12 @@ impl Fleet {
 
     /// The names of the admitted sites.
     pub fn sites(&self) -> Vec<String> {
-        self.all_records().into_iter().filter(|(_, site)| site.device.is_some()).map(|(name, _)| name).collect()
+        self.all_site_records().into_iter().filter(|(_, site)| site.device.is_some()).map(|(name, _)| name).collect()
     }
 
     /// The number of devices that wait for approval.
     pub fn pending_device_count(&self) -> usize {
-        self.all_records().iter().map(|(_, site)| site.pending.len()).sum()
+        self.all_site_records().iter().map(|(_, site)| site.pending.len()).sum()
     }
 
     /// Whether any server of this datacenter is connected to the named site or hub.
@@ -227,7 +234,8 @@ impl Fleet {
         self.connections.newest_connection_details(name).is_some()
     }
 
-    /// Returns one server for each site and for each connected hub, described as a WAN pool member.
+    /// Lists the sites and the connected hubs in the format of WAN pool members. One server represents each site or
+    /// hub.
     pub fn members(&self) -> Vec<(Server, Status)> {
         let listed = |name: String| match self.connections.newest_connection_details(&name) {
             Some(presence) => Some((wan_pool_member(&name, &presence.server, presence.address), Status::Alive)),
@@ -241,7 +249,7 @@ impl Fleet {
     }
 
     /// Returns this server's connections to hubs. If `sites` is true, its connections to sites are included.
-    pub fn links(&self, sites: bool) -> Vec<LinkView> {
+    pub fn describe_connections(&self, sites: bool) -> Vec<LinkView> {
         let hubs = self.hubs();
         let views = self.connections.all_local_routes().into_iter().filter_map(|(name, route)| {
             let is_ours = hubs.iter().any(|hub| **hub == *name);

@@ -1,33 +1,38 @@
-//! Caches the target revisions of the sites. Loading them decodes every member of the rollout.
+//! Caches the target revisions of the sites. Loading them is expensive, because it decodes the whole list of sites in
+//! the active rollout.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use agent_core::fleet::rollout::Targets;
+use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::state::State;
 use agent_core::state::tables::Index;
 use parking_lot::Mutex;
 
-/// The number of cached versions of the targets. While sites are added to a rollout stage, thousands of deliveries
-/// still use earlier snapshots of the state. If only one version were cached, almost every delivery would load the
-/// targets again.
-const VERSIONS_MAX: usize = 4;
+/// The maximum number of entries in the cache.
+///
+/// The target revisions change each time sites are added to a rollout stage. Meanwhile, thousands of site connections
+/// still use older snapshots of the state, and so need the older target revisions. With only one entry, they would keep
+/// replacing each other's entry.
+const CACHE_ENTRIES_MAX: usize = 4;
 
-/// The targets by [`Targets::index`], in the order in which they were loaded.
+/// A cache of the sites' target revisions. Each entry holds the target revisions of all sites at one point in time,
+/// identified by [`TargetRevisions::last_change_index`]. When the cache is full, the entry that was loaded first is
+/// evicted.
 #[derive(Default)]
-pub(super) struct TargetsCache(Mutex<VecDeque<(Index, Option<Arc<Targets>>)>>);
+pub(super) struct TargetRevisionsCache(Mutex<VecDeque<(Index, Option<Arc<TargetRevisions>>)>>);
 
-impl TargetsCache {
-    /// Returns the cached result of [`Targets::load`] for `state`, and loads it if necessary.
-    pub fn get(&self, state: &State) -> Option<Arc<Targets>> {
-        let (mut versions, index) = (self.0.lock(), Targets::index(state));
+impl TargetRevisionsCache {
+    /// Returns the cached result of [`TargetRevisions::load`] for `state`, and loads it if necessary.
+    pub fn get(&self, state: &State) -> Option<Arc<TargetRevisions>> {
+        let (mut versions, index) = (self.0.lock(), TargetRevisions::last_change_index(state));
         if let Some((_, targets)) = versions.iter().find(|(cached, _)| *cached == index) {
             return targets.clone();
         }
-        if versions.len() == VERSIONS_MAX {
+        if versions.len() == CACHE_ENTRIES_MAX {
             versions.pop_front();
         }
-        let targets = Targets::load(state).map(Arc::new);
+        let targets = TargetRevisions::load(state).map(Arc::new);
         versions.push_back((index, targets.clone()));
         targets
     }
@@ -61,10 +66,10 @@ mod tests {
     }
 
     #[test]
-    fn rollout_targets_stay_cached_when_lookups_alternate_between_two_snapshots() {
+    fn target_revisions_of_two_states_can_be_cached_at_the_same_time() {
         let older = with_stable_revision(State::default(), 1);
         let newer = with_stable_revision(older.clone(), 2);
-        let cache = TargetsCache::default();
+        let cache = TargetRevisionsCache::default();
 
         let found = [&older, &newer, &older, &newer].map(|state| cache.get(state).unwrap());
 

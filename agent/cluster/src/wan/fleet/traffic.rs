@@ -9,17 +9,18 @@ use tokio::time::sleep;
 
 use super::Fleet;
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const TRAFFIC_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The minimum number of uncounted bytes that triggers an update of a site's traffic count. Each update is sent to the
-/// other hub servers, and wakes blocking queries. An idle site causes an update about every 5 hours.
+/// How many bytes a connection must transfer before they are added to the site's monthly total. Each update of the
+/// total is sent to the other hub servers, and wakes blocking queries. An idle site causes an update about every 5
+/// hours.
 const TRAFFIC_UPDATE_THRESHOLD_BYTES: u64 = 100_000;
 
 impl Fleet {
     /// Counts the traffic of a site's connection for as long as the future is polled.
     pub(super) async fn count_traffic_periodically(&self, site: &str, uplink: &Uplink) -> Infallible {
         loop {
-            sleep(CHECK_INTERVAL).await;
+            sleep(TRAFFIC_CHECK_INTERVAL).await;
             if uplink.uncounted_bytes() >= TRAFFIC_UPDATE_THRESHOLD_BYTES {
                 self.count_traffic(site, uplink);
             }

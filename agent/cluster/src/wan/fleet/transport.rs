@@ -16,19 +16,19 @@ use super::{Fleet, accept, dial, known_nodes, rollout};
 use crate::rpc::frame::ProxyAddress;
 use crate::wan::exchange::SiblingRequest;
 use crate::wan::links::Links;
-use crate::wan::site_connections::{ServeSiteFuture, SiteConnections, SiteRoute};
-use crate::wan::{FailureView, RemoteError};
+use crate::wan::site_connections::{SiteConnectionFuture, SiteConnections, SiteRoute};
+use crate::wan::{DialFailureView, RemoteError};
 
 impl SiteConnections for Fleet {
     fn run(self: Arc<Self>, links: Arc<Links>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             tokio::join!(
                 self.store_configured_invitations(),
-                dial::run(&self, &links),
+                dial::maintain_hub_connections(&self, &links),
                 self.confirm_bundles(&links.deps.gossip),
                 self.run_hub_maintenance(),
                 self.track_server_addresses(&links),
-                known_nodes::run(&self),
+                known_nodes::maintain_known_nodes(&self),
                 rollout::run(&self)
             );
         })
@@ -40,7 +40,7 @@ impl SiteConnections for Fleet {
 
     fn until_hub(&self) -> BoxFuture<'_, Option<u16>> {
         Box::pin(async {
-            self.wait_until_hub().await;
+            self.wait_until_datacenter_is_hub().await;
             self.settings.extra_tcp_port
         })
     }
@@ -50,7 +50,7 @@ impl SiteConnections for Fleet {
         links: &'a Arc<Links>,
         uplink: &'a Uplink,
         tls: &'a WanTls,
-    ) -> BoxFuture<'a, Result<ServeSiteFuture, String>> {
+    ) -> BoxFuture<'a, Result<SiteConnectionFuture, String>> {
         Box::pin(async move {
             let site = accept::handshake(&self, links, uplink, tls).await?;
             Ok(site.serve(self, Arc::clone(links), uplink.clone()))
@@ -87,18 +87,21 @@ impl SiteConnections for Fleet {
     }
 
     fn is_hub_connection(&self, uplink: &Uplink) -> bool {
-        self.has_reached_joined_hub(uplink)
+        self.is_connection_to_joined_hub(uplink)
     }
 
     fn cluster_id_of(&self, name: &str) -> Option<Arc<str>> {
         Some(self.connections.newest_connection_details(name)?.server.cluster.as_str().into())
     }
 
-    fn failures(&self) -> Vec<FailureView> {
+    fn failures(&self) -> Vec<DialFailureView> {
         self.attempts.borrow().failures.values().cloned().collect()
     }
 
-    /// A site sends requests to its hubs for any datacenter that is not in the site's own WAN pool.
+    /// Returns the sites or hubs to which a request for `datacenter` can be sent.
+    ///
+    /// If `datacenter` is one of this datacenter's sites or hubs, returns only `datacenter`. If it is the local
+    /// datacenter or a member of the WAN pool, returns nothing. For any other valid name, a site returns its hubs.
     fn next_hops(&self, datacenter: &str, is_in_pool: &dyn Fn() -> bool) -> Vec<String> {
         let hubs = self.hubs();
         if self.site(datacenter).is_some() || hubs.iter().any(|hub| hub == datacenter) {
@@ -124,6 +127,6 @@ impl SiteConnections for Fleet {
         SiteRoute { datacenter, next_hops }: SiteRoute<'a>,
         to: &'a ProxyAddress<'a>,
     ) -> BoxFuture<'a, Result<Box<dyn Stream>, RemoteError>> {
-        Box::pin(async move { Destination { fleet: self, datacenter, next_hops }.tunnel(to).await })
+        Box::pin(async move { Destination { fleet: self, datacenter, next_hops }.open_tunnel_to_proxy(to).await })
     }
 }

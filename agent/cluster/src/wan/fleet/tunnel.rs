@@ -12,7 +12,7 @@
 //! 0x8000 + n     the other side may send n more KiB
 //! ```
 //!
-//! The two ends negotiate the use of frames through a [`FramingTrailer`] trailer. If either end runs version 0.7, the
+//! The two ends negotiate the use of frames through a [`FlowControlOffer`] trailer. If either end runs version 0.7, the
 //! stream carries plain bytes.
 
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, WriteHalf, copy_bidirect
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
-use super::tunnel_quota::{WINDOW_MAX, Window};
+use super::tunnel_quota::{RECEIVE_WINDOW_BYTES_MAX, ReceiveWindow};
 
 const END_FRAME_HEADER: u16 = 0;
 const CREDIT_FRAME_FLAG: u16 = 0x8000;
@@ -41,21 +41,26 @@ const CHUNK_BYTES: usize = 8 << 10;
 /// reply includes this trailer to accept the offer.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct FramingTrailer {
-    /// The datacenter for which the offer is intended. Any other datacenter must ignore the offer, because a version
-    /// 0.7 hub forwards the trailer to another site without using frames itself.
+pub(super) struct FlowControlOffer {
+    /// The datacenter that this offer is addressed to. Only that datacenter may accept the offer and use flow control
+    /// frames.
+    ///
+    /// For example, a site opens a tunnel to another site through a version 0.7 hub. The hub does not support frames,
+    /// but passes the offer on. The second site must not accept it, because the offer was meant for the hub.
     frames_with: String,
 }
 
-impl FramingTrailer {
-    pub fn encode(datacenter: &str) -> Vec<u8> {
-        trailer::encode(&FramingTrailer { frames_with: datacenter.to_owned() })
+impl FlowControlOffer {
+    pub fn encode_for_datacenter(datacenter: &str) -> Vec<u8> {
+        trailer::encode(&FlowControlOffer { frames_with: datacenter.to_owned() })
     }
 
-    /// Returns the framing that a trailer requests. `bytes` is the trailer of a tunnel request to `datacenter`, or the
-    /// trailer of the reply.
-    pub fn decode(bytes: &[u8], datacenter: &str) -> Framing {
-        match trailer::decode::<FramingTrailer>(bytes) {
+    /// Decides whether a tunnel's data is sent in this module's flow control frames, or as plain bytes.
+    ///
+    /// `bytes` is the trailer of the tunnel request or of its reply. `datacenter` is the receiver of that request.
+    /// Frames are used only if `bytes` holds a `FlowControlOffer` that is addressed to `datacenter`.
+    pub fn negotiated_framing(bytes: &[u8], datacenter: &str) -> Framing {
+        match trailer::decode::<FlowControlOffer>(bytes) {
             Ok(Some(offer)) if offer.frames_with == datacenter => Framing::Frames,
             _ => Framing::Plain,
         }
@@ -69,8 +74,9 @@ pub(super) enum Framing {
     Frames,
 }
 
-/// Returns the local end of the tunnel that `remote` carries.
-pub(super) fn open(remote: Box<dyn Stream>, framing: Framing, window: Window) -> Box<dyn Stream> {
+/// Runs a tunnel over the stream `remote` in a new task. Returns the local stream for reading and writing the tunnel's
+/// data.
+pub(super) fn open(remote: Box<dyn Stream>, framing: Framing, window: ReceiveWindow) -> Box<dyn Stream> {
     let (local, copied) = tokio::io::duplex(CHUNK_BYTES);
     spawn(copy(remote, Box::new(copied), framing, window));
     Box::new(local)
@@ -81,7 +87,7 @@ pub(super) async fn copy(
     mut remote: Box<dyn Stream>,
     mut local: Box<dyn Stream>,
     framing: Framing,
-    window: Window,
+    window: ReceiveWindow,
 ) -> io::Result<()> {
     if framing == Framing::Plain {
         return copy_bidirectional(&mut remote, &mut local).await.map(drop);
@@ -93,9 +99,10 @@ pub(super) async fn copy(
         inbox: Mutex::new(Inbox { data: VecDeque::new(), end: None, window }),
         inbox_changed: Notify::new(),
     };
-    // The stream stays open until the other side has finished too, because that side may still send credit.
+    // Keep reading the stream until the other side has closed it too, because that side may still send flow control
+    // credit.
     let transfer = async {
-        tokio::try_join!(tunnel.send(from_local), tunnel.deliver(to_local))?;
+        tokio::try_join!(tunnel.send(from_local), tunnel.write_received_data(to_local))?;
         tunnel.to_remote.lock().await.shutdown().await
     };
     tokio::try_join!(tunnel.receive(from_remote), transfer).map(drop)
@@ -112,17 +119,17 @@ struct Tunnel {
 /// The received data that the local connection has not accepted yet.
 struct Inbox {
     data: VecDeque<u8>,
-    end: Option<InboxEndReason>,
-    window: Window,
+    end: Option<ReceiveEndReason>,
+    window: ReceiveWindow,
 }
 
 #[derive(Clone, Copy)]
-enum InboxEndReason {
+enum ReceiveEndReason {
     Complete,
     Aborted,
 }
 
-fn window_exceeded() -> io::Error {
+fn window_exceeded_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the other side of the mesh connection exceeded the window")
 }
 
@@ -145,7 +152,7 @@ impl Tunnel {
     async fn receive(&self, mut from_remote: impl AsyncRead + Unpin) -> io::Result<()> {
         loop {
             match from_remote.read_u16().await {
-                Ok(END_FRAME_HEADER) => self.end_inbox(InboxEndReason::Complete),
+                Ok(END_FRAME_HEADER) => self.mark_receive_ended(ReceiveEndReason::Complete),
                 Ok(header @ CREDIT_FRAME_FLAG..) => self.add_credit(usize::from(header - CREDIT_FRAME_FLAG) << 10)?,
                 Ok(length) => {
                     let mut data = vec![0; length.into()];
@@ -156,14 +163,14 @@ impl Tunnel {
                 Err(error) => return Err(error),
             }
         }
-        self.end_inbox(InboxEndReason::Aborted);
+        self.mark_receive_ended(ReceiveEndReason::Aborted);
         self.credit.close();
         Ok(())
     }
 
     fn add_credit(&self, bytes: usize) -> io::Result<()> {
-        if self.credit.available_permits() + bytes > WINDOW_MAX as usize {
-            return Err(window_exceeded());
+        if self.credit.available_permits() + bytes > RECEIVE_WINDOW_BYTES_MAX as usize {
+            return Err(window_exceeded_error());
         }
         self.credit.add_permits(bytes);
         Ok(())
@@ -172,26 +179,27 @@ impl Tunnel {
     fn add_to_inbox(&self, data: &[u8]) -> io::Result<()> {
         let mut inbox = self.inbox.lock();
         if inbox.end.is_some() || inbox.data.len() + data.len() > inbox.window.size() {
-            return Err(window_exceeded());
+            return Err(window_exceeded_error());
         }
         inbox.data.extend(data);
         self.inbox_changed.notify_one();
         Ok(())
     }
 
-    fn end_inbox(&self, end: InboxEndReason) {
+    fn mark_receive_ended(&self, end: ReceiveEndReason) {
         self.inbox.lock().end.get_or_insert(end);
         self.inbox_changed.notify_one();
     }
 
-    /// Writes the received data to the local connection, and returns credit for it.
-    async fn deliver(&self, mut to_local: WriteHalf<Box<dyn Stream>>) -> io::Result<()> {
+    /// Writes the received data to the local connection, and grants the other side credit to send more.
+    async fn write_received_data(&self, mut to_local: WriteHalf<Box<dyn Stream>>) -> io::Result<()> {
         while let Some(chunk) = self.next_chunk().await? {
             to_local.write_all(&chunk).await?;
             to_local.flush().await?;
             let credit_kib = self.inbox.lock().window.consume(chunk.len() as u32, Instant::now());
             if let Some(kib) = credit_kib {
-                // Ignore the error: the data that has arrived is delivered even if the other side is gone.
+                // Tell the other side that it may send `kib` more KiB. Ignore a failure: data that has already arrived
+                // must be delivered even if the other side is gone.
                 let _ = self.to_remote.lock().await.write_u16(CREDIT_FRAME_FLAG + kib).await;
             }
         }
@@ -211,8 +219,8 @@ impl Tunnel {
                 // An idle tunnel keeps no buffer.
                 inbox.data = VecDeque::new();
                 match inbox.end {
-                    Some(InboxEndReason::Complete) => return Ok(None),
-                    Some(InboxEndReason::Aborted) => return Err(io::ErrorKind::ConnectionReset.into()),
+                    Some(ReceiveEndReason::Complete) => return Ok(None),
+                    Some(ReceiveEndReason::Aborted) => return Err(io::ErrorKind::ConnectionReset.into()),
                     None => {}
                 }
             }
@@ -231,17 +239,19 @@ mod tests {
 
     use super::super::tunnel_quota::TunnelQuota;
     use super::{
-        AsyncReadExt, AsyncWriteExt, CHUNK_BYTES, CREDIT_FRAME_FLAG, Framing, FramingTrailer, Stream, TUNNEL_WINDOW_MIN,
+        AsyncReadExt, AsyncWriteExt, CHUNK_BYTES, CREDIT_FRAME_FLAG, FlowControlOffer, Framing, Stream,
+        TUNNEL_WINDOW_MIN,
     };
-    use super::{Window, copy, io, open};
+    use super::{ReceiveWindow, copy, io, open};
 
     const LONG_WAIT: Duration = Duration::from_secs(60);
 
-    fn window() -> Window {
+    fn window() -> ReceiveWindow {
         Arc::<TunnelQuota>::default().admit(1, &Arc::default()).unwrap()
     }
 
-    /// Returns both ends of a tunnel whose stream could hold far more than the tunnel's window.
+    /// Returns both ends of a tunnel. The underlying stream has a large buffer, so only the tunnel's window limits the
+    /// sender.
     fn tunnel() -> (Box<dyn Stream>, Box<dyn Stream>) {
         let (first, second) = duplex(16 << 20);
         (open(Box::new(first), Framing::Frames, window()), open(Box::new(second), Framing::Frames, window()))
@@ -286,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_tunnel_fails_if_the_peer_sends_more_data_or_credit_than_the_window_allows() {
+    async fn a_tunnel_fails_if_the_peer_violates_flow_control() {
         let full_frame = [&0x7fff_u16.to_be_bytes()[..], &[0; 0x7fff]].concat();
         for frames in [full_frame.repeat(3), (CREDIT_FRAME_FLAG + 1_000).to_be_bytes().to_vec()] {
             let ((remote, mut other_side), (local, _stalled)) = (duplex(1 << 20), duplex(1));
@@ -297,9 +307,12 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_control_offer_applies_only_to_the_named_datacenter() {
-        let offer = FramingTrailer::encode("hub");
-        assert_eq!(FramingTrailer::decode(&offer, "hub"), Framing::Frames);
-        assert_eq!([FramingTrailer::decode(&offer, "shop"), FramingTrailer::decode(&[], "hub")], [Framing::Plain; 2]);
+    fn a_flow_control_offer_for_another_datacenter_is_ignored() {
+        let offer = FlowControlOffer::encode_for_datacenter("hub");
+        assert_eq!(FlowControlOffer::negotiated_framing(&offer, "hub"), Framing::Frames);
+        assert_eq!(
+            [FlowControlOffer::negotiated_framing(&offer, "shop"), FlowControlOffer::negotiated_framing(&[], "hub")],
+            [Framing::Plain; 2]
+        );
     }
 }

@@ -1,8 +1,7 @@
 //! Limits the number of mesh tunnels on a site connection, and the memory for their receive windows.
 //!
-//! Each tunnel has a small guaranteed window. The window of a fast tunnel grows in steps, which are taken from a shared
-//! budget. Granted window space cannot be taken back, so a large step is allowed only if the remaining budget is many
-//! times larger than the step.
+//! Each tunnel has a small guaranteed window. The window of a fast tunnel grows, and the extra bytes come from a shared
+//! budget. A window can never shrink. It therefore grows only while plenty of the budget is left.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -18,26 +17,28 @@ pub(super) const TUNNELS_FROM_SITE_MAX: u32 = 256;
 pub(super) const TUNNELS_FROM_HUB_MAX: u32 = 4_096;
 
 /// The largest window of a tunnel, in bytes.
-pub(super) const WINDOW_MAX: u32 = 256 << 10;
+pub(super) const RECEIVE_WINDOW_BYTES_MAX: u32 = 256 << 10;
 
-/// The maximum total growth of the windows of one [`TunnelQuota`], in bytes. `GROWTH_PER_SERVER_MAX` is the limit for
-/// all quotas of a server combined.
-const GROWTH_PER_QUOTA_MAX: u32 = 8 << 20;
-const GROWTH_PER_SERVER_MAX: u32 = 256 << 20;
+/// The maximum total number of bytes by which the receive windows of all tunnels in one [`TunnelQuota`] may exceed
+/// their initial size. `GROWTH_PER_SERVER_BYTES_MAX` is the same limit for all tunnels of the server.
+const GROWTH_PER_QUOTA_BYTES_MAX: u32 = 8 << 20;
+const GROWTH_PER_SERVER_BYTES_MAX: u32 = 256 << 20;
 
-/// A window grows only if the remaining budget is at least this many times the size of the increase.
-const GROWTH_STEPS_IN_RESERVE: u32 = 32;
+/// Keeps a few tunnels from using up the memory that is available for growing receive windows. A window grows only if
+/// the memory that is left is at least this many times the increase. For example, a window grows by 64 KiB only if 2
+/// MiB are left.
+const WINDOW_GROWTH_HEADROOM_FACTOR: u32 = 32;
 
-/// A window doubles if the reader consumes all of it within this time.
-const WINDOW_DOUBLING_READ_TIME_MAX: Duration = Duration::from_secs(2);
+/// A tunnel's receive window doubles if the application reads a whole window of data within this time.
+const FAST_READ_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The bytes by which tunnel windows have grown.
+/// The total number of bytes by which several tunnels' receive windows have grown.
 #[derive(Default)]
-pub(super) struct WindowGrowth(AtomicU32);
+pub(super) struct TotalWindowGrowth(AtomicU32);
 
-impl WindowGrowth {
+impl TotalWindowGrowth {
     fn try_add(&self, bytes: u32, total_max: u32) -> bool {
-        let add = |total| (total + bytes * GROWTH_STEPS_IN_RESERVE <= total_max).then_some(total + bytes);
+        let add = |total| (total + bytes * WINDOW_GROWTH_HEADROOM_FACTOR <= total_max).then_some(total + bytes);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
 
@@ -55,16 +56,21 @@ pub(super) struct TooManyTunnels(u32);
 #[derive(Default)]
 pub(super) struct TunnelQuota {
     open: AtomicU32,
-    growth: WindowGrowth,
+    growth: TotalWindowGrowth,
 }
 
 impl TunnelQuota {
-    /// Admits a tunnel, which counts against the limit until its window is dropped. `server` tracks the window growth
-    /// of all quotas on this server.
-    pub fn admit(self: &Arc<Self>, tunnels_max: u32, server: &Arc<WindowGrowth>) -> Result<Window, TooManyTunnels> {
+    /// Admits a tunnel, which counts against `tunnels_max` until the returned `ReceiveWindow` is dropped. The `server`
+    /// parameter is the server-wide counter of window growth. If this tunnel's window grows, the increase is added to
+    /// that counter.
+    pub fn admit(
+        self: &Arc<Self>,
+        tunnels_max: u32,
+        server: &Arc<TotalWindowGrowth>,
+    ) -> Result<ReceiveWindow, TooManyTunnels> {
         let add = |open| (open < tunnels_max).then_some(open + 1);
         self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| TooManyTunnels(tunnels_max))?;
-        Ok(Window {
+        Ok(ReceiveWindow {
             quota: Arc::clone(self),
             server: Arc::clone(server),
             size: TUNNEL_WINDOW_MIN,
@@ -76,30 +82,31 @@ impl TunnelQuota {
 }
 
 /// The receive window of a tunnel.
-pub(super) struct Window {
+pub(super) struct ReceiveWindow {
     quota: Arc<TunnelQuota>,
-    server: Arc<WindowGrowth>,
+    server: Arc<TotalWindowGrowth>,
     size: u32,
-    /// The credit that the sender has not been granted yet, in bytes.
+    /// The bytes of free window space that have not been granted to the sender as credit yet.
     uncredited: u32,
-    /// The number of bytes consumed since `round_start`. A round ends when this number reaches the window's size.
+    /// The number of bytes that the application has read in the current round. A round lasts until the application has
+    /// read one whole window of data. If a round is short, the window grows.
     round_bytes: u32,
     round_start: Instant,
 }
 
-impl Window {
+impl ReceiveWindow {
     pub fn size(&self) -> usize {
         self.size as usize
     }
 
-    /// Records that the reader has consumed `bytes`. Returns the credit to send, in KiB, once at least 25% of the
-    /// window is uncredited.
+    /// Records that the application has read `bytes`, which frees that much of the window. Returns how many KiB the
+    /// sender may now send in addition. Returns `None` until the freed space adds up to 25% of the window.
     pub fn consume(&mut self, bytes: u32, now: Instant) -> Option<u16> {
         self.uncredited += bytes;
         self.round_bytes += bytes;
         if self.round_bytes >= self.size {
             self.round_bytes = 0;
-            if now - std::mem::replace(&mut self.round_start, now) <= WINDOW_DOUBLING_READ_TIME_MAX {
+            if now - std::mem::replace(&mut self.round_start, now) <= FAST_READ_TIME_MAX {
                 self.grow();
             }
         }
@@ -110,8 +117,8 @@ impl Window {
 
     fn grow(&mut self) {
         let step = self.size;
-        if self.size < WINDOW_MAX && self.quota.growth.try_add(step, GROWTH_PER_QUOTA_MAX) {
-            if self.server.try_add(step, GROWTH_PER_SERVER_MAX) {
+        if self.size < RECEIVE_WINDOW_BYTES_MAX && self.quota.growth.try_add(step, GROWTH_PER_QUOTA_BYTES_MAX) {
+            if self.server.try_add(step, GROWTH_PER_SERVER_BYTES_MAX) {
                 self.size += step;
                 self.uncredited += step;
             } else {
@@ -121,7 +128,7 @@ impl Window {
     }
 }
 
-impl Drop for Window {
+impl Drop for ReceiveWindow {
     fn drop(&mut self) {
         self.quota.open.fetch_sub(1, Ordering::Relaxed);
         self.quota.growth.subtract(self.size - TUNNEL_WINDOW_MIN);
@@ -133,12 +140,12 @@ impl Drop for Window {
 mod tests {
     use super::*;
 
-    /// Opens a tunnel and simulates a reader that consumes 1 MiB, at a rate of 8 KiB per `interval`.
+    /// Returns a new tunnel's window after a simulated reader has consumed 1 MiB, at a rate of 8 KiB per `interval`.
     fn window_after_simulated_reads(
         quota: &Arc<TunnelQuota>,
-        server: &Arc<WindowGrowth>,
+        server: &Arc<TotalWindowGrowth>,
         interval: Duration,
-    ) -> Window {
+    ) -> ReceiveWindow {
         let (mut window, start) = (quota.admit(TUNNELS_FROM_HUB_MAX, server).unwrap(), Instant::now());
         for step in 1..=128 {
             window.consume(8 << 10, start + interval * step);
@@ -146,32 +153,34 @@ mod tests {
         window
     }
 
-    fn total_growth(windows: &[Window]) -> u32 {
+    fn total_window_growth(windows: &[ReceiveWindow]) -> u32 {
         windows.iter().map(|window| window.size - TUNNEL_WINDOW_MIN).sum()
     }
 
     #[test]
-    fn a_tunnel_window_grows_only_if_the_reader_is_fast() {
+    fn a_tunnel_receive_window_grows_only_if_the_reader_is_fast() {
         let size = |interval| window_after_simulated_reads(&Arc::default(), &Arc::default(), interval).size;
-        assert_eq!([size(Duration::ZERO), size(Duration::from_secs(1))], [WINDOW_MAX, TUNNEL_WINDOW_MIN]);
+        assert_eq!([size(Duration::ZERO), size(Duration::from_secs(1))], [RECEIVE_WINDOW_BYTES_MAX, TUNNEL_WINDOW_MIN]);
     }
 
     #[test]
-    fn tunnels_on_one_connection_share_a_window_budget_and_release_it_on_close() {
+    fn tunnels_on_one_connection_share_a_memory_budget_for_receive_windows() {
         let (quota, server) = (Arc::default(), Arc::default());
         let windows: Vec<_> = (0..200).map(|_| window_after_simulated_reads(&quota, &server, Duration::ZERO)).collect();
-        assert!(total_growth(&windows) <= GROWTH_PER_QUOTA_MAX);
-        assert_eq!([windows[15].size, windows[199].size], [WINDOW_MAX, TUNNEL_WINDOW_MIN]);
+        assert!(total_window_growth(&windows) <= GROWTH_PER_QUOTA_BYTES_MAX);
+        assert_eq!([windows[15].size, windows[199].size], [RECEIVE_WINDOW_BYTES_MAX, TUNNEL_WINDOW_MIN]);
         drop(windows);
-        assert_eq!(window_after_simulated_reads(&quota, &server, Duration::ZERO).size, WINDOW_MAX);
+        assert_eq!(window_after_simulated_reads(&quota, &server, Duration::ZERO).size, RECEIVE_WINDOW_BYTES_MAX);
     }
 
     #[test]
-    fn a_server_limits_the_total_growth_of_tunnel_windows_across_all_sites() {
+    fn a_server_limits_the_total_growth_of_all_receive_windows() {
         let server = Arc::default();
         let windows: Vec<_> =
             (0..5_000).map(|_| window_after_simulated_reads(&Arc::default(), &server, Duration::ZERO)).collect();
-        assert!((GROWTH_PER_SERVER_MAX / 2..=GROWTH_PER_SERVER_MAX).contains(&total_growth(&windows)));
+        assert!(
+            (GROWTH_PER_SERVER_BYTES_MAX / 2..=GROWTH_PER_SERVER_BYTES_MAX).contains(&total_window_growth(&windows))
+        );
     }
 
     #[test]

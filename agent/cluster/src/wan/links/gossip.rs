@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::wan::cache::DatacenterLinkKind;
-use agent_core::wan::{Exchange, Input, Output};
+use agent_core::wan::{Input, Output, PoolUpdates};
 use agent_uplink::Uplink;
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep_until, timeout};
 
-use super::{Links, OpenError, Path, ServerName};
+use super::{Links, OpenError, ServerName, ServerPath};
 use crate::rpc::frame::{FrameError, ReplyHead};
-use crate::wan::exchange::{WanRequest, read, split_message};
+use crate::wan::exchange::{WanRequest, read_message, split_message};
 
 /// The limit on gossip messages in flight. Gossip is sent in batches, with one message for each neighbor.
 pub(super) const MESSAGES_IN_FLIGHT_MAX: u32 = 4_096;
@@ -27,7 +27,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a neighbor that runs version 0.6 is polled. This equals the probe interval of that version.
-const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const OLD_SERVER_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The error returned when another server's view of the pool cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -55,20 +55,21 @@ enum SyncError {
 
 impl Links {
     /// Passes an input to the pool and carries out its actions.
-    pub fn step(self: &Arc<Self>, input: Input) {
-        self.step_pool_with_lazy_input(|| input);
+    pub fn handle_gossip_input(self: &Arc<Self>, input: Input) {
+        self.handle_lazy_gossip_input(|| input);
     }
 
-    pub(super) fn step_pool_with_lazy_input(self: &Arc<Self>, input: impl FnOnce() -> Input) {
+    pub(super) fn handle_lazy_gossip_input(self: &Arc<Self>, input: impl FnOnce() -> Input) {
         let mut pool = self.pool();
-        let (outputs, result) = pool.step(self.env.now(), input(), &|datacenter| self.exclusion(datacenter).is_some());
+        let (outputs, result) =
+            pool.step(self.env.now(), input(), &|datacenter| self.pool_exclusion_reason(datacenter).is_some());
         self.deadline.send_replace(pool.deadline());
         drop(pool);
         if let Err(error) = result {
             tracing::debug!(%error, "ignored an invalid WAN gossip message");
         }
         if outputs.iter().any(|output| matches!(output, Output::Up(_) | Output::Gone(_))) {
-            self.notify();
+            self.notify_change_subscribers();
         }
         outputs.into_iter().for_each(|output| self.perform_pool_action(output));
     }
@@ -87,16 +88,16 @@ impl Links {
             Output::Gone(server) => {
                 tracing::warn!(server = %server.name, "server in the WAN pool is unreachable; marked as failed");
             }
-            Output::Pruned(datacenter) => _ = self.cache.remove_pool_datacenter(&datacenter),
+            Output::DatacenterPruned(datacenter) => _ = self.cache.remove_federated_datacenter(&datacenter),
             Output::Rejoined => {
                 for name in self.neighbors() {
-                    tokio::spawn(Arc::clone(self).sync(name));
+                    tokio::spawn(Arc::clone(self).sync_membership_with(name));
                 }
             }
         }
     }
 
-    /// Runs the pool's timers.
+    /// Runs the timers of the WAN gossip pool.
     pub(crate) async fn run_timers(self: Arc<Self>) {
         let mut deadline = self.deadline.subscribe();
         loop {
@@ -105,27 +106,30 @@ impl Links {
                 biased;
                 // This cannot fail, because `self` owns the sender.
                 _ = deadline.changed() => {}
-                () = sleep_until(self.env.deadline(at.unwrap_or(agent_core::Instant::START))), if at.is_some() => {
-                    self.step(Input::Tick);
+                () = sleep_until(self.env.to_tokio_instant(at.unwrap_or(agent_core::Instant::START))), if at.is_some() => {
+                    self.handle_gossip_input(Input::Tick);
                 }
             }
         }
     }
 
-    /// Polls a neighbor that runs version 0.6 until its connection closes. See [`Input::Poll`].
-    pub(crate) async fn poll_legacy_neighbor(self: Arc<Self>, name: ServerName, uplink: Uplink) {
-        while timeout(LEGACY_POLL_INTERVAL, uplink.closed()).await.is_err() {
-            self.step(Input::Poll(Arc::clone(&name)));
+    /// Periodically sends an empty message to a connected server that runs version 0.6, until `uplink` closes.
+    ///
+    /// The other server may have marked this server as failed. Version 0.6 does not announce that on its own. It only
+    /// says so when it replies to a message, so this function gives it a message to reply to. See [`Input::Poll`].
+    pub(crate) async fn poll_old_version_server(self: Arc<Self>, name: ServerName, uplink: Uplink) {
+        while timeout(OLD_SERVER_POLL_INTERVAL, uplink.closed()).await.is_err() {
+            self.handle_gossip_input(Input::Poll(Arc::clone(&name)));
         }
     }
 
-    fn direct_path(&self, name: &str) -> Option<Path> {
-        self.link(name).map(|uplink| Path { rtt_us: uplink.rtt_us().into(), uplink, behind: Vec::new() })
+    fn direct_path(&self, name: &str) -> Option<ServerPath> {
+        self.connection_to(name).map(|uplink| ServerPath { rtt_us: uplink.rtt_us().into(), uplink, behind: Vec::new() })
     }
 
     /// Sends a gossip message. If the message is dropped, the state sync makes up for the loss.
     fn send(&self, to: &str, bytes: Vec<u8>) {
-        let Some(path) = self.direct_path(to).or_else(|| self.path(to)) else { return };
+        let Some(path) = self.direct_path(to).or_else(|| self.best_path_to(to)) else { return };
         let Ok(permit) = Arc::clone(&self.messages).try_acquire_owned() else { return };
         tokio::spawn(async move {
             let _ = timeout(MESSAGE_TIMEOUT, path.open(WanRequest::Pool, &bytes)).await;
@@ -134,30 +138,32 @@ impl Links {
     }
 
     /// This server's whole view of the pool.
-    pub fn full_pool_state(&self) -> Exchange {
+    pub fn membership_snapshot(&self) -> PoolUpdates {
         self.pool().full_membership_view()
     }
 
-    /// Merges another server's encoded view of the pool. Returns the digest that was sent with the view.
-    pub fn merge(self: &Arc<Self>, encoded: &[u8]) -> Result<Option<[u8; 32]>, InvalidPoolState> {
-        let (view, digest) = Exchange::decode(encoded).map_err(InvalidPoolState)?;
-        self.step(Input::Exchange(view));
+    /// Merges another server's encoded membership state into the pool. Returns the digest of that server's full state,
+    /// if the message includes one.
+    pub fn merge_pool_state(self: &Arc<Self>, encoded: &[u8]) -> Result<Option<[u8; 32]>, InvalidPoolState> {
+        let (view, digest) = PoolUpdates::decode(encoded).map_err(InvalidPoolState)?;
+        self.handle_gossip_input(Input::Exchange(view));
         Ok(digest)
     }
 
     /// Responds to a state sync. The response is empty if the digests match.
-    pub(crate) fn respond_to_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
-        let (remote_digest, view) = (self.merge(request)?, self.full_pool_state());
-        let response = if remote_digest == Some(view.digest()) { Exchange::default() } else { view };
+    pub(crate) fn respond_to_state_sync(self: &Arc<Self>, request: &[u8]) -> Result<Vec<u8>, InvalidPoolState> {
+        let (remote_digest, view) = (self.merge_pool_state(request)?, self.membership_snapshot());
+        let response = if remote_digest == Some(view.digest()) { PoolUpdates::default() } else { view };
         Ok(response.encode(None))
     }
 
-    /// Compares digests with a neighbor, and exchanges views of the pool if the digests differ. A neighbor that runs
-    /// version 0.6 always sends its view.
-    pub async fn sync(self: Arc<Self>, name: ServerName) {
+    /// Synchronizes the pool's membership state with a neighbor. The servers compare digests of their states, and
+    /// exchange the full states only if the digests differ. A neighbor that runs version 0.6 always sends its full
+    /// state.
+    pub async fn sync_membership_with(self: Arc<Self>, name: ServerName) {
         let syncing = async {
-            if self.request_sync(&name, Exchange::default()).await? {
-                self.request_sync(&name, self.full_pool_state()).await?;
+            if self.request_sync(&name, PoolUpdates::default()).await? {
+                self.request_sync(&name, self.membership_snapshot()).await?;
             }
             Ok::<(), SyncError>(())
         };
@@ -166,30 +172,32 @@ impl Links {
         }
     }
 
-    /// Sends `offer` and merges the response. Returns whether the neighbor's view still differs.
-    async fn request_sync(self: &Arc<Self>, name: &str, offer: Exchange) -> Result<bool, SyncError> {
+    /// Sends the membership state `offer` to a neighbor, and merges the state in the response. Returns whether the
+    /// neighbor's state still differs from this server's.
+    async fn request_sync(self: &Arc<Self>, name: &str, offer: PoolUpdates) -> Result<bool, SyncError> {
         let path = self.direct_path(name).ok_or(SyncError::Closed)?;
-        let mut stream = path.open(WanRequest::Exchange, &offer.encode(Some(self.full_pool_state().digest()))).await?;
-        let response = read(&mut stream).await?;
+        let mut stream =
+            path.open(WanRequest::Exchange, &offer.encode(Some(self.membership_snapshot().digest()))).await?;
+        let response = read_message(&mut stream).await?;
         let (ReplyHead::Done, payload) = split_message::<ReplyHead<'_>>(&response)? else {
             return Err(SyncError::Rejected);
         };
-        let (view, _) = Exchange::decode(&payload)?;
+        let (view, _) = PoolUpdates::decode(&payload)?;
         let remote_digest = (!view.is_empty()).then(|| view.digest());
-        self.step(Input::Exchange(view));
-        Ok(remote_digest.is_some_and(|digest| digest != self.full_pool_state().digest()))
+        self.handle_gossip_input(Input::Exchange(view));
+        Ok(remote_digest.is_some_and(|digest| digest != self.membership_snapshot().digest()))
     }
 
     /// Announces that this server leaves, and waits briefly for the messages to be sent.
     pub async fn leave(self: &Arc<Self>) {
-        self.step(Input::Leave);
+        self.handle_gossip_input(Input::Leave);
         let _ = timeout(LEAVE_TIMEOUT, self.messages.acquire_many(MESSAGES_IN_FLIGHT_MAX)).await;
     }
 
     /// Marks a member as left. Returns whether the member is known.
     pub fn force_leave(self: &Arc<Self>, name: &str, prune: bool) -> bool {
         let is_known = self.pool().members().any(|(server, _)| *server.name == *name);
-        self.step(Input::ForceLeave { name: name.into(), prune });
+        self.handle_gossip_input(Input::ForceLeave { name: name.into(), prune });
         is_known
     }
 }

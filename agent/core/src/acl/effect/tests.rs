@@ -1,23 +1,23 @@
 //! Tests that each write requires the permissions that are listed in the "Writes" section of `docs/access.md`.
 //!
-//! Most tests have a table of writes and their required permissions. [`assert_requires`] checks that the permissions
-//! are sufficient, and that each of them is necessary. The HTTP endpoints are tested against a running agent in
-//! `tests/real/tests/authorization`.
+//! Most tests have a table of writes and their required permissions. [`assert_required_permissions`] checks that the
+//! permissions are sufficient, and that each of them is necessary. The HTTP endpoints are tested against a running
+//! agent in `tests/real/tests/authorization`.
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
 use super::*;
 use crate::acl::rules::{Grant, Rule};
-use crate::acl::{Default as ByDefault, ResolvedToken};
+use crate::acl::{DefaultPolicy as ByDefault, ResolvedToken};
 use crate::health::spec::ServiceSpec;
-use crate::local::{LocalCheck, LocalService, Source};
+use crate::local::{DefinitionSource, LocalCheck, LocalService};
 use crate::state::Reply;
 use crate::state::command::KvWrite;
 use crate::state::tables::{Session, Status};
 
 #[test]
-fn a_catalog_registration_requires_write_access_to_the_old_and_new_owner() {
+fn a_catalog_registration_requires_write_access_to_each_affected_node_and_service() {
     let on_n1 = |service, checks| Register { node: test_node("n1", "id-1"), service, checks, skip_node_update: false };
     let of_node = |node| Register { node, ..Register::default() };
     let of_service = |service| on_n1(Some(service), vec![]);
@@ -52,12 +52,12 @@ fn a_catalog_registration_requires_write_access_to_the_old_and_new_owner() {
         (on_n1(api(), vec![test_check("new", "db-1")]), "service:api service:db"),
     ] {
         let command = Command::Register(Box::new(register));
-        assert_requires(required, &command, |writer| writer.authorize_command(&state, &command));
+        assert_required_permissions(required, &command, |writer| writer.authorize_command(&state, &command));
     }
 }
 
 #[test]
-fn a_command_requires_write_access_to_the_owner_of_the_changed_record() {
+fn a_command_requires_write_access_to_the_resource_that_it_changes() {
     let deregister = |service_id: Option<&str>, check_id: Option<&str>| Command::Deregister {
         node: "n1".into(),
         service_id: service_id.map(String::from),
@@ -78,13 +78,14 @@ fn a_command_requires_write_access_to_the_owner_of_the_changed_record() {
         (Command::Documents(vec![]), "acl:"),
         (Command::TombstoneReap { up_to: 1 }, "acl:"),
     ] {
-        assert_requires(required, &command, |writer| writer.authorize_command(&state, &command));
+        assert_required_permissions(required, &command, |writer| writer.authorize_command(&state, &command));
     }
 }
 
 #[test]
 fn a_kv_tree_deletion_requires_write_access_to_every_key_in_the_tree() {
-    let rules = [Rule::all(Kind::Key, Grant::Write), Rule::exact(Kind::Key, "a/b", Grant::Read)];
+    let rules =
+        [Rule::for_all_names(ResourceKind::Key, Grant::Write), Rule::exact(ResourceKind::Key, "a/b", Grant::Read)];
     let rights = Permissions::new(rules, ByDefault::Deny);
     let delete = |prefix: &str| Command::Kv(KvOp::DeleteTree { prefix: prefix.into() });
     let allowed = ["a/", "b/"]
@@ -117,21 +118,21 @@ fn each_operation_in_a_transaction_is_authorized_as_if_earlier_ones_were_applied
         (vec![of_service(Get, "db-1", "api"), of_check(Set, "new", "db-1")], "service:db"),
     ] {
         let command = Command::Txn(ops);
-        assert_requires(required, &command, |writer| writer.authorize_command(&state, &command));
+        assert_required_permissions(required, &command, |writer| writer.authorize_command(&state, &command));
     }
 }
 
 #[test]
-fn a_local_service_or_check_change_requires_write_access_to_the_old_and_new_owner() {
+fn local_service_and_check_writes_require_the_expected_permissions() {
     let add_service = |service, checks| Input::AddService {
         spec: Box::new(ServiceSpec::new(service, checks)),
-        source: Source::Api,
+        source: DefinitionSource::Api,
         replace_existing_checks: false,
     };
     let spec = |id, service_id: &str, kind| CheckSpec { service_id: service_id.into(), ..CheckSpec::new(id, kind) };
     let ttl = |id, service_id| spec(id, service_id, CheckKind::Ttl { ttl_ms: 1000 });
     let alias = |node: &str, id: &str| spec("new", "web-1", CheckKind::Alias { node: node.into(), service: id.into() });
-    let add_check = |spec| Input::AddCheck { spec: Box::new(spec), source: Source::Api };
+    let add_check = |spec| Input::AddCheck { spec: Box::new(spec), source: DefinitionSource::Api };
     let token = Arc::new(ResolvedToken::from_down_policy(ByDefault::Allow));
     let view = local_view();
     for (input, required) in [
@@ -154,7 +155,7 @@ fn a_local_service_or_check_change_requires_write_access_to_the_old_and_new_owne
         (Input::Restricted { token, input: Box::new(Input::RemoveCheck { id: "db-check".into() }) }, "service:db"),
         (Input::ServersChanged, "agent:n1"),
     ] {
-        assert_requires(required, &input, |writer| writer.authorize_local_change(&view, "n1", &input));
+        assert_required_permissions(required, &input, |writer| writer.authorize_local_change(&view, "n1", &input));
     }
 }
 
@@ -185,9 +186,11 @@ fn a_certificate_grants_write_access_only_to_its_own_node() {
 
 const SESSION_ID: &str = "00000000-0000-0000-0000-000000000001";
 
-/// Asserts that a write requires exactly the permissions in `required`. Spaces separate the requirements, and `|`
-/// separates the alternatives within a requirement. A permission is `kind:name` for write access, or `kind:name:read`.
-fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(WriteAuthorizer<'_>) -> Decision) {
+/// Asserts that a write requires exactly the permissions in `required`.
+///
+/// `kind:name` means write access, and `kind:name:read` means read access. A space means "and", and `|` means "or". For
+/// example, `service:a service:b|node:n1` requires service `a`, and also either service `b` or node `n1`.
+fn assert_required_permissions(required: &str, write: &impl Debug, decide: impl Fn(WriteAuthorizer<'_>) -> Decision) {
     let requirements: Vec<Vec<Rule>> = required
         .split_whitespace()
         .map(|alternatives| alternatives.split('|').map(parse_permission_rule).collect())
@@ -213,7 +216,14 @@ fn assert_requires(required: &str, write: &impl Debug, decide: impl Fn(WriteAuth
 
 fn parse_permission_rule(permission: &str) -> Rule {
     let (word, name) = permission.split_once(':').unwrap();
-    let kinds = [Kind::Acl, Kind::Agent, Kind::Key, Kind::Node, Kind::Service, Kind::Session];
+    let kinds = [
+        ResourceKind::Acl,
+        ResourceKind::Agent,
+        ResourceKind::Key,
+        ResourceKind::Node,
+        ResourceKind::Service,
+        ResourceKind::Session,
+    ];
     let kind = kinds.into_iter().find(|kind| kind.resource_keyword() == word).unwrap();
     match name.strip_suffix(":read") {
         Some(name) => Rule::exact(kind, name, Grant::Read),
@@ -239,18 +249,21 @@ fn sample_catalog() -> State {
     state
 }
 
-/// Returns an agent's view with the services and checks of `n1`. The view also contains the instance `cache-1` and two
-/// sidecars, one for `web-1` and one for `cache-1`. The destination of the `cache-1` sidecar is a different service,
-/// `db`.
+/// Returns the local state of an agent for the tests. It contains:
+///
+/// - the services and checks of `n1`, and the instance `cache-1`
+/// - a sidecar for `web-1`, whose destination is `web`
+/// - a sidecar for `cache-1`, whose destination is `db` instead of `cache`
 fn local_view() -> LocalView {
     let mut view = LocalView::default();
     let services = [test_service("web-1", "web"), test_service("db-1", "db"), test_service("cache-1", "cache")];
     for service in services.into_iter().chain([sidecar_proxy("web-1", "web"), sidecar_proxy("cache-1", "db")]) {
-        let local = LocalService { service, token: String::new(), source: Source::Api, origin: Default::default() };
+        let local =
+            LocalService { service, token: String::new(), source: DefinitionSource::Api, origin: Default::default() };
         view.services.insert(local.service.id.clone(), Arc::new(local));
     }
     for check in [test_check("disk", ""), test_check("db-check", "db-1")] {
-        let local = LocalCheck { spec: Arc::default(), check, source: Source::Api };
+        let local = LocalCheck { spec: Arc::default(), check, source: DefinitionSource::Api };
         view.checks.insert(local.check.id.clone(), Arc::new(local));
     }
     view

@@ -46,7 +46,7 @@ pub enum JwtError {
     /// The claims do not satisfy the auth method.
     #[error("error validating claims: {0}")]
     Claims(#[from] ClaimError),
-    /// A mapped claim has the wrong type.
+    /// A claim that is named in `ClaimMappings` or `ListClaimMappings` has the wrong type.
     #[error("error converting claim {path:?} to {expected}")]
     Mapping { path: String, expected: &'static str },
     /// The stored auth method is invalid.
@@ -73,7 +73,7 @@ pub enum ClaimError {
     /// The token has no time claim.
     #[error("no issue time, notBefore, or expiration time encoded in token")]
     NoTime,
-    /// The start time is in the future.
+    /// The token's start time (`nbf`) is in the future.
     #[error("square/go-jose/jwt: validation failed, token not valid yet (nbf)")]
     NotYetValid,
     /// The expiration time has passed.
@@ -82,7 +82,7 @@ pub enum ClaimError {
     /// The issue time is in the future.
     #[error("square/go-jose/jwt: validation failed, token issued in the future (iat)")]
     IssuedInFuture,
-    /// A leeway setting of the stored auth method is invalid.
+    /// One of the auth method's leeway settings, such as `ClockSkewLeeway`, is invalid.
     #[error(transparent)]
     Leeway(#[from] SettingsError),
 }

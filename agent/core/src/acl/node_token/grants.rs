@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Needs, Purpose};
-use crate::acl::rules::{Grant, Kind, Rule, RuleSyntax, parse};
+use super::{NodeTokenPurpose, NodeTokenRequest};
+use crate::acl::rules::{Grant, ResourceKind, Rule, RuleSyntax, parse};
 use crate::fleet::applied::NamedDefinition;
 use crate::fleet::desired::{ItemKind, PolicyItem};
-use crate::fleet::{Labels, selects};
+use crate::fleet::{Labels, matches_selector};
 use crate::state::State;
 use crate::state::plugin::KEY_PREFIX as PLUGIN_KEY_PREFIX;
 
-/// The maximum number of policy tokens for one node. A policy token is linked to one of the hub's policies.
+/// The maximum number of `NodeTokenPurpose::Policy` tokens for one node. Each such token grants one ACL policy that the
+/// hub has defined.
 pub const POLICY_TOKENS_MAX: usize = 16;
 
 /// The size limit for the rules of one token, so that all tokens of a node fit in one command.
@@ -18,17 +19,19 @@ const RULE_BYTES_MAX: usize = 192 << 10;
 
 /// The parts of a hub's service or template definition that require permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DefinitionRequirements {
+pub enum RequiredAccess {
     /// A service with its checks and its sidecar.
     Service {
-        /// The services that the registration writes.
+        /// The names of the services on which the node needs `service:write`. These are the registered services and the
+        /// destinations of their proxies.
         names: BTreeSet<String>,
         /// Whether the registration includes a proxy. A proxy needs permission to discover other services.
         has_proxy: bool,
     },
-    /// A template.
+    /// A template. It needs permission to read the catalog and KV keys. A template can also call `policyToken` to
+    /// insert an ACL token into the rendered file.
     Template {
-        /// The policies for which the template renders tokens.
+        /// The ACL policies that the template passes to `policyToken`. Each policy needs its own token.
         policies: BTreeSet<String>,
     },
 }
@@ -37,15 +40,15 @@ pub enum DefinitionRequirements {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HubGrants {
     key_prefixes: Vec<String>,
-    /// The hub's policies by name. Each policy is reduced to the rules that apply to DNS queries.
+    /// The hub's ACL policies by name. Only the rules that apply to DNS queries are kept.
     policies: BTreeMap<String, Vec<Rule>>,
     /// The definitions, each with its `nodes` selector.
-    definitions: Vec<(Labels, DefinitionRequirements)>,
+    definitions: Vec<(Labels, RequiredAccess)>,
 }
 
 impl HubGrants {
     /// Reads the applied revision. The caller provides `decode`, because this crate cannot decode definitions.
-    pub fn of(state: &State, decode: impl Fn(&NamedDefinition) -> Option<DefinitionRequirements>) -> HubGrants {
+    pub fn of(state: &State, decode: impl Fn(&NamedDefinition) -> Option<RequiredAccess>) -> HubGrants {
         let mut grants = HubGrants::default();
         for ((kind, name), content) in state.applied_bundle().items {
             if kind == ItemKind::Prefix {
@@ -53,7 +56,7 @@ impl HubGrants {
             } else if kind == ItemKind::Policy {
                 let policy = state.blob(&content).and_then(|bytes| serde_json::from_slice::<PolicyItem>(&bytes).ok());
                 let rules = policy.and_then(|policy| parse(&policy.rules, RuleSyntax::Current).ok());
-                grants.policies.insert(name, dns_rules(rules.unwrap_or_default()));
+                grants.policies.insert(name, restrict_rules_to_dns(rules.unwrap_or_default()));
             }
         }
         for named in state.node_definitions().definitions {
@@ -62,18 +65,22 @@ impl HubGrants {
         grants
     }
 
-    /// Returns the tokens that a node may have. Each value lists the rules that the token has in addition to its linked
-    /// policies.
-    pub(super) fn tokens_for(&self, needs: &Needs) -> BTreeMap<Purpose, Vec<Rule>> {
+    /// Decides which tokens a node is entitled to. Returns one map entry for each token, keyed by the token's purpose.
+    ///
+    /// The value lists the ACL rules to embed in the token. A token can also get permissions from linked policies,
+    /// which are not listed here.
+    pub(super) fn token_rules_by_purpose(&self, needs: &NodeTokenRequest) -> BTreeMap<NodeTokenPurpose, Vec<Rule>> {
         let (mut rules, mut policies) = (Vec::new(), BTreeSet::new());
         let (mut has_template, mut reads_catalog) = (false, false);
-        for (_, used) in self.definitions.iter().filter(|(nodes, _)| selects(nodes, &needs.node, &needs.labels)) {
+        for (_, used) in
+            self.definitions.iter().filter(|(nodes, _)| matches_selector(nodes, &needs.node, &needs.labels))
+        {
             match used {
-                DefinitionRequirements::Service { names, has_proxy } => {
-                    rules.extend(names.iter().map(|name| Rule::exact(Kind::Service, name, Grant::Write)));
+                RequiredAccess::Service { names, has_proxy } => {
+                    rules.extend(names.iter().map(|name| Rule::exact(ResourceKind::Service, name, Grant::Write)));
                     reads_catalog |= has_proxy;
                 }
-                DefinitionRequirements::Template { policies: named } => {
+                RequiredAccess::Template { policies: named } => {
                     policies.extend(named.iter().filter(|name| self.policies.contains_key(*name)));
                     (has_template, reads_catalog) = (true, true);
                 }
@@ -84,50 +91,54 @@ impl HubGrants {
         }
         if has_template {
             // The template function `node` reads the node name from the agent, which requires `agent:read`.
-            rules.push(Rule::exact(Kind::Agent, &needs.node, Grant::Read));
+            rules.push(Rule::exact(ResourceKind::Agent, &needs.node, Grant::Read));
             rules.extend(self.key_prefixes.iter().map(|prefix| key_prefix_rule(prefix, Grant::List)));
         }
         let policies = policies.into_iter().take(POLICY_TOKENS_MAX);
-        let mut tokens: BTreeMap<_, _> = policies.map(|name| (Purpose::Policy(name.clone()), Vec::new())).collect();
+        let mut tokens: BTreeMap<_, _> =
+            policies.map(|name| (NodeTokenPurpose::Policy(name.clone()), Vec::new())).collect();
         if needs.hub_token && !rules.is_empty() {
             rules.truncate(count_rules_within_size_limit(&rules));
-            tokens.insert(Purpose::Hub, rules);
+            tokens.insert(NodeTokenPurpose::Hub, rules);
         }
-        tokens.extend(self.policies.get(&needs.dns_policy).map(|rules| (Purpose::Dns, rules.clone())));
-        // Add the agent token whenever the node gets any other token. The agent token stores the node's request for
-        // tokens, and the other tokens are derived from that request.
+        tokens.extend(self.policies.get(&needs.dns_policy).map(|rules| (NodeTokenPurpose::Dns, rules.clone())));
+        // The agent token also stores a copy of the node's `NodeTokenRequest`. The leader needs that copy to update the
+        // node's tokens later. So a node that gets any token at all also gets an agent token, even if it did not ask
+        // for one.
         if needs.agent_token || !tokens.is_empty() {
-            tokens.insert(Purpose::Agent, agent_rules(&needs.node));
+            tokens.insert(NodeTokenPurpose::Agent, agent_rules(&needs.node));
         }
         tokens
     }
 }
 
 fn key_prefix_rule(prefix: &str, grant: Grant) -> Rule {
-    Rule { kind: Kind::Key, name: prefix.to_owned(), is_prefix: true, grant }
+    Rule { kind: ResourceKind::Key, name: prefix.to_owned(), is_prefix: true, grant }
 }
 
 fn catalog_rules() -> [Rule; 2] {
-    [Rule::all(Kind::Node, Grant::Read), Rule::all(Kind::Service, Grant::Read)]
+    [Rule::for_all_names(ResourceKind::Node, Grant::Read), Rule::for_all_names(ResourceKind::Service, Grant::Read)]
 }
 
 /// Returns the permissions for an agent's own work. They include read access to the catalog, because alias checks read
 /// the checks of other nodes.
 fn agent_rules(node: &str) -> Vec<Rule> {
-    let own = [Rule::exact(Kind::Node, node, Grant::Write), key_prefix_rule(PLUGIN_KEY_PREFIX, Grant::Read)];
+    let own = [Rule::exact(ResourceKind::Node, node, Grant::Write), key_prefix_rule(PLUGIN_KEY_PREFIX, Grant::Read)];
     own.into_iter().chain(catalog_rules()).collect()
 }
 
-/// Reduces a policy to the rules that DNS needs. A node chooses its own DNS policy, so that choice must not grant the
-/// node any other permissions.
-fn dns_rules(mut rules: Vec<Rule>) -> Vec<Rule> {
-    rules.retain(|rule| matches!(rule.kind, Kind::Node | Kind::Service | Kind::Query));
+/// Reduces a policy to the rules that DNS needs.
+///
+/// A node chooses its own DNS policy. Without this reduction, a node could gain other permissions by choosing a
+/// powerful policy.
+fn restrict_rules_to_dns(mut rules: Vec<Rule>) -> Vec<Rule> {
+    rules.retain(|rule| matches!(rule.kind, ResourceKind::Node | ResourceKind::Service | ResourceKind::Query));
     rules.iter_mut().filter(|rule| rule.grant != Grant::Deny).for_each(|rule| rule.grant = Grant::Read);
     // If the rules exceed the size limit, grant nothing, because truncating the list could drop a deny rule.
     if count_rules_within_size_limit(&rules) < rules.len() { Vec::new() } else { rules }
 }
 
-/// The number of leading rules that fit in one token.
+/// Returns how many rules, counted from the start of `rules`, fit within `RULE_BYTES_MAX`.
 fn count_rules_within_size_limit(rules: &[Rule]) -> usize {
     let mut bytes = 0;
     let fits = |rule: &&Rule| {

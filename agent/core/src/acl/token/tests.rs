@@ -6,7 +6,7 @@ use super::TokenError::*;
 use super::*;
 use crate::acl::record::MANAGEMENT_POLICY_ID;
 use crate::state::Command;
-use crate::state::trial::{StateHarness, uuid_from_letter};
+use crate::state::test_harness::{StateHarness, uuid_from_letter};
 
 const NOW_MS: UnixMs = 1_000_000;
 const EXPIRES_MS: UnixMs = NOW_MS + 3_600_000;
@@ -27,12 +27,12 @@ fn state_with_token(fields: &[(&str, &str)]) -> State {
     let mut trial = StateHarness::new();
     let mut token = create(&trial.state, &token_request(|new| new.ttl_ns = HOUR), NOW_MS, id_generator('a')).unwrap();
     fields.iter().for_each(|(name, value)| token.set(name, (*value).into()));
-    trial.apply(Command::Documents(vec![token.check_and_set_op()]));
+    trial.apply(Command::Documents(vec![token.conditional_put_op()]));
     trial.state
 }
 
 #[test]
-fn a_new_token_needs_valid_unused_ids() {
+fn the_accessor_and_secret_ids_of_a_new_token_must_be_valid_and_unused() {
     let state = state_with_token(&[]);
     let cases = [
         (token_request(|new| new.accessor = "short".into()), AccessorLength),
@@ -97,7 +97,7 @@ fn an_update_may_include_immutable_fields_only_if_they_are_unchanged() {
 #[test]
 fn a_cloned_token_expires_at_the_same_time_as_the_original() {
     let original = find(&state_with_token(&[("Description", "first")]), &uuid_from_letter('a'), NOW_MS).unwrap();
-    let token = clone(original, "", NOW_MS + 1, id_generator('c')).unwrap();
+    let token = clone_token(original, "", NOW_MS + 1, id_generator('c')).unwrap();
     assert_eq!(token.string_field("Description"), "first");
     assert_eq!(
         (token.id, token.name, token.expires_ms, token.modify_index),
@@ -109,7 +109,7 @@ fn a_cloned_token_expires_at_the_same_time_as_the_original() {
 fn a_legacy_token_can_be_upgraded_but_not_cloned() {
     let state = state_with_token(&[("Type", "management"), ("Rules", "x"), ("Future", "preserved")]);
     assert_eq!(
-        clone(find(&state, &uuid_from_letter('a'), NOW_MS).unwrap(), "", NOW_MS, id_generator('c')).err(),
+        clone_token(find(&state, &uuid_from_letter('a'), NOW_MS).unwrap(), "", NOW_MS, id_generator('c')).err(),
         Some(LegacyClone)
     );
     let token = update(&state, &uuid_from_letter('a'), &TokenRequest::default(), NOW_MS).unwrap();

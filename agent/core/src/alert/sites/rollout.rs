@@ -1,55 +1,61 @@
-//! The source `rollouts`. It raises an alert when a gate stops a rollout, and when a revision fails after its rollout
-//! is complete.
+//! The `rollouts` alert source. It raises an alert when a failed health gate stops a rollout, and when a revision fails
+//! after its rollout is complete.
 
-use super::group::{SITES_LISTED_MAX, list_names};
-use super::{SiteScan, critical_check};
+use super::group_alerts::{SITES_LISTED_MAX, format_name_list};
+use super::{AlertScan, critical_check};
 use crate::alert::truncate_with_marker;
-use crate::fleet::report::{SiteState, late_failures};
+use crate::fleet::report::{SiteOverview, failures_after_rollout};
 use crate::fleet::rollout::{Phase, Rollout};
 
-const SOURCE: &str = "rollouts";
-const STOPPED_ROLLOUT_KEY_PREFIX: &str = "rollout/";
-const LATE_FAILURES_KEY_PREFIX: &str = "late-failures/";
+const ALERT_SOURCE_NAME: &str = "rollouts";
+const STOPPED_ROLLOUT_ALERT_KEY_PREFIX: &str = "rollout/";
+const POST_ROLLOUT_ALERT_KEY_PREFIX: &str = "late-failures/";
 
 /// The maximum number of site names in the title of a message.
 const SITES_IN_TITLE_MAX: usize = 3;
 
-/// Reports the subjects of the latest rollout, and resolves the alerts of all other rollouts.
-pub(super) fn observe(pass: &mut SiteScan<'_>, latest: Option<&Rollout>, sites: &[SiteState]) {
+/// Adds the alerts of the latest rollout to the scan. One alert reports that the rollout has stopped. Another reports
+/// sites that have failed after the rollout completed.
+///
+/// Resolves the alerts of all other rollouts.
+pub(super) fn observe_rollout(pass: &mut AlertScan<'_>, latest: Option<&Rollout>, sites: &[SiteOverview]) {
     if let Some(rollout) = latest {
         observe_stopped_rollout(pass, rollout);
         if pass.is_upgraded {
-            observe_late_failures(pass, rollout, sites);
+            observe_post_rollout_failures(pass, rollout, sites);
         }
     }
     let current = latest.filter(|rollout| rollout.phase == Phase::Complete);
-    let current = current.map(|rollout| format!("{LATE_FAILURES_KEY_PREFIX}{}/", rollout.id));
-    for key in pass.open_alert_keys(LATE_FAILURES_KEY_PREFIX) {
+    let current = current.map(|rollout| format!("{POST_ROLLOUT_ALERT_KEY_PREFIX}{}/", rollout.id));
+    for key in pass.keys_of_open_alerts(POST_ROLLOUT_ALERT_KEY_PREFIX) {
         if !current.as_ref().is_some_and(|current| key.starts_with(current)) {
             let is_undone = latest.is_some_and(|rollout| rollout.phase == Phase::Undone);
-            pass.resolve(key, Some(if is_undone { "undone" } else { "superseded" }));
+            pass.resolve_alert(key, Some(if is_undone { "undone" } else { "superseded" }));
         }
     }
-    pass.resolve_other_groups(LATE_FAILURES_KEY_PREFIX, None);
-    pass.open_alert_keys(STOPPED_ROLLOUT_KEY_PREFIX).for_each(|key| pass.resolve(key, Some("superseded")));
+    pass.resolve_stale_group_alerts(POST_ROLLOUT_ALERT_KEY_PREFIX, None);
+    pass.keys_of_open_alerts(STOPPED_ROLLOUT_ALERT_KEY_PREFIX)
+        .for_each(|key| pass.resolve_alert(key, Some("superseded")));
 }
 
-fn observe_stopped_rollout(pass: &mut SiteScan<'_>, rollout: &Rollout) {
+fn observe_stopped_rollout(pass: &mut AlertScan<'_>, rollout: &Rollout) {
     let (id, revision) = (rollout.id.to_string(), rollout.to.to_string());
-    let key = format!("{STOPPED_ROLLOUT_KEY_PREFIX}{id}");
-    let Some(reason) = &rollout.failure else { return pass.resolve(&key, None) };
+    let key = format!("{STOPPED_ROLLOUT_ALERT_KEY_PREFIX}{id}");
+    let Some(reason) = &rollout.failure else { return pass.resolve_alert(&key, None) };
     let subject = format!("the rollout of revision {revision} has stopped");
-    let mut failure = pass.failure(SOURCE, subject, &[("rollout", &id), ("revision", &revision)]);
+    let mut failure =
+        pass.failure_observation(ALERT_SOURCE_NAME, subject, &[("rollout", &id), ("revision", &revision)]);
     failure.checks.push(critical_check("rollout", "", truncate_with_marker(reason, 2048)));
     pass.found.insert(key, failure);
 }
 
-fn observe_late_failures(pass: &mut SiteScan<'_>, rollout: &Rollout, sites: &[SiteState]) {
-    let failures = late_failures(rollout, sites);
+fn observe_post_rollout_failures(pass: &mut AlertScan<'_>, rollout: &Rollout, sites: &[SiteOverview]) {
+    let failures = failures_after_rollout(rollout, sites);
     let names: Vec<&str> = failures.iter().map(|failure| failure.site).collect();
     let (id, revision) = (rollout.id.to_string(), rollout.to.to_string());
-    let subject = format!("revision {revision} is failing at {}", list_names(&names, SITES_IN_TITLE_MAX));
-    let mut failure = pass.failure(SOURCE, subject, &[("rollout", &id), ("revision", &revision)]);
+    let subject = format!("revision {revision} is failing at {}", format_name_list(&names, SITES_IN_TITLE_MAX));
+    let mut failure =
+        pass.failure_observation(ALERT_SOURCE_NAME, subject, &[("rollout", &id), ("revision", &revision)]);
     let previous =
         if rollout.from == 0 { "an empty desired state".into() } else { format!("revision {}", rollout.from) };
     let advice = format!(
@@ -59,5 +65,5 @@ fn observe_late_failures(pass: &mut SiteScan<'_>, rollout: &Rollout, sites: &[Si
     failure.checks.push(critical_check("rollout", "", advice));
     let listed = failures.iter().take(SITES_LISTED_MAX);
     failure.checks.extend(listed.map(|late| critical_check(&format!("site {}", late.site), "", late.reason.clone())));
-    pass.report_group(&format!("{LATE_FAILURES_KEY_PREFIX}{id}"), failures.len(), failure);
+    pass.record_failing_site_group(&format!("{POST_ROLLOUT_ALERT_KEY_PREFIX}{id}"), failures.len(), failure);
 }

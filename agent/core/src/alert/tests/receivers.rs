@@ -2,16 +2,16 @@
 
 use super::*;
 use crate::alert::repetition::BATCH_ALERTS_MAX;
-use crate::plugin::notification::Retry;
+use crate::plugin::notification::RetryTiming;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn failure(retry: Retry) -> DeliveryError {
+fn failure(retry: RetryTiming) -> DeliveryError {
     DeliveryError { message: "refused".to_owned(), retry }
 }
 
-/// Returns a harness whose notifier has delivered `count` failures. The receiver requests a repeat of the open alerts
-/// every minute.
+/// Returns a harness with `count` open alerts, whose failure messages have been delivered. The receiver asks for the
+/// open alerts to be sent again every minute.
 fn harness_with_repeated_alerts(count: usize) -> NotifierHarness {
     let mut world = NotifierHarness::new("", 0, 1000);
     world.repeat_result = Some(Ok(Some(MINUTE)));
@@ -25,24 +25,27 @@ fn batch_sizes(world: &NotifierHarness) -> Vec<usize> {
 }
 
 #[test]
-fn a_rejected_message_is_dropped_and_counted_once() {
+fn a_message_that_the_receiver_rejects_is_dropped_and_counted_once() {
     let mut world = NotifierHarness::new("", 0, 1000);
-    (world.is_online, world.retry) = (false, Retry::Never);
+    (world.is_online, world.retry) = (false, RetryTiming::Never);
     world.set_service_status("db", Critical);
-    assert_eq!((world.attempts, world.queue().length(), world.queue().dropped_failure_count()), (1, 0, 1));
-    assert_eq!(world.notifier.progress().last_error, "the last message was dropped: offline");
+    assert_eq!((world.attempts, world.queue().length(), world.queue().dropped_message_count()), (1, 0, 1));
+    assert_eq!(world.notifier.delivery_progress().last_error, "the last message was dropped: offline");
 
     world.is_online = true;
     world.set_service_status("web", Critical);
     assert_eq!(world.titles(), ["CRITICAL: web"]);
-    assert_eq!((world.notifier.progress(), world.queue().dropped_failure_count()), (Progress::default(), 1));
+    assert_eq!(
+        (world.notifier.delivery_progress(), world.queue().dropped_message_count()),
+        (DeliveryProgress::default(), 1)
+    );
 }
 
 #[test]
-fn a_receiver_can_delay_a_retry_by_up_to_an_hour() {
+fn an_alert_receiver_can_delay_the_next_delivery_attempt_by_up_to_an_hour() {
     for (requested_s, expected_s) in [(0, 1), (90, 90), (1_000_000, 3600)] {
         let mut world = NotifierHarness::new("", 0, 1000);
-        (world.is_online, world.retry) = (false, Retry::After(Duration::from_secs(requested_s)));
+        (world.is_online, world.retry) = (false, RetryTiming::After(Duration::from_secs(requested_s)));
         world.set_service_status("web", Critical);
         world.is_online = true;
         world.wait(expected_s - 1);
@@ -84,34 +87,35 @@ fn an_alert_is_not_repeated_while_messages_are_queued_or_after_the_check_recover
 }
 
 #[test]
-fn a_recovery_message_is_not_sent_while_a_repeat_is_in_flight() {
+fn a_recovery_message_waits_while_open_alerts_are_being_sent_again() {
     let mut world = harness_with_repeated_alerts(1);
     world.repeat_result = None;
     world.set_service_status("s0", Passing);
     world.now = world.now + MINUTE;
-    assert!(world.notifier.start_repeat(world.now, &world.trial.state).is_some());
+    assert!(world.notifier.start_alert_repetition(world.now, &world.trial.state).is_some());
     world.wait(FLAP_WINDOW_S);
     assert_eq!((world.received.len(), world.queue().length()), (1, 1));
-    world.notifier.finish_repeat(world.now, Ok(Some(MINUTE)));
+    world.notifier.finish_alert_repetition(world.now, Ok(Some(MINUTE)));
     world.run_until_idle();
     assert_eq!(world.received[1].event, Event::Recovery);
 }
 
 #[test]
-fn a_failed_batch_is_reported_and_does_not_block_other_batches() {
-    for (retry, expected) in
-        [(Retry::Never, &[BATCH_ALERTS_MAX, 1, BATCH_ALERTS_MAX, 1][..]), (Retry::Soon, &[BATCH_ALERTS_MAX, 1])]
-    {
+fn a_failed_batch_of_repeated_alerts_does_not_block_the_other_batches() {
+    for (retry, expected) in [
+        (RetryTiming::Never, &[BATCH_ALERTS_MAX, 1, BATCH_ALERTS_MAX, 1][..]),
+        (RetryTiming::Soon, &[BATCH_ALERTS_MAX, 1]),
+    ] {
         let mut world = harness_with_repeated_alerts(BATCH_ALERTS_MAX + 1);
         world.repeat_result = Some(Err(failure(retry)));
         world.wait(120);
         assert_eq!(batch_sizes(&world), expected, "{retry:?}");
-        assert_eq!(world.notifier.progress().last_error, "could not repeat the open alerts: refused");
+        assert_eq!(world.notifier.delivery_progress().last_error, "could not repeat the open alerts: refused");
     }
 }
 
 #[test]
-fn open_alerts_are_repeated_after_a_reload_even_if_the_plugin_declined_to_repeat_them() {
+fn a_reload_sends_the_open_alerts_again() {
     let mut world = harness_with_repeated_alerts(BATCH_ALERTS_MAX + 1);
     world.repeat_result = Some(Ok(None));
     world.wait(600);

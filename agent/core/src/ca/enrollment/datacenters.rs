@@ -4,25 +4,25 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
-use super::{DATACENTER_CA_ID_PREFIX, Record, Refusal, encode_content, store_invitation_op};
+use super::{DATACENTER_CA_ID_PREFIX, Refusal, VersionedRecord, encode_content, store_invitation_op};
 use crate::digest::Digest;
-use crate::fleet::{WanPoolExclusion, registry};
+use crate::fleet::{WanPoolExclusionReason, registry};
 use crate::state::State;
-use crate::state::document::Content;
+use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
 
 /// The maximum length of [`DatacenterCa::replaced`]. The first entry is never removed, because it is the CA that the
 /// original invitation names.
 const REPLACED_CAS_MAX: usize = 32;
 
-/// The CA that is trusted to issue certificates for one datacenter name.
+/// The CA of a federated datacenter. It is trusted only for certificates with that datacenter's name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DatacenterCa {
     /// The certificate, as DER in base64.
     pub authority: String,
-    /// Whether the remote datacenter invited the local datacenter. If so, the stored CA is replaced when the local
-    /// datacenter accepts another invitation from the remote datacenter.
+    /// Whether the remote datacenter is the inviter, and this datacenter the invitee. If so, accepting another
+    /// invitation from the remote datacenter replaces the stored CA.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub inviter: bool,
     /// The digests of the datacenter's former CAs, oldest first. A former CA is never trusted again, even if an
@@ -58,9 +58,9 @@ pub enum AdmissionError {
     /// Another datacenter has used the invitation.
     #[error("the invitation was used by another datacenter: create a new one with `lictor invite -wan`")]
     Used,
-    /// The name is excluded from the WAN pool.
+    /// The joining datacenter's name is excluded from the WAN pool.
     #[error("datacenter {0} {1}")]
-    Excluded(String, WanPoolExclusion),
+    Excluded(String, WanPoolExclusionReason),
     /// Another datacenter has the name.
     #[error(
         "another datacenter named {0} is already federated: choose another name, or run `lictor site remove {0}` first"
@@ -70,13 +70,13 @@ pub enum AdmissionError {
 
 impl State {
     /// The stored CA of another datacenter.
-    pub fn datacenter_ca(&self, datacenter: &str) -> Option<Record<DatacenterCa>> {
+    pub fn datacenter_ca(&self, datacenter: &str) -> Option<VersionedRecord<DatacenterCa>> {
         let document = self.document(Collection::Authority, &format!("{DATACENTER_CA_ID_PREFIX}{datacenter}")).value?;
-        Some(Record { content: Content::parse(&document.text).ok()?, index: document.modify_index })
+        Some(VersionedRecord { content: DocumentBody::parse(&document.text).ok()?, index: document.modify_index })
     }
 }
 
-fn put_datacenter_ca(datacenter: &str, ca: &Content<DatacenterCa>, index: Index) -> DocumentOp {
+fn put_datacenter_ca_op(datacenter: &str, ca: &DocumentBody<DatacenterCa>, index: Index) -> DocumentOp {
     let document =
         Document::new(Collection::Authority, &format!("{DATACENTER_CA_ID_PREFIX}{datacenter}"), encode_content(ca));
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
@@ -84,29 +84,37 @@ fn put_datacenter_ca(datacenter: &str, ca: &Content<DatacenterCa>, index: Index)
 
 /// Returns the operation that stores a CA as trusted for one datacenter name. The write fails if a CA is already stored
 /// for that name.
-pub fn trust_datacenter_op(datacenter: &str, authority: String) -> DocumentOp {
-    put_datacenter_ca(datacenter, &Content::new(DatacenterCa { authority, inviter: false, replaced: Vec::new() }), 0)
+pub fn trust_datacenter_ca_op(datacenter: &str, authority: String) -> DocumentOp {
+    put_datacenter_ca_op(
+        datacenter,
+        &DocumentBody::new(DatacenterCa { authority, inviter: false, replaced: Vec::new() }),
+        0,
+    )
 }
 
 /// Returns the operation that stores the inviting datacenter's CA as trusted. The CA comes from an invitation that the
 /// local datacenter has accepted. Returns `None` if there is nothing to write.
-pub fn trust_inviting_datacenter_op(state: &State, datacenter: &str, authority: &str) -> Option<DocumentOp> {
+pub fn trust_inviter_ca_op(state: &State, datacenter: &str, authority: &str) -> Option<DocumentOp> {
     let known = DatacenterCa { authority: authority.to_owned(), inviter: true, replaced: Vec::new() };
     let digest = Digest::of(&STANDARD.decode(authority).unwrap_or_default());
     match state.datacenter_ca(datacenter) {
-        _ if state.pool_exclusion(datacenter).is_some() => None,
-        Some(Record { content, .. }) if !content.known.inviter || content.known.authority == authority => None,
-        Some(Record { content, .. }) if content.known.replaced.contains(&digest) => None,
-        Some(Record { content, index }) => Some(put_datacenter_ca(datacenter, &Content { known, ..content }, index)),
-        None => Some(put_datacenter_ca(datacenter, &Content::new(known), 0)),
+        _ if state.wan_pool_exclusion_reason(datacenter).is_some() => None,
+        Some(VersionedRecord { content, .. }) if !content.known.inviter || content.known.authority == authority => None,
+        Some(VersionedRecord { content, .. }) if content.known.replaced.contains(&digest) => None,
+        Some(VersionedRecord { content, index }) => {
+            Some(put_datacenter_ca_op(datacenter, &DocumentBody { known, ..content }, index))
+        }
+        None => Some(put_datacenter_ca_op(datacenter, &DocumentBody::new(known), 0)),
     }
 }
 
-/// Returns the operation that replaces the trusted CA `former` with `next`. `former` must have cross-signed `next`.
-/// Both are DER certificates. Returns `None` if `former` is not the stored CA, or if `next` is or was the datacenter's
-/// CA.
+/// Returns the operation that replaces the trusted CA `former` with `next`. Both are DER certificates, and `former`
+/// must have cross-signed `next`.
+///
+/// Returns `None` if `former` is not the stored CA. Also returns `None` if `next` equals `former`, or is a CA that was
+/// replaced earlier.
 pub fn replace_datacenter_ca_op(state: &State, datacenter: &str, former: &[u8], next: &[u8]) -> Option<DocumentOp> {
-    let Record { mut content, index } = state.datacenter_ca(datacenter)?;
+    let VersionedRecord { mut content, index } = state.datacenter_ca(datacenter)?;
     let stored = &mut content.known;
     if stored.authority != STANDARD.encode(former) || former == next || stored.replaced.contains(&Digest::of(next)) {
         return None;
@@ -116,7 +124,7 @@ pub fn replace_datacenter_ca_op(state: &State, datacenter: &str, former: &[u8], 
     }
     stored.replaced.push(Digest::of(former));
     stored.authority = STANDARD.encode(next);
-    Some(put_datacenter_ca(datacenter, &content, index))
+    Some(put_datacenter_ca_op(datacenter, &content, index))
 }
 
 /// Returns the writes that admit a datacenter, or an empty list if the datacenter is already admitted. A rejection
@@ -135,25 +143,27 @@ pub fn admit_datacenter(
     let redeemed = redeemed.map_err(|refusal| {
         if refusal == Refusal::Used { AdmissionError::Used } else { AdmissionError::Invitation(refusal) }
     })?;
-    let exclusion = state.pool_exclusion(name);
-    // Reject an excluded datacenter. As an exception, a removed datacenter is readmitted if its invitation has not been
-    // used before.
-    if let Some(exclusion) = exclusion.filter(|exclusion| *exclusion != WanPoolExclusion::Removed || redeemed.is_none())
+    let exclusion = state.wan_pool_exclusion_reason(name);
+    // A datacenter may be barred from the WAN pool because it is a site or a hub, or because an operator removed it.
+    // Only the last kind can rejoin, and it needs an unused invitation.
+    if let Some(exclusion) =
+        exclusion.filter(|exclusion| *exclusion != WanPoolExclusionReason::Removed || redeemed.is_none())
     {
         return Err(AdmissionError::Excluded(name.to_owned(), exclusion));
     }
     let stored = state.datacenter_ca(name).map(|record| record.content.known.authority);
     let is_trusted = applicant.is_trusted || stored.as_ref() == Some(&applicant.ca);
     let Some(known) = redeemed else {
-        // A used invitation still admits the other servers of the same datacenter. It does not admit the same CA under
-        // another datacenter name.
+        // The invitation was already used with the same CA. That is normal, because every server of the invited
+        // datacenter may present it. However, the applicant could now claim a different datacenter name. Accept it only
+        // if its CA is already trusted for `name`.
         return if is_trusted { Ok(Vec::new()) } else { Err(AdmissionError::Used) };
     };
     if !is_trusted && (stored.is_some() || (applicant.is_name_in_use && exclusion.is_none())) {
         return Err(AdmissionError::NameTaken(name.to_owned()));
     }
-    let mut ops = vec![store_invitation_op(invitation, &Content { known, ..record.content }, record.index)];
-    ops.extend((!is_trusted).then(|| trust_datacenter_op(name, applicant.ca.clone())));
-    ops.extend(registry::readmit(state, name));
+    let mut ops = vec![store_invitation_op(invitation, &DocumentBody { known, ..record.content }, record.index)];
+    ops.extend((!is_trusted).then(|| trust_datacenter_ca_op(name, applicant.ca.clone())));
+    ops.extend(registry::readmit_datacenter_op(state, name));
     Ok(ops)
 }

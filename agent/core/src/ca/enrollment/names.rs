@@ -5,11 +5,11 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ca::identity::{Name, Principal};
+use crate::ca::identity::{Principal, SubjectAltName};
 use agent_gossip::NAME_BYTES_MAX;
 
 /// The maximum number of alternative names in a certificate.
-const NAMES_MAX: usize = 32;
+const ALTERNATIVE_NAMES_MAX: usize = 32;
 
 /// The maximum total length of the DNS names. The request must fit into the 4 KiB that an anonymous caller may send.
 const DNS_NAMES_BYTES_MAX: usize = 1536;
@@ -29,14 +29,14 @@ pub struct AlternativeNames {
 pub enum NameError {
     /// The alternative names exceed a limit.
     #[error(
-        "auto_encrypt.dns_san and ip_san are too long: remove some entries (the limits are {NAMES_MAX} entries in \
+        "auto_encrypt.dns_san and ip_san are too long: remove some entries (the limits are {ALTERNATIVE_NAMES_MAX} entries in \
          total and {DNS_NAMES_BYTES_MAX} bytes for all DNS names together)"
     )]
     TooLong,
     /// A DNS name is malformed.
     #[error("auto_encrypt.dns_san: {0:?} is not a valid DNS name")]
     InvalidDnsName(String),
-    /// A DNS name identifies another agent.
+    /// A requested DNS name is reserved for identifying agents.
     #[error("auto_encrypt.dns_san: {0:?} is reserved to identify agents; remove it from the list")]
     ReservedDnsName(String),
     /// The node name is empty, too long, or contains control characters.
@@ -51,7 +51,7 @@ impl AlternativeNames {
     /// There are too many names, or a name is malformed or identifies another agent.
     pub fn check(&self, datacenter: &str, domain: &str) -> Result<(), NameError> {
         let bytes: usize = self.dns_names.iter().map(String::len).sum();
-        if self.dns_names.len() + self.addresses.len() > NAMES_MAX || bytes > DNS_NAMES_BYTES_MAX {
+        if self.dns_names.len() + self.addresses.len() > ALTERNATIVE_NAMES_MAX || bytes > DNS_NAMES_BYTES_MAX {
             return Err(NameError::TooLong);
         }
         let own_role = Principal::Client { datacenter: datacenter.to_ascii_lowercase(), node: None };
@@ -59,7 +59,7 @@ impl AlternativeNames {
             if !name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label) {
                 return Err(NameError::InvalidDnsName(name.clone()));
             }
-            let named = Principal::of([Name::Dns(name)], domain, datacenter);
+            let named = Principal::of([SubjectAltName::Dns(name)], domain, datacenter);
             if named != Principal::Anonymous && named != own_role {
                 return Err(NameError::ReservedDnsName(name.clone()));
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::confirmation::Timeout;
+use super::confirmation::ConfirmationTimeout;
 use super::item_id;
 use crate::fleet::NAME_LABEL;
 use crate::fleet::blob::BlobRef;
@@ -27,13 +27,14 @@ pub struct NamedDefinition {
     pub kind: ItemKind,
     /// The name of the item.
     pub name: String,
-    /// The block and the nodes that it selects.
+    /// The body of the configuration block, and the selector for the nodes that run it.
     pub definition: Definition,
 }
 
 impl NamedDefinition {
-    /// Whether the block can select a node with this name. The node's metadata is not considered.
-    pub fn may_select(&self, node: &str) -> bool {
+    /// Whether the definition's node selector matches the node name `node`. Conditions on node metadata are not
+    /// checked.
+    pub fn matches_node_name(&self, node: &str) -> bool {
         self.definition.nodes.get(NAME_LABEL).is_none_or(|pattern| agent_compat::go::matches(pattern, node))
     }
 }
@@ -44,13 +45,13 @@ impl NamedDefinition {
 pub struct NodeDefinitions {
     /// The applied revision.
     pub revision: RevisionId,
-    /// Whether the revision replaced a newer revision. See [`super::AppliedBundleRecord::is_undo`].
+    /// Whether the site went back to this revision from a newer one. See [`super::AppliedBundleRecord::is_undo`].
     pub is_undo: bool,
     /// The digest of the bundle's list of items. Empty if the definitions come from a server of version 0.7.
     pub items: String,
-    /// The bundle's confirmation timeout; `None` once the site has confirmed the bundle. Watchers of [`super::topic`]
-    /// are not notified when this field changes to `None`.
-    pub unconfirmed: Option<Timeout>,
+    /// The bundle's confirmation timeout, or `None` once the bundle is confirmed. A confirmation does not notify the
+    /// watchers of [`super::applied_bundle_topic`], because nodes would then reload their definitions for nothing.
+    pub unconfirmed: Option<ConfirmationTimeout>,
     /// Plugins, services, checks and templates, in this order.
     pub definitions: Vec<NamedDefinition>,
     /// The plugin files, by plugin name.
@@ -64,12 +65,12 @@ pub struct NodeDefinitions {
 }
 
 impl State {
-    /// The definitions of the applied bundle. To learn of changes, watch [`super::topic`].
+    /// The definitions of the applied bundle. To learn of changes, watch [`super::applied_bundle_topic`].
     pub fn node_definitions(&self) -> NodeDefinitions {
         let applied = self.applied_bundle_record().unwrap_or_default();
         let items = |kind| self.applied_items(item_id(kind, ""));
         // The leader has already decoded every definition, but decoding can still fail on this node. In that case, use
-        // an empty body, so that the node reports the definition as a problem.
+        // a default `Definition`. Its empty body is invalid, so the node reports the definition as a problem.
         let decode = |Item { kind, name, content }| {
             let definition = self.blob(&content).and_then(|bytes| serde_json::from_slice(&bytes).ok());
             NamedDefinition { kind, name, definition: definition.unwrap_or_default() }
@@ -81,7 +82,7 @@ impl State {
             unconfirmed: self.bundle_confirmation().unconfirmed.map(|attempt| attempt.timeout),
             definitions: DEFINITION_KINDS.into_iter().flat_map(items).map(decode).collect(),
             plugin_files: items(ItemKind::PluginFile).map(|item| (item.name, item.content)).collect(),
-            values: self.value_selection(),
+            values: self.applied_value_rules(),
             releases: self.assigned_releases(),
         }
     }

@@ -9,10 +9,10 @@ use super::definitions::DEFINITION_KINDS;
 use super::{NamedDefinition, plan};
 use crate::acl::record::Record;
 use crate::acl::rules::{Rule, RuleSyntax, RulesError, validate};
-use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
+use crate::acl::{Access, DefaultPolicy, Permissions, Resource};
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Bundle, ItemKind, Items, PolicyItem};
-use crate::fleet::report::LimitSummary;
+use crate::fleet::report::ReportedLimits;
 use crate::plugin::release;
 use crate::plugin::signature::{self, PublicKey, Signature, SignatureError};
 use crate::state::State;
@@ -30,7 +30,7 @@ pub struct HubPermissions(Option<Arc<Permissions>>);
 /// `wan.hub_policy` does not grant a permission to the hub.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the site's wan.hub_policy does not grant {needed}")]
-pub struct MissingPermission {
+pub struct MissingHubPermission {
     needed: String,
 }
 
@@ -44,10 +44,10 @@ impl HubPermissions {
     ///
     /// # Errors
     /// The policy does not grant the permission.
-    pub fn require(&self, access: Access, resource: Resource<'_>, needed: &str) -> Result<(), MissingPermission> {
+    pub fn require(&self, access: Access, resource: Resource<'_>, needed: &str) -> Result<(), MissingHubPermission> {
         match self.0.as_ref().is_none_or(|permissions| permissions.allows(access, resource)) {
             true => Ok(()),
-            false => Err(MissingPermission { needed: needed.to_owned() }),
+            false => Err(MissingHubPermission { needed: needed.to_owned() }),
         }
     }
 
@@ -55,21 +55,21 @@ impl HubPermissions {
     ///
     /// # Errors
     /// The policy does not grant the permission, or excludes some names.
-    pub fn require_all(
+    pub fn require_wildcard_access(
         &self,
         access: Access,
         resource: fn(&str) -> Resource<'_>,
         needed: &str,
-    ) -> Result<(), MissingPermission> {
-        match self.0.as_ref().is_none_or(|permissions| permissions.allows_all(access, resource)) {
+    ) -> Result<(), MissingHubPermission> {
+        match self.0.as_ref().is_none_or(|permissions| permissions.allows_all_names(access, resource)) {
             true => Ok(()),
-            false => Err(MissingPermission { needed: needed.to_owned() }),
+            false => Err(MissingHubPermission { needed: needed.to_owned() }),
         }
     }
 
-    /// Requires the permission to write or delete an item. Services, checks and templates always pass here, because
+    /// Checks that the hub may write or delete an item. Services, checks and templates are not checked here, because
     /// [`DefinitionValidator`] checks the permissions for them.
-    pub(super) fn require_item(&self, kind: ItemKind, name: &str) -> Result<(), MissingPermission> {
+    pub(super) fn require_write_access(&self, kind: ItemKind, name: &str) -> Result<(), MissingHubPermission> {
         match kind {
             ItemKind::Prefix => self.require(Access::Write, Resource::KeyPrefix(name), "write on all keys below it"),
             ItemKind::Key => self.require(Access::Write, Resource::Key(name), "write on this key"),
@@ -89,7 +89,7 @@ impl HubPermissions {
 pub enum RejectionCause {
     /// The hub is not authorized to write the item.
     #[error(transparent)]
-    Permission(#[from] MissingPermission),
+    Permission(#[from] MissingHubPermission),
     /// The value of a key is too large.
     #[error("the value exceeds the site's limits.kv_max_value_size of {max} bytes")]
     ValueTooLarge { max: u64 },
@@ -125,7 +125,7 @@ pub struct RejectedItem {
 /// The settings of a site that decide whether it accepts a bundle.
 #[derive(Clone)]
 pub struct SiteLimits {
-    /// `fleet.hub`.
+    /// The hub from which the site takes its desired state, if `fleet.hub` names one.
     pub hub: Option<String>,
     /// `wan.hub_policy`.
     pub permissions: HubPermissions,
@@ -135,25 +135,26 @@ pub struct SiteLimits {
     pub kv_value_bytes_max: u64,
     /// `fleet.replaceable_plugins`.
     pub replaceable_plugins: BTreeSet<String>,
-    /// The validator that applies the other settings of the `fleet` block.
+    /// Validates each plugin, service, check and template definition against the site's `fleet` block.
     pub definitions: DefinitionValidator,
-    /// What the site tells its hub about these settings.
-    pub summary: Arc<LimitSummary>,
+    /// The summary of these limits that the site reports to its hub.
+    pub summary: Arc<ReportedLimits>,
 }
 
-/// Provides the content of items: a site's blob store, or the directory that a plan validates.
-pub trait ContentSource {
+/// Provides the content of items. A site reads it from its blob store. The CLI reads it from the operator's fleet
+/// directory, to predict which sites would reject a revision.
+pub trait ItemContentSource {
     /// The content of an item, if it is available.
     fn content(&self, blob: &BlobRef) -> Option<Vec<u8>>;
 }
 
-impl ContentSource for State {
+impl ItemContentSource for State {
     fn content(&self, blob: &BlobRef) -> Option<Vec<u8>> {
         self.blob(blob)
     }
 }
 
-impl<F: Fn(&BlobRef) -> Option<Vec<u8>>> ContentSource for F {
+impl<F: Fn(&BlobRef) -> Option<Vec<u8>>> ItemContentSource for F {
     fn content(&self, blob: &BlobRef) -> Option<Vec<u8>> {
         self(blob)
     }
@@ -161,25 +162,30 @@ impl<F: Fn(&BlobRef) -> Option<Vec<u8>>> ContentSource for F {
 
 /// Whether [`SiteLimits::check`] reads the content of items of this kind. The content of other items can be transferred
 /// after the validation.
-pub fn is_content_validated(kind: ItemKind) -> bool {
+pub fn validation_needs_content(kind: ItemKind) -> bool {
     DEFINITION_KINDS.contains(&kind) || matches!(kind, ItemKind::Policy | ItemKind::PluginSignature)
 }
 
 impl SiteLimits {
-    /// Whether the hub may publish or select a plugin version under this name in the site's plugin store. The hub needs
-    /// explicit permission, because the plugin would run with the grants of the site's own `plugin` block.
+    /// Whether the hub may replace the site's own plugin `name`, by publishing or selecting a version in the site's
+    /// plugin store.
+    ///
+    /// `fleet.replaceable_plugins` must list the plugin. This explicit permission is needed because the replacement
+    /// gets the grants of the site's own `plugin` block.
     pub fn may_replace_plugin(&self, name: &str) -> bool {
-        self.replaceable_plugins.iter().any(|listed| listed == name || release::store_name(listed) == name)
+        self.replaceable_plugins
+            .iter()
+            .any(|listed| listed == name || release::storage_name_for_releases(listed) == name)
     }
 
-    /// Validates every item.
+    /// Validates every item of `bundle` against this site's settings.
     ///
     /// # Errors
     /// The first item that the site does not accept, and why.
     pub fn check(&self, state: &State, bundle: &Bundle) -> Result<(), RejectedItem> {
         bundle.items.iter().try_for_each(|((kind, name), content)| {
             let checked = self.check_item(state, &bundle.items, (*kind, name), content);
-            let checked = checked.and_then(|()| check_policy_name(state, *kind, name));
+            let checked = checked.and_then(|()| check_policy_name_available(state, *kind, name));
             checked.map_err(|cause| RejectedItem { kind: *kind, name: name.clone(), cause })
         })
     }
@@ -191,12 +197,12 @@ impl SiteLimits {
     /// Why the site does not accept the item.
     pub fn check_item(
         &self,
-        source: &impl ContentSource,
+        source: &impl ItemContentSource,
         items: &Items,
         (kind, name): (ItemKind, &str),
         content: &BlobRef,
     ) -> Result<(), RejectionCause> {
-        self.permissions.require_item(kind, name)?;
+        self.permissions.require_write_access(kind, name)?;
         match kind {
             ItemKind::Key if content.size > self.kv_value_bytes_max => {
                 Err(RejectionCause::ValueTooLarge { max: self.kv_value_bytes_max })
@@ -206,8 +212,8 @@ impl SiteLimits {
                 Ok(validate(&decode_item_content::<PolicyItem>(source, content)?.rules, RuleSyntax::Current)?)
             }
             ItemKind::PluginFile => {
-                let signature = signature_of(source, items, name)?;
-                signature::check(&content.digest, signature.as_ref(), &self.plugin_trust)
+                let signature = plugin_signature(source, items, name)?;
+                signature::check_file_signature(&content.digest, signature.as_ref(), &self.plugin_trust)
                     .map_err(RejectionCause::UntrustedPlugin)
             }
             ItemKind::Plugin | ItemKind::Service | ItemKind::Check | ItemKind::Template => {
@@ -219,7 +225,7 @@ impl SiteLimits {
     }
 }
 
-fn check_policy_name(state: &State, kind: ItemKind, name: &str) -> Result<(), RejectionCause> {
+fn check_policy_name_available(state: &State, kind: ItemKind, name: &str) -> Result<(), RejectionCause> {
     let is_taken = kind == ItemKind::Policy
         && Record::by_name(state, Collection::AclPolicy, name).is_some_and(|found| found.id != plan::policy_id(name));
     if is_taken { Err(RejectionCause::PolicyNameTaken) } else { Ok(()) }
@@ -250,7 +256,7 @@ pub enum ContentError {
 
 /// Decodes the content of an item.
 pub(super) fn decode_item_content<T: DeserializeOwned>(
-    source: &impl ContentSource,
+    source: &impl ItemContentSource,
     content: &BlobRef,
 ) -> Result<T, ContentError> {
     let bytes = source.content(content).ok_or(ContentError::Missing)?;
@@ -258,8 +264,8 @@ pub(super) fn decode_item_content<T: DeserializeOwned>(
 }
 
 /// The signature of a plugin file, if the bundle has one.
-pub(super) fn signature_of(
-    source: &impl ContentSource,
+pub(super) fn plugin_signature(
+    source: &impl ItemContentSource,
     items: &Items,
     name: &str,
 ) -> Result<Option<Signature>, ContentError> {

@@ -1,11 +1,15 @@
 //! The desired state at a site: the record of the applied bundle, and the rules that change it.
 //!
 //! The site's leader stores the blobs of a bundle ([`transfer`]), validates the bundle ([`limits`]), and proposes one
-//! command that applies the whole bundle ([`plan`]). Each node then runs the definitions that apply to that node
+//! command that applies the whole bundle ([`plan`]). Each node then runs the definitions that select it
 //! ([`NodeDefinitions`]). A bundle is reverted if it cuts the uplink or crashes an agent ([`confirmation`]).
 //!
-//! [`Collection::Applied`] has a `head` document, one document for each item, the list of blobs that an undo would
-//! need, and the documents of [`confirmation`].
+//! [`Collection::Applied`] contains these documents:
+//!
+//! - `head`, which identifies the applied bundle
+//! - one document for each item of that bundle
+//! - the documents of [`confirmation`]
+//! - a list of the previous revision's blobs, which the site keeps in case the hub sends it back to that revision
 
 pub mod confirmation;
 mod definitions;
@@ -30,7 +34,7 @@ use crate::watch::Topic;
 
 const APPLIED_BUNDLE_DOCUMENT_ID: &str = "head";
 const PREVIOUS_BLOBS_DOCUMENT_ID: &str = "previous";
-const ITEM_PREFIX: &str = "item/";
+const ITEM_DOCUMENT_ID_PREFIX: &str = "item/";
 
 /// The bundle that a site has applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,41 +58,42 @@ impl AppliedBundleRecord {
 }
 
 /// Returns the topic that signals a change of the applied bundle.
-pub fn topic() -> Topic {
+pub fn applied_bundle_topic() -> Topic {
     Topic::document(Collection::Applied, APPLIED_BUNDLE_DOCUMENT_ID)
 }
 
-/// Returns the name under which a site's plugin store holds a plugin file from the hub. The name differs from the
-/// plugin's name, so the file neither replaces a local file nor runs with the grants of a local `plugin` block.
-pub fn plugin_store_name(plugin: &str) -> String {
+/// Returns the name of a hub's plugin in the site's plugin store: `plugin` with the suffix `--hub`. The suffix keeps
+/// the hub's file from replacing a local plugin, and from running with the grants of a local `plugin` block.
+pub fn plugin_name_with_hub_suffix(plugin: &str) -> String {
     release::plugin_name_with_suffix(plugin, "--hub")
 }
 
-/// The ID of the document that records an item.
+/// Returns the ID of the document that records the applied bundle's item with this `kind` and `name`.
 pub(crate) fn item_id(kind: ItemKind, name: &str) -> String {
-    format!("{ITEM_PREFIX}{}/{name}", kind as u8)
+    format!("{ITEM_DOCUMENT_ID_PREFIX}{}/{name}", kind as u8)
 }
 
 impl State {
     /// Returns the record of the applied bundle, or `None` if no hub has provided a desired state. To learn of changes,
-    /// watch [`topic`].
+    /// watch [`applied_bundle_topic`].
     pub fn applied_bundle_record(&self) -> Option<AppliedBundleRecord> {
         serde_json::from_str(&self.document(Collection::Applied, APPLIED_BUNDLE_DOCUMENT_ID).value?.text).ok()
     }
 
-    /// The revision that this site has applied, or zero. To learn of changes, watch [`topic`].
+    /// The revision that this site has applied, or zero. To learn of changes, watch [`applied_bundle_topic`].
     pub fn applied_revision(&self) -> RevisionId {
         self.applied_bundle_record().map_or(0, |applied| applied.revision)
     }
 
     /// The last index at which the applied bundle changed.
-    pub fn applied_index(&self) -> Index {
+    pub fn applied_bundle_index(&self) -> Index {
         self.document(Collection::Applied, APPLIED_BUNDLE_DOCUMENT_ID).index
     }
 
     /// The items that this site has applied.
     pub fn applied_bundle(&self) -> Bundle {
-        let items = self.applied_items(ITEM_PREFIX.to_owned()).map(|item| ((item.kind, item.name), item.content));
+        let items =
+            self.applied_items(ITEM_DOCUMENT_ID_PREFIX.to_owned()).map(|item| ((item.kind, item.name), item.content));
         Bundle { revision: self.applied_revision(), items: items.collect() }
     }
 
@@ -100,29 +105,30 @@ impl State {
     /// Returns the blobs of the applied revision, of the previous revision, and of the last confirmed bundle.
     pub fn applied_blobs(&self) -> BTreeSet<Digest> {
         let previous = self.document(Collection::Applied, PREVIOUS_BLOBS_DOCUMENT_ID).value;
-        let previous: PreviousBlobs =
+        let previous: PreviousRevisionBlobs =
             previous.and_then(|found| serde_json::from_str(&found.text).ok()).unwrap_or_default();
-        let current = self.applied_items(ITEM_PREFIX.to_owned()).map(|item| item.content.digest);
+        let current = self.applied_items(ITEM_DOCUMENT_ID_PREFIX.to_owned()).map(|item| item.content.digest);
         let previous = previous.digests.iter().filter_map(|text| Digest::parse(text).ok());
-        previous.chain(current).chain(confirmation::fallback_blobs(self)).collect()
+        previous.chain(current).chain(confirmation::blobs_needed_for_revert(self)).collect()
     }
 
     /// Returns the hub that provides the desired state: the `configured` hub, or else the hub that has provided the
     /// desired state so far, or else the hub that this site joined first.
-    pub fn desired_state_hub(&self, configured: Option<&str>) -> Option<String> {
+    pub fn managing_hub(&self, configured: Option<&str>) -> Option<String> {
         let hubs: Vec<&str> = self.hubs().map(|(name, _)| name).collect();
         if let Some(configured) = configured {
             return hubs.contains(&configured).then(|| configured.to_owned());
         }
         let current =
             self.applied_bundle_record().map(|applied| applied.hub).filter(|hub| hubs.contains(&hub.as_str()));
-        current.or_else(|| hubs.into_iter().min_by_key(|name| self.hub_create_index(name)).map(str::to_owned))
+        current.or_else(|| hubs.into_iter().min_by_key(|name| self.hub_join_index(name)).map(str::to_owned))
     }
 }
 
-/// The blobs that only the previous revision has.
+/// The blobs that the previous revision uses and the applied revision does not. The site keeps them in case it returns
+/// to the previous revision.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct PreviousBlobs {
+struct PreviousRevisionBlobs {
     digests: BTreeSet<String>,
 }

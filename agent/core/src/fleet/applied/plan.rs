@@ -8,17 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::confirmation;
-use super::limits::{ContentError, HubPermissions, decode_item_content, signature_of};
+use super::limits::{ContentError, HubPermissions, decode_item_content, plugin_signature};
 use super::{
-    APPLIED_BUNDLE_DOCUMENT_ID, AppliedBundleRecord, ITEM_PREFIX, PREVIOUS_BLOBS_DOCUMENT_ID, PreviousBlobs, item_id,
-    plugin_store_name,
+    APPLIED_BUNDLE_DOCUMENT_ID, AppliedBundleRecord, ITEM_DOCUMENT_ID_PREFIX, PREVIOUS_BLOBS_DOCUMENT_ID,
+    PreviousRevisionBlobs, item_id, plugin_name_with_hub_suffix,
 };
 use crate::acl::record::Record;
 use crate::digest::Digest;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::delivery::BundleVersion;
 use crate::fleet::desired::{Bundle, Item, ItemKind, Items, PolicyItem};
-use crate::fleet::evidence::{CHANGE_DOCUMENT_ID, Change};
+use crate::fleet::evidence::{BUNDLE_CHANGE_DOCUMENT_ID, BundleChange};
 use crate::plugin::release;
 use crate::state::bundle::BundleOp;
 use crate::state::tables::{Collection, Document, DocumentOp, PluginVersion};
@@ -32,21 +32,22 @@ pub(crate) fn policy_id(name: &str) -> String {
     format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])
 }
 
-/// The command that applies a validated bundle whose blobs are stored. `None` if the state already matches. For a hub's
-/// offer, use [`confirmation::apply_offer_command`], which also allows the site to revert the bundle.
+/// Returns the command that applies `bundle`, or `None` if the state already matches. The caller must already have
+/// validated the bundle and stored its blobs. For a bundle that a hub offers, use
+/// [`confirmation::command_to_apply_offered_bundle`], which also allows the site to revert the bundle.
 ///
 /// # Errors
 /// The content of an item is missing or invalid.
-pub fn apply_bundle_command(
+pub fn command_to_apply_bundle(
     state: &State,
     hub: &str,
     bundle: &Bundle,
     allowed: &HubPermissions,
 ) -> Result<Option<Command>, ContentError> {
-    Ok(guarded_bundle_command(state, bundle_ops(state, hub, bundle, allowed)?))
+    Ok(guarded_apply_command(state, ops_to_apply_bundle(state, hub, bundle, allowed)?))
 }
 
-pub(super) fn bundle_ops(
+pub(super) fn ops_to_apply_bundle(
     state: &State,
     hub: &str,
     bundle: &Bundle,
@@ -56,9 +57,10 @@ pub(super) fn bundle_ops(
     let mut ops = Vec::new();
     for (kind, name) in before.items.keys().filter(|key| !bundle.items.contains_key(key)) {
         ops.push(delete_record_op(Collection::Applied, item_id(*kind, name)));
-        // If the bundle drops an item that the hub is not authorized to write, keep the item at the site. The site then
-        // owns the item.
-        match (kind, allowed.require_item(*kind, name)) {
+        // This item is no longer in the bundle, so delete the key or policy. If `wan.hub_policy` does not let the hub
+        // write it, leave it in place. It then becomes an ordinary local key or policy, which the hub no longer
+        // manages.
+        match (kind, allowed.require_write_access(*kind, name)) {
             (ItemKind::Key, Ok(())) => ops.push(BundleOp::DeleteKey(name.clone())),
             (ItemKind::Policy, Ok(())) => ops.push(delete_record_op(Collection::AclPolicy, policy_id(name))),
             _ => {}
@@ -66,7 +68,7 @@ pub(super) fn bundle_ops(
     }
     for ((kind, name), content) in &bundle.items {
         if before.items.get(&(*kind, name.clone())) != Some(content) {
-            ops.push(put_record_op(
+            ops.push(put_applied_record_op(
                 &item_id(*kind, name),
                 &Item { kind: *kind, name: name.clone(), content: *content },
             ));
@@ -79,29 +81,30 @@ pub(super) fn bundle_ops(
             _ => {}
         }
     }
-    ops.extend(delete_extra_keys_ops(state, &bundle.items));
+    ops.extend(ops_to_delete_extra_keys(state, &bundle.items));
     ops.extend(plugin_change_ops(state, &before.items, &bundle.items)?);
-    ops.extend(update_applied_record_ops(state, hub, &before, bundle));
+    ops.extend(ops_to_update_bundle_records(state, hub, &before, bundle));
     Ok(ops)
 }
 
-/// Returns the command that stops tracking the items from a hub, after the site has left that hub. The site keeps the
-/// keys, policies and plugin files.
-pub fn release_managed_items_command(state: &State) -> Option<Command> {
+/// If the site has left the hub that provided the applied bundle, returns the command that deletes the records of that
+/// bundle. The bundle's KV keys, policies and plugin files stay at the site.
+pub fn command_to_delete_bundle_records(state: &State) -> Option<Command> {
     let hub = state.applied_bundle_record()?.hub;
     if state.hubs().any(|(name, _)| name == hub) {
         return None;
     }
-    let items =
-        state.documents_with_id_prefix(Collection::Applied, ITEM_PREFIX).map(|(_, document)| document.id.clone());
+    let items = state
+        .documents_with_id_prefix(Collection::Applied, ITEM_DOCUMENT_ID_PREFIX)
+        .map(|(_, document)| document.id.clone());
     let items = items.chain(confirmation::DOCUMENT_IDS.map(str::to_owned));
-    let ids =
-        items.chain([APPLIED_BUNDLE_DOCUMENT_ID, CHANGE_DOCUMENT_ID, PREVIOUS_BLOBS_DOCUMENT_ID].map(str::to_owned));
-    guarded_bundle_command(state, ids.map(|id| delete_record_op(Collection::Applied, id)).collect())
+    let ids = items
+        .chain([APPLIED_BUNDLE_DOCUMENT_ID, BUNDLE_CHANGE_DOCUMENT_ID, PREVIOUS_BLOBS_DOCUMENT_ID].map(str::to_owned));
+    guarded_apply_command(state, ids.map(|id| delete_record_op(Collection::Applied, id)).collect())
 }
 
-/// The topics that signal a local change to the items of a bundle.
-pub fn managed_topics(bundle: &Bundle) -> Vec<Topic> {
+/// Returns the topics to watch for local changes to the items of `bundle`: its KV keys, policies and plugin files.
+pub fn topics_of_bundle_items(bundle: &Bundle) -> Vec<Topic> {
     let prefixes: Vec<&String> = items_of_kind(&bundle.items, ItemKind::Prefix).map(|(name, _)| name).collect();
     let topics = bundle.items.keys().filter_map(|(kind, name)| match kind {
         ItemKind::Prefix => Some(Topic::KvPrefix(name.clone())),
@@ -113,16 +116,16 @@ pub fn managed_topics(bundle: &Bundle) -> Vec<Topic> {
     topics.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Returns an operation that makes a command fail if the applied bundle has changed, so that a command from a former
-/// leader has no effect.
-pub(crate) fn expect_current_bundle_op(state: &State) -> DocumentOp {
+/// Returns a precondition for a command: the applied bundle must still be the one in `state`. This keeps a command from
+/// a former leader from taking effect.
+pub(crate) fn expect_bundle_unchanged_op(state: &State) -> DocumentOp {
     let index =
         state.document(Collection::Applied, APPLIED_BUNDLE_DOCUMENT_ID).value.map_or(0, |head| head.modify_index);
     DocumentOp::Expect { collection: Collection::Applied, id: APPLIED_BUNDLE_DOCUMENT_ID.to_owned(), index }
 }
 
-pub(super) fn guarded_bundle_command(state: &State, ops: Vec<BundleOp>) -> Option<Command> {
-    let condition = BundleOp::Document(expect_current_bundle_op(state));
+pub(super) fn guarded_apply_command(state: &State, ops: Vec<BundleOp>) -> Option<Command> {
+    let condition = BundleOp::Document(expect_bundle_unchanged_op(state));
     (!ops.is_empty()).then(|| Command::ApplyBundle([condition].into_iter().chain(ops).collect()))
 }
 
@@ -131,7 +134,7 @@ fn items_of_kind(items: &Items, kind: ItemKind) -> impl Iterator<Item = (&String
     from.map_while(move |((of, name), content)| (*of == kind).then_some((name, content)))
 }
 
-pub(super) fn put_record_op(id: &str, value: &impl Serialize) -> BundleOp {
+pub(super) fn put_applied_record_op(id: &str, value: &impl Serialize) -> BundleOp {
     let text = serde_json::to_string(value).expect("strings and numbers can be serialized");
     let document = Box::new(Document::new(Collection::Applied, id, text.into()));
     BundleOp::Document(DocumentOp::Put { document, cas: None })
@@ -151,10 +154,10 @@ fn put_policy_op(state: &State, name: &str, PolicyItem { description, rules }: P
     policy.set("Rules", rules.into());
     let stored = Record::by_id(state, Collection::AclPolicy, &policy.id);
     let is_stored = stored.is_some_and(|stored| stored.name == name && stored.members == policy.members);
-    (!is_stored).then(|| BundleOp::Document(DocumentOp::Put { document: Box::new(policy.document()), cas: None }))
+    (!is_stored).then(|| BundleOp::Document(DocumentOp::Put { document: Box::new(policy.to_document()), cas: None }))
 }
 
-fn delete_extra_keys_ops<'a>(state: &'a State, items: &'a Items) -> impl Iterator<Item = BundleOp> + 'a {
+fn ops_to_delete_extra_keys<'a>(state: &'a State, items: &'a Items) -> impl Iterator<Item = BundleOp> + 'a {
     let is_extra = |key: &str| !items.contains_key(&(ItemKind::Key, key.to_owned()));
     let prefixes = items_of_kind(items, ItemKind::Prefix).map(|(prefix, _)| prefix);
     let with_extra_keys =
@@ -162,27 +165,32 @@ fn delete_extra_keys_ops<'a>(state: &'a State, items: &'a Items) -> impl Iterato
     with_extra_keys.map(|prefix| BundleOp::PrunePrefix(prefix.clone()))
 }
 
-/// Returns the plugin files, keyed by their names in the site's plugin store. Each value holds the item name, the
-/// content and the version string. For a release, the version is the digest of the component file, as in
-/// [`crate::plugin::release`].
-fn plugin_files_by_store_name(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)> {
+/// Returns the plugin files in `items`, keyed by their names in the site's plugin store. Each value is
+/// `(item name, content, version)`.
+///
+/// A plugin's WebAssembly component can come with a release file, which holds precompiled variants of it (see
+/// [`crate::plugin::release`]). For a release file, `version` is the digest of that component. For any other file, it
+/// is empty.
+fn plugin_files_to_store(items: &Items) -> BTreeMap<String, (&String, BlobRef, String)> {
     let files = || items_of_kind(items, ItemKind::PluginFile);
-    let components: BTreeMap<String, _> = files().map(|file| (release::store_name(file.0), file)).collect();
+    let components: BTreeMap<String, _> =
+        files().map(|file| (release::storage_name_for_releases(file.0), file)).collect();
     let stored = files().map(|(name, content)| match components.get(name) {
-        Some((plugin, component)) => {
-            (release::store_name(&plugin_store_name(plugin)), (name, *content, component.digest.hex()))
-        }
-        None => (plugin_store_name(name), (name, *content, String::new())),
+        Some((plugin, component)) => (
+            release::storage_name_for_releases(&plugin_name_with_hub_suffix(plugin)),
+            (name, *content, component.digest.hex()),
+        ),
+        None => (plugin_name_with_hub_suffix(name), (name, *content, String::new())),
     });
     stored.collect()
 }
 
 fn plugin_change_ops(state: &State, before: &Items, items: &Items) -> Result<Vec<BundleOp>, ContentError> {
-    let wanted = plugin_files_by_store_name(items);
-    let removed = plugin_files_by_store_name(before).into_keys().filter(|name| !wanted.contains_key(name));
+    let wanted = plugin_files_to_store(items);
+    let removed = plugin_files_to_store(before).into_keys().filter(|name| !wanted.contains_key(name));
     let mut ops: Vec<BundleOp> = removed.map(BundleOp::RemovePlugin).collect();
     for (name, (item, BlobRef { digest, size }, version)) in wanted {
-        let (summary, signature) = ("Delivered by the hub".to_owned(), signature_of(state, items, item)?);
+        let (summary, signature) = ("Delivered by the hub".to_owned(), plugin_signature(state, items, item)?);
         let version = PluginVersion { digest, version, summary, size, signature, publish_index: 0 };
         let newest = state.plugins.get(&name).and_then(|plugin| plugin.versions.first());
         if newest.is_none_or(|newest| PluginVersion { publish_index: 0, ..newest.clone() } != version) {
@@ -192,7 +200,7 @@ fn plugin_change_ops(state: &State, before: &Items, items: &Items) -> Result<Vec
     Ok(ops)
 }
 
-fn update_applied_record_ops(state: &State, hub: &str, before: &Bundle, bundle: &Bundle) -> Vec<BundleOp> {
+fn ops_to_update_bundle_records(state: &State, hub: &str, before: &Bundle, bundle: &Bundle) -> Vec<BundleOp> {
     let applied = state.applied_bundle_record();
     let of_this_hub = applied.as_ref().filter(|applied| applied.hub == hub);
     let is_same_revision = of_this_hub.is_some_and(|applied| applied.revision == bundle.revision);
@@ -203,14 +211,17 @@ fn update_applied_record_ops(state: &State, hub: &str, before: &Bundle, bundle: 
     if !is_same_revision {
         let kept: BTreeSet<Digest> = bundle.items.values().map(|content| content.digest).collect();
         let replaced = before.items.values().map(|content| content.digest).filter(|digest| !kept.contains(digest));
-        ops.push(put_record_op(
+        ops.push(put_applied_record_op(
             PREVIOUS_BLOBS_DOCUMENT_ID,
-            &PreviousBlobs { digests: replaced.map(|digest| digest.hex()).collect() },
+            &PreviousRevisionBlobs { digests: replaced.map(|digest| digest.hex()).collect() },
         ));
     }
-    ops.extend(Change::between(state, before, bundle).map(|change| put_record_op(CHANGE_DOCUMENT_ID, &change)));
+    ops.extend(
+        BundleChange::between(state, before, bundle)
+            .map(|change| put_applied_record_op(BUNDLE_CHANGE_DOCUMENT_ID, &change)),
+    );
     if applied.as_ref() != Some(&head) {
-        ops.push(put_record_op(APPLIED_BUNDLE_DOCUMENT_ID, &head));
+        ops.push(put_applied_record_op(APPLIED_BUNDLE_DOCUMENT_ID, &head));
     }
     ops
 }

@@ -9,22 +9,22 @@ use crate::acl::rules::{RuleSyntax, parse};
 use crate::acl::{Access, Resource};
 use crate::digest::Digest;
 use crate::fleet::blob::{self, BlobRef, CHUNK_BYTES};
-use crate::fleet::delivery::{Update, UpdateMismatch};
+use crate::fleet::delivery::{BaseBundleMismatch, BundleUpdate};
 use crate::fleet::desired::{Bundle, ItemKind};
 use crate::fleet::hub;
 use crate::plugin::signature::SigningKey;
 use crate::state::tables::Collection;
-use crate::state::trial::StateHarness;
+use crate::state::test_harness::StateHarness;
 use crate::state::{Command, Reply};
 
 use ItemKind::{Key, PluginFile, Policy, Prefix};
 
-type Contents<'a> = [(ItemKind, &'a str, &'a [u8])];
+type BundleContents<'a> = [(ItemKind, &'a str, &'a [u8])];
 
 const READ_POLICY_JSON: &[u8] = br#"{"Rules": "key_prefix \"a/\" { policy = \"read\" }"}"#;
 const WRITE_POLICY_JSON: &[u8] = br#"{"Rules": "key_prefix \"a/\" { policy = \"write\" }"}"#;
 
-fn build_bundle(revision: u64, contents: &Contents<'_>) -> Bundle {
+fn build_bundle(revision: u64, contents: &BundleContents<'_>) -> Bundle {
     let items = contents.iter().map(|(kind, name, content)| ((*kind, (*name).to_owned()), BlobRef::of(content)));
     Bundle { revision, items: items.collect() }
 }
@@ -49,27 +49,27 @@ pub(super) fn new_site_state() -> StateHarness {
 }
 
 fn join_hub(site: &mut StateHarness, name: &str) {
-    let joined = hub::update(&site.state, name, |hub| hub.ticket = "ticket".to_owned());
+    let joined = hub::update_hub_op(&site.state, name, |hub| hub.ticket = "ticket".to_owned());
     site.apply(Command::Documents(joined.into_iter().collect()));
 }
 
-pub(super) fn store_bundle_blobs(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
+pub(super) fn store_bundle_blobs(site: &mut StateHarness, revision: u64, contents: &BundleContents<'_>) -> Bundle {
     for (_, _, content) in contents {
-        site.apply(Command::Documents(blob::put_single_chunk_blob(content, 1)));
+        site.apply(Command::Documents(blob::ops_to_put_single_chunk_blob(content, 1)));
     }
     build_bundle(revision, contents)
 }
 
-fn plan_apply_command(site: &StateHarness, bundle: &Bundle) -> Option<Command> {
-    plan::apply_bundle_command(&site.state, "hub", bundle, &HubPermissions::default()).unwrap()
+fn command_to_apply(site: &StateHarness, bundle: &Bundle) -> Option<Command> {
+    plan::command_to_apply_bundle(&site.state, "hub", bundle, &HubPermissions::default()).unwrap()
 }
 
-fn apply(site: &mut StateHarness, revision: u64, contents: &Contents<'_>) -> Bundle {
+fn apply(site: &mut StateHarness, revision: u64, contents: &BundleContents<'_>) -> Bundle {
     let bundle = store_bundle_blobs(site, revision, contents);
     site_limits(None).check(&site.state, &bundle).unwrap();
-    assert_eq!(site.apply(plan_apply_command(site, &bundle).unwrap()), Reply::Bool(true));
-    assert_eq!((site.state.applied_bundle(), plan_apply_command(site, &bundle)), (bundle.clone(), None));
-    for ops in transfer::delete_unused_blobs(&site.state, &bundle, &[]) {
+    assert_eq!(site.apply(command_to_apply(site, &bundle).unwrap()), Reply::Bool(true));
+    assert_eq!((site.state.applied_bundle(), command_to_apply(site, &bundle)), (bundle.clone(), None));
+    for ops in transfer::ops_to_delete_unused_blobs(&site.state, &bundle, &[]) {
         assert_eq!(site.apply(Command::Documents(ops)), Reply::Bool(true));
     }
     bundle
@@ -85,22 +85,22 @@ fn stored_policy(site: &StateHarness, name: &str) -> Option<Record> {
 }
 
 #[test]
-fn a_bundle_update_contains_only_the_changed_items_and_is_verified() {
+fn a_bundle_update_contains_only_the_changed_items() {
     let (value, names) = ([7; 1024], (0..1000).map(|number| format!("config/{number}")).collect::<Vec<_>>());
     let mut contents: Vec<_> = names.iter().map(|name| (Key, name.as_str(), &b"old"[..])).collect();
     let old = build_bundle(1, &contents);
     contents[5].2 = &value;
     contents.pop();
     let new = build_bundle(2, &contents);
-    let update = Update::between(Some(&old.items), &new, |_| Some(value.to_vec()));
+    let update = BundleUpdate::between(Some(&old.items), &new, |_| Some(value.to_vec()));
     assert!(postcard::to_allocvec(&update).unwrap().len() < 1024 + 100);
 
     let mut at_site = old.clone();
     assert_eq!(update.clone().apply_to(&mut at_site), Ok([(Digest::of(&value), value.to_vec())].into()));
     assert_eq!(at_site, new);
     let mut other = build_bundle(1, &[(Key, "other", b"")]);
-    assert_eq!(update.apply_to(&mut other.clone()), Err(UpdateMismatch));
-    let inline = Update::between(None, &new, |_| Some(value.to_vec())).apply_to(&mut other).unwrap();
+    assert_eq!(update.apply_to(&mut other.clone()), Err(BaseBundleMismatch));
+    let inline = BundleUpdate::between(None, &new, |_| Some(value.to_vec())).apply_to(&mut other).unwrap();
     assert_eq!((other, inline.len()), (new, 0));
 }
 
@@ -129,12 +129,12 @@ fn a_revision_replaces_the_previous_revision_in_a_single_command() {
 }
 
 #[test]
-fn a_command_that_fails_or_is_outdated_changes_nothing() {
+fn a_failed_or_stale_command_to_apply_a_bundle_changes_nothing() {
     let mut site = new_site_state();
     let stored = store_bundle_blobs(&mut site, 1, &[(Key, "a", b"1")]);
-    let outdated = plan_apply_command(&site, &stored).unwrap();
+    let outdated = command_to_apply(&site, &stored).unwrap();
     let incomplete = build_bundle(1, &[(Key, "a", b"1"), (PluginFile, "ping", b"missing")]);
-    assert_eq!(site.apply(plan_apply_command(&site, &incomplete).unwrap()), Reply::Bool(false));
+    assert_eq!(site.apply(command_to_apply(&site, &incomplete).unwrap()), Reply::Bool(false));
     assert_eq!((stored_keys(&site).len(), site.state.applied_bundle_record()), (0, None));
     apply(&mut site, 2, &[(Key, "a", b"2")]);
     assert_eq!((site.apply(outdated), stored_keys(&site)), (Reply::Bool(false), vec!["a=2".to_owned()]));
@@ -144,18 +144,18 @@ fn a_command_that_fails_or_is_outdated_changes_nothing() {
 fn local_changes_to_managed_items_are_detected_and_reverted() {
     let mut site = new_site_state();
     let applied = apply(&mut site, 1, &[(Prefix, "a/", b""), (Key, "a/1", b"1"), (Key, "b", b"1")]);
-    let index = site.state.applied_index();
+    let index = site.state.applied_bundle_index();
     for (key, is_managed) in [("a/1", true), ("a/new", true), ("b", true), ("c", false)] {
         site.set(key, "local");
         assert_eq!(
-            plan::managed_topics(&applied).iter().any(|topic| site.last_command_touched(topic)),
+            plan::topics_of_bundle_items(&applied).iter().any(|topic| site.last_command_wakes(topic)),
             is_managed,
             "{key}"
         );
     }
-    site.apply(plan_apply_command(&site, &applied).unwrap());
+    site.apply(command_to_apply(&site, &applied).unwrap());
     assert_eq!(stored_keys(&site), ["a/1=1", "b=1", "c=local"]);
-    assert_eq!(site.state.applied_index(), index);
+    assert_eq!(site.state.applied_bundle_index(), index);
 }
 
 #[test]
@@ -166,10 +166,7 @@ fn the_blobs_of_the_previous_revision_are_kept_for_an_undo() {
     }
     assert_eq!(site.state.blob_digests(), [Digest::of(b"2"), Digest::of(b"3")].into());
     assert!(!site.state.applied_bundle_record().unwrap().is_undo);
-    assert_eq!(
-        site.apply(plan_apply_command(&site, &build_bundle(2, &[(Key, "a", b"2")])).unwrap()),
-        Reply::Bool(true)
-    );
+    assert_eq!(site.apply(command_to_apply(&site, &build_bundle(2, &[(Key, "a", b"2")])).unwrap()), Reply::Bool(true));
     assert!(site.state.node_definitions().is_undo);
 }
 
@@ -180,20 +177,20 @@ fn a_transfer_continues_at_the_first_missing_chunk() {
     let (blob, mut offset) = (BlobRef::of(&content), 0);
     while let Some(batch) = transfer::missing_chunk_batches(&site.state, [&blob]).first() {
         assert_eq!(batch.chunks()[0].number as usize * CHUNK_BYTES, offset);
-        assert_eq!(batch.store(&content[offset + 1..offset + batch.size()], 1), None);
-        let ops = batch.store(&content[offset..offset + batch.size()], 1).unwrap();
+        assert_eq!(batch.ops_to_store(&content[offset + 1..offset + batch.size()], 1), None);
+        let ops = batch.ops_to_store(&content[offset..offset + batch.size()], 1).unwrap();
         assert_eq!(site.apply(Command::Documents(ops)), Reply::Bool(true));
         offset += batch.size();
     }
-    site.apply(Command::Documents(vec![blob::seal(&site.state, &blob, 1).unwrap()]));
+    site.apply(Command::Documents(vec![blob::verify_and_mark_complete(&site.state, &blob, 1).unwrap()]));
     assert_eq!(site.state.blob(&blob), Some(content));
-    assert_eq!(transfer::missing_chunk_batches(&site.state, [&BlobRef::of(b"a")])[0].store(b"b", 1), None);
+    assert_eq!(transfer::missing_chunk_batches(&site.state, [&BlobRef::of(b"a")])[0].ops_to_store(b"b", 1), None);
 }
 
 #[test]
 fn a_bundle_that_violates_the_site_limits_is_rejected() {
     let mut site = new_site_state();
-    site.apply(Command::Documents(vec![Record::new(Collection::AclPolicy, "local-id", "own").check_and_set_op()]));
+    site.apply(Command::Documents(vec![Record::new(Collection::AclPolicy, "local-id", "own").conditional_put_op()]));
     let keys_only = Some(r#"key_prefix "a/" { policy = "write" } key "a/x/secret" { policy = "deny" }"#);
     let trusting = SiteLimits { plugin_trust: vec![SigningKey::from_seed(&[1; 32]).0.public()], ..site_limits(None) };
     let cases: [(SiteLimits, (ItemKind, &str, &[u8]), &str); 9] = [
@@ -217,7 +214,7 @@ fn a_bundle_that_violates_the_site_limits_is_rejected() {
 }
 
 #[test]
-fn a_wildcard_permission_check_fails_if_any_name_is_denied() {
+fn wildcard_node_access_needs_a_hub_policy_without_exceptions() {
     let all = r#"node_prefix "" { policy = "read" }"#;
     for (rules, is_allowed) in [
         (all.to_owned(), true),
@@ -225,7 +222,11 @@ fn a_wildcard_permission_check_fails_if_any_name_is_denied() {
         (format!(r#"{all} node "vault" {{ policy = "deny" }}"#), false),
         (format!(r#"{all} node_prefix "v" {{ policy = "deny" }} node "v" {{ policy = "read" }}"#), false),
     ] {
-        let result = site_limits(Some(&rules)).permissions.require_all(Access::Read, |name| Resource::Node(name), "");
+        let result = site_limits(Some(&rules)).permissions.require_wildcard_access(
+            Access::Read,
+            |name| Resource::Node(name),
+            "",
+        );
         assert_eq!(result.is_ok(), is_allowed, "{rules}");
     }
 }
@@ -234,7 +235,7 @@ fn a_wildcard_permission_check_fails_if_any_name_is_denied() {
 fn a_site_takes_its_desired_state_from_one_hub_until_it_leaves_that_hub() {
     let mut site = new_site_state();
     join_hub(&mut site, "backup");
-    let provider = |site: &StateHarness, configured| site.state.desired_state_hub(configured);
+    let provider = |site: &StateHarness, configured| site.state.managing_hub(configured);
     assert_eq!(provider(&site, None).as_deref(), Some("hub"));
     assert_eq!((provider(&site, Some("backup")).as_deref(), provider(&site, Some("other"))), (Some("backup"), None));
     apply(
@@ -243,15 +244,15 @@ fn a_site_takes_its_desired_state_from_one_hub_until_it_leaves_that_hub() {
         &[(Key, "a", b"1"), (Policy, "till", READ_POLICY_JSON), (ItemKind::Check, "c", br#"{"Body": {}}"#)],
     );
     assert_eq!(
-        (plan::release_managed_items_command(&site.state), site.state.node_definitions().definitions.len()),
+        (plan::command_to_delete_bundle_records(&site.state), site.state.node_definitions().definitions.len()),
         (None, 1)
     );
 
-    site.apply(Command::Documents(hub::leave(&site.state, "hub")));
-    site.apply(plan::release_managed_items_command(&site.state).unwrap());
+    site.apply(Command::Documents(hub::leave_hub_ops(&site.state, "hub")));
+    site.apply(plan::command_to_delete_bundle_records(&site.state).unwrap());
     assert_eq!((site.state.node_definitions(), stored_keys(&site)), (Default::default(), vec!["a=1".to_owned()]));
     assert!(stored_policy(&site, "till").is_some() && !transfer::has_blobs_of_former_hub(&site.state));
     assert_eq!(provider(&site, None).as_deref(), Some("backup"));
-    site.apply(Command::Documents(hub::leave(&site.state, "backup")));
+    site.apply(Command::Documents(hub::leave_hub_ops(&site.state, "backup")));
     assert!(transfer::has_blobs_of_former_hub(&site.state));
 }

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use super::application::Application;
-use super::registry::{ClientStatus, SiteClient, SiteClients, load_or_new, save};
+use super::application::JoinApplication;
+use super::registry::{ClientStatus, SiteClient, SiteClients, load_or_new, save_site_clients_op};
 use crate::fleet::invitation::{self, SiteInvitation};
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, UnixMs};
@@ -46,10 +46,10 @@ pub enum Rejection {
     TooManyPending,
 }
 
-/// The next step for an application.
+/// The next step for a client agent's request to join a site.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The device may have a certificate.
+    /// The device is admitted, and the site may issue it a certificate.
     Accept,
     /// The device must wait for an operator's approval.
     Wait,
@@ -57,11 +57,11 @@ pub enum Decision {
     Write(Vec<DocumentOp>),
 }
 
-/// Decides on an application that arrived on the connection of `site`.
+/// Decides on a client agent's request to join, which arrived on the connection of `site`.
 ///
 /// # Errors
 /// Why the device is rejected.
-pub fn decide(state: &State, site: &str, application: &Application, now_ms: UnixMs) -> Result<Decision, Rejection> {
+pub fn decide(state: &State, site: &str, application: &JoinApplication, now_ms: UnixMs) -> Result<Decision, Rejection> {
     let registered = state.site(site).filter(|record| record.content.known.device.is_some());
     let site_document = registered.and_then(|_| state.site_document(site)).ok_or(Rejection::NotInvited)?;
     if application.site != site || !application.is_valid() {
@@ -72,11 +72,11 @@ pub fn decide(state: &State, site: &str, application: &Application, now_ms: Unix
     let hub_ca = state.agent_ca().map(|ca| ca.fingerprint()).unwrap_or_default();
     if let Some(position) = clients.devices.iter().position(|known| known.id == device) {
         let decision = decide_for_known_device(clients, &clients.devices[position], node)?;
-        // When a device is accepted, it pins the hub's current CA. Record that CA, so that the hub knows that the
-        // device does not depend on an older CA.
+        // After a CA rotation, the hub needs to know which devices still depend on the old CA. A device pins the hub's
+        // current CA whenever it is accepted, so store that CA in the device's record.
         if decision == Decision::Accept && clients.devices[position].hub_ca != hub_ca {
             clients.devices[position].hub_ca = hub_ca;
-            return Ok(Decision::Write(vec![save(site, &record)]));
+            return Ok(Decision::Write(vec![save_site_clients_op(site, &record)]));
         }
         return Ok(decision);
     }
@@ -86,7 +86,7 @@ pub fn decide(state: &State, site: &str, application: &Application, now_ms: Unix
     let found = found.ok_or(Rejection::UnknownInvitation)?;
     check_invitation(&found.content.known, site, now_ms)?;
     check_capacity(clients, node, id, found.content.known.clients)?;
-    let needs_approval = found.content.known.approve || clients.devices.iter().any(|known| known.is_named(node));
+    let needs_approval = found.content.known.approve || clients.devices.iter().any(|known| known.has_node_name(node));
     let status = if needs_approval { ClientStatus::Pending } else { ClientStatus::Admitted };
     clients.devices.push(SiteClient {
         node: node.clone(),
@@ -99,7 +99,7 @@ pub fn decide(state: &State, site: &str, application: &Application, now_ms: Unix
     // The write fails if the invitation is canceled or the site is removed concurrently.
     let expect = |id, index| DocumentOp::Expect { collection: Collection::Site, id, index };
     Ok(Decision::Write(vec![
-        save(site, &record),
+        save_site_clients_op(site, &record),
         expect(invitation::document_id(id), found.index),
         expect(site_document.id.clone(), site_document.modify_index),
     ]))
@@ -108,9 +108,9 @@ pub fn decide(state: &State, site: &str, application: &Application, now_ms: Unix
 fn decide_for_known_device(clients: &SiteClients, known: &SiteClient, node: &str) -> Result<Decision, Rejection> {
     match known.status {
         ClientStatus::Removed => Err(Rejection::Removed),
-        _ if !known.is_named(node) => Err(Rejection::KeyInUse),
-        // Accept the device only after the site has revoked the certificates of the node's previous device. Otherwise
-        // the site would also revoke the new device's certificate.
+        _ if !known.has_node_name(node) => Err(Rejection::KeyInUse),
+        // Accept the device only if its node name has no pending revocation. A revocation for the node's previous
+        // device applies to all certificates of that name, so it would also hit the new device's certificate.
         ClientStatus::Admitted if !clients.revocations.contains_key(&node.to_lowercase()) => Ok(Decision::Accept),
         ClientStatus::Admitted | ClientStatus::Pending => Ok(Decision::Wait),
     }
@@ -132,10 +132,10 @@ fn check_capacity(clients: &SiteClients, node: &str, invitation: u64, nodes_max:
     let current = || clients.devices.iter().filter(|known| known.status != ClientStatus::Removed);
     let invited = current().filter(|known| known.invitation == invitation);
     let nodes: BTreeSet<String> = invited.map(|known| known.node.to_lowercase()).collect();
-    let is_replacement = current().any(|known| known.is_named(node));
+    let is_replacement = current().any(|known| known.has_node_name(node));
     if current().count() >= DEVICES_MAX || (!is_replacement && nodes.len() >= nodes_max as usize) {
         return Err(Rejection::Exhausted);
     }
-    let pending = current().filter(|known| known.status == ClientStatus::Pending && known.is_named(node));
+    let pending = current().filter(|known| known.status == ClientStatus::Pending && known.has_node_name(node));
     if pending.count() < PENDING_DEVICES_MAX { Ok(()) } else { Err(Rejection::TooManyPending) }
 }

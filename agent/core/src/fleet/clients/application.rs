@@ -1,10 +1,12 @@
-//! The messages with which a client agent joins a site. Between the site and the hub, they are sent as [trailers] of
-//! pings.
+//! The messages with which a client agent joins a site. The site and the hub append them to their pings, as JSON
+//! [trailers].
 //!
-//! An application is the agent's request to join. The application names the certificate of the server that the agent is
-//! connected to, and a server relays an application only if the named certificate is the server's own. This check binds
-//! the exchange to the agent's TLS connection. Another host on the LAN therefore cannot replay an application, or pass
-//! the hub's decision to the agent as a response from that host.
+//! The agent's request to join is called an *application*. It names the certificate of the server that the agent is
+//! connected to. A server relays an application only if that certificate is its own. This check binds the exchange to
+//! the agent's TLS connection.
+//!
+//! Another host on the LAN therefore cannot replay an application. Nor can that host pose as a server by forwarding the
+//! hub's decision to the agent.
 //!
 //! [trailers]: crate::fleet::trailer
 
@@ -62,7 +64,7 @@ impl DeviceId {
 /// A client agent's request to join a site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Application {
+pub struct JoinApplication {
     /// The name of the hub.
     pub hub: String,
     /// The name of the site.
@@ -73,12 +75,12 @@ pub struct Application {
     pub key: Base64,
     /// The digest of the certificate that the site's server has presented to the agent.
     pub server: Base64,
-    /// 16 random bytes, so that a decision applies to only this application.
+    /// 16 random bytes, so that the hub's signed decision cannot be reused for another request.
     pub nonce: Base64,
     /// The proof that the agent holds an invitation. No proof is needed if the hub already knows the device.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation: Option<InvitationProof>,
-    /// The device key's signature of [`Application::signed_bytes`].
+    /// The device key's signature of [`JoinApplication::bytes_to_sign`].
     pub signature: Base64,
 }
 
@@ -89,7 +91,7 @@ pub struct InvitationProof {
     /// The invitation ID.
     #[serde(rename = "ID")]
     pub id: u64,
-    /// The HMAC of [`Application::signed_bytes`], keyed with the digest of the secret.
+    /// The HMAC of [`JoinApplication::bytes_to_sign`], keyed with the digest of the secret.
     #[serde(rename = "MAC")]
     pub mac: Base64,
 }
@@ -98,23 +100,23 @@ fn invitation_key(secret: Digest) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())
 }
 
-impl Application {
-    /// The bytes that the signature and the invitation's proof cover.
-    pub fn signed_bytes(&self) -> Vec<u8> {
-        let Application { hub, site, node, key, server, nonce, invitation: _, signature: _ } = self;
+impl JoinApplication {
+    /// Returns the bytes over which `signature` and the MAC in `invitation` are computed.
+    pub fn bytes_to_sign(&self) -> Vec<u8> {
+        let JoinApplication { hub, site, node, key, server, nonce, invitation: _, signature: _ } = self;
         let fields = ("lictor site client application", hub, site, node, &key.0, &server.0, &nonce.0);
         postcard::to_allocvec(&fields).expect("strings and bytes can be serialized")
     }
 
-    /// Adds the proof of the invitation with this ID and secret.
+    /// Adds a MAC which proves that the agent holds the invitation with this `id` and `secret`.
     pub fn add_invitation(&mut self, id: u64, secret: &[u8]) {
-        let mac = hmac::sign(&invitation_key(Digest::of(secret)), &self.signed_bytes());
+        let mac = hmac::sign(&invitation_key(Digest::of(secret)), &self.bytes_to_sign());
         self.invitation = Some(InvitationProof { id, mac: Base64(mac.as_ref().to_vec()) });
     }
 
-    /// Whether the application has a valid proof for the invitation whose secret has the digest `secret`.
+    /// Whether this request has a valid MAC for an invitation. `secret` is the digest of that invitation's secret.
     pub(super) fn has_valid_invitation_mac(&self, secret: Digest) -> bool {
-        let verify = |mac: &[u8]| hmac::verify(&invitation_key(secret), &self.signed_bytes(), mac).is_ok();
+        let verify = |mac: &[u8]| hmac::verify(&invitation_key(secret), &self.bytes_to_sign(), mac).is_ok();
         self.invitation.as_ref().is_some_and(|proof| verify(&proof.mac.0))
     }
 
@@ -127,23 +129,25 @@ impl Application {
             && self.nonce.0.len() == NONCE_BYTES
             && is_digest(&self.server)
             && self.invitation.as_ref().is_none_or(|proof| is_digest(&proof.mac))
-            && key.verify(&self.signed_bytes(), &self.signature.0).is_ok()
+            && key.verify(&self.bytes_to_sign(), &self.signature.0).is_ok()
     }
 
-    /// The applying device.
+    /// Returns the ID of the device that requests to join.
     pub fn device(&self) -> DeviceId {
         DeviceId::of(&self.key.0)
     }
 
-    /// Returns the bytes that a hub server signs. The bytes state two facts: the application came from a server of the
-    /// site that the application names, and the device is admitted (or pending, if `is_admitted` is false).
-    pub fn statement(&self, is_admitted: bool) -> Vec<u8> {
-        let digest = Digest::of(&self.signed_bytes());
+    /// Encodes the hub's decision on this request, for a hub server to sign. The signature confirms two facts:
+    ///
+    /// - The request came from a server of `site`.
+    /// - The device is admitted if `is_admitted` is true, and pending otherwise.
+    pub fn decision_bytes_to_sign(&self, is_admitted: bool) -> Vec<u8> {
+        let digest = Digest::of(&self.bytes_to_sign());
         [b"lictor site client decision".as_slice(), &[u8::from(is_admitted)], digest.as_bytes()].concat()
     }
 }
 
-/// A hub server's signature of [`Application::statement`].
+/// A hub server's signature of [`JoinApplication::decision_bytes_to_sign`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct HubSignature {
@@ -153,54 +157,58 @@ pub struct HubSignature {
     pub chain: Vec<Base64>,
 }
 
-/// The trailer of the ping with which a site relays an application. A hub of version 0.7 replies without a trailer.
+/// A client agent's request to join, relayed from a site to the hub. It is sent as the JSON trailer of a ping. A hub of
+/// version 0.7 replies without a trailer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RelayedApplication {
-    /// The application.
-    pub client_application: Application,
+    /// The client agent's request to join.
+    pub client_application: JoinApplication,
 }
 
-/// The response to an application. The hub signs only the responses that are meant to make the agent trust the server.
-/// Other responses are unsigned to save bandwidth, because a signature's certificate chain accounts for most of the
-/// traffic.
+/// The response to a client agent's request to join.
+///
+/// A new agent does not know yet whether it can trust the site's server. The hub's signature proves that the server is
+/// genuine. However, a signature comes with a certificate chain, which makes up most of the traffic. A response is
+/// therefore signed only if the agent needs the proof.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
-    /// The device may have a certificate.
+pub enum ApplicationOutcome {
+    /// The device is admitted, and the site may issue it a certificate.
     Admitted(HubSignature),
-    /// The device waits for approval. The response is signed if the application has an invitation.
+    /// The device waits for approval. The hub's signature is present if the device presented an invitation.
     Pending(Option<HubSignature>),
     /// The device was removed. The string gives the reason.
     Removed(String),
     /// The application was rejected. The string gives the reason.
     Rejected(String),
-    /// The application did not reach the hub. The string gives the reason.
+    /// The request to join did not reach the hub. The string gives the reason.
     NotRelayed(String),
     /// The hub may or may not have recorded the application. The string explains why the outcome is unknown.
     Unknown(String),
 }
 
-/// The trailer of a hub's ping that withdraws the certificates of removed devices.
+/// A hub's request that a site revoke the certificates of removed devices. It is sent as the JSON trailer of a ping.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ClientRevocations {
     /// The nodes whose certificates the site must revoke.
-    pub revoked_clients: BTreeMap<String, Revocation>,
+    pub revoked_clients: BTreeMap<String, ClientRevocationReason>,
 }
 
-/// What happens to a node name after its certificates are revoked.
+/// Why a node's certificates are revoked. The reason decides whether the node name can be used again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Revocation {
-    /// The name gets no more certificates.
+pub enum ClientRevocationReason {
+    /// The node was removed. The site issues no more certificates for its name.
     Removed,
-    /// The name may get certificates again, because the operator has approved another device.
+    /// The operator has approved a replacement device. The site may issue new certificates for the node name.
     Replaced,
 }
 
-/// The trailer of the response to [`ClientRevocations`].
+/// A site's acknowledgment of [`ClientRevocations`]. The hub appends the revocations to a ping, and the site appends
+/// this acknowledgment to its reply, as a JSON trailer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct RevocationReceipt {
+pub struct ClientRevocationAck {
     /// Whether the revocations are durable at the site.
     pub is_stored: bool,
 }

@@ -1,15 +1,15 @@
 //! The hub's record of each site's client agents, and the operator's changes to those records.
 //!
-//! The record belongs to the site's name, not to the site's device, so `site replace` keeps it.
+//! The record is stored under the site's name. It therefore survives when `site replace` gives the site a new device.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::application::{DeviceId, Revocation};
-use crate::ca::enrollment::Record;
+use super::application::{ClientRevocationReason, DeviceId};
+use crate::ca::enrollment::VersionedRecord;
 use crate::fleet::history::EventKind;
-use crate::fleet::{load, new_record, store};
+use crate::fleet::{load_record, new_record, store_record_op};
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, UnixMs};
 use crate::watch::Topic;
@@ -53,16 +53,16 @@ pub struct SiteClient {
     pub status: ClientStatus,
     /// The ID of the invitation that the device presented.
     pub invitation: u64,
-    /// When the device got its status.
+    /// When `status` last changed.
     pub since_ms: UnixMs,
-    /// The fingerprint of the CA that the device has pinned: the hub's built-in CA at the time of the device's last
-    /// application.
+    /// The fingerprint of the hub CA that the device has pinned. A device pins the hub's current built-in CA each time
+    /// it requests to join.
     #[serde(rename = "HubCA", default)]
     pub hub_ca: String,
 }
 
 impl SiteClient {
-    pub(super) fn is_named(&self, node: &str) -> bool {
+    pub(super) fn has_node_name(&self, node: &str) -> bool {
         self.node.to_lowercase() == node.to_lowercase()
     }
 }
@@ -71,10 +71,11 @@ impl SiteClient {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SiteClients {
-    /// The devices, in the order in which they were added or removed.
+    /// The devices, including removed ones. Removing a device moves it to the end, so that the oldest removals are
+    /// evicted first.
     pub devices: Vec<SiteClient>,
     /// The revocations that the site has yet to confirm, by node name in lowercase.
-    pub revocations: BTreeMap<String, Revocation>,
+    pub revocations: BTreeMap<String, ClientRevocationReason>,
 }
 
 impl SiteClients {
@@ -91,9 +92,9 @@ impl SiteClients {
     }
 }
 
-/// A node of a site, as an operator names it.
+/// Selects the devices for an operator's command, by site, node name and fingerprint.
 #[derive(Clone, Copy, Debug)]
-pub struct Selector<'a> {
+pub struct DeviceSelector<'a> {
     /// The name of the site.
     pub site: &'a str,
     /// The node name.
@@ -102,13 +103,13 @@ pub struct Selector<'a> {
     pub fingerprint: &'a str,
 }
 
-impl Selector<'_> {
+impl DeviceSelector<'_> {
     fn matches(&self, known: &SiteClient) -> bool {
-        known.is_named(self.node) && known.id.fingerprint().starts_with(self.fingerprint)
+        known.has_node_name(self.node) && known.id.fingerprint().starts_with(self.fingerprint)
     }
 }
 
-/// Why an operator's change was not made.
+/// Why an operator's request to approve or remove a client agent failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages document the variants")]
 pub enum ClientChangeError {
@@ -127,19 +128,19 @@ pub enum ClientChangeError {
 }
 
 impl State {
-    /// The client agents of a site. Changes are signaled on [`topic`].
+    /// The client agents of a site. Changes are signaled on [`site_clients_topic`].
     pub fn site_clients(&self, site: &str) -> SiteClients {
         load_or_new(self, site).content.known
     }
 
     /// Returns the admitted and pending devices whose pinned hub CA has this `fingerprint`. Each device is listed as
     /// `NODE.SITE`.
-    pub(crate) fn site_clients_pinning_ca(&self, fingerprint: &str) -> Vec<String> {
+    pub(crate) fn site_clients_with_pinned_ca(&self, fingerprint: &str) -> Vec<String> {
         self.site_clients_where(&|device| device.status != ClientStatus::Removed && device.hub_ca == fingerprint)
     }
 
     /// The devices that wait for approval, as `NODE.SITE`.
-    pub fn pending_site_clients(&self) -> Vec<String> {
+    pub fn pending_site_client_names(&self) -> Vec<String> {
         self.site_clients_where(&|device| device.status == ClientStatus::Pending)
     }
 
@@ -153,7 +154,7 @@ impl State {
 }
 
 /// Returns the topic that signals a change to the client agents of a site.
-pub fn topic(site: &str) -> Topic {
+pub fn site_clients_topic(site: &str) -> Topic {
     Topic::document(Collection::Site, &document_id(site))
 }
 
@@ -161,20 +162,24 @@ fn document_id(site: &str) -> String {
     format!("clients/{site}")
 }
 
-pub(super) fn load_or_new(state: &State, site: &str) -> Record<SiteClients> {
-    load(state, &document_id(site)).unwrap_or_else(|| new_record(SiteClients::default()))
+pub(super) fn load_or_new(state: &State, site: &str) -> VersionedRecord<SiteClients> {
+    load_record(state, &document_id(site)).unwrap_or_else(|| new_record(SiteClients::default()))
 }
 
-pub(super) fn save(site: &str, record: &Record<SiteClients>) -> DocumentOp {
-    store(&document_id(site), record)
+pub(super) fn save_site_clients_op(site: &str, record: &VersionedRecord<SiteClients>) -> DocumentOp {
+    store_record_op(&document_id(site), record)
 }
 
 /// Admits a pending device, and removes any admitted device with the same node name.
 ///
 /// # Errors
 /// No single pending device matches.
-pub fn approve(state: &State, selector: Selector<'_>, now_ms: UnixMs) -> Result<DocumentOp, ClientChangeError> {
-    let (Selector { site, node, .. }, mut record) = (selector, load_or_new(state, selector.site));
+pub fn approve_client_op(
+    state: &State,
+    selector: DeviceSelector<'_>,
+    now_ms: UnixMs,
+) -> Result<DocumentOp, ClientChangeError> {
+    let (DeviceSelector { site, node, .. }, mut record) = (selector, load_or_new(state, selector.site));
     let clients = &mut record.content.known;
     let is_candidate = |known: &&mut SiteClient| known.status == ClientStatus::Pending && selector.matches(known);
     let id = match &mut clients.devices.iter_mut().filter(is_candidate).collect::<Vec<_>>()[..] {
@@ -185,49 +190,58 @@ pub fn approve(state: &State, selector: Selector<'_>, now_ms: UnixMs) -> Result<
         }
         _ => return Err(ClientChangeError::Ambiguous { node: node.to_owned() }),
     };
-    let is_predecessor = |known: &SiteClient| known.is_named(node) && known.id != id;
+    let is_predecessor = |known: &SiteClient| known.has_node_name(node) && known.id != id;
     clients.remove_where(now_ms, |known| known.status == ClientStatus::Admitted && is_predecessor(known));
     if clients.devices.iter().any(|known| known.status == ClientStatus::Removed && is_predecessor(known)) {
-        clients.revocations.insert(node.to_lowercase(), Revocation::Replaced);
+        clients.revocations.insert(node.to_lowercase(), ClientRevocationReason::Replaced);
     }
-    Ok(save(site, &record))
+    Ok(save_site_clients_op(site, &record))
 }
 
 /// Removes the matching devices of a node, whether they are admitted or pending.
 ///
 /// # Errors
 /// No device matches.
-pub fn remove(state: &State, selector: Selector<'_>, now_ms: UnixMs) -> Result<DocumentOp, ClientChangeError> {
-    let (Selector { site, node, .. }, mut record) = (selector, load_or_new(state, selector.site));
+pub fn remove_client_op(
+    state: &State,
+    selector: DeviceSelector<'_>,
+    now_ms: UnixMs,
+) -> Result<DocumentOp, ClientChangeError> {
+    let (DeviceSelector { site, node, .. }, mut record) = (selector, load_or_new(state, selector.site));
     let removed = record.content.known.remove_where(now_ms, |known| selector.matches(known));
     if removed.is_empty() {
         return Err(ClientChangeError::Unknown { site: site.to_owned(), node: node.to_owned() });
     }
     if removed.iter().any(|known| known.status == ClientStatus::Admitted) {
-        record.content.known.revocations.insert(node.to_lowercase(), Revocation::Removed);
+        record.content.known.revocations.insert(node.to_lowercase(), ClientRevocationReason::Removed);
     }
-    Ok(save(site, &record))
+    Ok(save_site_clients_op(site, &record))
 }
 
 /// Removes all client agents of a site that is being removed, so that they do not join a later site of that name. If a
 /// device is admitted concurrently, the returned operation fails, and so does the removal of the site.
-pub fn remove_all(state: &State, site: &str, now_ms: UnixMs) -> DocumentOp {
+pub fn remove_all_clients_op(state: &State, site: &str, now_ms: UnixMs) -> DocumentOp {
     let mut record = load_or_new(state, site);
     match record.content.known.remove_where(now_ms, |_| true).is_empty() {
         true => DocumentOp::Expect { collection: Collection::Site, id: document_id(site), index: record.index },
-        false => save(site, &record),
+        false => save_site_clients_op(site, &record),
     }
 }
 
-/// Deletes the hub's record of the revocations that a site has confirmed as stored.
-pub fn confirm_revocations(state: &State, site: &str, stored: &BTreeMap<String, Revocation>) -> DocumentOp {
+/// Returns the operation that removes certificate revocations from the hub's pending list for `site`. Call this once
+/// the site has confirmed that it has durably stored the revocations in `stored`.
+pub fn confirm_revocations_op(
+    state: &State,
+    site: &str,
+    stored: &BTreeMap<String, ClientRevocationReason>,
+) -> DocumentOp {
     let mut record = load_or_new(state, site);
     record.content.known.revocations.retain(|node, revocation| stored.get(node) != Some(revocation));
-    save(site, &record)
+    save_site_clients_op(site, &record)
 }
 
 /// Describes the changes to the client agents of a site, for the history.
-pub(in crate::fleet) fn changes(old: &SiteClients, new: &SiteClients) -> Vec<(EventKind, String)> {
+pub(in crate::fleet) fn describe_client_changes(old: &SiteClients, new: &SiteClients) -> Vec<(EventKind, String)> {
     let describe = |device: &SiteClient| {
         let before = old.devices.iter().find(|known| known.id == device.id).map(|known| known.status);
         let kind = match (before, device.status) {

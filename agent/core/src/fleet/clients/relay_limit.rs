@@ -8,38 +8,40 @@
 
 use std::collections::BTreeMap;
 
-use super::application::{Application, DeviceId};
+use super::application::{DeviceId, JoinApplication};
 use crate::Instant;
 use crate::token_bucket::{Rate, TokenBucket};
 
-const UNRECOGNIZED_TOTAL_RATE: Rate = Rate { per_second: 1.0 / 300.0, burst: 30.0 };
+const RELAY_RATE_FOR_ALL_UNKNOWN_DEVICES: Rate = Rate { per_second: 1.0 / 300.0, burst: 30.0 };
 
-/// The rate limit for unrecognized devices, per node name. It keeps a device with a wrong invitation from using up the
-/// shared limit.
-const UNRECOGNIZED_PER_NODE_RATE: Rate = Rate { per_second: 1.0 / 1800.0, burst: 6.0 };
+/// How often join requests with the same node name are relayed, if the hub has no record of the device.
+///
+/// All such devices share `RELAY_RATE_FOR_ALL_UNKNOWN_DEVICES`. Without this extra limit, one device that keeps
+/// retrying with a wrong invitation would leave nothing for the others.
+const RELAY_RATE_PER_NODE_NAME: Rate = Rate { per_second: 1.0 / 1800.0, burst: 6.0 };
 
-const RECOGNIZED_DEVICE_RATE: Rate = Rate { per_second: 1.0 / 300.0, burst: 12.0 };
+const RELAY_RATE_PER_KNOWN_DEVICE: Rate = Rate { per_second: 1.0 / 300.0, burst: 12.0 };
 
-/// The maximum number of token buckets for node names, and also the maximum number for recognized devices.
-const ENTRIES_MAX: usize = 1024;
+/// The maximum number of node names, and also of recognized devices, for which `RelayRateLimiter` keeps a token bucket.
+const TOKEN_BUCKETS_MAX: usize = 1024;
 
-/// The recent applications at one server.
+/// Limits the rate at which one server relays join requests to the hub.
 #[derive(Debug, Default)]
-pub struct RelayLimit {
+pub struct RelayRateLimiter {
     all_strangers: TokenBucket,
     strangers: BTreeMap<String, TokenBucket>,
     recognized: BTreeMap<DeviceId, TokenBucket>,
 }
 
-impl RelayLimit {
-    /// Returns whether a [valid](Application::is_valid) application may be relayed now, and counts it if so.
-    pub fn admit(&mut self, application: &Application, now: Instant) -> bool {
+impl RelayRateLimiter {
+    /// Returns whether a [valid](JoinApplication::is_valid) join request may be relayed now, and counts it if so.
+    pub fn try_acquire(&mut self, application: &JoinApplication, now: Instant) -> bool {
         if let Some(bucket) = self.recognized.get_mut(&application.device()) {
-            return bucket.try_take(RECOGNIZED_DEVICE_RATE, now);
+            return bucket.try_take(RELAY_RATE_PER_KNOWN_DEVICE, now);
         }
         let mut bucket = self.strangers.get(&application.node).copied().unwrap_or_default();
-        let is_admitted = bucket.try_take(UNRECOGNIZED_PER_NODE_RATE, now)
-            && self.all_strangers.try_take(UNRECOGNIZED_TOTAL_RATE, now);
+        let is_admitted = bucket.try_take(RELAY_RATE_PER_NODE_NAME, now)
+            && self.all_strangers.try_take(RELAY_RATE_FOR_ALL_UNKNOWN_DEVICES, now);
         if is_admitted {
             insert_bounded(&mut self.strangers, application.node.clone(), bucket);
         }
@@ -47,7 +49,7 @@ impl RelayLimit {
     }
 
     /// Notes that the hub has a record of the device.
-    pub fn recognize(&mut self, device: DeviceId) {
+    pub fn mark_device_recognized_by_hub(&mut self, device: DeviceId) {
         if !self.recognized.contains_key(&device) {
             insert_bounded(&mut self.recognized, device, TokenBucket::default());
             self.all_strangers.refund();
@@ -56,7 +58,7 @@ impl RelayLimit {
 }
 
 fn insert_bounded<K: Ord>(buckets: &mut BTreeMap<K, TokenBucket>, key: K, bucket: TokenBucket) {
-    if buckets.len() >= ENTRIES_MAX {
+    if buckets.len() >= TOKEN_BUCKETS_MAX {
         buckets.pop_first();
     }
     buckets.insert(key, bucket);

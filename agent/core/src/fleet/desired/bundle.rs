@@ -70,18 +70,21 @@ pub type Items = BTreeMap<(ItemKind, String), BlobRef>;
 pub struct Bundle {
     /// The revision that the items come from.
     pub revision: RevisionId,
-    /// The items. They can change without a new revision if the site's labels change.
+    /// The site's keys, policies, plugins and definitions. They can change without a new revision if the site's labels
+    /// change.
     pub items: Items,
 }
 
-/// A block of the agent configuration, for some or all nodes of a site.
+/// The definition of a service, check, template or plugin, for some or all nodes of a site. It holds one block of agent
+/// configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Definition {
-    /// Selects nodes by `name` and node metadata, as [`crate::fleet::selects`] does. Empty selects all nodes.
+    /// Selects nodes by `name` and node metadata, as [`crate::fleet::matches_selector`] does. Empty selects all nodes.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub nodes: Labels,
-    /// The body of the block, as in a JSON configuration file. The body does not refer to files on the hub.
+    /// The body of the configuration block, as in a JSON configuration file. The body is self-contained: it does not
+    /// refer to files on the hub.
     pub body: serde_json::Value,
 }
 

@@ -3,23 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::limits::{
-    ASSIGNMENTS_MAX, BundleUsage, MANIFEST_BYTES_MAX, PATTERN_BYTES_MAX, PLUGINS_MAX, REVISION_BYTES_MAX,
+    ASSIGNMENTS_MAX, BundleUsage, MANIFEST_BYTES_MAX, PARSED_CONTENT_BYTES_MAX, PLUGINS_MAX, REVISION_BYTES_MAX,
     blob_storage_bytes, check_item,
 };
-use super::{Assignment, ItemKind, Revision, Tier};
+use super::{Assignment, AssignmentTier, ItemKind, Revision};
 use crate::fleet::blob::BlobRef;
 use crate::fleet::{LabelError, Labels, check_selector, is_valid_name};
 
 /// The labels of each site, by name.
-pub type Sites = BTreeMap<String, Labels>;
+pub type LabelsBySite = BTreeMap<String, Labels>;
 
 /// A rule that a revision violates.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Violation {
-    /// The position of the assignment, unless the violation concerns the whole revision.
+    /// The index in `Revision::assignments` of the invalid assignment. `None` if the violation concerns the whole
+    /// revision.
     pub assignment: Option<usize>,
-    /// The item within that assignment.
+    /// The type and name of the invalid item in `assignment`, if the violation concerns one item.
     pub item: Option<(ItemKind, String)>,
     /// For a conflict, the position of the earlier of the two conflicting assignments.
     pub other: Option<usize>,
@@ -33,11 +34,17 @@ impl Violation {
     }
 }
 
-/// Validates a revision. Conflicts and bundle limits are checked for three kinds of sites: the sites in `sites`,
-/// unregistered sites that have a `site` block, and one hypothetical site per selector. A hypothetical site has exactly
-/// the labels that its selector requires.
-pub fn check(revision: &Revision, sites: &Sites) -> Vec<Violation> {
-    let mut violations: Vec<_> = check_totals(revision).map(|message| Violation::new(None, message)).collect();
+/// Validates a revision.
+///
+/// Each site gets a different combination of assignments, so conflicts and bundle limits must be checked site by site.
+/// This function checks:
+///
+/// - each registered site, from `sites`
+/// - each site that has a `site` block in the revision, but has not joined yet
+/// - for each selector, an imaginary future site with exactly the labels that the selector requires
+pub fn check(revision: &Revision, sites: &LabelsBySite) -> Vec<Violation> {
+    let mut violations: Vec<_> =
+        check_revision_limits_and_order(revision).map(|message| Violation::new(None, message)).collect();
     if !violations.is_empty() {
         return violations;
     }
@@ -60,7 +67,7 @@ pub fn distinct_blobs(revision: &Revision) -> BTreeSet<BlobRef> {
     revision.items().map(|item| item.content).collect()
 }
 
-fn check_totals(revision: &Revision) -> impl Iterator<Item = String> {
+fn check_revision_limits_and_order(revision: &Revision) -> impl Iterator<Item = String> {
     let manifest = BlobRef::of(&revision.manifest());
     let bytes = distinct_blobs(revision)
         .iter()
@@ -76,7 +83,11 @@ fn check_totals(revision: &Revision) -> impl Iterator<Item = String> {
         ),
         (manifest.size, MANIFEST_BYTES_MAX, "bytes for the list of its items: remove some items"),
         (bytes, REVISION_BYTES_MAX, "bytes of storage: remove some plugins or keys"),
-        (pattern_bytes, PATTERN_BYTES_MAX, "bytes of content with placeholders: move shared text to other items"),
+        (
+            pattern_bytes,
+            PARSED_CONTENT_BYTES_MAX,
+            "bytes of content with placeholders: move shared text to other items",
+        ),
     ];
     let exceeded = totals.into_iter().filter(|(used, max, _)| used > max);
     let unsorted = !revision.assignments.is_sorted_by(|one, next| one.sort_key() < next.sort_key());
@@ -110,7 +121,7 @@ pub fn check_name_and_selector(assignment: &Assignment) -> Result<(), Assignment
     if !is_valid_name(&assignment.name) {
         return Err(AssignmentError::InvalidName);
     }
-    if assignment.tier == Tier::Site && !assignment.sites.is_empty() {
+    if assignment.tier == AssignmentTier::Site && !assignment.sites.is_empty() {
         return Err(AssignmentError::SelectorInSiteBlock);
     }
     check_selector(&assignment.sites).map_err(AssignmentError::Sites)
@@ -138,7 +149,8 @@ fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> 
     if !assignment.sensitive.iter().all(|name| concealable.contains(name.as_str())) {
         violations.push(violation("a sensitive name is not one of its prefixes or templates".to_owned()));
     }
-    if assignment.items.iter().filter(|item| assignment.expands(item)).count() != assignment.expanded.len() {
+    if assignment.items.iter().filter(|item| assignment.has_placeholders_in(item)).count() != assignment.expanded.len()
+    {
         violations.push(violation("the expanded names must be its own items, sorted by type and name".to_owned()));
     }
     let has_prefix = |key: &str| key.match_indices('/').any(|(slash, _)| prefixes.contains(&key[..=slash]));
@@ -158,15 +170,16 @@ fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> 
     violations
 }
 
-/// A group of sites that match the same shared assignments.
+/// Sites that match the same assignments. `site` blocks are ignored for this grouping, because each applies to only one
+/// site.
 struct SiteGroup {
     /// A description of one site in the group, for error messages.
     example: String,
-    /// The positions of the `site` blocks of the group's sites.
+    /// The indexes in `Revision::assignments` of the `site` blocks for this group.
     site_blocks: Vec<usize>,
 }
 
-fn group_sites_by_assignments(revision: &Revision, sites: &Sites) -> BTreeMap<Vec<usize>, SiteGroup> {
+fn group_sites_by_assignments(revision: &Revision, sites: &LabelsBySite) -> BTreeMap<Vec<usize>, SiteGroup> {
     let mut groups = BTreeMap::new();
     let mut add = |selection: Vec<usize>, example: String, site_block: Option<usize>| {
         let group = groups.entry(selection).or_insert(SiteGroup { example, site_blocks: Vec::new() });
@@ -178,13 +191,13 @@ fn group_sites_by_assignments(revision: &Revision, sites: &Sites) -> BTreeMap<Ve
     let unregistered = unregistered.filter(|name| !sites.contains_key(*name)).map(|name| (name, &no_labels));
     for (name, labels) in sites.iter().chain(unregistered) {
         add(
-            revision.matching_shared_assignment_positions(name, labels),
+            revision.matching_selector_positions(name, labels),
             format!("site {name}"),
-            revision.position(Tier::Site, name),
+            revision.position(AssignmentTier::Site, name),
         );
     }
-    // For each selector, add a hypothetical site that has exactly the selector's labels. That site also matches any
-    // other selector that requires only a subset of those labels.
+    // Also check sites that do not exist yet. For each selector, add a hypothetical site with exactly the selector's
+    // labels. Other selectors may match that site too: a site with `ring=1 land=ch` also matches the selector `ring=1`.
     for assignment in shared {
         let is_implied = |other: &Assignment| other.sites.iter().all(|(key, is)| assignment.sites.get(key) == Some(is));
         let selection = (0..shared.len()).filter(|position| is_implied(&shared[*position])).collect();
@@ -193,8 +206,10 @@ fn group_sites_by_assignments(revision: &Revision, sites: &Sites) -> BTreeMap<Ve
     groups
 }
 
-/// Returns a violation for each conflict: two selected assignments of the same tier that set different content for one
-/// item. In such a conflict, the later assignment wins.
+/// Returns a violation for each conflict among the assignments at the indexes in `selection`. Two assignments conflict
+/// if they have the same `AssignmentTier` and set different content for one item.
+///
+/// If a bundle is built despite a conflict, the later assignment wins.
 pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> Vec<Violation> {
     let (mut earlier, mut violations) = (BTreeMap::new(), Vec::new());
     for &position in selection {
@@ -206,8 +221,10 @@ pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> 
             };
             if its_content != content {
                 let remedy = match assignment.tier {
-                    Tier::Ordinary => "narrow their selectors, or set override = true in one of them",
-                    Tier::Override | Tier::Site => "narrow their selectors, because both are overrides",
+                    AssignmentTier::Ordinary => "narrow their selectors, or set override = true in one of them",
+                    AssignmentTier::Override | AssignmentTier::Site => {
+                        "narrow their selectors, because both are overrides"
+                    }
                 };
                 let (first, second) = (revision.assignments[other].title(), assignment.title());
                 let what = format!("{} {:?}", item.0.name(), item.1);
@@ -224,15 +241,18 @@ pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> 
     violations
 }
 
-/// Checks the bundle limits for a group of sites. Merges the shared assignments once, so the cost of checking a `site`
-/// block depends only on the block's own items.
+/// Checks the bundle limits for each site in `group`. `selection` holds the indexes of the assignments that all these
+/// sites share.
+///
+/// The size of the shared items is computed only once. A site can also have its own `site` block, which overrides some
+/// items. For such a site, the shared size is adjusted by those items and checked again.
 fn check_bundle_limits(revision: &Revision, selection: &[usize], group: &SiteGroup) -> Vec<Violation> {
-    let items = revision.merge(selection);
+    let items = revision.merge_assignments(selection);
     let mut shared = BundleUsage::of(&items);
     if revision.has_placeholders() {
-        shared.reserve_for_expansion();
+        shared.reserve_space_for_expansion();
     }
-    if let Err(reason) = shared.check() {
+    if let Err(reason) = shared.check_limits() {
         return vec![Violation::new(selection.last().copied(), format!("{}: {reason}", group.example))];
     }
     let check_site = |&position: &usize| {
@@ -240,7 +260,10 @@ fn check_bundle_limits(revision: &Revision, selection: &[usize], group: &SiteGro
         for (key, content) in assignment.item_overrides() {
             usage.replace(key.0, items.get(&key), content.as_ref());
         }
-        usage.check().err().map(|reason| Violation::new(Some(position), format!("{}: {reason}", assignment.title())))
+        usage
+            .check_limits()
+            .err()
+            .map(|reason| Violation::new(Some(position), format!("{}: {reason}", assignment.title())))
     };
     group.site_blocks.iter().filter_map(check_site).collect()
 }

@@ -1,15 +1,15 @@
-//! Expands the items of a revision that have [placeholders](super::placeholder) for one site.
+//! Replaces the [placeholders](super::placeholder) in a revision's items with one site's name and labels.
 //!
-//! The hub never stores expanded content, but recomputes it on every use. The size of expanded content is therefore
-//! limited.
+//! The hub never stores expanded content, but recomputes it on every use. To bound that work, the size of expanded
+//! content is limited.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::limits::{EXPANDED_BYTES_MAX, PLACEHOLDERS_MAX, item_bytes_max};
-use super::placeholder::{Pattern, SiteValues, ValueError};
+use super::limits::{EXPANDED_CONTENT_BYTES_MAX, PLACEHOLDERS_MAX, item_bytes_max};
+use super::placeholder::{PlaceholderText, PlaceholderValueError, PlaceholderValues};
 use super::{Assignment, Bundle, Item, ItemKind, Revision};
 use crate::digest::Digest;
 use crate::fleet::blob::BlobRef;
@@ -17,7 +17,8 @@ use crate::fleet::blob::BlobRef;
 /// The expanded content of a site's items, by digest.
 pub type ExpandedContents = BTreeMap<Digest, Vec<u8>>;
 
-/// Identifies an item of an assignment. The item's content has placeholders.
+/// An item whose placeholders must be expanded for each site. It refers to an entry of `Assignment::items` by type and
+/// name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub struct ExpandedItem {
@@ -25,10 +26,10 @@ pub struct ExpandedItem {
     pub kind: ItemKind,
     /// The name of the item.
     pub name: String,
-    /// The parsed content, once [`Revision::load_patterns`] has read it.
+    /// The item's content, split at its placeholders. `None` until [`Revision::load_patterns`] has parsed it.
     #[serde(skip)]
-    pattern: Option<Arc<Pattern>>,
-    /// The sorted positions of all assignments that have an item of this type and name.
+    pattern: Option<Arc<PlaceholderText>>,
+    /// The assignments that set this item, as sorted indexes into `Revision::assignments`.
     #[serde(skip)]
     assigned_by: Arc<[usize]>,
 }
@@ -45,36 +46,37 @@ impl Eq for ExpandedItem {}
 /// Why an item cannot be expanded for a site.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
-pub enum ExpansionCause {
+pub enum ExpansionErrorKind {
     /// A placeholder has no value.
     #[error(transparent)]
-    Value(#[from] ValueError),
+    Value(#[from] PlaceholderValueError),
     /// The content is unavailable or invalid.
     #[error("the content with its placeholders cannot be read")]
     Unreadable,
-    /// The values make the item too large.
+    /// The item's content exceeds its size limit after the site's name and labels are inserted.
     #[error("with the site's values, the content exceeds the limit of {max} bytes: shorten it")]
     ItemTooLarge { max: u64 },
     /// The total size or placeholder count of the site's items exceeds a limit.
     #[error(
-        "the site's items with placeholders exceed {EXPANDED_BYTES_MAX} bytes or {PLACEHOLDERS_MAX} placeholders in \
+        "the site's items with placeholders exceed {EXPANDED_CONTENT_BYTES_MAX} bytes or {PLACEHOLDERS_MAX} placeholders in \
          total: move the text that all sites share to other items"
     )]
     TotalTooLarge,
 }
 
-/// An item that cannot be expanded for a site. The site then gets no part of the revision.
+/// The error for an item whose placeholders cannot be expanded for a site. One such item keeps the site from getting
+/// any part of the revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{} {name:?}: {cause}", .kind.name())]
 pub struct ExpansionError {
-    /// The position of the item's assignment.
+    /// The index in `Revision::assignments` of the assignment that contains the item.
     pub assignment: usize,
     /// The type of the item.
     pub kind: ItemKind,
     /// The name of the item.
     pub name: String,
     /// The cause.
-    pub cause: ExpansionCause,
+    pub cause: ExpansionErrorKind,
 }
 
 impl ExpandedItem {
@@ -83,26 +85,26 @@ impl ExpandedItem {
         ExpandedItem { kind, name, pattern: None, assigned_by: Arc::default() }
     }
 
-    /// The content at a site.
+    /// Returns the item's content, with each placeholder replaced by the name or a label of `site`.
     ///
     /// # Errors
     /// The content has not been loaded, or a placeholder has no value.
-    pub fn expand(&self, site: SiteValues<'_>) -> Result<Vec<u8>, ExpansionCause> {
-        Ok(self.pattern()?.expand(site)?)
+    pub fn expand_for_site(&self, site: PlaceholderValues<'_>) -> Result<Vec<u8>, ExpansionErrorKind> {
+        Ok(self.parsed_content()?.expand(site)?)
     }
 
-    fn pattern(&self) -> Result<&Pattern, ExpansionCause> {
-        self.pattern.as_deref().ok_or(ExpansionCause::Unreadable)
+    fn parsed_content(&self) -> Result<&PlaceholderText, ExpansionErrorKind> {
+        self.pattern.as_deref().ok_or(ExpansionErrorKind::Unreadable)
     }
 
-    fn error(&self, assignment: usize, cause: ExpansionCause) -> ExpansionError {
+    fn error(&self, assignment: usize, cause: ExpansionErrorKind) -> ExpansionError {
         ExpansionError { assignment, kind: self.kind, name: self.name.clone(), cause }
     }
 }
 
 impl Assignment {
     /// Whether the content of `item`, which belongs to this assignment, has placeholders.
-    pub fn expands(&self, item: &Item) -> bool {
+    pub fn has_placeholders_in(&self, item: &Item) -> bool {
         let key = (item.kind, &item.name);
         self.expanded.binary_search_by(|expanded| (expanded.kind, &expanded.name).cmp(&key)).is_ok()
     }
@@ -116,7 +118,9 @@ impl Revision {
 
     /// The items whose content has placeholders.
     pub fn items_with_placeholders(&self) -> impl Iterator<Item = &Item> {
-        self.assignments.iter().flat_map(|assignment| assignment.items.iter().filter(|item| assignment.expands(item)))
+        self.assignments
+            .iter()
+            .flat_map(|assignment| assignment.items.iter().filter(|item| assignment.has_placeholders_in(item)))
     }
 
     /// Parses the content of the items that have placeholders. If `read` returns `None` for an item's content, the item
@@ -125,7 +129,7 @@ impl Revision {
         let (mut patterns, mut positions) =
             (BTreeMap::new(), BTreeMap::<ItemKind, BTreeMap<String, Vec<usize>>>::new());
         for item in self.items_with_placeholders() {
-            let parse = || Pattern::parse(item.kind, &read(&item.content)?).ok().map(Arc::new);
+            let parse = || PlaceholderText::parse(item.kind, &read(&item.content)?).ok().map(Arc::new);
             patterns.entry((item.kind, item.content)).or_insert_with(parse);
             positions.entry(item.kind).or_default().entry(item.name.clone()).or_default();
         }
@@ -150,8 +154,11 @@ impl Revision {
         }
     }
 
-    /// Merges the assignments at the sorted positions in `selection`. Returns the resulting items that have
-    /// placeholders, each with the position of its assignment.
+    /// Returns the items of one site that need placeholder expansion.
+    ///
+    /// `selection` says which assignments apply to the site, as sorted indexes into `self.assignments`. Each item is
+    /// returned together with the index of the assignment that contains it. If several of these assignments set the
+    /// same item, only the last one counts.
     pub fn expanded_items(&self, selection: &[usize]) -> Vec<(usize, &ExpandedItem)> {
         let mut items = Vec::new();
         for (index, &position) in selection.iter().enumerate() {
@@ -164,20 +171,21 @@ impl Revision {
         items
     }
 
-    /// Checks that a site has all the values that its items need, without building their content.
+    /// Checks that all of a site's items can be expanded with its name and labels, and that the results stay within the
+    /// size limits. Only computes the sizes, and does not build the expanded items.
     ///
     /// # Errors
     /// The first item that cannot be expanded.
-    pub fn check_values(&self, site: SiteValues<'_>) -> Result<(), ExpansionError> {
+    pub fn check_values(&self, site: PlaceholderValues<'_>) -> Result<(), ExpansionError> {
         let (mut bytes, mut placeholders) = (0, 0);
         let mut check = |item: &ExpandedItem| {
-            let (size, max) = (item.pattern()?.size(site)?, item_bytes_max(item.kind));
-            (bytes, placeholders) = (bytes + size, placeholders + item.pattern()?.placeholder_count());
+            let (size, max) = (item.parsed_content()?.size(site)?, item_bytes_max(item.kind));
+            (bytes, placeholders) = (bytes + size, placeholders + item.parsed_content()?.placeholder_count());
             if size > max {
-                return Err(ExpansionCause::ItemTooLarge { max });
+                return Err(ExpansionErrorKind::ItemTooLarge { max });
             }
-            let is_too_large = bytes > EXPANDED_BYTES_MAX || placeholders > PLACEHOLDERS_MAX;
-            if is_too_large { Err(ExpansionCause::TotalTooLarge) } else { Ok(()) }
+            let is_too_large = bytes > EXPANDED_CONTENT_BYTES_MAX || placeholders > PLACEHOLDERS_MAX;
+            if is_too_large { Err(ExpansionErrorKind::TotalTooLarge) } else { Ok(()) }
         };
         let items = self.expanded_items(&self.matching_assignment_positions(site.name, site.labels));
         items.into_iter().try_for_each(|(position, item)| check(item).map_err(|cause| item.error(position, cause)))
@@ -187,11 +195,11 @@ impl Revision {
     ///
     /// # Errors
     /// The first item that cannot be expanded.
-    pub fn expanded_bundle(&self, site: SiteValues<'_>) -> Result<(Bundle, ExpandedContents), ExpansionError> {
+    pub fn expanded_bundle(&self, site: PlaceholderValues<'_>) -> Result<(Bundle, ExpandedContents), ExpansionError> {
         self.check_values(site)?;
         let (mut bundle, mut contents) = (self.bundle(site.name, site.labels), ExpandedContents::new());
         for (position, item) in self.expanded_items(&self.matching_assignment_positions(site.name, site.labels)) {
-            let content = item.expand(site).map_err(|cause| item.error(position, cause))?;
+            let content = item.expand_for_site(site).map_err(|cause| item.error(position, cause))?;
             let blob = BlobRef::of(&content);
             bundle.items.insert((item.kind, item.name.clone()), blob);
             contents.insert(blob.digest, content);

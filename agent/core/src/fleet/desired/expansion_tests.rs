@@ -1,20 +1,20 @@
-//! Bundles, plans and affected sites of revisions that have placeholders.
+//! Tests revisions that have placeholders: the bundle that a site gets, the `Plan`, and which sites a change affects.
 
 use std::collections::BTreeMap;
 
-use super::check::{Sites, check};
-use super::placeholder::SiteValues;
+use super::check::{LabelsBySite, check};
+use super::placeholder::PlaceholderValues;
 use super::plan::Plan;
 use super::*;
 use crate::fleet::Labels;
 use crate::fleet::blob::BlobRef;
 
-/// Describes a block: its tier, its name, the value of its key `c/k`, and whether placeholders in that value are
-/// expanded.
-type Block<'a> = (Tier, &'a str, &'a str, bool);
+/// Describes a test assignment that sets the KV key `c/k`: its `AssignmentTier`, its name, the key's value, and whether
+/// placeholders in that value are expanded.
+type AssignmentSpec<'a> = (AssignmentTier, &'a str, &'a str, bool);
 
-fn revision(blocks: &[Block<'_>]) -> Revision {
-    let assignment = |&(tier, name, value, expands): &Block<'_>| {
+fn revision(blocks: &[AssignmentSpec<'_>]) -> Revision {
+    let assignment = |&(tier, name, value, expands): &AssignmentSpec<'_>| {
         let item =
             |kind, name: &str, text: &str| Item { kind, name: name.into(), content: BlobRef::of(text.as_bytes()) };
         Assignment {
@@ -31,84 +31,99 @@ fn revision(blocks: &[Block<'_>]) -> Revision {
     revision
 }
 
-fn revision_with_expanded_key(value: &str) -> Revision {
-    revision(&[(Tier::Ordinary, "all", value, true)])
+fn revision_with_placeholder_value(value: &str) -> Revision {
+    revision(&[(AssignmentTier::Ordinary, "all", value, true)])
 }
 
-fn city(name: &str) -> Labels {
+fn city_labels(name: &str) -> Labels {
     Labels::from([("city".to_owned(), name.to_owned())])
 }
 
-fn key_blob_for_site(revision: &Revision, name: &str, labels: &Labels) -> Result<BlobRef, ExpansionCause> {
-    let (bundle, _) = revision.expanded_bundle(SiteValues { name, labels }).map_err(|error| error.cause)?;
+fn expanded_value_blob(revision: &Revision, name: &str, labels: &Labels) -> Result<BlobRef, ExpansionErrorKind> {
+    let (bundle, _) = revision.expanded_bundle(PlaceholderValues { name, labels }).map_err(|error| error.cause)?;
     Ok(bundle.items[&(ItemKind::Key, "c/k".to_owned())])
 }
 
 #[test]
-fn an_overriding_item_does_not_inherit_placeholder_expansion() {
-    let revision = revision(&[(Tier::Ordinary, "all", "${label.city}", true), (Tier::Site, "b", "${site}", false)]);
-    assert_eq!(key_blob_for_site(&revision, "a", &city("Bern")), Ok(BlobRef::of(b"Bern")));
-    assert_eq!(key_blob_for_site(&revision, "b", &Labels::new()), Ok(BlobRef::of(b"${site}")));
-    assert!(matches!(key_blob_for_site(&revision, "c", &Labels::new()), Err(ExpansionCause::Value(_))));
+fn a_site_block_can_override_a_placeholder_with_literal_text() {
+    let revision = revision(&[
+        (AssignmentTier::Ordinary, "all", "${label.city}", true),
+        (AssignmentTier::Site, "b", "${site}", false),
+    ]);
+    assert_eq!(expanded_value_blob(&revision, "a", &city_labels("Bern")), Ok(BlobRef::of(b"Bern")));
+    assert_eq!(expanded_value_blob(&revision, "b", &Labels::new()), Ok(BlobRef::of(b"${site}")));
+    assert!(matches!(expanded_value_blob(&revision, "c", &Labels::new()), Err(ExpansionErrorKind::Value(_))));
 }
 
 #[test]
-fn placeholder_expansion_fails_if_the_item_content_is_not_loaded() {
-    let assignments = serde_json::from_slice(&revision_with_expanded_key("${site}").manifest()).unwrap();
-    assert_eq!(key_blob_for_site(&Revision::new(1, assignments), "a", &Labels::new()), Err(ExpansionCause::Unreadable));
-}
-
-#[test]
-fn a_manifest_without_placeholders_has_only_the_fields_of_version_0_7() {
-    let manifest = revision(&[(Tier::Ordinary, "all", "${site}", false)]).manifest();
-    assert!(!String::from_utf8(manifest).unwrap().contains("Expanded"));
-}
-
-#[test]
-fn size_limits_apply_after_expansion() {
-    let max = limits::item_bytes_max(ItemKind::Key);
-    let nearly_full = revision_with_expanded_key(&("x".repeat(max as usize - 20) + "${label.city}"));
-    assert_eq!(key_blob_for_site(&nearly_full, "a", &city(&"x".repeat(20))).map(|blob| blob.size), Ok(max));
-    assert_eq!(key_blob_for_site(&nearly_full, "a", &city(&"x".repeat(21))), Err(ExpansionCause::ItemTooLarge { max }));
+fn placeholders_must_be_parsed_before_they_can_be_expanded() {
+    let assignments = serde_json::from_slice(&revision_with_placeholder_value("${site}").manifest()).unwrap();
     assert_eq!(
-        key_blob_for_site(&revision_with_expanded_key(&"${site}".repeat(1001)), "a", &Labels::new()),
-        Err(ExpansionCause::TotalTooLarge)
+        expanded_value_blob(&Revision::new(1, assignments), "a", &Labels::new()),
+        Err(ExpansionErrorKind::Unreadable)
     );
 }
 
 #[test]
-fn an_assignment_cannot_enable_placeholders_for_an_item_that_it_does_not_contain() {
-    let mut revision = revision_with_expanded_key("${site}");
-    assert_eq!(check(&revision, &Sites::new()), []);
-    revision.assignments[0].expanded[0].name = "c/other".to_owned();
-    assert!(check(&revision, &Sites::new())[0].message.contains("must be its own items"));
+fn a_manifest_without_placeholders_has_no_list_of_items_to_expand() {
+    let manifest = revision(&[(AssignmentTier::Ordinary, "all", "${site}", false)]).manifest();
+    assert!(!String::from_utf8(manifest).unwrap().contains("Expanded"));
 }
 
 #[test]
-fn a_switch_from_site_blocks_to_a_placeholder_affects_only_sites_whose_content_changes() {
-    let mut sites: Sites = (0..5000).map(|number| (format!("shop-{number}"), city(&number.to_string()))).collect();
-    let blocks: Vec<Block> =
-        sites.iter().map(|(name, labels)| (Tier::Site, &**name, &*labels["city"], false)).collect();
-    let (old, new) = (revision(&blocks), revision_with_expanded_key("${label.city}"));
-    sites.insert("shop-7".to_owned(), city("8"));
-    let mut comparison = Comparison::new(&old, &new);
-    let affected: Vec<_> = sites.keys().filter(|name| comparison.affects(name, &sites[*name])).collect();
+fn size_limits_apply_after_placeholders_are_expanded() {
+    let max = limits::item_bytes_max(ItemKind::Key);
+    let nearly_full = revision_with_placeholder_value(&("x".repeat(max as usize - 20) + "${label.city}"));
+    assert_eq!(expanded_value_blob(&nearly_full, "a", &city_labels(&"x".repeat(20))).map(|blob| blob.size), Ok(max));
+    assert_eq!(
+        expanded_value_blob(&nearly_full, "a", &city_labels(&"x".repeat(21))),
+        Err(ExpansionErrorKind::ItemTooLarge { max })
+    );
+    assert_eq!(
+        expanded_value_blob(&revision_with_placeholder_value(&"${site}".repeat(1001)), "a", &Labels::new()),
+        Err(ExpansionErrorKind::TotalTooLarge)
+    );
+}
+
+#[test]
+fn enabling_placeholders_for_an_unknown_item_is_rejected() {
+    let mut revision = revision_with_placeholder_value("${site}");
+    assert_eq!(check(&revision, &LabelsBySite::new()), []);
+    revision.assignments[0].expanded[0].name = "c/other".to_owned();
+    assert!(check(&revision, &LabelsBySite::new())[0].message.contains("must be its own items"));
+}
+
+#[test]
+fn replacing_literals_with_a_placeholder_affects_only_sites_whose_value_changes() {
+    let mut sites: LabelsBySite =
+        (0..5000).map(|number| (format!("shop-{number}"), city_labels(&number.to_string()))).collect();
+    let blocks: Vec<AssignmentSpec> =
+        sites.iter().map(|(name, labels)| (AssignmentTier::Site, &**name, &*labels["city"], false)).collect();
+    let (old, new) = (revision(&blocks), revision_with_placeholder_value("${label.city}"));
+    sites.insert("shop-7".to_owned(), city_labels("8"));
+    let mut comparison = RevisionComparison::new(&old, &new);
+    let affected: Vec<_> = sites.keys().filter(|name| comparison.affects_site(name, &sites[*name])).collect();
     assert_eq!(affected, ["shop-7"]);
     assert_eq!(Plan::new(&old, &new, &sites).sites, 1);
 }
 
 #[test]
-fn a_plan_lists_a_placeholder_change_once_even_if_the_change_affects_several_sites() {
-    let sites = Sites::from(["a", "b", "c"].map(|name| (name.to_owned(), city("a"))));
-    let plan = Plan::new(&revision_with_expanded_key("${site}"), &revision_with_expanded_key("${label.city}"), &sites);
+fn a_plan_groups_the_sites_affected_by_an_edited_placeholder() {
+    let sites = LabelsBySite::from(["a", "b", "c"].map(|name| (name.to_owned(), city_labels("a"))));
+    let plan = Plan::new(
+        &revision_with_placeholder_value("${site}"),
+        &revision_with_placeholder_value("${label.city}"),
+        &sites,
+    );
     assert_eq!(plan.changes.values().map(|sites| (sites.count, &*sites.example)).collect::<Vec<_>>(), [(2, "b")]);
-    let literal = revision(&[(Tier::Ordinary, "all", "${site}", false)]);
-    assert_eq!(Plan::new(&literal, &revision_with_expanded_key("${site}"), &sites).sites, 3);
+    let literal = revision(&[(AssignmentTier::Ordinary, "all", "${site}", false)]);
+    assert_eq!(Plan::new(&literal, &revision_with_placeholder_value("${site}"), &sites).sites, 3);
 }
 
 #[test]
-fn a_revision_does_not_affect_a_site_that_lacks_a_required_label() {
-    let (plain, labeled) = (revision_with_expanded_key("${site}"), revision_with_expanded_key("${label.city}"));
-    assert!(!Comparison::new(&plain, &labeled).affects("a", &Labels::new()));
-    assert!(Comparison::new(&labeled, &plain).affects("a", &Labels::new()));
+fn a_revision_does_not_affect_a_site_that_lacks_the_label_for_a_placeholder() {
+    let (plain, labeled) =
+        (revision_with_placeholder_value("${site}"), revision_with_placeholder_value("${label.city}"));
+    assert!(!RevisionComparison::new(&plain, &labeled).affects_site("a", &Labels::new()));
+    assert!(RevisionComparison::new(&labeled, &plain).affects_site("a", &Labels::new()));
 }

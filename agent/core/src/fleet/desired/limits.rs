@@ -11,7 +11,7 @@ use crate::state::kv::VALUE_BYTES_MAX;
 use crate::state::plugin::{InvalidPluginName, check_name};
 
 /// The KV prefix of lictor's own keys, such as plugin versions and reload locks.
-pub const RESERVED_PREFIX: &str = "lictor/";
+pub const RESERVED_KV_PREFIX: &str = "lictor/";
 
 /// The maximum length of an item's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 480;
@@ -25,22 +25,22 @@ pub(crate) const BUNDLE_BYTES_MAX: u64 = 8 << 20;
 /// The maximum total size of one site's plugin files.
 pub(crate) const BUNDLE_PLUGIN_BYTES_MAX: u64 = 24 << 20;
 
-/// The maximum total size of one site's items with placeholders, after expansion. The hub builds and hashes this
-/// content for each site.
-pub(super) const EXPANDED_BYTES_MAX: u64 = 512 << 10;
+/// The maximum total size of one site's expanded content. Only items with placeholders count. The hub builds and hashes
+/// this content for each site.
+pub(super) const EXPANDED_CONTENT_BYTES_MAX: u64 = 512 << 10;
 
 /// The maximum number of placeholders in one site's items.
 pub(super) const PLACEHOLDERS_MAX: usize = 1000;
 
-/// The maximum total size of a revision's content that has placeholders. Identical content counts once. The hub keeps
-/// this content in memory in parsed form.
-pub(super) const PATTERN_BYTES_MAX: u64 = 2 << 20;
+/// The maximum total size of the content that the hub parses for one revision and keeps in memory. Only content with
+/// placeholders is parsed. Identical content counts once.
+pub(super) const PARSED_CONTENT_BYTES_MAX: u64 = 2 << 20;
 
-/// The maximum number of assignments in a revision, except `site` blocks. Each assignment is matched against every
-/// site.
+/// The maximum number of assignments in a revision, because each is matched against every site. `site` blocks do not
+/// count.
 pub(crate) const ASSIGNMENTS_MAX: usize = 500;
 
-/// The maximum number of plugin declarations in one assignment.
+/// The maximum number of plugin declarations in one `Assignment`.
 pub const PLUGINS_MAX: usize = 64;
 
 /// The maximum size of a manifest, which allows about 50,000 items.
@@ -49,10 +49,11 @@ pub const MANIFEST_BYTES_MAX: u64 = 8 << 20;
 /// The maximum storage of one revision, as [`blob_storage_bytes`] counts it.
 pub const REVISION_BYTES_MAX: u64 = 48 << 20;
 
-/// The overhead of one document of a blob, in bytes.
+/// The storage overhead of one document, in bytes. A blob is stored as several documents.
 pub(super) const DOCUMENT_OVERHEAD_BYTES: u64 = 256;
 
-/// The storage that a blob takes: its content, and the overhead of its chunks and its seal.
+/// Returns the storage that a blob takes: its content, plus the overhead of one document for each chunk and one that
+/// marks the blob as complete.
 pub fn blob_storage_bytes(blob: &BlobRef) -> u64 {
     blob.size.saturating_add((u64::from(blob.chunk_count()) + 1) * DOCUMENT_OVERHEAD_BYTES)
 }
@@ -81,8 +82,8 @@ pub enum ItemError {
     /// The name is not a valid plugin name.
     #[error(transparent)]
     PluginName(#[from] InvalidPluginName),
-    /// The key or prefix is below [`RESERVED_PREFIX`].
-    #[error("the prefix {RESERVED_PREFIX} is reserved for lictor's own keys: choose another prefix")]
+    /// The key or prefix starts with [`RESERVED_KV_PREFIX`].
+    #[error("the prefix {RESERVED_KV_PREFIX} is reserved for lictor's own keys: choose another prefix")]
     ReservedPrefix,
     /// The content exceeds the limit for this kind of item.
     #[error("the content has {size} bytes, but the limit is {max}")]
@@ -128,7 +129,7 @@ fn check_key(key: &str) -> Result<(), ItemError> {
             rule: "no part of the name between slashes may be empty, \".\" or \"..\"",
         });
     }
-    if format!("{key}/").starts_with(RESERVED_PREFIX) {
+    if format!("{key}/").starts_with(RESERVED_KV_PREFIX) {
         return Err(ItemError::ReservedPrefix);
     }
     Ok(())
@@ -158,7 +159,7 @@ pub fn check_bundle(items: &Items) -> Result<(), BundleError> {
             cause,
         })?;
     }
-    BundleUsage::of(items).check()
+    BundleUsage::of(items).check_limits()
 }
 
 /// The item count and total sizes of a bundle.
@@ -184,12 +185,13 @@ impl BundleUsage {
         self.items = self.items + u64::from(new.is_some()) - u64::from(old.is_some());
     }
 
-    /// Adds the maximum size by which placeholder expansion can grow a site's items.
-    pub(super) fn reserve_for_expansion(&mut self) {
-        self.bytes += EXPANDED_BYTES_MAX;
+    /// Adds `EXPANDED_CONTENT_BYTES_MAX` to the size, because expanding placeholders can enlarge a site's bundle by up
+    /// to that much.
+    pub(super) fn reserve_space_for_expansion(&mut self) {
+        self.bytes += EXPANDED_CONTENT_BYTES_MAX;
     }
 
-    pub(super) fn check(&self) -> Result<(), BundleError> {
+    pub(super) fn check_limits(&self) -> Result<(), BundleError> {
         let totals = [
             (self.items, BUNDLE_ITEMS_MAX, "items"),
             (self.bytes, BUNDLE_BYTES_MAX, "bytes of keys, policies and definitions"),

@@ -1,8 +1,8 @@
 //! The desired state of a fleet: what the hub wants each site to have.
 //!
-//! A [`Revision`] is an immutable, numbered list of assignments. It yields one [`Bundle`] for each site, from the site's
-//! name and labels. Items refer to their content by digest (see [`super::blob`]), so a site receives only what changed.
-//! [`super::rollout`] decides which revision each site gets.
+//! A [`Revision`] is an immutable, numbered list of assignments. It yields one [`Bundle`] for each site, from the
+//! site's name and labels. Items refer to their content by digest (see [`super::blob`]), so a site receives only what
+//! changed. [`super::rollout`] decides which revision each site gets.
 
 mod bundle;
 pub mod check;
@@ -19,10 +19,10 @@ pub mod store;
 mod tests;
 
 pub use bundle::{Bundle, Definition, Item, ItemKind, Items, PolicyItem};
-pub use comparison::Comparison;
-pub use expansion::{ExpandedContents, ExpandedItem, ExpansionCause, ExpansionError};
+pub use comparison::RevisionComparison;
+pub use expansion::{ExpandedContents, ExpandedItem, ExpansionError, ExpansionErrorKind};
 pub use limits::{BundleError, ItemError, check_bundle, check_item};
-pub use revision::{Assignment, Revision, RevisionHeader, Tier};
+pub use revision::{Assignment, AssignmentTier, Revision, RevisionHeader};
 
 /// The number of a revision. Revision 0 is empty, and is not stored.
 pub type RevisionId = u64;

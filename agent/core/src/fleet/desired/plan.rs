@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::check::Sites;
-use super::comparison::{ExpandedItems, expanded_items_by_key, is_same_at_site};
-use super::placeholder::SiteValues;
+use super::check::LabelsBySite;
+use super::comparison::{ExpandedItems, expanded_items_by_key, has_same_expanded_content};
+use super::placeholder::PlaceholderValues;
 use super::revision::ItemOverrides;
-use super::{Assignment, ItemKind, Items, Revision, Tier};
+use super::{Assignment, AssignmentTier, ItemKind, Items, Revision};
 use crate::fleet::blob::BlobRef;
 
 type ItemKey = (ItemKind, String);
 
-/// A change of one item. An item without old content is added, and an item without new content is removed.
-/// Content with placeholders is identified by its stored form, so one change can cover many sites.
+/// A change of one item. An item without old content is added, and an item without new content is removed. `old` and
+/// `new` refer to the content before placeholders are expanded, so one change can cover many sites.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
     /// The type of the item.
@@ -52,8 +52,9 @@ impl AffectedSites {
 /// The changes that result from replacing one revision with another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The changes. An item appears several times if its change differs between sites. If a change to an assignment
-    /// affects no site, the change is still listed, with a site count of zero.
+    /// Each changed item, with the sites that it affects. An item appears several times if its old or new content
+    /// differs between sites. An item that changed in an assignment but affects no site is still listed, with a site
+    /// count of zero.
     pub changes: BTreeMap<Change, AffectedSites>,
     /// The number of sites whose bundle changes.
     pub sites: usize,
@@ -61,54 +62,62 @@ pub struct Plan {
     pub removes_everything: bool,
 }
 
-/// The data that distinguishes a site from the other sites of its group, for both the old and the new revision.
-struct SiteEffects<'a> {
-    site: SiteValues<'a>,
-    /// The items that the site's own `site` block sets or removes.
+/// The site-specific inputs for comparing one site's old and new bundle. In each array, index 0 is the old revision and
+/// index 1 is the new one.
+struct SiteComparisonInputs<'a> {
+    site: PlaceholderValues<'a>,
+    /// The items that the `site` block with this site's name sets or removes, in the old and in the new revision.
     own: [ItemOverrides; 2],
-    /// The revisions, each with the positions of the assignments that select the site.
+    /// Each revision, together with the indexes of the assignments in it that apply to this site.
     selections: [(&'a Revision, Vec<usize>); 2],
 }
 
 impl Plan {
-    /// Compares the bundles of all sites. Sites are compared as a group if they match the same shared assignments.
-    pub fn new(old: &Revision, new: &Revision, sites: &Sites) -> Plan {
-        let mut groups: BTreeMap<[Vec<usize>; 2], Vec<SiteEffects>> = BTreeMap::new();
+    /// Compares each site's bundle in `old` with its bundle in `new`.
+    ///
+    /// Sites that match the same assignments are compared as a group. `site` blocks are ignored for this grouping.
+    pub fn new(old: &Revision, new: &Revision, sites: &LabelsBySite) -> Plan {
+        let mut groups: BTreeMap<[Vec<usize>; 2], Vec<SiteComparisonInputs>> = BTreeMap::new();
         for (name, labels) in sites {
-            let own = |revision: &Revision| find_assignment(revision, Tier::Site, name).map(Assignment::item_overrides);
-            let selections = [old, new].map(|revision| revision.matching_shared_assignment_positions(name, labels));
-            groups.entry(selections).or_default().push(SiteEffects {
-                site: SiteValues { name, labels },
+            let own = |revision: &Revision| {
+                find_assignment(revision, AssignmentTier::Site, name).map(Assignment::item_overrides)
+            };
+            let selections = [old, new].map(|revision| revision.matching_selector_positions(name, labels));
+            groups.entry(selections).or_default().push(SiteComparisonInputs {
+                site: PlaceholderValues { name, labels },
                 own: [old, new].map(|one| own(one).unwrap_or_default()),
                 selections: [old, new].map(|one| (one, one.matching_assignment_positions(name, labels))),
             });
         }
         let (mut plan, mut has_items) = (Plan::default(), [false; 2]);
         for ([before, after], members) in &groups {
-            let shared = [old.merge(before), new.merge(after)];
+            let shared = [old.merge_assignments(before), new.merge_assignments(after)];
             for (side, has_items) in has_items.iter_mut().enumerate() {
                 *has_items |= !shared[side].is_empty() || members.iter().any(|member| !member.own[side].is_empty());
             }
-            plan.add_group(&shared, members);
+            plan.add_changes_for_sites(&shared, members);
         }
         plan.removes_everything = has_items == [true, false];
         plan.add_changes_affecting_no_site(old, new);
         plan
     }
 
-    fn add_group(&mut self, shared: &[Items; 2], members: &[SiteEffects]) {
+    fn add_changes_for_sites(&mut self, shared: &[Items; 2], members: &[SiteComparisonInputs]) {
         let shared_change = |key| Change::between(key, shared[0].get(key).copied(), shared[1].get(key).copied());
         let keys = shared.iter().flat_map(Items::keys);
         let common: BTreeMap<&ItemKey, Change> = keys.filter_map(|key| Some((key, shared_change(key)?))).collect();
         let mut overridden: BTreeMap<&ItemKey, BTreeSet<&str>> = BTreeMap::new();
-        for SiteEffects { site, own, selections } in members {
+        for SiteComparisonInputs { site, own, selections } in members {
             let expanded =
                 selections.each_ref().map(|(revision, selection)| expanded_items_by_key(revision, selection));
             let keys = own.iter().flat_map(ItemOverrides::keys).chain(expanded.iter().flat_map(ExpandedItems::keys));
             let (mut inherited, mut is_changed) = (common.len(), false);
             for key in keys.collect::<BTreeSet<_>>() {
                 let content = |side: usize| own[side].get(key).copied().unwrap_or(shared[side].get(key).copied());
-                if !is_same_at_site([0, 1].map(|side| (content(side), expanded[side].get(key).copied())), *site) {
+                if !has_same_expanded_content(
+                    [0, 1].map(|side| (content(side), expanded[side].get(key).copied())),
+                    *site,
+                ) {
                     let change = Change { kind: key.0, name: key.1.clone(), old: content(0), new: content(1) };
                     self.changes.entry(change).or_default().add(1, site.name);
                     is_changed = true;
@@ -149,7 +158,7 @@ fn item_key(change: &Change) -> ItemKey {
     (change.kind, change.name.clone())
 }
 
-fn find_assignment<'a>(revision: &'a Revision, tier: Tier, name: &str) -> Option<&'a Assignment> {
+fn find_assignment<'a>(revision: &'a Revision, tier: AssignmentTier, name: &str) -> Option<&'a Assignment> {
     revision.position(tier, name).map(|position| &revision.assignments[position])
 }
 
@@ -158,7 +167,8 @@ pub fn changed_assignments<'a>(old: &'a Revision, new: &'a Revision) -> Vec<[Opt
     let mut pairs: BTreeMap<_, [Option<&Assignment>; 2]> = BTreeMap::new();
     for (side, revision) in [old, new].into_iter().enumerate() {
         for assignment in &revision.assignments {
-            pairs.entry((assignment.tier == Tier::Site, &assignment.name)).or_default()[side] = Some(assignment);
+            pairs.entry((assignment.tier == AssignmentTier::Site, &assignment.name)).or_default()[side] =
+                Some(assignment);
         }
     }
     pairs.into_values().filter(|[before, after]| before != after).collect()

@@ -9,16 +9,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{Bundle, ExpandedItem, Item, ItemKind, Items, RevisionId};
 use crate::fleet::blob::BlobRef;
-use crate::fleet::{Labels, selects};
-use crate::plugin::release::store_name;
+use crate::fleet::{Labels, matches_selector};
+use crate::plugin::release::storage_name_for_releases;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, UnixMs};
 
 /// The precedence of an assignment. The items of a higher tier replace the items of a lower tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Tier {
-    /// An ordinary assignment.
+pub enum AssignmentTier {
+    /// An assignment without `override = true`. It has the lowest precedence.
     #[default]
     Ordinary,
     /// An assignment with `override = true`.
@@ -31,10 +31,10 @@ pub enum Tier {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 pub struct Assignment {
-    /// The name in the fleet directory.
+    /// The assignment's name, as the operator wrote it in the fleet's configuration files.
     pub name: String,
-    /// The precedence.
-    pub tier: Tier,
+    /// The assignment's precedence over other assignments that set the same item.
+    pub tier: AssignmentTier,
     /// Selects sites by name and label. Empty selects all sites.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub sites: Labels,
@@ -43,8 +43,10 @@ pub struct Assignment {
     pub sensitive: Vec<String>,
     /// The items.
     pub items: Vec<Item>,
-    /// The items whose content has placeholders, sorted by type and name. A hub of version 0.7 cannot decode an
-    /// assignment that has this field, so such a hub never delivers the content with its placeholders unexpanded.
+    /// The entries of `items` that need placeholder expansion, sorted by type and name.
+    ///
+    /// This field also protects sites from a hub of version 0.7, which would send them the placeholders unexpanded.
+    /// Such a hub rejects unknown fields, so it cannot decode an assignment that has this one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub expanded: Vec<ExpandedItem>,
 }
@@ -56,28 +58,31 @@ pub(super) type ItemOverrides = BTreeMap<(ItemKind, String), Option<BlobRef>>;
 impl Assignment {
     /// Returns the name of the block for messages, such as `assignment "base"`.
     pub fn title(&self) -> String {
-        format!("{} {:?}", if self.tier == Tier::Site { "site" } else { "assignment" }, self.name)
+        format!("{} {:?}", if self.tier == AssignmentTier::Site { "site" } else { "assignment" }, self.name)
     }
 
     /// The key by which the assignments of a revision are sorted.
-    pub fn sort_key(&self) -> (Tier, &str) {
+    pub fn sort_key(&self) -> (AssignmentTier, &str) {
         (self.tier, &self.name)
     }
 
     /// Whether the assignment applies to a site.
     pub fn selects(&self, site: &str, labels: &Labels) -> bool {
-        if self.tier == Tier::Site { self.name == site } else { selects(&self.sites, site, labels) }
+        if self.tier == AssignmentTier::Site { self.name == site } else { matches_selector(&self.sites, site, labels) }
     }
 
-    /// Returns the items that the assignment sets or removes. If the assignment sets a plugin file, it also removes the
-    /// earlier signature and release of the same plugin, because they would not match the new file.
+    /// Returns the items that this assignment sets or removes.
+    ///
+    /// Items are removed in only one case: when this assignment declares a plugin and provides the plugin's file. That
+    /// file replaces any file from an earlier assignment. The old file's signatures and precompiled release do not
+    /// match the new file, so they are removed.
     pub(super) fn item_overrides(&self) -> ItemOverrides {
         let mut effects = ItemOverrides::new();
         let has_plugin = |name: &str| self.items.iter().any(|item| item.kind == ItemKind::Plugin && item.name == name);
         for item in self.items.iter().filter(|item| item.kind == ItemKind::PluginFile && has_plugin(&item.name)) {
             effects.insert((ItemKind::PluginSignature, item.name.clone()), None);
-            effects.insert((ItemKind::PluginFile, store_name(&item.name)), None);
-            effects.insert((ItemKind::PluginSignature, store_name(&item.name)), None);
+            effects.insert((ItemKind::PluginFile, storage_name_for_releases(&item.name)), None);
+            effects.insert((ItemKind::PluginSignature, storage_name_for_releases(&item.name)), None);
         }
         effects.extend(self.items.iter().map(|item| ((item.kind, item.name.clone()), Some(item.content))));
         effects
@@ -137,34 +142,37 @@ impl Revision {
 
     /// The desired state of one site, with its placeholders unexpanded. See [`Revision::expanded_bundle`].
     pub fn bundle(&self, site: &str, labels: &Labels) -> Bundle {
-        Bundle { revision: self.id, items: self.merge(&self.matching_assignment_positions(site, labels)) }
+        Bundle { revision: self.id, items: self.merge_assignments(&self.matching_assignment_positions(site, labels)) }
     }
 
-    /// The positions of the assignments that select a site. Sites with equal results have equal bundles.
+    /// Returns the indexes in `assignments` of the assignments that select a site. Two sites with the same indexes get
+    /// the same bundle, before placeholders are expanded.
     pub fn matching_assignment_positions(&self, site: &str, labels: &Labels) -> Vec<usize> {
-        let mut selection = self.matching_shared_assignment_positions(site, labels);
-        selection.extend(self.position(Tier::Site, site));
+        let mut selection = self.matching_selector_positions(site, labels);
+        selection.extend(self.position(AssignmentTier::Site, site));
         selection
     }
 
-    /// The assignments that are not `site` blocks.
+    /// Returns the assignments that can apply to several sites. These are all assignments except `site` blocks, which
+    /// each apply to one named site.
     pub fn shared_assignments(&self) -> &[Assignment] {
-        &self.assignments[..self.assignments.partition_point(|assignment| assignment.tier < Tier::Site)]
+        &self.assignments[..self.assignments.partition_point(|assignment| assignment.tier < AssignmentTier::Site)]
     }
 
-    /// Returns the positions of the assignments that select a site, as [`Revision::matching_assignment_positions`]
-    /// does, but omits the site's own `site` block.
-    pub(super) fn matching_shared_assignment_positions(&self, site: &str, labels: &Labels) -> Vec<usize> {
+    /// Returns the indexes of the assignments whose selectors match `site`. The site's own `site` block has no
+    /// selector, and is not included. Use [`Revision::matching_assignment_positions`] to include it.
+    pub(super) fn matching_selector_positions(&self, site: &str, labels: &Labels) -> Vec<usize> {
         let shared = self.shared_assignments().iter().enumerate();
         shared.filter(|(_, assignment)| assignment.selects(site, labels)).map(|(position, _)| position).collect()
     }
 
-    pub(super) fn position(&self, tier: Tier, name: &str) -> Option<usize> {
+    pub(super) fn position(&self, tier: AssignmentTier, name: &str) -> Option<usize> {
         self.assignments.binary_search_by(|assignment| assignment.sort_key().cmp(&(tier, name))).ok()
     }
 
-    /// The items that the assignments at these positions yield together.
-    pub(super) fn merge(&self, selection: &[usize]) -> Items {
+    /// Merges the assignments at the indexes in `selection`, and returns the resulting items. Later assignments
+    /// override earlier ones.
+    pub(super) fn merge_assignments(&self, selection: &[usize]) -> Items {
         let mut items = Items::new();
         for (key, content) in selection.iter().flat_map(|position| self.assignments[*position].item_overrides()) {
             match content {
@@ -192,8 +200,8 @@ impl Revision {
 }
 
 impl State {
-    /// Decodes a revision, which can be several megabytes in size. Changes are signaled on the `documents` topic of
-    /// [`Collection::Revision`].
+    /// Decodes a stored revision, which can be several megabytes in size. To learn when revisions are added or deleted,
+    /// watch `Topic::documents` for [`Collection::Revision`].
     pub fn revision(&self, id: RevisionId) -> Option<Revision> {
         if id == 0 {
             return Some(Revision::default());

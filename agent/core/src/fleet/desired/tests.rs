@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use super::check::{Sites, check};
+use super::check::{LabelsBySite, check};
 use super::plan::{Change, Plan};
-use super::store::{self, REVISIONS_MAX, Sweep};
+use super::store::{self, GarbageCollection, REVISIONS_MAX};
 use super::*;
 use crate::fleet::Labels;
-use crate::fleet::blob::{BlobRef, CHUNK_BYTES, SealError};
+use crate::fleet::blob::{BlobRef, BlobVerificationError, CHUNK_BYTES};
 use crate::state::tables::{Collection, Document, DocumentOp};
 use crate::state::{Command, Proposal, Reply, State, apply};
 
@@ -21,70 +21,76 @@ fn item(kind: ItemKind, name: &str, content: &str) -> Item {
     Item { kind, name: name.to_owned(), content: BlobRef::of(content.as_bytes()) }
 }
 
-/// An assignment of `KEY=VALUE` pairs below `c/`.
-fn key_assignment(tier: Tier, name: &str, sites: &str, pairs: &str) -> Assignment {
+/// Returns an `Assignment` that sets the KV key `c/KEY` for each `KEY=VALUE` in `pairs`.
+fn key_assignment(tier: AssignmentTier, name: &str, sites: &str, pairs: &str) -> Assignment {
     let keys = parse_labels(pairs).into_iter().map(|(key, value)| item(ItemKind::Key, &format!("c/{key}"), &value));
     let items = [item(ItemKind::Prefix, "c/", "")].into_iter().chain(keys).collect();
     Assignment { name: name.to_owned(), tier, sites: parse_labels(sites), items, ..Assignment::default() }
 }
 
-fn violation_messages(revision: &Revision, sites: &Sites) -> String {
+fn violation_messages(revision: &Revision, sites: &LabelsBySite) -> String {
     check(revision, sites).iter().map(|violation| format!("{violation}\n")).collect()
 }
 
 #[test]
-fn assignments_take_precedence_by_tier_and_then_by_name() {
+fn a_bundle_takes_each_key_from_the_assignment_with_the_highest_precedence() {
     let revision = Revision::new(
         1,
         vec![
-            key_assignment(Tier::Site, "shop", "", "a=site"),
-            key_assignment(Tier::Override, "a", "ring=1", "a=override b=override"),
-            key_assignment(Tier::Ordinary, "z", "ring=*", "c=z"),
-            key_assignment(Tier::Ordinary, "y", "", "a=y b=y c=y"),
+            key_assignment(AssignmentTier::Site, "shop", "", "a=site"),
+            key_assignment(AssignmentTier::Override, "a", "ring=1", "a=override b=override"),
+            key_assignment(AssignmentTier::Ordinary, "z", "ring=*", "c=z"),
+            key_assignment(AssignmentTier::Ordinary, "y", "", "a=y b=y c=y"),
         ],
     );
-    let expected =
-        |pairs| Revision::new(1, vec![key_assignment(Tier::Ordinary, "x", "", pairs)]).bundle("x", &Labels::new());
+    let expected = |pairs| {
+        Revision::new(1, vec![key_assignment(AssignmentTier::Ordinary, "x", "", pairs)]).bundle("x", &Labels::new())
+    };
     assert_eq!(revision.bundle("shop", &parse_labels("ring=1")), expected("a=site b=override c=z"));
     assert_eq!(revision.bundle("shop2", &parse_labels("")), expected("a=y b=y c=y"));
 }
 
 #[test]
-fn a_replaced_plugin_file_loses_its_signature_and_release() {
+fn overriding_a_plugin_file_drops_the_old_signature_and_precompiled_variants() {
     let plugin = |content| vec![item(ItemKind::Plugin, "p", "{}"), item(ItemKind::PluginFile, "p", content)];
     let companions = [(ItemKind::PluginSignature, "p"), (ItemKind::PluginFile, "p--release")];
     let items = plugin("old").into_iter().chain(companions.map(|(kind, name)| item(kind, name, "old"))).collect();
-    let own = Assignment { name: "shop".into(), tier: Tier::Site, items: plugin("new"), ..Assignment::default() };
+    let own =
+        Assignment { name: "shop".into(), tier: AssignmentTier::Site, items: plugin("new"), ..Assignment::default() };
     let revision = Revision::new(1, vec![Assignment { name: "all".into(), items, ..Assignment::default() }, own]);
     assert_eq!(["shop", "other"].map(|site| revision.bundle(site, &Labels::new()).items.len()), [2, 4]);
 }
 
 #[test]
-fn assignments_conflict_only_if_they_are_known_to_select_the_same_site() {
+fn different_values_for_a_key_conflict_only_if_one_site_would_get_both() {
     let pair = |tier, sites, pairs| {
         Revision::new(
             1,
-            vec![key_assignment(Tier::Ordinary, "one", "ring=1", "a=1"), key_assignment(tier, "two", sites, pairs)],
+            vec![
+                key_assignment(AssignmentTier::Ordinary, "one", "ring=1", "a=1"),
+                key_assignment(tier, "two", sites, pairs),
+            ],
         )
     };
-    let (none, both) = (Sites::new(), Sites::from([("shop".to_owned(), parse_labels("ring=1 land=ch"))]));
-    assert_eq!(violation_messages(&pair(Tier::Ordinary, "land=ch", "a=2"), &none), "");
+    let (none, both) = (LabelsBySite::new(), LabelsBySite::from([("shop".to_owned(), parse_labels("ring=1 land=ch"))]));
+    assert_eq!(violation_messages(&pair(AssignmentTier::Ordinary, "land=ch", "a=2"), &none), "");
     assert!(
-        violation_messages(&pair(Tier::Ordinary, "land=ch", "a=2"), &both).contains("give site shop different content")
+        violation_messages(&pair(AssignmentTier::Ordinary, "land=ch", "a=2"), &both)
+            .contains("give site shop different content")
     );
-    assert!(violation_messages(&pair(Tier::Ordinary, "", "a=2"), &none).contains("for key \"c/a\""));
-    assert_eq!(violation_messages(&pair(Tier::Ordinary, "land=ch", "a=1"), &both), "");
-    assert_eq!(violation_messages(&pair(Tier::Override, "land=ch", "a=2"), &both), "");
+    assert!(violation_messages(&pair(AssignmentTier::Ordinary, "", "a=2"), &none).contains("for key \"c/a\""));
+    assert_eq!(violation_messages(&pair(AssignmentTier::Ordinary, "land=ch", "a=1"), &both), "");
+    assert_eq!(violation_messages(&pair(AssignmentTier::Override, "land=ch", "a=2"), &both), "");
 }
 
 #[test]
-fn a_revision_is_rejected_for_invalid_names_oversized_files_or_unsorted_assignments() {
+fn validation_reports_why_a_malformed_revision_is_invalid() {
     let with = |extra: Vec<Item>| {
-        let mut own = key_assignment(Tier::Site, "shop", "", "");
+        let mut own = key_assignment(AssignmentTier::Site, "shop", "", "");
         own.items.extend(extra);
         violation_messages(
-            &Revision::new(1, vec![key_assignment(Tier::Ordinary, "all", "", "a=1"), own]),
-            &Sites::new(),
+            &Revision::new(1, vec![key_assignment(AssignmentTier::Ordinary, "all", "", "a=1"), own]),
+            &LabelsBySite::new(),
         )
     };
     let large = |name: &str| Item {
@@ -105,18 +111,22 @@ fn a_revision_is_rejected_for_invalid_names_oversized_files_or_unsorted_assignme
         let found = with(items);
         assert!(found.contains(expected), "{expected}: {found}");
     }
-    let assignments = vec![key_assignment(Tier::Site, "b", "", ""), key_assignment(Tier::Site, "a", "", "")];
-    assert!(violation_messages(&Revision { assignments, ..Revision::default() }, &Sites::new()).contains("sorted"));
+    let assignments =
+        vec![key_assignment(AssignmentTier::Site, "b", "", ""), key_assignment(AssignmentTier::Site, "a", "", "")];
+    assert!(
+        violation_messages(&Revision { assignments, ..Revision::default() }, &LabelsBySite::new()).contains("sorted")
+    );
 }
 
 #[test]
-fn a_revision_with_thousands_of_site_blocks_and_keys_is_within_the_limits() {
+fn a_revision_with_thousands_of_sites_and_keys_passes_validation() {
     let pairs: String = (0..3000).map(|key| format!("settings/group/key-{key}={key} ")).collect();
-    let sites: Sites =
+    let sites: LabelsBySite =
         (0..5000).map(|site| (format!("shop-{site}"), parse_labels(&format!("ring={}", site % 4)))).collect();
-    let own =
-        sites.keys().map(|site| key_assignment(Tier::Site, site, "", &format!("name={site} settings/group/key-1=own")));
-    let revision = Revision::new(1, own.chain([key_assignment(Tier::Ordinary, "all", "", &pairs)]).collect());
+    let own = sites
+        .keys()
+        .map(|site| key_assignment(AssignmentTier::Site, site, "", &format!("name={site} settings/group/key-1=own")));
+    let revision = Revision::new(1, own.chain([key_assignment(AssignmentTier::Ordinary, "all", "", &pairs)]).collect());
     assert_eq!(violation_messages(&revision, &sites), "");
     assert_eq!(Plan::new(&Revision::default(), &revision, &sites).sites, 5000);
     let mut state = State::default();
@@ -127,10 +137,15 @@ fn a_revision_with_thousands_of_site_blocks_and_keys_is_within_the_limits() {
 }
 
 fn any_revision() -> impl Strategy<Value = Revision> {
-    let blocks = [(Tier::Ordinary, "x"), (Tier::Override, "y"), (Tier::Site, "a"), (Tier::Site, "b")];
-    let block = |(tier, name): (Tier, &'static str)| {
+    let blocks = [
+        (AssignmentTier::Ordinary, "x"),
+        (AssignmentTier::Override, "y"),
+        (AssignmentTier::Site, "a"),
+        (AssignmentTier::Site, "b"),
+    ];
+    let block = |(tier, name): (AssignmentTier, &'static str)| {
         prop::option::of(("(ring=[12])?", "([kl]=[12] ){0,2}").prop_map(move |(sites, pairs)| {
-            key_assignment(tier, name, if tier == Tier::Site { "" } else { &sites }, &pairs)
+            key_assignment(tier, name, if tier == AssignmentTier::Site { "" } else { &sites }, &pairs)
         }))
     };
     blocks.map(block).prop_map(|blocks| Revision::new(1, blocks.into_iter().flatten().collect()))
@@ -138,9 +153,9 @@ fn any_revision() -> impl Strategy<Value = Revision> {
 
 proptest! {
     #[test]
-    fn a_plan_agrees_with_the_bundle_differences_computed_separately_for_each_site(old in any_revision(), new in any_revision()) {
+    fn a_plan_counts_the_same_changes_as_a_naive_per_site_comparison(old in any_revision(), new in any_revision()) {
         let sites = [("a", "ring=1"), ("b", "ring=1"), ("c", "ring=1"), ("d", "ring=2")];
-        let sites: Sites = sites.into_iter().map(|(name, pairs)| (name.to_owned(), parse_labels(pairs))).collect();
+        let sites: LabelsBySite = sites.into_iter().map(|(name, pairs)| (name.to_owned(), parse_labels(pairs))).collect();
         let (mut expected, mut changed) = (BTreeMap::new(), BTreeSet::new());
         for (site, labels) in &sites {
             let [before, after] = [&old, &new].map(|revision| revision.bundle(site, labels).items);
@@ -169,13 +184,17 @@ fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
 
 /// Uploads the blobs of a revision that sets a single key to `value`, and returns the command that stores the revision.
 fn upload_revision_blobs(state: &mut State, value: &str) -> Vec<DocumentOp> {
-    let manifest = Revision::new(0, vec![key_assignment(Tier::Ordinary, "all", "", &format!("a={value}"))]).manifest();
-    for ops in store::put_single_chunk_blobs(state, &[manifest.clone(), value.into(), Vec::new()], 1) {
+    let manifest =
+        Revision::new(0, vec![key_assignment(AssignmentTier::Ordinary, "all", "", &format!("a={value}"))]).manifest();
+    for ops in store::ops_to_put_single_chunk_blobs(state, &[manifest.clone(), value.into(), Vec::new()], 1) {
         assert!(write(state, ops));
     }
     let (id, manifest) = (store::newest_revision_id(state) + 1, BlobRef::of(&manifest));
     let (author, accessor, message) = Default::default();
-    store::put_revision(state, &RevisionHeader { id, created_ms: 1, base: 0, author, accessor, message, manifest })
+    store::ops_to_put_revision(
+        state,
+        &RevisionHeader { id, created_ms: 1, base: 0, author, accessor, message, manifest },
+    )
 }
 
 /// Returns a hub with `revisions` stored revisions. Each revision sets a single key to the revision's number.
@@ -194,9 +213,9 @@ fn make_stable(state: &mut State, stable: RevisionId) {
     assert!(write(state, vec![DocumentOp::Put { document, cas: None }]));
 }
 
-fn run_sweep_to_completion(state: &mut State, mut sweep: Sweep) {
+fn run_sweep_to_completion(state: &mut State, mut sweep: GarbageCollection) {
     loop {
-        match sweep.next_command_ops(state) {
+        match sweep.next_batch(state) {
             ops if ops.is_empty() => return,
             ops => assert!(write(state, ops)),
         }
@@ -212,7 +231,7 @@ fn old_revisions_and_their_blobs_are_deleted_unless_they_are_pinned() {
     let mut state = hub_with_revisions(REVISIONS_MAX + 40);
     make_stable(&mut state, 2);
     upload_revision_blobs(&mut state, "in progress");
-    let sweep = Sweep::after_new_revision(&state);
+    let sweep = GarbageCollection::plan_after_new_revision(&state);
     run_sweep_to_completion(&mut state, sweep);
     let ids: Vec<_> = state.revision_headers().iter().map(|header| header.id).collect();
     assert_eq!(ids, [2].into_iter().chain(41..=60).collect::<Vec<_>>());
@@ -221,34 +240,34 @@ fn old_revisions_and_their_blobs_are_deleted_unless_they_are_pinned() {
         [false, true, false, true, true]
     );
 
-    let sweep = Sweep::for_full_store(&state, &BTreeSet::new());
+    let sweep = GarbageCollection::plan_to_free_space(&state, &BTreeSet::new());
     run_sweep_to_completion(&mut state, sweep);
-    assert_eq!(state.blob_digests(), state.revision_blobs());
+    assert_eq!(state.blob_digests(), state.blobs_used_by_revisions());
 }
 
 #[test]
-fn a_sweep_does_not_delete_a_revision_that_is_pinned_concurrently() {
+fn garbage_collection_keeps_a_revision_that_becomes_stable_during_the_collection() {
     let mut state = hub_with_revisions(REVISIONS_MAX + 1);
-    let mut sweep = Sweep::after_new_revision(&state);
-    let ops = sweep.next_command_ops(&state);
+    let mut sweep = GarbageCollection::plan_after_new_revision(&state);
+    let ops = sweep.next_batch(&state);
     make_stable(&mut state, 1);
     assert!(!write(&mut state, ops));
-    assert_eq!(sweep.next_command_ops(&state), []);
+    assert_eq!(sweep.next_batch(&state), []);
     assert!(state.revision(1).is_some() && has_blob_with_content(&state, "1"));
 }
 
 #[test]
-fn the_hub_cannot_both_store_a_revision_and_concurrently_delete_the_blobs_of_the_revision() {
+fn garbage_collection_racing_with_a_new_revision() {
     let mut state = hub_with_revisions(1);
     let revision = upload_revision_blobs(&mut state, "new");
-    let mut sweep = Sweep::for_full_store(&state, &BTreeSet::new());
-    let deletion = sweep.next_command_ops(&state);
+    let mut sweep = GarbageCollection::plan_to_free_space(&state, &BTreeSet::new());
+    let deletion = sweep.next_batch(&state);
 
     let mut swept = state.clone();
     assert!(write(&mut swept, deletion.clone()) && !write(&mut swept, revision.clone()));
 
     assert!(write(&mut state, revision) && !write(&mut state, deletion));
-    assert_eq!(sweep.next_command_ops(&state), []);
+    assert_eq!(sweep.next_batch(&state), []);
     assert!(has_blob_with_content(&state, "new"));
 }
 
@@ -257,18 +276,18 @@ fn an_upload_cannot_be_completed_if_its_chunks_are_corrupt_or_were_deleted() {
     let (mut state, content) = (State::default(), vec![7; 2 * CHUNK_BYTES + 1]);
     let blob = BlobRef::of(&content);
     for data in [&vec![8; CHUNK_BYTES], &content] {
-        let ops = store::put_chunks(&state, &blob.digest, 0, data);
+        let ops = store::ops_to_put_chunks(&state, &blob.digest, 0, data);
         assert!(write(&mut state, ops));
     }
-    assert_eq!(store::seal(&state, &blob, 1), Err(SealError::Mismatch));
-    let sweep = Sweep::for_corrupt_upload(&state, blob.digest);
+    assert_eq!(store::ops_to_complete_blob(&state, &blob, 1), Err(BlobVerificationError::Mismatch));
+    let sweep = GarbageCollection::plan_for_corrupt_upload(&state, blob.digest);
     run_sweep_to_completion(&mut state, sweep);
 
-    let ops = store::put_chunks(&state, &blob.digest, 0, &content);
+    let ops = store::ops_to_put_chunks(&state, &blob.digest, 0, &content);
     assert!(write(&mut state, ops));
     assert!(store::stored_bytes(&state) <= limits::blob_storage_bytes(&blob));
-    let seal = store::seal(&state, &blob, 1).unwrap();
-    let sweep = Sweep::for_full_store(&state, &BTreeSet::new());
+    let seal = store::ops_to_complete_blob(&state, &blob, 1).unwrap();
+    let sweep = GarbageCollection::plan_to_free_space(&state, &BTreeSet::new());
     run_sweep_to_completion(&mut state, sweep);
     assert!(!write(&mut state, seal));
 }

@@ -1,7 +1,8 @@
 //! The diagnostics that a hub requests from the nodes of a site: their recent log, their crashes and `doctor`'s report.
 //!
-//! A site's leader sends each node a [`Query`], and returns one [`NodeDiagnostics`] for each node. Both types are
-//! encoded as JSON. The modules [`recent_log`] and [`crashes`] decide which data a node keeps for such a query.
+//! A site's leader sends each node a [`DiagnosticsQuery`], and returns one [`NodeDiagnostics`] for each node. Both
+//! types are encoded as JSON. The modules [`recent_log`] and [`crashes`] decide which data a node keeps for such a
+//! query.
 
 pub mod crashes;
 pub mod recent_log;
@@ -11,25 +12,26 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 use super::trailer::{encode, is_default};
-use super::wire::RuleSet;
+use super::wire::AclRuleSet;
 use crate::doctor::{Problem, SkippedCheck};
 
 /// The maximum number of nodes that one request queries.
-pub const NODES_MAX: usize = 64;
+pub const QUERIED_NODES_MAX: usize = 64;
 
 /// The size limit for the diagnostics of all nodes together, as JSON, in bytes. The size is limited because uplinks are
 /// metered.
 pub const RESPONSE_BYTES_MAX: usize = 512 << 10;
 
-/// The size limit for a log line, the reason of a crash or an error, in bytes.
+/// The size limit in bytes for each log line, crash reason and error message.
 const LINE_BYTES_MAX: usize = 1024;
 
 /// The diagnostics that a caller requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Subject {
+pub enum DiagnosticsKind {
     /// The log lines and crashes of the recent past.
     Logs {
-        /// The maximum age. The node measures it, because its clock may differ from the caller's.
+        /// The maximum age of the log lines and crashes to return. This is an age instead of a point in time, because
+        /// the node's clock may differ from the caller's.
         age_ms_max: u64,
     },
     /// The report of `doctor`.
@@ -39,14 +41,14 @@ pub enum Subject {
 /// A leader's request to one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Query {
+pub struct DiagnosticsQuery {
     /// A random number that the node repeats in its reply.
     pub id: u64,
     /// The requested diagnostics.
-    pub subject: Subject,
-    /// The caller's permissions. An access is allowed only if every rule set allows it.
-    pub limits: Vec<RuleSet>,
-    /// The node's share of [`RESPONSE_BYTES_MAX`].
+    pub subject: DiagnosticsKind,
+    /// The ACL rules that limit what the caller may see. An access is allowed only if every rule set allows it.
+    pub limits: Vec<AclRuleSet>,
+    /// The size limit for this node's reply. [`RESPONSE_BYTES_MAX`] is divided among the queried nodes.
     pub bytes_max: usize,
 }
 
@@ -101,26 +103,27 @@ impl NodeDiagnostics {
         NodeDiagnostics { error: error.to_string(), ..NodeDiagnostics::default() }
     }
 
-    /// Removes the oldest lines, and then the least urgent findings, until the JSON has at most `bytes_max` bytes.
+    /// Removes data until the JSON has at most `bytes_max` bytes: first the oldest log lines, then crashes, and then
+    /// the least urgent findings of `doctor`.
     pub fn shrink_to(&mut self, bytes_max: usize) {
         self.error = printable_line(&self.error);
         let mut excess = encode(&*self).len().saturating_sub(bytes_max);
         self.truncated |= excess > 0;
-        remove_first(&mut self.lines, &mut excess);
+        remove_excess_from_front(&mut self.lines, &mut excess);
         for crash in &mut self.crashes {
-            remove_first(&mut crash.lines, &mut excess);
+            remove_excess_from_front(&mut crash.lines, &mut excess);
         }
-        remove_first(&mut self.crashes, &mut excess);
-        remove_first(&mut self.skipped, &mut excess);
+        remove_excess_from_front(&mut self.crashes, &mut excess);
+        remove_excess_from_front(&mut self.skipped, &mut excess);
         self.problems.reverse();
-        remove_first(&mut self.problems, &mut excess);
+        remove_excess_from_front(&mut self.problems, &mut excess);
         self.problems.reverse();
     }
 }
 
-/// Removes items from the front until their total JSON size reaches `excess_bytes`, and subtracts that size from
-/// `excess_bytes`.
-fn remove_first<T: Serialize>(items: &mut Vec<T>, excess_bytes: &mut usize) {
+/// Removes items from the front until the removed items total at least `excess_bytes` of JSON. Subtracts their size
+/// from `excess_bytes`.
+fn remove_excess_from_front<T: Serialize>(items: &mut Vec<T>, excess_bytes: &mut usize) {
     items.retain(|item| {
         if *excess_bytes == 0 {
             return true;

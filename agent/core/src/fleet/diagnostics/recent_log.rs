@@ -12,24 +12,30 @@ use crate::Instant;
 use crate::token_bucket::{Rate, TokenBucket};
 
 /// The size limit of the buffer, in bytes.
-pub(super) const BYTES_MAX: usize = 128 << 10;
+pub(super) const BUFFER_BYTES_MAX: usize = 128 << 10;
 
-/// When the buffer is full, lines are evicted first from an origin that holds more than this many bytes.
-const ORIGIN_BYTES_MAX: usize = BYTES_MAX / 4;
+/// The share of the buffer for one log statement, in bytes. All debug and trace statements count as one (see
+/// `LineOrigin`).
+///
+/// A statement may use more while there is free space. Once the buffer is full, the lines of such a statement are
+/// evicted first.
+const BYTES_PER_LOG_STATEMENT_MAX: usize = BUFFER_BYTES_MAX / 4;
 
 /// The approximate memory that a line needs in addition to its text, in bytes.
 const LINE_OVERHEAD_BYTES: usize = 64;
 
-/// The rate at which the lines of one log statement can trigger a save: a burst of 10 saves, and then one save every 15
+/// The rate limit for saves to the crash file, per log statement: a burst of 10 saves, and then one save every 15
 /// minutes.
 const SAVE_RATE: Rate = Rate { per_second: 1.0 / 900.0, burst: 10.0 };
 
 /// The origin of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LineOrigin {
-    /// Any statement at the debug or trace level. Such lines are never saved.
+    /// The line is at the debug or trace level. All such lines count as one origin, and are never saved to the crash
+    /// file.
     Verbose,
-    /// The statement with this identifier.
+    /// The line is at the info level or above. The number identifies the log statement in the source code that produced
+    /// it.
     Statement(usize),
 }
 
@@ -38,7 +44,7 @@ pub enum LineOrigin {
 pub struct RecentLog {
     lines: VecDeque<Line>,
     bytes: usize,
-    origins: BTreeMap<LineOrigin, OriginUsage>,
+    origins: BTreeMap<LineOrigin, LogStatementBudget>,
     /// The time of the newest line that was evicted.
     evicted: Option<Instant>,
 }
@@ -51,7 +57,7 @@ struct Line {
 }
 
 #[derive(Debug, Default)]
-struct OriginUsage {
+struct LogStatementBudget {
     bytes: usize,
     saves: TokenBucket,
 }
@@ -65,7 +71,7 @@ impl RecentLog {
         let should_save = origin != LineOrigin::Verbose && used.saves.try_take(SAVE_RATE, now);
         self.bytes += bytes;
         self.lines.push_back(Line { at: now, origin, text });
-        while self.bytes > BYTES_MAX {
+        while self.bytes > BUFFER_BYTES_MAX {
             self.evict_line();
         }
         should_save
@@ -73,7 +79,7 @@ impl RecentLog {
 
     /// Returns the lines that are at most `age_ms_max` old, oldest first, and whether any line of that period was
     /// evicted.
-    pub fn lines_within(&self, age_ms_max: u64, now: Instant) -> (Vec<String>, bool) {
+    pub fn lines_no_older_than(&self, age_ms_max: u64, now: Instant) -> (Vec<String>, bool) {
         let is_recent = |at: Instant| now.saturating_since(at).as_millis() <= u128::from(age_ms_max);
         let lines = self.lines.iter().filter(|line| is_recent(line.at)).map(|line| line.text.to_string());
         (lines.collect(), self.evicted.is_some_and(is_recent))
@@ -88,7 +94,8 @@ impl RecentLog {
     }
 
     fn evict_line(&mut self) {
-        let flooding = self.origins.iter().find(|(_, used)| used.bytes > ORIGIN_BYTES_MAX).map(|(origin, _)| *origin);
+        let flooding =
+            self.origins.iter().find(|(_, used)| used.bytes > BYTES_PER_LOG_STATEMENT_MAX).map(|(origin, _)| *origin);
         let position = flooding.and_then(|origin| self.lines.iter().position(|line| line.origin == origin));
         let Some(line) = self.lines.remove(position.unwrap_or(0)) else { return };
         let bytes = line.text.len() + LINE_OVERHEAD_BYTES;

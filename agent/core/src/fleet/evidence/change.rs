@@ -6,57 +6,64 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::key_reads::KeyReads;
+use super::template_key_reads::TemplateKeyReads;
 use crate::fleet::desired::{Bundle, Definition, ItemKind, RevisionId};
 use crate::fleet::{Labels, release};
-use crate::plugin::release::store_name;
+use crate::plugin::release::storage_name_for_releases;
 use crate::state::State;
 use crate::state::tables::{Collection, Index};
 
-/// The ID of the document in [`Collection::Applied`] that holds the [`Change`].
-pub(in crate::fleet) const CHANGE_DOCUMENT_ID: &str = "change";
+/// The ID of the document in [`Collection::Applied`] that holds the [`BundleChange`].
+pub(in crate::fleet) const BUNDLE_CHANGE_DOCUMENT_ID: &str = "change";
 
-/// The maximum total size of the text in each list of a [`Change`]. Further entries are dropped.
-const LIST_BYTES_MAX: usize = 16 << 10;
+/// The maximum total size of the text in each list of a [`BundleChange`]. Further entries are dropped.
+const CHANGE_LIST_BYTES_MAX: usize = 16 << 10;
 
-/// Describes which nodes are affected by a site's change from its previous revision to its applied revision. Nodes are
-/// identified by selectors.
+/// Records which of a site's nodes were affected when the current revision's bundle replaced the previous bundle. Nodes
+/// are not listed by name, but described by selectors, such as `role=till`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(in crate::fleet) struct Change {
+pub(in crate::fleet) struct BundleChange {
     revision: RevisionId,
-    /// The selectors of the definitions that were added, changed or removed, or that use a changed key or plugin.
+    /// The selectors of the nodes that are affected, because they run an affected definition. A definition is affected
+    /// if it was added, changed or removed, or if it uses a changed key or plugin.
     pub(super) affected: BTreeSet<Labels>,
-    /// The affected definitions that the site still has, each with its name and its selector.
+    /// The definitions that were added or changed, or that use a changed key or plugin. Each entry is
+    /// `(type, name, node selector)`.
     pub(super) definitions: BTreeSet<(ItemKind, String, Labels)>,
-    /// The selectors of the definitions that may depend on a changed key or policy without naming it.
+    /// The selectors of the nodes that might be affected. Such a node runs a definition that could depend on a changed
+    /// key or policy, although the definition does not name it. An example is a template that computes its key names.
     pub(super) possibly_affected: BTreeSet<Labels>,
-    /// Whether the change includes a policy, or a key that no template names. A program on any node may depend on such
-    /// an item.
+    /// True if an ACL policy has changed, or a KV key that no template refers to by name. The definitions do not show
+    /// which programs use such a policy or key, so any node might be affected.
     pub(super) has_unknown_readers: bool,
-    /// Whether a release changed, which affects every node.
+    /// Whether the change includes a lictor release. Changing a release affects every node.
     pub(super) has_release: bool,
 }
 
 type ItemName = (ItemKind, String);
 
-impl Change {
-    /// Returns the stored change with its Raft index, if that change led to `revision`.
-    pub(super) fn load(state: &State, revision: RevisionId) -> Option<(Change, Index)> {
-        let document = state.document(Collection::Applied, CHANGE_DOCUMENT_ID).value?;
-        let change: Change = serde_json::from_str(&document.text).ok()?;
+impl BundleChange {
+    /// Returns the stored record of the last bundle change and its Raft index. Returns `None` unless that record is for
+    /// `revision`.
+    pub(super) fn load(state: &State, revision: RevisionId) -> Option<(BundleChange, Index)> {
+        let document = state.document(Collection::Applied, BUNDLE_CHANGE_DOCUMENT_ID).value?;
+        let change: BundleChange = serde_json::from_str(&document.text).ok()?;
         (revision > 0 && change.revision == revision).then_some((change, document.modify_index))
     }
 
-    /// Returns the record to store when `after` replaces `before`, or `None` if the bundles are equal. New labels can
-    /// change the bundle without creating a new revision. In that case, the differences are added to the existing
-    /// record of the current revision.
-    pub(in crate::fleet) fn between(state: &State, before: &Bundle, after: &Bundle) -> Option<Change> {
+    /// Determines which nodes are affected when the bundle `after` replaces `before`. Returns `None` if the bundles are
+    /// equal.
+    ///
+    /// Both bundles can belong to the same revision, because a bundle also changes when the site's labels change. The
+    /// function then starts from the `BundleChange` that is stored for this revision, and adds to it.
+    pub(in crate::fleet) fn between(state: &State, before: &Bundle, after: &Bundle) -> Option<BundleChange> {
         if before == after {
             return None;
         }
-        let earlier = Change::load(state, after.revision).filter(|_| before.revision == after.revision);
-        let mut change = Change { revision: after.revision, ..earlier.map(|(change, _)| change).unwrap_or_default() };
+        let earlier = BundleChange::load(state, after.revision).filter(|_| before.revision == after.revision);
+        let mut change =
+            BundleChange { revision: after.revision, ..earlier.map(|(change, _)| change).unwrap_or_default() };
         let names = before.items.keys().chain(after.items.keys());
         let changed: BTreeSet<&ItemName> =
             names.filter(|name| before.items.get(*name) != after.items.get(*name)).collect();
@@ -65,50 +72,56 @@ impl Change {
         let definitions = decode_definitions(state, after, |_| !changed.is_empty());
         for (name, definition) in &definitions {
             if changed.contains(*name) || uses_changed_plugin(name, definition, &changed) {
-                change.add_affected(name, definition);
+                change.add_affected_definition(name, definition);
             }
         }
         if changed.iter().any(|(kind, name)| *kind == ItemKind::Key && name.starts_with(release::KEY_PREFIX)) {
             change.has_release = true;
             change.affected.insert(Labels::new());
         }
-        change.add_dependent_definitions(&definitions, &changed);
-        truncate_list(&mut change.affected, selector_bytes);
-        truncate_list(&mut change.possibly_affected, selector_bytes);
-        truncate_list(&mut change.definitions, |(_, name, selector)| name.len() + selector_bytes(selector));
+        change.add_key_and_policy_dependents(&definitions, &changed);
+        truncate_list(&mut change.affected, selector_size_bytes);
+        truncate_list(&mut change.possibly_affected, selector_size_bytes);
+        truncate_list(&mut change.definitions, |(_, name, selector)| name.len() + selector_size_bytes(selector));
         Some(change)
     }
 
-    fn add_affected(&mut self, (kind, name): &ItemName, definition: &Definition) {
+    fn add_affected_definition(&mut self, (kind, name): &ItemName, definition: &Definition) {
         self.affected.insert(definition.nodes.clone());
         self.definitions.insert((*kind, name.clone(), definition.nodes.clone()));
     }
 
-    /// Adds the definitions that depend on the changed keys and policies.
-    fn add_dependent_definitions(&mut self, definitions: &[(&ItemName, Definition)], changed: &BTreeSet<&ItemName>) {
+    /// Records which of `definitions` depend on a key or policy in `changed`. A template that names a changed key is
+    /// affected. A definition that merely could depend on the change is possibly affected.
+    fn add_key_and_policy_dependents(
+        &mut self,
+        definitions: &[(&ItemName, Definition)],
+        changed: &BTreeSet<&ItemName>,
+    ) {
         let keys = || changed.iter().copied().filter(|(kind, _)| matches!(kind, ItemKind::Key | ItemKind::Prefix));
         let mut unnamed: BTreeSet<&ItemName> = keys().collect();
         let has_changed_keys = !unnamed.is_empty();
         for (name, template) in
             definitions.iter().filter(|((kind, _), _)| has_changed_keys && *kind == ItemKind::Template)
         {
-            let reads = KeyReads::of_template(&template.body);
+            let reads = TemplateKeyReads::of_template(&template.body);
             let is_read = |(kind, name): &ItemName| match kind {
                 ItemKind::Prefix => reads.overlaps_prefix(name),
                 _ => reads.references_key(name),
             };
             unnamed.retain(|key| !is_read(key));
             if keys().any(is_read) {
-                self.add_affected(name, template);
+                self.add_affected_definition(name, template);
             } else if reads.has_computed_keys {
                 self.possibly_affected.insert(template.nodes.clone());
             }
         }
         let has_changed_policy = changed.iter().any(|(kind, _)| *kind == ItemKind::Policy);
         self.has_unknown_readers |= has_changed_policy || !unnamed.is_empty();
-        // Any definition may depend on a changed policy. If no template names a changed key, a program may still read
-        // that key directly. Services and checks then count as possibly affected, because their health shows whether
-        // such programs still work.
+        // If a policy has changed, any definition might be affected.
+        //
+        // If a changed key appears in no template, an application probably reads it directly. Services and checks might
+        // then be affected, because their health shows whether the applications still work.
         let may_depend = |kind: ItemKind| {
             has_changed_policy || !unnamed.is_empty() && matches!(kind, ItemKind::Service | ItemKind::Check)
         };
@@ -137,7 +150,7 @@ fn decode_definitions<'a>(
 fn uses_changed_plugin((kind, name): &ItemName, definition: &Definition, changed: &BTreeSet<&ItemName>) -> bool {
     let is_changed = |plugin: &str| {
         let kinds = [ItemKind::Plugin, ItemKind::PluginFile, ItemKind::PluginSignature];
-        let names = [plugin.to_owned(), store_name(plugin)];
+        let names = [plugin.to_owned(), storage_name_for_releases(plugin)];
         kinds.iter().any(|kind| names.iter().any(|name| changed.contains(&(*kind, name.clone()))))
     };
     if *kind == ItemKind::Plugin { is_changed(name) } else { references_plugin(&definition.body, &is_changed) }
@@ -157,7 +170,7 @@ fn references_plugin(body: &Value, is_wanted: &dyn Fn(&str) -> bool) -> bool {
     }
 }
 
-fn selector_bytes(selector: &Labels) -> usize {
+fn selector_size_bytes(selector: &Labels) -> usize {
     selector.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
 
@@ -165,6 +178,6 @@ fn truncate_list<T: Ord>(list: &mut BTreeSet<T>, size: impl Fn(&T) -> usize) {
     let mut bytes = 0;
     list.retain(|entry| {
         bytes += size(entry);
-        bytes <= LIST_BYTES_MAX
+        bytes <= CHANGE_LIST_BYTES_MAX
     });
 }

@@ -9,14 +9,16 @@ use crate::fleet::Labels;
 use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, Node, UnixMs};
 
-/// The ID prefix of the documents in [`Collection::Applied`]. The case-folded node name follows it.
-const PREFIX: &str = "node/";
+/// The prefix of a node record's document ID in [`Collection::Applied`]. The rest of the ID is the case-folded node
+/// name.
+const NODE_DOCUMENT_PREFIX: &str = "node/";
 
-/// The metadata key that every agent sets. A catalog node without it is external, or its agent has not registered yet.
-const AGENT_META_KEY: &str = "consul-network-segment";
+/// Every agent sets this node metadata key, so its presence shows that a node runs an agent. A catalog node without the
+/// key is external, or its agent has not registered yet.
+const NETWORK_SEGMENT_META_KEY: &str = "consul-network-segment";
 
 /// How long a node is remembered after it has left the catalog.
-const RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+const DEPARTED_NODE_RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// The maximum number of records for nodes that have left the catalog. The nodes that left first are evicted first.
 const DEPARTED_NODES_MAX: usize = 256;
@@ -27,7 +29,7 @@ const PLAUSIBLE_TIME_MIN_MS: UnixMs = 1_577_836_800_000;
 
 /// The maximum number of operations in one write. This many node records fit into one command, even with metadata of
 /// the maximum size.
-const OPS_PER_WRITE: usize = 8;
+const RECORDS_PER_COMMAND_MAX: usize = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -39,30 +41,31 @@ struct KnownNode {
 }
 
 fn is_agent(node: &Node) -> bool {
-    node.meta.contains_key(AGENT_META_KEY)
+    node.meta.contains_key(NETWORK_SEGMENT_META_KEY)
 }
 
 fn decode(document: &Document) -> KnownNode {
     serde_json::from_str(&document.text).unwrap_or_default()
 }
 
-/// Returns the metadata of the site's current and remembered agents, by node name.
+/// Returns the node metadata of the site's agents, by node name. This includes the agents that have recently left the
+/// catalog.
 pub(super) fn metadata_by_node(state: &State) -> BTreeMap<String, Labels> {
-    let documents = state.documents_with_id_prefix(Collection::Applied, PREFIX);
+    let documents = state.documents_with_id_prefix(Collection::Applied, NODE_DOCUMENT_PREFIX);
     let remembered = documents.filter(|(folded, _)| state.nodes.get(*folded).is_none_or(|node| !is_agent(node)));
     let remembered = remembered.map(|(_, document)| decode(document)).map(|node| (node.name, node.meta));
     let current = state.nodes.values().filter(|node| is_agent(node)).map(|node| (node.name.clone(), node.meta.clone()));
     remembered.chain(current).collect()
 }
 
-/// Returns the next write that brings the remembered nodes up to date, or no operations if they are current. A
-/// datacenter without a hub remembers no nodes.
-pub fn update_known_nodes_ops(state: &State, now_ms: UnixMs) -> Vec<DocumentOp> {
-    let documents = state.documents_with_id_prefix(Collection::Applied, PREFIX);
+/// Returns the next batch of operations that updates the stored node records to match the catalog, or no operations if
+/// they are current. A datacenter without a hub stores no such records.
+pub fn ops_to_update_known_nodes(state: &State, now_ms: UnixMs) -> Vec<DocumentOp> {
+    let documents = state.documents_with_id_prefix(Collection::Applied, NODE_DOCUMENT_PREFIX);
     let stored: BTreeMap<&str, KnownNode> = documents.map(|(folded, document)| (folded, decode(document))).collect();
     let wanted =
         if state.hubs().next().is_some() { nodes_to_remember(state, &stored, now_ms) } else { BTreeMap::new() };
-    let id = |folded: &str| format!("{PREFIX}{folded}");
+    let id = |folded: &str| format!("{NODE_DOCUMENT_PREFIX}{folded}");
     let forgotten = stored.keys().filter(|folded| !wanted.contains_key(*folded));
     let deletes =
         forgotten.map(|folded| DocumentOp::Delete { collection: Collection::Applied, id: id(folded), cas: None });
@@ -70,7 +73,7 @@ pub fn update_known_nodes_ops(state: &State, now_ms: UnixMs) -> Vec<DocumentOp> 
         let text = serde_json::to_string(node).expect("strings and numbers can be serialized");
         DocumentOp::Put { document: Box::new(Document::new(Collection::Applied, &id(folded), text.into())), cas: None }
     });
-    deletes.chain(puts).take(OPS_PER_WRITE).collect()
+    deletes.chain(puts).take(RECORDS_PER_COMMAND_MAX).collect()
 }
 
 fn nodes_to_remember<'a>(
@@ -85,7 +88,7 @@ fn nodes_to_remember<'a>(
             continue;
         }
         let left_ms = node.left_ms.or((now_ms >= PLAUSIBLE_TIME_MIN_MS).then_some(now_ms));
-        if left_ms.is_none_or(|left_ms| now_ms.saturating_sub(left_ms) < RETENTION_MS) {
+        if left_ms.is_none_or(|left_ms| now_ms.saturating_sub(left_ms) < DEPARTED_NODE_RETENTION_MS) {
             departed.push((*folded, KnownNode { left_ms, ..node.clone() }));
         }
     }

@@ -1,14 +1,15 @@
-//! A summary of the names and metadata of a site's nodes. The hub uses it to find a site that can test a change.
+//! A summary of the names and metadata of a site's nodes. A rollout uses it to find a site that has the right nodes to
+//! try out a changed definition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{json_bytes, without_digits};
+use super::{json_size, without_digits};
 use crate::fleet::{Labels, NAME_LABEL};
 
-/// The maximum size of an encoded summary.
-const BYTES_MAX: usize = 384;
+/// The maximum size of a `NodeLabels` value, encoded as JSON.
+const SUMMARY_BYTES_MAX: usize = 384;
 
 /// Maps each metadata key to the values that occur for that key on a site's nodes. The key `name` maps to the node
 /// names. Values that do not fit into the size limit are omitted.
@@ -16,9 +17,11 @@ const BYTES_MAX: usize = 384;
 pub struct NodeLabels(BTreeMap<String, BTreeSet<String>>);
 
 impl NodeLabels {
-    /// Summarizes nodes, given by name and metadata. If not all values fit, the summary prefers values that distinguish
-    /// kinds of nodes. For example, once it has `till-1`, it prefers `kiosk-1` to `till-2`. It also prefers a role to a
-    /// serial number.
+    /// Collects the names and metadata values of `nodes`, up to `SUMMARY_BYTES_MAX`.
+    ///
+    /// A large site has more values than fit, so the summary favors variety. Given `till-1`, `till-2` and `kiosk-1`, it
+    /// adds `till-2` last, because that name differs from `till-1` only in a digit. It also prefers keys with few
+    /// distinct values, such as a role, to keys with many, such as a serial number.
     pub fn of<'a>(nodes: impl Iterator<Item = (&'a str, &'a Labels)>) -> NodeLabels {
         let mut all: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for (name, meta) in nodes {
@@ -36,9 +39,9 @@ impl NodeLabels {
         ranked.sort_unstable();
         let (mut summary, mut bytes) = (NodeLabels::default(), "{}".len());
         for (_, _, key, value) in ranked {
-            let key_bytes = if summary.0.contains_key(key) { 0 } else { json_bytes(&key) + ":[]".len() };
-            let added = key_bytes + json_bytes(&value) + ",".len();
-            if bytes + added <= BYTES_MAX {
+            let key_bytes = if summary.0.contains_key(key) { 0 } else { json_size(&key) + ":[]".len() };
+            let added = key_bytes + json_size(&value) + ",".len();
+            if bytes + added <= SUMMARY_BYTES_MAX {
                 bytes += added;
                 summary.0.entry(key.to_owned()).or_default().insert(value.to_owned());
             }
@@ -59,14 +62,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_summary_of_a_large_site_is_bounded_and_includes_a_node_with_a_unique_role() {
+    fn one_unique_role_among_200_nodes_survives_label_truncation() {
         let node = |role: &str, number: u32| {
             let serial = crate::digest::Digest::of(&number.to_be_bytes()).hex();
             (format!("{role}-{number}"), Labels::from([("role".into(), role.into()), ("id".into(), serial)]))
         };
         let nodes: Vec<_> = (0..200).map(|number| node("till", number)).chain([node("weigher", 200)]).collect();
         let summary = NodeLabels::of(nodes.iter().map(|(name, meta)| (name.as_str(), meta)));
-        assert!(json_bytes(&summary) <= BYTES_MAX, "{summary:?}");
+        assert!(json_size(&summary) <= SUMMARY_BYTES_MAX, "{summary:?}");
         for (key, pattern, expected) in
             [("role", "weigher", true), ("name", "weigher-*", true), ("role", "kiosk", false)]
         {

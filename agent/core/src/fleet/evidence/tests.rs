@@ -1,17 +1,18 @@
-//! The evidence that a site reports for the bundles that it applies.
+//! Tests of two parts of a site's report: whether the applied revision has run on the affected nodes, and which
+//! failures it may have caused.
 
 use serde_json::{Value, json};
 
 use super::*;
 use crate::fleet::applied::limits::HubPermissions;
-use crate::fleet::applied::plan::apply_bundle_command;
+use crate::fleet::applied::plan::command_to_apply_bundle;
 use crate::fleet::blob::{self, BlobRef};
 use crate::fleet::desired::{Bundle, ItemKind};
 use crate::fleet::hub;
 use crate::fleet::report::{self, NodeStatus, Problem, ProblemKind, SiteFacts};
 use crate::state::Command;
 use crate::state::tables::{Node, Service};
-use crate::state::trial::{StateHarness, check, node, registration};
+use crate::state::test_harness::{StateHarness, health_check, node, registration};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -19,55 +20,55 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 type TestItem = (ItemKind, &'static str, String);
 
 /// A shop's site, with the server `box` and two cash registers, `till-1` and `till-2`.
-struct Shop {
+struct TestSite {
     store: StateHarness,
     members: BTreeMap<String, NodeState>,
 }
 
-impl Shop {
-    fn new() -> Shop {
-        let mut shop = Shop { store: StateHarness::new(), members: BTreeMap::new() };
-        let joined = hub::update(&shop.store.state, "hub", |hub| hub.ticket = "ticket".to_owned());
+impl TestSite {
+    fn new() -> TestSite {
+        let mut shop = TestSite { store: StateHarness::new(), members: BTreeMap::new() };
+        let joined = hub::update_hub_op(&shop.store.state, "hub", |hub| hub.ticket = "ticket".to_owned());
         shop.store.apply(Command::Documents(joined.into_iter().collect()));
         for name in ["box", "till-1", "till-2"] {
-            shop.register(name, Status::Passing, NodeState::Reported(NodeStatus::default()));
+            shop.register_node(name, Status::Passing, NodeState::Reported(NodeStatus::default()));
         }
-        shop.remember_nodes(NOW_MS);
+        shop.update_known_nodes(NOW_MS);
         shop
     }
 
-    fn register(&mut self, name: &str, liveness: Status, member: NodeState) {
+    fn register_node(&mut self, name: &str, liveness: Status, member: NodeState) {
         let role = if name == "box" { "server" } else { "till" };
         let meta = Labels::from([("role".into(), role.into()), ("consul-network-segment".into(), String::new())]);
-        let checks = vec![check(SERF_HEALTH, "", liveness)];
+        let checks = vec![health_check(SERF_HEALTH, "", liveness)];
         self.store.register_successfully(registration(Node { meta, ..node(name) }, None, checks));
         self.members.insert(name.to_owned(), member);
     }
 
-    fn unplug(&mut self, name: &str) {
-        self.register(name, Status::Critical, NodeState::Failed);
+    fn unplug_node(&mut self, name: &str) {
+        self.register_node(name, Status::Critical, NodeState::Failed);
     }
 
-    fn shut_down(&mut self, name: &str) {
+    fn shut_down_node(&mut self, name: &str) {
         self.store.deregister(name, None, None);
         self.members.remove(name);
     }
 
-    fn remember_nodes(&mut self, now_ms: u64) {
-        let ops = update_known_nodes_ops(&self.store.state, now_ms);
+    fn update_known_nodes(&mut self, now_ms: u64) {
+        let ops = ops_to_update_known_nodes(&self.store.state, now_ms);
         if !ops.is_empty() {
             self.store.apply(Command::Documents(ops));
         }
-        assert!(update_known_nodes_ops(&self.store.state, now_ms).is_empty(), "an idle site writes nothing");
+        assert!(ops_to_update_known_nodes(&self.store.state, now_ms).is_empty(), "an idle site writes nothing");
     }
 
     fn apply(&mut self, revision: RevisionId, items: &[TestItem]) {
         let mut bundle = Bundle { revision, ..Bundle::default() };
         for (kind, name, content) in items {
-            self.store.apply(Command::Documents(blob::put_single_chunk_blob(content.as_bytes(), 1)));
+            self.store.apply(Command::Documents(blob::ops_to_put_single_chunk_blob(content.as_bytes(), 1)));
             bundle.items.insert((*kind, (*name).to_owned()), BlobRef::of(content.as_bytes()));
         }
-        let command = apply_bundle_command(&self.store.state, "hub", &bundle, &HubPermissions::default());
+        let command = command_to_apply_bundle(&self.store.state, "hub", &bundle, &HubPermissions::default());
         self.store.apply(command.unwrap().unwrap());
         assert_eq!(self.store.state.applied_bundle(), bundle);
     }
@@ -76,17 +77,17 @@ impl Shop {
     fn set_health(&mut self, name: &str, service: &str, status: Status) {
         let host = Node::clone(&self.store.state.nodes[name]);
         let instance = Service { id: service.into(), name: service.into(), ..Service::default() };
-        let checks = vec![check(&format!("service:{service}"), service, status)];
+        let checks = vec![health_check(&format!("service:{service}"), service, status)];
         self.store.register_successfully(registration(host, Some(instance), checks));
     }
 
-    /// Sets the status of a node that runs the applied revision.
-    fn settle(&mut self, name: &str, problems: Vec<Problem>) {
+    /// Makes the node `name` report `problems`, and that it runs the applied revision.
+    fn set_node_status(&mut self, name: &str, problems: Vec<Problem>) {
         let status = NodeStatus { revision: self.store.state.applied_revision(), settled: true, problems, omitted: 0 };
         self.members.insert(name.to_owned(), NodeState::Reported(status));
     }
 
-    fn reported_failing_change(&self) -> Option<String> {
+    fn reported_definition_failure(&self) -> Option<String> {
         let facts = SiteFacts {
             applied: self.store.state.applied_revision(),
             rejected: None,
@@ -98,8 +99,8 @@ impl Shop {
         report::build(&self.store.state, &facts).details.failing_change
     }
 
-    fn evidence(&self) -> Evidence {
-        Evidence::collect(&self.store.state, self.store.state.applied_revision(), &self.members)
+    fn revision_coverage(&self) -> RevisionCoverage {
+        RevisionCoverage::from_state(&self.store.state, self.store.state.applied_revision(), &self.members)
     }
 }
 
@@ -115,65 +116,72 @@ fn template(role: &str, contents: &str) -> TestItem {
     definition(ItemKind::Template, "/etc/app.conf", role, json!({ "contents": contents }))
 }
 
-fn key(value: &str) -> TestItem {
+fn kv_item(value: &str) -> TestItem {
     (ItemKind::Key, "config/port", value.to_owned())
 }
 
-fn absent_tills_reason() -> Option<Untested> {
-    Some(Untested { selector: "role=till".into(), are_nodes_absent: true })
+fn absent_tills_reason() -> Option<NotTestedReason> {
+    Some(NotTestedReason { selector: "role=till".into(), are_nodes_absent: true })
 }
 
-/// Changes the bundle from `before` to `after` while both tills are shut down. Returns why the change is untested, or
-/// `None` if it is tested.
-fn untested_reason_with_tills_off(before: &[TestItem], after: &[TestItem]) -> Option<Untested> {
-    let mut shop = Shop::new();
+/// Changes the bundle from `before` to `after` while the nodes `till-1` and `till-2` are shut down. Returns the result
+/// of `RevisionCoverage::untested_reason`.
+fn change_bundle_while_nodes_are_off(before: &[TestItem], after: &[TestItem]) -> Option<NotTestedReason> {
+    let mut shop = TestSite::new();
     shop.apply(1, before);
-    ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
+    ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down_node(name));
     shop.apply(2, after);
-    shop.evidence().untested()
+    shop.revision_coverage().untested_reason()
 }
 
 #[test]
-fn a_site_reports_a_changed_definition_as_untested_until_an_affected_node_is_running() {
-    let mut shop = Shop::new();
-    shop.shut_down("till-1");
-    shop.unplug("till-2");
+fn trying_out_a_new_service_needs_a_running_node() {
+    let mut shop = TestSite::new();
+    shop.shut_down_node("till-1");
+    shop.unplug_node("till-2");
     shop.apply(1, &[service("pos", "till", 1), service("db", "server", 1)]);
-    assert_eq!((shop.evidence().untested(), shop.evidence().has_absent_nodes()), (absent_tills_reason(), true));
-    shop.register("till-2", Status::Passing, NodeState::Reported(NodeStatus::default()));
-    assert_eq!((shop.evidence().untested(), shop.evidence().has_absent_nodes()), (None, false));
+    assert_eq!(
+        (shop.revision_coverage().untested_reason(), shop.revision_coverage().is_any_node_group_down()),
+        (absent_tills_reason(), true)
+    );
+    shop.register_node("till-2", Status::Passing, NodeState::Reported(NodeStatus::default()));
+    assert_eq!(
+        (shop.revision_coverage().untested_reason(), shop.revision_coverage().is_any_node_group_down()),
+        (None, false)
+    );
 }
 
 #[test]
 fn a_revision_counts_as_tested_if_only_unaffected_nodes_are_absent() {
     let pos = || service("pos", "till", 1);
     assert_eq!(
-        untested_reason_with_tills_off(&[pos(), service("db", "server", 1)], &[pos(), service("db", "server", 2)]),
+        change_bundle_while_nodes_are_off(&[pos(), service("db", "server", 1)], &[pos(), service("db", "server", 2)]),
         None
     );
-    let with_key = |value| [pos(), template("server", "{{ key `config/port` }}"), key(value)];
-    assert_eq!(untested_reason_with_tills_off(&with_key("1"), &with_key("2")), None);
+    let with_key = |value| [pos(), template("server", "{{ key `config/port` }}"), kv_item(value)];
+    assert_eq!(change_bundle_while_nodes_are_off(&with_key("1"), &with_key("2")), None);
 }
 
 #[test]
-fn a_site_reports_a_removed_definition_as_untested_while_the_affected_nodes_are_absent() {
-    assert_eq!(untested_reason_with_tills_off(&[service("pos", "till", 1)], &[]), absent_tills_reason());
+fn removing_a_service_while_all_nodes_running_it_are_off() {
+    assert_eq!(change_bundle_while_nodes_are_off(&[service("pos", "till", 1)], &[]), absent_tills_reason());
 }
 
 #[test]
-fn a_site_reports_a_changed_key_as_untested_while_nodes_that_may_read_the_key_are_absent() {
+fn changing_a_kv_key_while_all_nodes_reading_it_are_off() {
     for reader in
         [template("till", "{{ key `config/port` }}"), template("till", "{{ key $k }}"), service("pos", "till", 1)]
     {
-        let untested = untested_reason_with_tills_off(&[reader.clone(), key("1")], &[reader.clone(), key("2")]);
+        let untested =
+            change_bundle_while_nodes_are_off(&[reader.clone(), kv_item("1")], &[reader.clone(), kv_item("2")]);
         assert_eq!(untested, absent_tills_reason(), "{reader:?}");
     }
     let other = || template("till", "{{ key `config/other` }}");
-    assert_eq!(untested_reason_with_tills_off(&[other(), key("1")], &[other(), key("2")]), None);
+    assert_eq!(change_bundle_while_nodes_are_off(&[other(), kv_item("1")], &[other(), kv_item("2")]), None);
 }
 
 #[test]
-fn a_site_reports_a_changed_plugin_file_as_untested_while_nodes_with_the_plugin_are_absent() {
+fn changing_a_plugin_while_all_nodes_using_it_are_off() {
     let with_file = |content: &str| {
         [
             definition(ItemKind::Plugin, "probe", "*", json!({})),
@@ -181,54 +189,60 @@ fn a_site_reports_a_changed_plugin_file_as_untested_while_nodes_with_the_plugin_
             (ItemKind::PluginFile, "probe", content.to_owned()),
         ]
     };
-    assert_eq!(untested_reason_with_tills_off(&with_file("one"), &with_file("two")), absent_tills_reason());
+    assert_eq!(change_bundle_while_nodes_are_off(&with_file("one"), &with_file("two")), absent_tills_reason());
 }
 
 #[test]
-fn a_site_reports_a_revision_as_untested_if_the_only_change_selects_no_node() {
-    let no_kiosk = Some(Untested { selector: "role=kiosk".into(), are_nodes_absent: false });
-    assert_eq!(untested_reason_with_tills_off(&[], &[service("menu", "kiosk", 1)]), no_kiosk);
-    assert_eq!(untested_reason_with_tills_off(&[], &[service("menu", "kiosk", 1), service("db", "server", 1)]), None);
+fn a_revision_is_untested_if_none_of_its_changed_definitions_matches_a_node() {
+    let no_kiosk = Some(NotTestedReason { selector: "role=kiosk".into(), are_nodes_absent: false });
+    assert_eq!(change_bundle_while_nodes_are_off(&[], &[service("menu", "kiosk", 1)]), no_kiosk);
+    assert_eq!(
+        change_bundle_while_nodes_are_off(&[], &[service("menu", "kiosk", 1), service("db", "server", 1)]),
+        None
+    );
 }
 
 #[test]
-fn a_site_reports_departed_nodes_and_node_labels_and_selectors_without_running_nodes() {
+fn a_site_reports_which_nodes_have_left_and_which_selectors_match_no_running_node() {
     let role = |role: &str| Labels::from([("role".into(), role.into())]);
-    let mut shop = Shop::new();
-    shop.shut_down("till-1");
-    shop.unplug("till-2");
+    let mut shop = TestSite::new();
+    shop.shut_down_node("till-1");
+    shop.unplug_node("till-2");
     shop.apply(1, &[service("menu", "kiosk", 1), service("pos", "till", 1), service("db", "server", 1)]);
-    let evidence = shop.evidence();
-    assert_eq!(evidence.idle_selectors(), [role("kiosk"), role("till")]);
+    let evidence = shop.revision_coverage();
+    assert_eq!(evidence.unmatched_node_selectors(), [role("kiosk"), role("till")]);
     assert_eq!(evidence.departed_nodes(|_| true), ["till-1"]);
     assert_eq!(["till", "kiosk"].map(|name| evidence.node_labels(|_| true).may_match(&role(name))), [true, false]);
     assert_eq!((evidence.departed_nodes(|_| false), evidence.node_labels(|_| false)), Default::default());
 }
 
 #[test]
-fn a_site_still_reports_a_change_as_untested_after_the_same_revision_gains_another_item() {
-    let mut shop = Shop::new();
-    ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
+fn applying_a_revision_again_does_not_mark_it_as_tested() {
+    let mut shop = TestSite::new();
+    ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down_node(name));
     shop.apply(1, &[service("pos", "till", 1)]);
     shop.apply(1, &[service("pos", "till", 1), service("db", "server", 1)]);
-    assert_eq!(shop.evidence().untested(), absent_tills_reason());
+    assert_eq!(shop.revision_coverage().untested_reason(), absent_tills_reason());
 }
 
 #[test]
 fn a_node_failure_is_blamed_on_a_change_only_if_the_change_could_have_caused_it() {
     for (item, affected, possibly_affected) in
-        [(service("pos", "till", 1), 1, 0), (key("1"), 0, 1), (service("db", "server", 1), 0, 0)]
+        [(service("pos", "till", 1), 1, 0), (kv_item("1"), 0, 1), (service("db", "server", 1), 0, 0)]
     {
-        let mut shop = Shop::new();
-        shop.unplug("till-1");
+        let mut shop = TestSite::new();
+        shop.unplug_node("till-1");
         shop.apply(1, &[item]);
-        shop.unplug("till-2");
-        assert_eq!(shop.evidence().failed_nodes(2), FailedNodes { total: 2, affected, possibly_affected });
+        shop.unplug_node("till-2");
+        assert_eq!(
+            shop.revision_coverage().failed_nodes(2),
+            FailedNodeCounts { total: 2, affected, possibly_affected }
+        );
     }
 }
 
 #[test]
-fn a_change_is_reported_as_failing_only_if_it_works_on_none_of_its_nodes() {
+fn a_changed_definition_is_reported_as_failing_only_if_it_fails_on_every_selected_node() {
     let pos_check = || definition(ItemKind::Check, "service:pos", "till", json!({}));
     let all = [("till-1", "pos"), ("till-2", "pos"), ("till-1", "printer"), ("till-2", "printer")];
     for (changed, failing, expected) in [
@@ -241,7 +255,7 @@ fn a_change_is_reported_as_failing_only_if_it_works_on_none_of_its_nodes() {
         (template("till", "text"), &all[2..], None),
         (template("server", "text"), &all[..], None),
     ] {
-        let mut shop = Shop::new();
+        let mut shop = TestSite::new();
         shop.apply(1, std::slice::from_ref(&changed));
         for instance @ (till, service) in all {
             shop.set_health(
@@ -249,9 +263,9 @@ fn a_change_is_reported_as_failing_only_if_it_works_on_none_of_its_nodes() {
                 service,
                 if failing.contains(&instance) { Status::Critical } else { Status::Passing },
             );
-            shop.settle(till, Vec::new());
+            shop.set_node_status(till, Vec::new());
         }
-        assert_eq!(shop.reported_failing_change().as_deref(), expected, "{changed:?} with {failing:?}");
+        assert_eq!(shop.reported_definition_failure().as_deref(), expected, "{changed:?} with {failing:?}");
     }
 }
 
@@ -263,34 +277,37 @@ fn a_template_error_is_blamed_on_a_revision_only_if_the_revision_affects_the_tem
         ("{{ key `config/port` }}", report::FILE_RESTORED_NOTICE, None),
         ("{{ key `config/other` }}", "the command failed", None),
     ] {
-        let mut shop = Shop::new();
-        shop.apply(1, &[template("server", contents), key("1")]);
-        shop.apply(2, &[template("server", contents), key("2")]);
+        let mut shop = TestSite::new();
+        shop.apply(1, &[template("server", contents), kv_item("1")]);
+        shop.apply(2, &[template("server", contents), kv_item("2")]);
         let (node, name, detail) = ("box".into(), "/etc/app.conf".into(), detail.into());
-        shop.settle("box", vec![Problem { kind: ProblemKind::Template, node, service: String::new(), name, detail }]);
-        assert_eq!(shop.reported_failing_change().as_deref(), expected, "{contents}");
+        shop.set_node_status(
+            "box",
+            vec![Problem { kind: ProblemKind::Template, node, service: String::new(), name, detail }],
+        );
+        assert_eq!(shop.reported_definition_failure().as_deref(), expected, "{contents}");
     }
 }
 
 #[test]
-fn a_departed_node_is_forgotten_after_30_days_of_valid_clock_time() {
-    let mut shop = Shop::new();
-    ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down(name));
+fn a_site_forgets_a_node_30_days_after_the_node_has_left() {
+    let mut shop = TestSite::new();
+    ["till-1", "till-2"].into_iter().for_each(|name| shop.shut_down_node(name));
     for (now_ms, is_remembered) in
         [(0, true), (NOW_MS, true), (NOW_MS + 29 * DAY_MS, true), (NOW_MS + 30 * DAY_MS, false)]
     {
-        shop.remember_nodes(now_ms);
-        assert_eq!(shop.evidence().has_absent_nodes(), is_remembered, "{now_ms}");
+        shop.update_known_nodes(now_ms);
+        assert_eq!(shop.revision_coverage().is_any_node_group_down(), is_remembered, "{now_ms}");
     }
 }
 
 #[test]
-fn a_site_reports_a_release_as_untested_if_all_nodes_of_one_kind_are_absent() {
-    let mut shop = Shop::new();
-    shop.apply(1, &[(ItemKind::Key, crate::fleet::release::Part::Agent.key(), "{}".to_owned())]);
-    shop.unplug("till-1");
-    assert_eq!(shop.evidence().untested(), None);
-    shop.unplug("till-2");
-    assert!(shop.evidence().untested().is_some_and(|untested| untested.are_nodes_absent));
-    assert_eq!(shop.evidence().failed_nodes(2).affected, 2);
+fn trying_out_a_release_needs_a_running_node_of_each_kind() {
+    let mut shop = TestSite::new();
+    shop.apply(1, &[(ItemKind::Key, crate::fleet::release::ReleasePart::Agent.key(), "{}".to_owned())]);
+    shop.unplug_node("till-1");
+    assert_eq!(shop.revision_coverage().untested_reason(), None);
+    shop.unplug_node("till-2");
+    assert!(shop.revision_coverage().untested_reason().is_some_and(|untested| untested.are_nodes_absent));
+    assert_eq!(shop.revision_coverage().failed_nodes(2).affected, 2);
 }

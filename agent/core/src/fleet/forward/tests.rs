@@ -2,24 +2,27 @@
 
 use std::sync::Arc;
 
-use agent_gossip::{Profile, Tags};
+use agent_gossip::{MemberProfile, Tags};
 
 use super::*;
 use crate::acl::rules::{RuleSyntax, parse};
 
 fn member(name: &str, address: &str, status: Status) -> Member {
-    let profile = Profile {
+    let profile = MemberProfile {
         name: name.into(),
         id: "00000000-0000-0000-0000-000000000001".parse().expect("a node ID"),
         address: format!("{address}:7301").parse().expect("an address"),
-        tags: Tags::new([("port".into(), "7300".into()), (UNUSUAL_PORTS_TAG.into(), "7500,7600".into())].into())
-            .expect("small tags"),
+        tags: Tags::new(
+            [("port".into(), "7300".into()), (NON_DEFAULT_AGENT_PORTS_TAG.into(), "7500,7600".into())].into(),
+        )
+        .expect("small tags"),
         revision: 0,
     };
     Member { profile: Arc::new(profile), status, incarnation: 0 }
 }
 
-/// Resolves a target on the server `box`, whose API has the port 80.
+/// Resolves `target` on a server that is named `box` and serves its API on port 80. `listed` is the server's
+/// `fleet.forward` setting.
 fn resolve(listed: &[&str], target: &str) -> Result<String, Refusal> {
     let members = [
         member("box", "10.0.0.1", Status::Alive),
@@ -29,7 +32,8 @@ fn resolve(listed: &[&str], target: &str) -> Result<String, Refusal> {
     ];
     let listed = listed.iter().map(|entry| entry.parse().expect("a pattern")).collect();
     let policy = ForwardPolicy { listed, agent_ports: vec![80] };
-    let found = policy.resolve(&target.parse().expect("a target"), "box", &members, |address| address.is_loopback())?;
+    let found =
+        policy.resolve_target(&target.parse().expect("a target"), "box", &members, |address| address.is_loopback())?;
     Ok(found.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
 }
 
@@ -39,7 +43,7 @@ fn request(accessor: &str) -> ForwardRequest {
 }
 
 #[test]
-fn only_listed_targets_are_resolved() {
+fn only_targets_listed_in_the_forward_setting_are_resolved() {
     for (target, expected) in [
         ("box:22", Ok("10.0.0.1:22 127.0.0.1:22 [::1]:22")),
         ("TILL-1:5900", Ok("10.0.0.2:5900")),
@@ -58,7 +62,7 @@ fn only_listed_targets_are_resolved() {
 }
 
 #[test]
-fn the_ports_of_agents_are_refused_even_if_they_are_listed() {
+fn agent_ports_are_refused_even_if_the_forward_setting_lists_them() {
     let own = ["box:80", "10.0.0.1:80", "127.0.0.9:80", "[::ffff:127.0.0.1]:80"];
     let others = ["till-1:80", "10.0.0.2:80", "till-1:7300", "till-1:7301", "till-1:8600", "10.0.0.50:8500"];
     let advertised = ["till-1:7500", "till-2:7600", "10.0.0.2:7600"];
@@ -68,7 +72,7 @@ fn the_ports_of_agents_are_refused_even_if_they_are_listed() {
     for target in ["till-1:750", "10.0.0.50:7500"] {
         assert!(resolve(&[target], target).is_ok(), "{target}");
     }
-    assert_eq!(unusual_ports([8500, 0, 7500, 7500]), BTreeSet::from([7500]));
+    assert_eq!(non_default_agent_ports([8500, 0, 7500, 7500]), BTreeSet::from([7500]));
 }
 
 #[test]
@@ -77,14 +81,14 @@ fn malformed_targets_and_time_limits_are_rejected() {
         assert!(text.parse::<TargetPattern>().is_err(), "{text}");
     }
     assert!("*:22".parse::<Target>().is_err());
-    assert_eq!(parse_time_limit("12h"), Ok(TIME_LIMIT_MAX));
+    assert_eq!(parse_time_limit("12h"), Ok(CONNECTION_TIME_LIMIT_MAX));
     assert_eq!(["0s", "-1s", "12h1s", "soon"].map(parse_time_limit), [Err(InvalidTimeLimit); 4]);
 }
 
 #[test]
-fn a_site_caps_the_time_limit_of_a_received_request() {
+fn a_site_caps_the_requested_time_limit_of_a_forwarded_connection() {
     let received: ForwardRequest = postcard::from_bytes(&postcard::to_allocvec(&request("id")).unwrap()).unwrap();
-    assert_eq!((received.time_limit(), received), (TIME_LIMIT_MAX, request("id")));
+    assert_eq!((received.time_limit(), received), (CONNECTION_TIME_LIMIT_MAX, request("id")));
 }
 
 #[test]
@@ -101,7 +105,7 @@ fn forwarding_requires_an_acl_token_or_a_grant_in_the_hub_policy() {
 }
 
 #[test]
-fn forwarding_is_not_granted_by_other_rules_or_by_the_default_policy() {
+fn port_forwarding_is_not_granted_by_other_acl_rules_or_the_default_policy() {
     let text = r#"acl = "write" operator = "write" fleet = "write" rollout = "write" forward = "read""#;
     for rules in [Vec::new(), parse(text, RuleSyntax::Current).unwrap()] {
         assert!(!Permissions::new(rules, DefaultPolicy::Allow).allows(Access::Write, Resource::Forward));

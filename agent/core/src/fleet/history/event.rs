@@ -1,4 +1,4 @@
-//! The records of the history.
+//! The event types of the fleet's history.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,10 +6,10 @@ use crate::fleet::desired::RevisionId;
 use crate::fleet::report::Report;
 use crate::state::tables::UnixMs;
 
-const TEXT_BYTES_MAX: usize = 800;
-const SITE_TEXT_BYTES_MAX: usize = 300;
+const EVENT_TEXT_BYTES_MAX: usize = 800;
+const TEXT_BYTES_PER_SITE_MAX: usize = 300;
 
-/// What happened. A server omits the events whose kind it does not know.
+/// The kind of an event. When a server reads the history, it skips events whose kind it does not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "`EventKind::title` describes the variants")]
@@ -82,21 +82,21 @@ impl EventKind {
 
 /// Who makes a change, and when.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct ChangeOrigin {
     /// The accessor ID of the operator's token, which is empty without ACLs. `None` for the hub itself.
     pub accessor: Option<String>,
-    /// The hub's time.
+    /// The time of the change, by the hub's clock.
     pub now_ms: UnixMs,
 }
 
-impl Origin {
+impl ChangeOrigin {
     /// The origin of a change that the hub makes or observes by itself.
-    pub fn hub(now_ms: UnixMs) -> Origin {
-        Origin { accessor: None, now_ms }
+    pub fn hub(now_ms: UnixMs) -> ChangeOrigin {
+        ChangeOrigin { accessor: None, now_ms }
     }
 }
 
-/// Something to record. Similar changes to several sites become one [`Event`].
+/// A change to record in the fleet's history. Similar changes to several sites become one [`Event`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub(super) kind: EventKind,
@@ -107,17 +107,18 @@ pub struct Change {
 
 impl Change {
     /// A change to the whole fleet.
-    pub fn of_fleet(kind: EventKind, revision: Option<RevisionId>, text: &str) -> Change {
-        Change { kind, revision, site: None, text: truncated(text, TEXT_BYTES_MAX) }
+    pub fn for_whole_fleet(kind: EventKind, revision: Option<RevisionId>, text: &str) -> Change {
+        Change { kind, revision, site: None, text: truncated(text, EVENT_TEXT_BYTES_MAX) }
     }
 
     /// A change to one site.
-    pub fn of_site(kind: EventKind, revision: Option<RevisionId>, site: &str, text: &str) -> Change {
-        Change { kind, revision, site: Some(site.to_owned()), text: truncated(text, SITE_TEXT_BYTES_MAX) }
+    pub fn for_site(kind: EventKind, revision: Option<RevisionId>, site: &str, text: &str) -> Change {
+        Change { kind, revision, site: Some(site.to_owned()), text: truncated(text, TEXT_BYTES_PER_SITE_MAX) }
     }
 
-    /// The latest revert or rejection in a site's report, if there is one.
-    pub fn from_report_failure(site: &str, report: &Report) -> Option<Change> {
+    /// Creates a `Change` for the latest revision that the site has reverted or rejected, according to `report`.
+    /// Returns `None` if the report has no such revision.
+    pub fn from_reported_failure(site: &str, report: &Report) -> Option<Change> {
         let (kind, revision, reason) =
             match (&report.details.reverted, &report.rejected, &report.details.earlier_revert) {
                 (Some(reverted), ..) | (None, None, Some(reverted)) => {
@@ -126,7 +127,7 @@ impl Change {
                 (None, Some(rejected), _) => (EventKind::SiteRejected, rejected.revision, &rejected.error),
                 (None, None, None) => return None,
             };
-        Some(Change::of_site(kind, Some(revision), site, reason))
+        Some(Change::for_site(kind, Some(revision), site, reason))
     }
 
     /// The revision that the change is about.
@@ -150,24 +151,25 @@ pub struct Event {
     pub time_ms: UnixMs,
     /// What happened.
     pub kind: EventKind,
-    /// See [`Origin::accessor`].
+    /// The accessor ID of the token that caused the event. See [`ChangeOrigin::accessor`].
     pub accessor: Option<String>,
     /// The revision that the event is about.
     pub revision: Option<RevisionId>,
-    /// The details of an event about the whole fleet. They may quote an operator or a site.
+    /// The description of a fleet-wide event. It may include text that an operator or a site has supplied.
     pub text: String,
-    /// The sites that the event is about, oldest first. Empty for an event about the whole fleet.
-    pub sites: Vec<SiteEntry>,
+    /// The sites that the event is about, in the order in which they were added. Empty for an event about the whole
+    /// fleet.
+    pub sites: Vec<EventSiteEntry>,
 }
 
-/// One site's part in an event.
+/// An event can cover several sites. This is the entry for one of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct SiteEntry {
+pub struct EventSiteEntry {
     /// The name of the site.
     pub name: String,
     /// When the event happened to this site.
     pub time_ms: UnixMs,
-    /// The details, which may quote the site.
+    /// The details of what happened to this site. They may include text that the site has sent.
     pub text: String,
 }

@@ -1,8 +1,8 @@
 //! The fleet's history: a bounded list of what happened at a hub, when, and on whose request.
 //!
 //! An event is written in the same command as its change, so the history neither misses a change nor lists one that
-//! failed. [`with_events`] derives the events from the effect of the command, so the code that makes a change need not
-//! describe it.
+//! failed. [`add_history_events`] derives the events from the effect of the command, so the code that makes a change
+//! need not describe it.
 //!
 //! ```text
 //! event.rs    the records
@@ -16,20 +16,23 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-pub use event::{Change, Event, EventKind, Origin, SiteEntry};
-pub use store::{Filter, append, events, index, latest_failure_index, topic, unrecorded};
+pub use event::{Change, ChangeOrigin, Event, EventKind, EventSiteEntry};
+pub use store::{
+    Filter, append_history_ops, events, last_change_index, last_site_failure_index, unrecorded_failures, watch_topic,
+};
 
 use crate::state::tables::DocumentOp;
 use crate::state::{Command, Proposal, State, apply};
 
-/// Returns `ops` plus the operations that record their effect in the history, to be applied as one command. A
-/// concurrent write to the history can make that command fail, so the caller must retry a failed check-and-set.
-pub fn with_events(state: &State, ops: Vec<DocumentOp>, origin: &Origin) -> Vec<DocumentOp> {
+/// Adds history events to `ops`. The events describe what `ops` will change. Apply the result as one command.
+///
+/// A concurrent write to the history can make that command fail, so the caller must retry a failed check-and-set.
+pub fn add_history_events(state: &State, ops: Vec<DocumentOp>, origin: &ChangeOrigin) -> Vec<DocumentOp> {
     if ops.is_empty() {
         return ops;
     }
     let mut after = state.clone();
     let proposal = Proposal { id: 0, now_ms: origin.now_ms, command: Command::Documents(ops.clone()) };
     apply(&mut after, state.index + 1, &proposal);
-    append(state, ops, changes::between(state, &after), origin)
+    append_history_ops(state, ops, changes::diff_states(state, &after), origin)
 }

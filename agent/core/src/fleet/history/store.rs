@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::event::{Change, Event, EventKind, Origin, SiteEntry};
+use super::event::{Change, ChangeOrigin, Event, EventKind, EventSiteEntry};
 use crate::fleet::desired::RevisionId;
 use crate::state::State;
 use crate::state::document::{OPS_MAX, TEXT_BYTES_MAX};
@@ -21,35 +21,38 @@ use crate::watch::Topic;
 /// The maximum number of sites in one event.
 pub(super) const SITES_PER_EVENT_MAX: usize = 50;
 
-/// The time during which further sites can be added to an event.
-const AGGREGATION_WINDOW_MS: u64 = 10 * 60 * 1000;
+/// Similar changes to different sites are merged into one event if they happen within this time of the first change.
+const EVENT_AGGREGATION_WINDOW_MS: u64 = 10 * 60 * 1000;
 
-/// How many of a section's newest events can still receive more sites.
-const OPEN_EVENTS_MAX: usize = 4;
+/// How many recent events are checked when looking for one to merge a new change into. Only events in the same
+/// `HistorySection` as the change are considered.
+const MERGE_CANDIDATES_MAX: usize = 4;
 
-/// A part of the history.
+/// A section of the history. Each section holds one category of events, and has its own limit on the number of stored
+/// events.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Section {
+struct HistorySection {
     /// The prefix of the document IDs. The rest of an ID is the event's sequence number.
     prefix: &'static str,
     events_max: usize,
 }
 
-const FLEET: Section = Section { prefix: "fleet-history/fleet/", events_max: 500 };
-const REGISTRY: Section = Section { prefix: "fleet-history/registry/", events_max: 200 };
-const FAILURES: Section = Section { prefix: "fleet-history/failures/", events_max: 200 };
-const FORWARDS: Section = Section { prefix: "fleet-history/forwards/", events_max: 200 };
-const SECTIONS: [Section; 4] = [FLEET, REGISTRY, FAILURES, FORWARDS];
+const FLEET_WIDE_EVENTS: HistorySection = HistorySection { prefix: "fleet-history/fleet/", events_max: 500 };
+const SITE_REGISTRY_EVENTS: HistorySection = HistorySection { prefix: "fleet-history/registry/", events_max: 200 };
+const SITE_FAILURE_EVENTS: HistorySection = HistorySection { prefix: "fleet-history/failures/", events_max: 200 };
+const PORT_FORWARD_EVENTS: HistorySection = HistorySection { prefix: "fleet-history/forwards/", events_max: 200 };
+const SECTIONS: [HistorySection; 4] =
+    [FLEET_WIDE_EVENTS, SITE_REGISTRY_EVENTS, SITE_FAILURE_EVENTS, PORT_FORWARD_EVENTS];
 
-impl Section {
-    fn of(change: &Change) -> Section {
+impl HistorySection {
+    fn of(change: &Change) -> HistorySection {
         match change.kind {
             EventKind::SiteFailed | EventKind::SiteFailedLate | EventKind::SiteRejected | EventKind::SiteReverted => {
-                FAILURES
+                SITE_FAILURE_EVENTS
             }
-            EventKind::PortForwarded => FORWARDS,
-            _ if change.site.is_some() => REGISTRY,
-            _ => FLEET,
+            EventKind::PortForwarded => PORT_FORWARD_EVENTS,
+            _ if change.site.is_some() => SITE_REGISTRY_EVENTS,
+            _ => FLEET_WIDE_EVENTS,
         }
     }
 
@@ -69,17 +72,17 @@ fn decode(document: &Document) -> Option<Event> {
 }
 
 /// An event that is about to be written.
-struct Draft {
-    section: Section,
+struct EventDraft {
+    section: HistorySection,
     id: String,
     /// The modify index of the stored event, or zero for a new event.
     index: Index,
     event: Event,
 }
 
-impl Draft {
-    fn new(change: &Change, origin: &Origin, sequence: u64) -> Draft {
-        let section = Section::of(change);
+impl EventDraft {
+    fn new(change: &Change, origin: &ChangeOrigin, sequence: u64) -> EventDraft {
+        let section = HistorySection::of(change);
         let event = Event {
             time_ms: origin.now_ms,
             kind: change.kind,
@@ -88,77 +91,95 @@ impl Draft {
             text: String::new(),
             sites: Vec::new(),
         };
-        Draft { section, id: format!("{}{sequence:020}", section.prefix), index: 0, event }
+        EventDraft { section, id: format!("{}{sequence:020}", section.prefix), index: 0, event }
     }
 
-    /// Returns a stored event to which the site in `change` can be added. Only events newer than the last fleet-wide
-    /// event are considered, so that the history stays in order.
-    fn reopen(state: &State, change: &Change, origin: &Origin) -> Option<Draft> {
-        let (section, closed) = (Section::of(change), FLEET.last_sequence(state));
+    /// Loads a stored event into which `change` can be merged. Only changes to a single site are merged, so this
+    /// returns `None` if `change` concerns the whole fleet.
+    ///
+    /// The search goes back only as far as the latest event about the whole fleet, such as the start of a rollout.
+    /// Merging into an older event would put the history out of order.
+    fn load_event_to_merge_into(state: &State, change: &Change, origin: &ChangeOrigin) -> Option<EventDraft> {
+        let (section, closed) = (HistorySection::of(change), FLEET_WIDE_EVENTS.last_sequence(state));
         let open: Vec<_> = section.documents(state).filter(|(sequence, _)| *sequence > closed).collect();
         let draft = |(_, document): (u64, &Arc<Document>)| {
-            Some(Draft { section, id: document.id.clone(), index: document.modify_index, event: decode(document)? })
+            Some(EventDraft {
+                section,
+                id: document.id.clone(),
+                index: document.modify_index,
+                event: decode(document)?,
+            })
         };
-        // Search from newest to oldest, but not past an event that already names this site, so that the events of each
-        // site stay in order.
-        let names_site = |draft: &Draft| draft.event.sites.iter().any(|site| change.site.as_ref() == Some(&site.name));
-        let mut newest = open.into_iter().rev().take(OPEN_EVENTS_MAX).filter_map(draft);
+        // Search from newest to oldest. Stop at an event that already lists this site, because merging into an older
+        // event would put the site's events out of order.
+        let names_site =
+            |draft: &EventDraft| draft.event.sites.iter().any(|site| change.site.as_ref() == Some(&site.name));
+        let mut newest = open.into_iter().rev().take(MERGE_CANDIDATES_MAX).filter_map(draft);
         newest
-            .find(|draft| draft.accepts(change, origin) || names_site(draft))
-            .filter(|draft| draft.accepts(change, origin))
+            .find(|draft| draft.can_merge(change, origin) || names_site(draft))
+            .filter(|draft| draft.can_merge(change, origin))
     }
 
-    fn accepts(&self, change: &Change, origin: &Origin) -> bool {
+    fn can_merge(&self, change: &Change, origin: &ChangeOrigin) -> bool {
         let event = &self.event;
         change.site.is_some()
             && (event.kind, event.revision, &event.accessor) == (change.kind, change.revision, &origin.accessor)
             && event.sites.len() < SITES_PER_EVENT_MAX
-            && event.time_ms.abs_diff(origin.now_ms) < AGGREGATION_WINDOW_MS
+            && event.time_ms.abs_diff(origin.now_ms) < EVENT_AGGREGATION_WINDOW_MS
     }
 
-    fn add(&mut self, change: Change, origin: &Origin) {
+    fn add_change(&mut self, change: Change, origin: &ChangeOrigin) {
         match change.site {
-            Some(name) => self.event.sites.push(SiteEntry { name, time_ms: origin.now_ms, text: change.text }),
+            Some(name) => self.event.sites.push(EventSiteEntry { name, time_ms: origin.now_ms, text: change.text }),
             None => self.event.text = change.text,
         }
     }
 
-    fn put_op(&self) -> DocumentOp {
+    fn to_put_op(&self) -> DocumentOp {
         let text = serde_json::to_string(&self.event).expect("strings and numbers can be serialized");
         let document = Box::new(Document::new(Collection::Setting, &self.id, text.into()));
         DocumentOp::Put { document, cas: Some(self.index) }
     }
 }
 
-fn drafts_for(state: &State, changes: Vec<Change>, origin: &Origin) -> Vec<Draft> {
-    // Sequence numbers are based on the clock, so that after a restore the events from the backup and from the running
-    // cluster sort in time order. The numbers keep increasing even if the clock is set back.
+fn draft_events(state: &State, changes: Vec<Change>, origin: &ChangeOrigin) -> Vec<EventDraft> {
+    // Sequence numbers are based on the clock, so that events stay in order when a restore merges two histories. The
+    // new events are numbered from the current time in milliseconds. If the clock was set back, they continue after the
+    // last stored number instead.
     let last = SECTIONS.iter().map(|section| section.last_sequence(state)).max().unwrap_or(0);
     let first = last.saturating_add(1).max(origin.now_ms);
-    let mut drafts: Vec<Draft> = Vec::new();
+    let mut drafts: Vec<EventDraft> = Vec::new();
     for change in changes {
-        let position = drafts.iter().position(|draft| draft.accepts(&change, origin)).unwrap_or(drafts.len());
+        let position = drafts.iter().position(|draft| draft.can_merge(&change, origin)).unwrap_or(drafts.len());
         if position == drafts.len() {
-            let stored = Draft::reopen(state, &change, origin);
+            let stored = EventDraft::load_event_to_merge_into(state, &change, origin);
             let stored = stored.filter(|stored| drafts.iter().all(|draft| draft.id != stored.id));
-            drafts.push(stored.unwrap_or_else(|| Draft::new(&change, origin, first.saturating_add(position as u64))));
+            drafts.push(
+                stored.unwrap_or_else(|| EventDraft::new(&change, origin, first.saturating_add(position as u64))),
+            );
         }
-        drafts[position].add(change, origin);
+        drafts[position].add_change(change, origin);
     }
     drafts
 }
 
-fn text_bytes(op: &DocumentOp) -> usize {
+fn written_document_size(op: &DocumentOp) -> usize {
     if let DocumentOp::Put { document, .. } = op { document.text.len() } else { 0 }
 }
 
-/// Adds operations to `ops` that record `changes` and delete the oldest events. The history must never make a command
-/// invalid, so operations that exceed the limits of a command are omitted.
-pub fn append(state: &State, mut ops: Vec<DocumentOp>, changes: Vec<Change>, origin: &Origin) -> Vec<DocumentOp> {
+/// Appends to `ops` the operations that record `changes` and delete the oldest events.
+///
+/// A command has a size limit. History operations that do not fit are dropped, so that the command stays valid.
+pub fn append_history_ops(
+    state: &State,
+    mut ops: Vec<DocumentOp>,
+    changes: Vec<Change>,
+    origin: &ChangeOrigin,
+) -> Vec<DocumentOp> {
     if changes.is_empty() {
         return ops;
     }
-    let drafts = drafts_for(state, changes, origin);
+    let drafts = draft_events(state, changes, origin);
     let deletions = SECTIONS.into_iter().flat_map(|section| {
         let added = drafts.iter().filter(|draft| draft.section == section && draft.index == 0).count();
         let surplus = (section.documents(state).count() + added).saturating_sub(section.events_max);
@@ -168,10 +189,10 @@ pub fn append(state: &State, mut ops: Vec<DocumentOp>, changes: Vec<Change>, ori
             cas: None,
         })
     });
-    let mut bytes: usize = ops.iter().map(text_bytes).sum();
-    for op in drafts.iter().map(Draft::put_op).chain(deletions) {
-        if ops.len() < OPS_MAX && bytes + text_bytes(&op) <= TEXT_BYTES_MAX {
-            bytes += text_bytes(&op);
+    let mut bytes: usize = ops.iter().map(written_document_size).sum();
+    for op in drafts.iter().map(EventDraft::to_put_op).chain(deletions) {
+        if ops.len() < OPS_MAX && bytes + written_document_size(&op) <= TEXT_BYTES_MAX {
+            bytes += written_document_size(&op);
             ops.push(op);
         }
     }
@@ -180,8 +201,8 @@ pub fn append(state: &State, mut ops: Vec<DocumentOp>, changes: Vec<Change>, ori
 
 /// Filters out the `failures` that the history has already recorded since `since_ms`. Such duplicates occur because a
 /// site repeats its failure in every report.
-pub fn unrecorded(state: &State, mut failures: Vec<Change>, since_ms: UnixMs) -> Vec<Change> {
-    let stored = FAILURES.documents(state).filter_map(|(_, document)| decode(document));
+pub fn unrecorded_failures(state: &State, mut failures: Vec<Change>, since_ms: UnixMs) -> Vec<Change> {
+    let stored = SITE_FAILURE_EVENTS.documents(state).filter_map(|(_, document)| decode(document));
     let recorded: BTreeSet<_> = stored
         .flat_map(|Event { kind, revision, sites, .. }| {
             let recent = sites.into_iter().filter(move |site| site.time_ms >= since_ms);
@@ -213,16 +234,16 @@ pub fn events<'a>(state: &'a State, filter: Filter<'a>) -> impl Iterator<Item = 
 }
 
 /// The last index at which the history may have changed.
-pub fn index(state: &State) -> Index {
-    state.documents_change_index(Collection::Setting)
+pub fn last_change_index(state: &State) -> Index {
+    state.last_document_change_index(Collection::Setting)
 }
 
-/// The index at which the latest failure of a site was recorded, or zero. Changes are signaled on [`topic`].
-pub fn latest_failure_index(state: &State) -> Index {
-    FAILURES.documents(state).map(|(_, document)| document.modify_index).max().unwrap_or(0)
+/// The index at which the latest failure of a site was recorded, or zero. Changes are signaled on [`watch_topic`].
+pub fn last_site_failure_index(state: &State) -> Index {
+    SITE_FAILURE_EVENTS.documents(state).map(|(_, document)| document.modify_index).max().unwrap_or(0)
 }
 
 /// Returns the topic that fires when the history may have changed.
-pub fn topic() -> Topic {
+pub fn watch_topic() -> Topic {
     Topic::documents(Collection::Setting)
 }

@@ -16,17 +16,17 @@ fn write(state: &mut State, ops: Vec<DocumentOp>) -> bool {
     reply == Reply::Bool(true)
 }
 
-fn record_changes(state: &mut State, changes: Vec<Change>, origin: &Origin) {
-    let ops = append(state, Vec::new(), changes, origin);
+fn record_changes(state: &mut State, changes: Vec<Change>, origin: &ChangeOrigin) {
+    let ops = append_history_ops(state, Vec::new(), changes, origin);
     assert!(write(state, ops));
 }
 
-fn site_failed_change(number: usize, revision: u64) -> Change {
-    Change::of_site(EventKind::SiteFailed, Some(revision), &format!("shop-{number}"), "the till is down")
+fn change_for_failed_site(number: usize, revision: u64) -> Change {
+    Change::for_site(EventKind::SiteFailed, Some(revision), &format!("shop-{number}"), "the till is down")
 }
 
-fn rollout_started_change(revision: u64) -> Change {
-    Change::of_fleet(EventKind::RolloutStarted, Some(revision), "")
+fn change_for_started_rollout(revision: u64) -> Change {
+    Change::for_whole_fleet(EventKind::RolloutStarted, Some(revision), "")
 }
 
 fn all_events(state: &State) -> Vec<Event> {
@@ -39,13 +39,13 @@ fn put_rollout(rollout: &Value) -> Vec<DocumentOp> {
 }
 
 #[test]
-fn events_are_derived_from_the_effect_of_a_command() {
+fn changes_to_the_stored_rollout_are_recorded_as_history_events() {
     let mut state = State::default();
     for (phase, site_failed_change) in
         [("running", None), ("running", None), ("paused", None), ("undone", Some("a till is down"))]
     {
         let ops = put_rollout(&json!({"ID": 1, "From": 4, "To": 5, "Phase": phase, "Failure": site_failed_change}));
-        let ops = with_events(&state, ops, &Origin { accessor: Some("alice".into()), now_ms: 7 });
+        let ops = add_history_events(&state, ops, &ChangeOrigin { accessor: Some("alice".into()), now_ms: 7 });
         assert!(write(&mut state, ops));
     }
     let found = all_events(&state);
@@ -56,20 +56,24 @@ fn events_are_derived_from_the_effect_of_a_command() {
 }
 
 #[test]
-fn successive_site_failures_are_merged_into_shared_events() {
+fn successive_site_failures_are_grouped_into_events_of_up_to_50_sites() {
     let mut state = State::default();
     (0..500).for_each(|number| {
-        record_changes(&mut state, vec![site_failed_change(number, 1)], &Origin::hub(number as u64))
+        record_changes(&mut state, vec![change_for_failed_site(number, 1)], &ChangeOrigin::hub(number as u64))
     });
     let sizes: Vec<_> = all_events(&state).iter().map(|event| event.sites.len()).collect();
     assert_eq!(sizes, [SITES_PER_EVENT_MAX; 10]);
 }
 
 #[test]
-fn a_batch_of_site_failures_fills_the_latest_event_and_overflows_into_new_events() {
+fn site_failures_overflow_from_a_full_history_event_into_new_events() {
     let mut state = State::default();
-    record_changes(&mut state, vec![site_failed_change(0, 1)], &Origin::hub(1));
-    record_changes(&mut state, (1..120).map(|number| site_failed_change(number, 1)).collect(), &Origin::hub(2));
+    record_changes(&mut state, vec![change_for_failed_site(0, 1)], &ChangeOrigin::hub(1));
+    record_changes(
+        &mut state,
+        (1..120).map(|number| change_for_failed_site(number, 1)).collect(),
+        &ChangeOrigin::hub(2),
+    );
     let sizes: Vec<_> = all_events(&state).iter().map(|event| event.sites.len()).collect();
     assert_eq!(sizes, [20, 50, 50]);
 }
@@ -77,9 +81,11 @@ fn a_batch_of_site_failures_fills_the_latest_event_and_overflows_into_new_events
 #[test]
 fn failure_events_do_not_evict_other_kinds_of_events() {
     let mut state = State::default();
-    let approval = Change::of_site(EventKind::SiteApproved, None, "shop-1", "");
-    record_changes(&mut state, vec![rollout_started_change(0), approval], &Origin::hub(1));
-    (1..=300).for_each(|revision| record_changes(&mut state, vec![site_failed_change(1, revision)], &Origin::hub(1)));
+    let approval = Change::for_site(EventKind::SiteApproved, None, "shop-1", "");
+    record_changes(&mut state, vec![change_for_started_rollout(0), approval], &ChangeOrigin::hub(1));
+    (1..=300).for_each(|revision| {
+        record_changes(&mut state, vec![change_for_failed_site(1, revision)], &ChangeOrigin::hub(1))
+    });
     let found = all_events(&state);
     assert_eq!((found.len(), found[199].revision), (202, Some(101)));
     assert_eq!([found[200].kind, found[201].kind], [EventKind::SiteApproved, EventKind::RolloutStarted]);
@@ -89,7 +95,7 @@ fn failure_events_do_not_evict_other_kinds_of_events() {
 fn events_stay_in_order_when_the_clock_is_set_back() {
     let mut state = State::default();
     for (revision, now_ms) in [(1, 5_000), (2, 0), (3, 9_000)] {
-        record_changes(&mut state, vec![rollout_started_change(revision)], &Origin::hub(now_ms));
+        record_changes(&mut state, vec![change_for_started_rollout(revision)], &ChangeOrigin::hub(now_ms));
     }
     assert_eq!(all_events(&state).iter().filter_map(|event| event.revision).collect::<Vec<_>>(), [3, 2, 1]);
 }
@@ -97,15 +103,19 @@ fn events_stay_in_order_when_the_clock_is_set_back() {
 #[test]
 fn a_concurrent_writer_cannot_overwrite_the_events_of_another_writer() {
     let mut state = State::default();
-    let [first, second] =
-        [1, 2].map(|revision| append(&state, Vec::new(), vec![rollout_started_change(revision)], &Origin::hub(1)));
+    let [first, second] = [1, 2].map(|revision| {
+        append_history_ops(&state, Vec::new(), vec![change_for_started_rollout(revision)], &ChangeOrigin::hub(1))
+    });
     assert_eq!([write(&mut state, first), write(&mut state, second)], [true, false]);
 }
 
 #[test]
 fn history_events_are_dropped_if_the_raft_command_is_at_its_operation_limit() {
     let full = vec![DocumentOp::Expect { collection: Collection::Site, id: "a".into(), index: 0 }; OPS_MAX];
-    assert_eq!(append(&State::default(), full.clone(), vec![rollout_started_change(1)], &Origin::hub(1)), full);
+    assert_eq!(
+        append_history_ops(&State::default(), full.clone(), vec![change_for_started_rollout(1)], &ChangeOrigin::hub(1)),
+        full
+    );
 }
 
 #[test]
@@ -113,8 +123,13 @@ fn filtering_events_by_site_omits_the_other_sites() {
     let mut state = State::default();
     record_changes(
         &mut state,
-        vec![rollout_started_change(1), site_failed_change(1, 1), site_failed_change(2, 1), site_failed_change(2, 2)],
-        &Origin::hub(1),
+        vec![
+            change_for_started_rollout(1),
+            change_for_failed_site(1, 1),
+            change_for_failed_site(2, 1),
+            change_for_failed_site(2, 2),
+        ],
+        &ChangeOrigin::hub(1),
     );
     let found: Vec<_> = events(&state, Filter { site: Some("shop-2"), revision: Some(1) }).collect();
     let names: Vec<_> = found.iter().flat_map(|event| &event.sites).map(|site| site.name.as_str()).collect();
@@ -124,16 +139,23 @@ fn filtering_events_by_site_omits_the_other_sites() {
 #[test]
 fn a_repeated_failure_is_recorded_once() {
     let mut state = State::default();
-    record_changes(&mut state, vec![site_failed_change(1, 1)], &Origin::hub(1));
+    record_changes(&mut state, vec![change_for_failed_site(1, 1)], &ChangeOrigin::hub(1));
     assert_eq!(
-        unrecorded(&state, vec![site_failed_change(1, 1), site_failed_change(1, 2), site_failed_change(2, 1)], 0),
-        [site_failed_change(1, 2), site_failed_change(2, 1)]
+        unrecorded_failures(
+            &state,
+            vec![change_for_failed_site(1, 1), change_for_failed_site(1, 2), change_for_failed_site(2, 1)],
+            0
+        ),
+        [change_for_failed_site(1, 2), change_for_failed_site(2, 1)]
     );
 }
 
 #[test]
 fn a_failure_in_a_later_rollout_of_the_same_revision_is_recorded_again() {
     let mut state = State::default();
-    record_changes(&mut state, vec![site_failed_change(1, 1)], &Origin::hub(5));
-    assert_eq!([5, 6].map(|started_ms| unrecorded(&state, vec![site_failed_change(1, 1)], started_ms).len()), [0, 1]);
+    record_changes(&mut state, vec![change_for_failed_site(1, 1)], &ChangeOrigin::hub(5));
+    assert_eq!(
+        [5, 6].map(|started_ms| unrecorded_failures(&state, vec![change_for_failed_site(1, 1)], started_ms).len()),
+        [0, 1]
+    );
 }

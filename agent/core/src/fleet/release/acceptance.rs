@@ -1,11 +1,11 @@
 //! Decides whether a node accepts the releases that its hub assigns. Nothing from the hub is trusted here.
 
-use super::record::{Compatibility, Record, ReleaseRef, Selection};
-use super::{AssignedReleases, Manifest, ManifestError, Part, PerPart, ReleaseKey, SignedRelease};
+use super::record::{ReleaseRecord, ReleaseRef, SelectedReleases, SupportedDataFormats};
+use super::{AssignedReleases, Manifest, ManifestError, PerReleasePart, ReleaseKey, ReleasePart, SignedRelease};
 
-/// What a node knows about itself.
+/// The properties of a node that determine which releases it accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeFacts {
+pub struct NodeProperties {
     /// The name of the node's datacenter.
     pub site: String,
     /// Whether the node is a server.
@@ -16,18 +16,20 @@ pub struct NodeFacts {
     pub configured_keys: Vec<ReleaseKey>,
     /// The version of the installed binary.
     pub installed_version: String,
-    /// What the running binary can read.
-    pub compatibility: Compatibility,
+    /// The highest feature level and disk format that the running binary supports.
+    pub compatibility: SupportedDataFormats,
 }
 
 /// The releases that a node should run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Candidate {
-    /// The releases. If the hub assigns no release for a part, the node keeps the confirmed release of that part,
-    /// because withdrawing a release must not cause a downgrade.
-    pub selection: Selection,
-    /// The manifest for each part of the selection that the hub has assigned.
-    pub manifests: PerPart<Option<Manifest>>,
+pub struct AcceptedReleases {
+    /// The selected releases: one for the agent binary and one for the configuration. If the hub withdraws a release,
+    /// the node keeps the one that it last confirmed. A withdrawal therefore cannot cause a downgrade.
+    pub selection: SelectedReleases,
+    /// The manifest of the agent release and of the configuration release that the node should run. A manifest is
+    /// `None` if the hub assigns no such release for this node to run. The node then keeps its current binary or
+    /// configuration.
+    pub manifests: PerReleasePart<Option<Manifest>>,
 }
 
 /// Why a node does not accept a release. The messages are short, because a site's report truncates them.
@@ -46,20 +48,23 @@ pub enum Rejection {
     /// No trusted key has signed the release.
     #[error("release {name} is not signed with a trusted key: sign it with {expected}")]
     UnknownKey { name: String, expected: ReleaseKey },
-    /// The signature of a trusted key is invalid.
+    /// The release has a signature from a trusted key, but that signature is invalid.
     #[error("release {name} was altered after it was signed: create it again")]
     Altered { name: String },
     /// The release is restricted to other sites.
     #[error("release {name} is signed only for other sites: create it with -sites={site}")]
     OtherSites { name: String, site: String },
-    /// The release lacks the part for which it is assigned.
+    /// The release lacks the part that the node should install from it. For example, it should supply the agent binary
+    /// but contains only configuration.
     #[error("release {name} has no {}", part.description())]
-    MissingPart { name: String, part: Part },
-    /// The release is not newer than the confirmed one.
+    MissingPart { name: String, part: ReleasePart },
+    /// The release's sequence number is not higher than that of the node's confirmed release, so it may be a replay.
     #[error("release {name} is not newer than the confirmed one (sequence {confirmed}): to go back, create it again")]
     Replayed { name: String, confirmed: u64 },
-    /// The release has a binary that is older than the installed package. That binary would replace the binary of an
-    /// earlier release that the node has confirmed.
+    /// The release's binary is older than the lictor package that is installed on the node.
+    ///
+    /// This is an error only if the node already has a confirmed agent release. Any other node ignores the older
+    /// binary, and keeps running the installed package.
     #[error("release {name} is older than the installed package: create it with version {installed} or later")]
     Superseded { name: String, installed: String },
     /// The release has no build for the node.
@@ -67,14 +72,19 @@ pub enum Rejection {
     MissingPlatform { name: String, platform: String },
 }
 
-impl Record {
-    /// Verifies the assigned releases.
+impl ReleaseRecord {
+    /// Verifies the assigned agent release and configuration release, and returns the releases that the node should
+    /// run.
     ///
     /// # Errors
-    /// The node rejects one of the assigned releases. The node then installs neither release.
-    pub fn accept(&self, assigned: &AssignedReleases, node: &NodeFacts) -> Result<Candidate, Rejection> {
-        let mut candidate = Candidate { selection: self.confirmed.clone(), ..Candidate::default() };
-        for part in Part::ALL {
+    /// The node rejects one of the two releases. It then installs neither of them.
+    pub fn verify_assigned_releases(
+        &self,
+        assigned: &AssignedReleases,
+        node: &NodeProperties,
+    ) -> Result<AcceptedReleases, Rejection> {
+        let mut candidate = AcceptedReleases { selection: self.confirmed.clone(), ..AcceptedReleases::default() };
+        for part in ReleasePart::ALL {
             let Some(text) = assigned.get(part) else { continue };
             let first_key = *self.trusted_keys(&node.configured_keys).first().ok_or(Rejection::Disabled)?;
             let release = SignedRelease::parse(text)?;
@@ -82,11 +92,13 @@ impl Record {
             // Verify only unconfirmed releases, because a confirmed release stays valid after its signing key has been
             // rotated out.
             if self.confirmed.get(part).as_ref() != Some(&reference) {
-                let is_superseded = part == Part::Agent && reference.is_superseded_by(&node.installed_version);
+                let is_superseded = part == ReleasePart::Agent && reference.is_superseded_by(&node.installed_version);
                 let runs_newer_package = is_superseded && self.confirmed.agent.is_none();
-                // Skip verification if the node runs its newer installed package instead of this release, and has
-                // already confirmed the same or a higher sequence number. Like a confirmed release, such a release
-                // stays valid after a key rotation.
+                // The installed package is newer than this release, so the node will not run the release's binary.
+                //
+                // If the release is also no newer than one that the node has confirmed, skip it without verification.
+                // Its signing key may have been replaced since, and verification would then reject a release that the
+                // node does not even use.
                 if runs_newer_package && release.manifest.sequence <= self.sequences.agent.max(self.sequences.config) {
                     continue;
                 }
@@ -107,7 +119,7 @@ impl Record {
         Ok(candidate)
     }
 
-    fn check_applicable(&self, manifest: &Manifest, part: Part, node: &NodeFacts) -> Result<(), Rejection> {
+    fn check_applicable(&self, manifest: &Manifest, part: ReleasePart, node: &NodeProperties) -> Result<(), Rejection> {
         let (name, sequence, confirmed) = (manifest.name.clone(), manifest.sequence, *self.sequences.get(part));
         let selects_site = |pattern: &String| agent_compat::go::matches(pattern, &node.site);
         if !manifest.sites.is_empty() && !manifest.sites.iter().any(selects_site) {
@@ -116,7 +128,7 @@ impl Record {
             Err(Rejection::MissingPart { name, part })
         } else if sequence <= confirmed {
             Err(Rejection::Replayed { name, confirmed })
-        } else if part == Part::Agent && !manifest.builds.contains_key(&node.platform) {
+        } else if part == ReleasePart::Agent && !manifest.builds.contains_key(&node.platform) {
             Err(Rejection::MissingPlatform { name, platform: node.platform.clone() })
         } else {
             Ok(())

@@ -4,81 +4,89 @@ use std::time::Duration;
 
 #[cfg(doc)]
 use super::Updater;
-use super::{AssignedReleases, Candidate, Record};
+use super::{AcceptedReleases, AssignedReleases, ReleaseRecord};
 use crate::Instant;
 use crate::fleet::desired::RevisionId;
-use crate::fleet::report::{NodeProgress, Problem, ProblemKind};
+use crate::fleet::report::{NodeApplyProgress, Problem, ProblemKind};
 use crate::fleet::window::RestartPermission;
 
-/// The name prefix of the problem that a node reports about its assigned releases.
-pub const PROBLEM_PREFIX: &str = "lictor:release-";
+/// When a node reports a problem with its assigned releases, the problem's name starts with this prefix.
+pub const RELEASE_PROBLEM_NAME_PREFIX: &str = "lictor:release-";
 
-/// The releases of the bundle that the node's servers have applied.
+/// The releases that this node should run, according to the bundle that its site has applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Assignment {
+pub struct ReleaseAssignment {
     /// The applied revision.
     pub revision: RevisionId,
-    /// How long a new release may hang or fail to reach the hub.
+    /// How long an agent that runs a new release may hang or fail to reach the hub before the release counts as failed.
     pub timeout: Duration,
-    /// The releases.
+    /// The agent release and the configuration release in the bundle.
     pub releases: AssignedReleases,
 }
 
 /// What the agent must do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
-    /// Wait until this time, or until the assignment changes.
+pub enum UpdateAction {
+    /// Wait until the node's `ReleaseAssignment` changes, or until the given time if there is one.
     Wait(Option<Instant>),
-    /// Download, install and check the files. Then call [`Updater::record_staging`], unless the assignment has changed.
-    Stage(Box<Candidate>),
-    /// Ask the hub about a revision, through the site's leader. Then call [`Updater::record_test`].
-    Test {
+    /// Download, install and check the files of these releases. Then call [`Updater::record_staging_result`], unless
+    /// the node's `ReleaseAssignment` has changed in the meantime.
+    Stage(Box<AcceptedReleases>),
+    /// Test the connection to the hub through the site's leader, and pass the result to
+    /// [`Updater::record_connection_test`]. The hub's response also says whether `revision` is the fleet's stable
+    /// revision.
+    TestConnection {
         /// The applied revision, or zero if it is unknown.
         revision: RevisionId,
-        /// Whether the test also checks that this server can open its own connection to the hub.
+        /// Whether this server should test a direct connection to the hub, in addition to the route through the leader.
         opens_connection: bool,
     },
-    /// Try to take this server's turn to restart. Then call [`Updater::record_turn`].
-    TakeTurn,
-    /// End this server's turn, if it has the turn. Then call [`Updater::record_end_of_turn`].
-    EndTurn,
-    /// Store the record durably. Then call [`Updater::record_storing`].
-    Store(Box<Record>),
-    /// Stop the agent without leaving the cluster, and let the supervisor start the agent from the stored record.
+    /// Try to acquire the restart lock, which lets only one server restart at a time. Then call
+    /// [`Updater::record_lock_result`].
+    AcquireRestartLock,
+    /// Free the restart lock if this server holds it, so that another server can restart. Then call
+    /// [`Updater::record_unlock_result`].
+    FreeRestartLock,
+    /// Write the node's release record to disk durably. Then call [`Updater::record_disk_write_result`].
+    Store(Box<ReleaseRecord>),
+    /// Stop the agent without leaving the cluster. The supervisor then starts the release that the stored
+    /// `ReleaseRecord` selects.
     Restart,
 }
 
-/// The hub's response to [`Action::Test`].
+/// The hub's response to [`UpdateAction::TestConnection`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HubContact {
+pub struct ConnectionTestResponse {
     /// Whether the revision is the fleet's stable revision, which a rollout's health gate cannot undo.
     pub is_stable: bool,
-    /// Whether this server has opened its own connection to the hub.
+    /// Whether this node has also opened a direct connection to the hub, in addition to reaching it through the site's
+    /// leader. Always false for a client agent.
     pub has_own_connection: bool,
-    /// What the site's maintenance window permits, by the hub's clock.
+    /// Which nodes may restart for a release, according to the site's maintenance window and the hub's clock.
     pub restarts: RestartPermission,
 }
 
-/// Why [`Action::Stage`] has failed.
+/// Why [`UpdateAction::Stage`] has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StageError {
+pub enum StagingError {
     /// The download was interrupted. The next attempt resumes it.
     #[error("could not be downloaded: {0}")]
     Interrupted(String),
     /// The node lacks disk space, or cannot write its files.
     #[error("could not be installed: {0}")]
     Shortage(String),
-    /// The files do not work on this node. The text completes a sentence whose subject is the release.
+    /// The files do not work on this node. The text is the reason, such as "could not be unpacked: ...". Messages put
+    /// the release's name in front of it.
     #[error("{0}")]
     Unusable(String),
 }
 
-/// The result of [`Action::TakeTurn`].
+/// The result of [`UpdateAction::AcquireRestartLock`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TurnResult {
-    /// This server has the turn.
-    Taken,
-    /// Another server has the turn, or the site has no leader.
+pub enum RestartLockResult {
+    /// This server has acquired the restart lock, and may restart.
+    Acquired,
+    /// Another server holds the restart lock, or the site has no leader.
     Busy,
     /// The site would lose its quorum during a restart, because the listed servers are down.
     Unsafe(Vec<String>),
@@ -86,20 +94,22 @@ pub enum TurnResult {
 
 /// What a node reports about its releases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UpdateStatus {
+pub struct ReleaseUpdateStatus {
     /// The revision that the status is about.
     pub revision: RevisionId,
-    /// Whether the outcome is known: the node has reached the hub while running the assigned releases, or it has a
-    /// problem with those releases.
+    /// Whether the update has an outcome: success or a problem. It is a success once the node has reached the hub while
+    /// running its assigned releases.
     pub is_settled: bool,
-    /// The name and the detail of the problem.
+    /// The problem with the update, if any, as `(name, detail)`. These become the fields of a `Problem`.
     pub problem: Option<(String, String)>,
 }
 
-impl UpdateStatus {
-    /// Merges this status into `progress`, which describes how far the node has applied its definitions. If this status
-    /// and `progress` are for different revisions, the status is outdated, and the node counts as not settled.
-    pub fn add_to(&self, progress: &mut NodeProgress) {
+impl ReleaseUpdateStatus {
+    /// Adds this update status to `progress`, the node's overall progress in applying a revision.
+    ///
+    /// If `self.revision` differs from `progress.revision`, the status is outdated. This method then only sets
+    /// `progress.settled` to false.
+    pub fn add_to_progress(&self, progress: &mut NodeApplyProgress) {
         let is_current = self.revision == progress.revision;
         progress.settled &= is_current && self.is_settled;
         if let Some((name, detail)) = self.problem.clone().filter(|_| is_current) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use semver::Version;
 use serde::{Deserialize, Serialize};
 
-use super::{Part, ReleaseKey};
+use super::{ReleaseKey, ReleasePart};
 use crate::fleet::blob::BlobRef;
 use crate::fleet::trailer::is_default;
 
@@ -13,15 +13,16 @@ use crate::fleet::trailer::is_default;
 pub const FILE_BYTES_MAX: u64 = 512 << 20;
 
 /// The maximum length of a release's name, which must fit into a gossip tag.
-const NAME_BYTES_MAX: usize = 40;
+const RELEASE_NAME_BYTES_MAX: usize = 40;
 
 const FILE_NAME_BYTES_MAX: usize = 128;
 
-/// The description of a release. An unknown field is an error, because it could be a restriction.
+/// The description of a release. Unknown fields are rejected. A later version may add a field that restricts a release,
+/// and an older node must not ignore that restriction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub struct Manifest {
-    /// The name for operators.
+    /// The name of the release, as shown to operators.
     pub name: String,
     /// Orders the releases of a fleet. A node accepts a release only if this number is higher than the sequence number
     /// of the node's confirmed release.
@@ -38,16 +39,16 @@ pub struct Manifest {
     pub version: String,
     /// The builds by platform, which is an architecture and a flavor, such as `aarch64-edge`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub builds: BTreeMap<String, Build>,
-    /// The configuration fragment, in HCL or JSON.
+    pub builds: BTreeMap<String, PlatformBuild>,
+    /// A fragment of agent configuration, in HCL or JSON.
     #[serde(default, skip_serializing_if = "is_default")]
     pub config: Option<ReleaseFile>,
 }
 
-/// The agent for one platform.
+/// The agent binary and its bundled plugins for one platform.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Build {
+pub struct PlatformBuild {
     /// The executable.
     pub binary: ReleaseFile,
     /// The bundled plugins by file name, such as `script.aarch64.cwasm`.
@@ -59,21 +60,21 @@ pub struct Build {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ReleaseFile {
-    /// The installed content.
+    /// The digest and size of the file as it is installed.
     pub content: BlobRef,
     /// The downloads that yield the content. A node picks the smallest one that it can use.
     pub packages: Vec<Package>,
 }
 
-/// One download.
+/// A compressed or delta-encoded form of a `ReleaseFile` that a node can download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Package {
-    /// The downloaded bytes.
+    /// The digest and size of the download.
     pub blob: BlobRef,
     /// How the bytes are encoded.
     pub encoding: Encoding,
-    /// The content to which a delta applies.
+    /// For a delta package, the file that the delta patches.
     #[serde(default, skip_serializing_if = "is_default")]
     pub base: Option<BlobRef>,
 }
@@ -86,7 +87,7 @@ pub enum Encoding {
     Lzma2,
     /// LZMA2 after the branch filter for x86 code.
     Lzma2X86,
-    /// LZMA2 after the branch filter for ARM64 code.
+    /// LZMA2, with the branch (BCJ) filter for ARM64 code applied before compression.
     Lzma2Arm64,
     /// A bidiff patch for [`Package::base`], compressed with LZMA2.
     Delta,
@@ -106,7 +107,9 @@ pub enum ManifestError {
     #[error("the release lists too many files: leave out plugins, platforms or deltas")]
     TooLarge,
     /// The name is invalid.
-    #[error("the name of a release must have 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes or underscores")]
+    #[error(
+        "the name of a release must have 1 to {RELEASE_NAME_BYTES_MAX} letters, digits, dots, dashes or underscores"
+    )]
     Name,
     /// The sequence number is zero.
     #[error("the sequence number of a release must be at least 1")]
@@ -114,7 +117,7 @@ pub enum ManifestError {
     /// The version is invalid.
     #[error("the version {0:?} is invalid: use a semantic version such as 0.8.1")]
     Version(String),
-    /// The release has no part.
+    /// The release contains neither an agent binary nor a configuration fragment.
     #[error("a release needs an agent binary, a configuration fragment, or both")]
     Empty,
     /// The name of a platform or of a plugin file is invalid.
@@ -127,7 +130,7 @@ pub enum ManifestError {
     FileSize,
 }
 
-fn is_plain_name(name: &str, bytes_max: usize) -> bool {
+fn is_safe_file_name(name: &str, bytes_max: usize) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     (1..=bytes_max).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)
 }
@@ -139,16 +142,16 @@ impl Manifest {
     /// The first invalid field.
     pub fn check(&self) -> Result<(), ManifestError> {
         let mut file_names = self.builds.keys().chain(self.builds.values().flat_map(|build| build.plugins.keys()));
-        let mut blobs = self.files().map(|file| file.content).chain(self.downloads());
-        if !is_plain_name(&self.name, NAME_BYTES_MAX) {
+        let mut blobs = self.files().map(|file| file.content).chain(self.downloadable_blobs());
+        if !is_safe_file_name(&self.name, RELEASE_NAME_BYTES_MAX) {
             Err(ManifestError::Name)
         } else if self.sequence == 0 {
             Err(ManifestError::Sequence)
         } else if self.parts().next().is_none() {
             Err(ManifestError::Empty)
-        } else if self.has(Part::Agent) && Version::parse(&self.version).is_err() {
+        } else if self.has(ReleasePart::Agent) && Version::parse(&self.version).is_err() {
             Err(ManifestError::Version(self.version.clone()))
-        } else if let Some(name) = file_names.find(|name| !is_plain_name(name, FILE_NAME_BYTES_MAX)) {
+        } else if let Some(name) = file_names.find(|name| !is_safe_file_name(name, FILE_NAME_BYTES_MAX)) {
             Err(ManifestError::FileName(name.clone()))
         } else if blobs.any(|blob| blob.size > FILE_BYTES_MAX) {
             Err(ManifestError::FileSize)
@@ -157,17 +160,17 @@ impl Manifest {
         }
     }
 
-    /// Whether the release has a part.
-    pub fn has(&self, part: Part) -> bool {
+    /// Whether the release contains `part`.
+    pub fn has(&self, part: ReleasePart) -> bool {
         match part {
-            Part::Agent => !self.builds.is_empty(),
-            Part::Config => self.config.is_some(),
+            ReleasePart::Agent => !self.builds.is_empty(),
+            ReleasePart::Config => self.config.is_some(),
         }
     }
 
-    /// The parts that the release has.
-    pub fn parts(&self) -> impl Iterator<Item = Part> {
-        Part::ALL.into_iter().filter(|part| self.has(*part))
+    /// The parts that the release contains: the agent binary, the configuration fragment, or both.
+    pub fn parts(&self) -> impl Iterator<Item = ReleasePart> {
+        ReleasePart::ALL.into_iter().filter(|part| self.has(*part))
     }
 
     /// The files for all platforms.
@@ -177,7 +180,7 @@ impl Manifest {
     }
 
     /// Everything that a node may download for this release. A blob can be listed more than once.
-    pub fn downloads(&self) -> impl Iterator<Item = BlobRef> {
+    pub fn downloadable_blobs(&self) -> impl Iterator<Item = BlobRef> {
         self.files().flat_map(|file| &file.packages).map(|package| package.blob)
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use semver::Version;
 use serde::{Deserialize, Serialize};
 
-use super::{Part, PerPart, ReleaseKey, SignedRelease};
+use super::{PerReleasePart, ReleaseKey, ReleasePart, SignedRelease};
 use crate::digest::Digest;
 use crate::fleet::blob::readable_digest;
 use crate::level::Level;
@@ -21,7 +21,7 @@ pub struct ReleaseRef {
     /// See [`SignedRelease::id`].
     #[serde(rename = "ID", with = "readable_digest")]
     pub id: Digest,
-    /// The name for operators.
+    /// The name of the release, as shown to operators.
     pub name: String,
     sequence: u64,
     version: String,
@@ -41,17 +41,17 @@ impl ReleaseRef {
     }
 }
 
-/// The release for each part. `None` selects the installed binary for the agent part, and no fragment for the
-/// configuration part.
-pub type Selection = PerPart<Option<ReleaseRef>>;
+/// The releases that supply a node's agent binary and its configuration fragment. If `agent` is `None`, the node runs
+/// the installed binary. If `config` is `None`, the node uses only its own configuration.
+pub type SelectedReleases = PerReleasePart<Option<ReleaseRef>>;
 
-impl Selection {
-    /// The releases of both parts.
+impl SelectedReleases {
+    /// The agent release and the configuration release, if they are set.
     pub fn releases(&self) -> impl Iterator<Item = &ReleaseRef> {
         self.agent.iter().chain(&self.config)
     }
 
-    /// The names of the releases, such as `0.8.1+settings-3`.
+    /// The combined name of the selected releases, such as `0.8.1+settings-3`.
     pub fn name(&self) -> Option<String> {
         match (&self.agent, &self.config) {
             (None, None) => None,
@@ -60,150 +60,160 @@ impl Selection {
         }
     }
 
-    /// Names the releases in a message.
-    pub fn title(&self) -> String {
+    /// Describes the selection for a message, as "release NAME" or "the installed version".
+    pub fn description(&self) -> String {
         self.name().map_or_else(|| "the installed version".to_owned(), |name| format!("release {name}"))
     }
 }
 
-/// The newest data that a version of lictor can read.
+/// The highest feature level and disk format that a version of lictor can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Compatibility {
-    /// The highest feature level.
+pub struct SupportedDataFormats {
+    /// The highest feature level that the version supports.
     pub level: Level,
-    /// The newest format of the Raft data.
+    /// The newest format of the Raft data that the version can read.
     pub disk_format: u8,
 }
 
-/// Releases that the node runs, but has not confirmed.
+/// A trial run of a new agent release, configuration release, or both. Until the node confirms them, it can return to
+/// its previous releases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Trial {
-    /// The releases.
-    pub selection: Selection,
-    /// The newest data that the confirmed version can read. During the trial, the agent must not write data in a newer
-    /// format or at a higher feature level.
-    pub compatibility: Compatibility,
+pub struct ReleaseTrial {
+    /// The releases that the node runs during the trial.
+    pub selection: SelectedReleases,
+    /// The highest disk format and feature level that the node's previous lictor version supports. The agent must not
+    /// exceed them until the trial ends, so that the node can still roll back.
+    pub compatibility: SupportedDataFormats,
     pub(super) timeout_seconds: u64,
-    /// Whether this server could open its own connection to the hub before the trial. If so, the server must also be
-    /// able to open one during the trial.
+    /// True if this server could connect to the hub directly before the update. It must then be able to do so with the
+    /// new release too. Reaching the hub through the site's leader is not enough.
     pub(super) needs_own_connection: bool,
-    /// Whether the agent has rejoined its site and reached the hub with these releases.
+    /// Whether the update has been shown to work: after restarting with the releases in `selection`, the agent has
+    /// rejoined its site and reached the hub.
     pub(super) is_proven: bool,
-    /// How often the supervisor has started the releases since they last reached the hub.
+    /// How many times the supervisor has started the agent during this trial. Reset to zero when the agent reaches the
+    /// hub.
     pub(super) starts: u32,
 }
 
-impl Trial {
-    /// How long the releases may hang or fail to reach the hub.
+impl ReleaseTrial {
+    /// How long the agent may hang or fail to reach the hub before the trial fails.
     pub fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout_seconds)
     }
 
-    /// Whether the agent has rejoined its site and reached the hub with these releases.
-    pub fn is_proven(&self) -> bool {
+    /// Whether the agent has rejoined its site and reached the hub while running the new releases.
+    pub fn has_reached_hub(&self) -> bool {
         self.is_proven
     }
 }
 
-/// How certain it is that a release has caused a failure.
+/// Why an update failed: because of a defect in the release, or for an unknown reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FailureCause {
+pub enum UpdateFailureCause {
     /// The release could not be executed, crashed or hung.
     Fault,
-    /// The failure may instead have been caused by an outage or a power cut.
+    /// The cause may be the release, but may also be an outage or a power cut.
     Uncertain,
 }
 
-/// Releases that have failed on this node. The entry is kept until the releases are confirmed or are no longer
-/// assigned. Reaching the hub does not clear the entry, because releases can still fail afterward.
+/// Describes a failed update on this node. The node keeps this record until a retry succeeds and is confirmed, or until
+/// the hub stops assigning these releases.
+///
+/// A retry that reaches the hub does not clear the record yet, because the retry can still fail afterward.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Failure {
-    pub selection: Selection,
+pub(super) struct ReleaseFailure {
+    pub selection: SelectedReleases,
     pub reason: String,
     /// The number of failed attempts.
     pub attempts: u32,
-    /// How many of the attempts ended with [`FailureCause::Fault`].
+    /// How many of the failed attempts were the release's own fault ([`UpdateFailureCause::Fault`]).
     pub faults: u32,
-    /// The revision of the last attempt. The counts are reset when the revision changes.
+    /// The fleet revision at the time of the last attempt. `attempts` and `faults` are reset when the revision changes.
     pub revision: Option<u64>,
 }
 
-/// The release keys from a confirmed release, which replace the configured release keys.
+/// New trusted signing keys, which a confirmed release has supplied. They replace the keys in `fleet.release_keys`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Rotation {
-    /// The value of `fleet.release_keys` at the time of the rotation. The rotation is void once the node's own
-    /// configuration has different keys.
+struct SigningKeyRotation {
+    /// The keys that `fleet.release_keys` listed at the time of the rotation. If an operator changes that setting, the
+    /// node ignores this rotation.
     replaced: Vec<ReleaseKey>,
     keys: Vec<ReleaseKey>,
     sequence: u64,
 }
 
-/// The releases of one node.
+/// The release state that a node stores: its confirmed releases, its current trial and its latest failure.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Record {
-    /// The last good releases.
-    pub confirmed: Selection,
-    /// The releases that the node runs instead of the confirmed releases, if any.
-    pub trial: Option<Trial>,
-    pub(super) failure: Option<Failure>,
-    /// The highest sequence number that the node has confirmed for each part.
-    pub(super) sequences: PerPart<u64>,
-    rotation: Option<Rotation>,
+pub struct ReleaseRecord {
+    /// The releases that the node last confirmed as good. One supplies the agent binary, and one supplies the
+    /// configuration.
+    pub confirmed: SelectedReleases,
+    /// The trial in progress, if any. During a trial, the node runs the trial's releases instead of `confirmed`.
+    pub trial: Option<ReleaseTrial>,
+    pub(super) failure: Option<ReleaseFailure>,
+    /// The highest sequence numbers that the node has confirmed: one for the agent binary, and one for the
+    /// configuration.
+    pub(super) sequences: PerReleasePart<u64>,
+    rotation: Option<SigningKeyRotation>,
 }
 
-impl Record {
-    /// Whether the node runs only the installed binary and its own configuration.
-    pub fn is_unused(&self) -> bool {
-        self.trial.is_none() && self.confirmed == Selection::default()
+impl ReleaseRecord {
+    /// Whether the node has neither a confirmed release nor a release on trial. It then runs the installed binary with
+    /// its own configuration.
+    pub fn has_no_releases(&self) -> bool {
+        self.trial.is_none() && self.confirmed == SelectedReleases::default()
     }
 
-    /// The keys that may sign releases, given the keys in `fleet.release_keys`.
+    /// The keys that may sign releases. These are the `configured` keys from `fleet.release_keys`, unless a confirmed
+    /// release has replaced them.
     pub fn trusted_keys<'a>(&'a self, configured: &'a [ReleaseKey]) -> &'a [ReleaseKey] {
-        self.rotation_of(configured).map_or(configured, |rotation| &rotation.keys)
+        self.active_key_rotation(configured).map_or(configured, |rotation| &rotation.keys)
     }
 
-    fn rotation_of(&self, configured: &[ReleaseKey]) -> Option<&Rotation> {
+    fn active_key_rotation(&self, configured: &[ReleaseKey]) -> Option<&SigningKeyRotation> {
         self.rotation.as_ref().filter(|rotation| rotation.replaced == configured)
     }
 
-    /// Ends the trial, if there is one, as a failure.
-    pub fn fail_trial(&mut self, cause: FailureCause, reason: &str) {
+    /// Ends the trial of unconfirmed releases, if there is one, and records those releases as failed.
+    pub fn mark_trial_failed(&mut self, cause: UpdateFailureCause, reason: &str) {
         if let Some(trial) = self.trial.take() {
             self.add_failure(trial.selection, cause, reason);
         }
     }
 
-    pub(super) fn add_failure(&mut self, selection: Selection, cause: FailureCause, reason: &str) {
+    pub(super) fn add_failure(&mut self, selection: SelectedReleases, cause: UpdateFailureCause, reason: &str) {
         let earlier = self.failure.take().filter(|failure| failure.selection == selection);
         let (attempts, faults, revision) = earlier.map_or((0, 0, None), |it| (it.attempts, it.faults, it.revision));
-        self.failure = Some(Failure {
+        self.failure = Some(ReleaseFailure {
             selection,
             reason: reason.to_owned(),
             attempts: attempts.saturating_add(1),
-            faults: faults.saturating_add(u32::from(cause == FailureCause::Fault)),
+            faults: faults.saturating_add(u32::from(cause == UpdateFailureCause::Fault)),
             revision,
         });
     }
 
-    /// Makes the releases on trial the last good ones.
+    /// Accepts the new releases as good, by moving them from `trial` to `confirmed`.
     pub(super) fn confirm_trial(&mut self, configured_keys: &[ReleaseKey]) {
-        let Some(Trial { selection, .. }) = self.trial.take() else { return };
-        for part in Part::ALL {
+        let Some(ReleaseTrial { selection, .. }) = self.trial.take() else { return };
+        for part in ReleasePart::ALL {
             let Some(release) =
                 selection.get(part).as_ref().filter(|_| selection.get(part) != self.confirmed.get(part))
             else {
                 continue;
             };
             *self.sequences.get_mut(part) = release.sequence;
-            let is_newest = self.rotation_of(configured_keys).is_none_or(|last| last.sequence < release.sequence);
+            let is_newest =
+                self.active_key_rotation(configured_keys).is_none_or(|last| last.sequence < release.sequence);
             if is_newest && !release.trusted_keys.is_empty() {
                 let (replaced, keys) = (configured_keys.to_vec(), release.trusted_keys.clone());
-                self.rotation = Some(Rotation { replaced, keys, sequence: release.sequence });
+                self.rotation = Some(SigningKeyRotation { replaced, keys, sequence: release.sequence });
             }
         }
         (self.confirmed, self.failure) = (selection, None);

@@ -94,7 +94,7 @@ impl SignedRelease {
         let id = Digest::of(manifest.as_bytes());
         let sign = |key: &SigningKey| EncodedSignature {
             key: ReleaseKey(key.public()),
-            signature: STANDARD.encode(key.sign_in_domain(SIGNATURE_DOMAIN, &id).bytes()),
+            signature: STANDARD.encode(key.sign_with_prefix(SIGNATURE_DOMAIN, &id).bytes()),
         };
         let envelope = Envelope { manifest, signatures: keys.iter().map(sign).collect() };
         let text = serde_json::to_string(&envelope).expect("strings can be serialized");
@@ -125,6 +125,6 @@ impl SignedRelease {
     pub fn is_signed_by(&self, key: &ReleaseKey) -> bool {
         let encoded = self.signatures.iter().find(|signature| signature.key == *key);
         let signature = encoded.and_then(|encoded| Signature::from_base64(&key.to_string(), &encoded.signature));
-        signature.is_some_and(|signature| signature.is_valid_in_domain(SIGNATURE_DOMAIN, &self.id))
+        signature.is_some_and(|signature| signature.is_valid_with_prefix(SIGNATURE_DOMAIN, &self.id))
     }
 }

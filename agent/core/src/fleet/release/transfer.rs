@@ -5,7 +5,8 @@
 //! ```
 //!
 //! At every hop, chunks are requested by digest and offset, and the complete file is verified against its digest. A
-//! file is served only to a site or node whose own bundle lists it, because a configuration fragment can hold secrets.
+//! file is served only to a site or node whose own bundle lists it, because a release can contain configuration with
+//! secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use std::time::Duration;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use super::{Part, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
+use super::{ReleasePart, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
 use crate::Instant;
 use crate::digest::Digest;
 use crate::fleet::blob::BlobRef;
@@ -26,9 +27,9 @@ use crate::state::State;
 /// The maximum size of a chunk.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
-/// How long a hub keeps a file that is not in `retained_downloads`. Such a file may belong to an `apply` command that
-/// is still running.
-pub const UNUSED_FILE_GRACE: Duration = Duration::from_secs(6 * 3600);
+/// How long a hub keeps a file that is not in `needed_release_files`. Such a file may belong to an `apply` command
+/// that is still running.
+pub const UNUSED_FILE_GRACE_PERIOD: Duration = Duration::from_secs(6 * 3600);
 
 /// Identifies a chunk by its file and its offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,39 +41,42 @@ pub struct ChunkRequest {
     pub offset: u64,
 }
 
-/// Where a server looks for a chunk when another server of the same datacenter requests it. New variants must be
-/// appended at the end.
+/// Where a server looks for a requested chunk of a release file. Used in requests between the servers of one
+/// datacenter. New variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ChunkScope {
-    /// The server looks only in its complete files.
+pub enum ChunkLookupScope {
+    /// The server reads the chunk only from a file that it has received completely.
     Complete,
-    /// The server looks in its complete and partial files.
+    /// The server reads the chunk from a complete file or from an unfinished download.
     Partial,
-    /// The server looks in its complete files, and first downloads the file from the hub if necessary.
+    /// The server downloads the file from the hub, unless it already has the complete file. It then reads the chunk
+    /// from that file.
     Hub,
 }
 
-/// The trailer of a site's ping about releases. A hub of version 0.7 responds with an empty message.
+/// A site's request about releases. The site sends it as JSON at the end of a ping message. A hub of version 0.7
+/// responds with an empty message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReleaseRequest {
-    /// Requests a chunk. The response is a [`ChunkReply`].
+    /// Requests a chunk. The response is a [`ChunkResponseHeader`].
     ReleaseChunk(ChunkRequest),
-    /// Asks whether a revision is stable, and whether nodes may restart. The response is a [`RevisionStability`]
-    /// trailer.
+    /// Asks whether this revision is stable, and whether nodes may restart to run its releases. The hub responds with a
+    /// [`RevisionQueryResponse`], as JSON at the end of its message.
     ReleaseRevision(RevisionId),
 }
 
 /// The header of the response to a chunk request. `Ok(true)` is followed by the chunk. `Ok(false)` means that the
 /// server is still downloading the file, so the request must be repeated.
-pub type ChunkReply = Result<bool, FetchError>;
+pub type ChunkResponseHeader = Result<bool, FetchError>;
 
-/// The hub's response to [`ReleaseRequest::ReleaseRevision`].
+/// Whether a revision is stable, and whether nodes may restart. The hub sends this in response to
+/// [`ReleaseRequest::ReleaseRevision`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct RevisionStability {
-    /// The result of [`State::is_revision_final`].
+pub struct RevisionQueryResponse {
+    /// Whether the revision is the fleet's stable revision. See [`State::is_revision_stable`].
     pub is_stable: bool,
-    /// Whether the site's nodes may restart for the revision now.
+    /// A node must restart to install a release. This says which of the site's nodes may do so now.
     #[serde(skip_serializing_if = "is_default")]
     pub restarts: RestartPermission,
 }
@@ -81,16 +85,16 @@ pub struct RevisionStability {
 /// must be appended at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum FetchError {
-    /// No release of the site lists the file.
+    /// The file is not part of any release that is assigned to the site.
     #[error("the file is not part of a release that is assigned to this site")]
     NotAssigned,
     /// No reachable server of the hub has the file.
     #[error("the hub lacks a file of the release: run `lictor fleet apply` again")]
     Missing,
-    /// The connection has failed, or the response is malformed.
+    /// The connection has failed. A malformed response also counts as a failed connection.
     #[error("the connection to the hub is down")]
     Offline,
-    /// The hub does not know the request.
+    /// The hub's version is too old to support release requests.
     #[error("the hub cannot deliver releases: upgrade it to lictor 0.8")]
     OldHub,
     /// The received file did not match its digest, and was discarded.
@@ -129,60 +133,66 @@ impl BlobHasher {
     }
 }
 
-/// If the item holds a release, returns the part that the release is assigned for.
-pub fn part_of_item(kind: ItemKind, name: &str) -> Option<Part> {
-    Part::ALL.into_iter().find(|part| kind == ItemKind::Key && part.key() == name)
+/// If a bundle item is a release, returns what the release replaces: the agent binary or the configuration. Returns
+/// `None` for any other item.
+pub fn release_part_for_bundle_item(kind: ItemKind, name: &str) -> Option<ReleasePart> {
+    ReleasePart::ALL.into_iter().find(|part| kind == ItemKind::Key && part.key() == name)
 }
 
-/// The downloads of one part of a release. The other part is left out, because a site may get it from another release.
-fn part_downloads(part: Part, text: &str) -> Vec<BlobRef> {
+/// Returns the downloadable blobs for one `part` of the signed release `text`. The blobs of the other part are omitted,
+/// because a site may take its agent binary and its configuration from different releases.
+fn blobs_of_release_part(part: ReleasePart, text: &str) -> Vec<BlobRef> {
     let Ok(SignedRelease { mut manifest, .. }) = SignedRelease::parse(text) else { return Vec::new() };
     match part {
-        Part::Agent => manifest.config = None,
-        Part::Config => manifest.builds.clear(),
+        ReleasePart::Agent => manifest.config = None,
+        ReleasePart::Config => manifest.builds.clear(),
     }
-    manifest.downloads().collect()
+    manifest.downloadable_blobs().collect()
 }
 
 impl State {
-    /// At a site: the downloads of the applied releases.
-    pub fn assigned_downloads(&self) -> BTreeSet<BlobRef> {
+    /// At a site: the blobs that nodes may download for the releases in the applied bundle.
+    pub fn assigned_release_blobs(&self) -> BTreeSet<BlobRef> {
         let releases = self.assigned_releases();
-        let of_part = |part: Part| releases.get(part).as_deref().map(|text| part_downloads(part, text));
-        Part::ALL.into_iter().filter_map(of_part).flatten().collect()
+        let of_part = |part: ReleasePart| releases.get(part).as_deref().map(|text| blobs_of_release_part(part, text));
+        ReleasePart::ALL.into_iter().filter_map(of_part).flatten().collect()
     }
 
-    /// At a hub: the downloads of the releases in a site's bundle.
-    pub fn bundle_downloads(&self, items: &Items) -> BTreeSet<BlobRef> {
-        let of_part = |part: Part| {
-            Some(self.downloads_of_stored_release(part, items.get(&(ItemKind::Key, part.key().to_owned()))?))
+    /// At a hub: the release blobs that a site may download if its bundle consists of `items`.
+    pub fn downloadable_release_blobs(&self, items: &Items) -> BTreeSet<BlobRef> {
+        let of_part = |part: ReleasePart| {
+            Some(self.blobs_of_stored_release(part, items.get(&(ItemKind::Key, part.key().to_owned()))?))
         };
-        Part::ALL.into_iter().filter_map(of_part).flatten().collect()
+        ReleasePart::ALL.into_iter().filter_map(of_part).flatten().collect()
     }
 
     /// At a hub: the digests of the release files to keep. These files belong to the stable revision, to the old and
     /// new revisions of the latest rollout, and to the newest revision, whose rollout may not have started. This method
     /// decodes those revisions, and returns `None` if any of them cannot be decoded.
-    pub fn retained_downloads(&self) -> Option<BTreeSet<Digest>> {
+    pub fn needed_release_files(&self) -> Option<BTreeSet<Digest>> {
         let pinned = self.rollout_head().unwrap_or_default().pinned_revisions();
         let ids: BTreeSet<RevisionId> = pinned.into_iter().chain([newest_revision_id(self)]).collect();
-        let mut releases: BTreeSet<(Part, BlobRef)> = BTreeSet::new();
+        let mut releases: BTreeSet<(ReleasePart, BlobRef)> = BTreeSet::new();
         for id in ids {
             let revision = self.revision(id)?;
-            releases.extend(revision.items().filter_map(|it| Some((part_of_item(it.kind, &it.name)?, it.content))));
+            releases.extend(
+                revision.items().filter_map(|it| Some((release_part_for_bundle_item(it.kind, &it.name)?, it.content))),
+            );
         }
-        let downloads = releases.iter().flat_map(|(part, content)| self.downloads_of_stored_release(*part, content));
+        let downloads = releases.iter().flat_map(|(part, content)| self.blobs_of_stored_release(*part, content));
         Some(downloads.map(|blob| blob.digest).collect())
     }
 
-    fn downloads_of_stored_release(&self, part: Part, content: &BlobRef) -> Vec<BlobRef> {
+    fn blobs_of_stored_release(&self, part: ReleasePart, content: &BlobRef) -> Vec<BlobRef> {
         let bytes = (content.size <= SIGNED_RELEASE_BYTES_MAX as u64).then(|| self.blob(content)).flatten();
-        part_downloads(part, str::from_utf8(&bytes.unwrap_or_default()).unwrap_or_default())
+        blobs_of_release_part(part, str::from_utf8(&bytes.unwrap_or_default()).unwrap_or_default())
     }
 
-    /// At a hub: whether a revision is stable, so that a rollout's health gate cannot undo it. Returns `false` while
-    /// delivery is on hold after a restore, because the restored stable revision may be outdated.
-    pub fn is_revision_final(&self, revision: RevisionId) -> bool {
+    /// At a hub: whether `revision` is the fleet's stable revision. A rollout never undoes the stable revision
+    /// automatically.
+    ///
+    /// Returns `false` while delivery is on hold after a restore, because the backup's stable revision may be outdated.
+    pub fn is_revision_stable(&self, revision: RevisionId) -> bool {
         revision != 0 && self.delivery_hold().is_none() && self.rollout_head().is_some_and(|it| it.stable == revision)
     }
 }
@@ -198,29 +208,30 @@ pub fn upload_offset(servers: &[(bool, Option<u64>)]) -> Option<u64> {
 
 /// Decides when a hub server deletes unused files. All grace periods start over when the server restarts.
 #[derive(Debug, Default)]
-pub struct Retention {
+pub struct UnusedFileTracker {
     deadlines: BTreeMap<Digest, Instant>,
 }
 
-impl Retention {
-    /// Restarts the grace period of a file that an `apply` command is uploading, or has found to be uploaded already.
-    pub fn renew(&mut self, digest: &Digest, now: Instant) {
+impl UnusedFileTracker {
+    /// Postpones the deletion of an unused file to `UNUSED_FILE_GRACE_PERIOD` from now. Called when `fleet apply`
+    /// uploads the file, or finds that the hub already has it.
+    pub fn postpone_deletion(&mut self, digest: &Digest, now: Instant) {
         if let Some(deadline) = self.deadlines.get_mut(digest) {
-            *deadline = now + UNUSED_FILE_GRACE;
+            *deadline = now + UNUSED_FILE_GRACE_PERIOD;
         }
     }
 
     /// Given the set of all unused files, returns the files whose grace period has ended.
-    pub fn expire(&mut self, unused: &BTreeSet<Digest>, now: Instant) -> BTreeSet<Digest> {
-        let deadline = |digest: &Digest| self.deadlines.get(digest).copied().unwrap_or(now + UNUSED_FILE_GRACE);
+    pub fn take_expired_files(&mut self, unused: &BTreeSet<Digest>, now: Instant) -> BTreeSet<Digest> {
+        let deadline = |digest: &Digest| self.deadlines.get(digest).copied().unwrap_or(now + UNUSED_FILE_GRACE_PERIOD);
         let (expired, waiting): (BTreeMap<_, _>, BTreeMap<_, _>) =
             unused.iter().map(|digest| (*digest, deadline(digest))).partition(|(_, deadline)| *deadline <= now);
         self.deadlines = waiting;
         expired.into_keys().collect()
     }
 
-    /// When the next grace period ends.
-    pub fn deadline(&self) -> Option<Instant> {
+    /// When the next unused file is due for deletion.
+    pub fn next_expiry(&self) -> Option<Instant> {
         self.deadlines.values().min().copied()
     }
 }
@@ -228,7 +239,7 @@ impl Retention {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fleet::release::{Build, Encoding, Manifest, Package, ReleaseFile};
+    use crate::fleet::release::{Encoding, Manifest, Package, PlatformBuild, ReleaseFile};
 
     fn file(content: &[u8]) -> ReleaseFile {
         let blob = BlobRef::of(content);
@@ -236,23 +247,24 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_or_config_release_exposes_only_its_own_files_for_download() {
+    fn the_downloads_for_the_agent_binary_and_the_configuration_are_listed_separately() {
         let manifest = Manifest {
             name: "r1".into(),
             sequence: 1,
             version: "0.8.1".into(),
-            builds: [("x86_64-full".to_owned(), Build { binary: file(b"binary"), plugins: BTreeMap::new() })].into(),
+            builds: [("x86_64-full".to_owned(), PlatformBuild { binary: file(b"binary"), plugins: BTreeMap::new() })]
+                .into(),
             config: Some(file(b"secret")),
             ..Manifest::default()
         };
         let text = SignedRelease::sign(&manifest, &[]).unwrap();
-        assert_eq!(part_downloads(Part::Agent, &text), [BlobRef::of(b"binary")]);
-        assert_eq!(part_downloads(Part::Config, &text), [BlobRef::of(b"secret")]);
-        assert!(part_downloads(Part::Config, &text[1..]).is_empty());
+        assert_eq!(blobs_of_release_part(ReleasePart::Agent, &text), [BlobRef::of(b"binary")]);
+        assert_eq!(blobs_of_release_part(ReleasePart::Config, &text), [BlobRef::of(b"secret")]);
+        assert!(blobs_of_release_part(ReleasePart::Config, &text[1..]).is_empty());
     }
 
     #[test]
-    fn an_upload_needs_a_quorum_of_voters_and_resumes_at_the_lowest_stored_offset() {
+    fn an_upload_resumes_where_the_slowest_server_stopped_if_a_quorum_responds() {
         assert_eq!(upload_offset(&[(true, Some(9)), (true, Some(4)), (true, None)]), Some(4));
         assert_eq!(upload_offset(&[(true, Some(9)), (false, Some(2))]), Some(2));
         assert_eq!(upload_offset(&[(true, Some(9)), (true, None), (false, Some(9))]), None);
@@ -260,19 +272,19 @@ mod tests {
     }
 
     #[test]
-    fn a_file_expires_only_after_a_whole_grace_period_without_use() {
+    fn a_release_file_expires_only_after_staying_unused_for_the_whole_grace_period() {
         let [old, uploaded, reused] = [&b"a"[..], b"b", b"c"].map(Digest::of);
-        let (mut retention, start) = (Retention::default(), Instant::default());
-        let (middle, end) = (start + UNUSED_FILE_GRACE / 2, start + UNUSED_FILE_GRACE);
-        assert!(retention.expire(&[old, uploaded, reused].into(), start).is_empty());
-        retention.renew(&uploaded, middle);
-        assert!(retention.expire(&[old, uploaded].into(), middle).is_empty());
-        assert_eq!(retention.deadline(), Some(end));
+        let (mut retention, start) = (UnusedFileTracker::default(), Instant::default());
+        let (middle, end) = (start + UNUSED_FILE_GRACE_PERIOD / 2, start + UNUSED_FILE_GRACE_PERIOD);
+        assert!(retention.take_expired_files(&[old, uploaded, reused].into(), start).is_empty());
+        retention.postpone_deletion(&uploaded, middle);
+        assert!(retention.take_expired_files(&[old, uploaded].into(), middle).is_empty());
+        assert_eq!(retention.next_expiry(), Some(end));
 
-        assert_eq!(retention.expire(&[old, uploaded, reused].into(), end), BTreeSet::from([old]));
+        assert_eq!(retention.take_expired_files(&[old, uploaded, reused].into(), end), BTreeSet::from([old]));
 
-        assert_eq!(retention.deadline(), Some(middle + UNUSED_FILE_GRACE));
-        assert!(retention.expire(&BTreeSet::new(), end).is_empty());
-        assert_eq!(retention.deadline(), None);
+        assert_eq!(retention.next_expiry(), Some(middle + UNUSED_FILE_GRACE_PERIOD));
+        assert!(retention.take_expired_files(&BTreeSet::new(), end).is_empty());
+        assert_eq!(retention.next_expiry(), None);
     }
 }

@@ -9,60 +9,73 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cause, Problem, ProblemKind, Report, StoredReport};
+use super::{Problem, ProblemCause, ProblemKind, Report, StoredReport};
 use crate::digest::Digest;
 use crate::fleet::desired::RevisionId;
 use crate::fleet::trailer::is_default;
 use crate::state::tables::UnixMs;
 
 /// The time after a revision has started during which a new failure is attributed to that revision.
-pub(super) const ATTRIBUTION_WINDOW_MS: u64 = 10 * 60 * 1000;
+pub(super) const PROBLEM_ATTRIBUTION_WINDOW_MS: u64 = 10 * 60 * 1000;
 
-/// The maximum number of suspended problems per site. A problem is suspended when it disappears from the report
-/// together with its node.
-const SUSPENDED_MAX: usize = 8;
+/// The maximum number of `ProblemOfAbsentNode` entries per site. These are problems that are no longer reported because
+/// their nodes have failed or left.
+const PROBLEMS_OF_ABSENT_NODES_MAX: usize = 8;
 
-/// How long a problem stays suspended after its node has left the site.
-const SUSPENSION_MS_MAX: u64 = 7 * 24 * 60 * 60 * 1000;
+/// When a node fails or leaves, its problems disappear from the site's report. The hub remembers them for at least this
+/// long. It keeps them beyond that time as long as the report lists the node as failed or departed.
+const ABSENT_NODE_PROBLEM_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
-/// How long a problem must have lasted to count as established. A more recent problem may be the result of a shutdown:
-/// a check often fails while its node shuts down, and the node's departure can take 5 minutes to be reported.
-const ESTABLISHED_PROBLEM_AGE_MS: u64 = 10 * 60 * 1000;
+/// How long a problem must have existed to count as *long-lasting*.
+///
+/// Checks often fail while a node shuts down, and the site can take 5 minutes to report that the node has left. Such a
+/// failure is only a side effect of the shutdown. This threshold tells it apart from a problem that the node really
+/// had.
+const LONG_LASTING_PROBLEM_AGE_MS: u64 = 10 * 60 * 1000;
 
-/// What the hub has concluded from the successive reports of a site.
+/// Tracks which of a site's problems started with its applied revision. The hub updates it with each report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Attribution {
-    /// The end of the time in which new problems are attributed to the revision.
+pub struct ProblemAttribution {
+    /// The end of the period in which new problems are attributed to the applied revision. The period begins anew each
+    /// time the revision starts to run somewhere at the site.
     #[serde(skip_serializing_if = "is_default")]
     window_end_ms: UnixMs,
-    /// Whether the site has applied the revision, but has yet to converge on it.
+    /// Whether the site has applied the revision, but has not yet reported that all its live nodes run it
+    /// (`Report::converged`).
     #[serde(skip_serializing_if = "is_default")]
     is_starting: bool,
-    /// The nodes that have been listed as failed ever since the site applied the revision.
+    /// The nodes that have not run the revision yet, because they were down when the rest of the site finished applying
+    /// it. A node is removed once the report no longer lists it as failed.
     #[serde(skip_serializing_if = "is_default")]
     awaited_nodes: BTreeSet<String>,
-    /// Until the site converges on the revision: whether the latest report lists the revision as untested. Afterward:
-    /// whether every report since convergence has done so. A revision is untested if, for example, some affected nodes
-    /// are absent. Nodes that have left count as absent.
+    /// Whether some affected nodes have not run the revision yet, for example because they have failed or left. The
+    /// site reports this in `details.untested`.
+    ///
+    /// A site also sets `details.untested` if nodes are switched off later, after they have run the revision. To ignore
+    /// that case, this flag can become true only while `is_starting` is true.
     #[serde(skip_serializing_if = "is_default")]
     is_untested: bool,
     /// The attributed problems: the fingerprint of each, and when it started.
     #[serde(skip_serializing_if = "is_default")]
     attributed: Vec<(u32, UnixMs)>,
     #[serde(skip_serializing_if = "is_default")]
-    suspended: Vec<SuspendedProblem>,
+    suspended: Vec<ProblemOfAbsentNode>,
 }
 
-/// A problem that disappeared from the report because its node became absent. If the problem reappears when the node
-/// returns, it does not count as new.
+/// The last known problem of a node that has failed or left.
+///
+/// The site stops reporting such a problem, but the hub remembers it in `ProblemAttribution::suspended`. If the node
+/// returns with the same problem, the hub knows that the problem is old, and does not blame the applied revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct SuspendedProblem {
+struct ProblemOfAbsentNode {
     problem: Problem,
     since_ms: UnixMs,
-    /// The applied revision in the last report that listed the problem. Set only if the problem had lasted for
-    /// `ESTABLISHED_PROBLEM_AGE_MS`, and cleared once the problem's node has returned.
+    /// The revision that the site was running just before the node went away with this problem.
+    ///
+    /// This is set only for a problem that had lasted for at least `LONG_LASTING_PROBLEM_AGE_MS` by then. It is cleared
+    /// when the node returns.
     #[serde(default, skip_serializing_if = "is_default")]
     established_under: Option<RevisionId>,
 }
@@ -86,8 +99,8 @@ impl Report {
         self.has_failed_node(name) || self.details.departed_nodes.iter().any(|node| node == name)
     }
 
-    fn lists(&self, problem: &Problem) -> bool {
-        self.faults().any(|listed| listed.identity() == problem.identity())
+    fn has_problem(&self, problem: &Problem) -> bool {
+        self.failures().any(|listed| listed.identity() == problem.identity())
     }
 
     fn instance_count(&self) -> u64 {
@@ -95,34 +108,38 @@ impl Report {
     }
 }
 
-impl Attribution {
-    /// Returns the conclusions after `report` has replaced `previous`.
-    pub(super) fn next(&self, previous: &StoredReport, report: &Report, now_ms: UnixMs) -> Attribution {
+impl ProblemAttribution {
+    /// Returns the updated attribution of problems after the site's `report` has replaced `previous`.
+    pub(super) fn updated_with_report(
+        &self,
+        previous: &StoredReport,
+        report: &Report,
+        now_ms: UnixMs,
+    ) -> ProblemAttribution {
         let (mut next, before) = (self.clone(), &*previous.report);
         if before.applied != report.applied {
             // A revision that leaves the site's items as they were cannot break the site.
             let has_same_items = !report.details.bundle.is_empty() && report.details.bundle == before.details.bundle;
-            next = Attribution { suspended: next.suspended, ..Attribution::default() };
+            next = ProblemAttribution { suspended: next.suspended, ..ProblemAttribution::default() };
             if report.applied > 0 && !has_same_items {
-                (next.is_starting, next.window_end_ms) = (true, now_ms + ATTRIBUTION_WINDOW_MS);
+                (next.is_starting, next.window_end_ms) = (true, now_ms + PROBLEM_ATTRIBUTION_WINDOW_MS);
             }
         }
-        if next.track_nodes_starting_revision(before, report) {
-            next.window_end_ms = now_ms + ATTRIBUTION_WINDOW_MS;
+        if next.update_awaited_nodes(before, report) {
+            next.window_end_ms = now_ms + PROBLEM_ATTRIBUTION_WINDOW_MS;
         }
         if now_ms < next.window_end_ms {
             next.attribute_new_problems(before, report, now_ms);
         }
-        next.update_suspended(previous, report, now_ms);
+        next.update_absent_node_problems(previous, report, now_ms);
         let suspended = next.suspended.iter().map(|suspended| &suspended.problem);
-        let known: BTreeSet<u32> = report.faults().chain(suspended).map(fingerprint).collect();
+        let known: BTreeSet<u32> = report.failures().chain(suspended).map(fingerprint).collect();
         next.attributed.retain(|(id, _)| known.contains(id));
         next
     }
 
-    /// Updates the record of which nodes have yet to run the revision. Returns whether any node has just started to run
-    /// the revision.
-    fn track_nodes_starting_revision(&mut self, before: &Report, report: &Report) -> bool {
+    /// Tracks which nodes have yet to run the applied revision. Returns whether any node has just started to run it.
+    fn update_awaited_nodes(&mut self, before: &Report, report: &Report) -> bool {
         let has_started_test = self.is_untested && report.details.untested != before.details.untested;
         self.is_untested = (self.is_starting || self.is_untested) && report.details.untested.is_some();
         if self.is_starting {
@@ -142,41 +159,43 @@ impl Attribution {
         }
         let is_suspended =
             |problem: &Problem| self.suspended.iter().any(|it| it.problem.identity() == problem.identity());
-        let is_new = |it: &&Problem| it.kind != ProblemKind::Node && !before.lists(it) && !is_suspended(it);
-        self.attributed.extend(report.faults().filter(is_new).map(|problem| (fingerprint(problem), now_ms)));
+        let is_new = |it: &&Problem| it.kind != ProblemKind::Node && !before.has_problem(it) && !is_suspended(it);
+        self.attributed.extend(report.failures().filter(is_new).map(|problem| (fingerprint(problem), now_ms)));
     }
 
-    fn update_suspended(&mut self, previous: &StoredReport, report: &Report, now_ms: UnixMs) {
-        self.suspended.retain_mut(|SuspendedProblem { problem, since_ms, established_under }| {
+    fn update_absent_node_problems(&mut self, previous: &StoredReport, report: &Report, now_ms: UnixMs) {
+        self.suspended.retain_mut(|ProblemOfAbsentNode { problem, since_ms, established_under }| {
             established_under.take_if(|_| report.converged && !report.has_absent_node(&problem.node));
-            let is_recent = now_ms.saturating_sub(*since_ms) < SUSPENSION_MS_MAX;
-            !report.lists(problem) && (is_recent || report.has_absent_node(&problem.node))
+            let is_recent = now_ms.saturating_sub(*since_ms) < ABSENT_NODE_PROBLEM_RETENTION_MS;
+            !report.has_problem(problem) && (is_recent || report.has_absent_node(&problem.node))
         });
         let before = &previous.report;
-        // Also treat a drop in the number of service instances as a node's departure. A site of version 0.7 does not
-        // report a node that shuts down gracefully, but the node's services leave the catalog.
+        // If the number of service instances has dropped, assume that a node has left. A site of version 0.7 does not
+        // report a graceful shutdown, so the only sign is that the node's services leave the catalog.
         let has_lost_instances = report.instance_count() < before.instance_count();
-        let ended = before.faults().filter(|it| it.kind != ProblemKind::Node && !report.lists(it));
+        let ended = before.failures().filter(|it| it.kind != ProblemKind::Node && !report.has_problem(it));
         let suspended = ended.filter(|problem| has_lost_instances || report.has_absent_node(&problem.node));
         for problem in suspended {
-            let cause = Cause::of(problem);
+            let cause = ProblemCause::of(problem);
             let onset = previous.onsets.iter().find(|onset| onset.cause == cause);
             let has_lasted =
-                onset.is_some_and(|onset| now_ms.saturating_sub(onset.since_ms) >= ESTABLISHED_PROBLEM_AGE_MS);
+                onset.is_some_and(|onset| now_ms.saturating_sub(onset.since_ms) >= LONG_LASTING_PROBLEM_AGE_MS);
             let established_under = (has_lasted && report.has_absent_node(&problem.node)).then_some(before.applied);
-            self.suspended.push(SuspendedProblem { problem: problem.clone(), since_ms: now_ms, established_under });
+            self.suspended.push(ProblemOfAbsentNode { problem: problem.clone(), since_ms: now_ms, established_under });
         }
-        self.suspended.drain(..self.suspended.len().saturating_sub(SUSPENDED_MAX));
+        self.suspended.drain(..self.suspended.len().saturating_sub(PROBLEMS_OF_ABSENT_NODES_MAX));
     }
 
-    /// The problems that `report` omits only because their nodes have failed.
+    /// The last known problems of the nodes that `report` lists as failed. The report itself no longer includes them.
     pub fn problems_of_failed_nodes<'a>(&'a self, report: &'a Report) -> impl Iterator<Item = &'a Problem> {
         let problems = self.suspended.iter().map(|suspended| &suspended.problem);
         problems.filter(|problem| report.has_failed_node(&problem.node))
     }
 
-    /// The long-lasting problems that absent nodes had while the site ran the revision `stable` or an earlier revision.
-    /// Problems from a later revision are omitted, because that revision has been undone and may have caused them.
+    /// The long-lasting problems that nodes had before they failed or left.
+    ///
+    /// `stable` is the revision that the rollout replaces. A problem is omitted if it was last seen under a revision
+    /// newer than `stable`. Such a revision has been undone, and may itself have caused the problem.
     pub fn problems_of_absent_nodes(&self, stable: RevisionId) -> impl Iterator<Item = &Problem> {
         let established =
             self.suspended.iter().filter(move |it| it.established_under.is_some_and(|under| under <= stable));
@@ -184,7 +203,7 @@ impl Attribution {
     }
 
     /// Returns when a problem started, if it is attributed to the applied revision.
-    pub fn attributed_since_ms(&self, problem: &Problem) -> Option<UnixMs> {
+    pub fn start_of_attributed_problem_ms(&self, problem: &Problem) -> Option<UnixMs> {
         let id = (!self.attributed.is_empty()).then(|| fingerprint(problem))?;
         self.attributed.iter().find(|(known, _)| *known == id).map(|(_, since_ms)| *since_ms)
     }

@@ -4,88 +4,99 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Cause, Details, NodeState, NodeStatus, Problem, ProblemKind, RejectedRevision, Report, ServiceHealth};
+use super::{
+    NodeState, NodeStatus, Problem, ProblemCause, ProblemKind, RejectedRevision, Report, ServiceHealth,
+    SiteReportDetails,
+};
 use crate::acl::{Access, Permissions, Resource};
 use crate::fleet::desired::RevisionId;
-use crate::fleet::evidence::Evidence;
+use crate::fleet::evidence::RevisionCoverage;
 use crate::state::State;
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVER_SERVICE, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::{Check, Status, fold_case};
 
-/// The inputs of a report that the site's leader has in addition to the catalog.
+/// What the site's leader needs, besides the catalog, to build a report.
 pub struct SiteFacts<'a> {
-    /// The revision in the site's Raft log.
+    /// The revision that the site has applied, by committing it to its Raft log.
     pub applied: RevisionId,
     /// The revision that the site has rejected.
     pub rejected: Option<RejectedRevision>,
-    /// The gossip members that have not left. The caller must read this list before taking the state snapshot, so that
-    /// the snapshot has the check results of every settled node.
+    /// The gossip members that have not left, with their statuses.
+    ///
+    /// The caller must collect this list first, and take the `State` snapshot for the report afterward. In the opposite
+    /// order, a status could say "my check results are in the catalog" although the snapshot is too old to contain
+    /// them.
     pub nodes: &'a BTreeMap<String, NodeState>,
-    /// Whether the applied revision has a definition for a node.
+    /// Returns whether any definition in the applied revision could select the named node. Only the node's name is
+    /// compared, not its metadata.
     pub has_definitions: &'a dyn Fn(&str) -> bool,
-    /// The site's `wan.hub_policy`. The report counts, but does not list, the services and problems that the hub may
-    /// not read.
+    /// The site's `wan.hub_policy`. Services and problems that this policy hides from the hub are included in the
+    /// report's counts, but not in its lists.
     pub hub_policy: Option<&'a Permissions>,
-    /// The leader's node name, if any caller can currently get a management token with `acl bootstrap`. Otherwise
-    /// `None`.
+    /// Set if anyone can still get a management token at this site by running `acl bootstrap`. The value is the
+    /// leader's node name, under which the report lists this problem.
     pub open_to_bootstrap: Option<&'a str>,
 }
 
 impl SiteFacts<'_> {
     /// The time after which a node that has sent no status is assumed to have the default status.
-    pub const ASSUME_DEFAULT_STATUS_AFTER: Duration = Duration::from_secs(10);
+    pub const FIRST_NODE_STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
     /// The time after which a node that should have sent a status is reported as a problem.
-    pub const MISSING_STATUS_TIMEOUT: Duration = Duration::from_secs(60);
+    pub const MISSING_NODE_STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Whether a node's status may still be in flight, for example after an election.
-    pub fn awaits_statuses(&self) -> bool {
+    /// Whether the leader should still wait for the status of some node, for example after an election. The leader
+    /// waits until the node has been silent for `FIRST_NODE_STATUS_TIMEOUT`.
+    pub fn is_awaiting_node_statuses(&self) -> bool {
         self.nodes
             .values()
-            .any(|node| matches!(node, NodeState::Silent(silence) if *silence < Self::ASSUME_DEFAULT_STATUS_AFTER))
+            .any(|node| matches!(node, NodeState::Silent(silence) if *silence < Self::FIRST_NODE_STATUS_TIMEOUT))
     }
 
-    fn is_settled(&self, status: &NodeStatus) -> bool {
+    fn has_node_finished_applying(&self, status: &NodeStatus) -> bool {
         status.revision == self.applied && status.settled
     }
 
     fn is_converged(&self) -> bool {
         self.nodes.values().all(|node| match node {
             NodeState::Failed | NodeState::TooOld => true,
-            NodeState::Silent(silence) => self.applied == 0 && *silence >= Self::ASSUME_DEFAULT_STATUS_AFTER,
-            NodeState::Reported(status) => self.is_settled(status),
+            NodeState::Silent(silence) => self.applied == 0 && *silence >= Self::FIRST_NODE_STATUS_TIMEOUT,
+            NodeState::Reported(status) => self.has_node_finished_applying(status),
         })
     }
 
-    fn may_read(&self, resource: Resource<'_>) -> bool {
+    fn hub_may_read(&self, resource: Resource<'_>) -> bool {
         self.hub_policy.is_none_or(|policy| policy.allows(Access::Read, resource))
     }
 
-    /// Returns the part of a problem that the hub may see. The hub wrote the definitions, so it always sees errors in
-    /// definitions.
+    /// Removes the information in `problem` that the hub may not see. Returns `None` if the whole problem is hidden.
+    ///
+    /// For `ProblemKind::Definition`, only the node's name can be hidden, because the hub supplied the definition
+    /// itself.
     fn redact_for_hub(&self, mut problem: Problem) -> Option<Problem> {
         let is_shortage = problem.kind == ProblemKind::Check && problem.name.starts_with(crate::shortage::CHECK_PREFIX);
         let is_local = is_shortage || matches!(problem.kind, ProblemKind::Template | ProblemKind::Plugin);
-        if is_local && !problem.is_notice() && !self.may_read(Resource::Agent(&problem.node)) {
+        if is_local && !problem.is_notice() && !self.hub_may_read(Resource::Agent(&problem.node)) {
             "the error is hidden because the site's wan.hub_policy lacks agent:read".clone_into(&mut problem.detail);
         }
-        let sees_node = self.may_read(Resource::Node(&problem.node));
+        let sees_node = self.hub_may_read(Resource::Node(&problem.node));
         if problem.kind == ProblemKind::Definition {
             return Some(if sees_node { problem } else { Problem { node: String::new(), ..problem } });
         }
-        (sees_node && (problem.service.is_empty() || self.may_read(Resource::Service(&problem.service))))
+        (sees_node && (problem.service.is_empty() || self.hub_may_read(Resource::Service(&problem.service))))
             .then_some(problem)
     }
 
-    /// Describes the problem of a changed definition, without naming anything that the hub may not see.
-    fn describe_for_hub(&self, problem: &Problem) -> String {
+    /// Returns the text that tells the hub which changed definition is failing, such as `pos is failing`. If the hub
+    /// may not see `problem`, the text names no definition.
+    fn describe_failing_definition(&self, problem: &Problem) -> String {
         let visible = self.redact_for_hub(problem.clone());
-        visible.map_or_else(|| "a changed definition is failing".to_owned(), |it| Cause::of(&it).description())
+        visible.map_or_else(|| "a changed definition is failing".to_owned(), |it| ProblemCause::of(&it).description())
     }
 }
 
 #[derive(Default)]
-struct Findings {
+struct HealthFindings {
     services: BTreeMap<String, ServiceHealth>,
     problems: Vec<Problem>,
     omitted: u32,
@@ -104,7 +115,7 @@ fn is_in_maintenance(state: &State, node: &str) -> bool {
     state.checks.get(&(fold_case(node), NODE_MAINTENANCE_ID.to_owned())).is_some()
 }
 
-impl Findings {
+impl HealthFindings {
     fn add_member(&mut self, facts: &SiteFacts<'_>, name: &str, node: &NodeState) {
         let definition = |detail| node_problem(ProblemKind::Definition, name, detail);
         match node {
@@ -112,7 +123,7 @@ impl Findings {
             NodeState::TooOld if (facts.has_definitions)(name) => {
                 self.problems.push(definition("the node cannot run definitions: upgrade it to lictor 0.7".to_owned()));
             }
-            NodeState::Silent(silence) if facts.applied > 0 && *silence >= SiteFacts::MISSING_STATUS_TIMEOUT => {
+            NodeState::Silent(silence) if facts.applied > 0 && *silence >= SiteFacts::MISSING_NODE_STATUS_TIMEOUT => {
                 let detail = "the node does not report its status: see its log; with ACLs, set its acl.tokens.agent to \
                     a token from `lictor acl token create -node-identity=NODE:SITE`";
                 self.problems.push(definition(detail.to_owned()));
@@ -130,8 +141,10 @@ impl Findings {
     fn add_catalog_node(&mut self, state: &State, facts: &SiteFacts<'_>, folded: &String, name: &str) {
         let member = facts.nodes.get(name);
         let has_failed_in_gossip = member == Some(&NodeState::Failed);
-        // A new check is critical, without output, until its first result.
-        let is_starting = matches!(member, Some(NodeState::Reported(status)) if !facts.is_settled(status));
+        // A new check is critical, without output, until its first result. Ignore such checks while the node is still
+        // applying the revision.
+        let is_starting =
+            matches!(member, Some(NodeState::Reported(status)) if !facts.has_node_finished_applying(status));
         let has_result = |check: &Check| !is_starting || check.status != Status::Critical || !check.output.is_empty();
         let is_counted = |check: &Check| has_result(check) || check.id.starts_with(SERVICE_MAINTENANCE_PREFIX);
         let mut checks: BTreeMap<&str, Vec<&Check>> = BTreeMap::new();
@@ -178,12 +191,12 @@ impl Findings {
     }
 }
 
-/// Puts one problem of each cause first, so that a cause with many problems does not hide the other causes.
+/// Orders the problems round-robin by cause, so that a cause with many problems does not hide the other causes.
 fn interleave_by_cause(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems.sort_by(|one, other| one.identity().cmp(&other.identity()));
-    let mut counts: BTreeMap<Cause, usize> = BTreeMap::new();
+    let mut counts: BTreeMap<ProblemCause, usize> = BTreeMap::new();
     let rank = |problem: Problem| {
-        let count = counts.entry(Cause::of(&problem)).or_default();
+        let count = counts.entry(ProblemCause::of(&problem)).or_default();
         *count += 1;
         (*count, problem)
     };
@@ -194,7 +207,7 @@ fn interleave_by_cause(mut problems: Vec<Problem>) -> Vec<Problem> {
 
 /// Builds the current report, truncated to its size limit.
 pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
-    let mut found = Findings::default();
+    let mut found = HealthFindings::default();
     for (name, node) in facts.nodes.iter().filter(|(name, _)| !is_in_maintenance(state, name)) {
         found.add_member(facts, name, node);
     }
@@ -209,15 +222,15 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
     }
     let count = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
     let (problem_count, service_count) = (count(found.problems.len()), count(found.services.len()));
-    let services = found.services.into_values().filter(|service| facts.may_read(Resource::Service(&service.name)));
+    let services = found.services.into_values().filter(|service| facts.hub_may_read(Resource::Service(&service.name)));
     let mut services: Vec<ServiceHealth> = services.collect();
     services.sort_by_key(|service| (service.critical == 0, service.warning == 0));
-    let evidence = Evidence::collect(state, facts.applied, facts.nodes);
-    let is_visible = |node: &str| facts.may_read(Resource::Node(node));
+    let evidence = RevisionCoverage::from_state(state, facts.applied, facts.nodes);
+    let is_visible = |node: &str| facts.hub_may_read(Resource::Node(node));
     let failed_nodes = count(found.problems.iter().filter(|problem| problem.kind == ProblemKind::Node).count());
-    let untested = evidence.untested();
-    let failing_change = evidence.failing_change(state, &found.problems).filter(|_| untested.is_none());
-    let failing_change = failing_change.map(|problem| facts.describe_for_hub(problem));
+    let untested = evidence.untested_reason();
+    let failing_change = evidence.find_failing_definition(state, &found.problems).filter(|_| untested.is_none());
+    let failing_change = failing_change.map(|problem| facts.describe_failing_definition(problem));
     let report = Report {
         applied: facts.applied,
         converged: facts.is_converged(),
@@ -229,15 +242,15 @@ pub fn build(state: &State, facts: &SiteFacts<'_>) -> Report {
         problem_count: problem_count.saturating_add(found.omitted),
         service_count,
         checks_critical: found.checks_critical,
-        details: Details {
+        details: SiteReportDetails {
             untested,
             failing_change,
             failed_nodes: evidence.failed_nodes(failed_nodes),
-            has_absent_nodes: evidence.has_absent_nodes(),
-            idle_selectors: evidence.idle_selectors(),
+            has_absent_nodes: evidence.is_any_node_group_down(),
+            idle_selectors: evidence.unmatched_node_selectors(),
             departed_nodes: evidence.departed_nodes(is_visible),
             node_labels: Some(Arc::new(evidence.node_labels(is_visible))),
-            ..Details::default()
+            ..SiteReportDetails::default()
         },
     };
     report.truncated()

@@ -6,11 +6,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Problem, ProblemKind, Report, SiteState};
+use super::{Problem, ProblemKind, Report, SiteOverview};
 use crate::fleet::desired::RevisionId;
 use crate::state::tables::UnixMs;
 
-/// The type of a [`Cause`]. New variants must be appended at the end.
+/// The type of a [`ProblemCause`]. New variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CauseKind {
@@ -40,32 +40,32 @@ const CAUSE_KIND_NAMES: [(CauseKind, &str); 7] = [
     (CauseKind::Revision, "revision"),
 ];
 
-/// A component, such as a service or a template, that can fail in the same way at many sites. It is displayed as
-/// `KIND:NAME`.
+/// The cause of a group of problems: a component, such as a service or a template, that can fail in the same way at
+/// many sites. It is displayed as `KIND:NAME`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Cause {
+pub struct ProblemCause {
     /// The type.
     pub kind: CauseKind,
     /// The service name, check ID, template destination, plugin name, definition name or revision.
     pub name: String,
 }
 
-impl fmt::Display for Cause {
+impl fmt::Display for ProblemCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", CAUSE_KIND_NAMES[self.kind as usize].1, self.name)
     }
 }
 
-impl Cause {
+impl ProblemCause {
     /// Parses `KIND:NAME`.
-    pub fn parse(text: &str) -> Option<Cause> {
+    pub fn parse(text: &str) -> Option<ProblemCause> {
         let (kind, name) = text.split_once(':')?;
-        Some(Cause { kind: CAUSE_KIND_NAMES.iter().find(|(_, known)| *known == kind)?.0, name: name.to_owned() })
+        Some(ProblemCause { kind: CAUSE_KIND_NAMES.iter().find(|(_, known)| *known == kind)?.0, name: name.to_owned() })
     }
 
     /// The cause of a problem.
-    pub fn of(problem: &Problem) -> Cause {
+    pub fn of(problem: &Problem) -> ProblemCause {
         let (kind, name) = match problem.kind {
             ProblemKind::Check if !problem.service.is_empty() => (CauseKind::Service, problem.service.as_str()),
             ProblemKind::Check => (CauseKind::Check, problem.name.as_str()),
@@ -74,18 +74,19 @@ impl Cause {
             ProblemKind::Plugin => (CauseKind::Plugin, problem.name.as_str()),
             ProblemKind::Definition => (CauseKind::Definition, problem.name.as_str()),
         };
-        Cause { kind, name: name.to_owned() }
+        ProblemCause { kind, name: name.to_owned() }
     }
 
-    /// Returns the causes in a report. A service with critical instances is always a cause. The report may list no
-    /// problem for such a service, for example if its node has failed or the report was truncated.
-    pub(super) fn all_in_report(report: &Report) -> BTreeSet<Cause> {
+    /// Returns the causes of all failures in `report`. This includes every service with critical instances, even if the
+    /// report lists no problem for that service. A problem can be missing because the node has failed, or because the
+    /// report was truncated.
+    pub(super) fn all_in_report(report: &Report) -> BTreeSet<ProblemCause> {
         let services = report.services.iter().filter(|service| service.critical > 0);
-        let services = services.map(|service| Cause { kind: CauseKind::Service, name: service.name.clone() });
+        let services = services.map(|service| ProblemCause { kind: CauseKind::Service, name: service.name.clone() });
         let rejected = report.rejected.iter();
         let rejected =
-            rejected.map(|rejected| Cause { kind: CauseKind::Revision, name: rejected.revision.to_string() });
-        report.problems.iter().map(Cause::of).chain(services).chain(rejected).collect()
+            rejected.map(|rejected| ProblemCause { kind: CauseKind::Revision, name: rejected.revision.to_string() });
+        report.problems.iter().map(ProblemCause::of).chain(services).chain(rejected).collect()
     }
 
     /// Describes the failure, such as `till is failing` for the service `till`.
@@ -108,27 +109,30 @@ impl Cause {
     pub fn detail<'a>(&self, report: &'a Report) -> Option<&'a str> {
         match self.kind {
             CauseKind::Revision => Some(&report.rejected.as_ref()?.error),
-            _ => Some(&report.problems.iter().find(|problem| Cause::of(problem) == *self)?.detail),
+            _ => Some(&report.problems.iter().find(|problem| ProblemCause::of(problem) == *self)?.detail),
         }
     }
 }
 
 /// The sites at which one cause occurs.
 #[derive(Debug)]
-pub struct CauseGroup<'a> {
+pub struct SitesWithSameCause<'a> {
     /// The cause.
-    pub cause: &'a Cause,
+    pub cause: &'a ProblemCause,
     /// The sites.
-    pub sites: Vec<&'a SiteState>,
+    pub sites: Vec<&'a SiteOverview>,
     /// The earliest time at which the cause appeared at any of the sites.
     pub since_ms: UnixMs,
-    /// For each revision, the number of sites at which the failure started after that revision was applied.
+    /// For each revision, the number of sites at which this cause appeared right after that revision was applied.
     revisions: BTreeMap<RevisionId, usize>,
 }
 
-impl CauseGroup<'_> {
-    /// Returns the revision to which the most sites attribute the failure, and the number of those sites.
-    pub fn most_common_onset_revision(&self) -> Option<(RevisionId, usize)> {
+impl SitesWithSameCause<'_> {
+    /// Returns the revision that most likely triggered this failure, and the number of sites that point to it.
+    ///
+    /// A site points to a revision if the failure appeared there right after that revision was applied. The revision
+    /// with the most such sites is returned.
+    pub fn most_suspected_revision(&self) -> Option<(RevisionId, usize)> {
         let most = self.revisions.iter().max_by_key(|(_, count)| **count).map(|(revision, count)| (*revision, *count));
         most.filter(|_| self.cause.kind != CauseKind::Revision)
     }
@@ -136,7 +140,7 @@ impl CauseGroup<'_> {
     /// Summarizes the group in a sentence, such as `till is failing at 14 sites since revision 42`.
     pub fn text(&self) -> String {
         let count = self.sites.len();
-        let since = match self.most_common_onset_revision() {
+        let since = match self.most_suspected_revision() {
             None => String::new(),
             Some((revision, sites)) if sites == count => format!(" since revision {revision}"),
             Some((revision, sites)) => format!(" ({sites} since revision {revision})"),
@@ -144,10 +148,12 @@ impl CauseGroup<'_> {
         format!("{} at {count} site{}{since}", self.description(), if count == 1 { "" } else { "s" })
     }
 
-    /// Describes the cause. A site also reports a reverted revision as rejected, so reverts and rejections of one
-    /// revision have the same cause.
+    /// Describes the cause of this group.
+    ///
+    /// Sites report a reverted revision as rejected too, so the group for a rejected revision can include sites that
+    /// have reverted it. The text says whether the sites have rejected the revision, reverted it, or some of each.
     fn description(&self) -> String {
-        let Cause { kind, name } = self.cause;
+        let ProblemCause { kind, name } = self.cause;
         let reports = self.sites.iter().filter_map(|site| site.last_report());
         let reverts = reports.filter_map(|report| report.details.reverted.as_ref());
         match reverts.filter(|it| *kind == CauseKind::Revision && it.revision.to_string() == *name).count() {
@@ -160,12 +166,12 @@ impl CauseGroup<'_> {
 
 /// Groups the online sites by cause, with the most widespread cause first. Offline sites are skipped, because their
 /// problems may have ended long ago.
-pub fn group_by_cause(sites: &[SiteState]) -> Vec<CauseGroup<'_>> {
-    let mut groups: BTreeMap<&Cause, CauseGroup<'_>> = BTreeMap::new();
+pub fn group_by_cause(sites: &[SiteOverview]) -> Vec<SitesWithSameCause<'_>> {
+    let mut groups: BTreeMap<&ProblemCause, SitesWithSameCause<'_>> = BTreeMap::new();
     for site in sites.iter().filter(|site| site.connection.is_some()) {
         for onset in site.report.iter().flat_map(|stored| stored.onsets.iter()) {
             let (cause, since_ms) = (&onset.cause, onset.since_ms);
-            let new = || CauseGroup { cause, sites: Vec::new(), since_ms, revisions: BTreeMap::new() };
+            let new = || SitesWithSameCause { cause, sites: Vec::new(), since_ms, revisions: BTreeMap::new() };
             let group = groups.entry(cause).or_insert_with(new);
             group.sites.push(site);
             group.since_ms = group.since_ms.min(since_ms);

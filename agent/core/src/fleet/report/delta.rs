@@ -3,30 +3,34 @@
 use serde::{Deserialize, Serialize};
 
 use super::limits::{PROBLEMS_MAX, SERVICES_MAX};
-use super::{Details, InvalidReport, Problem, RejectedRevision, Report, ServiceHealth};
+use super::{InvalidReport, Problem, RejectedRevision, Report, ServiceHealth, SiteReportDetails};
 use crate::fleet::desired::RevisionId;
 use crate::fleet::trailer::{self, InvalidTrailer};
 
-/// A message from the site on its report stream. The hub sends only request numbers on that stream.
+/// A message from the site to the hub on the report stream. On the same stream, the hub can request a fresh report by
+/// sending a request ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportUpdate {
-    /// The number of the last hub request that the site received before building this report, or 0 if there was none.
+    /// The ID of the last request that the site received from the hub before it built this report. 0 if there was no
+    /// request.
     pub request: u64,
     /// The difference from the stream's previous report. The first delta is relative to the default report.
-    pub delta: Delta,
+    pub delta: ReportDelta,
 }
 
 impl ReportUpdate {
-    /// The bytes to send after this message: the report's [`Details`] if they have changed, and otherwise nothing.
-    pub fn trailer(&self) -> Vec<u8> {
+    /// The bytes to send after this message: the report's [`SiteReportDetails`] if they have changed, and otherwise
+    /// nothing.
+    pub fn json_trailer(&self) -> Vec<u8> {
         self.delta.details.as_deref().map(trailer::encode).unwrap_or_default()
     }
 
-    /// Completes a received message with the bytes that followed it.
+    /// Completes a received update with the report's `SiteReportDetails`. `bytes` is the JSON that the site sent after
+    /// the update itself.
     ///
     /// # Errors
     /// [`InvalidTrailer`].
-    pub fn with_trailer(mut self, bytes: &[u8]) -> Result<ReportUpdate, InvalidTrailer> {
+    pub fn with_decoded_details(mut self, bytes: &[u8]) -> Result<ReportUpdate, InvalidTrailer> {
         self.delta.details = trailer::decode(bytes)?.map(Box::new);
         Ok(self)
     }
@@ -34,7 +38,7 @@ impl ReportUpdate {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Edit<T> {
-    /// A range of the previous list.
+    /// Copies a range of entries from the same list in the previous report.
     Copy {
         start: u16,
         count: u16,
@@ -44,7 +48,7 @@ enum Edit<T> {
 
 /// The changes that turn one report into the next report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delta {
+pub struct ReportDelta {
     applied: RevisionId,
     converged: bool,
     problem_count: u32,
@@ -53,9 +57,9 @@ pub struct Delta {
     rejected: Vec<Edit<RejectedRevision>>,
     services: Vec<Edit<ServiceHealth>>,
     problems: Vec<Edit<Problem>>,
-    /// The new details, if they have changed.
+    /// The new report's `SiteReportDetails`, if they differ from those of the previous report.
     #[serde(skip)]
-    details: Option<Box<Details>>,
+    details: Option<Box<SiteReportDetails>>,
 }
 
 fn compute_edits<T: Clone + PartialEq>(old: &[T], new: &[T]) -> Vec<Edit<T>> {
@@ -89,10 +93,10 @@ fn apply_edits<T: Clone>(old: &[T], edits: Vec<Edit<T>>, length_max: usize) -> R
     Ok(new)
 }
 
-impl Delta {
+impl ReportDelta {
     /// The delta that turns `old` into `new`.
-    pub fn between(old: &Report, new: &Report) -> Delta {
-        Delta {
+    pub fn between(old: &Report, new: &Report) -> ReportDelta {
+        ReportDelta {
             applied: new.applied,
             converged: new.converged,
             problem_count: new.problem_count,
@@ -101,7 +105,7 @@ impl Delta {
             rejected: compute_edits(old.rejected.as_slice(), new.rejected.as_slice()),
             services: compute_edits(&old.services, &new.services),
             problems: compute_edits(&old.problems, &new.problems),
-            details: (old.details != new.details).then(|| Box::new(new.details.without_known_summaries(&old.details))),
+            details: (old.details != new.details).then(|| Box::new(new.details.omit_unchanged_fields(&old.details))),
         }
     }
 
@@ -121,7 +125,7 @@ impl Delta {
             checks_critical: self.checks_critical,
             details: self
                 .details
-                .map_or_else(|| old.details.clone(), |details| details.with_known_summaries(&old.details)),
+                .map_or_else(|| old.details.clone(), |details| details.fill_in_omitted_fields(&old.details)),
         };
         report.sanitized()
     }

@@ -1,65 +1,76 @@
-//! The parts of a report that version 0.7 lacks. They travel in a [trailer](crate::fleet::trailer).
+//! The report fields that were added after version 0.7. They are sent as JSON after the postcard message, in a
+//! [trailer](crate::fleet::trailer).
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::LimitSummary;
+use super::ReportedLimits;
 use crate::digest::Digest;
 use crate::fleet::Labels;
 use crate::fleet::desired::RevisionId;
-use crate::fleet::evidence::{FailedNodes, NodeLabels, Untested};
+use crate::fleet::evidence::{FailedNodeCounts, NodeLabels, NotTestedReason};
 use crate::fleet::trailer::is_default;
 
-/// The maximum size of encoded [`Details`]. A report update with its trailer must fit into the 8 KiB that a hub of
-/// version 0.7 accepts.
+/// The maximum size of encoded [`SiteReportDetails`]. They are sent in the same message as the rest of the report,
+/// which takes up to 4 KiB. The whole message must stay within 8 KiB, the most that a hub of version 0.7 accepts.
 pub(super) const DETAILS_BYTES_MAX: usize = 3344;
 
-/// The parts of a report that version 0.7 lacks. The default describes a site of that version.
+/// The report fields that were added after version 0.7. For a site of version 0.7, all fields have their default
+/// values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Details {
+pub struct SiteReportDetails {
     /// Whether the site returns to its previous revision by itself if a new revision cuts its uplink.
     #[serde(skip_serializing_if = "is_default")]
     pub can_revert: bool,
-    /// A short digest of the applied items. A change of the site's labels can change these items even if the revision
-    /// stays the same. The hub compares this digest with the digest in the previous report, and with the digest of the
-    /// items that the hub would send.
+    /// A short digest of the applied bundle's items. The revision does not identify these items, because they also
+    /// depend on the site's labels.
+    ///
+    /// The hub compares the digest with the previous report's, to detect a change. It also compares it with the digest
+    /// of the items that the site should have.
     #[serde(skip_serializing_if = "is_default")]
     pub bundle: String,
-    /// The site's current target revision, if the site has reverted that revision. The report then also names the
-    /// revision in `rejected`, because a hub of version 0.7 does not know the `reverted` field.
+    /// Set if the site has reverted the revision that it is supposed to run. A hub of version 0.7 ignores this field,
+    /// so the site also lists the revision in `Report::rejected`.
     #[serde(skip_serializing_if = "is_default")]
     pub reverted: Option<RevertedRevision>,
-    /// An earlier revert, which no longer prevents the site from running its target revision. For example, the hub may
-    /// have undone the reverted revision.
+    /// The site's latest revert, unless that is already reported in `reverted`.
+    ///
+    /// This field is for a revert that no longer keeps the site from its assigned revision. For example, the hub may
+    /// since have undone the faulty revision.
     #[serde(skip_serializing_if = "is_default")]
     pub earlier_revert: Option<RevertedRevision>,
-    /// The limits that the site applies to a revision. An update omits them unless they have changed.
+    /// A summary of the site's restrictions on what a revision may contain. The site sends this field only when it
+    /// changes.
     #[serde(skip_serializing_if = "is_default")]
-    pub limits: Option<Arc<LimitSummary>>,
-    /// Why no running node has tested the applied revision.
+    pub limits: Option<Arc<ReportedLimits>>,
+    /// Set if the applied revision has not run on the nodes that it affects, for example because they are switched off.
+    /// The value gives the reason.
     #[serde(skip_serializing_if = "is_default")]
-    pub untested: Option<Untested>,
-    /// Describes a failure, such as `pos is failing`. Set if the applied revision affects a definition, and that
-    /// definition fails on every running node that it selects. This field and `untested` are never both set, so the
-    /// size limit needs to allow for only one of them.
+    pub untested: Option<NotTestedReason>,
+    /// Set if one of the revision's changed definitions works nowhere at the site: it fails on all running nodes that
+    /// have it. The value is a description, such as `printer is failing` for a service named `printer`. A definition
+    /// also counts as changed if it uses a changed key or plugin.
+    ///
+    /// This field and `untested` are never both set, so `DETAILS_BYTES_MAX` needs to allow for only one of them.
     #[serde(skip_serializing_if = "is_default")]
     pub failing_change: Option<String>,
-    /// The failed nodes, by their relation to the applied revision.
+    /// The number of failed nodes, and how many of those failures the applied revision may have caused.
     #[serde(skip_serializing_if = "is_default")]
-    pub failed_nodes: FailedNodes,
-    /// Whether the site has a group of similar nodes in which no node is running. Such a site may be unable to test the
-    /// next revision.
+    pub failed_nodes: FailedNodeCounts,
+    /// Whether a whole group of similar nodes is down, such as all of a shop's cash registers. The site is then
+    /// unsuitable for trying out a new revision that affects those nodes.
     #[serde(skip_serializing_if = "is_default")]
     pub has_absent_nodes: bool,
-    /// The node selectors that the applied revision affects, and that match no running node.
+    /// The node selectors that match no running node. Lists only the selectors of definitions that the applied revision
+    /// may affect.
     #[serde(skip_serializing_if = "is_default")]
     pub idle_selectors: Vec<Labels>,
     /// The nodes that have left or are in maintenance mode. The report omits their problems.
     #[serde(skip_serializing_if = "is_default")]
     pub departed_nodes: Vec<String>,
-    /// The names and metadata of the site's nodes. An update omits them unless they have changed.
+    /// The names and metadata of the site's nodes. A `ReportUpdate` omits them unless they have changed.
     #[serde(skip_serializing_if = "is_default")]
     pub node_labels: Option<Arc<NodeLabels>>,
     /// The keepalive interval of the site's connection, in seconds. An update omits the interval unless it has changed.
@@ -67,17 +78,17 @@ pub struct Details {
     pub keep_alive_s: Option<u16>,
 }
 
-impl Details {
+impl SiteReportDetails {
     /// Whether the digest that the site reported matches `items`. Always true for a site of version 0.7, which reports
     /// no digest.
-    pub fn matches_items(&self, items: Digest) -> bool {
+    pub fn matches_bundle_digest(&self, items: Digest) -> bool {
         items.hex().starts_with(&self.bundle)
     }
 
-    /// Returns the details to send after `previous`. The summaries of limits and nodes are large and rarely change, so
-    /// they are sent only once.
-    pub(super) fn without_known_summaries(&self, previous: &Details) -> Details {
-        Details {
+    /// Returns a copy to send to the hub, without the unchanged fields. Three fields are compared with `previous`:
+    /// `limits`, `node_labels` and `keep_alive_s`. They rarely change, and the first two are large.
+    pub(super) fn omit_unchanged_fields(&self, previous: &SiteReportDetails) -> SiteReportDetails {
+        SiteReportDetails {
             limits: self.limits.clone().filter(|_| self.limits != previous.limits),
             node_labels: self.node_labels.clone().filter(|_| self.node_labels != previous.node_labels),
             keep_alive_s: self.keep_alive_s.filter(|_| self.keep_alive_s != previous.keep_alive_s),
@@ -85,9 +96,10 @@ impl Details {
         }
     }
 
-    /// Reverses [`Details::without_known_summaries`].
-    pub(super) fn with_known_summaries(self, previous: &Details) -> Details {
-        Details {
+    /// Fills in the fields that [`SiteReportDetails::omit_unchanged_fields`] has omitted, with their values from
+    /// `previous`.
+    pub(super) fn fill_in_omitted_fields(self, previous: &SiteReportDetails) -> SiteReportDetails {
+        SiteReportDetails {
             limits: self.limits.or_else(|| previous.limits.clone()),
             node_labels: self.node_labels.or_else(|| previous.node_labels.clone()),
             keep_alive_s: self.keep_alive_s.or(previous.keep_alive_s),

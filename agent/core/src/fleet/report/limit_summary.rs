@@ -1,27 +1,29 @@
-//! What a site tells its hub about the limits that it applies to a revision, so that a plan can predict a rejection.
+//! A summary of a site's restrictions on what a revision may contain. The site sends it to its hub, so that
+//! `fleet plan` can predict whether the site will reject a new revision.
 //!
-//! Each part of the summary is either complete or absent, and an absent part permits everything. A plan therefore never
-//! predicts a false rejection because a part was omitted.
+//! Each field of the summary is either complete or absent, and an absent field permits everything. Omitting a field can
+//! therefore make the plan miss a rejection, but cannot cause a false alarm.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use serde::{Deserialize, Serialize};
 
-use crate::acl::rules::{Grant, Kind, Rule};
-use crate::acl::{Access, Default as DefaultPolicy, Permissions, Resource};
+use crate::acl::rules::{Grant, ResourceKind, Rule};
+use crate::acl::{Access, DefaultPolicy, Permissions, Resource};
 use crate::digest::Digest;
 use crate::fleet::trailer::{self, is_default};
 use crate::plugin::signature::PublicKey;
 
-/// The maximum size of an encoded summary.
+/// The maximum size of an encoded `ReportedLimits`.
 const SUMMARY_BYTES_MAX: usize = 1280;
 
-/// The limits of a site. The default permits everything.
+/// A site's restrictions on what a revision may contain. The default permits everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct LimitSummary {
-    /// `fleet.template_directories`.
+pub struct ReportedLimits {
+    /// The directories in which the hub's templates may write files (`fleet.template_directories`). `None` if not
+    /// reported.
     #[serde(skip_serializing_if = "is_default")]
     pub directories: Option<Vec<String>>,
     /// The names in `fleet.commands`.
@@ -39,36 +41,41 @@ pub struct LimitSummary {
     /// Whether `fleet.plugin_allow` has URLs.
     #[serde(skip_serializing_if = "is_default")]
     pub grants_urls: bool,
-    /// The rules of `wan.hub_policy` that concern revisions.
+    /// The rules of `wan.hub_policy`, which limit what the hub may change at the site. Lists only the kinds of rule
+    /// that a revision can need: `acl`, `key`, `node` and `service`.
     #[serde(skip_serializing_if = "is_default")]
     pub hub_policy: Option<Vec<Rule>>,
     /// `plugin_trust`.
     #[serde(skip_serializing_if = "is_default")]
     pub plugin_trust: Vec<PublicKey>,
-    /// `limits.kv_max_value_size`, if it is lower than the limit for a key in a revision.
+    /// The site's `limits.kv_max_value_size`. Every revision already has a fixed limit on the size of a KV value. This
+    /// field is set only if the site's limit is lower.
     #[serde(skip_serializing_if = "is_default")]
     pub value_bytes_max: Option<u64>,
 }
 
-impl LimitSummary {
-    /// Returns the parts that the node `node` may send to its hub, within the size limit.
+impl ReportedLimits {
+    /// Removes the fields that the hub may not see. Then removes the largest fields until the summary fits its size
+    /// limit. `node` is the sending node.
     ///
-    /// If the hub lacks permission to read the node's configuration, the summary contains only the permissions that
-    /// `wan.hub_policy` grants to the hub. In that case, the policy's `deny` rules are also omitted, because they would
-    /// reveal the denied names. The reported policy is then more permissive than the real policy.
+    /// The summary reveals the node's configuration. So if `wan.hub_policy` does not give the hub `agent:read` on
+    /// `node`, every field except `hub_policy` is removed. That policy's `deny` rules are removed too, because they
+    /// would reveal the denied names. The reported policy is then more permissive than the real one.
     #[must_use]
-    pub fn for_hub(mut self, node: &str) -> LimitSummary {
+    pub fn redact_for_hub(mut self, node: &str) -> ReportedLimits {
         if let Some(mut rules) = self.hub_policy.take() {
             if !Permissions::new(rules.iter().cloned(), DefaultPolicy::Deny).allows(Access::Read, Resource::Agent(node))
             {
-                self = LimitSummary::default();
+                self = ReportedLimits::default();
                 rules.retain(|rule| rule.grant != Grant::Deny);
             }
-            rules.retain(|rule| matches!(rule.kind, Kind::Acl | Kind::Key | Kind::Node | Kind::Service));
+            rules.retain(|rule| {
+                matches!(rule.kind, ResourceKind::Acl | ResourceKind::Key | ResourceKind::Node | ResourceKind::Service)
+            });
             self.hub_policy = Some(rules);
         }
         while self.encoded_bytes() > SUMMARY_BYTES_MAX {
-            self = self.without_largest_part();
+            self = self.without_largest_field();
         }
         self
     }
@@ -77,16 +84,16 @@ impl LimitSummary {
         trailer::encode(self).len()
     }
 
-    fn without_largest_part(&self) -> LimitSummary {
+    fn without_largest_field(&self) -> ReportedLimits {
         let candidates = [
-            LimitSummary { directories: None, ..self.clone() },
-            LimitSummary { commands: None, ..self.clone() },
-            LimitSummary { methods: None, ..self.clone() },
-            LimitSummary { grants: None, ..self.clone() },
-            LimitSummary { hub_policy: None, ..self.clone() },
-            LimitSummary { plugin_trust: Vec::new(), ..self.clone() },
+            ReportedLimits { directories: None, ..self.clone() },
+            ReportedLimits { commands: None, ..self.clone() },
+            ReportedLimits { methods: None, ..self.clone() },
+            ReportedLimits { grants: None, ..self.clone() },
+            ReportedLimits { hub_policy: None, ..self.clone() },
+            ReportedLimits { plugin_trust: Vec::new(), ..self.clone() },
         ];
-        candidates.into_iter().min_by_key(LimitSummary::encoded_bytes).unwrap_or_default()
+        candidates.into_iter().min_by_key(ReportedLimits::encoded_bytes).unwrap_or_default()
     }
 
     fn digest(&self) -> Digest {
@@ -94,13 +101,15 @@ impl LimitSummary {
     }
 }
 
-/// The distinct summaries that a hub server holds. Most sites have the same limits, and share one copy.
+/// Deduplicates the `ReportedLimits` values in a hub server's memory. Most sites have the same limits, and share one
+/// copy.
 #[derive(Debug, Default)]
-pub struct SummaryPool(BTreeMap<Digest, Weak<LimitSummary>>);
+pub struct ReportedLimitsCache(BTreeMap<Digest, Weak<ReportedLimits>>);
 
-impl SummaryPool {
-    /// Replaces the summary of a report with the shared copy.
-    pub fn share(&mut self, report: &mut Arc<super::Report>) {
+impl ReportedLimitsCache {
+    /// Replaces the `ReportedLimits` in `report` with an equal copy from this cache. If the cache has no such copy,
+    /// adds the report's own copy to the cache.
+    pub fn deduplicate_limits(&mut self, report: &mut Arc<super::Report>) {
         let Some(summary) = &report.details.limits else { return };
         let known = self.0.entry(summary.digest()).or_default();
         match known.upgrade() {
@@ -110,7 +119,7 @@ impl SummaryPool {
         }
     }
 
-    /// Forgets the summaries that no report uses.
+    /// Removes each `ReportedLimits` that no report uses.
     pub fn evict_unused(&mut self) {
         self.0.retain(|_, summary| summary.strong_count() > 0);
     }
@@ -119,20 +128,20 @@ impl SummaryPool {
 /// Sites that have reported the same limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct LimitGroup {
-    /// The limits.
-    pub limits: Arc<LimitSummary>,
+pub struct SitesWithSameLimits {
+    /// The limits that all these sites have reported.
+    pub limits: Arc<ReportedLimits>,
     /// The names of the sites.
     pub sites: Vec<String>,
 }
 
-impl LimitGroup {
+impl SitesWithSameLimits {
     /// Groups the sites by the limits in their last reports. Omits sites that have reported no limits.
-    pub fn of_sites(sites: &[super::SiteState]) -> Vec<LimitGroup> {
+    pub fn group_sites(sites: &[super::SiteOverview]) -> Vec<SitesWithSameLimits> {
         let mut groups = BTreeMap::new();
         for site in sites {
             let Some(limits) = site.last_report().and_then(|report| report.details.limits.as_ref()) else { continue };
-            let new = || LimitGroup { limits: Arc::clone(limits), sites: Vec::new() };
+            let new = || SitesWithSameLimits { limits: Arc::clone(limits), sites: Vec::new() };
             groups.entry(limits.digest()).or_insert_with(new).sites.push(site.name.clone());
         }
         groups.into_values().collect()
@@ -143,42 +152,45 @@ impl LimitGroup {
 mod tests {
     use super::*;
     use crate::acl::rules::{RuleSyntax, parse};
-    use crate::fleet::report::{Delta, Details, Report, ReportUpdate};
+    use crate::fleet::report::{Report, ReportDelta, ReportUpdate, SiteReportDetails};
 
-    fn summary(commands: usize, hub_policy: Option<&str>) -> LimitSummary {
-        LimitSummary {
+    fn summary(commands: usize, hub_policy: Option<&str>) -> ReportedLimits {
+        ReportedLimits {
             directories: Some(vec!["/etc/till".to_owned()]),
             commands: Some((0..commands).map(|number| format!("command-{number}")).collect()),
             hub_policy: hub_policy.map(|text| parse(text, RuleSyntax::Current).unwrap()),
-            ..LimitSummary::default()
+            ..ReportedLimits::default()
         }
     }
 
-    fn report_with(limits: LimitSummary) -> Report {
-        Report { details: Details { limits: Some(Arc::new(limits)), ..Details::default() }, ..Report::default() }
+    fn report_with(limits: ReportedLimits) -> Report {
+        Report {
+            details: SiteReportDetails { limits: Some(Arc::new(limits)), ..SiteReportDetails::default() },
+            ..Report::default()
+        }
     }
 
     #[test]
-    fn a_command_list_is_omitted_entirely_if_it_is_too_large_for_the_summary() {
-        assert_eq!(summary(5, None).for_hub("box"), summary(5, None));
-        assert_eq!(summary(500, None).for_hub("box"), LimitSummary { commands: None, ..summary(0, None) });
+    fn a_limit_summary_omits_the_whole_command_list_if_the_list_is_too_large() {
+        assert_eq!(summary(5, None).redact_for_hub("box"), summary(5, None));
+        assert_eq!(summary(500, None).redact_for_hub("box"), ReportedLimits { commands: None, ..summary(0, None) });
     }
 
     #[test]
-    fn a_hub_needs_agent_read_permission_to_see_more_than_its_own_grants_in_the_summary() {
+    fn a_site_hides_its_settings_from_a_hub_that_lacks_agent_read_permission() {
         let grants = r#"key_prefix "" { policy = "write" }"#;
         let policy = format!(r#"{grants} key_prefix "merger/" {{ policy = "deny" }}"#);
-        let expected = LimitSummary { hub_policy: summary(0, Some(grants)).hub_policy, ..LimitSummary::default() };
-        assert_eq!(summary(1, Some(&policy)).for_hub("box"), expected);
+        let expected = ReportedLimits { hub_policy: summary(0, Some(grants)).hub_policy, ..ReportedLimits::default() };
+        assert_eq!(summary(1, Some(&policy)).redact_for_hub("box"), expected);
         let with_agent = format!(r#"{policy} agent "box" {{ policy = "read" }}"#);
-        assert_eq!(summary(1, Some(&with_agent)).for_hub("box"), summary(1, Some(&policy)));
+        assert_eq!(summary(1, Some(&with_agent)).redact_for_hub("box"), summary(1, Some(&policy)));
     }
 
     #[test]
-    fn equal_summaries_share_their_memory() {
-        let mut pool = SummaryPool::default();
+    fn reports_with_equal_limit_summaries_share_one_allocation() {
+        let mut pool = ReportedLimitsCache::default();
         let mut reports = [1, 1, 2].map(|commands| Arc::new(report_with(summary(commands, None))));
-        reports.iter_mut().for_each(|report| pool.share(report));
+        reports.iter_mut().for_each(|report| pool.deduplicate_limits(report));
         let users = reports.each_ref().map(|report| report.details.limits.as_ref().map(Arc::strong_count));
         assert_eq!(users, [Some(2), Some(2), Some(1)]);
         drop(reports);
@@ -187,11 +199,11 @@ mod tests {
     }
 
     #[test]
-    fn a_report_update_omits_unchanged_limits_even_if_other_details_changed() {
+    fn a_report_update_omits_the_site_limits_if_they_are_unchanged() {
         let old = report_with(summary(1, None));
-        let new = Report { details: Details { can_revert: true, ..old.details.clone() }, ..old.clone() };
-        let update = ReportUpdate { request: 0, delta: Delta::between(&old, &new) };
-        assert!(!String::from_utf8(update.trailer()).unwrap().contains("command"));
+        let new = Report { details: SiteReportDetails { can_revert: true, ..old.details.clone() }, ..old.clone() };
+        let update = ReportUpdate { request: 0, delta: ReportDelta::between(&old, &new) };
+        assert!(!String::from_utf8(update.json_trailer()).unwrap().contains("command"));
         assert_eq!(update.delta.apply(&old), Ok(new));
     }
 }

@@ -1,5 +1,5 @@
-//! The limits on the size of a report and on the text that it may contain. The site applies the limits, and the hub
-//! enforces them.
+//! The limits on the size of a report and on the text that it may contain. The site truncates its report to fit the
+//! limits. The hub checks them again, because it does not trust the site.
 
 use super::details::DETAILS_BYTES_MAX;
 use super::{Problem, Report, ServiceHealth};
@@ -8,18 +8,19 @@ use crate::fleet::trailer;
 /// The maximum size of an encoded report.
 pub const REPORT_BYTES_MAX: usize = 4 << 10;
 
-/// The maximum numbers of problems and services that a report lists.
+/// A report lists at most `PROBLEMS_MAX` problems and `SERVICES_MAX` services.
 pub(super) const PROBLEMS_MAX: usize = 32;
 pub(super) const SERVICES_MAX: usize = 256;
 
 const NAME_BYTES_MAX: usize = 128;
-const DETAIL_BYTES_MAX: usize = 160;
-const REJECTION_BYTES_MAX: usize = 400;
+const PROBLEM_DETAIL_BYTES_MAX: usize = 160;
+const REJECTION_ERROR_BYTES_MAX: usize = 400;
 
 /// The maximum number of bytes in a report that problems may use. Services use the rest.
 const PROBLEMS_BYTES_MAX: usize = 2560;
 
-/// The bytes reserved for the encoded numbers and lengths in a report, and in each problem.
+/// The bytes that a report needs for counters and length prefixes, in addition to its text. Each problem needs a
+/// further `PROBLEM_OVERHEAD_BYTES`.
 const REPORT_OVERHEAD_BYTES: usize = 48;
 const PROBLEM_OVERHEAD_BYTES: usize = 9;
 
@@ -40,7 +41,7 @@ fn is_unsafe_to_print(character: char) -> bool {
 }
 
 /// Shortens text, and makes it safe to print on one line. The result is never longer than the input.
-fn clean(text: &mut String, bytes_max: usize) {
+fn truncate_and_sanitize(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
         *text = format!("{}...", &text[..text.floor_char_boundary(bytes_max - 3)]);
     }
@@ -50,19 +51,21 @@ fn clean(text: &mut String, bytes_max: usize) {
 }
 
 impl Problem {
-    pub(super) fn clean(&mut self) {
-        [&mut self.node, &mut self.service, &mut self.name].into_iter().for_each(|name| clean(name, NAME_BYTES_MAX));
-        clean(&mut self.detail, DETAIL_BYTES_MAX);
+    pub(super) fn sanitize_text(&mut self) {
+        [&mut self.node, &mut self.service, &mut self.name]
+            .into_iter()
+            .for_each(|name| truncate_and_sanitize(name, NAME_BYTES_MAX));
+        truncate_and_sanitize(&mut self.detail, PROBLEM_DETAIL_BYTES_MAX);
     }
 
     /// Returns the bytes reserved for the problem in a report. Counts the `detail` text at its maximum length, so that
     /// a change of check output never changes which problems are listed.
-    fn reserved_bytes(&self) -> usize {
-        self.node.len() + self.service.len() + self.name.len() + DETAIL_BYTES_MAX + PROBLEM_OVERHEAD_BYTES
+    fn reserved_size_in_report(&self) -> usize {
+        self.node.len() + self.service.len() + self.name.len() + PROBLEM_DETAIL_BYTES_MAX + PROBLEM_OVERHEAD_BYTES
     }
 }
 
-fn encoded_bytes(value: &impl serde::Serialize) -> usize {
+fn encoded_size(value: &impl serde::Serialize) -> usize {
     postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default()).unwrap_or(usize::MAX)
 }
 
@@ -78,14 +81,19 @@ fn truncate_to_limits<T>(items: &mut Vec<T>, count_max: usize, bytes_max: usize,
 }
 
 impl Report {
-    fn clean(&mut self) {
-        self.problems.iter_mut().for_each(Problem::clean);
-        self.services.iter_mut().for_each(|service| clean(&mut service.name, NAME_BYTES_MAX));
-        self.rejected.iter_mut().for_each(|rejected| clean(&mut rejected.error, REJECTION_BYTES_MAX));
+    fn sanitize_text(&mut self) {
+        self.problems.iter_mut().for_each(Problem::sanitize_text);
+        self.services.iter_mut().for_each(|service| truncate_and_sanitize(&mut service.name, NAME_BYTES_MAX));
+        self.rejected
+            .iter_mut()
+            .for_each(|rejected| truncate_and_sanitize(&mut rejected.error, REJECTION_ERROR_BYTES_MAX));
         let reverts = self.details.reverted.iter_mut().chain(&mut self.details.earlier_revert);
-        reverts.for_each(|reverted| clean(&mut reverted.reason, DETAIL_BYTES_MAX));
-        self.details.untested.iter_mut().for_each(|untested| clean(&mut untested.selector, NAME_BYTES_MAX));
-        self.details.failing_change.iter_mut().for_each(|failure| clean(failure, NAME_BYTES_MAX));
+        reverts.for_each(|reverted| truncate_and_sanitize(&mut reverted.reason, PROBLEM_DETAIL_BYTES_MAX));
+        self.details
+            .untested
+            .iter_mut()
+            .for_each(|untested| truncate_and_sanitize(&mut untested.selector, NAME_BYTES_MAX));
+        self.details.failing_change.iter_mut().for_each(|failure| truncate_and_sanitize(failure, NAME_BYTES_MAX));
         let is_printable = |text: &str| text.len() <= NAME_BYTES_MAX && !text.contains(is_unsafe_to_print);
         self.details
             .idle_selectors
@@ -96,23 +104,24 @@ impl Report {
     /// `problem_count` and `service_count` are unchanged.
     pub(super) fn truncated(mut self) -> Report {
         self.problems.truncate(PROBLEMS_MAX);
-        self.clean();
+        self.sanitize_text();
         let problems =
-            truncate_to_limits(&mut self.problems, PROBLEMS_MAX, PROBLEMS_BYTES_MAX, Problem::reserved_bytes);
+            truncate_to_limits(&mut self.problems, PROBLEMS_MAX, PROBLEMS_BYTES_MAX, Problem::reserved_size_in_report);
         let rejection = self.rejected.as_ref().map_or(0, |rejected| rejected.error.len());
         let remaining = REPORT_BYTES_MAX - REPORT_OVERHEAD_BYTES - problems - rejection;
         truncate_to_limits(&mut self.services, SERVICES_MAX, remaining, |service: &ServiceHealth| {
-            encoded_bytes(service)
+            encoded_size(service)
         });
         self
     }
 
-    /// Makes a received report safe to store and to print. Its entries keep their positions.
+    /// Makes a received report safe to store and to print. Services and problems keep their positions in their lists,
+    /// because the next delta refers to them by position.
     pub(super) fn sanitized(mut self) -> Result<Report, InvalidReport> {
-        if encoded_bytes(&self) > REPORT_BYTES_MAX || trailer::encode(&self.details).len() > DETAILS_BYTES_MAX {
+        if encoded_size(&self) > REPORT_BYTES_MAX || trailer::encode(&self.details).len() > DETAILS_BYTES_MAX {
             return Err(InvalidReport::TooLarge);
         }
-        self.clean();
+        self.sanitize_text();
         self.problem_count = self.problem_count.max(self.problems.len() as u32);
         self.service_count = self.service_count.max(self.services.len() as u32);
         Ok(self)

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cause, Health, Problem, ProblemKind, Report, ServiceHealth, StoredReport};
-use crate::filter::{Filter, Selectable, Value};
+use super::{Health, Problem, ProblemCause, ProblemKind, Report, ServiceHealth, StoredReport};
+use crate::filter::{Filter, Filterable, Value};
 use crate::fleet::desired::RevisionId;
 use crate::fleet::registry::Site;
 use crate::fleet::wire::ServerInfo;
-use crate::fleet::{Labels, selects};
+use crate::fleet::{Labels, matches_selector};
 use crate::state::tables::UnixMs;
 
-/// The status of a name in the site registry.
+/// The status of a site in the hub's registry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SiteStatus {
@@ -24,7 +24,7 @@ pub enum SiteStatus {
     Offline,
     /// No device is admitted, and at least one device is waiting for approval.
     Pending,
-    /// No device is admitted or waiting.
+    /// The site was removed: it has no admitted device, and no device is waiting for approval.
     Removed,
 }
 
@@ -46,7 +46,7 @@ impl SiteStatus {
 /// The details of a site connection. All servers of the local datacenter share this information.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionDetails {
-    /// The local server that holds the connection.
+    /// The name of the server in this datacenter that holds the connection.
     pub holder: String,
     /// The server at the other end.
     pub server: ServerInfo,
@@ -74,7 +74,7 @@ impl ConnectionDetails {
 
 /// One site in the registry, with its connection and its last report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SiteState {
+pub struct SiteOverview {
     /// The name.
     pub name: String,
     /// The registry record.
@@ -85,11 +85,12 @@ pub struct SiteState {
     pub desired: Option<RevisionId>,
     /// The last report of the current device.
     pub report: Option<StoredReport>,
-    /// Whether the site still has the items that its former labels selected. See [`super::RelabeledSites`].
+    /// Whether the site's labels have changed, but the site still runs the bundle for its old labels. See
+    /// [`super::RelabeledSites`].
     pub has_outdated_items: bool,
 }
 
-impl SiteState {
+impl SiteOverview {
     /// The status.
     pub fn status(&self) -> SiteStatus {
         match (&self.record.device, &self.connection) {
@@ -106,7 +107,7 @@ impl SiteState {
     }
 
     /// The site's traffic in the month of `now_ms`, once the site has sent a report.
-    pub fn bytes_this_month(&self, now_ms: UnixMs) -> Option<u64> {
+    pub fn traffic_bytes_this_month(&self, now_ms: UnixMs) -> Option<u64> {
         Some(self.report.as_ref()?.traffic.bytes_this_month(now_ms))
     }
 
@@ -115,28 +116,28 @@ impl SiteState {
         self.last_report().map_or(Health::Unknown, Report::health)
     }
 
-    /// The health according to a report from the current connection.
+    /// The site's health, if the site is online and has sent a report since it connected. Otherwise `Health::Unknown`.
     pub fn live_health(&self) -> Health {
         let both = self.connection.as_ref().zip(self.report.as_ref());
         let is_live = both.is_some_and(|(connection, stored)| stored.received_ms >= connection.since_ms);
         if is_live { self.health() } else { Health::Unknown }
     }
 
-    /// Whether the site has yet to report that it has applied its desired revision. A site is also behind if it still
-    /// has the items that its former labels selected.
+    /// Whether the site has yet to report that it has applied its desired revision. A site is also behind if its labels
+    /// have changed and it still runs the bundle for its old labels.
     pub fn is_behind_desired_revision(&self) -> bool {
         let applied = self.last_report().map_or(0, |report| report.applied);
         let rejected = self.last_report().and_then(|report| Some(report.rejected.as_ref()?.revision));
         self.has_outdated_items || self.desired.is_some_and(|desired| desired != applied || Some(desired) == rejected)
     }
 
-    /// The server that is connected, or that was connected last.
+    /// The site's server that is connected to the hub, or that was connected last.
     pub fn server(&self) -> Option<&ServerInfo> {
         let connected = self.connection.as_ref().map(|connection| &connection.server);
         connected.or(self.record.device.as_ref().map(|device| &device.server))
     }
 
-    fn has_cause(&self, is_wanted: impl Fn(&Cause) -> bool) -> bool {
+    fn has_problem_cause(&self, is_wanted: impl Fn(&ProblemCause) -> bool) -> bool {
         self.report.iter().flat_map(|stored| stored.onsets.iter()).any(|onset| is_wanted(&onset.cause))
     }
 }
@@ -144,8 +145,8 @@ impl SiteState {
 /// The conditions of a fleet query. A site must meet all of them.
 #[derive(Debug, Default)]
 pub struct SiteQuery {
-    /// The required status; `None` for any status except removed. Pending also matches a site with a replacement device
-    /// that is waiting for approval.
+    /// The required status. `None` matches every status except `Removed`. `Pending` also matches a site whose
+    /// replacement device is waiting for approval.
     pub status: Option<SiteStatus>,
     /// A label selector.
     pub labels: Labels,
@@ -157,15 +158,15 @@ pub struct SiteQuery {
     pub behind: bool,
     /// A service that the site must have.
     pub service: Option<String>,
-    /// A cause that must occur at the site.
-    pub cause: Option<Cause>,
-    /// A filter of the family [`crate::filter::RecordKind::Sites`].
+    /// If set, selects only sites that have a failure with this cause.
+    pub cause: Option<ProblemCause>,
+    /// A filter expression over the fields of [`crate::filter::RecordKind::Sites`].
     pub filter: Option<Filter>,
 }
 
 impl SiteQuery {
     /// Whether a site meets the conditions.
-    pub fn matches(&self, site: &SiteState) -> bool {
+    pub fn matches(&self, site: &SiteOverview) -> bool {
         let has_status = match self.status {
             None => site.status() != SiteStatus::Removed,
             Some(SiteStatus::Pending) => !site.record.pending.is_empty(),
@@ -177,11 +178,11 @@ impl SiteQuery {
                 || labels.any(|(key, value)| format!("{key}={value}").to_lowercase().contains(word))
         };
         has_status
-            && selects(&self.labels, &site.name, &site.record.labels)
+            && matches_selector(&self.labels, &site.name, &site.record.labels)
             && self.search.iter().all(is_found)
             && (!self.behind || site.is_behind_desired_revision())
             && self.matches_health(site)
-            && self.cause.as_ref().is_none_or(|wanted| site.has_cause(|cause| cause == wanted))
+            && self.cause.as_ref().is_none_or(|wanted| site.has_problem_cause(|cause| cause == wanted))
             && self.filter.as_ref().is_none_or(|filter| filter.matches(site))
     }
 
@@ -190,12 +191,12 @@ impl SiteQuery {
         self.service.as_ref().is_some_and(|wanted| wanted.eq_ignore_ascii_case(service))
     }
 
-    fn matches_health(&self, site: &SiteState) -> bool {
+    fn matches_health(&self, site: &SiteOverview) -> bool {
         if self.service.is_none() {
             return !self.failing || site.health() == Health::Failing;
         }
         let mut services = site.last_report().into_iter().flat_map(|report| &report.services);
-        site.has_cause(|cause| cause.kind == super::CauseKind::Service && self.selects_service(&cause.name))
+        site.has_problem_cause(|cause| cause.kind == super::CauseKind::Service && self.selects_service(&cause.name))
             || !self.failing && services.any(|service| self.selects_service(&service.name))
     }
 }
@@ -204,7 +205,7 @@ fn int_value<'a>(number: u64) -> Value<'a> {
     Value::Int(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
-impl Selectable for SiteState {
+impl Filterable for SiteOverview {
     fn select(&self, path: &[String]) -> Value<'_> {
         let path: Vec<&str> = path.iter().map(String::as_str).collect();
         let connection = self.connection.as_deref();
@@ -221,14 +222,14 @@ impl Selectable for SiteState {
             ["Device", "Node"] => self.server().map(|server| server.node.as_str().into()),
             ["Device", "Version"] => self.server().map(|server| server.version.as_str().into()),
             ["Report", "Services" | "Problems", _] if self.report.is_none() => Some(Value::Each(Vec::new())),
-            ["Report", ref rest @ ..] => self.last_report().and_then(|report| select_report(report, rest)),
+            ["Report", ref rest @ ..] => self.last_report().and_then(|report| select_report_field(report, rest)),
             _ => None,
         };
         selected.unwrap_or(Value::Unset)
     }
 }
 
-fn select_report<'a>(report: &'a Report, path: &[&str]) -> Option<Value<'a>> {
+fn select_report_field<'a>(report: &'a Report, path: &[&str]) -> Option<Value<'a>> {
     Some(match *path {
         ["AppliedRevision"] => int_value(report.applied),
         ["Converged"] => Value::Bool(report.converged),
@@ -241,13 +242,17 @@ fn select_report<'a>(report: &'a Report, path: &[&str]) -> Option<Value<'a>> {
         ["ProblemCount"] => int_value(report.problem_count.into()),
         ["Services"] => Value::Count(report.services.len()),
         ["Problems"] => Value::Count(report.problems.len()),
-        ["Services", field] => Value::Each(report.services.iter().map(|one| select_service(one, field)).collect()),
-        ["Problems", field] => Value::Each(report.problems.iter().map(|one| select_problem(one, field)).collect()),
+        ["Services", field] => {
+            Value::Each(report.services.iter().map(|one| select_service_field(one, field)).collect())
+        }
+        ["Problems", field] => {
+            Value::Each(report.problems.iter().map(|one| select_problem_field(one, field)).collect())
+        }
         _ => return None,
     })
 }
 
-fn select_service<'a>(service: &'a ServiceHealth, field: &str) -> Value<'a> {
+fn select_service_field<'a>(service: &'a ServiceHealth, field: &str) -> Value<'a> {
     match field {
         "Name" => service.name.as_str().into(),
         "Passing" => int_value(service.passing.into()),
@@ -257,7 +262,7 @@ fn select_service<'a>(service: &'a ServiceHealth, field: &str) -> Value<'a> {
     }
 }
 
-fn select_problem<'a>(problem: &'a Problem, field: &str) -> Value<'a> {
+fn select_problem_field<'a>(problem: &'a Problem, field: &str) -> Value<'a> {
     match field {
         "Kind" => problem.kind.name().into(),
         "Node" => problem.node.as_str().into(),

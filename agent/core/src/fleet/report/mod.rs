@@ -1,20 +1,22 @@
 //! The reported state of a site. A hub treats it as untrusted input.
 //!
 //! ```text
-//! nodes.rs    the status that each node sends to the site's leader
-//! build.rs    the leader builds a report from those statuses and the catalog
-//! details.rs  the parts of a report that version 0.7 lacks
-//! revert.rs   the parts of a report about a reverted or unconfirmed bundle
-//! notice.rs   the problems that only tell of a past event
-//! limits.rs   the size of a report, and the text that it may contain
-//! pacing.rs   when the leader sends a report
-//! delta.rs    what it sends: the difference from the previous report
-//! stored.rs   a report at the hub, and when the hub writes it to Raft
-//! attribution.rs  which problems started with the applied revision
-//! late.rs     the sites that fail after a rollout has ended
-//! relabeling.rs   the sites that still have the items of their former labels
-//! cause.rs    groups the problems of all sites by cause
-//! listing.rs  selects sites for a fleet query
+//! nodes.rs                   the status that each node sends to the site's leader
+//! build.rs                   the leader builds a report from those statuses and the catalog
+//! details.rs                 the report fields that were added after version 0.7
+//! limit_summary.rs           the report field about the site's restrictions on what a revision may contain
+//! revert.rs                  the report fields about a reverted or unconfirmed bundle
+//! informational_problems.rs  informational entries in the problem list, such as a restored file
+//! limits.rs                  the size of a report, and the text that it may contain
+//! pacing.rs                  decides when the leader sends a report
+//! delta.rs                   encodes a report as the difference from the previous report
+//! stored.rs                  a report at the hub, and when the hub writes it to Raft
+//! withheld_revision.rs       marks a revision as rejected if its placeholders cannot be expanded for a site
+//! attribution.rs             decides which problems started with the applied revision
+//! post_rollout_failure.rs    finds the sites that report a failure after a rollout has ended
+//! relabeling.rs              finds the sites whose bundle is outdated because their labels have changed
+//! cause.rs                   groups the problems of all sites by cause
+//! listing.rs                 selects sites for a fleet query
 //! ```
 
 mod attribution;
@@ -22,41 +24,41 @@ mod build;
 mod cause;
 mod delta;
 mod details;
-mod late;
+mod informational_problems;
 mod limit_summary;
 mod limits;
 mod listing;
 mod nodes;
-mod notice;
 mod pacing;
+mod post_rollout_failure;
 mod relabeling;
 mod revert;
 mod stored;
 #[cfg(test)]
 mod tests;
-mod withheld;
+mod withheld_revision;
 
 use serde::{Deserialize, Serialize};
 
 use super::desired::RevisionId;
 use super::trailer;
 
-pub use attribution::Attribution;
+pub use attribution::ProblemAttribution;
 pub use build::{SiteFacts, build};
-pub use cause::{Cause, CauseGroup, CauseKind, group_by_cause};
-pub use delta::{Delta, ReportUpdate};
-pub use details::{Details, RevertedRevision};
-pub use late::{LateFailure, late_failures, undo_failures};
-pub use limit_summary::{LimitGroup, LimitSummary, SummaryPool};
+pub use cause::{CauseKind, ProblemCause, SitesWithSameCause, group_by_cause};
+pub use delta::{ReportDelta, ReportUpdate};
+pub use details::{RevertedRevision, SiteReportDetails};
+pub use informational_problems::{FILE_LEFT_IN_PLACE_NOTICE, FILE_RESTORED_NOTICE};
+pub use limit_summary::{ReportedLimits, ReportedLimitsCache, SitesWithSameLimits};
 pub use limits::{InvalidReport, REPORT_BYTES_MAX};
-pub use listing::{ConnectionDetails, SiteQuery, SiteState, SiteStatus};
-pub use nodes::{NodeMessage, NodeState, NodeStatus, NodeStatuses};
-pub use notice::{FILE_KEPT_NOTICE, FILE_RESTORED_NOTICE};
-pub use pacing::{Pacer, Step};
+pub use listing::{ConnectionDetails, SiteOverview, SiteQuery, SiteStatus};
+pub use nodes::{NodeState, NodeStatus, NodeStatusMessage, NodeStatuses};
+pub use pacing::{PacingDecision, ReportPacer};
+pub use post_rollout_failure::{PostRolloutFailure, failed_rollbacks, failures_after_rollout};
 pub use relabeling::RelabeledSites;
-pub use stored::{Onset, SavedReport, StoredReport};
+pub use stored::{FailureOnset, SavedReport, StoredReport};
 
-/// The part of a site that has a problem. New variants must be appended at the end.
+/// The type of component that a `Problem` is about. New variants must be appended at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProblemKind {
@@ -76,7 +78,7 @@ pub enum ProblemKind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Problem {
-    /// The type of the failing part.
+    /// The type of the failing component.
     pub kind: ProblemKind,
     /// The node.
     pub node: String,
@@ -89,13 +91,15 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Identifies the failing part. The detail may change while the problem stays the same.
+    /// The fields that identify the problem. `detail` is excluded, because it may change while the problem stays the
+    /// same.
     pub fn identity(&self) -> (ProblemKind, &str, &str, &str) {
         (self.kind, &self.node, &self.service, &self.name)
     }
 }
 
-/// The instances of one service, by their worst check status. Instances in maintenance mode are not counted.
+/// The number of passing, warning and critical instances of one service. An instance has the status of its worst check.
+/// Instances in maintenance mode are not counted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceHealth {
@@ -123,10 +127,10 @@ pub struct RejectedRevision {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Report {
-    /// The revision in the site's Raft log.
+    /// The revision that the site has applied, by committing it to its Raft log. Nodes may not be running it yet.
     pub applied: RevisionId,
-    /// True while every live node runs the applied revision and this report includes the first results of that
-    /// revision's checks and templates.
+    /// Whether the applied revision has taken full effect. Every live node must run the revision, and this report must
+    /// include the first results of the revision's checks and templates.
     pub converged: bool,
     /// The site's current target revision, if the site has rejected that revision.
     pub rejected: Option<RejectedRevision>,
@@ -140,9 +144,10 @@ pub struct Report {
     pub service_count: u32,
     /// The number of critical checks, excluding checks in maintenance mode.
     pub checks_critical: u32,
-    /// The parts of the report that version 0.7 lacks. The postcard encoding omits them: see [`ReportUpdate::trailer`].
+    /// The report fields that were added after version 0.7. The postcard encoding omits them, and they are sent
+    /// separately as JSON: see [`ReportUpdate::json_trailer`].
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
-    pub details: Details,
+    pub details: SiteReportDetails,
 }
 
 /// The health of a site, according to its last report.
@@ -187,11 +192,11 @@ impl Report {
 
 /// One node's progress in applying the definitions from the hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeProgress {
+pub struct NodeApplyProgress {
     /// The revision whose definitions the node has loaded.
     pub revision: RevisionId,
-    /// Whether the node has tried to load each plugin, each template has been rendered or has failed, and the catalog
-    /// has the first result of each check.
+    /// Whether the node has finished applying the revision. This is true once the node has tried to load each plugin
+    /// and to render each template, and the first result of each check is in the catalog.
     pub settled: bool,
     /// The definitions that the node cannot use.
     pub problems: Vec<Problem>,

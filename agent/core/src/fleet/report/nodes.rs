@@ -1,8 +1,8 @@
 //! The status of each node, in the memory of the site's leader.
 //!
-//! A node sends its status in a request that the leader holds open until the leader's term ends. An open request shows
-//! that the status is current. A node with the default status sends nothing, so datacenters that are not sites have no
-//! overhead.
+//! A node sends its status to the leader in a request. The leader keeps that request open for as long as it is the
+//! leader, and treats the status as current while the request is open. A node sends no request if it has no revision
+//! and no problems, so datacenters that are not sites have no overhead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,30 +10,32 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::limits::PROBLEMS_MAX;
-use super::{NodeProgress, Problem};
+use super::{NodeApplyProgress, Problem};
 use crate::Instant;
 use crate::fleet::desired::RevisionId;
 
-/// How long a status stays current after its request has ended.
+/// A node keeps its status request open at the leader. After that request ends, the status stays valid for this long.
 const STATUS_GRACE_PERIOD: Duration = Duration::from_secs(20);
 
 /// The status of a node, beyond the information in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The revision whose definitions the node has loaded. See [`NodeProgress::revision`].
+    /// The revision whose definitions the node has loaded. See [`NodeApplyProgress::revision`].
     pub revision: RevisionId,
-    /// Whether the node has the first results of its plugins, templates and checks. See [`NodeProgress::settled`].
+    /// Whether each of the node's plugins, templates and checks has produced its first result. See
+    /// [`NodeApplyProgress::settled`].
     pub settled: bool,
-    /// The problems of the node's definitions, plugins and templates, truncated to the limit.
+    /// The problems of the node's definitions, plugins and templates. At most `PROBLEMS_MAX` are listed.
     pub problems: Vec<Problem>,
     /// The number of problems that are not listed.
     pub omitted: u32,
 }
 
 impl NodeStatus {
-    /// Combines a node's progress with the problems of its plugins and templates.
-    pub fn new(node: &str, progress: NodeProgress, others: Vec<Problem>) -> NodeStatus {
-        let NodeProgress { revision, settled, mut problems } = progress;
+    /// Builds a node's status from its `progress` in applying the hub's definitions, and from `others`, the problems of
+    /// its plugins and templates.
+    pub fn new(node: &str, progress: NodeApplyProgress, others: Vec<Problem>) -> NodeStatus {
+        let NodeApplyProgress { revision, settled, mut problems } = progress;
         let is_known =
             |other: &Problem| problems.iter().any(|known| (known.kind, &known.name) == (other.kind, &other.name));
         let others: Vec<Problem> = others.into_iter().filter(|other| !is_known(other)).collect();
@@ -42,11 +44,11 @@ impl NodeStatus {
     }
 
     /// Whether this is the status that the leader assumes for a node that sends no status.
-    pub fn is_default(&self) -> bool {
+    pub fn has_nothing_to_report(&self) -> bool {
         self.revision == 0 && self.problems.is_empty()
     }
 
-    /// Whether the two statuses differ in more than the details of their problems.
+    /// Whether the two statuses differ, ignoring changes in the error text (`Problem::detail`) of a problem.
     pub fn differs_from(&self, other: &NodeStatus) -> bool {
         (self.revision, self.settled, self.omitted) != (other.revision, other.settled, other.omitted)
             || self.problems.len() != other.problems.len()
@@ -62,18 +64,19 @@ impl NodeStatus {
         self.problems.shrink_to_fit();
         for problem in &mut self.problems {
             node.clone_into(&mut problem.node);
-            problem.clean();
+            problem.sanitize_text();
         }
         self
     }
 }
 
-/// A node's request to the leader.
+/// The request in which a node sends its status to the site's leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeMessage {
+pub struct NodeStatusMessage {
     /// A random ID of the sending process.
     pub instance: u64,
-    /// The sequence number that orders the messages of a process, which may arrive through different servers.
+    /// Orders the messages from one process. They can arrive out of order, because they may travel through different
+    /// servers.
     pub sequence: u64,
     /// The status.
     pub status: NodeStatus,
@@ -93,42 +96,45 @@ pub enum NodeState {
 }
 
 #[derive(Debug)]
-struct Entry {
-    message: Option<NodeMessage>,
-    /// The number of open requests.
+struct StatusEntry {
+    message: Option<NodeStatusMessage>,
+    /// The number of status requests from this node that are still open.
     requests: u32,
-    /// When the last request ended, or when the node was first seen.
+    /// When this node's last status request ended, or when the node was first seen.
     since: Instant,
 }
 
-/// The statuses that a leader has received in one term.
+/// The node statuses that the site's leader has received in one Raft term.
 #[derive(Debug, Default)]
-pub struct NodeStatuses(BTreeMap<String, Entry>);
+pub struct NodeStatuses(BTreeMap<String, StatusEntry>);
 
 impl NodeStatuses {
-    fn entry(&mut self, node: &str, now: Instant) -> &mut Entry {
-        self.0.entry(node.to_owned()).or_insert(Entry { message: None, requests: 0, since: now })
+    fn entry(&mut self, node: &str, now: Instant) -> &mut StatusEntry {
+        self.0.entry(node.to_owned()).or_insert(StatusEntry { message: None, requests: 0, since: now })
     }
 
-    /// Records the start of a node's request. A message that arrives out of order does not replace a newer message.
-    pub fn request_started(&mut self, node: &str, message: NodeMessage, now: Instant) {
+    /// Records that `node` has opened a status request, and stores the request's `message`. A message that arrives out
+    /// of order does not replace a newer message.
+    pub fn record_status_request_start(&mut self, node: &str, message: NodeStatusMessage, now: Instant) {
         let entry = self.entry(node, now);
         entry.requests += 1;
-        let is_newer = |known: &NodeMessage| known.instance != message.instance || known.sequence <= message.sequence;
+        let is_newer =
+            |known: &NodeStatusMessage| known.instance != message.instance || known.sequence <= message.sequence;
         if entry.message.as_ref().is_none_or(is_newer) {
-            entry.message = Some(NodeMessage { status: message.status.sanitized_for_node(node), ..message });
+            entry.message = Some(NodeStatusMessage { status: message.status.sanitized_for_node(node), ..message });
         }
     }
 
-    /// Records the end of a node's request.
-    pub fn request_ended(&mut self, node: &str, now: Instant) {
+    /// Records that a status request from `node` has ended.
+    pub fn record_status_request_end(&mut self, node: &str, now: Instant) {
         if let Some(entry) = self.0.get_mut(node) {
             (entry.requests, entry.since) = (entry.requests.saturating_sub(1), now);
         }
     }
 
-    /// The state of a live node that can report.
-    pub fn state(&mut self, node: &str, now: Instant) -> NodeState {
+    /// Returns the current status of `node`, or how long the node has been silent. Call this only for a live node that
+    /// is new enough to send a status.
+    pub fn node_state(&mut self, node: &str, now: Instant) -> NodeState {
         let entry = self.entry(node, now);
         match &entry.message {
             Some(message) if entry.requests > 0 || now < entry.since + STATUS_GRACE_PERIOD => {
@@ -138,14 +144,17 @@ impl NodeStatuses {
         }
     }
 
-    /// Evicts the nodes that have failed or left, except nodes with an open request.
+    /// Forgets the nodes for which `is_alive` returns `false`, because they have failed or left. A node that still has
+    /// a status request open is not forgotten.
     pub fn retain(&mut self, is_alive: impl Fn(&str) -> bool) {
         self.0.retain(|node, entry| entry.requests > 0 || is_alive(node));
     }
 
-    /// Whether the state of any node may still change as time passes. That is the case if a node has no open request
-    /// and its last request ended less than `horizon` ago.
-    pub fn has_timers(&self, now: Instant, horizon: Duration) -> bool {
+    /// Whether a timeout is still running for any node.
+    ///
+    /// When a node's last status request closes, timeouts start: first its status expires, and later the node is
+    /// reported as missing. `horizon` is the length of the longest of these timeouts.
+    pub fn has_pending_status_timeouts(&self, now: Instant, horizon: Duration) -> bool {
         self.0.values().any(|entry| entry.requests == 0 && now < entry.since + horizon)
     }
 }

@@ -1,74 +1,98 @@
-//! Decides when a site sends its report on one connection.
+//! Decides when a site sends its report to a hub. Each connection is paced separately.
 //!
-//! Changes are sent at most every 10 seconds. The backoff is based on a *debt*: a duration that grows with every report
-//! and shrinks as time passes. The interval between reports doubles as the debt grows, so a flapping check causes only
-//! one report in 5 minutes. Progress in applying a revision is reported at once. A report also skips the backoff if it
-//! has a problem that is new to the hub.
+//! Changes are sent at most every 10 seconds. If a site keeps changing, the interval doubles step by step, so a
+//! flapping check ends up causing only one report in 5 minutes.
+//!
+//! The pacer measures how busy a site has been with a *penalty*, which works like a countdown timer. Each report adds
+//! 10 minutes to the timer. The more time is left on it, the longer the interval.
+//!
+//! Two kinds of report do not wait for the backoff. Progress in applying a revision is reported at once. A problem that
+//! the hub has not seen recently is also reported early.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{Delta, Problem, Report};
+use super::{Problem, Report, ReportDelta};
 use crate::Instant;
 use crate::backoff::Backoff;
 use crate::token_bucket::{Rate, TokenBucket};
 
-const INTERVAL_MIN: Duration = Duration::from_secs(10);
-const INTERVAL_MAX: Duration = Duration::from_secs(300);
+const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
-/// The debt that one report adds. The interval between reports grows only while the site averages more than one report
-/// per this duration.
-const DEBT_PER_REPORT: Duration = Duration::from_secs(600);
+/// How much each report adds to `ReportPacer::penalty`, the countdown timer that determines the backoff. If a site
+/// sends less than one report per 10 minutes, the timer runs down faster than it grows, and the site never backs off.
+const BACKOFF_PENALTY_PER_REPORT: Duration = Duration::from_secs(600);
 
-/// The debt may reach `DEBT_REPORTS_BEFORE_BACKOFF` times `DEBT_PER_REPORT` before the backoff starts. Beyond that
-/// amount, each further report doubles the interval. The debt is capped at `DEBT_REPORTS_MAX` times `DEBT_PER_REPORT`.
-const DEBT_REPORTS_BEFORE_BACKOFF: u32 = 2;
-const DEBT_REPORTS_MAX: u32 = 8;
+/// How many reports a site can send in quick succession before it backs off. Each further report doubles the interval
+/// between reports.
+///
+/// The penalty stops growing at `PENALIZED_REPORTS_MAX` times `BACKOFF_PENALTY_PER_REPORT`, so that a site that calms
+/// down recovers within a bounded time.
+const REPORTS_BEFORE_BACKOFF: u32 = 2;
+const PENALIZED_REPORTS_MAX: u32 = 8;
 
-/// The rate limit on reports that skip the backoff. Without it, a node in a crash loop or checks with changing IDs
-/// would defeat the backoff. Reports of a new revision are exempt.
-const BACKOFF_BYPASS_RATE: Rate = Rate { per_second: 1.0 / 1800.0, burst: 8.0 };
+/// Limits how often reports may skip the backoff. A report may do so if it has a new problem, or shows progress in
+/// applying a revision. A report about a different revision is always sent at once, and does not count toward the
+/// limit.
+///
+/// Without the limit, a node in a crash loop would cause a constant stream of reports. So would checks with
+/// ever-changing IDs.
+const EARLY_REPORT_RATE: Rate = Rate { per_second: 1.0 / 1800.0, burst: 8.0 };
 
-/// The maximum number of problems that are remembered as recently sent.
+/// The size limit of `ReportPacer::recent`, the set of problems that were recently sent to the hub.
 const RECENT_PROBLEMS_MAX: usize = 256;
 
 /// The pacer's decision about the current report.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum PacingDecision {
     /// The hub already has the current report.
     Idle,
     /// Call again at this time, or when the report changes.
     Wait(Instant),
     /// Send this delta now.
-    Send(Delta),
+    Send(ReportDelta),
 }
 
 /// The pacing state of the reports on one connection.
 #[derive(Debug, Default)]
-pub struct Pacer {
+pub struct ReportPacer {
     /// The last report sent, which is the report that the hub has.
     sent: Option<Report>,
     sent_at: Instant,
-    /// The debt at `sent_at`.
-    debt: Duration,
+    /// The penalty as of `sent_at`. The higher the penalty, the longer the interval between reports.
+    ///
+    /// Each report raises the penalty by `BACKOFF_PENALTY_PER_REPORT`. Between reports, it runs down like a countdown
+    /// timer.
+    penalty: Duration,
     exceptions: TokenBucket,
-    /// The problems sent during this backoff, without their details. `recent_count` is the highest problem count sent
-    /// during this backoff.
+    /// The problems that the hub has recently been told about, without their error texts. They do not count as new if
+    /// they reappear. The set is cleared when reports become infrequent, when the site makes progress with a revision,
+    /// or when the set gets too large.
+    ///
+    /// `recent_count` is the highest `problem_count` that was sent since the set was last cleared.
     recent: BTreeSet<Problem>,
     recent_count: u32,
-    /// Whether no problem has appeared since the site converged on its revision.
+    /// Whether the next new problem is to be reported at once, because a new revision may have caused it.
+    ///
+    /// A revision can cause problems at two moments: when the site applies it, and when all live nodes have started to
+    /// run it (`Report::converged`). The flag is set at both. After the second, the first report with a new problem
+    /// clears it.
     awaits_first_problem: bool,
 }
 
-/// Returns the problem with an empty `detail`. A notice is returned unchanged, because its `detail` distinguishes it
-/// from an error of the same template.
+/// Returns the problem with an empty `detail`, so that problems can be compared regardless of their error texts. An
+/// informational notice (`Problem::is_notice`) keeps its `detail`. Without that text, a notice about a template would
+/// equal an error of that template.
 fn without_detail(problem: &Problem) -> Problem {
     if problem.is_notice() { problem.clone() } else { Problem { detail: String::new(), ..problem.clone() } }
 }
 
-/// Restores the previously sent detail of each problem that the hub already knows. If the sent detail was empty, the
-/// new detail is kept, so that a check's first output is reported.
-fn restore_sent_problem_details(report: &mut Report, sent: &Report) {
+/// Copies the `detail` text of each problem in `sent` to the same problem in `report`.
+///
+/// The output of a failing check can differ on every run, and that alone should not cause a new report. An empty text
+/// is not copied, so a check's first output is still reported.
+fn keep_previous_error_texts(report: &mut Report, sent: &Report) {
     for problem in &mut report.problems {
         let known = sent.problems.iter().find(|known| known.is_same_as(problem));
         if let Some(known) = known.filter(|known| !known.detail.is_empty()) {
@@ -83,49 +107,53 @@ fn has_revision_changed(report: &Report, sent: &Report) -> bool {
     report.applied != sent.applied || rejected(report) != rejected(sent) || reverted(report) != reverted(sent)
 }
 
-/// Whether the site has started or stopped testing its revision, or whether its ability to test the next revision has
-/// changed.
-fn has_evidence_changed(report: &Report, sent: &Report) -> bool {
+/// Whether `converged`, `untested` or `has_absent_nodes` has changed. A rollout reads these fields to learn whether the
+/// site's nodes have run the current revision, and whether the nodes needed to test a new revision are up.
+fn has_revision_coverage_changed(report: &Report, sent: &Report) -> bool {
     report.converged != sent.converged
         || report.details.untested != sent.details.untested
         || report.details.has_absent_nodes != sent.details.has_absent_nodes
 }
 
-impl Pacer {
+impl ReportPacer {
     /// Whether the hub has no report from this connection yet.
     pub fn has_sent_no_report(&self) -> bool {
         self.sent.is_none()
     }
 
     /// Decides whether to send the current report now, later or not at all.
-    pub fn plan(&mut self, now: Instant, mut report: Report) -> Step {
-        let Some(sent) = &self.sent else { return Step::Send(self.send(now, report)) };
-        restore_sent_problem_details(&mut report, sent);
+    pub fn decide(&mut self, now: Instant, mut report: Report) -> PacingDecision {
+        let Some(sent) = &self.sent else { return PacingDecision::Send(self.record_sent(now, report)) };
+        keep_previous_error_texts(&mut report, sent);
         if report == *sent {
-            return Step::Idle;
+            return PacingDecision::Idle;
         }
         if has_revision_changed(&report, sent) {
-            return Step::Send(self.send(now, report));
+            return PacingDecision::Send(self.record_sent(now, report));
         }
         let has_new_problem = self.has_new_problem(&report);
-        let is_prompt = has_evidence_changed(&report, sent) || has_new_problem && self.awaits_first_problem;
-        let (earliest, paced) = (self.sent_at + INTERVAL_MIN, self.sent_at + self.interval());
+        let is_prompt = has_revision_coverage_changed(&report, sent) || has_new_problem && self.awaits_first_problem;
+        let (earliest, paced) = (self.sent_at + REPORT_INTERVAL_MIN, self.sent_at + self.report_interval());
         let is_exception = is_prompt || has_new_problem && now >= earliest;
-        if now >= paced || is_exception && self.exceptions.try_take(BACKOFF_BYPASS_RATE, now) {
-            // Two kinds of early report are limited only by `BACKOFF_BYPASS_RATE`, and do not increase the debt: a
-            // report for which `has_evidence_changed` is true, and the report of the first problem after convergence.
+        if now >= paced || is_exception && self.exceptions.try_take(EARLY_REPORT_RATE, now) {
+            // Sending a report normally increases the backoff. The exception is an urgent report (`is_prompt`) that is
+            // sent early: one that shows a change in which nodes run the revision, or the first problem after a new
+            // revision. A rollout waits for such reports, so only `EARLY_REPORT_RATE` limits them.
             if !is_prompt || now >= paced {
-                self.debt = (self.debt_at(now) + DEBT_PER_REPORT).min(DEBT_PER_REPORT * DEBT_REPORTS_MAX);
+                self.penalty = (self.remaining_penalty_at(now) + BACKOFF_PENALTY_PER_REPORT)
+                    .min(BACKOFF_PENALTY_PER_REPORT * PENALIZED_REPORTS_MAX);
                 self.sent_at = now;
             }
-            return Step::Send(self.send(now, report));
+            return PacingDecision::Send(self.record_sent(now, report));
         }
-        Step::Wait(if has_new_problem && now < earliest { earliest } else { paced })
+        PacingDecision::Wait(if has_new_problem && now < earliest { earliest } else { paced })
     }
 
-    /// Records `report` as sent and returns its delta. Ignores the pacing, which is right when the hub asks for a
-    /// report.
-    pub fn send(&mut self, now: Instant, report: Report) -> Delta {
+    /// Records `report` as sent, and returns its delta.
+    ///
+    /// A report that the hub has requested must be sent regardless of the backoff. For such a report, call this method
+    /// instead of `ReportPacer::decide`.
+    pub fn record_sent(&mut self, now: Instant, report: Report) -> ReportDelta {
         let sent = self.sent.take().unwrap_or_default();
         let is_new_revision = has_revision_changed(&report, &sent);
         if is_new_revision {
@@ -134,13 +162,13 @@ impl Pacer {
         let is_progress = is_new_revision || report.converged && !sent.converged;
         self.awaits_first_problem = is_progress && report.applied > 0
             || self.awaits_first_problem && !(report.converged && self.has_new_problem(&report));
-        (self.debt, self.sent_at) = (self.debt_at(now), now);
-        if is_progress || self.debt <= DEBT_PER_REPORT || self.recent.len() > RECENT_PROBLEMS_MAX {
+        (self.penalty, self.sent_at) = (self.remaining_penalty_at(now), now);
+        if is_progress || self.penalty <= BACKOFF_PENALTY_PER_REPORT || self.recent.len() > RECENT_PROBLEMS_MAX {
             (self.recent, self.recent_count) = Default::default();
         }
         self.recent.extend(report.problems.iter().map(without_detail));
         self.recent_count = self.recent_count.max(report.problem_count);
-        let delta = Delta::between(&sent, &report);
+        let delta = ReportDelta::between(&sent, &report);
         self.sent = Some(report);
         delta
     }
@@ -150,13 +178,13 @@ impl Pacer {
             || report.problems.iter().any(|problem| !self.recent.contains(&without_detail(problem)))
     }
 
-    fn debt_at(&self, now: Instant) -> Duration {
-        self.debt.saturating_sub(now.saturating_since(self.sent_at))
+    fn remaining_penalty_at(&self, now: Instant) -> Duration {
+        self.penalty.saturating_sub(now.saturating_since(self.sent_at))
     }
 
-    fn interval(&self) -> Duration {
-        let reports = (self.debt.as_secs() / DEBT_PER_REPORT.as_secs()) as u32;
-        Backoff::new(INTERVAL_MIN, INTERVAL_MAX)
-            .delay_after_doublings(reports.saturating_sub(DEBT_REPORTS_BEFORE_BACKOFF))
+    fn report_interval(&self) -> Duration {
+        let reports = (self.penalty.as_secs() / BACKOFF_PENALTY_PER_REPORT.as_secs()) as u32;
+        Backoff::new(REPORT_INTERVAL_MIN, REPORT_INTERVAL_MAX)
+            .delay_after_doublings(reports.saturating_sub(REPORTS_BEFORE_BACKOFF))
     }
 }

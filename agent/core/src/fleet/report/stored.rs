@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::attribution::{ATTRIBUTION_WINDOW_MS, Attribution};
-use super::{Cause, Details, Problem, Report};
+use super::attribution::{PROBLEM_ATTRIBUTION_WINDOW_MS, ProblemAttribution};
+use super::{Problem, ProblemCause, Report, SiteReportDetails};
 use crate::backoff::Backoff;
 use crate::digest::Digest;
 use crate::fleet::Labels;
@@ -20,28 +20,30 @@ use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 
 const PREFIX: &str = "report/";
 
-/// The maximum size of a stored report's trailer. A hub server of version 0.7 accepts 32 KiB for the report and its
-/// trailer together.
-const TRAILER_BYTES_MAX: usize = 16 << 10;
+/// The maximum size of the JSON that `StoredReport::encode_json_fields` returns. Hub servers send this JSON to each
+/// other in the same message as the report, and a server of version 0.7 accepts messages of only up to 32 KiB.
+const REPORT_JSON_FIELDS_BYTES_MAX: usize = 16 << 10;
 
-/// The minimum times between two writes of one site's report: while the site is online, and while it is offline.
-const ONLINE_WRITE_INTERVAL_MS: u64 = 60 * 60 * 1000;
-const OFFLINE_WRITE_INTERVAL_MS: u64 = 10 * 60 * 1000;
+/// The minimum time between two periodic Raft writes of a site's report while the site is online. For an offline site,
+/// `OFFLINE_SITE_WRITE_INTERVAL_MS` applies instead.
+const ONLINE_SITE_WRITE_INTERVAL_MS: u64 = 60 * 60 * 1000;
+const OFFLINE_SITE_WRITE_INTERVAL_MS: u64 = 10 * 60 * 1000;
 
-/// The number of consecutive revision or health changes that are written without delay. Later writes wait for
-/// `BACKOFF`.
-const URGENT_WRITES_BEFORE_BACKOFF: u32 = 3;
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(4 * 60), Duration::from_millis(ONLINE_WRITE_INTERVAL_MS));
+/// How many times in a row a site's report may be written to Raft without delay. Such a write happens when the site's
+/// revision or health changes. Further writes are delayed by `BACKOFF`.
+const REPORT_WRITES_BEFORE_BACKOFF: u32 = 3;
+const BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(4 * 60), Duration::from_millis(ONLINE_SITE_WRITE_INTERVAL_MS));
 
 /// Records when a failure cause first appeared in the reports of a site.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Onset {
+pub struct FailureOnset {
     /// The cause of the failure.
-    pub cause: Cause,
-    /// When the hub received the first report with this cause.
+    pub cause: ProblemCause,
+    /// When the hub received the first report that had a failure with `cause`.
     pub since_ms: UnixMs,
-    /// The revision that the site had just applied, if any.
+    /// Set if the failure appeared right after a revision had started to run at the site. The value is that revision.
     pub revision: Option<RevisionId>,
 }
 
@@ -55,18 +57,20 @@ pub struct StoredReport {
     pub received_ms: UnixMs,
     /// The sequence number that orders the reports of a site, even if the hub's clock is set back.
     pub sequence: u64,
-    /// When the reporting device was admitted. This time distinguishes the device from its replacement.
+    /// Identifies the device that sent the report, by the time at which the hub admitted it. A replacement device has a
+    /// different admission time.
     pub device_ms: UnixMs,
     /// When the applied revision last changed, if the hub observed the change.
     pub applied_ms: Option<UnixMs>,
-    /// The causes of the report's problems, sorted.
-    pub onsets: Arc<[Onset]>,
-    /// The problems that started with the applied revision. The postcard encoding omits this field: see
-    /// [`StoredReport::trailer`].
+    /// One entry for each thing that is failing in the report, with the time at which it started to fail. Sorted by
+    /// cause.
+    pub onsets: Arc<[FailureOnset]>,
+    /// The problems that started with the applied revision. The postcard encoding omits this field, and hub servers
+    /// send it separately as JSON: see [`StoredReport::encode_json_fields`].
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
-    pub attribution: Arc<Attribution>,
-    /// The labels that the site had when it received its items, if the hub knows those labels. The postcard encoding
-    /// omits this field.
+    pub attribution: Arc<ProblemAttribution>,
+    /// The site labels from which the hub computed the bundle that the site now runs. `None` if the hub does not know
+    /// them. The postcard encoding omits this field.
     #[serde(default, with = "trailer::json_only", skip_serializing_if = "trailer::is_default")]
     pub labels: Option<Arc<Labels>>,
     /// The traffic that the hub has counted for the reporting device. The postcard encoding omits this field.
@@ -77,48 +81,56 @@ pub struct StoredReport {
 /// The parts of a [`StoredReport`] that version 0.7 lacks.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct StoredReportTrailer {
-    details: Details,
-    attribution: Arc<Attribution>,
+struct ReportJsonFields {
+    details: SiteReportDetails,
+    attribution: Arc<ProblemAttribution>,
     labels: Option<Arc<Labels>>,
     traffic: MonthlyTraffic,
 }
 
 impl StoredReport {
-    /// Records a report that has just arrived from the device that was admitted at `device_ms`.
+    /// Creates the hub's record of a `report` that has just arrived. `device_ms` is the time at which the hub admitted
+    /// the sending device.
     pub fn new(previous: Option<&StoredReport>, report: Arc<Report>, device_ms: UnixMs, now_ms: UnixMs) -> Self {
         let applied_ms = previous.and_then(|previous| {
             if previous.report.applied == report.applied { previous.applied_ms } else { Some(now_ms) }
         });
-        let attribution = previous.map(|previous| previous.attribution.next(previous, &report, now_ms));
+        let attribution = previous.map(|previous| previous.attribution.updated_with_report(previous, &report, now_ms));
         let attribution = Arc::new(attribution.unwrap_or_default());
-        let is_recent = applied_ms.is_some_and(|applied_ms| now_ms.saturating_sub(applied_ms) < ATTRIBUTION_WINDOW_MS);
-        let onset = |cause: Cause| {
+        let is_recent =
+            applied_ms.is_some_and(|applied_ms| now_ms.saturating_sub(applied_ms) < PROBLEM_ATTRIBUTION_WINDOW_MS);
+        let onset = |cause: ProblemCause| {
             let known = previous.and_then(|previous| previous.onsets.iter().find(|onset| onset.cause == cause));
-            let is_attributed = |it: &Problem| attribution.attributed_since_ms(it).is_some() && Cause::of(it) == cause;
+            let is_attributed = |it: &Problem| {
+                attribution.start_of_attributed_problem_ms(it).is_some() && ProblemCause::of(it) == cause
+            };
             let has_followed_revision = report.applied > 0 && (is_recent || report.problems.iter().any(is_attributed));
             let revision = has_followed_revision.then_some(report.applied);
-            known.cloned().unwrap_or(Onset { cause, since_ms: now_ms, revision })
+            known.cloned().unwrap_or(FailureOnset { cause, since_ms: now_ms, revision })
         };
-        let onsets = Cause::all_in_report(&report).into_iter().map(onset).collect();
+        let onsets = ProblemCause::all_in_report(&report).into_iter().map(onset).collect();
         let sequence = previous.map_or(0, |previous| previous.sequence.saturating_add(1)).max(now_ms);
-        let labels = previous.and_then(|previous| previous.labels_if_same_items(&report)).cloned();
+        let labels = previous.and_then(|previous| previous.site_labels_if_same_bundle(&report)).cloned();
         let (received_ms, traffic) = (now_ms, previous.map(|previous| previous.traffic).unwrap_or_default());
         StoredReport { report, received_ms, sequence, device_ms, applied_ms, onsets, attribution, labels, traffic }
     }
 
-    /// Returns this report's labels if the `later` report has the same items, because the labels then apply to both
-    /// reports.
-    pub fn labels_if_same_items(&self, later: &Report) -> Option<&Arc<Labels>> {
+    /// Returns the site labels stored with this report, if they also apply to the `later` report. They do if both
+    /// reports have the same revision and bundle digest.
+    pub fn site_labels_if_same_bundle(&self, later: &Report) -> Option<&Arc<Labels>> {
         let has_same_items =
             (self.report.applied, &self.report.details.bundle) == (later.applied, &later.details.bundle);
         self.labels.as_ref().filter(|_| has_same_items)
     }
 
-    /// Records the site's current `labels` in a new report, if the site has applied the items that those labels select.
-    /// `items` is the digest of those items. A site of version 0.7 reports no digest. Such a site is assumed to have
-    /// the current items if `is_delivering` is true, or if the report has no labels yet.
-    pub fn with_labels_if_items_applied(
+    /// Stores the site's current `labels` in this record if the site already runs the bundle for those labels.
+    ///
+    /// `items` is the digest of that bundle. The site runs the bundle if its report has the same digest.
+    ///
+    /// A site of version 0.7 reports no digest. The hub assumes that such a site runs the right bundle while
+    /// `is_delivering` is true. While it is false, the site's maintenance window is closed, so `labels` is stored only
+    /// if the record has no labels yet.
+    pub fn with_applied_bundle_labels(
         mut self,
         labels: &Labels,
         items: Option<Digest>,
@@ -127,7 +139,7 @@ impl StoredReport {
         let has_current_items = if self.report.details.bundle.is_empty() {
             self.labels.is_none() || is_delivering
         } else {
-            items.is_some_and(|items| self.report.details.matches_items(items))
+            items.is_some_and(|items| self.report.details.matches_bundle_digest(items))
         };
         if has_current_items {
             self.labels = Some(Arc::new(labels.clone()));
@@ -140,35 +152,39 @@ impl StoredReport {
         site.device.as_ref().is_some_and(|device| device.since_ms == self.device_ms)
     }
 
-    /// The bytes to send after this report when it is shared with another hub server.
-    pub fn trailer(&self) -> Vec<u8> {
+    /// Encodes the fields that the postcard encoding omits, as JSON. Send these bytes after the report when sharing it
+    /// with another hub server.
+    pub fn encode_json_fields(&self) -> Vec<u8> {
         let (details, labels) = (self.report.details.clone(), self.labels.clone());
         let shared =
-            StoredReportTrailer { details, attribution: Arc::clone(&self.attribution), labels, traffic: self.traffic };
+            ReportJsonFields { details, attribution: Arc::clone(&self.attribution), labels, traffic: self.traffic };
         let bytes = trailer::encode(&shared);
-        if bytes.len() <= TRAILER_BYTES_MAX {
+        if bytes.len() <= REPORT_JSON_FIELDS_BYTES_MAX {
             return bytes;
         }
-        trailer::encode(&StoredReportTrailer {
+        trailer::encode(&ReportJsonFields {
             details: shared.details,
             traffic: shared.traffic,
-            ..StoredReportTrailer::default()
+            ..ReportJsonFields::default()
         })
     }
 
-    /// Completes a report from another hub server with the bytes that followed it.
+    /// Fills in the fields that the postcard encoding omits. `bytes` is the JSON that another hub server sent after
+    /// this report.
     ///
     /// # Errors
     /// [`InvalidTrailer`].
-    pub fn with_trailer(mut self, bytes: &[u8]) -> Result<StoredReport, InvalidTrailer> {
-        let StoredReportTrailer { details, attribution, labels, traffic } = trailer::decode(bytes)?.unwrap_or_default();
+    pub fn with_decoded_json_fields(mut self, bytes: &[u8]) -> Result<StoredReport, InvalidTrailer> {
+        let ReportJsonFields { details, attribution, labels, traffic } = trailer::decode(bytes)?.unwrap_or_default();
         Arc::make_mut(&mut self.report).details = details;
         Ok(StoredReport { attribution, labels, traffic, ..self })
     }
 
-    /// Whether this report replaces `other`. A server may still be counting traffic on a site's former connection. That
-    /// server's updates cannot displace a newer report, because a change to the traffic count alone does not increase
-    /// the sequence number.
+    /// Whether this report is newer than `other`. The sequence numbers are compared first, and the traffic counts only
+    /// break a tie.
+    ///
+    /// The order matters after a site has moved to another hub server. The previous server may still update the traffic
+    /// count in its outdated report. Such an update keeps the sequence number, so it cannot replace a newer report.
     pub fn supersedes(&self, other: &StoredReport) -> bool {
         (self.sequence, self.traffic) > (other.sequence, other.traffic)
     }
@@ -183,14 +199,14 @@ impl StoredReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct SavedReport {
-    /// The report.
+    /// The report as it was when it was written to Raft.
     pub stored: StoredReport,
     /// When the report was written to Raft.
     pub written_ms: UnixMs,
     /// Whether the site was online when the report was written.
     pub was_online: bool,
-    /// The number of recent writes of this report. The count is reset when the site applies its desired revision, or
-    /// after 2 hours without a write.
+    /// Counts the recent Raft writes of this site's report. The higher the count, the longer further writes are
+    /// delayed. It is reset when the site applies its desired revision, or after 2 hours without a write.
     #[serde(default)]
     pub streak: u32,
 }
@@ -201,28 +217,31 @@ impl SavedReport {
         serde_json::from_str(&document.text).ok()
     }
 
-    /// Returns when to write `current` in place of this report, or `None` if both reports have the same content.
-    pub fn routine_write_due_ms(&self, current: &StoredReport, is_online: bool, now_ms: UnixMs) -> Option<UnixMs> {
+    /// Returns the time of the next periodic Raft write of the `current` report. Returns `None` if its content is
+    /// already saved.
+    pub fn next_periodic_write_ms(&self, current: &StoredReport, is_online: bool, now_ms: UnixMs) -> Option<UnixMs> {
         if self.stored.device_ms != current.device_ms {
             return Some(0);
         }
         let interval_ms = match (is_online, self.was_online) {
-            (true, _) => ONLINE_WRITE_INTERVAL_MS,
+            (true, _) => ONLINE_SITE_WRITE_INTERVAL_MS,
             (false, true) => 0,
-            (false, false) => OFFLINE_WRITE_INTERVAL_MS,
+            (false, false) => OFFLINE_SITE_WRITE_INTERVAL_MS,
         };
-        // Write at once if `written_ms` is in the future, because the clock was wrong at the time of the previous
-        // write.
+        // If `written_ms` is in the future, the clock was wrong during the previous write. The report is then due at
+        // once.
         let due_ms = if self.written_ms > now_ms { 0 } else { self.written_ms + interval_ms };
         (self.stored.report != current.report || self.stored.labels != current.labels).then_some(due_ms)
     }
 
-    /// Returns when to write `current` if its revision or health differs from this report, and otherwise `None`. A
-    /// flapping site backs off to one write per hour.
-    pub fn urgent_write_due_ms(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
+    /// A change of the site's revision or health is saved without waiting for the periodic write. If the `current`
+    /// report has such a change, returns when to write it to Raft. Otherwise returns `None`.
+    ///
+    /// The write is normally due at once. If the site keeps changing, the delay grows to one hour.
+    pub fn next_status_write_ms(&self, current: &StoredReport, desired: Option<RevisionId>) -> Option<UnixMs> {
         let (saved, report) = (&self.stored.report, &current.report);
-        let backoff_ms = match self.streak.checked_sub(URGENT_WRITES_BEFORE_BACKOFF) {
-            Some(excess) if !self.reaches_desired_revision(current, desired) => {
+        let backoff_ms = match self.streak.checked_sub(REPORT_WRITES_BEFORE_BACKOFF) {
+            Some(excess) if !self.has_reached_desired_revision(current, desired) => {
                 BACKOFF.delay_after_doublings(excess).as_secs() * 1000
             }
             _ => 0,
@@ -230,35 +249,44 @@ impl SavedReport {
         (saved.applied != report.applied || saved.health() != report.health()).then(|| self.written_ms + backoff_ms)
     }
 
-    /// Returns the report to write if the traffic count of `current` has changed enough to justify a write. If
-    /// `is_final` is true, any change is enough. Such a write does not affect the timing of other writes.
-    pub fn with_traffic_update_if_due(&self, current: &StoredReport, is_final: bool) -> Option<SavedReport> {
+    /// Returns the record to write to Raft if the site's traffic count needs saving. The count is stored with the
+    /// report, but can grow while the report stays the same.
+    ///
+    /// The count in `current` must normally have changed by enough to be worth a write. If `is_final` is true, any
+    /// change is enough.
+    ///
+    /// Such a write must not delay the next regular write of the report, so the result keeps `written_ms` and `streak`
+    /// unchanged.
+    pub fn traffic_update_to_save(&self, current: &StoredReport, is_final: bool) -> Option<SavedReport> {
         let saved = self.stored.traffic;
         let is_due = current.traffic.is_worth_saving(saved) || is_final && current.traffic != saved;
         is_due.then(|| SavedReport { stored: current.clone(), ..*self })
     }
 
-    /// Returns the value of `streak`, the count of recent writes, after `current` is written in place of this report.
-    pub fn next_recent_write_count(&self, current: &StoredReport, desired: Option<RevisionId>, now_ms: UnixMs) -> u32 {
-        let was_quiet = now_ms.saturating_sub(self.written_ms) >= 2 * ONLINE_WRITE_INTERVAL_MS;
-        if was_quiet || self.reaches_desired_revision(current, desired) { 0 } else { self.streak.saturating_add(1) }
+    /// Returns the value of `streak` to store when the `current` report is written to Raft. Each write normally adds
+    /// one, so that a site that keeps changing is saved less and less often.
+    pub fn next_write_streak(&self, current: &StoredReport, desired: Option<RevisionId>, now_ms: UnixMs) -> u32 {
+        let was_quiet = now_ms.saturating_sub(self.written_ms) >= 2 * ONLINE_SITE_WRITE_INTERVAL_MS;
+        if was_quiet || self.has_reached_desired_revision(current, desired) { 0 } else { self.streak.saturating_add(1) }
     }
 
-    /// Whether the desired revision is applied in `current`, but was not applied in this saved report. Only the desired
-    /// revision counts, so that a site cannot cause writes by reporting arbitrary revisions.
-    fn reaches_desired_revision(&self, current: &StoredReport, desired: Option<RevisionId>) -> bool {
+    /// Whether the site has started to run the revision `desired` since this report was saved.
+    ///
+    /// If so, the new report is written to Raft without any backoff. Only the desired revision gets this treatment.
+    /// Otherwise, a site could force writes by reporting arbitrary revisions.
+    fn has_reached_desired_revision(&self, current: &StoredReport, desired: Option<RevisionId>) -> bool {
         desired == Some(current.report.applied) && desired != Some(self.stored.report.applied)
     }
 
     /// Writes the report of a site.
-    pub fn put(&self, site: &str) -> DocumentOp {
+    pub fn to_put_op(&self, site: &str) -> DocumentOp {
         let text = serde_json::to_string(self).expect("strings and numbers can be serialized");
         let document = Document::new(Collection::Site, &format!("{PREFIX}{site}"), text.into());
         DocumentOp::Put { document: Box::new(document), cas: None }
     }
 
     /// Deletes the report of a site.
-    pub fn delete(site: &str) -> DocumentOp {
+    pub fn delete_op(site: &str) -> DocumentOp {
         DocumentOp::Delete { collection: Collection::Site, id: format!("{PREFIX}{site}"), cas: None }
     }
 }

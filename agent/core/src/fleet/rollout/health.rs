@@ -4,14 +4,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 use crate::fleet::desired::RevisionId;
-use crate::fleet::evidence::Untested;
+use crate::fleet::evidence::NotTestedReason;
 use crate::fleet::release;
-use crate::fleet::report::{Attribution, Problem, ProblemKind, Report};
+use crate::fleet::report::{Problem, ProblemAttribution, ProblemKind, Report};
 use crate::fleet::trailer::is_default;
 
-/// The maximum number of problems that a baseline identifies individually. A site with more problems is compared only
-/// by its problem count.
-const BASELINE_PROBLEMS_MAX: usize = 16;
+/// The maximum number of problems that a `HealthBaseline` records individually. If a site had more problems before the
+/// rollout, only its problem count is compared.
+const RECORDED_PROBLEMS_MAX: usize = 16;
 
 /// The maximum length of a failure reason, which is stored with the member.
 const REASON_BYTES_MAX: usize = 300;
@@ -19,55 +19,64 @@ const REASON_BYTES_MAX: usize = 300;
 /// The problems that a site had when it became a member of the rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Baseline {
+pub(super) struct HealthBaseline {
     count: u32,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     known: Vec<u32>,
-    /// How many of the problems were failed nodes.
+    /// The number of failed nodes. Each failed node is also one problem in `count`, the site's total number of
+    /// problems.
     #[serde(skip_serializing_if = "is_default")]
     failed_nodes: u32,
-    /// The fingerprint of the error with which the site had rejected the stable revision.
+    /// If the site had rejected the stable revision, a hash of the error that it reported.
     #[serde(skip_serializing_if = "is_default")]
     rejection: Option<u32>,
-    /// Whether the site had not converged, or had neither applied the stable revision nor reported a rejection.
+    /// Whether the site had not finished an earlier update when it joined the rollout. This is true in two cases:
+    ///
+    /// - Some of its nodes were still applying a revision.
+    /// - It ran a revision other than the stable one, and had not reported a rejection that would explain this.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) was_stuck: bool,
 }
 
-/// A summary of all members of a rollout. The summary decides a member's condition if the member's own report is not
-/// conclusive.
+/// A summary of all sites in a rollout. It helps to evaluate a site whose own report is inconclusive. For example, one
+/// failed node is suspicious if other sites have also lost nodes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Peers {
-    /// Whether any member is healthy, or has passed an earlier gate.
+pub(super) struct RolloutSitesSummary {
+    /// Whether the revision is known to work somewhere: a site is healthy with it now, or an earlier stage with at
+    /// least one site has passed.
     pub have_tested: bool,
-    /// Whether any member can test the revision later, such as when its nodes return.
+    /// Whether any site has yet to try out the revision, but can do so later. For example, the nodes that the revision
+    /// changes may be switched off for the night.
     pub may_test_later: bool,
-    /// Whether any member is still updating.
+    /// Whether one or more sites are still applying the revision.
     pub are_updating: bool,
-    /// Whether so many members have failed nodes that a coincidence is unlikely.
+    /// Whether nodes have failed at so many member sites that the revision is the likely cause.
     pub are_losing_nodes: bool,
-    /// Whether the rollout delivers a release.
+    /// Whether the new revision contains a release of lictor that the stable revision lacks.
     pub has_new_release: bool,
 }
 
-impl Peers {
-    /// Whether other members have tested the revision or can test it later. If so, the rollout can skip a member that
-    /// can run neither the stable revision nor the new revision.
-    pub(super) fn can_others_test_revision(self) -> bool {
+impl RolloutSitesSummary {
+    /// Whether any site has tested the revision, or can test it later.
+    ///
+    /// A site may have been broken before the rollout, so that it can run neither the stable revision nor the new one.
+    /// The rollout skips such a site only if this method returns true.
+    pub(super) fn can_any_site_test_revision(self) -> bool {
         self.have_tested || self.may_test_later
     }
 }
 
-/// The condition of a member.
+/// The status of a rollout's member site with respect to the new revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Condition {
+pub(super) enum MemberCondition {
     /// The site does not run the revision on all nodes yet.
     Updating,
     /// The site runs the revision and has no new problem.
     Healthy,
     /// The site runs the revision and has a new problem, which the string describes.
     Unhealthy(String),
-    /// The site has not tested the revision, but can do so later. The string gives the reason.
+    /// The site has not tried out the revision yet, but can do so later. For example, the nodes that the revision
+    /// changes are switched off. The string gives the reason.
     Untested(String),
     /// The site cannot test the revision, and the revision is not at fault. The string gives the reason.
     Untestable(String),
@@ -77,82 +86,102 @@ pub(super) enum Condition {
     Rejected(String),
 }
 
-impl Condition {
-    /// Returns why the site has not tested the revision, if the condition is `Untested` or `Untestable`.
-    pub(super) fn missing_evidence(&self) -> Option<&str> {
+impl MemberCondition {
+    /// Returns the reason that an `Untested` or `Untestable` condition contains.
+    pub(super) fn reason_not_tested(&self) -> Option<&str> {
         match self {
-            Condition::Untested(reason) | Condition::Untestable(reason) => Some(reason),
+            MemberCondition::Untested(reason) | MemberCondition::Untestable(reason) => Some(reason),
             _ => None,
         }
     }
 }
 
-impl Baseline {
-    /// Returns the baseline of a site that should run the revision `stable`. The baseline includes earlier problems of
-    /// absent nodes, because those problems may return with the nodes. Such problems are added only up to a total of
-    /// `BASELINE_PROBLEMS_MAX`.
-    pub(super) fn of(report: &Report, attribution: &Attribution, stable: RevisionId) -> Baseline {
-        let room = BASELINE_PROBLEMS_MAX.saturating_sub(report.fault_count() as usize);
+impl HealthBaseline {
+    /// Records the problems in a site's `report` as its baseline. `stable` is the revision that the site should be
+    /// running.
+    ///
+    /// A report omits the problems of absent nodes. When such a node returns, its old problems must not look new, so
+    /// they are taken from `attribution` and recorded too. They are added only until the baseline holds
+    /// `RECORDED_PROBLEMS_MAX` problems.
+    pub(super) fn of(report: &Report, attribution: &ProblemAttribution, stable: RevisionId) -> HealthBaseline {
+        let room = RECORDED_PROBLEMS_MAX.saturating_sub(report.failure_count() as usize);
         let absent: Vec<&Problem> = attribution.problems_of_absent_nodes(stable).take(room).collect();
-        Baseline {
-            count: report.fault_count() + absent.len() as u32,
-            known: report.faults().chain(absent).take(BASELINE_PROBLEMS_MAX).map(fingerprint).collect(),
+        HealthBaseline {
+            count: report.failure_count() + absent.len() as u32,
+            known: report.failures().chain(absent).take(RECORDED_PROBLEMS_MAX).map(fingerprint).collect(),
             failed_nodes: report.details.failed_nodes.total,
             rejection: report.rejected.as_ref().map(|rejected| short_hash(&rejected.error)),
             was_stuck: !report.converged || report.applied != stable && report.rejected.is_none(),
         }
     }
 
-    /// The condition of a member that should run `revision`. An offline site has no report.
-    pub(super) fn condition(&self, revision: RevisionId, report: Option<&Report>, peers: Peers) -> Condition {
-        let Some(report) = report else { return Condition::Silent };
+    /// Compares a member's `report` with this baseline, and returns the member's condition. `revision` is the revision
+    /// that the member should run. `report` is `None` if the site is offline.
+    pub(super) fn evaluate_report(
+        &self,
+        revision: RevisionId,
+        report: Option<&Report>,
+        peers: RolloutSitesSummary,
+    ) -> MemberCondition {
+        let Some(report) = report else { return MemberCondition::Silent };
         if let Some(reverted) = report.details.reverted.as_ref().filter(|reverted| reverted.revision == revision) {
-            return Condition::Rejected(truncate_reason(format!("reverted the revision: {}", reverted.reason)));
+            return MemberCondition::Rejected(truncate_reason(format!("reverted the revision: {}", reverted.reason)));
         }
         if let Some(rejected) = report.rejected.as_ref().filter(|rejected| rejected.revision == revision) {
-            return self.condition_after_rejection(&rejected.error, peers);
+            return self.condition_of_rejecting_site(&rejected.error, peers);
         }
-        // If the site reports a new problem with a release, fail the site without waiting for it to converge.
-        // Otherwise, each of its other servers would try the release in turn.
-        if let Some(problem) = self.new_release_problem(report).filter(|_| report.applied == revision) {
-            return Condition::Rejected(truncate_reason(format!("on node {}, {}", problem.node, problem.detail)));
+        // If a release has caused a problem, fail the site now, without waiting for all its nodes to update. Otherwise
+        // the site's other servers would install the faulty release one after another.
+        if let Some(problem) = self.find_problem_caused_by_release(report).filter(|_| report.applied == revision) {
+            return MemberCondition::Rejected(truncate_reason(format!("on node {}, {}", problem.node, problem.detail)));
         }
         if report.applied != revision || !report.converged {
-            return Condition::Updating;
+            return MemberCondition::Updating;
         }
         if let Some(reason) =
-            self.new_problem(report).or_else(|| self.describe_node_failures_caused_by_revision(report, peers))
+            self.describe_new_problem(report).or_else(|| self.describe_nodes_lost_to_revision(report, peers))
         {
-            return Condition::Unhealthy(truncate_reason(reason));
+            return MemberCondition::Unhealthy(truncate_reason(reason));
         }
         if peers.has_new_release && !report.details.can_revert {
-            return Condition::Untestable("it runs lictor 0.7, which ignores releases".to_owned());
+            return MemberCondition::Untestable("it runs lictor 0.7, which ignores releases".to_owned());
         }
         if let Some(failure) = &report.details.failing_change {
-            return Condition::Untested(format!(
+            return MemberCondition::Untested(format!(
                 "{failure}, as before the update; repair that, or run `lictor rollout undo` and apply the revision with \
                 other stages or without -stages"
             ));
         }
-        report.details.untested.as_ref().map_or(Condition::Healthy, untested_condition)
+        report.details.untested.as_ref().map_or(MemberCondition::Healthy, condition_of_untested_site)
     }
 
-    /// Returns the condition of a site that has rejected the revision. If the site had rejected the stable revision
-    /// with the same error, the site fails only if no other site can test the revision.
-    fn condition_after_rejection(&self, error: &str, peers: Peers) -> Condition {
+    /// Returns the condition of a site that has rejected the new revision with `error`.
+    ///
+    /// Such a site normally fails. But if it had already rejected the stable revision with the same error, the new
+    /// revision is not to blame. The result then depends on the other sites:
+    ///
+    /// - If another site can test the revision, the rollout skips this site.
+    /// - If none can so far, but some are still updating, this site counts as updating too, which postpones the
+    ///   decision.
+    /// - Otherwise, this site fails after all.
+    fn condition_of_rejecting_site(&self, error: &str, peers: RolloutSitesSummary) -> MemberCondition {
         let is_repeated = self.rejection == Some(short_hash(error));
-        if is_repeated && peers.can_others_test_revision() {
-            Condition::Untestable(truncate_reason(format!("it also rejected the stable revision: {error}")))
+        if is_repeated && peers.can_any_site_test_revision() {
+            MemberCondition::Untestable(truncate_reason(format!("it also rejected the stable revision: {error}")))
         } else if is_repeated && peers.are_updating {
-            Condition::Updating
+            MemberCondition::Updating
         } else {
-            Condition::Rejected(truncate_reason(format!("rejected the revision: {error}")))
+            MemberCondition::Rejected(truncate_reason(format!("rejected the revision: {error}")))
         }
     }
 
-    /// Describes a problem that the site did not have before. Ignores failed nodes if the report classifies them in
-    /// `failed_nodes`, because [`Baseline::describe_node_failures_caused_by_revision`] then handles them.
-    fn new_problem(&self, report: &Report) -> Option<String> {
+    /// Describes a problem that the site did not have before the rollout.
+    ///
+    /// A failed node is a special case, because it may just have been unplugged. If the report has counts of failed
+    /// nodes (`details.failed_nodes`), this method ignores failed nodes, and
+    /// [`HealthBaseline::describe_nodes_lost_to_revision`] checks them instead. Without those counts, a failed node is
+    /// treated like any other problem.
+    fn describe_new_problem(&self, report: &Report) -> Option<String> {
         let classified = report.details.failed_nodes.total;
         let is_complete = self.known.len() >= self.count as usize;
         let mut problems =
@@ -161,27 +190,33 @@ impl Baseline {
             return Some(describe_problem(problem));
         }
         let before = self.count.saturating_sub(if classified == 0 { 0 } else { self.failed_nodes });
-        let after = report.fault_count().saturating_sub(classified);
+        let after = report.failure_count().saturating_sub(classified);
         (after > before).then(|| format!("the number of problems rose from {before} to {after}"))
     }
 
-    fn new_release_problem<'a>(&self, report: &'a Report) -> Option<&'a Problem> {
+    fn find_problem_caused_by_release<'a>(&self, report: &'a Report) -> Option<&'a Problem> {
         let is_complete = self.known.len() >= self.count as usize;
         self.new_problems(report).find(|problem| {
-            is_complete && problem.kind == ProblemKind::Definition && problem.name.starts_with(release::PROBLEM_PREFIX)
+            is_complete
+                && problem.kind == ProblemKind::Definition
+                && problem.name.starts_with(release::RELEASE_PROBLEM_NAME_PREFIX)
         })
     }
 
     fn new_problems<'a>(&self, report: &'a Report) -> impl Iterator<Item = &'a Problem> {
-        report.faults().filter(|problem| !self.known.contains(&fingerprint(problem)))
+        report.failures().filter(|problem| !self.known.contains(&fingerprint(problem)))
     }
 
-    /// Describes the failed nodes if the revision is the likely cause of the failures. If only one node has failed, the
-    /// more likely cause is that the node was unplugged. The revision is then blamed only if nodes also fail at other
-    /// sites, or if no node at any site has survived the change.
-    fn describe_node_failures_caused_by_revision(&self, report: &Report, peers: Peers) -> Option<String> {
+    /// Describes the failed nodes, if the revision is the likely cause.
+    ///
+    /// If two or more nodes have failed, the revision is blamed. If only one has failed, it was probably unplugged, so
+    /// the revision is blamed only in these cases:
+    ///
+    /// - Nodes have also failed at other sites.
+    /// - The revision changes the failed node directly, and has not been shown to work on any other node at any site.
+    fn describe_nodes_lost_to_revision(&self, report: &Report, peers: RolloutSitesSummary) -> Option<String> {
         let failed = report.details.failed_nodes;
-        let circumstance = match failed.suspicious() {
+        let circumstance = match failed.possibly_caused_by_revision() {
             0 => return None,
             1 if peers.are_losing_nodes => "nodes have also failed at other updated sites".to_owned(),
             1 if failed.affected == 1 && report.details.untested.is_some() && !peers.have_tested => {
@@ -196,11 +231,11 @@ impl Baseline {
     }
 }
 
-fn untested_condition(Untested { selector, are_nodes_absent }: &Untested) -> Condition {
+fn condition_of_untested_site(NotTestedReason { selector, are_nodes_absent }: &NotTestedReason) -> MemberCondition {
     match (are_nodes_absent, selector.as_str()) {
-        (_, "") => Condition::Untested("all its nodes are absent or in maintenance mode".to_owned()),
-        (true, _) => Condition::Untested(format!("its nodes with {selector} are absent")),
-        (false, _) => Condition::Untestable(format!("it has no node with {selector}")),
+        (_, "") => MemberCondition::Untested("all its nodes are absent or in maintenance mode".to_owned()),
+        (true, _) => MemberCondition::Untested(format!("its nodes with {selector} are absent")),
+        (false, _) => MemberCondition::Untestable(format!("it has no node with {selector}")),
     }
 }
 
@@ -235,15 +270,20 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
-    use crate::fleet::report::{FILE_KEPT_NOTICE, FILE_RESTORED_NOTICE, RejectedRevision};
+    use crate::fleet::report::{FILE_LEFT_IN_PLACE_NOTICE, FILE_RESTORED_NOTICE, RejectedRevision};
 
     #[test]
-    fn a_site_with_many_problems_is_compared_with_its_baseline_only_by_problem_count() {
-        let baseline = Baseline::of(&report_with_critical_checks(0..20), &Attribution::default(), 2);
-        let rose = Condition::Unhealthy("the number of problems rose from 20 to 21".into());
-        for (checks, expected) in [(0..19, Condition::Healthy), (5..25, Condition::Healthy), (0..21, rose)] {
+    fn a_site_that_already_had_many_problems_is_unhealthy_only_if_their_number_rises() {
+        let baseline = HealthBaseline::of(&report_with_critical_checks(0..20), &ProblemAttribution::default(), 2);
+        let rose = MemberCondition::Unhealthy("the number of problems rose from 20 to 21".into());
+        for (checks, expected) in [(0..19, MemberCondition::Healthy), (5..25, MemberCondition::Healthy), (0..21, rose)]
+        {
             assert_eq!(
-                baseline.condition(2, Some(&report_with_critical_checks(checks.clone())), Peers::default()),
+                baseline.evaluate_report(
+                    2,
+                    Some(&report_with_critical_checks(checks.clone())),
+                    RolloutSitesSummary::default()
+                ),
                 expected,
                 "{checks:?}"
             );
@@ -251,51 +291,58 @@ mod tests {
     }
 
     #[test]
-    fn a_site_stays_healthy_if_it_rejected_a_revision_other_than_the_target() {
+    fn a_rejection_of_an_older_revision_does_not_make_a_site_unhealthy() {
         let rejected = Some(RejectedRevision { revision: 1, error: "no command".into() });
         assert_eq!(
-            Baseline::default().condition(
+            HealthBaseline::default().evaluate_report(
                 2,
                 Some(&Report { rejected, ..report_with_critical_checks(0..0) }),
-                Peers::default()
+                RolloutSitesSummary::default()
             ),
-            Condition::Healthy
+            MemberCondition::Healthy
         );
     }
 
     #[test]
-    fn a_site_stays_healthy_after_a_template_notice_but_not_after_a_later_template_error() {
+    fn informational_notices_about_template_files_do_not_make_a_site_unhealthy() {
         let with_detail = |detail: &str| {
             let mut report = report_with_critical_checks(0..1);
             (report.problems[0].kind, report.problems[0].detail) = (ProblemKind::Template, detail.to_owned());
             report
         };
-        for notice in [FILE_RESTORED_NOTICE, FILE_KEPT_NOTICE].map(with_detail) {
-            assert_eq!(Baseline::default().condition(2, Some(&notice), Peers::default()), Condition::Healthy);
-            let baseline = Baseline::of(&notice, &Attribution::default(), 2);
-            let condition = baseline.condition(2, Some(&with_detail("the command failed")), Peers::default());
-            assert!(matches!(condition, Condition::Unhealthy(_)), "{condition:?}");
+        for notice in [FILE_RESTORED_NOTICE, FILE_LEFT_IN_PLACE_NOTICE].map(with_detail) {
+            assert_eq!(
+                HealthBaseline::default().evaluate_report(2, Some(&notice), RolloutSitesSummary::default()),
+                MemberCondition::Healthy
+            );
+            let baseline = HealthBaseline::of(&notice, &ProblemAttribution::default(), 2);
+            let condition =
+                baseline.evaluate_report(2, Some(&with_detail("the command failed")), RolloutSitesSummary::default());
+            assert!(matches!(condition, MemberCondition::Unhealthy(_)), "{condition:?}");
         }
     }
 
     #[test]
-    fn a_new_release_problem_counts_as_a_rejection_even_before_the_site_converges() {
+    fn a_failed_release_on_one_node_fails_the_site_at_once() {
         let with_problem = |name: &str| {
             let mut report = Report { converged: false, ..report_with_critical_checks(0..1) };
             let problem = &mut report.problems[0];
             (problem.kind, problem.name, problem.detail) = (ProblemKind::Definition, name.into(), "it hung".into());
             report
         };
-        let [old, new] = ["1", "2"].map(|suffix| with_problem(&format!("{}{suffix}", release::PROBLEM_PREFIX)));
-        let baseline = Baseline::of(&old, &Attribution::default(), 1);
-        let condition = |revision, report: &Report| baseline.condition(revision, Some(report), Peers::default());
-        assert_eq!(condition(2, &new), Condition::Rejected("on node box, it hung".into()));
-        assert_eq!(condition(3, &new), Condition::Updating, "the problem is about another revision");
-        assert_eq!(condition(2, &old), Condition::Updating, "the site had the problem before");
-        assert_eq!(condition(2, &with_problem("web")), Condition::Updating, "the problem is not about a release");
+        let [old, new] =
+            ["1", "2"].map(|suffix| with_problem(&format!("{}{suffix}", release::RELEASE_PROBLEM_NAME_PREFIX)));
+        let baseline = HealthBaseline::of(&old, &ProblemAttribution::default(), 1);
+        let condition = |revision, report: &Report| {
+            baseline.evaluate_report(revision, Some(report), RolloutSitesSummary::default())
+        };
+        assert_eq!(condition(2, &new), MemberCondition::Rejected("on node box, it hung".into()));
+        assert_eq!(condition(3, &new), MemberCondition::Updating, "the problem is about another revision");
+        assert_eq!(condition(2, &old), MemberCondition::Updating, "the site had the problem before");
+        assert_eq!(condition(2, &with_problem("web")), MemberCondition::Updating, "the problem is not about a release");
     }
 
-    /// The report of a site that runs revision 2, and whose checks with these numbers are critical.
+    /// Returns the report of a site that runs revision 2, with one critical check for each number in `checks`.
     fn report_with_critical_checks(checks: Range<u32>) -> Report {
         let problem = |number| Problem {
             kind: ProblemKind::Check,

@@ -1,16 +1,16 @@
-//! An operator's changes to rollouts. Each function returns one command, which fails if the records have changed in the
-//! meantime.
+//! An operator's changes to rollouts. Each function returns one command, which fails if the stored rollout records have
+//! changed since the function read them.
 
 use std::collections::BTreeSet;
 
 use super::hold::end_hold_op;
-use super::policy::{Policy, Scope, SiteAmount};
+use super::policy::{CountOrPercent, Policy, StageScope};
 use super::record::{Counts, Phase, Rollout, RolloutHead, Stage};
-use super::selection::{Candidates, Sites};
+use super::selection::{CandidateSites, Sites};
 use crate::fleet::desired::{Revision, RevisionId};
-use crate::fleet::numbering::next_rollout_id;
-use crate::fleet::selects;
-use crate::fleet::window::Exemptions;
+use crate::fleet::issued_ids::next_rollout_id;
+use crate::fleet::matches_selector;
+use crate::fleet::window::WindowExemptions;
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, UnixMs};
 
@@ -25,14 +25,14 @@ pub enum RolloutError {
     NoRollout,
     /// A stage's selector matches no registered site.
     #[error("stage {0} matches no site: check the labels with `lictor site list`")]
-    EmptyStage(Scope),
+    EmptyStage(StageScope),
     /// The stable revision has changed since the caller planned this change.
     #[error(
         "the stable revision is {stable}, but this change was planned against revision {base}: run `lictor fleet plan` \
         again, and review the result"
     )]
     BaseChanged {
-        /// The revision that the caller expected.
+        /// The revision that the caller expected to be stable.
         base: RevisionId,
         /// The stable revision.
         stable: RevisionId,
@@ -64,8 +64,8 @@ pub enum RolloutError {
     /// The caller named a rollout that is not the latest rollout.
     #[error("rollout {0} is not the latest rollout: run `lictor rollout status`")]
     Superseded(u64),
-    /// Delivery is on hold because the hub was restored, and sites may be running any revision. A staged rollout or an
-    /// undo would send the backup's revision to some of those sites.
+    /// Delivery is on hold, because the hub was restored from a backup. A staged rollout or an undo is not possible
+    /// now. Both would send some sites the backup's stable revision, which may be older than what those sites run.
     #[error(
         "delivery is on hold, because the hub was restored: run `lictor rollout status`, and then `lictor fleet apply` \
         without -stages, or `lictor rollout confirm`"
@@ -79,10 +79,12 @@ pub enum RolloutError {
         -revision={0} SITE` and run `lictor rollout start {0}`"
     )]
     UndoAfterRestore(RevisionId),
-    /// There is nothing to confirm.
+    /// An operator tried to end the delivery hold, but delivery is not on hold.
     #[error("delivery is not on hold, so there is nothing to confirm")]
     NotOnHold,
-    /// The operator confirmed a revision that is not the stable revision.
+    /// After a restore from a backup, the hub delivers nothing until an operator confirms the backup's stable revision.
+    /// The operator has tried to confirm a different revision. The value is the stable revision, the only one that can
+    /// be confirmed.
     #[error("the backup's stable revision is {0}: run `lictor rollout status`, and review its effect")]
     OtherRevisionOnHold(RevisionId),
 }
@@ -94,9 +96,9 @@ pub struct StartRequest {
     pub revision: RevisionId,
     /// The stable revision that the caller expects.
     pub base: RevisionId,
-    /// The stages, of which the last is 100%. Without stages, the revision becomes stable at once.
-    pub stages: Vec<Scope>,
-    /// The limits of the gates.
+    /// The stages. The last stage covers 100% of the sites. Without stages, the revision becomes stable at once.
+    pub stages: Vec<StageScope>,
+    /// The wait time, timeout and failure limit that apply to each stage.
     pub policy: Policy,
     /// Whether the rollout ignores maintenance windows.
     pub is_emergency: bool,
@@ -110,7 +112,7 @@ pub enum Action {
     /// Continues a paused or halted rollout. The sites whose failures halted the rollout no longer count against the
     /// failure limit.
     Resume,
-    /// Returns all sites to the previous revision.
+    /// Moves all sites back to the previous revision.
     Undo,
     /// Makes the rollout an emergency, which ignores maintenance windows.
     Expedite,
@@ -128,7 +130,8 @@ impl Action {
     }
 }
 
-/// Starts a rollout. A rollout without stages also ends the hold that follows a restore.
+/// Starts a rollout. While delivery is on hold after a restore, only a rollout without stages can start, and it ends
+/// the hold.
 ///
 /// # Errors
 /// [`RolloutError`].
@@ -157,7 +160,7 @@ pub fn start(
     }
     let revision = |id| state.revision(id).ok_or(RolloutError::UnknownRevision(id));
     let (from, to) = (revision(stable)?, revision(request.revision)?);
-    let candidates = Candidates::new(&from, &to, sites);
+    let candidates = CandidateSites::new(&from, &to, sites);
     let is_staged = !request.stages.is_empty();
     let rollout = Rollout {
         id: next_rollout_id(state),
@@ -170,55 +173,58 @@ pub fn start(
         started_ms: wall_ms,
         changed_ms: wall_ms,
         follows_restore: hold.is_some(),
-        exemptions: latest.next_rollout_exemptions(request.revision, request.is_emergency),
+        exemptions: latest.exemptions_for_next_rollout(request.revision, request.is_emergency),
         ..Rollout::default()
     };
     let head = RolloutHead { stable: if is_staged { stable } else { request.revision }, rollout, index };
     let is_retained = DocumentOp::Expect { collection: Collection::Revision, id, index: stored.modify_index };
     Ok(head
-        .store_ops_with_target_change()
+        .to_ops_signaling_new_targets()
         .into_iter()
         .chain([is_retained])
         .chain(hold.map(|_| end_hold_op()))
         .collect())
 }
 
-/// Ends the hold that follows a restore, so that all sites get the stable revision, which must be `revision`.
+/// Ends the delivery hold that follows a restore, so that all sites get the stable revision. Fails unless `revision` is
+/// the stable revision.
 ///
 /// # Errors
 /// [`RolloutError`].
-pub fn confirm_after_restore(state: &State, revision: RevisionId) -> Result<Vec<DocumentOp>, RolloutError> {
+pub fn confirm_restored_revision(state: &State, revision: RevisionId) -> Result<Vec<DocumentOp>, RolloutError> {
     let mut head = state.delivery_hold().and(state.rollout_head()).ok_or(RolloutError::NotOnHold)?;
     if revision != head.stable {
         return Err(RolloutError::OtherRevisionOnHold(head.stable));
     }
-    // Clear the exemptions. Any emergency that the backup recorded is over, and must not override the maintenance
-    // windows.
-    head.rollout.exemptions = Exemptions::default();
-    Ok(head.store_ops_with_target_change().into_iter().chain([end_hold_op()]).collect())
+    // Clear the exemptions from maintenance windows. If the backup contains an emergency rollout, that emergency is
+    // over and must not override the windows.
+    head.rollout.exemptions = WindowExemptions::default();
+    Ok(head.to_ops_signaling_new_targets().into_iter().chain([end_hold_op()]).collect())
 }
 
 fn saturating_site_count(sites: usize) -> u32 {
     u32::try_from(sites).unwrap_or(u32::MAX)
 }
 
-/// Adds a canary stage of one site before the last stage if all earlier stages are empty. The revision would otherwise
-/// reach all affected sites untested.
-fn add_canary_stage_if_needed(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Vec<Scope> {
-    let is_empty = |scope: &Scope| candidates.non_members_in_scope(scope, &BTreeSet::new(), sites).next().is_none();
+/// The early stages of a rollout can all be empty, for example if their labels match no affected site. The last stage
+/// would then send the revision to all sites at once, untested. In that case, this function inserts a canary stage of
+/// one site before the last stage.
+fn add_canary_stage_if_needed(scopes: &[StageScope], candidates: &CandidateSites, sites: &Sites) -> Vec<StageScope> {
+    let is_empty =
+        |scope: &StageScope| candidates.non_members_in_scope(scope, &BTreeSet::new(), sites).next().is_none();
     match scopes {
         [early @ .., last] if !early.is_empty() && early.iter().all(is_empty) && candidates.len() > 1 => {
-            [early, &[Scope::Total(SiteAmount::Count(1)), last.clone()]].concat()
+            [early, &[StageScope::Total(CountOrPercent::Count(1)), last.clone()]].concat()
         }
         _ => scopes.to_vec(),
     }
 }
 
-fn plan_stages(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Result<Vec<Stage>, RolloutError> {
+fn plan_stages(scopes: &[StageScope], candidates: &CandidateSites, sites: &Sites) -> Result<Vec<Stage>, RolloutError> {
     let mut members = BTreeSet::new();
-    let plan = |scope: &Scope| {
-        if let Scope::Labels(selector) = scope
-            && !sites.iter().any(|(name, site)| selects(selector, name, &site.record.labels))
+    let plan = |scope: &StageScope| {
+        if let StageScope::Labels(selector) = scope
+            && !sites.iter().any(|(name, site)| matches_selector(selector, name, &site.record.labels))
         {
             return Err(RolloutError::EmptyStage(scope.clone()));
         }
@@ -229,7 +235,7 @@ fn plan_stages(scopes: &[Scope], candidates: &Candidates, sites: &Sites) -> Resu
     scopes.iter().map(plan).collect()
 }
 
-/// Changes the latest rollout. `id`, if given, must be that rollout's number.
+/// Pauses, resumes, undoes or expedites the latest rollout. `id`, if given, must be that rollout's number.
 ///
 /// # Errors
 /// [`RolloutError`].
@@ -255,7 +261,7 @@ pub fn change_latest_rollout(
         (Action::Undo, _) => Phase::Undone,
         (Action::Expedite, phase) if phase != Phase::Undone => {
             rollout.exemptions.is_emergency = true;
-            return Ok(head.store_ops_with_target_change());
+            return Ok(head.to_ops_signaling_new_targets());
         }
         (_, phase) => return Err(RolloutError::WrongPhase { action: action.name(), to: rollout.to, phase }),
     };
@@ -265,5 +271,5 @@ pub fn change_latest_rollout(
     }
     rollout.failure = None;
     head.stable = rollout.from;
-    Ok(if action == Action::Undo { head.store_ops_with_target_change() } else { head.store_ops() })
+    Ok(if action == Action::Undo { head.to_ops_signaling_new_targets() } else { head.to_ops() })
 }

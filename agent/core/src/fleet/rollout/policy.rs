@@ -8,82 +8,84 @@ use serde::{Deserialize, Serialize};
 use crate::fleet::{Labels, check_selector};
 
 const STAGES_MAX: usize = 20;
-const WAIT_DEFAULT_MS: u64 = 5 * 60 * 1000;
-const TIMEOUT_DEFAULT_MS: u64 = 10 * 60 * 1000;
-const DURATION_MIN_MS: u64 = 1000;
-const DURATION_MAX_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+const STAGE_WAIT_DEFAULT_MS: u64 = 5 * 60 * 1000;
+const SITE_TIMEOUT_DEFAULT_MS: u64 = 10 * 60 * 1000;
+const POLICY_DURATION_MIN_MS: u64 = 1000;
+const POLICY_DURATION_MAX_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
-/// 100%, in the unit of [`SiteAmount::BasisPoints`].
-const ALL_BASIS_POINTS: u32 = 10_000;
+/// 100%, in the unit of [`CountOrPercent::BasisPoints`].
+const HUNDRED_PERCENT_BASIS_POINTS: u32 = 10_000;
 
 /// A number of sites, absolute or relative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SiteAmount {
+pub enum CountOrPercent {
     /// A fixed number.
     Count(u32),
     /// Hundredths of a percent.
     BasisPoints(u32),
 }
 
-impl Default for SiteAmount {
-    fn default() -> SiteAmount {
-        SiteAmount::Count(0)
+impl Default for CountOrPercent {
+    fn default() -> CountOrPercent {
+        CountOrPercent::Count(0)
     }
 }
 
-impl SiteAmount {
-    fn parse(text: &str) -> Option<SiteAmount> {
-        let Some(percent) = text.strip_suffix('%') else { return text.parse().ok().map(SiteAmount::Count) };
+impl CountOrPercent {
+    fn parse(text: &str) -> Option<CountOrPercent> {
+        let Some(percent) = text.strip_suffix('%') else { return text.parse().ok().map(CountOrPercent::Count) };
         let (whole, fraction) = percent.split_once('.').unwrap_or((percent, ""));
         let points = format!("{whole}{fraction:0<2}").parse().ok();
         points
-            .filter(|points| !whole.is_empty() && fraction.len() <= 2 && *points <= ALL_BASIS_POINTS)
-            .map(SiteAmount::BasisPoints)
+            .filter(|points| !whole.is_empty() && fraction.len() <= 2 && *points <= HUNDRED_PERCENT_BASIS_POINTS)
+            .map(CountOrPercent::BasisPoints)
     }
 
     /// Converts the amount to a number of sites out of `total`, rounded up.
     pub(super) fn count_rounded_up(self, total: usize) -> usize {
         match self {
-            SiteAmount::Count(count) => total.min(count as usize),
-            SiteAmount::BasisPoints(points) => (total * points as usize).div_ceil(ALL_BASIS_POINTS as usize),
+            CountOrPercent::Count(count) => total.min(count as usize),
+            CountOrPercent::BasisPoints(points) => {
+                (total * points as usize).div_ceil(HUNDRED_PERCENT_BASIS_POINTS as usize)
+            }
         }
     }
 
     /// Converts the amount to a number of sites out of `total`, rounded down.
     pub(super) fn count_rounded_down(self, total: usize) -> usize {
         match self {
-            SiteAmount::Count(count) => count as usize,
-            SiteAmount::BasisPoints(points) => total * points as usize / ALL_BASIS_POINTS as usize,
+            CountOrPercent::Count(count) => count as usize,
+            CountOrPercent::BasisPoints(points) => total * points as usize / HUNDRED_PERCENT_BASIS_POINTS as usize,
         }
     }
 }
 
-impl fmt::Display for SiteAmount {
+impl fmt::Display for CountOrPercent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            SiteAmount::Count(count) => write!(f, "{count}"),
-            SiteAmount::BasisPoints(points) => write!(f, "{}%", f64::from(*points) / 100.0),
+            CountOrPercent::Count(count) => write!(f, "{count}"),
+            CountOrPercent::BasisPoints(points) => write!(f, "{}%", f64::from(*points) / 100.0),
         }
     }
 }
 
 /// The sites of a stage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Scope {
+pub enum StageScope {
     /// The sites that match a selector.
     Labels(Labels),
-    /// A cumulative target: the stage adds sites until the rollout has this many members.
-    Total(SiteAmount),
+    /// The stage adds sites until the rollout has this many sites in total, including those of earlier stages.
+    Total(CountOrPercent),
 }
 
-impl Scope {
-    fn parse(text: &str) -> Result<Scope, String> {
+impl StageScope {
+    fn parse(text: &str) -> Result<StageScope, String> {
         let invalid = || {
             format!("invalid stage {text:?}: use a label such as ring=0, a number of sites such as 5, or a percentage")
         };
         if !text.contains('=') {
-            let amount = SiteAmount::parse(text).filter(|amount| amount.count_rounded_up(1) > 0);
-            return amount.map(Scope::Total).ok_or_else(invalid);
+            let amount = CountOrPercent::parse(text).filter(|amount| amount.count_rounded_up(1) > 0);
+            return amount.map(StageScope::Total).ok_or_else(invalid);
         }
         let mut selector = Labels::new();
         for pair in text.split('+') {
@@ -93,18 +95,18 @@ impl Scope {
             }
         }
         check_selector(&selector).map_err(|error| format!("invalid stage {text:?}: {error}"))?;
-        Ok(Scope::Labels(selector))
+        Ok(StageScope::Labels(selector))
     }
 }
 
-impl fmt::Display for Scope {
+impl fmt::Display for StageScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Scope::Labels(selector) => {
+            StageScope::Labels(selector) => {
                 let pairs: Vec<String> = selector.iter().map(|(key, value)| format!("{key}={value}")).collect();
                 f.write_str(&pairs.join("+"))
             }
-            Scope::Total(amount) => amount.fmt(f),
+            StageScope::Total(amount) => amount.fmt(f),
         }
     }
 }
@@ -139,7 +141,7 @@ pub struct Policy {
     /// How long a site may take to apply the revision.
     pub timeout_ms: u64,
     /// How many members may fail.
-    pub failures: SiteAmount,
+    pub failures: CountOrPercent,
     /// The action to take when more members fail than `failures` allows.
     pub on_failure: OnFailure,
 }
@@ -147,7 +149,7 @@ pub struct Policy {
 /// The options of a rollout as the operator writes them. An empty string selects the default.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PolicyText<'a> {
-    /// The stages.
+    /// The sites of each stage, as a label selector, a number or a percentage.
     pub stages: &'a [String],
     /// The wait time of each stage, as a duration string. See [`Policy::wait_ms`].
     pub wait: &'a str,
@@ -164,14 +166,14 @@ impl PolicyText<'_> {
     ///
     /// # Errors
     /// Returns a message that describes the first invalid option.
-    pub fn parse(&self) -> Result<(Vec<Scope>, Policy), String> {
+    pub fn parse(&self) -> Result<(Vec<StageScope>, Policy), String> {
         let gate_options = [self.wait, self.timeout, self.failures, self.on_failure];
         if self.stages.is_empty() && gate_options.iter().any(|option| !option.is_empty()) {
             return Err("wait, timeout, failures and on-failure need stages: add -stages, such as -stages=10%".into());
         }
         let failures = match self.failures {
-            "" => SiteAmount::default(),
-            text => SiteAmount::parse(text).ok_or_else(|| {
+            "" => CountOrPercent::default(),
+            text => CountOrPercent::parse(text).ok_or_else(|| {
                 format!("invalid failures {text:?}: use a number of sites, or a percentage such as 2%")
             })?,
         };
@@ -180,21 +182,21 @@ impl PolicyText<'_> {
             "halt" => OnFailure::Halt,
             other => return Err(format!("invalid on-failure {other:?}: use undo or halt")),
         };
-        let wait_ms = parse_duration("wait", self.wait, WAIT_DEFAULT_MS)?;
-        let timeout_ms = parse_duration("timeout", self.timeout, TIMEOUT_DEFAULT_MS)?;
+        let wait_ms = parse_duration("wait", self.wait, STAGE_WAIT_DEFAULT_MS)?;
+        let timeout_ms = parse_duration("timeout", self.timeout, SITE_TIMEOUT_DEFAULT_MS)?;
         Ok((parse_stages(self.stages)?, Policy { wait_ms, timeout_ms, failures, on_failure }))
     }
 }
 
-fn parse_stages(texts: &[String]) -> Result<Vec<Scope>, String> {
+fn parse_stages(texts: &[String]) -> Result<Vec<StageScope>, String> {
     if texts.len() > STAGES_MAX {
         return Err(format!("a rollout can have at most {STAGES_MAX} stages"));
     }
-    let mut stages = texts.iter().map(|text| Scope::parse(text.trim())).collect::<Result<Vec<_>, _>>()?;
-    let all = Scope::Total(SiteAmount::BasisPoints(ALL_BASIS_POINTS));
+    let mut stages = texts.iter().map(|text| StageScope::parse(text.trim())).collect::<Result<Vec<_>, _>>()?;
+    let all = StageScope::Total(CountOrPercent::BasisPoints(HUNDRED_PERCENT_BASIS_POINTS));
     for (position, stage) in stages.iter().enumerate() {
         if let Some(earlier) =
-            stages[..position].iter().find(|earlier| **earlier == all || scope_includes(earlier, stage))
+            stages[..position].iter().find(|earlier| **earlier == all || earlier_scope_covers_later(earlier, stage))
         {
             return Err(format!(
                 "stage {stage} adds no sites after stage {earlier}: numbers and percentages include the earlier stages"
@@ -207,12 +209,13 @@ fn parse_stages(texts: &[String]) -> Result<Vec<Scope>, String> {
     Ok(stages)
 }
 
-fn scope_includes(earlier: &Scope, later: &Scope) -> bool {
+fn earlier_scope_covers_later(earlier: &StageScope, later: &StageScope) -> bool {
     match (earlier, later) {
-        (Scope::Total(SiteAmount::Count(earlier)), Scope::Total(SiteAmount::Count(later)))
-        | (Scope::Total(SiteAmount::BasisPoints(earlier)), Scope::Total(SiteAmount::BasisPoints(later))) => {
-            earlier >= later
-        }
+        (StageScope::Total(CountOrPercent::Count(earlier)), StageScope::Total(CountOrPercent::Count(later)))
+        | (
+            StageScope::Total(CountOrPercent::BasisPoints(earlier)),
+            StageScope::Total(CountOrPercent::BasisPoints(later)),
+        ) => earlier >= later,
         _ => earlier == later,
     }
 }
@@ -220,6 +223,6 @@ fn scope_includes(earlier: &Scope, later: &Scope) -> bool {
 fn parse_duration(option: &str, text: &str, default_ms: u64) -> Result<u64, String> {
     let parsed = if text.is_empty() { Some(default_ms) } else { duration::parse_ms(text).ok() };
     parsed
-        .filter(|ms| (DURATION_MIN_MS..=DURATION_MAX_MS).contains(ms))
+        .filter(|ms| (POLICY_DURATION_MIN_MS..=POLICY_DURATION_MAX_MS).contains(ms))
         .ok_or_else(|| format!("invalid {option} {text:?}: use a duration from 1s to 720h, such as 10m"))
 }

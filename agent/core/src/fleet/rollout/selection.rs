@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::parts::{Part, changed_assignments};
-use super::policy::Scope;
+use super::policy::StageScope;
+use super::revision_parts::{RevisionPart, revision_parts_for_site_groups};
 use crate::digest::Digest;
 use crate::fleet::blob::BlobRef;
-use crate::fleet::desired::{Comparison, Revision, RevisionId};
+use crate::fleet::desired::{Revision, RevisionComparison, RevisionId};
 use crate::fleet::registry::Site;
-use crate::fleet::release::transfer::part_of_item;
-use crate::fleet::report::{Attribution, Report};
-use crate::fleet::{Labels, selects};
+use crate::fleet::release::transfer::release_part_for_bundle_item;
+use crate::fleet::report::{ProblemAttribution, Report};
+use crate::fleet::{Labels, matches_selector};
 use crate::state::tables::UnixMs;
 
 /// The hub's information about an admitted site.
@@ -24,10 +24,10 @@ pub struct SiteFacts {
     pub record: Arc<Site>,
     /// The site's latest report. `None` while the site is offline.
     pub report: Option<Arc<Report>>,
-    /// What the hub has concluded from the site's successive reports.
-    pub attribution: Arc<Attribution>,
-    /// Whether the site may not be changed now, because it is outside its maintenance window. Such a site does not
-    /// become a member, and a stage that needs it waits without a timeout.
+    /// The hub's conclusions about which of the site's problems started with a revision, drawn from successive reports.
+    pub attribution: Arc<ProblemAttribution>,
+    /// Whether the site is outside its maintenance window. Such a site must not be changed now, so it does not join the
+    /// rollout. If a stage needs this site, the stage waits without a timeout.
     pub is_outside_window: bool,
     /// When the site's maintenance window opens. `None` if `is_outside_window` is false, or if the window cannot open.
     pub window_opens_ms: Option<UnixMs>,
@@ -36,78 +36,92 @@ pub struct SiteFacts {
 /// All admitted sites, by name.
 pub type Sites = BTreeMap<String, SiteFacts>;
 
-/// The maximum number of members of a count-based stage, as a multiple of the stage's size. A stage replaces a member
-/// that has not tested the revision, but the replacement may not test the revision either. Without this limit, repeated
-/// replacements could spread the revision through the fleet.
-const MEMBERS_PER_STAGE_SLOT_MAX: usize = 3;
+/// A stage that is given as a number or percentage may grow to this multiple of its planned size.
+///
+/// A stage grows when one of its sites does not try out the revision, for example because its nodes are switched off.
+/// The stage then adds another site, whose nodes may be off too. Without this limit, the revision could spread through
+/// the whole fleet in this way.
+const STAGE_GROWTH_FACTOR_MAX: usize = 3;
 
 /// The current members of all stages.
 #[derive(Default)]
-pub(super) struct Membership<'a> {
+pub(super) struct RolloutMembership<'a> {
     pub names: BTreeSet<&'a str>,
-    /// The number of members that can test the revision later, such as when their nodes return.
+    /// The number of sites that have not tried out the revision yet, but can do so later. For example, the nodes that
+    /// the revision changes are switched off for the night.
     pub untested: usize,
-    /// The number of members that cannot test the revision.
+    /// The number of sites that cannot test the revision. For example, the revision changes only kiosk nodes, and the
+    /// site has none.
     pub untestable: usize,
     /// The number of sites that have left the current stage, because they were removed or are no longer affected.
     pub withdrawn: usize,
-    /// The untested part of the revision, if the current stage was added to test such a part.
-    pub part: Option<Part>,
-    /// The number of members that are ignored when the current stage is filled. The other counts in this struct exclude
-    /// these members. A stage that was added to test a part ignores the members of earlier stages.
+    /// Set if the controller has inserted the current stage to try out an untested change at one site. The value
+    /// identifies that change.
+    pub part: Option<RevisionPart>,
+    /// The number of members from earlier stages that do not count toward the size of the current stage.
+    ///
+    /// This is normally zero, because the size of a stage includes all earlier stages. But an inserted stage (`part` is
+    /// set) needs one site of its own, so it ignores all earlier members. They still appear in `names`, but not in the
+    /// other counts of this struct.
     pub uncounted: usize,
 }
 
-impl Membership<'_> {
-    /// The number of members whose nodes run the revision, or will run it. Excludes the `uncounted` members.
-    fn exposed(&self) -> usize {
+impl RolloutMembership<'_> {
+    /// The number of member sites whose nodes run the revision, or will run it. This leaves out the sites that cannot
+    /// try the revision (`untestable`). In an inserted stage, it also leaves out the members of earlier stages
+    /// (`uncounted`).
+    fn count_sites_running_revision(&self) -> usize {
         self.names.len() - self.uncounted - self.untestable
     }
 
-    /// Whether any member is untested, untestable or withdrawn. If so, even a filled stage may add a replacement.
-    pub(super) fn needs_replacements(&self) -> bool {
+    /// Whether the stage should add more sites, even if it has already reached its planned size.
+    ///
+    /// Some members cannot show whether the revision works: they have not tried it yet, are unable to try it, or have
+    /// left the stage. Other sites must then take their place.
+    pub(super) fn needs_replacement_sites(&self) -> bool {
         self.untested + self.untestable + self.withdrawn > 0
     }
 }
 
-/// The affected sites, in the order in which stages take them.
-pub(super) struct Candidates {
+/// The sites that the new revision affects, in the order in which they join the rollout.
+pub(super) struct CandidateSites {
     from: RevisionId,
     names: Vec<String>,
-    /// The same names, for lookups.
+    /// The contents of `names` as a set, for lookups.
     name_set: BTreeSet<String>,
-    /// One `Part` for each distinct site selector among the shared assignments that differ between the revisions. An
-    /// assignment that selects all sites has no part.
-    pub assignments: BTreeSet<Part>,
+    /// The site selectors, such as `region=north`, of the `assignment` blocks that the new revision adds, changes or
+    /// removes. Blocks that select all sites are left out, and so are `site` blocks, which configure a single site.
+    pub changed_site_selectors: BTreeSet<RevisionPart>,
     /// Whether the new revision has a release that the old one lacks.
     pub has_new_release: bool,
 }
 
 /// Returns each release of a revision, with the sites that get it.
-fn release_assignments(revision: &Revision) -> BTreeSet<(&str, &Labels, BlobRef)> {
+fn releases_with_selectors(revision: &Revision) -> BTreeSet<(&str, &Labels, BlobRef)> {
     let mut found = BTreeSet::new();
     for assignment in &revision.assignments {
-        let releases = assignment.items.iter().filter(|item| part_of_item(item.kind, &item.name).is_some());
+        let releases =
+            assignment.items.iter().filter(|item| release_part_for_bundle_item(item.kind, &item.name).is_some());
         found.extend(releases.map(|item| (assignment.name.as_str(), &assignment.sites, item.content)));
     }
     found
 }
 
-impl Candidates {
+impl CandidateSites {
     /// Lists the sites that the change from `from` to `to` affects. The order is the same in every rollout, so a
-    /// repeated attempt reaches the same sites first. The order is not alphabetical, because similar names often mean
-    /// similar sites.
-    pub(super) fn new(from: &Revision, to: &Revision, sites: &Sites) -> Candidates {
-        let mut comparison = Comparison::new(from, to);
-        let affected = sites.iter().filter(|(name, site)| comparison.affects(name, &site.record.labels));
+    /// repeated attempt reaches the same sites first. The order is not alphabetical, because sites with similar names
+    /// are often alike, and an early stage should test different kinds of site.
+    pub(super) fn new(from: &Revision, to: &Revision, sites: &Sites) -> CandidateSites {
+        let mut comparison = RevisionComparison::new(from, to);
+        let affected = sites.iter().filter(|(name, site)| comparison.affects_site(name, &site.record.labels));
         let mut names: Vec<String> = affected.map(|(name, _)| name.clone()).collect();
         names.sort_by_cached_key(|name| Digest::of(name.as_bytes()));
-        Candidates {
+        CandidateSites {
             from: from.id,
             name_set: names.iter().cloned().collect(),
             names,
-            assignments: changed_assignments(from, to),
-            has_new_release: !release_assignments(to).is_subset(&release_assignments(from)),
+            changed_site_selectors: revision_parts_for_site_groups(from, to),
+            has_new_release: !releases_with_selectors(to).is_subset(&releases_with_selectors(from)),
         }
     }
 
@@ -122,35 +136,38 @@ impl Candidates {
     /// The sites in a stage's scope that are not members yet, whether or not they are online.
     pub(super) fn non_members_in_scope<'a>(
         &'a self,
-        scope: &Scope,
+        scope: &StageScope,
         members: &BTreeSet<&str>,
         sites: &'a Sites,
     ) -> impl Iterator<Item = (&'a str, &'a SiteFacts)> {
         let others = self.names.iter().filter(|name| !members.contains(name.as_str()));
         others.filter_map(|name| Some((name.as_str(), sites.get(name)?))).filter(move |(name, site)| match scope {
-            Scope::Labels(selector) => selects(selector, name, &site.record.labels),
-            Scope::Total(_) => true,
+            StageScope::Labels(selector) => matches_selector(selector, name, &site.record.labels),
+            StageScope::Total(_) => true,
         })
     }
 
-    /// The sites that the current stage could add, if they were ready.
-    pub(super) fn eligible<'a>(
+    /// The sites that qualify for the current stage, whether or not they are ready to be updated now.
+    pub(super) fn eligible_for_stage<'a>(
         &'a self,
-        scope: &Scope,
-        members: &Membership<'_>,
+        scope: &StageScope,
+        members: &RolloutMembership<'_>,
         sites: &'a Sites,
     ) -> impl Iterator<Item = (&'a str, &'a SiteFacts)> {
         let others = self.non_members_in_scope(scope, &members.names, sites);
-        others.filter(|(name, site)| members.part.as_ref().is_none_or(|part| part.reaches(name, site)))
+        others.filter(|(name, site)| members.part.as_ref().is_none_or(|part| part.applies_to_site(name, site)))
     }
 
     fn runs_stable_revision(&self, report: &Report) -> bool {
         report.applied == self.from && report.converged
     }
 
-    /// Whether a site could be changed now, but is still applying the stable revision. The report of such a site cannot
-    /// serve as a baseline, because problems of the stable revision may still appear.
-    pub(super) fn is_lagging(&self, site: &SiteFacts) -> bool {
+    /// Whether a site is still applying the stable revision. Always false while the site is outside its maintenance
+    /// window.
+    ///
+    /// Such a site should not join the rollout yet. The rollout records a site's existing problems when the site joins
+    /// (`HealthBaseline`). A problem that the stable revision causes after that would be blamed on the new revision.
+    pub(super) fn is_applying_stable_revision(&self, site: &SiteFacts) -> bool {
         let has_refused = |report: &Report| {
             report.rejected.as_ref().is_some_and(|rejected| rejected.revision == self.from)
                 || report.details.reverted.as_ref().is_some_and(|reverted| reverted.revision == self.from)
@@ -159,58 +176,77 @@ impl Candidates {
             && site.report.as_deref().is_some_and(|report| !self.runs_stable_revision(report) && !has_refused(report))
     }
 
-    /// The number of members that a stage should have. This total includes the members of earlier stages, unless the
-    /// stage was added to test a part of the revision.
-    fn places(&self, scope: &Scope, members: &Membership<'_>) -> usize {
+    /// The number of members that a stage should have, including the members of earlier stages.
+    ///
+    /// The exception is a stage that was inserted to try out an untested change (`RolloutMembership::part`). It needs
+    /// exactly one new site, regardless of earlier stages.
+    fn wanted_member_count(&self, scope: &StageScope, members: &RolloutMembership<'_>) -> usize {
         match scope {
             _ if members.part.is_some() => 1,
-            Scope::Labels(_) => usize::MAX,
-            Scope::Total(amount) => amount.count_rounded_up(self.len()),
+            StageScope::Labels(_) => usize::MAX,
+            StageScope::Total(amount) => amount.count_rounded_up(self.len()),
         }
     }
 
-    /// The number of sites that a stage still needs. A member that has tested nothing does not count toward the stage's
-    /// size.
-    pub(super) fn vacancies(&self, scope: &Scope, members: &Membership<'_>) -> usize {
-        self.places(scope, members).saturating_sub(members.exposed() - members.untested)
+    /// The number of sites that a stage still needs to add. Members that have not tested the revision, or cannot test
+    /// it, do not count toward the stage's size.
+    pub(super) fn missing_member_count(&self, scope: &StageScope, members: &RolloutMembership<'_>) -> usize {
+        self.wanted_member_count(scope, members)
+            .saturating_sub(members.count_sites_running_revision() - members.untested)
     }
 
-    /// Returns the sites that a stage would add, assuming that all `members` have tested the revision.
+    /// Predicts which sites a stage will add. `members` are the sites of earlier stages. The prediction assumes that
+    /// all of them will test the revision. If some do not, the real stage adds more sites to make up for them.
     pub(super) fn select_new_members<'a>(
         &'a self,
-        scope: &Scope,
+        scope: &StageScope,
         members: &BTreeSet<&str>,
         sites: &'a Sites,
     ) -> Vec<(&'a str, &'a Report)> {
-        self.select(scope, &Membership { names: members.clone(), ..Membership::default() }, sites, &|_| false)
+        self.select_sites_for_stage(
+            scope,
+            &RolloutMembership { names: members.clone(), ..RolloutMembership::default() },
+            sites,
+            &|_| false,
+        )
     }
 
-    /// Returns the online sites that a stage can add now, with the reports that become their baselines. A site that is
-    /// still applying the stable revision qualifies only if `is_stuck` returns true, which means that the site has had
-    /// enough time to apply that revision.
+    /// Returns the online sites that a stage can add now. Each comes with its current report, which becomes its
+    /// `HealthBaseline`.
     ///
-    /// Sites that run the stable revision on all their nodes come first. Among those, sites without problems come
-    /// first. A site with absent nodes never replaces an untested member. Otherwise one stage would spread to the whole
-    /// fleet at night, when nodes are shut down.
-    pub(super) fn select<'a>(
+    /// A site is skipped while it is still applying the stable revision. Once `is_stuck` returns true for the site, it
+    /// has had enough time and is no longer skipped.
+    ///
+    /// Sites are preferred by these criteria, in this order:
+    ///
+    /// 1. All nodes of the site run the stable revision.
+    /// 2. The site has no absent nodes.
+    /// 3. The site has no problems.
+    ///
+    /// A stage may exceed its planned size to make up for members that have not tested the revision. It never adds a
+    /// site with absent nodes for that purpose. Otherwise the stage would keep growing at night, when nodes are shut
+    /// down everywhere.
+    pub(super) fn select_sites_for_stage<'a>(
         &'a self,
-        scope: &Scope,
-        members: &Membership<'_>,
+        scope: &StageScope,
+        members: &RolloutMembership<'_>,
         sites: &'a Sites,
         is_stuck: &dyn Fn(&str) -> bool,
     ) -> Vec<(&'a str, &'a Report)> {
         let mut available: Vec<(&str, &Report)> = self
-            .eligible(scope, members, sites)
-            .filter(|(name, site)| !site.is_outside_window && (!self.is_lagging(site) || is_stuck(name)))
+            .eligible_for_stage(scope, members, sites)
+            .filter(|(name, site)| {
+                !site.is_outside_window && (!self.is_applying_stable_revision(site) || is_stuck(name))
+            })
             .filter_map(|(name, site)| Some((name, site.report.as_deref()?)))
             .collect();
         available.sort_by_key(|(_, report)| {
-            (!self.runs_stable_revision(report), report.details.has_absent_nodes, report.fault_count() > 0)
+            (!self.runs_stable_revision(report), report.details.has_absent_nodes, report.failure_count() > 0)
         });
-        let (places, exposed) = (self.places(scope, members), members.exposed());
+        let (places, exposed) = (self.wanted_member_count(scope, members), members.count_sites_running_revision());
         let capacity = self
-            .vacancies(scope, members)
-            .min(places.saturating_mul(MEMBERS_PER_STAGE_SLOT_MAX).saturating_sub(exposed));
+            .missing_member_count(scope, members)
+            .min(places.saturating_mul(STAGE_GROWTH_FACTOR_MAX).saturating_sub(exposed));
         let mut selected = Vec::new();
         for (name, report) in available {
             let limit = if report.details.has_absent_nodes { places.saturating_sub(exposed) } else { capacity };

@@ -14,11 +14,11 @@ use crate::fleet::Labels;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Assignment, Item, ItemKind, Revision, RevisionId};
 use crate::fleet::registry::Site;
-use crate::fleet::report::{Details, Problem, ProblemKind, RejectedRevision, Report, StoredReport};
+use crate::fleet::report::{Problem, ProblemKind, RejectedRevision, Report, SiteReportDetails, StoredReport};
 use crate::state::tables::DocumentOp;
 use crate::state::{Command, Proposal, Reply, State, apply};
 
-/// A simulated site. It applies its target within a second.
+/// A simulated site. It applies its target revision within a second.
 #[derive(Default)]
 struct SimulatedSite {
     labels: Labels,
@@ -31,8 +31,9 @@ struct SimulatedSite {
     /// The revision that makes the site's check fail.
     breaks_on: Option<RevisionId>,
     old_problems: Vec<&'static str>,
-    /// The details of the site's reports. Each failed node in them is also reported as a problem.
-    details: Details,
+    /// The details to include in the site's reports. The report also gets one "node has failed" problem for each node
+    /// in `details.failed_nodes.total`.
+    details: SiteReportDetails,
     is_outside_window: bool,
     history: BTreeSet<RevisionId>,
 }
@@ -123,11 +124,16 @@ impl SimulatedHub {
         self.devices.iter().map(facts).collect()
     }
 
-    fn plan(&self, revision: RevisionId, stages: &str, text: PolicyText<'_>) -> Result<Vec<DocumentOp>, RolloutError> {
-        self.plan_from_base(0, revision, stages, text)
+    fn ops_to_start(
+        &self,
+        revision: RevisionId,
+        stages: &str,
+        text: PolicyText<'_>,
+    ) -> Result<Vec<DocumentOp>, RolloutError> {
+        self.ops_to_start_with_base_revision(0, revision, stages, text)
     }
 
-    fn plan_from_base(
+    fn ops_to_start_with_base_revision(
         &self,
         base: RevisionId,
         revision: RevisionId,
@@ -140,7 +146,7 @@ impl SimulatedHub {
     }
 
     fn start(&mut self, revision: RevisionId, stages: &str, text: PolicyText<'_>) {
-        assert!(self.write(self.plan(revision, stages, text).unwrap()));
+        assert!(self.write(self.ops_to_start(revision, stages, text).unwrap()));
     }
 
     fn apply_operator_action(&mut self, action: Action) {
@@ -150,7 +156,7 @@ impl SimulatedHub {
     fn run_for_seconds(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now = self.now + Duration::from_secs(1);
-            let targets = Targets::load(&self.state);
+            let targets = TargetRevisions::load(&self.state);
             for (name, device) in self.devices.iter_mut().filter(|(_, site)| !site.is_offline && !site.is_frozen) {
                 let target = targets.as_ref().map_or(0, |targets| targets.revision(name));
                 if device.rejects != Some(target) {
@@ -171,7 +177,7 @@ impl SimulatedHub {
         assert!(step.deadline.is_none_or(|at| at > self.now), "a deadline that has passed makes the leader spin");
         for probe in &step.probes {
             let device = Some(&self.devices[&probe.site]).filter(|device| !device.is_offline && !device.is_frozen);
-            self.controller.record_probe_result(self.now, probe, device.map(SimulatedSite::report).as_ref());
+            self.controller.record_requested_report(self.now, probe, device.map(SimulatedSite::report).as_ref());
         }
         !step.ops.is_empty() && self.write(step.ops)
     }
@@ -240,7 +246,7 @@ fn every_kind_of_failure_undoes_the_rollout_in_its_first_stage() {
 }
 
 #[test]
-fn each_kind_of_site_failure_has_its_own_timeout_before_the_rollout_is_undone() {
+fn each_kind_of_site_failure_undoes_the_rollout_after_its_own_timeout() {
     type Fault = fn(&mut SimulatedSite);
     let faults: [(Fault, &str, u64); 5] = [
         (|site| site.rejects = Some(1), "", 0),
@@ -254,7 +260,8 @@ fn each_kind_of_site_failure_has_its_own_timeout_before_the_rollout_is_undone() 
         hub.start(1, "ring=0", PolicyText { wait: "1h", timeout, ..DEFAULT_POLICY });
         hub.run_for_seconds(40);
         fault(hub.site("s1"));
-        // The hub detects the fault during the first simulated second of this call.
+        // The hub needs 1 second to notice the fault, and only then starts the timeout. So the rollout is still running
+        // after `limit_seconds`, and is undone 1 second later.
         hub.run_for_seconds(limit_seconds);
         assert_eq!(hub.rollout().phase, Phase::Running, "{limit_seconds}");
         hub.run_for_seconds(1);
@@ -274,7 +281,7 @@ fn a_site_is_not_reported_as_updated_if_it_goes_offline_before_the_update() {
 }
 
 #[test]
-fn a_rollout_stops_only_when_the_failures_exceed_the_limit() {
+fn a_rollout_is_undone_only_if_more_sites_fail_than_its_failure_limit_allows() {
     for (failures, broken, expected) in [
         ("", 1, Phase::Undone),
         ("2", 2, Phase::Complete),
@@ -293,7 +300,7 @@ fn a_rollout_stops_only_when_the_failures_exceed_the_limit() {
 }
 
 #[test]
-fn the_wait_time_starts_when_the_last_site_has_updated() {
+fn the_wait_time_of_a_stage_starts_when_its_last_site_has_updated() {
     let mut hub = SimulatedHub::new(3);
     hub.site("s1").never_converges = true;
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
@@ -307,7 +314,7 @@ fn the_wait_time_starts_when_the_last_site_has_updated() {
 }
 
 #[test]
-fn the_leader_wakes_when_a_wait_time_or_a_probe_retry_is_due() {
+fn the_controller_asks_to_run_again_when_the_next_timer_expires() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
     hub.run_for_seconds(2);
@@ -332,15 +339,15 @@ fn a_site_problem_fails_a_rollout_only_if_it_is_new_and_persistent() {
     hub.site("s1").breaks_on = None;
     hub.run_for_seconds(300);
     assert_eq!(hub.phase_and_stage(), (Phase::Running, 1));
-    // `s0` replaces its old problem with a new one. The new problem fails the rollout, although `s0` belongs to a stage
-    // that has already passed its gate.
+    // Give `s0` a problem that it did not have before the rollout. (`old_problems` is simply a list of problems for the
+    // site to report.) The stage of `s0` has already passed its gate, but the new problem still fails the rollout.
     hub.site("s0").old_problems = vec!["scanner"];
     hub.run_for_seconds(62);
     assert_eq!(hub.phase_and_stage(), (Phase::Undone, 1));
 }
 
 #[test]
-fn the_wait_time_starts_again_after_a_leader_change_or_a_pause() {
+fn the_wait_time_of_a_stage_restarts_after_a_leader_change_or_a_rollout_pause() {
     let mut hub = SimulatedHub::new(4);
     hub.start(1, "1", SHORT_WAIT_POLICY);
     hub.run_for_seconds(9);
@@ -356,7 +363,7 @@ fn the_wait_time_starts_again_after_a_leader_change_or_a_pause() {
 }
 
 #[test]
-fn a_new_leader_stops_waiting_for_a_site_once_the_old_leader_marks_the_site_as_failed() {
+fn a_new_leader_honors_a_site_failure_that_the_old_leader_recorded() {
     let mut hub = SimulatedHub::new(3);
     hub.start(1, "ring=0", PolicyText { failures: "1", ..SHORT_WAIT_POLICY });
     hub.run_for_seconds(1);
@@ -386,7 +393,7 @@ fn a_stage_waits_for_sites_that_are_reconnecting() {
 }
 
 #[test]
-fn a_stage_passes_its_gate_only_if_a_site_has_tested_the_revision() {
+fn a_stage_completes_only_if_a_site_has_tested_the_revision() {
     let mut hub = SimulatedHub::new(4);
     ["s0", "s1"].into_iter().for_each(|name| hub.site(name).is_offline = true);
     hub.start(1, "ring=0", SHORT_WAIT_POLICY);
@@ -397,8 +404,8 @@ fn a_stage_passes_its_gate_only_if_a_site_has_tested_the_revision() {
     hub.devices.values_mut().for_each(|device| device.breaks_on = Some(2));
     hub.start(2, "ring=0", PolicyText { failures: "5", ..SHORT_WAIT_POLICY });
     hub.run_for_seconds(100);
-    // The revision affects no site of ring 0, so the rollout adds a canary stage with one site from outside that ring.
-    // Only that site has run the revision.
+    // The first stage (`ring=0`) is empty, because revision 2 affects none of its sites. The rollout therefore adds a
+    // canary stage with one site. That site fails, so the revision reaches only one of `s2` and `s3`.
     let updated = ["s2", "s3"].into_iter().filter(|name| hub.devices[*name].history.contains(&2)).count();
     assert_eq!((hub.phase_and_stage(), updated), ((Phase::Undone, 1), 1));
 }
@@ -411,7 +418,7 @@ fn a_halted_rollout_can_be_resumed_and_then_undone() {
     hub.start(1, "ring=0", PolicyText { failures: "10%", on_failure: "halt", ..SHORT_WAIT_POLICY });
     hub.run_for_seconds(100);
     assert_eq!((hub.phase_and_stage(), hub.site("s0").applied), ((Phase::Halted, 0), 1));
-    assert_eq!(hub.plan(2, "", DEFAULT_POLICY), Err(RolloutError::Active { to: 1, phase: Phase::Halted }));
+    assert_eq!(hub.ops_to_start(2, "", DEFAULT_POLICY), Err(RolloutError::Active { to: 1, phase: Phase::Halted }));
     hub.apply_operator_action(Action::Resume);
     hub.run_for_seconds(100);
     assert_eq!((hub.rollout().phase, hub.rollout().failure), (Phase::Complete, None));
@@ -424,12 +431,13 @@ fn a_halted_rollout_can_be_resumed_and_then_undone() {
 #[test]
 fn concurrent_rollout_changes_cannot_overwrite_each_other() {
     let mut hub = SimulatedHub::new(4);
-    let (first, second) = (hub.plan(1, "", DEFAULT_POLICY).unwrap(), hub.plan(2, "", DEFAULT_POLICY).unwrap());
+    let (first, second) =
+        (hub.ops_to_start(1, "", DEFAULT_POLICY).unwrap(), hub.ops_to_start(2, "", DEFAULT_POLICY).unwrap());
     assert_eq!((hub.write(first), hub.write(second)), (true, false));
-    assert_eq!(hub.plan(2, "", DEFAULT_POLICY), Err(RolloutError::BaseChanged { base: 0, stable: 1 }));
+    assert_eq!(hub.ops_to_start(2, "", DEFAULT_POLICY), Err(RolloutError::BaseChanged { base: 0, stable: 1 }));
     hub.apply_operator_action(Action::Undo);
-    assert_eq!(hub.plan(3, "", DEFAULT_POLICY), Err(RolloutError::UnknownRevision(3)));
-    assert!(matches!(hub.plan(1, "rnig=0", SHORT_WAIT_POLICY), Err(RolloutError::EmptyStage(_))));
+    assert_eq!(hub.ops_to_start(3, "", DEFAULT_POLICY), Err(RolloutError::UnknownRevision(3)));
+    assert!(matches!(hub.ops_to_start(1, "rnig=0", SHORT_WAIT_POLICY), Err(RolloutError::EmptyStage(_))));
 
     hub.start(1, "1", SHORT_WAIT_POLICY);
     let sites = hub.sites();
@@ -456,7 +464,7 @@ fn rollout_stages_and_gate_options_are_validated() {
     let parse = |stages: &str, text: PolicyText<'_>| {
         let stages: Vec<String> = stages.split(',').map(String::from).collect();
         let (stages, _) = PolicyText { stages: &stages, ..text }.parse()?;
-        Ok::<_, String>(stages.iter().map(Scope::to_string).collect::<Vec<_>>().join(","))
+        Ok::<_, String>(stages.iter().map(StageScope::to_string).collect::<Vec<_>>().join(","))
     };
     assert_eq!(parse("ring=0+eu=y*, 3,0.5%", DEFAULT_POLICY).unwrap(), "eu=y*+ring=0,3,0.5%,100%");
     for stages in ["", "0", "0%", "101%", "-1", "%", "1.234%", "ring", "ring=", "a=1+a=2", "10%,5%", "100%,a=1", "5,5"]
@@ -485,7 +493,7 @@ fn a_site_on_version_0_7_does_not_count_as_having_tested_a_release() {
 }
 
 #[test]
-fn the_update_timeout_is_suspended_while_a_node_restart_awaits_the_maintenance_window() {
+fn a_site_does_not_time_out_while_its_restart_waits_for_the_maintenance_window() {
     let mut hub = hub_with_release();
     hub.site("s0").never_converges = true;
     hub.start(3, "ring=0", PolicyText::default());
@@ -501,12 +509,12 @@ fn the_update_timeout_is_suspended_while_a_node_restart_awaits_the_maintenance_w
 }
 
 #[test]
-fn a_rollout_is_not_undone_while_nodes_wait_to_restart_for_an_earlier_release() {
+fn a_rollout_waits_for_the_maintenance_window_of_a_site_with_an_unfinished_update() {
     let mut hub = SimulatedHub::new(1);
     hub.start(1, "", DEFAULT_POLICY);
     hub.site("s0").never_converges = true;
     hub.run_for_seconds(5);
-    assert!(hub.write(hub.plan_from_base(1, 2, "1", SHORT_WAIT_POLICY).unwrap()));
+    assert!(hub.write(hub.ops_to_start_with_base_revision(1, 2, "1", SHORT_WAIT_POLICY).unwrap()));
     hub.run_for_seconds(130);
     assert_eq!(hub.site("s0").applied, 2);
     hub.site("s0").is_outside_window = true;
@@ -521,7 +529,7 @@ fn a_rollout_is_not_undone_while_nodes_wait_to_restart_for_an_earlier_release() 
 /// A hub with four sites, whose revision 3 assigns a release to all of them.
 fn hub_with_release() -> SimulatedHub {
     let mut hub = SimulatedHub::new(4);
-    let name = crate::fleet::release::Part::Agent.key().to_owned();
+    let name = crate::fleet::release::ReleasePart::Agent.key().to_owned();
     let items = vec![Item { kind: ItemKind::Key, name, content: BlobRef::of(b"{}") }];
     let documents = Revision::new(3, vec![Assignment { items, ..Assignment::default() }]).documents();
     let put = |document| DocumentOp::Put { document: Box::new(document), cas: None };

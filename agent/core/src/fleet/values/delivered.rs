@@ -6,57 +6,57 @@ use std::time::Duration;
 
 use super::Series;
 use super::backlog::QueuedSampling;
-use super::recent::{SITE_BYTES_MAX, value_freshness_period_ms};
+use super::recent::{SITE_MEMORY_BYTES_MAX, stale_after_ms};
 use crate::Instant;
 
 #[derive(Debug)]
-struct DeliveredValue {
+struct AcknowledgedValue {
     sequence: u64,
     received: Instant,
     interval_s: u32,
     value: f64,
 }
 
-/// The latest value of each series, except for series that have ended. The total size is limited to the amount that the
-/// hub stores for one site.
+/// For each series, the latest value that the hub has acknowledged. A series is removed once the node reports the end
+/// of that series. This cache has the same size limit as the hub has for one site's values (`SITE_MEMORY_BYTES_MAX`).
 #[derive(Debug, Default)]
-pub(super) struct DeliveredValues {
-    values: BTreeMap<Series, DeliveredValue>,
+pub(super) struct AcknowledgedValues {
+    values: BTreeMap<Series, AcknowledgedValue>,
     bytes: usize,
 }
 
-impl DeliveredValues {
+impl AcknowledgedValues {
     pub(super) fn is_empty(&self) -> bool {
         self.values.is_empty()
     }
 
-    /// Adds a sampling that is newer than all earlier ones.
+    /// Stores values that the hub has just acknowledged. They must be newer than all values that were added before.
     pub(super) fn add(&mut self, QueuedSampling { sequence, received, interval_s, values }: QueuedSampling) {
         for (series, value) in values {
             if self.values.remove(&series).is_some() {
-                self.bytes -= series.cost_bytes();
+                self.bytes -= series.memory_bytes();
             }
-            if let Some(value) = value.filter(|_| self.bytes + series.cost_bytes() <= SITE_BYTES_MAX) {
-                self.bytes += series.cost_bytes();
-                self.values.insert(series, DeliveredValue { sequence, received, interval_s, value });
+            if let Some(value) = value.filter(|_| self.bytes + series.memory_bytes() <= SITE_MEMORY_BYTES_MAX) {
+                self.bytes += series.memory_bytes();
+                self.values.insert(series, AcknowledgedValue { sequence, received, interval_s, value });
             }
         }
     }
 
-    /// Evicts the values that were already stale when the newest value was received, such as the values of a removed
-    /// node.
-    pub(super) fn remove_stale(&mut self) {
+    /// Evicts stale values, such as those of a removed node. A value's age is measured against the newest value in this
+    /// cache, not against the clock.
+    pub(super) fn remove_stale_values(&mut self) {
         let Some(newest) = self.values.values().map(|value| value.received).max() else { return };
-        self.values.retain(|_, value| {
-            newest < value.received + Duration::from_millis(value_freshness_period_ms(value.interval_s))
-        });
-        self.bytes = self.values.keys().map(Series::cost_bytes).sum();
+        self.values
+            .retain(|_, value| newest < value.received + Duration::from_millis(stale_after_ms(value.interval_s)));
+        self.bytes = self.values.keys().map(Series::memory_bytes).sum();
     }
 
-    /// Returns the values in their original samplings, newest first.
+    /// Converts the values back into queue entries, newest first. Values that a node measured together end up in the
+    /// same entry.
     pub(super) fn into_samplings(self) -> impl Iterator<Item = QueuedSampling> {
         let mut samplings = BTreeMap::new();
-        for (series, DeliveredValue { sequence, received, interval_s, value }) in self.values {
+        for (series, AcknowledgedValue { sequence, received, interval_s, value }) in self.values {
             let empty = QueuedSampling { sequence, received, interval_s, values: Vec::new() };
             samplings.entry(sequence).or_insert(empty).values.push((series, Some(value)));
         }

@@ -1,7 +1,8 @@
 //! Encodes the current values of sites in the Prometheus text format.
 //!
-//! Samples have no timestamps. Prometheus therefore notices at once when a series vanishes, and sees no gaps between
-//! values that are minutes apart.
+//! The samples have no timestamps, so Prometheus records each value as if it was measured at the time of the scrape.
+//! This has two advantages. A graph has no gaps, even if the values are measured minutes apart. And Prometheus ends a
+//! series as soon as it is missing from a scrape, which it does not do for samples with timestamps.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,9 +12,9 @@ use super::series::exported_site_labels;
 use crate::fleet::Labels;
 use crate::state::tables::UnixMs;
 
-const DROPPED_METRIC: &str = "lictor_values_dropped_total";
+const DROPPED_VALUES_METRIC_NAME: &str = "lictor_values_dropped_total";
 
-/// A response that is built one site at a time.
+/// The response to a Prometheus scrape, built one site at a time.
 #[derive(Debug, Default)]
 pub struct Exposition {
     /// The output lines, grouped by metric, because the format requires all lines of a metric to be adjacent.
@@ -28,7 +29,7 @@ impl Exposition {
         for (series, value) in values.current(now_ms) {
             self.add_sample(&series.exported_name(), site_labels().chain(series.labels()), value);
         }
-        self.add_sample(DROPPED_METRIC, site_labels(), values.dropped() as f64);
+        self.add_sample(DROPPED_VALUES_METRIC_NAME, site_labels(), values.dropped_value_count() as f64);
     }
 
     fn add_sample<'a>(&mut self, name: &str, labels: impl Iterator<Item = (&'a str, &'a str)>, value: f64) {

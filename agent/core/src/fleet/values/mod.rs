@@ -35,24 +35,25 @@ use serde::{Deserialize, Serialize};
 
 pub use series::{InvalidSeries, Series};
 
-/// The limit on the total [`Series::cost_bytes`] of the series that one node sends, which allows about 600 series.
-const NODE_SERIES_BYTES_MAX: usize = 96 << 10;
+/// The limit on the total [`Series::memory_bytes`] of the series that one node sends, which allows about 600 series.
+const NODE_SERIES_MEMORY_BYTES_MAX: usize = 96 << 10;
 
 /// The values that one node measured at one time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Sampling {
-    /// The time until the node samples these series again, in seconds.
+    /// The time until the node samples the series in `values` again, in seconds.
     pub interval_s: u32,
-    /// The values. `None` marks the end of a series that the node no longer has.
+    /// The measured value of each series. `None` means that the series has ended, because the node no longer has it.
     pub values: BTreeMap<Series, Option<f64>>,
 }
 
-/// What a node sends to its leader.
+/// The message in which a node sends its measured values to the site's leader.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeValues {
-    /// One sampling for each distinct sampling interval that has values to send.
+    /// The values to send, grouped by their sampling interval.
     pub samplings: Vec<Sampling>,
-    /// The number of selected values that exceeded a limit.
+    /// The number of values that the node should have sent but dropped, because their series exceeded a size limit or
+    /// was a duplicate.
     pub dropped: u32,
 }
 
@@ -62,43 +63,44 @@ impl NodeValues {
         self.samplings.is_empty() && self.dropped == 0
     }
 
-    /// Whether all series belong to `node` and stay within the size limit. Twice the node's limit is allowed, because
-    /// one message may end all of a node's series and start as many new series.
+    /// Whether all series belong to `node` and stay within the size limit.
+    ///
+    /// The limit is twice `NODE_SERIES_MEMORY_BYTES_MAX`. If a node replaces all its series at once, a single
+    /// `NodeValues` holds both the end markers of the old series and the values of the new ones.
     pub fn is_valid_for(&self, node: &str) -> bool {
         let series = || self.samplings.iter().flat_map(|sampling| sampling.values.keys());
         series().all(|series| series.label("node") == Some(node))
-            && series().map(Series::cost_bytes).sum::<usize>() <= 2 * NODE_SERIES_BYTES_MAX
+            && series().map(Series::memory_bytes).sum::<usize>() <= 2 * NODE_SERIES_MEMORY_BYTES_MAX
     }
 }
 
-/// A sampling that the site's leader has queued.
+/// One entry of a `Batch`: the values that one node measured at one time, with their sequence number and age.
 #[derive(Clone, Debug, PartialEq)]
-pub struct AgedSampling {
-    /// The position in the leader's backlog. The hub uses this number to detect a sampling that it has already
-    /// received.
+pub struct SamplingWithAge {
+    /// The sequence number that the site's leader assigned to these values. The hub uses it to detect duplicates.
     pub sequence: u64,
-    /// The time since the leader received the sampling.
+    /// The time since the leader received these values.
     pub age_ms: u64,
-    /// The values.
+    /// The values that one node measured at one time.
     pub sampling: Sampling,
 }
 
-/// The samplings that a site sends in one message, oldest first.
+/// The measured values that a site sends to its hub in one message, oldest first.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Batch {
-    /// The samplings.
-    pub samplings: Vec<AgedSampling>,
+    /// The values, grouped by the node and the time of their measurement.
+    pub samplings: Vec<SamplingWithAge>,
     /// The number of values that the site has dropped since its leader started.
     pub dropped: u64,
 }
 
 impl Batch {
-    /// The number of values in all samplings.
+    /// The total number of values in the batch.
     pub fn value_count(&self) -> usize {
         self.samplings.iter().map(|aged| aged.sampling.values.len()).sum()
     }
 
-    /// Removes the samplings after `sequence`, and returns them as another batch.
+    /// Removes the entries whose sequence number is greater than `sequence`, and returns them as another batch.
     pub fn split_off_after(&mut self, sequence: u64) -> Batch {
         let later = self.samplings.extract_if(.., |aged| aged.sequence > sequence);
         Batch { samplings: later.collect(), dropped: self.dropped }

@@ -9,11 +9,12 @@ use std::time::Duration;
 use super::selection::{ValueRule, ValueSelection};
 use crate::Instant;
 
-/// How long the leader waits for samplings from other nodes, so that it can send them in one batch.
-const GATHER_DELAY: Duration = Duration::from_millis(500);
+/// How long the leader waits for values from other nodes, so that it can send them in one batch.
+const BATCHING_DELAY: Duration = Duration::from_millis(500);
 
-/// The number of batches that may be sent ahead of schedule, for example to deliver the first values of new checks.
-const EARLY_BATCHES_MAX: u32 = 3;
+/// How many extra batches of values may be sent on top of the regular rate, for example to deliver the first values of
+/// new checks.
+const BURST_BATCHES_MAX: u32 = 3;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -24,58 +25,69 @@ const BUDGET_PERIOD: Duration = Duration::from_secs(32 * 24 * 3600);
 /// The bytes that a batch costs in addition to its payload: packet headers and acknowledgments.
 const BATCH_OVERHEAD_BYTES: usize = 250;
 
-/// A site's use of its uplink for values.
+/// Limits how often a site sends batches of values, and how many bytes they use per month.
 #[derive(Debug, Default)]
-pub struct Pacer {
+pub struct BatchPacer {
     /// The average time between two batches.
     period: Duration,
     bytes_per_month: u64,
-    /// The time up to which the sent batches have used up the send schedule. Each batch that empties the backlog sets
-    /// this field to `max(field, now) + period`.
-    batches_scheduled_until: Instant,
-    /// The time at which the budget, which accrues at a constant rate, will cover all bytes sent so far.
+    /// When the next batch would be due if the site sent exactly one batch per `period`. A few batches may be sent
+    /// ahead of this time (`BURST_BATCHES_MAX`).
+    ///
+    /// Each batch that empties the backlog moves this time one `period` later. A time in the past is first moved up to
+    /// the present, so an idle site does not save up extra batches.
+    next_regular_batch_at: Instant,
+    /// The time up to which the site has already spent its traffic budget.
+    ///
+    /// The monthly budget is spread evenly over the month, so bytes can be converted into time. For example, a batch
+    /// that uses one hour's share of the budget moves this time one hour later.
     bytes_paid_until: Instant,
     exhausted_until: Option<Instant>,
 }
 
-impl Pacer {
-    /// Sets the pace from the intervals and budgets in `selection`. A changed interval or budget takes effect at once.
-    pub fn select(&mut self, selection: &ValueSelection) {
+impl BatchPacer {
+    /// Sets the batch rate and the traffic budget from the rules in `selection`. A changed interval or budget takes
+    /// effect at once.
+    pub fn configure(&mut self, selection: &ValueSelection) {
         let rules = || selection.0.iter();
         let interval_s = rules().map(|rule| rule.interval_seconds).min().unwrap_or(1);
         let megabytes = match selection.is_empty() {
             true => ValueRule::default().megabytes_per_month.into(),
             false => rules().map(|rule| u64::from(rule.megabytes_per_month)).sum::<u64>(),
         };
-        // Make the period 10% shorter than the sampling interval, so that one late batch does not delay all later
-        // batches.
+        // Make the time between batches 10% shorter than the sampling interval. The site can then catch up after a late
+        // batch, instead of sending all later batches late too.
         let (period, bytes_per_month) = (Duration::from_secs(interval_s.into()) * 9 / 10, megabytes * 1_000_000);
         if (period, bytes_per_month) != (self.period, self.bytes_per_month) {
-            *self = Pacer { period, bytes_per_month, ..Pacer::default() };
+            *self = BatchPacer { period, bytes_per_month, ..BatchPacer::default() };
         }
     }
 
-    /// When to send a backlog whose oldest sampling was received at `oldest`.
-    pub fn due(&self, oldest: Instant) -> Instant {
-        let scheduled = self.batches_scheduled_until.since_start().saturating_sub(self.period * EARLY_BATCHES_MAX);
-        (oldest + GATHER_DELAY).max(Instant::from_start(scheduled)).max(self.exhausted_until.unwrap_or_default())
+    /// When to send the next batch, if the oldest queued values were received at `oldest`.
+    pub fn next_batch_at(&self, oldest: Instant) -> Instant {
+        let scheduled = self.next_regular_batch_at.since_start().saturating_sub(self.period * BURST_BATCHES_MAX);
+        (oldest + BATCHING_DELAY).max(Instant::from_start(scheduled)).max(self.exhausted_until.unwrap_or_default())
     }
 
-    /// Resets the schedule, so that only the traffic budget can delay the next batch.
+    /// Forgets when the earlier batches were sent, so that the limit of one batch per `period` does not delay the next
+    /// batch. The traffic budget is not reset, and can still delay it.
     pub fn restart_schedule(&mut self) {
-        self.batches_scheduled_until = Instant::default();
+        self.next_regular_batch_at = Instant::default();
     }
 
     /// When sending may resume, if the last batch has used up the budget.
-    pub fn exhausted_until(&self) -> Option<Instant> {
+    pub fn budget_exhausted_until(&self) -> Option<Instant> {
         self.exhausted_until
     }
 
-    /// Charges a batch to the budget, and returns the pause that the budget then requires. If the batch did not hold
-    /// the whole backlog, the schedule does not advance, so only the budget can delay the rest of the backlog.
-    pub fn charge(&mut self, payload_bytes: usize, is_whole_backlog: bool, now: Instant) -> Duration {
+    /// Records a sent batch, and returns how long the site must pause to stay within its traffic budget.
+    ///
+    /// A site normally sends one batch per `period`, but a large backlog needs several batches. Only the batch that
+    /// empties the backlog (`is_whole_backlog`) counts toward that rate, so the others can be sent without waiting. All
+    /// batches count against the traffic budget.
+    pub fn record_sent_batch(&mut self, payload_bytes: usize, is_whole_backlog: bool, now: Instant) -> Duration {
         if is_whole_backlog {
-            self.batches_scheduled_until = self.batches_scheduled_until.max(now) + self.period;
+            self.next_regular_batch_at = self.next_regular_batch_at.max(now) + self.period;
         }
         let share = (payload_bytes + BATCH_OVERHEAD_BYTES) as f64 / self.bytes_per_month.max(1) as f64;
         self.bytes_paid_until = self.bytes_paid_until.max(now) + BUDGET_PERIOD.mul_f64(share);

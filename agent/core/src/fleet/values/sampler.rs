@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::selection::ValueSelection;
-use super::{NODE_SERIES_BYTES_MAX, NodeValues, Sampling, Series};
+use super::{NODE_SERIES_MEMORY_BYTES_MAX, NodeValues, Sampling, Series};
 use crate::Instant;
 
-/// The shortest time between two searches for the first values of new checks.
-const NEW_SERIES_SEARCH_DELAY_MIN: Duration = Duration::from_secs(1);
+/// The shortest time between two polls for new series, which appear when a new check produces its first values.
+const POLL_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// The latest value of one metric of a check.
 #[derive(Clone, Debug)]
-pub struct Reading<'a> {
+pub struct MetricReading<'a> {
     /// The ID of the check.
     pub check: &'a str,
     /// The name that the check gave the metric.
@@ -24,45 +24,55 @@ pub struct Reading<'a> {
 }
 
 /// The selected values, each with its interval in seconds.
-type SelectedValues = BTreeMap<Series, (u32, f64)>;
+type SelectedReadings = BTreeMap<Series, (u32, f64)>;
 
-/// The sampling schedule of one node. [`Sampler::sample`] returns an updated schedule. The caller adopts that schedule
-/// only after the leader has received the values, so a failed attempt is repeated with fresh values.
+/// The sampling schedule of one node.
+///
+/// [`Sampler::sample`] does not change the schedule, but returns an updated copy. The caller adopts that copy after the
+/// site's leader has received the values. If sending fails, the caller keeps the old schedule. The values are then
+/// still due, and are sampled again.
 #[derive(Clone, Debug, Default)]
 pub struct Sampler {
     selection: ValueSelection,
     /// When the node's definitions last changed.
     changed: Instant,
-    /// For each interval in seconds, when the next sampling is due.
+    /// Maps each sampling interval, in seconds, to the time at which its values are next due.
     due: BTreeMap<u32, Instant>,
-    /// The series that the node has sent and has not yet marked as ended, each with its interval.
+    /// The series that the node has sent and has not yet marked as ended, each with its sampling interval in seconds.
     sent: BTreeMap<Series, u32>,
 }
 
 impl Sampler {
-    /// Records a change of the node's definitions, which may also have added checks.
-    pub fn select(&mut self, selection: ValueSelection, now: Instant) {
+    /// Sets the rules that select the values to sample.
+    ///
+    /// Call this whenever the node's definitions change, even if the rules stay the same. New definitions may include
+    /// new checks. After this call, the sampler polls often for a while, so that their first values are sent promptly.
+    pub fn set_selection(&mut self, selection: ValueSelection, now: Instant) {
         let due = |interval_s| (interval_s, self.due.get(&interval_s).copied().unwrap_or(now));
         self.due = selection.0.iter().map(|rule| due(rule.interval_seconds)).collect();
         (self.selection, self.changed) = (selection, now);
     }
 
-    /// Whether nothing is selected, and all series have been ended.
+    /// Whether the sampler has nothing left to do. This is the case if no `values` block selects anything, and an end
+    /// marker has been sent for every series that was sampled earlier.
     pub fn is_idle(&self) -> bool {
         self.selection.is_empty() && self.sent.is_empty()
     }
 
-    /// Returns the time of the next sampling. After its definitions change, the node also searches for new series
-    /// between the regular samplings, and doubles the delay after each search. The first value of a new check therefore
-    /// does not wait for a whole interval.
-    pub fn next_sampling(&self, now: Instant) -> Option<Instant> {
-        let search = now + now.saturating_since(self.changed).max(NEW_SERIES_SEARCH_DELAY_MIN);
+    /// Returns when to call `sample` next.
+    ///
+    /// A new check's first value should be sent promptly, without waiting for the regular sampling time. So after the
+    /// node's definitions change, this method returns earlier times, to poll for new values. The delay between those
+    /// polls doubles each time.
+    pub fn next_sample_time(&self, now: Instant) -> Option<Instant> {
+        let search = now + now.saturating_since(self.changed).max(POLL_DELAY_MIN);
         self.due.values().min().map(|due| search.min(*due))
     }
 
     /// Returns the message to send, and the sampler's state after that message has been sent. The message holds the
-    /// values that are due or new, and the end markers of series that have ended.
-    pub fn sample(&self, readings: &[Reading<'_>], now: Instant) -> (NodeValues, Sampler) {
+    /// values whose interval has elapsed, and the values of new series. It also holds an end marker (`None`) for each
+    /// series that the node no longer has.
+    pub fn sample(&self, readings: &[MetricReading<'_>], now: Instant) -> (NodeValues, Sampler) {
         let due: BTreeSet<u32> = self.due.iter().filter(|(_, due)| **due <= now).map(|(every, _)| *every).collect();
         let (selected, dropped) = self.select_readings(readings, &due);
         let mut groups = BTreeMap::<u32, BTreeMap<Series, Option<f64>>>::new();
@@ -84,17 +94,22 @@ impl Sampler {
         (NodeValues { samplings, dropped }, next)
     }
 
-    /// Returns the selected values that fit within the node's size limit, and the number of values that were due but
-    /// had to be dropped.
-    fn select_readings(&self, readings: &[Reading<'_>], due: &BTreeSet<u32>) -> (SelectedValues, u32) {
-        let (mut selected, mut bytes, mut dropped) = (SelectedValues::new(), 0, 0);
+    /// Returns the `readings` that the rules select, up to a total size of `NODE_SERIES_MEMORY_BYTES_MAX`. Also returns
+    /// how many selected readings had to be dropped.
+    ///
+    /// This method runs more often than most values are sent. `due` holds the sampling intervals whose values are to be
+    /// sent now. Only readings with one of those intervals are counted as dropped, because the others would not have
+    /// been sent anyway.
+    fn select_readings(&self, readings: &[MetricReading<'_>], due: &BTreeSet<u32>) -> (SelectedReadings, u32) {
+        let (mut selected, mut bytes, mut dropped) = (SelectedReadings::new(), 0, 0);
         for reading in readings.iter().filter(|reading| reading.value.is_finite()) {
             let Some(interval_s) = self.selection.interval_of(reading.check, reading.metric) else { continue };
             match Series::new(reading.metric, reading.labels.iter().copied()) {
                 Ok(series)
-                    if bytes + series.cost_bytes() <= NODE_SERIES_BYTES_MAX && !selected.contains_key(&series) =>
+                    if bytes + series.memory_bytes() <= NODE_SERIES_MEMORY_BYTES_MAX
+                        && !selected.contains_key(&series) =>
                 {
-                    bytes += series.cost_bytes();
+                    bytes += series.memory_bytes();
                     selected.insert(series, (interval_s, reading.value));
                 }
                 _ => dropped += u32::from(due.contains(&interval_s)),

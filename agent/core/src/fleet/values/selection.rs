@@ -1,7 +1,7 @@
 //! The `values` blocks of a fleet directory, which select the values that a site sends.
 //!
-//! A block is delivered as a key under [`KEY_PREFIX`]. Hubs and sites of version 0.7 therefore accept the block. Plans,
-//! rollouts and permissions treat it like any other key.
+//! A block is delivered as an ordinary key under [`KEY_PREFIX`], so hubs and sites of version 0.7 accept it although
+//! they do not know `values` blocks. Plans, rollouts and permissions treat it like any other key.
 
 use std::ops::RangeInclusive;
 
@@ -11,15 +11,16 @@ use serde::{Deserialize, Serialize};
 use crate::fleet::desired::ItemKind;
 use crate::state::State;
 
-/// The prefix of the keys that hold the blocks.
+/// The prefix of the KV keys in which `values` blocks are delivered to a site.
 pub const KEY_PREFIX: &str = "lictor-values/";
 
-pub(super) const INTERVAL_SECONDS: RangeInclusive<u32> = 1..=3600;
-const MEGABYTES_PER_MONTH: RangeInclusive<u32> = 1..=100_000;
+pub(super) const SAMPLING_INTERVAL_RANGE_SECONDS: RangeInclusive<u32> = 1..=3600;
+const MONTHLY_BUDGET_RANGE_MEGABYTES: RangeInclusive<u32> = 1..=100_000;
 const PATTERNS_MAX: usize = 32;
 const PATTERN_BYTES_MAX: usize = 128;
 
-/// The size limit of an encoded block. Every valid block is smaller.
+/// A `values` block whose JSON is larger than this is ignored without being loaded. A valid block never reaches this
+/// size.
 const RULE_BYTES_MAX: u64 = 64 << 10;
 
 /// One `values` block.
@@ -34,7 +35,7 @@ pub struct ValueRule {
     pub metrics: Vec<String>,
     /// The time between two samplings.
     pub interval_seconds: u32,
-    /// The amount that the block adds to the site's traffic budget for values.
+    /// The amount that this rule adds to the site's monthly traffic budget for sending values.
     pub megabytes_per_month: u32,
 }
 
@@ -50,30 +51,30 @@ pub enum RuleError {
     /// The interval is out of range.
     #[error("interval must be a whole number of seconds from 1s to 1h, such as \"5m\"")]
     Interval,
-    /// The budget is out of range.
+    /// `megabytes_per_month` is out of range.
     #[error("megabytes_per_month must be a whole number from 1 to 100000")]
     Budget,
-    /// The named list of patterns is invalid.
+    /// A list of patterns is invalid. Contains the name of the field: `checks` or `metrics`.
     #[error("{0} must be a list of 1 to {PATTERNS_MAX} patterns, each with 1 to {PATTERN_BYTES_MAX} bytes")]
     Patterns(&'static str),
 }
 
 impl ValueRule {
-    /// Validates the block.
+    /// Validates the rule.
     ///
     /// # Errors
     /// Returns an error for the first invalid field.
-    pub fn check(&self) -> Result<(), RuleError> {
+    pub fn validate(&self) -> Result<(), RuleError> {
         for (field, patterns) in [("checks", &self.checks), ("metrics", &self.metrics)] {
             let is_valid = |pattern: &String| (1..=PATTERN_BYTES_MAX).contains(&pattern.len());
             if patterns.len() > PATTERNS_MAX || !patterns.iter().all(is_valid) {
                 return Err(RuleError::Patterns(field));
             }
         }
-        if !INTERVAL_SECONDS.contains(&self.interval_seconds) {
+        if !SAMPLING_INTERVAL_RANGE_SECONDS.contains(&self.interval_seconds) {
             return Err(RuleError::Interval);
         }
-        if MEGABYTES_PER_MONTH.contains(&self.megabytes_per_month) { Ok(()) } else { Err(RuleError::Budget) }
+        if MONTHLY_BUDGET_RANGE_MEGABYTES.contains(&self.megabytes_per_month) { Ok(()) } else { Err(RuleError::Budget) }
     }
 
     fn selects(&self, check: &str, metric: &str) -> bool {
@@ -95,19 +96,19 @@ impl ValueSelection {
         self.0.is_empty()
     }
 
-    /// The shortest interval of the blocks that select a metric, in seconds.
+    /// The shortest sampling interval, in seconds, among the rules that select `metric` of `check`.
     pub(super) fn interval_of(&self, check: &str, metric: &str) -> Option<u32> {
         self.0.iter().filter(|rule| rule.selects(check, metric)).map(|rule| rule.interval_seconds).min()
     }
 }
 
 impl State {
-    /// Returns the `values` blocks of the applied bundle. A key that does not hold a valid block selects nothing. To
-    /// watch for changes, use [`crate::fleet::applied::topic`].
-    pub fn value_selection(&self) -> ValueSelection {
+    /// Returns the `values` blocks of the applied bundle. Each block is stored as a key under `KEY_PREFIX`. Invalid
+    /// blocks are ignored. To watch for changes, use [`crate::fleet::applied::applied_bundle_topic`].
+    pub fn applied_value_rules(&self) -> ValueSelection {
         let items = self.applied_items(crate::fleet::applied::item_id(ItemKind::Key, KEY_PREFIX));
         let rules = items.filter(|item| item.content.size <= RULE_BYTES_MAX).filter_map(|item| {
-            serde_json::from_slice::<ValueRule>(&self.blob(&item.content)?).ok().filter(|rule| rule.check().is_ok())
+            serde_json::from_slice::<ValueRule>(&self.blob(&item.content)?).ok().filter(|rule| rule.validate().is_ok())
         });
         ValueSelection(rules.collect())
     }

@@ -1,4 +1,4 @@
-//! The name and labels of a value, in a form that Prometheus accepts.
+//! The name and labels of a check's metric, in a form that Prometheus accepts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,18 +7,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::fleet::Labels;
 
-/// The limit on the length of a name and its labels.
+/// The limit on the combined length of a metric name and its labels.
 const TEXT_BYTES_MAX: usize = 512;
 
 /// The memory that a series takes in addition to its text.
-const OVERHEAD_BYTES: usize = 96;
+const SERIES_OVERHEAD_BYTES: usize = 96;
 
 const SEPARATOR: char = '\0';
 
 /// The prefix of every exported metric name, so that a site cannot imitate the metrics of other programs.
 const EXPORTED_NAME_PREFIX: &str = "lictor_check_";
 
-/// The label that holds the site's name. It is also the prefix for the site's registry labels, as in `site_ring`.
+/// The name of the exported label that holds the site's name. It also serves as a prefix for the site's other labels.
+/// For example, a site's label `region` is exported as `site_region`.
 const SITE_LABEL: &str = "site";
 
 /// A metric name with its labels. Label names that the hub or Prometheus adds are reserved, so a series cannot use
@@ -27,23 +28,24 @@ const SITE_LABEL: &str = "site";
 #[serde(try_from = "String")]
 pub struct Series(Arc<str>);
 
-/// A series is too long, or was not built by [`Series::new`].
+/// A series is invalid. Either its name and labels are too long in total, or they are not in the normalized form that
+/// [`Series::new`] produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a series needs a valid name and valid labels, with at most {TEXT_BYTES_MAX} bytes in total")]
 pub struct InvalidSeries;
 
-fn with_underscores(name: &str) -> String {
+fn sanitize_name(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect()
 }
 
-fn is_word(name: &str) -> bool {
+fn has_only_name_characters(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 fn is_permitted_label(name: &str) -> bool {
     let is_of_site = name.strip_prefix(SITE_LABEL).is_some_and(|rest| rest.is_empty() || rest.starts_with('_'));
     let is_reserved = is_of_site || name.starts_with("__") || matches!(name, "job" | "instance");
-    is_word(name) && !name.starts_with(|c: char| c.is_ascii_digit()) && !is_reserved
+    has_only_name_characters(name) && !name.starts_with(|c: char| c.is_ascii_digit()) && !is_reserved
 }
 
 impl Series {
@@ -55,13 +57,13 @@ impl Series {
     pub fn new<'a>(name: &str, labels: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Series, InvalidSeries> {
         let mut sorted = BTreeMap::new();
         for (label, value) in labels {
-            let mut label = with_underscores(label);
+            let mut label = sanitize_name(label);
             while !is_permitted_label(&label) || sorted.contains_key(&label) {
                 label.insert_str(0, "exported_");
             }
             sorted.insert(label, value.replace(char::is_control, "\u{fffd}"));
         }
-        let mut text = with_underscores(name);
+        let mut text = sanitize_name(name);
         for (label, value) in sorted.iter().filter(|(_, value)| !value.is_empty()) {
             text.push_str(&format!("{SEPARATOR}{label}{SEPARATOR}{value}"));
         }
@@ -90,8 +92,8 @@ impl Series {
     }
 
     /// The memory that the series takes as the key of a map.
-    pub(super) fn cost_bytes(&self) -> usize {
-        self.0.len() + OVERHEAD_BYTES
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.0.len() + SERIES_OVERHEAD_BYTES
     }
 }
 
@@ -104,7 +106,7 @@ impl TryFrom<String> for Series {
             is_permitted_label(label) && !value.is_empty() && !value.contains(char::is_control)
         };
         let is_valid = series.0.len() <= TEXT_BYTES_MAX
-            && is_word(series.name())
+            && has_only_name_characters(series.name())
             && series.labels().all(is_valid_label)
             && series.labels().is_sorted_by(|one, next| one.0 < next.0);
         if is_valid { Ok(series) } else { Err(InvalidSeries) }
@@ -113,6 +115,6 @@ impl TryFrom<String> for Series {
 
 /// The labels that the hub adds to each series of a site. They come from the hub's registry, never from the site.
 pub(super) fn exported_site_labels(site: &str, labels: &Labels) -> Labels {
-    let prefixed = labels.iter().map(|(key, value)| (format!("{SITE_LABEL}_{}", with_underscores(key)), value.clone()));
+    let prefixed = labels.iter().map(|(key, value)| (format!("{SITE_LABEL}_{}", sanitize_name(key)), value.clone()));
     prefixed.chain([(SITE_LABEL.to_owned(), site.to_owned())]).collect()
 }

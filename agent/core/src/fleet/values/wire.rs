@@ -1,47 +1,53 @@
-//! The messages that carry values from a site to its hub.
+//! The messages that carry measured values from a site to its hub.
 //!
-//! The site opens a stream with a ping whose [trailer](crate::fleet::trailer) is [`OpenValueStream`]. A hub of version
-//! 0.7 treats this ping like any other ping. Each later message consists of a [`BatchHead`] and a batch, and the hub
-//! acknowledges it with an empty message. The site sends the name of a series once. After that, a number identifies the
-//! series until the stream ends or the site restarts the numbering.
+//! The site opens a stream by sending a ping message. It appends [`ValueStreamRequest`] to that ping as a JSON
+//! [trailer](crate::fleet::trailer). A hub of version 0.7 ignores trailers, so it sees an ordinary ping.
+//!
+//! Each later message consists of a [`BatchHead`] and a batch. The hub acknowledges it with an empty message.
+//!
+//! The site sends the name of a series once. After that, a number identifies the series until the stream ends or the
+//! site restarts the numbering.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::backlog::{FULL_BATCH_SERIES_BYTES, FULL_BATCH_VALUES};
-use super::{AgedSampling, Batch, NODE_SERIES_BYTES_MAX, Sampling, Series};
+use super::backlog::{FULL_BATCH_SERIES_MEMORY_BYTES, FULL_BATCH_VALUE_COUNT};
+use super::{Batch, NODE_SERIES_MEMORY_BYTES_MAX, Sampling, SamplingWithAge, Series};
 
 /// The size limit of an encoded batch, both before and after compression.
 pub const BATCH_BYTES_MAX: usize = 512 << 10;
 
-/// The maximum total `Series::cost_bytes` of the series in one batch.
-const BATCH_SERIES_BYTES_MAX: usize = FULL_BATCH_SERIES_BYTES + 2 * NODE_SERIES_BYTES_MAX;
+/// The maximum total `Series::memory_bytes` of the series in one batch.
+const SERIES_BYTES_PER_BATCH_MAX: usize = FULL_BATCH_SERIES_MEMORY_BYTES + 2 * NODE_SERIES_MEMORY_BYTES_MAX;
 
-/// The maximum number of values in one batch. The limit is high enough that even the largest sampling fits into a batch
-/// that is almost full.
-const BATCH_VALUES_MAX: usize = 3 * FULL_BATCH_VALUES;
+/// The maximum number of values in one batch.
+///
+/// A site adds whole `Sampling`s to a batch until it has `FULL_BATCH_VALUE_COUNT` values, so the last one can overshoot
+/// that number. This limit leaves enough room for the largest possible `Sampling`.
+const BATCH_VALUES_MAX: usize = 3 * FULL_BATCH_VALUE_COUNT;
 
-/// The limit on the total `Series::cost_bytes` of the series that have a number on one stream. At this limit, the site
-/// restarts the numbering.
-const NUMBERED_SERIES_BYTES_MAX: usize = 256 << 10;
+/// Both ends of a stream keep a table that maps numbers to series. When the total `Series::memory_bytes` in that table
+/// exceeds this limit, the site restarts the numbering.
+const SERIES_TABLE_BYTES_MAX: usize = 256 << 10;
 
-/// The trailer of the ping that opens a stream of values.
+/// A site's request to open a stream of values. The site sends it as JSON at the end of a ping message, so that a hub
+/// of version 0.7 sees only an ordinary ping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct OpenValueStream {
-    /// A random ID of the sending process, whose backlog assigns the sequence numbers.
+pub struct ValueStreamRequest {
+    /// A random ID of the sending process. Each process has its own sequence numbers.
     pub values_instance: u64,
-    /// The highest sequence number that the hub has acknowledged. If the site resends samplings up to this number, the
-    /// hub does not forward them by Prometheus remote write.
+    /// The highest sequence number that the hub has acknowledged so far. The site may resend values up to this number,
+    /// for example to a restarted hub. The hub does not forward those values to Prometheus a second time.
     #[serde(default)]
     pub acknowledged_sequence: u64,
 }
 
-/// The trailer of the hub's response to [`OpenValueStream`].
+/// The hub's response to [`ValueStreamRequest`]. The hub appends it as JSON to its reply to the site's ping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct ValueStreamAccepted {
+pub struct ValueStreamResponse {
     /// Whether the hub server has no values of the site, as after a restart. The site then repeats its latest values.
     #[serde(default)]
     pub has_no_values: bool,
@@ -52,7 +58,8 @@ pub struct ValueStreamAccepted {
 pub struct BatchHead {
     /// Whether the batch is compressed with DEFLATE.
     pub is_compressed: bool,
-    /// The pause that the site's budget requires after this batch, in seconds.
+    /// The number of seconds for which the site will now stop sending, because this batch has used up its traffic
+    /// budget. Zero if there is budget left.
     pub pause_s: u32,
 }
 
@@ -69,10 +76,10 @@ impl WireValue {
     fn new(value: Option<f64>) -> WireValue {
         let Some(value) = value else { return WireValue::Ended };
         let short = WireValue::Thousandths((value * 1000.0).round() as i64);
-        if short.get() == Some(value) { short } else { WireValue::Float(value) }
+        if short.to_f64() == Some(value) { short } else { WireValue::Float(value) }
     }
 
-    fn get(self) -> Option<f64> {
+    fn to_f64(self) -> Option<f64> {
         match self {
             WireValue::Ended => None,
             WireValue::Thousandths(count) => Some(count as f64 / 1000.0),
@@ -91,15 +98,16 @@ struct WireSampling {
 
 #[derive(Serialize, Deserialize)]
 struct WireBatch {
-    /// Whether the numbering restarts with this batch, which invalidates the numbers of all earlier series.
+    /// Whether this batch restarts the series numbers at zero. All earlier series numbers on the stream become invalid.
     restarts_numbering: bool,
-    /// The series that have no number yet. They get the next unused numbers.
+    /// The series that have no number on this stream yet. They get the next unused numbers. Values refer to their
+    /// series by number.
     new_series: Vec<Series>,
     dropped: u64,
     samplings: Vec<WireSampling>,
 }
 
-/// The site's end of one stream.
+/// Encodes the batches that a site sends on one stream of values.
 #[derive(Debug, Default)]
 pub struct BatchEncoder {
     numbers: BTreeMap<Series, usize>,
@@ -109,14 +117,15 @@ pub struct BatchEncoder {
 impl BatchEncoder {
     /// Encodes the next batch of the stream.
     pub fn encode(&mut self, batch: &Batch) -> Vec<u8> {
-        let restarts_numbering = self.bytes > NUMBERED_SERIES_BYTES_MAX;
+        let restarts_numbering = self.bytes > SERIES_TABLE_BYTES_MAX;
         if restarts_numbering {
             *self = BatchEncoder::default();
         }
         let (mut new_series, mut samplings) = (Vec::new(), Vec::new());
-        for &AgedSampling { sequence, age_ms, ref sampling } in &batch.samplings {
+        for &SamplingWithAge { sequence, age_ms, ref sampling } in &batch.samplings {
             let values = sampling.values.iter();
-            let values = values.map(|(series, value)| (self.number(series, &mut new_series), WireValue::new(*value)));
+            let values =
+                values.map(|(series, value)| (self.intern_series(series, &mut new_series), WireValue::new(*value)));
             samplings.push(WireSampling {
                 sequence,
                 age_ms,
@@ -128,10 +137,10 @@ impl BatchEncoder {
         postcard::to_allocvec(&encoded).expect("plain values can be serialized")
     }
 
-    fn number(&mut self, series: &Series, new_series: &mut Vec<Series>) -> usize {
+    fn intern_series(&mut self, series: &Series, new_series: &mut Vec<Series>) -> usize {
         let next = self.numbers.len();
         *self.numbers.entry(series.clone()).or_insert_with(|| {
-            self.bytes += series.cost_bytes();
+            self.bytes += series.memory_bytes();
             new_series.push(series.clone());
             next
         })
@@ -152,7 +161,7 @@ pub enum BatchError {
     TooLarge,
 }
 
-/// The hub's end of one stream.
+/// Decodes the batches that the hub receives on one stream of values.
 #[derive(Debug, Default)]
 pub struct BatchDecoder {
     series: Vec<Series>,
@@ -169,19 +178,22 @@ impl BatchDecoder {
         if restarts_numbering {
             *self = BatchDecoder::default();
         }
-        self.bytes += new_series.iter().map(Series::cost_bytes).sum::<usize>();
+        self.bytes += new_series.iter().map(Series::memory_bytes).sum::<usize>();
         let value_count: usize = samplings.iter().map(|sampling| sampling.values.len().max(1)).sum();
-        if self.bytes > NUMBERED_SERIES_BYTES_MAX + BATCH_SERIES_BYTES_MAX || value_count > BATCH_VALUES_MAX {
+        if self.bytes > SERIES_TABLE_BYTES_MAX + SERIES_BYTES_PER_BATCH_MAX || value_count > BATCH_VALUES_MAX {
             return Err(BatchError::TooLarge);
         }
         self.series.extend(new_series);
-        let samplings: Option<_> = samplings.into_iter().map(|sampling| self.resolve(sampling)).collect();
+        let samplings: Option<_> = samplings.into_iter().map(|sampling| self.decode_sampling(sampling)).collect();
         Ok(Batch { samplings: samplings.ok_or(BatchError::UnknownSeries)?, dropped })
     }
 
-    fn resolve(&self, WireSampling { sequence, age_ms, interval_s, values }: WireSampling) -> Option<AgedSampling> {
-        let values = values.into_iter().map(|(number, value)| Some((self.series.get(number)?.clone(), value.get())));
-        Some(AgedSampling {
+    fn decode_sampling(
+        &self,
+        WireSampling { sequence, age_ms, interval_s, values }: WireSampling,
+    ) -> Option<SamplingWithAge> {
+        let values = values.into_iter().map(|(number, value)| Some((self.series.get(number)?.clone(), value.to_f64())));
+        Some(SamplingWithAge {
             sequence,
             age_ms,
             sampling: Sampling { interval_s, values: values.collect::<Option<_>>()? },

@@ -21,7 +21,9 @@ mod schedule;
 #[cfg(test)]
 mod tests;
 
-pub use calendar::{Calendar, WindowState, WindowStatus, WindowWait};
-pub use exemptions::{EmergencyRelabeling, Exemptions};
-pub use record::{Window, WindowError, delete, index, list, topic, write};
+pub use calendar::{SitesAwaitingWindow, WindowCalendar, WindowState, WindowStatus};
+pub use exemptions::{EmergencyLabelChange, WindowExemptions};
+pub use record::{
+    Window, WindowError, delete_window_op, last_change_index, list, maintenance_windows_topic, write_window_op,
+};
 pub use restarts::{RestartPermission, RestartRules};

@@ -10,13 +10,13 @@ use crate::state::State;
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::watch::Topic;
 
-const DOCUMENT_ID: &str = "windows";
+const WINDOWS_DOCUMENT_ID: &str = "windows";
 
-/// The maximum number of windows. At this limit, all windows still fit into one command, even with selectors of the
-/// maximum size.
+/// The maximum number of maintenance windows. At this limit, their document still fits into one Raft command, even with
+/// selectors of the maximum size.
 const WINDOWS_MAX: usize = 48;
 
-/// The weekly times at which the hub may change some sites.
+/// A maintenance window: the weekly times at which the hub may update the selected sites.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 pub struct Window {
@@ -34,7 +34,7 @@ pub struct Window {
     pub time_zone_label: String,
 }
 
-/// Why a window cannot be written.
+/// Why a maintenance window cannot be created or updated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
 pub enum WindowError {
@@ -59,7 +59,7 @@ pub enum WindowError {
     /// `TimeZone` is not in the time zone database.
     #[error("TimeZone is unknown: use an IANA name, such as Europe/Zurich or UTC")]
     UnknownZone,
-    /// `TimeZoneLabel` cannot be the key of a label.
+    /// `TimeZoneLabel` is not a valid label key.
     #[error("TimeZoneLabel must have 1 to 63 lowercase letters, digits, dashes or underscores")]
     InvalidZoneLabel,
     /// The hub has the maximum number of windows.
@@ -88,14 +88,16 @@ struct StoredWindows {
 
 /// Returns all windows by name, or `None` if the stored windows cannot be read.
 pub(super) fn load(state: &State) -> Option<BTreeMap<String, Window>> {
-    let Some(document) = state.document(Collection::Site, DOCUMENT_ID).value else { return Some(BTreeMap::new()) };
+    let Some(document) = state.document(Collection::Site, WINDOWS_DOCUMENT_ID).value else {
+        return Some(BTreeMap::new());
+    };
     serde_json::from_str::<StoredWindows>(&document.text).ok().map(|stored| stored.windows)
 }
 
-fn store(state: &State, windows: BTreeMap<String, Window>) -> DocumentOp {
+fn store_windows_op(state: &State, windows: BTreeMap<String, Window>) -> DocumentOp {
     let text = serde_json::to_string(&StoredWindows { windows }).expect("strings can be serialized");
-    let document = Box::new(Document::new(Collection::Site, DOCUMENT_ID, text.into()));
-    DocumentOp::Put { document, cas: Some(index(state)) }
+    let document = Box::new(Document::new(Collection::Site, WINDOWS_DOCUMENT_ID, text.into()));
+    DocumentOp::Put { document, cas: Some(last_change_index(state)) }
 }
 
 /// All windows by name.
@@ -104,11 +106,11 @@ pub fn list(state: &State) -> BTreeMap<String, Window> {
 }
 
 /// Creates or replaces a window. The caller must first ensure that the datacenter has reached the feature level
-/// [`crate::level::SAFE_ROLLOUTS`], because older servers ignore windows.
+/// [`crate::level::SAFE_ROLLOUTS_LEVEL`], because older servers ignore windows.
 ///
 /// # Errors
 /// [`WindowError`].
-pub fn write(state: &State, name: &str, window: Window) -> Result<DocumentOp, WindowError> {
+pub fn write_window_op(state: &State, name: &str, window: Window) -> Result<DocumentOp, WindowError> {
     if !is_valid_name(name) {
         return Err(WindowError::InvalidName);
     }
@@ -118,22 +120,22 @@ pub fn write(state: &State, name: &str, window: Window) -> Result<DocumentOp, Wi
     if windows.len() > WINDOWS_MAX {
         return Err(WindowError::TooMany);
     }
-    Ok(store(state, windows))
+    Ok(store_windows_op(state, windows))
 }
 
 /// Deletes a window. Returns `None` if it does not exist.
-pub fn delete(state: &State, name: &str) -> Option<DocumentOp> {
+pub fn delete_window_op(state: &State, name: &str) -> Option<DocumentOp> {
     let mut windows = list(state);
     windows.remove(name)?;
-    Some(store(state, windows))
+    Some(store_windows_op(state, windows))
 }
 
-/// Returns the topic that signals a change to any window.
-pub fn topic() -> Topic {
-    Topic::document(Collection::Site, DOCUMENT_ID)
+/// Returns the watch topic that fires when a maintenance window is created, changed or deleted.
+pub fn maintenance_windows_topic() -> Topic {
+    Topic::document(Collection::Site, WINDOWS_DOCUMENT_ID)
 }
 
 /// Returns the index of the last change to a window, or zero if no window was ever written.
-pub fn index(state: &State) -> Index {
-    state.document(Collection::Site, DOCUMENT_ID).value.map_or(0, |document| document.modify_index)
+pub fn last_change_index(state: &State) -> Index {
+    state.document(Collection::Site, WINDOWS_DOCUMENT_ID).value.map_or(0, |document| document.modify_index)
 }

@@ -1,8 +1,8 @@
-//! Decides which nodes of a site may restart for a release while the site's maintenance window is closed. Also finds
-//! the sites that are waiting to restart.
+//! Decides which nodes of a site may restart to run a new lictor release while the site's maintenance window is closed.
+//! Also finds the sites that are waiting to restart.
 //!
-//! An emergency rollout permits a restart at a site only if the rollout changes that site's release. The rules read
-//! only replicated state, so all hub servers agree, even after a server has restarted.
+//! An emergency rollout permits such restarts, but only at sites that get a new release from it. The rules read only
+//! replicated state, so all hub servers agree, including one that has just started.
 
 use std::sync::Arc;
 
@@ -10,14 +10,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::fleet::desired::{Items, Revision, RevisionId};
 use crate::fleet::registry::Site;
-use crate::fleet::release::transfer::part_of_item;
+use crate::fleet::release::transfer::release_part_for_bundle_item;
 use crate::fleet::report::Report;
 use crate::fleet::rollout::{Phase, Rollout};
 use crate::state::State;
 use crate::state::tables::UnixMs;
 
-/// The period after admission during which a new site may restart for the release in its first revision.
-const NEW_SITE_RESTART_GRACE_PERIOD_MS: u64 = 3_600_000;
+/// A new site's first revision may include a release, and nodes must restart to install it. For this long after the
+/// site was admitted, they may do so without waiting for the maintenance window.
+const NEW_SITE_GRACE_PERIOD_MS: u64 = 3_600_000;
 
 /// Which nodes of a site may restart for a release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,35 +26,44 @@ pub enum RestartPermission {
     /// All nodes may restart, because the site's window is open or does not apply.
     #[default]
     All,
-    /// Only the nodes that run the release of an undone rollout may restart.
+    /// The rollout was undone. A node may restart to roll back from that rollout's release, but not to install another
+    /// one.
     UndoOnly,
-    /// The nodes must wait for the window.
+    /// No node may restart until the maintenance window opens.
     Nobody,
 }
 
-/// The rules for the sites whose windows are closed. Cache them by [`crate::fleet::rollout::Targets::index`].
+/// The rules for restarting a site's nodes while its maintenance window is closed.
+///
+/// The rules depend on the latest rollout and the delivery hold, like the sites' target revisions. Callers can
+/// therefore cache them until [`crate::fleet::rollout::TargetRevisions::last_change_index`] changes.
 #[derive(Debug, Default)]
 pub struct RestartRules {
     /// The latest rollout.
     rollout: Rollout,
-    /// False before the first rollout, and while delivery is on hold.
+    /// Whether the hub delivers revisions to its sites. False before the first rollout, and while delivery is on hold
+    /// after a restore.
     is_delivering: bool,
     releases: Arc<ReleaseHistory>,
 }
 
-/// The revisions before and after a rollout, with all items removed except releases. A field is `None` if its revision
-/// is unknown.
+/// The recent revisions that `RestartRules` compares to find out which rollout introduced a release. Each revision is
+/// stripped of everything except its releases. A field is `None` if its revision is unknown.
 #[derive(Debug, Default)]
 struct ReleaseHistory {
-    /// The revision that `from` replaced, if `from` was rolled out as an emergency.
+    /// `from` and `to` are the old and the new revision of the latest rollout. If `from` was itself delivered by an
+    /// emergency rollout, this field holds the revision that `from` replaced. Comparing the two shows which releases
+    /// were urgent. Undone rollouts between the emergency rollout and the latest one are ignored.
     before_emergency: Option<Revision>,
     from: Option<Revision>,
     to: Option<Revision>,
 }
 
 impl RestartRules {
-    /// Returns the rules for `state`. If a new rollout has started since `self` was loaded, this method decodes up to
-    /// three revisions.
+    /// Returns the restart rules for the current `state`.
+    ///
+    /// For a new rollout, this method must decode up to three revisions (see `ReleaseHistory`). While the rollout stays
+    /// the same, it reuses the decoded revisions in `self`, which is cheap.
     pub fn reloaded(&self, state: &State) -> RestartRules {
         let Some(head) = state.rollout_head() else { return RestartRules::default() };
         let rollout = head.rollout;
@@ -64,13 +74,12 @@ impl RestartRules {
         RestartRules { rollout, is_delivering: state.delivery_hold().is_none(), releases }
     }
 
-    /// Returns which nodes of a site may restart to run a new release. `revision` is the site's applied revision, which
-    /// assigns the releases.
+    /// Decides which nodes of a site may restart to run a new release. `revision` is the revision that the site has
+    /// applied.
     pub fn permission(&self, name: &str, site: &Site, revision: RevisionId, now_ms: UnixMs) -> RestartPermission {
         let rollout = &self.rollout;
         let is_new = site.device.as_ref().is_some_and(|device| {
-            device.since_ms > rollout.started_ms
-                && now_ms.saturating_sub(device.since_ms) < NEW_SITE_RESTART_GRACE_PERIOD_MS
+            device.since_ms > rollout.started_ms && now_ms.saturating_sub(device.since_ms) < NEW_SITE_GRACE_PERIOD_MS
         });
         let is_relabeled_urgently = site.emergency_relabeling.is_some_and(|relabeling| relabeling.revision == revision);
         if !self.is_delivering {
@@ -84,17 +93,20 @@ impl RestartRules {
         }
     }
 
-    /// Whether a site is waiting for its maintenance window so that it can restart nodes. This requires three
-    /// conditions: the applied revision assigns a release to the site, the site has not converged on that revision yet,
-    /// and the site's restart permission is not `All`.
-    pub fn waits_to_restart(&self, name: &str, site: &Site, report: &Report, now_ms: UnixMs) -> bool {
+    /// Whether a site is waiting for its maintenance window so that it can restart nodes. This is the case if all of
+    /// the following are true:
+    ///
+    /// - The applied revision assigns a release to the site.
+    /// - Not all nodes run that revision yet (`Report::converged`).
+    /// - The site's `RestartPermission` is not `All`.
+    pub fn is_site_waiting_to_restart(&self, name: &str, site: &Site, report: &Report, now_ms: UnixMs) -> bool {
         let applied = match report.applied {
             id if id == self.rollout.to => &self.releases.to,
             id if id == self.rollout.from => &self.releases.from,
             _ => return false,
         };
         !report.converged
-            && site_releases(applied.as_ref(), name, site).is_some_and(|releases| !releases.is_empty())
+            && releases_for_site(applied.as_ref(), name, site).is_some_and(|releases| !releases.is_empty())
             && self.permission(name, site, report.applied, now_ms) != RestartPermission::All
     }
 
@@ -102,7 +114,7 @@ impl RestartRules {
     fn has_urgent_release(&self, name: &str, site: &Site, revision: RevisionId) -> bool {
         let (rollout, history) = (&self.rollout, &*self.releases);
         let adds_release = |old: Option<&Revision>, new: Option<&Revision>| {
-            let both = site_releases(old, name, site).zip(site_releases(new, name, site));
+            let both = releases_for_site(old, name, site).zip(releases_for_site(new, name, site));
             both.is_some_and(|(old, new)| new.iter().any(|(key, content)| old.get(key) != Some(content)))
         };
         if revision == rollout.to && adds_release(history.from.as_ref(), history.to.as_ref()) {
@@ -117,9 +129,12 @@ impl RestartRules {
 impl ReleaseHistory {
     fn load(state: &State, rollout: &Rollout) -> ReleaseHistory {
         let load = |id: RevisionId| state.revision(id).map(retain_release_items);
-        // In a revision's header, `base` names the revision that it replaced in its first rollout. `base` is not
-        // updated if the fleet later returns to the revision. Use the `base` of `rollout.from` only if such a return
-        // can be ruled out.
+        // An emergency rollout may have delivered `rollout.from`. If so, find the revision that it replaced. Each
+        // revision's header has a `base` field, which names the revision that was stable when the header was stored.
+        //
+        // After a rollback, `base` gives the wrong answer. Suppose the fleet went from revision 1 to 2 to 3, and then
+        // back to 2. Revision 2 has now replaced 3, but its `base` is still 1. To rule this out, trust `base` only if
+        // every revision numbered between `rollout.from` and `rollout.to` was undone.
         let is_undone = |id: RevisionId| rollout.undone_revisions().any(|undone| undone == id);
         let is_base_known = rollout.from < rollout.to && (rollout.from + 1..rollout.to).all(is_undone);
         let emergency =
@@ -131,7 +146,7 @@ impl ReleaseHistory {
 
 fn retain_release_items(mut revision: Revision) -> Revision {
     revision.assignments.retain_mut(|assignment| {
-        assignment.items.retain(|item| part_of_item(item.kind, &item.name).is_some());
+        assignment.items.retain(|item| release_part_for_bundle_item(item.kind, &item.name).is_some());
         assignment.items.shrink_to_fit();
         assignment.expanded.clear();
         !assignment.items.is_empty()
@@ -140,7 +155,7 @@ fn retain_release_items(mut revision: Revision) -> Revision {
     revision
 }
 
-fn site_releases(revision: Option<&Revision>, name: &str, site: &Site) -> Option<Items> {
+fn releases_for_site(revision: Option<&Revision>, name: &str, site: &Site) -> Option<Items> {
     Some(revision?.bundle(name, &site.labels).items)
 }
 
@@ -151,17 +166,18 @@ mod tests {
     use crate::fleet::Labels;
     use crate::fleet::blob::BlobRef;
     use crate::fleet::desired::{Assignment, Item, ItemKind, RevisionHeader};
-    use crate::fleet::release::Part;
+    use crate::fleet::release::ReleasePart;
     use crate::fleet::rollout::operations::{Action, StartRequest, change_latest_rollout, start};
     use crate::fleet::rollout::{Policy, Sites};
-    use crate::fleet::window::EmergencyRelabeling;
+    use crate::fleet::window::EmergencyLabelChange;
     use crate::state::tables::{Document, DocumentOp};
     use crate::state::{Command, Proposal, Reply, apply};
 
     #[derive(Default)]
     struct Hub {
         state: State,
-        /// The rules as a long-running server would have them. They are reloaded after every change.
+        /// The restart rules as a long-running server would have them. `commit` reloads them after every write, which
+        /// reuses their cached revisions.
         rules: RestartRules,
         newest: RevisionId,
     }
@@ -176,7 +192,7 @@ mod tests {
         /// Returns a hub whose revision 1 gives the release `a` to the shop and to the depot.
         fn new() -> Hub {
             let mut hub = Hub::default();
-            hub.apply("a", false);
+            hub.roll_out_new_revision("a", false);
             hub
         }
 
@@ -187,39 +203,39 @@ mod tests {
             self.rules = self.rules.reloaded(&self.state);
         }
 
-        fn stable(&self) -> RevisionId {
+        fn stable_revision(&self) -> RevisionId {
             self.state.rollout_head().unwrap_or_default().stable
         }
 
-        /// Rolls out a revision that changes the key `price` on all sites, and assigns `release` to the shop.
-        fn apply(&mut self, release: &str, is_emergency: bool) {
+        /// Rolls out a revision that changes the key `price` on all sites, and assigns `release` to the site `shop`.
+        fn roll_out_new_revision(&mut self, release: &str, is_emergency: bool) {
             self.newest += 1;
-            let (key, price) = (Part::Agent.key(), assignment("*", "price", &self.newest.to_string()));
+            let (key, price) = (ReleasePart::Agent.key(), assignment("*", "price", &self.newest.to_string()));
             let assignments = vec![price, assignment("shop", key, release), assignment("depot", key, "a")];
             let put = |document: Document| vec![DocumentOp::Put { document: Box::new(document), cas: None }];
             for document in Revision::new(self.newest, assignments).documents() {
                 self.commit(put(document));
             }
             let header = self.state.revision_header(self.newest).expect("a stored revision");
-            self.commit(put(RevisionHeader { base: self.stable(), ..header }.document()));
+            self.commit(put(RevisionHeader { base: self.stable_revision(), ..header }.document()));
             self.roll_out(self.newest, is_emergency);
         }
 
         fn roll_out(&mut self, revision: RevisionId, is_emergency: bool) {
-            let (base, policy) = (self.stable(), Policy::default());
+            let (base, policy) = (self.stable_revision(), Policy::default());
             let request = StartRequest { revision, base, stages: Vec::new(), policy, is_emergency };
             let ops = start(&self.state, &request, &Sites::new(), 0).expect("a valid rollout");
             self.commit(ops);
         }
 
-        fn act(&mut self, action: Action) {
+        fn apply_operator_action(&mut self, action: Action) {
             let ops = change_latest_rollout(&self.state, action, None, 0).expect("a valid action");
             self.commit(ops);
         }
 
-        /// Returns the permissions of the shop and the depot. Asserts that a newly started server computes the same
-        /// permissions.
-        fn permissions(&self, revision: RevisionId) -> [RestartPermission; 2] {
+        /// Returns the restart permissions of the sites `shop` and `depot`. Asserts that a newly started server
+        /// computes the same permissions.
+        fn restart_permissions(&self, revision: RevisionId) -> [RestartPermission; 2] {
             let decide = |rules: &RestartRules| {
                 ["shop", "depot"].map(|name| rules.permission(name, &Site::default(), revision, 0))
             };
@@ -231,66 +247,71 @@ mod tests {
     #[test]
     fn an_emergency_rollout_lets_a_site_restart_only_if_the_site_gets_a_new_release() {
         let mut hub = Hub::new();
-        hub.apply("b", true);
-        assert_eq!([hub.permissions(1), hub.permissions(2)], [[Nobody, Nobody], [All, Nobody]]);
+        hub.roll_out_new_revision("b", true);
+        assert_eq!([hub.restart_permissions(1), hub.restart_permissions(2)], [[Nobody, Nobody], [All, Nobody]]);
     }
 
     #[test]
-    fn an_emergency_does_not_permit_restarts_for_an_earlier_release() {
+    fn an_emergency_rollout_without_a_new_release_permits_no_early_restart() {
         let mut hub = Hub::new();
-        hub.apply("b", false);
-        hub.apply("b", true);
-        assert_eq!(hub.permissions(3), [Nobody; 2]);
-        hub.apply("b", false);
-        assert_eq!([hub.permissions(3), hub.permissions(4)], [[Nobody; 2]; 2]);
+        hub.roll_out_new_revision("b", false);
+        hub.roll_out_new_revision("b", true);
+        assert_eq!(hub.restart_permissions(3), [Nobody; 2]);
+        hub.roll_out_new_revision("b", false);
+        assert_eq!([hub.restart_permissions(3), hub.restart_permissions(4)], [[Nobody; 2]; 2]);
     }
 
     #[test]
-    fn an_urgent_release_stays_urgent_in_the_next_rollout_but_a_newer_release_is_not_urgent() {
+    fn an_emergency_release_stays_exempt_from_the_window_after_the_next_rollout() {
         for (release, is_emergency, expected) in [("b", false, All), ("b", true, All), ("c", false, Nobody)] {
             let mut hub = Hub::new();
-            hub.apply("b", true);
-            hub.apply(release, is_emergency);
-            assert_eq!([hub.permissions(2), hub.permissions(3)], [[All, Nobody], [expected, Nobody]]);
+            hub.roll_out_new_revision("b", true);
+            hub.roll_out_new_revision(release, is_emergency);
+            assert_eq!([hub.restart_permissions(2), hub.restart_permissions(3)], [[All, Nobody], [expected, Nobody]]);
         }
     }
 
     #[test]
-    fn an_emergency_rollback_does_not_make_an_unchanged_release_urgent() {
+    fn an_emergency_rollback_without_a_release_change_permits_no_early_restart() {
         let mut hub = Hub::new();
-        hub.apply("b", false);
-        hub.apply("b", false);
+        hub.roll_out_new_revision("b", false);
+        hub.roll_out_new_revision("b", false);
         hub.roll_out(2, true);
-        assert_eq!(hub.permissions(2), [Nobody; 2]);
-        hub.apply("b", false);
-        assert_eq!(hub.permissions(2), [Nobody; 2]);
+        assert_eq!(hub.restart_permissions(2), [Nobody; 2]);
+        hub.roll_out_new_revision("b", false);
+        assert_eq!(hub.restart_permissions(2), [Nobody; 2]);
     }
 
     #[test]
-    fn an_ordinary_release_permits_no_restart_unless_the_rollout_is_expedited_or_undone() {
+    fn expediting_or_undoing_a_rollout_permits_restarts_outside_the_window() {
         let mut hub = Hub::new();
-        hub.apply("b", false);
-        assert_eq!(hub.permissions(2), [Nobody; 2]);
-        hub.act(Action::Expedite);
-        assert_eq!(hub.permissions(2), [All, Nobody]);
-        hub.act(Action::Undo);
-        assert_eq!(hub.permissions(1), [UndoOnly; 2]);
+        hub.roll_out_new_revision("b", false);
+        assert_eq!(hub.restart_permissions(2), [Nobody; 2]);
+        hub.apply_operator_action(Action::Expedite);
+        assert_eq!(hub.restart_permissions(2), [All, Nobody]);
+        hub.apply_operator_action(Action::Undo);
+        assert_eq!(hub.restart_permissions(1), [UndoOnly; 2]);
     }
 
     #[test]
-    fn an_emergency_label_change_permits_restarts_for_its_revision_but_not_for_a_later_revision() {
+    fn an_emergency_label_change_permits_early_restarts_only_for_the_current_revision() {
         let mut hub = Hub::new();
-        let site = Site { emergency_relabeling: EmergencyRelabeling::new(&hub.state, "shop"), ..Site::default() };
-        hub.apply("b", false);
+        let site = Site { emergency_relabeling: EmergencyLabelChange::new(&hub.state, "shop"), ..Site::default() };
+        hub.roll_out_new_revision("b", false);
         assert_eq!([1, 2].map(|revision| hub.rules.permission("shop", &site, revision, 0)), [All, Nobody]);
     }
 
     #[test]
-    fn a_site_waits_to_restart_only_if_it_has_a_non_urgent_release_and_has_not_converged() {
+    fn a_site_with_a_pending_non_emergency_release_waits_for_its_window_to_restart() {
         let mut hub = Hub::new();
-        hub.apply("b", true);
+        hub.roll_out_new_revision("b", true);
         let waits = |name: &str, applied: RevisionId, converged: bool| {
-            hub.rules.waits_to_restart(name, &Site::default(), &Report { applied, converged, ..Report::default() }, 0)
+            hub.rules.is_site_waiting_to_restart(
+                name,
+                &Site::default(),
+                &Report { applied, converged, ..Report::default() },
+                0,
+            )
         };
         assert_eq!([waits("depot", 2, false), waits("shop", 1, false)], [true; 2]);
         assert_eq!([waits("depot", 2, true), waits("shop", 2, false), waits("kiosk", 2, false)], [false; 3]);

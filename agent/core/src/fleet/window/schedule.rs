@@ -15,7 +15,7 @@ const MINUTES_PER_DAY: i16 = 24 * 60;
 
 /// The number of days that are searched for the next opening. The search covers more than two weeks, because a daylight
 /// saving time change can skip one occurrence of a weekly window.
-const OPENING_SEARCH_DAYS_MAX: usize = 16;
+const LOOKAHEAD_DAYS_MAX: usize = 16;
 
 /// The days and times of a window.
 #[derive(Clone, Copy, Debug)]
@@ -74,17 +74,16 @@ impl Schedule {
         has_opened_today || self.days[yesterday] && minute < self.end
     }
 
-    /// Returns the next opening time of a window that is closed at `now_ms`. The window opens when the local clock
-    /// reaches the start time, or when a clock change jumps to a time within the window's hours.
+    /// Returns when the window next opens, given that it is closed at `now_ms`. The window opens when the local clock
+    /// reaches the start time. It also opens when a daylight saving time change moves the clock into the window's
+    /// hours.
     pub(super) fn next_opening(&self, zone: &TimeZone, now_ms: UnixMs) -> Option<UnixMs> {
         let now = timestamp(now_ms);
         let dates = std::iter::successors(Some(zone.to_datetime(now).date()), |date| date.tomorrow().ok());
-        let starts =
-            dates.take(OPENING_SEARCH_DAYS_MAX).filter(|date| self.days[day_of_week(*date)]).flat_map(|date| {
-                let start =
-                    zone.to_ambiguous_timestamp(date.at((self.start / 60) as i8, (self.start % 60) as i8, 0, 0));
-                [start.earlier().ok(), start.later().ok()]
-            });
+        let starts = dates.take(LOOKAHEAD_DAYS_MAX).filter(|date| self.days[day_of_week(*date)]).flat_map(|date| {
+            let start = zone.to_ambiguous_timestamp(date.at((self.start / 60) as i8, (self.start % 60) as i8, 0, 0));
+            [start.earlier().ok(), start.later().ok()]
+        });
         let clock_change = zone.following(now).next().map(|transition| transition.timestamp());
         let candidates = starts.flatten().chain(clock_change).filter_map(|at| u64::try_from(at.as_millisecond()).ok());
         candidates.filter(|at_ms| *at_ms > now_ms && self.is_open(zone, *at_ms)).min()

@@ -6,11 +6,11 @@ use jiff::Timestamp;
 
 use super::*;
 use crate::fleet::Labels;
-use crate::fleet::applied::transfer::delete_unused_blobs;
+use crate::fleet::applied::transfer::ops_to_delete_unused_blobs;
 use crate::fleet::blob::BlobRef;
 use crate::fleet::desired::{Bundle, ItemKind, Items, RevisionId};
 use crate::fleet::registry::Site;
-use crate::fleet::rollout::{Counts, Phase, Rollout, Scope, SiteAmount, Stage};
+use crate::fleet::rollout::{CountOrPercent, Counts, Phase, Rollout, Stage, StageScope};
 use crate::state::tables::{Collection, Document, DocumentOp, UnixMs};
 use crate::state::{Command, Proposal, Reply, State, apply};
 
@@ -33,16 +33,16 @@ fn commit(state: &mut State, op: DocumentOp) {
     assert_eq!(apply(state, index, &Proposal { id: index.into(), now_ms: 1, command }).reply, Reply::Bool(true));
 }
 
-fn calendar(windows: &[Window]) -> Calendar {
+fn calendar(windows: &[Window]) -> WindowCalendar {
     let mut state = State::default();
     for (number, window) in windows.iter().enumerate() {
-        let op = write(&state, &format!("w{number}"), window.clone()).unwrap();
+        let op = write_window_op(&state, &format!("w{number}"), window.clone()).unwrap();
         commit(&mut state, op);
     }
-    Calendar::load(&state)
+    WindowCalendar::load(&state)
 }
 
-fn window_state_in_zone(calendar: &Calendar, zone: &str, now: &str) -> WindowState {
+fn window_state_in_zone(calendar: &WindowCalendar, zone: &str, now: &str) -> WindowState {
     calendar.status("shop", &labels("tz", zone), parse_unix_ms(now)).unwrap().state
 }
 
@@ -88,7 +88,7 @@ fn a_window_is_shortened_or_skipped_when_the_clocks_go_forward() {
 }
 
 #[test]
-fn a_window_opens_twice_if_the_clocks_go_back_during_its_hour() {
+fn a_window_opens_twice_if_daylight_saving_time_repeats_its_hour() {
     let state = |now| window_state_in_zone(&calendar(&[window("sun", "02:15", "02:45")]), "Europe/Zurich", now);
     assert_eq!(state("2026-10-25T02:00+02:00"), closed_until("2026-10-25T02:15+02:00"));
     assert_eq!(state("2026-10-25T02:50+02:00"), closed_until("2026-10-25T02:15+01:00"));
@@ -113,7 +113,7 @@ fn a_site_with_several_windows_uses_the_one_that_opens_first() {
 }
 
 #[test]
-fn a_site_is_not_restricted_if_no_window_selects_it() {
+fn a_maintenance_window_for_other_sites_is_ignored() {
     let others = calendar(&[Window { sites: labels("name", "depot-*"), ..window("", "02:00", "04:00") }]);
     assert_eq!(others.status("shop", &Labels::new(), 0), None);
 }
@@ -123,17 +123,17 @@ fn maintenance_windows_are_treated_as_closed_if_they_cannot_be_parsed() {
     let (mut state, text) = (State::default(), r#"{"Windows":{"w":{"Except":["2026-12-24"]}}}"#);
     let document = Box::new(Document::new(Collection::Site, "windows", text.into()));
     commit(&mut state, DocumentOp::Put { document, cas: None });
-    assert!(Calendar::load(&state).status("shop", &Labels::new(), 0).unwrap().is_closed());
+    assert!(WindowCalendar::load(&state).status("shop", &Labels::new(), 0).unwrap().is_closed());
 }
 
 #[test]
-fn the_calendar_detects_when_a_maintenance_window_opens_or_closes() {
+fn the_opening_or_closing_of_a_window_between_two_times_is_detected() {
     let nightly = calendar(&[window("", "02:00", "04:00")]);
     window_state_in_zone(&nightly, "Asia/Tokyo", "2026-01-05T00:00+09:00");
     let at = |time| parse_unix_ms(&format!("2026-01-05T{time}+09:00"));
     let periods = [("01:58", "01:59"), ("01:59", "02:00"), ("02:00", "03:59"), ("03:59", "04:00"), ("02:00", "01:00")];
     assert_eq!(
-        periods.map(|(one, other)| nightly.differs_between(at(one), at(other))),
+        periods.map(|(one, other)| nightly.can_status_differ_between(at(one), at(other))),
         [false, true, false, true, true]
     );
 }
@@ -154,49 +154,62 @@ fn an_invalid_window_is_rejected() {
         (fixed("Europe/Bern"), WindowError::UnknownZone),
         (Window { time_zone_label: "Time Zone".into(), ..valid() }, WindowError::InvalidZoneLabel),
     ] {
-        assert_eq!(write(&State::default(), "w", window).err(), Some(expected));
+        assert_eq!(write_window_op(&State::default(), "w", window).err(), Some(expected));
     }
 }
 
 /// The rollout of revision `to` after `previous`.
-fn rollout_after(previous: &Rollout, to: RevisionId, is_emergency: bool, phase: Phase) -> Rollout {
+fn next_rollout(previous: &Rollout, to: RevisionId, is_emergency: bool, phase: Phase) -> Rollout {
     let from = if previous.phase == Phase::Undone { previous.from } else { previous.to };
-    Rollout { from, to, phase, exemptions: previous.next_rollout_exemptions(to, is_emergency), ..Rollout::default() }
+    Rollout {
+        from,
+        to,
+        phase,
+        exemptions: previous.exemptions_for_next_rollout(to, is_emergency),
+        ..Rollout::default()
+    }
 }
 
 fn first_rollout() -> Rollout {
-    rollout_after(&Rollout::default(), 1, false, Phase::Complete)
+    next_rollout(&Rollout::default(), 1, false, Phase::Complete)
 }
 
-fn is_exempt(rollout: &Rollout, running: RevisionId, next: RevisionId) -> bool {
+fn is_exempt_from_windows(rollout: &Rollout, running: RevisionId, next: RevisionId) -> bool {
     rollout.is_exempt_from_windows(&Site::default(), running, next)
 }
 
 #[test]
 fn a_site_is_updated_outside_its_maintenance_window_if_its_revision_was_undone() {
-    let undone = rollout_after(&first_rollout(), 2, false, Phase::Undone);
-    let later = rollout_after(&undone, 3, false, Phase::Complete);
-    assert_eq!([is_exempt(&undone, 2, 1), is_exempt(&later, 2, 3), is_exempt(&later, 1, 3)], [true, true, false]);
+    let undone = next_rollout(&first_rollout(), 2, false, Phase::Undone);
+    let later = next_rollout(&undone, 3, false, Phase::Complete);
+    assert_eq!(
+        [
+            is_exempt_from_windows(&undone, 2, 1),
+            is_exempt_from_windows(&later, 2, 3),
+            is_exempt_from_windows(&later, 1, 3)
+        ],
+        [true, true, false]
+    );
 }
 
 #[test]
-fn a_revision_stops_counting_as_undone_when_it_is_rolled_out_again() {
-    let undone = rollout_after(&first_rollout(), 2, false, Phase::Undone);
-    let again = rollout_after(&undone, 2, false, Phase::Complete);
-    assert!(!is_exempt(&rollout_after(&again, 3, false, Phase::Complete), 2, 3));
+fn a_revision_no_longer_counts_as_undone_after_it_is_rolled_out_again() {
+    let undone = next_rollout(&first_rollout(), 2, false, Phase::Undone);
+    let again = next_rollout(&undone, 2, false, Phase::Complete);
+    assert!(!is_exempt_from_windows(&next_rollout(&again, 3, false, Phase::Complete), 2, 3));
 }
 
 #[test]
-fn only_the_update_to_an_emergency_revision_is_exempt_from_maintenance_windows() {
-    let emergency = rollout_after(&first_rollout(), 2, true, Phase::Complete);
-    let later = rollout_after(&emergency, 3, false, Phase::Running);
-    assert_eq!([is_exempt(&emergency, 1, 2), is_exempt(&emergency, 2, 2)], [true, false]);
-    assert_eq!([is_exempt(&later, 1, 2), is_exempt(&later, 2, 3)], [true, false]);
+fn an_emergency_rollout_does_not_exempt_later_updates_from_maintenance_windows() {
+    let emergency = next_rollout(&first_rollout(), 2, true, Phase::Complete);
+    let later = next_rollout(&emergency, 3, false, Phase::Running);
+    assert_eq!([is_exempt_from_windows(&emergency, 1, 2), is_exempt_from_windows(&emergency, 2, 2)], [true, false]);
+    assert_eq!([is_exempt_from_windows(&later, 1, 2), is_exempt_from_windows(&later, 2, 3)], [true, false]);
 }
 
 #[test]
-fn an_emergency_relabeling_is_exempt_from_maintenance_windows_but_later_rollouts_are_not() {
-    let site = Site { emergency_relabeling: Some(EmergencyRelabeling { rollout: 2, revision: 2 }), ..Site::default() };
+fn an_emergency_label_change_does_not_exempt_later_rollouts_from_maintenance_windows() {
+    let site = Site { emergency_relabeling: Some(EmergencyLabelChange { rollout: 2, revision: 2 }), ..Site::default() };
     let is_exempt =
         |(id, running, next)| Rollout { id, ..Rollout::default() }.is_exempt_from_windows(&site, running, next);
     assert_eq!([(2, 2, 2), (2, 1, 2), (3, 2, 2)].map(is_exempt), [true; 3]);
@@ -204,40 +217,45 @@ fn an_emergency_relabeling_is_exempt_from_maintenance_windows_but_later_rollouts
 }
 
 #[test]
-fn a_site_gets_its_first_revision_outside_its_window_except_during_the_first_rollout() {
-    let second = rollout_after(&first_rollout(), 2, false, Phase::Complete);
-    assert_eq!([is_exempt(&first_rollout(), 0, 1), is_exempt(&second, 0, 2)], [false, true]);
+fn a_new_site_in_an_existing_fleet_gets_its_first_revision_outside_its_window() {
+    let second = next_rollout(&first_rollout(), 2, false, Phase::Complete);
+    assert_eq!([is_exempt_from_windows(&first_rollout(), 0, 1), is_exempt_from_windows(&second, 0, 2)], [false, true]);
 }
 
 fn blob(size: u64) -> BlobRef {
     BlobRef { size, ..BlobRef::of(&size.to_be_bytes()) }
 }
 
-fn items(sizes: impl IntoIterator<Item = u64>) -> Items {
+fn items_with_sizes(sizes: impl IntoIterator<Item = u64>) -> Items {
     sizes.into_iter().map(|size| ((ItemKind::Key, size.to_string()), blob(size))).collect()
 }
 
 #[test]
 fn a_site_prefetches_the_large_blobs_that_it_lacks() {
     let present = BTreeSet::from([blob(7000).digest]);
-    assert_eq!(prefetch::select(&items([10, 5000, 7000, 9000]), Some(&present)), [blob(9000), blob(5000)]);
+    assert_eq!(
+        prefetch::select_blobs(&items_with_sizes([10, 5000, 7000, 9000]), Some(&present)),
+        [blob(9000), blob(5000)]
+    );
 }
 
 #[test]
 fn the_prefetched_blobs_are_limited_in_number_and_size() {
-    assert_eq!(prefetch::select(&items(5000..6000), None).len(), 64);
+    assert_eq!(prefetch::select_blobs(&items_with_sizes(5000..6000), None).len(), 64);
     let sizes = [u64::MAX, 15 << 20, 14 << 20, 13 << 20];
-    assert_eq!(prefetch::within_limits(sizes.map(blob)).collect::<Vec<_>>(), [blob(15 << 20), blob(14 << 20)]);
+    assert_eq!(prefetch::truncate_to_limits(sizes.map(blob)).collect::<Vec<_>>(), [blob(15 << 20), blob(14 << 20)]);
 }
 
 #[test]
-fn a_site_prefetches_an_untested_revision_only_if_a_stage_selects_the_site_by_label() {
+fn sites_outside_the_current_stage_do_not_prefetch_an_untested_revision() {
     let stage = |scope, healthy| Stage { scope, expected: 1, counts: Counts { healthy, ..Counts::default() } };
     let prefetching_rings = |position, healthy| {
-        let stages =
-            vec![stage(Scope::Labels(labels("ring", "0")), healthy), stage(Scope::Total(SiteAmount::Count(9)), 0)];
+        let stages = vec![
+            stage(StageScope::Labels(labels("ring", "0")), healthy),
+            stage(StageScope::Total(CountOrPercent::Count(9)), 0),
+        ];
         let rollout = Rollout { phase: Phase::Running, stage: position, stages, ..Rollout::default() };
-        ["0", "1"].map(|ring| rollout.is_worth_prefetching("shop", &labels("ring", ring)))
+        ["0", "1"].map(|ring| rollout.should_site_prefetch("shop", &labels("ring", ring)))
     };
     assert_eq!(prefetching_rings(0, 0), [true, false]);
     assert_eq!(prefetching_rings(1, 0), [false, false]);
@@ -245,9 +263,9 @@ fn a_site_prefetches_an_untested_revision_only_if_a_stage_selects_the_site_by_la
 }
 
 #[test]
-fn a_site_keeps_prefetched_blobs_until_the_hub_stops_listing_them() {
+fn a_site_keeps_an_unused_blob_while_the_blob_is_on_the_prefetch_list() {
     let mut state = State::default();
-    crate::fleet::blob::put_single_chunk_blob(b"next", 0).into_iter().for_each(|op| commit(&mut state, op));
-    let deletes = |upcoming: &[BlobRef]| !delete_unused_blobs(&state, &Bundle::default(), upcoming).is_empty();
+    crate::fleet::blob::ops_to_put_single_chunk_blob(b"next", 0).into_iter().for_each(|op| commit(&mut state, op));
+    let deletes = |upcoming: &[BlobRef]| !ops_to_delete_unused_blobs(&state, &Bundle::default(), upcoming).is_empty();
     assert_eq!([deletes(&[BlobRef::of(b"next")]), deletes(&[])], [false, true]);
 }

@@ -1,11 +1,13 @@
 //! The server health report for `/v1/operator/autopilot/health`.
 //!
-//! A cluster is healthy if every server is healthy. The report combines the leader's current view with the health that
-//! the leader recorded earlier. For a server without recorded health, `since` is the time of the report.
+//! A cluster is healthy if every server is healthy. The health of each server is computed when the report is built.
+//!
+//! `ServerReport::since` says when a server's health last changed. Autopilot records that time each time it evaluates
+//! the servers. If a server's health has changed since the last evaluation, `since` is the time of the report.
 
 use std::collections::BTreeMap;
 
-use super::{Health, Peer, Settings, View, failure_tolerance, is_healthy};
+use super::{ClusterView, Health, Peer, Settings, failure_tolerance, is_healthy};
 use crate::Instant;
 
 /// The health of one server.
@@ -31,7 +33,12 @@ pub struct Report {
 }
 
 /// Reports the health of the servers in `view` at `now`. `known` is their health at the last evaluation.
-pub fn report(now: Instant, settings: &Settings, view: View<'_>, known: &BTreeMap<String, Health>) -> Report {
+pub fn build_health_report(
+    now: Instant,
+    settings: &Settings,
+    view: ClusterView<'_>,
+    known: &BTreeMap<String, Health>,
+) -> Report {
     let server = |peer: &Peer| {
         let healthy = is_healthy(peer, settings, view);
         let before = known.get(&peer.id).filter(|health| health.healthy == healthy);

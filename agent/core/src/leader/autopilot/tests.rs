@@ -10,7 +10,7 @@ fn server_id(number: u8) -> String {
     format!("id-{number}")
 }
 
-fn gossip_server(number: u8, presence: Presence) -> GossipServer {
+fn gossip_server(number: u8, presence: GossipPresence) -> GossipServer {
     GossipServer { id: server_id(number), name: format!("s{number}"), address: server_address(number), presence }
 }
 
@@ -30,13 +30,13 @@ fn evaluate_as_leader(
     known: &[GossipServer],
     peers: &[Peer],
 ) -> Option<MembershipChange> {
-    autopilot.evaluate(now, &Settings::default(), View { own_id: "id-1", known, peers })
+    autopilot.evaluate(now, &Settings::default(), ClusterView { own_id: "id-1", known, peers })
 }
 
 #[test]
 fn a_new_server_is_added_as_a_non_voter_and_promoted_once_stable() {
     let mut autopilot = Autopilot::default();
-    let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive)];
+    let pool = [gossip_server(1, GossipPresence::Alive), gossip_server(2, GossipPresence::Alive)];
     let step = evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &[peer(1, true)]);
     assert_eq!(step, Some(MembershipChange::Add(pool[1].clone())));
 
@@ -52,7 +52,7 @@ fn a_new_server_is_added_as_a_non_voter_and_promoted_once_stable() {
 #[test]
 fn the_stabilization_period_restarts_when_a_server_lags_or_loses_contact() {
     let mut autopilot = Autopilot::default();
-    let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive)];
+    let pool = [gossip_server(1, GossipPresence::Alive), gossip_server(2, GossipPresence::Alive)];
     evaluate_as_leader(&mut autopilot, instant_at(0), &pool, &[peer(1, true), peer(2, false)]);
     let lagging = Peer { behind: 251, ..peer(2, false) };
     evaluate_as_leader(&mut autopilot, instant_at(5), &pool, &[peer(1, true), lagging]);
@@ -69,24 +69,24 @@ fn the_stabilization_period_restarts_when_a_server_lags_or_loses_contact() {
 
 #[test]
 fn a_server_with_a_new_address_is_added_to_raft_again() {
-    let moved = GossipServer { address: server_address(9), ..gossip_server(2, Presence::Alive) };
-    let pool = [gossip_server(1, Presence::Alive), moved.clone()];
+    let moved = GossipServer { address: server_address(9), ..gossip_server(2, GossipPresence::Alive) };
+    let pool = [gossip_server(1, GossipPresence::Alive), moved.clone()];
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
     assert_eq!(step, Some(MembershipChange::Add(moved)));
 }
 
 #[test]
 fn a_renamed_server_is_added_to_raft_again() {
-    let renamed = GossipServer { name: "other".to_owned(), ..gossip_server(2, Presence::Alive) };
-    let pool = [gossip_server(1, Presence::Alive), renamed.clone()];
+    let renamed = GossipServer { name: "other".to_owned(), ..gossip_server(2, GossipPresence::Alive) };
+    let pool = [gossip_server(1, GossipPresence::Alive), renamed.clone()];
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
     assert_eq!(step, Some(MembershipChange::Add(renamed)));
 }
 
 #[test]
 fn a_leader_updates_its_raft_address_unless_it_is_the_only_server() {
-    let elsewhere = GossipServer { address: server_address(9), ..gossip_server(1, Presence::Alive) };
-    let pool = [elsewhere.clone(), gossip_server(2, Presence::Alive)];
+    let elsewhere = GossipServer { address: server_address(9), ..gossip_server(1, GossipPresence::Alive) };
+    let pool = [elsewhere.clone(), gossip_server(2, GossipPresence::Alive)];
     assert_eq!(evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool[..1], &[peer(1, true)]), None);
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, true)]);
     assert_eq!(step, Some(MembershipChange::Add(elsewhere)));
@@ -94,9 +94,9 @@ fn a_leader_updates_its_raft_address_unless_it_is_the_only_server() {
 
 /// The second of 3 servers lost its disk and returns with the same name and a new ID.
 #[test]
-fn a_server_that_lost_its_disk_replaces_its_old_entry() {
-    let back = GossipServer { id: server_id(12), ..gossip_server(2, Presence::Alive) };
-    let pool = [gossip_server(1, Presence::Alive), back.clone(), gossip_server(3, Presence::Alive)];
+fn a_server_that_lost_its_disk_replaces_its_old_id_in_the_raft_membership() {
+    let back = GossipServer { id: server_id(12), ..gossip_server(2, GossipPresence::Alive) };
+    let pool = [gossip_server(1, GossipPresence::Alive), back.clone(), gossip_server(3, GossipPresence::Alive)];
     let mut autopilot = Autopilot::default();
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
     assert_eq!(
@@ -112,8 +112,8 @@ fn a_server_that_lost_its_disk_replaces_its_old_entry() {
 #[test]
 fn two_servers_that_swap_names_are_not_removed() {
     let named =
-        |number: u8, name: &str| GossipServer { name: name.to_owned(), ..gossip_server(number, Presence::Alive) };
-    let pool = [gossip_server(1, Presence::Alive), named(2, "s3"), named(3, "s2")];
+        |number: u8, name: &str| GossipServer { name: name.to_owned(), ..gossip_server(number, GossipPresence::Alive) };
+    let pool = [gossip_server(1, GossipPresence::Alive), named(2, "s3"), named(3, "s2")];
     let step = evaluate_as_leader(
         &mut Autopilot::default(),
         instant_at(0),
@@ -125,7 +125,7 @@ fn two_servers_that_swap_names_are_not_removed() {
 
 #[test]
 fn a_server_is_removed_after_two_minutes_without_gossip_or_raft_contact() {
-    let pool = [1, 2, 3].map(|number| gossip_server(number, Presence::Alive));
+    let pool = [1, 2, 3].map(|number| gossip_server(number, GossipPresence::Alive));
     let peers = [peer(1, true), peer(2, true), peer(3, true), peer(4, true)];
     let silent = [&peers[..3], &[Peer { silence: None, ..peer(4, true) }]].concat();
     let mut autopilot = Autopilot::default();
@@ -135,13 +135,13 @@ fn a_server_is_removed_after_two_minutes_without_gossip_or_raft_contact() {
         evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &silent),
         Some(MembershipChange::Remove(server_id(4)))
     );
-    // In this case, only gossip has lost the server. Raft can still reach the server, so it is not removed.
+    // The server is still missing from gossip, but it now responds over Raft, so it is not removed.
     assert_eq!(evaluate_as_leader(&mut autopilot, instant_at(120), &pool, &peers), None);
 }
 
 #[test]
 fn a_server_is_removed_if_it_has_left_but_kept_if_it_is_unknown_to_gossip() {
-    let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Gone)];
+    let pool = [gossip_server(1, GossipPresence::Alive), gossip_server(2, GossipPresence::Gone)];
     let peers = [peer(1, true), peer(2, true), peer(3, true)];
     assert_eq!(
         evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &peers),
@@ -152,7 +152,7 @@ fn a_server_is_removed_if_it_has_left_but_kept_if_it_is_unknown_to_gossip() {
 
 #[test]
 fn dead_voters_are_removed_only_if_a_majority_remains() {
-    use Presence::{Alive, Failed};
+    use GossipPresence::{Alive, Failed};
     let cases = [
         // Columns: the number of voters, the number of dead voters, and whether a dead voter is removed.
         (3, 1, false),
@@ -175,22 +175,23 @@ fn dead_voters_are_removed_only_if_a_majority_remains() {
 
 #[test]
 fn a_dead_non_voter_is_removed_regardless_of_quorum() {
-    let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Failed)];
+    let pool = [gossip_server(1, GossipPresence::Alive), gossip_server(2, GossipPresence::Failed)];
     let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, false)]);
     assert_eq!(step, Some(MembershipChange::Remove(server_id(2))));
 }
 
 #[test]
-fn settings_can_prevent_dead_server_cleanup() {
-    let pool: Vec<GossipServer> =
-        (1..=5).map(|n| gossip_server(n, if n == 5 { Presence::Failed } else { Presence::Alive })).collect();
+fn a_dead_server_is_kept_if_cleanup_is_disabled_or_the_minimum_quorum_forbids_it() {
+    let pool: Vec<GossipServer> = (1..=5)
+        .map(|n| gossip_server(n, if n == 5 { GossipPresence::Failed } else { GossipPresence::Alive }))
+        .collect();
     let peers: Vec<Peer> = (1..=5).map(|n| peer(n, true)).collect();
     let keeping = [
         Settings { cleanup_dead_servers: false, ..Settings::default() },
         Settings { quorum_min: 5, ..Settings::default() },
     ];
     for settings in keeping {
-        let view = View { own_id: "id-1", known: &pool, peers: &peers };
+        let view = ClusterView { own_id: "id-1", known: &pool, peers: &peers };
         assert_eq!(Autopilot::default().evaluate(instant_at(0), &settings, view), None);
     }
 }
@@ -202,8 +203,14 @@ fn failure_tolerance_is_the_number_of_healthy_voters_above_quorum() {
     }
 }
 
-fn candidate(number: u8, expect: usize) -> Candidate {
-    Candidate { server: gossip_server(number, Presence::Alive), expect, bootstrap: false, cluster: None, level: 1 }
+fn candidate(number: u8, expect: usize) -> CandidateServer {
+    CandidateServer {
+        server: gossip_server(number, GossipPresence::Alive),
+        expect,
+        bootstrap: false,
+        cluster: None,
+        level: 1,
+    }
 }
 
 #[test]
@@ -215,13 +222,13 @@ fn a_cluster_is_bootstrapped_once_the_expected_servers_are_alive() {
         select_bootstrap_servers(3, &three).map(|found| found.map(names)),
         Ok(Some(vec!["s1".into(), "s2".into(), "s3".into()]))
     );
-    let dead = Candidate { server: gossip_server(3, Presence::Failed), ..candidate(3, 3) };
+    let dead = CandidateServer { server: gossip_server(3, GossipPresence::Failed), ..candidate(3, 3) };
     assert_eq!(select_bootstrap_servers(3, &[candidate(1, 3), candidate(2, 3), dead]), Ok(None));
 }
 
 #[test]
 fn no_cluster_is_bootstrapped_if_one_already_exists() {
-    let member = Candidate { cluster: Some(7), ..candidate(4, 3) };
+    let member = CandidateServer { cluster: Some(7), ..candidate(4, 3) };
     let candidates = [candidate(1, 3), candidate(2, 3), candidate(3, 3), member];
     assert_eq!(select_bootstrap_servers(3, &candidates), Ok(None));
 }
@@ -229,11 +236,12 @@ fn no_cluster_is_bootstrapped_if_one_already_exists() {
 #[test]
 fn a_leader_ignores_servers_of_another_cluster() {
     let candidates = [
-        Candidate { cluster: Some(7), ..candidate(1, 0) },
+        CandidateServer { cluster: Some(7), ..candidate(1, 0) },
         candidate(2, 0),
-        Candidate { cluster: Some(8), ..candidate(3, 0) },
+        CandidateServer { cluster: Some(8), ..candidate(3, 0) },
     ];
-    let names: Vec<_> = managed_servers(Some(7), 1, &candidates).into_iter().map(|known| known.name).collect();
+    let names: Vec<_> =
+        servers_managed_by_leader(Some(7), 1, &candidates).into_iter().map(|known| known.name).collect();
     assert_eq!(names, ["s1", "s2"]);
 }
 
@@ -245,7 +253,7 @@ fn conflicting_bootstrap_settings_are_an_error() {
             .to_string()
             .contains("s2 has a conflicting expect")
     );
-    let alone = Candidate { bootstrap: true, ..candidate(2, 0) };
+    let alone = CandidateServer { bootstrap: true, ..candidate(2, 0) };
     assert!(
         select_bootstrap_servers(3, &[candidate(1, 3), alone])
             .unwrap_err()
@@ -255,7 +263,7 @@ fn conflicting_bootstrap_settings_are_an_error() {
 }
 
 #[test]
-fn the_stored_config_is_converted_to_settings() {
+fn autopilot_takes_its_settings_from_the_stored_autopilot_config() {
     let config = AutopilotConfig {
         cleanup_dead_servers: false,
         last_contact_threshold_ns: 300,
@@ -273,17 +281,21 @@ fn the_stored_config_is_converted_to_settings() {
     assert_eq!(Settings::from(&config), expected);
 }
 
-/// Returns the report of the leader, server 1, after one evaluation at time zero.
+/// Returns the health report that the leader, server 1, produces at `now`. The leader has evaluated the servers once
+/// before, at time zero.
 fn leader_report(now: Instant, known: &[GossipServer], peers: &[Peer]) -> Report {
     let mut autopilot = Autopilot::default();
     evaluate_as_leader(&mut autopilot, instant_at(0), known, &[peer(1, true), peer(2, true), peer(3, true)]);
-    report(now, &Settings::default(), View { own_id: "id-1", known, peers }, autopilot.health())
+    build_health_report(now, &Settings::default(), ClusterView { own_id: "id-1", known, peers }, autopilot.health())
 }
 
 #[test]
 fn the_health_report_shows_whether_each_server_is_healthy_and_since_when() {
-    let pool =
-        [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive), gossip_server(3, Presence::Alive)];
+    let pool = [
+        gossip_server(1, GossipPresence::Alive),
+        gossip_server(2, GossipPresence::Alive),
+        gossip_server(3, GossipPresence::Alive),
+    ];
     let well = [peer(1, true), peer(2, true), peer(3, true)];
     let report = leader_report(instant_at(5), &pool, &well);
     assert!(report.healthy && report.servers.iter().all(|server| server.healthy && server.since == instant_at(0)));
@@ -292,8 +304,11 @@ fn the_health_report_shows_whether_each_server_is_healthy_and_since_when() {
 
 #[test]
 fn one_unhealthy_server_makes_the_cluster_unhealthy() {
-    let pool =
-        [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Alive), gossip_server(3, Presence::Alive)];
+    let pool = [
+        gossip_server(1, GossipPresence::Alive),
+        gossip_server(2, GossipPresence::Alive),
+        gossip_server(3, GossipPresence::Alive),
+    ];
     let silent = Peer { silence: None, ..peer(3, true) };
     let report = leader_report(instant_at(5), &pool, &[peer(1, true), peer(2, true), silent]);
     let seen: Vec<_> = report.servers.iter().map(|server| (server.healthy, server.since)).collect();
@@ -303,7 +318,7 @@ fn one_unhealthy_server_makes_the_cluster_unhealthy() {
 
 #[test]
 fn a_failed_non_voter_makes_the_cluster_unhealthy() {
-    let pool = [gossip_server(1, Presence::Alive), gossip_server(2, Presence::Failed)];
+    let pool = [gossip_server(1, GossipPresence::Alive), gossip_server(2, GossipPresence::Failed)];
     let report = leader_report(instant_at(5), &pool, &[peer(1, true), peer(2, false)]);
     assert_eq!((report.healthy, report.failure_tolerance), (false, 0));
 }

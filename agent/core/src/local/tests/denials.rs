@@ -6,10 +6,11 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 fn register(world: &mut World, id: &str, token: &str, checks: Vec<CheckSpec>) {
     let spec = Box::new(ServiceSpec { token: token.into(), ..ServiceSpec::new(service(id, &[]), checks) });
-    world.step(Input::AddService { spec, source: Source::Api, replace_existing_checks: false });
+    world.step(Input::AddService { spec, source: DefinitionSource::Api, replace_existing_checks: false });
 }
 
-/// Returns an agent with the service `web`. The service's token stopped working while its check `beat` had `status`.
+/// Returns an agent with the service `web`. The service's check `beat` has `status`, both locally and in the catalog.
+/// ACLs deny all further writes with the service's token.
 fn world_with_deleted_token(status: Status) -> World {
     let mut world = World::new();
     register(&mut world, "web", "old", vec![ttl_check_spec("beat", 100_000)]);
@@ -21,7 +22,7 @@ fn world_with_deleted_token(status: Status) -> World {
 }
 
 #[test]
-fn a_failed_service_is_withdrawn_once_and_is_restored_when_its_token_works_again() {
+fn a_service_is_withdrawn_when_acls_deny_reporting_its_failure() {
     let mut world = world_with_deleted_token(Passing);
     world.update_ttl_check("beat", Warning, "");
     assert_eq!(world.catalog_services(), ["web"]);
@@ -39,7 +40,7 @@ fn a_failed_service_is_withdrawn_once_and_is_restored_when_its_token_works_again
 }
 
 #[test]
-fn a_withdrawn_service_is_restored_together_with_its_checks() {
+fn a_service_removed_after_an_acl_denial_returns_to_the_catalog_with_its_checks() {
     let mut world = world_with_deleted_token(Passing);
     world.step(Input::ServiceMaintenance { id: "web".into(), enable: true, reason: String::new() });
     assert_eq!(world.catalog_services(), [""; 0]);
@@ -49,7 +50,7 @@ fn a_withdrawn_service_is_restored_together_with_its_checks() {
 }
 
 #[test]
-fn a_service_is_not_withdrawn_if_it_is_already_critical_in_the_catalog() {
+fn an_acl_denial_leaves_an_already_critical_service_in_the_catalog() {
     let mut world = world_with_deleted_token(Critical);
     world.update_ttl_check("beat", Critical, "another cause");
     world.advance_time(HOUR);
@@ -57,7 +58,7 @@ fn a_service_is_not_withdrawn_if_it_is_already_critical_in_the_catalog() {
 }
 
 #[test]
-fn a_service_and_its_alias_are_not_withdrawn_while_a_new_check_awaits_its_first_result() {
+fn a_service_is_not_removed_from_the_catalog_before_its_first_check_result() {
     let mut world = world_with_deleted_token(Passing);
     world.denied_tokens.clear();
     register(&mut world, "proxy", "old", vec![alias_check_spec("alias", "", "web")]);
@@ -71,7 +72,7 @@ fn a_service_and_its_alias_are_not_withdrawn_while_a_new_check_awaits_its_first_
 }
 
 #[test]
-fn a_denied_withdrawal_is_retried_at_the_next_full_sync() {
+fn the_next_full_sync_retries_a_denied_service_removal() {
     let mut world = world_with_deleted_token(Passing);
     world.denied_tokens.push("");
     world.update_ttl_check("beat", Critical, "");

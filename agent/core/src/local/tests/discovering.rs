@@ -14,7 +14,7 @@ struct Discoverer {
 
 impl Discoverer {
     fn new(name: &str) -> Discoverer {
-        let checks = vec![template(tcp_check_kind("${address}:${port}"))];
+        let checks = vec![check_template(tcp_check_kind("${address}:${port}"))];
         let policy =
             Policy { name: name.into(), checks, grace_period: 60 * SECOND, services_max: 3, ..Policy::default() };
         Discoverer { policy, reconciler: Reconciler::default() }
@@ -27,7 +27,7 @@ impl Discoverer {
     }
 
     fn configure(&mut self, world: &mut World) {
-        let plan = self.reconciler.configure(&self.policy, "token", world.local.view());
+        let plan = self.reconciler.plan_policy_change(&self.policy, "token", world.local.view());
         assert_eq!(apply_plan(world, plan), [""; 0]);
     }
 }
@@ -44,7 +44,7 @@ fn tcp_check_kind(address: &str) -> CheckKind {
     CheckKind::Tcp { address: address.into(), use_tls: false, tls: Default::default() }
 }
 
-fn template(kind: CheckKind) -> CheckTemplate {
+fn check_template(kind: CheckKind) -> CheckTemplate {
     CheckTemplate::new(CheckSpec { kind, interval_ms: 10_000, ..CheckSpec::default() }).unwrap()
 }
 
@@ -128,9 +128,9 @@ fn a_discoverer_cannot_modify_services_or_checks_that_it_does_not_own() {
 
     lan.policy.services = Some(vec!["web".into()]);
     assert_eq!(lan.run(&mut world, &[web]), [""; 0]);
-    // Plan the removal of a discovered service. Before the removal is applied, the operator registers a service with
-    // the same ID.
-    let removals = discovery::undeclared_discoverer_removals(world.local.view(), |name| name == "lab");
+    // Prepare the removal of a discovered service. Then the operator registers a service with the same ID. The prepared
+    // removal must now be refused.
+    let removals = discovery::plan_orphaned_service_removals(world.local.view(), |name| name == "lab");
     world.add_service("discover:lan:c", Vec::new());
     let replies: Vec<_> = removals.into_iter().map(|input| world.step(input)).collect();
     assert_eq!(replies, [Some(Err(Refusal::NotOwned("discover:lan:c".into())))]);
@@ -157,7 +157,7 @@ fn check_templates_are_filled_with_the_address_and_port_of_the_device() {
     let (mut world, mut lan) = (started_world(), Discoverer::new("lan"));
     let plugin = |config: &str| CheckKind::Plugin { plugin: "probe".into(), config: config.into() };
     let config = r#"{"a":"${address}","b":["http://${address}/","http://${address}:${port}"],"c":"${port}"}"#;
-    lan.policy.checks = vec![template(plugin(config))];
+    lan.policy.checks = vec![check_template(plugin(config))];
     lan.run(&mut world, &[DiscoveredService { address: "FD00:0::7".into(), ..discovered_printer("a") }]);
     let expected = r#"{"a":"fd00::7","b":["http://[fd00::7]/","http://[fd00::7]:631"],"c":631}"#;
     assert_eq!(world.local.view().checks["discover:lan:a:check:1"].spec.kind, plugin(expected));
@@ -169,7 +169,7 @@ fn check_templates_are_filled_with_the_address_and_port_of_the_device() {
 }
 
 #[test]
-fn the_policy_restricts_the_names_and_addresses_of_discovered_services() {
+fn the_discovery_policy_restricts_service_names_and_addresses() {
     let mut policy = Discoverer::new("lan").policy;
     let admits = |policy: &Policy, name: &str, address: &str| {
         policy
@@ -198,7 +198,7 @@ fn the_policy_restricts_the_names_and_addresses_of_discovered_services() {
 }
 
 #[test]
-fn invalid_or_forged_tags_and_metadata_are_dropped() {
+fn invalid_tags_and_invalid_or_reserved_metadata_of_a_discovered_service_are_dropped() {
     let pairs = [("discoverer", "lab"), ("external-source", "docker"), ("a b", "x"), ("consul-x", "x"), ("n", "a\nb")];
     let mut meta: Vec<(String, String)> = pairs.map(|(key, value)| (key.into(), value.into())).into();
     meta.extend((0..100).map(|number| (format!("key{number}"), "x".into())));
@@ -207,7 +207,7 @@ fn invalid_or_forged_tags_and_metadata_are_dropped() {
         .policy
         .validate_and_convert(&DiscoveredService { meta, tags, ..discovered_printer("Büro 1") })
         .unwrap();
-    assert_eq!(ExternalSource::DISCOVERERS.owner(&service), Some("lan"));
+    assert_eq!(ExternalServiceSource::DISCOVERERS.owner_from_meta(&service), Some("lan"));
     assert_eq!((service.tags.to_vec(), service.meta.len()), (vec!["ok".to_owned()], 62));
     assert!(["a b", "consul-x", "n"].iter().all(|key| !service.meta.contains_key(*key)));
     assert!(service.id.starts_with("discover:lan:b-ro-1-"), "{}", service.id);
@@ -215,7 +215,7 @@ fn invalid_or_forged_tags_and_metadata_are_dropped() {
 
 proptest! {
     #[test]
-    fn the_reconciler_converges_within_the_service_limit_for_any_discovery_results(
+    fn processing_the_same_discovery_results_again_changes_nothing(
         runs in prop::collection::vec(
             (prop::collection::vec(("[aAb: ]{0,2}", "web|cam|consul|\\PC{0,2}", "10\\.0\\.0\\.[12]|\\PC{0,3}"), 0..6), 0..50_u32),
             1..6,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::local::Plugins;
+use crate::local::PluginSchemas;
 use crate::plugin::Schema;
 
 #[test]
@@ -40,13 +40,13 @@ fn error_messages_match_consul() {
             Input::ServiceMaintenance { id: "x".into(), enable: true, reason: String::new() },
             "No service registered with ID \"x\"",
         ),
-        (add_check(&orphan, Source::Api), "ServiceID \"nope\" does not exist"),
+        (add_check(&orphan, DefinitionSource::Api), "ServiceID \"nope\" does not exist"),
         (
-            add_check(&script, Source::Api),
+            add_check(&script, DefinitionSource::Api),
             "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true",
         ),
         (
-            add_check(&script, Source::Config),
+            add_check(&script, DefinitionSource::Config),
             "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or \
              'enable_local_script_checks' to true",
         ),
@@ -65,8 +65,8 @@ fn enable_local_script_checks_allows_scripts_only_from_config_files() {
     let mut world = World::with_settings(|s| Arc::make_mut(&mut s.policy).scripts.from_config = true);
     let script = CheckSpec::new("s", CheckKind::Script { args: vec!["true".into()] });
     let from = |source| Input::AddCheck { spec: Box::new(script.clone()), source };
-    assert_eq!(world.step(from(Source::Config)), Some(Ok(())));
-    assert_eq!(world.step(from(Source::Api)), Some(Err(Refusal::ScriptsDisabled(Source::Api))));
+    assert_eq!(world.step(from(DefinitionSource::Config)), Some(Ok(())));
+    assert_eq!(world.step(from(DefinitionSource::Api)), Some(Err(Refusal::ScriptsDisabled(DefinitionSource::Api))));
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn reregistering_a_check_keeps_its_status() {
     world.update_ttl_check("service:web", Passing, "abc");
     let again = CheckSpec { initial_status: Some(Critical), name: "other".into(), ..ttl_check_spec("service:web", 20) };
     world.step(add_service_input("web", &["new"], vec![again]));
-    assert_eq!(world.check_status_and_output("service:web"), (Passing, "abc".into()));
+    assert_eq!(world.status_and_output_of_check("service:web"), (Passing, "abc".into()));
     let check = &world.local.view().checks["service:web"].check;
     assert_eq!((check.name.as_str(), check.service_tags.as_slice()), ("other", ["new".to_owned()].as_slice()));
 }
@@ -89,7 +89,7 @@ fn reregistering_a_service_removes_omitted_checks_only_if_replace_existing_check
     world.add_service("web", vec![ttl_check_spec("b", 10)]);
     assert!(world.local.view().checks.contains_key("a"));
     let spec = Box::new(ServiceSpec::new(service("web", &[]), vec![ttl_check_spec("b", 10)]));
-    world.step(Input::AddService { spec, source: Source::Api, replace_existing_checks: true });
+    world.step(Input::AddService { spec, source: DefinitionSource::Api, replace_existing_checks: true });
     let left: Vec<_> = world.local.view().checks.keys().cloned().collect();
     assert_eq!(left, ["_service_maintenance:web", "b"]);
     assert_eq!(world.catalog_check("a"), None);
@@ -101,7 +101,7 @@ fn config_files_override_the_persisted_state_at_startup() {
     let spec = |id: &str, tag: &str| ServiceSpec::new(service(id, &[tag]), vec![]);
     let of = |service_id: &str, check: CheckSpec| CheckSpec { service_id: service_id.into(), ..check };
     let config = Definitions { services: vec![spec("web", "file")], checks: vec![of("web", ttl_check_spec("w", 100))] };
-    let state = TtlState { status: Passing, output: "kept".into() };
+    let state = TtlCheckUpdate { status: Passing, output: "kept".into() };
     let persisted = PersistedState {
         services: vec![spec("db", "api"), spec("web", "api")],
         checks: vec![
@@ -114,10 +114,13 @@ fn config_files_override_the_persisted_state_at_startup() {
     assert_eq!(world.step(Input::Load { config, persisted }), Some(Ok(())));
     let view = world.local.view();
     assert_eq!(*view.services["web"].service.tags, ["file"]);
-    assert_eq!((view.services["web"].source, view.services["db"].source), (Source::Config, Source::Api));
-    assert_eq!(world.check_status_and_output("w"), (Passing, "kept".into()));
     assert_eq!(
-        world.check_status_and_output("d"),
+        (view.services["web"].source, view.services["db"].source),
+        (DefinitionSource::Config, DefinitionSource::Api)
+    );
+    assert_eq!(world.status_and_output_of_check("w"), (Passing, "kept".into()));
+    assert_eq!(
+        world.status_and_output_of_check("d"),
         (Critical, String::new()),
         "what was healthy before may not be so now"
     );
@@ -162,18 +165,18 @@ fn a_reload_replaces_only_definitions_from_config_files() {
     assert_eq!(world.catalog_services(), ["api", "web"]);
     let checks: Vec<_> = world.local.view().checks.keys().cloned().collect();
     assert_eq!(checks, ["w1"]);
-    assert_eq!(world.check_status_and_output("w1"), (Passing, "fine".into()));
+    assert_eq!(world.status_and_output_of_check("w1"), (Passing, "fine".into()));
 }
 
 #[test]
 fn a_plugin_check_requires_a_declared_plugin_and_a_valid_config() {
     let schema = Schema::parse(r#"{"properties": {"port": {"type": "integer"}}, "required": ["port"]}"#).unwrap();
-    let plugins = Plugins::from([("redis".to_owned(), Some(Arc::new(schema))), ("loading".to_owned(), None)]);
+    let plugins = PluginSchemas::from([("redis".to_owned(), Some(Arc::new(schema))), ("loading".to_owned(), None)]);
     let mut world = World::with_settings(|s| s.plugins = plugins);
     let mut register = |plugin: &str, config: &str| {
         let kind = CheckKind::Plugin { plugin: plugin.to_owned(), config: config.to_owned() };
         let spec = CheckSpec { interval_ms: 1_000, ..CheckSpec::new("cache", kind) };
-        world.step(Input::AddCheck { spec: Box::new(spec), source: Source::Api }).expect("it replies")
+        world.step(Input::AddCheck { spec: Box::new(spec), source: DefinitionSource::Api }).expect("it replies")
     };
     assert_eq!(register("redis", r#"{"port": 1}"#), Ok(()));
     assert_eq!(register("loading", "{}"), Ok(()), "it is judged when it runs");
@@ -181,12 +184,12 @@ fn a_plugin_check_requires_a_declared_plugin_and_a_valid_config() {
         matches!(register("redis", "{}"), Err(Refusal::PluginConfig { mistakes, .. }) if mistakes[0].contains("port"))
     );
     assert_eq!(register("postgres", "{}"), Err(Refusal::UnknownPlugin("postgres".to_owned())));
-    assert_eq!(world.step(Input::Plugins(Plugins::new())), Some(Ok(())));
+    assert_eq!(world.step(Input::Plugins(PluginSchemas::new())), Some(Ok(())));
     assert_eq!(world.local.view().checks.len(), 1, "what is registered stays");
 }
 
 #[test]
-fn port_assignment_skips_the_ports_of_persisted_proxies() {
+fn a_new_proxy_is_not_assigned_a_port_that_a_persisted_proxy_uses() {
     let proxy = |id: &str, port: u16| {
         let kind = crate::local::sidecar::PROXY_SERVICE_KIND.to_owned();
         let service = Service { id: id.to_owned(), name: id.to_owned(), port, kind, ..Service::default() };

@@ -54,7 +54,11 @@ fn a_check_is_synced_with_the_token_of_its_service() {
         token: "of the service".into(),
         origin: Default::default(),
     };
-    world.step(Input::AddService { spec: Box::new(service), source: Source::Api, replace_existing_checks: false });
+    world.step(Input::AddService {
+        spec: Box::new(service),
+        source: DefinitionSource::Api,
+        replace_existing_checks: false,
+    });
     let mut tokens_after = |input: Input| {
         let outputs = world.local.step(world.now, input);
         let sync = outputs.into_iter().find_map(|output| match output {
@@ -62,7 +66,7 @@ fn a_check_is_synced_with_the_token_of_its_service() {
             _ => None,
         });
         let (id, commands, tokens) = sync.expect("the catalog is told");
-        let results = commands.into_iter().map(|command| world.write(command)).collect();
+        let results = commands.into_iter().map(|command| world.write_catalog(command)).collect();
         world.step(Input::SyncDone { id, results });
         tokens
     };
@@ -100,7 +104,7 @@ fn node_metadata_is_written_again_if_it_changes_during_a_write() {
     });
     let (id, commands) = sync.expect("the node is written");
     world.step(adjust("2"));
-    let results = commands.into_iter().map(|command| world.write(command)).collect();
+    let results = commands.into_iter().map(|command| world.write_catalog(command)).collect();
     world.step(Input::SyncDone { id, results });
     assert_eq!(world.catalog.nodes["n1"].meta["rack"], "2");
 }
@@ -111,7 +115,7 @@ fn external_tag_changes_are_kept_only_with_enable_tag_override() {
         let mut world = World::new();
         let ours = Service { enable_tag_override, ..service("web", &["ours"]) };
         let spec = Box::new(ServiceSpec::new(ours.clone(), vec![]));
-        world.step(Input::AddService { spec, source: Source::Api, replace_existing_checks: false });
+        world.step(Input::AddService { spec, source: DefinitionSource::Api, replace_existing_checks: false });
         let node = Node { name: "n1".into(), ..Node::default() };
         let theirs = Some(Service { tags: vec!["theirs".to_owned()].into(), ..ours });
         let edit = Register { node, skip_node_update: true, service: theirs, checks: vec![] };
@@ -138,7 +142,7 @@ fn a_failed_sync_is_retried_after_a_backoff() {
 }
 
 #[test]
-fn a_new_leader_cancels_the_backoff_after_a_failed_sync() {
+fn a_failed_sync_is_retried_immediately_when_a_leader_becomes_known() {
     let mut world = World::new();
     world.is_reachable = false;
     world.add_service("web", vec![]);
@@ -148,7 +152,7 @@ fn a_new_leader_cancels_the_backoff_after_a_failed_sync() {
 }
 
 #[test]
-fn a_failed_read_is_retried_immediately_if_a_leader_appeared_meanwhile() {
+fn a_failed_catalog_read_is_retried_immediately_if_a_leader_appeared_during_the_read() {
     let mut world = World::new();
     let first = world.local.step(world.now, Input::Tick);
     assert_eq!(first, [Output::ReadRemote]);
@@ -167,7 +171,7 @@ fn a_local_change_during_a_catalog_write_is_synced_after_the_write() {
     let outputs = world.local.step(now, update(Passing));
     let Some(Output::Sync { id, commands, .. }) = outputs.last().cloned() else { panic!("no write: {outputs:?}") };
     assert!(!world.local.step(now, update(Warning)).iter().any(|o| matches!(o, Output::Sync { .. })));
-    let results = commands.into_iter().map(|command| world.write(command)).collect();
+    let results = commands.into_iter().map(|command| world.write_catalog(command)).collect();
     world.step(Input::SyncDone { id, results });
     assert_eq!(world.catalog_check("w"), Some((Warning, String::new())));
 }
@@ -198,7 +202,7 @@ fn records_deleted_from_the_catalog_are_restored_within_three_seconds() {
 }
 
 #[test]
-fn sync_is_retried_quickly_while_new_servers_have_no_leader() {
+fn a_node_missing_from_the_catalog_is_synced_soon_after_a_leader_is_elected() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     world.change_externally(deregister_node_command());
@@ -227,7 +231,7 @@ fn another_sync_is_started_if_the_catalog_changes_during_a_read() {
     let (at, _) = world.local.deadline().expect("the next comparison");
     world.now = at;
     assert_eq!(world.local.step(at, Input::Tick), [Output::ReadRemote]);
-    let read_before = world.read();
+    let read_before = world.read_catalog();
     world.change_externally(deregister_node_command());
     world.step(Input::RemoteView(read_before));
     world.advance_time(3 * SECOND);
@@ -235,12 +239,12 @@ fn another_sync_is_started_if_the_catalog_changes_during_a_read() {
 }
 
 #[test]
-fn an_external_catalog_change_is_reverted_if_it_happens_during_a_write() {
+fn an_external_catalog_change_is_reverted_even_if_it_happens_during_a_write() {
     let mut world = World::new();
     world.add_service("web", vec![]);
     let outputs = world.local.step(world.now, add_service_input("db", &[], vec![]));
     let Some(Output::Sync { id, commands, .. }) = outputs.last().cloned() else { panic!("no write: {outputs:?}") };
-    let results = commands.into_iter().map(|command| world.write(command)).collect();
+    let results = commands.into_iter().map(|command| world.write_catalog(command)).collect();
     world.change_externally(Command::Deregister { node: "n1".into(), service_id: Some("web".into()), check_id: None });
     world.step(Input::SyncDone { id, results });
     world.advance_time(3 * SECOND);
@@ -248,7 +252,7 @@ fn an_external_catalog_change_is_reverted_if_it_happens_during_a_write() {
 }
 
 #[test]
-fn the_catalog_is_read_again_if_the_servers_change_during_a_read() {
+fn the_catalog_is_read_again_if_the_set_of_servers_changes_during_a_read() {
     let mut before_restart = World::new();
     before_restart.add_service("web", vec![]);
     let mut world = World { catalog: before_restart.catalog, ..World::new() };
@@ -260,11 +264,11 @@ fn the_catalog_is_read_again_if_the_servers_change_during_a_read() {
 }
 
 #[test]
-fn a_rejected_write_is_retried_if_the_catalog_changed_meanwhile() {
+fn a_catalog_change_during_a_failing_write_triggers_an_early_retry() {
     let mut world = World::new();
     let outputs = world.local.step(world.now, add_service_input("web", &[], vec![]));
     assert!(outputs.contains(&Output::ReadRemote), "{outputs:?}");
-    let outputs = world.local.step(world.now, Input::RemoteView(world.read()));
+    let outputs = world.local.step(world.now, Input::RemoteView(world.read_catalog()));
     let Some(Output::Sync { id, commands, .. }) = outputs.last().cloned() else { panic!("no write: {outputs:?}") };
     let remote = Box::new(CatalogNodeRecords::of(&world.catalog, "n1"));
     world.step(Input::RemoteChanged(remote));
@@ -318,7 +322,7 @@ fn a_check_keeps_its_passing_status_after_a_restart_until_the_first_probe_finish
     for result in [Passing, Critical] {
         let mut restarted = start(first.catalog.clone());
         restarted.advance_time(3 * SECOND);
-        assert_eq!((restarted.check_status_and_output("c"), restarted.writes.len()), ((Passing, "up".into()), 0));
+        assert_eq!((restarted.status_and_output_of_check("c"), restarted.writes.len()), ((Passing, "up".into()), 0));
         assert!(!restarted.local.view().is_starting);
         restarted.finish_run(result, "up");
         assert_eq!(restarted.catalog_check("c"), Some((result, "up".into())), "no threshold delays the first probe");

@@ -25,7 +25,7 @@ pub(super) use request::{JwtRequirement, Permission, canonical_permissions};
 
 /// The authorization decision for a connection.
 #[derive(Clone)]
-pub enum Access {
+pub enum ConnectionAccess {
     /// The connection and all its requests are allowed.
     Allow,
     /// The connection is denied, for this reason.
@@ -35,31 +35,31 @@ pub enum Access {
 }
 
 /// The JWT providers that the intentions refer to, by lowercase name. Providers that do not exist are omitted.
-type Providers = BTreeMap<String, Provider>;
+type JwtProviders = BTreeMap<String, Provider>;
 
 /// All intentions that apply to one destination service.
 pub struct ServiceIntentions {
     /// The `service-intentions` entries for the service and for the wildcards, the most specific first.
-    entries: Vec<EntryRules>,
-    providers: Arc<Providers>,
-    /// The reason for denying every connection, if the service is closed to all sources.
+    entries: Vec<CompiledIntentionsEntry>,
+    providers: Arc<JwtProviders>,
+    /// If set, every connection to the service is denied, for this reason.
     closed: Option<String>,
 }
 
-struct EntryRules {
+struct CompiledIntentionsEntry {
     /// The entry's JWT requirement. It applies to every source, including sources that the entry does not list.
     jwt: Result<Option<Arc<JwtRequirement>>, String>,
-    sources: Vec<Source>,
+    sources: Vec<CompiledSource>,
 }
 
-struct Source {
+struct CompiledSource {
     intention: Intention,
     /// Whether the source names a sameness group. The members of such a group are unknown, so any peer may be a member.
     matches_any_peer: bool,
-    rule: Rule,
+    rule: SourceRule,
 }
 
-enum Rule {
+enum SourceRule {
     Allow,
     Permissions(Arc<[Permission]>),
     Deny(String),
@@ -68,14 +68,15 @@ enum Rule {
 impl ServiceIntentions {
     /// Compiles the intentions of a destination.
     #[must_use]
-    pub fn read(find: &EntryLookup<'_>, service: &str) -> ServiceIntentions {
+    pub fn compile(find: &EntryLookup<'_>, service: &str) -> ServiceIntentions {
         let destination = NamespacedName::new("", service);
-        let found = intention::applicable_entry_names(&destination)
+        let found = intention::entry_names_for_destination(&destination)
             .into_iter()
             .filter_map(|name| find(Kind::ServiceIntentions, &name));
-        let entries: Vec<EntryRules> = found.map(|entry| EntryRules::read(&entry)).collect();
-        let mut providers = Providers::new();
-        for name in entries.iter().flat_map(EntryRules::providers) {
+        let entries: Vec<CompiledIntentionsEntry> =
+            found.map(|entry| CompiledIntentionsEntry::compile(&entry)).collect();
+        let mut providers = JwtProviders::new();
+        for name in entries.iter().flat_map(CompiledIntentionsEntry::jwt_provider_names) {
             if !providers.contains_key(name)
                 && let Some(Ok(provider)) = find(Kind::JwtProvider, name).as_ref().map(Provider::read)
             {
@@ -95,15 +96,15 @@ impl ServiceIntentions {
     /// Authorizes a connection from the service `source`. `peer` is empty for this cluster. `default` applies if no
     /// intention matches.
     #[must_use]
-    pub fn authorize_connection(&self, source: &str, peer: &str, default: &Decision) -> Access {
+    pub fn authorize_connection(&self, source: &str, peer: &str, default: &Decision) -> ConnectionAccess {
         if let Some(reason) = &self.closed {
-            return Access::Deny(reason.clone());
+            return ConnectionAccess::Deny(reason.clone());
         }
         let (source, mut required, mut matched) = (NamespacedName::new("", source), Vec::new(), None);
         for entry in &self.entries {
             match &entry.jwt {
                 Ok(jwt) => required.extend(jwt.clone()),
-                Err(reason) => return Access::Deny(reason.clone()),
+                Err(reason) => return ConnectionAccess::Deny(reason.clone()),
             }
             matched = entry.best_match(&source, peer);
             if matched.is_some() {
@@ -111,18 +112,18 @@ impl ServiceIntentions {
             }
         }
         let permissions = match matched {
-            Some(Rule::Deny(reason)) => return Access::Deny(reason.clone()),
-            None if !default.allowed => return Access::Deny(default.reason.clone()),
-            Some(Rule::Permissions(permissions)) => Some(Arc::clone(permissions)),
-            Some(Rule::Allow) | None => None,
+            Some(SourceRule::Deny(reason)) => return ConnectionAccess::Deny(reason.clone()),
+            None if !default.allowed => return ConnectionAccess::Deny(default.reason.clone()),
+            Some(SourceRule::Permissions(permissions)) => Some(Arc::clone(permissions)),
+            Some(SourceRule::Allow) | None => None,
         };
-        // The service trusts the header in which the proxy forwards the JWT payload. A caller could forge that header,
+        // The proxy forwards the JWT payload in a header, which the service trusts. A caller could forge that header,
         // so the proxy must remove the caller's copy from every request, even if no JWT is required.
         let forwards_payload = self.providers.values().any(|provider| provider.payload_header.is_some());
         if permissions.is_none() && required.is_empty() && !forwards_payload {
-            return Access::Allow;
+            return ConnectionAccess::Allow;
         }
-        Access::PerRequest(Arc::new(RequestRules {
+        ConnectionAccess::PerRequest(Arc::new(RequestRules {
             allows_unmatched: permissions.is_none() || default.allowed,
             permissions: permissions.unwrap_or_default(),
             required,
@@ -131,23 +132,23 @@ impl ServiceIntentions {
     }
 }
 
-impl EntryRules {
-    fn read(entry: &Entry) -> EntryRules {
+impl CompiledIntentionsEntry {
+    fn compile(entry: &Entry) -> CompiledIntentionsEntry {
         let jwt = JwtRequirement::of_entry(entry).map(|jwt| jwt.map(Arc::new));
-        EntryRules {
+        CompiledIntentionsEntry {
             jwt: jwt.map_err(|why| format!("Denied because {} is invalid: {why}", Entry::id(entry.kind, &entry.name))),
             sources: IntentionsEntry::of(&entry.members)
                 .sources
                 .iter()
-                .map(|source| Source::read(entry, source))
+                .map(|source| CompiledSource::compile(entry, source))
                 .collect(),
         }
     }
 
-    fn providers(&self) -> impl Iterator<Item = &str> {
+    fn jwt_provider_names(&self) -> impl Iterator<Item = &str> {
         let permissions = self.sources.iter().flat_map(|source| match &source.rule {
-            Rule::Permissions(permissions) => &permissions[..],
-            Rule::Allow | Rule::Deny(_) => &[],
+            SourceRule::Permissions(permissions) => &permissions[..],
+            SourceRule::Allow | SourceRule::Deny(_) => &[],
         });
         let own = self.jwt.iter().flatten().map(|jwt| &**jwt);
         own.chain(permissions.filter_map(|permission| permission.jwt.as_ref())).flat_map(JwtRequirement::providers)
@@ -155,32 +156,32 @@ impl EntryRules {
 
     /// Returns the rule of the highest-precedence intention that matches the source. At equal precedence, the stricter
     /// rule wins.
-    fn best_match(&self, source: &NamespacedName, peer: &str) -> Option<&Rule> {
+    fn best_match(&self, source: &NamespacedName, peer: &str) -> Option<&SourceRule> {
         let matching = self.sources.iter().filter(|one| {
             one.intention.source.covers(source)
                 && (one.matches_any_peer || one.intention.peer.eq_ignore_ascii_case(peer))
         });
-        let strictness = |rule: &Rule| match rule {
-            Rule::Allow => 0,
-            Rule::Permissions(_) => 1,
-            Rule::Deny(_) => 2,
+        let strictness = |rule: &SourceRule| match rule {
+            SourceRule::Allow => 0,
+            SourceRule::Permissions(_) => 1,
+            SourceRule::Deny(_) => 2,
         };
         matching.max_by_key(|one| (one.intention.precedence(), strictness(&one.rule))).map(|one| &one.rule)
     }
 }
 
-impl Source {
-    fn read(entry: &Entry, fields: &IntentionSource<'_>) -> Source {
-        let intention = Intention::of(entry, fields);
-        let rule = match (unsupported::unsupported_source_field(fields), Permission::of_source(fields)) {
+impl CompiledSource {
+    fn compile(entry: &Entry, fields: &IntentionSource<'_>) -> CompiledSource {
+        let intention = Intention::from_entry_source(entry, fields);
+        let rule = match (unsupported::unsupported_source_field(fields), Permission::read_all(fields)) {
             (Some(field), _) => {
-                Rule::Deny(format!("Denied because the intention uses {field}, which is not supported"))
+                SourceRule::Deny(format!("Denied because the intention uses {field}, which is not supported"))
             }
-            (None, Err(why)) => Rule::Deny(format!("Denied because the intention is invalid: {why}")),
-            (None, Ok(permissions)) if !permissions.is_empty() => Rule::Permissions(permissions.into()),
-            (None, Ok(_)) if fields.action == "allow" => Rule::Allow,
-            (None, Ok(_)) => Rule::Deny(format!("Matched intention: {}", intention.format_one_line())),
+            (None, Err(why)) => SourceRule::Deny(format!("Denied because the intention is invalid: {why}")),
+            (None, Ok(permissions)) if !permissions.is_empty() => SourceRule::Permissions(permissions.into()),
+            (None, Ok(_)) if fields.action == "allow" => SourceRule::Allow,
+            (None, Ok(_)) => SourceRule::Deny(format!("Matched intention: {}", intention.format_one_line())),
         };
-        Source { intention, matches_any_peer: !fields.sameness_group.is_empty(), rule }
+        CompiledSource { intention, matches_any_peer: !fields.sameness_group.is_empty(), rule }
     }
 }

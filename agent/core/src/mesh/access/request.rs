@@ -6,26 +6,27 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::Providers;
-use crate::mesh::block::{Field, NullableStrings, WithJson, blocks};
+use super::JwtProviders;
 use crate::mesh::entry::Entry;
 use crate::mesh::jwt_provider::{KeyLookup, TokenRejection, VerifiedToken, claim_includes};
 use crate::mesh::kinds::{HeaderCondition, IntentionSource};
 use crate::mesh::normalization::{decode_path, leniently_decoded_path};
 use crate::mesh::routing::{HeaderChanges, RequestHead, RequestMatch, TextMatch};
 use crate::mesh::shape;
-use crate::mesh::validation::{ValidationError, Within, invalid};
+use crate::mesh::typed_views::{DecodedWithJson, Field, NullableStrings, blocks};
+use crate::mesh::validation::{ErrorPathExt, ValidationError, invalid};
 use crate::state::tables::UnixMs;
 
 blocks! {
     /// One item of the free-form `Permissions` field of an intention source.
     struct IntentionPermission<'a> {
         "Action" as action: &'a str, IfSet, Applied;
-        "HTTP" as http: WithJson<'a, PermissionHttp<'a>>, IfSet, Applied;
+        "HTTP" as http: DecodedWithJson<'a, PermissionHttp<'a>>, IfSet, Applied;
         "JWT" as jwt: IntentionJwt<'a>, IfSet, Applied;
     }
 
-    /// The subset of a route's conditions that a permission can use.
+    /// The `HTTP` block of a permission: the conditions that a request must match. They are a subset of the conditions
+    /// that a route supports.
     struct PermissionHttp<'a> {
         "PathExact" as path_exact: &'a str, IfSet, Applied;
         "PathPrefix" as path_prefix: &'a str, IfSet, Applied;
@@ -65,7 +66,7 @@ pub struct RequestRules {
     /// The permissions, in order. The first permission that matches a request decides.
     pub(super) permissions: Arc<[Permission]>,
     pub(super) allows_unmatched: bool,
-    pub(super) providers: Arc<Providers>,
+    pub(super) providers: Arc<JwtProviders>,
 }
 
 /// One item of an intention's `Permissions`.
@@ -78,9 +79,9 @@ pub(in crate::mesh) struct Permission {
 }
 
 /// A `JWT` block of an intention. A request satisfies the block with a token from any of the listed providers.
-pub(in crate::mesh) struct JwtRequirement(Vec<ProviderClaims>);
+pub(in crate::mesh) struct JwtRequirement(Vec<JwtProviderClaims>);
 
-struct ProviderClaims {
+struct JwtProviderClaims {
     /// The provider's name, in lowercase.
     provider: String,
     /// The path and the value of each claim that the token must have.
@@ -100,7 +101,7 @@ pub(in crate::mesh) fn canonical_permissions(source: &IntentionSource<'_>) -> Re
 
 impl Permission {
     /// Reads the permissions of an intention source. The list may be empty.
-    pub fn of_source(source: &IntentionSource<'_>) -> Result<Vec<Permission>, ValidationError> {
+    pub fn read_all(source: &IntentionSource<'_>) -> Result<Vec<Permission>, ValidationError> {
         let written = canonical_permissions(source)?;
         if !written.is_empty() && !source.action.is_empty() {
             return Err(invalid!("Action must be omitted if Permissions are specified"));
@@ -159,7 +160,7 @@ impl JwtRequirement {
             let claims = provider.claims.iter().map(claim).collect::<Result<_, _>>()?;
             match provider.name {
                 "" => return Err(invalid!("JWT.Providers.Name must name a jwt-provider entry")),
-                name => providers.push(ProviderClaims { provider: name.to_lowercase(), claims }),
+                name => providers.push(JwtProviderClaims { provider: name.to_lowercase(), claims }),
             }
         }
         Ok((!providers.is_empty()).then_some(JwtRequirement(providers)))
@@ -181,7 +182,7 @@ impl RequestRules {
         keys: &KeyLookup<'_>,
         now_ms: UnixMs,
     ) -> Result<HeaderChanges, Denial> {
-        let mut tokens = RequestTokens { providers: &self.providers, request, keys, now_ms, verified: BTreeMap::new() };
+        let mut tokens = RequestJwts { providers: &self.providers, request, keys, now_ms, verified: BTreeMap::new() };
         for requirement in &self.required {
             tokens.check_jwt_requirement(requirement)?;
         }
@@ -192,60 +193,60 @@ impl RequestRules {
         if lenient.is_some() || request.path().contains('%') || self.permissions.iter().any(|one| one.decoded.is_some())
         {
             let path = lenient.as_deref().unwrap_or(request.path());
-            let (lenient, decoded) =
-                (RequestWithPath { request, path }, RequestWithPath { request, path: &decode_path(path) });
+            let (lenient, decoded) = (
+                RequestWithReplacedPath { request, path },
+                RequestWithReplacedPath { request, path: &decode_path(path) },
+            );
             let matches = |one: &Permission| {
                 one.http.matches(&lenient) || one.decoded.as_ref().unwrap_or(&one.http).matches(&decoded)
             };
             self.check_permissions(&matches, &mut tokens)?;
         }
-        Ok(tokens.header_changes())
+        Ok(tokens.into_header_changes())
     }
 
     fn check_permissions(
         &self,
         matches: &dyn Fn(&Permission) -> bool,
-        tokens: &mut RequestTokens<'_>,
+        tokens: &mut RequestJwts<'_>,
     ) -> Result<(), Denial> {
         let mut unsatisfied = None;
         for (place, permission) in self.permissions.iter().enumerate().filter(|(_, one)| matches(one)) {
             match (permission.jwt.as_ref().map_or(Ok(()), |jwt| tokens.check_jwt_requirement(jwt)), permission.allows) {
                 (Ok(()), true) => return Ok(()),
-                (Ok(()), false) => return Err(forbidden_denial(format!("Permissions[{place}] denies the request"))),
+                (Ok(()), false) => return Err(forbidden(format!("Permissions[{place}] denies the request"))),
                 (Err(denial), true) => unsatisfied = Some(denial),
                 (Err(_), false) => {}
             }
         }
-        // If a matching permission would allow the request but requires a JWT that the request lacks, deny the request
-        // instead of applying the default policy.
+        // `unsatisfied` is set if an `allow` permission matched, but the request lacks the JWT that the permission
+        // requires. Such a request is denied regardless of the default policy.
         match unsatisfied {
             Some(denial) => Err(denial),
             None if self.allows_unmatched => Ok(()),
-            None => {
-                Err(forbidden_denial("no permission matches the request, and the default policy is deny".to_owned()))
-            }
+            None => Err(forbidden("no permission matches the request, and the default policy is deny".to_owned())),
         }
     }
 }
 
-fn forbidden_denial(reason: String) -> Denial {
+fn forbidden(reason: String) -> Denial {
     Denial { status: 403, reason }
 }
 
 /// The JWTs of one request, with cached verification results so that at most one signature is verified per provider.
-struct RequestTokens<'a> {
-    providers: &'a Providers,
+struct RequestJwts<'a> {
+    providers: &'a JwtProviders,
     request: &'a dyn RequestHead,
     keys: &'a KeyLookup<'a>,
     now_ms: UnixMs,
     verified: BTreeMap<&'a str, Result<VerifiedToken, TokenRejection>>,
 }
 
-impl RequestTokens<'_> {
+impl RequestJwts<'_> {
     fn check_jwt_requirement(&mut self, requirement: &JwtRequirement) -> Result<(), Denial> {
-        let RequestTokens { providers, request, keys, now_ms, .. } = *self;
+        let RequestJwts { providers, request, keys, now_ms, .. } = *self;
         let mut denial = Denial { status: 401, reason: "the intention's jwt-provider entry does not exist".to_owned() };
-        for ProviderClaims { provider, claims } in &requirement.0 {
+        for JwtProviderClaims { provider, claims } in &requirement.0 {
             let Some((name, provider)) = providers.get_key_value(provider) else { continue };
             let token = self.verified.entry(name.as_str()).or_insert_with(|| provider.verify(request, keys, now_ms));
             let has = |token: &VerifiedToken, (path, value): &(Vec<String>, String)| {
@@ -253,7 +254,7 @@ impl RequestTokens<'_> {
             };
             match &*token {
                 Ok(token) if claims.iter().all(|claim| has(token, claim)) => return Ok(()),
-                Ok(_) => denial = forbidden_denial("the JWT lacks a required claim".to_owned()),
+                Ok(_) => denial = forbidden("the JWT lacks a required claim".to_owned()),
                 Err(reason) if denial.status == 401 => denial.reason = reason.to_string(),
                 Err(_) => {}
             }
@@ -261,7 +262,7 @@ impl RequestTokens<'_> {
         Err(denial)
     }
 
-    fn header_changes(self) -> HeaderChanges {
+    fn into_header_changes(self) -> HeaderChanges {
         let mut changes = HeaderChanges::default();
         for (name, provider) in self.providers {
             let token = self.verified.get(name.as_str()).and_then(|token| token.as_ref().ok());
@@ -277,12 +278,12 @@ impl RequestTokens<'_> {
 }
 
 /// A view of a request with its path replaced.
-struct RequestWithPath<'a> {
+struct RequestWithReplacedPath<'a> {
     request: &'a dyn RequestHead,
     path: &'a str,
 }
 
-impl RequestHead for RequestWithPath<'_> {
+impl RequestHead for RequestWithReplacedPath<'_> {
     fn method(&self) -> &str {
         self.request.method()
     }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::mesh::routing::{HeaderChanges, RequestHead};
-use crate::state::trial::StateHarness;
+use crate::state::test_harness::StateHarness;
 use crate::state::{Command, State};
 
 const NOW_S: u64 = 1_800_000_000;
@@ -39,26 +39,28 @@ impl RequestHead for Request<'_> {
 /// that an earlier version stored.
 fn state_with_entries(entries: &[Value]) -> State {
     let mut trial = StateHarness::new();
-    let put = |entry| Entry::read(entry).expect("a well-formed entry").put(None);
+    let put = |entry| Entry::decode(entry).expect("a well-formed entry").put_op(None);
     trial.apply(Command::Documents(entries.iter().map(put).collect()));
     trial.state
 }
 
-fn connection_access(state: &State, source: &str, default: bool) -> Access {
-    let intentions = ServiceIntentions::read(&|kind, name| Entry::find(state, kind, name), "db");
+fn connection_access(state: &State, source: &str, default: bool) -> ConnectionAccess {
+    let intentions = ServiceIntentions::compile(&|kind, name| Entry::find(state, kind, name), "db");
     intentions.authorize_connection(source, "", &Decision { allowed: default, reason: String::new() })
 }
 
 fn authorize(state: &State, source: &str, default: bool, request: &Request<'_>) -> Result<HeaderChanges, u16> {
     match connection_access(state, source, default) {
-        Access::Allow => Ok(HeaderChanges::default()),
-        Access::Deny(_) => Err(0),
-        Access::PerRequest(rules) => rules.authorize(request, &|_| None, NOW_S * 1000).map_err(|denial| denial.status),
+        ConnectionAccess::Allow => Ok(HeaderChanges::default()),
+        ConnectionAccess::Deny(_) => Err(0),
+        ConnectionAccess::PerRequest(rules) => {
+            rules.authorize(request, &|_| None, NOW_S * 1000).map_err(|denial| denial.status)
+        }
     }
 }
 
 /// Returns the HTTP status of a request from `web`: 200 if it is allowed, and 0 if the whole connection is denied.
-fn request_status(state: &State, default: bool, request: &Request<'_>) -> u16 {
+fn status_for_request(state: &State, default: bool, request: &Request<'_>) -> u16 {
     authorize(state, "web", default, request).err().unwrap_or(200)
 }
 
@@ -90,7 +92,7 @@ fn intentions_requiring_jwt(claims: Value) -> Value {
 }
 
 #[test]
-fn the_first_matching_permission_decides_regardless_of_the_default_policy() {
+fn the_first_matching_permission_allows_or_denies_a_request_under_any_default_policy() {
     let permissions = json!([
         {"action": "deny", "http": [{"path_prefix": "/admin"}]},
         {"Action": "allow", "HTTP": {"PathRegex": "/items/[0-9]+", "Methods": ["GET"]}},
@@ -110,7 +112,7 @@ fn the_first_matching_permission_decides_regardless_of_the_default_policy() {
         ("GET /public/..;/admin", staff, [403, 403]),
     ] {
         assert_eq!(
-            [false, true].map(|default| request_status(&state, default, &Request(line, headers))),
+            [false, true].map(|default| status_for_request(&state, default, &Request(line, headers))),
             expected,
             "{line}"
         );
@@ -118,7 +120,7 @@ fn the_first_matching_permission_decides_regardless_of_the_default_policy() {
 }
 
 #[test]
-fn a_deny_permission_matches_every_encoding_of_its_path() {
+fn a_denied_path_is_denied_in_every_encoding() {
     for (field, rule, denied, allowed) in [
         ("PathPrefix", "/users/@me", "/users/@me /users/%40me/x /x/..%2Fusers/%40me", "/users/%2540me /users/me"),
         ("PathExact", "/job:run", "/job%3Arun /job%3Arun;x", "/job%3Arun2"),
@@ -135,7 +137,7 @@ fn a_deny_permission_matches_every_encoding_of_its_path() {
         for (paths, expected) in [(denied, 403), (allowed, 200)] {
             for path in paths.split(' ') {
                 assert_eq!(
-                    request_status(&state, false, &Request(&format!("GET {path}"), &[])),
+                    status_for_request(&state, false, &Request(&format!("GET {path}"), &[])),
                     expected,
                     "{rule}: {path}"
                 );
@@ -145,10 +147,10 @@ fn a_deny_permission_matches_every_encoding_of_its_path() {
 }
 
 #[test]
-fn a_connection_is_denied_if_a_deny_permission_has_a_query_string_in_its_path() {
+fn an_intention_with_an_invalid_http_path_denies_the_whole_connection() {
     let permission = json!({"Action": "deny", "HTTP": {"PathExact": "/admin?x=1"}});
     let state = state_with_entries(&[intentions_entry("db", json!({"Name": "web", "Permissions": permission}))]);
-    assert_eq!(request_status(&state, true, &Request("GET /admin?x=1", &[])), 0);
+    assert_eq!(status_for_request(&state, true, &Request("GET /admin?x=1", &[])), 0);
 }
 
 #[test]
@@ -166,7 +168,7 @@ fn percent_encoding_a_path_grants_no_extra_access() {
     for (line, default, expected) in
         [("GET /%40me", true, 401), ("GET /files/a%20b", false, 200), ("GET /job%3Arun", false, 403)]
     {
-        assert_eq!(request_status(&state, default, &Request(line, &[])), expected, "{line}");
+        assert_eq!(status_for_request(&state, default, &Request(line, &[])), expected, "{line}");
     }
 }
 
@@ -193,7 +195,7 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
             intentions_entry("*", json!([named(wildcard, "*"), named(exact, "api")])),
         ]);
         for (source, rule) in [("WEB", exact), ("api", exact), ("other", wildcard)] {
-            let decision = intention::authorize_whole_connection(
+            let decision = intention::authorize_l4_connection(
                 &state,
                 &NamespacedName::new("", source),
                 "",
@@ -201,8 +203,8 @@ fn a_connection_is_allowed_only_if_the_authorize_endpoint_would_allow_it() {
                 true,
             );
             let access = connection_access(&state, source, true);
-            assert_eq!(matches!(access, Access::Allow), decision.allowed, "{source}: {rule}");
-            assert_eq!(matches!(access, Access::PerRequest(_)), *rule == rules[2], "{source}: {rule}");
+            assert_eq!(matches!(access, ConnectionAccess::Allow), decision.allowed, "{source}: {rule}");
+            assert_eq!(matches!(access, ConnectionAccess::PerRequest(_)), *rule == rules[2], "{source}: {rule}");
         }
     }
 }
@@ -216,7 +218,7 @@ fn a_jwt_is_rejected_if_its_signature_or_claims_are_invalid() {
     let state = state_with_entries(&entries);
     let valid = json!({"iss": "us", "aud": ["x", "db"], "exp": NOW_S - 20, "perms": {"roles": ["admin"]}});
     let with = |state: &State, token: String| {
-        request_status(state, true, &Request("GET /", &[("authorization", &format!("bearer {token}"))]))
+        status_for_request(state, true, &Request("GET /", &[("authorization", &format!("bearer {token}"))]))
     };
     assert_eq!(with(&state, signed_jwt(1, &valid)), 200);
     assert_eq!(with(&state, signed_jwt(2, &valid)), 401);
@@ -235,14 +237,14 @@ fn a_jwt_is_rejected_if_its_signature_or_claims_are_invalid() {
         assert_eq!(with(&state, signed_jwt(1, &claims)), expected, "{claims}");
     }
     let query = format!("GET /?access_token={}", signed_jwt(1, &valid));
-    assert_eq!(request_status(&state, true, &Request(&query, &[])), 200);
-    assert_eq!(request_status(&state, true, &Request(&query, &[("authorization", "Bearer other")])), 401);
+    assert_eq!(status_for_request(&state, true, &Request(&query, &[])), 200);
+    assert_eq!(status_for_request(&state, true, &Request(&query, &[("authorization", "Bearer other")])), 401);
     let without = ["web", "unlisted", "bad"].map(|source| authorize(&state, source, true, &Request("GET /", &[])));
     assert_eq!(without, [Err(401), Err(401), Err(0)]);
 }
 
 #[test]
-fn the_default_policy_does_not_bypass_the_jwt_requirement_of_a_permission() {
+fn a_path_that_requires_a_jwt_is_denied_without_one_even_if_the_default_is_allow() {
     let permission =
         json!({"Action": "allow", "HTTP": {"PathPrefix": "/admin"}, "JWT": {"Providers": {"Name": "idp"}}});
     let state = state_with_entries(&[
@@ -250,9 +252,9 @@ fn the_default_policy_does_not_bypass_the_jwt_requirement_of_a_permission() {
         intentions_entry("db", json!({"Name": "web", "Permissions": permission})),
     ]);
     let cookie = format!("a=b; id={}", signed_jwt(1, &json!({})));
-    assert_eq!(request_status(&state, true, &Request("GET /admin", &[])), 401);
-    assert_eq!(request_status(&state, true, &Request("GET /admin", &[("cookie", &cookie)])), 200);
-    assert_eq!(request_status(&state, true, &Request("GET /", &[])), 200);
+    assert_eq!(status_for_request(&state, true, &Request("GET /admin", &[])), 401);
+    assert_eq!(status_for_request(&state, true, &Request("GET /admin", &[("cookie", &cookie)])), 200);
+    assert_eq!(status_for_request(&state, true, &Request("GET /", &[])), 200);
 }
 
 #[test]
@@ -273,13 +275,13 @@ fn only_a_verified_jwt_payload_is_forwarded_to_the_service() {
 }
 
 #[test]
-fn a_remote_jwks_is_not_fetched_if_the_trusted_ca_is_invalid_or_is_a_file_name() {
+fn a_remote_jwks_is_not_fetched_if_its_trusted_ca_is_not_inline_pem() {
     let fetched = |trusted: Value| {
         let remote =
             json!({"URI": "https://idp.test/keys", "JWKSCluster": {"TLSCertificates": {"TrustedCA": trusted}}});
         let provider = json!({"Kind": Kind::JwtProvider, "Name": "idp", "JSONWebKeySet": {"Remote": remote}});
         let state = state_with_entries(&[provider, intentions_requiring_jwt(Value::Null)]);
-        let intentions = ServiceIntentions::read(&|kind, name| Entry::find(&state, kind, name), "db");
+        let intentions = ServiceIntentions::compile(&|kind, name| Entry::find(&state, kind, name), "db");
         intentions.remote_jwks().into_iter().map(|remote| remote.ca_pem).collect::<Vec<_>>()
     };
     assert_eq!(fetched(Value::Null), [""]);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::mesh::shape::compact_number;
+use crate::mesh::shape::number_to_json;
 
 /// The routing graph of one service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -43,16 +43,16 @@ pub enum Node {
     },
     /// Selects the next node by weight.
     Splitter {
-        /// The service and namespace.
+        /// The node's name, in the form `service.namespace`.
         name: String,
         /// The alternatives, with nested splitters flattened.
         splits: Vec<Split>,
     },
-    /// Selects the targets.
+    /// Selects the target (a set of service instances) and its failover targets.
     Resolver {
-        /// The ID of the primary target.
+        /// The node's name, which is the ID of the resolver's primary target.
         name: String,
-        /// The targets and their timeout.
+        /// The resolver's settings: its targets and timeouts.
         resolver: Resolver,
         /// The `LoadBalancer` of the `service-resolver` entry; null if it has none.
         #[serde(default, skip_serializing_if = "Value::is_null")]
@@ -178,5 +178,5 @@ pub struct Subset {
 
 /// Serializes a float as Go does, which prints whole numbers without a fraction.
 fn serialize_go_float<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> {
-    compact_number(*number).serialize(serializer)
+    number_to_json(*number).serialize(serializer)
 }

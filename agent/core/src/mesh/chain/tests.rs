@@ -6,8 +6,8 @@ const TRUST_DOMAIN: &str = "11111111-2222-3333-4444-555555555555.consul";
 
 fn validated_entries(written: &[Value]) -> Vec<Entry> {
     let entry = |written| {
-        let mut entry = Entry::read(written).expect("it is one");
-        crate::mesh::check(&mut entry).expect("it is right");
+        let mut entry = Entry::decode(written).expect("it is one");
+        crate::mesh::check_entry(&mut entry).expect("it is right");
         entry
     };
     written.iter().map(entry).collect()
@@ -33,7 +33,7 @@ fn service_defaults_entry(name: &str, protocol: &str) -> Value {
 }
 
 #[test]
-fn a_service_without_entries_resolves_to_itself() {
+fn a_service_without_config_entries_is_the_only_target_of_its_chain() {
     let found = compile_chain_in_dc1(&[], "web").expect("there is nothing to fit");
     assert_eq!((&*found.protocol, &*found.start_node), ("tcp", "resolver:web.default.dc1"));
     let resolver = json!({"ConnectTimeout": "5s", "Default": true, "Target": "web.default.dc1"});
@@ -104,7 +104,7 @@ fn resolvers_support_subsets_redirects_and_failover() {
 }
 
 #[test]
-fn a_change_is_rejected_if_it_breaks_a_valid_chain() {
+fn a_config_entry_change_is_rejected_if_it_breaks_a_discovery_chain() {
     let splitter = json!({"Kind": "service-splitter", "Name": "db", "Splits": [{"Weight": 100}]});
     let (tcp, http) = (
         validated_entries(&[service_defaults_entry("db", "tcp"), splitter.clone()]),

@@ -4,21 +4,21 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
+use super::entry_fields::{ApiGateway, ApiListener, ApiTls, CertificateEntry, Reference, TcpService};
 use super::http_route::{self, JWT_UNSUPPORTED_MESSAGE, service_name};
 use super::route::Route;
-use super::shapes::{ApiGateway, ApiListener, ApiTls, CertificateEntry, Reference, TcpService};
 use super::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, VirtualHosts};
-use super::{check_tenancy, normalize_protocol, parse_listener_port, protocol};
+use super::{check_tenancy, normalize_protocol, parse_listener_port, service_protocol};
 use crate::mesh::Kind;
-use crate::mesh::block::Field;
 use crate::mesh::chain::EntryLookup;
 use crate::mesh::entry::{Entry, objects_mut, string_field_of};
 use crate::mesh::proxy_policy::{TlsConfig, TlsParameters};
 use crate::mesh::shape::values_at_path;
-use crate::mesh::validation::{ValidationError, Within, invalid};
+use crate::mesh::typed_views::Field;
+use crate::mesh::validation::{ErrorPathExt, ValidationError, invalid};
 use crate::state::State;
 
-pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
+pub(super) fn check_gateway(entry: &mut Entry) -> Result<(), ValidationError> {
     entry.members.remove("Status");
     for listener in objects_mut(entry.members.get_mut("Listeners")) {
         normalize_protocol(listener);
@@ -102,7 +102,7 @@ pub(super) fn check_route(entry: &mut Entry) -> Result<(), ValidationError> {
     entry.members.remove("Status");
     set_default_kind(entry.members.get_mut("Parents"), Kind::ApiGateway);
     let view = entry.to_api_json();
-    let route = Route::of(&view);
+    let route = Route::from_api_json(&view);
     check_references(&route.parents, &[Kind::ApiGateway]).within("Parents")?;
     route.hostnames.into_iter().flatten().try_for_each(check_host).within("Hostnames: ")?;
     match &route.tcp_services[..] {
@@ -139,7 +139,7 @@ pub(super) fn read_certificate_entry(entry: &Value) -> Result<Certificate, Valid
 fn tls_parameters(tls: &ApiTls<'_>) -> Result<TlsParameters, ValidationError> {
     let ApiTls { min_version, max_version, .. } = *tls;
     let fields = TlsConfig { min_version, max_version, cipher_suites: tls.cipher_suites.clone() };
-    TlsParameters::read_for_any_key_type(&fields)
+    TlsParameters::read_allowing_rsa_suites(&fields)
         .map_err(|why| invalid!("TLS.{}", why.to_string().replace("TLSM", "M")))
 }
 
@@ -170,7 +170,8 @@ pub(super) fn compile_api_listeners(gateway: &Value, entries: &[Value]) -> Vec<R
             .find(|one| one["Kind"] == kind && string_field_of(one, "Name").eq_ignore_ascii_case(name))
             .cloned()
     };
-    let (name, all_routes) = (string_field_of(gateway, "Name"), Vec::from_iter(entries.iter().map(Route::of)));
+    let (name, all_routes) =
+        (string_field_of(gateway, "Name"), Vec::from_iter(entries.iter().map(Route::from_api_json)));
     let compile = |fields: &ApiListener<'_>| -> Result<Listener, ValidationError> {
         let bound: Vec<&Route<'_>> = all_routes.iter().filter(|route| route.is_bound(name, fields)).collect();
         Ok(Listener {
@@ -195,7 +196,7 @@ fn compile_listener_routes(listener: &ApiListener<'_>, bound: &[&Route<'_>]) -> 
     for route in bound {
         let name = Value::from(route.name);
         let rules = http_route::compile_route_rules(&route.rules).within(format_args!("http-route {name}: "))?;
-        for host in route.hosts_shared_with_listener(listener) {
+        for host in route.common_hosts(listener) {
             rules.iter().for_each(|rule| virtual_hosts.add(&host, rule.clone()));
         }
     }
@@ -211,27 +212,27 @@ pub(super) fn listener_tls_problems(entry: &Entry, find: &EntryLookup<'_>) -> Ve
 
 pub(super) fn route_problems(entry: &Entry, find: &EntryLookup<'_>) -> Vec<String> {
     let (view, mut problems) = (entry.to_api_json(), Vec::new());
-    let route = Route::of(&view);
+    let route = Route::from_api_json(&view);
     if route.parents.is_empty() {
         problems.push("the route has no effect: name an api-gateway in Parents".to_owned());
     }
     for (place, parent) in route.parents.iter().enumerate() {
-        let why = why_unbound(parent, &route, find(Kind::ApiGateway, parent.name).as_ref());
+        let why = explain_unmatched_parent(parent, &route, find(Kind::ApiGateway, parent.name).as_ref());
         problems.extend(why.map(|why| format!("Parents[{place}] has no effect: {why}")));
     }
     if route.is_http {
         let names: BTreeSet<&str> = route.services().collect();
-        problems.extend(names.into_iter().filter_map(|service| protocol_problem(find, service)));
+        problems.extend(names.into_iter().filter_map(|service| tcp_protocol_warning(find, service)));
     }
     problems
 }
 
 /// Explains why an item of a route's `Parents` matches no listener. Returns `None` if the item matches a listener.
-fn why_unbound(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry>) -> Option<String> {
+fn explain_unmatched_parent(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry>) -> Option<String> {
     let Reference { name, section, .. } = *parent;
     let Some(gateway) = gateway else { return Some(format!("the api-gateway entry {name:?} does not exist")) };
     let mut listeners = ApiGateway::of(&gateway.members).listeners;
-    if listeners.iter().any(|listener| route.parent_selects(parent, &gateway.name, listener)) {
+    if listeners.iter().any(|listener| route.parent_selects_listener(parent, &gateway.name, listener)) {
         return None;
     }
     listeners.retain(|listener| section.is_empty() || section == listener.name);
@@ -250,11 +251,11 @@ fn why_unbound(parent: &Reference<'_>, route: &Route<'_>, gateway: Option<&Entry
 pub(in crate::mesh) fn shadowed_listener_warnings(entry: &Entry, state: &State) -> Vec<String> {
     let (view, others, mut warnings) =
         (entry.to_api_json(), Vec::from_iter(state.config_entries_as_json(Kind::TcpRoute)), Vec::new());
-    let route = Route::of(&view);
+    let route = Route::from_api_json(&view);
     for gateway in state.config_entries_as_json(Kind::ApiGateway) {
         let name = string_field_of(&gateway, "Name");
         for listener in ApiGateway::decode(&gateway).listeners.iter().filter(|one| route.is_bound(name, one)) {
-            let bound = others.iter().map(Route::of).filter(|other| other.is_bound(name, listener));
+            let bound = others.iter().map(Route::from_api_json).filter(|other| other.is_bound(name, listener));
             let oldest = bound.min_by_key(|other| other.create_index);
             warnings.extend(oldest.filter(|oldest| !oldest.name.eq_ignore_ascii_case(&entry.name)).map(|oldest| {
                 let [listener, oldest] = [listener.name, oldest.name].map(Value::from);
@@ -266,8 +267,8 @@ pub(in crate::mesh) fn shadowed_listener_warnings(entry: &Entry, state: &State) 
 }
 
 /// Returns a warning if a service behind an HTTP listener has the protocol `tcp`.
-pub(super) fn protocol_problem(find: &EntryLookup<'_>, service: &str) -> Option<String> {
-    (protocol(find, service) == "tcp").then(|| {
+pub(super) fn tcp_protocol_warning(find: &EntryLookup<'_>, service: &str) -> Option<String> {
+    (service_protocol(find, service) == "tcp").then(|| {
         format!(
             "service {service:?} has the protocol tcp, so the gateway sends it HTTP/1.1: check its name, and set \
              Protocol in its service-defaults entry"

@@ -1,21 +1,21 @@
 //! Reads the rules of an `http-route` entry.
 
+use super::entry_fields::{HttpRule, HttpService, NamedCondition, RetryFilter, RuleMatch, TimeoutFilter};
 use super::listener::Rule;
-use super::shapes::{HttpRule, HttpService, NamedCondition, RetryFilter, RuleMatch, TimeoutFilter};
 use super::{Backend, check_tenancy};
-use crate::mesh::block::WithJson;
 use crate::mesh::kinds::{HeaderModifiers, RouteDestination};
 use crate::mesh::routing::{HeaderChanges, HeaderMatch, RequestMatch, RoutePolicy, TextMatch};
 use crate::mesh::shape::values_at_path;
-use crate::mesh::validation::{ValidationError, Within, invalid};
+use crate::mesh::typed_views::DecodedWithJson;
+use crate::mesh::validation::{ErrorPathExt, ValidationError, invalid};
 
 const METHODS: [&str; 9] = ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT", "TRACE"];
 
 pub(super) const JWT_UNSUPPORTED_MESSAGE: &str =
     "JWT is not supported at a gateway: require the JWT in the service's intentions";
 
-/// Compiles an `http-route` entry. Each item of a rule's `Matches` becomes one `Rule`. A rule without `Matches` also
-/// becomes one `Rule`.
+/// Compiles the rules of an `http-route` entry. For example, a rule with three `Matches` becomes three compiled rules.
+/// A rule without `Matches` becomes one compiled rule, which matches every request.
 pub(super) fn compile_route_rules(written: &[HttpRule<'_>]) -> Result<Vec<Rule>, ValidationError> {
     let mut rules = Vec::new();
     for (place, fields) in written.iter().enumerate() {
@@ -24,7 +24,7 @@ pub(super) fn compile_route_rules(written: &[HttpRule<'_>]) -> Result<Vec<Rule>,
         build_route_policy(fields, &HttpService::default()).within(format_args!("Rules[{place}]: "))?;
         let services = fields.services.iter().enumerate();
         let backends = services
-            .map(|(index, one)| backend(fields, one).within(format_args!("Rules[{place}].Services[{index}]: ")));
+            .map(|(index, one)| build_backend(fields, one).within(format_args!("Rules[{place}].Services[{index}]: ")));
         let backends: Vec<Backend> = backends.collect::<Result<_, _>>()?;
         let (matches, any_request) = (&fields.matches, RuleMatch::default());
         for (index, one) in matches.iter().chain(matches.is_empty().then_some(&any_request)).enumerate() {
@@ -43,7 +43,7 @@ pub(super) fn service_name(name: &str, namespace: &str, partition: &str) -> Resu
     }
 }
 
-fn backend(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<Backend, ValidationError> {
+fn build_backend(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<Backend, ValidationError> {
     let weight = u32::try_from(service.weight.unwrap_or(1)).ok();
     Ok(Backend {
         service: service_name(service.name, service.namespace, service.partition)?,
@@ -85,11 +85,11 @@ fn build_route_policy(rule: &HttpRule<'_>, service: &HttpService<'_>) -> Result<
 /// Merges the header filters of a rule and of its service. If several filters set the same header, the last value wins.
 fn merge_headers(
     field: &str,
-    filters: [&[WithJson<'_, HeaderModifiers<'_>>]; 2],
+    filters: [&[DecodedWithJson<'_, HeaderModifiers<'_>>]; 2],
 ) -> Result<HeaderChanges, ValidationError> {
     filters.into_iter().flatten().try_fold(HeaderChanges::default(), |outer, block| {
         let inner = HeaderChanges::read(block.json).within(format_args!("{field}.Headers: "))?;
-        Ok(inner.merge_with_outer(&outer))
+        Ok(inner.merge_with_outer_splitter(&outer))
     })
 }
 

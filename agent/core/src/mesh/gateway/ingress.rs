@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::entry_fields::{IngressGateway, IngressListener, IngressService, IngressTls};
 use super::listener::Rule;
-use super::shapes::{IngressGateway, IngressListener, IngressService, IngressTls};
-use super::{Backend, Certificate, Link, Listener, ListenerError, ListenerTls, Routes, VirtualHosts};
-use super::{check_tenancy, parse_listener_port, protocol};
-use crate::mesh::block::WithJson;
+use super::{Backend, Certificate, GatewayLink, Listener, ListenerError, ListenerTls, Routes, VirtualHosts};
+use super::{check_tenancy, parse_listener_port, service_protocol};
 use crate::mesh::chain::EntryLookup;
 use crate::mesh::entry::Entry;
 use crate::mesh::intention::SERVICE_WILDCARD;
@@ -18,15 +17,16 @@ use crate::mesh::proxy_policy::{TlsConfig, TlsParameters};
 use crate::mesh::routing::host_name;
 use crate::mesh::routing::{RoutePolicy, UpstreamSettings};
 use crate::mesh::shape::{self, values_at_path};
-use crate::mesh::validation::{ValidationError, Within, invalid};
+use crate::mesh::typed_views::DecodedWithJson;
+use crate::mesh::validation::{ErrorPathExt, ValidationError, invalid};
 
-const SDS_REMEDY: &str = "use an api-gateway entry with your own certificate";
+const SDS_UNSUPPORTED_HINT: &str = "use an api-gateway entry with your own certificate";
 
-/// Compiles the listeners of an ingress gateway. Wildcards expand to the services in `links`. A listener that must stay
-/// closed yields an `Err` with the reason.
+/// Compiles the listeners of an ingress gateway. Wildcards expand to the services in `links`. A listener that is
+/// invalid or uses an unsupported setting yields an `Err` with the reason, and must stay closed.
 pub(super) fn compile_ingress_listeners(
     gateway: &IngressGateway<'_>,
-    links: &[Link],
+    links: &[GatewayLink],
 ) -> Vec<Result<Listener, ListenerError>> {
     let compiled = gateway.listeners.iter().map(|fields| compile_ingress_listener(gateway, fields, links)).enumerate();
     compiled.map(|(index, one)| one.map_err(|cause| ListenerError::Ingress { index, cause })).collect()
@@ -35,7 +35,7 @@ pub(super) fn compile_ingress_listeners(
 fn compile_ingress_listener(
     gateway: &IngressGateway<'_>,
     fields: &IngressListener<'_>,
-    links: &[Link],
+    links: &[GatewayLink],
 ) -> Result<Listener, ValidationError> {
     let (port, tls, services) =
         (parse_listener_port(fields.port)?, read_ingress_tls(gateway, fields)?, &fields.services);
@@ -67,11 +67,11 @@ fn default_host(service: &str) -> String {
 
 fn compile_ingress_backend(
     gateway: &IngressGateway<'_>,
-    service: &WithJson<'_, IngressService<'_>>,
+    service: &DecodedWithJson<'_, IngressService<'_>>,
 ) -> Result<Backend, ValidationError> {
     check_tenancy(service.namespace, service.partition)?;
     if !values_at_path(service.tls, "SDS.*").is_empty() {
-        return Err(ValidationError::unsupported("TLS.SDS", SDS_REMEDY));
+        return Err(ValidationError::unsupported("TLS.SDS", SDS_UNSUPPORTED_HINT));
     }
     // In an ingress entry, the limit fields are at the same level as `PassiveHealthCheck`. Wrap the limit fields in a
     // `Limits` block, where `UpstreamSettings` expects them.
@@ -83,7 +83,7 @@ fn compile_ingress_backend(
     let IngressService { request_headers, response_headers, .. } = **service;
     Ok(Backend {
         service: service.name.to_owned(),
-        settings: settings(service.json).or(settings(gateway.defaults)),
+        settings: settings(service.json).or_defaults(settings(gateway.defaults)),
         policy: RoutePolicy::new(&RouteDestination {
             request_headers,
             response_headers,
@@ -103,7 +103,7 @@ fn read_ingress_tls(
     fields.extend(read(listener.tls)?);
     let IngressTls { enabled, min_version, max_version, cipher_suites, sds } = IngressTls::of(&fields);
     if !values_at_path(sds, "*").is_empty() {
-        return Err(ValidationError::unsupported("TLS.SDS", SDS_REMEDY));
+        return Err(ValidationError::unsupported("TLS.SDS", SDS_UNSUPPORTED_HINT));
     }
     if !enabled {
         return Ok(None);
@@ -144,10 +144,10 @@ pub(super) fn ingress_warnings(entry: &Entry, find: &EntryLookup<'_>) -> Vec<Str
                 let unused = fields.filter(|field| !values_at_path(service.json, field).is_empty());
                 problems.extend(unused.map(|field| format!("{at}.Services.{field} has no effect on a tcp listener")));
             } else if name != SERVICE_WILDCARD {
-                problems.extend(super::api::protocol_problem(find, name));
+                problems.extend(super::api::tcp_protocol_warning(find, name));
             }
         }
-        if wanted == "tcp" && listener.services.iter().any(|one| protocol(find, one.name) != "tcp") {
+        if wanted == "tcp" && listener.services.iter().any(|one| service_protocol(find, one.name) != "tcp") {
             problems.push(format!("{at} forwards TCP, so the service-router of its HTTP service has no effect on it"));
         }
     }

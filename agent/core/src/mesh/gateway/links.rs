@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::entry_fields::{ApiGateway, IngressGateway, IngressListener, LinkedService, TerminatingGateway};
 use super::route::Route;
-use super::shapes::{ApiGateway, IngressGateway, IngressListener, LinkedService, TerminatingGateway};
-use super::{check_tenancy, parse_listener_port, protocol};
+use super::{check_tenancy, parse_listener_port, service_protocol};
 use crate::mesh::Kind;
-use crate::mesh::block::Field;
 use crate::mesh::entry::{Entry, string_field_of};
 use crate::mesh::intention::SERVICE_WILDCARD;
+use crate::mesh::typed_views::Field;
 use crate::state::State;
 use crate::state::catalog::{HealthInstance, SERVER_SERVICE};
 use crate::state::tables::{Collection, Index, ServiceName, fold_case};
@@ -20,7 +20,7 @@ use crate::watch::Topic;
 /// A link from a gateway to one of its services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Link {
+pub struct GatewayLink {
     /// The service name.
     pub service: String,
     /// The port of the listener; zero at a terminating gateway.
@@ -46,65 +46,62 @@ pub struct Link {
 }
 
 /// The `Services` of one ingress listener, or of a terminating gateway.
-struct ServiceList {
+struct GatewayServiceList {
     is_terminating: bool,
     items: Vec<ListedService>,
 }
 
 struct ListedService {
-    /// The link as written in the config entry. Its service name may be the wildcard.
-    link: Link,
+    /// The service's name and settings, as written in the gateway's config entry. The name may be the wildcard `*`.
+    link: GatewayLink,
     /// Whether the service is in the default namespace and partition.
     is_local: bool,
 }
 
-impl ServiceList {
+impl GatewayServiceList {
     /// Returns the service lists of a gateway: one for each listener of an ingress gateway, or a single list for a
     /// terminating gateway.
-    fn of_gateway(gateway: &Value) -> Vec<ServiceList> {
+    fn of_gateway(gateway: &Value) -> Vec<GatewayServiceList> {
         if gateway["Kind"] == Kind::TerminatingGateway.name() {
-            let items = TerminatingGateway::decode(gateway)
-                .services
-                .iter()
-                .map(ListedService::from_terminating_service)
-                .collect();
-            return vec![ServiceList { is_terminating: true, items }];
+            let items =
+                TerminatingGateway::decode(gateway).services.iter().map(ListedService::from_linked_service).collect();
+            return vec![GatewayServiceList { is_terminating: true, items }];
         }
         let listeners = IngressGateway::decode(gateway).listeners;
         listeners
             .iter()
-            .map(|one| ServiceList { is_terminating: false, items: ListedService::from_ingress_listener(one) })
+            .map(|one| GatewayServiceList { is_terminating: false, items: ListedService::from_ingress_listener(one) })
             .collect()
     }
 
     /// Returns the link that names `service`, or else the link for the wildcard `*`.
-    fn link_for(&self, service: &str) -> Option<&Link> {
+    fn link_for(&self, service: &str) -> Option<&GatewayLink> {
         let named = |name: &str| self.items.iter().find(|item| item.link.service.eq_ignore_ascii_case(name));
         named(service).or_else(|| named(SERVICE_WILDCARD)).filter(|item| item.is_local).map(|item| &item.link)
     }
 }
 
 impl ListedService {
-    fn from_terminating_service(service: &LinkedService<'_>) -> ListedService {
-        let link = Link {
+    fn from_linked_service(service: &LinkedService<'_>) -> ListedService {
+        let link = GatewayLink {
             service: service.name.to_owned(),
             ca_file: service.ca_file.to_owned(),
             cert_file: service.cert_file.to_owned(),
             key_file: service.key_file.to_owned(),
             sni: service.sni.to_owned(),
-            ..Link::default()
+            ..GatewayLink::default()
         };
         ListedService { link, is_local: check_tenancy(service.namespace, "").is_ok() }
     }
 
     fn from_ingress_listener(listener: &IngressListener<'_>) -> Vec<ListedService> {
         let services = listener.services.iter().map(|service| {
-            let link = Link {
+            let link = GatewayLink {
                 service: service.name.to_owned(),
                 port: parse_listener_port(listener.port).unwrap_or(0),
                 protocol: listener.protocol.to_owned(),
                 hosts: service.hosts.iter().flatten().copied().map(str::to_owned).collect(),
-                ..Link::default()
+                ..GatewayLink::default()
             };
             ListedService { link, is_local: check_tenancy(service.namespace, service.partition).is_ok() }
         });
@@ -113,15 +110,16 @@ impl ListedService {
 }
 
 impl State {
-    /// Returns the services of a gateway, sorted by name and port. A blocking query watches [`Topic::gateway_links`].
+    /// Returns the services of a gateway, sorted by name and port. A blocking query watches
+    /// [`Topic::for_gateway_links`].
     #[must_use]
-    pub fn gateway_links(&self, kind: Kind, name: &str) -> Vec<Link> {
+    pub fn gateway_links(&self, kind: Kind, name: &str) -> Vec<GatewayLink> {
         let Some(entry) = self.gateway_entry(kind, name) else { return Vec::new() };
         let gateway = entry.to_api_json();
         let mut links = if kind == Kind::ApiGateway {
             self.links_from_routes(&gateway)
         } else {
-            self.links_from_service_lists(&gateway)
+            self.links_to_listed_services(&gateway)
         };
         links.iter_mut().for_each(|link| link.indexes = [entry.create_index, entry.modify_index]);
         links.sort_by(|one, other| (&one.service, one.port).cmp(&(&other.service, other.port)));
@@ -129,26 +127,27 @@ impl State {
         links
     }
 
-    /// Looks up a gateway's entry by name. The lookup ignores case only for ASCII letters, as ACLs do. Entry IDs also
-    /// ignore case for non-ASCII letters, so a lookup by ID alone could return an entry whose name, according to ACLs,
-    /// differs from `name`.
+    /// Looks up a gateway's config entry by name, ignoring only ASCII case, as ACLs do.
+    ///
+    /// `Entry::find` alone is not enough, because it also treats `É` and `é` as equal. It could return the entry of a
+    /// gateway that ACLs consider a different one.
     pub(super) fn gateway_entry(&self, kind: Kind, name: &str) -> Option<Entry> {
         Entry::find(self, kind, name).filter(|entry| entry.name.eq_ignore_ascii_case(name))
     }
 
-    /// Returns an upper bound on the index of the last change to any gateway's links.
+    /// Returns a Raft index that is at least as high as the index of the last change to any gateway's links.
     #[must_use]
     pub fn gateway_links_index(&self) -> Index {
-        self.documents_change_index(Collection::ConfigEntry).max(self.indexes.services).max(1)
+        self.last_document_change_index(Collection::ConfigEntry).max(self.indexes.services).max(1)
     }
 
-    fn links_from_service_lists(&self, gateway: &Value) -> Vec<Link> {
+    fn links_to_listed_services(&self, gateway: &Value) -> Vec<GatewayLink> {
         let mut links = Vec::new();
-        for list in &ServiceList::of_gateway(gateway) {
+        for list in &GatewayServiceList::of_gateway(gateway) {
             let mut names: Vec<&str> = list.items.iter().map(|item| item.link.service.as_str()).collect();
             if names.contains(&SERVICE_WILDCARD) {
                 let registered = self.service_tags.values().map(|service| service.name.as_str());
-                names.extend(registered.chain(self.speakers.keys().map(|(service, ..)| service.as_str())));
+                names.extend(registered.chain(self.mesh_instance_keys.keys().map(|(service, ..)| service.as_str())));
             }
             let mut seen = BTreeSet::from([fold_case(SERVICE_WILDCARD)]);
             names.retain(|name| seen.insert(fold_case(name)));
@@ -157,31 +156,35 @@ impl State {
         links
     }
 
-    fn resolve_link(&self, list: &ServiceList, service: &str) -> Option<Link> {
+    fn resolve_link(&self, list: &GatewayServiceList, service: &str) -> Option<GatewayLink> {
         let written = list.link_for(service)?;
         let from_wildcard = written.service == SERVICE_WILDCARD;
         let is_covered = || match list.is_terminating {
             true => self.is_registered_outside_mesh(service),
             false => {
                 (self.has_mesh_instance(service) || !self.gateways_of(Kind::TerminatingGateway, service).is_empty())
-                    && protocol(&|kind, name| Entry::find(self, kind, name), service) == written.protocol
+                    && service_protocol(&|kind, name| Entry::find(self, kind, name), service) == written.protocol
             }
         };
-        (!from_wildcard || is_covered()).then(|| Link { service: service.to_owned(), from_wildcard, ..written.clone() })
+        (!from_wildcard || is_covered()).then(|| GatewayLink {
+            service: service.to_owned(),
+            from_wildcard,
+            ..written.clone()
+        })
     }
 
-    fn links_from_routes(&self, gateway: &Value) -> Vec<Link> {
+    fn links_from_routes(&self, gateway: &Value) -> Vec<GatewayLink> {
         let (name, listeners) = (string_field_of(gateway, "Name"), ApiGateway::decode(gateway).listeners);
         let mut links = Vec::new();
         for view in self.gateway_route_entries() {
-            let route = Route::of(&view);
+            let route = Route::from_api_json(&view);
             for listener in listeners.iter().filter(|listener| route.is_bound(name, listener)) {
-                links.extend(route.services().map(|service| Link {
+                links.extend(route.services().map(|service| GatewayLink {
                     service: service.to_owned(),
                     port: parse_listener_port(listener.port).unwrap_or(0),
                     protocol: listener.protocol.to_owned(),
-                    hosts: route.hosts_shared_with_listener(listener),
-                    ..Link::default()
+                    hosts: route.common_hosts(listener),
+                    ..GatewayLink::default()
                 }));
             }
         }
@@ -199,7 +202,7 @@ impl State {
 
     fn has_mesh_instance(&self, service: &str) -> bool {
         let service = fold_case(service);
-        let first = self.speakers.range((service.clone(), String::new(), String::new())..).next();
+        let first = self.mesh_instance_keys.range((service.clone(), String::new(), String::new())..).next();
         first.is_some_and(|((of, ..), ())| *of == service)
     }
 
@@ -215,7 +218,7 @@ impl State {
     #[must_use]
     pub fn gateways_of(&self, kind: Kind, service: &str) -> BTreeSet<ServiceName> {
         let serves = |gateway: &Value| {
-            ServiceList::of_gateway(gateway).iter().any(|one| self.resolve_link(one, service).is_some())
+            GatewayServiceList::of_gateway(gateway).iter().any(|one| self.resolve_link(one, service).is_some())
         };
         self.config_entries_as_json(kind)
             .filter(serves)
@@ -223,12 +226,12 @@ impl State {
             .collect()
     }
 
-    /// Returns an upper bound on the index of the last change to an entry of `kind`; zero if no entry was ever written
-    /// or deleted.
+    /// Returns an upper bound for the Raft index of the last change to a config entry of `kind`. Deletions of any kind
+    /// of entry count too. Returns zero if no entry was ever written or deleted.
     #[must_use]
-    pub fn entries_index(&self, kind: Kind) -> Index {
+    pub fn last_entry_change_index(&self, kind: Kind) -> Index {
         let documents = self.documents_with_id_prefix(Collection::ConfigEntry, format!("{kind}/"));
-        let removed = self.documents_removed_index(Collection::ConfigEntry);
+        let removed = self.last_document_removal_index(Collection::ConfigEntry);
         documents.map(|(_, document)| document.modify_index).fold(removed, Index::max)
     }
 
@@ -245,14 +248,14 @@ impl State {
     pub fn ingress_topics_and_index(&self, service: &str) -> (Vec<Topic>, Index) {
         let gateways = self.gateways_of(Kind::IngressGateway, service);
         let index = gateways.iter().map(|name| self.service_index(name)).fold(self.gateway_links_index(), Index::max);
-        (gateways.into_iter().map(Topic::Service).chain(Topic::gateway_links()).collect(), index)
+        (gateways.into_iter().map(Topic::Service).chain(Topic::for_gateway_links()).collect(), index)
     }
 }
 
 impl Topic {
     /// The topics that signal a change of any gateway's services.
     #[must_use]
-    pub fn gateway_links() -> Vec<Topic> {
+    pub fn for_gateway_links() -> Vec<Topic> {
         vec![Topic::documents(Collection::ConfigEntry), Topic::Services, Topic::MESH_INSTANCES]
     }
 }

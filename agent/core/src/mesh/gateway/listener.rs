@@ -75,11 +75,12 @@ pub enum Routes {
 pub struct Backend {
     /// The service name.
     pub service: String,
-    /// The limits and the passive health check.
+    /// The connection limits, request limits and passive health check for the service.
     pub settings: UpstreamSettings,
     /// The rewrite, header changes, timeouts and retries.
     pub policy: RoutePolicy,
-    /// Whether a wildcard added the service. Most services added by a wildcard never receive a request.
+    /// Whether the gateway's entry selects this service through the wildcard `*`, rather than by name. Most such
+    /// services never receive a request, so the gateway does not start their upstream clients in advance.
     pub from_wildcard: bool,
     pub(super) weight: u32,
 }
@@ -106,7 +107,8 @@ impl Routes {
 }
 
 impl VirtualHosts {
-    /// Adds a rule for a host pattern, after the existing rules that are at least as specific.
+    /// Adds a rule for a host pattern. A host's rules are sorted with the most specific first. Equally specific rules
+    /// stay in the order in which they were added.
     pub(super) fn add(&mut self, pattern: &str, rule: Rule) {
         let rules = self.0.entry(host_name(pattern)).or_default();
         rules.insert(rules.partition_point(|earlier| earlier.precedence_rank() <= rule.precedence_rank()), rule);

@@ -2,16 +2,16 @@
 //!
 //! A server collects the config entries of one gateway in a [`Snapshot`]. The agent compiles the snapshot into
 //! [`Listener`]s. The same `Listener` type represents the listeners of both `ingress-gateway` and `api-gateway`
-//! entries, including their routes. Each [`Link`] associates a gateway with one of its services. The catalog and
+//! entries, including their routes. Each [`GatewayLink`] associates a gateway with one of its services. The catalog and
 //! terminating gateways both use these links.
 
 mod api;
+pub(super) mod entry_fields;
 mod http_route;
 mod ingress;
 mod links;
 mod listener;
 mod route;
-pub(super) mod shapes;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -19,12 +19,12 @@ mod tests;
 use serde_json::Value;
 
 use super::Kind;
-use super::chain::{EntryLookup, protocol};
+use super::chain::{EntryLookup, service_protocol};
 use super::entry::{Entry, string_field_of};
 use super::validation::{ValidationError, invalid};
 
 pub(super) use api::shadowed_listener_warnings;
-pub use links::Link;
+pub use links::GatewayLink;
 pub use listener::{Backend, Certificate, Listener, ListenerError, ListenerTls, Routes, VirtualHosts};
 pub use snapshot::Snapshot;
 
@@ -36,9 +36,9 @@ pub const TERMINATING_SERVICE_KIND: &str = Kind::TerminatingGateway.name();
 pub const KINDS: [&str; 3] = [INGRESS_SERVICE_KIND, Kind::ApiGateway.name(), TERMINATING_SERVICE_KIND];
 
 /// Validates an API gateway, route or certificate entry, and fills in its defaults.
-pub(super) fn check(entry: &mut Entry) -> Result<(), ValidationError> {
+pub(super) fn check_entry(entry: &mut Entry) -> Result<(), ValidationError> {
     match entry.kind {
-        Kind::ApiGateway => api::check(entry),
+        Kind::ApiGateway => api::check_gateway(entry),
         Kind::HttpRoute | Kind::TcpRoute => api::check_route(entry),
         _ => api::read_certificate_entry(&entry.to_api_json()).map(drop),
     }
@@ -58,7 +58,7 @@ pub(super) fn gateway_entry_warnings(entry: &Entry, find: &EntryLookup<'_>) -> V
 /// Returns the DNS names for the leaf certificate of an ingress gateway. The list is empty unless a listener uses TLS.
 #[must_use]
 pub fn certificate_names(entry: &Entry, datacenter: &str) -> Vec<String> {
-    ingress::certificate_names(&shapes::IngressGateway::of(&entry.members), datacenter)
+    ingress::certificate_names(&entry_fields::IngressGateway::of(&entry.members), datacenter)
 }
 
 /// Converts the `Protocol` of a listener to lowercase. The default is `tcp`.

@@ -2,11 +2,11 @@
 
 use serde_json::Value;
 
-use super::shapes::{ApiListener, HttpRoute, HttpRule, Reference, TcpRoute, TcpService};
+use super::entry_fields::{ApiListener, HttpRoute, HttpRule, Reference, TcpRoute, TcpService};
 use crate::mesh::Kind;
-use crate::mesh::block::{Field, NullableStrings};
 use crate::mesh::entry::string_field_of;
 use crate::mesh::routing::host_name;
+use crate::mesh::typed_views::{Field, NullableStrings};
 use crate::state::tables::Index;
 
 /// An `http-route` or `tcp-route` entry. The fields that do not apply to the entry's kind are empty.
@@ -22,8 +22,9 @@ pub(super) struct Route<'a> {
 }
 
 impl<'a> Route<'a> {
-    /// Decodes the API representation of an entry. An entry that is not a route has no parents.
-    pub fn of(view: &'a Value) -> Route<'a> {
+    /// Decodes a config entry from its API JSON. If the entry is not a route, `parents` is empty, so the result binds
+    /// to no gateway.
+    pub fn from_api_json(view: &'a Value) -> Route<'a> {
         let route = Route {
             name: string_field_of(view, "Name"),
             create_index: view["CreateIndex"].as_u64(),
@@ -39,20 +40,20 @@ impl<'a> Route<'a> {
     }
 
     /// Whether `parent`, an item of the route's `Parents`, selects this listener of the named gateway.
-    pub fn parent_selects(&self, parent: &Reference<'_>, gateway: &str, listener: &ApiListener<'_>) -> bool {
+    pub fn parent_selects_listener(&self, parent: &Reference<'_>, gateway: &str, listener: &ApiListener<'_>) -> bool {
         parent.name.eq_ignore_ascii_case(gateway)
             && (parent.section.is_empty() || parent.section == listener.name)
             && self.is_http == (listener.protocol == "http")
-            && !self.hosts_shared_with_listener(listener).is_empty()
+            && !self.common_hosts(listener).is_empty()
     }
 
     /// Whether any parent of the route selects this listener of the named gateway.
     pub fn is_bound(&self, gateway: &str, listener: &ApiListener<'_>) -> bool {
-        self.parents.iter().any(|parent| self.parent_selects(parent, gateway, listener))
+        self.parents.iter().any(|parent| self.parent_selects_listener(parent, gateway, listener))
     }
 
     /// Returns the host patterns that are covered by both the route and `listener`.
-    pub fn hosts_shared_with_listener(&self, listener: &ApiListener<'_>) -> Vec<String> {
+    pub fn common_hosts(&self, listener: &ApiListener<'_>) -> Vec<String> {
         let own = Some(host_name(listener.hostname)).filter(|host| !host.is_empty());
         let own = own.unwrap_or_else(|| "*".to_owned());
         if self.hostnames.is_empty() {

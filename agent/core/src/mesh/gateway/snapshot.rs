@@ -3,13 +3,13 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::entry_fields::{ApiGateway, IngressGateway};
 use super::route::Route;
-use super::shapes::{ApiGateway, IngressGateway};
-use super::{Link, Listener, ListenerError, api, ingress, protocol};
+use super::{GatewayLink, Listener, ListenerError, api, ingress, service_protocol};
 use crate::mesh::Kind;
-use crate::mesh::block::Field;
 use crate::mesh::entry::{Entry, string_field_of};
-use crate::mesh::normalization::Normalization;
+use crate::mesh::normalization::RequestNormalizer;
+use crate::mesh::typed_views::Field;
 use crate::state::tables::Collection;
 use crate::state::{QueryResult, State};
 use crate::watch::Topic;
@@ -25,7 +25,7 @@ pub struct Snapshot {
     /// The routes and certificates of an API gateway.
     entries: Vec<Value>,
     /// The services of the gateway.
-    pub links: Vec<Link>,
+    pub links: Vec<GatewayLink>,
 }
 
 impl Snapshot {
@@ -43,8 +43,8 @@ impl Snapshot {
 
     /// How requests are normalized before they are routed.
     #[must_use]
-    pub fn normalization(&self) -> Normalization {
-        Normalization::read(&self.mesh)
+    pub fn request_normalizer(&self) -> RequestNormalizer {
+        RequestNormalizer::from_mesh_entry(&self.mesh)
     }
 
     /// Returns the names for which an ingress gateway needs a certificate from the mesh CA. When the list changes, the
@@ -60,7 +60,7 @@ impl Snapshot {
 }
 
 impl State {
-    /// Returns the configuration of a gateway. A blocking query watches [`State::gateway_topics`].
+    /// Returns the configuration of a gateway. To wait for a change, watch the topics from [`State::gateway_topics`].
     #[must_use]
     pub fn gateway_snapshot(&self, kind: Kind, name: &str) -> QueryResult<Snapshot> {
         let view = |kind: Kind, name: &str| Entry::find(self, kind, name).as_ref().map(Entry::to_api_json);
@@ -69,7 +69,7 @@ impl State {
         if kind == Kind::ApiGateway {
             let (name, listeners) = (string_field_of(&gateway, "Name"), ApiGateway::decode(&gateway).listeners);
             entries.extend(self.gateway_route_entries().filter(|view| {
-                let route = Route::of(view);
+                let route = Route::from_api_json(view);
                 listeners.iter().any(|listener| route.is_bound(name, listener))
             }));
             let references = listeners.iter().flat_map(|listener| &listener.tls.certificates);
@@ -77,21 +77,21 @@ impl State {
         }
         let index = match self.has_wildcard_service(kind, name) {
             true => self.gateway_links_index(),
-            false => self.documents_change_index(Collection::ConfigEntry),
+            false => self.last_document_change_index(Collection::ConfigEntry),
         };
         let (mesh, mut links) = (view(Kind::Mesh, "global").unwrap_or_default(), self.gateway_links(kind, name));
         for link in links.iter_mut().filter(|_| kind == Kind::TerminatingGateway) {
-            link.protocol = protocol(&|kind, name| Entry::find(self, kind, name), &link.service);
+            link.protocol = service_protocol(&|kind, name| Entry::find(self, kind, name), &link.service);
         }
         QueryResult { index, value: Snapshot { gateway, mesh, entries, links } }
     }
 
-    /// Returns the topics that signal a change to a gateway's configuration. Only a gateway with a wildcard depends on
-    /// the catalog.
+    /// Returns the topics that signal a change to a gateway's configuration. If the gateway's entry lists the wildcard
+    /// service `*`, they include changes to the catalog.
     #[must_use]
     pub fn gateway_topics(&self, kind: Kind, name: &str) -> Vec<Topic> {
         match self.has_wildcard_service(kind, name) {
-            true => Topic::gateway_links(),
+            true => Topic::for_gateway_links(),
             false => vec![Topic::documents(Collection::ConfigEntry)],
         }
     }
@@ -100,7 +100,7 @@ impl State {
         Entry::find(self, kind, name).is_some_and(|entry| {
             ["Services.Name", "Listeners.Services.Name"]
                 .iter()
-                .flat_map(|path| entry.select(path))
+                .flat_map(|path| entry.values_at_path(path))
                 .any(|one| one == "*")
         })
     }

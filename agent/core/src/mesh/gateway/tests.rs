@@ -5,22 +5,22 @@ use serde_json::json;
 use super::*;
 use crate::mesh::access::tests::Request;
 use crate::mesh::report;
-use crate::replication::records::{CONFIG_ENTRY_COLLECTIONS, plan, record_changes_since};
-use crate::state::trial::StateHarness;
+use crate::replication::records::{CONFIG_ENTRY_COLLECTIONS, changed_records_since, plan_writes};
+use crate::state::test_harness::StateHarness;
 use crate::state::{Command, State};
 
 const CERTIFICATE_CHAIN_PEM: &str = "-----BEGIN CERTIFICATE-----";
 const PRIVATE_KEY_PEM: &str = "-----BEGIN PRIVATE KEY-----";
 
 fn validated_entry(written: &Value) -> Result<Entry, String> {
-    let mut entry = Entry::read(written).map_err(|error| error.to_string())?;
-    crate::mesh::check(&mut entry).map(|()| entry).map_err(|error| error.to_string())
+    let mut entry = Entry::decode(written).map_err(|error| error.to_string())?;
+    crate::mesh::check_entry(&mut entry).map(|()| entry).map_err(|error| error.to_string())
 }
 
 fn state_with_gateway_entries(entries: &[Value]) -> State {
     let mut trial = StateHarness::new();
     for entry in entries {
-        trial.apply(Command::Documents(vec![validated_entry(entry).expect("a valid entry").put(None)]));
+        trial.apply(Command::Documents(vec![validated_entry(entry).expect("a valid entry").put_op(None)]));
     }
     trial.state
 }
@@ -186,8 +186,8 @@ fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
     assert!(!validated_entry(&certificate).unwrap().to_redacted_api_json().to_string().contains(PRIVATE_KEY_PEM));
 
     let mut secondary = StateHarness::new();
-    for command in plan(
-        record_changes_since(&state, CONFIG_ENTRY_COLLECTIONS, 0).value,
+    for command in plan_writes(
+        changed_records_since(&state, CONFIG_ENTRY_COLLECTIONS, 0).value,
         CONFIG_ENTRY_COLLECTIONS,
         "dc1",
         &secondary.state,
@@ -203,13 +203,13 @@ fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
 }
 
 #[test]
-fn only_entries_with_newer_features_require_the_feature_level_for_gateways() {
+fn a_config_entry_needs_only_the_feature_level_of_the_features_it_uses() {
     let mesh = |http: Value| json!({"Kind": "mesh", "HTTP": http});
     for (entry, level) in [
-        (gateway(Kind::IngressGateway, Value::Null), crate::level::MESH),
-        (mesh(json!({"Incoming": {"RequestNormalization": {"MergeSlashes": true}}})), crate::level::MESH),
-        (mesh(json!({"SanitizeXForwardedClientCert": true})), crate::level::GATEWAYS),
-        (http_route("r", &[], Value::Null), crate::level::GATEWAYS),
+        (gateway(Kind::IngressGateway, Value::Null), crate::level::MESH_LEVEL),
+        (mesh(json!({"Incoming": {"RequestNormalization": {"MergeSlashes": true}}})), crate::level::MESH_LEVEL),
+        (mesh(json!({"SanitizeXForwardedClientCert": true})), crate::level::GATEWAYS_LEVEL),
+        (http_route("r", &[], Value::Null), crate::level::GATEWAYS_LEVEL),
     ] {
         assert_eq!(validated_entry(&entry).unwrap().required_feature_level(), level, "{entry}");
     }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::{Outcome, RetryPolicy};
+use super::{AttemptOutcome, RetryPolicy};
 
 /// After this many instances of a destination have been unreachable, the proxy fails over to the next destination.
 const TRIES_BEFORE_FAILOVER: usize = 3;
 
-/// An instance of one of a route table's destinations.
+/// Identifies a service instance within a route table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InstanceKey {
-    /// The index of the destination.
+    /// The index into `RouteTable::destinations`.
     pub destination: usize,
     /// The hash of the instance's address.
     pub id: u64,
@@ -45,12 +45,13 @@ impl AttemptHistory {
 
     /// Whether so many instances of `destination` were unreachable that the proxy fails over to the next destination.
     #[must_use]
-    pub fn is_exhausted(&self, destination: usize) -> bool {
+    pub fn is_destination_exhausted(&self, destination: usize) -> bool {
         self.unreachable.iter().filter(|key| key.destination == destination).count() >= TRIES_BEFORE_FAILOVER
     }
 
-    /// Filters `instances`, which belong to `destination`, down to those that the next attempt may use.
-    pub fn retain_usable<T>(&self, destination: usize, instances: &mut Vec<T>, id: impl Fn(&T) -> u64) {
+    /// Keeps only those `instances` that the proxy may try next. `destination` is the route table index of the
+    /// destination that they belong to.
+    pub fn retain_usable_instances<T>(&self, destination: usize, instances: &mut Vec<T>, id: impl Fn(&T) -> u64) {
         instances.retain(|one| !self.unreachable.contains(&InstanceKey { destination, id: id(one) }));
         if instances.iter().any(|one| !self.avoided.contains(&id(one))) {
             instances.retain(|one| !self.avoided.contains(&id(one)));
@@ -64,15 +65,15 @@ impl AttemptHistory {
 
     /// Records one attempt to send a replayable request, and returns the next step. `instance` is `None` if no instance
     /// was left to try.
-    pub fn step(
+    pub fn record_attempt(
         &mut self,
         instance: Option<InstanceKey>,
-        outcome: Outcome,
+        outcome: AttemptOutcome,
         policy: &RetryPolicy,
         random: u64,
     ) -> ActionAfterAttempt {
         match instance {
-            Some(instance) if matches!(outcome, Outcome::ConnectFailure | Outcome::Refused) => {
+            Some(instance) if matches!(outcome, AttemptOutcome::ConnectFailure | AttemptOutcome::Refused) => {
                 self.exclude(instance);
                 return ActionAfterAttempt::OtherInstance;
             }
@@ -90,9 +91,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::mesh::block::Field;
+    use crate::mesh::typed_views::Field;
 
-    const UNAVAILABLE: Outcome = Outcome::Response { status: 503, grpc_status: None, rate_limited: false };
+    const UNAVAILABLE: AttemptOutcome =
+        AttemptOutcome::Response { status: 503, grpc_status: None, rate_limited: false };
 
     fn key(id: u64) -> InstanceKey {
         InstanceKey { destination: 0, id }
@@ -100,24 +102,29 @@ mod tests {
 
     fn usable_instances(history: &AttemptHistory, destination: usize) -> Vec<u64> {
         let mut ids = vec![1, 2];
-        history.retain_usable(destination, &mut ids, |id| *id);
+        history.retain_usable_instances(destination, &mut ids, |id| *id);
         ids
     }
 
     #[test]
     fn without_a_retry_policy_only_an_undelivered_request_is_retried() {
         let (mut history, policy) = (AttemptHistory::default(), RetryPolicy::default());
-        for outcome in [Outcome::Reset, UNAVAILABLE] {
-            assert_eq!(history.step(Some(key(1)), outcome, &policy, 0), ActionAfterAttempt::Finish);
+        for outcome in [AttemptOutcome::Reset, UNAVAILABLE] {
+            assert_eq!(history.record_attempt(Some(key(1)), outcome, &policy, 0), ActionAfterAttempt::Finish);
         }
         assert!(history.is_empty());
-        for (id, outcome) in [(1, Outcome::ConnectFailure), (3, Outcome::Refused), (4, Outcome::ConnectFailure)] {
-            assert!(!history.is_exhausted(0));
-            assert_eq!(history.step(Some(key(id)), outcome, &policy, 0), ActionAfterAttempt::OtherInstance);
+        for (id, outcome) in
+            [(1, AttemptOutcome::ConnectFailure), (3, AttemptOutcome::Refused), (4, AttemptOutcome::ConnectFailure)]
+        {
+            assert!(!history.is_destination_exhausted(0));
+            assert_eq!(history.record_attempt(Some(key(id)), outcome, &policy, 0), ActionAfterAttempt::OtherInstance);
         }
-        assert_eq!((history.is_exhausted(0), history.is_exhausted(1)), (true, false));
+        assert_eq!((history.is_destination_exhausted(0), history.is_destination_exhausted(1)), (true, false));
         assert_eq!((usable_instances(&history, 0), usable_instances(&history, 1)), (vec![2], vec![1, 2]));
-        assert_eq!(history.step(None, Outcome::ConnectFailure, &policy, 0), ActionAfterAttempt::Finish);
+        assert_eq!(
+            history.record_attempt(None, AttemptOutcome::ConnectFailure, &policy, 0),
+            ActionAfterAttempt::Finish
+        );
     }
 
     #[test]
@@ -125,19 +132,25 @@ mod tests {
         let policy = RetryPolicy::new(&Field::decode(&json!({"NumRetries": 2, "RetryOnStatusCodes": [503]})));
         let mut history = AttemptHistory::default();
         for (id, remaining) in [(1, vec![2]), (2, vec![1, 2])] {
-            assert!(matches!(history.step(Some(key(id)), UNAVAILABLE, &policy, 0), ActionAfterAttempt::Retry(_)));
+            assert!(matches!(
+                history.record_attempt(Some(key(id)), UNAVAILABLE, &policy, 0),
+                ActionAfterAttempt::Retry(_)
+            ));
             assert_eq!(usable_instances(&history, 0), remaining);
         }
-        assert_eq!(history.step(Some(key(1)), UNAVAILABLE, &policy, 0), ActionAfterAttempt::Finish);
+        assert_eq!(history.record_attempt(Some(key(1)), UNAVAILABLE, &policy, 0), ActionAfterAttempt::Finish);
     }
 
     #[test]
-    fn a_retry_can_use_all_instances_again_if_none_was_reachable() {
+    fn a_retry_tries_unreachable_instances_again_if_no_other_instance_is_left() {
         let policy = RetryPolicy::new(&Field::decode(&json!({"RetryOnConnectFailure": true})));
         let mut history = AttemptHistory::default();
         [1, 2].into_iter().for_each(|id| history.exclude(key(id)));
         assert!(usable_instances(&history, 0).is_empty());
-        assert!(matches!(history.step(None, Outcome::ConnectFailure, &policy, 0), ActionAfterAttempt::Retry(_)));
+        assert!(matches!(
+            history.record_attempt(None, AttemptOutcome::ConnectFailure, &policy, 0),
+            ActionAfterAttempt::Retry(_)
+        ));
         assert_eq!(usable_instances(&history, 0), [1, 2]);
     }
 }

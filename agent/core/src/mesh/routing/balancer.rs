@@ -57,7 +57,7 @@ pub struct Candidate {
     pub active: usize,
 }
 
-/// The inputs of one selection.
+/// The inputs from which a load balancer selects an instance.
 #[derive(Clone, Copy, Debug)]
 pub struct SelectionInput {
     /// A counter that increases by one with each selection.
@@ -78,7 +78,7 @@ pub struct Affinity {
 }
 
 impl LoadBalancer {
-    /// Reads a `LoadBalancer` block, with field names in any spelling.
+    /// Reads a `LoadBalancer` block. Case and underscores in field names are ignored.
     #[must_use]
     pub fn read(block: &Value) -> LoadBalancer {
         let policy = match text_at(block, "Policy") {
@@ -132,8 +132,8 @@ impl LoadBalancer {
             (Policy::RoundRobin, _) => pick_candidate_by_weight(candidates, draw.turn.wrapping_mul(GOLDEN_RATIO_STEP)),
             (Policy::LeastRequest(choices), _) => {
                 let start = pick_candidate_by_weight(candidates, draw.random)?;
-                // Draw the remaining choices from the candidates other than `start`. Draw each candidate at most once,
-                // so that an instance is never compared with itself.
+                // Compare `start` with up to `choices - 1` other candidates. Draw each of them at most once, so that an
+                // instance is never compared with itself.
                 let others = candidates.len() - 1;
                 let offset = mix_bits(draw.random) as usize % others.max(1);
                 let rest = (0..others.min(choices - 1)).map(|step| start + 1 + (offset + step) % others);

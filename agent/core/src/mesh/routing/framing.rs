@@ -11,7 +11,7 @@ const LINE_PREFIX_BYTES_MAX: usize = 64;
 /// A scanner that tracks the boundaries of the HTTP/1.1 requests on one connection.
 #[derive(Debug, Default)]
 pub struct FramingScanner {
-    part: ExpectedLine,
+    part: ExpectedHttpLine,
     /// The body bytes to skip before the next line.
     skip: u64,
     line: Vec<u8>,
@@ -22,9 +22,9 @@ pub struct FramingScanner {
     first_ambiguous: Option<u64>,
 }
 
-/// The part of a request that the scanner expects on the next line.
+/// The part of a request that `FramingScanner` expects on the next line.
 #[derive(Clone, Copy, Debug, Default)]
-enum ExpectedLine {
+enum ExpectedHttpLine {
     #[default]
     RequestLine,
     Header,
@@ -34,16 +34,17 @@ enum ExpectedLine {
 }
 
 impl FramingScanner {
-    /// Whether request number `request` (counted from 0) or an earlier request has both length headers.
+    /// Whether request number `request` (counted from 0) or an earlier request has both `Content-Length` and
+    /// `Transfer-Encoding`.
     #[must_use]
-    pub fn is_ambiguous(&self, request: u64) -> bool {
+    pub fn has_ambiguous_length(&self, request: u64) -> bool {
         self.first_ambiguous.is_some_and(|first| first <= request)
     }
 
     /// Whether the bytes so far end in the middle of a request.
     #[must_use]
-    pub fn is_inside_request(&self) -> bool {
-        self.skip > 0 || !self.line.is_empty() || !matches!(self.part, ExpectedLine::RequestLine)
+    pub fn has_partial_request(&self) -> bool {
+        self.skip > 0 || !self.line.is_empty() || !matches!(self.part, ExpectedHttpLine::RequestLine)
     }
 
     /// Reads the next bytes from the client.
@@ -69,35 +70,35 @@ impl FramingScanner {
             start.eq_ignore_ascii_case(name.as_bytes()).then_some(value)
         };
         self.part = match (self.part, line.is_empty()) {
-            (ExpectedLine::RequestLine | ExpectedLine::Trailer, true) => ExpectedLine::RequestLine,
-            (ExpectedLine::RequestLine, false) => ExpectedLine::Header,
-            (ExpectedLine::Trailer, false) => ExpectedLine::Trailer,
-            (ExpectedLine::Header, false) => {
+            (ExpectedHttpLine::RequestLine | ExpectedHttpLine::Trailer, true) => ExpectedHttpLine::RequestLine,
+            (ExpectedHttpLine::RequestLine, false) => ExpectedHttpLine::Header,
+            (ExpectedHttpLine::Trailer, false) => ExpectedHttpLine::Trailer,
+            (ExpectedHttpLine::Header, false) => {
                 self.content_length =
                     value_of("content-length:").map(|value| leading_number(value, 10)).or(self.content_length);
                 self.is_chunked |= value_of("transfer-encoding:").is_some();
-                ExpectedLine::Header
+                ExpectedHttpLine::Header
             }
-            (ExpectedLine::Header, true) => self.end_head(),
-            (ExpectedLine::ChunkSize, _) => {
+            (ExpectedHttpLine::Header, true) => self.finish_request_head(),
+            (ExpectedHttpLine::ChunkSize, _) => {
                 self.skip = leading_number(line, 16);
-                if self.skip == 0 { ExpectedLine::Trailer } else { ExpectedLine::ChunkEnd }
+                if self.skip == 0 { ExpectedHttpLine::Trailer } else { ExpectedHttpLine::ChunkEnd }
             }
-            (ExpectedLine::ChunkEnd, _) => ExpectedLine::ChunkSize,
+            (ExpectedHttpLine::ChunkEnd, _) => ExpectedHttpLine::ChunkSize,
         };
     }
 
-    fn end_head(&mut self) -> ExpectedLine {
+    fn finish_request_head(&mut self) -> ExpectedHttpLine {
         let (length, is_chunked) = (self.content_length.take(), std::mem::take(&mut self.is_chunked));
         if is_chunked && length.is_some() {
             self.first_ambiguous.get_or_insert(self.requests);
         }
         self.requests += 1;
         if is_chunked {
-            return ExpectedLine::ChunkSize;
+            return ExpectedHttpLine::ChunkSize;
         }
         self.skip = length.unwrap_or(0);
-        ExpectedLine::RequestLine
+        ExpectedHttpLine::RequestLine
     }
 }
 
@@ -123,7 +124,7 @@ mod tests {
             let mut scanner = FramingScanner::default();
             bytes.as_bytes().chunks(size).for_each(|chunk| scanner.feed(chunk));
             assert_eq!(
-                [0, 1, 2, 3].map(|request| scanner.is_ambiguous(request)),
+                [0, 1, 2, 3].map(|request| scanner.has_ambiguous_length(request)),
                 [false, false, false, true],
                 "{size}"
             );

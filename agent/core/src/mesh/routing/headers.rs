@@ -34,9 +34,7 @@ impl HeaderChanges {
         let pairs = |pairs: BTreeMap<&str, &str>| -> Result<Vec<(String, String)>, ValidationError> {
             pairs
                 .into_iter()
-                .map(|(name, value)| {
-                    Ok((parse_changeable_header_name(name)?, parse_changed_header_value(name, value)?))
-                })
+                .map(|(name, value)| Ok((parse_changeable_header_name(name)?, parse_new_header_value(name, value)?)))
                 .collect()
         };
         let remove = remove.into_iter().flatten().map(parse_changeable_header_name).collect::<Result<_, _>>()?;
@@ -46,7 +44,7 @@ impl HeaderChanges {
     /// Merges `self`, the changes of an inner splitter, with the changes of the `outer` splitter. If both have a value
     /// for a header, the inner splitter's value wins.
     #[must_use]
-    pub fn merge_with_outer(self, outer: &HeaderChanges) -> HeaderChanges {
+    pub fn merge_with_outer_splitter(self, outer: &HeaderChanges) -> HeaderChanges {
         let merge = |mut inner: Vec<(String, String)>, outer: &[(String, String)]| {
             let is_new = |(name, _): &&(String, String)| inner.iter().all(|(own, _)| own != name);
             let inherited: Vec<_> = outer.iter().filter(is_new).cloned().collect();
@@ -82,7 +80,7 @@ fn parse_changeable_header_name(name: &str) -> Result<String, ValidationError> {
     }
 }
 
-fn parse_changed_header_value(name: &str, value: &str) -> Result<String, ValidationError> {
+fn parse_new_header_value(name: &str, value: &str) -> Result<String, ValidationError> {
     match value.contains(|one: char| one.is_control() && one != '\t') {
         true => Err(invalid!("the value of header {name:?} must not contain control characters")),
         false => Ok(value.to_owned()),

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::rewrite::{PrefixMapping, Rewrite};
 use crate::mesh::kinds::{HeaderCondition, HttpMatch, QueryCondition};
 use crate::mesh::shape;
-use crate::mesh::validation::{ValidationError, Within, invalid};
+use crate::mesh::validation::{ErrorPathExt, ValidationError, invalid};
 
 /// The maximum size of one compiled regular expression, in bytes.
 const REGEX_BYTES_MAX: usize = 1 << 20;
@@ -44,7 +44,7 @@ pub enum TextMatch {
     Suffix(String),
     /// A value that contains this string.
     Contains(String),
-    /// A value that the expression matches. See [`TextMatch::regex`].
+    /// A value that matches this regular expression. See [`TextMatch::regex`].
     Regex(Regex),
 }
 
@@ -106,7 +106,7 @@ impl TextMatch {
 /// A condition on a header or a query parameter.
 #[derive(Clone, Debug)]
 pub struct HeaderMatch {
-    /// The name. A header name is in lowercase.
+    /// The name of the header (in lowercase) or of the query parameter.
     pub name: String,
     /// The condition on the value.
     pub value: TextMatch,
@@ -169,12 +169,12 @@ pub struct RequestMatch {
     /// Whether a header condition also tests each comma-separated value separately, and is satisfied if any value
     /// matches. This prevents a client from evading a match by repeating the header.
     pub splits_header_values: bool,
-    /// The conditions on query parameters.
+    /// The conditions on query parameters. They have the same form as header conditions, so they use the same type.
     pub query: Vec<HeaderMatch>,
 }
 
 impl RequestMatch {
-    /// Reads an `HTTP` block, with field names in any spelling. A null block matches every request.
+    /// Reads an `HTTP` block. Case and underscores in field names are ignored. A null block matches every request.
     ///
     /// # Errors
     /// A field is unknown or invalid.
@@ -212,8 +212,8 @@ impl RequestMatch {
             && self.query.iter().all(|parameter| parameter.accepts(request.parameter(&parameter.name)))
     }
 
-    /// Replaces the matched prefix of `path`, which must satisfy the conditions. Returns `None` unless the path
-    /// condition is a prefix match or an exact match.
+    /// Replaces the matched prefix of `path` with `replacement`. The caller must have checked that `path` matches the
+    /// path condition. Returns `None` unless that condition is a prefix match or an exact match.
     #[must_use]
     pub fn rewrite(&self, path: &str, replacement: &str) -> Option<Rewrite> {
         let (TextMatch::Exact(prefix) | TextMatch::Prefix(prefix)) = self.path.as_ref()? else { return None };

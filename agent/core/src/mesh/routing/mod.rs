@@ -27,11 +27,11 @@ pub use headers::HeaderChanges;
 pub(super) use matching::host_name;
 pub use matching::{HeaderMatch, RequestHead, RequestMatch, TextMatch};
 pub use outlier::{InstanceHealth, PassiveHealthCheck};
-pub use policy::{Outcome, RetryPolicy, RoutePolicy, is_idempotent};
+pub use policy::{AttemptOutcome, RetryPolicy, RoutePolicy, is_idempotent};
 pub use response_head::{ResponseHeadError, ResponseHeadRepairer};
 pub use rewrite::{PrefixMapping, Rewrite};
 pub use settings::{ExposedPath, InboundSettings, UpstreamSettings};
-pub use table::{ResolvedDestinations, RouteError, RouteTable, Selection, WeightedSplit};
+pub use table::{ResolvedDestinations, RouteError, RouteTable, RoutingDecision, WeightedSplit};
 
 use super::shape::values_at_path;
 

@@ -9,18 +9,19 @@ use crate::Instant;
 use crate::mesh::proxy_policy::parse_count;
 use crate::mesh::shape::values_at_path;
 
-/// The longest ejection, unless `BaseEjectionTime` is longer.
+/// The maximum time for which a failing instance is ejected, unless `BaseEjectionTime` is longer.
 const EJECTION_DURATION_MAX: Duration = Duration::from_secs(300);
 
-/// The `PassiveHealthCheck` of an upstream.
+/// The settings that decide when an upstream's failing instances are ejected from load balancing, and for how long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PassiveHealthCheck {
-    /// The recovery interval. Each time this interval passes without an ejection, the instance's next ejection becomes
-    /// shorter by `base_ejection`.
+    /// How quickly an instance's past ejections are forgiven. Each repeated ejection lasts `base_ejection` longer than
+    /// the one before. For each full `interval` that the instance has been back in service, one such increase is
+    /// undone.
     interval: Duration,
     max_failures: usize,
-    /// The probability of an ejection, in percent.
-    enforcing: usize,
+    /// The probability, in percent, that an instance is ejected once it reaches `max_failures`.
+    ejection_chance_percent: usize,
     max_ejection_percent: usize,
     base_ejection: Duration,
 }
@@ -39,7 +40,7 @@ impl PassiveHealthCheck {
         PassiveHealthCheck {
             interval: duration_at(block, "Interval").unwrap_or(Duration::from_secs(10)),
             max_failures: positive_number_at(block, "MaxFailures").unwrap_or(5),
-            enforcing: percent("EnforcingConsecutive5xx", 100),
+            ejection_chance_percent: percent("EnforcingConsecutive5xx", 100),
             max_ejection_percent: percent("MaxEjectionPercent", 10),
             base_ejection: duration_at(block, "BaseEjectionTime").unwrap_or(Duration::from_secs(30)),
         }
@@ -47,7 +48,7 @@ impl PassiveHealthCheck {
 
     /// Reads the `PassiveHealthCheck` field of an upstream's settings, if it is set.
     #[must_use]
-    pub fn of(settings: &Value) -> Option<PassiveHealthCheck> {
+    pub fn from_upstream_settings(settings: &Value) -> Option<PassiveHealthCheck> {
         values_at_path(settings, "PassiveHealthCheck").into_iter().next().map(PassiveHealthCheck::read)
     }
 
@@ -78,13 +79,13 @@ impl InstanceHealth {
     }
 
     /// Records the result of an attempt. Returns whether the instance is due for ejection.
-    pub fn record(&mut self, check: &PassiveHealthCheck, failed: bool, now: Instant, random: u64) -> bool {
+    pub fn record_attempt(&mut self, check: &PassiveHealthCheck, failed: bool, now: Instant, random: u64) -> bool {
         self.failures = if failed && !self.is_ejected(now) { self.failures + 1 } else { 0 };
         if self.failures < check.max_failures {
             return false;
         }
         self.failures = 0;
-        ((random % 100) as usize) < check.enforcing
+        ((random % 100) as usize) < check.ejection_chance_percent
     }
 
     /// Ejects the instance, for longer if it was ejected recently. Returns the length of the ejection.

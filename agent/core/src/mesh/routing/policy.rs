@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{HeaderChanges, parse_duration};
 use crate::backoff::Backoff;
 use crate::mesh::kinds::RouteDestination;
-use crate::mesh::validation::{ValidationError, Within, invalid};
+use crate::mesh::validation::{ErrorPathExt, ValidationError, invalid};
 
 /// The maximum number of retries of one request, regardless of the configuration.
 const RETRIES_MAX: usize = 16;
@@ -25,7 +25,7 @@ pub struct RoutePolicy {
     pub idle_timeout: Option<Duration>,
     /// When a request is sent again.
     pub retry: RetryPolicy,
-    /// The changes to the request.
+    /// The changes to the request headers.
     pub request_headers: HeaderChanges,
     /// The changes to the response.
     pub response_headers: HeaderChanges,
@@ -56,7 +56,7 @@ impl RoutePolicy {
 
 /// The result of one attempt to send a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AttemptOutcome {
     /// No connection could be opened, so nothing was sent.
     ConnectFailure,
     /// The instance is known not to have processed the request.
@@ -74,13 +74,13 @@ pub enum Outcome {
     },
 }
 
-impl Outcome {
+impl AttemptOutcome {
     /// Whether the attempt counts as a failure of the instance and as an error of the upstream.
     #[must_use]
     pub fn is_failure(self) -> bool {
         match self {
-            // The gRPC codes in the `matches!` pattern count as failures, because they correspond to 5xx statuses.
-            Outcome::Response { status, grpc_status, .. } => {
+            // gRPC codes 2, 4 and 12 to 15 count as failures, because they correspond to HTTP 5xx statuses.
+            AttemptOutcome::Response { status, grpc_status, .. } => {
                 status >= 500 || matches!(grpc_status, Some(2 | 4 | 12..=15))
             }
             _ => true,
@@ -128,8 +128,8 @@ impl RetryPolicy {
 
     /// Whether a request that has been retried `retried` times is sent again.
     #[must_use]
-    pub fn allows_retry(&self, outcome: Outcome, retried: usize) -> bool {
-        let is_listed = matches!(outcome, Outcome::Response { status, .. } if self.statuses.contains(&status));
+    pub fn allows_retry(&self, outcome: AttemptOutcome, retried: usize) -> bool {
+        let is_listed = matches!(outcome, AttemptOutcome::Response { status, .. } if self.statuses.contains(&status));
         retried < self.retries.min(RETRIES_MAX)
             && (is_listed || self.conditions.iter().any(|condition| matches_retry_condition(condition, outcome)))
     }
@@ -144,13 +144,13 @@ impl RetryPolicy {
     }
 }
 
-fn matches_retry_condition(condition: &str, outcome: Outcome) -> bool {
-    let Outcome::Response { status, grpc_status, rate_limited } = outcome else {
+fn matches_retry_condition(condition: &str, outcome: AttemptOutcome) -> bool {
+    let AttemptOutcome::Response { status, grpc_status, rate_limited } = outcome else {
         return matches!(
             (condition, outcome),
             ("5xx" | "gateway-error" | "reset", _)
-                | ("connect-failure", Outcome::ConnectFailure)
-                | ("refused-stream", Outcome::Refused)
+                | ("connect-failure", AttemptOutcome::ConnectFailure)
+                | ("refused-stream", AttemptOutcome::Refused)
         );
     };
     match condition {

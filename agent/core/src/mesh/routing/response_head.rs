@@ -9,10 +9,11 @@ use std::mem::take;
 /// The headers that decide where a response ends.
 const FRAMING_HEADERS: [&[u8]; 2] = [b"content-length", b"transfer-encoding"];
 
-/// The initial buffer capacity for a repaired head. For most heads, this capacity avoids several reallocations.
+/// The initial capacity of the buffer that collects a response's status line and headers. For most responses, this
+/// capacity avoids several reallocations.
 const TYPICAL_HEAD_BYTES: usize = 512;
 
-/// Why a response head cannot be repaired.
+/// Why a response head (the status line and headers) is rejected instead of being corrected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResponseHeadError {
     /// The first line is not a status line.
@@ -29,30 +30,31 @@ pub enum ResponseHeadError {
     AmbiguousFraming,
 }
 
-/// Repairs the head of one response, and of the interim (1xx) responses before it.
+/// Corrects malformed syntax in the status line and headers of one response, and of the interim (1xx) responses before
+/// it.
 #[derive(Debug)]
 pub struct ResponseHeadRepairer {
-    /// The number of bytes that may still arrive before the combined size of the interim and final heads reaches the
-    /// limit.
+    /// How many more bytes may arrive before the size limit is reached. The heads of any 1xx responses and of the final
+    /// response share one limit.
     bytes_left: usize,
-    /// The start of an incomplete line.
+    /// The bytes of the current line that have arrived so far.
     line: Vec<u8>,
-    head: RepairedHead,
+    head: RepairedResponseHead,
 }
 
 #[derive(Debug, Default)]
-struct RepairedHead {
+struct RepairedResponseHead {
     /// The repaired lines, without the last line ending.
     bytes: Vec<u8>,
     is_interim: bool,
-    last_line: LastLine,
+    last_line: PreviousLineKind,
     framing_headers: usize,
     has_repaired_framing: bool,
 }
 
 /// The kind of the previous line. A folded line continues the previous line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum LastLine {
+enum PreviousLineKind {
     #[default]
     NotAHeader,
     Header,
@@ -63,7 +65,7 @@ impl ResponseHeadRepairer {
     /// Creates a repairer that accepts heads of up to `bytes_max` in total.
     #[must_use]
     pub fn new(bytes_max: usize) -> ResponseHeadRepairer {
-        ResponseHeadRepairer { bytes_left: bytes_max, line: Vec::new(), head: RepairedHead::default() }
+        ResponseHeadRepairer { bytes_left: bytes_max, line: Vec::new(), head: RepairedResponseHead::default() }
     }
 
     /// Reads the next bytes from the service, and appends each complete head to `output`. When the final head is
@@ -103,7 +105,7 @@ impl ResponseHeadRepairer {
     }
 }
 
-impl RepairedHead {
+impl RepairedResponseHead {
     /// Adds a line without its ending. Returns whether the line ends the head.
     fn add_line(&mut self, line: &[u8]) -> Result<bool, ResponseHeadError> {
         if line.contains(&b'\r') || line.contains(&0) {
@@ -135,8 +137,8 @@ impl RepairedHead {
         let is_like_framing_header = split_at_colon(text).is_some_and(|(name, _)| contains_framing_header_name(name));
         match self.last_line {
             _ if text.is_empty() => {}
-            LastLine::Header if !is_like_framing_header => self.append_text(text),
-            LastLine::NotAHeader if !contains_framing_header_name(text) => {}
+            PreviousLineKind::Header if !is_like_framing_header => self.append_text(text),
+            PreviousLineKind::NotAHeader if !contains_framing_header_name(text) => {}
             _ => return Err(ResponseHeadError::AmbiguousFraming),
         }
         Ok(())
@@ -145,13 +147,13 @@ impl RepairedHead {
     fn add_header(&mut self, line: &[u8]) -> Result<(), ResponseHeadError> {
         let header = split_at_colon(line).filter(|(name, _)| is_token(name.trim_ascii_end()));
         let Some((sent_name, value)) = header else {
-            self.last_line = LastLine::NotAHeader;
+            self.last_line = PreviousLineKind::NotAHeader;
             return if contains_framing_header_name(line) { Err(ResponseHeadError::AmbiguousFraming) } else { Ok(()) };
         };
         let name = sent_name.trim_ascii_end();
-        self.last_line = LastLine::Header;
+        self.last_line = PreviousLineKind::Header;
         if FRAMING_HEADERS.iter().any(|framing| name.eq_ignore_ascii_case(framing)) {
-            self.last_line = LastLine::FramingHeader;
+            self.last_line = PreviousLineKind::FramingHeader;
             self.framing_headers += 1;
             self.has_repaired_framing |= name != sent_name || value.iter().copied().any(is_forbidden_in_value);
         }
@@ -197,7 +199,7 @@ mod tests {
     use super::*;
 
     /// Repairs a response that arrives in pieces of `size` bytes.
-    fn repair(response: &str, size: usize) -> Result<String, ResponseHeadError> {
+    fn repair_response(response: &str, size: usize) -> Result<String, ResponseHeadError> {
         let (mut repairer, mut output, mut is_done) = (ResponseHeadRepairer::new(200), Vec::new(), false);
         for piece in response.as_bytes().chunks(size) {
             match is_done {
@@ -209,19 +211,19 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_head_is_repaired_and_its_body_is_unchanged() {
+    fn a_malformed_response_head_is_repaired_and_the_body_is_unchanged() {
         let sent = "\r\nHTTP/1.1  100\n\nhttp/1.0  200  OK \r\n stray\r\nA : 1,\r\n\t2\r\nno colon\r\n more\r\n\
                     B C: 3\r\nD:\x014\nContent-Length : 6 \r\n\r\nE :\n\n ";
         let repaired = "HTTP/1.1 100\r\n\r\nHTTP/1.0 200 OK\r\nA: 1, 2\r\nD:  4\r\nContent-Length: 6\r\n\r\nE :\n\n ";
         for size in 1..=sent.len() {
-            assert_eq!(repair(sent, size).as_deref(), Ok(repaired), "{size}");
+            assert_eq!(repair_response(sent, size).as_deref(), Ok(repaired), "{size}");
         }
     }
 
     #[test]
     fn the_bytes_after_a_protocol_switch_are_unchanged() {
         let sent = "HTTP/1.1 101 Switching\r\nUpgrade: raw\r\n\r\n\0 a :\n";
-        assert_eq!(repair(sent, 100).as_deref(), Ok(sent));
+        assert_eq!(repair_response(sent, 100).as_deref(), Ok(sent));
     }
 
     #[test]
@@ -235,15 +237,18 @@ mod tests {
             "Content-Length: 1\r\nTransfer-Encoding : chunked",
             "Content-Length: 1\r\nTransfer-Encoding: \x0bchunked",
         ] {
-            let result = repair(&format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\n"), 100);
+            let result = repair_response(&format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\n"), 100);
             assert_eq!(result, Err(ResponseHeadError::AmbiguousFraming), "{headers:?}");
         }
-        assert_eq!(repair("HTTP/1.1 200 OK\r\nA: 1\rB: 2\r\n\r\n", 100), Err(ResponseHeadError::AmbiguousLine));
+        assert_eq!(
+            repair_response("HTTP/1.1 200 OK\r\nA: 1\rB: 2\r\n\r\n", 100),
+            Err(ResponseHeadError::AmbiguousLine)
+        );
     }
 
     #[test]
     fn non_http_data_and_oversized_heads_are_rejected_early() {
-        assert_eq!(repair("SSH-2.0", 1), Err(ResponseHeadError::NotHttp));
-        assert_eq!(repair(&"HTTP/1.1 100\r\n\r\n".repeat(20), 7), Err(ResponseHeadError::TooLarge));
+        assert_eq!(repair_response("SSH-2.0", 1), Err(ResponseHeadError::NotHttp));
+        assert_eq!(repair_response(&"HTTP/1.1 100\r\n\r\n".repeat(20), 7), Err(ResponseHeadError::TooLarge));
     }
 }

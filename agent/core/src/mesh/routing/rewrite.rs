@@ -30,31 +30,34 @@ impl PrefixMapping {
         &self.public
     }
 
-    /// Combines two rewrites into one mapping between the client and the service. `earlier` is the mapping of a route
-    /// that has already rewritten the request.
+    /// Combines two consecutive path rewrites: `earlier`, and then `self`. The result maps the prefix that the client
+    /// sees directly to the prefix that the service sees.
     #[must_use]
-    pub fn after(&self, earlier: &PrefixMapping) -> PrefixMapping {
+    pub fn combine_with_earlier_rewrite(&self, earlier: &PrefixMapping) -> PrefixMapping {
         let rest = strip_path_prefix(&self.public, &earlier.internal).unwrap_or_default();
         PrefixMapping { public: format!("{}{rest}", earlier.public), internal: self.internal.clone() }
     }
 
-    /// Whether a URL that the service returned already has the public prefix. If the URL matches both the public and
-    /// the internal prefix, the longer prefix decides.
+    /// Whether a URL that the service returned already starts with the prefix that clients see (`public`).
+    ///
+    /// The URL may also start with the prefix that the service sees (`internal`). The longer prefix then decides, and
+    /// `public` wins a tie. For example, with `public` = `/app/v2` and `internal` = `/app`, the URL `/app/v2/login` is
+    /// client-facing.
     #[must_use]
-    pub fn is_public_url(&self, url: &str, host: &str) -> bool {
+    pub fn is_client_facing_url(&self, url: &str, host: &str) -> bool {
         let has = |prefix: &str| {
             split_origin(url, host).is_some_and(|(_, target)| strip_path_prefix(target, prefix).is_some())
         };
         has(&self.public) && (self.public.len() >= self.internal.len() || !has(&self.internal))
     }
 
-    /// Translates a URL that the service returned into the URL for the client. `host` is the host that the client
-    /// requested. Returns `None` if the URL needs no change: it is relative, names another host, lies outside the
-    /// service's prefix, or already has the public prefix.
+    /// Translates a URL that the service returned, by replacing the prefix that the service sees with the prefix that
+    /// clients see. `host` is the host that the client requested. Returns `None` if the URL needs no change: it is
+    /// relative, names another host, lacks the service's prefix, or already has the clients' prefix.
     #[must_use]
-    pub fn public_url(&self, url: &str, host: &str) -> Option<String> {
+    pub fn client_facing_url(&self, url: &str, host: &str) -> Option<String> {
         let (origin, target) = split_origin(url, host)?;
-        let rest = strip_path_prefix(target, &self.internal).filter(|_| !self.is_public_url(url, host))?;
+        let rest = strip_path_prefix(target, &self.internal).filter(|_| !self.is_client_facing_url(url, host))?;
         let slash = if self.public.is_empty() && !rest.starts_with('/') { "/" } else { "" };
         let target = format!("{}{slash}{rest}", self.public);
         (!starts_with_host(&target)).then(|| format!("{origin}{target}"))
@@ -73,7 +76,8 @@ fn starts_with_host(url: &str) -> bool {
     url.strip_prefix('/').is_some_and(|rest| rest.trim_start_matches('\t').starts_with(['/', '\\']))
 }
 
-/// Splits a URL before its path. Returns `None` unless the URL is an absolute path, or an HTTP URL of `host`.
+/// Splits a URL into its scheme and authority, and the rest. Returns `None` unless the URL is an absolute path, or an
+/// HTTP or HTTPS URL that points to `host`.
 fn split_origin<'a>(url: &'a str, host: &str) -> Option<(&'a str, &'a str)> {
     if url.starts_with('/') && !starts_with_host(url) {
         return Some(("", url));
@@ -88,12 +92,12 @@ fn split_origin<'a>(url: &'a str, host: &str) -> Option<(&'a str, &'a str)> {
 mod tests {
     use super::*;
 
-    fn translate(public: &str, internal: &str, url: &str) -> Option<String> {
-        PrefixMapping::new(public, internal).public_url(url, "gw:8080")
+    fn translate_url(public: &str, internal: &str, url: &str) -> Option<String> {
+        PrefixMapping::new(public, internal).client_facing_url(url, "gw:8080")
     }
 
     #[test]
-    fn the_internal_prefix_is_replaced_with_the_public_prefix_in_a_redirect_url() {
+    fn a_path_rewrite_is_reversed_in_a_redirect_url() {
         for (public, internal, url, expected) in [
             ("/cam/", "/", "/login?next=/", "/cam/login?next=/"),
             ("/cam", "/", "/", "/cam/"),
@@ -103,28 +107,28 @@ mod tests {
             ("/api", "/api/v2", "/api/v2/users", "/api/users"),
             ("/", "/app/", "/app?a", "/?a"),
         ] {
-            assert_eq!(translate(public, internal, url).as_deref(), Some(expected), "{url}");
+            assert_eq!(translate_url(public, internal, url).as_deref(), Some(expected), "{url}");
         }
     }
 
     #[test]
-    fn urls_that_need_no_translation_are_unchanged() {
+    fn a_redirect_url_is_unchanged_if_the_path_rewrite_does_not_apply_to_it() {
         for url in ["login", "?a", "", "/cam/login", "//other/a", "/\\other", "http://gw:81/a", "ftp://gw:8080/a"] {
-            assert_eq!(translate("/cam", "/", url), None, "{url}");
+            assert_eq!(translate_url("/cam", "/", url), None, "{url}");
         }
-        assert_eq!(translate("/cam", "/app", "/application"), None);
+        assert_eq!(translate_url("/cam", "/app", "/application"), None);
     }
 
     #[test]
-    fn removing_a_prefix_never_turns_a_path_into_a_host() {
+    fn a_redirect_url_is_never_rewritten_to_point_to_another_host() {
         for url in ["/app//other", "/app/\\other", "/app/\t/other"] {
-            assert_eq!(translate("/", "/app", url), None, "{url}");
+            assert_eq!(translate_url("/", "/app", url), None, "{url}");
         }
     }
 
     #[test]
-    fn the_public_prefix_combines_a_gateway_rewrite_and_a_router_rewrite() {
+    fn a_gateway_path_rewrite_combines_with_a_router_path_rewrite() {
         let (gateway, router) = (PrefixMapping::new("/shop", "/v2"), PrefixMapping::new("/v2/admin/", "/"));
-        assert_eq!(router.after(&gateway).public_prefix(), "/shop/admin");
+        assert_eq!(router.combine_with_earlier_rewrite(&gateway).public_prefix(), "/shop/admin");
     }
 }

@@ -1,5 +1,5 @@
 //! A proxy's settings for inbound and upstream traffic. The proxy's registration, `service-defaults` and
-//! `proxy-defaults` each provide some of the settings, with field names in any spelling.
+//! `proxy-defaults` each provide some of the settings. Case and underscores in field names are ignored.
 
 use std::time::Duration;
 
@@ -36,13 +36,13 @@ impl UpstreamSettings {
             max_connections: read_limit_field(block, "Limits.MaxConnections"),
             max_pending_requests: read_limit_field(block, "Limits.MaxPendingRequests"),
             max_concurrent_requests: read_limit_field(block, "Limits.MaxConcurrentRequests"),
-            passive_health_check: PassiveHealthCheck::of(block),
+            passive_health_check: PassiveHealthCheck::from_upstream_settings(block),
         }
     }
 
     /// Fills in the unset settings from `defaults`.
     #[must_use]
-    pub fn or(self, defaults: UpstreamSettings) -> UpstreamSettings {
+    pub fn or_defaults(self, defaults: UpstreamSettings) -> UpstreamSettings {
         UpstreamSettings {
             protocol: self.protocol.or(defaults.protocol),
             connect_timeout: self.connect_timeout.or(defaults.connect_timeout),
@@ -87,7 +87,7 @@ impl InboundSettings {
 
     /// Fills in the unset settings from `defaults`.
     #[must_use]
-    pub fn or(self, defaults: InboundSettings) -> InboundSettings {
+    pub fn or_defaults(self, defaults: InboundSettings) -> InboundSettings {
         InboundSettings {
             protocol: self.protocol.or(defaults.protocol),
             max_connections: self.max_connections.or(defaults.max_connections),
@@ -108,7 +108,7 @@ pub struct ExposedPath {
     pub path: String,
     /// The port of the local service.
     pub local_port: u16,
-    /// The protocol of the local service on that port.
+    /// The protocol that the local service speaks on `local_port`.
     pub protocol: Protocol,
 }
 

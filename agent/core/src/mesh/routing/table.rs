@@ -7,10 +7,10 @@ use serde_json::Value;
 use super::balancer::to_unit_fraction;
 use super::rewrite::Rewrite;
 use super::{HeaderChanges, LoadBalancer, Protocol, RequestHead, RequestMatch, RoutePolicy, parse_duration};
-use crate::mesh::block::Field;
 use crate::mesh::chain::{Chain, Destination, Node, Split};
 use crate::mesh::kinds::{ServiceRoute, ServiceSplit};
-use crate::mesh::validation::{ValidationError, Within};
+use crate::mesh::typed_views::Field;
+use crate::mesh::validation::{ErrorPathExt, ValidationError};
 
 /// The routes of one upstream.
 #[derive(Clone, Debug, Default)]
@@ -22,8 +22,11 @@ pub struct RouteTable {
     routes: Vec<Route>,
 }
 
-/// One route of the table. If the route's conditions or policy are invalid, the field stores the error, and requests
-/// that reach the invalid part fail. Skipping the invalid part would send those requests to the wrong service.
+/// One route of the table.
+///
+/// An invalid route is kept with its error, because skipping it would send requests to the wrong service. Invalid
+/// `conditions` fail every request that no earlier route matched. An invalid `policy` fails only the requests that
+/// match this route.
 #[derive(Clone, Debug)]
 struct Route {
     conditions: Result<RequestMatch, ValidationError>,
@@ -35,13 +38,14 @@ struct Route {
 #[derive(Clone, Debug)]
 pub struct WeightedSplit {
     weight: f64,
-    /// The splitter's changes to the request headers and to the response headers.
+    /// The split's changes to the request headers and to the response headers. If they are invalid, requests that
+    /// select this split fail with the error.
     headers: Result<[HeaderChanges; 2], ValidationError>,
     /// The destinations that receive this share of the traffic.
     pub resolution: ResolvedDestinations,
 }
 
-/// The destinations of a resolver, and how their instances are used.
+/// The destinations of a resolver, with its timeouts and load balancer.
 #[derive(Clone, Debug, Default)]
 pub struct ResolvedDestinations {
     /// The primary destination and then its failover destinations, as indexes into [`RouteTable::destinations`].
@@ -56,7 +60,7 @@ pub struct ResolvedDestinations {
 
 /// The routing decision for one request.
 #[derive(Debug)]
-pub struct Selection<'a> {
+pub struct RoutingDecision<'a> {
     /// The policy of the matching route.
     pub policy: &'a RoutePolicy,
     /// The new path, if the route rewrites it.
@@ -126,7 +130,7 @@ impl RouteTable {
     ///
     /// # Errors
     /// The request reaches an invalid route. An earlier version of lictor may have stored such a route.
-    pub fn route_request(&self, request: &dyn RequestHead, random: u64) -> Result<Selection<'_>, RouteError> {
+    pub fn route_request(&self, request: &dyn RequestHead, random: u64) -> Result<RoutingDecision<'_>, RouteError> {
         for (index, route) in self.routes.iter().enumerate() {
             let invalid = |cause: &ValidationError| RouteError::InvalidRoute { index, cause: cause.clone() };
             let conditions = route.conditions.as_ref().map_err(invalid)?;
@@ -139,7 +143,7 @@ impl RouteTable {
             let Some(share) = pick_split_by_weight(&route.shares, random) else { break };
             let [request_headers, response_headers] =
                 share.headers.as_ref().map_err(|cause| RouteError::InvalidSplit(cause.clone()))?;
-            return Ok(Selection {
+            return Ok(RoutingDecision {
                 policy,
                 rewrite: policy.prefix_rewrite.as_ref().and_then(|prefix| conditions.rewrite(request.path(), prefix)),
                 request_headers: [request_headers, &policy.request_headers],

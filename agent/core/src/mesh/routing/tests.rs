@@ -6,8 +6,8 @@ use serde_json::json;
 
 use super::*;
 use crate::Instant;
-use crate::mesh::block::Field;
 use crate::mesh::chain::{ChainRequest, compile};
+use crate::mesh::typed_views::Field;
 use crate::mesh::{Entry, Kind};
 
 struct Request(&'static str, &'static str, &'static [(&'static str, &'static str)]);
@@ -33,7 +33,7 @@ impl RequestHead for Request {
 fn compile_route_table(entries: &[Value]) -> RouteTable {
     let defaults = json!({"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}});
     let entries: Vec<Entry> =
-        entries.iter().chain([&defaults]).map(|one| Entry::read(one).expect("an entry")).collect();
+        entries.iter().chain([&defaults]).map(|one| Entry::decode(one).expect("an entry")).collect();
     let find = |kind: Kind, name: &str| entries.iter().find(|one| one.kind == kind && one.name == name).cloned();
     let request = ChainRequest { service: "web", datacenter: "dc1", here: "dc1", ..ChainRequest::default() };
     let chain = compile(&find, &request).expect("a consistent chain");
@@ -107,7 +107,7 @@ fn a_request_is_routed_according_to_the_config_entries_of_the_discovery_chain() 
 }
 
 #[test]
-fn a_request_fails_when_it_reaches_an_invalid_stored_route() {
+fn a_request_fails_if_routing_encounters_an_invalid_route() {
     let routes = [json!({"PathExact": "/ok"}), json!({"PathRegex": "("})].map(|http| json!({"Match": {"HTTP": http}}));
     let table = compile_route_table(&[json!({"Kind": "service-router", "Name": "web", "Routes": routes})]);
     assert!(table.route_request(&Request("GET", "/ok", &[]), 0).is_ok());
@@ -118,9 +118,14 @@ fn a_request_fails_when_it_reaches_an_invalid_stored_route() {
 
 #[test]
 fn a_request_is_retried_only_on_the_configured_conditions() {
-    let status = |status, grpc_status| Outcome::Response { status, grpc_status, rate_limited: false };
-    let outcomes =
-        [Outcome::ConnectFailure, Outcome::Reset, status(500, None), status(503, None), status(200, Some(14))];
+    let status = |status, grpc_status| AttemptOutcome::Response { status, grpc_status, rate_limited: false };
+    let outcomes = [
+        AttemptOutcome::ConnectFailure,
+        AttemptOutcome::Reset,
+        status(500, None),
+        status(503, None),
+        status(200, Some(14)),
+    ];
     for (fields, expected) in [
         (json!({"NumRetries": 3}), [false; 5]),
         (json!({"RetryOnConnectFailure": true}), [true, false, false, false, false]),
@@ -139,7 +144,7 @@ fn candidates(weights: &[u32]) -> Vec<Candidate> {
     weights.iter().enumerate().map(candidate).collect()
 }
 
-fn selection_input_for_turn(turn: u64) -> SelectionInput {
+fn nth_selection_input(turn: u64) -> SelectionInput {
     SelectionInput {
         turn,
         random: stable_hash(&format!("random {turn}")),
@@ -151,27 +156,26 @@ fn selection_input_for_turn(turn: u64) -> SelectionInput {
 fn every_load_balancing_policy_respects_instance_weights() {
     for policy in ["round_robin", "random", "least_request", "maglev"] {
         let (balancer, candidates) = (LoadBalancer::read(&json!({"Policy": policy})), candidates(&[1, 3]));
-        let light =
-            (0..4000).filter(|turn| balancer.pick(&candidates, selection_input_for_turn(*turn)) == Some(0)).count();
+        let light = (0..4000).filter(|turn| balancer.pick(&candidates, nth_selection_input(*turn)) == Some(0)).count();
         assert!((900..1100).contains(&light), "{policy}: {light}");
-        assert_eq!(balancer.pick(&[], selection_input_for_turn(0)), None);
+        assert_eq!(balancer.pick(&[], nth_selection_input(0)), None);
     }
 }
 
 #[test]
-fn least_request_avoids_busy_instances_and_ring_hash_is_consistent() {
+fn the_least_request_policy_avoids_busy_instances_and_ring_hash_is_consistent() {
     let mut all = candidates(&[1; 4]);
     all[2].active = 9;
     let [least, hash] = ["least_request", "ring_hash"].map(|policy| LoadBalancer::read(&json!({"Policy": policy})));
     for turn in 0..500 {
-        assert_ne!(least.pick(&all, selection_input_for_turn(turn)), Some(2));
-        let before = hash.pick(&all, selection_input_for_turn(turn));
-        assert!(before == Some(3) || hash.pick(&all[..3], selection_input_for_turn(turn)) == before);
+        assert_ne!(least.pick(&all, nth_selection_input(turn)), Some(2));
+        let before = hash.pick(&all, nth_selection_input(turn));
+        assert!(before == Some(3) || hash.pick(&all[..3], nth_selection_input(turn)) == before);
     }
 }
 
 #[test]
-fn the_affinity_hash_is_stable_when_the_client_returns_the_generated_cookie() {
+fn an_affinity_cookie_gives_later_requests_the_same_load_balancing_hash() {
     let policy = json!({"Field": "cookie", "FieldValue": "id", "CookieConfig": {"TTL": "1m", "Path": "/"}});
     let balancer = LoadBalancer::read(&json!({"Policy": "maglev", "HashPolicies": [policy]}));
     let first = balancer.affinity(Some(&Request("GET", "/", &[])), None, 255);
@@ -186,11 +190,11 @@ fn consecutive_failures_eject_an_instance_and_a_repeated_ejection_lasts_longer()
     let check = PassiveHealthCheck::read(&json!({"max_failures": 2, "base_ejection_time": "10s"}));
     let at = |seconds| Instant::from_start(Duration::from_secs(seconds));
     let mut health = InstanceHealth::default();
-    let due = [true, false, true, true].map(|failed| health.record(&check, failed, at(0), 99));
+    let due = [true, false, true, true].map(|failed| health.record_attempt(&check, failed, at(0), 99));
     assert_eq!(due, [false, false, false, true]);
     assert_eq!([0, 11, 100].map(|now| health.eject(&check, at(now)).as_secs()), [10, 20, 10]);
     assert_eq!([109, 110].map(|now| health.is_ejected(at(now))), [true, false]);
     assert_eq!([(0, 2), (1, 2), (1, 20)].map(|(ejected, total)| check.may_eject(ejected, total)), [true, false, true]);
     let off = PassiveHealthCheck::read(&json!({"MaxFailures": 1, "EnforcingConsecutive5xx": 0}));
-    assert!(!InstanceHealth::default().record(&off, true, at(0), 0));
+    assert!(!InstanceHealth::default().record_attempt(&off, true, at(0), 0));
 }

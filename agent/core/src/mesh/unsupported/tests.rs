@@ -1,4 +1,5 @@
-//! The audit of config entry fields. A field added to a kind must be classified here.
+//! Tests that every field of a sidecar's config entries is classified, for example as implemented or as safe to ignore.
+//! When you add a field, add it to one of the lists here.
 
 use std::collections::BTreeSet;
 
@@ -13,37 +14,40 @@ const IMPLEMENTED_FIELDS: &str =
     Name OnlyPassing Peer Protocol Redirect Routes Service ServiceSubset Services Sources Splits Subsets TLS Targets
     Type Weight";
 
-/// Fields that hold restrictions. Each restriction is enforced, rejected, treated as a deny, or reported by the
-/// `unsupported` module.
-const INSPECTED_FIELDS: &str =
+/// Fields that can restrict traffic. No such restriction is silently ignored: it is enforced, rejected, treated as a
+/// deny, or reported by the `unsupported` module.
+const TRAFFIC_RESTRICTING_FIELDS: &str =
     "Config EnvoyExtensions HTTP JWT Namespace Partition Permissions RateLimits RequestHeaders
     ResponseHeaders SamenessGroup TransparentProxy UpstreamConfig";
 
-/// Fields that are safe to ignore, because they could only relax a requirement that proxies always enforce.
-const RELAXING_FIELDS: &str = "AllowEnablingPermissiveMutualTLS Checks Expose ExternalSNI ListenerPort LocalPathPort
+/// Fields that could only make a proxy less strict. Ignoring them is safe, because the proxy then keeps enforcing its
+/// usual requirements.
+const SECURITY_RELAXING_FIELDS: &str =
+    "AllowEnablingPermissiveMutualTLS Checks Expose ExternalSNI ListenerPort LocalPathPort
     MutualTLSMode ParsedFromCheck Path Paths";
 
 /// Fields for routing, tuning and metadata, which restrict nothing.
-const UNRESTRICTIVE_FIELDS: &str =
+const NON_RESTRICTING_FIELDS: &str =
     "AccessLogs BalanceInboundConnections CaseInsensitive ConnectTimeout Contains Description
     Destination Exact FailoverPolicy Header IdleTimeout IgnoreCase Invert LegacyCreateTime LegacyID LegacyMeta
     LegacyUpdateTime LoadBalancer LocalConnectTimeoutMs LocalRequestTimeoutMs Match MeshGateway Methods Mode NumRetries
     PathExact PathPrefix PathRegex Peering Policy Precedence Prefix PrefixRewrite Present PrioritizeByLocality
     QueryParam Regex RequestTimeout RetryOn RetryOnConnectFailure RetryOnStatusCodes Suffix ValidateClusters";
 
-/// The kinds that do not configure sidecars. `gateway::tests` and `access::tests` cover their restrictions.
+/// The config entry kinds that do not configure sidecar proxies. Their traffic restrictions are tested in
+/// `gateway::tests` and `access::tests`.
 const NON_SIDECAR_KINDS: &str =
     "api-gateway file-system-certificate http-route ingress-gateway inline-certificate jwt-provider
     tcp-route terminating-gateway";
 
 #[test]
-fn every_config_entry_field_is_listed_as_implemented_inspected_or_safe_to_ignore() {
+fn every_sidecar_config_field_has_a_security_classification() {
     let mut fields = BTreeSet::new();
     for kind in Kind::ALL.iter().filter(|kind| !NON_SIDECAR_KINDS.split_whitespace().any(|other| other == kind.name()))
     {
         collect_field_names(&Shape::Object(kind.fields()), &mut fields);
     }
-    let classified = [IMPLEMENTED_FIELDS, INSPECTED_FIELDS, RELAXING_FIELDS, UNRESTRICTIVE_FIELDS]
+    let classified = [IMPLEMENTED_FIELDS, TRAFFIC_RESTRICTING_FIELDS, SECURITY_RELAXING_FIELDS, NON_RESTRICTING_FIELDS]
         .into_iter()
         .flat_map(str::split_whitespace)
         .collect();
@@ -51,7 +55,7 @@ fn every_config_entry_field_is_listed_as_implemented_inspected_or_safe_to_ignore
 }
 
 #[test]
-fn an_unenforceable_restriction_is_rejected_with_an_error_that_names_the_field() {
+fn a_restriction_that_proxies_cannot_enforce_is_rejected_with_the_field_name() {
     for (kind, field, value) in [
         ("service-defaults", "RateLimits", json!({"instance_level": {"requests_per_second": 5}})),
         ("service-defaults", "EnvoyExtensions", json!([{"name": "builtin/ext-authz"}])),
@@ -64,13 +68,13 @@ fn an_unenforceable_restriction_is_rejected_with_an_error_that_names_the_field()
         ("service-resolver", "Failover", json!({"*": {"Targets": [{"Namespace": "team"}]}})),
         ("exported-services", "Services", json!([{"Name": "db", "Namespace": "team"}])),
     ] {
-        let error = check(&entry(kind, field, &value)).expect_err(field).to_string();
+        let error = check_restrictions(&entry(kind, field, &value)).expect_err(field).to_string();
         assert!(error.starts_with(field), "{error}");
     }
 }
 
 #[test]
-fn values_that_restrict_nothing_are_accepted() {
+fn harmless_values_of_security_related_fields_are_accepted() {
     for (kind, field, value) in [
         ("service-defaults", "RateLimits", json!({"InstanceLevel": {"RequestsPerSecond": 0, "Routes": null}})),
         ("proxy-defaults", "EnvoyExtensions", json!([{"Name": "builtin/otel-access-logging", "Required": false}])),
@@ -79,12 +83,12 @@ fn values_that_restrict_nothing_are_accepted() {
         ("service-resolver", "Redirect", json!({"Service": "db", "Namespace": "default"})),
         ("service-intentions", "JWT", json!({"Providers": []})),
     ] {
-        assert_eq!(check(&entry(kind, field, &value)), Ok(()), "{field}");
+        assert_eq!(check_restrictions(&entry(kind, field, &value)), Ok(()), "{field}");
     }
 }
 
 fn entry(kind: &str, field: &str, value: &Value) -> Entry {
-    Entry::read(&json!({"Kind": kind, "Name": "web", field: value})).expect("a well-formed entry")
+    Entry::decode(&json!({"Kind": kind, "Name": "web", field: value})).expect("a well-formed entry")
 }
 
 fn collect_field_names(shape: &Shape, fields: &mut BTreeSet<&'static str>) {

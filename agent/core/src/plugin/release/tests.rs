@@ -7,26 +7,31 @@ fn signing_key_from_seed(seed: u8) -> SigningKey {
     SigningKey::from_seed(&[seed; 32]).0
 }
 
-fn engine(wasmtime: u32) -> EngineVersion {
+fn engine_version(wasmtime: u32) -> EngineVersion {
     EngineVersion { wasmtime, revision: 1 }
 }
 
 fn release_with_variants(variants: &[(u32, &str)], key: &SigningKey) -> Release {
     let mut release = Release::new(Digest::of(b"component"), "ping", "1.0.0", "Sends pings.");
     for (wasmtime, target) in variants {
-        release.add(engine(*wasmtime), target, format!("code for {target} on {wasmtime}").into_bytes(), key);
+        release.add_variant(
+            engine_version(*wasmtime),
+            target,
+            format!("code for {target} on {wasmtime}").into_bytes(),
+            key,
+        );
     }
     release
 }
 
 fn selected_variants(release: &Release, wasmtime: u32, trusted: &[PublicKey]) -> Result<Vec<String>, VariantError> {
-    let platform = Platform { engine: engine(wasmtime), architecture: "aarch64", compiles: false };
-    let positions = release.manifest.select(&platform, trusted)?;
+    let platform = Platform { engine: engine_version(wasmtime), architecture: "aarch64", compiles: false };
+    let positions = release.manifest.select_variants(&platform, trusted)?;
     Ok(positions.into_iter().map(|position| release.manifest.variants[position].to_string()).collect())
 }
 
 #[test]
-fn the_manifest_locates_each_variant_in_the_file() {
+fn the_manifest_gives_the_byte_range_of_each_precompiled_variant() {
     let release = release_with_variants(&[(48, "x86_64"), (48, "aarch64")], &signing_key_from_seed(1));
     let file = release.encode().unwrap();
     let (manifest, ranges) = Manifest::decode(&file[..file.len() - 20]).unwrap();
@@ -53,17 +58,17 @@ fn a_truncated_or_modified_file_is_rejected() {
 fn the_largest_valid_manifest_is_within_the_manifest_size_limit() {
     let [name, version, summary] = [NAME_BYTES_MAX, VERSION_BYTES_MAX, SUMMARY_BYTES_MAX].map(|max| "x".repeat(max));
     let mut release = Release::new(Digest::of(b"component"), &name, &version, &summary);
-    for number in 0..VARIANTS_MAX {
+    for number in 0..VARIANTS_PER_RELEASE_MAX {
         let engine = EngineVersion { wasmtime: u32::MAX, revision: u32::MAX };
-        release.add(engine, &format!("{number:032}"), vec![0; 20_000], &signing_key_from_seed(1));
+        release.add_variant(engine, &format!("{number:032}"), vec![0; 20_000], &signing_key_from_seed(1));
     }
     assert_eq!(Release::decode(&release.encode().unwrap()), Ok(release.clone()));
-    release.add(engine(1), "large", vec![0; FILE_BYTES_MAX as usize], &signing_key_from_seed(1));
+    release.add_variant(engine_version(1), "large", vec![0; FILE_BYTES_MAX as usize], &signing_key_from_seed(1));
     assert!(release.encode().unwrap_err().to_string().contains("select fewer variants with -target"));
 }
 
 #[test]
-fn the_best_variant_is_selected_for_the_current_engine_and_for_each_newer_engine() {
+fn an_agent_also_selects_precompiled_code_for_future_wasm_engine_upgrades() {
     let all = [
         (47, "aarch64"),
         (48, PORTABLE_TARGET),
@@ -80,7 +85,7 @@ fn the_best_variant_is_selected_for_the_current_engine_and_for_each_newer_engine
 }
 
 #[test]
-fn every_variant_needs_a_trusted_signature() {
+fn precompiled_code_is_selected_only_with_a_trusted_signature() {
     let portable = release_with_variants(&[(48, PORTABLE_TARGET)], &signing_key_from_seed(1));
     let unknown = Err(VariantError::Untrusted(SignatureError::Unknown(signing_key_from_seed(1).public())));
     assert_eq!(selected_variants(&portable, 48, &[]), unknown);
@@ -88,10 +93,10 @@ fn every_variant_needs_a_trusted_signature() {
 }
 
 #[test]
-fn a_signature_becomes_invalid_if_the_component_or_a_signed_variant_field_is_changed() {
+fn tampering_with_a_precompiled_variant_invalidates_its_signature() {
     let changes: [fn(&mut Manifest); 4] = [
         |manifest| manifest.component = Digest::of(b"another component"),
-        |manifest| manifest.variants[0].engine = engine(49),
+        |manifest| manifest.variants[0].engine = engine_version(49),
         |manifest| manifest.variants[0].target = PORTABLE_TARGET.to_owned(),
         |manifest| manifest.variants[0].digest = Digest::of(b"other code"),
     ];
@@ -104,7 +109,7 @@ fn a_signature_becomes_invalid_if_the_component_or_a_signed_variant_field_is_cha
 }
 
 #[test]
-fn inherited_variants_keep_their_own_signatures() {
+fn precompiled_code_copied_from_an_earlier_release_keeps_its_original_signature() {
     let mut next = release_with_variants(&[(49, "aarch64")], &signing_key_from_seed(2));
     next.inherit_variants(release_with_variants(
         &[(45, "aarch64"), (46, "aarch64"), (47, "aarch64"), (48, "aarch64")],
@@ -130,9 +135,10 @@ fn inherited_variants_keep_their_own_signatures() {
 }
 
 #[test]
-fn derived_release_names_are_valid_and_distinct_even_for_long_plugin_names() {
-    assert_eq!(store_name("ping"), "ping--release");
-    let long = ["a".repeat(55), "a".repeat(56), "a".repeat(63), "a".repeat(64)].map(|name| store_name(&name));
+fn release_files_of_plugins_with_long_names_get_valid_and_distinct_names() {
+    assert_eq!(storage_name_for_releases("ping"), "ping--release");
+    let long =
+        ["a".repeat(55), "a".repeat(56), "a".repeat(63), "a".repeat(64)].map(|name| storage_name_for_releases(&name));
     assert!(long.iter().all(|name| check_name(name).is_ok()));
     assert_eq!(long.iter().collect::<std::collections::BTreeSet<_>>().len(), long.len());
 }

@@ -1,11 +1,11 @@
 //! Validates a value against a schema and describes each violation.
 
-use super::{Bound, MESSAGES_MAX, Rule, Type, Violations, child_pointer};
+use super::{Bound, Rule, Type, VIOLATION_MESSAGES_MAX, Violations, child_pointer};
 use serde_json::{Map, Number, Value};
 use std::cmp::Ordering;
 
 /// The maximum length, in characters, of a value or a list of choices that is quoted in an error message.
-const MESSAGE_VALUE_CHARS_MAX: usize = 120;
+const QUOTED_VALUE_CHARS_MAX: usize = 120;
 
 pub(super) fn check(root: &Rule, value: &Value) -> Result<(), Violations> {
     let mut messages = Vec::new();
@@ -14,14 +14,14 @@ pub(super) fn check(root: &Rule, value: &Value) -> Result<(), Violations> {
 }
 
 fn push_violation(messages: &mut Vec<String>, at: &str, what: String) {
-    if messages.len() < MESSAGES_MAX {
+    if messages.len() < VIOLATION_MESSAGES_MAX {
         let at = if at.is_empty() { "the config" } else { at };
         messages.push(format!("{at}: {what}"));
     }
 }
 
 fn check_rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
-    if messages.len() >= MESSAGES_MAX {
+    if messages.len() >= VIOLATION_MESSAGES_MAX {
         return;
     }
     if rule.never {
@@ -174,7 +174,7 @@ fn compare_numbers(a: &Number, b: &Number) -> Ordering {
 }
 
 fn truncate_for_message(text: &str) -> String {
-    match text.char_indices().nth(MESSAGE_VALUE_CHARS_MAX) {
+    match text.char_indices().nth(QUOTED_VALUE_CHARS_MAX) {
         None => text.to_owned(),
         Some((end, _)) => format!("{}...", &text[..end]),
     }

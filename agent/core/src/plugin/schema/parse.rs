@@ -6,17 +6,17 @@ use agent_compat::go;
 use regex::Regex;
 use serde_json::{Map, Value};
 
-use super::{Bound, DEPTH_MAX, Rule, SCHEMA_WEIGHT_MAX, SchemaError, TEXT_BYTES_MAX, Type, child_pointer};
+use super::{Bound, DEPTH_MAX, Rule, SCHEMA_ELEMENTS_MAX, SCHEMA_TEXT_BYTES_MAX, SchemaError, Type, child_pointer};
 
 /// The maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256 << 10;
-/// The amount that each pattern adds to a schema's weight. The weight limit therefore allows at most 64 patterns, which
-/// together use at most 16 MiB when compiled.
-const PATTERN_WEIGHT: usize = 16;
+/// How much one `pattern` counts toward the schema's size limit, `SCHEMA_ELEMENTS_MAX`. A schema thus has at most 64
+/// patterns, which take at most 16 MiB when compiled.
+const PATTERN_COST_IN_ELEMENTS: usize = 16;
 
 pub(super) fn parse(text: &str) -> Result<Rule, SchemaError> {
-    if text.len() > TEXT_BYTES_MAX {
-        return Err(error("", format!("is longer than {} KiB", TEXT_BYTES_MAX >> 10)));
+    if text.len() > SCHEMA_TEXT_BYTES_MAX {
+        return Err(error("", format!("is longer than {} KiB", SCHEMA_TEXT_BYTES_MAX >> 10)));
     }
     if text.trim().is_empty() {
         return Ok(Rule { types: Some([Type::Object].into_iter().collect()), ..Rule::default() });
@@ -40,7 +40,7 @@ struct Parser {
 
 impl Parser {
     fn parse_subschema(&mut self, at: &str, value: &Value, depth: usize) -> Result<Rule, SchemaError> {
-        self.add_weight(at, 1)?;
+        self.add_to_element_count(at, 1)?;
         if depth > DEPTH_MAX {
             return Err(error(at, format!("is nested more than {DEPTH_MAX} levels deep")));
         }
@@ -51,14 +51,14 @@ impl Parser {
         }
     }
 
-    fn add_weight(&mut self, at: &str, weight: usize) -> Result<(), SchemaError> {
+    fn add_to_element_count(&mut self, at: &str, weight: usize) -> Result<(), SchemaError> {
         self.weight += weight;
-        match self.weight > SCHEMA_WEIGHT_MAX {
+        match self.weight > SCHEMA_ELEMENTS_MAX {
             true => Err(error(
                 at,
                 format!(
-                    "is too large: the limit is {SCHEMA_WEIGHT_MAX} elements (subschemas, values and names). Each \
-                     pattern counts as {PATTERN_WEIGHT} elements"
+                    "is too large: the limit is {SCHEMA_ELEMENTS_MAX} elements (subschemas, values and names). Each \
+                     pattern counts as {PATTERN_COST_IN_ELEMENTS} elements"
                 ),
             )),
             false => Ok(()),
@@ -126,20 +126,20 @@ impl Parser {
 
     fn parse_enum_values(&mut self, at: &str, value: &Value) -> Result<Vec<Value>, SchemaError> {
         let values = parse_list(at, value)?;
-        self.add_weight(at, values.len())?;
+        self.add_to_element_count(at, values.len())?;
         Ok(values.clone())
     }
 
     fn parse_required_names(&mut self, at: &str, value: &Value) -> Result<Vec<String>, SchemaError> {
         let wrong = || error(at, "must be a list of strings".to_owned());
         let names = value.as_array().ok_or_else(wrong)?;
-        self.add_weight(at, names.len())?;
+        self.add_to_element_count(at, names.len())?;
         names.iter().map(|name| name.as_str().map(str::to_owned).ok_or_else(wrong)).collect()
     }
 
     fn compile_schema_pattern(&mut self, at: &str, value: &Value) -> Result<Regex, SchemaError> {
         let text = value.as_str().ok_or_else(|| error(at, "must be a string".to_owned()))?;
-        self.add_weight(at, PATTERN_WEIGHT)?;
+        self.add_to_element_count(at, PATTERN_COST_IN_ELEMENTS)?;
         let built = go::RegexCompiler::new(PATTERN_BYTES_MAX).compile(text);
         built.map_err(|why| error(at, format!("is not a valid pattern: {why}")))
     }

@@ -8,7 +8,7 @@ fn parse_schema(schema: Value) -> Schema {
 }
 
 #[test]
-fn each_keyword_is_enforced() {
+fn each_supported_json_schema_keyword_is_enforced() {
     let of = |property: Value| json!({"properties": {"a": property}});
     for (property, value, message) in [
         (json!({"type": "string"}), json!("x"), None),
@@ -61,7 +61,7 @@ fn each_keyword_is_enforced() {
 }
 
 #[test]
-fn an_invalid_keyword_is_reported_with_its_json_pointer() {
+fn an_error_in_a_schema_is_reported_with_its_json_pointer() {
     parse_schema(
         json!({"$schema": "x", "title": "x", "description": "x", "default": {}, "examples": [], "type": "object"}),
     );
@@ -97,15 +97,15 @@ fn an_empty_schema_accepts_any_object() {
 }
 
 #[test]
-fn schema_size_and_validation_messages_are_bounded() {
+fn the_size_of_a_schema_and_the_number_of_violation_messages_are_limited() {
     let refused = |schema: String| Schema::parse(&schema).unwrap_err().to_string();
-    assert!(refused(" ".repeat(TEXT_BYTES_MAX + 1)).contains("longer than 64 KiB"));
+    assert!(refused(" ".repeat(SCHEMA_TEXT_BYTES_MAX + 1)).contains("longer than 64 KiB"));
     let deep = (0..DEPTH_MAX + 1).fold(json!({}), |inner, _| json!({"items": inner}));
     assert!(refused(deep.to_string()).contains("nested more than 32 levels deep"));
-    let wide: Vec<Value> = (0..SCHEMA_WEIGHT_MAX).map(|_| json!({})).collect();
-    let values: Vec<usize> = (0..SCHEMA_WEIGHT_MAX).collect();
+    let wide: Vec<Value> = (0..SCHEMA_ELEMENTS_MAX).map(|_| json!({})).collect();
+    let values: Vec<usize> = (0..SCHEMA_ELEMENTS_MAX).collect();
     let names: Vec<String> = values.iter().map(ToString::to_string).collect();
-    let patterns: Vec<Value> = (0..SCHEMA_WEIGHT_MAX / 16).map(|_| json!({"pattern": "a"})).collect();
+    let patterns: Vec<Value> = (0..SCHEMA_ELEMENTS_MAX / 16).map(|_| json!({"pattern": "a"})).collect();
     for heavy in
         [json!({"anyOf": wide}), json!({"enum": values}), json!({"required": names}), json!({"anyOf": patterns})]
     {
@@ -115,5 +115,5 @@ fn schema_size_and_validation_messages_are_bounded() {
 
     let strings = parse_schema(json!({"additionalProperties": {"type": "string"}}));
     let wrong: serde_json::Map<_, _> = (0..100).map(|i| (format!("f{i}"), json!(i))).collect();
-    assert_eq!(strings.check(&Value::Object(wrong)).unwrap_err().messages.len(), MESSAGES_MAX);
+    assert_eq!(strings.check(&Value::Object(wrong)).unwrap_err().messages.len(), VIOLATION_MESSAGES_MAX);
 }

@@ -2,15 +2,15 @@
 //!
 //! Deregistering a missing record has no effect.
 
-use super::fold_name;
+use super::fold_name_case;
 use crate::state::tables::{CheckId, NodeName, ServiceId};
-use crate::state::write::Write;
+use crate::state::write::WriteContext;
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Applies [`crate::state::Command::Deregister`]: removes the service if `service_id` is set, else the check if
     /// `check_id` is set, else the node.
     pub fn deregister(&mut self, node: &str, service_id: Option<&str>, check_id: Option<&str>) {
-        let node = fold_name(node);
+        let node = fold_name_case(node);
         match (service_id, check_id) {
             (Some(service), _) => self.remove_service(&node, service),
             (None, Some(check)) => self.remove_check(&node, check),
@@ -32,7 +32,7 @@ impl Write<'_> {
         self.end_sessions_of_node(node);
         self.state.drop_node(node);
         self.state.node_indexes.remove(node);
-        self.mark_node_gone(&record);
+        self.mark_node_removed(&record);
     }
 
     /// Removes an instance with its checks. `node` must be case-folded.
@@ -47,7 +47,7 @@ impl Write<'_> {
         for check in checks {
             self.remove_check(node, &check);
         }
-        let name = fold_name(&record.name);
+        let name = fold_name_case(&record.name);
         self.mark_mesh_service_changed(record.mesh_service_name(), None);
         self.state.drop_service(node, id);
         self.mark_instances_changed();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{Check, HealthInstance, Node, Service, ServiceName, fold_name};
+use super::{Check, HealthInstance, Node, Service, ServiceName, fold_name_case};
 use crate::state::tables::State;
 
 /// A service name as registered, with the tags of all instances that have that name.
@@ -41,28 +41,28 @@ impl ServiceTags {
 impl State {
     /// Adds or replaces a node.
     pub fn store_node(&mut self, node: Arc<Node>) {
-        let name = fold_name(&node.name);
+        let name = fold_name_case(&node.name);
         if let Some(old) = self.nodes.insert(name.clone(), node.clone()) {
-            self.node_ids.remove(&fold_name(&old.id));
+            self.node_ids.remove(&fold_name_case(&old.id));
         }
         if !node.id.is_empty() {
-            self.node_ids.insert(fold_name(&node.id), name.clone());
+            self.node_ids.insert(fold_name_case(&node.id), name.clone());
         }
         self.update_instances(&name, "", |instance| instance.node = node.clone());
     }
 
     /// Removes a node that has no instances or checks.
     pub fn drop_node(&mut self, name: &str) {
-        if let Some(old) = self.nodes.remove(&fold_name(name)) {
-            self.node_ids.remove(&fold_name(&old.id));
+        if let Some(old) = self.nodes.remove(&fold_name_case(name)) {
+            self.node_ids.remove(&fold_name_case(&old.id));
         }
     }
 
     /// Adds or replaces an instance, and returns it as it is stored.
     pub fn store_service(&mut self, mut service: Arc<Service>) -> Arc<Service> {
-        let name = fold_name(&service.name);
+        let name = fold_name_case(&service.name);
         if let Some(service) = Arc::get_mut(&mut service) {
-            self.share_tags_and_meta_with_neighbors(&name, service);
+            self.deduplicate_tags_and_meta(&name, service);
         }
         let old = self.services.insert(service.clone());
         if old.as_ref().is_none_or(|old| old.name != service.name || old.tags != service.tags) {
@@ -73,7 +73,7 @@ impl State {
         if let Some(old) = old.filter(|old| !old.name.eq_ignore_ascii_case(&name)) {
             self.remove_instance_from_index(&old);
         }
-        if let Some(node) = self.nodes.get(&fold_name(&service.node)).cloned() {
+        if let Some(node) = self.nodes.get(&fold_name_case(&service.node)).cloned() {
             let of =
                 |id| self.checks.records_on_node(&service.node).filter(move |check| check.service_id == id).cloned();
             let checks = of("").chain(of(service.id.as_str())).collect();
@@ -96,7 +96,7 @@ impl State {
         if let Some(check) = Arc::get_mut(&mut check)
             && let Some(service) = self.services.find(&check.node, &check.service_id)
         {
-            check.service_tags.share_with(&service.tags);
+            check.service_tags.deduplicate_with(&service.tags);
         }
         if let Some(old) = self.checks.insert(check.clone()) {
             if old.status != check.status {
@@ -128,13 +128,16 @@ impl State {
         Some(old)
     }
 
-    /// Lets `service` reuse the tag and metadata allocations of its neighbors in the service's instance table, if the
-    /// values are equal. Unlike interning, this approach needs no pool of values that must be cleaned up.
-    fn share_tags_and_meta_with_neighbors(&self, name: &ServiceName, service: &mut Service) {
+    /// Saves memory by letting `service` share its tags and metadata with another instance that has equal ones. `name`
+    /// is the name of the service.
+    ///
+    /// Only the previous and the next instance of that service, in sort order, are compared. Unlike interning, this
+    /// needs no pool of values that must be cleaned up.
+    fn deduplicate_tags_and_meta(&self, name: &ServiceName, service: &mut Service) {
         let Some(instances) = self.instances.get(name) else { return };
         for neighbor in instances.neighbors_of(&*service).into_iter().flatten() {
-            service.tags.share_with(&neighbor.service.tags);
-            service.meta.share_with(&neighbor.service.meta);
+            service.tags.deduplicate_with(&neighbor.service.tags);
+            service.meta.deduplicate_with(&neighbor.service.meta);
         }
     }
 
@@ -153,17 +156,17 @@ impl State {
 
     fn update_mesh_instance_index(&mut self, old: Option<&Service>, new: Option<&Service>) {
         let key =
-            |service: &Service| Some((service.mesh_service_name()?, fold_name(&service.node), service.id.clone()));
+            |service: &Service| Some((service.mesh_service_name()?, fold_name_case(&service.node), service.id.clone()));
         if let Some(key) = old.and_then(key) {
-            self.speakers.remove(&key);
+            self.mesh_instance_keys.remove(&key);
         }
         if let Some(key) = new.and_then(key) {
-            self.speakers.insert(key, ());
+            self.mesh_instance_keys.insert(key, ());
         }
     }
 
     fn remove_instance_from_index(&mut self, service: &Service) {
-        let name = fold_name(&service.name);
+        let name = fold_name_case(&service.name);
         let Some(instances) = self.instances.get_mut(&name) else { return };
         instances.take(&service.node, &service.id);
         if instances.is_empty() {
@@ -181,7 +184,7 @@ impl State {
     /// `change` to all instances on the node.
     fn update_instances(&mut self, node: &str, id: &str, change: impl Fn(&mut HealthInstance)) {
         let update = |service: &Arc<Service>| {
-            if let Some(instances) = self.instances.get_mut(&fold_name(&service.name))
+            if let Some(instances) = self.instances.get_mut(&fold_name_case(&service.name))
                 && let Some(known) = instances.find(node, &service.id)
             {
                 let mut instance = HealthInstance::clone(known);

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{CheckState, HealthInstance, NodeRecord, NodeTable, fold_name as fold};
-use crate::state::invariants::{InvariantViolation, check_index_order, ensure};
+use super::{CheckState, HealthInstance, NodeScopedRecord, NodeTable, fold_name_case as fold};
+use crate::state::invariants::{InvariantViolation, check_create_and_modify_indexes, ensure};
 use crate::state::tables::{Service, State, Status};
 
 /// Checks the tables of the catalog.
@@ -17,9 +17,9 @@ pub fn check(state: &State) -> Result<(), InvariantViolation> {
     let nodes = state.nodes.values().map(|node| (node.create_index, node.modify_index));
     let services = state.services.values().map(|service| (service.create_index, service.modify_index));
     let checks = state.checks.values().map(|check| (check.create_index, check.modify_index));
-    check_index_order("nodes", nodes, tables.nodes)?;
-    check_index_order("services", services, tables.services)?;
-    check_index_order("checks", checks, tables.checks)
+    check_create_and_modify_indexes("nodes", nodes, tables.nodes)?;
+    check_create_and_modify_indexes("services", services, tables.services)?;
+    check_create_and_modify_indexes("checks", checks, tables.checks)
 }
 
 fn check_node_invariants(state: &State) -> Result<(), InvariantViolation> {
@@ -34,7 +34,7 @@ fn check_node_invariants(state: &State) -> Result<(), InvariantViolation> {
     ensure(state.node_indexes.len() == state.nodes.len(), || "node_indexes lists removed nodes".to_string())
 }
 
-fn check_table_order<T: NodeRecord>(name: &str, table: &NodeTable<T>) -> Result<(), InvariantViolation> {
+fn check_table_order<T: NodeScopedRecord>(name: &str, table: &NodeTable<T>) -> Result<(), InvariantViolation> {
     let keys = table.iter().map(|record| (fold(record.key().0), record.key().1));
     ensure(keys.is_sorted_by(|a, b| a < b), || format!("the {name} are not ordered by folded node name and ID"))
 }
@@ -47,7 +47,7 @@ fn check_service_invariants(state: &State) -> Result<(), InvariantViolation> {
     }
     let speak = |service: &Arc<Service>| Some((service.mesh_service_name()?, fold(&service.node), service.id.clone()));
     let speakers: BTreeSet<_> = state.services.iter().filter_map(speak).collect();
-    ensure(state.speakers.keys().eq(&speakers), || {
+    ensure(state.mesh_instance_keys.keys().eq(&speakers), || {
         "the mesh instance index does not match the mesh-capable instances".to_string()
     })?;
     let names: BTreeSet<String> = state.services.values().map(|service| fold(&service.name)).collect();
@@ -93,7 +93,7 @@ fn check_derived_indexes(state: &State) -> Result<(), InvariantViolation> {
     ensure(state.service_list(&BTreeMap::new()).value == tags, || "the index of service tags is wrong".to_string())?;
     for status in [Status::Passing, Status::Warning, Status::Critical] {
         let expected = state.checks.values().filter(|check| check.status == status);
-        let agrees = state.check_table(CheckState::Only(status)).iter().eq(expected);
+        let agrees = state.table_for_checks_in_state(CheckState::Only(status)).iter().eq(expected);
         ensure(agrees, || format!("the index of {} checks is wrong", status.as_str()))?;
     }
     Ok(())

@@ -24,10 +24,10 @@ pub struct NamedPort {
     pub default: bool,
 }
 
-/// Where an instance listens, in addition to its address and port.
+/// The named ports and the Unix socket on which a service instance listens, in addition to its main address and port.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Listeners {
+pub struct ServiceListeners {
     /// The named ports. Unless the list is empty, exactly one port is the default.
     pub ports: Vec<NamedPort>,
     /// The path of a Unix socket; empty for none.
@@ -37,22 +37,22 @@ pub struct Listeners {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct StoredListeners {
-    listeners: Listeners,
+    listeners: ServiceListeners,
 }
 
 impl Service {
     /// The named ports and the socket path.
-    pub fn listeners(&self) -> Listeners {
+    pub fn listeners(&self) -> ServiceListeners {
         if !self.proxy_json.contains(LISTENERS_JSON_KEY) {
-            return Listeners::default();
+            return ServiceListeners::default();
         }
         serde_json::from_str::<StoredListeners>(&self.proxy_json).unwrap_or_default().listeners
     }
 
     /// Adds named ports and a socket path to an instance. They are stored in [`Service::proxy_json`], so call this
     /// method only after the last assignment to that field.
-    pub fn add_listeners(&mut self, listeners: &Listeners) {
-        if *listeners == Listeners::default() {
+    pub fn add_listeners(&mut self, listeners: &ServiceListeners) {
+        if *listeners == ServiceListeners::default() {
             return;
         }
         if let Some(default) = listeners.ports.iter().find(|port| port.default) {

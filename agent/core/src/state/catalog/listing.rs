@@ -17,13 +17,13 @@ use crate::state::tables::{Check, Index, Node, Service, State, Status};
 use agent_gossip::coordinate::Coordinate;
 
 /// The selection criteria and permissions of one request.
-pub struct Listing<'a> {
+pub struct CatalogListing<'a> {
     /// The local datacenter, for filters that select by datacenter.
     pub datacenter: String,
     /// The filter, compiled for the type of the listed records.
     pub filter: Filter,
-    /// The sort order.
-    pub near: Near,
+    /// The sort order from the `near` parameter: by estimated round-trip time from a node.
+    pub near: DistanceOrder,
     /// The metadata that a record's node must have.
     pub node_meta: BTreeMap<String, String>,
     /// The tags that an instance must have.
@@ -34,7 +34,7 @@ pub struct Listing<'a> {
     pub authorizer: &'a (dyn Authorize + Sync),
 }
 
-impl Listing<'_> {
+impl CatalogListing<'_> {
     fn can_read_node(&self, node: &str) -> bool {
         self.authorizer.allows(Access::Read, Resource::Node(node))
     }
@@ -47,23 +47,25 @@ impl Listing<'_> {
         self.can_read_node(&check.node) && (check.service_id.is_empty() || self.can_read_service(&check.service_name))
     }
 
-    /// Whether [`Listing::nodes`] includes a node.
+    /// Whether [`CatalogListing::nodes`] includes a node.
     pub fn includes_node(&self, node: &Node) -> bool {
         self.is_node_readable_and_matching(node) && self.filter.matches(&NodeRow { node, datacenter: &self.datacenter })
     }
 
-    /// Whether [`Listing::instances`] includes an instance of the service.
+    /// Whether [`CatalogListing::instances`] includes an instance of the service.
     pub fn includes_instance(&self, node: &Node, service: &Service) -> bool {
         self.matches_instance(node, service, &self.tags)
     }
 
-    /// Whether [`Listing::health`] includes an instance of the service.
+    /// Whether [`CatalogListing::health_instances`] includes an instance of the service.
     pub fn includes_health_instance(&self, instance: &HealthInstance) -> bool {
         self.matches_health_instance(instance, &self.tags)
     }
 
-    /// Whether [`Listing::service_checks`] or [`Listing::checks_in_state`] includes `check`. Assumes that the check has
-    /// the queried service or status.
+    /// Whether `check` passes this listing's ACLs, node metadata criteria and filter expression.
+    ///
+    /// [`CatalogListing::service_checks`] and [`CatalogListing::checks_in_state`] also select checks by service or by
+    /// status. This method does not, so the caller must do that.
     pub fn includes_check(&self, state: &State, check: &Check) -> bool {
         let has_meta = || state.node(&check.node).value.is_some_and(|node| self.is_node_readable_and_matching(&node));
         self.can_read_check(check) && (self.node_meta.is_empty() || has_meta()) && self.filter.matches(check)
@@ -89,7 +91,7 @@ impl Listing<'_> {
         passes && selected && self.filter.matches(&row)
     }
 
-    /// All nodes. Topic: `Nodes`.
+    /// All nodes. Blocking queries watch `Topic::Nodes`.
     pub fn nodes(&self, state: &State) -> QueryResult<Vec<Arc<Node>>> {
         let QueryResult { index, mut value } = state.node_list(&BTreeMap::new());
         value.retain(|node| self.includes_node(node));
@@ -97,14 +99,14 @@ impl Listing<'_> {
         QueryResult { index, value }
     }
 
-    /// The instances of a service. Topic: `ServiceInstances`.
+    /// The instances of a service. Blocking queries watch `Topic::ServiceInstances`.
     pub fn instances(&self, state: &State, service: &str) -> QueryResult<Vec<Instance>> {
         let QueryResult { index, value } = state.service_instances(service, &[]);
         QueryResult { index, value: self.select_instances(value, &self.tags) }
     }
 
-    /// The mesh-capable instances of a service: native instances and proxies. The tag filter is ignored. Topics:
-    /// [`State::mesh_topics`].
+    /// The mesh-capable instances of a service: native instances and proxies. The tag filter is ignored. Blocking
+    /// queries watch the topics from [`State::mesh_topics`].
     pub fn mesh_instances(&self, state: &State, service: &str) -> QueryResult<Vec<Instance>> {
         let found = self.readable_mesh_instances(state, service).into_iter();
         let value = found.map(|HealthInstance { node, service, .. }| Instance { node, service }).collect();
@@ -117,39 +119,40 @@ impl Listing<'_> {
         found
     }
 
-    /// The instances of a service with their health. Topic: `Service`.
-    pub fn health(&self, state: &State, service: &str) -> QueryResult<Vec<HealthInstance>> {
+    /// The instances of a service with their health. Blocking queries watch `Topic::Service`.
+    pub fn health_instances(&self, state: &State, service: &str) -> QueryResult<Vec<HealthInstance>> {
         let QueryResult { index, value } = state.health_instances(service, &[]);
-        QueryResult { index, value: self.select_health(value, &self.tags) }
+        QueryResult { index, value: self.select_health_instances(value, &self.tags) }
     }
 
-    /// The mesh-capable instances of a service, with their health. The tag filter is ignored. Topics:
-    /// [`State::mesh_topics`].
-    pub fn mesh_health(&self, state: &State, service: &str) -> QueryResult<Vec<HealthInstance>> {
-        let value = self.select_health(self.readable_mesh_instances(state, service), &[]);
+    /// The mesh-capable instances of a service, with their health. The tag filter is ignored. Blocking queries watch
+    /// the topics from [`State::mesh_topics`].
+    pub fn mesh_health_instances(&self, state: &State, service: &str) -> QueryResult<Vec<HealthInstance>> {
+        let value = self.select_health_instances(self.readable_mesh_instances(state, service), &[]);
         QueryResult { index: state.mesh_index(service), value }
     }
 
     /// The ingress gateways of a service, with their health. [`State::ingress_topics_and_index`] returns the topics and
     /// the index for this query.
-    pub fn ingress_health(&self, state: &State, service: &str) -> Vec<HealthInstance> {
+    pub fn ingress_gateways_with_health(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         let found = if self.can_read_service(service) { state.ingress_instances(service) } else { Vec::new() };
-        self.select_health(found, &[])
+        self.select_health_instances(found, &[])
     }
 
-    /// Returns the mesh-capable instances of a service if the token may read that service. To list a proxy, a token
-    /// therefore needs read access to the proxy's destination service.
+    /// Returns the mesh-capable instances of `service`, or none if the token may not read `service`.
+    ///
+    /// This also applies to proxies: to list a proxy of `web`, a token needs read access to `web`.
     fn readable_mesh_instances(&self, state: &State, service: &str) -> Vec<HealthInstance> {
         if self.can_read_service(service) { state.mesh_instances(service) } else { Vec::new() }
     }
 
-    fn select_health(&self, mut found: Vec<HealthInstance>, tags: &[String]) -> Vec<HealthInstance> {
+    fn select_health_instances(&self, mut found: Vec<HealthInstance>, tags: &[String]) -> Vec<HealthInstance> {
         found.retain(|instance| self.matches_health_instance(instance, tags));
         self.near.sort_nearest_first(&mut found, |instance| &instance.node.name);
         found
     }
 
-    /// The checks on a node. The node metadata filter is ignored. Topic: `Node`.
+    /// The checks on a node. The node metadata filter is ignored. Blocking queries watch `Topic::Node`.
     pub fn node_checks(&self, state: &State, node: &str) -> QueryResult<Vec<Arc<Check>>> {
         let QueryResult { index, value } = state.node_checks(node);
         // Match only by node name, because Consul does not accept a node ID for this query.
@@ -157,21 +160,21 @@ impl Listing<'_> {
         QueryResult { index, value: self.visible_checks(value) }
     }
 
-    /// The checks of a service's instances. Topic: `Service`.
+    /// The checks of a service's instances. Blocking queries watch `Topic::Service`.
     pub fn service_checks(&self, state: &State, service: &str) -> QueryResult<Vec<Arc<Check>>> {
         let QueryResult { index, value } = state.service_checks(service);
         QueryResult { index, value: self.select_checks(state, value) }
     }
 
-    /// The checks with the status named by `word`; empty if the status is unknown. Topic: `Checks`. A query with
-    /// `node-meta` also watches `Nodes`.
+    /// The checks whose status is `word`, such as `critical`; empty if `word` is not recognized. Blocking queries watch
+    /// `Topic::Checks`, and also `Topic::Nodes` if they use `node-meta`.
     pub fn checks_in_state(&self, state: &State, word: &str) -> QueryResult<Vec<Arc<Check>>> {
         let found = CheckState::parse(word).map(|wanted| state.checks_in_state(wanted).value).unwrap_or_default();
-        QueryResult { index: self.checks_in_state_index(state), value: self.select_checks(state, found) }
+        QueryResult { index: self.index_for_checks_in_state(state), value: self.select_checks(state, found) }
     }
 
-    /// The index of [`Listing::checks_in_state`].
-    pub fn checks_in_state_index(&self, state: &State) -> Index {
+    /// Returns the blocking query index that [`CatalogListing::checks_in_state`] reports, without running the query.
+    pub fn index_for_checks_in_state(&self, state: &State) -> Index {
         let nodes = if self.node_meta.is_empty() { 0 } else { state.indexes.nodes };
         state.indexes.checks.max(nodes).max(1)
     }
@@ -188,7 +191,8 @@ impl Listing<'_> {
         found
     }
 
-    /// A node with its instances. The instances are `None` if the token can read none of them. Topic: `NodeServices`.
+    /// A node with its instances. The instances are `None` if the token can read none of them. Blocking queries watch
+    /// `Topic::NodeServices`.
     pub fn node_services(
         &self,
         state: &State,
@@ -209,19 +213,20 @@ impl Listing<'_> {
     }
 }
 
-/// The `near` sort order: by estimated round-trip time from a node. The default leaves the order of records unchanged.
+/// The sort order of the `near` query parameter: by estimated round-trip time from a node. `DistanceOrder::default()`
+/// does not sort.
 #[derive(Clone, Debug, Default)]
-pub struct Near {
+pub struct DistanceOrder {
     node: String,
     /// The coordinates of the nodes, by lowercase node name.
     coordinates: BTreeMap<String, Coordinate>,
 }
 
-impl Near {
+impl DistanceOrder {
     /// Creates an order by distance from `node`, given the coordinates of all nodes.
-    pub fn new(node: &str, coordinates: impl IntoIterator<Item = (impl AsRef<str>, Coordinate)>) -> Near {
+    pub fn new(node: &str, coordinates: impl IntoIterator<Item = (impl AsRef<str>, Coordinate)>) -> DistanceOrder {
         let coordinates = coordinates.into_iter().map(|(name, at)| (name.as_ref().to_ascii_lowercase(), at)).collect();
-        Near { node: node.to_owned(), coordinates }
+        DistanceOrder { node: node.to_owned(), coordinates }
     }
 
     /// Whether sorting is enabled.

@@ -1,10 +1,11 @@
 //! Nodes, services and checks: their rules and queries.
 //!
-//! Node and service names are case-insensitive. A query's index is never zero and advances exactly when the query's
-//! result may have changed. As an exception, the indexes of [`State::node_services`] and [`State::service_instances`]
-//! can also advance when a check changes. The `queries` module reads the tables. The `register` and `deregister`
-//! modules write the tables through the `indexes` module. This file contains the iteration and change tracking that all
-//! those modules share.
+//! Node and service names are case-insensitive. A query's index is never zero. It advances whenever the query's result
+//! may have changed, and normally only then. However, the indexes of [`State::node_services`] and
+//! [`State::service_instances`] can also advance when only a check changes.
+//!
+//! The `queries` module reads the tables. The `register` and `deregister` modules write the tables through the
+//! `indexes` module. This file contains the iteration and change tracking that all those modules share.
 
 mod coordinates;
 mod deregister;
@@ -17,26 +18,26 @@ mod node_table;
 mod queries;
 mod records;
 mod register;
-mod shared;
+mod shared_value;
 mod wan_address;
 
 use std::sync::Arc;
 
 pub use indexes::ServiceTags;
-pub use listeners::{Listeners, NamedPort};
-pub use listing::{Listing, Near};
-pub use node_table::{NodeRecord, NodeTable};
+pub use listeners::{NamedPort, ServiceListeners};
+pub use listing::{CatalogListing, DistanceOrder};
+pub use node_table::{NodeScopedRecord, NodeTable};
 pub use queries::{CheckState, HealthInstance, Instance, has_all_tags};
 pub use records::{
     Check, CheckDefinition, CheckId, Node, NodeName, Register, Service, ServiceAddress, ServiceId, ServiceName, Status,
     Weights,
 };
-pub use shared::{Shareable, Shared};
+pub use shared_value::{Shareable, Shared};
 pub use wan_address::WAN_TAGS;
 
 use super::tables::State;
-use super::write::Write;
-use crate::history::Transition;
+use super::write::WriteContext;
+use crate::history::CheckTransition;
 use crate::watch::Topic;
 
 /// The ID of the check that reports whether a node's agent is alive.
@@ -98,38 +99,41 @@ impl State {
         self.instances.get(service)
     }
 
-    /// Iterates over [`State::instances`] in order of node and ID.
+    /// Iterates over the instances of `service` (see [`State::instances`]), in order of node and instance ID.
     fn instances_of<'a>(&'a self, service: &str) -> impl Iterator<Item = &'a HealthInstance> + use<'a> {
         self.instances(service).into_iter().flat_map(|instances| instances.iter()).map(|instance| &**instance)
     }
 
     /// Resolves a node name or ID to the case-folded node name.
     pub(super) fn resolve_node(&self, name_or_id: &str) -> Option<NodeName> {
-        let folded = fold_name(name_or_id);
+        let folded = fold_name_case(name_or_id);
         if self.nodes.contains_key(&folded) { Some(folded) } else { self.node_ids.get(&folded).cloned() }
     }
 }
 
-fn fold_name(name: &str) -> String {
+fn fold_name_case(name: &str) -> String {
     super::tables::fold_case(name)
 }
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Marks a node, or any record on it, as changed. `node` must be case-folded and registered.
     fn mark_node_changed(&mut self, node: &NodeName) {
         self.state.node_indexes.insert(node.clone(), self.index);
-        self.touch_node_name_and_id_topics(node, Topic::Node);
+        self.mark_node_topic_changed(node, Topic::Node);
     }
 
-    /// Marks a node's record or one of its instances as changed. `node` must be case-folded and registered.
+    /// Marks the result of `State::node_services` for `node` as changed. Call this when the node's record or one of its
+    /// instances changes. `node` must be case-folded and registered.
     fn mark_node_services_changed(&mut self, node: &NodeName) {
         self.mark_node_changed(node);
-        self.touch_node_name_and_id_topics(node, Topic::NodeServices);
+        self.mark_node_topic_changed(node, Topic::NodeServices);
     }
 
-    fn touch_node_name_and_id_topics(&mut self, node: &NodeName, topic: fn(String) -> Topic) {
+    fn mark_node_topic_changed(&mut self, node: &NodeName, topic: fn(String) -> Topic) {
         self.touched.insert(topic(node.clone()));
-        if let Some(id) = self.state.nodes.get(node).map(|record| fold_name(&record.id)).filter(|id| !id.is_empty()) {
+        if let Some(id) =
+            self.state.nodes.get(node).map(|record| fold_name_case(&record.id)).filter(|id| !id.is_empty())
+        {
             self.touched.insert(topic(id));
         }
     }
@@ -139,26 +143,31 @@ impl Write<'_> {
         self.state.indexes.nodes = self.index;
         self.touched.insert(Topic::Nodes);
         self.mark_node_services_changed(node);
-        self.mark_services_of(node, Self::mark_service_changed);
+        self.mark_services_on_node_changed(node, Self::mark_service_changed);
     }
 
-    /// Marks a node, or its former name or ID, as removed.
-    fn mark_node_gone(&mut self, record: &Node) {
+    /// Records that the name and ID in `record` no longer identify the same node as before, and wakes the blocking
+    /// queries that use either of them. This happens when a node is removed, and also when it gets a new name or ID.
+    /// `record` is the node's old record.
+    ///
+    /// Only updates indexes and topics. The caller deletes the record.
+    fn mark_node_removed(&mut self, record: &Node) {
         self.state.indexes.nodes = self.index;
         self.state.indexes.node_extinction = self.index;
         self.touched.insert(Topic::Nodes);
         let topics: [fn(String) -> Topic; 2] = [Topic::Node, Topic::NodeServices];
         for topic in topics {
-            self.touched.insert(topic(fold_name(&record.name)));
+            self.touched.insert(topic(fold_name_case(&record.name)));
             if !record.id.is_empty() {
-                self.touched.insert(topic(fold_name(&record.id)));
+                self.touched.insert(topic(fold_name_case(&record.id)));
             }
         }
     }
 
-    /// Calls `mark` for every service on a node.
-    fn mark_services_of(&mut self, node: &NodeName, mark: fn(&mut Self, &ServiceName)) {
-        let names: Vec<ServiceName> = self.state.services_of(node).map(|service| fold_name(&service.name)).collect();
+    /// Marks every service on a node as changed, by calling `mark` with each service name.
+    fn mark_services_on_node_changed(&mut self, node: &NodeName, mark: fn(&mut Self, &ServiceName)) {
+        let names: Vec<ServiceName> =
+            self.state.services_of(node).map(|service| fold_name_case(&service.name)).collect();
         for name in names {
             mark(self, &name);
         }
@@ -183,7 +192,8 @@ impl Write<'_> {
         self.touched.insert(Topic::Service(name.clone()));
     }
 
-    /// Records that an instance was added, removed or changed in any field.
+    /// Advances the `services` index and marks `Topic::INSTANCES` as changed. Call this when a service instance is
+    /// added, removed or changed in any field.
     fn mark_instances_changed(&mut self) {
         self.state.indexes.services = self.index;
         self.touched.insert(Topic::INSTANCES);
@@ -198,7 +208,7 @@ impl Write<'_> {
     /// Records a check's status transition for the history.
     fn record_transition(&mut self, node: &NodeName, check: &str, before: Option<Status>, after: Option<Status>) {
         if before != after {
-            self.turns.push(Transition { node: node.clone(), check: check.to_owned(), before, after });
+            self.transitions.push(CheckTransition { node: node.clone(), check: check.to_owned(), before, after });
         }
     }
 
@@ -208,9 +218,9 @@ impl Write<'_> {
         self.touched.insert(Topic::Checks);
         self.mark_node_changed(node);
         if check.service_id.is_empty() {
-            self.mark_services_of(node, Self::mark_service_health_changed);
+            self.mark_services_on_node_changed(node, Self::mark_service_health_changed);
         } else {
-            self.mark_service_health_changed(&fold_name(&check.service_name));
+            self.mark_service_health_changed(&fold_name_case(&check.service_name));
         }
     }
 }

@@ -15,42 +15,42 @@ use imbl::ordmap::DiffItem;
 use super::{Check, HealthInstance, NodeName, Service};
 
 /// A record that is identified by its node and an ID.
-pub trait NodeRecord {
-    /// The node name as registered, and the ID.
+pub trait NodeScopedRecord {
+    /// The record's key: the node name as registered, and the service ID or check ID.
     fn key(&self) -> (&str, &str);
 }
 
-impl NodeRecord for Service {
+impl NodeScopedRecord for Service {
     fn key(&self) -> (&str, &str) {
         (&self.node, &self.id)
     }
 }
 
-impl NodeRecord for Check {
+impl NodeScopedRecord for Check {
     fn key(&self) -> (&str, &str) {
         (&self.node, &self.id)
     }
 }
 
-impl NodeRecord for HealthInstance {
+impl NodeScopedRecord for HealthInstance {
     fn key(&self) -> (&str, &str) {
         self.service.key()
     }
 }
 
-impl NodeRecord for (&str, &str) {
+impl NodeScopedRecord for (&str, &str) {
     fn key(&self) -> (&str, &str) {
         *self
     }
 }
 
-/// A table of records, keyed by case-folded node name and ID. `clone` takes a snapshot and copies no records.
+/// A table of records, ordered by case-folded node name and ID. `clone` takes a snapshot and copies no records.
 ///
-/// Each record serves as both the key and the value of its map entry, because [`OrdMap::diff`] detects a replaced entry
-/// only by comparing values.
-pub struct NodeTable<T>(OrdMap<ByKey<T>, Arc<T>>);
+/// The map's key already points to the whole record, so a value may seem unnecessary. However, [`OrdMap::diff`] notices
+/// a replaced record only by comparing values, so the value points to the record too.
+pub struct NodeTable<T>(OrdMap<OrderedByKey<T>, Arc<T>>);
 
-impl<T: NodeRecord> NodeTable<T> {
+impl<T: NodeScopedRecord> NodeTable<T> {
     /// The number of records.
     pub fn len(&self) -> usize {
         self.0.len()
@@ -61,9 +61,9 @@ impl<T: NodeRecord> NodeTable<T> {
         self.0.is_empty()
     }
 
-    /// The record with an ID on a node.
+    /// Looks up a record by node name and ID.
     pub fn find(&self, node: &str, id: &str) -> Option<&Arc<T>> {
-        self.0.get(&(node, id) as &dyn NodeRecord)
+        self.0.get(&(node, id) as &dyn NodeScopedRecord)
     }
 
     /// Returns the record with this key, like [`NodeTable::find`].
@@ -88,8 +88,8 @@ impl<T: NodeRecord> NodeTable<T> {
 
     /// Iterates over the records of a node, sorted by ID.
     pub fn records_on_node<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Arc<T>> {
-        let first: &dyn NodeRecord = &(node, "");
-        let records = self.0.range::<_, dyn NodeRecord>((Bound::Included(first), Bound::Unbounded));
+        let first: &dyn NodeScopedRecord = &(node, "");
+        let records = self.0.range::<_, dyn NodeScopedRecord>((Bound::Included(first), Bound::Unbounded));
         records.map(|(_, record)| record).take_while(move |record| record.key().0.eq_ignore_ascii_case(node))
     }
 
@@ -108,18 +108,18 @@ impl<T: NodeRecord> NodeTable<T> {
 
     /// Returns two records: the last one at or before `key`, and the first one at or after `key`. On an exact match,
     /// both are the same record.
-    pub(super) fn neighbors_of(&self, key: &dyn NodeRecord) -> [Option<&Arc<T>>; 2] {
+    pub(super) fn neighbors_of(&self, key: &dyn NodeScopedRecord) -> [Option<&Arc<T>>; 2] {
         [self.0.get_prev(key), self.0.get_next(key)].map(|entry| entry.map(|(_, record)| record))
     }
 
     /// Stores a record, and returns the previous record with the same key.
     pub(super) fn insert(&mut self, record: Arc<T>) -> Option<Arc<T>> {
-        self.0.insert(ByKey(record.clone()), record)
+        self.0.insert(OrderedByKey(record.clone()), record)
     }
 
-    /// Removes the record with an ID on a node.
+    /// Removes and returns the record with this node name and ID.
     pub(super) fn take(&mut self, node: &str, id: &str) -> Option<Arc<T>> {
-        self.0.remove(&(node, id) as &dyn NodeRecord)
+        self.0.remove(&(node, id) as &dyn NodeScopedRecord)
     }
 }
 
@@ -135,81 +135,81 @@ impl<T> Default for NodeTable<T> {
     }
 }
 
-impl<T: NodeRecord + Eq> PartialEq for NodeTable<T> {
+impl<T: NodeScopedRecord + Eq> PartialEq for NodeTable<T> {
     fn eq(&self, other: &Self) -> bool {
         self.diff(other).next().is_none()
     }
 }
 
-impl<T: NodeRecord + Eq> Eq for NodeTable<T> {}
+impl<T: NodeScopedRecord + Eq> Eq for NodeTable<T> {}
 
-impl<T: NodeRecord + fmt::Debug> fmt::Debug for NodeTable<T> {
+impl<T: NodeScopedRecord + fmt::Debug> fmt::Debug for NodeTable<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.iter()).finish()
     }
 }
 
 /// A record, ordered only by its key.
-struct ByKey<T>(Arc<T>);
+struct OrderedByKey<T>(Arc<T>);
 
-impl<T> Clone for ByKey<T> {
+impl<T> Clone for OrderedByKey<T> {
     fn clone(&self) -> Self {
-        ByKey(self.0.clone())
+        OrderedByKey(self.0.clone())
     }
 }
 
-impl<'a, T: NodeRecord + 'a> Borrow<dyn NodeRecord + 'a> for ByKey<T> {
-    fn borrow(&self) -> &(dyn NodeRecord + 'a) {
+impl<'a, T: NodeScopedRecord + 'a> Borrow<dyn NodeScopedRecord + 'a> for OrderedByKey<T> {
+    fn borrow(&self) -> &(dyn NodeScopedRecord + 'a) {
         &*self.0
     }
 }
 
-impl<T: NodeRecord> Ord for ByKey<T> {
+impl<T: NodeScopedRecord> Ord for OrderedByKey<T> {
     fn cmp(&self, other: &Self) -> Ordering {
         compare_keys(self.0.key(), other.0.key())
     }
 }
 
-impl<T: NodeRecord> PartialOrd for ByKey<T> {
+impl<T: NodeScopedRecord> PartialOrd for OrderedByKey<T> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<T: NodeRecord> PartialEq for ByKey<T> {
+impl<T: NodeScopedRecord> PartialEq for OrderedByKey<T> {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl<T: NodeRecord> Eq for ByKey<T> {}
+impl<T: NodeScopedRecord> Eq for OrderedByKey<T> {}
 
-impl Ord for dyn NodeRecord + '_ {
+impl Ord for dyn NodeScopedRecord + '_ {
     fn cmp(&self, other: &Self) -> Ordering {
         compare_keys(self.key(), other.key())
     }
 }
 
-impl PartialOrd for dyn NodeRecord + '_ {
+impl PartialOrd for dyn NodeScopedRecord + '_ {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for dyn NodeRecord + '_ {
+impl PartialEq for dyn NodeScopedRecord + '_ {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for dyn NodeRecord + '_ {}
+impl Eq for dyn NodeScopedRecord + '_ {}
 
 fn compare_keys((node, id): (&str, &str), (other_node, other_id): (&str, &str)) -> Ordering {
-    compare_folded(node, other_node).then_with(|| id.cmp(other_id))
+    compare_ignoring_case(node, other_node).then_with(|| id.cmp(other_id))
 }
 
 /// Compares the folded forms of two names, without allocating them.
-fn compare_folded(a: &str, b: &str) -> Ordering {
+fn compare_ignoring_case(a: &str, b: &str) -> Ordering {
     let differs = |(a, b): &(u8, u8)| a != b && !a.eq_ignore_ascii_case(b);
     match a.bytes().zip(b.bytes()).find(differs) {
         Some((a, b)) => a.to_ascii_lowercase().cmp(&b.to_ascii_lowercase()),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::{NodeTable, fold_name};
+use super::{NodeTable, fold_name_case};
 use crate::state::QueryResult;
 use crate::state::tables::{Check, Index, Node, Service, ServiceName, State, Status};
 
@@ -58,25 +58,25 @@ impl CheckState {
 }
 
 impl State {
-    /// Looks up a node by name or ID, ignoring case. Topic: `Node`.
+    /// Looks up a node by name or ID, ignoring case. Blocking queries watch `Topic::Node`.
     pub fn node(&self, name_or_id: &str) -> QueryResult<Option<Arc<Node>>> {
         let value = self.resolve_node(name_or_id).and_then(|name| self.nodes.get(&name).cloned());
-        QueryResult { index: self.node_index(name_or_id), value }
+        QueryResult { index: self.node_query_index(name_or_id), value }
     }
 
-    /// Lists the nodes whose metadata includes `meta`, sorted by name. Topic: `Nodes`.
+    /// Lists the nodes whose metadata includes `meta`, sorted by name. Blocking queries watch `Topic::Nodes`.
     pub fn node_list(&self, meta: &BTreeMap<String, String>) -> QueryResult<Vec<Arc<Node>>> {
         let value = self.nodes.values().filter(|node| has_node_meta(node, meta)).cloned().collect();
         QueryResult { index: self.node_list_index(), value }
     }
 
-    /// The index of [`State::node_list`].
+    /// Returns the blocking query index that [`State::node_list`] would return.
     pub fn node_list_index(&self) -> Index {
         self.indexes.nodes.max(1)
     }
 
     /// Lists each service name with the tags of its instances. Considers only instances on nodes whose metadata
-    /// includes `meta`. Topic: `Services`.
+    /// includes `meta`. Blocking queries watch `Topic::Services`.
     pub fn service_list(&self, meta: &BTreeMap<String, String>) -> QueryResult<BTreeMap<String, BTreeSet<String>>> {
         let mut value: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         if meta.is_empty() {
@@ -92,16 +92,16 @@ impl State {
         QueryResult { index: self.service_list_index(meta), value }
     }
 
-    /// The index of [`State::service_list`].
+    /// Returns the blocking query index that [`State::service_list`] would return.
     pub fn service_list_index(&self, meta: &BTreeMap<String, String>) -> Index {
         let nodes = if meta.is_empty() { 0 } else { self.indexes.nodes };
         self.indexes.service_names.max(nodes).max(1)
     }
 
-    /// Lists a service's instances that have all `tags` (ignoring case), sorted by node and ID. Topic:
-    /// `ServiceInstances`.
+    /// Lists a service's instances that have all `tags` (ignoring case), sorted by node and ID. Blocking queries watch
+    /// `Topic::ServiceInstances`.
     pub fn service_instances(&self, service: &str, tags: &[String]) -> QueryResult<Vec<Instance>> {
-        let name = fold_name(service);
+        let name = fold_name_case(service);
         let value = self
             .instances_of(&name)
             .filter(|instance| has_all_tags(&instance.service, tags))
@@ -110,27 +110,32 @@ impl State {
         QueryResult { index: self.service_instances_index(&name), value }
     }
 
-    /// Lists a service's instances that have all `tags`, each with its health checks. Topic: `Service`.
+    /// Lists a service's instances that have all `tags`, each with its health checks. Blocking queries watch
+    /// `Topic::Service`.
     pub fn health_instances(&self, service: &str, tags: &[String]) -> QueryResult<Vec<HealthInstance>> {
-        let name = fold_name(service);
+        let name = fold_name_case(service);
         let value =
             self.instances_of(&name).filter(|instance| has_all_tags(&instance.service, tags)).cloned().collect();
         QueryResult { index: self.service_index(&name), value }
     }
 
-    /// Returns a node with its instances, sorted by ID. Topic: `NodeServices`.
+    /// Returns a node with its instances, sorted by ID. Blocking queries watch `Topic::NodeServices`.
     ///
-    /// The returned index is the minimum of two indexes: the node's index and `State::instances_index`. Both advance
-    /// when the query result changes, so the minimum never misses a change. Each of the two also advances for unrelated
-    /// changes: the node's index advances when a check changes, and `instances_index` advances when another node
-    /// changes.
+    /// The query's index should advance only when this result changes, but the state stores no such index. It stores
+    /// two that come close. Both advance with every change to this result, and each also advances for other reasons:
+    ///
+    /// - The node's index, when one of the node's checks changes.
+    /// - `State::last_instance_or_node_change_index`, when another node changes.
+    ///
+    /// The query returns the minimum of the two. The minimum still advances with every real change, but less often with
+    /// unrelated ones.
     pub fn node_services(&self, name_or_id: &str) -> QueryResult<Option<(Arc<Node>, Vec<Arc<Service>>)>> {
         let QueryResult { index, value } = self.node(name_or_id);
         let value = value.map(|node| {
             let services = self.services_on(&node.name);
             (node, services)
         });
-        QueryResult { index: index.min(self.instances_index()), value }
+        QueryResult { index: index.min(self.last_instance_or_node_change_index()), value }
     }
 
     /// Lists all checks on a node, sorted by ID. Topic: `Node`.
@@ -139,24 +144,25 @@ impl State {
             Some(node) => self.checks_of(&node).cloned().collect(),
             None => Vec::new(),
         };
-        QueryResult { index: self.node_index(name), value }
+        QueryResult { index: self.node_query_index(name), value }
     }
 
-    /// Lists the checks of a service's instances, excluding node checks, sorted by node and ID. Topic: `Service`.
+    /// Lists the checks of a service's instances, excluding node checks, sorted by node and ID. Blocking queries watch
+    /// `Topic::Service`.
     pub fn service_checks(&self, service: &str) -> QueryResult<Vec<Arc<Check>>> {
-        let name = fold_name(service);
+        let name = fold_name_case(service);
         let value = self.instances_of(&name).flat_map(HealthInstance::service_level_checks).cloned().collect();
         QueryResult { index: self.service_index(&name), value }
     }
 
-    /// Lists all checks in a state, sorted by node and ID. Topic: `Checks`.
+    /// Lists all checks whose status matches `wanted`, sorted by node and ID. Blocking queries watch `Topic::Checks`.
     pub fn checks_in_state(&self, wanted: CheckState) -> QueryResult<Vec<Arc<Check>>> {
-        let value = self.check_table(wanted).iter().cloned().collect();
+        let value = self.table_for_checks_in_state(wanted).iter().cloned().collect();
         QueryResult { index: self.indexes.checks.max(1), value }
     }
 
-    /// The table behind [`State::checks_in_state`].
-    pub fn check_table(&self, wanted: CheckState) -> &NodeTable<Check> {
+    /// Returns the same checks as [`State::checks_in_state`], but as a borrowed table instead of a list.
+    pub fn table_for_checks_in_state(&self, wanted: CheckState) -> &NodeTable<Check> {
         match wanted {
             CheckState::Any => &self.checks,
             CheckState::Only(status) => &self.checks_by_status[status as usize],
@@ -165,7 +171,7 @@ impl State {
 
     /// Lists the instances on a node, sorted by ID. Empty if the node is not registered.
     pub fn services_on(&self, node: &str) -> Vec<Arc<Service>> {
-        self.services_of(&fold_name(node)).cloned().collect()
+        self.services_of(&fold_name_case(node)).cloned().collect()
     }
 
     /// Lists the nodes that have this address or tagged address, sorted by name. Scans every node.
@@ -180,7 +186,7 @@ impl State {
     /// Lists the instances with this service address, sorted by node and ID. Scans every instance.
     pub fn services_by_address(&self, address: IpAddr) -> Vec<Instance> {
         let with_node = |service: &Arc<Service>| {
-            let node = self.nodes.get(&fold_name(&service.node))?.clone();
+            let node = self.nodes.get(&fold_name_case(&service.node))?.clone();
             Some(Instance { node, service: service.clone() })
         };
         self.services
@@ -190,11 +196,12 @@ impl State {
             .collect()
     }
 
-    /// Returns the index for queries about one node. For a lookup by ID, the returned index is at least the index of
-    /// the most recent removal of any node name or node ID. Without this lower bound, the returned index could
-    /// decrease.
-    fn node_index(&self, name_or_id: &str) -> Index {
-        let folded = fold_name(name_or_id);
+    /// Returns the blocking query index for one node.
+    ///
+    /// A node ID can disappear, or move to a node with a lower index, but a query's index must never decrease. So for a
+    /// lookup by ID, the result is at least the index of the last removal of any node name or ID.
+    fn node_query_index(&self, name_or_id: &str) -> Index {
+        let folded = fold_name_case(name_or_id);
         let index = match self.node_indexes.get(&folded) {
             Some(index) => *index,
             None => {
@@ -205,14 +212,17 @@ impl State {
         index.max(1)
     }
 
-    /// Returns the index of [`State::service_instances`], computed in the same way as the index of
-    /// [`State::node_services`]. `name` must be case-folded.
+    /// Returns the blocking query index that [`State::service_instances`] would return. `name` must be case-folded.
+    ///
+    /// Two stored indexes advance whenever the service's instances change. Each also advances needlessly: the service's
+    /// index for changes to checks, and `last_instance_or_node_change_index` for changes to other services. Taking the
+    /// minimum filters out many of those needless advances. [`State::node_services`] does the same.
     pub fn service_instances_index(&self, name: &ServiceName) -> Index {
-        self.service_index(name).min(self.instances_index())
+        self.service_index(name).min(self.last_instance_or_node_change_index())
     }
 
     /// The index of the last change to any instance or node.
-    fn instances_index(&self) -> Index {
+    fn last_instance_or_node_change_index(&self) -> Index {
         self.indexes.nodes.max(self.indexes.services).max(1)
     }
 

@@ -145,7 +145,8 @@ pub struct CheckDefinition {
     pub header: BTreeMap<String, Vec<String>>,
     /// Request method.
     pub method: String,
-    /// The request body. A session check uses this field to store its [`Check::session_name`].
+    /// The request body. A session check sends no request, and reuses this field for its
+    /// [`Check::required_session_name`], because the stored format cannot gain a field.
     pub body: String,
     /// `host:port`, empty unless a TCP check.
     pub tcp: String,

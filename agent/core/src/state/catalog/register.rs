@@ -4,33 +4,34 @@
 
 use std::sync::Arc;
 
-use super::{SERF_HEALTH, Shared, fold_name};
+use super::{SERF_HEALTH, Shared, fold_name_case};
 use crate::state::command::{Refusal, Register};
 use crate::state::tables::{Check, Node, NodeName, Service, Status};
-use crate::state::write::Write;
+use crate::state::write::WriteContext;
 use crate::watch::Topic;
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Applies [`crate::state::Command::Register`] atomically.
     pub fn register_atomically(&mut self, register: &Register) -> Result<(), Refusal> {
-        if self.is_registration_infallible(register) {
+        if self.is_registration_sure_to_succeed(register) {
             let done = self.register(register);
             debug_assert!(done.is_ok(), "a validated registration was rejected: {done:?}");
             return done;
         }
-        self.all_or_nothing(|draft| draft.register(register))
+        self.run_atomically(|draft| draft.register(register))
     }
 
-    /// Whether a registration is certain to succeed. Such a registration needs no draft copy of the state for rollback.
+    /// Whether a registration is certain to succeed.
     ///
-    /// A draft is costly, because it shares its tables with the state. Each write to the draft therefore copies the
-    /// affected parts of a table, even if an earlier command of the same batch has already copied those parts.
-    fn is_registration_infallible(&self, register: &Register) -> bool {
+    /// A registration that might fail is applied to a draft copy of the state, so that it can be rolled back. One that
+    /// cannot fail is applied directly, which is faster. The tables are copy-on-write, so a draft must copy each part
+    /// that it changes. With one draft per command, a batch of commands would copy the same parts many times.
+    fn is_registration_sure_to_succeed(&self, register: &Register) -> bool {
         let Register { node, skip_node_update: _, service, checks } = register;
-        let name = fold_name(&node.name);
+        let name = fold_name_case(&node.name);
         let keeps_its_id = match self.state.nodes.get(&name) {
-            Some(known) => fold_name(&known.id) == fold_name(&node.id),
-            None => node.id.is_empty() || !self.state.node_ids.contains_key(&fold_name(&node.id)),
+            Some(known) => fold_name_case(&known.id) == fold_name_case(&node.id),
+            None => node.id.is_empty() || !self.state.node_ids.contains_key(&fold_name_case(&node.id)),
         };
         let has_id = |id: &str, name: &str| !id.is_empty() || !name.is_empty();
         let there = |id: &str| {
@@ -43,7 +44,7 @@ impl Write<'_> {
             && service.as_ref().is_none_or(|service| has_id(&service.id, &service.name))
             && checks.iter().all(|check| {
                 has_id(&check.id, &check.name)
-                    && (check.node.is_empty() || fold_name(&check.node) == name)
+                    && (check.node.is_empty() || fold_name_case(&check.node) == name)
                     && (check.service_id.is_empty() || there(&check.service_id))
             })
     }
@@ -52,15 +53,15 @@ impl Write<'_> {
     /// a draft of the state.
     fn register(&mut self, register: &Register) -> Result<(), Refusal> {
         let name = &register.node.name;
-        if !register.skip_node_update || !self.state.nodes.contains_key(&fold_name(name)) {
-            self.put_node(&register.node).map_err(|refusal| wrap_refusal("node", &refusal))?;
+        if !register.skip_node_update || !self.state.nodes.contains_key(&fold_name_case(name)) {
+            self.put_node(&register.node).map_err(|refusal| add_refusal_context("node", &refusal))?;
         }
         if let Some(service) = &register.service {
             let service = Service { node: name.clone(), ..service.clone() };
-            self.put_service(&service).map_err(|refusal| wrap_refusal("service", &refusal))?;
+            self.put_service(&service).map_err(|refusal| add_refusal_context("service", &refusal))?;
         }
         for check in &register.checks {
-            if !check.node.is_empty() && fold_name(&check.node) != fold_name(name) {
+            if !check.node.is_empty() && fold_name_case(&check.node) != fold_name_case(name) {
                 return Err(Refusal::Other(format!("check node {:?} does not match node {name:?}", check.node)));
             }
             let check = Check { node: name.clone(), ..check.clone() };
@@ -68,7 +69,7 @@ impl Write<'_> {
                 Refusal::MissingService => {
                     Refusal::Other(format!("failed inserting check: Missing service registration on node {name:?}"))
                 }
-                refusal => wrap_refusal("check", &refusal),
+                refusal => add_refusal_context("check", &refusal),
             })?;
         }
         Ok(())
@@ -80,13 +81,13 @@ impl Write<'_> {
     /// services, checks and sessions that were registered under the old name. If a live node has an ID, no node with a
     /// different ID can take its name. A rename also fails if the new name belongs to a live node without an ID.
     pub fn put_node(&mut self, node: &Node) -> Result<(), Refusal> {
-        let name = fold_name(&node.name);
+        let name = fold_name_case(&node.name);
         let mut create_index = None;
         if let Some(old_name) = self.previous_node_name(node) {
             self.reject_if_live_node_has_name(node, &format!("{:?} ({})", node.id, node.address), true)?;
             create_index = self.state.nodes.get(&old_name).map(|old| old.create_index);
             self.remove_node(&old_name);
-        } else if !node.id.is_empty() && !self.state.node_ids.contains_key(&fold_name(&node.id)) {
+        } else if !node.id.is_empty() && !self.state.node_ids.contains_key(&fold_name_case(&node.id)) {
             self.reject_if_live_node_has_name(node, &format!("{:?}", node.id), false)?;
         }
         let existing = self.state.nodes.get(&name).cloned();
@@ -105,8 +106,8 @@ impl Write<'_> {
 
     fn store_validated_node(&mut self, name: NodeName, record: Node, existing: Option<&Node>) {
         if let Some(existing) = existing {
-            if fold_name(&existing.id) != fold_name(&record.id) && !existing.id.is_empty() {
-                self.mark_node_gone(existing);
+            if fold_name_case(&existing.id) != fold_name_case(&record.id) && !existing.id.is_empty() {
+                self.mark_node_removed(existing);
             }
             if existing.meta != record.meta && self.state.services_of(&name).next().is_some() {
                 self.touched.insert(Topic::Services);
@@ -121,12 +122,19 @@ impl Write<'_> {
         if node.id.is_empty() {
             return None;
         }
-        self.state.node_ids.get(&fold_name(&node.id)).filter(|known| **known != fold_name(&node.name)).cloned()
+        self.state
+            .node_ids
+            .get(&fold_name_case(&node.id))
+            .filter(|known| **known != fold_name_case(&node.name))
+            .cloned()
     }
 
-    /// Fails if the name belongs to a live node, meaning a node with a non-critical `serfHealth` check.
+    /// Fails if a live node already has the name `node.name`. A node is live if it has a non-critical `serfHealth`
+    /// check.
+    ///
+    /// If `even_without_id` is false, a live node that has no ID is ignored.
     fn reject_if_live_node_has_name(&self, node: &Node, who: &str, even_without_id: bool) -> Result<(), Refusal> {
-        let name = fold_name(&node.name);
+        let name = fold_name_case(&node.name);
         let Some(holder) = self.state.nodes.get(&name) else { return Ok(()) };
         let alive = self
             .state
@@ -144,7 +152,7 @@ impl Write<'_> {
 
     /// Adds or updates an instance, and copies its name and tags to its checks.
     pub fn put_service(&mut self, service: &Service) -> Result<(), Refusal> {
-        let node = fold_name(&service.node);
+        let node = fold_name_case(&service.node);
         if !self.state.nodes.contains_key(&node) {
             return Err(Refusal::MissingNode);
         }
@@ -169,11 +177,11 @@ impl Write<'_> {
     }
 
     fn store_validated_service(&mut self, node: &NodeName, record: Service, existing: Option<&Service>) {
-        let name = fold_name(&record.name);
+        let name = fold_name_case(&record.name);
         let record = self.state.store_service(Arc::new(record));
         let relabelled = existing.is_none_or(|old| old.name != record.name || old.tags != record.tags);
-        if let Some(old) = existing.filter(|old| fold_name(&old.name) != name) {
-            self.mark_service_changed(&fold_name(&old.name));
+        if let Some(old) = existing.filter(|old| fold_name_case(&old.name) != name) {
+            self.mark_service_changed(&fold_name_case(&old.name));
         }
         self.mark_mesh_service_changed(existing.and_then(Service::mesh_service_name), record.mesh_service_name());
         self.mark_instances_changed();
@@ -203,7 +211,7 @@ impl Write<'_> {
 
     /// Adds or updates a check. A critical check invalidates the sessions bound to it.
     pub fn put_check(&mut self, check: &Check) -> Result<(), Refusal> {
-        let node = fold_name(&check.node);
+        let node = fold_name_case(&check.node);
         if !self.state.nodes.contains_key(&node) {
             return Err(Refusal::MissingNode);
         }
@@ -214,8 +222,8 @@ impl Write<'_> {
         if record.id.is_empty() {
             return Err(Refusal::Other("failed inserting check: object missing primary index".to_string()));
         }
-        self.copy_service_fields(&node, &mut record)?;
-        self.fail_if_session_missing(&node, &mut record);
+        self.copy_service_name_and_tags(&node, &mut record)?;
+        self.set_critical_if_session_missing(&node, &mut record);
         let (id, status) = (record.id.clone(), record.status);
         self.store_validated_check(&node, record);
         if status == Status::Critical {
@@ -245,7 +253,7 @@ impl Write<'_> {
     }
 
     /// Copies the name and tags of a check's service instance into the check.
-    fn copy_service_fields(&self, node: &NodeName, check: &mut Check) -> Result<(), Refusal> {
+    fn copy_service_name_and_tags(&self, node: &NodeName, check: &mut Check) -> Result<(), Refusal> {
         if check.service_id.is_empty() {
             check.service_name.clear();
             check.service_tags = Shared::default();
@@ -258,7 +266,7 @@ impl Write<'_> {
     }
 }
 
-/// Wraps the error from one part of a registration.
-fn wrap_refusal(part: &str, refusal: &Refusal) -> Refusal {
+/// Prefixes the message of `refusal` with the `part` of the registration that failed.
+fn add_refusal_context(part: &str, refusal: &Refusal) -> Refusal {
     Refusal::Other(format!("failed inserting {part}: {refusal}"))
 }

@@ -6,7 +6,9 @@ use super::CheckState;
 use crate::state::command::{Register, Reply};
 use crate::state::tables::Status::{Critical, Passing};
 use crate::state::tables::{Check, Node, Service};
-use crate::state::trial::{StateHarness, check, node, node_with_id, registration, service, uuid_from_letter};
+use crate::state::test_harness::{
+    StateHarness, health_check, node, node_with_id, registration, service, uuid_from_letter,
+};
 use crate::watch::Topic;
 
 fn no_node_meta() -> BTreeMap<String, String> {
@@ -21,7 +23,7 @@ fn service_with_tags(id: &str, name: &str, tags: &[&str]) -> Service {
 /// and the node check `serfHealth`. Node `n2` (index 11) has the instance `d1` of `db`.
 fn two_node_catalog() -> StateHarness {
     let mut trial = StateHarness::new();
-    let checks = vec![check("wc", "w1", Passing), check("serfHealth", "", Passing)];
+    let checks = vec![health_check("wc", "w1", Passing), health_check("serfHealth", "", Passing)];
     trial.register_successfully(registration(node("n1"), Some(service_with_tags("w1", "web", &["A", "b"])), checks));
     trial.register_successfully(registration(node("n2"), Some(service("d1", "db")), vec![]));
     trial
@@ -39,7 +41,7 @@ fn repeating_a_registration_changes_nothing() {
     trial.register_successfully(registration(
         node("n1"),
         Some(service_with_tags("w1", "web", &["A", "b"])),
-        vec![check("wc", "w1", Passing)],
+        vec![health_check("wc", "w1", Passing)],
     ));
     assert!(trial.changes.is_empty());
     assert_eq!(trial.state, crate::state::State { index: 12, ..before });
@@ -70,9 +72,9 @@ fn the_skip_node_update_flag_keeps_an_existing_node_unchanged_but_adds_a_missing
 fn a_rejected_registration_changes_nothing() {
     let mut trial = two_node_catalog();
     let before = trial.state.nodes.clone();
-    let stray = Check { node: "other".into(), ..check("x", "", Passing) };
+    let stray = Check { node: "other".into(), ..health_check("x", "", Passing) };
     let cases = [
-        (check("x", "nosuch", Passing), "failed inserting check: Missing service registration on node \"n3\""),
+        (health_check("x", "nosuch", Passing), "failed inserting check: Missing service registration on node \"n3\""),
         (stray, "check node \"other\" does not match node \"n3\""),
     ];
     for (check, expected) in cases {
@@ -87,10 +89,14 @@ fn nodes_with_ids() -> StateHarness {
     trial.register_successfully(registration(
         node_with_id("alive", 'a'),
         Some(service("w", "web")),
-        vec![check("serfHealth", "", Passing)],
+        vec![health_check("serfHealth", "", Passing)],
     ));
-    trial.register_successfully(registration(node_with_id("dead", 'b'), None, vec![check("serfHealth", "", Critical)]));
-    trial.register_successfully(registration(node("plain"), None, vec![check("serfHealth", "", Passing)]));
+    trial.register_successfully(registration(
+        node_with_id("dead", 'b'),
+        None,
+        vec![health_check("serfHealth", "", Critical)],
+    ));
+    trial.register_successfully(registration(node("plain"), None, vec![health_check("serfHealth", "", Passing)]));
     trial
 }
 
@@ -132,8 +138,8 @@ fn renaming_a_node_removes_the_records_under_its_old_name() {
     assert_eq!(trial.state.service_instances("web", &[]).value, []);
     assert_eq!(trial.state.node("renamed").value.unwrap().create_index, 10);
     assert!(
-        trial.last_command_touched(&Topic::node("alive"))
-            && trial.last_command_touched(&Topic::node(&uuid_from_letter('a')))
+        trial.last_command_wakes(&Topic::node("alive"))
+            && trial.last_command_wakes(&Topic::node(&uuid_from_letter('a')))
     );
 }
 
@@ -178,7 +184,7 @@ fn a_health_query_returns_node_checks_before_service_checks() {
     trial.register_successfully(registration(
         node("n1"),
         Some(service("other", "other")),
-        vec![check("aa", "other", Passing)],
+        vec![health_check("aa", "other", Passing)],
     ));
     let found = trial.state.health_instances("WEB", &["a".into(), "B".into()]).value;
     let checks: Vec<&str> = found[0].checks.iter().map(|check| check.id.as_str()).collect();
@@ -197,9 +203,9 @@ fn a_query_index_advances_only_when_its_result_may_change() {
     let n1: QueryIndexFn = |t| t.state.node_checks("n1").index;
     let absent: QueryIndexFn = |t| t.state.service_instances("absent", &[]).index;
     let node_check: StateChange =
-        |t| t.register_successfully(registration(node("n1"), None, vec![check("serfHealth", "", Critical)]));
+        |t| t.register_successfully(registration(node("n1"), None, vec![health_check("serfHealth", "", Critical)]));
     let service_check: StateChange =
-        |t| t.register_successfully(registration(node("n1"), None, vec![check("wc", "w1", Critical)]));
+        |t| t.register_successfully(registration(node("n1"), None, vec![health_check("wc", "w1", Critical)]));
     let port: StateChange = |t| {
         t.register_successfully(registration(
             node("n1"),
@@ -232,11 +238,11 @@ fn a_query_index_advances_only_when_its_result_may_change() {
 #[test]
 fn a_node_services_query_is_not_woken_when_a_check_changes() {
     let mut trial = two_node_catalog();
-    let checked = |status| registration(node("n1"), None, vec![check("serfHealth", "", status)]);
+    let checked = |status| registration(node("n1"), None, vec![health_check("serfHealth", "", status)]);
     trial.register_successfully(checked(Critical));
     let before = trial.state.node_services("n1").index;
     trial.register_successfully(checked(Passing));
-    assert!(trial.last_command_touched(&Topic::node("n1")) && !trial.last_command_touched(&Topic::node_services("n1")));
+    assert!(trial.last_command_wakes(&Topic::node("n1")) && !trial.last_command_wakes(&Topic::node_services("n1")));
     assert_eq!(trial.state.node_services("n1").index, before);
 
     let acts: [fn(&mut StateHarness); 4] = [
@@ -249,7 +255,7 @@ fn a_node_services_query_is_not_woken_when_a_check_changes() {
     ];
     for act in acts {
         act(&mut trial);
-        assert!(trial.last_command_touched(&Topic::node_services("N1")));
+        assert!(trial.last_command_wakes(&Topic::node_services("N1")));
         assert_eq!(trial.state.node_services("n1").index, trial.index);
     }
 }
@@ -261,7 +267,7 @@ fn catalog_lists_are_filtered_by_node_meta_and_by_check_status() {
     trial.register_successfully(registration(
         Node { meta: rack.clone(), ..node("n2") },
         None,
-        vec![check("bad", "", Critical)],
+        vec![health_check("bad", "", Critical)],
     ));
     assert_eq!(trial.state.node_list(&rack).value.len(), 1);
     assert_eq!(trial.state.service_list(&rack).value.keys().collect::<Vec<_>>(), ["db"]);
@@ -305,7 +311,7 @@ fn identical_tags_and_metadata_share_one_allocation_even_after_a_restart() {
     for name in ["n2", "n1", "n3"] {
         let (tags, meta) = (vec!["v1".to_owned()].into(), [("a".to_owned(), "b".to_owned())].into_iter().collect());
         let web = Service { tags, meta, ..service("web", "web") };
-        trial.register_successfully(registration(node(name), Some(web), vec![check("c", "web", Critical)]));
+        trial.register_successfully(registration(node(name), Some(web), vec![health_check("c", "web", Critical)]));
     }
     let restarted = crate::state::snapshot::decode(&crate::state::snapshot::encode(&trial.state)).unwrap();
     for state in [trial.state, restarted] {

@@ -9,7 +9,7 @@ pub const WAN_TAGS: [&str; 3] = ["wan", "wan_ipv4", "wan_ipv6"];
 
 impl Node {
     /// Returns the node with its address replaced by its WAN address, if the node has a WAN address.
-    pub fn at_wan_address(self: &Arc<Self>) -> Arc<Node> {
+    pub fn with_wan_address(self: &Arc<Self>) -> Arc<Node> {
         let tagged = WAN_TAGS.iter().find_map(|tag| self.tagged_addresses.get(*tag));
         match tagged.filter(|address| **address != self.address) {
             Some(address) => Arc::new(Node { address: address.clone(), ..Node::clone(self) }),
@@ -21,7 +21,7 @@ impl Node {
 impl Service {
     /// Returns the instance with its address and port replaced by its WAN address and port, if the instance has a WAN
     /// address.
-    pub fn at_wan_address(self: &Arc<Self>) -> Arc<Service> {
+    pub fn with_wan_address(self: &Arc<Self>) -> Arc<Service> {
         let Some(tagged) = WAN_TAGS.iter().find_map(|tag| self.tagged_addresses.get(*tag)) else {
             return Arc::clone(self);
         };

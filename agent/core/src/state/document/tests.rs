@@ -4,10 +4,10 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::state::properties::{
-    self, Query, any_byte_corruption, check_no_change_is_missed, decode_corrupted, likely_modify_index, observe_result,
-    one_of,
+    self, ExecutedQuery, any_byte_corruptions, any_plausible_modify_index, assert_corruption_does_not_panic,
+    check_no_change_is_missed, one_of, to_comparable_result,
 };
-use crate::state::trial::StateHarness;
+use crate::state::test_harness::StateHarness;
 use crate::state::{Command, snapshot};
 
 const SETTING: Collection = Collection::Setting;
@@ -25,7 +25,7 @@ fn delete_op(id: &str, cas: Option<Index>) -> DocumentOp {
     DocumentOp::Delete { collection: SETTING, id: id.to_string(), cas }
 }
 
-fn expect_index_op(id: &str, index: Index) -> DocumentOp {
+fn index_precondition_op(id: &str, index: Index) -> DocumentOp {
     DocumentOp::Expect { collection: SETTING, id: id.to_string(), index }
 }
 
@@ -58,17 +58,18 @@ fn an_identical_write_changes_nothing() {
 }
 
 #[test]
-fn operations_are_applied_atomically() {
+fn a_document_command_applies_all_of_its_operations_or_none() {
     let mut trial = StateHarness::new();
-    let first = [expect_index_op("a", 0), put(document("a", &[], "1"), Some(0)), put(document("b", &[], "1"), None)];
+    let first =
+        [index_precondition_op("a", 0), put(document("a", &[], "1"), Some(0)), put(document("b", &[], "1"), None)];
     assert_eq!(trial.run_document_ops(&first), Reply::Bool(true));
     assert_eq!(trial.run_document_ops(&first), Reply::Bool(false));
-    for condition in [expect_index_op("b", 9), delete_op("b", Some(9)), put(document("b", &[], "3"), Some(9))] {
+    for condition in [index_precondition_op("b", 9), delete_op("b", Some(9)), put(document("b", &[], "3"), Some(9))] {
         assert_eq!(trial.run_document_ops(&[put(document("a", &[], "2"), None), condition]), Reply::Bool(false));
         assert_eq!(trial.body_and_indexes("a"), Some(("1".to_string(), 10, 10)));
     }
     assert_eq!(
-        trial.run_document_ops(&[delete_op("a", Some(10)), delete_op("c", None), expect_index_op("a", 0)]),
+        trial.run_document_ops(&[delete_op("a", Some(10)), delete_op("c", None), index_precondition_op("a", 0)]),
         Reply::Bool(true)
     );
     assert_eq!(trial.body_and_indexes("a"), None);
@@ -78,7 +79,7 @@ fn operations_are_applied_atomically() {
 fn two_documents_cannot_have_the_same_name() {
     let mut trial = StateHarness::new();
     let found =
-        |trial: &StateHarness, name: &str| trial.state.document_named(SETTING, name).value.map(|one| one.id.clone());
+        |trial: &StateHarness, name: &str| trial.state.document_by_name(SETTING, name).value.map(|one| one.id.clone());
     trial.run_document_ops(&[put(document("a", &["x", "y"], "1"), None)]);
     let taken = trial.run_document_ops(&[put(document("b", &["x"], "1"), None)]);
     assert_eq!(
@@ -97,9 +98,9 @@ fn two_documents_cannot_have_the_same_name() {
 }
 
 #[test]
-fn commands_that_exceed_a_limit_are_rejected() {
+fn a_document_command_that_exceeds_a_size_or_count_limit_is_rejected() {
     let mut trial = StateHarness::new();
-    let (long, many) = ("n".repeat(NAME_BYTES_MAX + 1), vec!["n"; NAMES_MAX + 1]);
+    let (long, many) = ("n".repeat(NAME_BYTES_MAX + 1), vec!["n"; NAMES_PER_DOCUMENT_MAX + 1]);
     let half = "t".repeat(TEXT_BYTES_MAX / 2 + 1);
     let too_large = [
         vec![put(document("", &[], "1"), None)],
@@ -107,7 +108,7 @@ fn commands_that_exceed_a_limit_are_rejected() {
         vec![put(document("a", &many, "1"), None)],
         vec![put(document("a", &[], &half), None), put(document("b", &[], &half), None)],
         vec![delete_op("a", None); OPS_MAX + 1],
-        vec![expect_index_op(&long, 0)],
+        vec![index_precondition_op(&long, 0)],
     ];
     for ops in too_large {
         assert!(matches!(trial.run_document_ops(&ops), Reply::Refused(_)), "{} operations", ops.len());
@@ -116,7 +117,7 @@ fn commands_that_exceed_a_limit_are_rejected() {
 }
 
 #[test]
-fn debug_output_omits_bodies_and_names() {
+fn debug_output_omits_document_bodies_and_names() {
     let op = put(document("a", &["secret"], "secret"), None);
     assert!(!format!("{:?}", Command::Documents(vec![op])).contains("secret"));
 }
@@ -132,12 +133,12 @@ fn any_document_op() -> impl Strategy<Value = DocumentOp> {
             ..Document::new(collection, &id, text.to_string().into())
         },
     );
-    let cas = || prop::option::weighted(0.2, likely_modify_index());
+    let cas = || prop::option::weighted(0.2, any_plausible_modify_index());
     prop_oneof![
         6 => (put, cas()).prop_map(|(document, cas)| DocumentOp::Put { document: Box::new(document), cas }),
         3 => (collection(), one_of(&["a", "b"]), cas())
             .prop_map(|(collection, id, cas)| DocumentOp::Delete { collection, id, cas }),
-        1 => (collection(), one_of(&["a", "b"]), likely_modify_index())
+        1 => (collection(), one_of(&["a", "b"]), any_plausible_modify_index())
             .prop_map(|(collection, id, index)| DocumentOp::Expect { collection, id, index }),
     ]
 }
@@ -146,17 +147,21 @@ fn any_document_command() -> impl Strategy<Value = Command> {
     prop::collection::vec(any_document_op(), 1..4).prop_map(Command::Documents)
 }
 
-fn run_document_queries(state: &State) -> Vec<Query> {
+fn run_document_queries(state: &State) -> Vec<ExecutedQuery> {
     let mut all = Vec::new();
     for of in [Collection::Setting, Collection::Authority, Collection::Invitation] {
-        let mut ask = |what: String, topic: Topic, seen| all.push(Query { what, topics: vec![topic], seen });
+        let mut ask = |what: String, topic: Topic, seen| all.push(ExecutedQuery { what, topics: vec![topic], seen });
         for id in ["a", "b"] {
-            ask(format!("document {of:?} {id}"), Topic::document(of, id), observe_result(state.document(of, id)));
+            ask(format!("document {of:?} {id}"), Topic::document(of, id), to_comparable_result(state.document(of, id)));
         }
         for name in ["x", "y", "z"] {
-            ask(format!("named {of:?} {name}"), Topic::documents(of), observe_result(state.document_named(of, name)));
+            ask(
+                format!("named {of:?} {name}"),
+                Topic::documents(of),
+                to_comparable_result(state.document_by_name(of, name)),
+            );
         }
-        ask(format!("list {of:?}"), Topic::documents(of), observe_result(state.document_list(of)));
+        ask(format!("list {of:?}"), Topic::documents(of), to_comparable_result(state.document_list(of)));
     }
     all
 }
@@ -170,12 +175,12 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_document_commands_never_panic(command in any_document_command(), damage in any_byte_corruption()) {
-        decode_corrupted(command, &damage);
+    fn corrupt_document_commands_never_panic(command in any_document_command(), damage in any_byte_corruptions()) {
+        assert_corruption_does_not_panic(command, &damage);
     }
 
     #[test]
-    fn corrupt_document_snapshots_never_panic(commands in prop::collection::vec(any_document_command(), 1..8), damage in any_byte_corruption()) {
+    fn corrupt_document_snapshots_never_panic(commands in prop::collection::vec(any_document_command(), 1..8), damage in any_byte_corruptions()) {
         let mut trial = StateHarness::new();
         commands.into_iter().for_each(|command| drop(trial.apply(command)));
         let mut bytes = snapshot::encode(&trial.state);

@@ -9,26 +9,29 @@ use imbl::OrdMap;
 
 use crate::state::tables::{Index, State};
 
-/// The maximum number of directory levels that are tracked for one key.
-const DEPTH_MAX: usize = 3;
+/// The maximum depth of a directory whose last change is tracked.
+const DIRECTORY_DEPTH_MAX: usize = 3;
 
-/// The maximum length of a tracked directory, in bytes.
+/// The maximum length, in bytes, of a tracked KV directory such as `app/config/`. Changes under a longer directory are
+/// found by a scan.
 const NAME_BYTES_MAX: usize = 256;
 
-/// The index of the last change to a key or tombstone under each tracked directory. A directory needs an entry only if
-/// its last change is newer than the last reaped tombstone, because a prefix query never returns an index below that
-/// tombstone's index.
-pub type Directories = OrdMap<Arc<str>, Index>;
+/// Maps each tracked directory to the Raft index of the last write or deletion under it.
+///
+/// The index of a prefix query is never lower than that of the last garbage-collected tombstone. A directory whose last
+/// change is no newer than that tombstone would not raise the query's index, so it needs no entry.
+pub type LastChangeByDirectory = OrdMap<Arc<str>, Index>;
 
-/// The tracked directories that contain a key.
+/// Returns the parent directories of `key` that are within `DIRECTORY_DEPTH_MAX` and `NAME_BYTES_MAX`, outermost first.
+/// Only their changes are tracked.
 fn tracked_directories_of(key: &str) -> impl Iterator<Item = &str> {
     let slashes = key.bytes().take(NAME_BYTES_MAX).enumerate().filter(|(_, byte)| *byte == b'/');
-    slashes.take(DEPTH_MAX).map(|(at, _)| &key[..=at])
+    slashes.take(DIRECTORY_DEPTH_MAX).map(|(at, _)| &key[..=at])
 }
 
 impl State {
-    /// Records the change or deletion of a key.
-    pub(in crate::state) fn note_key_change(&mut self, key: &str, index: Index) {
+    /// Records in the key's parent directories that `key` was written or deleted at `index`.
+    pub(in crate::state) fn record_change_in_directories(&mut self, key: &str, index: Index) {
         if index <= self.indexes.tombstones_reaped {
             return;
         }
@@ -40,16 +43,19 @@ impl State {
         }
     }
 
-    /// Drops the entry of each directory whose last change is not newer than the last reaped tombstone.
-    pub(super) fn reap_directories(&mut self) {
+    /// Removes the entries of `kv_directories` that no query needs anymore. These are the directories whose last change
+    /// is no newer than the last garbage-collected tombstone.
+    pub(super) fn prune_directory_table(&mut self) {
         let old = self.kv_directories.iter().filter(|(_, newest)| **newest <= self.indexes.tombstones_reaped);
         for directory in old.map(|(directory, _)| directory.clone()).collect::<Vec<_>>() {
             self.kv_directories.remove(&directory);
         }
     }
 
-    /// Returns the index of the last change under a tracked directory, or zero if the table has no entry for it.
-    /// Returns `None` if the prefix is not a tracked directory.
+    /// Returns the Raft index of the last change under the directory `prefix`. The index is zero if the directory has
+    /// no entry in `kv_directories`.
+    ///
+    /// Returns `None` if changes under `prefix` are not tracked: it is not a directory, or it is too deep or too long.
     pub(super) fn directory_index(&self, prefix: &str) -> Option<Index> {
         (tracked_directories_of(prefix).last()? == prefix)
             .then(|| self.kv_directories.get(prefix).copied().unwrap_or(0))
@@ -58,8 +64,8 @@ impl State {
     /// Whether the directory table equals a table that is rebuilt from all keys and tombstones.
     pub(super) fn is_directory_table_consistent(&self) -> bool {
         let mut rebuilt = State { indexes: self.indexes, ..State::default() };
-        self.kv.values().for_each(|entry| rebuilt.note_key_change(&entry.key, entry.modify_index));
-        self.tombstones.iter().for_each(|(key, index)| rebuilt.note_key_change(key, *index));
+        self.kv.values().for_each(|entry| rebuilt.record_change_in_directories(&entry.key, entry.modify_index));
+        self.tombstones.iter().for_each(|(key, index)| rebuilt.record_change_in_directories(key, *index));
         rebuilt.kv_directories == self.kv_directories
     }
 }

@@ -15,42 +15,42 @@ use super::KvEntry;
 
 /// Entries by key. Cloning takes a cheap snapshot.
 #[derive(Clone, Default)]
-pub struct Keys(OrdMap<ByKey, ()>);
+pub struct KvTable(OrdMap<KeyOrderedEntry, ()>);
 
 /// An entry, ordered only by its key.
 #[derive(Clone)]
-struct ByKey(Arc<KvEntry>);
+struct KeyOrderedEntry(Arc<KvEntry>);
 
-impl Borrow<str> for ByKey {
+impl Borrow<str> for KeyOrderedEntry {
     fn borrow(&self) -> &str {
         &self.0.key
     }
 }
 
-impl PartialEq for ByKey {
+impl PartialEq for KeyOrderedEntry {
     fn eq(&self, other: &Self) -> bool {
         self.0.key == other.0.key
     }
 }
 
-impl Eq for ByKey {}
+impl Eq for KeyOrderedEntry {}
 
-impl PartialOrd for ByKey {
+impl PartialOrd for KeyOrderedEntry {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for ByKey {
+impl Ord for KeyOrderedEntry {
     fn cmp(&self, other: &Self) -> Ordering {
         self.0.key.cmp(&other.0.key)
     }
 }
 
-impl Keys {
+impl KvTable {
     /// Returns the entry for a key.
     pub fn get(&self, key: &str) -> Option<&Arc<KvEntry>> {
-        self.0.get_key_value(key).map(|(ByKey(entry), ())| entry)
+        self.0.get_key_value(key).map(|(KeyOrderedEntry(entry), ())| entry)
     }
 
     /// Whether the key exists.
@@ -75,22 +75,24 @@ impl Keys {
 
     /// Iterates over the entries in key order.
     pub fn values(&self) -> impl Iterator<Item = &Arc<KvEntry>> {
-        self.0.keys().map(|ByKey(entry)| entry)
+        self.0.keys().map(|KeyOrderedEntry(entry)| entry)
     }
 
     /// Iterates over the entries whose key starts with `prefix`, in key order.
     pub fn entries_with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<KvEntry>> {
         let range: (Bound<&str>, Bound<&str>) = (Bound::Included(prefix), Bound::Unbounded);
-        let entries = self.0.range::<_, str>(range).map(|(ByKey(entry), ())| entry);
+        let entries = self.0.range::<_, str>(range).map(|(KeyOrderedEntry(entry), ())| entry);
         entries.take_while(move |entry| entry.key.starts_with(prefix))
     }
 
-    /// Iterates over the keys under `prefix`, sorted and deduplicated, each truncated after the first `separator` that
-    /// follows the prefix. An empty separator disables truncation.
+    /// Iterates over the key names and directory names under `prefix`, sorted and deduplicated.
     ///
-    /// For a key that is not `visible`, the iterator yields a `None` item, so that each call to `next` does a bounded
-    /// amount of work. For the first visible key of a directory, the iterator yields the directory name and then skips
-    /// the rest of the directory.
+    /// Each key is cut after the first `separator` that follows the prefix. For example, with the prefix `a/` and the
+    /// separator `/`, the key `a/b/c` yields `a/b/`. The other keys in `a/b/` are then skipped. An empty separator
+    /// leaves all keys whole.
+    ///
+    /// A key that is not `visible` yields the item `None`. This keeps a single call to `next` from scanning many hidden
+    /// keys.
     pub fn names_under<'a>(
         &'a self,
         prefix: &'a str,
@@ -100,7 +102,7 @@ impl Keys {
         let from = |first: &str| self.0.range::<_, str>((Bound::Included(first), Bound::Unbounded));
         let mut entries = Some(from(prefix));
         std::iter::from_fn(move || {
-            let (ByKey(entry), ()) = entries.as_mut()?.next()?;
+            let (KeyOrderedEntry(entry), ()) = entries.as_mut()?.next()?;
             let (key, rest) = (entry.key.as_str(), entry.key.strip_prefix(prefix)?);
             if !visible(key) {
                 return Some(None);
@@ -114,12 +116,12 @@ impl Keys {
 
     /// Inserts an entry, replacing any entry with the same key.
     pub(super) fn insert(&mut self, entry: Arc<KvEntry>) {
-        self.0.insert(ByKey(entry), ());
+        self.0.insert(KeyOrderedEntry(entry), ());
     }
 
     /// Removes a key and returns its entry.
     pub(super) fn remove(&mut self, key: &str) -> Option<Arc<KvEntry>> {
-        self.0.remove_with_key(key).map(|(ByKey(entry), ())| entry)
+        self.0.remove_with_key(key).map(|(KeyOrderedEntry(entry), ())| entry)
     }
 }
 
@@ -132,15 +134,15 @@ fn prefix_upper_bound(prefix: &str) -> Option<String> {
     Some(stem)
 }
 
-impl PartialEq for Keys {
+impl PartialEq for KvTable {
     fn eq(&self, other: &Self) -> bool {
         self.len() == other.len() && self.values().eq(other.values())
     }
 }
 
-impl Eq for Keys {}
+impl Eq for KvTable {}
 
-impl fmt::Debug for Keys {
+impl fmt::Debug for KvTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.iter()).finish()
     }
@@ -161,7 +163,7 @@ mod tests {
 
     #[test]
     fn inserting_replaces_the_entry_with_the_same_key() {
-        let mut keys = Keys::default();
+        let mut keys = KvTable::default();
         keys.insert(entry("a", 1));
         let before = keys.clone();
 
@@ -173,7 +175,7 @@ mod tests {
 
     #[test]
     fn listing_with_a_separator_visits_only_one_key_per_directory() {
-        let mut keys = Keys::default();
+        let mut keys = KvTable::default();
         (0..5000).for_each(|number| keys.insert(entry(&format!("top/{}/{number}", number % 10), 1)));
         let visited = Cell::new(0);
         let visible = |_: &str| {
@@ -185,7 +187,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn key_listing_and_prefix_index_lookup_give_the_same_results_as_a_full_scan(
+        fn a_prefix_listing_gives_the_same_result_as_a_full_scan(
             written in prop::collection::btree_map("[a/0\u{d7ff}\u{10ffff}]{1,6}", 1..500u64, 0..200),
             prefix in "a?/{0,4}",
             separator in "[a/\u{d7ff}\u{10ffff}]{0,2}",

@@ -30,7 +30,7 @@ pub struct KvEntry {
 /// A KV write operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KvOp {
-    /// Write value and flags. An unchanged value keeps its index.
+    /// Write the value and flags. If the entry stays the same, its modify index does not advance.
     Set(KvWrite),
     /// Write if the key's modify index is `index`; zero means the key must not exist.
     Cas {

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use crate::state::command::{KvOp, KvWrite, Refusal, Reply};
 use crate::state::tables::{KvEntry, SessionBehavior};
-use crate::state::trial::{StateHarness, kv_write, node, registration, session};
+use crate::state::test_harness::{StateHarness, kv_write, node, registration, session};
 use crate::watch::Topic;
 
 fn stored_kv_entry(trial: &StateHarness, key: &str) -> Arc<KvEntry> {
@@ -32,7 +32,7 @@ fn a_new_key_has_equal_create_and_modify_indexes() {
 }
 
 #[test]
-fn an_unchanged_write_keeps_the_index_and_wakes_no_blocking_query() {
+fn rewriting_the_same_value_keeps_the_modify_index_and_wakes_no_query() {
     let mut trial = StateHarness::new();
     trial.set("a", "1");
     trial.set("a", "1");
@@ -258,7 +258,7 @@ fn the_session_behavior_decides_whether_keys_are_released_or_deleted() {
 proptest! {
     /// Models a client that polls a prefix at irregular intervals.
     #[test]
-    fn applying_incremental_changes_reproduces_the_full_listing(
+    fn a_client_that_polls_only_the_changes_under_a_prefix_stays_in_sync(
         steps in prop::collection::vec((0..5_usize, prop::option::of(0..3_u8), any::<bool>(), 0..8_u8), 1..40),
     ) {
         let mut trial = StateHarness::new();

@@ -7,7 +7,7 @@ use super::{CHUNK_BYTES, FILE_BYTES_MAX, Plugin, PluginIndexes, PluginVersion, S
 use crate::digest::Digest;
 use crate::state::command::Refusal;
 use crate::state::tables::{Chunk, Index, Record, RecordError, State, StateRestorer};
-use crate::state::write::Write;
+use crate::state::write::WriteContext;
 
 /// A complete or partially uploaded plugin file. Chunks are shared between clones of the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,9 +83,15 @@ impl StateRestorer {
     }
 }
 
-impl Write<'_> {
+impl WriteContext<'_> {
     /// Stores a chunk of a file. After the last chunk, verifies the file's digest.
-    pub fn plugin_chunk(&mut self, digest: &Digest, size: u64, offset: u64, bytes: &Arc<[u8]>) -> Result<(), Refusal> {
+    pub fn store_plugin_chunk(
+        &mut self,
+        digest: &Digest,
+        size: u64,
+        offset: u64,
+        bytes: &Arc<[u8]>,
+    ) -> Result<(), Refusal> {
         check_size(size)?;
         let there = self.state.plugin_files.get(digest).filter(|file| file.size == size || file.is_complete());
         let have = there.map_or(0, |file| file.uploaded_bytes());
@@ -109,8 +115,8 @@ impl Write<'_> {
         if file.is_complete() {
             let found = Digest::of_chunks(file.chunks.iter().map(|chunk| &chunk[..]));
             if found != *digest {
-                // A digest mismatch is the only rejection that changes the state. Discard the file, because an upload
-                // with corrupt earlier chunks could never complete.
+                // Any of the stored chunks may be the corrupt one, so resending the last chunk might never help.
+                // Discard the whole file. This is the only case in which a rejected command changes the state.
                 self.state.plugin_files.remove(digest);
                 let why = format!(
                     "the uploaded file has digest {found} instead of {digest} and was discarded: upload it again"
@@ -182,7 +188,7 @@ impl Write<'_> {
         }
     }
 
-    /// Removes the files in `dropped` that no plugin refers to anymore.
+    /// Removes the file of each version in `dropped`, unless a plugin still refers to that file.
     pub(super) fn remove_unreferenced_plugin_files(&mut self, dropped: &[PluginVersion]) {
         let named = self.state.referenced_plugin_files();
         for version in dropped.iter().filter(|version| !named.contains(&version.digest)) {

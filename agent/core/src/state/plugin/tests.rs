@@ -1,7 +1,7 @@
 //! Tests for uploading, publishing and evicting plugin files.
 
 use super::*;
-use crate::state::trial::StateHarness;
+use crate::state::test_harness::StateHarness;
 use crate::state::{Command, Reply, snapshot};
 
 /// Returns a file of `size` bytes that starts with `letter`.
@@ -38,14 +38,14 @@ impl StateHarness {
         self.upload_starting_at_chunk(bytes, 0)
     }
 
-    fn publish_as(&mut self, name: &str, digest: Digest) -> Reply {
+    fn publish_plugin(&mut self, name: &str, digest: Digest) -> Reply {
         self.apply(Command::PluginSet { name: name.to_string(), version: Box::new(version(digest)), cas: None })
     }
 
     /// Uploads and publishes a file, asserting success.
     fn push(&mut self, name: &str, bytes: &[u8]) -> Digest {
         assert_eq!(self.upload(bytes), Reply::Done);
-        assert_eq!(self.publish_as(name, Digest::of(bytes)), Reply::Done);
+        assert_eq!(self.publish_plugin(name, Digest::of(bytes)), Reply::Done);
         Digest::of(bytes)
     }
 
@@ -86,12 +86,12 @@ fn chunks_must_arrive_in_order_and_duplicates_are_ignored() {
     assert_eq!(late, Reply::Refused(Refusal::PluginIncomplete { have: CHUNK_BYTES }));
     let short = refusal_message(trial.apply(chunk_command(digest, size, CHUNK_BYTES, b"short")));
     assert_eq!(short, "the chunk at offset 262144 of a 524293-byte file must have 262144 bytes, not 5");
-    assert_eq!(trial.publish_as("p", digest), Reply::Refused(Refusal::PluginIncomplete { have: CHUNK_BYTES }));
+    assert_eq!(trial.publish_plugin("p", digest), Reply::Refused(Refusal::PluginIncomplete { have: CHUNK_BYTES }));
     assert_eq!(trial.upload_starting_at_chunk(&bytes, 1), Reply::Done);
 
     let kept = &trial.state.plugin_files[&digest];
     assert_eq!((kept.chunks.len(), kept.is_complete()), (3, true));
-    assert_eq!(trial.publish_as("p", digest), Reply::Done);
+    assert_eq!(trial.publish_plugin("p", digest), Reply::Done);
     assert_eq!(trial.state.plugins["p"].versions[0].size, size);
 }
 
@@ -180,7 +180,7 @@ fn the_selected_version_of_a_plugin_is_stored_in_a_kv_key() {
 }
 
 #[test]
-fn a_plugin_keeps_three_versions_and_never_drops_the_selected_version() {
+fn publishing_a_fourth_plugin_version_does_not_evict_the_running_one() {
     let mut trial = StateHarness::new();
     let good = trial.push("p", b"good");
     let bad = trial.push("p", b"bad");
@@ -194,7 +194,7 @@ fn a_plugin_keeps_three_versions_and_never_drops_the_selected_version() {
 }
 
 #[test]
-fn republishing_a_version_selects_it_without_adding_a_duplicate() {
+fn republishing_a_plugin_version_activates_it_without_adding_a_duplicate() {
     let mut trial = StateHarness::new();
     let one = trial.push("p", b"one");
     let before = trial.state.plugin("p");
@@ -223,11 +223,11 @@ fn publishing_with_cas_succeeds_only_if_the_modify_index_matches() {
 fn removing_a_plugin_deletes_only_unshared_files() {
     let mut trial = StateHarness::new();
     let (alone, shared) = (trial.push("p", b"alone"), trial.push("p", b"shared"));
-    assert_eq!(trial.publish_as("q", shared), Reply::Done);
+    assert_eq!(trial.publish_plugin("q", shared), Reply::Done);
 
     trial.apply(Command::PluginRemove { name: "p".to_string() });
 
-    assert!(trial.last_command_touched(&Topic::plugin("p")) && !trial.last_command_touched(&Topic::plugin("q")));
+    assert!(trial.last_command_wakes(&Topic::plugin("p")) && !trial.last_command_wakes(&Topic::plugin("q")));
     assert!(!trial.has_plugin_file(alone) && trial.has_plugin_file(shared));
     assert!(!trial.state.kv.contains_key("lictor/plugins/p"));
     assert_eq!(trial.state.plugin("p"), QueryResult { index: trial.index, value: None });
@@ -238,7 +238,7 @@ fn the_error_for_an_invalid_plugin_name_or_summary_explains_the_allowed_format()
     let mut trial = StateHarness::new();
     let digest = trial.push("a-1", b"one");
     for name in ["", "A", "a/b", "a b", "..", &"a".repeat(65)] {
-        let reason = refusal_message(trial.publish_as(name, digest));
+        let reason = refusal_message(trial.publish_plugin(name, digest));
         assert!(reason.ends_with("is not a plugin name: use 1 to 64 characters of a-z, 0-9 and -"), "{reason}");
     }
     for summary in ["a\nb", &"x".repeat(1025)] {
@@ -253,11 +253,11 @@ fn the_number_of_plugins_is_limited() {
     let mut trial = StateHarness::new();
     trial.upload(b"one");
     for number in 0..PLUGINS_MAX {
-        assert_eq!(trial.publish_as(&format!("p{number}"), Digest::of(b"one")), Reply::Done);
+        assert_eq!(trial.publish_plugin(&format!("p{number}"), Digest::of(b"one")), Reply::Done);
     }
-    let reason = refusal_message(trial.publish_as("more", Digest::of(b"one")));
+    let reason = refusal_message(trial.publish_plugin("more", Digest::of(b"one")));
     assert_eq!(reason, "the limit of 256 plugins is reached: remove one first");
-    assert_eq!(trial.publish_as("p0", Digest::of(b"one")), Reply::Done);
+    assert_eq!(trial.publish_plugin("p0", Digest::of(b"one")), Reply::Done);
 }
 
 #[test]

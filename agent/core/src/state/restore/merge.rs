@@ -1,76 +1,87 @@
 //! Decides which records of the running state survive a restore. This code is part of `apply`, so changing its behavior
 //! requires a new command or a new feature level.
 //!
-//! A cluster's membership consists of the built-in CA, federated datacenters, sites with their policies, peers,
-//! invitations and revocations. When a cluster restores its own backup, it keeps its current membership, which is newer
-//! than the backup's. When a new cluster restores the backup of a lost cluster, it adopts the backup's membership in
-//! addition to its own. The backup's CA then replaces the new cluster's CA, which stays trusted as a former CA. A
-//! restore never undoes a CA rotation that the cluster knows of.
+//! Some records decide which agents and clusters may connect: the built-in CA, federated datacenters, sites with their
+//! policies, peers, invitations and revocations. This module calls them *membership records*. There are two cases:
+//!
+//! - A cluster restores its own backup. Its current membership records are newer than the backup's, so it keeps them.
+//! - A cluster was lost, and a new cluster restores its backup. The new cluster *adopts* the backup: it adds the
+//!   backup's membership records to its own. From then on, it issues certificates with the backup's CA. It still trusts
+//!   the CA that it had before.
+//!
+//! A restore never undoes a CA rotation that the cluster knows of.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::acl::enforcement::{UPGRADE_SETTING_ID, is_bootstrapped};
+use crate::acl::enforcement::{PRE_UPGRADE_SETTING_ID, is_bootstrapped};
 use crate::acl::node_token::is_node_token;
-use crate::acl::record::ANONYMOUS_ID;
-use crate::alert::declarations::alert_documents_after_restore;
+use crate::acl::record::ANONYMOUS_ACCESSOR_ID;
+use crate::alert::declared_notifiers::alert_documents_after_restore;
 use crate::ca::enrollment::{AgentCa, SIGNING_CA_DOCUMENT_ID};
 use crate::ca::rotation::FORMER_CA_ID_PREFIX;
 use crate::digest::Digest;
-use crate::fleet::numbering::{RestoreFacts, reservation_document};
-use crate::fleet::rollout::hold::documents_for_restore_hold;
-use crate::level::SAFE_ROLLOUTS;
+use crate::fleet::issued_ids::{IdReservationInputs, reserved_ids_document};
+use crate::fleet::rollout::hold::delivery_hold_documents;
+use crate::level::SAFE_ROLLOUTS_LEVEL;
 use crate::state::tables::{Collection, Document, Index, PluginIndexes, State, UnixMs};
 
-const MEMBERSHIP_COLLECTIONS: [Collection; 4] =
+const CLUSTER_MEMBERSHIP_COLLECTIONS: [Collection; 4] =
     [Collection::Authority, Collection::Invitation, Collection::Revocation, Collection::Site];
 
 const ACL_COLLECTIONS: [Collection; 5] =
     [Collection::AclToken, Collection::AclPolicy, Collection::AclRole, Collection::AuthMethod, Collection::BindingRule];
 
-/// The setting that holds the [`MembershipAdoption`].
-const MEMBERSHIP_ADOPTION_SETTING_ID: &str = "adopted-backup";
+/// The ID of the `Collection::Setting` document that stores the [`AdoptedBackup`] as JSON.
+const ADOPTED_BACKUP_SETTING_ID: &str = "adopted-backup";
 
-/// Identifies the backup from which this cluster adopted its membership. This lets the cluster recognize a later backup
-/// of the same lost cluster.
+/// Identifies the backup of a lost cluster from which this cluster has imported ("adopted") the CA, sites, peers and
+/// other membership records.
+///
+/// An operator may later restore another backup of that lost cluster. This record shows whether that backup is newer
+/// than the adopted one.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct MembershipAdoption {
-    /// The ID of the restore.
+struct AdoptedBackup {
+    /// The ID of the restore operation that loaded the backup.
     id: String,
-    /// The ID of the `MembershipAdoption` that the backup contained; empty if the backup contained none.
+    /// A cluster can be lost and replaced more than once. The cluster that wrote this backup may itself have been
+    /// rebuilt from an earlier backup. If so, this is the `id` of that earlier restore operation. Otherwise it is
+    /// empty.
     parent: String,
-    /// The index of the backup.
+    /// The Raft index at which the backup was saved.
     saved_index: Index,
 }
 
-/// Merges the surviving records of the running state `live` into the backup `saved`. The records of `saved` already
-/// carry the Raft index of the restore; `saved_index` is the backup's original index.
+/// Merges the running state `live` into the backup `saved`. Only the records that survive a restore are copied.
+///
+/// `saved_index` is the Raft index at which the backup was taken. It is passed separately, because the caller has
+/// already overwritten every index in `saved` with the index of the restore.
 pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Index, now_ms: UnixMs) {
     let index = saved.index;
-    let parent = last_adoption(saved).map(|(adoption, _)| adoption.id).unwrap_or_default();
-    let next = MembershipAdoption { id: format!("{id:032x}"), parent, saved_index };
+    let parent = last_adopted_backup(saved).map(|(adoption, _)| adoption.id).unwrap_or_default();
+    let next = AdoptedBackup { id: format!("{id:032x}"), parent, saved_index };
     merge_acls(saved, live);
     merge_alerts(saved, live);
-    // Drop the settings that apply only to the cluster that wrote the backup. In particular, `UPGRADE_SETTING_ID` would
-    // disable ACL enforcement in this cluster.
-    for id in [UPGRADE_SETTING_ID, MEMBERSHIP_ADOPTION_SETTING_ID] {
+    // Drop the settings that apply only to the cluster that wrote the backup. In particular,
+    // `PRE_UPGRADE_SETTING_ID` would disable ACL enforcement in this cluster.
+    for id in [PRE_UPGRADE_SETTING_ID, ADOPTED_BACKUP_SETTING_ID] {
         saved.documents.remove(&(Collection::Setting, id.to_owned()));
     }
-    let superseded = decide_membership_adoption(saved, live, &next);
-    let fleet = fleet_safeguard_documents(
+    let superseded = decide_membership_merge(saved, live, &next);
+    let fleet = documents_for_restored_hub(
         saved,
         live,
-        RestoreFacts { is_foreign: superseded.is_some(), now_ms, random: id as u64 },
+        IdReservationInputs { is_foreign: superseded.is_some(), now_ms, random: id as u64 },
     );
     copy_documents(saved, documents_in_collections(live, &[Collection::Setting]));
     copy_documents(saved, fleet);
     match superseded {
-        Some(superseded) => adopt_membership(saved, live, superseded, &next),
-        None => keep_membership(saved, live),
+        Some(superseded) => merge_membership_records(saved, live, superseded, &next),
+        None => keep_live_membership_records(saved, live),
     }
-    saved.documents.mark_replaced(&live.documents, index);
+    saved.documents.mark_all_collections_changed(&live.documents, index);
     if live.plugin_indexes != PluginIndexes::default() {
         saved.plugin_indexes = PluginIndexes { changed: index, extinction: index };
     }
@@ -79,15 +90,19 @@ pub(super) fn merge(saved: &mut State, live: &State, id: u128, saved_index: Inde
     saved.restoring = None;
 }
 
-/// Returns the documents that prevent a restored hub from sending changes to its sites, and from reusing revision IDs
-/// and rollout IDs. Returns no documents if the feature level is below [`SAFE_ROLLOUTS`], because a version 0.7 server
-/// may apply the same restore command, and all servers must reach the same state.
-fn fleet_safeguard_documents(saved: &State, live: &State, facts: RestoreFacts) -> Vec<Arc<Document>> {
-    if live.level() < SAFE_ROLLOUTS {
+/// Returns the records to add to the state when a hub is restored.
+///
+/// Since the backup was taken, the hub may have withdrawn revisions or created new ones. These records therefore pause
+/// the delivery of revisions, and keep the hub from reusing revision IDs and rollout IDs.
+///
+/// Returns nothing below the feature level [`SAFE_ROLLOUTS_LEVEL`]. Such a cluster may still have version 0.7 servers,
+/// and all servers must reach the same state.
+fn documents_for_restored_hub(saved: &State, live: &State, facts: IdReservationInputs) -> Vec<Arc<Document>> {
+    if live.level() < SAFE_ROLLOUTS_LEVEL {
         return Vec::new();
     }
     let documents =
-        documents_for_restore_hold(saved, facts.now_ms).into_iter().chain(reservation_document(saved, live, facts));
+        delivery_hold_documents(saved, facts.now_ms).into_iter().chain(reserved_ids_document(saved, live, facts));
     documents
         .map(|document| Arc::new(Document { create_index: saved.index, modify_index: saved.index, ..document }))
         .collect()
@@ -98,11 +113,11 @@ fn fleet_safeguard_documents(saved: &State, live: &State, facts: RestoreFacts) -
 fn merge_acls(saved: &mut State, live: &State) {
     let has_tokens = documents_in_collections(saved, &[Collection::AclToken])
         .iter()
-        .any(|token| token.id != ANONYMOUS_ID && !is_node_token(token));
+        .any(|token| token.id != ANONYMOUS_ACCESSOR_ID && !is_node_token(token));
     if is_bootstrapped(live) && !(is_bootstrapped(saved) && has_tokens) {
-        // Drop the backup's anonymous token, because any caller could grant it permissions while ACLs were not
-        // enforced.
-        saved.documents.remove(&(Collection::AclToken, ANONYMOUS_ID.to_owned()));
+        // Drop the backup's anonymous token. ACLs were not enforced when it was saved, so any caller could have granted
+        // it permissions.
+        saved.documents.remove(&(Collection::AclToken, ANONYMOUS_ACCESSOR_ID.to_owned()));
         copy_documents(saved, documents_in_collections(live, &ACL_COLLECTIONS));
     }
 }
@@ -115,47 +130,60 @@ fn merge_alerts(saved: &mut State, live: &State) {
     copy_documents(saved, merged);
 }
 
-/// Decides whether the cluster adopts the backup's membership. `next` describes the proposed adoption. Returns `None`
-/// if the cluster only keeps its current membership. Otherwise returns the Raft index of the earlier adoption that
-/// `next` supersedes, or zero if no adoption is superseded.
-fn decide_membership_adoption(saved: &State, live: &State, next: &MembershipAdoption) -> Option<Index> {
+/// Decides whether the cluster imports the CA, sites, peers and other membership records from the backup `saved`.
+/// `next` identifies that backup, so that it can be compared with a backup that was imported earlier.
+///
+/// Returns:
+///
+/// - `None`: import nothing, and keep the cluster's own records.
+/// - `Some(0)`: import the records. There is no earlier import to replace.
+/// - `Some(index)`: import the records, in place of those that were imported from an older backup at this Raft index.
+fn decide_membership_merge(saved: &State, live: &State, next: &AdoptedBackup) -> Option<Index> {
     let is_known = |ca: &AgentCa| live.is_current_or_past_ca(&ca.certificate);
-    let is_new = [Collection::Authority, Collection::Site].iter().all(|of| live.documents_change_index(*of) == 0);
+    let is_new = [Collection::Authority, Collection::Site].iter().all(|of| live.last_document_change_index(*of) == 0);
     if backup_has_newer_ca(saved, live) {
-        return Some(last_adoption(live).map_or(0, |(_, adopted_at)| adopted_at));
+        return Some(last_adopted_backup(live).map_or(0, |(_, adopted_at)| adopted_at));
     }
     if is_new || saved.agent_ca().is_some_and(|ca| !is_known(&ca)) {
         return Some(0);
     }
-    let (last, adopted_at) = last_adoption(live)?;
+    let (last, adopted_at) = last_adopted_backup(live)?;
     let is_same_source = last.parent == next.parent && saved.agent_ca() == live.agent_ca();
     (is_same_source && last.saved_index < next.saved_index).then_some(adopted_at)
 }
 
-/// Whether the backup was saved after a rotation that replaced the running CA.
+/// Whether the backup's CA is a successor of the running CA. This means that the backup contains a CA rotation that
+/// this cluster has not seen.
 fn backup_has_newer_ca(saved: &State, live: &State) -> bool {
     let (Some(backed_up), Some(running)) = (saved.agent_ca(), live.agent_ca()) else { return false };
-    live.level() >= SAFE_ROLLOUTS
+    live.level() >= SAFE_ROLLOUTS_LEVEL
         && saved.is_current_or_past_ca(&running.certificate)
         && !live.is_current_or_past_ca(&backed_up.certificate)
 }
 
-fn keep_membership(saved: &mut State, live: &State) {
-    for document in documents_in_collections(saved, &MEMBERSHIP_COLLECTIONS) {
+fn keep_live_membership_records(saved: &mut State, live: &State) {
+    for document in documents_in_collections(saved, &CLUSTER_MEMBERSHIP_COLLECTIONS) {
         saved.documents.remove(&(document.collection, document.id.clone()));
     }
-    copy_documents(saved, documents_in_collections(live, &MEMBERSHIP_COLLECTIONS));
+    copy_documents(saved, documents_in_collections(live, &CLUSTER_MEMBERSHIP_COLLECTIONS));
 }
 
-/// Adds the membership of the running state `live` to the membership of the backup `saved`, and records the adoption.
-/// If a record in `live` has the modify index `superseded`, it came from an earlier backup that `saved` replaces. Such
-/// records are dropped, except for CAs.
-fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption: &MembershipAdoption) {
+/// Combines the CAs, sites, peers and other membership records of the running state `live` with those of the backup.
+/// The result is left in `saved`. Also stores `adoption`, to remember which backup was imported.
+///
+/// An operator may restore one backup of a lost cluster, and later a newer one. The records from the first backup are
+/// then outdated. `superseded` is the Raft index of the first restore, or zero if there was none. Records in `live`
+/// that were last modified at that index are dropped, except for CAs.
+fn merge_membership_records(saved: &mut State, live: &State, superseded: Index, adoption: &AdoptedBackup) {
     let is_backup_newer = backup_has_newer_ca(saved, live);
-    for document in documents_in_collections(live, &MEMBERSHIP_COLLECTIONS) {
-        // If the backup has a newer CA, prefer the backup's version of a record, because the running version might
-        // trust a CA or a key that the backup has withdrawn. If this cluster has already adopted an earlier backup,
-        // only the signing CA and the records from that earlier backup count as outdated.
+    for document in documents_in_collections(live, &CLUSTER_MEMBERSHIP_COLLECTIONS) {
+        // If both `live` and the backup contain this record, the copy in `live` normally wins. But the backup may have
+        // a newer CA. The copy in `live` could then trust a CA or a key that has since been withdrawn, so the backup's
+        // copy wins instead.
+        //
+        // This may be the second restore from the same lost cluster. Records that were written after the first restore
+        // are then the cluster's own work, and are kept. The backup wins only for the signing CA, and for records that
+        // are unchanged since the first restore.
         let is_ca = document.collection == Collection::Authority && document.id == SIGNING_CA_DOCUMENT_ID;
         let is_inherited = is_ca || superseded == 0 || document.modify_index == superseded;
         let is_outdated = is_inherited && saved.document(document.collection, &document.id).value.is_some();
@@ -170,13 +198,14 @@ fn adopt_membership(saved: &mut State, live: &State, superseded: Index, adoption
         }
     }
     let text = serde_json::to_string(adoption).expect("strings and numbers can be serialized");
-    let marker = Document::new(Collection::Setting, MEMBERSHIP_ADOPTION_SETTING_ID, text.into());
+    let marker = Document::new(Collection::Setting, ADOPTED_BACKUP_SETTING_ID, text.into());
     saved.documents.overwrite(Arc::new(Document { create_index: saved.index, modify_index: saved.index, ..marker }));
 }
 
-/// Returns the last adoption and the index at which it was recorded.
-fn last_adoption(state: &State) -> Option<(MembershipAdoption, Index)> {
-    let document = state.document(Collection::Setting, MEMBERSHIP_ADOPTION_SETTING_ID).value?;
+/// Returns the stored `AdoptedBackup`, and the Raft index at which it was written. It identifies the last backup whose
+/// membership records were merged into `state`.
+fn last_adopted_backup(state: &State) -> Option<(AdoptedBackup, Index)> {
+    let document = state.document(Collection::Setting, ADOPTED_BACKUP_SETTING_ID).value?;
     Some((serde_json::from_str(&document.text).ok()?, document.modify_index))
 }
 

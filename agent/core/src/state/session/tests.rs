@@ -2,13 +2,14 @@
 
 use crate::state::command::{Refusal, Reply};
 use crate::state::tables::Status::{Critical, Passing, Warning};
-use crate::state::trial::{StateHarness, check, node, registration, service, session};
+use crate::state::test_harness::{StateHarness, health_check, node, registration, service, session};
 use crate::watch::Topic;
 
 /// Returns a state with one node that has a passing node check, a warning service check and a critical check.
 fn state_with_node_and_checks() -> StateHarness {
     let mut trial = StateHarness::new();
-    let checks = vec![check("alive", "", Passing), check("web", "w", Warning), check("bad", "", Critical)];
+    let checks =
+        vec![health_check("alive", "", Passing), health_check("web", "w", Warning), health_check("bad", "", Critical)];
     trial.register_successfully(registration(node("N1"), Some(service("w", "web")), checks));
     trial
 }
@@ -55,19 +56,19 @@ fn a_session_is_invalidated_if_a_bound_check_turns_critical_or_if_the_check_or_n
         (
             "its check turns critical",
             "alive",
-            |t| t.register_successfully(registration(node("n1"), None, vec![check("alive", "", Critical)])),
+            |t| t.register_successfully(registration(node("n1"), None, vec![health_check("alive", "", Critical)])),
             false,
         ),
         (
             "its check warns",
             "alive",
-            |t| t.register_successfully(registration(node("n1"), None, vec![check("alive", "", Warning)])),
+            |t| t.register_successfully(registration(node("n1"), None, vec![health_check("alive", "", Warning)])),
             true,
         ),
         (
             "another check turns critical",
             "alive",
-            |t| t.register_successfully(registration(node("n1"), None, vec![check("web", "w", Critical)])),
+            |t| t.register_successfully(registration(node("n1"), None, vec![health_check("web", "w", Critical)])),
             true,
         ),
         ("its check is removed", "alive", |t| t.deregister("n1", None, Some("alive")), false),
@@ -82,8 +83,8 @@ fn a_session_is_invalidated_if_a_bound_check_turns_critical_or_if_the_check_or_n
         trial.lock("l", "s");
         act(&mut trial);
         assert_eq!(trial.state.session("s").value.is_some(), lives, "{what}");
-        assert_eq!(trial.last_command_touched(&Topic::session("s")), !lives, "{what}");
-        assert_eq!(trial.last_command_touched(&Topic::KvKey("l".to_string())), !lives, "{what}");
+        assert_eq!(trial.last_command_wakes(&Topic::session("s")), !lives, "{what}");
+        assert_eq!(trial.last_command_wakes(&Topic::KvKey("l".to_string())), !lives, "{what}");
     }
 }
 

@@ -4,8 +4,8 @@ use crate::state::command::CatalogVerb::{Cas, Delete, DeleteCas, Get, Set};
 use crate::state::command::{KvOp, Reply, TxnFailure, TxnOp, TxnResult};
 use crate::state::tables::Status::Passing;
 use crate::state::tables::{Check, Node, Service};
-use crate::state::trial::{
-    StateHarness, check, kv_write, node, node_with_id, registration, service, session, uuid_from_letter,
+use crate::state::test_harness::{
+    StateHarness, health_check, kv_write, node, node_with_id, registration, service, session, uuid_from_letter,
 };
 
 const UNKNOWN_UUID: &str = "11111111-1111-1111-1111-111111111111";
@@ -14,7 +14,7 @@ const UNKNOWN_UUID: &str = "11111111-1111-1111-1111-111111111111";
 /// 12), and key `held`, which `s` has locked (index 13).
 fn populated_state() -> StateHarness {
     let mut trial = StateHarness::new();
-    let checks = vec![check("c1", "web1", Passing), check("serfHealth", "", Passing)];
+    let checks = vec![health_check("c1", "web1", Passing), health_check("serfHealth", "", Passing)];
     trial.register_successfully(registration(node_with_id("tn", 'a'), Some(service("web1", "web")), checks));
     trial.create_session(session("s", "tn", &[]));
     trial.set("b", "2");
@@ -22,7 +22,7 @@ fn populated_state() -> StateHarness {
     trial
 }
 
-fn owned_key(text: &str) -> String {
+fn owned_string(text: &str) -> String {
     text.to_string()
 }
 
@@ -51,20 +51,20 @@ fn result_summaries(reply: Reply) -> Vec<String> {
 }
 
 #[test]
-fn a_transaction_returns_no_value_for_a_write_and_no_result_for_a_deletion() {
+fn a_transaction_returns_values_only_for_read_operations() {
     let mut trial = populated_state();
     let reply = trial.apply_txn(vec![
         set("a", "1"),
-        TxnOp::KvGet { key: owned_key("a") },
-        TxnOp::KvGetTree { prefix: owned_key("a") },
-        TxnOp::Kv(KvOp::Delete { key: owned_key("a") }),
-        TxnOp::KvGetTree { prefix: owned_key("a") },
-        TxnOp::KvGetOrEmpty { key: owned_key("a") },
-        TxnOp::KvCheckNotExists { key: owned_key("a") },
-        TxnOp::KvCheckIndex { key: owned_key("b"), index: 12 },
-        TxnOp::KvCheckSession { key: owned_key("held"), session: owned_key("s") },
+        TxnOp::KvGet { key: owned_string("a") },
+        TxnOp::KvGetTree { prefix: owned_string("a") },
+        TxnOp::Kv(KvOp::Delete { key: owned_string("a") }),
+        TxnOp::KvGetTree { prefix: owned_string("a") },
+        TxnOp::KvGetOrEmpty { key: owned_string("a") },
+        TxnOp::KvCheckNotExists { key: owned_string("a") },
+        TxnOp::KvCheckIndex { key: owned_string("b"), index: 12 },
+        TxnOp::KvCheckSession { key: owned_string("held"), session: owned_string("s") },
         TxnOp::Kv(KvOp::Cas { write: kv_write("n", "new"), index: 0 }),
-        TxnOp::Kv(KvOp::DeleteTree { prefix: owned_key("n") }),
+        TxnOp::Kv(KvOp::DeleteTree { prefix: owned_string("n") }),
     ]);
     assert_eq!(result_summaries(reply), ["a=", "a=1", "a=1", "a=", "b=", "held=", "n="]);
 }
@@ -73,7 +73,7 @@ fn a_transaction_returns_no_value_for_a_write_and_no_result_for_a_deletion() {
 fn one_failure_rolls_back_the_transaction() {
     let mut trial = populated_state();
     let before = trial.state.clone();
-    let reply = trial.apply_txn(vec![set("a", "1"), TxnOp::KvGet { key: owned_key("none") }]);
+    let reply = trial.apply_txn(vec![set("a", "1"), TxnOp::KvGet { key: owned_string("none") }]);
     let failure = TxnFailure { op_index: 1, what: "key \"none\" doesn't exist".to_string() };
     assert_eq!(reply, Reply::TxnRefused(vec![failure]));
     assert_eq!((&trial.state.kv, trial.changes.len()), (&before.kv, 0));
@@ -84,36 +84,39 @@ fn error_messages_for_kv_operations_match_consul() {
     let kv = |op| TxnOp::Kv(op);
     let (b, none) = (|| kv_write("b", "x"), || kv_write("none", "x"));
     let cases = [
-        (TxnOp::KvGet { key: owned_key("none") }, "key \"none\" doesn't exist"),
+        (TxnOp::KvGet { key: owned_string("none") }, "key \"none\" doesn't exist"),
         (
-            TxnOp::KvCheckIndex { key: owned_key("b"), index: 3 },
+            TxnOp::KvCheckIndex { key: owned_string("b"), index: 3 },
             "failed index check for key \"b\", current modify index 12 != 3",
         ),
-        (TxnOp::KvCheckIndex { key: owned_key("none"), index: 3 }, "failed to check index, key \"none\" doesn't exist"),
         (
-            TxnOp::KvCheckSession { key: owned_key("b"), session: owned_key("x") },
+            TxnOp::KvCheckIndex { key: owned_string("none"), index: 3 },
+            "failed to check index, key \"none\" doesn't exist",
+        ),
+        (
+            TxnOp::KvCheckSession { key: owned_string("b"), session: owned_string("x") },
             "failed session check for key \"b\", current session \"\" != \"x\"",
         ),
         (
-            TxnOp::KvCheckSession { key: owned_key("none"), session: owned_key("x") },
+            TxnOp::KvCheckSession { key: owned_string("none"), session: owned_string("x") },
             "failed to check session, key \"none\" doesn't exist",
         ),
-        (TxnOp::KvCheckNotExists { key: owned_key("b") }, "key \"b\" exists"),
+        (TxnOp::KvCheckNotExists { key: owned_string("b") }, "key \"b\" exists"),
         (kv(KvOp::Cas { write: b(), index: 3 }), "failed to set key \"b\", index is stale"),
         (kv(KvOp::Cas { write: b(), index: 0 }), "failed to set key \"b\", index is stale"),
         (kv(KvOp::Cas { write: none(), index: 3 }), "failed to set key \"none\", index is stale"),
-        (kv(KvOp::DeleteCas { key: owned_key("b"), index: 3 }), "failed to delete key \"b\", index is stale"),
-        (kv(KvOp::Lock { write: b(), session: owned_key("") }), "missing session"),
+        (kv(KvOp::DeleteCas { key: owned_string("b"), index: 3 }), "failed to delete key \"b\", index is stale"),
+        (kv(KvOp::Lock { write: b(), session: owned_string("") }), "missing session"),
         (
-            kv(KvOp::Lock { write: b(), session: owned_key("nosuch") }),
+            kv(KvOp::Lock { write: b(), session: owned_string("nosuch") }),
             "failed session lookup: index error: UUID must be 36 characters",
         ),
         (
-            kv(KvOp::Lock { write: b(), session: owned_key(UNKNOWN_UUID) }),
+            kv(KvOp::Lock { write: b(), session: owned_string(UNKNOWN_UUID) }),
             "invalid session \"11111111-1111-1111-1111-111111111111\"",
         ),
         (
-            kv(KvOp::Unlock { write: b(), session: owned_key("s") }),
+            kv(KvOp::Unlock { write: b(), session: owned_string("s") }),
             "failed to unlock key \"b\", lock isn't held, or is held by another session",
         ),
     ];
@@ -128,7 +131,7 @@ fn error_messages_for_kv_operations_match_consul() {
 fn locking_fails_on_a_held_lock_or_during_a_lock_delay() {
     let mut trial = populated_state();
     trial.create_session(session("t", "tn", &[]));
-    let lock = || vec![TxnOp::Kv(KvOp::Lock { write: kv_write("held", "x"), session: owned_key("t") })];
+    let lock = || vec![TxnOp::Kv(KvOp::Lock { write: kv_write("held", "x"), session: owned_string("t") })];
     let refused = |what: &str| Reply::TxnRefused(vec![TxnFailure { op_index: 0, what: what.to_string() }]);
     assert_eq!(trial.apply_txn(lock()), refused("failed to lock key \"held\", lock is already held"));
     trial.destroy_session("s");
@@ -141,7 +144,7 @@ fn error_messages_for_catalog_operations_match_consul() {
     let named = |name: &str| Node { modify_index: at, ..node(name) };
     let web = |node: &str, id: &str| service_on_node(node, Service { modify_index: at, ..service(id, "web") });
     let on = |node: &str, id: &str, service: &str| {
-        health_check_on_node(node, Check { modify_index: at, ..check(id, service, Passing) })
+        health_check_on_node(node, Check { modify_index: at, ..health_check(id, service, Passing) })
     };
     let n = |verb, node| TxnOp::Node { verb, node };
     let s = |verb, service| TxnOp::Service { verb, service };
@@ -167,7 +170,7 @@ fn error_messages_for_catalog_operations_match_consul() {
         (c(Set, on("nope", "c1", "")), "Missing node registration"),
         (c(Set, on("tn", "c2", "nope")), "Missing service registration"),
         (
-            c(Set, Check { node: owned_key("tn"), ..Check::default() }),
+            c(Set, Check { node: owned_string("tn"), ..Check::default() }),
             "failed inserting check: object missing primary index",
         ),
         (c(Cas, on("tn", "c1", "web1")), "failed to set check \"c1\" on node \"tn\", index is stale"),
@@ -182,14 +185,14 @@ fn error_messages_for_catalog_operations_match_consul() {
 #[test]
 fn malformed_operations_are_rejected_before_any_operation_runs() {
     let cases = [
-        (TxnOp::KvGet { key: owned_key("none") }, None),
+        (TxnOp::KvGet { key: owned_string("none") }, None),
         (set("", "1"), Some("Must provide key")),
-        (TxnOp::KvGetTree { prefix: owned_key("") }, Some("Must provide key")),
-        (TxnOp::Kv(KvOp::DeleteTree { prefix: owned_key("") }), None),
+        (TxnOp::KvGetTree { prefix: owned_string("") }, Some("Must provide key")),
+        (TxnOp::Kv(KvOp::DeleteTree { prefix: owned_string("") }), None),
         (TxnOp::Node { verb: Set, node: node("") }, Some("Must provide node")),
         (TxnOp::Node { verb: Delete, node: node_with_id("", 'a') }, Some("Must provide node")),
         (
-            TxnOp::Node { verb: Set, node: Node { id: owned_key("zz"), ..node("x") } },
+            TxnOp::Node { verb: Set, node: Node { id: owned_string("zz"), ..node("x") } },
             Some("Bad node ID: uuid string is wrong length"),
         ),
         (
@@ -213,15 +216,15 @@ fn catalog_records_are_read_written_and_removed() {
         TxnOp::Service { verb: Set, service: service_on_node("new", service("", "wobble")) },
         TxnOp::Check {
             verb: Set,
-            check: health_check_on_node("new", Check { name: owned_key("wobble"), ..Check::default() }),
+            check: health_check_on_node("new", Check { name: owned_string("wobble"), ..Check::default() }),
         },
         TxnOp::Service { verb: Get, service: service_on_node("tn", service("web1", "")) },
-        TxnOp::Check { verb: Delete, check: health_check_on_node("tn", check("c1", "", Passing)) },
+        TxnOp::Check { verb: Delete, check: health_check_on_node("tn", health_check("c1", "", Passing)) },
         TxnOp::Service {
             verb: DeleteCas,
             service: service_on_node("tn", Service { modify_index: 10, ..service("web1", "web") }),
         },
-        TxnOp::SessionDelete { id: owned_key("s") },
+        TxnOp::SessionDelete { id: owned_string("s") },
         TxnOp::Node { verb: Delete, node: node("TN") },
         TxnOp::Node { verb: Delete, node: node("nope") },
     ]);

@@ -23,7 +23,7 @@ fn server_with_address(number: u8, datacenter: &str) -> (String, Server) {
 /// A schedule whose first attempt at `hub` is in flight.
 fn schedule_with_dial_in_flight(origin: DialReason, seed: u64) -> DialSchedule {
     let mut schedule = DialSchedule::new(Duration::from_secs(30), seed);
-    schedule.add("hub", origin).unwrap();
+    schedule.add_address_or_invitation("hub", origin).unwrap();
     assert_eq!(due_addresses(&mut schedule, instant_at(0), &[]), ["hub"]);
     assert_eq!((due_addresses(&mut schedule, instant_at(0), &[]).len(), schedule.deadline()), (0, None));
     schedule
@@ -34,11 +34,11 @@ fn due_addresses(schedule: &mut DialSchedule, now: Instant, connected: &[&str]) 
     schedule.take_due_targets(now, &connected, &|_| false).into_iter().map(|target| target.address).collect()
 }
 
-fn no_response_outcome() -> Outcome {
-    Outcome::Failed("timed out".to_owned())
+fn no_response_outcome() -> DialOutcome {
+    DialOutcome::Failed("timed out".to_owned())
 }
 
-fn assert_delays(schedule: &mut DialSchedule, mut now: Instant, outcome: &Outcome, seconds: &[u64]) {
+fn assert_delays(schedule: &mut DialSchedule, mut now: Instant, outcome: &DialOutcome, seconds: &[u64]) {
     for limit in seconds.iter().copied().map(Duration::from_secs) {
         schedule.record_outcome(now, "hub", outcome.clone());
         let next = schedule.deadline().unwrap();
@@ -52,7 +52,7 @@ fn assert_delays(schedule: &mut DialSchedule, mut now: Instant, outcome: &Outcom
 #[test]
 fn the_backoff_is_longer_after_a_rejection_than_after_a_timeout() {
     let (mut schedule, rejection) =
-        (schedule_with_dial_in_flight(DialReason::Configured, 0), Outcome::Rejected("removed".to_owned()));
+        (schedule_with_dial_in_flight(DialReason::Configured, 0), DialOutcome::Rejected("removed".to_owned()));
     assert_delays(&mut schedule, instant_at(0), &no_response_outcome(), &[1, 2, 4, 8, 16, 30, 30]);
     assert_delays(&mut schedule, instant_at(100), &rejection, &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);
     assert_delays(&mut schedule, instant_at(2_000), &rejection, &[900; 40]);
@@ -75,7 +75,7 @@ fn jitter_makes_servers_retry_at_different_times_after_a_simultaneous_failure() 
 #[test]
 fn a_lost_connection_is_redialed_at_short_intervals_for_the_first_15_minutes() {
     let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
-    schedule.record_outcome(instant_at(0), "hub", Outcome::Connected("s1.hub".into()));
+    schedule.record_outcome(instant_at(0), "hub", DialOutcome::Connected("s1.hub".into()));
     assert!(due_addresses(&mut schedule, instant_at(9), &["s1.hub"]).is_empty() && schedule.is_connected("hub"));
     due_addresses(&mut schedule, instant_at(5_000), &[]);
     assert_eq!(due_addresses(&mut schedule, instant_at(5_001), &[]), ["hub"]);
@@ -90,16 +90,16 @@ fn a_lost_connection_is_redialed_at_short_intervals_for_the_first_15_minutes() {
 #[test]
 fn an_excluded_datacenter_is_not_dialed_until_it_is_readmitted() {
     let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
-    schedule.record_outcome(instant_at(0), "hub", Outcome::Excluded("dc2".to_owned()));
+    schedule.record_outcome(instant_at(0), "hub", DialOutcome::Excluded("dc2".to_owned()));
     assert!(schedule.take_due_targets(instant_at(9), &BTreeSet::new(), &|name| name == "dc2").is_empty());
     assert_eq!(schedule.deadline(), None);
     assert_eq!(due_addresses(&mut schedule, instant_at(9), &[]), ["hub"]);
 }
 
 #[test]
-fn a_second_remote_server_is_dialed_only_while_it_is_a_pool_member() {
+fn a_server_dials_a_second_server_of_a_remote_datacenter_for_redundancy() {
     let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
-    schedule.record_outcome(instant_at(0), "hub", Outcome::Connected("s1.hub".into()));
+    schedule.record_outcome(instant_at(0), "hub", DialOutcome::Connected("s1.hub".into()));
     let remote = [
         server_with_address(1, "hub"),
         server_with_address(2, "hub"),
@@ -116,13 +116,19 @@ fn a_second_remote_server_is_dialed_only_while_it_is_a_pool_member() {
 }
 
 #[test]
-fn an_address_is_not_redialed_if_it_belongs_to_this_server_or_if_a_manual_join_failed() {
+fn dialing_stops_after_a_failed_manual_join_or_after_reaching_our_own_address() {
     for (origin, outcome) in
-        [(DialReason::Operator, no_response_outcome()), (DialReason::Configured, Outcome::OwnAddress)]
+        [(DialReason::Operator, no_response_outcome()), (DialReason::Configured, DialOutcome::OwnAddress)]
     {
         let mut schedule = schedule_with_dial_in_flight(origin, 0);
         schedule.record_outcome(instant_at(0), "hub", outcome);
         assert!(schedule.entries.is_empty());
-        assert!(schedule.add("lictor-invitation:x", origin).unwrap_err().to_string().contains("truncated"));
+        assert!(
+            schedule
+                .add_address_or_invitation("lictor-invitation:x", origin)
+                .unwrap_err()
+                .to_string()
+                .contains("truncated")
+        );
     }
 }

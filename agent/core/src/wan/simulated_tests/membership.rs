@@ -8,7 +8,7 @@ use super::*;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A converged pool with one server in each datacenter.
-fn converged_star_pool(datacenters: usize) -> World {
+fn converged_pool_with_hub(datacenters: usize) -> World {
     let mut world = World::new(1, datacenters, 1);
     world.run(20 * SECOND);
     world.wan_bytes = 0;
@@ -24,12 +24,12 @@ fn member_status_seen_by(world: &World, observer: usize, of: usize) -> Option<St
 
 fn set_uplink(world: &mut World, datacenter: usize, is_up: bool) {
     world.cut = if is_up { BTreeSet::new() } else { [(server_name(0, 0), server_name(datacenter, 0))].into() };
-    world.schedule_link_observations(&server_name(datacenter, 0));
+    world.schedule_connection_checks(&server_name(datacenter, 0));
 }
 
 #[test]
 fn an_idle_pool_stays_in_sync_with_little_traffic() {
-    let mut world = converged_star_pool(10);
+    let mut world = converged_pool_with_hub(10);
     world.run(600 * SECOND);
     assert!(world.wan_bytes < 10 * 10 * 300, "{}", world.wan_bytes);
     assert_eq!(world.pools.values().map(|pool| pool.full_membership_view().digest()).collect::<BTreeSet<_>>().len(), 1);
@@ -37,7 +37,7 @@ fn an_idle_pool_stays_in_sync_with_little_traffic() {
 
 #[test]
 fn a_hub_restart_causes_no_gossip_storm_and_marks_no_server_as_failed() {
-    let mut world = converged_star_pool(41);
+    let mut world = converged_pool_with_hub(41);
     world.stop(&server_name(0, 0));
     world.run(5 * SECOND);
     world.start(&server_name(0, 0));
@@ -48,7 +48,7 @@ fn a_hub_restart_causes_no_gossip_storm_and_marks_no_server_as_failed() {
 
 #[test]
 fn no_server_is_wrongly_marked_as_failed_when_a_partition_heals() {
-    let mut world = converged_star_pool(5);
+    let mut world = converged_pool_with_hub(5);
     set_uplink(&mut world, 1, false);
     world.run(20 * SECOND);
     assert_eq!(
@@ -64,7 +64,7 @@ fn no_server_is_wrongly_marked_as_failed_when_a_partition_heals() {
 #[test]
 fn force_leave_removes_a_stopped_server_everywhere_but_does_not_remove_a_live_server() {
     for (prune, expected) in [(false, Some(Status::Left)), (true, None)] {
-        let mut world = converged_star_pool(4);
+        let mut world = converged_pool_with_hub(4);
         world.stop(&server_name(1, 0));
         for target in [1, 3] {
             world.step(&server_name(2, 0), Input::ForceLeave { name: server_name(target, 0), prune });
@@ -77,7 +77,7 @@ fn force_leave_removes_a_stopped_server_everywhere_but_does_not_remove_a_live_se
 
 #[test]
 fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
-    let mut world = converged_star_pool(3);
+    let mut world = converged_pool_with_hub(3);
     let outdated = world.pools[&server_name(2, 0)].full_membership_view();
     world.excluded = "dc1";
     world.step(&server_name(0, 0), Input::ExclusionsChanged);
@@ -97,12 +97,12 @@ fn an_excluded_datacenter_stays_out_of_the_pool_until_it_is_readmitted() {
     assert_eq!(world.membership_view_errors(), Vec::<String>::new());
 }
 
-/// Batches must be in foca's format, because version 0.6 passes gossip messages directly to foca.
+/// Batches of pool updates must be in foca's format, because version 0.6 passes gossip messages directly to foca.
 #[test]
-fn the_foca_crate_decodes_gossip_updates_that_are_split_across_several_messages() {
+fn updates_split_across_several_gossip_messages_stay_in_the_foca_format() {
     let member = |number| server(&server_name(number, 0), Instant::START);
     let header = Header { src: member(0), src_incarnation: 0, dst: member(1), message: Message::Gossip };
-    let updates = Exchange { members: (2..3_000).map(member).map(Member::alive).collect(), notices: Vec::new() };
+    let updates = PoolUpdates { members: (2..3_000).map(member).map(Member::alive).collect(), notices: Vec::new() };
     let config = Config { max_packet_size: message::MESSAGE_BYTES_MAX.try_into().unwrap(), ..Config::simple() };
     let mut foca = Foca::new(member(1), config, rand::rngs::StdRng::seed_from_u64(0), PostcardCodec);
     let messages = message::encode_gossip(&header, &updates);
@@ -114,8 +114,8 @@ fn the_foca_crate_decodes_gossip_updates_that_are_split_across_several_messages(
 }
 
 #[test]
-fn a_server_rejoins_when_a_poll_reveals_that_a_legacy_neighbor_marked_it_as_failed() {
-    let mut world = converged_star_pool(2);
+fn a_server_rejoins_when_a_version_0_6_neighbor_reports_it_as_failed() {
+    let mut world = converged_pool_with_hub(2);
     let config = Config { notify_down_members: true, ..Config::simple() };
     let hub = world.pools[&server_name(0, 0)].me().clone();
     let mut legacy = Foca::new(hub, config, rand::rngs::StdRng::seed_from_u64(0), PostcardCodec);

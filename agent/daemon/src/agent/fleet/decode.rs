@@ -11,8 +11,8 @@ use agent_core::fleet::applied::NamedDefinition;
 use agent_core::fleet::applied::limits::HubPermissions;
 use agent_core::fleet::desired::ItemKind;
 use agent_core::health::spec::{CheckKind, CheckSpec, ServiceSpec};
-use agent_endpoints::fleet::restrictions::{self, DENIED_FUNCTIONS, is_file_name};
-use agent_local::plugin::settings::{Origin, PluginSettings, parse_plugin_settings as decode_plugin};
+use agent_endpoints::fleet::restrictions::{self, DENIED_FUNCTIONS, is_allowed_template_file_name};
+use agent_local::plugin::settings::{PluginOrigin, PluginSettings, parse_plugin_settings as decode_plugin};
 use agent_template::settings::{Exec, TemplateSettings, decode_agent_templates};
 
 use crate::config::FleetLimits;
@@ -46,26 +46,27 @@ pub(super) fn decode(
         }
         ItemKind::Check => {
             let spec = decode_check(body, &Defaults::file()).map_err(|error| error.to_string())?;
-            // If the check is bound to a service, the hub needs permission for all services, because only the node
-            // knows which service name `service_id` belongs to.
+            // For a service check, require write access to all services. The check names only a service ID, and only
+            // the node can map that ID to a service name.
             match spec.service_id.is_empty() {
                 true => hub
-                    .require_all(Access::Write, |name| Resource::Node(name), "write on all nodes")
+                    .require_wildcard_access(Access::Write, |name| Resource::Node(name), "write on all nodes")
                     .map_err(|error| error.to_string())?,
                 false => hub
-                    .require_all(Access::Write, |name| Resource::Service(name), "write on all services")
+                    .require_wildcard_access(Access::Write, |name| Resource::Service(name), "write on all services")
                     .map_err(|error| error.to_string())?,
             }
             restrict_check(spec, limits).map(DecodedDefinition::Check)
         }
         ItemKind::Template => {
-            // Require the hub to have read access to all keys, nodes and services. A template reads with the agent's
-            // token, and the template's errors can quote the data that it read.
-            hub.require_all(Access::Read, |name| Resource::Key(name), "read on all keys")
+            // A template reads with the agent's token, and its error messages go back to the hub and can quote what it
+            // read. The hub could use that to see any key, node or service. So accept a template only if the hub may
+            // read all of them anyway.
+            hub.require_wildcard_access(Access::Read, |name| Resource::Key(name), "read on all keys")
                 .map_err(|error| error.to_string())?;
-            hub.require_all(Access::Read, |name| Resource::Node(name), "read on all nodes")
+            hub.require_wildcard_access(Access::Read, |name| Resource::Node(name), "read on all nodes")
                 .map_err(|error| error.to_string())?;
-            hub.require_all(Access::Read, |name| Resource::Service(name), "read on all services")
+            hub.require_wildcard_access(Access::Read, |name| Resource::Service(name), "read on all services")
                 .map_err(|error| error.to_string())?;
             let decoded =
                 decode_agent_templates([("template".to_owned(), body.clone())].into_iter().collect())?.templates.pop();
@@ -82,10 +83,11 @@ fn reject_field_if_set(is_set: bool, field: &str) -> Result<(), String> {
 }
 
 fn restrict_plugin(settings: PluginSettings, limits: &FleetLimits) -> Result<PluginSettings, String> {
-    // `limits` needs no check here, because `plugin_memory_max` bounds the memory of all plugins together.
+    // The hub may set any resource limits for the plugin (`PluginSettings::limits`), because the site's
+    // `plugin_memory_max` bounds the memory of all plugins together.
     let PluginSettings { origin, grants, limits: _, trials: _, usable_by: _ } = &settings;
-    reject_field_if_set(matches!(origin, Origin::File(_)), "path")?;
-    match grants.first_key_exceeding(&limits.plugin_allow) {
+    reject_field_if_set(matches!(origin, PluginOrigin::File(_)), "path")?;
+    match grants.first_setting_beyond_limit(&limits.plugin_allow) {
         Some(key) => Err(format!("allow.{key} exceeds the site's fleet.plugin_allow")),
         None => Ok(settings),
     }
@@ -112,8 +114,8 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
         kind,
         token,
         deregister_critical_service_after_ms,
-        // `origin` needs no check here: the agent's local state sets the origin, and decides which effects that origin
-        // is allowed to cause (`agent_core::origin`).
+        // `origin` needs no validation here. The agent's local state sets this field itself, and `agent_core::origin`
+        // decides what a check with that origin may do.
         origin: _,
         permit: _,
         plugin_tls: _,
@@ -147,8 +149,8 @@ fn restrict_check(mut spec: CheckSpec, limits: &FleetLimits) -> Result<CheckSpec
         }
         CheckKind::Docker { .. } => reject_field_if_set(true, "docker_container_id")?,
         CheckKind::Fixed => reject_field_if_set(true, "os_service")?,
-        // The plugin name is not checked here, because each node decides whether the hub may use a plugin from the
-        // node's own configuration.
+        // Accept any plugin name. The name may refer to a plugin in a node's own configuration. That node then checks
+        // whether the hub may use the plugin.
         CheckKind::Plugin { plugin: _, config: _ }
         | CheckKind::Tcp { address: _, use_tls: _, tls: _ }
         | CheckKind::Udp { address: _ }
@@ -204,14 +206,15 @@ fn restrict_template(mut settings: TemplateSettings, limits: &FleetLimits) -> Re
     options.hides_values = true;
     options.denied.extend(DENIED_FUNCTIONS.map(str::to_owned));
     if renderer.is_empty() {
-        // Leave the token secrets empty here. They are filled in when the node builds its `Plan`.
-        let policies = restrictions::check_template(destination, contents, delimiters)?;
+        // Record the ACL policies for which the template requests tokens. The token secrets stay empty for now. The
+        // node fills them in when it builds its `NodePlan`.
+        let policies = restrictions::parse_template_policies(destination, contents, delimiters)?;
         options.policy_tokens.0 = policies.into_iter().map(|policy| (policy, String::new())).collect();
     }
     if let Some(exec) = exec {
         let Exec { command, timeout, .. } = exec.clone();
         reject_field_if_set(*exec != Exec { command: command.clone(), timeout, ..Exec::default() }, "exec")?;
-        restrictions::check_command_timeout(timeout)?;
+        restrictions::validate_command_timeout(timeout)?;
         exec.command = look_up_allowed_command(&command, limits)?.to_vec();
         *command_name = command.concat();
     }
@@ -234,7 +237,9 @@ fn allowed_directory_containing(destination: &str, directories: &[PathBuf]) -> R
         Some((Path::new(directory), rest))
     });
     match below.next() {
-        Some((directory, rest)) if rest.split('/').all(is_file_name) => Ok(directory.display().to_string()),
+        Some((directory, rest)) if rest.split('/').all(is_allowed_template_file_name) => {
+            Ok(directory.display().to_string())
+        }
         Some(_) => Err("each name in the destination must consist of letters, digits and ._-+@, and must not start \
             with a dot"
             .to_owned()),

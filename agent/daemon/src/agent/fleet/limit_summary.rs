@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use agent_core::fleet::applied::NamedDefinition;
 use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
-use agent_core::fleet::report::LimitSummary;
+use agent_core::fleet::report::ReportedLimits;
 use agent_local::plugin::settings::{Grants, parse_grants, parse_plugin_settings};
 use serde_json::Value;
 
 use super::decode::decode;
 use crate::config::FleetLimits;
 
-/// Summarizes the settings of a `fleet` block that can cause a rejection.
-pub(super) fn summarize_fleet_block(limits: &FleetLimits) -> LimitSummary {
+/// Summarizes a `fleet` block. The summary covers the settings that can make the site reject a definition from the hub.
+pub(super) fn summarize_fleet_block(limits: &FleetLimits) -> ReportedLimits {
     let FleetLimits {
         template_directories,
         commands,
@@ -22,7 +22,7 @@ pub(super) fn summarize_fleet_block(limits: &FleetLimits) -> LimitSummary {
         plugin_allow_block,
         http_methods,
         allow_proxies,
-        // The summary omits the remaining settings, because only the nodes enforce them.
+        // The summary omits the fields below, because only the nodes enforce them.
         hub: _,
         usable_plugins: _,
         forward: _,
@@ -33,20 +33,20 @@ pub(super) fn summarize_fleet_block(limits: &FleetLimits) -> LimitSummary {
     } = limits;
     let mut grants = plugin_allow_block.clone();
     grants.retain(|key, _| !key.to_ascii_lowercase().contains("url"));
-    LimitSummary {
+    ReportedLimits {
         directories: Some(template_directories.iter().map(|path| path.display().to_string()).collect()),
         commands: Some(commands.keys().cloned().collect()),
         methods: Some(http_methods.iter().cloned().collect()),
         proxies: Some(*allow_proxies),
         grants: Some(Value::Object(grants).to_string()),
         grants_urls: !plugin_allow.urls.is_empty(),
-        ..LimitSummary::default()
+        ..ReportedLimits::default()
     }
 }
 
-/// Rebuilds a site's limits from its summary. The returned limits never reject anything that the site itself would
-/// accept.
-pub(crate) fn limits_from_summary(summary: &Arc<LimitSummary>) -> SiteLimits {
+/// Rebuilds a site's limits from the summary that the site reported. The result accepts everything that the site
+/// accepts, and possibly more.
+pub(crate) fn limits_from_summary(summary: &Arc<ReportedLimits>) -> SiteLimits {
     let reported = Arc::clone(summary);
     SiteLimits {
         hub: None,
@@ -55,15 +55,17 @@ pub(crate) fn limits_from_summary(summary: &Arc<LimitSummary>) -> SiteLimits {
         kv_value_bytes_max: summary.value_bytes_max.unwrap_or(u64::MAX),
         replaceable_plugins: Default::default(),
         definitions: Arc::new(move |named, hub| {
-            decode(named, &fleet_block_from_summary(&reported, named), hub).map(drop)
+            decode(named, &fleet_limits_from_summary(&reported, named), hub).map(drop)
         }),
         summary: Arc::clone(summary),
     }
 }
 
-/// Rebuilds a `fleet` block from a summary. If the summary omits a limit, that limit is set to permit whatever the
-/// definition in `named` requests.
-fn fleet_block_from_summary(summary: &LimitSummary, named: &NamedDefinition) -> FleetLimits {
+/// Rebuilds a site's `fleet` block from its summary, so that one definition (`named`) can be validated against it.
+///
+/// A limit may be missing from the summary. It is then filled in from the definition itself, so that the definition
+/// passes. For example, if the list of commands is missing, any command in the definition is allowed.
+fn fleet_limits_from_summary(summary: &ReportedLimits, named: &NamedDefinition) -> FleetLimits {
     let body = &named.definition.body;
     let or_requested = |part: &Option<Vec<String>>| part.clone().unwrap_or_else(|| strings_in(body));
     let template_directories = match &summary.directories {
@@ -76,12 +78,12 @@ fn fleet_block_from_summary(summary: &LimitSummary, named: &NamedDefinition) -> 
         commands: or_requested(&summary.commands).into_iter().map(|name| (name.clone(), vec![name])).collect(),
         http_methods: methods.collect(),
         allow_proxies: summary.proxies.unwrap_or(true),
-        plugin_allow: grants_from_summary(summary, body),
+        plugin_allow: plugin_grants_from_summary(summary, body),
         ..FleetLimits::default()
     }
 }
 
-fn grants_from_summary(summary: &LimitSummary, body: &Value) -> Grants {
+fn plugin_grants_from_summary(summary: &ReportedLimits, body: &Value) -> Grants {
     let requested = parse_plugin_settings(body).map(|settings| settings.grants).unwrap_or_default();
     match summary.grants.as_ref().and_then(|json| parse_grants(&serde_json::from_str(json).ok()?).ok()) {
         Some(grants) if summary.grants_urls => Grants { urls: requested.urls, ..grants },
@@ -106,7 +108,7 @@ mod tests {
 
     use super::*;
 
-    fn is_accepted(summary: &LimitSummary, kind: ItemKind, body: &Value) -> bool {
+    fn is_accepted(summary: &ReportedLimits, kind: ItemKind, body: &Value) -> bool {
         let definition = Definition { body: body.clone(), ..Definition::default() };
         let limits = limits_from_summary(&Arc::new(summary.clone()));
         let named = NamedDefinition { kind, name: "/etc/till/a".to_owned(), definition };
@@ -114,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_treated_as_unrestricted_if_the_summary_omits_it() {
+    fn limits_that_a_site_did_not_report_are_not_checked() {
         let empty = summarize_fleet_block(&FleetLimits::default());
         for (kind, body) in [
             (ItemKind::Template, json!({"contents": "x", "destination": "/etc/till/a", "command": "a", "check": "b"})),
@@ -123,12 +125,15 @@ mod tests {
             (ItemKind::Plugin, json!({"allow": {"network": ["10.0.0.1:80"], "urls": ["http://a/v1"]}})),
             (ItemKind::Service, json!({"name": "a", "port": 1, "connect": {"sidecar_service": {}}})),
         ] {
-            assert!(is_accepted(&LimitSummary::default(), kind, &body) && !is_accepted(&empty, kind, &body), "{body}");
+            assert!(
+                is_accepted(&ReportedLimits::default(), kind, &body) && !is_accepted(&empty, kind, &body),
+                "{body}"
+            );
         }
     }
 
     #[test]
-    fn a_limit_summary_omits_command_lines_and_urls() {
+    fn the_limits_that_a_site_reports_contain_no_command_lines_or_urls() {
         let allow = json!({"network": ["10.0.0.0/8:80"], "urls": ["https://chat/hunter2"]});
         let summary = summarize_fleet_block(&FleetLimits {
             commands: [("reload".to_owned(), vec!["login hunter2".to_owned()])].into(),

@@ -2,18 +2,18 @@
 //! node's own configuration.
 //!
 //! ```text
-//! source.rs    gets the definitions from the servers, and stores them in the data directory
-//! decode.rs    decodes one definition within the limits of the `fleet` block
-//! plan.rs      combines the definitions with the node's own configuration
-//! tokens.rs    gives the definitions their ACL tokens
-//! guard.rs     returns to the previous definitions if new ones crash or isolate the agent
-//! progress.rs  runs the templates, and publishes when a revision has settled
-//! fence.rs     keeps the keys of other revisions from the templates
+//! source.rs             gets the definitions from the servers, and stores them in the data directory
+//! decode.rs             decodes one definition within the limits of the `fleet` block
+//! plan.rs               combines the definitions with the node's own configuration
+//! tokens.rs             gives the definitions their ACL tokens
+//! guard.rs              returns to the previous definitions if new ones crash or isolate the agent
+//! progress.rs           runs the templates, and reports when a revision's plugins, templates and checks have results
+//! kv_revision_fence.rs  prevents templates from rendering KV keys of another revision
 //! ```
 
 mod decode;
-mod fence;
 mod guard;
+mod kv_revision_fence;
 mod limit_summary;
 mod plan;
 mod progress;
@@ -27,14 +27,14 @@ use std::sync::Arc;
 
 use agent_cluster::acl::AccessControl;
 use agent_core::fleet::applied::NodeDefinitions;
-use agent_core::fleet::applied::confirmation::NodeGuard;
+use agent_core::fleet::applied::confirmation::DefinitionSafeguard;
 use agent_core::fleet::applied::limits::{HubPermissions, SiteLimits};
 use agent_core::fleet::forward::ForwardPolicy;
-use agent_core::fleet::release::Assignment;
-use agent_core::fleet::report::LimitSummary;
+use agent_core::fleet::release::ReleaseAssignment;
+use agent_core::fleet::report::ReportedLimits;
 use agent_core::fleet::values::selection::ValueSelection;
 use agent_core::local::Input;
-use agent_core::origin::Policy;
+use agent_core::origin::OriginPolicy;
 use agent_core::state::kv::VALUE_BYTES_MAX;
 use agent_endpoints::Api;
 use agent_local::plugin::{PluginDeclarations, Plugins};
@@ -42,11 +42,11 @@ use agent_template::Ledger;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::JoinSet;
 
-pub(super) use fence::RevisionFence;
+pub(super) use kv_revision_fence::KvRevisionFence;
 pub(crate) use limit_summary::limits_from_summary;
 pub(super) use plan::NodeConfig;
-use plan::Plan;
-use source::SiteBundle;
+use plan::NodePlan;
+use source::BundleStatus;
 
 use super::Settings;
 use super::templates::log_message;
@@ -57,8 +57,8 @@ use crate::plugin_updates;
 pub(super) struct StoredHubDefinitions {
     config: NodeConfig,
     received: NodeDefinitions,
-    guard: Option<NodeGuard>,
-    plan: Plan,
+    guard: Option<DefinitionSafeguard>,
+    plan: NodePlan,
     ledger: Ledger,
     data_dir: Option<PathBuf>,
 }
@@ -76,9 +76,9 @@ impl StoredHubDefinitions {
         let config = node_config(settings, declared);
         access.configure_node_tokens(&config.meta, &config.limits.dns_policy);
         let received = source::load(settings.config.data_dir.as_deref()).await;
-        let guard = guard::load_and_record_start(settings.config.data_dir.as_deref(), &received).await;
+        let guard = guard::load_safeguard_and_count_start(settings.config.data_dir.as_deref(), &received).await;
         let ledger = Ledger::open(settings.config.data_dir.clone(), Arc::new(log_message)).await;
-        let plan = guard::plan(&config, &received, SiteBundle::Unconfirmed, guard.as_ref(), access);
+        let plan = guard::build_node_plan(&config, &received, BundleStatus::Unknown, guard.as_ref(), access);
         (settings.local.hub, settings.local.policy) = (Arc::clone(&plan.definitions), Arc::clone(&plan.policy));
         if let Some(plugins) = plugins.filter(|_| plan.plugins != config.plugins) {
             plugins.replace_declarations(plan.plugins.clone());
@@ -87,7 +87,7 @@ impl StoredHubDefinitions {
         StoredHubDefinitions { config, received, guard, plan, ledger, data_dir: settings.config.data_dir.clone() }
     }
 
-    /// Starts the update loops of all plugins.
+    /// Turns the stored definitions into a running `HubDefinitions`. This also starts the update loops of all plugins.
     pub fn start(self, api: &Arc<Api>) -> Arc<HubDefinitions> {
         let StoredHubDefinitions { config, received, guard, plan, ledger, data_dir } = self;
         let plugin_updates = plugin_updates::Deps::new(api, data_dir.as_deref());
@@ -100,7 +100,7 @@ impl StoredHubDefinitions {
             plugin_updates,
             value_selection: watch::Sender::new(received.values.clone()),
             release_assignment: watch::Sender::default(),
-            inputs: Mutex::new(Inputs { config, received, bundle: SiteBundle::Unconfirmed, guard, plugin_loops }),
+            inputs: Mutex::new(NodePlanInputs { config, received, bundle: BundleStatus::Unknown, guard, plugin_loops }),
             ledger,
             refetch: Arc::default(),
             plan: watch::Sender::new(Arc::new(plan)),
@@ -114,26 +114,29 @@ fn node_config(settings: &Settings, plugins: PluginDeclarations) -> NodeConfig {
         name: settings.identity.node_name.clone(),
         meta: settings.adjustable.meta.clone(),
         limits: settings.config.fleet.clone(),
-        policy: Policy::clone(&settings.local.policy),
+        policy: OriginPolicy::clone(&settings.local.policy),
         plugins,
         template_destinations: settings.template_destinations.clone(),
         agent_ports: agent_ports(&settings.config),
     }
 }
 
-/// Adds the plugins and the policy that [`StoredHubDefinitions::load`] would add, but writes nothing.
+/// Prepares `settings.local` for validating the configuration. Adds the declared plugins, including the hub's, and the
+/// policy that limits what definitions may do.
+///
+/// Unlike [`StoredHubDefinitions::load`], this function writes nothing to disk.
 pub(super) async fn add_plugins_for_validation(settings: &mut Settings) {
     let config = node_config(settings, settings.config.plugins.declared.clone());
-    let plan = Plan::build_without_tokens(&config, &source::load(settings.config.data_dir.as_deref()).await);
+    let plan = NodePlan::build_without_tokens(&config, &source::load(settings.config.data_dir.as_deref()).await);
     settings.local.plugins = plan.plugins.keys().map(|name| (name.clone(), None)).collect();
     settings.local.policy = plan.policy;
 }
 
-struct Inputs {
+struct NodePlanInputs {
     config: NodeConfig,
     received: NodeDefinitions,
-    bundle: SiteBundle,
-    guard: Option<NodeGuard>,
+    bundle: BundleStatus,
+    guard: Option<DefinitionSafeguard>,
     /// The update loops of the hub's plugins and of the node's own plugins.
     plugin_loops: JoinSet<()>,
 }
@@ -145,25 +148,31 @@ pub(super) struct HubDefinitions {
     data_dir: Option<PathBuf>,
     /// The dependencies of the plugin update loops; `None` in the simulator.
     plugin_updates: Option<plugin_updates::Deps>,
-    /// The inputs of the plan. The lock is held while a change takes effect.
-    inputs: Mutex<Inputs>,
-    plan: watch::Sender<Arc<Plan>>,
+    /// The configuration and definitions from which `plan` is built. The lock is held while a new `plan` is built and
+    /// applied.
+    inputs: Mutex<NodePlanInputs>,
+    plan: watch::Sender<Arc<NodePlan>>,
     guard_changed: Notify,
-    /// Selects the check metrics that this node sends to the hub. The channel signals on every change of the
-    /// definitions, because a change may add checks.
+    /// Selects the check metrics that this node sends to the hub. This channel wakes its subscribers whenever the
+    /// definitions change, even if the selection stays the same, because there may be new checks.
     pub value_selection: watch::Sender<ValueSelection>,
     /// The releases that this node should run; `None` until a server has responded.
-    pub release_assignment: watch::Sender<Option<Assignment>>,
+    pub release_assignment: watch::Sender<Option<ReleaseAssignment>>,
     /// The record of the files and commands that belong to the hub's templates.
     pub ledger: Ledger,
-    /// Asks for the definitions to be fetched again, because they seem to be outdated.
+    /// Notified when the definitions seem to be outdated. The task that watches them then fetches them again.
     refetch: Arc<Notify>,
 }
 
 impl HubDefinitions {
     /// Watches the site's applied revision and runs its definitions, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(source::watch_definitions(&self), guard::run(&self), progress::run(&self), tokens::run(&self));
+        tokio::join!(
+            source::watch_definitions(&self),
+            guard::run_leader_reachability_tests(&self),
+            progress::apply_node_plans(&self),
+            tokens::apply_token_changes(&self)
+        );
     }
 
     /// Changes the node's own configuration.
@@ -171,46 +180,53 @@ impl HubDefinitions {
         let mut inputs = self.inputs.lock().await;
         change(&mut inputs.config);
         set_site_limits(&self.api, &inputs.config);
-        let Inputs { config, received, .. } = &*inputs;
+        let NodePlanInputs { config, received, .. } = &*inputs;
         if self.api.access.configure_node_tokens(&config.meta, &config.limits.dns_policy) && received.revision > 0 {
             self.api.access.refresh_node_tokens().await;
         }
-        self.replan(&mut inputs).await;
+        self.rebuild_and_apply_plan(&mut inputs).await;
     }
 
-    async fn receive(&self, received: NodeDefinitions, bundle: SiteBundle) {
+    async fn receive_definitions(&self, received: NodeDefinitions, bundle: BundleStatus) {
         let mut inputs = self.inputs.lock().await;
         if inputs.received != received {
             // Refresh the node's tokens first, because ACLs would deny the new definitions until those tokens have the
             // required permissions.
             self.api.access.refresh_node_tokens().await;
-            let Inputs { guard, received: old, .. } = &mut *inputs;
-            guard::update(self, guard, old, &received).await;
+            let NodePlanInputs { guard, received: old, .. } = &mut *inputs;
+            guard::update_definition_safeguard(self, guard, old, &received).await;
             source::store(self.data_dir.as_deref(), &received).await;
             self.value_selection.send_replace(received.values.clone());
         } else if inputs.bundle == bundle {
             return;
         }
         let (revision, timeout) = (received.revision, received.unconfirmed.unwrap_or_default().duration());
-        self.release_assignment.send_replace(Some(Assignment {
+        self.release_assignment.send_replace(Some(ReleaseAssignment {
             revision,
             timeout,
             releases: received.releases.clone(),
         }));
         (inputs.received, inputs.bundle) = (received, bundle);
-        self.replan(&mut inputs).await;
+        self.rebuild_and_apply_plan(&mut inputs).await;
     }
 
-    async fn replan(&self, inputs: &mut Inputs) {
+    async fn rebuild_and_apply_plan(&self, inputs: &mut NodePlanInputs) {
         let old = self.plan.borrow().clone();
-        let new = guard::plan(&inputs.config, &inputs.received, inputs.bundle, inputs.guard.as_ref(), &self.api.access);
+        let new = guard::build_node_plan(
+            &inputs.config,
+            &inputs.received,
+            inputs.bundle,
+            inputs.guard.as_ref(),
+            &self.api.access,
+        );
         if *old == new {
             return;
         }
         let plugins =
             self.api.plugins.as_ref().zip(self.plugin_updates.as_ref()).filter(|_| old.plugins != new.plugins);
-        // Send the policy before replacing the plugins, so that the policy already allows the new plugins' grants.
-        // Ignore send errors, which occur only while the agent shuts down.
+        // Give the local state the new policy, which limits what definitions may do. Do this before replacing the
+        // plugins, so that their new grants are already allowed. Ignore send errors, which occur only while the agent
+        // shuts down.
         if old.policy != new.policy {
             let _ = self.api.local.send(Input::Policy(Arc::clone(&new.policy))).await;
         }
@@ -222,8 +238,8 @@ impl HubDefinitions {
         if old.definitions != new.definitions {
             let _ = self.api.local.send(Input::Hub(Arc::clone(&new.definitions))).await;
         }
-        // Start the update loops after the definitions are sent, so that a new plugin version is tested with the checks
-        // of the same revision.
+        // Start the tasks that update the plugins only now, after the new definitions have been sent. The tasks test
+        // each new plugin version, and must use the checks of the same revision for that.
         if let Some((_, deps)) = plugins {
             plugin_updates::spawn_update_loops(deps, &mut inputs.plugin_loops);
         }
@@ -231,18 +247,19 @@ impl HubDefinitions {
     }
 }
 
-/// Sets the limits that a server enforces on the hub's definitions while it is the leader.
+/// If this agent is a server, stores its limits for validating the hub's definitions. The server uses them whenever it
+/// is the site's leader. Does nothing on a client agent.
 fn set_site_limits(api: &Api, config: &NodeConfig) {
     let Api::Server(server) = api else { return };
     let limits = config.limits.clone();
-    let summary = LimitSummary {
+    let summary = ReportedLimits {
         hub_policy: server.fleet.settings().hub_policy.clone(),
         plugin_trust: api.limits.plugin_trust.clone(),
         value_bytes_max: Some(api.limits.kv_value_bytes_max as u64).filter(|max| *max < VALUE_BYTES_MAX as u64),
         ..limit_summary::summarize_fleet_block(&limits)
     };
     server.fleet.set_site_limits(SiteLimits {
-        summary: Arc::new(summary.for_hub(&config.name)),
+        summary: Arc::new(summary.redact_for_hub(&config.name)),
         hub: limits.hub.clone(),
         permissions: HubPermissions::new(server.fleet.settings().hub_policy.as_deref()),
         plugin_trust: api.limits.plugin_trust.clone(),

@@ -8,20 +8,20 @@ use agent_cluster::acl::{AccessControl, Secret};
 use agent_core::fleet::applied::limits::HubPermissions;
 use agent_core::fleet::applied::{NamedDefinition, NodeDefinitions};
 use agent_core::fleet::desired::{ItemKind, RevisionId};
-use agent_core::fleet::selects;
+use agent_core::fleet::matches_selector;
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::Definitions;
-use agent_core::origin::{self, Author, Effect, Policy};
+use agent_core::origin::{self, DefinitionAuthor, OriginPolicy, PrivilegedAction};
 use agent_local::plugin::PluginDeclarations;
-use agent_local::plugin::settings::{Origin, PluginSettings};
-use agent_template::Assignment;
+use agent_local::plugin::settings::{PluginOrigin, PluginSettings};
+use agent_template::CleanupContext;
 use agent_template::settings::TemplateSettings;
 
 use super::decode::{DecodedDefinition, decode};
-use super::source::SiteBundle;
+use super::source::BundleStatus;
 use crate::config::FleetLimits;
 
-const HUB_AUTHOR: Author<'static> = Author { origin: origin::Origin::Hub, service: "" };
+const HUB_AUTHOR: DefinitionAuthor<'static> = DefinitionAuthor { origin: origin::Origin::Hub, service: "" };
 
 /// The parts of the node's own configuration that affect the hub's definitions.
 #[derive(Clone, Default)]
@@ -29,9 +29,9 @@ pub(in crate::agent) struct NodeConfig {
     pub name: String,
     pub meta: BTreeMap<String, String>,
     pub limits: FleetLimits,
-    /// The policy that limits the effects of definitions by their origin. The plugins and the `fleet` settings have not
-    /// been added to it yet.
-    pub policy: Policy,
+    /// The rules for what a definition may do, depending on its origin. This is the base policy: each `NodePlan` adds
+    /// the plugins and the `fleet` settings to a copy.
+    pub policy: OriginPolicy,
     pub plugins: PluginDeclarations,
     pub template_destinations: Vec<PathBuf>,
     /// The ports on which the agent listens. A hub must not forward these ports.
@@ -40,57 +40,67 @@ pub(in crate::agent) struct NodeConfig {
 
 /// The plugins, services, checks and templates that the node runs for one revision.
 #[derive(Default, PartialEq)]
-pub(super) struct Plan {
+pub(super) struct NodePlan {
     pub revision: RevisionId,
     /// The node's own plugins and the hub's plugins.
     pub plugins: PluginDeclarations,
     /// The plugins whose version the hub chooses.
     pub hub_plugins: BTreeSet<String>,
-    /// The effects that the definitions of each origin are allowed to cause.
-    pub policy: Arc<Policy>,
+    /// The rules for what a definition may do, depending on its origin, such as the hub or the API.
+    pub policy: Arc<OriginPolicy>,
     pub definitions: Arc<Definitions>,
     pub templates: Vec<TemplateSettings>,
     /// The token with which the templates read; empty for the agent's default token.
     pub template_token: Secret,
-    /// The assigned templates and the node's limits. Together they determine which rendered files are reverted.
-    pub assignment: Assignment,
-    /// The status that the servers have reported for the bundle containing these definitions.
-    pub bundle: SiteBundle,
+    /// The templates that the hub has assigned to this node, with the directories and commands that the node permits.
+    /// If a template was rendered earlier but is no longer listed here, its files are reverted.
+    pub template_assignment: CleanupContext,
+    /// The status of the bundle that these definitions came from.
+    pub bundle: BundleStatus,
     /// The definitions that select this node but cannot run, by name, each with the reason.
     pub unusable: Vec<(String, String)>,
 }
 
-impl Plan {
-    pub fn new(config: &NodeConfig, received: &NodeDefinitions, bundle: SiteBundle, access: &AccessControl) -> Plan {
-        let mut plan = Plan::build_without_tokens(config, received);
-        // Only templates depend on the bundle's index, so a plan without templates stores zero as the index. With the
-        // real index, each new bundle index would change the plan and cause the checks to run again.
+impl NodePlan {
+    pub fn new(
+        config: &NodeConfig,
+        received: &NodeDefinitions,
+        bundle: BundleStatus,
+        access: &AccessControl,
+    ) -> NodePlan {
+        let mut plan = NodePlan::build_without_tokens(config, received);
+        // `bundle` contains the Raft index of the applied bundle, which changes with every new bundle. Any change to
+        // the `NodePlan` makes all checks run again, even if only that index has changed. Only templates use the index.
+        // So a node without templates stores zero, which avoids those needless check runs.
         plan.bundle = match bundle {
-            SiteBundle::Applied(_) if plan.templates.is_empty() => SiteBundle::Applied(0),
+            BundleStatus::Applied(_) if plan.templates.is_empty() => BundleStatus::Applied(0),
             bundle => bundle,
         };
         plan.assign_tokens(access);
         plan
     }
 
-    pub(super) fn build_without_tokens(config: &NodeConfig, received: &NodeDefinitions) -> Plan {
-        let policy = Arc::new(Policy { hub_may_call_api: config.limits.allow_agent_api, ..config.policy.clone() });
-        let assignment = Assignment {
+    pub(super) fn build_without_tokens(config: &NodeConfig, received: &NodeDefinitions) -> NodePlan {
+        let policy =
+            Arc::new(OriginPolicy { hub_may_call_api: config.limits.allow_agent_api, ..config.policy.clone() });
+        let template_assignment = CleanupContext {
             destinations: BTreeSet::new(),
             own_destinations: config.template_destinations.clone(),
             directories: config.limits.template_directories.clone(),
             commands: config.limits.commands.clone(),
         };
-        let mut plan = Plan { revision: received.revision, policy, assignment, ..Plan::default() };
+        let mut plan = NodePlan { revision: received.revision, policy, template_assignment, ..NodePlan::default() };
         config.plugins.iter().for_each(|(name, settings)| plan.declare_plugin(config, name, settings.clone()));
         for named in &received.definitions {
-            if selects(&named.definition.nodes, &config.name, &config.meta)
-                && let Err(reason) = plan.add(config, received, named)
+            if matches_selector(&named.definition.nodes, &config.name, &config.meta)
+                && let Err(reason) = plan.add_definition(config, received, named)
             {
                 plan.unusable.push((named.name.clone(), format!("{}: {reason}", named.kind.name())));
-                // Keep an unusable template in the assignment, so that its files are not reverted. The name of a
-                // template definition is its destination path.
-                plan.assignment.destinations.extend((named.kind == ItemKind::Template).then(|| named.name.clone()));
+                // The files of a template are reverted once it disappears from `destinations`. That must not happen to
+                // a template that is still assigned but cannot run, so add its destination path, which is `named.name`.
+                plan.template_assignment
+                    .destinations
+                    .extend((named.kind == ItemKind::Template).then(|| named.name.clone()));
             }
         }
         plan
@@ -102,16 +112,25 @@ impl Plan {
         self.revision == 0 && !has_definitions && self.hub_plugins.is_empty()
     }
 
-    fn add(&mut self, config: &NodeConfig, received: &NodeDefinitions, named: &NamedDefinition) -> Result<(), String> {
-        // Pass the default permissions: only the servers know `wan.hub_policy`, and the leader has already enforced it.
+    fn add_definition(
+        &mut self,
+        config: &NodeConfig,
+        received: &NodeDefinitions,
+        named: &NamedDefinition,
+    ) -> Result<(), String> {
+        // Pass the default `HubPermissions` instead of those from `wan.hub_policy`. Only the servers know that setting,
+        // and the leader has already enforced it.
         match decode(named, &config.limits, &HubPermissions::default())? {
             DecodedDefinition::Plugin(settings) => self.add_plugin(config, received, &named.name, settings)?,
             DecodedDefinition::Services(services) => {
-                services.iter().flat_map(|spec| &spec.checks).try_for_each(|check| self.admit_check(check))?;
+                services
+                    .iter()
+                    .flat_map(|spec| &spec.checks)
+                    .try_for_each(|check| self.authorize_health_check(check))?;
                 Arc::make_mut(&mut self.definitions).services.extend(services);
             }
             DecodedDefinition::Check(check) => {
-                self.admit_check(&check)?;
+                self.authorize_health_check(&check)?;
                 Arc::make_mut(&mut self.definitions).checks.push(check);
             }
             DecodedDefinition::Template(template) => {
@@ -121,7 +140,7 @@ impl Plan {
                 if !template.renderer.is_empty() {
                     self.authorize_plugin_use(&template.renderer)?;
                 }
-                self.assignment.destinations.insert(template.destination.clone());
+                self.template_assignment.destinations.insert(template.destination.clone());
                 self.templates.push(*template);
             }
         }
@@ -136,7 +155,7 @@ impl Plan {
         mut settings: PluginSettings,
     ) -> Result<(), String> {
         if let Some(file) = received.plugin_files.get(name) {
-            settings.origin = Origin::Hub { digest: file.digest, is_undo: received.is_undo };
+            settings.origin = PluginOrigin::Hub { digest: file.digest, is_undo: received.is_undo };
         }
         if let Some(own) = config.plugins.get(name) {
             if !config.limits.replaceable_plugins.contains(name) {
@@ -146,9 +165,9 @@ impl Plan {
             }
             settings = PluginSettings { origin: settings.origin, ..own.clone() };
         }
-        // The hub chooses the plugin's code. Therefore, API ports that are closed to the hub are also closed to every
-        // check that runs the plugin.
-        let is_closed = |port: &u16| !self.policy.allows(HUB_AUTHOR, Effect::ConnectToApi(*port));
+        // The hub may be forbidden to connect to the agent's API ports. It could get around that through this plugin,
+        // because it chooses the plugin's code. So block those ports for the plugin too, whichever check uses it.
+        let is_closed = |port: &u16| !self.policy.allows(HUB_AUTHOR, PrivilegedAction::ConnectToApi(*port));
         settings.grants.closed_ports = self.policy.api_ports.iter().copied().filter(is_closed).collect();
         self.declare_plugin(config, name, settings);
         self.hub_plugins.insert(name.to_owned());
@@ -157,13 +176,13 @@ impl Plan {
 
     fn declare_plugin(&mut self, NodeConfig { limits, .. }: &NodeConfig, name: &str, settings: PluginSettings) {
         let is_listed = limits.usable_plugins.contains(name) || limits.replaceable_plugins.contains(name);
-        let access =
-            settings.access_rules(is_listed || settings.grants.first_key_exceeding(&limits.plugin_allow).is_none());
+        let access = settings
+            .access_rules(is_listed || settings.grants.first_setting_beyond_limit(&limits.plugin_allow).is_none());
         Arc::make_mut(&mut self.policy).plugins.insert(name.to_owned(), access);
         self.plugins.insert(name.to_owned(), settings);
     }
 
-    fn admit_check(&self, check: &CheckSpec) -> Result<(), String> {
+    fn authorize_health_check(&self, check: &CheckSpec) -> Result<(), String> {
         match &check.kind {
             CheckKind::Plugin { plugin, .. } => {
                 self.authorize_plugin_use(plugin)?;
@@ -180,7 +199,7 @@ impl Plan {
         if !self.plugins.contains_key(plugin) {
             return Err(format!("plugin {plugin:?} is not declared on this node"));
         }
-        self.policy.authorize(HUB_AUTHOR, Effect::UsePlugin(plugin)).map_err(|_| {
+        self.policy.authorize(HUB_AUTHOR, PrivilegedAction::UsePlugin(plugin)).map_err(|_| {
             format!(
                 "this node's plugin {plugin:?} has grants beyond fleet.plugin_allow: add it to fleet.usable_plugins"
             )

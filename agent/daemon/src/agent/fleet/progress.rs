@@ -13,26 +13,26 @@ use std::time::Duration;
 use agent_api::template_state::TemplateState;
 use agent_core::backoff::Backoff;
 use agent_core::digest::Digest;
-use agent_core::fleet::report::{NodeProgress, Problem, ProblemKind};
-use agent_core::local::{Input, LocalView, Source};
+use agent_core::fleet::report::{NodeApplyProgress, Problem, ProblemKind};
+use agent_core::local::{DefinitionSource, Input, LocalView};
 use agent_endpoints::Api;
 use agent_endpoints::fleet::restrictions::COMMAND_TIMEOUT_MAX;
-use agent_endpoints::own_api::OwnApi;
+use agent_endpoints::in_process_api::InProcessApi;
 use agent_local::plugin::{ActivationError, PluginSlot};
 use agent_template::settings::{TemplateSettings, decode_agent_templates};
 use agent_template::{Ledger, Settings};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::plan::Plan;
-use super::source::SiteBundle;
-use super::{HubDefinitions, RevisionFence};
+use super::plan::NodePlan;
+use super::source::BundleStatus;
+use super::{HubDefinitions, KvRevisionFence};
 use crate::agent::templates::Templates;
 
 /// A template that has waited this long for a missing key counts as failed.
-const MISSING_DATA_TIMEOUT: Duration = Duration::from_secs(30);
+const TEMPLATE_DATA_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The delay between attempts to revert the files of removed templates and to run the commands of those templates.
-const REMOVAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
+const TEMPLATE_REMOVAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
 const REGISTRATION_DENIED_MESSAGE: &str = "ACLs deny the registration: grant write on it to acl.tokens.config_file_service_registration, \
     or to the agent's default token";
@@ -41,14 +41,14 @@ const REGISTRATION_DENIED_MESSAGE: &str = "ACLs deny the registration: grant wri
 /// tested.
 type PluginOutcomes = BTreeMap<String, Option<Result<Digest, ActivationError>>>;
 
-pub(super) async fn run(hub: &HubDefinitions) {
+pub(super) async fn apply_node_plans(hub: &HubDefinitions) {
     let (mut plans, mut templates, mut was_empty) = (hub.plan.subscribe(), None::<Templates>, true);
     loop {
         let plan = plans.borrow_and_update().clone();
-        let attempt = PlanAttempt::new(hub, &plan);
+        let attempt = NodePlanAttempt::new(hub, &plan);
         let is_idle =
             std::mem::replace(&mut was_empty, plan.is_empty()) && plan.is_empty() && hub.ledger.is_empty().await;
-        attempt.publish(is_idle, Vec::new());
+        attempt.publish_progress(is_idle, Vec::new());
         if let Some(running) = templates.take() {
             running.stop_within(COMMAND_TIMEOUT_MAX).await;
         }
@@ -56,39 +56,41 @@ pub(super) async fn run(hub: &HubDefinitions) {
         tokio::select! {
             biased;
             changed = plans.changed() => if changed.is_err() { return },
-            () = attempt.publish_progress_until_outdated(&mut templates), if !is_idle => {}
+            () = attempt.apply_plan_until_plugins_change(&mut templates), if !is_idle => {}
         }
     }
 }
 
-/// One attempt to apply a plan.
-struct PlanAttempt<'a> {
+/// One attempt to put a revision's plugins, templates and checks into effect on this node.
+struct NodePlanAttempt<'a> {
     api: &'a Arc<Api>,
-    plan: &'a Plan,
+    plan: &'a NodePlan,
     hub: &'a HubDefinitions,
     ledger: &'a Ledger,
     slots: Vec<Arc<PluginSlot>>,
 }
 
-impl<'a> PlanAttempt<'a> {
-    fn new(hub: &'a HubDefinitions, plan: &'a Plan) -> PlanAttempt<'a> {
+impl<'a> NodePlanAttempt<'a> {
+    fn new(hub: &'a HubDefinitions, plan: &'a NodePlan) -> NodePlanAttempt<'a> {
         let (api, ledger) = (&hub.api, &hub.ledger);
         let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
         let renderers = plan.templates.iter().map(|template| &template.renderer);
         let slots = plan.hub_plugins.iter().chain(renderers).filter_map(|name| slots.get(name).cloned()).collect();
-        PlanAttempt { api, plan, hub, ledger, slots }
+        NodePlanAttempt { api, plan, hub, ledger, slots }
     }
 
-    /// Publishes the node's progress. Returns as soon as the outcome of a plugin changes, because the template and
-    /// check results are then outdated.
-    async fn publish_progress_until_outdated(&self, templates: &mut Option<Templates>) {
+    /// Applies the `NodePlan` step by step, and publishes the node's progress.
+    ///
+    /// A plugin can change in the meantime, for example when another version is loaded. The results of the templates
+    /// and checks may come from the old plugin, so this function then returns, and the caller starts over.
+    async fn apply_plan_until_plugins_change(&self, templates: &mut Option<Templates>) {
         let outcomes = self.wait_for_plugin_outcomes(|outcomes| outcomes.values().all(Option::is_some)).await;
         let rest = async {
-            let are_taken_back = self.revert_removed_template_files().await;
+            let are_taken_back = self.revert_files_of_removed_templates().await;
             self.start_templates(templates).await;
-            self.wait_until_rendered().await;
-            let are_removed = self.run_removal_commands().await && are_taken_back;
-            tokio::join!(self.retry_removals(are_removed), self.run_checks_forever(&outcomes));
+            self.wait_for_templates().await;
+            let are_removed = self.run_commands_of_removed_templates().await && are_taken_back;
+            tokio::join!(self.retry_template_removals(are_removed), self.track_health_checks(&outcomes));
         };
         tokio::select! {
             biased;
@@ -97,43 +99,51 @@ impl<'a> PlanAttempt<'a> {
         }
     }
 
-    /// Reverts the files of removed templates, unless the plan may be outdated. Returns `true` if no retry is needed.
-    async fn revert_removed_template_files(&self) -> bool {
+    /// Reverts the files of removed templates. Returns `true` if no retry is needed.
+    ///
+    /// Does nothing until a server has responded. Before that, the node cannot be sure which templates were removed.
+    async fn revert_files_of_removed_templates(&self) -> bool {
         match self.plan.bundle {
-            SiteBundle::Unconfirmed => {}
-            SiteBundle::Absent => self.ledger.release_files().await,
-            SiteBundle::Applied(_) | SiteBundle::Suspended => {
-                return self.ledger.take_back_files(&self.plan.assignment).await;
+            BundleStatus::Unknown => {}
+            BundleStatus::Absent => self.ledger.stop_tracking_files().await,
+            BundleStatus::Applied(_) | BundleStatus::Suspended => {
+                return self.ledger.revert_removed_templates(&self.plan.template_assignment).await;
             }
         }
         true
     }
 
-    /// Runs the commands of removed templates, unless the plan may be outdated. Returns `true` if no retry is needed.
-    async fn run_removal_commands(&self) -> bool {
-        self.plan.bundle == SiteBundle::Unconfirmed || self.ledger.run_removal_commands(&self.plan.assignment).await
+    /// Runs the commands of removed templates, once their files have been reverted. Returns `true` if no retry is
+    /// needed.
+    ///
+    /// Does nothing until a server has responded. Before that, the node cannot be sure which templates were removed.
+    async fn run_commands_of_removed_templates(&self) -> bool {
+        self.plan.bundle == BundleStatus::Unknown
+            || self.ledger.run_cleanup_commands(&self.plan.template_assignment).await
     }
 
-    async fn retry_removals(&self, mut is_done: bool) {
-        let mut backoff = REMOVAL_BACKOFF;
+    async fn retry_template_removals(&self, mut is_done: bool) {
+        let mut backoff = TEMPLATE_REMOVAL_BACKOFF;
         while !is_done {
             sleep(backoff.next_delay()).await;
-            let are_taken_back = self.revert_removed_template_files().await;
-            is_done = self.run_removal_commands().await && are_taken_back;
+            let are_taken_back = self.revert_files_of_removed_templates().await;
+            is_done = self.run_commands_of_removed_templates().await && are_taken_back;
         }
     }
 
-    async fn run_checks_forever(&self, outcomes: &PluginOutcomes) {
+    async fn track_health_checks(&self, outcomes: &PluginOutcomes) {
         loop {
-            self.run_checks(outcomes).await;
-            self.publish(false, Vec::new());
+            self.rerun_health_checks(outcomes).await;
+            self.publish_progress(false, Vec::new());
         }
     }
 
-    /// Runs the checks again, and publishes their progress. If any templates were still waiting for data when this
-    /// function was called, it returns once those templates are rendered. The check results then predate the rendered
-    /// files, so the caller reruns the checks.
-    async fn run_checks(&self, outcomes: &PluginOutcomes) {
+    /// Asks the agent to rerun the health checks, and then publishes the node's progress whenever it changes.
+    ///
+    /// Normally this function never returns. The exception is when a template is still waiting for data, so that the
+    /// checks run too early to see its file. The function then returns as soon as all templates are rendered, and the
+    /// caller starts another round of checks.
+    async fn rerun_health_checks(&self, outcomes: &PluginOutcomes) {
         let (mut template_changes, mut file_problems) = (self.api.hub_templates.changes(), self.ledger.problems());
         let are_rendered = || self.api.hub_templates.all().iter().all(TemplateState::is_settled);
         let were_rendered = are_rendered();
@@ -145,7 +155,7 @@ impl<'a> PlanAttempt<'a> {
             if !were_rendered && are_rendered() {
                 return;
             }
-            self.publish(view.hub.is_settled, problems);
+            self.publish_progress(view.hub.is_settled, problems);
             let is_idle = view.hub.is_settled && self.plan.is_empty();
             tokio::select! {
                 biased;
@@ -171,8 +181,8 @@ impl<'a> PlanAttempt<'a> {
         }
     }
 
-    /// Starts a new template runner. A fence prevents the runner from rendering KV keys that belong to a revision other
-    /// than this plan's. The runner does not rewrite unchanged files.
+    /// Starts a new template runner, which does not rewrite unchanged files. A `KvRevisionFence` ensures that the
+    /// runner renders only KV keys of the revision that is being applied.
     async fn start_templates(&self, templates: &mut Option<Templates>) {
         let states = &self.api.hub_templates;
         if self.plan.templates.is_empty() {
@@ -183,13 +193,14 @@ impl<'a> PlanAttempt<'a> {
         let with_ledger = |template| TemplateSettings { ledger: Some(self.ledger.clone()), ..template };
         let assigned = self.plan.templates.iter().cloned().map(with_ledger).collect();
         let settings = Settings { templates: assigned, max_stale: Duration::ZERO, ..defaults };
-        let fence = RevisionFence::new(Arc::clone(self.api), self.plan.bundle, Arc::clone(&self.hub.refetch));
-        let api = OwnApi::new(Arc::clone(self.api)).with_token(&self.plan.template_token.0);
-        *templates = Some(Templates::start_with_fence(settings, api, Arc::clone(states), Some(Arc::new(fence))).await);
+        let fence = KvRevisionFence::new(Arc::clone(self.api), self.plan.bundle, Arc::clone(&self.hub.refetch));
+        let api = InProcessApi::new(Arc::clone(self.api)).with_token(&self.plan.template_token.0);
+        *templates =
+            Some(Templates::start_with_revision_fence(settings, api, Arc::clone(states), Some(Arc::new(fence))).await);
     }
 
-    async fn wait_until_rendered(&self) {
-        let (states, deadline) = (&self.api.hub_templates, Instant::now() + MISSING_DATA_TIMEOUT);
+    async fn wait_for_templates(&self) {
+        let (states, deadline) = (&self.api.hub_templates, Instant::now() + TEMPLATE_DATA_WAIT_MAX);
         let mut changes = states.changes();
         loop {
             let is_late = Instant::now() >= deadline;
@@ -210,16 +221,17 @@ impl<'a> PlanAttempt<'a> {
         }
     }
 
-    fn problem(&self, kind: ProblemKind, name: &str, detail: impl ToString) -> Problem {
+    fn new_problem(&self, kind: ProblemKind, name: &str, detail: impl ToString) -> Problem {
         let node = self.api.identity.node_name.clone();
         Problem { kind, node, service: String::new(), name: name.to_owned(), detail: detail.to_string() }
     }
 
     fn problems(&self, outcomes: &PluginOutcomes, view: &LocalView) -> Vec<Problem> {
         let definition =
-            |name: &str, detail: &dyn ToString| self.problem(ProblemKind::Definition, name, detail.to_string());
+            |name: &str, detail: &dyn ToString| self.new_problem(ProblemKind::Definition, name, detail.to_string());
         let mut problems: Vec<_> = view.hub.refused.iter().map(|(id, refusal)| definition(id, refusal)).collect();
-        let is_from_hub = |id: &&String| view.services.get(*id).is_some_and(|service| service.source == Source::Hub);
+        let is_from_hub =
+            |id: &&String| view.services.get(*id).is_some_and(|service| service.source == DefinitionSource::Hub);
         let is_of_registered =
             |id: &&String| view.checks.get(*id).is_some_and(|check| !view.blocked.contains(&check.check.service_id));
         let blocked =
@@ -227,19 +239,19 @@ impl<'a> PlanAttempt<'a> {
         problems.extend(blocked.map(|id| definition(id, &REGISTRATION_DENIED_MESSAGE)));
         for (name, outcome) in outcomes {
             if let Some(Err(reason)) = outcome {
-                problems.push(self.problem(ProblemKind::Plugin, name, reason));
+                problems.push(self.new_problem(ProblemKind::Plugin, name, reason));
             }
         }
         for state in self.api.hub_templates.all().iter() {
             if let Some(error) = state.site_problem() {
-                problems.push(self.problem(ProblemKind::Template, &state.destination, error));
+                problems.push(self.new_problem(ProblemKind::Template, &state.destination, error));
             } else if !state.is_settled() && !state.waits_for.is_empty() {
                 let detail = format!("the template is waiting for {}", state.waits_for.join(", "));
-                problems.push(self.problem(ProblemKind::Template, &state.destination, detail));
+                problems.push(self.new_problem(ProblemKind::Template, &state.destination, detail));
             }
         }
         for (destination, detail) in self.ledger.problems().borrow().iter() {
-            let problem = self.problem(ProblemKind::Template, destination, detail);
+            let problem = self.new_problem(ProblemKind::Template, destination, detail);
             if problems.iter().all(|known| known.identity() != problem.identity()) {
                 problems.push(problem);
             }
@@ -247,10 +259,11 @@ impl<'a> PlanAttempt<'a> {
         problems
     }
 
-    fn publish(&self, settled: bool, more: Vec<Problem>) {
+    fn publish_progress(&self, settled: bool, more: Vec<Problem>) {
         let unusable =
-            self.plan.unusable.iter().map(|(name, reason)| self.problem(ProblemKind::Definition, name, reason));
-        let progress = NodeProgress { revision: self.plan.revision, settled, problems: unusable.chain(more).collect() };
+            self.plan.unusable.iter().map(|(name, reason)| self.new_problem(ProblemKind::Definition, name, reason));
+        let progress =
+            NodeApplyProgress { revision: self.plan.revision, settled, problems: unusable.chain(more).collect() };
         self.api.hub_progress.send_if_modified(|last| {
             let is_new =
                 |problem: &&Problem| problem.kind == ProblemKind::Definition && !last.problems.contains(problem);

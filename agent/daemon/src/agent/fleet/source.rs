@@ -9,7 +9,7 @@ use agent_api::{Call, Error};
 use agent_compat::go::escape_path;
 use agent_core::fleet::applied::{self, NodeDefinitions};
 use agent_core::state::tables::Index;
-use agent_endpoints::own_api::OwnApi;
+use agent_endpoints::in_process_api::InProcessApi;
 use agent_endpoints::{Api, ServerApi};
 use agent_runtime::durable_file;
 use agent_runtime::task::spawn_blocking;
@@ -26,17 +26,18 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The status of the site's applied bundle, as reported by the servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum SiteBundle {
+pub(super) enum BundleStatus {
     /// No server has responded since the agent started, so the stored definitions may be outdated.
     #[default]
-    Unconfirmed,
-    /// No hub provides a desired state. After the first revision is undone, the status is not `Absent`, because the
-    /// undo applies an empty bundle.
+    Unknown,
+    /// The site has no bundle, because no hub provides a desired state.
+    ///
+    /// An empty bundle is not `Absent`. For example, undoing the first revision applies an empty bundle.
     Absent,
-    /// The definitions are those of the bundle that was current at this index.
+    /// The node's definitions come from the site's applied bundle, as of this Raft index.
     Applied(Index),
-    /// This node has suspended the bundle's definitions and runs the previous definitions. The site no longer has the
-    /// KV keys that belong to the previous definitions.
+    /// This node has suspended the bundle's definitions, and runs the previous definitions instead. Their templates
+    /// must not read the site's KV keys, because those keys now belong to the newer bundle.
     Suspended,
 }
 
@@ -71,13 +72,13 @@ pub(super) async fn store(data_dir: Option<&Path>, definitions: &NodeDefinitions
 
 pub(super) async fn watch_definitions(hub: &HubDefinitions) {
     match &*hub.api {
-        Api::Server(server) => watch_local_store(hub, server).await,
-        Api::Client(_) => watch_through_servers(hub).await,
+        Api::Server(server) => watch_definitions_in_store(hub, server).await,
+        Api::Client(_) => watch_definitions_via_servers(hub).await,
     }
 }
 
-async fn watch_local_store(hub: &HubDefinitions, server: &ServerApi) {
-    let mut changed = server.store.watch(&[applied::topic()]);
+async fn watch_definitions_in_store(hub: &HubDefinitions, server: &ServerApi) {
+    let mut changed = server.store.watch(&[applied::applied_bundle_topic()]);
     loop {
         let has_received =
             hub.inputs.lock().await.received != NodeDefinitions::default() || !hub.ledger.is_empty().await;
@@ -88,9 +89,9 @@ async fn watch_local_store(hub: &HubDefinitions, server: &ServerApi) {
                 sleep(RETRY_INTERVAL).await;
             }
             let state = server.store.snapshot();
-            let bundle = state.applied_bundle_record().map(|_| SiteBundle::Applied(state.applied_index()));
-            let definitions = agent_endpoints::fleet::definitions::decode(state).await;
-            hub.receive(definitions, bundle.unwrap_or(SiteBundle::Absent)).await;
+            let bundle = state.applied_bundle_record().map(|_| BundleStatus::Applied(state.applied_bundle_index()));
+            let definitions = agent_endpoints::fleet::definitions::decode_applied_definitions(state).await;
+            hub.receive_definitions(definitions, bundle.unwrap_or(BundleStatus::Absent)).await;
         }
         tokio::select! {
             biased;
@@ -101,7 +102,7 @@ async fn watch_local_store(hub: &HubDefinitions, server: &ServerApi) {
 }
 
 /// The request for this node's definitions.
-pub(super) fn definitions_call(api: &Api) -> Call {
+pub(super) fn definitions_request(api: &Api) -> Call {
     Call::get(format!("/v1/internal/hub-definitions/{}", escape_path(&api.identity.node_name)))
 }
 
@@ -113,9 +114,9 @@ fn decode_response(body: &[u8]) -> serde_json::Result<(NodeDefinitions, bool)> {
     Ok((serde_json::from_value(fields.into())?, has_bundle))
 }
 
-async fn watch_through_servers(hub: &HubDefinitions) {
-    let client = OwnApi::new(Arc::clone(&hub.api)).agent_client();
-    let request = client.request(definitions_call(&hub.api), |raw| match raw.status {
+async fn watch_definitions_via_servers(hub: &HubDefinitions) {
+    let client = InProcessApi::new(Arc::clone(&hub.api)).agent_client();
+    let request = client.request(definitions_request(&hub.api), |raw| match raw.status {
         // Servers of version 0.6 do not support desired state.
         404 => Ok(None),
         _ => decode_response(&raw.ok()?.body).map(Some).map_err(|error| Error::Decode(error.to_string())),
@@ -137,8 +138,8 @@ async fn watch_through_servers(hub: &HubDefinitions) {
             Ok(response) => {
                 has_warned = false;
                 if let Some((definitions, has_bundle)) = response.value {
-                    let bundle = if has_bundle { SiteBundle::Applied(response.index) } else { SiteBundle::Absent };
-                    hub.receive(definitions, bundle).await;
+                    let bundle = if has_bundle { BundleStatus::Applied(response.index) } else { BundleStatus::Absent };
+                    hub.receive_definitions(definitions, bundle).await;
                 }
             }
             Err(error) if error.status() == Some(403) && !std::mem::replace(&mut has_warned, true) => {

@@ -11,7 +11,7 @@ use agent_local::plugin::settings::{parse_grants, parse_plugin_settings};
 use serde_json::{Value, json};
 
 use super::decode::{DecodedDefinition, decode};
-use super::plan::{NodeConfig, Plan};
+use super::plan::{NodeConfig, NodePlan};
 use crate::config::FleetLimits;
 
 fn limits() -> FleetLimits {
@@ -40,7 +40,7 @@ fn valid_definition_with_fields(kind: ItemKind, fields: Value) -> NamedDefinitio
     named_definition(kind, "x", body)
 }
 
-fn decode_error_message(definition: &NamedDefinition, limits: &FleetLimits) -> String {
+fn rejection_message(definition: &NamedDefinition, limits: &FleetLimits) -> String {
     decode(definition, limits, &HubPermissions::default()).err().unwrap_or_default()
 }
 
@@ -53,8 +53,8 @@ fn by_default_a_hub_cannot_write_files_run_commands_or_grant_permissions_to_plug
         (Plugin, json!({"allow": {"network": ["10.1.0.0/16:85"], "urls": ["http://a/v1/b"]}}), "fleet.plugin_allow"),
     ] {
         let definition = valid_definition_with_fields(kind, fields);
-        assert!(decode_error_message(&definition, &FleetLimits::default()).contains(setting), "{definition:?}");
-        assert_eq!(decode_error_message(&definition, &limits()), "");
+        assert!(rejection_message(&definition, &FleetLimits::default()).contains(setting), "{definition:?}");
+        assert_eq!(rejection_message(&definition, &limits()), "");
     }
 }
 
@@ -93,13 +93,13 @@ fn a_hub_definition_cannot_exceed_the_fleet_limits_of_the_site() {
         (Plugin, json!({"allow": {"state": true}}), "allow.state"),
     ] {
         let definition = valid_definition_with_fields(kind, fields);
-        let error = decode_error_message(&definition, &limits());
+        let error = rejection_message(&definition, &limits());
         assert!(error.contains(expected), "{definition:?}: {error}");
     }
 }
 
 #[test]
-fn a_command_name_resolves_to_the_command_that_the_site_configured() {
+fn a_command_name_from_the_hub_is_replaced_by_the_command_line_in_the_fleet_block() {
     let decoded =
         |kind, fields| decode(&valid_definition_with_fields(kind, fields), &limits(), &HubPermissions::default());
     let Ok(DecodedDefinition::Template(template)) = decoded(Template, json!({"check": "test", "command": "test"}))
@@ -113,7 +113,7 @@ fn a_command_name_resolves_to_the_command_that_the_site_configured() {
 }
 
 #[test]
-fn a_definition_from_the_hub_is_rejected_unless_the_acl_policy_for_the_hub_allows_it() {
+fn a_definition_is_rejected_if_wan_hub_policy_does_not_allow_it() {
     let rules = parse(r#"service "till" { policy = "write" }"#, RuleSyntax::Current).unwrap();
     let is_allowed = |kind, fields| {
         decode(&valid_definition_with_fields(kind, fields), &limits(), &HubPermissions::new(Some(&rules))).is_ok()
@@ -136,7 +136,7 @@ fn a_hub_can_use_or_replace_a_local_plugin_only_if_the_site_allows_it() {
         ..NodeDefinitions::default()
     };
     let outcome = |config: &NodeConfig| {
-        let plan = Plan::build_without_tokens(config, &received);
+        let plan = NodePlan::build_without_tokens(config, &received);
         assert_eq!(plan.plugins["redis"].grants, own.grants);
         (plan.plugins["redis"].origin.is_hub(), plan.definitions.checks.len(), plan.unusable.len())
     };

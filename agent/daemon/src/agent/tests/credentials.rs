@@ -4,7 +4,7 @@
 use agent_cluster::ca::{EnrollRequest, EnrollResponse, InvitationCredential, RenewalCredential};
 use agent_cluster::wan::exchange;
 use agent_core::ca::enrollment::AlternativeNames;
-use agent_core::ca::invitation::{Invitation, PREFIX};
+use agent_core::ca::invitation::{INVITATION_PREFIX, Invitation};
 use agent_tls::issue::CertificateKeyPair;
 use agent_tls::test_files::Files;
 use base64::Engine;
@@ -13,7 +13,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
-use super::secured::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
+use super::secured_server::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
 use super::*;
 
 #[tokio::test]
@@ -101,7 +101,10 @@ async fn a_wan_join_with_an_invitation_requires_acl_write() {
     let status = move |token: &str| {
         let mut connection =
             real::http::Connection::from_stream(std::net::TcpStream::connect(address).unwrap()).unwrap();
-        connection.request("PUT", &format!("/v1/agent/join/{PREFIX}damaged?wan=1&token={token}"), b"").unwrap().status
+        connection
+            .request("PUT", &format!("/v1/agent/join/{INVITATION_PREFIX}damaged?wan=1&token={token}"), b"")
+            .unwrap()
+            .status
     };
     let statuses = spawn_blocking(move || [status(&token), status(&root)]).await.unwrap();
     assert_eq!(statuses, [403, 500], "only the management token gets as far as parsing the invitation");
@@ -136,7 +139,7 @@ async fn a_datacenter_cannot_reuse_its_invitation_under_another_name() {
 async fn start_server_with_acls() -> (SecuredServer, String) {
     let server = SecuredServer::start(built_in_ca_tls(), |settings| {
         settings.config.agent_tls.gives_certificates = true;
-        (settings.access.enabled, settings.access.default) = (true, agent_core::acl::Default::Deny);
+        (settings.access.enabled, settings.access.default) = (true, agent_core::acl::DefaultPolicy::Deny);
     })
     .await;
     let root = server.call("", Method::PUT, "/v1/acl/bootstrap", json!({})).await.unwrap();

@@ -7,7 +7,7 @@ use agent_cluster::rpc::frame::{ProxyAddress, ReplyHead};
 use agent_cluster::rpc::tunnel::{PortForwardRequest, TunnelTarget};
 use agent_cluster::rpc::wire::{FrameKind, PREAMBLE, encode_header};
 use agent_cluster::rpc::{
-    CallError, CatalogRequestHead, DnsHead, HttpHead, Lane, PeerIdentity, Pool, RequestHead, enroll,
+    CallError, CatalogRequestHead, DnsHead, HttpHead, PeerIdentity, Pool, RequestHead, TrafficLane, enroll,
 };
 use agent_cluster::wan::exchange::WanRequest;
 use agent_compat::cidr::Cidr;
@@ -22,7 +22,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::secured::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
+use super::secured_server::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
 use super::*;
 
 const PORT_ACCESS_TABLE: &str = include_str!("../../../../../tests/cases/ports.txt");
@@ -38,7 +38,7 @@ const HANDLER_ERRORS: [&str; 6] = [
 ];
 
 /// The errors that show that the port rejected the caller.
-const CALLER_REJECTION_ERRORS: [&str; 9] = [
+const ACCESS_DENIED_ERRORS: [&str; 9] = [
     "presented no certificate",
     "does not permit this request",
     "is not valid for node",
@@ -51,7 +51,7 @@ const CALLER_REJECTION_ERRORS: [&str; 9] = [
 ];
 
 #[test]
-fn the_port_table_lists_every_rpc_and_wan_message() {
+fn ports_txt_lists_every_rpc_and_wan_message() {
     let nested = |name: String| match name.as_str() {
         "Raft" => enum_variant_names::<Rpc>("Raft."),
         "Catalog" | "CatalogAs" => enum_variant_names::<CatalogRequestHead>(&format!("{name}.")),
@@ -69,7 +69,7 @@ fn the_port_table_lists_every_rpc_and_wan_message() {
 }
 
 #[tokio::test]
-async fn the_rpc_port_accepts_only_the_callers_listed_in_the_port_table() {
+async fn the_rpc_port_accepts_only_the_callers_listed_in_ports_txt() {
     let (files, peers) = (Files::new(), Files::new());
     let server = SecuredServer::start(tls_with_certificate(&files, "server.dc1.consul"), |_| {}).await;
     let callers = [
@@ -91,7 +91,7 @@ async fn the_rpc_port_accepts_only_the_callers_listed_in_the_port_table() {
 }
 
 #[tokio::test]
-async fn the_rpc_port_accepts_no_request_before_hello() {
+async fn the_rpc_port_rejects_requests_until_the_caller_has_identified_itself() {
     let server = SecuredServer::start(built_in_ca_tls(), |_| {}).await;
     for head in port_table_rows("8300").filter_map(|row| sample_rpc_head(row[0])) {
         let body = postcard::to_allocvec(&head).unwrap();
@@ -107,7 +107,7 @@ async fn the_rpc_port_accepts_no_request_before_hello() {
 }
 
 #[tokio::test]
-async fn the_wan_port_accepts_only_the_callers_listed_in_the_port_table() {
+async fn the_wan_port_accepts_only_the_callers_listed_in_ports_txt() {
     let (files, strangers, peers) = (Files::new(), Files::new(), Files::new());
     let server = SecuredServer::start(tls_with_certificate(&files, "server.dc1.consul"), |_| {}).await;
     let token = server.call("", Method::POST, "/v1/peering/token", json!({"PeerName": "p"})).await.unwrap();
@@ -163,7 +163,7 @@ async fn quic_ports_validate_the_client_address_before_the_handshake() {
             (tls.cert_file.clone(), tls.key_file.clone());
     })
     .await;
-    for port in [server.wan, server.agent.dns().encrypted_addresses()[0].1] {
+    for port in [server.wan, server.agent.dns().encrypted_dns_addresses()[0].1] {
         let (relay, mut packet) = (UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap(), [0; 2048]);
         let length = tokio::select! {
             biased;
@@ -177,7 +177,7 @@ async fn quic_ports_validate_the_client_address_before_the_handshake() {
 }
 
 #[tokio::test]
-async fn the_rpc_port_limits_connections_and_handshake_time() {
+async fn the_rpc_port_closes_connections_that_exceed_the_limit_or_never_handshake() {
     let server = SecuredServer::start(built_in_ca_tls(), |settings| {
         settings.config.agent_tls.limits.connections_per_client_max = 1;
         settings.config.agent_tls.limits.handshake_timeout = Duration::MAX;
@@ -200,15 +200,15 @@ fn port_table_rows(port: &str) -> impl Iterator<Item = Vec<&'static str>> {
     PORT_ACCESS_TABLE.lines().filter_map(move |line| Some(line.strip_prefix(port)?.split_whitespace().collect()))
 }
 
-/// Describes the mismatch between `result` and the table's expected value, or returns `None` if they match. An
-/// unexpected error is a mismatch whether the table says `yes` or `no`.
+/// Describes how `result` differs from the expectation in `ports.txt`, or returns `None` if they match. The expectation
+/// is `yes` if the caller is permitted, and `no` if not. An unrecognized error matches neither.
 fn describe_table_mismatch(row: &[&str], column: usize, result: &Result<(), String>) -> Option<String> {
     let is_among =
         |errors: &[&str]| result.as_ref().is_err_and(|error| errors.iter().any(|known| error.contains(known)));
     let matches = if row[column] == "yes" {
         result.is_ok() || is_among(&HANDLER_ERRORS)
     } else {
-        is_among(&CALLER_REJECTION_ERRORS)
+        is_among(&ACCESS_DENIED_ERRORS)
     };
     (!matches).then(|| format!("{} from caller {column}: expected {}, got {result:?}", row[0], row[column]))
 }
@@ -222,8 +222,11 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
         "Enrol" => enroll(pool.tls().connect(&*env.network, to).await.map_err(|error| error.to_string())?, "".into())
             .await
             .map(drop),
-        // The pool sends `Hello` first, and sends the request only if `Hello` is accepted.
-        "Hello" => pool.call(to, Lane::Requests, &RequestHead::Http(http_head()), "".into()).await.map(drop),
+        // `Hello` is not sent directly here. The RPC connection pool sends it on each new connection, and continues
+        // only if the server accepts it. An ordinary request therefore tests `Hello` too.
+        "Hello" => {
+            pool.call(to, TrafficLane::Requests, &RequestHead::Http(sample_http_head()), "".into()).await.map(drop)
+        }
         "Tunnel.Datacenter" => {
             pool.tunnel(to, &TunnelTarget::Datacenter("nowhere".into()), &sample_proxy_address()).await.map(drop)
         }
@@ -239,8 +242,9 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
             let node = if name.ends_with("+other") { "other" } else { "caller" };
             let command = Command::Deregister { node: node.into(), service_id: None, check_id: None };
             let payload = if name.contains(".Write") { postcard::to_allocvec(&command).unwrap() } else { Vec::new() };
-            let answer =
-                pool.call(to, Lane::Requests, &sample_rpc_head(name).expect("add a sample"), payload.into()).await;
+            let answer = pool
+                .call(to, TrafficLane::Requests, &sample_rpc_head(name).expect("add a sample"), payload.into())
+                .await;
             answer.and_then(|answer| match answer.head_and_payload().unwrap().0 {
                 ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
                 _ => Ok(()),
@@ -262,9 +266,9 @@ fn sample_rpc_head(name: &str) -> Option<RequestHead<'static>> {
     };
     Some(match kind {
         "Raft" => RequestHead::Raft(serde_json::from_value(detail.into()).unwrap()),
-        "Http" => RequestHead::Http(http_head()),
-        "Dns" => RequestHead::Dns(dns_head()),
-        "DnsAs" => RequestHead::DnsAs("token", dns_head()),
+        "Http" => RequestHead::Http(sample_http_head()),
+        "Dns" => RequestHead::Dns(sample_dns_head()),
+        "DnsAs" => RequestHead::DnsAs("token", sample_dns_head()),
         "Catalog" => RequestHead::Catalog(catalog()),
         "CatalogAs" => RequestHead::CatalogAs("token", catalog()),
         "NodeTokens" => RequestHead::NodeTokens,
@@ -275,13 +279,13 @@ fn sample_rpc_head(name: &str) -> Option<RequestHead<'static>> {
 async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &str) -> Result<(), String> {
     let asks = match name {
         "Greeting" => return caller.send_handshake(datacenter, None).await,
-        "Http+relay" => return caller.send(vec!["nowhere".into()], WanRequest::Http(http_head())).await,
-        "Sibling" => sibling_request(),
-        "Sibling+relay" => return caller.send(vec!["nowhere".into()], sibling_request()).await,
+        "Http+relay" => return caller.send(vec!["nowhere".into()], WanRequest::Http(sample_http_head())).await,
+        "Sibling" => sample_sibling_request(),
+        "Sibling+relay" => return caller.send(vec!["nowhere".into()], sample_sibling_request()).await,
         "Exchange" => WanRequest::Exchange,
         "Pool" => WanRequest::Pool,
-        "Http" => WanRequest::Http(http_head()),
-        "Dns" => WanRequest::Dns { head: dns_head(), wan_addresses: false },
+        "Http" => WanRequest::Http(sample_http_head()),
+        "Dns" => WanRequest::Dns { head: sample_dns_head(), wan_addresses: false },
         "Proxy" => WanRequest::Proxy(sample_proxy_address()),
         "Peer" => WanRequest::Peer(Box::new(PeerHandshake {
             to: token.peer_id.clone(),
@@ -296,16 +300,16 @@ async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &st
     caller.send(Vec::new(), asks).await
 }
 
-fn sibling_request() -> WanRequest<'static> {
+fn sample_sibling_request() -> WanRequest<'static> {
     let challenge = json!({"Challenge": {"site": "shop", "instance": 0, "address": "127.0.0.1:1"}});
     WanRequest::Sibling(serde_json::from_value(challenge).unwrap())
 }
 
-fn http_head() -> HttpHead<'static> {
+fn sample_http_head() -> HttpHead<'static> {
     HttpHead { method: "GET", uri: "/v1/health/service/web".into(), ..HttpHead::default() }
 }
 
-fn dns_head() -> DnsHead {
+fn sample_dns_head() -> DnsHead {
     DnsHead { tcp: false, policy: agent_dns::policy::encode(&Default::default()), resolved: None }
 }
 

@@ -6,14 +6,16 @@ mod reports;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use agent_cluster::wan::exchange::{read, split_message, write};
+use agent_cluster::wan::exchange::{read_message, split_message, write_message};
 use agent_core::ca::invitation::Invitation;
 use agent_core::digest::Digest;
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::delivery::{BundleVersion, ChunkId, FetchReply, Update};
-use agent_core::fleet::desired::{Assignment, Bundle, Item, ItemKind, Revision, Tier};
-use agent_core::fleet::wire::{Call, Caller, Credential, Hello, Operation, ServerInfo, SiteRequest, Verdict};
+use agent_core::fleet::delivery::{BundleUpdate, BundleVersion, ChunkFetchReply, ChunkId};
+use agent_core::fleet::desired::{Assignment, AssignmentTier, Bundle, Item, ItemKind, Revision};
+use agent_core::fleet::wire::{
+    Caller, HandshakeResponse, Hello, Operation, RemoteCall, ServerInfo, SiteInvitationCredential, SiteRequest,
+};
 use agent_http::message::Request;
 use agent_tls::test_files::Files;
 use agent_tls::{AgentTls, AgentTlsSettings};
@@ -24,12 +26,12 @@ use hyper::{HeaderMap, Method};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::secured::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
+use super::secured_server::{SecuredServer, WanCaller, built_in_ca_tls, tls_with_certificate};
 use super::*;
 
 const ROOT_TOKEN: &str = "5b0e6f0a-7c1d-4e55-9a77-0c2f1d8e3b41";
 
-/// The start of an HTTP reply on the wire: variant, status, headers and length.
+/// The start of an HTTP reply on the wire: the tag of the reply enum, the status, the headers and the body length.
 type HttpReplyHead = (u8, u16, Vec<(String, String)>, Option<usize>);
 
 async fn start_hub(acls: bool) -> (SecuredServer, Invitation) {
@@ -42,19 +44,25 @@ async fn start_hub(acls: bool) -> (SecuredServer, Invitation) {
     (hub, Invitation::parse(created.unwrap()["Invitation"].as_str().unwrap()).unwrap())
 }
 
-struct RawSite {
+struct CompromisedSite {
     uplink: Uplink,
-    verdict: Verdict,
+    verdict: HandshakeResponse,
     _endpoint: QuicEndpoint,
 }
 
-impl RawSite {
-    async fn join(hub: &SecuredServer, invitation: &Invitation, name: &str) -> RawSite {
+impl CompromisedSite {
+    async fn join(hub: &SecuredServer, invitation: &Invitation, name: &str) -> CompromisedSite {
         let files = Files::new();
-        RawSite::connect(hub, invitation, name, &tls_with_certificate(&files, &format!("server.{name}.consul"))).await
+        CompromisedSite::connect(hub, invitation, name, &tls_with_certificate(&files, &format!("server.{name}.consul")))
+            .await
     }
 
-    async fn connect(hub: &SecuredServer, invitation: &Invitation, name: &str, tls: &AgentTlsSettings) -> RawSite {
+    async fn connect(
+        hub: &SecuredServer,
+        invitation: &Invitation,
+        name: &str,
+        tls: &AgentTlsSettings,
+    ) -> CompromisedSite {
         let tls = AgentTls::open(tls.clone(), None).await.unwrap().build_wan_tls().await.unwrap().unwrap();
         let endpoint =
             QuicEndpoint::listen(&Env::real(), (Ipv4Addr::LOCALHOST, 0).into(), &[], &tls, &[0; 32]).unwrap();
@@ -67,27 +75,27 @@ impl RawSite {
             instance: 1,
             ca: Digest::of(&tls.authority),
             external_ca: false,
-            invitation: Some(Credential { id: invitation.id, secret: invitation.secret }),
+            invitation: Some(SiteInvitationCredential { id: invitation.id, secret: invitation.secret }),
             ticket: String::new(),
             wall_ms: u64::MAX,
         };
-        let mut stream = uplink.open().await.unwrap();
-        write(&mut stream, &hello, &[]).await.unwrap();
-        let verdict = split_message(&read(&mut stream).await.unwrap()).unwrap().0;
-        RawSite { uplink, verdict, _endpoint: endpoint }
+        let mut stream = uplink.open_stream().await.unwrap();
+        write_message(&mut stream, &hello, &[]).await.unwrap();
+        let verdict = split_message(&read_message(&mut stream).await.unwrap()).unwrap().0;
+        CompromisedSite { uplink, verdict, _endpoint: endpoint }
     }
 
     /// Sends an HTTP request that claims unlimited permissions, and returns its stream.
     async fn send(&self, to: &str, method: &str, uri: &str, body: &Value) -> Box<dyn agent_runtime::env::Stream> {
         let operation = Operation::Http { method: method.to_owned(), uri: uri.to_owned() };
-        let call = SiteRequest::Call(Call { to: to.to_owned(), caller: Caller::default(), operation });
-        let mut stream = self.uplink.open().await.unwrap();
-        write(&mut stream, &call, body.to_string().as_bytes()).await.unwrap();
+        let call = SiteRequest::Call(RemoteCall { to: to.to_owned(), caller: Caller::default(), operation });
+        let mut stream = self.uplink.open_stream().await.unwrap();
+        write_message(&mut stream, &call, body.to_string().as_bytes()).await.unwrap();
         stream
     }
 
     /// Sends an HTTP request, and returns the status and body of the response.
-    async fn http(&self, to: &str, method: &str, uri: &str, body: &Value) -> (u16, String) {
+    async fn request(&self, to: &str, method: &str, uri: &str, body: &Value) -> (u16, String) {
         let mut stream = self.send(to, method, uri, body).await;
         let (status, mut body) = (read_reply_status(&mut stream).await, Vec::new());
         stream.read_to_end(&mut body).await.unwrap();
@@ -97,8 +105,8 @@ impl RawSite {
     /// Responds to one request of the hub with these headers, and returns the request's bytes.
     async fn respond_to_hub_request(&self, headers: &[(&str, &str)]) -> String {
         let mut stream = self.uplink.accept_stream().await.unwrap();
-        let request = read(&mut stream).await.unwrap();
-        write(&mut stream, &(0_u8, 200_u16, headers, Some(2_usize)), &[]).await.unwrap();
+        let request = read_message(&mut stream).await.unwrap();
+        write_message(&mut stream, &(0_u8, 200_u16, headers, Some(2_usize)), &[]).await.unwrap();
         stream.write_all(b"[]").await.unwrap();
         stream.shutdown().await.unwrap();
         String::from_utf8_lossy(&request).into_owned()
@@ -107,7 +115,7 @@ impl RawSite {
 
 /// Reads the start of an HTTP reply, and returns its status.
 async fn read_reply_status(stream: &mut Box<dyn agent_runtime::env::Stream>) -> u16 {
-    let (_, status, ..): HttpReplyHead = split_message(&read(stream).await.unwrap()).unwrap().0;
+    let (_, status, ..): HttpReplyHead = split_message(&read_message(stream).await.unwrap()).unwrap().0;
     status
 }
 
@@ -120,13 +128,13 @@ async fn store_confidential_records(server: &SecuredServer) {
     server.call(ROOT_TOKEN, Method::PUT, "/v1/kv/target", json!("classified")).await.unwrap();
 }
 
-async fn read_confidential_records(server: &SecuredServer) -> [Value; 2] {
+async fn read_kv_and_service_health(server: &SecuredServer) -> [Value; 2] {
     let get = async |path| server.call(ROOT_TOKEN, Method::GET, path, Value::Null).await.unwrap();
     [get("/v1/kv/?recurse").await, get("/v1/health/service/target").await]
 }
 
-/// Calls every route, and returns the routes that are not rejected outright.
-async fn try_every_route(site: &RawSite, to: &str) -> BTreeSet<String> {
+/// Calls every route from `site`, and returns the routes whose response status is neither 403 nor 421.
+async fn try_every_route(site: &CompromisedSite, to: &str) -> BTreeSet<String> {
     let mut reached = BTreeSet::new();
     for route in agent_endpoints::routes::all_routes() {
         let (rest, body) = match route.pattern {
@@ -141,7 +149,7 @@ async fn try_every_route(site: &RawSite, to: &str) -> BTreeSet<String> {
             pattern => (if pattern.len() > 1 && pattern.ends_with('/') { "target" } else { "" }, json!({})),
         };
         let uri = format!("{}{rest}?raw&token={ROOT_TOKEN}", route.pattern);
-        let (status, text) = site.http(to, route.method.as_str(), &uri, &body).await;
+        let (status, text) = site.request(to, route.method.as_str(), &uri, &body).await;
         assert!(!["classified", "PRIVATE KEY", ROOT_TOKEN].iter().any(|secret| text.contains(secret)), "{uri}: {text}");
         if !matches!(status, 403 | 421) {
             reached.insert(route.pattern.to_owned());
@@ -162,8 +170,8 @@ async fn a_site_has_no_api_access_to_private_data_on_the_hub_or_in_other_datacen
         let other = other.await;
         other.api().wan.join(&invitation.to_string()).await.unwrap();
         tokio::join!(store_confidential_records(&hub), store_confidential_records(&other));
-        let before = (read_confidential_records(&hub).await, read_confidential_records(&other).await);
-        let site = RawSite::join(&hub, &invitation, "shop").await;
+        let before = (read_kv_and_service_health(&hub).await, read_kv_and_service_health(&other).await);
+        let site = CompromisedSite::join(&hub, &invitation, "shop").await;
         assert_eq!(try_every_route(&site, "other").await, BTreeSet::new());
         let policy = json!({"To": {"name": "*"}, "Rules": r#"key "unrelated" { policy = "write" }"#});
         hub.call(ROOT_TOKEN, Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
@@ -186,15 +194,15 @@ async fn a_site_has_no_api_access_to_private_data_on_the_hub_or_in_other_datacen
             );
         }
 
-        assert_eq!(site.http("dc1", "GET", "/v1/kv/target?dc=other", &Value::Null).await.1, "No path to datacenter");
-        assert_eq!((read_confidential_records(&hub).await, read_confidential_records(&other).await), before);
+        assert_eq!(site.request("dc1", "GET", "/v1/kv/target?dc=other", &Value::Null).await.1, "No path to datacenter");
+        assert_eq!((read_kv_and_service_health(&hub).await, read_kv_and_service_health(&other).await), before);
     }
 }
 
 #[tokio::test]
-async fn a_site_receives_no_secret_and_cannot_inject_headers() {
+async fn a_hub_sends_no_token_to_a_site_and_filters_its_response_headers() {
     let (hub, invitation) = start_hub(true).await;
-    let site = RawSite::join(&hub, &invitation, "shop").await;
+    let site = CompromisedSite::join(&hub, &invitation, "shop").await;
     let query =
         json!({"Name": "db", "Token": ROOT_TOKEN, "Service": {"Service": "db", "Failover": {"Datacenters": ["shop"]}}});
     let query = hub.call(ROOT_TOKEN, Method::POST, "/v1/query", query).await.unwrap();
@@ -203,7 +211,7 @@ async fn a_site_receives_no_secret_and_cannot_inject_headers() {
     for uri in ["/v1/kv/a?dc=shop", "/v1/acl/token/self?dc=shop", &format!("/v1/query/{id}/execute?")] {
         let uri = format!("{uri}&token={ROOT_TOKEN}&%74oken={ROOT_TOKEN}").parse().unwrap();
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).unwrap();
-        let responding = agent_endpoints::respond_to_agent(Arc::clone(hub.api()), request);
+        let responding = agent_endpoints::respond_to_forwarded_request(Arc::clone(hub.api()), request);
         let (response, received) = tokio::join!(responding, site.respond_to_hub_request(&headers));
         assert_eq!(response.status, 200);
         assert!(received.contains("/v1/") && !received.contains(ROOT_TOKEN) && !received.contains(id), "{received}");
@@ -234,7 +242,10 @@ async fn a_site_receives_no_secret_and_cannot_inject_headers() {
 async fn a_site_key_authenticates_only_its_own_site() {
     let ((hub, invitation), files) = (start_hub(false).await, Files::new());
     let own = tls_with_certificate(&files, "server.shop.consul");
-    assert!(matches!(RawSite::connect(&hub, &invitation, "shop", &own).await.verdict, Verdict::Accepted(_)));
+    assert!(matches!(
+        CompromisedSite::connect(&hub, &invitation, "shop", &own).await.verdict,
+        HandshakeResponse::Accepted(_)
+    ));
     let unused = Files::new();
     for (name, tls, rejection) in [
         ("other", own.clone(), Rejection::Certificate),
@@ -243,7 +254,10 @@ async fn a_site_key_authenticates_only_its_own_site() {
         ("dc1", tls_with_certificate(&unused, "server.dc1.consul"), Rejection::NameReserved),
         ("SHOP", own.clone(), Rejection::Malformed),
     ] {
-        assert_eq!(RawSite::connect(&hub, &invitation, name, &tls).await.verdict, Verdict::Rejected(rejection));
+        assert_eq!(
+            CompromisedSite::connect(&hub, &invitation, name, &tls).await.verdict,
+            HandshakeResponse::Rejected(rejection)
+        );
     }
     assert!(WanCaller::connect(&own, hub.wan).await.unwrap().send_handshake("shop", None).await.is_err());
 }
@@ -251,23 +265,23 @@ async fn a_site_key_authenticates_only_its_own_site() {
 #[tokio::test]
 async fn a_hub_disconnects_only_the_site_that_sends_malformed_data() {
     let (hub, invitation) = start_hub(false).await;
-    let honest = RawSite::join(&hub, &invitation, "a").await;
+    let honest = CompromisedSite::join(&hub, &invitation, "a").await;
     for (name, bytes) in [("c", &[0, 0, 0, 1, 99][..]), ("d", &[255; 4])] {
-        let site = RawSite::join(&hub, &invitation, name).await;
-        let mut stream = site.uplink.open().await.unwrap();
+        let site = CompromisedSite::join(&hub, &invitation, name).await;
+        let mut stream = site.uplink.open_stream().await.unwrap();
         stream.write_all(bytes).await.unwrap();
         assert!(site.uplink.closed().await.contains("malformed request"));
     }
-    assert_eq!(honest.http("dc1", "GET", "/v1/catalog/nodes", &Value::Null).await.0, 200);
+    assert_eq!(honest.request("dc1", "GET", "/v1/catalog/nodes", &Value::Null).await.0, 200);
 }
 
 #[tokio::test]
 async fn response_size_is_limited_in_both_directions_between_hub_and_site() {
     let (hub, invitation) = start_hub(false).await;
-    let site = RawSite::join(&hub, &invitation, "shop").await;
+    let site = CompromisedSite::join(&hub, &invitation, "shop").await;
     let announce = async {
         let mut stream = site.uplink.accept_stream().await.unwrap();
-        write::<HttpReplyHead>(&mut stream, &(0, 200, Vec::new(), Some(3 << 20)), &[]).await.unwrap();
+        write_message::<HttpReplyHead>(&mut stream, &(0, 200, Vec::new(), Some(3 << 20)), &[]).await.unwrap();
         stream.write_all(&vec![b' '; 3 << 20]).await.is_err()
     };
     assert_eq!(
@@ -280,18 +294,18 @@ async fn response_size_is_limited_in_both_directions_between_hub_and_site() {
     hub.call("", Method::PUT, "/v1/sites/policy/p", json!({"Rules": r#"key_prefix "" { policy = "read" }"#}))
         .await
         .unwrap();
-    assert!(site.http("dc1", "GET", "/v1/kv/?recurse", &Value::Null).await.1.contains("exceeds 16 MiB"));
+    assert!(site.request("dc1", "GET", "/v1/kv/?recurse", &Value::Null).await.1.contains("exceeds 16 MiB"));
 }
 
 #[tokio::test]
 async fn a_site_gets_only_the_content_of_its_own_bundle() {
     let (hub, invitation) = start_hub(false).await;
-    let site = RawSite::join(&hub, &invitation, "shop").await;
+    let site = CompromisedSite::join(&hub, &invitation, "shop").await;
     let [own, other] = [b'a', b'b'].map(|byte| vec![byte; 5000]);
     let block = |name: &str, content: &[u8]| {
         let item = |kind, name: &str, content| Item { kind, name: name.to_owned(), content: BlobRef::of(content) };
         let items = vec![item(ItemKind::Prefix, "a/", &[]), item(ItemKind::Key, "a/b", content)];
-        Assignment { name: name.to_owned(), tier: Tier::Site, items, ..Assignment::default() }
+        Assignment { name: name.to_owned(), tier: AssignmentTier::Site, items, ..Assignment::default() }
     };
     let revision = Revision::new(1, vec![block("shop", &own), block("depot", &other)]);
     let blobs = [&own, &other, &Vec::new(), &revision.manifest()].map(|content| STANDARD.encode(content));
@@ -304,20 +318,21 @@ async fn a_site_gets_only_the_content_of_its_own_bundle() {
         assert_eq!(hub.call("", Method::PUT, path, body).await.err(), None, "{path}");
     }
     let exchange = async |request: SiteRequest| {
-        let mut stream = site.uplink.open().await.unwrap();
-        write(&mut stream, &request, &[]).await.unwrap();
-        read(&mut stream).await.unwrap()
+        let mut stream = site.uplink.open_stream().await.unwrap();
+        write_message(&mut stream, &request, &[]).await.unwrap();
+        read_message(&mut stream).await.unwrap()
     };
     let mut bundle = Bundle::default();
-    let update: Update = split_message(&exchange(SiteRequest::Follow(BundleVersion::of(&bundle))).await).unwrap().0;
+    let update: BundleUpdate =
+        split_message(&exchange(SiteRequest::Follow(BundleVersion::of(&bundle))).await).unwrap().0;
     update.apply_to(&mut bundle).unwrap();
     assert_eq!(bundle, revision.bundle("shop", &Default::default()));
     let chunk = |digest| ChunkId { digest, number: 0 };
     for (chunks, expected) in [
-        (vec![chunk(Digest::of(&own))], (FetchReply::Chunks, own.clone().into())),
-        (vec![chunk(Digest::of(&own)), chunk(Digest::of(&other))], (FetchReply::Denied, Default::default())),
-        (vec![chunk(manifest.digest)], (FetchReply::Denied, Default::default())),
-        (vec![chunk(Digest::of(&own)); 31], (FetchReply::Denied, Default::default())),
+        (vec![chunk(Digest::of(&own))], (ChunkFetchReply::Chunks, own.clone().into())),
+        (vec![chunk(Digest::of(&own)), chunk(Digest::of(&other))], (ChunkFetchReply::Denied, Default::default())),
+        (vec![chunk(manifest.digest)], (ChunkFetchReply::Denied, Default::default())),
+        (vec![chunk(Digest::of(&own)); 31], (ChunkFetchReply::Denied, Default::default())),
     ] {
         assert_eq!(split_message(&exchange(SiteRequest::Fetch(chunks)).await).unwrap(), expected);
     }
@@ -326,9 +341,9 @@ async fn a_site_gets_only_the_content_of_its_own_bundle() {
 #[tokio::test]
 async fn a_site_with_too_many_open_requests_receives_status_429() {
     let (hub, invitation) = start_hub(false).await;
-    let (site, mut open) = (RawSite::join(&hub, &invitation, "shop").await, Vec::new());
+    let (site, mut open) = (CompromisedSite::join(&hub, &invitation, "shop").await, Vec::new());
     for _ in 0..256 {
         open.push(site.send("dc1", "GET", "/v1/kv/lictor/plugins/none?index=1", &Value::Null).await);
     }
-    assert_eq!(site.http("dc1", "GET", "/v1/catalog/nodes", &Value::Null).await.0, 429);
+    assert_eq!(site.request("dc1", "GET", "/v1/catalog/nodes", &Value::Null).await.0, 429);
 }

@@ -18,14 +18,14 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use agent_runtime::reexec;
-use ownership::Entries;
+use ownership::ChownScope;
 
 use crate::config::{LOCAL_CONFIG_PATH_VARIABLE, LOCAL_CONFIG_VARIABLE};
 
 /// The executable name that activates the entrypoint behavior.
 pub const ENTRYPOINT_NAME: &str = "docker-entrypoint.sh";
 
-/// The user and group that own the files in Consul's image.
+/// The ID of the user that owns the files in Consul's image. `IMAGE_GID` is the ID of their group.
 const IMAGE_UID: u32 = 100;
 const IMAGE_GID: u32 = 1000;
 
@@ -34,16 +34,16 @@ const IMAGE_GID: u32 = 1000;
 pub struct EntrypointPlan {
     /// The arguments, without the program's name.
     pub arguments: Vec<String>,
-    /// The destination path and contents of `CONSUL_LOCAL_CONFIG`.
+    /// The configuration file to write: its path, and the value of `CONSUL_LOCAL_CONFIG` as its contents.
     pub file: Option<(PathBuf, String)>,
     /// The directories that the image's user must own. Empty if the process keeps running as `root`.
-    pub owned: Vec<(PathBuf, Entries)>,
+    pub owned: Vec<(PathBuf, ChownScope)>,
     /// Whether the image's user may bind ports below 1024.
-    pub keeps_low_ports: bool,
+    pub may_bind_low_ports: bool,
 }
 
 /// The container's environment variables and network interfaces.
-pub struct Container<'a> {
+pub struct ContainerEnvironment<'a> {
     /// Looks up an environment variable.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
     /// Looks up the IPv4 address of an interface.
@@ -55,42 +55,47 @@ impl EntrypointPlan {
     ///
     /// # Errors
     /// Fails if an environment variable names a network interface that has no address.
-    pub fn of(arguments: &[String], container: &Container<'_>) -> Result<EntrypointPlan, String> {
+    pub fn of(arguments: &[String], container: &ContainerEnvironment<'_>) -> Result<EntrypointPlan, String> {
         let set = |name: &str| (container.variable)(name).filter(|value| !value.is_empty());
         let config = set("CONSUL_CONFIG_DIR").unwrap_or_else(|| "/consul/config".to_owned());
         let data = set("CONSUL_DATA_DIR").unwrap_or_else(|| "/consul/data".to_owned());
         let owned = match (container.variable)("CONSUL_DISABLE_PERM_MGMT") {
-            None => vec![(PathBuf::from(&data), Entries::All), (PathBuf::from(&config), Entries::Unreadable)],
+            None => vec![(PathBuf::from(&data), ChownScope::All), (PathBuf::from(&config), ChownScope::Unreadable)],
             Some(_) => Vec::new(),
         };
         let is_agent = |word: &String| word == "agent";
         let line = match arguments.split_first() {
-            // If the command line starts with the program name, the caller specifies the directories, so do not add the
-            // image's directories.
+            // If the command line starts with the program name, as in `consul agent`, run it as given. No flags are
+            // added, so the user must pass `-data-dir` and `-config-dir`.
             Some((program, rest)) if matches!(program.as_str(), "consul" | "lictor") => rest.to_vec(),
             Some((first, rest)) if is_agent(first) => agent_command_line(rest, &config, &data, container)?,
             Some((flag, _)) if flag.starts_with('-') && !is_help_or_version_flag(flag) => {
                 agent_command_line(arguments, &config, &data, container)?
             }
-            // Pass any other command, or none, through unchanged.
+            // Leave all other command lines unchanged, including an empty one.
             _ => arguments.to_vec(),
         };
         let text = set(LOCAL_CONFIG_VARIABLE).filter(|_| line.first().is_some_and(is_agent));
         let file = text.map(|text| (Path::new(&config).join("local.json"), text));
-        let keeps_low_ports = (container.variable)("CONSUL_ALLOW_PRIVILEGED_PORTS").is_some();
-        Ok(EntrypointPlan { arguments: line, file, owned, keeps_low_ports })
+        let may_bind_low_ports = (container.variable)("CONSUL_ALLOW_PRIVILEGED_PORTS").is_some();
+        Ok(EntrypointPlan { arguments: line, file, owned, may_bind_low_ports })
     }
 
-    /// Drops the privileges of `root`, and writes the configuration file. Re-executes the program if the user was
-    /// switched or the file could not be written. Otherwise returns the arguments.
+    /// Drops the privileges of `root`, and writes `CONSUL_LOCAL_CONFIG` to a configuration file. Returns the command
+    /// line to run.
+    ///
+    /// In two cases, this function re-executes the program instead of returning:
+    ///
+    /// - It has switched to the image's user.
+    /// - Writing the configuration file failed. The new process then reads `CONSUL_LOCAL_CONFIG` directly.
     ///
     /// # Errors
     /// Switching the user or re-executing failed. The message says which.
-    pub fn prepare(self) -> Result<Vec<String>, String> {
+    pub fn prepare_process(self) -> Result<Vec<String>, String> {
         let switches_user = !self.owned.is_empty() && rustix::process::geteuid().is_root();
         if switches_user {
             self.chown_directories();
-            privileges::switch_to_image_user(self.keeps_low_ports).map_err(|error| {
+            privileges::switch_to_image_user(self.may_bind_low_ports).map_err(|error| {
                 format!(
                     "could not switch to user {IMAGE_UID} ({error}): start the container with \
                      `--user {IMAGE_UID}:{IMAGE_GID}`, or grant it the capabilities SETUID and SETGID"
@@ -125,7 +130,7 @@ fn agent_command_line(
     given: &[String],
     config: &str,
     data: &str,
-    container: &Container<'_>,
+    container: &ContainerEnvironment<'_>,
 ) -> Result<Vec<String>, String> {
     let mut line = vec!["agent".to_owned(), format!("-data-dir={data}"), format!("-config-dir={config}")];
     for (name, flag) in [("CONSUL_BIND_INTERFACE", "bind"), ("CONSUL_CLIENT_INTERFACE", "client")] {
@@ -155,7 +160,7 @@ mod tests {
             "eth1" => Ok(IpAddr::from([10, 0, 1, 5])),
             _ => Err("no such interface".to_owned()),
         };
-        EntrypointPlan::of(&arguments, &Container { variable: &variable, address: &address })
+        EntrypointPlan::of(&arguments, &ContainerEnvironment { variable: &variable, address: &address })
     }
 
     fn planned_command_line(arguments: &[&str], variables: &[(&str, &str)]) -> (String, Option<(PathBuf, String)>) {
@@ -199,9 +204,9 @@ mod tests {
     }
 
     #[test]
-    fn directory_ownership_is_changed_unless_disabled() {
+    fn data_and_config_directories_are_chowned_unless_consul_disable_perm_mgmt_is_set() {
         let owned = |variables: &[(&str, &str)]| plan_entrypoint(&["agent"], variables).unwrap().owned;
-        let expected = [("/d".into(), Entries::All), ("/consul/config".into(), Entries::Unreadable)];
+        let expected = [("/d".into(), ChownScope::All), ("/consul/config".into(), ChownScope::Unreadable)];
         assert_eq!(owned(&[("CONSUL_DATA_DIR", "/d")]), expected);
         assert!(owned(&[("CONSUL_DISABLE_PERM_MGMT", "")]).is_empty());
     }

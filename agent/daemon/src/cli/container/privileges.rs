@@ -7,12 +7,12 @@ use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
 use super::{IMAGE_GID, IMAGE_UID};
 
-/// Switches the calling thread to the image's user. The caller must then `exec` a program, because `exec` terminates
-/// the other threads, whose user has not changed.
+/// Switches the calling thread to the image's user. Other threads keep their user, so the caller must then `exec` a
+/// program, which terminates those threads.
 ///
 /// Groups from `--group-add` are kept, because they grant access to sockets and devices. Group 0 is dropped, because
 /// container engines add it for `root`. With `keeps_low_ports`, the program can bind ports below 1024, provided that
-/// the container has that capability.
+/// the container has the `NET_BIND_SERVICE` capability.
 pub(super) fn switch_to_image_user(keeps_low_ports: bool) -> io::Result<()> {
     let (user, group) = (Uid::from_raw(IMAGE_UID), Gid::from_raw(IMAGE_GID));
     let low_ports = CapabilitySet::NET_BIND_SERVICE;

@@ -40,20 +40,21 @@ mod tests {
 
     use super::*;
 
-    /// Decodes a definition that contains the given block.
+    /// A function that tries to decode a JSON block, first wrapping it in a service definition if necessary.
     type Decoder = fn(Value, &Defaults) -> Result<(), DecodeError>;
 
-    /// Each kind of block, as three values: its section in the table, the prefix of its fields in that section, and its
-    /// decoder.
-    const BLOCKS: [(&str, &str, Decoder); 11] = [
+    /// Each kind of block, as three values: its section in `definitions.txt`, the prefix of its fields in that section,
+    /// and its decoder.
+    const BLOCK_DECODERS: [(&str, &str, Decoder); 11] = [
         ("Service", "", |block, defaults| decode_services(&block, defaults).map(drop)),
         ("Service", "Ports.", |block, defaults| decode_service_with_field("Ports", &json!([block]), defaults)),
         ("Service", "TaggedAddresses.NAME.", |block, defaults| {
             decode_service_with_field("TaggedAddresses", &json!({"wan": block}), defaults)
         }),
         ("Service", "Weights.", |block, defaults| decode_service_with_field("Weights", &block, defaults)),
-        // The decoder ignores unknown fields in `Connect`, so only an error proves that the decoder reads a field. If
-        // decoding succeeds, report the field as an unknown key.
+        // The test expects an `UnknownKey` error for an unknown field, but the decoder silently ignores unknown fields
+        // in `Connect`. The test gives each field an invalid value, so every known field fails to decode. If decoding
+        // succeeds, the field must have been ignored, so report it as unknown.
         ("Service", "Connect.", |block, defaults| match decode_service_with_field("Connect", &block, defaults) {
             Ok(()) => Err(DecodeError::UnknownKey(block.to_string())),
             error => error,
@@ -79,7 +80,7 @@ mod tests {
 
     /// Returns every quoted word in the decoder's source code that could be a field name. The test scans the source
     /// because the decoder's lists of fields are private.
-    fn candidate_field_names() -> BTreeSet<String> {
+    fn possible_field_names() -> BTreeSet<String> {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/src/definition");
         let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
         let sources = paths.filter(|path| !path.to_string_lossy().ends_with("tests.rs"));
@@ -88,7 +89,8 @@ mod tests {
         code.split('"').filter(is_name).map(str::to_owned).collect()
     }
 
-    /// Whether a file or a request may contain the field. A field counts as accepted even if its value is rejected.
+    /// Whether the decoder recognizes the field `name` in a file or in a request. Errors about the field's value are
+    /// ignored.
     fn decoder_accepts_field(decode: Decoder, name: &str) -> bool {
         [Defaults::file(), Defaults::http()].iter().any(|defaults| {
             let result = decode(json!({name: 1}), defaults);
@@ -97,10 +99,10 @@ mod tests {
     }
 
     #[test]
-    fn the_table_describes_exactly_the_fields_that_the_decoder_accepts() {
-        let candidates = candidate_field_names();
+    fn definitions_txt_lists_exactly_the_fields_that_the_decoder_accepts() {
+        let candidates = possible_field_names();
         let mut accepted = BTreeSet::new();
-        for (section, prefix, decode) in BLOCKS {
+        for (section, prefix, decode) in BLOCK_DECODERS {
             let names = candidates.iter().filter(|name| decoder_accepts_field(decode, name));
             accepted.extend(names.map(|name| format!("{section}: {prefix}{name}")));
         }
@@ -114,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn every_table_row_is_complete_and_has_matching_config_and_api_field_names() {
+    fn each_row_of_definitions_txt_is_well_formed() {
         for [names, kind, _, about] in table::rows(TABLE) {
             let (in_files, in_api) = names.split_once(' ').unwrap();
             assert!(in_files.replace('_', "").eq_ignore_ascii_case(in_api), "{names} are different fields");

@@ -60,7 +60,7 @@ fn format_roff_paragraphs(about: &str) -> String {
     about.split("\n\n").map(|paragraph| format!(".PP\n{}\n", escape_roff_line(paragraph))).collect()
 }
 
-/// Escapes text at the start of a line, where roff would treat a dot or a quote as a request.
+/// Escapes text that starts a line. In roff, a line that starts with `.` or `'` is a formatting command.
 fn escape_roff_line(words: &str) -> String {
     words
         .lines()

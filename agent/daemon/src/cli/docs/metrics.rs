@@ -31,9 +31,11 @@ mod tests {
 
     use super::*;
 
-    /// A source file defines metric names if it contains one of these strings. `Gauge` is included because gauges are
-    /// built on request and have no central table.
-    const METRIC_SOURCE_FILE_MARKERS: [&str; 4] = ["Gauge", "const COUNTERS", "\"wan.link.", "\"plugin.check."];
+    /// A source file is searched for metric names if it contains one of these strings.
+    ///
+    /// `Gauge` is listed because there is no central table of gauges. Each gauge is created when the metrics are
+    /// requested, by code that mentions that word.
+    const METRIC_SOURCE_KEYWORDS: [&str; 4] = ["Gauge", "const COUNTERS", "\"wan.link.", "\"plugin.check."];
 
     fn collect_metric_names(path: &Path, names: &mut BTreeSet<String>) {
         if path.ends_with("cli/docs") || path.file_stem().unwrap_or_default().to_string_lossy().ends_with("tests") {
@@ -45,7 +47,7 @@ mod tests {
         if path.extension().is_some_and(|extension| extension == "rs") {
             let source = fs::read_to_string(path).unwrap();
             let code = source.split("\nmod tests {").next().unwrap();
-            if METRIC_SOURCE_FILE_MARKERS.iter().any(|marker| code.contains(marker)) {
+            if METRIC_SOURCE_KEYWORDS.iter().any(|marker| code.contains(marker)) {
                 let is_word = |word: &str| {
                     !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "_-{}".contains(c))
                 };
@@ -58,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_describes_exactly_the_metrics_in_the_code() {
+    fn metrics_txt_lists_exactly_the_metrics_in_the_code() {
         let mut emitted = BTreeSet::new();
         collect_metric_names(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut emitted);
         let described = table::rows(TABLE).map(|[name, _]| name.to_owned()).collect();

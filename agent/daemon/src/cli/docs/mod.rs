@@ -14,19 +14,19 @@ mod table;
 use std::fs;
 use std::path::Path;
 
-use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use agent_cli::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 
 use super::commands::all as all_commands;
 
-/// The rows of the command table.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "docs",
         synopsis: "Generate man pages, shell completions and the reference",
         about: "Generates documentation for this binary. No agent is required.",
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "docs completions",
@@ -34,7 +34,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "DIRECTORY",
         about: "Writes the shell completion scripts lictor.bash, _lictor (zsh) and lictor.fish.",
         examples: &["docs completions completions"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         run: Some(write_completions),
         ..COMMAND_DEFAULTS
     },
@@ -44,7 +44,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] DIRECTORY",
         about: "Writes lictor.1 and one man page for each command.",
         examples: &["docs man /usr/local/share/man/man1"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         flags: &[FlagSpec::value("date", "YYYY-MM-DD", "Date to show in the page footers. The default is none.")],
         run: Some(write_man_pages),
         ..COMMAND_DEFAULTS
@@ -55,7 +55,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "DIRECTORY",
         about: "Writes settings.md, definitions.md, commands.md, http-api.md and metrics.md.",
         examples: &["docs reference docs/reference"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         run: Some(|run| write_files(run, &generate_reference_pages())),
         ..COMMAND_DEFAULTS
     },

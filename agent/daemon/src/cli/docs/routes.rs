@@ -22,7 +22,7 @@ response omits the records that the token may not read. `intention` permissions 
 
 pub(super) fn page() -> String {
     let tables = table::render(TABLE, ["Route", "ACL permission", "Description"], |[name, by_handler, about]| {
-        let permission = match (find(name).and_then(fixed_permission), by_handler) {
+        let permission = match (find_route(name).and_then(fixed_permission), by_handler) {
             (None, "") => "none".to_owned(),
             (None, _) => by_handler.to_owned(),
             (Some(fixed), "") => fixed,
@@ -34,7 +34,7 @@ pub(super) fn page() -> String {
 }
 
 /// The route for a name such as `GET /v1/kv/:key`.
-fn find(name: &str) -> Option<&'static Route> {
+fn find_route(name: &str) -> Option<&'static Route> {
     let (method, pattern) = name.split(':').next()?.split_once(' ')?;
     routes::all_routes().find(|route| route.method == method && route.pattern == pattern)
 }
@@ -56,7 +56,7 @@ mod tests {
     fn every_route_is_described_once_with_its_permission() {
         let mut missing: Vec<_> = routes::all_routes().map(|route| (&route.method, route.pattern)).collect();
         for [name, by_handler, about] in table::rows(TABLE) {
-            let route = find(name).unwrap_or_else(|| panic!("{name} is not a route"));
+            let route = find_route(name).unwrap_or_else(|| panic!("{name} is not a route"));
             assert!(
                 route.right != RoutePermission::CheckedByHandler || !by_handler.is_empty(),
                 "{name} has no permission"

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::table;
-use crate::config::schema::{self, KeySupport, Kind};
+use crate::config::schema::{self, KeySupport, ValueKind};
 use crate::config::{REJECTED_SETTINGS, flag_for};
 
 const TABLE: &str = include_str!("settings.txt");
@@ -33,8 +33,8 @@ pub(super) fn page() -> String {
          These settings have no effect. The log, `lictor validate` and `lictor doctor` warn if one differs from its\n\
          default.\n\n{}\nThese settings are ignored without a warning:\n\n{}",
         table::format_markdown_table(["Setting", "Rejected"], rejected),
-        undescribed_keys(KeySupport::Ignored),
-        undescribed_keys(KeySupport::NotApplicable),
+        format_undescribed_keys(KeySupport::Ignored),
+        format_undescribed_keys(KeySupport::NotApplicable),
     )
 }
 
@@ -53,21 +53,21 @@ fn setting_row_cells([names, default, reloadable, about]: [&str; 4]) -> [String;
 }
 
 fn type_name(path: &str) -> &'static str {
-    match schema::key(path).map(|key| key.kind) {
-        Some(Kind::Text) if schema::is_duration(path) => "duration",
-        Some(Kind::Text) => "string",
-        Some(Kind::Bool) => "boolean",
-        Some(Kind::Int) => "integer",
-        Some(Kind::Float) => "number",
-        Some(Kind::Size) => "size",
-        Some(Kind::List) => "list of strings",
-        Some(Kind::Map) => "map of strings",
-        Some(Kind::Any) | None => "block",
+    match schema::find_key(path).map(|key| key.kind) {
+        Some(ValueKind::Text) if schema::is_duration(path) => "duration",
+        Some(ValueKind::Text) => "string",
+        Some(ValueKind::Bool) => "boolean",
+        Some(ValueKind::Int) => "integer",
+        Some(ValueKind::Float) => "number",
+        Some(ValueKind::Size) => "size",
+        Some(ValueKind::List) => "list of strings",
+        Some(ValueKind::Map) => "map of strings",
+        Some(ValueKind::Any) | None => "block",
     }
 }
 
 /// Returns a Markdown list of the configuration keys in `tier` that appear in no table on the page.
-fn undescribed_keys(tier: KeySupport) -> String {
+fn format_undescribed_keys(tier: KeySupport) -> String {
     let mut described: BTreeSet<_> = table::rows(TABLE).flat_map(|[names, _]| names.split(' ')).collect();
     described.extend(REJECTED_SETTINGS.map(|(key, _)| key));
     let keys = schema::all().filter(|(path, key)| key.tier == tier && !described.contains(path));
@@ -79,15 +79,15 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::config::effect_tests::{load_with_key, sample_values};
-    use crate::config::reloadable_diff;
+    use crate::config::diff_for_reload;
+    use crate::config::effect_tests::{load_config_with_setting, sample_values};
 
     /// Each key with its kind, default and reloadability.
-    fn settings() -> impl Iterator<Item = (&'static str, Kind, &'static str, &'static str)> {
+    fn settings() -> impl Iterator<Item = (&'static str, ValueKind, &'static str, &'static str)> {
         table::rows(TABLE).flat_map(|[names, default, reloadable, about]| {
             assert!(about.ends_with('.'), "{names} has no description");
             names.split(' ').map(move |name| {
-                let key = schema::key(name).filter(|key| key.tier != KeySupport::Ignored);
+                let key = schema::find_key(name).filter(|key| key.tier != KeySupport::Ignored);
                 (name, key.unwrap_or_else(|| panic!("{name} is not a working setting")).kind, default, reloadable)
             })
         })
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn every_supported_setting_is_documented() {
-        assert_eq!(undescribed_keys(KeySupport::Used), "", "add these to settings.txt");
+        assert_eq!(format_undescribed_keys(KeySupport::Used), "", "add these to settings.txt");
     }
 
     #[test]
@@ -103,20 +103,24 @@ mod tests {
         for (name, kind, default, _) in settings() {
             let Some(literal) = default.strip_prefix('`').and_then(|rest| rest.strip_suffix('`')) else { continue };
             let value = match kind {
-                Kind::Text | Kind::Size => Value::from(literal),
+                ValueKind::Text | ValueKind::Size => Value::from(literal),
                 _ => serde_json::from_str(literal).unwrap(),
             };
-            let unset = load_with_key(Some((name, &Value::Null))).unwrap();
-            assert!(load_with_key(Some((name, &value))) == Some(unset), "the default of {name} is not {literal}");
+            let unset = load_config_with_setting(Some((name, &Value::Null))).unwrap();
+            assert!(
+                load_config_with_setting(Some((name, &value))) == Some(unset),
+                "the default of {name} is not {literal}"
+            );
         }
     }
 
     #[test]
     fn a_reload_applies_exactly_the_reloadable_settings() {
-        let old = load_with_key(None).unwrap().0;
+        let old = load_config_with_setting(None).unwrap().0;
         for (name, kind, _, reloadable) in settings() {
-            let mut changed = sample_values(kind).into_iter().filter_map(|value| load_with_key(Some((name, &value))));
-            let needs_restart = changed.any(|(new, ..)| !reloadable_diff(&old, &new).ignored.is_empty());
+            let mut changed =
+                sample_values(kind).into_iter().filter_map(|value| load_config_with_setting(Some((name, &value))));
+            let needs_restart = changed.any(|(new, ..)| !diff_for_reload(&old, &new).ignored.is_empty());
             assert_eq!(reloadable, if needs_restart { "no" } else { "yes" }, "{name}");
         }
     }

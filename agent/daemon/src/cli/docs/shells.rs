@@ -15,7 +15,7 @@ fn subcommands_of<'a>(commands: &'a [&Command], group: &str) -> Vec<(&'a str, &'
 }
 
 /// Returns the empty string, which stands for the top level, followed by every command name.
-fn top_level_and_command_names<'a>(commands: &[&'a Command]) -> impl Iterator<Item = &'a str> {
+fn command_names_with_root<'a>(commands: &[&'a Command]) -> impl Iterator<Item = &'a str> {
     std::iter::once("").chain(commands.iter().map(|command| command.name))
 }
 
@@ -29,7 +29,7 @@ fn completion_candidates(commands: &[&Command], name: &str) -> String {
 
 /// Returns the bash script, to be sourced or installed in a bash-completion directory.
 pub fn bash_completion_script(commands: &[&Command]) -> String {
-    let cases: String = top_level_and_command_names(commands)
+    let cases: String = command_names_with_root(commands)
         .map(|name| format!("        \"{name}\") words=\"{}\" ;;\n", completion_candidates(commands, name)))
         .collect();
     format!(
@@ -63,7 +63,7 @@ complete -F _lictor lictor consul
 
 /// Returns the zsh script, to be installed in a directory in `fpath`.
 pub fn zsh_completion_script(commands: &[&Command]) -> String {
-    let cases: String = top_level_and_command_names(commands)
+    let cases: String = command_names_with_root(commands)
         .map(|name| format!("    \"{name}\") candidates=({}) ;;\n", completion_candidates(commands, name)))
         .collect();
     format!(
@@ -103,7 +103,7 @@ pub fn fish_completion_script(commands: &[&Command]) -> String {
             help.replace('\\', "\\\\").replace('\'', "\\'")
         ));
     };
-    for name in top_level_and_command_names(commands) {
+    for name in command_names_with_root(commands) {
         for (word, synopsis) in subcommands_of(commands, name) {
             line(name, &format!("-f -a {word}"), synopsis);
         }

@@ -3,7 +3,7 @@
 //! A description table starts with a line that names its columns. `# Title` opens a section, and `|` separates the
 //! cells of a row. For each generated page, tests compare the description table with the code.
 
-/// The sections of a description table: each title with its rows.
+/// Parses `table`, the text of a `*.txt` file in this directory. Returns the title and the rows of each section.
 pub(super) fn sections<const N: usize>(table: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = [&str; N]>)> {
     table.split("\n# ").skip(1).filter_map(|section| section.split_once('\n')).map(|(title, body)| {
         let rows = body.lines().filter(|line| !line.is_empty()).map(|line| {
@@ -19,7 +19,8 @@ pub(super) fn rows<const N: usize>(table: &str) -> impl Iterator<Item = [&str; N
     sections(table).flat_map(|(_, rows)| rows)
 }
 
-/// A heading and a Markdown table for each section of a description table.
+/// Renders each section of `table` as a Markdown heading and table. `table` is the text of a `*.txt` file in this
+/// directory.
 pub(super) fn render<const N: usize, const M: usize>(
     table: &str,
     columns: [&str; M],

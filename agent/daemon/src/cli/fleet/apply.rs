@@ -13,17 +13,17 @@ use agent_cli::fleet::{hold, rollout};
 use agent_core::fleet::Labels;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::desired::check::Sites;
-use agent_core::fleet::desired::placeholder::SiteValues;
+use agent_core::fleet::desired::check::LabelsBySite;
+use agent_core::fleet::desired::placeholder::PlaceholderValues;
 use agent_core::fleet::desired::plan::Plan;
 use agent_core::fleet::rollout::operations::RolloutError;
 
 use super::directory::Directory;
-use super::encoding::encoding_warnings;
+use super::encoding::collect_encoding_warnings;
 use super::hub::HubClient;
-use super::plan::Report;
+use super::plan::PlanPrinter;
 use super::rejections::rejection_warnings;
-use super::{format_site_list, invalid_directory_failure, load, releases, warn};
+use super::{format_site_list, invalid_directory_failure, load_directory, releases, warn};
 
 /// The exit code when `-detailed-exitcode` is set and the plan has changes.
 const EXIT_CODE_HAS_CHANGES: u8 = 2;
@@ -33,7 +33,7 @@ const WARNINGS_MAX: usize = 20;
 
 /// `fleet plan`.
 pub fn plan(run: &mut Invocation) -> Result<(), Failure> {
-    let (directory, hub) = (load(run)?, HubClient::new(run)?);
+    let (directory, hub) = (load_directory(run)?, HubClient::new(run)?);
     let status = fetch_rollout_status(run, &hub)?;
     if let Some(text) = active_rollout_message(&status) {
         warn(run, text);
@@ -52,7 +52,7 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     if store_only && options != StartRollout::default() {
         return Err(Failure::new("-store-only starts no rollout: pass the rollout's flags to `lictor rollout start`"));
     }
-    let (directory, hub) = (load(run)?, HubClient::new(run)?);
+    let (directory, hub) = (load_directory(run)?, HubClient::new(run)?);
     let (status, manifest) = (fetch_rollout_status(run, &hub)?, directory.revision.manifest());
     let request = RevisionRequest {
         manifest: BlobRef::of(&manifest),
@@ -63,8 +63,9 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     };
     request.check().map_err(|reason| Failure::new(format!("Invalid options: {reason}")))?;
     if let Some(text) = active_rollout_message(&status).filter(|_| !store_only) {
-        // The active rollout may be waiting for release files that the hub has lost. If that rollout has the same
-        // assignments as the directory, upload the files before failing.
+        // A rollout is active, so the directory cannot be applied. However, that rollout may be waiting for release
+        // files that the hub has lost. If it has the same assignments as the directory, upload those files before
+        // returning the error.
         if let Some(rollout) = status.rollout.as_ref().filter(|_| !directory.release_files().is_empty())
             && hub.revision(rollout.to)?.assignments == directory.revision.assignments
         {
@@ -81,7 +82,7 @@ pub fn apply(run: &mut Invocation) -> Result<(), Failure> {
     // them after a restore.
     releases::upload_files(run, &hub, &directory)?;
     if !has_changes {
-        return if ends_hold { hold::confirm(run, request.base) } else { Ok(()) };
+        return if ends_hold { hold::end_delivery_hold(run, request.base) } else { Ok(()) };
     }
     let content =
         |blob: &BlobRef| if *blob == request.manifest { Some(&manifest[..]) } else { directory.content(blob) };
@@ -117,8 +118,8 @@ fn warn_if_on_hold(run: &mut Invocation, hub: &HubClient, directory: &Directory)
     );
     let sites = hub.sites()?;
     let warnings: Vec<String> =
-        hold.sites.iter().filter_map(|site| lost_labels_warning(site, directory, &sites)).collect();
-    print_first_warnings(run, &warnings, "sites in total get other items because of restored labels");
+        hold.sites.iter().filter_map(|site| warning_for_labels_lost_in_restore(site, directory, &sites)).collect();
+    print_limited_warnings(run, &warnings, "sites in total get other items because of restored labels");
     let is_unchecked = |site: &&HeldSite| site.effect == ConfirmEffect::Unknown && sites.contains_key(&site.name);
     let unchecked: BTreeSet<&str> = hold.sites.iter().filter(is_unchecked).map(|site| site.name.as_str()).collect();
     if !unchecked.is_empty() {
@@ -128,20 +129,20 @@ fn warn_if_on_hold(run: &mut Invocation, hub: &HubClient, directory: &Directory)
     Ok(true)
 }
 
-/// Returns a warning if a restore of the hub has changed a site's labels, and `directory` gives that site different
-/// items as a result.
-fn lost_labels_warning(site: &HeldSite, directory: &Directory, sites: &Sites) -> Option<String> {
+/// Restoring the hub from a backup loses later changes to a site's labels. Returns a warning if this loss changes the
+/// bundle that `site` would get from `directory`.
+fn warning_for_labels_lost_in_restore(site: &HeldSite, directory: &Directory, sites: &LabelsBySite) -> Option<String> {
     let name = &site.name;
     let restored = sites.get(name).filter(|_| !site.lost_label_changes.is_empty())?;
     let mut before = restored.clone();
     before.extend(site.lost_label_changes.clone());
     before.retain(|_, value| !value.is_empty());
-    let bundle = |labels: &Labels| Some(directory.revision.expanded_bundle(SiteValues { name, labels }).ok()?.0);
+    let bundle = |labels: &Labels| Some(directory.revision.expanded_bundle(PlaceholderValues { name, labels }).ok()?.0);
     (bundle(&before) != bundle(restored)).then(|| {
         format!(
             "{name} had other labels than the restored hub has, so its items change in ways that this plan does not \
              show. If the restore lost those labels, run `{}`",
-            hold::relabel_command(site)
+            hold::command_to_restore_labels(site)
         )
     })
 }
@@ -155,16 +156,16 @@ fn active_rollout_message(status: &DeliveryStatus) -> Option<String> {
     ))
 }
 
-fn warn_about_unmatched_blocks(run: &mut Invocation, directory: &Directory, sites: &Sites) {
+fn warn_if_blocks_match_no_site(run: &mut Invocation, directory: &Directory, sites: &LabelsBySite) {
     if sites.is_empty() {
         return warn(run, "this datacenter has no sites: check that the agent belongs to the hub");
     }
-    print_first_warnings(run, &directory.unmatched_block_warnings(sites), "blocks in total match no site");
+    print_limited_warnings(run, &directory.unmatched_block_warnings(sites), "blocks in total match no site");
 }
 
-/// Prints at most `WARNINGS_MAX` warnings. If there are more, also prints a summary line that consists of the number of
-/// warnings and the `total` argument.
-fn print_first_warnings(run: &mut Invocation, warnings: &[impl ToString], total: &str) {
+/// Prints at most `WARNINGS_MAX` warnings. If there are more, adds a line with their count, such as "12 blocks in total
+/// match no site". `total` is the text after the number.
+fn print_limited_warnings(run: &mut Invocation, warnings: &[impl ToString], total: &str) {
     warnings.iter().take(WARNINGS_MAX).for_each(|warning| warn(run, warning.to_string()));
     if warnings.len() > WARNINGS_MAX {
         warn(run, format!("{} {total}", warnings.len()));
@@ -183,24 +184,24 @@ fn validate_and_print_plan(
     if !errors.is_empty() {
         return Err(invalid_directory_failure(&errors));
     }
-    warn_about_unmatched_blocks(run, directory, &sites);
+    warn_if_blocks_match_no_site(run, directory, &sites);
     if let Some(warning) = releases::outdated_sites_warning(hub, directory, &sites)? {
         warn(run, warning);
     }
     let rejections = rejection_warnings(directory, &sites, &hub.site_limits()?);
     let warn_about_rejections =
-        |run: &mut Invocation| print_first_warnings(run, &rejections, "reasons in total would cause a rejection");
+        |run: &mut Invocation| print_limited_warnings(run, &rejections, "reasons in total would cause a rejection");
     if old.assignments == directory.revision.assignments {
         warn_about_rejections(run);
         run.print_line(&format!("No changes. The directory matches revision {stable}."));
         return Ok(false);
     }
-    hub.load_patterns(&mut old, |blob| directory.content(blob))?;
+    hub.load_placeholder_patterns(&mut old, |blob| directory.content(blob))?;
     let plan = Plan::new(&old, &directory.revision, &sites);
-    Report::new(hub, &old, directory, &sites).print(run, &plan)?;
-    encoding_warnings(hub, directory, &plan)?.iter().for_each(|warning| warn(run, warning));
+    PlanPrinter::new(hub, &old, directory, &sites).print(run, &plan)?;
+    collect_encoding_warnings(hub, directory, &plan)?.iter().for_each(|warning| warn(run, warning));
     warn_about_rejections(run);
-    if let Some(warning) = releases::short_timeout_warning(&plan, run.flags.last("timeout").unwrap_or_default()) {
+    if let Some(warning) = releases::rollout_timeout_warning(&plan, run.flags.last("timeout").unwrap_or_default()) {
         warn(run, warning);
     }
     if plan.removes_everything && !run.flags.bool("allow-empty") {

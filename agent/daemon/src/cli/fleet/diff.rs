@@ -1,10 +1,11 @@
-//! The changed lines of an item, without the fields that commonly hold secrets.
+//! Line diffs between two versions of a revision's item, such as a key or a service. The values of fields that commonly
+//! hold secrets are hidden.
 
 use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem};
 use serde_json::Value;
 
 /// The placeholder for a value that is not shown.
-pub const CONCEALED_PLACEHOLDER: &str = "(sensitive)";
+pub const SECRET_PLACEHOLDER: &str = "(sensitive)";
 
 /// The substrings that mark a field name as secret. Such a field is concealed, with everything inside it.
 const SECRET_NAME_PARTS: [&str; 9] =
@@ -16,15 +17,18 @@ const COMPARED_LINES_MAX: usize = 2000;
 /// The number of unchanged lines that are shown around a change.
 const CONTEXT_LINES: usize = 2;
 
-/// A line of a diff. Two lines are equal only if their concealed parts are also equal.
+/// A line of a diff. `shown` is the text to print. `concealed` is the real value, which may be secret and is never
+/// printed.
+///
+/// Equality compares both fields, so a changed secret counts as a change.
 #[derive(PartialEq)]
-struct Line {
+struct DiffLine {
     shown: String,
     concealed: String,
 }
 
-fn plain_line(text: &str) -> Line {
-    Line { shown: text.to_owned(), concealed: String::new() }
+fn plain_line(text: &str) -> DiffLine {
+    DiffLine { shown: text.to_owned(), concealed: String::new() }
 }
 
 /// Returns the diff between two versions of an item. `None` if either version is not text, or is too long.
@@ -37,7 +41,7 @@ pub fn diff_item(kind: ItemKind, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<S
         .then(|| changes_with_context(&compute_line_edits(&before, &after)))
 }
 
-fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<Line>> {
+fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<DiffLine>> {
     let text = std::str::from_utf8(content).ok().filter(|text| !text.contains('\0'))?;
     let mut lines = Vec::new();
     match kind {
@@ -58,9 +62,9 @@ fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<Line>> {
 }
 
 /// Adds a line such as `check.interval = "10s"` for each value.
-fn flatten(path: &str, value: &Value, lines: &mut Vec<Line>) {
+fn flatten(path: &str, value: &Value, lines: &mut Vec<DiffLine>) {
     let is_secret = || SECRET_NAME_PARTS.iter().any(|name| path.to_ascii_lowercase().contains(name));
-    let line = |shown: &str| Line { shown: format!("{path} = {shown}"), concealed: value.to_string() };
+    let line = |shown: &str| DiffLine { shown: format!("{path} = {shown}"), concealed: value.to_string() };
     match value {
         Value::Object(fields) => {
             fields.iter().for_each(|(name, inner)| flatten(&format!("{path}.{name}"), inner, lines))
@@ -68,7 +72,7 @@ fn flatten(path: &str, value: &Value, lines: &mut Vec<Line>) {
         Value::Array(items) => {
             items.iter().enumerate().for_each(|(index, inner)| flatten(&format!("{path}[{index}]"), inner, lines));
         }
-        _ if is_secret() => lines.push(line(CONCEALED_PLACEHOLDER)),
+        _ if is_secret() => lines.push(line(SECRET_PLACEHOLDER)),
         Value::String(text) if path == "contents" => {
             lines.push(plain_line("contents:"));
             lines.extend(text.split_terminator('\n').map(|line| plain_line(&format!("  {line}"))));
@@ -82,18 +86,19 @@ fn flatten(path: &str, value: &Value, lines: &mut Vec<Line>) {
 fn conceal_url_credentials(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
     let (address, query) =
-        rest.split_once('?').map_or((rest, String::new()), |(rest, _)| (rest, format!("?{CONCEALED_PLACEHOLDER}")));
+        rest.split_once('?').map_or((rest, String::new()), |(rest, _)| (rest, format!("?{SECRET_PLACEHOLDER}")));
     match (rest.contains('@'), address.rsplit_once('@')) {
-        (_, Some((_, host))) => format!("{scheme}://{CONCEALED_PLACEHOLDER}@{host}{query}"),
-        // The `@` comes after a question mark, which may be part of a password, so conceal everything after the scheme.
-        (true, None) => format!("{scheme}://{CONCEALED_PLACEHOLDER}"),
+        (_, Some((_, host))) => format!("{scheme}://{SECRET_PLACEHOLDER}@{host}{query}"),
+        // The `@` comes after the first `?`. That `?` could be part of a password rather than the start of the query,
+        // so conceal everything after the scheme.
+        (true, None) => format!("{scheme}://{SECRET_PLACEHOLDER}"),
         (false, None) => format!("{scheme}://{address}{query}"),
     }
 }
 
 /// Returns all lines of `old` and `new`, each marked as removed, added or unchanged according to their longest common
 /// subsequence.
-fn compute_line_edits<'a>(old: &'a [Line], new: &'a [Line]) -> Vec<(char, &'a Line)> {
+fn compute_line_edits<'a>(old: &'a [DiffLine], new: &'a [DiffLine]) -> Vec<(char, &'a DiffLine)> {
     let mut common = vec![vec![0_u16; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {
         for j in (0..new.len()).rev() {
@@ -114,7 +119,7 @@ fn compute_line_edits<'a>(old: &'a [Line], new: &'a [Line]) -> Vec<(char, &'a Li
     edits
 }
 
-fn changes_with_context(edits: &[(char, &Line)]) -> Vec<String> {
+fn changes_with_context(edits: &[(char, &DiffLine)]) -> Vec<String> {
     let (mut lines, mut was_shown) = (Vec::new(), true);
     for (index, (sign, line)) in edits.iter().enumerate() {
         let near = &edits[index.saturating_sub(CONTEXT_LINES)..edits.len().min(index + CONTEXT_LINES + 1)];
@@ -143,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_secret_is_marked_but_not_shown() {
+    fn a_diff_lists_a_changed_secret_field_but_hides_its_value() {
         let service = |secret: &str| {
             let url = format!("https://user:{secret}@host/health?code={secret}");
             let check = json!({"HTTP": url, "Header": {"X-Code": [secret]}, "Config": {"dsn": secret}});

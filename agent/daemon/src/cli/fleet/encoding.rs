@@ -16,12 +16,14 @@ use super::hub::HubClient;
 const UTF8_BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Checks the keys and templates that a plan adds or changes. Returns one warning for each kind of encoding problem.
-pub fn encoding_warnings(hub: &HubClient, directory: &Directory, plan: &Plan) -> Result<Vec<String>, Failure> {
+pub fn collect_encoding_warnings(hub: &HubClient, directory: &Directory, plan: &Plan) -> Result<Vec<String>, Failure> {
     let mut findings: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for change in plan.changes.keys() {
-        let Some(new) = change.new.and_then(|blob| text_of(change.kind, directory.content(&blob)?)) else { continue };
-        let old_endings = old_line_endings(hub, change, &new)?;
-        let endings = old_endings.zip(line_endings(&new)).filter(|(old, new)| old != new).map(|(old, new)| {
+        let Some(new) = change.new.and_then(|blob| extract_item_text(change.kind, directory.content(&blob)?)) else {
+            continue;
+        };
+        let old_endings = previous_line_ending_style(hub, change, &new)?;
+        let endings = old_endings.zip(line_ending_style(&new)).filter(|(old, new)| old != new).map(|(old, new)| {
             format!("the line endings change from {old} to {new}, so check the editor and Git's core.autocrlf")
         });
         for finding in unusual_encoding_warning(&new).map(str::to_owned).into_iter().chain(endings) {
@@ -31,8 +33,8 @@ pub fn encoding_warnings(hub: &HubClient, directory: &Directory, plan: &Plan) ->
     Ok(findings.iter().map(|(finding, names)| format!("{}: {finding}", format_name_list(names))).collect())
 }
 
-/// The bytes of a key or the text of a template. `None` for other items.
-fn text_of(kind: ItemKind, content: &[u8]) -> Option<Vec<u8>> {
+/// Returns the value of a KV key, or the `contents` of a template. Returns `None` for other items.
+fn extract_item_text(kind: ItemKind, content: &[u8]) -> Option<Vec<u8>> {
     match kind {
         ItemKind::Key => Some(content.to_vec()),
         ItemKind::Template => {
@@ -42,27 +44,29 @@ fn text_of(kind: ItemKind, content: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// The line endings of an item before a change. `new` is the item's new text.
-fn old_line_endings(hub: &HubClient, change: &Change, new: &[u8]) -> Result<Option<&'static str>, Failure> {
-    let Some(old) = change.old.filter(|_| line_endings(new).is_some()) else { return Ok(None) };
+/// Returns the line ending style that a key or template had before `change`. `new` is its text after the change.
+///
+/// The old text is downloaded from the hub, unless it can be reconstructed by converting the line endings of `new`.
+fn previous_line_ending_style(hub: &HubClient, change: &Change, new: &[u8]) -> Result<Option<&'static str>, Failure> {
+    let Some(old) = change.old.filter(|_| line_ending_style(new).is_some()) else { return Ok(None) };
     // Convert the new text to CRLF and to LF. If only the line endings have changed, one of the results has the digest
     // of the old content. This test works even if the token is not authorized to read the old content.
     let unix = String::from_utf8_lossy(new).replace("\r\n", "\n");
     let converted = [unix.replace('\n', "\r\n"), unix].into_iter().find(|text| BlobRef::of(text.as_bytes()) == old);
     let text = match converted {
         Some(text) => Some(text.into_bytes()),
-        None => hub.content(&old)?.and_then(|content| text_of(change.kind, &content)),
+        None => hub.content(&old)?.and_then(|content| extract_item_text(change.kind, &content)),
     };
-    Ok(text.and_then(|text| line_endings(&text)))
+    Ok(text.and_then(|text| line_ending_style(&text)))
 }
 
-fn is_binary_control(character: char) -> bool {
+fn is_non_whitespace_control(character: char) -> bool {
     character.is_control() && !character.is_ascii_whitespace()
 }
 
 /// Returns the name of the line ending style, such as `LF`, for text in UTF-8 or a single-byte encoding. Returns `None`
 /// if the content has no line break or is binary.
-fn line_endings(content: &[u8]) -> Option<&'static str> {
+fn line_ending_style(content: &[u8]) -> Option<&'static str> {
     let text = String::from_utf8_lossy(content);
     let pairs = text.matches("\r\n").count();
     match [text.matches('\n').count() > pairs, pairs > 0, text.matches('\r').count() > pairs] {
@@ -89,7 +93,7 @@ fn unusual_encoding_warning(content: &[u8]) -> Option<&'static str> {
 fn is_utf16(content: &[u8]) -> bool {
     let has_mark = matches!(content, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
     let is_mostly_ascii = content.iter().filter(|byte| **byte == 0).count() * 3 > content.len();
-    (has_mark || is_mostly_ascii) && text::decode(content).is_ok_and(|text| !text.contains(is_binary_control))
+    (has_mark || is_mostly_ascii) && text::decode(content).is_ok_and(|text| !text.contains(is_non_whitespace_control))
 }
 
 #[cfg(test)]
@@ -106,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn no_unusual_encoding_is_reported_for_binary_content_or_plain_text() {
+    fn binary_content_and_plain_text_are_not_flagged_as_unusual_encodings() {
         for content in [&b""[..], b"a\r\n", b"\0\x01\0\0\0\x0c", b"\x89PNG\r\n\x1a\n\0\0\0\r", b"\0\0", b"K\xfcche"] {
             assert_eq!(unusual_encoding_warning(content), None, "{content:?}");
         }
@@ -114,7 +118,7 @@ mod tests {
 
     #[test]
     fn the_line_ending_style_is_reported_only_for_text_that_contains_a_line_break() {
-        let found = ["a", "a\n", "a\r\n", "a\r", "a\r\nb\n", "\0\n"].map(|text| line_endings(text.as_bytes()));
+        let found = ["a", "a\n", "a\r\n", "a\r", "a\r\nb\n", "\0\n"].map(|text| line_ending_style(text.as_bytes()));
         assert_eq!(found, [None, Some("LF"), Some("CRLF"), Some("CR"), Some("a mixture"), None]);
     }
 }

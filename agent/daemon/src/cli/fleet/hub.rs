@@ -13,9 +13,9 @@ use agent_api::{Error, RawResponse};
 use agent_cli::client::{Call, Client};
 use agent_cli::command::{Failure, Invocation};
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
-use agent_core::fleet::desired::check::Sites;
+use agent_core::fleet::desired::check::LabelsBySite;
 use agent_core::fleet::desired::{Revision, RevisionHeader, RevisionId};
-use agent_core::fleet::report::LimitGroup;
+use agent_core::fleet::report::SitesWithSameLimits;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
@@ -27,7 +27,7 @@ use super::format_count;
 const ATTEMPTS_MAX: u32 = 20;
 
 /// The backoff after a failure.
-const BACKOFF: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum number of upload rounds for storing a revision. A revision normally takes three rounds: one each for its
 /// manifest, its content and its header. More rounds are needed if a concurrent apply deletes the uploaded blobs.
@@ -51,14 +51,14 @@ impl HubClient {
     /// Repeats a request until its response is not a server error.
     fn send(&self, call: &Call) -> Result<RawResponse, Error> {
         for _ in 1..ATTEMPTS_MAX {
-            let result = self.client.wait_for(self.client.api().send(call.clone()));
+            let result = self.client.block_on(self.client.api().send(call.clone()));
             let is_final = result.as_ref().is_ok_and(|response| response.status < 500 && response.status != 429);
             if !self.has_responded.replace(true) || is_final {
                 return result;
             }
-            self.client.wait_for(async { tokio::time::sleep(BACKOFF).await });
+            self.client.block_on(async { tokio::time::sleep(RETRY_DELAY).await });
         }
-        self.client.wait_for(self.client.api().send(call.clone()))
+        self.client.block_on(self.client.api().send(call.clone()))
     }
 
     /// Sends a GET request and decodes the JSON response. `action` describes the request in errors, as in "Error
@@ -73,9 +73,11 @@ impl HubClient {
         self.get(&format!("reading revision {id}"), &format!("/v1/fleet/revision/{id}"))
     }
 
-    /// Parses the placeholders in the items of a stored revision. Skips the items that the token may not read. The
-    /// `local` callback looks up content on this machine, so that such content need not be downloaded.
-    pub fn load_patterns<'a>(
+    /// Loads the content of each item in `revision` that has placeholders, and parses those placeholders. Skips the
+    /// items that the token may not read.
+    ///
+    /// `local` looks up content on this machine. Any other content is downloaded from the hub.
+    pub fn load_placeholder_patterns<'a>(
         &self,
         revision: &mut Revision,
         local: impl Fn(&BlobRef) -> Option<&'a [u8]>,
@@ -89,7 +91,7 @@ impl HubClient {
     }
 
     /// Fetches the limits that the sites have reported. Returns an empty list if the hub runs version 0.7.
-    pub fn site_limits(&self) -> Result<Vec<LimitGroup>, Failure> {
+    pub fn site_limits(&self) -> Result<Vec<SitesWithSameLimits>, Failure> {
         match self.send(&Call::get("/v1/sites/limits")).and_then(|response| response.json()) {
             Err(error) if error.status() == Some(404) => Ok(Vec::new()),
             result => result.map_err(|error| request_failure("reading the limits of the sites", &error)),
@@ -97,7 +99,7 @@ impl HubClient {
     }
 
     /// The admitted sites.
-    pub fn sites(&self) -> Result<Sites, Failure> {
+    pub fn sites(&self) -> Result<LabelsBySite, Failure> {
         let all: Vec<SiteDetails> = self.get("listing the sites", "/v1/sites")?;
         let admitted = all.into_iter().filter(|site| matches!(site.status, SiteStatus::Online | SiteStatus::Offline));
         Ok(admitted.map(|site| (site.name, site.labels)).collect())
@@ -164,7 +166,8 @@ impl HubClient {
                 ));
             }
             match self.upload(&uploads) {
-                // Retry, because the next round frees storage or restarts a damaged upload.
+                // The hub's storage is full, or an uploaded blob is damaged. The next iteration of this loop fixes
+                // both: its request makes the hub free storage, and ask for the damaged blob again.
                 Err(error) if error.status() == Some(409) => run.eprint_line(&format!("Retrying: {error}")),
                 result => result.map_err(|error| request_failure("uploading the revision", &error))?,
             }

@@ -15,7 +15,9 @@ mod show;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation, too_many_arguments_error};
+use agent_cli::command::{
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, too_many_arguments_error,
+};
 use agent_cli::fleet::rollout;
 use agent_cli::options::RequestScope;
 use agent_cli::terminal::escape_list_item as printable;
@@ -48,7 +50,7 @@ const PLUGIN_DIRECTORY: FlagSpec = FlagSpec::value(
 
 const DIRECTORY_COMMAND_DEFAULTS: Command = Command { arguments: "[options] DIRECTORY", ..COMMAND_DEFAULTS };
 
-/// The rows of the table of commands.
+/// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[
     Command {
         name: "fleet",
@@ -56,14 +58,14 @@ pub const COMMANDS: &[Command] = &[
         about: "A fleet directory assigns keys, plugins, ACL policies, services, checks and templates to the sites\n\
             of a hub. Each applied version of the directory is a numbered revision.",
         examples: &["fleet plan ./fleet", "fleet apply ./fleet"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "fleet validate",
         synopsis: "Check a fleet directory without contacting the hub",
         about: "Checks the files of a fleet directory, and prints each error with its file and line.",
         examples: &["fleet validate ./fleet"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         flags: &[ALLOW_EMPTY, PLUGIN_DIRECTORY],
         run: Some(validate),
         ..DIRECTORY_COMMAND_DEFAULTS
@@ -169,7 +171,7 @@ fn invalid_directory_failure(errors: &[Diagnostic]) -> Failure {
 }
 
 /// Reads and validates the directory that the argument names.
-fn load(run: &mut Invocation) -> Result<Directory, Failure> {
+fn load_directory(run: &mut Invocation) -> Result<Directory, Failure> {
     let path = single_positional_argument(run, "DIRECTORY")?;
     let directory = Directory::load(path.as_ref()).map_err(|errors| invalid_directory_failure(&errors))?;
     directory.warnings.iter().for_each(|warning| warn(run, warning));
@@ -189,20 +191,24 @@ fn check_script_syntax(run: &mut Invocation, directory: &Directory) -> Result<()
     if directory.scripts.is_empty() {
         return Ok(());
     }
-    let plugins = Path::new(run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_DIRECTORY));
+    let plugins = Path::new(run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_PLUGIN_DIRECTORY));
     let texts: Vec<&str> = directory.scripts.iter().map(|script| script.text.as_str()).collect();
     let results = script_syntax::check(plugins, &texts).unwrap_or_else(|reason| {
         warn(run, format!("the syntax of the scripts was not checked: {reason}"));
         Vec::new()
     });
-    let errors = directory.scripts.iter().zip(results).filter_map(|(script, error)| Some(script.diagnostic(error?)));
+    let errors = directory
+        .scripts
+        .iter()
+        .zip(results)
+        .filter_map(|(script, error)| Some(script.syntax_error_diagnostic(error?)));
     let mut errors: Vec<Diagnostic> = errors.collect();
     errors.sort();
     if errors.is_empty() { Ok(()) } else { Err(invalid_directory_failure(&errors)) }
 }
 
 fn validate(run: &mut Invocation) -> Result<(), Failure> {
-    let revision = load(run)?.revision;
+    let revision = load_directory(run)?.revision;
     let (assignments, items) = (revision.shared_assignments().len(), revision.items().count());
     run.print_line(&format!(
         "The fleet directory is valid: {}, {}, {}.",

@@ -1,14 +1,14 @@
-//! Prints a plan.
+//! Prints a fleet plan: the changes that applying a fleet directory would make.
 
 use std::collections::BTreeSet;
 
 use agent_cli::command::{Failure, Invocation};
-use agent_core::fleet::desired::check::Sites;
-use agent_core::fleet::desired::placeholder::SiteValues;
+use agent_core::fleet::desired::check::LabelsBySite;
+use agent_core::fleet::desired::placeholder::PlaceholderValues;
 use agent_core::fleet::desired::plan::{AffectedSites, Change, Plan, changed_assignments};
-use agent_core::fleet::desired::{Assignment, ItemKind, Revision, Tier};
+use agent_core::fleet::desired::{Assignment, AssignmentTier, ItemKind, Revision};
 use agent_core::fleet::release::KEY_PREFIX as RELEASE_KEY_PREFIX;
-use agent_core::fleet::release::transfer::part_of_item;
+use agent_core::fleet::release::transfer::release_part_for_bundle_item;
 use agent_core::fleet::values::selection::KEY_PREFIX as VALUES_KEY_PREFIX;
 
 use super::directory::Directory;
@@ -18,21 +18,22 @@ use super::{diff, format_count, printable, releases};
 /// The size limit for showing a diff, in bytes. Larger content is shown only by its size and digest.
 const DIFF_BYTES_MAX: u64 = 32 << 10;
 
-/// The two sides of a plan: the old revision on the hub, and the local directory.
-pub struct Report<'a> {
+/// Prints the differences between the old revision on the hub and the local fleet directory.
+pub struct PlanPrinter<'a> {
     hub: &'a HubClient,
     old: &'a Revision,
     directory: &'a Directory,
-    sites: &'a Sites,
-    /// The key prefixes and templates that the old revision or the directory marks as sensitive, for any site.
+    sites: &'a LabelsBySite,
+    /// The key prefixes and templates that are marked as sensitive for any site. Covers both the old and the new
+    /// revision.
     sensitive: BTreeSet<&'a str>,
 }
 
-impl<'a> Report<'a> {
-    pub fn new(hub: &'a HubClient, old: &'a Revision, directory: &'a Directory, sites: &'a Sites) -> Self {
+impl<'a> PlanPrinter<'a> {
+    pub fn new(hub: &'a HubClient, old: &'a Revision, directory: &'a Directory, sites: &'a LabelsBySite) -> Self {
         let assignments = old.assignments.iter().chain(&directory.revision.assignments);
         let sensitive = assignments.flat_map(|assignment| &assignment.sensitive).map(String::as_str).collect();
-        Report { hub, old, directory, sites, sensitive }
+        PlanPrinter { hub, old, directory, sites, sensitive }
     }
 
     /// Prints the plan.
@@ -40,11 +41,11 @@ impl<'a> Report<'a> {
         let shows_diffs = !run.flags.is_set("diff") || run.flags.bool("diff");
         run.print_line(&format!("Changes from revision {}:\n", self.old.id));
         for pair in changed_assignments(self.old, &self.directory.revision) {
-            if let Some(line) = describe_block_header_change(pair) {
+            if let Some(line) = describe_assignment_change(pair) {
                 run.print_line(&printable(&line));
             }
         }
-        let changes = self.relevant_changes(plan);
+        let changes = self.changes_to_print(plan);
         for (change, audience) in &changes {
             let (sign, kind) = (change_symbol(change), change.kind.name());
             run.print_line(&printable(&format!("{sign} {kind} {} ({})", change.name, format_affected_sites(audience))));
@@ -70,9 +71,9 @@ impl<'a> Report<'a> {
         Ok(())
     }
 
-    /// Returns the changes to print. Omits a change to a key prefix if both revisions contain that prefix and the
-    /// change affects no site.
-    fn relevant_changes<'p>(&self, plan: &'p Plan) -> Vec<(&'p Change, &'p AffectedSites)> {
+    /// Returns the changes to print. A change to a key prefix is left out if it has no effect, which is the case if
+    /// both revisions contain the prefix and no site is affected.
+    fn changes_to_print<'p>(&self, plan: &'p Plan) -> Vec<(&'p Change, &'p AffectedSites)> {
         let [before, after]: [BTreeSet<&str>; 2] = [self.old, &self.directory.revision].map(|revision| {
             revision.items().filter(|item| item.kind == ItemKind::Prefix).map(|item| item.name.as_str()).collect()
         });
@@ -96,12 +97,13 @@ impl<'a> Report<'a> {
         let labels = self.sites.get(site)?;
         let items = revision.expanded_items(&revision.matching_assignment_positions(site, labels));
         let (_, item) = items.into_iter().find(|(_, item)| (item.kind, &item.name) == (change.kind, &change.name))?;
-        item.expand(SiteValues { name: site, labels }).ok()
+        item.expand_for_site(PlaceholderValues { name: site, labels }).ok()
     }
 
-    /// Describes the new content. `example` names the site whose values replace the placeholders.
+    /// Returns the lines that describe the new content of a changed item. Placeholders are expanded for the site named
+    /// `example`.
     fn change_detail_lines(&self, change: &Change, example: &str) -> Result<Vec<String>, Failure> {
-        if change.new.is_none() && part_of_item(change.kind, &change.name).is_some() {
+        if change.new.is_none() && release_part_for_bundle_item(change.kind, &change.name).is_some() {
             let warning = "Warning: nodes that have confirmed this release keep it, and report a problem. To keep a release \
                 and add another, list both: release = [\"A\", \"B\"]";
             return Ok(vec![warning.to_owned()]);
@@ -111,12 +113,13 @@ impl<'a> Report<'a> {
             return Ok(Vec::new());
         };
         if self.is_sensitive(change) {
-            return Ok(vec![diff::CONCEALED_PLACEHOLDER.to_owned()]);
+            return Ok(vec![diff::SECRET_PLACEHOLDER.to_owned()]);
         }
         let summary = vec![format!("({} bytes, {})", new.size, new.digest)];
-        if let Some(part) = part_of_item(change.kind, &change.name) {
+        if let Some(part) = release_part_for_bundle_item(change.kind, &change.name) {
             let old = change.old.map(|old| self.hub.content(&old)).transpose()?.flatten();
-            let lines = self.directory.content(&new).and_then(|new| releases::summary_lines(part, old.as_deref(), new));
+            let lines =
+                self.directory.content(&new).and_then(|new| releases::release_summary_lines(part, old.as_deref(), new));
             return Ok(lines.unwrap_or(summary));
         }
         if change.kind == ItemKind::PluginFile || change.old.iter().chain([&new]).any(|it| it.size > DIFF_BYTES_MAX) {
@@ -150,15 +153,18 @@ fn format_affected_sites(audience: &AffectedSites) -> String {
     }
 }
 
-/// Describes a change of a block itself, as opposed to its items.
-fn describe_block_header_change([old, new]: [Option<&Assignment>; 2]) -> Option<String> {
+/// Describes how an `assignment` or `site` block has changed, ignoring its items. Returns `None` if there is no change.
+///
+/// The block may have been added or removed. It may also differ in its site selector, its `override` setting, or the
+/// items that it marks as sensitive.
+fn describe_assignment_change([old, new]: [Option<&Assignment>; 2]) -> Option<String> {
     let scope = |assignment: &Assignment| {
         let pairs: Vec<_> = assignment.sites.iter().map(|(key, pattern)| format!("{key}={pattern}")).collect();
         let sites = if pairs.is_empty() { "all sites".to_owned() } else { pairs.join(",") };
         let scope = match assignment.tier {
-            Tier::Ordinary => sites,
-            Tier::Override => format!("override for {sites}"),
-            Tier::Site => "override".to_owned(),
+            AssignmentTier::Ordinary => sites,
+            AssignmentTier::Override => format!("override for {sites}"),
+            AssignmentTier::Site => "override".to_owned(),
         };
         assignment.sensitive.iter().fold(scope, |scope, name| format!("{scope}, sensitive {name}"))
     };

@@ -1,14 +1,15 @@
-//! Predicts which sites would reject a directory, from the limits that the sites have reported.
+//! Predicts which sites would reject the revision that a fleet directory defines. The prediction uses the limits that
+//! the sites have reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use agent_core::fleet::applied::limits::SiteLimits;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::check::Sites;
-use agent_core::fleet::desired::placeholder::SiteValues;
+use agent_core::fleet::desired::check::LabelsBySite;
+use agent_core::fleet::desired::placeholder::PlaceholderValues;
 use agent_core::fleet::desired::{Assignment, ItemKind, Items};
-use agent_core::fleet::report::LimitGroup;
+use agent_core::fleet::report::SitesWithSameLimits;
 
 use super::directory::Directory;
 use super::format_site_list;
@@ -23,17 +24,22 @@ struct Rejection<'a> {
     sites: BTreeSet<&'a str>,
 }
 
-/// Returns one warning for each reason why sites would reject the directory.
-pub fn rejection_warnings(directory: &Directory, sites: &Sites, groups: &[LimitGroup]) -> Vec<String> {
+/// Returns one warning for each reason why sites would reject the revision that the fleet directory defines.
+pub fn rejection_warnings(directory: &Directory, sites: &LabelsBySite, groups: &[SitesWithSameLimits]) -> Vec<String> {
     let mut rejections = BTreeMap::new();
     let reported: BTreeSet<&String> = groups.iter().flat_map(|group| &group.sites).collect();
-    // Also validate the sites that report no limits, because a site's labels can still make a definition invalid.
+    // Also validate the sites that have reported no limits. Even without limits, a site's labels can make a definition
+    // invalid.
     let others = sites.keys().filter(|name| !reported.contains(name)).cloned().collect();
-    let others = LimitGroup { limits: Arc::default(), sites: others };
+    let others = SitesWithSameLimits { limits: Arc::default(), sites: others };
     for group in groups.iter().chain([&others]) {
-        let mut validator = Validator { directory, limits: limits_from_summary(&group.limits), known: BTreeMap::new() };
+        let mut validator = SiteLimitsValidator {
+            directory,
+            limits: limits_from_summary(&group.limits),
+            rejection_cache: BTreeMap::new(),
+        };
         for (name, labels) in group.sites.iter().filter_map(|name| sites.get_key_value(name)) {
-            for (reason, example) in validator.rejected_items(SiteValues { name, labels }) {
+            for (reason, example) in validator.rejected_items(PlaceholderValues { name, labels }) {
                 rejections.entry(reason).or_insert(Rejection { example, sites: BTreeSet::new() }).sites.insert(name);
             }
         }
@@ -44,31 +50,31 @@ pub fn rejection_warnings(directory: &Directory, sites: &Sites, groups: &[LimitG
     rejections.into_iter().map(describe).collect()
 }
 
-/// Validates the directory for sites that have the same limits.
-struct Validator<'a> {
+/// Validates the fleet directory against one set of site limits. Sites with equal limits share a validator.
+struct SiteLimitsValidator<'a> {
     directory: &'a Directory,
     limits: SiteLimits,
-    /// A cache of the rejected items that have no placeholders, keyed by the position of their assignment and then by
-    /// the reason for rejection.
-    known: BTreeMap<usize, BTreeMap<String, Vec<ItemName<'a>>>>,
+    /// A cache of validation results, keyed by the assignment's index in the revision. Each result maps a rejection
+    /// reason to the rejected items. Items with placeholders are not cached.
+    rejection_cache: BTreeMap<usize, BTreeMap<String, Vec<ItemName<'a>>>>,
 }
 
-impl<'a> Validator<'a> {
+impl<'a> SiteLimitsValidator<'a> {
     /// Returns the reasons why a site rejects items. Each reason comes with an example of a rejected item.
-    fn rejected_items(&mut self, site: SiteValues<'_>) -> Vec<(String, ItemName<'a>)> {
+    fn rejected_items(&mut self, site: PlaceholderValues<'_>) -> Vec<(String, ItemName<'a>)> {
         let (directory, mut rejected) = (self.directory, Vec::new());
         let assignments = &directory.revision.assignments;
         let selection = directory.revision.matching_assignment_positions(site.name, site.labels);
         for (index, &position) in selection.iter().enumerate() {
             let later_items = || selection[index + 1..].iter().flat_map(|later| &assignments[*later].items);
             let is_delivered = |name: &ItemName| later_items().all(|item| (item.kind, item.name.as_str()) != *name);
-            let validate = || rejected_unexpanded_items(directory, &self.limits, &assignments[position]);
-            for (reason, items) in &*self.known.entry(position).or_insert_with(validate) {
+            let validate = || validate_items_without_placeholders(directory, &self.limits, &assignments[position]);
+            for (reason, items) in &*self.rejection_cache.entry(position).or_insert_with(validate) {
                 rejected.extend(items.iter().copied().find(is_delivered).map(|item| (reason.clone(), item)));
             }
         }
         for (_, item) in directory.revision.expanded_items(&selection) {
-            let Ok(content) = item.expand(site) else { continue };
+            let Ok(content) = item.expand_for_site(site) else { continue };
             let (name, read) = ((item.kind, item.name.as_str()), |_: &BlobRef| Some(content.clone()));
             let checked = self.limits.check_item(&read, &Items::new(), name, &BlobRef::of(&content));
             rejected.extend(checked.err().map(|reason| (reason.to_string(), name)));
@@ -77,7 +83,7 @@ impl<'a> Validator<'a> {
     }
 }
 
-fn rejected_unexpanded_items<'a>(
+fn validate_items_without_placeholders<'a>(
     directory: &Directory,
     limits: &SiteLimits,
     assignment: &'a Assignment,
@@ -86,7 +92,7 @@ fn rejected_unexpanded_items<'a>(
     let signatures: Items = signatures.map(|item| ((item.kind, item.name.clone()), item.content)).collect();
     let read = |blob: &BlobRef| directory.content(blob).map(<[u8]>::to_vec);
     let mut rejected = BTreeMap::<_, Vec<_>>::new();
-    for item in assignment.items.iter().filter(|item| !assignment.expands(item)) {
+    for item in assignment.items.iter().filter(|item| !assignment.has_placeholders_in(item)) {
         let name = (item.kind, item.name.as_str());
         if let Err(reason) = limits.check_item(&read, &signatures, name, &item.content) {
             rejected.entry(reason.to_string()).or_default().push(name);

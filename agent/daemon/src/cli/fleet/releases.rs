@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::duration::parse_ms;
-use agent_compat::go::io_error;
+use agent_compat::go::format_io_error;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::Assignment;
-use agent_core::fleet::desired::check::Sites;
+use agent_core::fleet::desired::check::LabelsBySite;
 use agent_core::fleet::desired::plan::Plan;
-use agent_core::fleet::release::transfer::{CHUNK_BYTES, part_of_item};
-use agent_core::fleet::release::{Manifest, Part, ReleaseFile, SignedRelease, rolling_restart_timeout_min};
+use agent_core::fleet::release::transfer::{CHUNK_BYTES, release_part_for_bundle_item};
+use agent_core::fleet::release::{Manifest, ReleaseFile, ReleasePart, SignedRelease, shortest_rolling_restart_timeout};
 
 use super::directory::Directory;
 use super::hub::HubClient;
@@ -22,25 +22,28 @@ use super::{format_count, format_site_list};
 
 /// The maximum number of times that a file's chunks are sent. An upload restarts when a server has lost or discarded
 /// its copy of the file.
-const UPLOAD_PASSES_MAX: u64 = 3;
+const FILE_UPLOAD_ATTEMPTS_MAX: u64 = 3;
 
 fn parse_manifest(content: &[u8]) -> Option<Manifest> {
     Some(SignedRelease::parse(str::from_utf8(content).ok()?).ok()?.manifest)
 }
 
-/// Summarizes one part of the release `new`, and names the release that `new` replaces. Returns `None` if `new` is not
-/// a release.
-pub fn summary_lines(part: Part, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
+/// Summarizes one part of a release: the agent or the configuration. The summary also names the release that is
+/// replaced.
+///
+/// `new` is the signed manifest of the release, and `old` is that of the replaced release. Returns `None` if `new`
+/// cannot be parsed.
+pub fn release_summary_lines(part: ReleasePart, old: Option<&[u8]>, new: &[u8]) -> Option<Vec<String>> {
     let title = |manifest: &Manifest| format!("release {} (sequence {})", manifest.name, manifest.sequence);
     let (old, new) = (old.and_then(parse_manifest), parse_manifest(new)?);
     let replaced = old.as_ref().map(|old| format!(", replacing {}", title(old))).unwrap_or_default();
     let mut lines = vec![format!("{}{replaced}", title(&new))];
     match part {
-        Part::Agent => lines.extend(new.builds.iter().map(|(platform, build)| {
+        ReleasePart::Agent => lines.extend(new.builds.iter().map(|(platform, build)| {
             let files: Vec<&ReleaseFile> = build.plugins.values().chain([&build.binary]).collect();
             format!("lictor {} for {platform}: {}", new.version, format_download_size(&files))
         })),
-        Part::Config => {
+        ReleasePart::Config => {
             lines.extend(
                 new.config.iter().map(|file| format!("{}: {}", part.description(), format_download_size(&[file]))),
             );
@@ -62,13 +65,15 @@ fn format_download_size(files: &[&ReleaseFile]) -> String {
     }
 }
 
-/// Returns a warning if the directory assigns a release to sites of version 0.7.
+/// Returns a warning if the fleet directory assigns a release to sites that run version 0.7, which cannot update
+/// itself.
 pub fn outdated_sites_warning(
     hub: &HubClient,
     directory: &Directory,
-    sites: &Sites,
+    sites: &LabelsBySite,
 ) -> Result<Option<String>, Failure> {
-    let has_release = |it: &&Assignment| it.items.iter().any(|item| part_of_item(item.kind, &item.name).is_some());
+    let has_release =
+        |it: &&Assignment| it.items.iter().any(|item| release_part_for_bundle_item(item.kind, &item.name).is_some());
     let assignments: Vec<&Assignment> = directory.revision.assignments.iter().filter(has_release).collect();
     if assignments.is_empty() {
         return Ok(None);
@@ -88,15 +93,15 @@ pub fn outdated_sites_warning(
 
 /// Returns a warning if a plan delivers a release and `timeout` is too short for a site with several servers. The check
 /// assumes such a site, because the hub does not know how many servers each site has.
-pub fn short_timeout_warning(plan: &Plan, timeout: &str) -> Option<String> {
+pub fn rollout_timeout_warning(plan: &Plan, timeout: &str) -> Option<String> {
     let mut delivered = plan.changes.iter().filter(|(change, sites)| change.new.is_some() && sites.count > 0);
-    delivered.find(|(change, _)| part_of_item(change.kind, &change.name).is_some())?;
+    delivered.find(|(change, _)| release_part_for_bundle_item(change.kind, &change.name).is_some())?;
     let limit = Duration::from_millis(parse_ms(timeout).ok()?);
-    let servers = [3, 5].into_iter().find(|servers| limit < rolling_restart_timeout_min(*servers))?;
+    let servers = [3, 5].into_iter().find(|servers| limit < shortest_rolling_restart_timeout(*servers))?;
     Some(format!(
         "-timeout={timeout} may be too short for a site with {servers} servers, which restart for a release one after \
          the other: allow {}m, plus the time for the download",
-        rolling_restart_timeout_min(servers).as_secs() / 60
+        shortest_rolling_restart_timeout(servers).as_secs() / 60
     ))
 }
 
@@ -116,10 +121,10 @@ pub fn upload_files(run: &mut Invocation, hub: &HubClient, directory: &Directory
 
 fn upload_file(hub: &HubClient, blob: &BlobRef, path: &Path, mut offset: u64) -> Result<(), Failure> {
     let failure = |cause: &str| Failure::new(format!("Error uploading {}: {cause}", path.display()));
-    let file = File::open(path).map_err(|error| failure(&io_error(&error)))?;
-    for _ in 0..UPLOAD_PASSES_MAX * blob.size.div_ceil(CHUNK_BYTES as u64) {
+    let file = File::open(path).map_err(|error| failure(&format_io_error(&error)))?;
+    for _ in 0..FILE_UPLOAD_ATTEMPTS_MAX * blob.size.div_ceil(CHUNK_BYTES as u64) {
         let mut chunk = vec![0; (blob.size - offset).min(CHUNK_BYTES as u64) as usize];
-        file.read_exact_at(&mut chunk, offset).map_err(|error| failure(&io_error(&error)))?;
+        file.read_exact_at(&mut chunk, offset).map_err(|error| failure(&format_io_error(&error)))?;
         offset = hub.put_release_chunk(blob, offset, chunk)?;
         if offset >= blob.size {
             return Ok(());
@@ -134,7 +139,7 @@ pub(super) mod tests {
 
     use agent_core::fleet::desired::ItemKind;
     use agent_core::fleet::desired::plan::{AffectedSites, Change};
-    use agent_core::fleet::release::{Build, Encoding, Package};
+    use agent_core::fleet::release::{Encoding, Package, PlatformBuild};
 
     use super::*;
 
@@ -149,20 +154,20 @@ pub(super) mod tests {
             name: format!("r{sequence}"),
             sequence,
             version: "0.8.1".into(),
-            builds: [("aarch64-edge".to_owned(), Build { binary, plugins: BTreeMap::new() })].into(),
+            builds: [("aarch64-edge".to_owned(), PlatformBuild { binary, plugins: BTreeMap::new() })].into(),
             config: Some(file(vec![package(b"fragment", Encoding::Lzma2, None)])),
             ..Manifest::default()
         }
     }
 
     #[test]
-    fn a_warning_is_given_if_the_timeout_is_too_short_for_a_release() {
+    fn a_rollout_timeout_that_is_too_short_for_a_release_causes_a_warning() {
         let warning = |name: &str, timeout: &str| {
             let change = Change { kind: ItemKind::Key, name: name.into(), old: None, new: Some(BlobRef::of(b"new")) };
             let changes = [(change, AffectedSites { count: 1, example: "shop".into() })].into();
-            short_timeout_warning(&Plan { changes, ..Plan::default() }, timeout).unwrap_or_default()
+            rollout_timeout_warning(&Plan { changes, ..Plan::default() }, timeout).unwrap_or_default()
         };
-        let release = Part::Agent.key();
+        let release = ReleasePart::Agent.key();
         for (timeout, servers, needed) in [("1m", "3 servers", "allow 2m"), ("2m", "5 servers", "allow 7m")] {
             let text = warning(release, timeout);
             assert!(text.contains(servers) && text.contains(needed), "{text}");
@@ -174,15 +179,15 @@ pub(super) mod tests {
     fn a_plan_summarizes_the_release_and_warns_about_a_downgrade() {
         let [first, second] = [1, 2].map(|it| SignedRelease::sign(&sample_manifest(it), &[]).unwrap().into_bytes());
         assert_eq!(
-            summary_lines(Part::Agent, Some(&first[..]), &second).unwrap(),
+            release_summary_lines(ReleasePart::Agent, Some(&first[..]), &second).unwrap(),
             [
                 "release r2 (sequence 2), replacing release r1 (sequence 1)",
                 "lictor 0.8.1 for aarch64-edge: 12 bytes to download, or 5 as a delta"
             ]
         );
-        let lines = summary_lines(Part::Config, Some(&second[..]), &first).unwrap();
+        let lines = release_summary_lines(ReleasePart::Config, Some(&second[..]), &first).unwrap();
         assert_eq!(lines[1], "configuration fragment: 8 bytes to download");
         assert!(lines[2].starts_with("Warning: "));
-        assert_eq!(summary_lines(Part::Agent, None, b"{}"), None);
+        assert_eq!(release_summary_lines(ReleasePart::Agent, None, b"{}"), None);
     }
 }

@@ -8,8 +8,8 @@ use agent_cli::command::{Failure, Invocation};
 use agent_cli::table::format_columns;
 use agent_compat::go::escape_path;
 use agent_core::fleet::desired::check::find_conflicts;
-use agent_core::fleet::desired::placeholder::SiteValues;
-use agent_core::fleet::desired::{Bundle, ExpansionCause, Revision, RevisionHeader, RevisionId};
+use agent_core::fleet::desired::placeholder::PlaceholderValues;
+use agent_core::fleet::desired::{Bundle, ExpansionErrorKind, Revision, RevisionHeader, RevisionId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -59,10 +59,10 @@ struct SiteBundleInputs {
 
 /// Returns a site's bundle with its placeholders expanded. If the token may not read the stored content, prints a
 /// warning and leaves the placeholders unexpanded.
-fn expanded_bundle(run: &mut Invocation, revision: &Revision, site: SiteValues<'_>) -> Result<Bundle, Failure> {
+fn expanded_bundle(run: &mut Invocation, revision: &Revision, site: PlaceholderValues<'_>) -> Result<Bundle, Failure> {
     match revision.expanded_bundle(site) {
         Ok((bundle, _)) => Ok(bundle),
-        Err(error) if error.cause == ExpansionCause::Unreadable => {
+        Err(error) if error.cause == ExpansionErrorKind::Unreadable => {
             warn(run, "the token may not read stored content, so items are listed with their placeholders unexpanded");
             Ok(revision.bundle(site.name, site.labels))
         }
@@ -79,8 +79,8 @@ pub fn show_site(run: &mut Invocation) -> Result<(), Failure> {
     let site: SiteBundleInputs = hub.get("reading the site", &format!("/v1/site/{}", escape_path(&name)))?;
     let id = if run.flags.is_set("revision") { run.flags.uint("revision") } else { site.desired_revision.unwrap_or(0) };
     let mut revision = hub.revision(id)?;
-    hub.load_patterns(&mut revision, |_| None)?;
-    let bundle = expanded_bundle(run, &revision, SiteValues { name: &site.name, labels: &site.labels })?;
+    hub.load_placeholder_patterns(&mut revision, |_| None)?;
+    let bundle = expanded_bundle(run, &revision, PlaceholderValues { name: &site.name, labels: &site.labels })?;
     let (selection, mut sources) = (revision.matching_assignment_positions(&site.name, &site.labels), BTreeMap::new());
     for conflict in find_conflicts(&revision, &selection, "this site") {
         warn(run, conflict);

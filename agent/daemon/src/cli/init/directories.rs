@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::error::InitError;
 use super::plan::{Options, Plan, SERVICE_CONFIG_DIR};
-use super::render::{File, GENERATED_FILES, MAIN_FILE};
+use super::render::{GENERATED_FILES, GeneratedFile, MAIN_FILE};
 use crate::config::{self, Config};
 
-/// The file in the data directory that holds the [`Record`].
-const RECORD_FILE: &str = "init.json";
+/// The file in the data directory that holds the [`InitRecord`].
+const INIT_RECORD_FILE: &str = "init.json";
 
 /// The entries of a data directory that show that an agent has run there.
 const AGENT_DATA_DIR_ENTRIES: [&str; 2] = ["raft", "node-id"];
@@ -30,7 +30,7 @@ const SERVICE_ACCOUNT: &str = "lictor";
 /// can resume an interrupted run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Record {
+struct InitRecord {
     #[serde(rename = "InvitationID")]
     invitation_id: Option<u64>,
     node: String,
@@ -38,12 +38,12 @@ struct Record {
     is_server: bool,
 }
 
-impl Record {
-    fn read(data_dir: &Path) -> Result<Option<Record>, InitError> {
-        let path = data_dir.join(RECORD_FILE);
+impl InitRecord {
+    fn read(data_dir: &Path) -> Result<Option<InitRecord>, InitError> {
+        let path = data_dir.join(INIT_RECORD_FILE);
         match read_bounded(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            read => read.map_err(InitError::reading(&path)),
+            read => read.map_err(InitError::failed_to_read(&path)),
         }
     }
 }
@@ -55,21 +55,22 @@ pub(super) struct InitializedHost {
     pub config: Config,
 }
 
-pub(super) fn load_initialized(options: &Options) -> Result<InitializedHost, InitError> {
+pub(super) fn load_initialized_host(options: &Options) -> Result<InitializedHost, InitError> {
     let config = config::validate(std::slice::from_ref(&options.config_dir), None)?.config;
     let data_dir = config.data_dir.clone().unwrap_or_default();
     Ok(InitializedHost { config_dir: options.config_dir.clone(), data_dir, config })
 }
 
-/// Returns the host if an earlier `init` has finished. Fails if that host's settings conflict with `options`.
-pub(super) fn find_initialized(options: &Options) -> Result<Option<InitializedHost>, InitError> {
+/// Returns this host's directories and configuration if an earlier `init` has finished. Fails if those settings
+/// conflict with `options`.
+pub(super) fn find_initialized_host(options: &Options) -> Result<Option<InitializedHost>, InitError> {
     let file = options.config_dir.join(MAIN_FILE);
     if !file.exists() {
         return Ok(None);
     }
-    let host = load_initialized(options)?;
+    let host = load_initialized_host(options)?;
     let (data_dir, identity) = (host.data_dir.clone(), &host.config.identity);
-    let Some(record) = Record::read(&data_dir)? else { return Err(InitError::MissingData { file, data_dir }) };
+    let Some(record) = InitRecord::read(&data_dir)? else { return Err(InitError::MissingData { file, data_dir }) };
     let agrees = options.invitation.as_ref().is_none_or(|invitation| Some(invitation.id) == record.invitation_id)
         && options.datacenter.as_ref().is_none_or(|name| *name == identity.datacenter)
         && options.node.as_ref().is_none_or(|name| *name == identity.node_name)
@@ -92,7 +93,7 @@ pub(super) fn service_account(config_dir: &Path) -> Option<(u32, u32)> {
 }
 
 /// The changes of an unfinished `init`. Dropping the transaction undoes them.
-pub(super) struct Transaction {
+pub(super) struct InitTransaction {
     config_dir: PathBuf,
     data_dir: PathBuf,
     /// The directories that did not exist before, outermost first.
@@ -103,15 +104,15 @@ pub(super) struct Transaction {
     discards_credentials: bool,
 }
 
-impl Transaction {
-    /// Claims the directories and stages the files. This step precedes enrollment, so that an unwritable disk makes
-    /// `init` fail before it uses up an invitation.
-    pub(super) fn begin(plan: &Plan, files: &[File]) -> Result<Transaction, InitError> {
+impl InitTransaction {
+    /// Creates the configuration and data directories, reserves them for this `init`, and stages `files`. This step
+    /// precedes enrollment, so that an unwritable disk makes `init` fail before it uses up an invitation.
+    pub(super) fn begin(plan: &Plan, files: &[GeneratedFile]) -> Result<InitTransaction, InitError> {
         let (config_dir, data_dir) = (plan.config_dir.clone(), plan.data_dir.clone());
         let mut transaction =
-            Transaction { config_dir, data_dir, created: Vec::new(), lock: None, discards_credentials: false };
+            InitTransaction { config_dir, data_dir, created: Vec::new(), lock: None, discards_credentials: false };
         transaction.create_directory(&plan.config_dir, 0o750)?;
-        let lock = fs::File::open(&plan.config_dir).map_err(InitError::writing(&plan.config_dir))?;
+        let lock = fs::File::open(&plan.config_dir).map_err(InitError::failed_to_write(&plan.config_dir))?;
         // Check for the main file again, because another `init` may have finished since the first check.
         if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) || plan.config_dir.join(MAIN_FILE).exists() {
             return Err(InitError::Locked(plan.config_dir.clone()));
@@ -119,23 +120,23 @@ impl Transaction {
         transaction.lock = Some(lock);
         transaction.create_directory(&plan.data_dir, 0o700)?;
         transaction.claim_data_dir(plan)?;
-        if plan.kind.is_at_site() {
+        if plan.kind.is_site_node() {
             transaction.create_directory(&plan.template_dir(), 0o755)?;
         }
-        transaction.stage(files)?;
+        transaction.stage_config_files(files)?;
         Ok(transaction)
     }
 
     /// Keeps the credentials even if `init` fails later, because the cluster that issued the invitation may already
     /// have recorded those credentials.
-    pub(super) fn keep_credentials(&mut self) {
+    pub(super) fn keep_credentials_on_failure(&mut self) {
         self.discards_credentials = false;
     }
 
     /// Makes the agent's user the owner of the files, and then renames the staged files to their final names.
-    pub(super) fn commit(mut self, plan: &Plan, files: &[File]) -> Result<(), InitError> {
-        self.keep_credentials();
-        self.stage(files)?;
+    pub(super) fn commit(mut self, plan: &Plan, files: &[GeneratedFile]) -> Result<(), InitError> {
+        self.keep_credentials_on_failure();
+        self.stage_config_files(files)?;
         if let Some(account) = service_account(&self.config_dir) {
             self.change_owner(account, plan, files)?;
         }
@@ -146,7 +147,7 @@ impl Transaction {
                 true => fs::rename(self.staged_path(name), &path).and_then(|()| sync(&self.config_dir)),
                 false => remove_durably(&path),
             };
-            changed.map_err(InitError::writing(&path))?;
+            changed.map_err(InitError::failed_to_write(&path))?;
         }
         self.created.clear();
         Ok(())
@@ -156,25 +157,25 @@ impl Transaction {
         let missing: Vec<&Path> = path.ancestors().take_while(|ancestor| !ancestor.is_dir()).collect();
         for directory in missing.into_iter().rev() {
             let mode = if directory == path { mode } else { 0o755 };
-            DirBuilder::new().mode(mode).create(directory).map_err(InitError::writing(directory))?;
+            DirBuilder::new().mode(mode).create(directory).map_err(InitError::failed_to_write(directory))?;
             self.created.push(directory.to_owned());
             // Set the mode explicitly, so that it does not depend on the caller's umask.
             fs::set_permissions(directory, fs::Permissions::from_mode(mode))
                 .and_then(|()| sync(directory.parent().unwrap_or(directory)))
-                .map_err(InitError::writing(directory))?;
+                .map_err(InitError::failed_to_write(directory))?;
         }
         Ok(())
     }
 
-    /// Claims the data directory. Credentials from an interrupted run are kept if that run had the same request, and
-    /// removed otherwise.
+    /// Reserves the data directory for this `init`. Credentials from an interrupted run are kept if that run had the
+    /// same invitation, node name, datacenter and role. Otherwise they are removed.
     fn claim_data_dir(&mut self, plan: &Plan) -> Result<(), InitError> {
-        let earlier = Record::read(&self.data_dir)?;
+        let earlier = InitRecord::read(&self.data_dir)?;
         let has_any = |names: &[&str]| names.iter().any(|name| self.data_dir.join(name).exists());
         if has_any(&AGENT_DATA_DIR_ENTRIES) || earlier.is_none() && has_any(&CREDENTIAL_DIRECTORIES) {
             return Err(InitError::ForeignData(self.data_dir.clone()));
         }
-        let record = Record {
+        let record = InitRecord {
             invitation_id: plan.kind.invitation().map(|invitation| invitation.id),
             node: plan.node.clone(),
             datacenter: plan.datacenter.clone(),
@@ -182,8 +183,8 @@ impl Transaction {
         };
         if earlier.as_ref() != Some(&record) {
             self.discards_credentials = true;
-            let write = || replace_secret(&self.data_dir.join(RECORD_FILE), &serde_json::to_vec(&record)?);
-            self.remove_credentials().and_then(|()| write()).map_err(InitError::writing(&self.data_dir))?;
+            let write = || replace_secret(&self.data_dir.join(INIT_RECORD_FILE), &serde_json::to_vec(&record)?);
+            self.remove_credentials().and_then(|()| write()).map_err(InitError::failed_to_write(&self.data_dir))?;
         }
         Ok(())
     }
@@ -192,38 +193,39 @@ impl Transaction {
         let directories = CREDENTIAL_DIRECTORIES.map(|name| self.data_dir.join(name));
         directories.iter().filter(|directory| directory.exists()).try_for_each(fs::remove_dir_all)?;
         // Also remove the temporary file that `replace_secret` leaves behind if the disk is full.
-        remove_durably(&self.data_dir.join(RECORD_FILE).with_added_extension("tmp"))?;
-        remove_durably(&self.data_dir.join(RECORD_FILE))
+        remove_durably(&self.data_dir.join(INIT_RECORD_FILE).with_added_extension("tmp"))?;
+        remove_durably(&self.data_dir.join(INIT_RECORD_FILE))
     }
 
     fn staged_path(&self, name: &str) -> PathBuf {
         self.config_dir.join(name).with_added_extension("new")
     }
 
-    fn stage(&self, files: &[File]) -> Result<(), InitError> {
-        let write = |file: &File| replace_secret(&self.staged_path(file.name), file.text.as_bytes());
-        files.iter().try_for_each(write).map_err(InitError::writing(&self.config_dir))?;
+    fn stage_config_files(&self, files: &[GeneratedFile]) -> Result<(), InitError> {
+        let write = |file: &GeneratedFile| replace_secret(&self.staged_path(file.name), file.text.as_bytes());
+        files.iter().try_for_each(write).map_err(InitError::failed_to_write(&self.config_dir))?;
         let readable = fs::Permissions::from_mode(0o640);
-        fs::set_permissions(self.staged_path(MAIN_FILE), readable).map_err(InitError::writing(&self.config_dir))
+        fs::set_permissions(self.staged_path(MAIN_FILE), readable).map_err(InitError::failed_to_write(&self.config_dir))
     }
 
-    fn change_owner(&self, (user, group): (u32, u32), plan: &Plan, files: &[File]) -> Result<(), InitError> {
-        let change = |path: &Path, user| lchown(path, user, Some(group)).map_err(InitError::writing(path));
-        change(&self.config_dir.canonicalize().map_err(InitError::writing(&self.config_dir))?, None)?;
+    fn change_owner(&self, (user, group): (u32, u32), plan: &Plan, files: &[GeneratedFile]) -> Result<(), InitError> {
+        let change = |path: &Path, user| lchown(path, user, Some(group)).map_err(InitError::failed_to_write(path));
+        change(&self.config_dir.canonicalize().map_err(InitError::failed_to_write(&self.config_dir))?, None)?;
         for file in files.iter().filter(|file| file.name.ends_with(".hcl")) {
             change(&self.staged_path(file.name), (file.name != MAIN_FILE).then_some(user))?;
         }
-        let template_dir = plan.kind.is_at_site().then(|| plan.template_dir());
+        let template_dir = plan.kind.is_site_node().then(|| plan.template_dir());
         for directory in template_dir.iter().chain([&self.data_dir]) {
             let changed = directory.canonicalize().and_then(|real| change_owner_of_tree(&real, user, group));
-            changed.map_err(InitError::writing(directory))?;
+            changed.map_err(InitError::failed_to_write(directory))?;
         }
         Ok(())
     }
 }
 
-impl Drop for Transaction {
-    /// Errors are ignored, because the caller reports the failure that ended the transaction.
+impl Drop for InitTransaction {
+    /// Undoes the changes. Cleanup errors are ignored, because the caller reports the failure that ended the
+    /// transaction.
     fn drop(&mut self) {
         if self.discards_credentials {
             let _ = self.remove_credentials();
@@ -254,7 +256,7 @@ fn change_owner_of_tree(path: &Path, user: u32, group: u32) -> io::Result<()> {
 
 /// Unlinks a file that contains a secret, and then overwrites its blocks. Unlinking comes first so that a power cut
 /// cannot leave a file full of zeros. A pipe or a device, such as `/dev/stdin`, is left alone.
-pub(super) fn erase(path: &Path) -> io::Result<()> {
+pub(super) fn erase_secret_file(path: &Path) -> io::Result<()> {
     let erase = || {
         if !fs::symlink_metadata(path).is_ok_and(|found| found.is_file()) {
             return Ok(());
@@ -262,8 +264,8 @@ pub(super) fn erase(path: &Path) -> io::Result<()> {
         let file = fs::OpenOptions::new().write(true).open(path);
         fs::remove_file(path).and_then(|()| sync(path.parent().unwrap_or(path)))?;
         let mut file = file?;
-        // Overwrite the content only if no other hard link to the file remains. A remaining link belongs to another
-        // host, for example after the directory was copied with hard links.
+        // Overwrite the content only if no other hard link to it remains. For example, the files for several hosts may
+        // have been prepared by copying one directory with hard links, and the other hosts still need the content.
         let found = file.metadata()?;
         if std::os::unix::fs::MetadataExt::nlink(&found) == 0 {
             file.write_all(&vec![0; usize::try_from(found.len()).map_err(io::Error::other)?])?;

@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::io;
 
 use agent_cluster::ca::certificate_file::CertificateFile;
-use agent_cluster::ca::first_server::FirstServer;
-use agent_cluster::ca::joining::{ClockBehindPolicy, Enrollee, redeem_invitation};
-use agent_cluster::ca::site_client::{self, JoinError, JoinRequest, Joined};
+use agent_cluster::ca::first_server::FirstServerCa;
+use agent_cluster::ca::joining::{Enrollee, OnCertificateNotYetValid, redeem_invitation};
+use agent_cluster::ca::site_client::{self, JoinError, JoinRequest, SiteJoinOutcome};
 use agent_cluster::gossip::save_keyring;
-use agent_cluster::wan::Identity;
-use agent_cluster::wan::fleet::first_contact::{Admission, FirstContactError, NewSite, redeem_site_invitation};
+use agent_cluster::wan::ServerIdentity;
+use agent_cluster::wan::fleet::first_contact::{FirstContactError, NewSite, SiteAdmission, redeem_site_invitation};
 use agent_core::ca::invitation::Invitation;
 use agent_runtime::env::Env;
 
-use super::directories::Transaction;
+use super::directories::InitTransaction;
 use super::error::InitError;
-use super::plan::{Kind, Plan};
+use super::plan::{EnrollmentKind, Plan};
 use crate::auto_join::find_site_servers;
 use crate::config::Config;
 
@@ -30,30 +30,33 @@ pub(super) fn enroll(
     env: &Env,
     plan: &Plan,
     config: &Config,
-    transaction: &mut Transaction,
+    transaction: &mut InitTransaction,
 ) -> Result<Enrollment, InitError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| FirstContactError::Local(error.to_string()))?;
     let enrollment = |awaited_fingerprint| Enrollment { datacenter: plan.datacenter.clone(), awaited_fingerprint };
     let result = runtime.block_on(async {
         match &plan.kind {
-            Kind::FirstServer => create_ca(env, plan).map(|_| enrollment(None)),
-            Kind::Member(invitation, _) => join_cluster(env, plan, config, invitation).await.map(|()| enrollment(None)),
-            Kind::Site(invitation) => match join_hub(env, plan, config, invitation).await? {
-                Admission::Accepted => Ok(enrollment(None)),
-                Admission::Pending(fingerprint) => Ok(enrollment(Some(fingerprint))),
+            EnrollmentKind::FirstServer => create_ca(env, plan).map(|_| enrollment(None)),
+            EnrollmentKind::Member(invitation, _) => {
+                join_cluster(env, plan, config, invitation).await.map(|()| enrollment(None))
+            }
+            EnrollmentKind::Site(invitation) => match join_hub(env, plan, config, invitation).await? {
+                SiteAdmission::Accepted => Ok(enrollment(None)),
+                SiteAdmission::Pending(fingerprint) => Ok(enrollment(Some(fingerprint))),
             },
-            Kind::SiteClient(invitation) => join_site(env, plan, config, invitation).await,
+            EnrollmentKind::SiteClient(invitation) => join_site(env, plan, config, invitation).await,
         }
     });
     if let Err(InitError::Hub(FirstContactError::Undecided(_)) | InitError::Site(JoinError::Unconfirmed(_))) = &result {
-        transaction.keep_credentials();
+        transaction.keep_credentials_on_failure();
     }
     result
 }
 
-fn create_ca(env: &Env, plan: &Plan) -> Result<FirstServer, InitError> {
-    FirstServer::load_or_create(env, &plan.datacenter, &plan.data_dir).map_err(InitError::writing(&plan.data_dir))
+fn create_ca(env: &Env, plan: &Plan) -> Result<FirstServerCa, InitError> {
+    FirstServerCa::load_or_create(env, &plan.datacenter, &plan.data_dir)
+        .map_err(InitError::failed_to_write(&plan.data_dir))
 }
 
 async fn join_cluster(env: &Env, plan: &Plan, config: &Config, invitation: &Invitation) -> Result<(), InitError> {
@@ -64,14 +67,19 @@ async fn join_cluster(env: &Env, plan: &Plan, config: &Config, invitation: &Invi
     }
     let (node, server_name) = (plan.node.clone(), config.agent_tls.server_name());
     let enrollee = Enrollee { node, server: plan.kind.is_server(), server_name };
-    let credentials = redeem_invitation(env, &enrollee, invitation, ClockBehindPolicy::Fail).await?;
+    let credentials = redeem_invitation(env, &enrollee, invitation, OnCertificateNotYetValid::Fail).await?;
     let stored = save_keyring(&plan.data_dir, &credentials.gossip_keys).map_err(io::Error::other);
     let stored = stored.and_then(|()| file.store(&credentials.agent).map_err(io::Error::other));
-    stored.map_err(InitError::writing(&plan.data_dir))
+    stored.map_err(InitError::failed_to_write(&plan.data_dir))
 }
 
-async fn join_hub(env: &Env, plan: &Plan, config: &Config, invitation: &Invitation) -> Result<Admission, InitError> {
-    let identity = Identity {
+async fn join_hub(
+    env: &Env,
+    plan: &Plan,
+    config: &Config,
+    invitation: &Invitation,
+) -> Result<SiteAdmission, InitError> {
+    let identity = ServerIdentity {
         node: plan.node.clone(),
         datacenter: plan.datacenter.clone(),
         domain: config.dns.domain.clone(),
@@ -89,6 +97,6 @@ async fn join_site(env: &Env, plan: &Plan, config: &Config, invitation: &Invitat
     let servers = find_site_servers(&invitation.datacenter, site).await?;
     let request =
         JoinRequest { node: &plan.node, domain: &config.dns.domain, invitation, site, data_dir: &plan.data_dir };
-    let Joined { site, is_pending, fingerprint } = site_client::join(env, request, &servers).await?;
+    let SiteJoinOutcome { site, is_pending, fingerprint } = site_client::join(env, request, &servers).await?;
     Ok(Enrollment { datacenter: site, awaited_fingerprint: is_pending.then_some(fingerprint) })
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use agent_cluster::ca::joining::EnrollError;
 use agent_cluster::wan::fleet::first_contact::FirstContactError;
 use agent_compat::go;
-use agent_core::ca::invitation::{InvitationError, SiteError};
+use agent_core::ca::invitation::{InvitationError, SiteEligibilityError};
 use agent_core::fleet::release::{InvalidReleaseKey, ReleaseKey};
 
 use crate::config::ConfigError;
@@ -35,10 +35,10 @@ pub(super) enum InitError {
     )]
     OtherDatacenter { invited: String, wanted: String },
     #[error("{0}")]
-    SiteName(#[from] SiteError),
+    SiteName(#[from] SiteEligibilityError),
     #[error("{0}: choose another name with -node")]
     NodeName(agent_core::ca::enrollment::NameError),
-    #[error("{}", .0.with_hints())]
+    #[error("{}", .0.message_with_hints())]
     Config(#[from] ConfigError),
     #[error("-{flag} is {given:?}, but a file in {} sets {key} to {written:?}: remove one of them", directory.display())]
     FlagConflict { flag: &'static str, given: String, key: &'static str, written: String, directory: PathBuf },
@@ -72,12 +72,12 @@ pub(super) enum InitError {
     UnpinnedReleaseKey { key: ReleaseKey, file: PathBuf },
     #[error("another `lictor init` is using {}: wait for it to finish", .0.display())]
     Locked(PathBuf),
-    #[error("could not read {}: {}", path.display(), go::io_error(error))]
+    #[error("could not read {}: {}", path.display(), go::format_io_error(error))]
     Read { path: PathBuf, error: io::Error },
     #[error(
         "could not write {}: {}. Run init as root on a writable disk, or choose other directories with -config-dir and \
          -data-dir",
-        path.display(), go::io_error(error)
+        path.display(), go::format_io_error(error)
     )]
     Write { path: PathBuf, error: io::Error },
     #[error("could not join the cluster: {0}")]
@@ -85,7 +85,7 @@ pub(super) enum InitError {
     #[error("{0}")]
     Hub(#[from] FirstContactError),
     #[error("{0}")]
-    FindSite(#[from] crate::auto_join::FindError),
+    FindSite(#[from] crate::auto_join::FindServersError),
     #[error("could not join the site: {0}")]
     Site(#[from] agent_cluster::ca::site_client::JoinError),
     #[error("the host is initialized, but {0}")]
@@ -94,12 +94,12 @@ pub(super) enum InitError {
 
 impl InitError {
     /// Returns a function that converts an I/O error from reading `path` into an `InitError`.
-    pub(super) fn reading(path: &Path) -> impl Fn(io::Error) -> InitError {
+    pub(super) fn failed_to_read(path: &Path) -> impl Fn(io::Error) -> InitError {
         move |error| InitError::Read { path: path.to_owned(), error }
     }
 
     /// Returns a function that converts an I/O error from writing `path` into an `InitError`.
-    pub(super) fn writing(path: &Path) -> impl Fn(io::Error) -> InitError {
+    pub(super) fn failed_to_write(path: &Path) -> impl Fn(io::Error) -> InitError {
         move |error| InitError::Write { path: path.to_owned(), error }
     }
 }

@@ -22,7 +22,7 @@ use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 use agent_runtime::env::Env;
 
-use directories::Transaction;
+use directories::InitTransaction;
 use enroll::Enrollment;
 use error::InitError;
 use plan::{Options, Plan};
@@ -41,7 +41,7 @@ pub const COMMANDS: &[Command] = &[Command {
         "init -start -join=INVITATION",
         "init -start -join=SITE_INVITATION -datacenter=shop-17",
     ],
-    http: RequestScope::No,
+    http: RequestScope::NoRequests,
     flags: &[
         FlagSpec::value("config-dir", "path", "Directory for the configuration. The default is /etc/lictor.d."),
         FlagSpec::value("data-dir", "path", "Directory for the agent's state. The default is /var/lib/lictor."),
@@ -89,20 +89,21 @@ fn failure(error: &InitError) -> Failure {
 
 fn initialize_and_start(invocation: &mut Invocation) -> Result<(), InitError> {
     let options = Options::from_flags(&invocation.flags)?;
-    let (host, enrollment) = match directories::find_initialized(&options)? {
+    let (host, enrollment) = match directories::find_initialized_host(&options)? {
         Some(host) => (host, None),
         None => {
             let enrollment = initialize(&options)?;
-            (directories::load_initialized(&options)?, Some(enrollment))
+            (directories::load_initialized_host(&options)?, Some(enrollment))
         }
     };
     invocation.print_line(&next_steps::summary(&host, enrollment.is_some()));
-    // Enable the agent before erasing the invitation, because the first-boot service repeats this command only while
-    // the invitation exists.
+    // A host that boots from a disk image runs `init` at each boot, for as long as the invitation file exists. So erase
+    // that file only after the agent's service is enabled. If `init` is interrupted earlier, the next boot runs it
+    // again.
     if options.starts {
         invocation.print_line(&service::start(&host)?);
     }
-    if let Some(Err(error)) = options.invitation_file.as_deref().map(directories::erase) {
+    if let Some(Err(error)) = options.invitation_file.as_deref().map(directories::erase_secret_file) {
         invocation.eprint_line(&format!(
             "Warning: could not erase the invitation in {error}. Anyone who obtains this disk can use the invitation \
              until it expires, or until you run `lictor invite cancel`."
@@ -122,7 +123,7 @@ fn initialize(options: &Options) -> Result<Enrollment, InitError> {
     let mut secrets = render::Secrets::generate(&env, &plan);
     let config = plan.validate(&render::files(&plan, &secrets))?;
     secrets.adopt_gossip_key(&config);
-    let mut transaction = Transaction::begin(&plan, &render::files(&plan, &secrets))?;
+    let mut transaction = InitTransaction::begin(&plan, &render::files(&plan, &secrets))?;
     let enrollment = enroll::enroll(&env, &plan, &config, &mut transaction)?;
     plan.datacenter.clone_from(&enrollment.datacenter);
     transaction.commit(&plan, &render::files(&plan, &secrets))?;

@@ -4,7 +4,7 @@ use agent_core::ca::invitation::Invitation;
 
 use super::directories::InitializedHost;
 use super::render::{AGENT_TOKEN_FILE, MAIN_FILE, MANAGEMENT_TOKEN_FILE};
-use super::service::Manager;
+use super::service::ServiceManagerKind;
 
 fn hub_name(host: &InitializedHost) -> Option<String> {
     host.config.wan.join.iter().find_map(|entry| Some(Invitation::parse_site_invitation(entry)?.datacenter))
@@ -26,13 +26,15 @@ pub(super) fn summary(host: &InitializedHost, is_new: bool) -> String {
     }
 }
 
-/// Lists the commands to run next. `awaited_fingerprint` identifies this device if it needs approval.
+/// Lists the commands to run next. `awaited_fingerprint` is this device's fingerprint if the device needs approval at
+/// the hub, and otherwise `None`.
 pub(super) fn instructions(host: &InitializedHost, is_started: bool, awaited_fingerprint: Option<&str>) -> String {
     let (node, site) = (&host.config.identity.node_name, &host.config.identity.datacenter);
     let export = |file: &str| format!("export CONSUL_HTTP_TOKEN_FILE={}", shell_quote(&host.config_dir.join(file)));
     let mut steps: Vec<(String, Vec<String>)> = Vec::new();
     if !is_started {
-        let mut commands: Vec<String> = Manager::of(host).commands().iter().map(|words| words.join(" ")).collect();
+        let mut commands: Vec<String> =
+            ServiceManagerKind::detect(host).commands().iter().map(|words| words.join(" ")).collect();
         if commands.is_empty() {
             commands.push(format!("lictor agent -config-dir={}", shell_quote(&host.config_dir)));
         }

@@ -1,21 +1,21 @@
-//! Decides what this host becomes, from the flags, the invitation and the existing configuration. Writes nothing.
+//! Decides this host's role and settings from the flags, the invitation and the existing configuration. Writes nothing.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use agent_compat::goflag::ParsedFlags;
 use agent_core::ca::enrollment::check_node_name;
-use agent_core::ca::invitation::{Invitation, Invitee, Membership, check_site_eligibility};
+use agent_core::ca::invitation::{Invitation, Invitee, InviteeSettings, check_site_eligibility};
 use agent_core::fleet::release::ReleaseKey;
 use agent_runtime::durable_file::read_bounded;
 use agent_runtime::env::hostname;
 use agent_runtime::host_memory;
 
 use super::error::InitError;
-use super::render::{File, GENERATED_FILES};
+use super::render::{GENERATED_FILES, GeneratedFile};
 use crate::config::{self, Config};
 
-/// The directory that the packaged services read.
+/// The configuration directory of the system service that lictor's packages install.
 pub(super) const SERVICE_CONFIG_DIR: &str = "/etc/lictor.d";
 
 const DATA_DIR_DEFAULT: &str = "/var/lib/lictor";
@@ -45,7 +45,7 @@ pub(super) struct Options {
 impl Options {
     pub(super) fn from_flags(flags: &ParsedFlags) -> Result<Options, InitError> {
         let text = |name: &str| flags.last(name).filter(|text| !text.is_empty()).map(str::to_owned);
-        let absolute = |path: &str| std::path::absolute(path).map_err(InitError::reading(Path::new(path)));
+        let absolute = |path: &str| std::path::absolute(path).map_err(InitError::failed_to_read(Path::new(path)));
         let invitation_file = flags.last("join-file").map(absolute).transpose()?;
         let invitation = match (flags.last("join"), &invitation_file) {
             (Some(_), Some(_)) => return Err(InitError::Flags("-join and -join-file cannot be combined")),
@@ -86,37 +86,42 @@ impl Options {
 fn read_invitation(file: &Path) -> Result<Option<Invitation>, InitError> {
     let bytes = match read_bounded(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(InitError::reading(file))?,
+        read => read.map_err(InitError::failed_to_read(file))?,
     };
-    let text = agent_compat::text::decode(&bytes).map_err(|error| InitError::reading(file)(io::Error::other(error)))?;
+    let text =
+        agent_compat::text::decode(&bytes).map_err(|error| InitError::failed_to_read(file)(io::Error::other(error)))?;
     Ok(Some(Invitation::parse(&text)?))
 }
 
 /// How this host obtains its credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum EnrollmentKind {
     /// The first server of a new cluster.
     FirstServer,
     /// A server or client agent that a member of the cluster has invited.
-    Member(Invitation, Membership),
+    Member(Invitation, InviteeSettings),
     /// The first server of a site.
     Site(Invitation),
     /// A client agent of a site, which joins with the hub's invitation.
     SiteClient(Invitation),
 }
 
-impl Kind {
-    fn of(options: &Options) -> Result<Kind, InitError> {
+impl EnrollmentKind {
+    fn of(options: &Options) -> Result<EnrollmentKind, InitError> {
         let wants_client = options.is_server == Some(false);
         let Some(invitation) = options.invitation.clone() else {
             return match &options.invitation_file {
-                Some(file) => Err(InitError::reading(file)(rustix::io::Errno::NOENT.into())),
+                Some(file) => Err(InitError::failed_to_read(file)(rustix::io::Errno::NOENT.into())),
                 None if wants_client => Err(InitError::Flags("a client agent needs an invitation: add -join")),
-                None => Ok(Kind::FirstServer),
+                None => Ok(EnrollmentKind::FirstServer),
             };
         };
         if invitation.is_site {
-            return Ok(if wants_client { Kind::SiteClient(invitation) } else { Kind::Site(invitation) });
+            return Ok(if wants_client {
+                EnrollmentKind::SiteClient(invitation)
+            } else {
+                EnrollmentKind::Site(invitation)
+            });
         }
         let membership = invitation.membership.clone().ok_or(InitError::UnsecuredCluster)?;
         match (membership.invitee, options.is_server) {
@@ -124,61 +129,65 @@ impl Kind {
             _ if !membership.is_secured => Err(InitError::UnsecuredCluster),
             (Invitee::Server, Some(false)) => Err(InitError::OtherRole("a server")),
             (Invitee::Client, Some(true)) => Err(InitError::OtherRole("a client agent")),
-            _ => Ok(Kind::Member(invitation, membership)),
+            _ => Ok(EnrollmentKind::Member(invitation, membership)),
         }
     }
 
     pub(super) fn invitation(&self) -> Option<&Invitation> {
         match self {
-            Kind::FirstServer => None,
-            Kind::Member(invitation, _) | Kind::Site(invitation) | Kind::SiteClient(invitation) => Some(invitation),
+            EnrollmentKind::FirstServer => None,
+            EnrollmentKind::Member(invitation, _)
+            | EnrollmentKind::Site(invitation)
+            | EnrollmentKind::SiteClient(invitation) => Some(invitation),
         }
     }
 
     pub(super) fn is_server(&self) -> bool {
         match self {
-            Kind::FirstServer | Kind::Site(_) => true,
-            Kind::Member(_, membership) => membership.invitee == Invitee::Server,
-            Kind::SiteClient(_) => false,
+            EnrollmentKind::FirstServer | EnrollmentKind::Site(_) => true,
+            EnrollmentKind::Member(_, membership) => membership.invitee == Invitee::Server,
+            EnrollmentKind::SiteClient(_) => false,
         }
     }
 
     /// Whether this host forms a new cluster.
     pub(super) fn is_first_server(&self) -> bool {
-        matches!(self, Kind::FirstServer | Kind::Site(_))
+        matches!(self, EnrollmentKind::FirstServer | EnrollmentKind::Site(_))
     }
 
-    pub(super) fn is_at_site(&self) -> bool {
+    pub(super) fn is_site_node(&self) -> bool {
         match self {
-            Kind::FirstServer => false,
-            Kind::Member(_, membership) => membership.is_at_site,
-            Kind::Site(_) | Kind::SiteClient(_) => true,
+            EnrollmentKind::FirstServer => false,
+            EnrollmentKind::Member(_, membership) => membership.is_at_site,
+            EnrollmentKind::Site(_) | EnrollmentKind::SiteClient(_) => true,
         }
     }
 
     fn datacenter(&self, wanted: Option<String>, node: &str) -> Result<String, InitError> {
         match (self, wanted) {
-            (Kind::Member(Invitation { datacenter, .. }, _), Some(wanted)) if wanted != *datacenter => {
+            (EnrollmentKind::Member(Invitation { datacenter, .. }, _), Some(wanted)) if wanted != *datacenter => {
                 Err(InitError::OtherDatacenter { invited: datacenter.clone(), wanted })
             }
-            (Kind::Member(invitation, _), _) => Ok(invitation.datacenter.clone()),
-            (Kind::Site(invitation), wanted) => {
+            (EnrollmentKind::Member(invitation, _), _) => Ok(invitation.datacenter.clone()),
+            (EnrollmentKind::Site(invitation), wanted) => {
                 let site = wanted.unwrap_or_else(|| node.split('.').next().unwrap_or(node).to_ascii_lowercase());
                 check_site_eligibility(&invitation.datacenter, &site, "")?;
                 Ok(site)
             }
-            (Kind::FirstServer | Kind::SiteClient(_), wanted) => Ok(wanted.unwrap_or_else(|| "dc1".to_owned())),
+            (EnrollmentKind::FirstServer | EnrollmentKind::SiteClient(_), wanted) => {
+                Ok(wanted.unwrap_or_else(|| "dc1".to_owned()))
+            }
         }
     }
 }
 
 /// Everything that determines the files of a new host.
 pub(super) struct Plan {
-    pub kind: Kind,
+    pub kind: EnrollmentKind,
     pub config_dir: PathBuf,
     pub data_dir: PathBuf,
     pub node: String,
-    /// The datacenter. A client agent of a site may learn it only from the site's server.
+    /// The datacenter. For a client agent of a site, the real name may be unknown until the site's server reports it.
     pub datacenter: String,
     /// Whether a flag or a file has named the datacenter.
     pub is_datacenter_chosen: bool,
@@ -194,16 +203,16 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(options: &Options) -> Result<Plan, InitError> {
-        let kind = Kind::of(options)?;
-        if !options.addresses.is_empty() && (!kind.is_server() || kind.is_at_site()) {
+        let kind = EnrollmentKind::of(options)?;
+        if !options.addresses.is_empty() && (!kind.is_server() || kind.is_site_node()) {
             return Err(InitError::Flags("-address applies only to the servers of a hub: remove it"));
         }
-        if !options.release_keys.is_empty() && !kind.is_at_site() {
+        if !options.release_keys.is_empty() && !kind.is_site_node() {
             return Err(InitError::Flags("-release-key applies only to the nodes of a site: remove it"));
         }
-        let other_files = other_config_files(&options.config_dir)?;
+        let other_files = operator_config_files(&options.config_dir)?;
         let keys = ["data_dir", "node_name", "datacenter", "bind_addr", "profile"];
-        let [data_dir, node, datacenter, bind, profile] = config::read_text_settings(&other_files, keys)?;
+        let [data_dir, node, datacenter, bind, profile] = config::read_string_settings(&other_files, keys)?;
         let choose = |flag, given: &Option<String>, key, written: Option<String>| match (given.clone(), written) {
             (Some(given), Some(written)) if given != written => {
                 Err(InitError::FlagConflict { flag, given, key, written, directory: options.config_dir.clone() })
@@ -216,7 +225,7 @@ impl Plan {
         let datacenter = datacenter.map(|name| name.to_ascii_lowercase());
         let datacenter = choose("datacenter", &options.datacenter, "datacenter", datacenter)?;
         let wan_addresses = match &kind {
-            Kind::Member(_, membership) if options.addresses.is_empty() => membership.wan_addresses.clone(),
+            EnrollmentKind::Member(_, membership) if options.addresses.is_empty() => membership.wan_addresses.clone(),
             _ => options.addresses.clone(),
         };
         Ok(Plan {
@@ -242,21 +251,23 @@ impl Plan {
         path.into()
     }
 
-    /// Returns the configuration that the agent will load. Fails if another file would weaken or contradict `files`.
-    pub(super) fn validate(&self, files: &[File]) -> Result<Config, InitError> {
+    /// Returns the configuration that the agent will load. Fails if other configuration files weaken or contradict the
+    /// settings that `init` generates in `files`.
+    pub(super) fn validate(&self, files: &[GeneratedFile]) -> Result<Config, InitError> {
         let unwritten = files.iter().filter(|file| file.name.ends_with(".hcl"));
         let unwritten: Vec<(&str, &str)> = unwritten.map(|file| (file.name, file.text.as_str())).collect();
-        let config = config::load_with_unwritten_files(&unwritten, &self.other_files)?.config;
+        let config = config::load_with_in_memory_files(&unwritten, &self.other_files)?.config;
         // Load only the generated files, without `init.local.hcl`, to find the values that `init` itself has chosen.
-        let own: Vec<_> = unwritten.iter().copied().filter(|(name, _)| *name != super::render::LOCAL_FILE).collect();
-        match first_overridden_setting(&self.kind, &config::load_with_unwritten_files(&own, &[])?.config, &config) {
+        let own: Vec<_> =
+            unwritten.iter().copied().filter(|(name, _)| *name != super::render::EXTRA_HCL_FILE).collect();
+        match first_overridden_setting(&self.kind, &config::load_with_in_memory_files(&own, &[])?.config, &config) {
             Some(setting) => Err(InitError::ManagedSetting { setting, directory: self.config_dir.clone() }),
             None => Ok(config),
         }
     }
 }
 
-fn first_overridden_setting(kind: &Kind, own: &Config, merged: &Config) -> Option<&'static str> {
+fn first_overridden_setting(kind: &EnrollmentKind, own: &Config, merged: &Config) -> Option<&'static str> {
     let (tls, acl) = (&merged.agent_tls, &merged.access);
     let verification =
         |Config { agent_tls: tls, .. }: &Config| (tls.verify_incoming, tls.verify_outgoing, tls.verify_server_name);
@@ -269,11 +280,10 @@ fn first_overridden_setting(kind: &Kind, own: &Config, merged: &Config) -> Optio
         ("acl.enabled or acl.default_policy", (acl.enabled, acl.default) != (own.access.enabled, own.access.default)),
         ("acl.tokens.initial_management", acl.first_secret != own.access.first_secret),
         ("primary_datacenter", !acl.primary.is_empty()),
-        // Only the first server of a new cluster, which starts without an invitation, may override the gossip key. That
-        // server may be replacing a lost cluster, and then needs the lost cluster's key. The first server of a site
-        // must not override the key, because sites that are installed from the same disk image would then share one
-        // gossip key.
-        ("encrypt", merged.gossip.key != own.gossip.key && *kind != Kind::FirstServer),
+        // The operator's files must not set their own gossip key. The exception is `EnrollmentKind::FirstServer`, which
+        // may be replacing a lost cluster and then needs the old key. A site gets no such exception, because all sites
+        // built from one disk image would then share a key.
+        ("encrypt", merged.gossip.key != own.gossip.key && *kind != EnrollmentKind::FirstServer),
         ("an encrypt_verify option", !(merged.gossip.verify_incoming && merged.gossip.verify_outgoing)),
         ("disable_keyring_file", !merged.gossip.keyring_file),
         ("an invitation in retry_join", merged.gossip.invitation.is_some()),
@@ -286,10 +296,10 @@ fn first_overridden_setting(kind: &Kind, own: &Config, merged: &Config) -> Optio
     overridden.into_iter().find_map(|(setting, is_overridden)| is_overridden.then_some(setting))
 }
 
-fn other_config_files(directory: &Path) -> Result<Vec<PathBuf>, InitError> {
+fn operator_config_files(directory: &Path) -> Result<Vec<PathBuf>, InitError> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(InitError::writing(directory))?,
+        entries => entries.map_err(InitError::failed_to_write(directory))?,
     };
     let is_other = |path: &PathBuf| path.is_file() && !GENERATED_FILES.iter().any(|name| path.ends_with(name));
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_other).collect();

@@ -9,37 +9,37 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rand::Rng;
 
-use super::plan::{Kind, Plan};
+use super::plan::{EnrollmentKind, Plan};
 use crate::config::Config;
 
-/// The settings. The host is initialized once this file exists.
+/// The name of the main configuration file. The host is initialized once this file exists.
 pub(super) const MAIN_FILE: &str = "init.hcl";
 
 const SECRETS_FILE: &str = "init-secrets.hcl";
 
 /// The file that holds the text of the `-hcl` flag. The agent reads it after [`MAIN_FILE`].
-pub(super) const LOCAL_FILE: &str = "init.local.hcl";
+pub(super) const EXTRA_HCL_FILE: &str = "init.local.hcl";
 
 /// The operator's token for the whole datacenter.
 pub(super) const MANAGEMENT_TOKEN_FILE: &str = "management.token";
 
-/// The operator's token for this agent.
+/// The name of the file that holds the `agent_recovery` token. The operator uses that token to manage this agent.
 pub(super) const AGENT_TOKEN_FILE: &str = "agent.token";
 
 /// Every file that `init` may write.
 pub(super) const GENERATED_FILES: [&str; 5] =
-    [MAIN_FILE, SECRETS_FILE, LOCAL_FILE, MANAGEMENT_TOKEN_FILE, AGENT_TOKEN_FILE];
+    [MAIN_FILE, SECRETS_FILE, EXTRA_HCL_FILE, MANAGEMENT_TOKEN_FILE, AGENT_TOKEN_FILE];
 
 /// The entry of `retry_join` that finds a site's servers after their addresses have changed.
 const MDNS_PROVIDER: &str = "provider=mdns service=_lictor._tcp";
 
 /// A file of the configuration directory.
-pub(super) struct File {
+pub(super) struct GeneratedFile {
     pub name: &'static str,
     pub text: String,
 }
 
-/// The random values of one host.
+/// The tokens and the gossip key that `init` generates for one host.
 pub(super) struct Secrets {
     agent_token: String,
     /// The management token and the gossip key, if this host forms a new cluster.
@@ -54,8 +54,10 @@ impl Secrets {
         Secrets { agent_token: env.uuid(), cluster }
     }
 
-    /// Replaces the generated gossip key with the key from the merged configuration, so that the load order of the
-    /// configuration files does not matter.
+    /// Replaces the generated gossip key with the key in `config`, the merged configuration.
+    ///
+    /// The operator may already have set a gossip key in a file of their own. That file and the one that `init` writes
+    /// then contain the same key, so it does not matter which is loaded last.
     pub(super) fn adopt_gossip_key(&mut self, config: &Config) {
         if let (Some((_, own)), Some(configured)) = (&mut self.cluster, &config.gossip.key) {
             *own = encode_key(configured);
@@ -63,17 +65,17 @@ impl Secrets {
     }
 }
 
-/// Returns the files of a host.
-pub(super) fn files(plan: &Plan, secrets: &Secrets) -> Vec<File> {
+/// Returns the configuration and token files that `init` writes for this host.
+pub(super) fn files(plan: &Plan, secrets: &Secrets) -> Vec<GeneratedFile> {
     let line = |text: &String| format!("{text}\n");
     let texts = [
-        (MAIN_FILE, Some(main_file(plan))),
+        (MAIN_FILE, Some(main_file_text(plan))),
         (SECRETS_FILE, Some(secrets_file(secrets))),
-        (LOCAL_FILE, plan.hcl.as_ref().map(line)),
+        (EXTRA_HCL_FILE, plan.hcl.as_ref().map(line)),
         (MANAGEMENT_TOKEN_FILE, secrets.cluster.as_ref().map(|(token, _)| line(token))),
         (AGENT_TOKEN_FILE, Some(line(&secrets.agent_token))),
     ];
-    texts.into_iter().filter_map(|(name, text)| Some(File { name, text: text? })).collect()
+    texts.into_iter().filter_map(|(name, text)| Some(GeneratedFile { name, text: text? })).collect()
 }
 
 fn format_hcl_list(items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
@@ -81,7 +83,7 @@ fn format_hcl_list(items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     format!("[{}]", quoted.join(", "))
 }
 
-fn main_file(plan: &Plan) -> String {
+fn main_file_text(plan: &Plan) -> String {
     let is_server = plan.kind.is_server();
     let sections = [
         Some(identity_section(plan)),
@@ -89,16 +91,16 @@ fn main_file(plan: &Plan) -> String {
         plan.uses_edge_profile
             .then(|| "# Smaller caches and fewer threads, for this small host.\nprofile = \"edge\"\n".into()),
         Some(SECURITY_SECTION.to_owned()),
-        join_section(plan),
+        retry_join_section(plan),
         (!plan.wan_addresses.is_empty()).then(|| {
             format!(
                 "# The addresses that sites dial.\nwan {{\n  addresses = {}\n}}\n",
                 format_hcl_list(&plan.wan_addresses)
             )
         }),
-        (is_server && !plan.kind.is_at_site()).then(|| UI_SECTION.to_owned()),
-        (is_server && plan.kind.is_at_site()).then(|| ANNOUNCE_SECTION.to_owned()),
-        plan.kind.is_at_site().then(|| fleet_section(plan)),
+        (is_server && !plan.kind.is_site_node()).then(|| UI_SECTION.to_owned()),
+        (is_server && plan.kind.is_site_node()).then(|| MDNS_ANNOUNCE_SECTION.to_owned()),
+        plan.kind.is_site_node().then(|| fleet_section(plan)),
     ];
     sections.into_iter().flatten().collect::<Vec<_>>().join("\n")
 }
@@ -139,28 +141,28 @@ tls {
 
 const UI_SECTION: &str = "# The web UI, at http://localhost:8500/ui/.\nui_config {\n  enabled = true\n}\n";
 
-const ANNOUNCE_SECTION: &str =
+const MDNS_ANNOUNCE_SECTION: &str =
     "# Lets the site's client agents find this server with multicast DNS.\nannounce = true\n";
 
-fn join_section(plan: &Plan) -> Option<String> {
+fn retry_join_section(plan: &Plan) -> Option<String> {
     let mut entries = match &plan.kind {
-        Kind::FirstServer => return None,
-        Kind::Site(invitation) => {
+        EnrollmentKind::FirstServer => return None,
+        EnrollmentKind::Site(invitation) => {
             return Some(format!(
                 "# The hub's name, addresses and CA. The invitation's secret is removed: the hub knows this site by its key.\n\
                  retry_join_wan = {}\n",
                 format_hcl_list([invitation.without_secret().to_string()])
             ));
         }
-        Kind::Member(invitation, _) => {
+        EnrollmentKind::Member(invitation, _) => {
             let address = |server: &agent_core::ca::invitation::ServerEndpoint| {
                 SocketAddr::new(server.address, server.gossip_port).to_string()
             };
             invitation.servers.iter().map(address).collect()
         }
-        Kind::SiteClient(_) => Vec::new(),
+        EnrollmentKind::SiteClient(_) => Vec::new(),
     };
-    entries.extend(plan.kind.is_at_site().then(|| MDNS_PROVIDER.to_owned()));
+    entries.extend(plan.kind.is_site_node().then(|| MDNS_PROVIDER.to_owned()));
     Some(format!(
         "# The servers to join. The agent also tries the members that it knew when it stopped.\n\
          retry_join         = {}\n\

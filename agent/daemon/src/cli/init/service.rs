@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use agent_api::{Address, Target};
-use agent_cli::client::{Call, Client, Reachability};
+use agent_cli::client::{AgentReachability, Call, Client};
 use agent_runtime::env::ListenAddress;
 use rustix::fs::{Mode, OFlags};
 use serde_json::Value;
@@ -19,7 +19,7 @@ use super::plan::SERVICE_CONFIG_DIR;
 use super::render::{AGENT_TOKEN_FILE, MANAGEMENT_TOKEN_FILE};
 
 /// How long a started agent may take to reach a leader.
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const AGENT_READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a site's agent may take to connect to its hub. The timeout is short because `init` has just reached that
 /// hub.
@@ -31,47 +31,49 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The init script of OpenRC and procd.
 const INIT_SCRIPT: &str = "/etc/init.d/lictor";
 
-/// The way in which the agent is started.
+/// The service manager that starts the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Manager {
+pub(super) enum ServiceManagerKind {
     Systemd,
     OpenRc,
     Procd,
-    /// No installed service reads the configuration directory.
+    /// No supported service is installed, or the service uses another configuration directory.
     None,
 }
 
-impl Manager {
-    pub(super) fn of(host: &InitializedHost) -> Manager {
+impl ServiceManagerKind {
+    pub(super) fn detect(host: &InitializedHost) -> ServiceManagerKind {
         let exists = |path: &str| Path::new(path).exists();
         let has_unit =
             ["/etc", "/usr/lib", "/lib"].iter().any(|top| exists(&format!("{top}/systemd/system/lictor.service")));
         match () {
-            () if host.config_dir != Path::new(SERVICE_CONFIG_DIR) => Manager::None,
-            () if exists("/run/systemd/system") && has_unit => Manager::Systemd,
-            () if exists("/run/openrc") && exists(INIT_SCRIPT) => Manager::OpenRc,
-            () if exists("/sbin/procd") && exists(INIT_SCRIPT) => Manager::Procd,
-            () => Manager::None,
+            () if host.config_dir != Path::new(SERVICE_CONFIG_DIR) => ServiceManagerKind::None,
+            () if exists("/run/systemd/system") && has_unit => ServiceManagerKind::Systemd,
+            () if exists("/run/openrc") && exists(INIT_SCRIPT) => ServiceManagerKind::OpenRc,
+            () if exists("/sbin/procd") && exists(INIT_SCRIPT) => ServiceManagerKind::Procd,
+            () => ServiceManagerKind::None,
         }
     }
 
     /// The commands that enable and start the service.
     pub(super) fn commands(self) -> &'static [&'static [&'static str]] {
         match self {
-            Manager::Systemd => &[&["systemctl", "enable", "--now", "lictor"]],
-            Manager::OpenRc => &[&["rc-update", "add", "lictor", "default"], &["rc-service", "lictor", "start"]],
-            Manager::Procd => &[&[INIT_SCRIPT, "enable"], &[INIT_SCRIPT, "start"]],
-            Manager::None => &[],
+            ServiceManagerKind::Systemd => &[&["systemctl", "enable", "--now", "lictor"]],
+            ServiceManagerKind::OpenRc => {
+                &[&["rc-update", "add", "lictor", "default"], &["rc-service", "lictor", "start"]]
+            }
+            ServiceManagerKind::Procd => &[&[INIT_SCRIPT, "enable"], &[INIT_SCRIPT, "start"]],
+            ServiceManagerKind::None => &[],
         }
     }
 
     /// The command that shows the agent's log.
-    fn log_command(self, host: &InitializedHost) -> String {
+    fn log_viewer_command(self, host: &InitializedHost) -> String {
         match self {
-            Manager::Systemd => "journalctl -u lictor".to_owned(),
-            Manager::OpenRc => "grep lictor /var/log/messages".to_owned(),
-            Manager::Procd => "logread -e lictor".to_owned(),
-            Manager::None => format!("tail {}", log_file(host).display()),
+            ServiceManagerKind::Systemd => "journalctl -u lictor".to_owned(),
+            ServiceManagerKind::OpenRc => "grep lictor /var/log/messages".to_owned(),
+            ServiceManagerKind::Procd => "logread -e lictor".to_owned(),
+            ServiceManagerKind::None => format!("tail {}", log_file(host).display()),
         }
     }
 }
@@ -86,8 +88,8 @@ fn pid_file(host: &InitializedHost) -> PathBuf {
 
 /// Starts the agent unless it is already running. Returns a message that tells the operator how the agent is being run.
 pub(super) fn start(host: &InitializedHost) -> Result<String, InitError> {
-    let manager = Manager::of(host);
-    if manager == Manager::None {
+    let manager = ServiceManagerKind::detect(host);
+    if manager == ServiceManagerKind::None {
         let started = running_pid(host).map_or_else(|| start_in_background(host), Ok);
         let id = started.map_err(|error| InitError::Start(format!("the agent could not be started: {error}")))?;
         return Ok(format!(
@@ -102,11 +104,11 @@ pub(super) fn start(host: &InitializedHost) -> Result<String, InitError> {
             Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Err(error) => error.to_string(),
         };
-        let (command, log) = (words.join(" "), manager.log_command(host));
+        let (command, log) = (words.join(" "), manager.log_viewer_command(host));
         return Err(InitError::Start(format!("`{command}` failed: {cause}\nFor the agent's log, run: {log}")));
     }
-    // Flush to disk, so that the service is still enabled after a power cut. The service managers do not flush this
-    // change.
+    // Flush to disk, so that the service is still enabled after a power cut. Service managers do not flush after they
+    // enable a service.
     rustix::fs::sync();
     Ok("The service lictor is enabled and running.".to_owned())
 }
@@ -152,16 +154,20 @@ fn start_in_background(host: &InitializedHost) -> io::Result<u32> {
     Ok(id)
 }
 
-/// Waits until the operator's next command can succeed. Returns at once if the agent has no HTTP port.
-pub(super) fn wait_until_ready(host: &InitializedHost, reachability: &Reachability) -> Result<(), InitError> {
+/// Waits until the agent answers HTTP requests, knows a leader and accepts the generated tokens. Returns at once if the
+/// agent has no HTTP port.
+pub(super) fn wait_until_ready(host: &InitializedHost, reachability: &AgentReachability) -> Result<(), InitError> {
     let Some(address) = host.config.network.http.first() else { return Ok(()) };
     let api = LocalApi { host, address, reachability };
-    let manager = Manager::of(host);
-    let has_exited = || manager == Manager::None && !recorded_pid(host).is_some_and(is_alive);
-    let is_ready = poll_until(READY_TIMEOUT, || has_exited() || api.is_ready());
+    let manager = ServiceManagerKind::detect(host);
+    let has_exited = || manager == ServiceManagerKind::None && !recorded_pid(host).is_some_and(is_alive);
+    let is_ready = poll_until(AGENT_READY_TIMEOUT, || has_exited() || api.is_ready());
     if !is_ready || has_exited() {
         let state = if is_ready { "has exited" } else { "has not reached a leader yet" };
-        return Err(InitError::Start(format!("the agent {state}. For its log, run: {}", manager.log_command(host))));
+        return Err(InitError::Start(format!(
+            "the agent {state}. For its log, run: {}",
+            manager.log_viewer_command(host)
+        )));
     }
     // Ignore a timeout here, because a site works without a connection to its hub.
     poll_until(HUB_CONNECT_TIMEOUT, || host.config.wan.join.is_empty() || api.is_connected_to_hub());
@@ -187,7 +193,7 @@ fn poll_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
 struct LocalApi<'a> {
     host: &'a InitializedHost,
     address: &'a ListenAddress,
-    reachability: &'a Reachability,
+    reachability: &'a AgentReachability,
 }
 
 impl LocalApi<'_> {
@@ -218,6 +224,6 @@ impl LocalApi<'_> {
         let config = agent_api::Config { address: Address { https: false, target }, token, ..Default::default() };
         let client = Client::new(config, self.reachability).ok()?;
         let request = client.api().json::<Value>(Call::get(path));
-        client.wait_for(async { tokio::time::timeout(REQUEST_TIMEOUT, request).await }).ok()?.ok()
+        client.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, request).await }).ok()?.ok()
     }
 }

@@ -33,10 +33,10 @@ pub fn compile(run: &mut Invocation) -> Result<(), Failure> {
             "-out {out}: a precompiled plugin loads only from a file whose name ends in .cwasm"
         )));
     }
-    let component = super::read(&path, COMPONENT_BYTES_MAX)?;
+    let component = super::read_bounded_file(&path, COMPONENT_BYTES_MAX)?;
     let compiled = Host::compile(&component, target).map_err(|error| Failure::new(format!("{path}: {error}")))?;
     std::fs::write(&out, &compiled)
-        .map_err(|error| Failure::new(format!("could not write {out}: {}", go::io_error(&error))))?;
+        .map_err(|error| Failure::new(format!("could not write {out}: {}", go::format_io_error(&error))))?;
     run.print_line(&format!("Compiled {path} for {wanted}: {out}, {} KiB", compiled.len() >> 10));
     Ok(())
 }

@@ -1,11 +1,10 @@
-//! The files of a new plugin project, with their destination and source paths. `build.rs` compresses them in this
-//! order.
+//! Lists the template files for a new plugin project. `build.rs` compresses the files in the order of these lists.
 
 /// A file's path in the new project, and its path in the repository.
-pub type File = (&'static str, &'static str);
+pub type TemplateFile = (&'static str, &'static str);
 
 /// The files of every Rust project.
-pub const RUST: &[File] = &[
+pub const RUST_FILES: &[TemplateFile] = &[
     ("Cargo.lock", "sdk/templates/rust/Cargo.lock"),
     // The template is not named Cargo.toml, because Cargo parses every Cargo.toml in a repository that it installs
     // from, and would reject the placeholder package name.
@@ -15,7 +14,7 @@ pub const RUST: &[File] = &[
 ];
 
 /// The Rust SDK, which is copied into every Rust project.
-pub const RUST_SDK: &[File] = &[
+pub const RUST_SDK_FILES: &[TemplateFile] = &[
     ("lictor-plugin/Cargo.toml", "sdk/rust/Cargo.toml"),
     ("lictor-plugin/src/bindings.rs", "sdk/rust/src/bindings.rs"),
     ("lictor-plugin/src/catalog.rs", "sdk/rust/src/catalog.rs"),
@@ -47,7 +46,7 @@ pub const RUST_SDK: &[File] = &[
 
 /// The example source files for each language and plugin kind. Their repository paths have the prefix
 /// `sdk/templates/LANGUAGE/KIND.`.
-pub const EXAMPLES: &[File] = &[
+pub const EXAMPLE_FILES: &[TemplateFile] = &[
     ("src/lib.rs", "sdk/templates/rust/check.rs"),
     ("config.schema.json", "sdk/templates/rust/check.schema.json"),
     ("src/lib.rs", "sdk/templates/rust/renderer.rs"),
@@ -65,11 +64,11 @@ pub const EXAMPLES: &[File] = &[
 ];
 
 /// The files of every Python project.
-pub const PYTHON: &[File] =
+pub const PYTHON_FILES: &[TemplateFile] =
     &[("README.md", "sdk/templates/python/README.md"), ("requirements.txt", "sdk/templates/python/requirements.txt")];
 
 /// The files of every JavaScript project.
-pub const JS: &[File] = &[
+pub const JS_FILES: &[TemplateFile] = &[
     ("README.md", "sdk/templates/js/README.md"),
     ("build.mjs", "sdk/templates/js/build.mjs"),
     ("package-lock.json", "sdk/templates/js/package-lock.json"),
@@ -77,29 +76,29 @@ pub const JS: &[File] = &[
 ];
 
 /// The files of every C project.
-pub const C: &[File] = &[
+pub const C_FILES: &[TemplateFile] = &[
     ("README.md", "sdk/templates/c/README.md"),
     ("lictor.c", "sdk/templates/c/lictor.c"),
     ("lictor.h", "sdk/templates/c/lictor.h"),
 ];
 
 /// The files of every Go project.
-pub const GO: &[File] = &[
+pub const GO_FILES: &[TemplateFile] = &[
     ("README.md", "sdk/templates/go/README.md"),
     // The template is not named go.mod, because Go's tools would reject the placeholder module name.
     ("go.mod", "sdk/templates/go/module.txt"),
     ("lictor.go", "sdk/templates/go/lictor.go"),
 ];
 
-/// The files that convert a WebAssembly module from a C or Go compiler into a component.
-pub const COMPONENTIZE: &[File] = &[
+/// The build tooling of C and Go projects. It converts the compiler's WebAssembly module into a component.
+pub const COMPONENTIZE_FILES: &[TemplateFile] = &[
     ("componentize.mjs", "sdk/templates/shared/componentize.mjs"),
     ("package.json", "sdk/templates/shared/package.json"),
 ];
 
-/// The tests for the example of each plugin kind. All languages share them. Their paths are
-/// `sdk/templates/shared/KIND.hcl`.
-pub const TESTS: &[File] = &[
+/// The `tests.hcl` template for each plugin kind. It tests the example plugin, and is the same for all languages. The
+/// repository paths are `sdk/templates/shared/KIND.hcl`.
+pub const TEST_FILES: &[TemplateFile] = &[
     ("tests.hcl", "sdk/templates/shared/check.hcl"),
     ("tests.hcl", "sdk/templates/shared/renderer.hcl"),
     ("tests.hcl", "sdk/templates/shared/notifier.hcl"),
@@ -107,7 +106,7 @@ pub const TESTS: &[File] = &[
 ];
 
 /// The WIT interface definitions.
-pub const WIT: &[File] = &[
+pub const WIT_FILES: &[TemplateFile] = &[
     ("wit/about.wit", "wit/about.wit"),
     ("wit/capabilities.wit", "wit/capabilities.wit"),
     ("wit/check.wit", "wit/check.wit"),
@@ -117,4 +116,15 @@ pub const WIT: &[File] = &[
 ];
 
 /// All file lists.
-pub const ALL: [&[File]; 10] = [RUST, RUST_SDK, EXAMPLES, PYTHON, JS, C, GO, COMPONENTIZE, TESTS, WIT];
+pub const ALL_FILE_LISTS: [&[TemplateFile]; 10] = [
+    RUST_FILES,
+    RUST_SDK_FILES,
+    EXAMPLE_FILES,
+    PYTHON_FILES,
+    JS_FILES,
+    C_FILES,
+    GO_FILES,
+    COMPONENTIZE_FILES,
+    TEST_FILES,
+    WIT_FILES,
+];

@@ -3,15 +3,15 @@
 //! This module has the shared helpers. [`push`] uploads, [`sign`] handles keys and signatures, [`show`] lists, and
 //! `oci` talks to registries.
 
-pub mod check_configs;
+mod command_table;
 pub mod compile;
+pub mod config_validation;
 mod files;
 pub mod new;
 mod oci;
 mod package;
 pub mod push;
 mod retry;
-mod rows;
 pub mod run;
 pub mod script_syntax;
 pub mod show;
@@ -32,8 +32,10 @@ use agent_compat::go;
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::{FILE_BYTES_MAX, check_name};
 use agent_local::plugin::trust::{SIG_FILE_BYTES_MAX, parse_sig_file};
-use agent_wasm::{COMPILED_BYTES_MAX, Host, HostSettings, LogLine, Lookup, PLATFORM, Plugin, PluginLog, SystemLookup};
-pub use rows::COMMANDS;
+use agent_wasm::{
+    COMPILED_BYTES_MAX, Host, HostSettings, LogLine, NameResolver, PLATFORM, Plugin, PluginLog, SystemResolver,
+};
+pub use command_table::COMMANDS;
 
 use crate::plugin_updates::bundled;
 
@@ -49,28 +51,30 @@ pub(super) fn single_argument(run: &Invocation, what: &str) -> Result<String, Fa
 /// Reads a plugin file.
 fn read_plugin(path: &str) -> Result<Vec<u8>, Failure> {
     let is_too_large = Path::new(path).metadata().is_ok_and(|file| file.len() > FILE_BYTES_MAX);
-    let bytes = read(path, FILE_BYTES_MAX).map_err(|failure| match is_too_large && path.ends_with(".wasm") {
-        true => Failure::new(format!("{}: compress it with gzip, and use the .wasm.gz file", failure.message)),
-        false => failure,
-    })?;
+    let bytes =
+        read_bounded_file(path, FILE_BYTES_MAX).map_err(|failure| match is_too_large && path.ends_with(".wasm") {
+            true => Failure::new(format!("{}: compress it with gzip, and use the .wasm.gz file", failure.message)),
+            false => failure,
+        })?;
     if bytes.is_empty() {
         return Err(Failure::new(format!("{path} is empty")));
     }
-    check_file_name(path, bytes)
+    reject_misnamed_file(path, bytes)
 }
 
-fn check_file_name(path: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
-    Host::check_file_name(Path::new(path), &bytes).map_err(|error| Failure::new(format!("{path}: {error}")))?;
+fn reject_misnamed_file(path: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
+    Host::check_native_code_extension(Path::new(path), &bytes)
+        .map_err(|error| Failure::new(format!("{path}: {error}")))?;
     Ok(bytes)
 }
 
 /// Reads the file at the path `word`. If there is no such file and `word` is a valid plugin name, reads the bundled
 /// plugin of that name.
-fn read_file_or_bundled(run: &Invocation, word: &str) -> Result<Vec<u8>, Failure> {
+fn read_file_or_bundled_plugin(run: &Invocation, word: &str) -> Result<Vec<u8>, Failure> {
     if Path::new(word).is_file() || check_name(word).is_err() {
-        return check_file_name(word, read(word, COMPILED_BYTES_MAX)?);
+        return reject_misnamed_file(word, read_bounded_file(word, COMPILED_BYTES_MAX)?);
     }
-    let directory = Path::new(run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_DIRECTORY));
+    let directory = Path::new(run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_PLUGIN_DIRECTORY));
     match bundled::find(directory, word, &PLATFORM).map_err(Failure::new)? {
         Some(mut offer) => Ok(offer.files.swap_remove(0).into()),
         None => Err(Failure::new(format!(
@@ -88,13 +92,13 @@ fn block_on<T>(future: impl Future<Output = Result<T, String>>) -> Result<T, Str
 
 /// Reads a `.sig` file.
 fn read_signature(path: &str) -> Result<Signature, Failure> {
-    let bytes = read(path, SIG_FILE_BYTES_MAX)?;
+    let bytes = read_bounded_file(path, SIG_FILE_BYTES_MAX)?;
     parse_sig_file(&String::from_utf8_lossy(&bytes)).map_err(|reason| Failure::new(format!("{path}: {reason}")))
 }
 
 /// Reads a file of at most `bytes_max` bytes.
-pub(super) fn read(path: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
-    let failed = |error: std::io::Error| Failure::new(format!("open {path}: {}", go::io_error(&error)));
+pub(super) fn read_bounded_file(path: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
+    let failed = |error: std::io::Error| Failure::new(format!("open {path}: {}", go::format_io_error(&error)));
     let mut bytes = Vec::new();
     File::open(path).map_err(failed)?.take(bytes_max + 1).read_to_end(&mut bytes).map_err(failed)?;
     if bytes.len() as u64 > bytes_max {
@@ -106,14 +110,16 @@ pub(super) fn read(path: &str, bytes_max: u64) -> Result<Vec<u8>, Failure> {
 /// The memory limit for one plugin run, in bytes.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
 
-/// Loads a plugin in this process. Precompiled native code is loaded as trusted code. The caller must first check that
-/// the file name permits native code.
-async fn load(component: Vec<u8>) -> Result<Plugin, String> {
-    let host = start_host(Arc::new(SystemLookup)).await?;
-    host.load_trusted(component).await.map_err(|error| error.to_string())
+/// Loads a plugin in this process.
+///
+/// A precompiled plugin is native code, which the sandbox cannot confine. It must not be able to pass as an ordinary
+/// `.wasm` file, so the caller must first reject a precompiled file that lacks the `.cwasm` extension.
+async fn load_trusted_plugin(component: Vec<u8>) -> Result<Plugin, String> {
+    let host = start_host(Arc::new(SystemResolver)).await?;
+    host.load_trusted_file(component).await.map_err(|error| error.to_string())
 }
 
-async fn start_host(lookup: Arc<dyn Lookup>) -> Result<Host, String> {
+async fn start_host(lookup: Arc<dyn NameResolver>) -> Result<Host, String> {
     let settings = HostSettings {
         cache: None,
         memory_bytes_max: MEMORY_BYTES_MAX,

@@ -13,7 +13,10 @@ use agent_compat::goflag::FlagSpec;
 use agent_core::state::plugin::check_name;
 use flate2::read::DeflateDecoder;
 
-use super::files::{ALL, C, COMPONENTIZE, EXAMPLES, File, GO, JS, PYTHON, RUST, RUST_SDK, TESTS, WIT};
+use super::files::{
+    ALL_FILE_LISTS, C_FILES, COMPONENTIZE_FILES, EXAMPLE_FILES, GO_FILES, JS_FILES, PYTHON_FILES, RUST_FILES,
+    RUST_SDK_FILES, TEST_FILES, TemplateFile, WIT_FILES,
+};
 use super::single_argument;
 
 /// The flags of `plugin new`.
@@ -28,36 +31,36 @@ pub const FLAGS: &[FlagSpec] = &[
 ];
 
 /// A kind of plugin, and the kind-specific text for its project files.
-struct Kind {
+struct PluginKind {
     name: &'static str,
     /// The WIT world.
     world: &'static str,
-    /// The flags of `plugin run` for the example.
+    /// The flags with which `plugin run` runs the generated example plugin.
     flags: &'static str,
     /// The service that must be running for the example to work.
     peer: &'static str,
 }
 
-const KINDS: [Kind; 4] = [
-    Kind {
+const KINDS: [PluginKind; 4] = [
+    PluginKind {
         name: "check",
         world: "health-check",
         flags: r#"-config '{"url": "http://127.0.0.1:9999/"}' -allow-url http://127.0.0.1:9999/"#,
         peer: "an HTTP server on port 9999, such as `python3 -m http.server 9999`",
     },
-    Kind {
+    PluginKind {
         name: "renderer",
         world: "template-renderer",
         flags: r#"-config '{"service": "consul"}'"#,
         peer: "a local agent",
     },
-    Kind {
+    PluginKind {
         name: "notifier",
         world: "alert-notifier",
         flags: r#"-config '{"url": "http://127.0.0.1:9999/"}' -allow-url http://127.0.0.1:9999/"#,
         peer: "an HTTP server on port 9999",
     },
-    Kind {
+    PluginKind {
         name: "discoverer",
         world: "service-discoverer",
         flags: r#"-config '{"url": "http://127.0.0.1:9999/"}' -allow-url http://127.0.0.1:9999/"#,
@@ -65,7 +68,7 @@ const KINDS: [Kind; 4] = [
     },
 ];
 
-/// The contents of the files in [`ALL`], in order, concatenated and compressed by `build.rs`.
+/// The contents of the files in [`ALL_FILE_LISTS`], in order, concatenated and compressed by `build.rs`.
 const TEMPLATE_ARCHIVE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/plugin.deflate"));
 
 /// Runs `plugin new`.
@@ -73,15 +76,15 @@ pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
     let name = single_argument(run, "NAME")?;
     check_name(&name).map_err(Failure::new)?;
     let (language, kind) = (run.flags.last("lang").unwrap_or("rust"), run.flags.last("kind").unwrap_or("check"));
-    let (sdk, parts): (&str, &[&[File]]) = match language {
-        "rust" => ("lictor-plugin", &[RUST, RUST_SDK]),
-        "c" => ("", &[C, COMPONENTIZE]),
-        "go" => ("", &[GO, COMPONENTIZE]),
-        "python" => ("", &[PYTHON]),
-        "js" => ("", &[JS]),
+    let (sdk, parts): (&str, &[&[TemplateFile]]) = match language {
+        "rust" => ("lictor-plugin", &[RUST_FILES, RUST_SDK_FILES]),
+        "c" => ("", &[C_FILES, COMPONENTIZE_FILES]),
+        "go" => ("", &[GO_FILES, COMPONENTIZE_FILES]),
+        "python" => ("", &[PYTHON_FILES]),
+        "js" => ("", &[JS_FILES]),
         other => return Err(Failure::new(format!("-lang {other:?} is not supported: use rust, c, go, python or js"))),
     };
-    let (kind, example) = find_kind_and_example_files(language, kind)?;
+    let (kind, example) = resolve_plugin_kind(language, kind)?;
     let placeholders = [
         ("{{name}}", name.as_str()),
         ("{{wasm}}", &name.replace('-', "_")),
@@ -91,16 +94,17 @@ pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
         ("{{flags}}", kind.flags),
     ];
     let folder = Path::new(&name);
-    let failed =
-        |path: &Path, error| Failure::new(format!("could not write {}: {}", path.display(), go::io_error(&error)));
+    let failed = |path: &Path, error| {
+        Failure::new(format!("could not write {}: {}", path.display(), go::format_io_error(&error)))
+    };
     let mut texts = String::new();
     DeflateDecoder::new(TEMPLATE_ARCHIVE)
         .read_to_string(&mut texts)
         .expect("build.rs produces a valid compressed archive");
-    let texts: Vec<(&File, &str)> = ALL.iter().copied().flatten().zip(texts.split('\0')).collect();
+    let texts: Vec<(&TemplateFile, &str)> = ALL_FILE_LISTS.iter().copied().flatten().zip(texts.split('\0')).collect();
     // `create_dir` fails if the directory exists, so no existing work is overwritten.
     fs::create_dir(folder).map_err(|error| failed(folder, error))?;
-    let wit = WIT.iter().map(|file| (folder.join(sdk).join(file.0), file));
+    let wit = WIT_FILES.iter().map(|file| (folder.join(sdk).join(file.0), file));
     let files = parts.iter().copied().flatten().chain(example).map(|file| (folder.join(file.0), file));
     for (path, file) in files.chain(wit) {
         let (_, text) =
@@ -114,11 +118,14 @@ pub fn create_plugin_project(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 /// Looks up a plugin kind by name, and returns it with its source files and tests for `language`.
-fn find_kind_and_example_files(language: &str, kind: &str) -> Result<(&'static Kind, Vec<&'static File>), Failure> {
+fn resolve_plugin_kind(
+    language: &str,
+    kind: &str,
+) -> Result<(&'static PluginKind, Vec<&'static TemplateFile>), Failure> {
     let unknown = || format!("-kind {kind:?} is not supported: use check, renderer, notifier or discoverer");
     let kind = KINDS.iter().find(|known| known.name == kind).ok_or_else(|| Failure::new(unknown()))?;
     let prefix = format!("sdk/templates/{language}/{}.", kind.name);
-    let mut files: Vec<_> = EXAMPLES.iter().filter(|(_, source)| source.starts_with(&prefix)).collect();
+    let mut files: Vec<_> = EXAMPLE_FILES.iter().filter(|(_, source)| source.starts_with(&prefix)).collect();
     if files.is_empty() {
         return Err(Failure::new(format!(
             "-kind {} is not available with -lang {language}: use -lang rust",
@@ -126,7 +133,7 @@ fn find_kind_and_example_files(language: &str, kind: &str) -> Result<(&'static K
         )));
     }
     let tests = format!("sdk/templates/shared/{}.hcl", kind.name);
-    files.extend(TESTS.iter().filter(|(_, source)| *source == tests));
+    files.extend(TEST_FILES.iter().filter(|(_, source)| *source == tests));
     Ok((kind, files))
 }
 
@@ -144,10 +151,10 @@ mod tests {
             let there = fs::read_dir(root.join(folder)).unwrap();
             let there: BTreeSet<String> =
                 there.map(|entry| format!("{folder}/{}", entry.unwrap().file_name().display())).collect();
-            let embedded = ALL.iter().copied().flatten().map(|(_, source)| (*source).to_owned());
+            let embedded = ALL_FILE_LISTS.iter().copied().flatten().map(|(_, source)| (*source).to_owned());
             assert_eq!(embedded.filter(|source| source.starts_with(folder)).collect::<BTreeSet<_>>(), there);
         }
         let wit = fs::read_dir(root.join("wit")).unwrap().map(|entry| entry.unwrap().file_name());
-        assert_eq!(wit.filter(|name| name.display().to_string().ends_with(".wit")).count(), WIT.len());
+        assert_eq!(wit.filter(|name| name.display().to_string().ends_with(".wit")).count(), WIT_FILES.len());
     }
 }

@@ -1,4 +1,4 @@
-//! The files that are distributed together: a plugin, its release, and their signatures.
+//! The files that are distributed together: a plugin, its release file (precompiled variants), and their signatures.
 //!
 //! On disk they are `FILE`, `FILE.sig`, `FILE.release` and `FILE.release.sig`.
 
@@ -11,10 +11,10 @@ use agent_core::digest::Digest;
 use agent_core::plugin::release::{PORTABLE_TARGET, Release};
 use agent_core::plugin::signature::{Signature, SigningKey};
 use agent_local::plugin::trust::format_sig_file;
-use agent_wasm::{Description, Host, PLATFORM, Target};
+use agent_wasm::{CompileTarget, Host, PLATFORM, PluginDescription};
 
 use super::{block_on, read_plugin, read_signature, sign};
-use crate::plugin_updates::offer::compress;
+use crate::plugin_updates::offered_version::compress;
 
 /// The targets of a release, unless `-target` selects others.
 const TARGETS: [&str; 3] = ["x86_64", "aarch64", PORTABLE_TARGET];
@@ -55,7 +55,7 @@ impl SignedFile {
         let beside = format!("{path}.sig");
         let Some(sig) = sig.or(Path::new(&beside).exists().then_some(&beside)) else { return Ok(self) };
         match read_signature(sig)? {
-            signature if signature.verifies(&self.digest) => Ok(SignedFile { signature: Some(signature), ..self }),
+            signature if signature.is_valid_for(&self.digest) => Ok(SignedFile { signature: Some(signature), ..self }),
             _ => Err(Failure::new(format!(
                 "{sig} is not a signature of {path}: sign the plugin again with `lictor plugin sign`"
             ))),
@@ -70,16 +70,19 @@ impl SignedFile {
     }
 }
 
-/// A plugin file and its release.
+/// A plugin file, and optionally its `.release` file. The `.release` file holds builds of the plugin that are compiled
+/// ahead of time.
 pub(super) struct Package {
     pub(super) plugin: SignedFile,
     pub(super) release: Option<SignedFile>,
 }
 
 impl Package {
-    /// Reads the signature and release that are stored next to a plugin, or creates both if `-key` is given. Also
-    /// returns the signing key from `-key`.
-    pub(super) fn prepare(
+    /// Assembles the package for the plugin at `path`.
+    ///
+    /// Without `-key`, reads the existing `.sig` and `.release` files. With `-key`, signs the plugin and compiles a new
+    /// release, and returns the signing key along with the package.
+    pub(super) fn read_or_build(
         run: &mut Invocation,
         path: &str,
         bytes: Vec<u8>,
@@ -109,7 +112,7 @@ impl Package {
     /// Writes the package's files, and deletes leftover files of another version. The plugin file is written last,
     /// because an agent may be watching that file.
     pub(super) fn write(&self, path: &str) -> Result<(), Failure> {
-        let release_path = release_path(path);
+        let release_path = release_file_path(path);
         match &self.release {
             Some(release) => release.write(&release_path)?,
             None => replace_or_delete_file(&format!("{release_path}.sig"), None)
@@ -119,13 +122,13 @@ impl Package {
     }
 }
 
-/// The path of the release that belongs to a plugin file.
-pub(super) fn release_path(path: &str) -> String {
+/// Returns the path of the `.release` file for the plugin file at `path`.
+pub(super) fn release_file_path(path: &str) -> String {
     format!("{path}.release")
 }
 
 fn read_release(path: &str, component: &Digest) -> Result<Option<SignedFile>, Failure> {
-    let release_path = release_path(path);
+    let release_path = release_file_path(path);
     if !Path::new(&release_path).exists() {
         return Ok(None);
     }
@@ -139,7 +142,7 @@ fn read_release(path: &str, component: &Digest) -> Result<Option<SignedFile>, Fa
     file.with_signature(&release_path, None).map(Some)
 }
 
-/// Compiles and signs the variants that `-target` selects.
+/// Builds a release: precompiles `component` for each CPU that `-target` selects, and signs each build.
 pub(super) fn compile_release(
     run: &mut Invocation,
     path: &str,
@@ -160,7 +163,7 @@ pub(super) fn compile_release(
     for (name, target) in names.iter().zip(targets) {
         run.eprint_line(&format!("Compiling for {name}, engine {}", PLATFORM.engine));
         let code = Host::compile(&component.bytes, target).map_err(|error| failed(error.to_string()))?;
-        release.add(PLATFORM.engine, name, compress(&code), key);
+        release.add_variant(PLATFORM.engine, name, compress(&code), key);
     }
     Ok(release)
 }
@@ -171,14 +174,14 @@ pub(super) fn encode_and_sign_release(release: &Release, key: &SigningKey) -> Re
 }
 
 /// Parses the value of `-target`.
-pub(super) fn parse_target(name: &str) -> Result<Target, Failure> {
-    Target::parse(name)
+pub(super) fn parse_target(name: &str) -> Result<CompileTarget, Failure> {
+    CompileTarget::parse(name)
         .ok_or_else(|| Failure::new(format!("-target {name:?} is not supported: use aarch64, x86_64 or portable")))
 }
 
 /// Loads a component and returns its description.
-pub(super) fn load_component_description(component: &[u8]) -> Result<Description, String> {
-    Ok(block_on(super::load(component.to_vec()))?.description().clone())
+pub(super) fn load_component_description(component: &[u8]) -> Result<PluginDescription, String> {
+    Ok(block_on(super::load_trusted_plugin(component.to_vec()))?.description().clone())
 }
 
 /// Replaces a file atomically, or deletes the file if `content` is `None`.
@@ -188,5 +191,5 @@ fn replace_or_delete_file(path: &str, content: Option<&[u8]>) -> Result<(), Fail
         Some(bytes) => std::fs::write(&draft, bytes).and_then(|()| std::fs::rename(&draft, path)),
         None => agent_runtime::durable_file::remove(Path::new(path)),
     };
-    result.map_err(|error| Failure::new(format!("could not write {path}: {}", go::io_error(&error))))
+    result.map_err(|error| Failure::new(format!("could not write {path}: {}", go::format_io_error(&error))))
 }

@@ -6,7 +6,7 @@
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::goflag::FlagSpec;
 use agent_core::digest::Digest;
-use agent_core::plugin::release::{Release, store_name};
+use agent_core::plugin::release::{Release, storage_name_for_releases};
 use agent_core::plugin::signature::SigningKey;
 use agent_core::state::plugin::{VERSIONS_MAX, check_name};
 use agent_core::state::tables::PluginVersion;
@@ -40,14 +40,14 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
     let path = single_argument(run, "FILE")?;
     let bytes = read_plugin(&path)?;
     run.flags.last("name").map(check_name).transpose().map_err(Failure::new)?;
-    let (package, key) = Package::prepare(run, &path, bytes)?;
+    let (package, key) = Package::read_or_build(run, &path, bytes)?;
     let variants_only = run.flags.bool("variants-only");
     if variants_only && package.release.is_none() {
         return Err(Failure::new(
             "-variants-only requires a .wasm component, and either -key or the file FILE.release",
         ));
     }
-    let [name, version, summary] = name_version_and_summary(run, &package)
+    let [name, version, summary] = resolve_plugin_metadata(run, &package)
         .map_err(|reason| Failure::new(format!("could not push {path}: {reason}")))?;
     if name.is_empty() {
         return Err(Failure::new("-name is required for a precompiled plugin"));
@@ -58,7 +58,7 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
     let failed = |error| Failure::new(format!("Error pushing plugin {name}: {error}"));
     let lacks_variants = package.release.is_none() && !Host::is_compiled(&package.plugin.bytes);
     if let Some(file) = package.release {
-        let release = ReleasePush { plugin: &name, component: digest, key: key.as_ref(), variants_only };
+        let release = ReleasePublisher { plugin: &name, component: digest, key: key.as_ref(), variants_only };
         release.publish(&mut uploader, file).map_err(failed)?;
     }
     if variants_only {
@@ -75,7 +75,7 @@ pub fn push(run: &mut Invocation) -> Result<(), Failure> {
 
 /// Returns the name, version and summary to publish. Each comes from its flag if that flag is set, and otherwise from
 /// the component.
-fn name_version_and_summary(run: &Invocation, package: &Package) -> Result<[String; 3], String> {
+fn resolve_plugin_metadata(run: &Invocation, package: &Package) -> Result<[String; 3], String> {
     let mut labels = match &package.release {
         // Read the name, version and summary from the release's manifest, so that pushing does not require the plugin
         // compiler.
@@ -95,19 +95,21 @@ fn name_version_and_summary(run: &Invocation, package: &Package) -> Result<[Stri
     Ok(labels)
 }
 
-/// The publication of one release.
-struct ReleasePush<'a> {
+/// The parameters for publishing a plugin's release file, which holds its precompiled variants.
+struct ReleasePublisher<'a> {
     plugin: &'a str,
     component: Digest,
-    /// The signing key. It is needed to sign the release again after the already published variants have been added.
+    /// The key for signing the release file again. A new signature is needed after the published variants are merged
+    /// into the file.
     key: Option<&'a SigningKey>,
     variants_only: bool,
 }
 
-impl ReleasePush<'_> {
+impl ReleasePublisher<'_> {
     fn publish(&self, uploader: &mut Uploader, mut file: SignedFile) -> Result<(), String> {
-        let name = store_name(self.plugin);
-        let (plugin, releases) = (uploader.fetch_record(self.plugin)?, uploader.fetch_record(&name)?);
+        let name = storage_name_for_releases(self.plugin);
+        let (plugin, releases) =
+            (uploader.fetch_published_plugin(self.plugin)?, uploader.fetch_published_plugin(&name)?);
         if self.variants_only && plugin.as_ref().and_then(|plugin| plugin.version_by_digest(&self.component)).is_none()
         {
             return Err(format!(
@@ -116,18 +118,18 @@ impl ReleasePush<'_> {
                 self.component, self.plugin
             ));
         }
-        if let Some(earlier) = releases.as_ref().and_then(|releases| releases.release_of(&self.component)) {
+        if let Some(earlier) = releases.as_ref().and_then(|releases| releases.find_release(&self.component)) {
             file = self.merge_published_variants(uploader, file, earlier)?;
         }
         if let (Some(plugin), Some(releases)) = (&plugin, &releases) {
-            self.retain_matching_releases(uploader, plugin, releases)?;
+            self.prevent_release_pruning(uploader, plugin, releases)?;
         }
         let summary = format!("Precompiled variants of plugin {}", self.plugin);
         uploader.publish(&name, &file, &self.component.hex(), &summary)
     }
 
-    /// Returns the release `file`, extended by the published variants that it lacks, such as variants for another
-    /// engine.
+    /// Merges the published release `earlier` into `file`, and returns the result. Adds only the precompiled variants
+    /// that `file` lacks, such as those for another engine version.
     fn merge_published_variants(
         &self,
         uploader: &mut Uploader,
@@ -138,7 +140,7 @@ impl ReleasePush<'_> {
             return Ok(file);
         }
         let client = uploader.client;
-        let bytes = client.wait_for(fetch::download(client.api(), earlier.digest, 0..earlier.size));
+        let bytes = client.block_on(fetch::download(client.api(), earlier.digest, 0..earlier.size));
         let Ok(earlier) = Release::decode(&bytes.map_err(|error| error.to_string())?) else {
             uploader
                 .run
@@ -158,12 +160,15 @@ impl ReleasePush<'_> {
         }
     }
 
-    /// Ensures that every plugin version stored on the servers keeps its release.
+    /// Keeps the servers from pruning the release file of a plugin version that they still store.
     ///
-    /// After a rollback, the selected plugin version may be the oldest one. The servers retain that version, but they
-    /// would still prune its release, because that release is the oldest. This function prevents the pruning by
-    /// publishing the release again.
-    fn retain_matching_releases(
+    /// The servers keep only the newest few versions of a plugin, plus the version that agents should run. Release
+    /// files are pruned separately, and only by age. After a rollback to the oldest version, the next push would
+    /// therefore keep that version but delete its release file.
+    ///
+    /// To prevent this, the function publishes the release files that are still needed again, which makes them the
+    /// newest. The file of the version that agents should run is published last.
+    fn prevent_release_pruning(
         &self,
         uploader: &mut Uploader,
         plugin: &PublishedPlugin,
@@ -171,15 +176,21 @@ impl ReleasePush<'_> {
     ) -> Result<(), String> {
         let mut versions: Vec<_> = plugin.versions.iter().filter(|version| version.digest != self.component).collect();
         versions.sort_by_key(|version| Some(*version) != plugin.wanted.as_ref());
-        let retained = versions.iter().take(VERSIONS_MAX - 1).filter_map(|one| releases.release_of(&one.digest));
+        let retained = versions.iter().take(VERSIONS_MAX - 1).filter_map(|one| releases.find_release(&one.digest));
         let retained: Vec<_> = retained.collect();
         if releases.versions.iter().take(retained.len()).eq(retained.iter().copied()) {
             return Ok(());
         }
         for PluginVersion { digest, signature, version, summary, .. } in retained.into_iter().rev() {
-            let call = build_publish_call(&store_name(self.plugin), digest, signature.as_ref(), version, summary);
-            // Ignore the response status. The servers reject a release if they no longer trust its signing key, and
-            // such a release need not be retained.
+            let call = build_publish_call(
+                &storage_name_for_releases(self.plugin),
+                digest,
+                signature.as_ref(),
+                version,
+                summary,
+            );
+            // `send` returns `Ok` for a 4xx response, and that status is deliberately ignored. The servers reject a
+            // release if they no longer trust its signing key. It does no harm if that release is pruned.
             uploader.send(&call)?;
         }
         Ok(())

@@ -16,19 +16,19 @@ use agent_core::plugin::discovery::DiscoveredService;
 use agent_core::plugin::notification::Notification;
 use agent_core::plugin::tls::PluginTls;
 use agent_core::state::tables::Status;
-use agent_local::plugin::AgentCatalog;
+use agent_local::plugin::HttpApiCatalog;
 use agent_local::plugin::settings::{self, PluginSettings};
-use agent_wasm::{Limits, MetricKind, Plugin, RenderRequest, RunReport, Usage, World};
+use agent_wasm::{Limits, MetricKind, Plugin, RenderRequest, ResourceUsage, RunReport, WitWorld};
 use serde_json::{Map, Value, json};
 
 use super::single_argument;
-use super::watch::{self, Inputs};
+use super::watch::{self, WatchedInputs};
 
 pub(super) const MEMORY_FLAG: FlagSpec =
     FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")");
 pub(super) const CPU_FLAG: FlagSpec =
     FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\", or \"2s\" for portable code)");
-pub(super) const WALL_FLAG: FlagSpec = FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")");
+pub(super) const WALL_TIME_FLAG: FlagSpec = FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")");
 pub(super) const PLUGIN_DIR_FLAG: FlagSpec = FlagSpec::value(
     "plugin-dir",
     "directory",
@@ -69,7 +69,7 @@ pub const FLAGS: &[FlagSpec] = &[
     ),
     MEMORY_FLAG,
     CPU_FLAG,
-    WALL_FLAG,
+    WALL_TIME_FLAG,
     PLUGIN_DIR_FLAG,
     FlagSpec::value("template", "file", "Template to pass to a renderer plugin."),
     FlagSpec::value("out", "directory", "Output directory for a renderer plugin. By default, the files are printed."),
@@ -84,7 +84,7 @@ pub fn run(call: &mut Invocation) -> Result<(), Failure> {
     watch::run_or_watch(call, run_once)
 }
 
-fn run_once(call: &mut Invocation, inputs: &mut Inputs) -> Result<(), Failure> {
+fn run_once(call: &mut Invocation, inputs: &mut WatchedInputs) -> Result<(), Failure> {
     let path = single_argument(call, "FILE")?;
     let settings = plugin_settings_from_flags(call)?;
     let config_file = call.flags.last("config").and_then(|text| text.strip_prefix('@'));
@@ -93,9 +93,9 @@ fn run_once(call: &mut Invocation, inputs: &mut Inputs) -> Result<(), Failure> {
     }
     let config = read_config_flag(call)?;
     inputs.watch_script(&serde_json::from_str(&config).unwrap_or_default(), &settings.grants.directories);
-    let component = super::read_file_or_bundled(call, &path)?;
+    let component = super::read_file_or_bundled_plugin(call, &path)?;
     let client = call.client()?;
-    let plugin = inputs.load_plugin(component, |component| client.wait_for(super::load(component)));
+    let plugin = inputs.load_plugin(component, |component| client.block_on(super::load_trusted_plugin(component)));
     let plugin = plugin.map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
     let judged = serde_json::from_str(&config)
         .map_err(|error| vec![format!("invalid JSON: {error}")])
@@ -103,24 +103,25 @@ fn run_once(call: &mut Invocation, inputs: &mut Inputs) -> Result<(), Failure> {
     judged.map_err(|mistakes| Failure::new(format!("-config: {}", mistakes.join("\n         "))))?;
     let world = match call.flags.last("kind") {
         None => plugin.world(),
-        Some(kind) => parse_kind("-kind", kind).map_err(Failure::new)?,
+        Some(kind) => parse_plugin_kind("-kind", kind).map_err(Failure::new)?,
     };
     warn_about_missing_grants(call, &plugin, &settings);
     match world {
-        World::Notifier => run_notifier_plugin(call, &client, &plugin, &settings, &config),
-        World::Discoverer => run_discoverer_plugin(call, &client, &plugin, &settings, &config),
-        World::HealthCheck => run_check_plugin(call, &client, &plugin, &settings, &config),
-        World::TemplateRenderer => run_renderer_plugin(call, &client, &plugin, &settings, config),
+        WitWorld::Notifier => run_notifier_plugin(call, &client, &plugin, &settings, &config),
+        WitWorld::Discoverer => run_discoverer_plugin(call, &client, &plugin, &settings, &config),
+        WitWorld::HealthCheck => run_check_plugin(call, &client, &plugin, &settings, &config),
+        WitWorld::TemplateRenderer => run_renderer_plugin(call, &client, &plugin, &settings, config),
     }
 }
 
-/// Parses a plugin kind. `setting` is the name of the flag or field that supplied the value, for the error message.
-pub(super) fn parse_kind(setting: &str, kind: &str) -> Result<World, String> {
+/// Parses a plugin kind, such as `check`, into its WIT world. `setting` names the flag or field that supplied the
+/// value, for the error message.
+pub(super) fn parse_plugin_kind(setting: &str, kind: &str) -> Result<WitWorld, String> {
     match kind {
-        "check" => Ok(World::HealthCheck),
-        "renderer" => Ok(World::TemplateRenderer),
-        "notifier" => Ok(World::Notifier),
-        "discoverer" => Ok(World::Discoverer),
+        "check" => Ok(WitWorld::HealthCheck),
+        "renderer" => Ok(WitWorld::TemplateRenderer),
+        "notifier" => Ok(WitWorld::Notifier),
+        "discoverer" => Ok(WitWorld::Discoverer),
         _ => Err(format!("{setting} {kind:?} is not supported: use check, renderer, notifier or discoverer")),
     }
 }
@@ -132,7 +133,7 @@ fn run_check_plugin(
     settings: &PluginSettings,
     config: &str,
 ) -> Result<(), Failure> {
-    let ran = client.wait_for(plugin.check(&settings.grants, &settings.limits, "run", config));
+    let ran = client.block_on(plugin.check(&settings.grants, &settings.limits, "run", config));
     print_run_report(call, &ran);
     let found = ran.result.map_err(|failure| Failure { message: failure.to_string(), code: 2 })?;
     call.print_line(found.status.as_str());
@@ -164,15 +165,15 @@ fn run_notifier_plugin(
 ) -> Result<(), Failure> {
     let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     let sample = Notification::sample("dc1", "example-node", u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
-    let ran = client.wait_for(plugin.notify(&settings.grants, &settings.limits, "run", config, &sample));
+    let ran = client.block_on(plugin.notify(&settings.grants, &settings.limits, "run", config, &sample));
     print_run_report(call, &ran);
     ran.result.map_err(Failure::new)?;
     call.print_line("Delivered a test notification.");
     Ok(())
 }
 
-/// Runs a discoverer, and prints one line of JSON per service. JSON also escapes any control characters that a device
-/// sent.
+/// Runs a discoverer, and prints one line of JSON per service. The JSON encoding escapes any control characters that a
+/// device sent.
 fn run_discoverer_plugin(
     call: &mut Invocation,
     client: &Client,
@@ -180,7 +181,7 @@ fn run_discoverer_plugin(
     settings: &PluginSettings,
     config: &str,
 ) -> Result<(), Failure> {
-    let ran = client.wait_for(plugin.discover(&settings.grants, &settings.limits, "run", config));
+    let ran = client.block_on(plugin.discover(&settings.grants, &settings.limits, "run", config));
     print_run_report(call, &ran);
     let services = ran.result.map_err(Failure::new)?;
     if services.is_empty() {
@@ -210,16 +211,16 @@ fn run_renderer_plugin(
     config: String,
 ) -> Result<(), Failure> {
     let template = match call.flags.last("template") {
-        Some(path) => String::from_utf8(super::read(path, INPUT_FILE_BYTES_MAX)?)
+        Some(path) => String::from_utf8(super::read_bounded_file(path, INPUT_FILE_BYTES_MAX)?)
             .map_err(|_| Failure::new(format!("{path} is not UTF-8")))?,
         None => String::new(),
     };
-    let ran = client.wait_for(async {
-        // Errors are ignored, so that a renderer can run without an agent unless it needs catalog data.
+    let ran = client.block_on(async {
+        // Ignore a failure to reach the agent, so that a renderer that reads no catalog data can run without an agent.
         let info = client.api().agent().info().await.unwrap_or_default();
         let (node, datacenter) = (info.node_name, info.datacenter);
         let request = RenderRequest { config, template, node, datacenter };
-        let catalog = Arc::new(AgentCatalog::new(client.api().clone()));
+        let catalog = Arc::new(HttpApiCatalog::new(client.api().clone()));
         plugin.render(&settings.grants, &settings.limits, "run", request, catalog).await
     });
     print_run_report(call, &ran);
@@ -248,7 +249,8 @@ fn write(folder: &Path, path: &str, content: &[u8]) -> Result<(), Failure> {
     let file = folder.join(if path.is_empty() { "out" } else { path });
     let parent = file.parent().unwrap_or(folder);
     let written = std::fs::create_dir_all(parent).and_then(|()| std::fs::write(&file, content));
-    written.map_err(|error| Failure::new(format!("could not write {}: {}", file.display(), go::io_error(&error))))
+    written
+        .map_err(|error| Failure::new(format!("could not write {}: {}", file.display(), go::format_io_error(&error))))
 }
 
 /// Warns on stderr about each kind of access that the plugin requests but has no grant for.
@@ -270,7 +272,7 @@ fn warn_about_missing_grants(call: &mut Invocation, plugin: &Plugin, settings: &
 
 /// Prints a run's resource usage and denied operations to stderr.
 fn print_run_report<T>(call: &mut Invocation, ran: &RunReport<T>) {
-    let Usage { cpu, wall, memory_bytes_peak, .. } = ran.usage;
+    let ResourceUsage { cpu, wall, memory_bytes_peak, .. } = ran.usage;
     let (cpu, wall) = (cpu.as_secs_f64() * 1e3, wall.as_secs_f64() * 1e3);
     call.eprint_line(&format!(
         "the plugin ran for {wall:.1} ms and took {cpu:.1} ms of CPU and {} KiB of memory",
@@ -313,8 +315,10 @@ fn plugin_settings_from_flags(call: &Invocation) -> Result<PluginSettings, Failu
     Ok(settings)
 }
 
-/// Builds the TLS settings from the flags, using the parser for checks. `-tls-server-name` is one of the API client's
-/// flags, and applies to the plugin too.
+/// Builds the plugin's TLS settings from the `-tls-*` flags. The flags are decoded like the matching fields of a check
+/// definition.
+///
+/// Note that `-tls-server-name` also applies to this command's own connection to the agent.
 fn tls_settings_from_flags(call: &Invocation) -> Result<Option<Arc<PluginTls>>, DecodeError> {
     let block = json!({
         "tls_server_name": call.flags.last("tls-server-name"),
@@ -332,7 +336,7 @@ fn read_config_flag(call: &Invocation) -> Result<String, Failure> {
         None => Ok("{}".to_owned()),
         Some(text) => match text.strip_prefix('@') {
             None => Ok(text.to_owned()),
-            Some(path) => String::from_utf8(super::read(path, INPUT_FILE_BYTES_MAX)?)
+            Some(path) => String::from_utf8(super::read_bounded_file(path, INPUT_FILE_BYTES_MAX)?)
                 .map_err(|_| Failure::new(format!("{path} is not UTF-8"))),
         },
     }

@@ -14,8 +14,8 @@ use crate::plugin_updates::bundled;
 /// The name of the plugin that runs scripts.
 pub const PLUGIN_NAME: &str = "script";
 
-/// The time limit for parsing one script. It is enough for the largest script, even if the plugin runs as portable
-/// code.
+/// The time limit for parsing one script. It is enough for the largest script, even if the plugin is interpreted (the
+/// `portable` target).
 const PARSE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Why a script cannot be compiled.
@@ -37,7 +37,7 @@ pub fn check(directory: &Path, scripts: &[&str]) -> Result<Vec<Option<SyntaxErro
         format!("the plugin {PLUGIN_NAME:?} is not in {}: install it there, or pass -plugin-dir", directory.display())
     })?;
     super::block_on(async {
-        let (plugin, mut errors) = (super::load(offer.files.swap_remove(0).into()).await?, Vec::new());
+        let (plugin, mut errors) = (super::load_trusted_plugin(offer.files.swap_remove(0).into()).await?, Vec::new());
         for script in scripts {
             errors.push(check_script(&plugin, script).await);
         }

@@ -6,11 +6,11 @@ use agent_cli::client::{Call, Client};
 use agent_cli::command::{Failure, Invocation};
 use agent_cli::table;
 use agent_core::digest::Digest;
-use agent_core::plugin::release::{MANIFEST_BYTES_MAX, Manifest, store_name};
-use agent_core::plugin::report::NodeState;
+use agent_core::plugin::release::{MANIFEST_BYTES_MAX, Manifest, storage_name_for_releases};
+use agent_core::plugin::report::NodePluginState;
 use agent_core::state::plugin::check_name;
 use agent_endpoints::plugin::fetch::{self, PublishedPlugin};
-use agent_endpoints::plugin::view::{NodeView, NodesView, PluginView, VersionView};
+use agent_endpoints::plugin::view::{NodeView, PluginStatusByNode, PluginView, VersionView};
 use serde::de::DeserializeOwned;
 
 use super::single_argument;
@@ -22,10 +22,10 @@ const SHORT_DIGEST_DIGITS: usize = 12;
 pub fn list(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let failed = |error| Failure::new(format!("Error listing plugins: {error}"));
-    let mut plugins: Vec<PluginView> = read(&run.client()?, "/v1/plugins").map_err(failed)?;
-    // Hide the release records of existing plugins. A release whose plugin is gone stays in the list, so that the
-    // operator can remove it.
-    let releases: BTreeSet<String> = plugins.iter().map(|plugin| store_name(&plugin.name)).collect();
+    let mut plugins: Vec<PluginView> = get_json(&run.client()?, "/v1/plugins").map_err(failed)?;
+    // Hide the release files, which the servers list as if they were plugins. Keep an orphaned release file in the
+    // list, so that the operator can remove it.
+    let releases: BTreeSet<String> = plugins.iter().map(|plugin| storage_name_for_releases(&plugin.name)).collect();
     plugins.retain(|plugin| !releases.contains(&plugin.name));
     let mut rows = vec![["Name", "Version", "Digest", "Size", "Signed", "Summary"].map(str::to_owned).to_vec()];
     rows.extend(plugins.iter().map(|plugin| {
@@ -49,10 +49,11 @@ pub fn list(run: &mut Invocation) -> Result<(), Failure> {
 pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     let name = plugin_name_argument(run)?;
     let client = run.client()?;
-    let plugin: Option<PluginView> =
-        read_optional(&client, &format!("/v1/plugin/name/{name}")).map_err(|error| plugin_read_error(&name, error))?;
-    let nodes: Result<Option<NodesView>, String> = read_optional(&client, &format!("/v1/plugin/nodes/{name}"));
-    let has_report = |nodes: &NodesView| nodes.nodes.iter().any(|node| node.status != Default::default());
+    let plugin: Option<PluginView> = get_json_if_exists(&client, &format!("/v1/plugin/name/{name}"))
+        .map_err(|error| plugin_read_error(&name, error))?;
+    let nodes: Result<Option<PluginStatusByNode>, String> =
+        get_json_if_exists(&client, &format!("/v1/plugin/nodes/{name}"));
+    let has_report = |nodes: &PluginStatusByNode| nodes.nodes.iter().any(|node| node.status != Default::default());
     match (&plugin, &nodes) {
         (Some(plugin), _) => show_versions(run, &client, plugin),
         (None, Ok(Some(nodes))) if has_report(nodes) => run.print_line(&format!("Plugin {name} is not published.")),
@@ -83,10 +84,12 @@ fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
     run.print_line(&table::format_pairs(&pairs.map(|(key, value)| (key.to_owned(), value))));
     run.print_line("");
     let mut rows = vec![["Version", "Size", "Published", "Runs", "Digest", "Variants"].map(str::to_owned).to_vec()];
-    let releases = client.wait_for(fetch::plugin_record_request(client.api(), &store_name(name)));
+    let releases = client.block_on(fetch::plugin_record_request(client.api(), &storage_name_for_releases(name)));
     for version in &plugin.versions {
-        let variants =
-            releases.as_ref().ok().and_then(|releases| fetch_variant_list(client, releases.as_ref(), version));
+        let variants = releases
+            .as_ref()
+            .ok()
+            .and_then(|releases| describe_precompiled_variants(client, releases.as_ref(), version));
         rows.push(version_row(version, &plugin.digest, variants.unwrap_or_else(|| "unknown".to_owned())));
     }
     run.print_line(&table::format_columns(&rows));
@@ -98,18 +101,23 @@ fn show_versions(run: &mut Invocation, client: &Client, plugin: &PluginView) {
     }
 }
 
-/// Lists the variants of a version. Returns `None` if its release cannot be read.
-fn fetch_variant_list(client: &Client, releases: Option<&PublishedPlugin>, version: &VersionView) -> Option<String> {
+/// Returns a comma-separated list of the precompiled builds of a plugin version. Returns `None` if the version's
+/// release file cannot be read.
+fn describe_precompiled_variants(
+    client: &Client,
+    releases: Option<&PublishedPlugin>,
+    version: &VersionView,
+) -> Option<String> {
     let component = Digest::parse(&version.digest).ok()?;
-    let Some(release) = releases.and_then(|releases| releases.release_of(&component)) else {
+    let Some(release) = releases.and_then(|releases| releases.find_release(&component)) else {
         return Some(dash_if_empty(""));
     };
-    let start = client.wait_for(fetch::download(client.api(), release.digest, 0..release.size.min(MANIFEST_BYTES_MAX)));
+    let start = client.block_on(fetch::download(client.api(), release.digest, 0..release.size.min(MANIFEST_BYTES_MAX)));
     let (manifest, _) = Manifest::decode(&start.ok()?).ok()?;
     Some(manifest.variants.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
 }
 
-fn show_nodes(run: &mut Invocation, view: &NodesView) {
+fn show_nodes(run: &mut Invocation, view: &PluginStatusByNode) {
     if !view.nodes.is_empty() {
         let header = ["Node", "State", "Version", "Digest", "Source", "Code", "Detail"].map(str::to_owned).to_vec();
         let rows: Vec<_> = std::iter::once(header).chain(view.nodes.iter().map(node_row)).collect();
@@ -122,7 +130,8 @@ fn show_nodes(run: &mut Invocation, view: &NodesView) {
         true => run.print_line("Nodes: none visible. Listing a node requires node:read."),
         false => run.print_line(&format!("Nodes: {}", counts.join(", "))),
     }
-    let reported = view.counts.iter().filter(|(state, _)| **state != NodeState::NotReported).map(|(_, count)| count);
+    let reported =
+        view.counts.iter().filter(|(state, _)| **state != NodePluginState::NotReported).map(|(_, count)| count);
     if reported.sum::<usize>() > view.nodes.len() {
         run.print_line(&format!("Only the first {} nodes are listed.", view.nodes.len()));
     }
@@ -130,8 +139,8 @@ fn show_nodes(run: &mut Invocation, view: &NodesView) {
 
 fn node_row(NodeView { node, state, status }: &NodeView) -> Vec<String> {
     let details = [
-        (*state == NodeState::TooOld).then(|| "agent is older than 0.7: query its /v1/agent/plugins".to_owned()),
-        (*state == NodeState::Unreachable && !status.digest.is_empty()).then(|| "last known status".to_owned()),
+        (*state == NodePluginState::TooOld).then(|| "agent is older than 0.7: query its /v1/agent/plugins".to_owned()),
+        (*state == NodePluginState::Unreachable && !status.digest.is_empty()).then(|| "last known status".to_owned()),
         (!status.candidate.is_empty()).then(|| format!("loading or testing {}", short_digest(&status.candidate))),
         (!status.rejected.is_empty())
             .then(|| format!("rejected {}: {}", short_digest(&status.rejected), status.reason)),
@@ -154,9 +163,10 @@ pub fn remove(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new(format!("There is no plugin {name}")));
     }
     client.send_expecting_200(Call::new("DELETE", path)).map_err(failed)?;
-    // Delete the plugin's releases only if the token can read them. The releases are stored under a separate name, so a
-    // token that grants access only to the plugin's own key can neither read nor remove them.
-    let releases = format!("/v1/plugin/name/{}", store_name(&name));
+    // The plugin's release files are stored under a second name, which has its own ACL permissions. Delete them too,
+    // but only if the token can read them. A token that covers only the plugin's own name can neither read nor delete
+    // them.
+    let releases = format!("/v1/plugin/name/{}", storage_name_for_releases(&name));
     if client.send(Call::get(&releases)).map_err(failed)?.status == 200 {
         client.send_expecting_200(Call::new("DELETE", releases)).map_err(failed)?;
     }
@@ -182,11 +192,11 @@ pub(super) fn plugin_name_argument(run: &Invocation) -> Result<String, Failure> 
     Ok(name)
 }
 
-fn read<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
+fn get_json<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
     Ok(client.send(Call::get(path))?.json()?)
 }
 
-fn read_optional<T: DeserializeOwned>(client: &Client, path: &str) -> Result<Option<T>, String> {
+fn get_json_if_exists<T: DeserializeOwned>(client: &Client, path: &str) -> Result<Option<T>, String> {
     Ok(client.send(Call::get(path))?.optional()?)
 }
 

@@ -15,8 +15,8 @@ use rand::Rng;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::package::{SignedFile, compile_release, encode_and_sign_release, release_path};
-use super::{read, read_plugin, read_signature, single_argument};
+use super::package::{SignedFile, compile_release, encode_and_sign_release, release_file_path};
+use super::{read_bounded_file, read_plugin, read_signature, single_argument};
 
 /// The default output file of `keygen`.
 const KEY_FILE: &str = "plugin.key";
@@ -45,7 +45,8 @@ pub fn write_new_key(path: &str) -> Result<PublicKey, Failure> {
     // Never overwrite an existing file, because it may be the only copy of a key that is in use.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let written = file.and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()));
-    written.map_err(|error| Failure::new(format!("could not write the key to {path}: {}", go::io_error(&error))))?;
+    written
+        .map_err(|error| Failure::new(format!("could not write the key to {path}: {}", go::format_io_error(&error))))?;
     Ok(key.public())
 }
 
@@ -64,18 +65,18 @@ pub fn sign(run: &mut Invocation) -> Result<(), Failure> {
     }
     let out = run.flags.last("out").map_or_else(|| format!("{path}.sig"), str::to_owned);
     std::fs::write(&out, format_sig_file(&key.sign(&digest)))
-        .map_err(|error| Failure::new(format!("could not write {out}: {}", go::io_error(&error))))?;
+        .map_err(|error| Failure::new(format!("could not write {out}: {}", go::format_io_error(&error))))?;
     run.print_line(&format!("Signed {digest} with {}: {out}", key_text(&key.public())));
     Ok(())
 }
 
-/// Writes `PATH.release`. If that file already holds a release of this plugin version, the existing variants for other
-/// engines are preserved.
+/// Writes `PATH.release`. If that file already holds a release of this plugin version, keeps its precompiled variants
+/// for other engine versions.
 fn write_release(run: &mut Invocation, path: &str, plugin: &SignedFile, key: &SigningKey) -> Result<(), Failure> {
     if Host::is_compiled(&plugin.bytes) {
         return Err(Failure::new(format!("-release requires a .wasm component, but {path} is precompiled")));
     }
-    let (mut release, out) = (compile_release(run, path, plugin, key)?, release_path(path));
+    let (mut release, out) = (compile_release(run, path, plugin, key)?, release_file_path(path));
     if let Some(earlier) = read_plugin(&out).ok().and_then(|bytes| Release::decode(&bytes).ok()) {
         release.inherit_variants(earlier);
     }
@@ -104,20 +105,20 @@ pub fn verify(run: &mut Invocation) -> Result<(), Failure> {
         };
         Failure::new(format!("{path}: {reason}"))
     };
-    signature::check(&digest, Some(&signature), &keys).map_err(failed)?;
+    signature::check_file_signature(&digest, Some(&signature), &keys).map_err(failed)?;
     run.print_line(&format!("{digest} is signed by {}", key_text(&signature.key)));
     Ok(())
 }
 
 pub(super) fn read_key(path: &str) -> Result<SigningKey, Failure> {
-    read_key_with_keygen_hint(path, "plugin keygen")
+    read_signing_key(path, "plugin keygen")
 }
 
 /// Reads a private key. If the file is not a PEM private key, the error message suggests running `command` to create
 /// one.
-pub fn read_key_with_keygen_hint(path: &str, command: &str) -> Result<SigningKey, Failure> {
+pub fn read_signing_key(path: &str, command: &str) -> Result<SigningKey, Failure> {
     let failed = |reason: String| Failure::new(format!("{path}: {reason}"));
-    let text = read(path, KEY_BYTES_MAX)?;
+    let text = read_bounded_file(path, KEY_BYTES_MAX)?;
     let key = PrivatePkcs8KeyDer::from_pem_slice(&text);
     let key = key.map_err(|_| failed(format!("not a PEM private key; create a key with `lictor {command}`")))?;
     SigningKey::from_pkcs8(key.secret_pkcs8_der()).map_err(|error| failed(error.to_string()))

@@ -12,7 +12,7 @@ use agent_core::digest::Digest;
 use agent_core::plugin::signature::Signature;
 use agent_core::state::plugin::CHUNK_BYTES;
 use agent_endpoints::plugin::fetch::PublishedPlugin;
-use agent_endpoints::plugin::view::{Publication, UploadProgressView};
+use agent_endpoints::plugin::view::{PublishRequest, UploadProgressView};
 use agent_local::plugin::trust::{key_text, signature_text};
 
 use super::package::SignedFile;
@@ -24,7 +24,7 @@ const CONSECUTIVE_FAILURES_MAX: u32 = 30;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The file size in bytes above which the upload prints its progress.
-const PROGRESS_THRESHOLD_BYTES: u64 = 4 * CHUNK_BYTES;
+const SHOW_PROGRESS_ABOVE_BYTES: u64 = 4 * CHUNK_BYTES;
 
 /// Sends requests to the plugin store, with retries.
 pub(super) struct Uploader<'a, 'b> {
@@ -42,7 +42,7 @@ pub(super) fn build_publish_call(
     version: &str,
     summary: &str,
 ) -> Call {
-    let body = Publication {
+    let body = PublishRequest {
         digest: digest.to_string(),
         version: version.to_owned(),
         summary: summary.to_owned(),
@@ -78,17 +78,17 @@ impl<'a, 'b> Uploader<'a, 'b> {
     }
 
     /// Fetches the record of a published plugin; `None` if the plugin does not exist.
-    pub(super) fn fetch_record(&mut self, name: &str) -> Result<Option<PublishedPlugin>, String> {
+    pub(super) fn fetch_published_plugin(&mut self, name: &str) -> Result<Option<PublishedPlugin>, String> {
         match self.send(&Call::get(format!("/v1/plugin/name/{name}")))? {
             response if response.status == 404 => Ok(None),
-            response => PublishedPlugin::read(response.ok()?.body).map(Some),
+            response => PublishedPlugin::decode(response.ok()?.body).map(Some),
         }
     }
 
     /// Repeats a request until its response is not a server error.
     pub(super) fn send(&mut self, call: &Call) -> Result<RawResponse, String> {
         loop {
-            if let Some(response) = self.send_once(call.clone())? {
+            if let Some(response) = self.send_without_retry(call.clone())? {
                 return Ok(response);
             }
         }
@@ -101,7 +101,7 @@ impl<'a, 'b> Uploader<'a, 'b> {
             self.print_progress(stored, size, &mut percent);
             let end = size.min(stored + CHUNK_BYTES);
             let call = Call::new("PUT", &path).with("offset", stored.to_string()).with("size", size.to_string());
-            match self.send_once(call.body(file.bytes[stored as usize..end as usize].to_vec()))? {
+            match self.send_without_retry(call.body(file.bytes[stored as usize..end as usize].to_vec()))? {
                 Some(response) if response.status != 409 => {
                     response.ok()?;
                     (self.failures, stored) = (0, end);
@@ -120,11 +120,13 @@ impl<'a, 'b> Uploader<'a, 'b> {
     }
 
     /// Sends a request once. Returns `None` after a failure that may be temporary.
-    fn send_once(&mut self, call: Call) -> Result<Option<RawResponse>, String> {
-        let failure = match self.client.wait_for(self.client.api().send(call)) {
+    fn send_without_retry(&mut self, call: Call) -> Result<Option<RawResponse>, String> {
+        let failure = match self.client.block_on(self.client.api().send(call)) {
             Ok(response) if response.status < 500 => return Ok(Some(response)),
             Ok(response) => Error::from_status(response.status, &response.body),
-            // No agent listens at the address, so a retry would not help.
+            // If the first failure is a connection error, give up at once. Most likely no agent listens at the address,
+            // so a retry would not help. Connection errors that follow another failure are retried. `self.failures` is
+            // reset after each uploaded chunk.
             Err(Error::Connect(error)) if self.failures == 0 => return Err(error),
             Err(error) => error,
         };
@@ -140,14 +142,14 @@ impl<'a, 'b> Uploader<'a, 'b> {
         if self.failures == 1 {
             self.run.eprint_line(&format!("Retrying: {failure}"));
         }
-        self.client.wait_for(async { tokio::time::sleep(RETRY_DELAY).await });
+        self.client.block_on(async { tokio::time::sleep(RETRY_DELAY).await });
         Ok(())
     }
 
     /// Prints the progress in steps of 10%. `printed` is the last percentage that was printed.
     fn print_progress(&mut self, stored: u64, size: u64, printed: &mut u64) {
         let percent = stored * 100 / size / 10 * 10;
-        if size > PROGRESS_THRESHOLD_BYTES && percent > *printed {
+        if size > SHOW_PROGRESS_ABOVE_BYTES && percent > *printed {
             *printed = percent;
             self.run.eprint_line(&format!("{percent} % of {size} bytes"));
         }

@@ -20,14 +20,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The inode, size and change time of a file; `None` if the file is missing.
 type FileFingerprint = Option<(u64, u64, i64, i64)>;
 
-/// The files and the plugin that the command read during its latest run.
+/// The files and the plugin that `plugin run` or `plugin test` read during its latest run.
 #[derive(Default)]
-pub(super) struct Inputs {
+pub(super) struct WatchedInputs {
     files: Vec<(PathBuf, FileFingerprint)>,
     plugin: Option<Plugin>,
 }
 
-impl Inputs {
+impl WatchedInputs {
     /// Watches a file. Call this before reading the file, so that no change is missed.
     pub(super) fn watch(&mut self, path: impl AsRef<Path>) {
         self.files.push((path.as_ref().to_owned(), file_fingerprint(path.as_ref())));
@@ -80,9 +80,9 @@ fn file_fingerprint(path: &Path) -> FileFingerprint {
 /// Runs a command once or, with `-watch`, until the process is interrupted.
 pub(super) fn run_or_watch(
     call: &mut Invocation,
-    mut command: impl FnMut(&mut Invocation, &mut Inputs) -> Result<(), Failure>,
+    mut command: impl FnMut(&mut Invocation, &mut WatchedInputs) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut inputs = Inputs::default();
+    let mut inputs = WatchedInputs::default();
     loop {
         let result = command(call, &mut inputs);
         // Do not watch if the command failed before it read any file. Its arguments are then wrong, and editing a file

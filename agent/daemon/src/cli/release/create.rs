@@ -7,13 +7,13 @@ use std::path::Path;
 use agent_cli::command::{Failure, Invocation};
 use agent_compat::goflag::ParsedFlags;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{Build, Encoding, Manifest, Package, ReleaseFile, ReleaseKey, SignedRelease};
+use agent_core::fleet::release::{Encoding, Manifest, Package, PlatformBuild, ReleaseFile, ReleaseKey, SignedRelease};
 use agent_core::plugin::signature::SigningKey;
 use agent_runtime::env::{Clock, SystemClock};
 
-use super::dist::{Dist, read_text};
-use super::{Contents, directory, show, warn};
-use crate::cli::plugin::sign::read_key_with_keygen_hint;
+use super::dist::{Distribution, read_text};
+use super::{ContentStore, directory, show, warn};
+use crate::cli::plugin::sign::read_signing_key;
 use crate::cli::plugin::single_argument;
 use crate::{config, release_package};
 
@@ -21,16 +21,16 @@ use crate::{config, release_package};
 /// number from such a clock, nodes would reject the release as a replay.
 const PLAUSIBLE_UNIX_SECONDS_MIN: u64 = 1_767_225_600;
 
-const FRAGMENT_BYTES_MAX: u64 = 1 << 20;
+const CONFIG_FRAGMENT_BYTES_MAX: u64 = 1 << 20;
 
 /// The builds of an earlier version, by platform.
-type BaseBuilds = BTreeMap<String, Build>;
+type BaseBuilds = BTreeMap<String, PlatformBuild>;
 
 pub(super) fn create(run: &mut Invocation) -> Result<(), Failure> {
     let out = single_argument(run, "DIRECTORY")?;
     directory::check_empty_or_missing(&out)?;
     let keys = read_keys(&run.flags)?;
-    let mut contents = Contents::default();
+    let mut contents = ContentStore::default();
     let mut manifest = build_manifest(run, &out, &mut contents)?;
     let signers: Vec<ReleaseKey> = keys.iter().map(|key| ReleaseKey(key.public())).collect();
     if !manifest.trusted_keys.is_empty() && !signers.iter().any(|key| manifest.trusted_keys.contains(key)) {
@@ -48,10 +48,11 @@ pub(super) fn create(run: &mut Invocation) -> Result<(), Failure> {
         }
         bases.push(base);
     }
-    let mut packer = Packer { contents: &contents, packages: BTreeMap::new(), downloads: Contents::default() };
+    let mut packer =
+        ReleasePacker { contents: &contents, packages: BTreeMap::new(), downloads: ContentStore::default() };
     let packed = packer.pack_release(run, &mut manifest, &bases);
     packed.map_err(|error| Failure::new(format!("could not pack the release: {error}")))?;
-    directory::write(&out, &SignedRelease::sign(&manifest, &keys).map_err(Failure::new)?, &packer.downloads)?;
+    directory::write_release(&out, &SignedRelease::sign(&manifest, &keys).map_err(Failure::new)?, &packer.downloads)?;
     let signers: Vec<String> = signers.iter().map(ToString::to_string).collect();
     run.print_line(&show::summary(&manifest, &signers));
     run.print_line(&format!(
@@ -64,38 +65,39 @@ pub(super) fn create(run: &mut Invocation) -> Result<(), Failure> {
 fn read_keys(flags: &ParsedFlags) -> Result<Vec<SigningKey>, Failure> {
     match flags.all("key") {
         [] => Err(Failure::new("-key is missing: specify the private key file from `lictor release keygen`")),
-        paths => paths.iter().map(|path| read_key_with_keygen_hint(path, "release keygen")).collect(),
+        paths => paths.iter().map(|path| read_signing_key(path, "release keygen")).collect(),
     }
 }
 
-/// Reads the release's input files into `contents`. Returns a valid manifest whose files have no packages yet.
-fn build_manifest(run: &mut Invocation, out: &str, contents: &mut Contents) -> Result<Manifest, Failure> {
+/// Reads the release's input files into `contents`, and returns a valid manifest. The files are not packed yet, so
+/// their `packages` lists are empty.
+fn build_manifest(run: &mut Invocation, out: &str, contents: &mut ContentStore) -> Result<Manifest, Failure> {
     let flags = &run.flags;
     if !flags.is_set("binaries") && !flags.is_set("config") {
         return Err(Failure::new("the release would be empty: specify -binaries, -config, or both"));
     }
     let directory_name = Path::new(out).file_name().unwrap_or_default().to_string_lossy();
     let trusted_keys: Result<Vec<ReleaseKey>, _> = flags.all("trust").iter().map(|key| key.parse()).collect();
-    let dist = flags.last("binaries").map(|path| Dist::read(path, contents)).transpose()?;
-    let Dist { version, builds, warnings } = dist.unwrap_or_default();
+    let dist = flags.last("binaries").map(|path| Distribution::read(path, contents)).transpose()?;
+    let Distribution { version, builds, warnings } = dist.unwrap_or_default();
     let manifest = Manifest {
         name: flags.last("name").unwrap_or(&directory_name).to_owned(),
         sequence: match flags.is_set("sequence") {
             true => flags.uint("sequence"),
-            false => sequence_from_unix_time(SystemClock.wall_ms() / 1000)?,
+            false => sequence_number_from_unix_time(SystemClock.wall_ms() / 1000)?,
         },
         sites: parse_sites(flags.all("sites"))?,
         trusted_keys: trusted_keys.map_err(|error| Failure::new(format!("-trust: {error}")))?,
         version,
         builds,
-        config: flags.last("config").map(read_fragment).transpose()?.map(|bytes| contents.insert_file(bytes)),
+        config: flags.last("config").map(read_config_fragment).transpose()?.map(|bytes| contents.insert_file(bytes)),
     };
     manifest.check().map_err(Failure::new)?;
     warnings.iter().for_each(|warning| warn(run, warning));
     Ok(manifest)
 }
 
-fn sequence_from_unix_time(now_seconds: u64) -> Result<u64, Failure> {
+fn sequence_number_from_unix_time(now_seconds: u64) -> Result<u64, Failure> {
     match now_seconds >= PLAUSIBLE_UNIX_SECONDS_MIN {
         true => Ok(now_seconds),
         false => Err(Failure::new("the clock of this machine is before 2026: set the clock, or specify -sequence")),
@@ -113,21 +115,21 @@ fn parse_sites(lists: &[String]) -> Result<Vec<String>, Failure> {
     }
 }
 
-fn read_fragment(path: &str) -> Result<Vec<u8>, Failure> {
-    let text = read_text(path, FRAGMENT_BYTES_MAX)?;
-    config::check_fragment(path, &text).map_err(|error| Failure::new(error.with_hints()))?;
+fn read_config_fragment(path: &str) -> Result<Vec<u8>, Failure> {
+    let text = read_text(path, CONFIG_FRAGMENT_BYTES_MAX)?;
+    config::check_config_fragment(path, &text).map_err(|error| Failure::new(error.message_with_hints()))?;
     Ok(text.into_bytes())
 }
 
 /// Reads the builds at `path`, which is the value of one `-base` flag, into `contents`. Returns only the builds whose
 /// platform is also in `manifest`.
-fn read_base_builds(path: &str, manifest: &Manifest, contents: &mut Contents) -> Result<BaseBuilds, Failure> {
+fn read_base_builds(path: &str, manifest: &Manifest, contents: &mut ContentStore) -> Result<BaseBuilds, Failure> {
     let shared = |mut builds: BaseBuilds| {
         builds.retain(|platform, _| manifest.builds.contains_key(platform));
         builds
     };
     if !directory::is_release(path) {
-        return Ok(shared(Dist::read(path, contents)?.builds));
+        return Ok(shared(Distribution::read(path, contents)?.builds));
     }
     let earlier = directory::read_release(path)?.manifest;
     if earlier.sequence >= manifest.sequence {
@@ -144,29 +146,34 @@ fn read_base_builds(path: &str, manifest: &Manifest, contents: &mut Contents) ->
     Ok(builds)
 }
 
-/// Creates each package only once, even if several builds share a file.
-struct Packer<'a> {
-    contents: &'a Contents,
-    /// The packages, keyed by their content and their delta base. An entry is `None` if the delta is not smaller than
-    /// the package of the whole file.
+/// Packs a release's files into downloadable packages. A file that several builds share is packed only once.
+struct ReleasePacker<'a> {
+    contents: &'a ContentStore,
+    /// The packages created so far. A package holds either a whole file, or a delta from an older file.
+    ///
+    /// - The key is `(file, None)` for a whole file, and `(file, Some(older_file))` for a delta.
+    /// - The value is `None` if the delta was discarded because it was no smaller than the package of the whole file.
     packages: BTreeMap<(BlobRef, Option<BlobRef>), Option<Package>>,
-    downloads: Contents,
+    downloads: ContentStore,
 }
 
-impl Packer<'_> {
+impl ReleasePacker<'_> {
     fn pack_release(&mut self, run: &mut Invocation, manifest: &mut Manifest, bases: &[BaseBuilds]) -> io::Result<()> {
         for (platform, build) in &mut manifest.builds {
             run.eprint_line(&format!("Packing {platform}..."));
-            let earlier: Vec<&Build> = bases.iter().filter_map(|base| base.get(platform)).collect();
-            self.pack_file(&mut build.binary, earlier.iter().map(|build| &build.binary).collect())?;
+            let earlier: Vec<&PlatformBuild> = bases.iter().filter_map(|base| base.get(platform)).collect();
+            self.pack_file_and_deltas(&mut build.binary, earlier.iter().map(|build| &build.binary).collect())?;
             for (name, plugin) in &mut build.plugins {
-                self.pack_file(plugin, earlier.iter().filter_map(|build| build.plugins.get(name)).collect())?;
+                self.pack_file_and_deltas(
+                    plugin,
+                    earlier.iter().filter_map(|build| build.plugins.get(name)).collect(),
+                )?;
             }
         }
-        manifest.config.iter_mut().try_for_each(|fragment| self.pack_file(fragment, Vec::new()))
+        manifest.config.iter_mut().try_for_each(|fragment| self.pack_file_and_deltas(fragment, Vec::new()))
     }
 
-    fn pack_file(&mut self, file: &mut ReleaseFile, bases: Vec<&ReleaseFile>) -> io::Result<()> {
+    fn pack_file_and_deltas(&mut self, file: &mut ReleaseFile, bases: Vec<&ReleaseFile>) -> io::Result<()> {
         for base in [None].into_iter().chain(bases.iter().map(|base| Some(base.content))) {
             let key = (file.content, base);
             let package = match self.packages.get(&key) {
@@ -181,14 +188,17 @@ impl Packer<'_> {
         Ok(())
     }
 
-    /// Creates a package, and verifies it by unpacking it. If `file` already has a package of its whole content,
-    /// returns `None` unless the new package is smaller.
+    /// Packs `file` into a package, and verifies the package by unpacking it. With `base`, the package is a delta from
+    /// that earlier file.
+    ///
+    /// Each file is packed whole first, and a delta is useful only if it is smaller than that package. Returns `None`
+    /// if it is not.
     fn pack(&mut self, file: &ReleaseFile, base: Option<BlobRef>) -> io::Result<Option<Package>> {
         let contents = self.contents;
         let (content, base_content) = (contents.get(&file.content), base.map(|base| contents.get(&base)));
         let (encoding, bytes) = match base_content {
             Some(base_content) => (Encoding::Delta, release_package::pack_delta(base_content, content)?),
-            None => release_package::pack(content)?,
+            None => release_package::pack_whole_file(content)?,
         };
         if file.packages.first().is_some_and(|whole| whole.blob.size <= bytes.len() as u64) {
             return Ok(None);
@@ -205,9 +215,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_sequence_number_is_generated_if_the_clock_is_before_2026() {
+    fn generating_a_sequence_number_fails_if_the_clock_is_before_2026() {
         let start = "2026-01-01T00:00:00Z".parse::<jiff::Timestamp>().unwrap().as_second().unsigned_abs();
-        assert_eq!(sequence_from_unix_time(start), Ok(start));
-        assert!(sequence_from_unix_time(start - 1).unwrap_err().message.contains("-sequence"));
+        assert_eq!(sequence_number_from_unix_time(start), Ok(start));
+        assert!(sequence_number_from_unix_time(start - 1).unwrap_err().message.contains("-sequence"));
     }
 }

@@ -11,9 +11,9 @@ use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::release::{ReleaseFile, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
 use agent_runtime::durable_file::replace_secret;
 
-use super::Contents;
+use super::ContentStore;
 use super::dist::read_text;
-use crate::cli::plugin::read;
+use crate::cli::plugin::read_bounded_file;
 use crate::release_package::unpack_bytes;
 
 const MANIFEST_FILE: &str = "release.json";
@@ -31,10 +31,10 @@ pub(super) fn read_release(directory: &str) -> Result<SignedRelease, Failure> {
     SignedRelease::parse(&text).map_err(|error| Failure::new(format!("{path}: {error}")))
 }
 
-/// Reads a download, and verifies its digest.
+/// Reads one package from the release's `files/` directory, and verifies its digest.
 pub(super) fn read_package_blob(directory: &str, blob: &BlobRef) -> Result<Vec<u8>, Failure> {
     let path = format!("{directory}/{FILES_DIRECTORY}/{}", blob.digest.hex());
-    let bytes = read(&path, blob.size)?;
+    let bytes = read_bounded_file(&path, blob.size)?;
     if BlobRef::of(&bytes) == *blob { Ok(bytes) } else { Err(Failure::new(format!("{path} is damaged"))) }
 }
 
@@ -52,13 +52,13 @@ pub(super) fn read_content(directory: &str, file: &ReleaseFile) -> Result<Vec<u8
 pub(super) fn check_empty_or_missing(directory: &str) -> Result<(), Failure> {
     match fs::read_dir(directory).map(|mut entries| entries.next().is_some()) {
         Ok(true) => Err(Failure::new(format!("{directory} is not empty: give each release a new directory"))),
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(write_failure(directory, &error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(to_write_failure(directory, &error)),
         _ => Ok(()),
     }
 }
 
 /// Writes a release that only its owner can read. The manifest comes last, so an interruption leaves no release.
-pub(super) fn write(directory: &str, signed: &str, downloads: &Contents) -> Result<(), Failure> {
+pub(super) fn write_release(directory: &str, signed: &str, downloads: &ContentStore) -> Result<(), Failure> {
     let (root, files) = (Path::new(directory), Path::new(directory).join(FILES_DIRECTORY));
     // The creation of the `files` subdirectory fails if another process has started to write a release to the same
     // directory.
@@ -67,9 +67,9 @@ pub(super) fn write(directory: &str, signed: &str, downloads: &Contents) -> Resu
         downloads.0.iter().try_for_each(|(blob, bytes)| replace_secret(&files.join(blob.digest.hex()), bytes))?;
         replace_secret(&root.join(MANIFEST_FILE), signed.as_bytes())
     });
-    written.map_err(|error| write_failure(directory, &error))
+    written.map_err(|error| to_write_failure(directory, &error))
 }
 
-fn write_failure(directory: &str, error: &io::Error) -> Failure {
-    Failure::new(format!("could not write the release to {directory}: {}", go::io_error(error)))
+fn to_write_failure(directory: &str, error: &io::Error) -> Failure {
+    Failure::new(format!("could not write the release to {directory}: {}", go::format_io_error(error)))
 }

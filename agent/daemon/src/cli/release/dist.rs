@@ -6,12 +6,12 @@ use std::io::{self, Read};
 use agent_cli::command::Failure;
 use agent_compat::{go, text};
 use agent_core::digest::Digest;
-use agent_core::fleet::release::{Build, FILE_BYTES_MAX};
+use agent_core::fleet::release::{FILE_BYTES_MAX, PlatformBuild};
 use agent_core::plugin::release::PORTABLE_TARGET;
 use flate2::read::GzDecoder;
 
-use super::Contents;
-use crate::cli::plugin::read;
+use super::ContentStore;
+use crate::cli::plugin::read_bounded_file;
 use crate::release_package::elf_architecture;
 
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
@@ -21,11 +21,12 @@ const CHECKSUMS_BYTES_MAX: u64 = 1 << 20;
 /// The directory of the bundled plugins in a support archive.
 const PLUGIN_PREFIX: &str = "common/usr/lib/lictor/plugins/";
 
-/// The builds of one version. Their files have no packages yet.
+/// The builds of one lictor version. Their files are not packed yet, so each `ReleaseFile` has an empty list of
+/// packages.
 #[derive(Default)]
-pub(super) struct Dist {
+pub(super) struct Distribution {
     pub version: String,
-    pub builds: BTreeMap<String, Build>,
+    pub builds: BTreeMap<String, PlatformBuild>,
     pub warnings: Vec<String>,
 }
 
@@ -44,9 +45,9 @@ impl<'a> BinaryName<'a> {
         matches!(flavor, "full" | "edge").then_some(BinaryName { file, version, architecture, flavor })
     }
 
-    /// The suffixes of the plugin files that this binary can load, in the order in which `plugin_updates::bundled`
-    /// tries them.
-    fn plugin_suffixes(&self) -> Vec<String> {
+    /// The suffixes of the plugin files that this binary can load, in order of preference. `plugin_updates::bundled`
+    /// uses the same order.
+    fn plugin_file_suffixes(&self) -> Vec<String> {
         let component = (self.flavor == "full").then(|| ".wasm".to_owned());
         let suffixes =
             [Some(format!(".{}.cwasm", self.architecture)), component, Some(format!(".{PORTABLE_TARGET}.cwasm"))];
@@ -54,10 +55,10 @@ impl<'a> BinaryName<'a> {
     }
 }
 
-impl Dist {
+impl Distribution {
     /// Reads the binaries of `directory` and their plugins into `contents`.
-    pub(super) fn read(directory: &str, contents: &mut Contents) -> Result<Dist, Failure> {
-        let source = Source::open(directory)?;
+    pub(super) fn read(directory: &str, contents: &mut ContentStore) -> Result<Distribution, Failure> {
+        let source = DownloadDirectory::open(directory)?;
         let binaries: Vec<BinaryName> = source.names.iter().filter_map(|name| BinaryName::parse(name)).collect();
         let Some(first) = binaries.first() else {
             return Err(Failure::new(format!(
@@ -71,12 +72,17 @@ impl Dist {
                 first.version, other.version
             )));
         }
-        let mut dist = Dist { version: first.version.to_owned(), ..Dist::default() };
+        let mut dist = Distribution { version: first.version.to_owned(), ..Distribution::default() };
         binaries.iter().try_for_each(|binary| dist.add_build(&source, binary, contents))?;
         Ok(dist)
     }
 
-    fn add_build(&mut self, source: &Source, name: &BinaryName, contents: &mut Contents) -> Result<(), Failure> {
+    fn add_build(
+        &mut self,
+        source: &DownloadDirectory,
+        name: &BinaryName,
+        contents: &mut ContentStore,
+    ) -> Result<(), Failure> {
         let BinaryName { file, version, architecture, flavor } = *name;
         let (platform, binary) = (format!("{architecture}-{flavor}"), source.read_verified(file)?);
         if let Some(actual) = elf_architecture(&binary).filter(|actual| *actual != architecture) {
@@ -91,7 +97,7 @@ impl Dist {
             self.warnings.push(format!("the release has no plugins for {platform}, because {archive} is missing"));
         }
         let (mut plugins, mut included) = (BTreeMap::new(), BTreeSet::new());
-        for suffix in name.plugin_suffixes() {
+        for suffix in name.plugin_file_suffixes() {
             for (file, bytes) in &available {
                 if file.strip_suffix(&suffix).is_some_and(|plugin| included.insert(plugin)) {
                     plugins.insert(file.clone(), contents.insert_file(bytes.clone()));
@@ -103,33 +109,34 @@ impl Dist {
         if !omitted.is_empty() {
             self.warnings.push(format!("{platform} lacks the plugins that {archive} has not precompiled: {omitted}"));
         }
-        self.builds.insert(platform, Build { binary: contents.insert_file(binary), plugins });
+        self.builds.insert(platform, PlatformBuild { binary: contents.insert_file(binary), plugins });
         Ok(())
     }
 }
 
-/// A directory of downloads.
-struct Source<'a> {
+/// A directory with the downloaded binaries and support archives of one lictor version.
+struct DownloadDirectory<'a> {
     directory: &'a str,
     names: BTreeSet<String>,
     /// The text of [`CHECKSUMS_FILE`], if that file exists.
     checksums: Option<String>,
 }
 
-impl<'a> Source<'a> {
-    fn open(directory: &'a str) -> Result<Source<'a>, Failure> {
+impl<'a> DownloadDirectory<'a> {
+    fn open(directory: &'a str) -> Result<DownloadDirectory<'a>, Failure> {
         let list = || -> io::Result<BTreeSet<String>> {
             std::fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
         };
-        let names = list().map_err(|error| Failure::new(format!("open {directory}: {}", go::io_error(&error))))?;
+        let names =
+            list().map_err(|error| Failure::new(format!("open {directory}: {}", go::format_io_error(&error))))?;
         let path = format!("{directory}/{CHECKSUMS_FILE}");
         let checksums = names.contains(CHECKSUMS_FILE).then(|| read_text(&path, CHECKSUMS_BYTES_MAX)).transpose()?;
-        Ok(Source { directory, names, checksums })
+        Ok(DownloadDirectory { directory, names, checksums })
     }
 
     fn read_verified(&self, name: &str) -> Result<Vec<u8>, Failure> {
         let path = format!("{}/{name}", self.directory);
-        let bytes = read(&path, FILE_BYTES_MAX)?;
+        let bytes = read_bounded_file(&path, FILE_BYTES_MAX)?;
         let Some(checksums) = &self.checksums else { return Ok(bytes) };
         // Ignore an asterisk before a file name. `sha256sum` adds the asterisk if it has read the file in binary mode.
         let mut entries = checksums.lines().filter_map(|line| line.split_once(' '));
@@ -144,12 +151,12 @@ impl<'a> Source<'a> {
 
 /// Reads and decodes a text file.
 pub(super) fn read_text(path: &str, bytes_max: u64) -> Result<String, Failure> {
-    let bytes = read(path, bytes_max)?;
+    let bytes = read_bounded_file(path, bytes_max)?;
     let decoded = text::decode(&bytes).map_err(|error| Failure::new(format!("{path}: {error}")))?;
     Ok(decoded.into_owned())
 }
 
-/// Returns the plugin files of a support archive by name.
+/// Returns the plugin files in a `lictor-VERSION-ARCH-support.tar.gz` archive, keyed by file name.
 fn read_plugins(compressed: &[u8]) -> io::Result<BTreeMap<String, Vec<u8>>> {
     // Read the stream to its end, because the gzip checksum is verified only there.
     let mut unpacked = Vec::new();

@@ -10,7 +10,7 @@ mod show;
 
 use std::collections::BTreeMap;
 
-use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, GROUP_DEFAULTS, Invocation};
+use agent_cli::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use agent_cli::options::RequestScope;
 use agent_cli::terminal::escape_list_item;
 use agent_compat::goflag::FlagSpec;
@@ -27,7 +27,7 @@ pub const COMMANDS: &[Command] = &[
         about: "A release holds agent binaries with their bundled plugins, a configuration fragment, or both. A\n\
             fleet directory assigns it to sites. A node installs it only if a key that the node pins has signed it.",
         examples: &["release keygen", "release create -key=release.key -binaries=dist fleet/releases/0.8.1"],
-        ..GROUP_DEFAULTS
+        ..COMMAND_GROUP_DEFAULTS
     },
     Command {
         name: "release keygen",
@@ -35,7 +35,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Generates an Ed25519 key and writes it to a file that only you can read (PKCS#8, PEM). Keep\n\
             that file off the hub. Prints the public key, for `init -release-key` or fleet.release_keys.",
         examples: &["release keygen -out=release.key"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         flags: &[FlagSpec::value("out", "file", "The file to write, which must not exist. (default \"release.key\")")],
         run: Some(keygen),
         ..COMMAND_DEFAULTS
@@ -52,7 +52,7 @@ pub const COMMANDS: &[Command] = &[
             "release create -key=release.key -binaries=dist -base=fleet/releases/0.8.0 fleet/releases/0.8.1",
             "release create -key=release.key -config=shops.hcl -sites='shop-*' fleet/releases/shops-2",
         ],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         flags: &[
             FlagSpec::value(
                 "base",
@@ -95,7 +95,7 @@ pub const COMMANDS: &[Command] = &[
             unsigned, a signature is invalid, or a file is missing or damaged. Check yourself that your nodes\n\
             trust one of the signers.",
         examples: &["release show fleet/releases/0.8.1"],
-        http: RequestScope::No,
+        http: RequestScope::NoRequests,
         run: Some(show::show),
         ..COMMAND_DEFAULTS
     },
@@ -103,16 +103,16 @@ pub const COMMANDS: &[Command] = &[
 
 /// Files in memory, by digest. A file that several builds share is stored only once.
 #[derive(Default)]
-struct Contents(BTreeMap<BlobRef, Vec<u8>>);
+struct ContentStore(BTreeMap<BlobRef, Vec<u8>>);
 
-impl Contents {
+impl ContentStore {
     fn insert(&mut self, bytes: Vec<u8>) -> BlobRef {
         let blob = BlobRef::of(&bytes);
         self.0.insert(blob, bytes);
         blob
     }
 
-    /// Stores a file, and returns its entry for a manifest, without packages.
+    /// Stores a file, and returns its manifest entry. The entry's `packages` list is empty until the file is packed.
     fn insert_file(&mut self, bytes: Vec<u8>) -> ReleaseFile {
         ReleaseFile { content: self.insert(bytes), packages: Vec::new() }
     }

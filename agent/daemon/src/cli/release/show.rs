@@ -21,7 +21,7 @@ pub(super) fn show(run: &mut Invocation) -> Result<(), Failure> {
     }
     problems.extend(signers.is_empty().then(|| "the release is not signed".to_owned()));
     run.print_line(&summary(&release.manifest, &signers));
-    let downloads: BTreeSet<BlobRef> = release.manifest.downloads().collect();
+    let downloads: BTreeSet<BlobRef> = release.manifest.downloadable_blobs().collect();
     let failures = downloads.iter().filter_map(|blob| directory::read_package_blob(&path, blob).err());
     problems.extend(failures.map(|failure| failure.message));
     if !problems.is_empty() {

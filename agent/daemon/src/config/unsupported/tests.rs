@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use crate::config::schema::{self, KeySupport};
 use crate::config::{Format, LoadedConfig, build_loaded_config, decode};
 
-/// The rejected restrictions, each with a configuration that requests the restriction.
-const REJECTED_RESTRICTIONS: [(&str, &str); 9] = [
+/// The restrictive settings that lictor rejects as unsupported, each with an example configuration that enables it.
+const REJECTED_SETTING_EXAMPLES: [(&str, &str); 9] = [
     ("partition", r#"partition = "team""#),
     ("segment", r#"segment = "a""#),
     ("segments", r#"segments = [{ name = "a" }]"#),
@@ -20,7 +20,7 @@ const REJECTED_RESTRICTIONS: [(&str, &str); 9] = [
 ];
 
 /// Settings of a listener or subsystem that lictor does not have.
-const ABSENT_FEATURE_SETTINGS: &str = "
+const UNIMPLEMENTED_FEATURE_SETTINGS: &str = "
     addresses.grpc addresses.grpc_tls ports.grpc ports.grpc_tls ports.expose_min_port ports.expose_max_port
     ports.proxy_min_port ports.proxy_max_port tls.grpc.ca_file tls.grpc.ca_path tls.grpc.cert_file
     tls.grpc.key_file tls.grpc.tls_min_version tls.grpc.tls_cipher_suites tls.grpc.verify_incoming
@@ -42,14 +42,14 @@ const ABSENT_FEATURE_SETTINGS: &str = "
     performance.grpc_keepalive_timeout enable_xds_load_balancing performance.enable_xds_load_balancing
     telemetry.disable_per_tenancy_usage_metrics raft_boltdb.nofreelistsync deduplicate";
 
-/// Settings for which lictor always behaves as if they had their strictest value.
+/// Settings that can be ignored safely, because lictor's behavior always matches their strictest value.
 const ALWAYS_STRICT_SETTINGS: &str = "
     disable_anonymous_signature disable_update_check disable_remote_exec disable_host_node_id enable_debug
     experiments disable_http_unprintable_char_filter acl_enforce_version_8 acl.disabled_ttl acl_disabled_ttl
     acl.tokens.managed_service_provider http_config.use_cache discovery_max_stale";
 
 /// Tuning and metadata that do not affect what a caller may do.
-const TUNING_SETTINGS: &str = "
+const TUNING_AND_METADATA_SETTINGS: &str = "
     locality.region locality.zone retry_max_wan protocol raft_protocol reconnect_timeout_wan
     advertise_reconnect_timeout disable_kv_key_validation telemetry.prometheus_retention_time
     telemetry.enable_host_metrics telemetry.retry_failed_connection disable_coordinates use_streaming_backend
@@ -73,19 +73,22 @@ fn every_unsupported_setting_is_listed_as_either_accepted_or_rejected() {
     let keys: BTreeSet<&str> =
         schema::all().filter(|(_, key)| key.tier != KeySupport::Used).map(|(path, _)| path).collect();
     let accepted = [
-        ABSENT_FEATURE_SETTINGS,
+        UNIMPLEMENTED_FEATURE_SETTINGS,
         ALWAYS_STRICT_SETTINGS,
-        TUNING_SETTINGS,
+        TUNING_AND_METADATA_SETTINGS,
         DNS_STALENESS_SETTINGS,
         TEMPLATE_ONLY_SETTINGS,
     ];
-    let classified =
-        accepted.into_iter().flat_map(str::split_whitespace).chain(REJECTED_RESTRICTIONS.map(|(key, _)| key)).collect();
+    let classified = accepted
+        .into_iter()
+        .flat_map(str::split_whitespace)
+        .chain(REJECTED_SETTING_EXAMPLES.map(|(key, _)| key))
+        .collect();
     assert_eq!(keys.symmetric_difference(&classified).collect::<Vec<_>>(), Vec::<&&str>::new());
 }
 
 #[test]
-fn an_unsupported_or_invalid_restriction_is_rejected_with_the_setting_name() {
+fn an_unsupported_or_invalid_restrictive_setting_causes_an_error_that_names_it() {
     let invalid = [
         ("default_intention_policy", r#"default_intention_policy = "denied""#),
         ("request_limits.mode", r#"limits { request_limits { mode = "on" } }"#),
@@ -93,21 +96,21 @@ fn an_unsupported_or_invalid_restriction_is_rejected_with_the_setting_name() {
         ("PrivateKeyBits", "connect { enabled = true ca_config { private_key_bits = 384 } }"),
         ("bootstrap[0]", r#"config_entries { bootstrap { kind = "service-intentions" name = "*" sorces = [] } }"#),
     ];
-    for (key, hcl) in REJECTED_RESTRICTIONS.into_iter().chain(invalid) {
+    for (key, hcl) in REJECTED_SETTING_EXAMPLES.into_iter().chain(invalid) {
         let error = load_server(hcl).expect_err(key);
         assert!(error.contains(key), "{error}");
     }
 }
 
 #[test]
-fn unsupported_settings_are_accepted_if_their_values_restrict_nothing() {
+fn unsupported_settings_are_accepted_with_harmless_values() {
     let hcl = r#"partition = "default" segment = "" segments = [] read_replica = false audit { enabled = false }
         server_rejoin_age_max = "8760h" connect { ca_provider = "vault" } tls { grpc { verify_incoming = true } }"#;
     assert_eq!(load_server(hcl).err(), None);
 }
 
 #[test]
-fn the_shortest_configured_acl_ttl_is_used_as_the_token_ttl() {
+fn the_acl_token_ttl_is_the_shorter_of_token_ttl_and_policy_ttl() {
     let loaded = load_server(r#"acl { token_ttl = "1h" policy_ttl = "5s" }"#).expect("a valid configuration");
     assert_eq!(loaded.config.access.token_ttl.as_secs(), 5);
 }
@@ -120,5 +123,5 @@ fn load_server(hcl: &str) -> Result<LoadedConfig, String> {
 
 #[test]
 fn the_reference_lists_every_rejected_setting() {
-    assert_eq!(super::REJECTED_SETTINGS.map(|(key, _)| key), REJECTED_RESTRICTIONS.map(|(key, _)| key));
+    assert_eq!(super::REJECTED_SETTINGS.map(|(key, _)| key), REJECTED_SETTING_EXAMPLES.map(|(key, _)| key));
 }

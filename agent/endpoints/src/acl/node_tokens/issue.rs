@@ -4,60 +4,68 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::ServerError;
-use agent_core::acl::Default as DefaultPolicy;
-use agent_core::acl::node_token::{self, HubGrants, Needs, NodeTokens, Planner};
+use agent_core::acl::DefaultPolicy;
+use agent_core::acl::node_token::{self, HubGrants, NodeTokenRequest, NodeTokens, Planner};
 use agent_core::backoff::Backoff;
-use agent_core::level::SAFE_ROLLOUTS;
+use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
 use agent_raft::ReadError;
 use tokio::time::{sleep, timeout};
 
-use super::TokenQuery;
+use super::NodeTokensQuery;
 use crate::ServerApi;
-use crate::fleet::definitions::derive_grants;
+use crate::fleet::definitions::derive_node_grants;
 
 /// The size limit for an encoded request, in bytes. The limit is large enough for node metadata of the maximum size.
 const QUERY_BYTES_MAX: usize = 64 << 10;
 
-/// How long the first issuance waits for the leader to raise the feature level.
+/// How long a request for node tokens waits for the leader to raise the feature level to one that supports these
+/// tokens.
 const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of retries when a write conflicts with another server's change to the same tokens.
 const CONFLICT_RETRIES_MAX: usize = 3;
 
-/// The delay after each pass over all node tokens. The delay grows after each consecutive failed pass.
-const UPKEEP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// The delay between two updates of all node tokens. The delay is shortest after a success, and grows while updates
+/// fail.
+const TOKEN_UPDATE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Serves a client agent's request for node tokens. If the client's certificate entitles the client to a node's tokens,
 /// `certified_node` names that node. A client without such a certificate gets no tokens. Its request still blocks like
 /// any other, so that the client does not poll.
-pub(crate) async fn receive(api: &ServerApi, certified_node: Option<&str>, payload: &[u8]) -> Result<Vec<u8>, String> {
+pub(crate) async fn handle_token_request(
+    api: &ServerApi,
+    certified_node: Option<&str>,
+    payload: &[u8],
+) -> Result<Vec<u8>, String> {
     let query = Some(payload).filter(|payload| payload.len() <= QUERY_BYTES_MAX);
-    let query: Option<TokenQuery> = query.and_then(|payload| serde_json::from_slice(payload).ok());
+    let query: Option<NodeTokensQuery> = query.and_then(|payload| serde_json::from_slice(payload).ok());
     let response = match query {
         None => Err("the request for node tokens is malformed".to_owned()),
         Some(query) if certified_node.is_some_and(|node| node.eq_ignore_ascii_case(&query.needs.node)) => {
-            respond(api, query, true).await.map_err(|error| error.to_string())
+            wait_for_changed_tokens(api, query, true).await.map_err(|error| error.to_string())
         }
         Some(query) => Ok(respond_without_tokens(&query).await),
     };
     serde_json::to_vec(&response).map_err(|error| error.to_string())
 }
 
-async fn respond_without_tokens(query: &TokenQuery) -> NodeTokens {
+async fn respond_without_tokens(query: &NodeTokensQuery) -> NodeTokens {
     if query.known.as_ref().is_some_and(String::is_empty) {
         std::future::pending::<()>().await;
     }
     NodeTokens::default()
 }
 
-/// Waits until a node's current tokens differ from the tokens that the node already has, and returns the current
-/// tokens. `has_mutual_tls` is false if this server is requesting its own tokens and the datacenter's agents do not
-/// authenticate with certificates.
-pub(super) async fn respond(
+/// Returns a node's current tokens. Blocks while they equal the tokens that the node already has.
+///
+/// `has_mutual_tls` says whether the datacenter's agents authenticate with certificates. It is always true for a
+/// request from a client agent, which has presented its certificate. A server that requests its own tokens passes its
+/// `verify_incoming` setting.
+pub(super) async fn wait_for_changed_tokens(
     api: &ServerApi,
-    query: TokenQuery,
+    query: NodeTokensQuery,
     has_mutual_tls: bool,
 ) -> Result<NodeTokens, ServerError> {
     let settings = &api.access.settings;
@@ -66,13 +74,13 @@ pub(super) async fn respond(
     }
     loop {
         api.server().barrier().await?;
-        let changed = api.store.watch(&node_token::change_topics(&api.store.snapshot(), &query.needs.node));
+        let changed = api.store.watch(&node_token::topics_for_node(&api.store.snapshot(), &query.needs.node));
         let is_site = api.store.read(|state| state.applied_bundle_record().is_some());
-        // No tokens are needed under the default policy `allow`, because the agent and the definitions from the hub
-        // then work without a token.
+        // Issue tokens only in a datacenter that uses mutual TLS or is a site. The default policy must also be `deny`.
+        // Under `allow`, the agent and the definitions from the hub work without a token.
         let is_needed = settings.default == DefaultPolicy::Deny && (has_mutual_tls || is_site);
         let (agent_token, hub_token) = (query.needs.agent_token && is_needed, query.needs.hub_token && is_needed);
-        let tokens = issue(api, &Needs { agent_token, hub_token, ..query.needs.clone() }).await?;
+        let tokens = issue_tokens(api, &NodeTokenRequest { agent_token, hub_token, ..query.needs.clone() }).await?;
         if query.known.as_ref() != Some(&tokens.fingerprint) {
             return Ok(tokens);
         }
@@ -80,20 +88,21 @@ pub(super) async fn respond(
     }
 }
 
-async fn issue(api: &ServerApi, needs: &Needs) -> Result<NodeTokens, ServerError> {
+async fn issue_tokens(api: &ServerApi, needs: &NodeTokenRequest) -> Result<NodeTokens, ServerError> {
     // Issue no tokens while ACLs are not enforced, because any caller could read their secrets.
     if !api.access.enforces_acls(&api.store) {
         return Ok(NodeTokens::default());
     }
     for _ in 0..=CONFLICT_RETRIES_MAX {
         let state = api.store.snapshot();
-        let ops = plan_token_ops(api, &state, |planner| planner.issue_ops(needs, || api.env.uuid())).await;
+        let ops = plan_token_ops(api, &state, |planner| planner.plan_issuance(needs, || api.env.uuid())).await;
         if ops.is_empty() {
-            return Ok(NodeTokens::of(&state, &needs.node));
+            return Ok(NodeTokens::for_node(&state, &needs.node));
         }
         drop(state);
-        // Require the feature level first, because a server of version 0.7 would ignore the rules of these tokens.
-        match timeout(FEATURE_LEVEL_WAIT_TIMEOUT, api.levels.try_reach_level(SAFE_ROLLOUTS)).await {
+        // Wait for the feature level `SAFE_ROLLOUTS_LEVEL` before writing the tokens. A server of version 0.7 would
+        // ignore their rules.
+        match timeout(FEATURE_LEVEL_WAIT_TIMEOUT, api.levels.try_reach_level(SAFE_ROLLOUTS_LEVEL)).await {
             Ok(Ok(())) => _ = api.server().write_documents(ops).await?,
             Ok(Err(_)) => return Ok(NodeTokens::default()),
             Err(_) => return Err(ReadError::NoLeader.into()),
@@ -107,21 +116,22 @@ async fn plan_token_ops(
     state: &Arc<State>,
     ops: impl FnOnce(Planner<'_>) -> Vec<DocumentOp>,
 ) -> Vec<DocumentOp> {
-    let grants: Arc<HubGrants> = api.access.hub_grants(state.applied_index(), derive_grants(Arc::clone(state))).await;
+    let grants: Arc<HubGrants> =
+        api.access.get_or_derive_hub_grants(state.applied_bundle_index(), derive_node_grants(Arc::clone(state))).await;
     ops(Planner { state, grants: &grants, now_ms: api.env.clock.wall_ms() })
 }
 
 /// While this server is the leader, removes the permissions that a node is no longer entitled to from that node's
 /// tokens. This also covers nodes that are not running. Runs until the future is dropped.
-pub async fn upkeep(api: Arc<ServerApi>) {
+pub async fn keep_issued_tokens_updated(api: Arc<ServerApi>) {
     if !api.access.settings.enabled {
         return;
     }
-    let mut backoff = UPKEEP_BACKOFF;
+    let mut backoff = TOKEN_UPDATE_BACKOFF;
     loop {
-        let (leadership, changed) = (api.consensus.leadership(), api.store.watch(&node_token::upkeep_topics()));
+        let (leadership, changed) = (api.consensus.leadership(), api.store.watch(&node_token::reconciliation_topics()));
         if leadership.is_self {
-            if let Err(error) = update_all_tokens(&api).await {
+            if let Err(error) = update_all_node_tokens(&api).await {
                 tracing::debug!(%error, "could not update the node tokens; retrying");
                 sleep(backoff.next_delay()).await;
                 continue;
@@ -138,11 +148,11 @@ pub async fn upkeep(api: Arc<ServerApi>) {
 }
 
 /// Updates the tokens of each node. A failure for one node does not hold up the others.
-async fn update_all_tokens(api: &ServerApi) -> Result<(), ServerError> {
+async fn update_all_node_tokens(api: &ServerApi) -> Result<(), ServerError> {
     api.server().barrier().await?;
     let mut result = Ok(());
-    for node in node_token::holders(&api.store.snapshot()) {
-        let ops = plan_token_ops(api, &api.store.snapshot(), |planner| planner.upkeep_ops(&node)).await;
+    for node in node_token::nodes_with_tokens(&api.store.snapshot()) {
+        let ops = plan_token_ops(api, &api.store.snapshot(), |planner| planner.plan_reconciliation(&node)).await;
         if ops.is_empty() {
             tokio::task::coop::consume_budget().await;
             continue;

@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::client::RetryPolicy;
-use agent_cluster::rpc::{Lane, RequestHead};
+use agent_cluster::rpc::{RequestHead, TrafficLane};
 use agent_core::acl::node_token::NodeTokens;
 use agent_core::backoff::{Backoff, with_jitter};
-use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS};
+use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS_LEVEL};
 use agent_core::local::Input;
 use agent_gossip::{Member, Status};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::{TokenQuery, issue};
+use super::{NodeTokensQuery, issue};
 use crate::{Api, ClientApi};
 
 /// The delay after a failed request.
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
 /// Requests the node's tokens, and then watches them for changes. Runs until the future is dropped.
 pub async fn run(api: Arc<Api>) {
@@ -25,31 +25,31 @@ pub async fn run(api: Arc<Api>) {
     if !access.settings.enabled {
         return;
     }
-    let (mut demands, mut backoff, mut is_current) = (access.watch_node_token_request_inputs(), BACKOFF, false);
+    let (mut demands, mut backoff, mut is_current) = (access.watch_node_token_params(), RETRY_BACKOFF, false);
     loop {
         let has_new_demand = demands.has_changed().unwrap_or(false);
         let demand = demands.borrow_and_update().clone();
         let may_wait = std::mem::take(&mut is_current) && !has_new_demand;
-        if let Some(roster_version) = roster_version_if_must_wait(&api).await {
+        if let Some(roster_version) = check_server_readiness(&api).await {
             access.finish_node_token_refresh(&demand);
             tokio::select! {
                 biased;
                 _ = demands.changed() => {}
-                _ = api.gossip.roster_changed(roster_version) => {}
+                _ = api.gossip.wait_for_roster_change(roster_version) => {}
             }
             continue;
         }
         let known = may_wait.then(|| access.node_tokens().fingerprint.clone());
         let response = tokio::select! {
             biased;
-            response = Box::pin(send(&api, TokenQuery { needs: access.needed_node_tokens(&demand), known })) => response,
+            response = Box::pin(send(&api, NodeTokensQuery { needs: access.build_node_token_request(&demand), known })) => response,
             _ = demands.changed(), if may_wait => continue,
         };
         match response {
             Ok(tokens) => {
-                install(&api, tokens).await;
+                install_tokens(&api, tokens).await;
                 access.finish_node_token_refresh(&demand);
-                (is_current, backoff) = (true, BACKOFF);
+                (is_current, backoff) = (true, RETRY_BACKOFF);
             }
             Err(error) => {
                 tracing::debug!(%error, "could not get the node tokens");
@@ -64,7 +64,7 @@ pub async fn run(api: Arc<Api>) {
     }
 }
 
-async fn install(api: &Api, tokens: NodeTokens) {
+async fn install_tokens(api: &Api, tokens: NodeTokens) {
     if api.access.set_node_tokens(tokens).await {
         tracing::info!(tokens = ?api.access.node_tokens(), "Updated the node tokens");
         // Trigger a sync, because registrations that were denied by ACLs may succeed with the new tokens. Sending fails
@@ -73,10 +73,12 @@ async fn install(api: &Api, tokens: NodeTokens) {
     }
 }
 
-/// Returns the version of the gossip roster if this client agent must wait before it requests node tokens, and `None`
-/// otherwise. The agent must wait while no server is alive. It must also wait while a live server runs lictor 0.7,
-/// because that server would log the request as an error.
-async fn roster_version_if_must_wait(api: &Api) -> Option<u64> {
+/// Checks whether this client agent must wait before it requests node tokens. If so, returns the current version of the
+/// gossip member list, so that the caller can wait for that list to change.
+///
+/// The agent must wait while no server is alive. It must also wait while a live server runs lictor 0.7, because that
+/// server would log the request as an error.
+async fn check_server_readiness(api: &Api) -> Option<u64> {
     if api.identity.server {
         return None;
     }
@@ -84,35 +86,35 @@ async fn roster_version_if_must_wait(api: &Api) -> Option<u64> {
     let (mut has_new, mut has_old) = (false, false);
     for Member { status, profile, .. } in &roster.members {
         if *status == Status::Alive && profile.tags.get("role") == Some("consul") {
-            match profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) >= Some(SAFE_ROLLOUTS) {
+            match profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok()) >= Some(SAFE_ROLLOUTS_LEVEL) {
                 true => has_new = true,
                 false => has_old = true,
             }
         }
     }
     if has_old && !has_new {
-        // Discard any stored node tokens. Servers that run lictor 0.7 cannot recognize these tokens, and a stored token
-        // would prevent the agent from using its default token.
-        install(api, NodeTokens::default()).await;
+        // All live servers run lictor 0.7, which does not recognize node tokens. Discard any stored node tokens, so
+        // that the agent uses its default token instead.
+        install_tokens(api, NodeTokens::default()).await;
     }
     (has_old || !has_new).then_some(roster.version)
 }
 
-async fn send(api: &Api, query: TokenQuery) -> Result<NodeTokens, String> {
+async fn send(api: &Api, query: NodeTokensQuery) -> Result<NodeTokens, String> {
     match api {
         Api::Server(server) => {
             let has_mutual_tls = api.agent_tls.settings().verify_incoming;
-            issue::respond(server, query, has_mutual_tls).await.map_err(|error| error.to_string())
+            issue::wait_for_changed_tokens(server, query, has_mutual_tls).await.map_err(|error| error.to_string())
         }
         Api::Client(client) => send_to_server(client, &query).await,
     }
 }
 
-async fn send_to_server(ClientApi { servers, .. }: &ClientApi, query: &TokenQuery) -> Result<NodeTokens, String> {
+async fn send_to_server(ClientApi { servers, .. }: &ClientApi, query: &NodeTokensQuery) -> Result<NodeTokens, String> {
     let payload = Bytes::from(serde_json::to_vec(query).map_err(|error| error.to_string())?);
     let (head, policy) =
-        (RequestHead::NodeTokens, RetryPolicy { until: Instant::now(), repeatable: true, limit: None });
-    let call = |to| servers.pool.call_unary(to, Lane::Requests, &head, payload.clone());
+        (RequestHead::NodeTokens, RetryPolicy { until: Instant::now(), repeatable: true, per_server_timeout: None });
+    let call = |to| servers.pool.call_unary(to, TrafficLane::Requests, &head, payload.clone());
     let response = servers.call_with_retries(policy, call).await.map_err(|error| error.to_string())?;
     // Discard the decoder's error message, because it could quote a secret.
     serde_json::from_slice(&response).map_err(|_| "the server's response is malformed".to_owned())?

@@ -1,11 +1,11 @@
 //! Collects the doctor's facts about catalog updates that were denied by ACLs.
 
-use agent_core::doctor::{Facts, Failure};
+use agent_core::doctor::{ComponentFailure, Facts};
 use agent_core::local::{DeniedUpdate, LocalView};
 use agent_core::origin::Origin;
 use agent_http::message::authorize::{PERMISSION_DENIED_MESSAGE, Resource};
 
-/// Adds the denied updates to `facts`. Names a service or check only if the caller may read it.
+/// Adds the catalog updates that ACLs denied to `facts`. Names a service or check only if the caller may read it.
 pub(super) fn add_denied_updates(facts: &mut Facts, view: &LocalView, is_readable: impl Fn(Resource<'_>) -> bool) {
     let node = facts.node.clone();
     let may_read = |service_id: &str| {
@@ -45,7 +45,7 @@ pub(super) fn add_denied_updates(facts: &mut Facts, view: &LocalView, is_readabl
         // Hide the detailed reason if the caller may not read the service, because the reason names that service.
         let is_hidden = !may_read(service_id) && reason.starts_with(PERMISSION_DENIED_MESSAGE);
         let cause = if is_hidden { PERMISSION_DENIED_MESSAGE } else { reason.as_str() };
-        list.push(Failure { subject, cause: cause.to_owned() });
+        list.push(ComponentFailure { subject, cause: cause.to_owned() });
     }
     facts.withdrawn_services = view.withdrawn.iter().map(|id| label("service", id, id)).collect();
 }

@@ -4,10 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_core::acl::Default as DefaultPolicy;
-use agent_core::acl::enforcement::index_when_bootstrap_was_disabled;
+use agent_core::acl::DefaultPolicy;
+use agent_core::acl::enforcement::bootstrap_disabled_at_index;
 use agent_core::doctor::{
-    AclState, Backup, Certificate, CertificateSource, ConfigSummary, Disk, Facts, Failure, Plugin, WaitingTemplate,
+    AclState, BackupFacts, Certificate, CertificateSource, ComponentFailure, ConfigSummary, Disk, Facts, PluginFacts,
+    UnrenderedTemplate,
 };
 use agent_core::state::State;
 use agent_local::plugin::PluginSlot;
@@ -17,11 +18,12 @@ use tokio::time::timeout;
 
 use crate::Api;
 
-/// The timeout for measuring a directory's file system. A backup directory may be on a network file system that hangs.
+/// The timeout for reading the disk usage of a directory's file system. A backup directory may be on a network file
+/// system that hangs.
 const DISK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The facts that the agent has in memory.
-pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
+pub(super) fn collect_local_facts(api: &Api, config: ConfigSummary) -> Facts {
     let tls = api.agent_tls.settings();
     let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
     let mut facts = Facts {
@@ -37,9 +39,9 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
         backup: api
             .backup
             .load_full()
-            .map(|last| Backup { age: last.age + last.measured_at.elapsed(), failures: last.failures }),
+            .map(|last| BackupFacts { age: last.age + last.measured_at.elapsed(), failures: last.failures }),
         shortages: api.shortages.all(),
-        discoverers: crate::agent::discovery::discoverer_doctor_facts(api),
+        discoverers: crate::agent::discovery::collect_discoverer_facts(api),
         plugins: slots.values().map(|slot| plugin_facts(slot)).collect(),
         notifiers: match api {
             Api::Server(server) => server.notifiers.statuses(&server.store.snapshot()),
@@ -51,17 +53,17 @@ pub(super) fn facts(api: &Api, config: ConfigSummary) -> Facts {
     for template in api.templates.all().iter().chain(api.hub_templates.all().iter()) {
         let subject = template.destination.clone();
         if let Some(error) = &template.data_error {
-            let failure = Failure { subject: subject.clone(), cause: error.message.clone() };
+            let failure = ComponentFailure { subject: subject.clone(), cause: error.message.clone() };
             facts.template_data_errors.push((failure, error.fault));
         }
         if !template.error.is_empty() {
-            facts.failed_templates.push(Failure { subject, cause: template.error.clone() });
+            facts.failed_templates.push(ComponentFailure { subject, cause: template.error.clone() });
         } else if slots.contains_key(&template.source) {
-            // Report nothing for a template whose source is a plugin. Such a template waits only for that plugin, and
-            // the doctor's `plugins` check already reports plugin problems.
+            // A plugin renders this template. If the template is not rendered yet, it is waiting for that plugin, not
+            // for data. Report nothing here, because the doctor's `plugins` check already reports plugin problems.
         } else if template.data_error.is_none() && template.rendered.is_empty() && !template.waits_for.is_empty() {
             let (data, needs_vault) = (template.waits_for.join(", "), template.waits_for_vault);
-            facts.waiting_templates.push(WaitingTemplate { destination: subject, data, needs_vault });
+            facts.waiting_templates.push(UnrenderedTemplate { destination: subject, data, needs_vault });
         }
     }
     facts
@@ -75,7 +77,7 @@ fn certificate_facts(api: &Api, config: &ConfigSummary) -> Vec<Certificate> {
     let mesh_root_ms = match api {
         Api::Server(server) => server
             .store
-            .read(State::mesh_ca_record)
+            .read(State::stored_mesh_ca)
             .and_then(|stored| Some(stored.content.known.active_root()?.until_ms)),
         Api::Client(_) => None,
     };
@@ -102,27 +104,27 @@ fn acl_state(api: &Api) -> AclState {
     if let Api::Server(server) = api
         && server.consensus.known_leader().is_some()
         && (!api.access.enforces_acls(&server.store)
-            || settings.primary.is_empty() && server.store.read(index_when_bootstrap_was_disabled).is_none())
+            || settings.primary.is_empty() && server.store.read(bootstrap_disabled_at_index).is_none())
     {
         return AclState::NotBootstrapped;
     }
     if settings.default == DefaultPolicy::Deny { AclState::DefaultDeny } else { AclState::DefaultAllow }
 }
 
-fn plugin_facts(slot: &PluginSlot) -> Plugin {
-    let state = slot.state();
+fn plugin_facts(slot: &PluginSlot) -> PluginFacts {
+    let state = slot.rollout_state();
     let error = state.source_error.or(state.refused.map(|(_, reason)| reason));
-    Plugin { name: slot.name.clone(), is_running: slot.active_version().is_some(), error }
+    PluginFacts { name: slot.name.clone(), is_running: slot.active_version().is_some(), error }
 }
 
 /// Measures the file system of each directory.
-pub(super) async fn measure_disks(directories: Vec<PathBuf>) -> Vec<Result<Disk, Failure>> {
+pub(super) async fn measure_disks(directories: Vec<PathBuf>) -> Vec<Result<Disk, ComponentFailure>> {
     let mut disks = Vec::new();
     for directory in directories {
         let subject = directory.display().to_string();
         disks.push(match timeout(DISK_TIMEOUT, spawn_blocking(move || measure_disk(&directory))).await {
-            Ok(Ok(measured)) => measured.map_err(|error| Failure { subject, cause: error.to_string() }),
-            _ => Err(Failure { subject, cause: "the file system did not respond".to_owned() }),
+            Ok(Ok(measured)) => measured.map_err(|error| ComponentFailure { subject, cause: error.to_string() }),
+            _ => Err(ComponentFailure { subject, cause: "the file system did not respond".to_owned() }),
         });
     }
     disks

@@ -9,7 +9,7 @@ mod denials;
 mod local;
 mod servers;
 
-use agent_core::doctor::{Facts, Failure, Federation, Gossip, Report, diagnose};
+use agent_core::doctor::{ComponentFailure, Facts, FederationFacts, GossipFacts, Report, diagnose};
 use agent_core::state::State;
 use agent_core::wan;
 use agent_gossip as gossip;
@@ -20,12 +20,12 @@ use crate::Api;
 use crate::routes::{Route, route};
 
 pub(crate) const ROUTES: &[Route] = &[
-    route!(here GET "/v1/agent/doctor" => report).needs_agent_permission(Access::Read),
-    route!(GET "/v1/status/server" => servers::status).allow_without_token(),
+    route!(here GET "/v1/agent/doctor" => show_doctor_report).with_agent_permission(Access::Read),
+    route!(GET "/v1/status/server" => servers::show_server_status).allow_without_token(),
 ];
 
-async fn report(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let is_recovery = api.access.recovery_permissions(request.authorizer.token()).is_some();
+async fn show_doctor_report(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let is_recovery = api.access.resolve_recovery_token(request.authorizer.token()).is_some();
     let report = run_checks(api, &request.authorizer, is_recovery).await?;
     Ok(Response::json(request, api.limits.pretty, &report))
 }
@@ -40,22 +40,22 @@ pub(crate) async fn run_checks(api: &Api, authorizer: &Authorizer, is_recovery: 
     );
     let may_read = |resource: Resource<'_>| is_recovery || authorizer.allows(Access::Read, resource);
     let federation = may_read(Resource::Operator).then(|| federation_facts(api));
-    let mut facts = Facts { servers, gossip: gossip?, disks, federation, ..local::facts(api, config) };
+    let mut facts = Facts { servers, gossip: gossip?, disks, federation, ..local::collect_local_facts(api, config) };
     denials::add_denied_updates(&mut facts, &api.local.view(), may_read);
     Ok(diagnose(&facts))
 }
 
-async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<Gossip, ApiError> {
+async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<GossipFacts, ApiError> {
     let (is_encrypted, udp_blocked) =
-        api.gossip.inspect(|pool| (pool.stats().encrypted, pool.udp_blocked_members())).await?;
-    let tcp_blocked = servers::find_gossip_unreachable_servers(api).await;
+        api.gossip.inspect(|pool| (pool.stats().encrypted, pool.members_unreachable_by_udp())).await?;
+    let tcp_blocked = servers::servers_with_unreachable_gossip(api).await;
     let visible = |name: &str| match authorizer.allows(Access::Read, Resource::Node(name)) {
         true => name.to_owned(),
         false => "(name hidden by ACLs)".to_owned(),
     };
     let roster = api.gossip.roster();
     let failed = roster.members.iter().filter(|member| member.status == gossip::Status::Failed);
-    Ok(Gossip {
+    Ok(GossipFacts {
         is_encrypted,
         failed: failed.map(|member| visible(&member.profile.name)).collect(),
         udp_blocked: udp_blocked.iter().map(|name| visible(name)).collect(),
@@ -64,8 +64,8 @@ async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<Gossip, ApiE
     })
 }
 
-fn federation_facts(api: &Api) -> Federation {
-    let Api::Server(server) = api else { return Federation::default() };
+fn federation_facts(api: &Api) -> FederationFacts {
+    let Api::Server(server) = api else { return FederationFacts::default() };
     let mut failures = server.wan.failures();
     let mut unreachable = Vec::new();
     let suffix = format!(".{}", server.identity.datacenter);
@@ -79,24 +79,25 @@ fn federation_facts(api: &Api) -> Federation {
         if status == wan::pool::Status::Failed && !is_revoked(&member.name) {
             let cause =
                 failure.map_or_else(|| "the server is marked as failed".to_owned(), |failure| failure.last_error);
-            unreachable.push(Failure { subject: format!("{} at {address}", member.name), cause });
+            unreachable.push(ComponentFailure { subject: format!("{} at {address}", member.name), cause });
         }
     }
-    unreachable
-        .extend(failures.into_iter().map(|failure| Failure { subject: failure.address, cause: failure.last_error }));
+    unreachable.extend(
+        failures.into_iter().map(|failure| ComponentFailure { subject: failure.address, cause: failure.last_error }),
+    );
     // Report replication errors only on the leader, because only the leader replicates. A former leader may still hold
     // errors from its time as leader.
     let is_leader = server.consensus.leadership().is_self;
     let failing = server.replication.progress().into_iter().filter(|task| is_leader && !task.error.is_empty());
-    let replication =
-        failing.map(|task| Failure { subject: format!("{} from {}", task.kind, task.datacenter), cause: task.error });
-    Federation {
+    let replication = failing
+        .map(|task| ComponentFailure { subject: format!("{} from {}", task.kind, task.datacenter), cause: task.error });
+    FederationFacts {
         unreachable,
         replication: replication.collect(),
         is_site: !server.fleet.hubs().is_empty(),
         offline_sites: server.fleet.sites().into_iter().filter(|site| !server.fleet.is_connected(site)).collect(),
         pending_devices: server.fleet.pending_device_count(),
-        pending_clients: server.store.read(State::pending_site_clients),
+        pending_clients: server.store.read(State::pending_site_client_names),
         is_delivery_on_hold: server.store.read(|state| state.delivery_hold().is_some()),
     }
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use agent_cluster::gossip::roster;
 use agent_cluster::rpc::{HttpHead, RequestHead};
-use agent_core::doctor::{ServerProbe, ServerStatus};
-use agent_core::leader::reconcile::Presence;
+use agent_core::doctor::{ServerProbeResult, ServerStatus};
+use agent_core::leader::reconcile::GossipPresence;
 use agent_gossip::Status;
 use agent_http::message::{ApiError, Request, Response};
 use bytes::Bytes;
@@ -30,7 +30,7 @@ const PROBED_SERVERS_MAX: usize = 32;
 /// The response of `/v1/status/server`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct StatusView {
+struct ServerStatusView {
     has_leader: bool,
     #[serde(default)]
     is_site: bool,
@@ -38,9 +38,9 @@ struct StatusView {
     time_ms: u64,
 }
 
-impl StatusView {
-    fn of(server: &ServerApi) -> StatusView {
-        StatusView {
+impl ServerStatusView {
+    fn from_server(server: &ServerApi) -> ServerStatusView {
+        ServerStatusView {
             has_leader: server.consensus.known_leader().is_some(),
             is_site: !server.fleet.hubs().is_empty(),
             voters: server.consensus.servers().iter().filter(|peer| peer.voter).map(|peer| peer.address).collect(),
@@ -51,12 +51,12 @@ impl StatusView {
 
 /// Serves `/v1/status/server`. Like the other status routes, it needs no token, so that an agent with an unusable token
 /// can be diagnosed.
-pub(super) async fn status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    Ok(Response::json(request, api.limits.pretty, &StatusView::of(api)))
+pub(super) async fn show_server_status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    Ok(Response::json(request, api.limits.pretty, &ServerStatusView::from_server(api)))
 }
 
 /// Requests the status of every server that is alive, failed or a Raft peer.
-pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbe> {
+pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbeResult> {
     let own_id = &api.identity.node_id;
     let known = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter)
         .into_iter()
@@ -64,11 +64,11 @@ pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbe> {
     let (mut probes, mut others) = (Vec::new(), BTreeSet::new());
     for server in known {
         if let (Api::Server(own), true) = (api, server.id == *own_id) {
-            let StatusView { has_leader, is_site, voters, .. } = StatusView::of(own);
+            let ServerStatusView { has_leader, is_site, voters, .. } = ServerStatusView::from_server(own);
             let status = Ok(ServerStatus { has_leader, is_site, voters, clock_offset_ms: Some(0..=0) });
-            probes.push(ServerProbe { address: server.address, is_self: true, status });
+            probes.push(ServerProbeResult { address: server.address, is_self: true, status });
             others.extend(own.consensus.servers().iter().filter(|peer| peer.id != *own_id).map(|peer| peer.address));
-        } else if matches!(server.presence, Presence::Alive | Presence::Failed) {
+        } else if matches!(server.presence, GossipPresence::Alive | GossipPresence::Failed) {
             others.insert(server.address);
         }
     }
@@ -76,14 +76,16 @@ pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbe> {
     probes
 }
 
-async fn probe(api: &Api, address: SocketAddr) -> ServerProbe {
+async fn probe(api: &Api, address: SocketAddr) -> ServerProbeResult {
     let status = timeout(SERVER_PROBE_TIMEOUT, request_status(api, address)).await;
-    ServerProbe { address, is_self: false, status: status.unwrap_or_else(|_| Err("timed out".to_owned())) }
+    ServerProbeResult { address, is_self: false, status: status.unwrap_or_else(|_| Err("timed out".to_owned())) }
 }
 
 async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, String> {
     let sent_ms = api.env.clock.wall_ms();
-    if let Some(StatusView { has_leader, is_site, voters, time_ms }) = get(api, address, "/v1/status/server").await? {
+    if let Some(ServerStatusView { has_leader, is_site, voters, time_ms }) =
+        get(api, address, "/v1/status/server").await?
+    {
         let offset = |own_ms: u64| time_ms.wrapping_sub(own_ms).cast_signed();
         let clock_offset_ms = Some(offset(api.env.clock.wall_ms())..=offset(sent_ms));
         return Ok(ServerStatus { has_leader, is_site, voters, clock_offset_ms });
@@ -119,12 +121,13 @@ pub(super) fn servers_below_feature_level(api: &Api) -> Vec<String> {
     let Api::Server(own) = api else { return Vec::new() };
     let level = own.levels.current_level();
     let known = roster::servers_in_datacenter(&api.gossip.roster(), &api.identity.datacenter);
-    let outdated = known.into_iter().filter(|found| found.server.presence == Presence::Alive && found.level < level);
+    let outdated =
+        known.into_iter().filter(|found| found.server.presence == GossipPresence::Alive && found.level < level);
     outdated.map(|found| found.server.name).collect()
 }
 
 /// The names of the other live servers whose gossip port accepts no TCP connection.
-pub(super) async fn find_gossip_unreachable_servers(api: &Api) -> Vec<String> {
+pub(super) async fn servers_with_unreachable_gossip(api: &Api) -> Vec<String> {
     let roster = api.gossip.roster();
     let mut probes = Vec::new();
     for member in &roster.members {

@@ -19,20 +19,20 @@ use agent_core::fleet::release::transfer::ChunkRequest;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request};
 
-pub use node::{DownloadError, contact_hub, discard, download, stored_bytes};
+pub use node::{DownloadError, contact_hub, discard_downloads, download, downloaded_byte_count};
 
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] = &[
     route!(PUT "/v1/fleet/release-file/" => upload::upload)
-        .needs(Access::Write, Resource::Fleet)
+        .with_permission(Access::Write, Resource::Fleet)
         .with_serving_location(ServingLocation::Ours),
     route!(GET "/v1/internal/release-file/" => serve::read_chunk).with_serving_location(ServingLocation::Ours),
-    route!(GET "/v1/internal/hub-contact/" => serve::probe_hub_and_get_stability)
+    route!(GET "/v1/internal/hub-contact/" => serve::query_revision_stability)
         .with_serving_location(ServingLocation::Ours),
 ];
 
-/// The path below which client agents read chunks.
+/// The URL path prefix from which client agents download the chunks of release files.
 pub(crate) const CHUNK_PATH: &str = "/v1/internal/release-file/";
 
 /// Decodes a digest, and the parameters `size` and `offset`.

@@ -1,4 +1,5 @@
-//! The operations of a node's updater. A server uses its own site connections, and a client agent asks a server.
+//! The operations that a node uses to update itself: downloading release files and testing contact with the hub. A
+//! server uses its own site connections, and a client agent asks a server.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,29 +8,29 @@ use std::time::Duration;
 use agent_compat::go::escape_path;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::release::HubContact;
-use agent_core::fleet::release::transfer::{FetchError, RevisionStability};
+use agent_core::fleet::release::ConnectionTestResponse;
+use agent_core::fleet::release::transfer::{FetchError, RevisionQueryResponse};
 use agent_runtime::release_files::StoreError;
 use hyper::StatusCode;
 use tokio::time::{sleep, timeout};
 
 use super::CHUNK_PATH;
 use crate::Api;
-use crate::own_api::OwnApi;
+use crate::in_process_api::InProcessApi;
 
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
+const HUB_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay before a client agent asks again for a file that its server is still getting.
-const PENDING_FILE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const DOWNLOAD_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The delay before an interrupted download resumes. By then, the server has discarded its record of the failed
-/// transfer.
-const RESUME_DELAY: Duration = Duration::from_secs(4);
+/// The delay before an interrupted download resumes. An earlier retry would get the same error again, because the
+/// server caches a failed transfer's error for a few seconds.
+const DOWNLOAD_RESUME_DELAY: Duration = Duration::from_secs(4);
 
-const MESSAGE_BYTES_MAX: usize = 99;
+const DOWNLOAD_ERROR_BYTES_MAX: usize = 99;
 
 /// Why a download has failed. The bytes downloaded so far are kept unless they are corrupt. The error message is
-/// shorter than 100 bytes.
+/// truncated to `DOWNLOAD_ERROR_BYTES_MAX` bytes.
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
     /// The servers or the hub did not provide the file. The string is the reason.
@@ -41,17 +42,22 @@ pub enum DownloadError {
 }
 
 fn shorten(text: &str) -> String {
-    let fitting = text.char_indices().take_while(|(at, character)| at + character.len_utf8() <= MESSAGE_BYTES_MAX);
+    let fitting =
+        text.char_indices().take_while(|(at, character)| at + character.len_utf8() <= DOWNLOAD_ERROR_BYTES_MAX);
     fitting.map(|(_, character)| character).collect()
 }
 
-fn interrupted(cause: impl ToString) -> DownloadError {
+fn interrupted_error(cause: impl ToString) -> DownloadError {
     DownloadError::Interrupted(shorten(&cause.to_string()))
 }
 
 impl From<FetchError> for DownloadError {
     fn from(error: FetchError) -> DownloadError {
-        if let FetchError::Disk(cause) = &error { DownloadError::Disk(shorten(cause)) } else { interrupted(error) }
+        if let FetchError::Disk(cause) = &error {
+            DownloadError::Disk(shorten(cause))
+        } else {
+            interrupted_error(error)
+        }
     }
 }
 
@@ -61,22 +67,28 @@ impl From<StoreError> for DownloadError {
     }
 }
 
-/// Tests the whole path to the hub, and asks whether `revision` is stable. Returns `None` if the hub does not respond
-/// within about 10 seconds. If this node is a server and `opens_connection` is true, also tests whether this server can
-/// open its own connection to the hub.
-pub async fn contact_hub(api: &Arc<Api>, revision: RevisionId, opens_connection: bool) -> Option<HubContact> {
+/// Asks the hub whether `revision` is stable, which also tests that the hub is reachable. Returns `None` if the hub
+/// does not respond within about 10 seconds.
+///
+/// `opens_connection` matters only on a server. If it is true, the server also tests whether it can open its own
+/// connection to the hub.
+pub async fn contact_hub(
+    api: &Arc<Api>,
+    revision: RevisionId,
+    opens_connection: bool,
+) -> Option<ConnectionTestResponse> {
     if let Api::Server(server) = &**api {
         return server.fleet.contact_hub(revision, opens_connection).await;
     }
     let path = format!("/v1/internal/hub-contact/{}?revision={revision}", escape_path(&api.identity.node_name));
-    let own_api = OwnApi::new(Arc::clone(api));
-    let response = timeout(CONTACT_TIMEOUT, own_api.get_as_agent(&path)).await.ok()?.ok()?;
+    let own_api = InProcessApi::new(Arc::clone(api));
+    let response = timeout(HUB_CONTACT_TIMEOUT, own_api.get_as_agent(&path)).await.ok()?.ok()?;
     if response.status != StatusCode::OK {
         return None;
     }
-    let RevisionStability { is_stable, restarts } =
-        serde_json::from_slice::<Option<RevisionStability>>(response.body_bytes()).ok()??;
-    Some(HubContact { is_stable, has_own_connection: false, restarts })
+    let RevisionQueryResponse { is_stable, restarts } =
+        serde_json::from_slice::<Option<RevisionQueryResponse>>(response.body_bytes()).ok()??;
+    Some(ConnectionTestResponse { is_stable, has_own_connection: false, restarts })
 }
 
 /// Downloads a file of an assigned release, and returns the path of the complete, verified file. The download resumes
@@ -89,49 +101,52 @@ pub async fn download(api: &Arc<Api>, blob: BlobRef) -> Result<PathBuf, Download
         if let Some(path) = api.release_files.verified_path(blob).await? {
             return Ok(path);
         }
-        let before = stored_bytes(api, blob).await;
+        let before = downloaded_byte_count(api, blob).await;
         let Err(error) = fetch_remaining_chunks(api, blob).await else {
             return api.release_files.verified_path(blob).await?.ok_or_else(|| FetchError::Damaged.into());
         };
-        if matches!(error, DownloadError::Disk(_)) || stored_bytes(api, blob).await <= before {
+        if matches!(error, DownloadError::Disk(_)) || downloaded_byte_count(api, blob).await <= before {
             return Err(error);
         }
-        sleep(RESUME_DELAY).await;
+        sleep(DOWNLOAD_RESUME_DELAY).await;
     }
 }
 
 async fn fetch_remaining_chunks(api: &Arc<Api>, blob: BlobRef) -> Result<(), DownloadError> {
-    let Api::Server(server) = &**api else { return copy_from_servers(api, blob).await };
+    let Api::Server(server) = &**api else { return copy_file_from_servers(api, blob).await };
     while !server.fleet.fetch_release_file(blob).await? {}
     Ok(())
 }
 
-async fn copy_from_servers(api: &Arc<Api>, blob: BlobRef) -> Result<(), DownloadError> {
-    let (own_api, node) = (OwnApi::new(Arc::clone(api)), escape_path(&api.identity.node_name));
+async fn copy_file_from_servers(api: &Arc<Api>, blob: BlobRef) -> Result<(), DownloadError> {
+    let (own_api, node) = (InProcessApi::new(Arc::clone(api)), escape_path(&api.identity.node_name));
     let mut offset = api.release_files.append(blob, 0, Vec::new()).await?;
     while offset < blob.size {
         let path = format!("{CHUNK_PATH}{node}?digest={}&size={}&offset={offset}", blob.digest.hex(), blob.size);
-        let response = own_api.get_as_agent(&path).await.map_err(interrupted)?;
+        let response = own_api.get_as_agent(&path).await.map_err(interrupted_error)?;
         let (status, body) = (response.status, response.body_bytes().to_vec());
         drop(response);
         match status {
-            StatusCode::ACCEPTED => sleep(PENDING_FILE_POLL_INTERVAL).await,
-            StatusCode::FORBIDDEN => return Err(interrupted("the agent token needs node:write on this node")),
-            _ if body.is_empty() => return Err(interrupted("a server cannot deliver releases: upgrade it to 0.8")),
+            StatusCode::ACCEPTED => sleep(DOWNLOAD_POLL_INTERVAL).await,
+            StatusCode::FORBIDDEN => return Err(interrupted_error("the agent token needs node:write on this node")),
+            _ if body.is_empty() => {
+                return Err(interrupted_error("a server cannot deliver releases: upgrade it to 0.8"));
+            }
             StatusCode::OK => offset = api.release_files.append(blob, offset, body).await?,
-            _ => return Err(interrupted(String::from_utf8_lossy(&body))),
+            _ => return Err(interrupted_error(String::from_utf8_lossy(&body))),
         }
     }
     Ok(())
 }
 
 /// Returns how many bytes of a file are already in this node's store. The stored file may be complete or partial.
-pub async fn stored_bytes(api: &Arc<Api>, blob: BlobRef) -> u64 {
+pub async fn downloaded_byte_count(api: &Arc<Api>, blob: BlobRef) -> u64 {
     api.release_files.stored_bytes(blob).await
 }
 
-/// Deletes a client agent's downloads. A server keeps its files for the other nodes.
-pub async fn discard(api: &Arc<Api>) {
+/// Deletes the release files that a client agent has downloaded. Does nothing on a server, because other nodes download
+/// the files from the servers.
+pub async fn discard_downloads(api: &Arc<Api>) {
     if matches!(&**api, Api::Client(_)) {
         api.release_files.remove(|_| true).await;
     }

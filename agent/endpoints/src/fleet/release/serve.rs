@@ -1,6 +1,7 @@
-//! Answers the client agents of a site, which authenticate with `node:write` on their own node.
+//! Endpoints that a site's client agents use to download release files and to check that the hub is reachable. A client
+//! agent needs `node:write` on its own node.
 
-use agent_core::fleet::release::transfer::{FetchError, RevisionStability};
+use agent_core::fleet::release::transfer::{FetchError, RevisionQueryResponse};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -8,9 +9,10 @@ use hyper::StatusCode;
 use super::parse_chunk_request;
 use crate::ServerApi;
 
-/// Returns a chunk of an assigned file, or status 202 while the server is still getting the file.
+/// Returns a chunk of a release file that the hub has assigned to this site, or status 202 while this server is still
+/// downloading the file.
 pub(super) async fn read_chunk(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    request.require(Access::Write, Resource::Node(request.path_after_pattern()))?;
+    request.require(Access::Write, Resource::Node(request.path_after_route()))?;
     let chunk = parse_chunk_request(request, request.parameter("digest").unwrap_or_default())?;
     match api.fleet.read_release_chunk(chunk).await {
         Ok(Some(data)) => {
@@ -27,13 +29,14 @@ pub(super) async fn read_chunk(api: &ServerApi, request: &Request) -> Result<Res
     }
 }
 
-/// Returns the hub's [`RevisionStability`] of a revision, or `null` if the hub does not respond.
-pub(super) async fn probe_hub_and_get_stability(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    request.require(Access::Write, Resource::Node(request.path_after_pattern()))?;
+/// Asks the hub whether the revision in `?revision=` is stable. Responds with a [`RevisionQueryResponse`], or with
+/// `null` if the hub does not respond.
+pub(super) async fn query_revision_stability(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    request.require(Access::Write, Resource::Node(request.path_after_route()))?;
     let revision = request.parameter("revision").unwrap_or("0").parse::<u64>();
     let revision = revision.map_err(|_| ApiError::bad_request("the ?revision= parameter must be a number"))?;
     let contact = api.fleet.contact_hub(revision, false).await;
     let stability =
-        contact.map(|contact| RevisionStability { is_stable: contact.is_stable, restarts: contact.restarts });
+        contact.map(|contact| RevisionQueryResponse { is_stable: contact.is_stable, restarts: contact.restarts });
     Ok(Response::json(request, api.limits.pretty, &stability))
 }

@@ -1,12 +1,14 @@
 //! Stores the chunks of a release file on the hub's servers.
 //!
-//! The server that receives a request forwards it to every other live server, with the caller's token. The response is
-//! the offset at which the upload continues, so a client can send an empty chunk at offset 0 to learn what is missing.
+//! The server that receives a request forwards it to every other live server, with the caller's token.
+//!
+//! Each response contains the offset of the next byte to upload. To find out where to resume, a client sends an empty
+//! chunk at offset 0.
 
 use std::time::Duration;
 
 use agent_cluster::rpc::{HttpHead, RequestHead};
-use agent_core::acl::rules::Kind;
+use agent_core::acl::rules::ResourceKind;
 use agent_core::fleet::release::transfer::{ChunkRequest, upload_offset};
 use agent_gossip::Status;
 use agent_http::message::{ApiError, Request, Response};
@@ -17,22 +19,22 @@ use tokio::time::timeout;
 
 use super::parse_chunk_request;
 use crate::ServerApi;
-use crate::fleet::access::LimitedCaller;
-use crate::fleet::blob::catch_up_and_require_hub;
+use crate::fleet::access::UnprivilegedCaller;
+use crate::fleet::blob::reject_upload_at_site;
 
 /// How long another server may take to store a chunk, which includes verifying the file after its last chunk.
 const STORE_CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn upload(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    catch_up_and_require_hub(api).await?;
-    let chunk = parse_chunk_request(request, request.path_after_pattern())?;
+    reject_upload_at_site(api).await?;
+    let chunk = parse_chunk_request(request, request.path_after_route())?;
     if request.body.len() as u64 > chunk.blob.size - chunk.offset {
         return Err(ApiError::bad_request("the body extends beyond the size of the file"));
     }
-    // Skip the release upload permission check if the chunk is empty. Every `fleet apply` sends an empty chunk to learn
-    // what is missing, even if the command changes no release.
-    if let Some(caller) = LimitedCaller::of(request, Kind::Fleet)?.filter(|_| !request.body.is_empty()) {
-        caller.require_release_upload()?;
+    // An empty chunk uploads nothing: the client only wants to know how much of the file is stored. Every `fleet apply`
+    // sends such a request, even if it changes no release, so it must not need the upload permission.
+    if let Some(caller) = UnprivilegedCaller::of(request, ResourceKind::Fleet)?.filter(|_| !request.body.is_empty()) {
+        caller.authorize_release_upload()?;
     }
     let offset = match request.has_parameter("single-server") {
         true => store_chunk_locally(api, request, chunk).await?,
@@ -42,7 +44,7 @@ pub(super) async fn upload(api: &ServerApi, request: &Request) -> Result<Respons
 }
 
 async fn store_chunk_locally(api: &ServerApi, request: &Request, chunk: ChunkRequest) -> Result<u64, ApiError> {
-    api.fleet.restart_release_file_grace_period(&chunk.blob.digest);
+    api.fleet.postpone_release_file_deletion(&chunk.blob.digest);
     api.release_files.append(chunk.blob, chunk.offset, request.body.to_vec()).await.map_err(ApiError::internal)
 }
 

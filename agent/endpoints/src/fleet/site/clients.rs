@@ -3,11 +3,11 @@
 
 use agent_api::site::{SiteClientView, timestamp};
 use agent_cluster::ca::EnrollRequest;
-use agent_cluster::ca::site_client::{LanRequest, LanResponse};
-use agent_core::ca::node_keys::Grant;
-use agent_core::fleet::clients::application::Outcome;
-use agent_core::fleet::clients::registry::{self, ClientChangeError, ClientStatus, Selector, SiteClient};
-use agent_core::fleet::registry::ChangeError;
+use agent_cluster::ca::site_client::{SiteAdmissionRequest, SiteAdmissionResponse};
+use agent_core::ca::node_keys::RequestCredential;
+use agent_core::fleet::clients::application::ApplicationOutcome;
+use agent_core::fleet::clients::registry::{self, ClientChangeError, ClientStatus, DeviceSelector, SiteClient};
+use agent_core::fleet::registry::SiteChangeError;
 use agent_core::state::State;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -15,44 +15,44 @@ use hyper::StatusCode;
 use super::{api_error, require_acl_write};
 use crate::ServerApi;
 use crate::enrollment::{EnrollError, issue_certificate};
-use crate::fleet::history::update_with_history;
+use crate::fleet::history::update_documents_and_record_history;
 use crate::read::{ReadOptions, barrier};
 
 /// Forwards a device's application to the hub. If the hub admits the device to this site, issues a certificate.
-pub(crate) async fn answer_application(api: &ServerApi, request: LanRequest) -> LanResponse {
-    let without_certificate = |outcome| LanResponse { outcome, enrollment: None };
+pub(crate) async fn handle_join_application(api: &ServerApi, request: SiteAdmissionRequest) -> SiteAdmissionResponse {
+    let without_certificate = |outcome| SiteAdmissionResponse { outcome, enrollment: None };
     if api.agent_tls.uses_certificate_files() {
         let reason = "the site uses certificate files instead of the built-in CA: create the agent's certificate with \
                       `lictor tls cert create`";
-        return without_certificate(Outcome::NotRelayed(reason.to_owned()));
+        return without_certificate(ApplicationOutcome::NotRelayed(reason.to_owned()));
     }
-    let outcome = api.fleet.relay_application(&request.client_application).await;
-    if !matches!(outcome, Outcome::Admitted(_)) {
+    let outcome = api.fleet.relay_join_application(&request.client_application).await;
+    if !matches!(outcome, ApplicationOutcome::Admitted(_)) {
         return without_certificate(outcome);
     }
     // Catch up first, because a lagging server may not know about a revocation.
     if let Err(error) = api.server().barrier().await {
-        return without_certificate(Outcome::Unknown(error.to_string()));
+        return without_certificate(ApplicationOutcome::Unknown(error.to_string()));
     }
     let client = EnrollRequest { node: request.client_application.node, ..EnrollRequest::default() };
-    match issue_certificate(api, &client, &request.certificate_key.0, Grant::Approval).await {
-        Ok(response) => LanResponse { outcome, enrollment: Some(response) },
-        Err(error @ EnrollError::Rejected(_)) => without_certificate(Outcome::Rejected(error.to_string())),
-        Err(error) => without_certificate(Outcome::Unknown(error.to_string())),
+    match issue_certificate(api, &client, &request.certificate_key.0, RequestCredential::Approval).await {
+        Ok(response) => SiteAdmissionResponse { outcome, enrollment: Some(response) },
+        Err(error @ EnrollError::Rejected(_)) => without_certificate(ApplicationOutcome::Rejected(error.to_string())),
+        Err(error) => without_certificate(ApplicationOutcome::Unknown(error.to_string())),
     }
 }
 
 fn check_site_exists(state: &State, site: &str) -> Result<(), ApiError> {
-    state.site_document(site).map(drop).ok_or_else(|| api_error(ChangeError::Unknown(site.to_owned())))
+    state.site_document(site).map(drop).ok_or_else(|| api_error(SiteChangeError::Unknown(site.to_owned())))
 }
 
-fn selector<'a>(state: &State, request: &'a Request) -> Result<Selector<'a>, ApiError> {
-    let site = request.path_after_pattern();
+fn parse_device_selector<'a>(state: &State, request: &'a Request) -> Result<DeviceSelector<'a>, ApiError> {
+    let site = request.path_after_route();
     check_site_exists(state, site)?;
     match (request.parameter("node"), request.parameter("fingerprint")) {
         (None | Some(""), _) => Err(ApiError::bad_request("the node name is missing: set the ?node= parameter")),
         (_, Some("")) => Err(ApiError::bad_request("the fingerprint is empty: use one that `lictor site read` lists")),
-        (Some(node), fingerprint) => Ok(Selector { site, node, fingerprint: fingerprint.unwrap_or_default() }),
+        (Some(node), fingerprint) => Ok(DeviceSelector { site, node, fingerprint: fingerprint.unwrap_or_default() }),
     }
 }
 
@@ -66,7 +66,7 @@ fn client_change_to_api_error(error: ClientChangeError) -> ApiError {
 
 /// Responds with the admitted and pending devices of the request's site.
 fn clients_response(api: &ServerApi, request: &Request) -> Response {
-    let mut devices = api.store.read(|state| state.site_clients(request.path_after_pattern())).devices;
+    let mut devices = api.store.read(|state| state.site_clients(request.path_after_route())).devices;
     devices.retain(|device| device.status != ClientStatus::Removed);
     devices.sort_by(|a, b| a.node.cmp(&b.node));
     let view = |SiteClient { node, id, status, invitation, since_ms, hub_ca: _ }| SiteClientView {
@@ -79,29 +79,31 @@ fn clients_response(api: &ServerApi, request: &Request) -> Response {
     Response::json(request, api.limits.pretty, &devices.into_iter().map(view).collect::<Vec<_>>())
 }
 
-pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn list_clients(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     barrier(api, ReadOptions::parse(api, request)?.consistency).await?;
-    api.store.read(|state| check_site_exists(state, request.path_after_pattern()))?;
+    api.store.read(|state| check_site_exists(state, request.path_after_route()))?;
     Ok(clients_response(api, request))
 }
 
-pub(super) async fn approve(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn approve_client(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
     let now_ms = api.env.clock.wall_ms();
-    update_with_history(api, request, |state| {
-        Ok([registry::approve(state, selector(state, request)?, now_ms).map_err(client_change_to_api_error)?])
+    update_documents_and_record_history(api, request, |state| {
+        Ok([registry::approve_client_op(state, parse_device_selector(state, request)?, now_ms)
+            .map_err(client_change_to_api_error)?])
     })
     .await?;
-    tracing::info!(site = request.path_after_pattern(), node = request.parameter("node"), "approved a client agent");
+    tracing::info!(site = request.path_after_route(), node = request.parameter("node"), "approved a client agent");
     Ok(clients_response(api, request))
 }
 
-pub(super) async fn remove(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn remove_client(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let now_ms = api.env.clock.wall_ms();
-    update_with_history(api, request, |state| {
-        Ok([registry::remove(state, selector(state, request)?, now_ms).map_err(client_change_to_api_error)?])
+    update_documents_and_record_history(api, request, |state| {
+        Ok([registry::remove_client_op(state, parse_device_selector(state, request)?, now_ms)
+            .map_err(client_change_to_api_error)?])
     })
     .await?;
-    tracing::info!(site = request.path_after_pattern(), node = request.parameter("node"), "removed a client agent");
+    tracing::info!(site = request.path_after_route(), node = request.parameter("node"), "removed a client agent");
     Ok(clients_response(api, request))
 }

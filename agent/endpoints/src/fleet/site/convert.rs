@@ -1,13 +1,14 @@
 //! Converts a WAN-federated datacenter into a site.
 //!
 //! A site accepts whatever permissions its hub sends, so the operator's token must be authorized in both datacenters.
-//! The future site stores its hub first, and stays in the WAN pool until the hub accepts its site connection. An
-//! interrupted conversion can therefore be repeated.
+//!
+//! An interrupted conversion can be repeated. The datacenter that is being converted first saves the hub's identity and
+//! addresses. It then stays in the WAN pool until the hub accepts its site connection.
 
-use agent_cluster::acl::is_delegated;
+use agent_cluster::acl::is_delegated_token;
 use agent_core::ca::invitation::check_site_eligibility;
 use agent_core::fleet::history::{self, Change, EventKind};
-use agent_core::fleet::invitation::become_hub;
+use agent_core::fleet::invitation::become_hub_op;
 use agent_core::fleet::registry::{self, Device};
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::fleet::{PinnedCa, hub};
@@ -16,15 +17,16 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use serde::{Deserialize, Serialize};
 
-use super::{decode, require_acl_write, site_response, update};
+use super::{decode, require_acl_write, site_response, update_documents_with_retry};
 use crate::ServerApi;
-use crate::fleet::history::origin;
+use crate::fleet::history::history_event_origin;
 use crate::invitation::{server_ca, wan_endpoints};
 
-/// The identity and addresses that the hub and the future site send to each other.
+/// The identity and addresses of a datacenter. When a WAN-federated datacenter is converted into a site, it exchanges
+/// these with its future hub.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct DatacenterInfo {
+struct DatacenterIdentity {
     datacenter: String,
     ca: PinnedCa,
     external_ca: bool,
@@ -32,12 +34,12 @@ struct DatacenterInfo {
     addresses: Vec<String>,
 }
 
-async fn own_datacenter_info(api: &ServerApi) -> Result<DatacenterInfo, ApiError> {
+async fn own_datacenter_identity(api: &ServerApi) -> Result<DatacenterIdentity, ApiError> {
     let mut addresses = api.fleet.settings().addresses.clone();
     if addresses.is_empty() {
         addresses = wan_endpoints(api).iter().map(|server| server.wan_address()).collect();
     }
-    Ok(DatacenterInfo {
+    Ok(DatacenterIdentity {
         datacenter: api.identity.datacenter.clone(),
         ca: PinnedCa::new(&server_ca(api).await?),
         external_ca: api.agent_tls.uses_certificate_files(),
@@ -50,9 +52,9 @@ fn conflict_error(message: impl std::fmt::Display) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, message)
 }
 
-pub(super) async fn handle_conversion_at_hub(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn convert_datacenter_to_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
-    let name = request.path_after_pattern();
+    let name = request.path_after_route();
     if api.fleet.site(name).is_some() {
         return site_response(api, request);
     }
@@ -63,8 +65,9 @@ pub(super) async fn handle_conversion_at_hub(api: &ServerApi, request: &Request)
     if name == api.access.settings.primary {
         return Err(conflict_error(format!("{name} is the primary datacenter, so it cannot become a site")));
     }
-    update(api, |state| Ok(become_hub(state, std::array::from_fn(|_| api.env.random.u64())))).await?;
-    let DatacenterInfo { ca, external_ca, server, .. } = prepare_site(api, request, name).await?;
+    update_documents_with_retry(api, |state| Ok(become_hub_op(state, std::array::from_fn(|_| api.env.random.u64()))))
+        .await?;
+    let DatacenterIdentity { ca, external_ca, server, .. } = send_site_conversion_request(api, request, name).await?;
     let device = Device {
         ca,
         external_ca,
@@ -73,25 +76,29 @@ pub(super) async fn handle_conversion_at_hub(api: &ServerApi, request: &Request)
         address: member.address,
         since_ms: api.env.clock.wall_ms(),
     };
-    let event = Change::of_site(EventKind::SiteConverted, None, name, &format!("device {}", device.ca.fingerprint()));
-    update(api, |state| {
+    let event = Change::for_site(EventKind::SiteConverted, None, name, &format!("device {}", device.ca.fingerprint()));
+    update_documents_with_retry(api, |state| {
         let ops = registry::convert_datacenter_to_site(state, name, device.clone());
-        Ok(history::append(state, ops, vec![event.clone()], &origin(api, request)))
+        Ok(history::append_history_ops(state, ops, vec![event.clone()], &history_event_origin(api, request)))
     })
     .await?;
     tracing::info!(site = name, "converted a federated datacenter to a site");
     site_response(api, request)
 }
 
-async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<DatacenterInfo, ApiError> {
-    let body = Response::json_body(request, false, &own_datacenter_info(api).await?).into();
+async fn send_site_conversion_request(
+    api: &ServerApi,
+    request: &Request,
+    name: &str,
+) -> Result<DatacenterIdentity, ApiError> {
+    let body = Response::json_body(request, false, &own_datacenter_identity(api).await?).into();
     let call =
         Request::new(Method::PUT, &Uri::from_static("/v1/internal/site/convert"), &HeaderMap::new(), body, None)?;
     let call = Request { authorizer: Authorizer::new(request.authorizer.token().to_owned()), ..call };
     let response = api.forward_to_datacenter(name, &call).await?;
     match response.status {
         StatusCode::OK => {
-            let party = serde_json::from_slice::<DatacenterInfo>(response.body_bytes())
+            let party = serde_json::from_slice::<DatacenterIdentity>(response.body_bytes())
                 .ok()
                 .filter(|party| party.server.is_valid());
             party.ok_or_else(|| {
@@ -108,15 +115,18 @@ async fn prepare_site(api: &ServerApi, request: &Request, name: &str) -> Result<
     }
 }
 
-pub(super) async fn handle_conversion_at_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+pub(super) async fn handle_site_conversion_request(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
-    if !request.is_remote_origin || is_delegated(request.authorizer.token()) {
+    if !request.is_remote_origin || is_delegated_token(request.authorizer.token()) {
         return Err(ApiError::denied());
     }
-    let DatacenterInfo { datacenter, ca, addresses, .. } = decode(request)?;
+    let DatacenterIdentity { datacenter, ca, addresses, .. } = decode(request)?;
     check_site_eligibility(&datacenter, &api.identity.datacenter, &api.access.settings.primary)
         .map_err(conflict_error)?;
-    let own = own_datacenter_info(api).await?;
-    update(api, |state| Ok(hub::convert_to_site_op(state, &datacenter, ca.clone(), addresses.clone()))).await?;
+    let own = own_datacenter_identity(api).await?;
+    update_documents_with_retry(api, |state| {
+        Ok(hub::start_conversion_to_site_op(state, &datacenter, ca.clone(), addresses.clone()))
+    })
+    .await?;
     Ok(Response::json(request, false, &own))
 }

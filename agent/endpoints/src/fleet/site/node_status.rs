@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::template_state::TemplateStates;
-use agent_cluster::acl::TokenUse;
+use agent_cluster::acl::TokenPurpose;
 use agent_cluster::client::RetryPolicy;
-use agent_cluster::rpc::{CatalogRequestHead, Lane, RequestHead};
+use agent_cluster::rpc::{CatalogRequestHead, RequestHead, TrafficLane};
 use agent_cluster::wan::fleet::supports_node_statuses;
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
-use agent_core::fleet::report::{NodeMessage, NodeStatus, Problem, ProblemKind};
-use agent_core::shortage::{CHECK_PREFIX, Shortage};
+use agent_core::fleet::report::{NodeStatus, NodeStatusMessage, Problem, ProblemKind};
+use agent_core::shortage::{CHECK_PREFIX, ResourceShortage};
 use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
 use agent_local::plugin::PluginSlot;
@@ -23,16 +23,16 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Api, ServerApi};
 
-/// The size limit for an encoded [`NodeMessage`], in bytes.
+/// The size limit for an encoded [`NodeStatusMessage`], in bytes.
 const MESSAGE_BYTES_MAX: usize = 32 << 10;
 
 /// The delay during which status changes are combined into one message.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 
-/// The delay before the status is reported again.
+/// The delay between the end of one status request and the start of the next. It grows after consecutive failures.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
-/// Why the leader does not have a node's status or values. Add new variants only at the end.
+/// Why the leader did not receive a node's status or the metric values of its checks. Add new variants only at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum StatusError {
     #[error("the agent token needs node:write on this node")]
@@ -48,15 +48,15 @@ pub(crate) enum StatusError {
 /// Sends this node's status after each change, and to each new leader. Runs until the future is dropped.
 pub async fn run(api: Arc<Api>) {
     let (mut templates, mut progress) = (api.templates.changes(), api.hub_progress.subscribe());
-    let mut plugins = api.plugins.as_ref().map(|plugins| plugins.changes());
+    let mut plugins = api.plugins.as_ref().map(|plugins| plugins.subscribe_to_changes());
     let (mut shortages, mut update) = (api.shortages.subscribe_to_changes(), api.update_status.subscribe());
-    let mut message = NodeMessage { instance: api.env.random.u64(), ..NodeMessage::default() };
-    // A server sends its status even if that status has the default value. At most sites the server is the only node,
-    // so the site's report would otherwise keep waiting for a status.
+    let mut message = NodeStatusMessage { instance: api.env.random.u64(), ..NodeStatusMessage::default() };
+    // A server always sends its status, even an empty one. The site's report waits for a status, and at most sites the
+    // server is the only node. A client agent starts sending only when it has something to report.
     let mut is_needed = api.identity.server;
     loop {
         (message.sequence, message.status) = (message.sequence + 1, build_node_status(&api));
-        is_needed |= !message.status.is_default();
+        is_needed |= !message.status.has_nothing_to_report();
         let outdated = async {
             while !build_node_status(&api).differs_from(&message.status) {
                 tokio::select! {
@@ -82,7 +82,7 @@ fn new_problem(kind: ProblemKind, name: &str, detail: String) -> Problem {
     Problem { kind, node: String::new(), service: String::new(), name: name.to_owned(), detail }
 }
 
-fn shortage_problem(Shortage { resource, detail }: Shortage) -> Problem {
+fn shortage_problem(ResourceShortage { resource, detail }: ResourceShortage) -> Problem {
     new_problem(ProblemKind::Check, &format!("{CHECK_PREFIX}{}", resource.name()), detail)
 }
 
@@ -93,18 +93,19 @@ fn template_problems(states: &TemplateStates) -> Vec<Problem> {
 }
 
 fn plugin_problem(slot: &PluginSlot) -> Option<Problem> {
-    let state = slot.state();
+    let state = slot.rollout_state();
     let rejection = state.refused.map(|(_, reason)| format!("the selected version was rejected: {reason}"));
     Some(new_problem(ProblemKind::Plugin, &slot.name, rejection.or(state.source_error)?))
 }
 
-/// Builds this node's status. Reads the node's progress in applying the hub's definitions before reading the template
-/// and plugin results. If the progress shows that the work is finished, this order guarantees that those results are up
-/// to date.
+/// Builds this node's status.
+///
+/// The order of the reads matters: `hub_progress` comes first, and then the template and plugin results. Otherwise the
+/// status could say that the hub's definitions are applied, but contain older results.
 fn build_node_status(api: &Api) -> NodeStatus {
     let mut progress = api.hub_progress.borrow().clone();
     if let Some(update) = &*api.update_status.borrow() {
-        update.add_to(&mut progress);
+        update.add_to_progress(&mut progress);
     }
     let mut problems: Vec<Problem> = api.shortages.all().into_iter().map(shortage_problem).collect();
     problems.extend(template_problems(&api.templates));
@@ -114,11 +115,11 @@ fn build_node_status(api: &Api) -> NodeStatus {
 }
 
 /// Sends the status to the leader, and sends it again whenever the request ends, so that one request stays open.
-async fn keep_status_request_open(api: &Api, message: &NodeMessage) {
+async fn keep_status_request_open(api: &Api, message: &NodeStatusMessage) {
     let mut failures = 0;
     loop {
         until_servers_are_upgraded(api).await;
-        match send(api, message).await {
+        match send_status_to_leader(api, message).await {
             Ok(()) => failures = 0,
             Err(error) => {
                 failures += 1;
@@ -154,24 +155,24 @@ async fn until_servers_are_upgraded(api: &Api) {
     };
     let mut roster = api.gossip.roster();
     while roster.members.iter().any(is_old_server) {
-        roster = api.gossip.roster_changed(roster.version).await;
+        roster = api.gossip.wait_for_roster_change(roster.version).await;
     }
 }
 
-async fn send(api: &Api, message: &NodeMessage) -> Result<(), StatusError> {
-    let (node, token) = (&api.identity.node_name, api.access.token(TokenUse::Agent));
+async fn send_status_to_leader(api: &Api, message: &NodeStatusMessage) -> Result<(), StatusError> {
+    let (node, token) = (&api.identity.node_name, api.access.token(TokenPurpose::Agent));
     let payload = Bytes::from(postcard::to_allocvec(message).map_err(|_| StatusError::Malformed)?);
     match api {
-        Api::Server(server) => hold_status_request(server, node, &token, payload, false).await,
+        Api::Server(server) => send_status_as_long_poll(server, node, &token, payload, false).await,
         Api::Client(client) => {
             let head =
                 RequestHead::CatalogAs(&token, CatalogRequestHead::Status { node: node.clone(), is_forwarded: false });
-            let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
+            let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, per_server_timeout: None };
             let servers = &client.servers;
             decode_status_response(
                 servers
                     .call_with_retries(retry_policy, |to| {
-                        servers.pool.call_unary(to, Lane::Requests, &head, payload.clone())
+                        servers.pool.call_unary(to, TrafficLane::Requests, &head, payload.clone())
                     })
                     .await,
             )
@@ -193,13 +194,14 @@ pub(super) async fn authorize_node(
         Some(who) if !is_rpc_authorized(who, RpcOperation::Records { node }, &api.identity.datacenter) => {
             return Err(StatusError::Denied);
         }
-        // Skip the token check if the certificate belongs to a server, or to a client agent and includes a node name. A
-        // server has already authorized any request that it forwards.
+        // Skip the token check for a server, which has already authorized any request that it forwards. Also skip it
+        // for a client agent whose certificate names its node.
         Some(Principal::Server { .. } | Principal::Client { node: Some(_), .. }) => true,
         Some(Principal::Client { node: None, .. } | Principal::Anonymous) | None => false,
     };
     if !is_verified {
-        let authorizer = crate::identify::resolve_authorizer(api, token).await.map_err(|_| StatusError::Denied)?;
+        let authorizer =
+            crate::token_resolution::resolve_authorizer(api, token).await.map_err(|_| StatusError::Denied)?;
         if !authorizer.allows(Access::Write, Resource::Node(node)) {
             return Err(StatusError::Denied);
         }
@@ -211,7 +213,7 @@ pub(super) async fn authorize_node(
 }
 
 /// Serves another agent's status request. `who` is the identity in that agent's certificate, if it has a certificate.
-pub(crate) async fn receive(
+pub(crate) async fn handle_status_request(
     api: &ServerApi,
     (who, token): (Option<&Principal>, &str),
     (node, is_forwarded): (&str, bool),
@@ -221,12 +223,12 @@ pub(crate) async fn receive(
     if payload.len() > MESSAGE_BYTES_MAX {
         return Err(StatusError::Malformed);
     }
-    hold_status_request(api, node, token, payload, is_forwarded).await
+    send_status_as_long_poll(api, node, token, payload, is_forwarded).await
 }
 
 /// Passes a node's status to the leader and keeps the request open. Returns when the leader changes, or when the node
 /// should send its status again.
-async fn hold_status_request(
+async fn send_status_as_long_poll(
     api: &ServerApi,
     node: &str,
     token: &str,
@@ -236,13 +238,13 @@ async fn hold_status_request(
     let leadership = api.consensus.leadership();
     if leadership.is_self {
         let message = postcard::from_bytes(&payload).map_err(|_| StatusError::Malformed)?;
-        return api.fleet.store_node_status_and_wait(node, message).await.then_some(()).ok_or(StatusError::NoLeader);
+        return api.fleet.handle_node_status(node, message).await.then_some(()).ok_or(StatusError::NoLeader);
     }
     let leader = leadership.leader.as_ref().filter(|_| !is_forwarded).ok_or(StatusError::NoLeader)?;
     let head = RequestHead::CatalogAs(token, CatalogRequestHead::Status { node: node.to_owned(), is_forwarded: true });
     tokio::select! {
         biased;
         _ = api.consensus.wait_for_leadership_change(&leadership) => Ok(()),
-        response = api.servers.call_unary(leader.address, Lane::Requests, &head, payload) => decode_status_response(response),
+        response = api.servers.call_unary(leader.address, TrafficLane::Requests, &head, payload) => decode_status_response(response),
     }
 }

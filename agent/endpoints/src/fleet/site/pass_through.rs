@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use agent_cluster::acl::{is_delegated, is_from_site};
+use agent_cluster::acl::{is_delegated_token, is_site_request_token};
 use agent_compat::go::encode_query;
-use agent_core::fleet::registry::ChangeError;
+use agent_core::fleet::registry::SiteChangeError;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
@@ -44,14 +44,15 @@ pub(super) async fn forward_to_site(
             diagnostics::ENDPOINTS.join(", ")
         )));
     }
-    api.fleet.site(site).ok_or_else(|| super::api_error(ChangeError::Unknown(site.to_owned())))?;
+    api.fleet.site(site).ok_or_else(|| super::api_error(SiteChangeError::Unknown(site.to_owned())))?;
     let mut query = request.query.clone();
     query.retain(|(name, _)| FORWARDED_PARAMETERS.contains(&name.as_str()));
     let wants_prometheus = endpoint == "metrics" && request.wants_prometheus();
     query.extend(wants_prometheus.then(|| ("format".to_owned(), "prometheus".to_owned())));
     let prefix = if is_diagnostic { diagnostics::SITE_PATH_PREFIX } else { AGENT_API_PREFIX };
     let target = format!("{prefix}{endpoint}?{}", encode_query(&query));
-    let forwarded = crate::own_api::request(Method::GET, &target, request.authorizer.token(), Bytes::new())?;
+    let forwarded =
+        crate::in_process_api::build_request(Method::GET, &target, request.authorizer.token(), Bytes::new())?;
     let response = api.wan.send_remote_http(RemoteTarget::Datacenter(site), &forwarded, false).await;
     let response = response.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
     if is_diagnostic && response.status == StatusCode::NOT_FOUND && response.body_bytes().is_empty() {
@@ -118,8 +119,8 @@ pub(crate) fn is_from_hub(request: &Request) -> bool {
     let token = request.authorizer.token();
     request.is_remote_origin
         && request.method == Method::GET
-        && is_delegated(token)
-        && !is_from_site(token)
+        && is_delegated_token(token)
+        && !is_site_request_token(token)
         && (request.path.starts_with(diagnostics::SITE_PATH_PREFIX)
             || request.path.strip_prefix(AGENT_API_PREFIX).is_some_and(|name| FORWARDED_ENDPOINTS.contains(&name)))
 }
@@ -131,12 +132,12 @@ pub(crate) async fn serve_hub_request(server: Arc<ServerApi>, mut request: Reque
         return Err(ApiError::new(StatusCode::FORBIDDEN, "Endpoint is blocked by agent configuration"));
     }
     if request.path.starts_with(diagnostics::SITE_PATH_PREFIX) {
-        return Box::pin(diagnostics::collect(&server, &mut request)).await;
+        return Box::pin(diagnostics::collect_diagnostics(&server, &mut request)).await;
     }
     let route = route_of(&request.method, &request.path).ok_or_else(ApiError::denied)?;
     let Handler::Here(handler) = route.handler else { return Err(ApiError::denied()) };
     request.rest_at = request.path.len();
-    crate::identify::resolve_token_on_server(&server, &mut request, route).await?;
+    crate::token_resolution::resolve_token_on_server(&server, &mut request, route).await?;
     check_route_access(&server, &request, route)?;
     handler(&Api::Server(server), &request).await
 }
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn control_characters_are_replaced_even_across_chunks() {
+    fn control_characters_are_replaced_even_if_split_across_input_chunks() {
         let (text, mut filter) = ("a\x1b[2J\r\u{9b}31m\tä€\n".as_bytes(), ControlCharacterFilter::default());
         let filtered: Vec<u8> = text.chunks(1).flat_map(|chunk| filter.apply(chunk)).collect();
         assert_eq!(String::from_utf8(filtered).unwrap(), "a [2J \u{a0}31m\tä€\n");

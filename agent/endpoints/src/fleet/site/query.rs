@@ -1,7 +1,8 @@
 //! Fleet queries: `/v1/sites`, `/v1/site/NAME` and `/v1/sites/summary`. They read the hub's memory and contact no site.
 //!
-//! Site connections and site reports are not stored in Raft, so each server keeps its own index. A blocking query that
-//! sends the current index waits until the query's result changes. A query with any other index returns immediately.
+//! Site connections and site reports are not stored in Raft, so each server keeps its own index for blocking queries.
+//! If `?index` equals this server's current index, the query waits until its result changes. Otherwise it returns
+//! immediately.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,8 +10,10 @@ use std::time::Duration;
 
 use agent_api::site::{CauseView, FleetSummary, Health, Labels, SiteDetails, SiteStatus, timestamp};
 use agent_core::filter::{Filter, RecordKind};
-use agent_core::fleet::registry::ChangeError;
-use agent_core::fleet::report::{Cause, CauseGroup, LimitGroup, SiteQuery, SiteState, group_by_cause};
+use agent_core::fleet::registry::SiteChangeError;
+use agent_core::fleet::report::{
+    ProblemCause, SiteOverview, SiteQuery, SitesWithSameCause, SitesWithSameLimits, group_by_cause,
+};
 use agent_core::state::tables::{Collection, Index};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -22,11 +25,11 @@ use crate::ServerApi;
 use crate::read::{ReadOptions, ReadResult, barrier, read};
 
 /// The minimum time between two evaluations of a blocking query. In a large fleet, some site is always changing.
-const BATCH_DELAY: Duration = Duration::from_millis(500);
+const QUERY_RERUN_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-const CAUSES_MAX: usize = 50;
-const SITES_PER_CAUSE_MAX: usize = 10;
-const VERSIONS_MAX: usize = 20;
+const PROBLEM_CAUSES_MAX: usize = 50;
+const SITES_PER_PROBLEM_CAUSE_MAX: usize = 10;
+const LISTED_AGENT_VERSIONS_MAX: usize = 20;
 
 /// Runs a query. A blocking query first waits for its result to change.
 async fn run_blocking_query<T: PartialEq>(
@@ -43,7 +46,7 @@ async fn run_blocking_query<T: PartialEq>(
         let (index, first) = evaluate();
         let _waiting = api.metrics.track_blocking_query();
         while index == options.index && Instant::now() < deadline {
-            let earliest = Instant::now() + BATCH_DELAY;
+            let earliest = Instant::now() + QUERY_RERUN_INTERVAL_MIN;
             tokio::select! {
                 biased;
                 () = sleep_until(deadline) => break,
@@ -106,7 +109,7 @@ fn parse_query(request: &Request, options: &ReadOptions) -> Result<SiteQuery, Ap
         service: parse_optional_parameter(request, "service", "a service name", |name| {
             (!name.is_empty()).then(|| name.to_owned())
         })?,
-        cause: parse_optional_parameter(request, "cause", "KIND:NAME, such as service:web", Cause::parse)?,
+        cause: parse_optional_parameter(request, "cause", "KIND:NAME, such as service:web", ProblemCause::parse)?,
         filter: Some(filter.map_err(ApiError::bad_request)?),
     })
 }
@@ -119,7 +122,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     })?;
     let after = request.parameter("after").unwrap_or_default();
     let page = || {
-        let mut sites = api.fleet.site_states();
+        let mut sites = api.fleet.site_overviews();
         sites.retain(|site| query.matches(site));
         let total = sites.len();
         let page = sites.into_iter().skip_while(|site| site.name.as_str() <= after).take(limit.unwrap_or(usize::MAX));
@@ -128,7 +131,7 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
     let found = run_blocking_query(api, &options, page).await?;
     let (total, sites) = &found.value;
     let views: Vec<SiteDetails> =
-        sites.iter().map(|site| api.fleet.build_site_view(site, |name| query.selects_service(name))).collect();
+        sites.iter().map(|site| api.fleet.build_site_details(site, |name| query.selects_service(name))).collect();
     let mut response = found.json(api, request, &views);
     response.set_header("x-lictor-total", &total.to_string());
     Ok(response)
@@ -137,29 +140,29 @@ pub(super) async fn list(api: &ServerApi, request: &Request) -> Result<Response,
 pub(super) async fn show(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     request.require(Access::Read, Resource::Operator)?;
     let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, || {
-        api.fleet.site_state(request.path_after_pattern())
+        api.fleet.site_overview(request.path_after_route())
     })
     .await?;
     let site = found
         .value
         .as_ref()
-        .ok_or_else(|| super::api_error(ChangeError::Unknown(request.path_after_pattern().into())))?;
-    Ok(found.json(api, request, &api.fleet.build_site_view(site, |_| true)))
+        .ok_or_else(|| super::api_error(SiteChangeError::Unknown(request.path_after_route().into())))?;
+    Ok(found.json(api, request, &api.fleet.build_site_details(site, |_| true)))
 }
 
 pub(super) async fn show_fleet_summary(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let current = || summarize(&api.fleet.site_states(), api.store.read(State::is_hub));
+    let current = || summarize(&api.fleet.site_overviews(), api.store.read(State::is_hub));
     let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, current).await?;
     Ok(found.json(api, request, &found.value))
 }
 
-pub(super) async fn list_limits(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let current = || LimitGroup::of_sites(&api.fleet.site_states());
+pub(super) async fn list_site_limits(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let current = || SitesWithSameLimits::group_sites(&api.fleet.site_overviews());
     let found = run_blocking_query(api, &ReadOptions::parse(api, request)?, current).await?;
     Ok(found.json(api, request, &found.value))
 }
 
-fn summarize(sites: &[SiteState], is_hub: bool) -> FleetSummary {
+fn summarize(sites: &[SiteOverview], is_hub: bool) -> FleetSummary {
     let mut summary = FleetSummary { is_hub, ..FleetSummary::default() };
     let mut versions: BTreeMap<&str, usize> = BTreeMap::new();
     for site in sites {
@@ -179,17 +182,18 @@ fn summarize(sites: &[SiteState], is_hub: bool) -> FleetSummary {
     }
     let mut versions: Vec<_> = versions.into_iter().collect();
     versions.sort_by_key(|(_, count)| Reverse(*count));
-    summary.versions = versions.into_iter().take(VERSIONS_MAX).map(|(name, count)| (name.to_owned(), count)).collect();
+    summary.versions =
+        versions.into_iter().take(LISTED_AGENT_VERSIONS_MAX).map(|(name, count)| (name.to_owned(), count)).collect();
     let groups = group_by_cause(sites);
     FleetSummary {
         cause_count: groups.len(),
-        causes: groups.iter().take(CAUSES_MAX).map(cause_view).collect(),
+        causes: groups.iter().take(PROBLEM_CAUSES_MAX).map(problem_cause_view).collect(),
         ..summary
     }
 }
 
-fn cause_view(group: &CauseGroup<'_>) -> CauseView {
-    let listed = || group.sites.iter().take(SITES_PER_CAUSE_MAX);
+fn problem_cause_view(group: &SitesWithSameCause<'_>) -> CauseView {
+    let listed = || group.sites.iter().take(SITES_PER_PROBLEM_CAUSE_MAX);
     CauseView {
         id: group.cause.to_string(),
         kind: group.cause.kind,
@@ -198,7 +202,7 @@ fn cause_view(group: &CauseGroup<'_>) -> CauseView {
         site_count: group.sites.len(),
         sites: listed().map(|site| site.name.clone()).collect(),
         since: timestamp(group.since_ms),
-        since_revision: group.most_common_onset_revision().map(|(revision, _)| revision),
+        since_revision: group.most_suspected_revision().map(|(revision, _)| revision),
         detail: listed().find_map(|site| group.cause.detail(site.last_report()?)).unwrap_or_default().to_owned(),
     }
 }

@@ -4,7 +4,7 @@
 //! sites until it is listed. Catalog writes are excluded because a site could register any address and open a mesh
 //! tunnel to it. Transactions are excluded because their errors reveal which keys exist.
 
-use agent_cluster::acl::{is_delegated, is_from_site};
+use agent_cluster::acl::{is_delegated_token, is_site_request_token};
 use agent_core::state::{State, plugin};
 use agent_http::message::authorize::PERMISSION_DENIED_MESSAGE;
 use agent_http::message::{ApiError, Request};
@@ -37,12 +37,15 @@ const ROUTES_OPEN_TO_SITES: &[(&str, &str)] = &[
     ("GET", "/v1/plugins"),
 ];
 
-/// Rejects a request that came over a site connection unless its route is open to that caller.
+/// Restricts the requests that arrive over a site connection.
+///
+/// A site may call only the routes in `ROUTES_OPEN_TO_SITES`. A hub may call other routes too, but may not change the
+/// version of a plugin that the site itself declares. Neither may use ACL bootstrap or login.
 pub(crate) fn require_route_open_to_site(api: &ServerApi, request: &Request, route: &Route) -> Result<(), ApiError> {
     let token = request.authorizer.token();
     // Reject ACL bootstrap and login, because they issue tokens without requiring any permission and would bypass
     // `wan.hub_policy`.
-    if is_delegated(token) && route.right == RoutePermission::Nothing && route.pattern.starts_with("/v1/acl/") {
+    if is_delegated_token(token) && route.right == RoutePermission::Nothing && route.pattern.starts_with("/v1/acl/") {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
             format!(
@@ -51,15 +54,15 @@ pub(crate) fn require_route_open_to_site(api: &ServerApi, request: &Request, rou
             ),
         ));
     }
-    if !is_from_site(token) {
+    if !is_site_request_token(token) {
         match (route.method.as_str(), route.pattern) {
             ("PUT" | "DELETE", "/v1/plugin/name/") => {
-                check_key_write(api, request, &plugin::plugin_version_key(request.path_after_pattern()))?
+                authorize_plugin_version_change(api, request, &plugin::plugin_version_key(request.path_after_route()))?
             }
             ("DELETE", "/v1/kv/") if request.has_parameter("recurse") => {
-                check_tree_deletion(api, request, request.path_after_pattern())?
+                check_recursive_kv_delete(api, request, request.path_after_route())?
             }
-            ("PUT" | "DELETE", "/v1/kv/") => check_key_write(api, request, request.path_after_pattern())?,
+            ("PUT" | "DELETE", "/v1/kv/") => authorize_plugin_version_change(api, request, request.path_after_route())?,
             _ => {}
         }
         return Ok(());
@@ -86,9 +89,10 @@ pub(crate) fn require_route_open_to_site(api: &ServerApi, request: &Request, rou
     Ok(())
 }
 
-/// Rejects a hub's write to the KV key that selects a plugin's version, if the site itself declares that plugin.
-pub(crate) fn check_key_write(api: &ServerApi, request: &Request, key: &str) -> Result<(), ApiError> {
-    match key.strip_prefix(plugin::KEY_PREFIX).filter(|_| is_delegated(request.authorizer.token())) {
+/// Stops a hub from changing the version of a plugin that the site itself declares. The KV key `lictor/plugins/<name>`
+/// selects that version, so the hub may not write that key.
+pub(crate) fn authorize_plugin_version_change(api: &ServerApi, request: &Request, key: &str) -> Result<(), ApiError> {
+    match key.strip_prefix(plugin::KEY_PREFIX).filter(|_| is_delegated_token(request.authorizer.token())) {
         Some(name) if !api.fleet.hub_may_replace_plugin(name) => {
             let message = format!(
                 "{PERMISSION_DENIED_MESSAGE}: the hub may not replace the plugin {name:?} of datacenter {}: assign the plugin in the \
@@ -101,10 +105,11 @@ pub(crate) fn check_key_write(api: &ServerApi, request: &Request, key: &str) -> 
     }
 }
 
-/// Rejects a hub's recursive delete of `prefix` if it covers a key that [`check_key_write`] protects. Deleting such a
-/// key would switch the plugin to its newest version.
-pub(crate) fn check_tree_deletion(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
-    if !is_delegated(request.authorizer.token()) {
+/// Applies [`authorize_plugin_version_change`] before a recursive delete of `prefix`, to each key under it that selects
+/// a plugin's version. Without its key, a plugin switches to its newest version, so deleting the key changes the
+/// version just as writing it does.
+pub(crate) fn check_recursive_kv_delete(api: &ServerApi, request: &Request, prefix: &str) -> Result<(), ApiError> {
+    if !is_delegated_token(request.authorizer.token()) {
         return Ok(());
     }
     let keys = api
@@ -113,5 +118,5 @@ pub(crate) fn check_tree_deletion(api: &ServerApi, request: &Request, prefix: &s
         .value
         .into_iter()
         .map(|found| plugin::plugin_version_key(&found.plugin.name));
-    keys.filter(|key| key.starts_with(prefix)).try_for_each(|key| check_key_write(api, request, &key))
+    keys.filter(|key| key.starts_with(prefix)).try_for_each(|key| authorize_plugin_version_change(api, request, &key))
 }

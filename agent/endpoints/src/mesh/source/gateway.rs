@@ -9,11 +9,11 @@ use agent_core::pressure::Level;
 use agent_proxy::{Endpoint, GatewaySource, LeafCertificate};
 use tokio::sync::watch;
 
-use super::AgentSource;
+use super::AgentProxySource;
 
-impl GatewaySource for AgentSource {
+impl GatewaySource for AgentProxySource {
     fn snapshot(&self, kind: &str, name: &str) -> BlockingQuery<Snapshot> {
-        self.with_saved_restrictions(&["gateway", kind, name], self.forwarded.gateway_snapshot(kind, name))
+        self.save_results_as_restrictions(&["gateway", kind, name], self.forwarded.gateway_snapshot(kind, name))
     }
 
     fn external_instances(&self, service: &str) -> BlockingQuery<Vec<Endpoint>> {
@@ -28,15 +28,15 @@ impl GatewaySource for AgentSource {
     /// may hold a certificate with outdated names.
     fn listener_certificate(&self, gateway: &str) -> BlockingQuery<LeafCertificate> {
         let query = self.leaf_query(Some(Arc::new(LeafCertificates::default())), gateway);
-        self.with_saved_restrictions(&["listener certificate", gateway], query)
+        self.save_results_as_restrictions(&["listener certificate", gateway], query)
     }
 
     fn is_local_port_forbidden(&self, service: &str, port: u16) -> bool {
-        self.api.local.view().is_port_closed_to_gateways(service, port)
+        self.api.local.view().is_forbidden_gateway_target(service, port)
     }
 
     fn shedding_level(&self) -> Option<watch::Receiver<Level>> {
-        self.api.shedding.subscribe()
+        self.api.shedding.subscribe_to_level()
     }
 
     fn record_input(&self, bytes: u64) {

@@ -7,16 +7,16 @@
 
 mod gateway;
 pub(super) mod queries;
-mod saved;
+mod saved_queries;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::{BlockingQuery, Error, Response};
-use agent_cluster::acl::TokenUse;
+use agent_cluster::acl::TokenPurpose;
 use agent_cluster::mesh::LeafCertificates;
 use agent_cluster::rpc::frame::ProxyAddress;
-use agent_core::last_known::Class;
+use agent_core::last_known::SavedResultKind;
 use agent_core::mesh::Kind;
 use agent_core::mesh::authorization::Connection;
 use agent_core::mesh::chain::{Chain, Destination};
@@ -27,56 +27,59 @@ use agent_core::state::tables::Index;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Resource};
-use agent_proxy::{Endpoint, HostDependencies, HttpSource, LeafCertificate, ProxySource, RemoteDialer};
+use agent_proxy::{Endpoint, HttpSource, LeafCertificate, ProxyDependencies, ProxySource, RemoteDialer};
 use agent_runtime::env::{BoxFuture, Stream};
 
-use self::queries::{ChainQuery, InstancesQuery, IntentionsQuery, PolicyQuery, Query, SettingsQuery};
-use super::authority::read_ca;
+use self::queries::{ChainQuery, ConfigEntryQuery, InboundPolicyQuery, InstancesQuery, IntentionsQuery, Query};
+use super::ca::read_ca;
 use super::settings::connection_policy;
 use super::{issuer, require};
-use crate::identify::{UNRESOLVED_TOKEN_MESSAGE, local_authorizer, resolve_authorizer};
-use crate::own_api::OwnApi;
+use crate::in_process_api::InProcessApi;
 use crate::read::{Consistency, ReadOptions, barrier};
+use crate::token_resolution::{UNRESOLVED_TOKEN_MESSAGE, resolve_authorizer, resolve_authorizer_on_any_agent};
 use crate::{Api, ServerApi};
 
 type ResponseFuture<T> = BoxFuture<'static, Result<Response<T>, Error>>;
 
 /// A proxy's access to this agent's data, with one ACL token. Cheap to clone.
 #[derive(Clone)]
-pub struct AgentSource {
+pub struct AgentProxySource {
     api: Arc<Api>,
     token: Arc<str>,
     forwarded: HttpSource,
 }
 
-impl AgentSource {
+impl AgentProxySource {
     /// A source for a service's token. An empty token stands for the agent's current default token.
-    pub fn new(api: Arc<Api>, token: &str) -> AgentSource {
-        let forwarded = HttpSource(OwnApi::new(Arc::clone(&api)).with_token(token).client());
-        AgentSource { api, token: token.into(), forwarded }
+    pub fn new(api: Arc<Api>, token: &str) -> AgentProxySource {
+        let forwarded = HttpSource(InProcessApi::new(Arc::clone(&api)).with_token(token).client());
+        AgentProxySource { api, token: token.into(), forwarded }
     }
 
     /// Everything that a proxy or gateway with this token needs from the agent.
-    pub fn into_host(self) -> HostDependencies {
+    pub fn into_proxy_dependencies(self) -> ProxyDependencies {
         let (env, metrics, source) = (self.api.env.clone(), Arc::clone(&self.api.proxies), Arc::new(self));
-        HostDependencies { env, source: source.clone(), dialer: Some(source), metrics }
+        ProxyDependencies { env, source: source.clone(), dialer: Some(source), metrics }
     }
 
     fn token(&self) -> String {
-        if self.token.is_empty() { self.api.access.token(TokenUse::Default) } else { self.token.to_string() }
+        if self.token.is_empty() { self.api.access.token(TokenPurpose::Default) } else { self.token.to_string() }
     }
 
-    /// Returns this agent's server API. Returns `None` on a client agent, and on a server that defers to the leader
-    /// because of a disk fault.
+    /// Returns this agent's server API. Returns `None` on a client agent, and on a server that forwards requests to the
+    /// leader because it cannot write to its own disk.
     fn server(&self) -> Option<&Arc<ServerApi>> {
         match &*self.api {
-            Api::Server(server) if server.consensus.leader_during_disk_fault().is_none() => Some(server),
+            Api::Server(server) if server.consensus.leader_if_local_disk_is_faulty().is_none() => Some(server),
             Api::Server(_) | Api::Client(_) => None,
         }
     }
 
-    /// The filter that omits this node from a query for failed nodes. After a network outage, the catalog briefly lists
-    /// this node as failed, although the node's connections still work.
+    /// Returns a filter expression that excludes this agent's node.
+    ///
+    /// Proxies watch for instances on failed nodes. After a network outage, the catalog briefly lists this agent's own
+    /// node as failed, although connections to the node still work. The filter keeps the node's instances out of that
+    /// watch.
     fn other_nodes_filter(&self) -> String {
         format!("Node.Node != {:?}", self.api.identity.node_name)
     }
@@ -95,8 +98,11 @@ impl AgentSource {
         })
     }
 
-    /// Returns a query that calls `read` if the state is available locally, and uses `forwarded` otherwise. A server
-    /// decides again for each request, because its disk may stop accepting writes at any time.
+    /// Builds a blocking query that calls `read` if the state is available locally. Otherwise it uses `forwarded`,
+    /// which asks another server.
+    ///
+    /// A server stops using its own state when its disk no longer accepts writes. That can happen at any time, so on a
+    /// server each fetch chooses between `read` and `forwarded` again.
     fn read_or_forward<T: Send + 'static>(
         &self,
         forwarded: BlockingQuery<T>,
@@ -145,8 +151,8 @@ impl AgentSource {
     }
 
     async fn require_service_write(&self, token: &str, service: &str) -> Result<(), ApiError> {
-        let authorizer = local_authorizer(&self.api, token).await?;
-        if authorizer.resolved_permissions().is_some_and(|token| token.is_unresolved()) {
+        let authorizer = resolve_authorizer_on_any_agent(&self.api, token).await?;
+        if authorizer.resolved_token().is_some_and(|token| token.is_denied_by_down_policy()) {
             return Err(ApiError::internal(format!("{UNRESOLVED_TOKEN_MESSAGE} while the servers are unreachable")));
         }
         require(&authorizer, Access::Write, Resource::Service(service))
@@ -160,27 +166,28 @@ async fn read_roots(server: Arc<ServerApi>, index: Index, wait: Duration) -> Res
     Ok(Response { index: found.index, value: trusted.map(|root| root.certificate.clone()).collect() })
 }
 
-impl ProxySource for AgentSource {
+impl ProxySource for AgentProxySource {
     fn leaf(&self, service: &str) -> BlockingQuery<LeafCertificate> {
-        self.with_saved_restrictions(&["leaf", service], self.leaf_query(None, service))
+        self.save_results_as_restrictions(&["leaf", service], self.leaf_query(None, service))
     }
 
     fn roots(&self) -> BlockingQuery<Vec<String>> {
         let query = self.read_or_forward(self.forwarded.roots(), |server, _, index, wait| {
             Box::pin(read_roots(server, index, wait))
         });
-        self.with_saved_restrictions(&["roots"], query)
+        self.save_results_as_restrictions(&["roots"], query)
     }
 
     fn settings(&self, kind: Kind, name: &str) -> BlockingQuery<ProxySettings> {
-        let query = self.watch(SettingsQuery { kind, name: name.to_owned() }, self.forwarded.config_entry(kind, name));
-        self.with_saved_restrictions(&["config entry", kind.name(), name], query)
+        let query =
+            self.watch(ConfigEntryQuery { kind, name: name.to_owned() }, self.forwarded.config_entry(kind, name));
+        self.save_results_as_restrictions(&["config entry", kind.name(), name], query)
             .map(|entry| ProxySettings::read(&entry))
     }
 
     fn chain(&self, service: &str, datacenter: &str) -> BlockingQuery<Chain> {
         let query = ChainQuery { service: service.to_owned(), datacenter: datacenter.to_owned() };
-        self.with_saved_restrictions(
+        self.save_results_as_restrictions(
             &["chain", service, datacenter],
             self.watch(query, self.forwarded.chain(service, datacenter)),
         )
@@ -220,8 +227,8 @@ impl ProxySource for AgentSource {
             endpoints.sort();
             (service, datacenter, endpoints)
         });
-        self.save(
-            Class::ProxyInstances,
+        self.save_results(
+            SavedResultKind::ProxyInstances,
             &["prepared query", name],
             query,
             |(_, _, endpoints)| !endpoints.is_empty(),
@@ -233,8 +240,8 @@ impl ProxySource for AgentSource {
     }
 
     fn inbound_policy(&self, service: &str) -> BlockingQuery<Option<InboundPolicy>> {
-        let query = self.watch(PolicyQuery(service.to_owned()), self.forwarded.inbound_policy(service));
-        self.with_saved_restrictions(&["inbound policy", service], query)
+        let query = self.watch(InboundPolicyQuery(service.to_owned()), self.forwarded.inbound_policy(service));
+        self.save_results_as_restrictions(&["inbound policy", service], query)
     }
 
     fn intention_changes(&self, service: &str) -> BlockingQuery<()> {
@@ -272,7 +279,7 @@ impl ProxySource for AgentSource {
     }
 }
 
-impl RemoteDialer for AgentSource {
+impl RemoteDialer for AgentProxySource {
     fn reaches(&self, target: RemoteTarget<'_>) -> bool {
         match target {
             RemoteTarget::Datacenter(name) => {

@@ -9,7 +9,7 @@ use agent_core::mesh::Kind;
 use agent_core::mesh::chain::{Chain, ChainRequest, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::namespaced::NamespacedName;
-use agent_core::state::catalog::{HealthInstance, Listing, Near};
+use agent_core::state::catalog::{CatalogListing, DistanceOrder, HealthInstance};
 use agent_core::state::tables::{Collection, Index, Status};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
@@ -19,13 +19,13 @@ use agent_proxy::Endpoint;
 use serde_json::Value;
 
 use crate::ServerApi;
-use crate::identify::{permissions_changed, permissions_fingerprint, resolve_authorizer};
 use crate::mesh::chain::read_chain;
 use crate::mesh::config_entry::read_entry;
-use crate::mesh::inbound::read_policy;
+use crate::mesh::inbound::read_inbound_policy;
 use crate::mesh::require;
 use crate::mesh::settings::connection_policy;
 use crate::read::{ReadOptions, ReadResult, read};
+use crate::token_resolution::{permissions_fingerprint, resolve_authorizer, wait_for_permission_change};
 
 /// A read of the replicated state on behalf of a token.
 pub(super) trait Query: Send + Sync + 'static {
@@ -52,11 +52,11 @@ pub(super) async fn run<Q: Query>(
     let mut options = ReadOptions::blocking(index, wait);
     let mut token = Box::pin(resolve_authorizer(api, secret)).await?;
     loop {
-        options.index_min = token.resolved_permissions().map_or(0, |resolved| resolved.modify_index);
+        options.index_min = token.resolved_token().map_or(0, |resolved| resolved.modify_index);
         let result = tokio::select! {
             biased;
             result = query.read(api, &token, &options) => Some(result),
-            () = permissions_changed(api, &token), if options.index > 0 => None,
+            () = wait_for_permission_change(api, &token), if options.index > 0 => None,
         };
         let before = permissions_fingerprint(&token);
         if options.index > 0 {
@@ -74,12 +74,12 @@ fn config_entry_topics() -> Vec<Topic> {
 }
 
 /// The in-process equivalent of `/v1/config/KIND/NAME`.
-pub(super) struct SettingsQuery {
+pub(super) struct ConfigEntryQuery {
     pub kind: Kind,
     pub name: String,
 }
 
-impl Query for SettingsQuery {
+impl Query for ConfigEntryQuery {
     type Value = Value;
 
     async fn read(
@@ -114,9 +114,9 @@ impl Query for ChainQuery {
 }
 
 /// The in-process equivalent of `/v1/internal/connect/policy/SERVICE`.
-pub(super) struct PolicyQuery(pub String);
+pub(super) struct InboundPolicyQuery(pub String);
 
-impl Query for PolicyQuery {
+impl Query for InboundPolicyQuery {
     type Value = Option<InboundPolicy>;
 
     async fn read(
@@ -125,12 +125,12 @@ impl Query for PolicyQuery {
         token: &Authorizer,
         options: &ReadOptions,
     ) -> Result<ReadResult<Option<InboundPolicy>>, ApiError> {
-        Ok(read_policy(api, token, options, connection_policy(api), &self.0).await?.map(Some))
+        Ok(read_inbound_policy(api, token, options, connection_policy(api), &self.0).await?.map(Some))
     }
 }
 
-/// The in-process equivalent of `/v1/connect/intentions/match` for a destination. Returns only the index, not the
-/// intentions.
+/// The in-process equivalent of `/v1/connect/intentions/match` for a destination. The query only detects changes, so
+/// its result has an index but no intentions.
 pub(super) struct IntentionsQuery(pub String);
 
 impl Query for IntentionsQuery {
@@ -145,7 +145,7 @@ impl Query for IntentionsQuery {
         let service = NamespacedName::parse(&self.0).map_err(ApiError::bad_request)?;
         require(token, Access::Read, Resource::Intention(&service.name))?;
         let query =
-            |state: &State| QueryResult { index: state.documents_change_index(Collection::ConfigEntry), value: () };
+            |state: &State| QueryResult { index: state.last_document_change_index(Collection::ConfigEntry), value: () };
         read(api, options, config_entry_topics, query).await
     }
 }
@@ -176,17 +176,17 @@ pub(in crate::mesh) async fn read_instances(
     destination: &Destination,
 ) -> Result<ReadResult<Vec<HealthInstance>>, ApiError> {
     let Destination { service, filter, only_passing, .. } = destination;
-    let listing = Listing {
+    let listing = CatalogListing {
         datacenter: api.identity.datacenter.clone(),
         filter: Filter::compile(RecordKind::Health, filter).map_err(ApiError::internal)?,
-        near: Near::default(),
+        near: DistanceOrder::default(),
         node_meta: BTreeMap::new(),
         tags: Vec::new(),
         passing: *only_passing,
         authorizer: token,
     };
     let topics = || api.store.read(|state| state.mesh_topics(service));
-    read(api, options, topics, |state| listing.mesh_health(state, service)).await
+    read(api, options, topics, |state| listing.mesh_health_instances(state, service)).await
 }
 
 /// Returns the endpoint of an instance. The host defaults to the node's address.

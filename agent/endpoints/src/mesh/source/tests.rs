@@ -2,7 +2,7 @@
 
 use agent_api::{Call, Rejection};
 use agent_cluster::acl::{AccessControl, AccessSettings, AgentTokens};
-use agent_core::acl::Default as DefaultPolicy;
+use agent_core::acl::DefaultPolicy;
 use agent_core::level::{HIGHEST_SUPPORTED_LEVEL, raise_level_command};
 use agent_core::mesh::authority::SpiffeId;
 use agent_runtime::env::Env;
@@ -49,8 +49,8 @@ impl MeshFixture {
         world
     }
 
-    fn source(&self, token: &str) -> AgentSource {
-        AgentSource::new(Arc::clone(&self.api), token)
+    fn source(&self, token: &str) -> AgentProxySource {
+        AgentProxySource::new(Arc::clone(&self.api), token)
     }
 
     async fn put(&self, path: &str, body: Value) -> Value {
@@ -59,7 +59,7 @@ impl MeshFixture {
     }
 
     /// Creates a token with its own policy. Returns the secret and the policy's ID.
-    async fn token(&self, rules: &str) -> (String, String) {
+    async fn create_token_with_policy(&self, rules: &str) -> (String, String) {
         let policy = self.put("acl/policy", json!({"Name": self.api.env.uuid(), "Rules": rules})).await;
         let token = self.put("acl/token", json!({"Policies": [{"ID": policy["ID"]}]})).await;
         (json_string(&token["SecretID"]), json_string(&policy["ID"]))
@@ -76,7 +76,7 @@ fn db_destination() -> Destination {
 
 /// Runs a query in process and over HTTP, and asserts that the results agree. Returns the result; `None` for an error.
 async fn assert_same_result<T: PartialEq>(
-    source: &AgentSource,
+    source: &AgentProxySource,
     query: impl Fn(&dyn ProxySource) -> BlockingQuery<T>,
 ) -> Option<T> {
     let direct = query(source).next().await.map(|response| response.value);
@@ -89,7 +89,7 @@ async fn assert_same_result<T: PartialEq>(
 /// Compares the in-process and HTTP results of every query. The three returned flags show whether the token can read
 /// `db`'s leaf certificate, discovery chain and intentions. The last value is the number of instances that the token
 /// can see.
-async fn assert_in_process_matches_http(source: &AgentSource) -> (bool, bool, bool, Option<usize>) {
+async fn assert_in_process_matches_http(source: &AgentProxySource) -> (bool, bool, bool, Option<usize>) {
     assert!(assert_same_result(source, |source| source.roots()).await.is_some());
     for (kind, name) in [(Kind::ServiceDefaults, "DB"), (Kind::ProxyDefaults, "global"), (Kind::Mesh, "global")] {
         assert_same_result(source, |source| source.settings(kind, name)).await;
@@ -126,7 +126,7 @@ async fn in_process_queries_return_the_same_results_as_http_for_every_token() {
         ),
     ] {
         assert_eq!(
-            assert_in_process_matches_http(&world.source(&world.token(rules).await.0)).await,
+            assert_in_process_matches_http(&world.source(&world.create_token_with_policy(rules).await.0)).await,
             expected,
             "{rules}"
         );
@@ -134,14 +134,14 @@ async fn in_process_queries_return_the_same_results_as_http_for_every_token() {
     assert_eq!(assert_in_process_matches_http(&world.source("unknown")).await, (false, false, false, None));
     let default = world.source("");
     assert_eq!(assert_in_process_matches_http(&default).await, (false, false, false, Some(0)));
-    world.api.access.set_token(TokenUse::Default, &world.root);
+    world.api.access.set_token(TokenPurpose::Default, &world.root);
     assert_eq!(assert_in_process_matches_http(&default).await, (true, true, true, Some(2)));
 }
 
 #[tokio::test]
 async fn a_token_permission_change_applies_to_a_blocking_query_that_is_already_waiting() {
     let world = MeshFixture::new().await;
-    let (token, policy) = world.token(ALL_SERVICES_RULES).await;
+    let (token, policy) = world.create_token_with_policy(ALL_SERVICES_RULES).await;
     let source = world.source(&token);
     let (mut leaf, mut chain, mut instances) =
         (source.leaf("db"), source.chain("db", ""), source.instances(&db_destination()));
@@ -150,8 +150,9 @@ async fn a_token_permission_change_applies_to_a_blocking_query_that_is_already_w
     assert!(blocked.as_mut().now_or_never().is_none());
 
     world.put(&format!("acl/policy/{policy}"), json!({"Name": "nothing", "Rules": ""})).await;
-    // Change the CA's configuration, and then request `db`'s certificate with the root token. That puts a new
-    // certificate into the shared cache.
+    // The token has now lost its permissions. The leaf query is still blocked, so wake it with a new certificate:
+    // change the CA's configuration, and request the certificate with the root token. This works because all tokens
+    // share one certificate cache.
     source
         .server()
         .unwrap()

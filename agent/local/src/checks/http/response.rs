@@ -9,7 +9,7 @@ use std::io;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 use crate::checks::dial::go_style_os_error;
-use crate::checks::tail::Tail;
+use crate::checks::tail::TailBuffer;
 
 /// The maximum size of the status line and headers, in bytes.
 const HEAD_BYTES_MAX: u64 = 1 << 20;
@@ -155,11 +155,11 @@ fn escape_non_ascii(bytes: &[u8]) -> String {
 
 /// Reads the body that follows `head` into `tail`, up to a limit. An error stops the read and is not reported, because
 /// the status is already known.
-pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &Head, tail: &mut Tail) {
+pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &Head, tail: &mut TailBuffer) {
     let mut stream = stream.take(BODY_BYTES_MAX);
     match head.body {
-        BodyFraming::Length(length) => copy_to_tail(&mut stream, length, tail).await,
-        BodyFraming::UntilClosed => copy_to_tail(&mut stream, u64::MAX, tail).await,
+        BodyFraming::Length(length) => read_into_tail_buffer(&mut stream, length, tail).await,
+        BodyFraming::UntilClosed => read_into_tail_buffer(&mut stream, u64::MAX, tail).await,
         BodyFraming::Chunks => loop {
             let mut line = Vec::new();
             if read_line(&mut stream, &mut line).await.is_err() {
@@ -170,7 +170,7 @@ pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &H
             let size = String::from_utf8_lossy(&line);
             let size = size.split(';').next().unwrap_or_default().trim();
             match u64::from_str_radix(size, 16) {
-                Ok(size @ 1..) => copy_to_tail(&mut stream, size, tail).await,
+                Ok(size @ 1..) => read_into_tail_buffer(&mut stream, size, tail).await,
                 _ if size.is_empty() && !line.is_empty() => {}
                 _ => return,
             }
@@ -178,7 +178,7 @@ pub(super) async fn read_body(stream: &mut (impl AsyncBufRead + Unpin), head: &H
     }
 }
 
-async fn copy_to_tail(stream: &mut (impl AsyncBufRead + Unpin), length: u64, tail: &mut Tail) {
+async fn read_into_tail_buffer(stream: &mut (impl AsyncBufRead + Unpin), length: u64, tail: &mut TailBuffer) {
     let mut stream = stream.take(length);
     while let Ok(bytes @ [_, ..]) = stream.fill_buf().await {
         tail.push(bytes);
@@ -195,7 +195,7 @@ mod tests {
     async fn read(answer: &[u8]) -> Result<(String, Option<String>, String), String> {
         let mut stream = answer;
         let head = read_head(&mut stream).await?;
-        let mut tail = Tail::new(100);
+        let mut tail = TailBuffer::new(100);
         read_body(&mut stream, &head, &mut tail).await;
         Ok((head.status, head.location, tail.text()))
     }

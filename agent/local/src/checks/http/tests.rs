@@ -1,11 +1,11 @@
 //! Tests of HTTP checks against devices that send malformed responses. Go's client accepts these responses, but hyper's
-//! client rejects them. Checks that pass here also pass in Consul.
+//! client rejects them. If a test here expects a check to pass, the same check passes in Consul.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use agent_core::health::spec::{CheckKind, CheckSpec, Outcome, TlsOptions};
+use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec, TlsOptions};
 use agent_core::state::tables::Status;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -17,12 +17,12 @@ use crate::checks::{Prober, SystemProber};
 /// A mock HTTP device that stops when dropped.
 struct Device {
     port: u16,
-    /// The heads of all requests received.
+    /// The request line and headers of each request received.
     seen: Arc<Mutex<Vec<String>>>,
     _loop: JoinSet<()>,
 }
 
-/// Starts a device on all local addresses. `answer` maps a request line to the response.
+/// Starts a mock HTTP server that listens on all local addresses. `answer` maps a request line to the response.
 async fn start_mock_device(answer: impl Fn(&str) -> Vec<u8> + Send + 'static) -> Device {
     let listener = TcpListener::bind("0.0.0.0:0").await.expect("a free port");
     let port = listener.local_addr().expect("it is bound").port();
@@ -54,7 +54,7 @@ impl Device {
     }
 }
 
-async fn run_http_check(url: &str, header: &[(&str, &str)]) -> Outcome {
+async fn run_http_check(url: &str, header: &[(&str, &str)]) -> CheckOutcome {
     let header = header.iter().map(|(name, value)| ((*name).to_owned(), vec![(*value).to_owned()]));
     let kind = CheckKind::Http {
         url: url.to_owned(),
@@ -75,7 +75,7 @@ async fn an_http_check_passes_despite_malformed_response_headers() {
         let device = start_mock_device(move |_| answer.clone()).await;
         let url = device.url("/");
         let output = format!("HTTP GET {url}: 200 OK Output: hi");
-        assert_eq!(run_http_check(&url, &[]).await, Outcome { status: Status::Passing, output }, "{headers:.20?}");
+        assert_eq!(run_http_check(&url, &[]).await, CheckOutcome { status: Status::Passing, output }, "{headers:.20?}");
     }
 }
 
@@ -155,7 +155,7 @@ async fn a_redirect_to_another_host_drops_credentials() {
 }
 
 #[test]
-fn passwords_may_have_percent_signs() {
+fn url_credentials_are_percent_decoded_and_invalid_escapes_are_kept() {
     for (written, meant) in [("us%40er:p%3aw", "us@er:p:w"), ("u:100%", "u:100%"), ("u:%zz%+4%", "u:%zz%+4%")] {
         assert_eq!(percent_decode_credentials(written), meant.as_bytes(), "{written}");
     }

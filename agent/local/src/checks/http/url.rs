@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loosely_written_url_is_parsed_into_a_valid_request_target() {
+    fn lenient_url_parsing_yields_a_valid_request_target() {
         for (text, host, target) in [
             ("http://h", "h", "/"),
             ("HTTP://h:80/a", "h:80", "/a"),

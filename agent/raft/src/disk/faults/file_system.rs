@@ -11,8 +11,8 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt};
 use redb::StorageBackend;
 
-use crate::disk::directory::{BLOCK_BYTES, Dir, Directory, File, Mode};
-use crate::disk::file::{FileDisk, Tuning};
+use crate::disk::directory::{BLOCK_BYTES, Dir, Directory, File, OpenMode};
+use crate::disk::file::{DiskTuning, FileDisk};
 use crate::disk::open::{OnDamage, OpenError};
 
 #[derive(Debug, Default)]
@@ -20,7 +20,8 @@ struct Inode {
     bytes: Vec<u8>,
     /// The lengths that the file has had since its last sync.
     lengths: Vec<usize>,
-    /// The last synced content of each block that has been written since the last sync, by offset.
+    /// The blocks that were written since the last sync, by offset. Each value is the content that the block had at
+    /// that sync.
     dirty: BTreeMap<usize, Vec<u8>>,
 }
 
@@ -124,7 +125,7 @@ impl FileSystem {
     /// Opens a `FileDisk` on these files, with its real writer thread.
     pub async fn open_disk(&self, commit_pause: Duration) -> Result<Arc<FileDisk>, OpenError> {
         let dir = self.dir();
-        FileDisk::start(|| Ok(dir), Tuning { commit_pause, ..Tuning::default() }, OnDamage::Fail).await
+        FileDisk::start(|| Ok(dir), DiskTuning { commit_pause, ..DiskTuning::default() }, OnDamage::Fail).await
     }
 
     /// Allows `operations` more changes and syncs, and then fails every later change and sync.
@@ -153,7 +154,7 @@ impl FileSystem {
         self.volume().capacity_bytes = Some(capacity_bytes);
     }
 
-    /// Starts `fault` after `operations` more changes and syncs.
+    /// Makes `fault` start after a countdown of `operations`. Each change and each sync counts as one operation.
     pub fn fail_after(&self, fault: Fault, operations: u64) {
         self.volume().fault = Some((fault, operations));
     }
@@ -242,9 +243,9 @@ impl Directory for FileSystem {
         Path::new("raft").join(name)
     }
 
-    fn open(&self, name: &str, mode: Mode) -> io::Result<File> {
+    fn open(&self, name: &str, mode: OpenMode) -> io::Result<File> {
         let mut volume = self.volume();
-        if mode == Mode::Create {
+        if mode == OpenMode::Create {
             let inode = volume.inodes.len();
             volume.inodes.push(Inode::default());
             let inode = *volume.begin_directory_change()?.entry(name.to_owned()).or_insert(inode);

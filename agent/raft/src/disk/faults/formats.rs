@@ -11,9 +11,9 @@ use rand::rngs::SmallRng;
 use super::file_system::FileSystem;
 use crate::disk::backend::PassthroughFile;
 use crate::disk::database::{self, META, open_redb, read_meta};
-use crate::disk::directory::Mode;
+use crate::disk::directory::OpenMode;
 use crate::disk::open::{self, BASE_FORMAT_VERSION, FORMAT_VERSION, OnDamage, OpenError};
-use crate::disk::verify::Inspection;
+use crate::disk::verify::DirectoryInspector;
 use crate::disk::{Bytes, DiskState, Op, checksum, journal, legacy, manifest};
 
 fn golden_directory(name: &str) -> FileSystem {
@@ -33,7 +33,7 @@ fn read_stored_contents(files: &FileSystem) -> Result<(DiskState, Vec<Bytes>, Op
 }
 
 fn legacy_database(files: &FileSystem) -> redb::Database {
-    open_redb(PassthroughFile(files.dir().open(legacy::LEGACY_DATABASE_FILE_NAME, Mode::Write).unwrap()), 1 << 20)
+    open_redb(PassthroughFile(files.dir().open(legacy::LEGACY_DATABASE_FILE_NAME, OpenMode::Write).unwrap()), 1 << 20)
         .unwrap()
 }
 
@@ -114,11 +114,11 @@ fn migration_fails_without_writing_anything_if_the_old_files_are_damaged() {
 }
 
 #[test]
-fn a_damaged_journal_of_format_3_can_be_salvaged() {
+fn a_log_in_disk_format_3_can_be_salvaged_after_journal_damage() {
     let files = golden_directory("format-3");
     files.flip_bits_in(journal::JOURNAL_FILE_NAME, "value 110");
 
-    let (first, last) = Inspection { dir: files.dir() }.salvage(true).unwrap().lost.unwrap();
+    let (first, last) = DirectoryInspector { dir: files.dir() }.salvage(true).unwrap().lost.unwrap();
 
     assert!(last - first + 1 >= 90);
     assert_eq!(
@@ -179,7 +179,7 @@ fn a_repair_does_not_change_the_format_version() {
     open::open(&files.dir(), 1 << 20, OnDamage::Fail).unwrap().write([Op::Format(5)]).unwrap();
 
     let old = manifest::read(&files.dir()).unwrap();
-    crate::disk::repair::reset(&files.dir(), old.as_ref()).unwrap();
+    crate::disk::repair::reset_log(&files.dir(), old.as_ref()).unwrap();
 
     assert_eq!(manifest_formats(&files), [Some(5); 2]);
 }

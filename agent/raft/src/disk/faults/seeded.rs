@@ -13,10 +13,10 @@ use super::file_system::Fault;
 use super::world::SimulatedCluster;
 use crate::ReadMode;
 use crate::disk::verify::Finding;
-use crate::disk::{Integrity, journal, rebuild};
+use crate::disk::{LogIntegrity, journal, rebuild};
 
 #[test]
-fn a_single_server_returns_correct_data_or_an_error() {
+fn a_single_server_with_damaged_files_returns_correct_data_or_reports_the_damage() {
     run_seeds(run_single_server_scenario);
 }
 
@@ -63,7 +63,7 @@ async fn run_disk_outage_scenario(seed: u64, servers: usize) -> &'static str {
         assert!(world.server(0).leadership().is_self && world.missing_writes(0).is_empty(), "{fault:?}");
     } else if victims.len() == 1 && !restarts {
         // The other servers keep accepting writes, even if the faulty server was the leader. Once the faulty server
-        // misses a write, that server stops using its local state.
+        // misses a write, it marks its state as stale and forwards requests to the leader.
         let (victim, other) = (world.server(victims[0]), (victims[0] + 1) % servers);
         world.files[victims[0]].fail_after(fault, 0);
         world.write(other, &[100_000]).await;
@@ -71,7 +71,10 @@ async fn run_disk_outage_scenario(seed: u64, servers: usize) -> &'static str {
         assert!(world.write(other, &[10]).await, "{fault:?}");
         sleep(Duration::from_secs(1)).await;
         if victim.inner.disk_fault().is_some() {
-            assert!(victim.inner.store.is_behind() && victim.leader_during_disk_fault().is_some(), "{fault:?}");
+            assert!(
+                victim.inner.store.is_behind_leader() && victim.leader_if_local_disk_is_faulty().is_some(),
+                "{fault:?}"
+            );
         }
     }
 
@@ -91,7 +94,7 @@ async fn run_disk_outage_scenario(seed: u64, servers: usize) -> &'static str {
 
 async fn run_single_server_scenario(seed: u64) -> &'static str {
     let mut world = SimulatedCluster::new(seed, 1).await;
-    // Power cuts without damage lose no data.
+    // Phase 1: a workload followed by power cuts, without any damaged file. No data may be lost.
     run_random_workload(&mut world).await;
     shut_down(&mut world, &[0]).await;
     maybe_cut_power_during_start(&mut world, 0).await;
@@ -100,7 +103,7 @@ async fn run_single_server_scenario(seed: u64) -> &'static str {
 
     run_random_workload(&mut world).await;
     shut_down(&mut world, &[0]).await;
-    let faults = damage(&mut world, 0);
+    let faults = damage_random_files(&mut world, 0);
     let findings = world.inspect(0).verify().unwrap();
     assert_eq!(world.files[0].written_bytes(), 0, "verification writes nothing");
     let is_damaged = findings.iter().any(|(_, finding)| matches!(finding, Finding::Damaged(_)));
@@ -139,12 +142,15 @@ async fn run_three_server_scenario(seed: u64) -> &'static str {
     }
     let stopping = if world.random.random_bool(0.7) { world.running_server_ids() } else { vec![victim] };
     shut_down(&mut world, &stopping).await;
-    damage(&mut world, victim);
+    damage_random_files(&mut world, victim);
     maybe_cut_power_during_start(&mut world, victim).await;
     world.start(victim).await.unwrap();
-    let found = world.server(victim).inner.log.initial_standing.integrity;
+    let found = world.server(victim).inner.log.initial_recovery_state.integrity;
 
-    // If `witness` is down, the other two servers must not elect a leader that lacks a write.
+    // `lagging` may have missed an acknowledged write while it was stopped, and `victim` may have lost the same write
+    // to disk damage. Only the third server, `witness`, is sure to have that write, and it may still be down. The other
+    // two form a quorum, but must not elect a leader without the write. Test this by starting `lagging` and sending it
+    // a new write.
     if !world.running_server_ids().contains(&lagging) {
         world.start(lagging).await.unwrap();
     }
@@ -160,14 +166,15 @@ async fn run_three_server_scenario(seed: u64) -> &'static str {
     world.start_all().await;
     world.converge().await;
 
-    // The server whose disk was damaged counts toward the quorum again.
+    // Stop `witness`, so that a quorum needs `victim`. This checks that the server whose disk was damaged counts toward
+    // the quorum again.
     world.stop(witness).await;
     world.converge().await;
     assert!(world.write(victim, &[10]).await);
     match found {
-        Integrity::Intact => "log intact",
-        Integrity::TornTail => "torn tail resolved",
-        Integrity::Damaged => "repaired",
+        LogIntegrity::Intact => "log intact",
+        LogIntegrity::TornTail => "torn tail resolved",
+        LogIntegrity::Damaged => "repaired",
     }
 }
 
@@ -223,7 +230,7 @@ async fn maybe_cut_power_during_start(world: &mut SimulatedCluster, id: usize) {
 }
 
 /// Damages one file, several, or all. Returns the faults by file name.
-fn damage(world: &mut SimulatedCluster, id: usize) -> BTreeMap<String, String> {
+fn damage_random_files(world: &mut SimulatedCluster, id: usize) -> BTreeMap<String, String> {
     let mut names = world.files[id].dir().list().unwrap();
     let count = *[1, 1, 1, 2, 3, usize::MAX].choose(&mut world.random).unwrap();
     if count == 1 && world.random.random_bool(0.8) {

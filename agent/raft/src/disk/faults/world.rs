@@ -17,18 +17,19 @@ use crate::disk::file::PendingCommit;
 use crate::disk::open::OnDamage;
 use crate::disk::snapshot_file::SnapshotFile;
 use crate::disk::storage::Storage;
-use crate::disk::verify::Inspection;
+use crate::disk::verify::DirectoryInspector;
 use crate::disk::writer::Writer;
 use crate::disk::{
-    BoxFuture, Bytes, Completion, Disk, DiskState, Health, Integrity, Op, Spool, StoredSnapshot, disk_closed_error,
+    BoxFuture, Bytes, Disk, DiskHealth, DiskState, LogIntegrity, Op, SnapshotSpool, StoredSnapshot, WriteCompletion,
+    disk_closed_error,
 };
-use crate::{Config, Consensus, ReadMode, ResponseFuture, Rpc, Server, Timing, Transport, TransportError, runtime};
+use crate::{Config, Consensus, RaftTiming, ReadMode, ResponseFuture, Rpc, Server, Transport, TransportError, runtime};
 
 /// The production writer, driven by timers instead of a thread.
 struct TimerDrivenDisk {
     writer: Arc<Mutex<Option<Writer>>>,
     committed: PendingCommit,
-    health: Arc<Health>,
+    health: Arc<DiskHealth>,
     files: FileSystem,
 }
 
@@ -43,9 +44,9 @@ impl Disk for TimerDrivenDisk {
         Box::pin(async { self.query(Storage::load) })
     }
 
-    fn submit(&self, op: Op, done: Completion) -> BoxFuture<'_, ()> {
+    fn submit(&self, op: Op, done: WriteCompletion) -> BoxFuture<'_, ()> {
         if let (Some((committed, op)), Some(writer)) =
-            (self.committed.defer_or_attach_commit(op), &mut *self.writer.lock().unwrap())
+            (self.committed.ops_to_write_now(op), &mut *self.writer.lock().unwrap())
         {
             writer.push(committed, op, done);
         }
@@ -65,11 +66,11 @@ impl Disk for TimerDrivenDisk {
         Box::pin(async { self.query(Storage::read_snapshot) })
     }
 
-    fn spool(&self) -> io::Result<Box<dyn Spool>> {
+    fn spool(&self) -> io::Result<Box<dyn SnapshotSpool>> {
         Ok(Box::new(SnapshotFile::create_spool(&self.files.dir())?))
     }
 
-    fn health(&self) -> Arc<Health> {
+    fn health(&self) -> Arc<DiskHealth> {
         self.health.clone()
     }
 
@@ -80,7 +81,7 @@ impl Disk for TimerDrivenDisk {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            self.submit(Op::Sync, Completion::detached()).await;
+            self.submit(Op::Sync, WriteCompletion::ignore_result()).await;
             if let Some(writer) = self.writer.lock().unwrap().take() {
                 writer.close();
             }
@@ -124,7 +125,7 @@ fn value_for_write(number: usize, size: usize) -> Vec<u8> {
 impl SimulatedCluster {
     /// Starts a cluster of `servers` servers.
     pub async fn new(seed: u64, servers: usize) -> SimulatedCluster {
-        runtime::seed(seed << 32);
+        runtime::set_random_seed(seed << 32);
         let files = (0..servers).map(|_| FileSystem::default()).collect();
         let random = SmallRng::seed_from_u64(seed);
         let world =
@@ -145,11 +146,11 @@ impl SimulatedCluster {
         self.network.0.lock().unwrap()[&id.to_string()].clone()
     }
 
-    pub fn inspect(&self, id: usize) -> Inspection {
-        Inspection { dir: self.files[id].dir() }
+    pub fn inspect(&self, id: usize) -> DirectoryInspector {
+        DirectoryInspector { dir: self.files[id].dir() }
     }
 
-    pub fn open(&self, id: usize) -> Result<Arc<dyn Disk>, String> {
+    pub fn open_disk(&self, id: usize) -> Result<Arc<dyn Disk>, String> {
         let (files, on_damage) = (self.files[id].clone(), OnDamage::Repair { expects_other_voters: !self.bootstrap });
         let writer = Writer::open(files.dir(), 256 << 10, on_damage).map_err(|error| error.to_string())?;
         let (health, writer) = (writer.health(), Arc::new(Mutex::new(Some(writer))));
@@ -160,9 +161,9 @@ impl SimulatedCluster {
         let config = Config {
             server: server_identity(id),
             bootstrap: self.bootstrap,
-            timing: Timing::default(),
+            timing: RaftTiming::default(),
             hold_time: Duration::from_secs(3),
-            disk: self.open(id)?,
+            disk: self.open_disk(id)?,
             transport: self.network.clone(),
             store: Arc::new(Store::new(State::default())),
             stamp: Arc::new(|| (runtime::random().into(), 1_000)),
@@ -220,28 +221,29 @@ impl SimulatedCluster {
         absent.filter_map(|(_, (_, index))| *index).collect()
     }
 
-    pub fn integrity(&self, id: usize) -> Integrity {
-        self.server(id).inner.abstention().standing.integrity
+    pub fn integrity(&self, id: usize) -> LogIntegrity {
+        self.server(id).inner.voting_restrictions().recovery_state.integrity
     }
 
-    /// Waits until all running servers are in full service, and checks that they have every acknowledged write.
+    /// Waits until every running server serves consistent reads and has an intact log. Then checks that each has every
+    /// acknowledged write.
     pub async fn converge(&self) {
         for id in self.running_server_ids() {
             let ready = async {
                 while self.server(id).barrier(ReadMode::Quorum).await.is_err()
-                    || self.integrity(id) != Integrity::Intact
+                    || self.integrity(id) != LogIntegrity::Intact
                 {
                     sleep(Duration::from_millis(100)).await;
                 }
             };
             let ready = tokio::time::timeout(Duration::from_secs(60), ready).await;
-            assert!(ready.is_ok(), "server {id} is stuck: {:?}", *self.server(id).inner.abstention());
+            assert!(ready.is_ok(), "server {id} is stuck: {:?}", *self.server(id).inner.voting_restrictions());
             assert!(
                 self.missing_writes(id).is_empty(),
                 "server {id} lost acknowledged writes {:?}",
                 self.missing_writes(id)
             );
-            assert!(self.server(id).inner.store.is_ready());
+            assert!(self.server(id).inner.store.is_ready_for_stale_reads());
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use agent_core::level::{GATEWAYS, SAFE_ROLLOUTS, raise_level_command};
+use agent_core::level::{GATEWAYS_LEVEL, SAFE_ROLLOUTS_LEVEL, raise_level_command};
 use agent_core::state::command::{KvOp, KvWrite};
 use agent_core::state::{Command, State};
 use agent_core::store::Store;
@@ -13,10 +13,10 @@ use rand::rngs::SmallRng;
 use super::*;
 use crate::disk::faults::file_system::{Fault, FileSystem};
 use crate::disk::{checksum, manifest};
-use crate::network::NoPeers;
+use crate::network::NoPeersTransport;
 use crate::record::encode_log_id;
 use crate::types::log_id;
-use crate::{Config, Consensus, Server, StartError, Timing, WriteError};
+use crate::{Config, Consensus, RaftTiming, Server, StartError, WriteError};
 
 async fn start(files: &FileSystem) -> Result<(Consensus, Arc<Store>), StartError> {
     let disk = files.open_disk(Duration::ZERO).await.map_err(|error| StartError::Stopped(error.to_string()))?;
@@ -25,10 +25,10 @@ async fn start(files: &FileSystem) -> Result<(Consensus, Arc<Store>), StartError
     let config = Config {
         server: Server { id: "a".into(), node: "a".into(), address: "127.0.0.1:8300".parse().unwrap(), voter: true },
         bootstrap: true,
-        timing: Timing::default(),
+        timing: RaftTiming::default(),
         hold_time: Duration::from_secs(1),
         disk,
-        transport: Arc::new(NoPeers),
+        transport: Arc::new(NoPeersTransport),
         store: store.clone(),
         stamp: Arc::new(move || (u128::from(ids.fetch_add(1, Ordering::Relaxed)), 0)),
     };
@@ -40,7 +40,7 @@ fn key_for_write(number: u64) -> String {
     format!("{number:06}")
 }
 
-fn put_command(number: u64, size: usize) -> Command {
+fn kv_set_command(number: u64, size: usize) -> Command {
     Command::Kv(KvOp::Set(KvWrite {
         key: key_for_write(number),
         value: vec![number as u8; size].into(),
@@ -65,7 +65,7 @@ async fn run_workload(files: &FileSystem) -> u64 {
         let writes: Vec<_> = (sent..sent + group)
             .map(|number| {
                 let consensus = consensus.clone();
-                tokio::spawn(async move { consensus.write(put_command(number, 30_000)).await })
+                tokio::spawn(async move { consensus.write(kv_set_command(number, 30_000)).await })
             })
             .collect();
         sent += group;
@@ -84,8 +84,8 @@ async fn run_workload(files: &FileSystem) -> u64 {
     acknowledged
 }
 
-/// Opens the files left by a power cut, and checks that they hold a prefix of the writes that includes every
-/// acknowledged write.
+/// Opens the files left by a power cut. Checks that they hold the first N writes without gaps, and that N is at least
+/// `acknowledged`.
 async fn check_recovery(images: &FileSystem, acknowledged: u64, context: &str) {
     let (consensus, store) = start(images).await.expect(context);
     let state = store.snapshot();
@@ -94,7 +94,7 @@ async fn check_recovery(images: &FileSystem, acknowledged: u64, context: &str) {
     let expected: Vec<_> = (0..found).map(|number| (key_for_write(number), number)).collect();
     let actual: Vec<_> = state.kv.iter().map(|(key, entry)| (key.clone(), entry.flags)).collect();
     assert_eq!(actual, expected, "{context}");
-    consensus.write(put_command(found, 10)).await.expect(context);
+    consensus.write(kv_set_command(found, 10)).await.expect(context);
     consensus.shutdown().await;
 }
 
@@ -126,7 +126,7 @@ async fn a_nearly_full_disk_rejects_new_data_but_accepts_deletions() {
 
     let mut acknowledged = 0;
     let rejection = loop {
-        match consensus.write(put_command(acknowledged, 50_000)).await {
+        match consensus.write(kv_set_command(acknowledged, 50_000)).await {
             Ok(_) => acknowledged += 1,
             Err(error) => break error,
         }
@@ -135,25 +135,25 @@ async fn a_nearly_full_disk_rejects_new_data_but_accepts_deletions() {
     assert!(matches!(&rejection, WriteError::Rejected(why) if why.contains("nearly full")), "{rejection}");
     assert!(acknowledged > 40, "{acknowledged}");
     consensus.disk_shortage().wait_for(Option::is_some).await.unwrap();
-    consensus.write(put_command(0, 10)).await.unwrap();
+    consensus.write(kv_set_command(0, 10)).await.unwrap();
     check_recovery(&FileSystem::from_files(files.files()), acknowledged, "while the disk is full").await;
     let written = files.written_bytes();
     consensus.write(Command::Kv(KvOp::Delete { key: "absent".to_owned() })).await.unwrap();
-    assert!(consensus.write(put_command(acknowledged + 1, 500_000)).await.is_err());
+    assert!(consensus.write(kv_set_command(acknowledged + 1, 500_000)).await.is_err());
     assert!(files.written_bytes() - written < 1 << 20, "a deletion that frees nothing causes no snapshot");
     consensus.write(Command::Kv(KvOp::DeleteTree { prefix: String::new() })).await.unwrap();
-    consensus.write(put_command(0, 50_000)).await.unwrap();
+    consensus.write(kv_set_command(0, 50_000)).await.unwrap();
     consensus.disk_shortage().wait_for(Option::is_none).await.unwrap();
     consensus.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_pending_entry_is_readable_while_the_disk_is_failing() {
+async fn an_entry_that_is_not_yet_durable_is_readable_while_the_disk_is_failing() {
     let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     files.fail_after(Fault::LostWrites, 0);
     let (sender, mut answer) = oneshot::channel();
-    let done = Completion::new(move |result| sender.send(result).unwrap());
+    let done = WriteCompletion::new(move |result| sender.send(result).unwrap());
     disk.submit(Op::Append(vec![(1, Bytes::from([1]))]), done).await;
 
     assert_eq!(disk.read(1, 2, 1).await.unwrap(), [Bytes::from([1])]);
@@ -167,15 +167,15 @@ async fn a_pending_entry_is_readable_while_the_disk_is_failing() {
 }
 
 #[tokio::test]
-async fn a_pending_write_fails_if_a_disk_fault_destroyed_an_acknowledged_entry() {
+async fn a_pending_write_fails_if_the_disk_has_lost_an_acknowledged_entry() {
     let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     submit(&disk, Op::Append(vec![(1, Bytes::from(*b"acknowledged"))])).await;
     files.fail_after(Fault::ReadOnly, 0);
     let (sender, answer) = oneshot::channel();
-    let done = Completion::new(move |result| sender.send(result).unwrap());
+    let done = WriteCompletion::new(move |result| sender.send(result).unwrap());
     disk.submit(Op::Append(vec![(2, Bytes::from([2]))]), done).await;
-    disk.health().until_suspended().await;
+    disk.health().until_writes_suspended().await;
 
     files.flip_bits_in("journal", "acknowledged");
     files.heal();
@@ -185,7 +185,7 @@ async fn a_pending_write_fails_if_a_disk_fault_destroyed_an_acknowledged_entry()
 }
 
 #[tokio::test]
-async fn the_fsync_batching_delay_applies_only_to_concurrent_writes() {
+async fn only_concurrent_writes_are_delayed_to_share_an_fsync() {
     let pause = Duration::from_secs(1);
     let files = initialized_files().await;
     let disk = files.open_disk(pause).await.unwrap();
@@ -201,9 +201,9 @@ async fn the_fsync_batching_delay_applies_only_to_concurrent_writes() {
         let (sender, answers) = std::sync::mpsc::channel();
         for index in 2..5 {
             let sender = sender.clone();
-            let told = Completion::new(move |result| sender.send(result).unwrap());
+            let told = WriteCompletion::new(move |result| sender.send(result).unwrap());
             disk.requests
-                .try_send(Request::Write { committed: None, op: append(index), done: told, _queued: None })
+                .try_send(WriterRequest::Write { committed: None, op: append(index), done: told, _queued: None })
                 .unwrap();
         }
         answers
@@ -217,7 +217,7 @@ async fn the_fsync_batching_delay_applies_only_to_concurrent_writes() {
 }
 
 #[tokio::test]
-async fn the_journal_is_flushed_to_the_database_when_it_is_full_or_the_log_is_read() {
+async fn a_large_batch_goes_to_the_database_instead_of_the_journal() {
     let files = initialized_files().await;
     let disk = files.open_disk(Duration::ZERO).await.unwrap();
     let entry = |index| (index, Bytes::from(vec![index as u8; 60_000]));
@@ -274,7 +274,7 @@ async fn an_invalid_database_file_is_rejected() {
 }
 
 #[tokio::test]
-async fn an_interrupted_initialization_is_discarded() {
+async fn files_from_an_interrupted_first_start_are_discarded() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("raft")).unwrap();
     std::fs::write(dir.path().join("raft/new.log.redb"), b"half a database").unwrap();
@@ -296,7 +296,7 @@ async fn the_error_includes_the_path_if_the_data_dir_cannot_be_created() {
 
 async fn submit(disk: &FileDisk, op: Op) {
     let (sender, answer) = oneshot::channel();
-    disk.submit(op, Completion::new(move |result| sender.send(result).unwrap())).await;
+    disk.submit(op, WriteCompletion::new(move |result| sender.send(result).unwrap())).await;
     answer.await.unwrap().unwrap();
 }
 
@@ -351,7 +351,7 @@ async fn the_first_purge_after_startup_shrinks_the_log_file() {
 async fn the_disk_format_is_upgraded_when_the_feature_level_is_raised() {
     let files = FileSystem::default();
     let formats = || manifest::MANIFEST_FILE_NAMES.map(|name| files.files()[name][0]);
-    for (level, format) in [(GATEWAYS, 4), (SAFE_ROLLOUTS, 5)] {
+    for (level, format) in [(GATEWAYS_LEVEL, 4), (SAFE_ROLLOUTS_LEVEL, 5)] {
         let (consensus, store) = start(&files).await.unwrap();
         consensus.write(raise_level_command(&store.snapshot(), level)).await.unwrap();
         consensus.shutdown().await;

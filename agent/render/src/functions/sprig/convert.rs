@@ -6,21 +6,21 @@ use base64::engine::general_purpose::STANDARD;
 use ring::digest;
 
 use super::super::encode::encode_hex;
-use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
+use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic_function};
 use super::base32;
+use crate::data_formats::json;
 use crate::language::{FunctionError, Value, format_value};
-use crate::notation::json;
 
 pub const FUNCTIONS: &[Function] = &[
-    variadic("add", 0, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("add", 0, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Int(given.0.iter().map(to_integer).fold(0, i64::wrapping_add)))
     }),
     function("add1", 1, |_, given| Ok(Value::Int(to_integer(given.value(0)).wrapping_add(1)))),
     function("add1f", 1, |_, given| Ok(Value::Float(to_float(given.value(0)) + 1.0))),
-    variadic("addf", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Float(given.0.iter().map(to_float).sum()))),
+    variadic_function("addf", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Float(given.0.iter().map(to_float).sum()))),
     function("adler32sum", 1, |_, given| Ok(Value::from(adler32(given.bytes(0)?.bytes()).to_string()))),
-    variadic("all", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Bool(given.0.iter().all(Value::is_true)))),
-    variadic("any", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Bool(given.0.iter().any(Value::is_true)))),
+    variadic_function("all", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Bool(given.0.iter().all(Value::is_true)))),
+    variadic_function("any", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Bool(given.0.iter().any(Value::is_true)))),
     function("atoi", 1, |_, given| Ok(Value::Int(go::atoi(&given.text(0)?).unwrap_or(0)))),
     function("b32dec", 1, |_, given| {
         Ok(Value::from(base32::decode(given.bytes(0)?.bytes()).unwrap_or_else(String::into_bytes)))
@@ -33,17 +33,17 @@ pub const FUNCTIONS: &[Function] = &[
     function("base", 1, |_, given| Ok(Value::from(path_base_name(&given.text(0)?)))),
     function("ceil", 1, |_, given| Ok(Value::Float(to_float(given.value(0)).ceil()))),
     function("clean", 1, |_, given| Ok(Value::from(go::clean_path(&given.text(0)?)))),
-    variadic("coalesce", 0, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("coalesce", 0, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(given.0.iter().find(|value| value.is_true()).cloned().unwrap_or(Value::Nil))
     }),
     function("deepEqual", 2, |_, given| Ok(Value::Bool(given.value(0) == given.value(1)))),
-    variadic("default", 1, 2, |_, given| {
+    variadic_function("default", 1, 2, |_, given| {
         let value = given.value(1);
         Ok(if given.count() == 2 && value.is_true() { value.clone() } else { given.value(0).clone() })
     }),
     function("dir", 1, |_, given| Ok(Value::from(path_directory(&given.text(0)?)))),
     function("div", 2, |_, given| divide_integers(given.value(0), given.value(1), i64::wrapping_div)),
-    variadic("divf", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("divf", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let divided = |number: f64, by: &Value| match to_float(by) {
             0.0 => Err(FunctionError::from("division by zero")),
             by => Ok(number / by),
@@ -65,28 +65,30 @@ pub const FUNCTIONS: &[Function] = &[
     function("isAbs", 1, |_, given| Ok(Value::Bool(given.text(0)?.starts_with('/')))),
     function("kindIs", 2, |_, given| Ok(Value::Bool(go_kind_name(given.value(1)) == given.text(0)?))),
     function("kindOf", 1, |_, given| Ok(Value::from(go_kind_name(given.value(0))))),
-    variadic("max", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("max", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Int(given.0.iter().map(to_integer).max().unwrap_or(0)))
     }),
-    variadic("maxf", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("maxf", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Float(given.0.iter().map(to_float).fold(f64::NEG_INFINITY, f64::max)))
     }),
-    variadic("min", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("min", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Int(given.0.iter().map(to_integer).min().unwrap_or(0)))
     }),
-    variadic("minf", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("minf", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Float(given.0.iter().map(to_float).fold(f64::INFINITY, f64::min)))
     }),
     function("mod", 2, |_, given| divide_integers(given.value(0), given.value(1), i64::wrapping_rem)),
-    variadic("mul", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("mul", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Int(given.0.iter().map(to_integer).fold(1, i64::wrapping_mul)))
     }),
-    variadic("mulf", 1, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::Float(given.0.iter().map(to_float).product()))),
+    variadic_function("mulf", 1, ANY_ARGUMENT_COUNT, |_, given| {
+        Ok(Value::Float(given.0.iter().map(to_float).product()))
+    }),
     function("mustFromJson", 1, |_, given| Ok(json::read(&given.text(0)?)?)),
-    function("mustToJson", 1, |_, given| to_json_value(given.value(0), json::Style::COMPACT)),
-    function("mustToPrettyJson", 1, |_, given| to_json_value(given.value(0), json::Style::PRETTY)),
-    function("mustToRawJson", 1, |_, given| to_json_value(given.value(0), json::Style::default())),
-    variadic("round", 2, 3, |_, given| {
+    function("mustToJson", 1, |_, given| to_json_string(given.value(0), json::Style::COMPACT)),
+    function("mustToPrettyJson", 1, |_, given| to_json_string(given.value(0), json::Style::PRETTY)),
+    function("mustToRawJson", 1, |_, given| to_json_string(given.value(0), json::Style::default())),
+    variadic_function("round", 2, 3, |_, given| {
         let scale = 10_f64.powi(i32::try_from(given.integer(1)?).unwrap_or(0));
         Ok(Value::Float((to_float(given.value(0)) * scale).round() / scale))
     }),
@@ -94,7 +96,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("sha256sum", 1, |_, given| Ok(hex_digest(&digest::SHA256, given.bytes(0)?.bytes()))),
     function("sha512sum", 1, |_, given| Ok(hex_digest(&digest::SHA512, given.bytes(0)?.bytes()))),
     function("sub", 2, |_, given| Ok(Value::Int(to_integer(given.value(0)).wrapping_sub(to_integer(given.value(1)))))),
-    variadic("subf", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("subf", 1, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::Float(given.0[1..].iter().map(to_float).fold(to_float(given.value(0)), |number, less| number - less)))
     }),
     function("ternary", 3, |_, given| Ok(given.value(if given.value(2).is_true() { 0 } else { 1 }).clone())),
@@ -117,14 +119,14 @@ fn hex_digest(algorithm: &'static digest::Algorithm, bytes: &[u8]) -> Value {
     encode_hex(digest::digest(algorithm, bytes).as_ref())
 }
 
-fn to_json_value(value: &Value, style: json::Style) -> Result<Value, FunctionError> {
+fn to_json_string(value: &Value, style: json::Style) -> Result<Value, FunctionError> {
     Ok(Value::from(json::write(value, style)?))
 }
 
 /// Encodes a value as JSON. Returns an empty string if the value cannot be encoded, as in Sprig. The `must` variants
 /// fail instead.
 fn to_json_or_empty(value: &Value, style: json::Style) -> Result<Value, FunctionError> {
-    Ok(to_json_value(value, style).unwrap_or_else(|_| Value::from("")))
+    Ok(to_json_string(value, style).unwrap_or_else(|_| Value::from("")))
 }
 
 /// The Adler-32 checksum (RFC 1950).

@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use agent_compat::go;
 
 use super::super::arguments::{Arguments, wrong_type};
-use super::super::{ANY_ARGUMENT_COUNT, Function, Scope, function, variadic};
-use crate::answer::field_text;
-use crate::language::{FunctionError, Shape, Value};
+use super::super::{ANY_ARGUMENT_COUNT, Function, RenderScope, function, variadic_function};
+use crate::api_query::field_text;
+use crate::language::{FunctionError, RecordShape, Value};
 
-static CERTIFICATE_SHAPE: Shape = Shape { name: "sprig.certificate", fields: &["Cert", "Key"] };
+static CERTIFICATE_SHAPE: RecordShape = RecordShape { name: "sprig.certificate", fields: &["Cert", "Key"] };
 
 /// The types of private keys that can be generated.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ pub struct CertificateRequest {
 
 /// The signer of a [`CertificateRequest`].
 pub enum Issuer {
-    /// The certificate is self-signed.
+    /// The certificate's subject is its own issuer: the certificate is self-signed.
     Subject {
         /// Whether the certificate may sign other certificates.
         is_ca: bool,
@@ -78,11 +78,11 @@ pub const FUNCTIONS: &[Function] = &[
     function("genSelfSignedCertWithKey", 5, generate_self_signed_certificate),
     function("genSignedCert", 5, generate_signed_certificate),
     function("genSignedCertWithKey", 6, generate_signed_certificate),
-    variadic("bcrypt", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("bcrypt")),
-    variadic("decryptAES", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("AES-CBC")),
-    variadic("derivePassword", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("scrypt")),
-    variadic("encryptAES", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("AES-CBC")),
-    variadic("htpasswd", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("bcrypt")),
+    variadic_function("bcrypt", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("bcrypt")),
+    variadic_function("decryptAES", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("AES-CBC")),
+    variadic_function("derivePassword", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("scrypt")),
+    variadic_function("encryptAES", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("AES-CBC")),
+    variadic_function("htpasswd", 0, ANY_ARGUMENT_COUNT, |_, _| unsupported_algorithm_error("bcrypt")),
 ];
 
 fn unsupported_algorithm_error(algorithm: &str) -> Result<Value, FunctionError> {
@@ -90,7 +90,7 @@ fn unsupported_algorithm_error(algorithm: &str) -> Result<Value, FunctionError> 
 }
 
 /// Generates a CA certificate from the arguments `NAME DAYS [KEY]`.
-fn generate_ca(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
+fn generate_ca(scope: &mut RenderScope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     let request = CertificateRequest {
         common_name: given.text(0)?.into_owned(),
         addresses: Vec::new(),
@@ -99,25 +99,28 @@ fn generate_ca(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, Fu
         key: given_or_generated_key(scope, given, 2)?,
         issuer: Issuer::Subject { is_ca: true },
     };
-    issue(scope, request)
+    issue_certificate(scope, request)
 }
 
 /// Generates a self-signed certificate from the arguments `NAME ADDRESSES DNS_NAMES DAYS [KEY]`.
-fn generate_self_signed_certificate(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
-    issue(
+fn generate_self_signed_certificate(
+    scope: &mut RenderScope<'_>,
+    given: &Arguments<'_>,
+) -> Result<Value, FunctionError> {
+    issue_certificate(
         scope,
         leaf_certificate_request(given, given_or_generated_key(scope, given, 4)?, Issuer::Subject { is_ca: false })?,
     )
 }
 
 /// Generates a CA-signed certificate from the arguments `NAME ADDRESSES DNS_NAMES DAYS CA [KEY]`.
-fn generate_signed_certificate(scope: &mut Scope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
+fn generate_signed_certificate(scope: &mut RenderScope<'_>, given: &Arguments<'_>) -> Result<Value, FunctionError> {
     let ca = given.value(4);
     if ca.type_name() != CERTIFICATE_SHAPE.name {
         return Err(wrong_type(CERTIFICATE_SHAPE.name, ca));
     }
     let issuer = Issuer::Ca { certificate: field_text(ca, "Cert"), key: field_text(ca, "Key") };
-    issue(scope, leaf_certificate_request(given, given_or_generated_key(scope, given, 5)?, issuer)?)
+    issue_certificate(scope, leaf_certificate_request(given, given_or_generated_key(scope, given, 5)?, issuer)?)
 }
 
 fn leaf_certificate_request(
@@ -125,7 +128,7 @@ fn leaf_certificate_request(
     key: String,
     issuer: Issuer,
 ) -> Result<CertificateRequest, FunctionError> {
-    let strings = |place| Arguments(given.list(place)?).strings_from(0);
+    let strings = |place| Arguments(given.list(place)?).strings_starting_at(0);
     let address = |text: &String| text.parse().map_err(|_| format!("{} is not an IP address", go::quote(text)));
     let addresses = strings(1)?.iter().map(address).collect::<Result<_, String>>()?;
     let common_name = given.text(0)?.into_owned();
@@ -145,11 +148,15 @@ fn days_argument(given: &Arguments<'_>, place: usize) -> Result<u32, FunctionErr
 
 /// Returns the private key in the argument at index `place`. If that argument is absent, generates an ECDSA key,
 /// whereas Sprig generates an RSA key.
-fn given_or_generated_key(scope: &Scope<'_>, given: &Arguments<'_>, place: usize) -> Result<String, FunctionError> {
+fn given_or_generated_key(
+    scope: &RenderScope<'_>,
+    given: &Arguments<'_>,
+    place: usize,
+) -> Result<String, FunctionError> {
     Ok(if place < given.count() { given.text(place)?.into_owned() } else { scope.host.generate_key(KeyType::Ecdsa)? })
 }
 
-fn issue(scope: &Scope<'_>, request: CertificateRequest) -> Result<Value, FunctionError> {
+fn issue_certificate(scope: &RenderScope<'_>, request: CertificateRequest) -> Result<Value, FunctionError> {
     let certificate = scope.host.issue_certificate(&request)?;
     Ok(Value::record(&CERTIFICATE_SHAPE, vec![Value::from(certificate), Value::from(request.key)]))
 }

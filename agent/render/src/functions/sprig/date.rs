@@ -4,7 +4,7 @@ use agent_compat::duration::{self, HOUR, MILLISECOND, MINUTE, SECOND};
 use agent_compat::go;
 
 use super::super::arguments::wrong_type;
-use super::super::{Function, Scope, function};
+use super::super::{Function, RenderScope, function};
 use super::convert::to_integer;
 use crate::language::{FunctionError, Value};
 
@@ -57,7 +57,7 @@ fn to_unix_ms(value: &Value) -> Result<i64, FunctionError> {
 }
 
 /// The nanoseconds elapsed since `at`.
-fn nanoseconds_since(scope: &Scope<'_>, at: i64) -> i64 {
+fn nanoseconds_since(scope: &RenderScope<'_>, at: i64) -> i64 {
     scope.host.now_ms().saturating_sub(at).saturating_mul(MILLISECOND)
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::super::group::{map_argument, merge_maps};
-use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
+use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic_function};
 use crate::language::{Key, Value, format_value};
 
 /// The functions that modify their first argument.
@@ -15,14 +15,14 @@ pub const MAP_MODIFYING_FUNCTIONS: &[&str] =
 
 pub const FUNCTIONS: &[Function] = &[
     function("deepCopy", 1, |_, given| Ok(deep_copy(given.value(0)))),
-    variadic("dict", 0, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("dict", 0, ANY_ARGUMENT_COUNT, |_, given| {
         let pairs = given
             .0
             .chunks(2)
             .map(|pair| (Key::from(format_value(&pair[0])), pair.get(1).cloned().unwrap_or_else(|| Value::from(""))));
         Ok(Value::map(pairs.collect()))
     }),
-    variadic("dig", 3, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("dig", 3, ANY_ARGUMENT_COUNT, |_, given| {
         let last = given.count() - 1;
         let mut found = given.value(last).clone();
         for place in 0..last - 1 {
@@ -41,30 +41,30 @@ pub const FUNCTIONS: &[Function] = &[
     function("hasKey", 2, |_, given| {
         Ok(Value::Bool(map_argument(given, 0)?.entries.contains_key(&Key::Text(given.bytes(1)?.clone()))))
     }),
-    variadic("keys", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("keys", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let mut all = Vec::new();
         for place in 0..given.count() {
             all.extend(map_argument(given, place)?.entries.keys().map(Key::value));
         }
         Ok(Value::list(all))
     }),
-    variadic("merge", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("merge", 1, ANY_ARGUMENT_COUNT, |_, given| {
         (1..given.count())
             .try_fold(given.value(0).clone(), |all, place| Ok(merge_maps(&all, map_argument(given, place)?, false)))
     }),
-    variadic("mergeOverwrite", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("mergeOverwrite", 1, ANY_ARGUMENT_COUNT, |_, given| {
         (1..given.count())
             .try_fold(given.value(0).clone(), |all, place| Ok(merge_maps(&all, map_argument(given, place)?, true)))
     }),
-    variadic("omit", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        let names = given.strings_from(1)?;
+    variadic_function("omit", 1, ANY_ARGUMENT_COUNT, |_, given| {
+        let names = given.strings_starting_at(1)?;
         Ok(filter_by_key(&map_argument(given, 0)?.entries, |key| !names.iter().any(|name| *key == Key::from(name))))
     }),
-    variadic("pick", 1, ANY_ARGUMENT_COUNT, |_, given| {
-        let names = given.strings_from(1)?;
+    variadic_function("pick", 1, ANY_ARGUMENT_COUNT, |_, given| {
+        let names = given.strings_starting_at(1)?;
         Ok(filter_by_key(&map_argument(given, 0)?.entries, |key| names.iter().any(|name| *key == Key::from(name))))
     }),
-    variadic("pluck", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("pluck", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let key = Key::Text(given.bytes(0)?.clone());
         let mut found = Vec::new();
         for place in 1..given.count() {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::super::text::{SPLIT_PART_COST_BYTES, join_strings};
-use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
+use super::super::text::{SPLIT_PART_OVERHEAD_BYTES, join_strings};
+use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic_function};
 use crate::language::{FunctionError, Key, Value, format_value, memory};
 
 /// The maximum length of a generated list.
@@ -16,7 +16,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::list(given.list(1)?.chunks(size).map(|part| Value::list(part.iter().cloned()))))
     }),
     function("compact", 1, |_, given| Ok(Value::list(given.list(0)?.iter().filter(|item| item.is_true()).cloned()))),
-    variadic("concat", 0, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("concat", 0, ANY_ARGUMENT_COUNT, |_, given| {
         let mut all = Vec::new();
         for place in 0..given.count() {
             all.extend_from_slice(given.list(place)?);
@@ -33,11 +33,11 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(join_strings(&items, given.text(0)?.as_bytes())?))
     }),
     function("last", 1, |_, given| Ok(given.list(0)?.last().cloned().unwrap_or(Value::Nil))),
-    variadic("list", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::list(given.0.iter().cloned()))),
+    variadic_function("list", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::list(given.0.iter().cloned()))),
     function("prepend", 2, |_, given| Ok(Value::list([given.value(1)].into_iter().chain(given.list(0)?).cloned()))),
     function("rest", 1, |_, given| Ok(Value::list(given.list(0)?.iter().skip(1).cloned()))),
     function("reverse", 1, |_, given| Ok(Value::list(given.list(0)?.iter().rev().cloned()))),
-    variadic("seq", 0, 3, |_, given| {
+    variadic_function("seq", 0, 3, |_, given| {
         let number = |place| given.integer(place);
         let (start, end, step) = match given.count() {
             0 => return Ok(Value::from("")),
@@ -48,7 +48,7 @@ pub const FUNCTIONS: &[Function] = &[
         let end = if step < 0 { end.saturating_sub(1) } else { end.saturating_add(1) };
         Ok(Value::from(range_with_step(start, end, step)?.iter().map(format_value).collect::<Vec<_>>().join(" ")))
     }),
-    variadic("slice", 1, 3, |_, given| {
+    variadic_function("slice", 1, 3, |_, given| {
         let items = given.list(0)?;
         let bound = |place: usize, otherwise: usize| match place < given.count() {
             true => Ok::<usize, FunctionError>(usize::try_from(given.integer(place)?).unwrap_or(0).min(items.len())),
@@ -74,7 +74,7 @@ pub const FUNCTIONS: &[Function] = &[
         numbered_parts(split_at_most(&text, &separator, usize::try_from(most).unwrap_or(usize::MAX)))
     }),
     function("toStrings", 1, |_, given| Ok(Value::string_list(given.list(0)?.iter().map(format_value)))),
-    variadic("tuple", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::list(given.0.iter().cloned()))),
+    variadic_function("tuple", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::list(given.0.iter().cloned()))),
     function("uniq", 1, |_, given| {
         let mut found: Vec<Value> = Vec::new();
         for item in given.list(0)? {
@@ -91,7 +91,7 @@ pub const FUNCTIONS: &[Function] = &[
     function("untilStep", 3, |_, given| {
         Ok(Value::list(range_with_step(given.integer(0)?, given.integer(1)?, given.integer(2)?)?))
     }),
-    variadic("without", 1, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("without", 1, ANY_ARGUMENT_COUNT, |_, given| {
         let unwanted = &given.0[1..];
         Ok(Value::list(given.list(0)?.iter().filter(|item| !unwanted.contains(item)).cloned()))
     }),
@@ -110,7 +110,7 @@ fn split_at_most<'t>(text: &'t str, separator: &'t str, most: usize) -> impl Ite
 fn numbered_parts<'t>(parts: impl Iterator<Item = &'t str>) -> Result<Value, FunctionError> {
     let mut named = BTreeMap::new();
     for (place, part) in
-        parts.enumerate().take_while(|(place, _)| memory::check_fits_in_budget(place * SPLIT_PART_COST_BYTES))
+        parts.enumerate().take_while(|(place, _)| memory::admit_allocation(place * SPLIT_PART_OVERHEAD_BYTES))
     {
         if place as i64 >= ITEMS_MAX {
             return Err(format!("cannot create a dictionary with more than {ITEMS_MAX} entries").into());
@@ -132,7 +132,7 @@ pub fn range_with_step(start: i64, end: i64, step: i64) -> Result<Vec<Value>, Fu
     if count > i128::from(ITEMS_MAX) {
         return Err(format!("cannot create a list of more than {ITEMS_MAX} numbers").into());
     }
-    if !memory::check_fits_in_budget(count as usize * SPLIT_PART_COST_BYTES) {
+    if !memory::admit_allocation(count as usize * SPLIT_PART_OVERHEAD_BYTES) {
         return Ok(Vec::new());
     }
     let next = |number: &i64| number.checked_add(step).filter(|next| if step > 0 { *next < end } else { *next > end });

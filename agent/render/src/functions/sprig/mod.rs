@@ -1,4 +1,5 @@
-//! The Sprig functions that consul-template provides as `sprig_name`, and newer confd as `name`.
+//! The Sprig functions. consul-template provides them with the prefix `sprig_`, and newer versions of confd without a
+//! prefix.
 //!
 //! The functions are deterministic, with these exceptions: the functions in the `crypto` and `random` modules use
 //! randomness, and `ago` and `durationRound` can read the clock. As in consul-template, Sprig's other functions that
@@ -19,7 +20,7 @@ mod version;
 use super::Function;
 pub use dict::MAP_MODIFYING_FUNCTIONS;
 
-/// The function families. Their functions have the names that Sprig gives them.
+/// The function table of each submodule. The tables use Sprig's own names, without the prefix `sprig_`.
 pub const FUNCTION_TABLES: &[&[Function]] = &[
     alias::FUNCTIONS,
     convert::FUNCTIONS,

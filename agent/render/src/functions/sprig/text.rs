@@ -4,8 +4,8 @@ use agent_compat::go;
 
 use super::super::arguments::Arguments;
 use super::super::pattern::quote_meta;
-use super::super::text::{SPLIT_PART_COST_BYTES, compile_regex, replace_occurrences, replace_regex_matches};
-use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic};
+use super::super::text::{SPLIT_PART_OVERHEAD_BYTES, compile_regex, replace_occurrences, replace_regex_matches};
+use super::super::{ANY_ARGUMENT_COUNT, Function, function, variadic_function};
 use crate::language::memory::{self, text_bytes_max};
 use crate::language::{FunctionError, Value, format_value};
 
@@ -28,7 +28,7 @@ pub const FUNCTIONS: &[Function] = &[
         };
         Ok(Value::from(split_into_words(&given.text(0)?).into_iter().filter_map(word).collect::<String>()))
     }),
-    variadic("cat", 0, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("cat", 0, ANY_ARGUMENT_COUNT, |_, given| {
         let shown = given.0.iter().filter(|value| !matches!(value, Value::Nil | Value::Absent)).map(format_value);
         Ok(Value::from(shown.collect::<Vec<_>>().join(" ")))
     }),
@@ -48,7 +48,7 @@ pub const FUNCTIONS: &[Function] = &[
         let one = given.integer(2)? == 1;
         Ok(given.value(if one { 0 } else { 1 }).clone())
     }),
-    variadic("quote", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(quote_arguments(given, go::quote)))),
+    variadic_function("quote", 0, ANY_ARGUMENT_COUNT, |_, given| Ok(Value::from(quote_arguments(given, go::quote)))),
     function("regexFind", 2, |_, given| {
         let (pattern, text) = (compile_regex(&given.text(0)?)?, given.text(1)?);
         Ok(Value::from(pattern.find(&text).map_or("", |found| found.as_str())))
@@ -83,7 +83,7 @@ pub const FUNCTIONS: &[Function] = &[
         Ok(Value::from(replace_occurrences(&given.text(2)?, &given.text(0)?, &given.text(1)?, usize::MAX)?))
     }),
     function("snakecase", 1, |_, given| Ok(Value::from(split_into_words(&given.text(0)?).join("_").to_lowercase()))),
-    variadic("squote", 0, ANY_ARGUMENT_COUNT, |_, given| {
+    variadic_function("squote", 0, ANY_ARGUMENT_COUNT, |_, given| {
         Ok(Value::from(quote_arguments(given, |text| format!("'{text}'"))))
     }),
     function("substr", 3, |_, given| {
@@ -178,7 +178,7 @@ fn indent_lines(given: &Arguments<'_>) -> Result<String, FunctionError> {
 /// The words of a name such as `FirstName`, `first_name` or `first name`.
 fn split_into_words(name: &str) -> Vec<String> {
     let mut words: Vec<String> = Vec::new();
-    if !memory::check_fits_in_budget(name.len() / 2 * SPLIT_PART_COST_BYTES) {
+    if !memory::admit_allocation(name.len() / 2 * SPLIT_PART_OVERHEAD_BYTES) {
         return words;
     }
     let letters: Vec<char> = name.chars().collect();

@@ -4,9 +4,9 @@ use std::cmp::Ordering;
 use std::fmt;
 
 use super::super::{Function, function};
-use crate::language::{FunctionError, Shape, Value};
+use crate::language::{FunctionError, RecordShape, Value};
 
-static VERSION_SHAPE: Shape = Shape {
+static VERSION_SHAPE: RecordShape = RecordShape {
     name: "*semver.Version",
     fields: &["Major", "Minor", "Patch", "Prerelease", "Metadata", "Original", "String"],
 };
@@ -112,7 +112,7 @@ impl<'t> Version<'t> {
             if is_wildcard {
                 given = given.or(Some(count));
             }
-            // Numbers after a wildcard are wildcards too.
+            // A wildcard is stored as 0. Numbers after a wildcard count as wildcards too.
             *numbers.get_mut(count)? = if given.is_none() { number } else { 0 };
             count += 1;
         }

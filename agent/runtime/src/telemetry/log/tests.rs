@@ -119,7 +119,7 @@ fn a_stalled_subscriber_does_not_block_logging() {
 }
 
 #[test]
-fn absent_fields_are_omitted() {
+fn a_field_whose_value_is_none_is_omitted_from_the_log_line() {
     let text = capture_log(&options(Level::Info, false), |_| {
         let (service, check) = (None::<&str>, Some("c 1"));
         tracing::info!(target: "agent_local::sync", service, check, "Synced check");
@@ -150,6 +150,6 @@ fn trace_statements_are_enabled_only_at_the_trace_level() {
 }
 
 #[test]
-fn the_trace_suffix_is_not_part_of_the_module_name() {
-    assert_eq!(log_module_name("agent_daemon::agent::watches#trace"), "agent.watch");
+fn the_trace_suffix_is_removed_from_logged_module_names() {
+    assert_eq!(module_name_for_target("agent_daemon::agent::watches#trace"), "agent.watch");
 }

@@ -21,23 +21,23 @@ use serde_json::{Value, json};
 
 use crate::record::WorkloadRecorder;
 
-/// The watched prefixes, assigned to the subscribers round-robin. The first prefix covers all keys. The second covers
-/// the keys of the record writers. The third covers the keys that the clients share, which are removed with recursive
-/// deletes.
-const PREFIXES: [&str; 3] = ["", "record/", "linear/"];
+/// The watched prefixes, assigned to the subscribers round-robin. The empty prefix covers all keys. `record/` has the
+/// keys that belong to a single workload client. `linear/` has the keys that several clients modify, which are removed
+/// with recursive deletes.
+const WATCHED_PREFIXES: [&str; 3] = ["", "record/", "linear/"];
 
 /// The timeout for connecting to an agent.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The timeout for the last change to arrive. A stream that stays silent this long is considered dead, because a live
-/// stream sends a heartbeat every 25 seconds.
+/// How long a replica may take to catch up with the final state. It is also the read timeout of a stream. A stream that
+/// stays silent this long is considered dead, because a live stream sends a heartbeat every 25 seconds.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of events between two checks of a replica. The checks are frequent, because a missed change is detectable
 /// only until the same key changes again.
-const EVENTS_PER_CHECK: u64 = 10;
+const EVENTS_PER_REPLICA_CHECK: u64 = 10;
 
-/// The maximum number of events that a disconnecting subscriber reads from one stream.
+/// Half of the subscribers disconnect on purpose after a random number of events. This is the maximum of that number.
 const EVENTS_PER_STREAM_MAX: u64 = 200;
 
 /// A subscriber's replica of the keys under a prefix.
@@ -71,7 +71,7 @@ struct KvSubscriber {
 pub fn start(record: &Arc<WorkloadRecorder>, hosts: &[Host]) -> Vec<Arc<KvReplica>> {
     let agents: Vec<Ipv4Addr> = hosts.iter().map(|host| host.address).collect();
     let start = |(place, host): (usize, &Host)| {
-        let prefix = PREFIXES[place % PREFIXES.len()];
+        let prefix = WATCHED_PREFIXES[place % WATCHED_PREFIXES.len()];
         let copy = Arc::new(KvReplica { prefix, place, told: Mutex::default(), is_newer: Condvar::new() });
         let random = StdRng::seed_from_u64(place as u64);
         let follower =
@@ -79,7 +79,7 @@ pub fn start(record: &Arc<WorkloadRecorder>, hosts: &[Host]) -> Vec<Arc<KvReplic
         let host = host.clone();
         drop(thread::spawn(move || {
             host.enter();
-            follower.follow();
+            follower.keep_replica_updated();
         }));
         copy
     };
@@ -91,12 +91,12 @@ impl KvSubscriber {
         self.random.next_u64() % bound
     }
 
-    fn follow(mut self) {
+    fn keep_replica_updated(mut self) {
         let mut agent = self.agents[self.copy.place];
         loop {
             let stays = self.copy.place.is_multiple_of(2);
             let events_max = if stays { u64::MAX } else { 1 + self.random_below(EVENTS_PER_STREAM_MAX) };
-            if self.subscribe_at(agent, events_max).is_err() {
+            if self.stream_events_from(agent, events_max).is_err() {
                 // The agent may be down for a while.
                 sleep(Duration::from_millis(100));
             }
@@ -105,8 +105,9 @@ impl KvSubscriber {
         }
     }
 
-    /// Subscribes to `agent` from the replica's index, until `events_max` events have arrived or the stream ends.
-    fn subscribe_at(&self, agent: Ipv4Addr, events_max: u64) -> io::Result<()> {
+    /// Opens an event stream at `agent`, resuming after the last event that the replica has applied. Applies events
+    /// until `events_max` have arrived or the stream ends.
+    fn stream_events_from(&self, agent: Ipv4Addr, events_max: u64) -> io::Result<()> {
         let KvReplica { prefix, .. } = *self.copy;
         let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_TIMEOUT)?;
         let mut connection = Connection::from_stream(stream)?.with_read_timeout(DELIVERY_TIMEOUT)?;
@@ -117,7 +118,7 @@ impl KvSubscriber {
         let status = connection.read_response_head()?.status;
         if status != 200 {
             let refused = (status < 500).then(|| format!("{} was refused with {status}", self.copy));
-            self.record.record_violation(refused.map_or(Ok(()), Err));
+            self.record.record_violation_if_error(refused.map_or(Ok(()), Err));
             return Err(io::Error::other(format!("status {status}")));
         }
         self.copy.lock_state().streams += 1;
@@ -130,11 +131,11 @@ impl KvSubscriber {
             while let Some(end) = text.windows(2).position(|pair| pair == b"\n\n") {
                 let event: Vec<u8> = text.drain(..end + 2).collect();
                 if event[0] != b':' {
-                    self.record.record_violation(self.copy.apply(&String::from_utf8_lossy(&event)));
+                    self.record.record_violation_if_error(self.copy.apply(&String::from_utf8_lossy(&event)));
                     events += 1;
-                    if events % EVENTS_PER_CHECK == 0 {
-                        // Ignore a failed read, because the replica is compared again later.
-                        let _ = self.compare_with_read(agent);
+                    if events % EVENTS_PER_REPLICA_CHECK == 0 {
+                        // If the KV read fails, skip this comparison. The replica is compared again later.
+                        let _ = self.compare_replica_with_agent(agent);
                     }
                 }
             }
@@ -142,20 +143,20 @@ impl KvSubscriber {
         Ok(())
     }
 
-    /// Reads the prefix from `agent` and compares the result with the replica, unless the result is newer than the
-    /// replica.
-    fn compare_with_read(&self, agent: Ipv4Addr) -> io::Result<()> {
+    /// Reads the watched keys from `agent` and compares them with this subscriber's replica. Skips the comparison if
+    /// the response is newer than the replica.
+    fn compare_replica_with_agent(&self, agent: Ipv4Addr) -> io::Result<()> {
         let stream = TcpStream::connect_timeout(&SocketAddr::from((agent, 8500)), CONNECT_TIMEOUT)?;
         let path = format!("/v1/kv/{}?recurse", self.copy.prefix);
         let answer = Connection::from_stream(stream)?.with_read_timeout(CONNECT_TIMEOUT)?.request("GET", &path, b"")?;
         if let Some((index, entries)) = parse_index_and_entries(&answer) {
             let mut told = self.copy.lock_state();
-            // Compare only if the replica already includes the last change under the prefix.
+            // Compare only if the replica has caught up with the index of the response.
             if told.index >= index {
                 told.compared += 1;
                 let differences = told.check_entries_equal(&entries);
                 drop(told);
-                self.record.record_violation(
+                self.record.record_violation_if_error(
                     differences.map_err(|what| format!("{}, differs after index {index}:{what}", self.copy)),
                 );
             }
@@ -205,7 +206,7 @@ impl KvReplica {
         for key in deleted {
             told.entries.remove(key.as_str().unwrap_or_default());
         }
-        told.entries.extend(changed.into_iter().map(keyed_entry));
+        told.entries.extend(changed.into_iter().map(pair_with_key));
         self.is_newer.notify_all();
         Ok(())
     }
@@ -214,7 +215,7 @@ impl KvReplica {
     ///
     /// # Errors
     /// Some keys differ. The message lists them.
-    pub fn check(&self, pool: &Pool) -> Result<(), String> {
+    pub fn check_final_state(&self, pool: &Pool) -> Result<(), String> {
         loop {
             let (index, entries) = read_index_and_entries(pool, self.prefix);
             let is_older = |told: &mut ReplicaState| told.index < index;
@@ -260,10 +261,10 @@ fn parse_index_and_entries(answer: &Response) -> Option<(u64, BTreeMap<String, V
         404 => Vec::new(),
         _ => return None,
     };
-    Some((answer.header("x-consul-index")?.parse().ok()?, entries.into_iter().map(keyed_entry).collect()))
+    Some((answer.header("x-consul-index")?.parse().ok()?, entries.into_iter().map(pair_with_key).collect()))
 }
 
 /// Pairs an entry with its key.
-fn keyed_entry(entry: Value) -> (String, Value) {
+fn pair_with_key(entry: Value) -> (String, Value) {
     (entry["Key"].as_str().unwrap_or_default().to_owned(), entry)
 }

@@ -1,9 +1,9 @@
 //! The workload: four busy clients per agent, each running on the agent's host.
 //!
-//! There are three kinds of clients. Clients of the first kind share keys, which they read, write, check-and-set, lock,
-//! unlock and delete. Record writers put and remove their own records, which are keys or services. Watchers send
-//! blocking queries for the `bell` key. If a write to a record has an unknown outcome, the writer never touches that
-//! record again, because the request may still be in flight and may be applied at any time.
+//! There are three kinds of clients. Shared-key clients read, write, check-and-set, lock, unlock and delete a common
+//! set of keys. Record writers put and remove their own records, which are keys or services. Watchers send blocking
+//! queries for a key named `bell`, and occasionally write to it. If a write to a record has an unknown outcome, the
+//! writer never touches that record again, because the request may still be in flight and may be applied at any time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +27,8 @@ use crate::record::WorkloadRecorder;
 /// The client request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The names of the keys that the clients share. Each epoch of the run has its own set of these keys.
+/// The names of the keys that the clients share. Each epoch (one round of fault injection) has its own set of these
+/// keys, under `linear/EPOCH/`.
 const KEYS: [&str; 3] = ["x", "y", "z"];
 
 /// The number of sessions that take locks.
@@ -36,7 +37,8 @@ const SESSIONS: usize = 3;
 /// The number of records that each writer modifies.
 const RECORDS_PER_WRITER: u64 = 40;
 
-/// Creates sessions that live as long as the first server's node.
+/// Creates the sessions with which the clients lock keys. They have no TTL or health check, so they last as long as the
+/// first server's node is registered.
 pub fn create_lock_sessions(pool: &Pool) -> Vec<String> {
     let create = || {
         let body = br#"{"Name": "faults", "Checks": [], "LockDelay": "0s"}"#;
@@ -47,8 +49,8 @@ pub fn create_lock_sessions(pool: &Pool) -> Vec<String> {
     (0..SESSIONS).map(|_| poll_until(REQUEST_TIMEOUT, "session", create)).collect()
 }
 
-/// Starts the workload clients of one agent. The returned threads exit when the run ends; the watcher runs until the
-/// process exits.
+/// Starts the four workload clients of one agent. Returns the threads of three of them, which exit when the run ends.
+/// The fourth client sends blocking queries until the process exits.
 pub fn start(record: &Arc<WorkloadRecorder>, place: usize, host: &Host) -> Vec<JoinHandle<()>> {
     let user = |number: u64| WorkloadClient {
         record: Arc::clone(record),
@@ -87,7 +89,7 @@ impl WorkloadClient {
     }
 
     /// Sleeps for a random time between requests.
-    fn pause(&mut self) {
+    fn pause_between_requests(&mut self) {
         let pause = 10 + self.random_below(50);
         sleep(Duration::from_millis(pause));
     }
@@ -126,8 +128,8 @@ impl WorkloadClient {
         self.host.enter();
         let mut seen = (0, [(None, 0_u64); KEYS.len()]);
         while self.is_running() {
-            self.pause();
-            let epoch = self.record.epoch();
+            self.pause_between_requests();
+            let epoch = self.record.current_epoch();
             if seen.0 != epoch {
                 seen = (epoch, [(None, 0); KEYS.len()]);
             }
@@ -178,7 +180,7 @@ impl WorkloadClient {
             }
             // This error guarantees that nothing was proposed to Raft.
             Ok(answer) if answer.text().contains("No cluster leader") => self.record.record_rejection(&open),
-            Ok(_) | Err(_) => self.record.count_unanswered(),
+            Ok(_) | Err(_) => self.record.record_unanswered_request(),
         }
         None
     }
@@ -197,7 +199,7 @@ impl WorkloadClient {
         let mut names: Vec<u64> = (0..RECORDS_PER_WRITER).collect();
         let mut next_name = RECORDS_PER_WRITER;
         while self.is_running() {
-            self.pause();
+            self.pause_between_requests();
             let place = usize::try_from(self.random_below(RECORDS_PER_WRITER)).expect("a small number");
             let value = (self.random_below(10) < 8).then(|| 1 + self.record.next_value() % 60_000);
             if self.write_or_remove_record(kind, names[place], value).is_none() {
@@ -209,7 +211,7 @@ impl WorkloadClient {
 
     /// Writes or removes a record. Returns `None` if the outcome is unknown.
     fn write_or_remove_record(&mut self, kind: RecordKind, name: u64, value: Option<u64>) -> Option<()> {
-        let (place, record) = (self.place, record_name(kind, self.place, name));
+        let (place, record) = (self.place, format_record_name(kind, self.place, name));
         let (method, path, body) = match (kind, value) {
             (RecordKind::Key, Some(value)) => ("PUT", format!("/v1/kv/{record}"), value.to_string()),
             (RecordKind::Key, None) => ("DELETE", format!("/v1/kv/{record}"), String::new()),
@@ -231,7 +233,7 @@ impl WorkloadClient {
                 Some(())
             }
             Ok(_) | Err(_) => {
-                self.record.count_unanswered();
+                self.record.record_unanswered_request();
                 None
             }
         }
@@ -248,14 +250,14 @@ impl WorkloadClient {
                     let now = answer.header("x-consul-index").and_then(|text| text.parse().ok()).unwrap_or(0);
                     if now < index {
                         let what = format!("the index of the bell went from {index} back to {now}");
-                        self.record.record_violation(Err(format!("agent {}: {what}", self.place + 1)));
+                        self.record.record_violation_if_error(Err(format!("agent {}: {what}", self.place + 1)));
                     }
                     index = now;
                     let entry =
                         serde_json::from_slice::<Value>(&answer.body).map_or(Value::Null, |list| list[0].clone());
                     self.record.record_watched_value(self.place, decode_entry_number(&entry).unwrap_or(0).to_string());
                 }
-                Ok(_) | Err(_) => self.record.count_unanswered(),
+                Ok(_) | Err(_) => self.record.record_unanswered_request(),
             }
             if self.is_running() && self.random_below(5) == 0 {
                 sleep(Duration::from_millis(200));
@@ -268,7 +270,7 @@ impl WorkloadClient {
     }
 }
 
-fn record_name(kind: RecordKind, place: usize, name: u64) -> String {
+fn format_record_name(kind: RecordKind, place: usize, name: u64) -> String {
     match kind {
         RecordKind::Key => format!("record/{place}/{name}"),
         RecordKind::Service => format!("service-{place}-{name}"),
@@ -283,7 +285,7 @@ fn decode_entry_number(entry: &Value) -> Option<u64> {
 
 /// Reads all records through one agent, using the default consistency mode.
 pub fn read_all_records(pool: &Pool, place: usize) -> BTreeMap<String, u64> {
-    let get = |path: &str| poll_until(REQUEST_TIMEOUT, "answer to a default read", || pool.get(place, path));
+    let get = |path: &str| poll_until(REQUEST_TIMEOUT, "answer to a default read", || pool.get_json(place, path));
     let keys = get("/v1/kv/record/?recurse");
     let services = get("/v1/catalog/node/records");
     let keys = keys.as_array().into_iter().flatten();

@@ -1,18 +1,18 @@
 //! A soak test: runs a cluster under mixed load and injects a fault every 20 seconds.
 //!
 //! `faults MINUTES SEED CLIENTS` runs three servers and `CLIENTS` client agents on a private network, sends requests
-//! through every agent (`load.rs`, `record.rs`), and injects faults (`trouble.rs`). It then heals the cluster and
-//! reports whether an acknowledged write was lost, whether the key histories are linearizable, whether the stream
+//! through every agent (`load.rs`, `record.rs`), and injects faults (`fault_injector.rs`). It then heals the cluster
+//! and reports whether an acknowledged write was lost, whether the key histories are linearizable, whether the stream
 //! subscribers have the right keys (`follower.rs`), and each agent's peak memory (`memory.rs`). The exit code is 1 if
 //! an invariant was violated.
 
 #![expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "processes run in real time")]
 
+mod fault_injector;
 mod follower;
 mod load;
 mod memory;
 mod record;
-mod trouble;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use fault_injector::FaultInjector;
 use memory::PeakMemoryTracker;
-use real::pool::{Plan, Pool, poll_until};
+use real::pool::{Pool, PoolOptions, poll_until};
 use record::WorkloadRecorder;
-use trouble::FaultInjector;
 
 /// The interval between faults.
 const FAULT_INTERVAL: Duration = Duration::from_secs(20);
@@ -50,7 +50,7 @@ fn main() -> ExitCode {
 
 /// Runs the test and returns the violations.
 fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
-    let mut pool = Pool::start(&Plan { servers: SERVERS, clients, ..Plan::default() });
+    let mut pool = Pool::start(&PoolOptions { servers: SERVERS, clients, ..PoolOptions::default() });
     let hosts: Vec<_> = (0..SERVERS + clients).map(|place| pool.host(place).clone()).collect();
     let record = Arc::new(WorkloadRecorder::new(load::create_lock_sessions(&pool)));
     let users: Vec<_> = hosts.iter().enumerate().flat_map(|(place, host)| load::start(&record, place, host)).collect();
@@ -71,7 +71,7 @@ fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
             thread::sleep(Duration::from_millis(200));
         }
         trouble.heal(&mut pool);
-        record.advance_epoch_and_check(&pool);
+        record.start_next_epoch(&pool);
         println!("{:>5} s  {what:<34} {}  {memory}", began.elapsed().as_secs(), record.finish_round());
     }
     println!("healed; now everything must be as it was acknowledged");
@@ -82,7 +82,7 @@ fn run(length: Duration, seed: u64, clients: usize) -> Vec<String> {
     wait_until_recovered(&pool);
     record.check_final_state(&pool);
     for copy in &copies {
-        record.record_violation(copy.check(&pool));
+        record.record_violation_if_error(copy.check_final_state(&pool));
         println!("{copy}");
     }
     let logs = std::env::temp_dir().join("lictor-faults-logs");
@@ -100,7 +100,10 @@ fn record_unexpected_exits(pool: &mut Pool, record: &WorkloadRecorder) {
         if pool.is_up(place) && pool.agent(place).has_exited() {
             let said = pool.agent(place).output_lines();
             let last = said[said.len().saturating_sub(20)..].join("\n");
-            record.record_violation(Err(format!("{} ended by itself; its last words:\n{last}", pool.name(place))));
+            record.record_violation_if_error(Err(format!(
+                "{} ended by itself; its last words:\n{last}",
+                pool.name(place)
+            )));
         }
     }
 }

@@ -42,8 +42,8 @@ impl PeakMemoryTracker {
             let status = fs::read_to_string(format!("/proc/{}/status", pool.agent(place).id())).unwrap_or_default();
             // Agents start through `ip netns exec`, so the process runs `ip` until it execs lictor.
             if status.starts_with("Name:\tlictor") {
-                most.resident = most.resident.max(status_kib(&status, "VmHWM:"));
-                most.anonymous = most.anonymous.max(status_kib(&status, "RssAnon:"));
+                most.resident = most.resident.max(parse_proc_status_kib(&status, "VmHWM:"));
+                most.anonymous = most.anonymous.max(parse_proc_status_kib(&status, "RssAnon:"));
             }
         }
     }
@@ -52,7 +52,7 @@ impl PeakMemoryTracker {
         if place < self.servers { SERVER_MEMORY_MAX_KIB } else { CLIENT_MEMORY_MAX_KIB }
     }
 
-    fn name(&self, place: usize) -> String {
+    fn agent_name(&self, place: usize) -> String {
         if place < self.servers { format!("s{}", place + 1) } else { format!("c{}", place + 1 - self.servers) }
     }
 
@@ -60,7 +60,8 @@ impl PeakMemoryTracker {
     pub fn budget_violations(&self) -> Vec<String> {
         let over = |(place, most): (usize, &MemoryUsage)| {
             let (most, budget) = (most.anonymous, self.budget_kib(place));
-            (most > budget).then(|| format!("{} had {most} KiB of its own, and {budget} are allowed", self.name(place)))
+            (most > budget)
+                .then(|| format!("{} had {most} KiB of its own, and {budget} are allowed", self.agent_name(place)))
         };
         self.most.iter().enumerate().filter_map(over).collect()
     }
@@ -68,7 +69,7 @@ impl PeakMemoryTracker {
     /// Returns a report with one line per agent.
     pub fn report(&self) -> String {
         let line = |(place, most): (usize, &MemoryUsage)| {
-            let (name, budget) = (self.name(place), self.budget_kib(place));
+            let (name, budget) = (self.agent_name(place), self.budget_kib(place));
             let MemoryUsage { resident, anonymous } = most;
             format!("{name}: at most {resident} KiB resident, {anonymous} KiB of that its own, of {budget}\n")
         };
@@ -84,7 +85,7 @@ impl fmt::Display for PeakMemoryTracker {
     }
 }
 
-fn status_kib(status: &str, name: &str) -> u64 {
+fn parse_proc_status_kib(status: &str, name: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(|line| line.trim().trim_end_matches(" kB").parse().ok()).unwrap_or(0)
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use linear::{Call, Histories, KeyOperation, KeyResponse};
+use linear::{Histories, KeyOperation, KeyResponse, PendingOperation};
 use real::pool::{Pool, poll_until};
 
 /// The time limit for the agents to return correct responses after all faults are healed.
@@ -13,7 +13,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state shared by all workload clients.
 pub struct WorkloadRecorder {
-    /// Sessions that take locks.
+    /// The IDs of the sessions that the clients use to lock keys.
     pub sessions: Vec<String>,
     /// Signals the clients to stop.
     pub is_over: AtomicBool,
@@ -26,16 +26,16 @@ struct Inner {
     histories: BTreeMap<u64, Histories>,
     checked: usize,
     ledger: BTreeMap<String, Vec<Option<u64>>>,
-    /// The last value of the `bell` key that each watcher received.
+    /// The last value that each watcher received from its blocking query on the KV key `bell`.
     heard: BTreeMap<usize, String>,
-    counts: [Counts; 2],
+    counts: [OperationCounts; 2],
     last_write: Instant,
     broken: Vec<String>,
 }
 
 /// Operation counts, for either the current round or all earlier rounds.
 #[derive(Clone, Copy, Default)]
-struct Counts {
+struct OperationCounts {
     writes: u64,
     reads: u64,
     wakes: u64,
@@ -43,10 +43,10 @@ struct Counts {
     longest_wait: Duration,
 }
 
-/// An in-flight operation on a key whose history is recorded.
-pub struct PendingOperation {
+/// An in-flight operation on one of the shared keys, which are checked for linearizability.
+pub struct RecordedCall {
     epoch: u64,
-    call: Call,
+    call: PendingOperation,
     is_write: bool,
 }
 
@@ -59,7 +59,7 @@ impl WorkloadRecorder {
             checked: 0,
             ledger: BTreeMap::new(),
             heard: BTreeMap::new(),
-            counts: [Counts::default(); 2],
+            counts: [OperationCounts::default(); 2],
             last_write: Instant::now(),
             broken: Vec::new(),
         };
@@ -80,14 +80,15 @@ impl WorkloadRecorder {
         self.values.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Returns the current epoch. The histories of an epoch are checked two epochs later.
-    pub fn epoch(&self) -> u64 {
+    /// Returns the current epoch. An epoch lasts for one round of fault injection, and has its own set of shared keys.
+    /// The operations on those keys are checked for linearizability two epochs later.
+    pub fn current_epoch(&self) -> u64 {
         self.inner().epoch
     }
 
-    /// Starts a new epoch, and checks the histories from two epochs earlier. Every request of that earlier epoch has
-    /// either completed or will never complete.
-    pub fn advance_epoch_and_check(&self, pool: &Pool) {
+    /// Starts a new epoch, which gives the clients a new set of shared keys. Then checks that the operations from two
+    /// epochs earlier are linearizable. Each of those operations has either completed or will never complete.
+    pub fn start_next_epoch(&self, pool: &Pool) {
         let old = {
             let mut inner = self.inner();
             inner.epoch += 1;
@@ -102,18 +103,19 @@ impl WorkloadRecorder {
     }
 
     fn check_linearizability(&self, histories: &Histories) {
-        self.record_violation(histories.check());
+        self.record_violation_if_error(histories.check_linearizability());
         self.inner().checked += histories.completed_operation_count();
     }
 
-    /// Records the start of an operation on a key of this epoch.
-    pub fn record_call(&self, epoch: u64, key: &str, asked: KeyOperation) -> PendingOperation {
+    /// Records that a client has started the operation `asked` on `key`. The operation is added to the history of
+    /// `epoch`, the round of fault injection that the key belongs to.
+    pub fn record_call(&self, epoch: u64, key: &str, asked: KeyOperation) -> RecordedCall {
         let call = self.inner().histories.entry(epoch).or_default().record_call(key, asked);
-        PendingOperation { epoch, call, is_write: asked != KeyOperation::Get }
+        RecordedCall { epoch, call, is_write: asked != KeyOperation::Get }
     }
 
     /// Records the response to an operation.
-    pub fn record_response(&self, open: &PendingOperation, answered: KeyResponse) {
+    pub fn record_response(&self, open: &RecordedCall, answered: KeyResponse) {
         let mut inner = self.inner();
         if let Some(histories) = inner.histories.get_mut(&open.epoch) {
             histories.record_response(&open.call, answered);
@@ -122,7 +124,7 @@ impl WorkloadRecorder {
     }
 
     /// Records that an operation was rejected and definitely not applied.
-    pub fn record_rejection(&self, open: &PendingOperation) {
+    pub fn record_rejection(&self, open: &RecordedCall) {
         let mut inner = self.inner();
         inner.counts[0].unanswered += 1;
         if let Some(histories) = inner.histories.get_mut(&open.epoch) {
@@ -131,7 +133,7 @@ impl WorkloadRecorder {
     }
 
     /// Counts a request that got no response or an inconclusive response.
-    pub fn count_unanswered(&self) {
+    pub fn record_unanswered_request(&self) {
         self.inner().counts[0].unanswered += 1;
     }
 
@@ -155,7 +157,7 @@ impl WorkloadRecorder {
     }
 
     /// Records a violation if `verdict` is an error.
-    pub fn record_violation(&self, verdict: Result<(), String>) {
+    pub fn record_violation_if_error(&self, verdict: Result<(), String>) {
         if let Err(what) = verdict {
             self.inner().broken.push(what);
         }
@@ -179,7 +181,7 @@ impl WorkloadRecorder {
         round.to_string()
     }
 
-    /// Returns the statistics of all rounds.
+    /// Returns the total statistics of all rounds of fault injection.
     pub fn summary(&self) -> String {
         let inner = self.inner();
         let (records, checked) = (inner.ledger.len(), inner.checked);
@@ -196,7 +198,9 @@ impl WorkloadRecorder {
         }
         let last = self.next_value().to_string();
         let is_rung = pool.put(0, "bell", &last);
-        self.record_violation(is_rung.then_some(()).ok_or_else(|| "a healed cluster takes no writes".to_owned()));
+        self.record_violation_if_error(
+            is_rung.then_some(()).ok_or_else(|| "a healed cluster takes no writes".to_owned()),
+        );
         let everybody = pool.servers().chain(pool.clients()).collect::<Vec<_>>();
         poll_until(CONVERGENCE_TIMEOUT, "watcher of every agent that wakes for the last change", || {
             let inner = self.inner();
@@ -211,7 +215,9 @@ impl WorkloadRecorder {
             let is = found.get(record).copied();
             if !possible.contains(&is) {
                 let name = pool.name(place);
-                self.record_violation(Err(format!("{name}: {record} is {is:?}, and only {possible:?} can be")));
+                self.record_violation_if_error(Err(format!(
+                    "{name}: {record} is {is:?}, and only {possible:?} can be"
+                )));
             }
         }
     }
@@ -227,9 +233,9 @@ impl Inner {
     }
 }
 
-impl std::fmt::Display for Counts {
+impl std::fmt::Display for OperationCounts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Counts { writes, reads, wakes, unanswered, longest_wait } = self;
+        let OperationCounts { writes, reads, wakes, unanswered, longest_wait } = self;
         let waited = longest_wait.as_secs_f64();
         write!(f, "{writes} writes, {reads} reads, {wakes} wakes, {unanswered} unanswered, ")?;
         write!(f, "{waited:.1} s without a write")

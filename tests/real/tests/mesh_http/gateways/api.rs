@@ -64,7 +64,7 @@ fn a_listener_selects_its_certificate_by_sni() {
     mesh.register_gateway("api-gateway", 0);
     mesh.write_config_entry(&https_gateway("inline-certificate", &hosts));
     mesh.write_config_entry(&http_route(json!([{"Services": [{"Name": "api"}]}])));
-    // The second round replaces the certificates.
+    // The first iteration creates the certificates, and the second replaces them.
     for _ in 0..2 {
         hosts.iter().for_each(|host| mesh.write_config_entry(&inline_certificate(directory.path(), host)));
         for host in hosts {
@@ -76,7 +76,7 @@ fn a_listener_selects_its_certificate_by_sni() {
     let rejected = request(mesh.agent.address, "PUT", "/v1/config", mismatched.to_string().as_bytes());
     assert!(rejected.status == 500 && rejected.text().contains("does not belong"), "{}", rejected.text());
 
-    mesh.write("DELETE", "/v1/config/inline-certificate/b.test", &Value::Null);
+    mesh.send_api_write("DELETE", "/v1/config/inline-certificate/b.test", &Value::Null);
     mesh.wait_until_port_closed(TLS_GATEWAY_PORT);
 }
 
@@ -94,7 +94,7 @@ fn a_gateway_reloads_key_files_and_rejects_files_outside_the_key_directory() {
     let (chain, link) = (other.path().join("a.test.pem"), allowed.path().join("link.key"));
     std::os::unix::fs::symlink(other.path().join("a.test.key"), &link).unwrap();
     mesh.write_config_entry(&files(&chain, &link));
-    poll_until(AGENT_TIMEOUT, "the listener", || mesh.open(TLS_GATEWAY_PORT).ok());
+    poll_until(AGENT_TIMEOUT, "the listener", || mesh.open_connection(TLS_GATEWAY_PORT).ok());
     assert_eq!(mesh.curl("a.test", &chain, &[]), None);
     mesh.agent.wait_for_line("is not inside connect.gateway_key_dir");
 
@@ -117,7 +117,7 @@ fn reading_a_private_key_requires_mesh_write_permission_or_the_gateway_token() {
     mesh.write_config_entry(&https_gateway("inline-certificate", &["a.test"]));
     let (address, key) = (mesh.agent.address, text(&certificate["PrivateKey"]).lines().nth(1).unwrap());
     let token = |name: &str, rules: &str| -> Value {
-        mesh.write("PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules}));
+        mesh.send_api_write("PUT", "/v1/acl/policy", &json!({"Name": name, "Rules": rules}));
         let created =
             request(address, "PUT", "/v1/acl/token", json!({"Policies": [{"Name": name}]}).to_string().as_bytes());
         serde_json::from_slice(&created.body).unwrap()
@@ -142,9 +142,9 @@ fn reading_a_private_key_requires_mesh_write_permission_or_the_gateway_token() {
     }
 
     let service = json!({"Kind": "api-gateway", "Name": "gw", "Address": address.to_string()});
-    mesh.write("PUT", &format!("/v1/agent/service/register?token={}", text(&gateway["SecretID"])), &service);
-    poll_until(AGENT_TIMEOUT, "the listener", || mesh.open(TLS_GATEWAY_PORT).ok());
-    mesh.write("DELETE", &format!("/v1/acl/token/{}", text(&gateway["AccessorID"])), &Value::Null);
+    mesh.send_api_write("PUT", &format!("/v1/agent/service/register?token={}", text(&gateway["SecretID"])), &service);
+    poll_until(AGENT_TIMEOUT, "the listener", || mesh.open_connection(TLS_GATEWAY_PORT).ok());
+    mesh.send_api_write("DELETE", &format!("/v1/acl/token/{}", text(&gateway["AccessorID"])), &Value::Null);
     mesh.wait_until_port_closed(TLS_GATEWAY_PORT);
     assert!(mesh.agent.output_lines().iter().all(|line| !line.contains(key)));
 }

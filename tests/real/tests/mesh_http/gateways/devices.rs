@@ -11,12 +11,12 @@ const EXTERNAL_UPSTREAM_PORT: u16 = 9192;
 
 /// The ports that lead to the device: through two sidecars, an ingress gateway, an API gateway, and a terminating
 /// gateway.
-const PORTS_TO_DEVICE: [u16; 4] = [UPSTREAM_PORT, HTTP_GATEWAY_PORT, API_GATEWAY_PORT, EXTERNAL_UPSTREAM_PORT];
+const DEVICE_ACCESS_PORTS: [u16; 4] = [UPSTREAM_PORT, HTTP_GATEWAY_PORT, API_GATEWAY_PORT, EXTERNAL_UPSTREAM_PORT];
 
 const API_GATEWAY_PORT: u16 = 8082;
 
 /// Answers one request, and closes the connection without reading the rest of the request.
-fn serve_like_a_device(mut stream: TcpStream) -> io::Result<()> {
+fn serve_one_device_request(mut stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let (mut reader, mut echo) = (BufReader::new(stream.try_clone()?), String::new());
     while reader.read_line(&mut echo)? > 2 {}
@@ -36,32 +36,34 @@ fn serve_like_a_device(mut stream: TcpStream) -> io::Result<()> {
     stream.write_all(format!("{head}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{echo}", echo.len()).as_bytes())
 }
 
-/// Starts a device on the address of the mesh, and returns its port.
+/// Starts a mock embedded web server on the agent's IP address, and returns its port.
 fn start_device(mesh: &Mesh) -> u16 {
     let listener = TcpListener::bind((mesh.agent.address, 0)).expect("a free port");
     let port = listener.local_addr().expect("it is bound").port();
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            thread::spawn(move || serve_like_a_device(stream));
+            thread::spawn(move || serve_one_device_request(stream));
         }
     });
     port
 }
 
-/// Starts a mesh in which all [`PORTS_TO_DEVICE`] lead to a device. The API gateway removes the prefix `/site` from
-/// paths, and the router of `api` removes `/camera`.
+/// Starts a mesh with a mock device behind each port in [`DEVICE_ACCESS_PORTS`].
+///
+/// Two path prefixes are removed on the way. The API gateway removes `/site`, and the `service-router` entry for `api`
+/// removes `/camera`.
 fn start_mesh_with_device() -> Mesh {
     let mesh = Mesh::with_gateways("");
     let address = mesh.agent.address.to_string();
     mesh.register("api", "api", start_device(&mesh), json!({}));
-    // Start a second device for the terminating gateway, which must not connect to a local port that a sidecar
-    // protects.
+    // Start a second web server for the terminating gateway. The gateway is not allowed to connect to the first one,
+    // because that local port belongs to a service with a sidecar.
     let port = start_device(&mesh);
     let external = json!({"Node": "device", "Address": address, "Service": {"Service": "external", "Port": port}});
-    mesh.write("PUT", "/v1/catalog/register", &external);
+    mesh.send_api_write("PUT", "/v1/catalog/register", &external);
     for (kind, port) in [("ingress-gateway", 0), ("api-gateway", 0), ("terminating-gateway", TLS_GATEWAY_PORT)] {
         let gateway = json!({"Kind": kind, "Name": kind, "Address": address, "Port": port});
-        mesh.write("PUT", "/v1/agent/service/register", &gateway);
+        mesh.send_api_write("PUT", "/v1/agent/service/register", &gateway);
     }
     let services = json!([{"Name": "api", "Hosts": ["*"]}]);
     for entry in [
@@ -86,7 +88,7 @@ fn start_mesh_with_device() -> Mesh {
         mesh.upstream_definition("api", UPSTREAM_PORT),
         mesh.upstream_definition("external", EXTERNAL_UPSTREAM_PORT),
     ]);
-    for port in PORTS_TO_DEVICE {
+    for port in DEVICE_ACCESS_PORTS {
         mesh.wait_for_status(port, "api", if port == EXTERNAL_UPSTREAM_PORT { "/redirect" } else { "/start" }, 302);
     }
     mesh
@@ -95,17 +97,17 @@ fn start_mesh_with_device() -> Mesh {
 #[test]
 fn a_client_receives_an_upload_rejection_even_if_it_sends_the_whole_body_first() {
     let (mesh, upload) = (start_mesh_with_device(), "x".repeat(16 << 20));
-    for port in PORTS_TO_DEVICE {
+    for port in DEVICE_ACCESS_PORTS {
         let response = mesh.send_to(port, "PUT /reject", "", &upload).unwrap();
         assert_eq!((response.status, response.header("connection")), (413, Some("close")), "{port}");
     }
 }
 
 #[test]
-fn the_rejection_of_an_upload_reaches_an_http2_client() {
+fn an_http2_client_receives_a_413_when_a_device_rejects_an_upload() {
     let (mesh, upload) = (start_mesh_with_device(), tempfile::NamedTempFile::new().unwrap());
     upload.as_file().set_len(16 << 20).unwrap();
-    for port in PORTS_TO_DEVICE.repeat(5) {
+    for port in DEVICE_ACCESS_PORTS.repeat(5) {
         let mut curl = Command::new("curl");
         curl.args(["-sS", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge", "-o", "/dev/null"]);
         curl.args(["-w", "%{http_code}", "-T"]).arg(upload.path());
@@ -115,11 +117,11 @@ fn the_rejection_of_an_upload_reaches_an_http2_client() {
 }
 
 #[test]
-fn the_service_decides_whether_a_client_gets_100_continue() {
+fn the_service_decides_whether_to_send_100_continue() {
     let mesh = start_mesh_with_device();
-    for port in PORTS_TO_DEVICE {
+    for port in DEVICE_ACCESS_PORTS {
         let ask = |path: &str| {
-            let mut connection = mesh.open(port).unwrap();
+            let mut connection = mesh.open_connection(port).unwrap();
             let head = format!("PUT {path} HTTP/1.1\r\nHost: api\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n");
             connection.send(head.as_bytes()).unwrap();
             (connection.read_response_head().unwrap().status, connection)
@@ -135,7 +137,7 @@ fn the_service_decides_whether_a_client_gets_100_continue() {
 #[test]
 fn a_client_still_receives_responses_after_half_closing_the_connection() {
     let mesh = start_mesh_with_device();
-    for port in PORTS_TO_DEVICE {
+    for port in DEVICE_ACCESS_PORTS {
         let mut stream = TcpStream::connect((mesh.agent.address, port)).unwrap();
         stream.write_all(b"GET /redirect HTTP/1.1\r\nHost: api\r\n\r\nGET / HTTP/1.1\r\nHost: api\r\n\r\n").unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
@@ -147,7 +149,7 @@ fn a_client_still_receives_responses_after_half_closing_the_connection() {
 #[test]
 fn malformed_headers_are_repaired_only_in_responses_with_unambiguous_framing() {
     let mesh = start_mesh_with_device();
-    for port in PORTS_TO_DEVICE {
+    for port in DEVICE_ACCESS_PORTS {
         let send = |target: &str, headers: &str| mesh.send_to(port, target, headers, "").unwrap();
         let response = send("GET /sloppy", "");
         let repaired = (response.status, response.header("x-folded"), response.header("x-spaced"));
@@ -162,7 +164,7 @@ fn malformed_headers_are_repaired_only_in_responses_with_unambiguous_framing() {
 #[test]
 fn header_names_from_an_http2_client_are_capitalized_for_the_service() {
     let mesh = start_mesh_with_device();
-    for port in PORTS_TO_DEVICE {
+    for port in DEVICE_ACCESS_PORTS {
         let mut curl = Command::new("curl");
         curl.args(["-sSf", "--noproxy", "*", "-m", "30", "--http2-prior-knowledge"]);
         let output = curl.arg(format!("http://{}:{port}/", mesh.agent.address)).output().unwrap();
@@ -198,7 +200,7 @@ fn x_forwarded_prefix_is_set_by_routes_and_cannot_be_forged_by_clients() {
         (API_GATEWAY_PORT, "/site/a", Some("/site")),
         (API_GATEWAY_PORT, "/site/camera/a", Some("/site/camera")),
     ];
-    for (port, path, expected) in PORTS_TO_DEVICE.map(|port| (port, "/a", None)).into_iter().chain(rewritten) {
+    for (port, path, expected) in DEVICE_ACCESS_PORTS.map(|port| (port, "/a", None)).into_iter().chain(rewritten) {
         let forged = "X-Forwarded-Prefix: /forged\r\nX_Forwarded_Prefix: /forged\r\n";
         let echo = mesh.send_to(port, &format!("GET {path}"), forged, "").unwrap().text();
         assert!(echo.starts_with("GET /a ") && !echo.contains("forged"), "{port}: {echo}");

@@ -12,8 +12,8 @@ use super::*;
 /// The upstream port for the service behind the terminating gateway.
 const EXTERNAL_UPSTREAM_PORT: u16 = 9192;
 
-/// The ports whose proxies parse HTTP. They belong to an upstream, an ingress gateway, and an upstream that leads to a
-/// terminating gateway.
+/// The local ports on which a proxy parses HTTP: one sidecar upstream, the ingress gateway, and a second sidecar
+/// upstream. The second upstream leads to a terminating gateway.
 const HTTP_PORTS: [u16; 3] = [UPSTREAM_PORT, HTTP_GATEWAY_PORT, EXTERNAL_UPSTREAM_PORT];
 
 /// Two nodes. `mesh` runs the caller and the gateways, and `other` runs the services.
@@ -34,14 +34,14 @@ fn start_two_nodes() -> TwoNodes {
     agent.wait_for_line("Adding server");
     let other = Mesh { agent };
     let (api, external) = (other.add_instance("api", "api"), Backend::start(other.agent.address, "external"));
-    other.write("PUT", "/v1/agent/service/register", &json!({"Name": "external", "Port": external.port}));
+    other.send_api_write("PUT", "/v1/agent/service/register", &json!({"Name": "external", "Port": external.port}));
     mesh.register_caller(&[
         mesh.upstream_definition("api", UPSTREAM_PORT),
         mesh.upstream_definition("external", EXTERNAL_UPSTREAM_PORT),
     ]);
     let address = mesh.agent.address.to_string();
     let exit = json!({"Kind": "terminating-gateway", "Name": "exit", "Address": address, "Port": TLS_GATEWAY_PORT});
-    mesh.write("PUT", "/v1/agent/service/register", &exit);
+    mesh.send_api_write("PUT", "/v1/agent/service/register", &exit);
     mesh.write_config_entry(
         &json!({"Kind": "terminating-gateway", "Name": "exit", "Services": [{"Name": "external"}]}),
     );
@@ -58,14 +58,14 @@ fn start_two_nodes() -> TwoNodes {
 
 impl TwoNodes {
     fn start_request(&self, port: u16, request: &str) -> Connection {
-        let mut connection = self.mesh.open(port).expect("the port is open");
+        let mut connection = self.mesh.open_connection(port).expect("the port is open");
         connection.send(request.as_bytes()).expect("the proxy reads");
         connection
     }
 
     /// Starts an upload to each service, and calls `unlist` to make both services unavailable to new requests. Asserts
     /// that both uploads still finish.
-    fn assert_uploads_survive_removal(&self, unlist: impl FnOnce()) {
+    fn assert_uploads_survive_unlisting(&self, unlist: impl FnOnce()) {
         let ports = [UPSTREAM_PORT, EXTERNAL_UPSTREAM_PORT];
         let first_half = "POST /count HTTP/1.1\r\nHost: api\r\nContent-Length: 2\r\n\r\na";
         let uploads = ports.map(|port| self.start_request(port, first_half));
@@ -95,7 +95,9 @@ fn in_flight_requests_survive_node_maintenance_but_are_aborted_when_the_node_fai
         (nodes.api.request_count("POST /hang") + nodes.external.request_count("POST /hang") == 4).then_some(())
     });
 
-    nodes.assert_uploads_survive_removal(|| nodes.other.write("PUT", "/v1/agent/maintenance?enable=true", &json!({})));
+    nodes.assert_uploads_survive_unlisting(|| {
+        nodes.other.send_api_write("PUT", "/v1/agent/maintenance?enable=true", &json!({}))
+    });
 
     nodes.fail_other_node();
     assert_eq!(requests.map(|mut request| request.read_response().unwrap().status), [502; 3]);
@@ -105,9 +107,9 @@ fn in_flight_requests_survive_node_maintenance_but_are_aborted_when_the_node_fai
 #[test]
 fn a_deregistered_instance_finishes_its_requests() {
     let nodes = start_two_nodes();
-    nodes.assert_uploads_survive_removal(|| {
+    nodes.assert_uploads_survive_unlisting(|| {
         for id in ["api", "external"] {
-            nodes.other.write("PUT", &format!("/v1/agent/service/deregister/{id}"), &json!({}));
+            nodes.other.send_api_write("PUT", &format!("/v1/agent/service/deregister/{id}"), &json!({}));
         }
     });
 }
@@ -162,7 +164,8 @@ fn a_request_to_an_offline_site_fails_without_waiting() {
     });
     hub.register_caller(&[&[upstream][..], &new[..]].concat());
     for port in UPSTREAM_PORT..UPSTREAM_PORT + 3 {
-        // The hub waits 1 second for a site that may be reconnecting. A faster failure shows that the hub did not wait.
+        // If a site may be reconnecting, the hub waits 1 second for it. This site is known to be offline, so the
+        // request must fail faster than that.
         poll_until(AGENT_TIMEOUT, &format!("a failure at port {port} in less than that second"), || {
             let started = Instant::now();
             let status = hub.send_to(port, "GET /", "", "").ok()?.status;

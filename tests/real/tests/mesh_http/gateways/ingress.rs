@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use real::namespaces::Network;
-use real::routed::request_on_host;
+use real::nat_datacenters::request_on_host;
 use real::tools::expect_success;
 use rustix::process::Signal;
 
@@ -52,7 +52,7 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
     edge.wait_for_status(HTTP_GATEWAY_PORT, "api.ingress.consul", "/admin", 403);
     edge.wait_for_status(TCP_GATEWAY_PORT, "any", "//admin", 403);
 
-    let mut open = edge.open(HTTP_GATEWAY_PORT).unwrap();
+    let mut open = edge.open_connection(HTTP_GATEWAY_PORT).unwrap();
     mesh.write_config_entry(&ingress_gateway_entry(
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": [{"Name": "shop", "Hosts": ["*"]}]}]),
     ));
@@ -62,7 +62,7 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
         "shop",
         "an open connection follows the new routes"
     );
-    edge.write("PUT", "/v1/agent/service/deregister/gw", &Value::Null);
+    edge.send_api_write("PUT", "/v1/agent/service/deregister/gw", &Value::Null);
     edge.wait_until_port_closed(HTTP_GATEWAY_PORT);
 }
 
@@ -75,7 +75,7 @@ fn a_listener_enforces_its_connection_limit() {
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
     ));
     mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200);
-    let mut held = mesh.open(HTTP_GATEWAY_PORT).unwrap();
+    let mut held = mesh.open_connection(HTTP_GATEWAY_PORT).unwrap();
     assert_eq!(held.request("GET", "/", b"").unwrap().status, 200);
 
     mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "gw", "MaxInboundConnections": 1}));
@@ -213,7 +213,7 @@ fn a_request_in_flight_finishes_when_the_agent_stops() {
         json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
     ));
     mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200);
-    let mut open = mesh.open(HTTP_GATEWAY_PORT).unwrap();
+    let mut open = mesh.open_connection(HTTP_GATEWAY_PORT).unwrap();
     open.send(b"POST /count HTTP/1.1\r\nHost: any\r\nContent-Length: 4\r\n\r\nab").unwrap();
     poll_until(AGENT_TIMEOUT, "the start of the request", || {
         backend.state.is_counting.load(Ordering::Relaxed).then_some(())

@@ -13,12 +13,12 @@ use std::process::Command;
 
 use real::address::unique_address;
 use real::http::get;
-use real::tools::installed_command;
+use real::tools::installed_tool_command;
 use tempfile::TempDir;
 
 use super::*;
 
-/// The ports of gateways, on the test's own address.
+/// The port of a gateway's HTTP listener. All gateway ports are on the test's own address.
 const HTTP_GATEWAY_PORT: u16 = 8080;
 const TCP_GATEWAY_PORT: u16 = 8081;
 const TLS_GATEWAY_PORT: u16 = 8443;
@@ -26,11 +26,11 @@ const TLS_GATEWAY_PORT: u16 = 8443;
 impl Mesh {
     /// Starts an agent that runs sidecars and gateways, and whose services speak HTTP.
     fn with_gateways(hcl: &str) -> Mesh {
-        Mesh::with_gateways_and_command(std::process::Command::new(Binary::Lictor.path()), hcl)
+        Mesh::with_gateways_using_command(std::process::Command::new(Binary::Lictor.path()), hcl)
     }
 
     /// Starts an agent like [`Mesh::with_gateways`], but runs the binary through `command`.
-    fn with_gateways_and_command(command: std::process::Command, hcl: &str) -> Mesh {
+    fn with_gateways_using_command(command: std::process::Command, hcl: &str) -> Mesh {
         let (usual, hcl) = ("-hcl=connect { sidecars = true gateways = true }", format!("-hcl={hcl}"));
         let mut agent = Agent::spawn(
             command,
@@ -49,11 +49,11 @@ impl Mesh {
     /// Registers a gateway named `gw`.
     fn register_gateway(&self, kind: &str, port: u16) {
         let service = json!({"Kind": kind, "Name": "gw", "Address": self.agent.address.to_string(), "Port": port});
-        self.write("PUT", "/v1/agent/service/register", &service);
+        self.send_api_write("PUT", "/v1/agent/service/register", &service);
     }
 
     fn get_with_host_header(&self, port: u16, host: &str, path: &str) -> io::Result<Response> {
-        let mut connection = self.open(port)?;
+        let mut connection = self.open_connection(port)?;
         let forged = "X-Forwarded-Client-Cert: forged\r\nX-Forwarded-Proto: forged\r\n";
         connection.send(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{forged}\r\n").as_bytes())?;
         connection.read_response()
@@ -66,7 +66,7 @@ impl Mesh {
     }
 
     fn wait_until_port_closed(&self, port: u16) {
-        poll_until(AGENT_TIMEOUT, "a closed port", || self.open(port).is_err().then_some(()));
+        poll_until(AGENT_TIMEOUT, "a closed port", || self.open_connection(port).is_err().then_some(()));
     }
 
     /// Sends an HTTPS request with curl, which trusts only the CA certificate `ca`. Returns the body if the request
@@ -105,8 +105,9 @@ impl Mesh {
     }
 
     fn dig(&self, name: &str) -> String {
-        let output =
-            installed_command("dig").args([&format!("@{}", self.agent.address), "-p", "8600", "+short", name]).output();
+        let output = installed_tool_command("dig")
+            .args([&format!("@{}", self.agent.address), "-p", "8600", "+short", name])
+            .output();
         String::from_utf8_lossy(&output.expect("dig is installed").stdout).trim().to_owned()
     }
 }
@@ -147,7 +148,7 @@ fn the_cli_and_the_api_warn_about_a_config_entry_field_that_has_no_effect() {
 }
 
 #[test]
-fn a_config_entry_with_a_likely_error_is_stored_with_a_warning() {
+fn a_valid_but_probably_mistaken_config_entry_is_stored_with_a_warning() {
     let mesh = Mesh::with_gateways("");
     let source = json!({"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]});
     mesh.write_config_entry(&json!({"Kind": "service-intentions", "Name": "api", "Sources": [source]}));
@@ -175,8 +176,8 @@ fn a_config_entry_with_a_likely_error_is_stored_with_a_warning() {
     }
 
     mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "api", "Protocol": "http"}));
-    mesh.write("DELETE", "/v1/config/service-router/web", &Value::Null);
-    mesh.write("DELETE", "/v1/config/proxy-defaults/global", &Value::Null);
+    mesh.send_api_write("DELETE", "/v1/config/service-router/web", &Value::Null);
+    mesh.send_api_write("DELETE", "/v1/config/proxy-defaults/global", &Value::Null);
     let deleted = request(mesh.agent.address, "DELETE", "/v1/config/service-defaults/api", b"");
     assert!(deleted.header("x-lictor-warning").unwrap().contains("deny all matching connections"), "{deleted:?}");
 }

@@ -17,9 +17,9 @@ fn terminating_gateway_entry(services: Value) -> Value {
 }
 
 /// Registers a service without a sidecar, on a node without an agent.
-fn register_external(mesh: &Mesh, name: &str, address: SocketAddr) {
+fn register_external_service(mesh: &Mesh, name: &str, address: SocketAddr) {
     let service = json!({"Service": name, "Port": address.port()});
-    mesh.write(
+    mesh.send_api_write(
         "PUT",
         "/v1/catalog/register",
         &json!({"Node": name, "Address": address.ip().to_string(), "Service": service}),
@@ -32,7 +32,7 @@ fn each_service_behind_a_terminating_gateway_is_subject_to_its_own_intentions() 
     let (client, _data) = mesh.start_client_agent();
     let address = mesh.agent.address;
     let backends = ["billing", "mail", "billing-2"].map(|name| Backend::start(address, name));
-    register_external(&mesh, "billing", (address, backends[0].port).into());
+    register_external_service(&mesh, "billing", (address, backends[0].port).into());
     let _inside = mesh.add_instance("api", "api");
     mesh.write_config_entry(&json!({"Kind": "service-defaults", "Name": "mail", "Protocol": "tcp"}));
     client.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);
@@ -45,17 +45,18 @@ fn each_service_behind_a_terminating_gateway_is_subject_to_its_own_intentions() 
     until_listed("billing.connect.consul", "");
 
     mesh.write_config_entry(&terminating_gateway_entry(json!([{"Name": "billing"}, {"Name": "*"}])));
-    register_external(&mesh, "mail", (address, backends[1].port).into());
+    register_external_service(&mesh, "mail", (address, backends[1].port).into());
     assert_eq!(responding_instance_id(&mesh.wait_for_status(HTTP_GATEWAY_PORT, "any", "/", 200)), "billing");
     assert_eq!(responding_instance_id(&mesh.wait_for_status(TCP_GATEWAY_PORT, "any", "/", 200)), "mail");
-    // Poll, because the gateway's wildcard also matches `api` until the sidecar of `api` reaches the catalog.
+    // Poll, because the list may briefly include `api`. The wildcard `*` matches services without a sidecar, and the
+    // sidecar of `api` may not be in the catalog yet.
     poll_until(AGENT_TIMEOUT, "the linked services", || {
         (mesh.gateway_services() == ["billing:0", "mail:0"]).then_some(())
     });
     assert_eq!(get(address, "/v1/health/connect/mail")[0]["Service"]["Service"], "gw");
     until_listed("billing.connect.consul", &client.agent.address.to_string());
 
-    register_external(&mesh, "billing", (address, backends[2].port).into());
+    register_external_service(&mesh, "billing", (address, backends[2].port).into());
     poll_until(AGENT_TIMEOUT, "the new instance", || {
         mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", "/")
             .ok()
@@ -92,11 +93,11 @@ fn start_mutual_tls_service([chain, key]: &[String; 2], client: &str) -> SocketA
 }
 
 #[test]
-fn the_gateway_verifies_the_service_and_presents_its_client_certificate() {
+fn a_terminating_gateway_uses_mutual_tls_and_verifies_the_service_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let mut mesh = Mesh::with_gateways(&format!("connect {{ gateway_key_dir = {:?} }}", directory.path()));
     let [server, client] = ["bank.test", "gw.test"].map(|host| write_self_signed_certificate(directory.path(), host));
-    register_external(&mesh, "bank", start_mutual_tls_service(&server, &client[0]));
+    register_external_service(&mesh, "bank", start_mutual_tls_service(&server, &client[0]));
     mesh.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);
     mesh.register_caller(&[mesh.upstream_definition("bank", HTTP_GATEWAY_PORT)]);
     let link = |ca: &str, sni: &str| {
@@ -122,14 +123,14 @@ fn the_gateway_verifies_the_service_and_presents_its_client_certificate() {
 fn a_gateway_stops_sending_plaintext_on_open_connections_once_a_service_requires_tls() {
     let (mesh, directory) = (Mesh::with_gateways(""), tempfile::tempdir().unwrap());
     let backend = Backend::start(mesh.agent.address, "bank");
-    register_external(&mesh, "bank", (mesh.agent.address, backend.port).into());
+    register_external_service(&mesh, "bank", (mesh.agent.address, backend.port).into());
     mesh.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);
     let mut raw = mesh.upstream_definition("bank", TCP_GATEWAY_PORT);
     raw["Config"] = json!({"protocol": "tcp"});
     mesh.register_caller(&[raw]);
     mesh.write_config_entry(&terminating_gateway_entry(json!([{"Name": "bank"}])));
     mesh.wait_for_status(TCP_GATEWAY_PORT, "any", "/", 200);
-    let mut open = mesh.open(TCP_GATEWAY_PORT).unwrap();
+    let mut open = mesh.open_connection(TCP_GATEWAY_PORT).unwrap();
     assert_eq!(open.request("GET", "/", b"").unwrap().status, 200);
 
     mesh.write_config_entry(&terminating_gateway_entry(
@@ -144,7 +145,7 @@ fn a_gateway_stops_sending_plaintext_on_open_connections_once_a_service_requires
 #[test]
 fn a_terminating_gateway_refuses_to_forward_to_the_api_of_the_local_agent() {
     let mut mesh = Mesh::with_gateways("");
-    register_external(&mesh, "billing", (mesh.agent.address, 8500).into());
+    register_external_service(&mesh, "billing", (mesh.agent.address, 8500).into());
     mesh.register_gateway("terminating-gateway", TLS_GATEWAY_PORT);
     mesh.write_config_entry(&terminating_gateway_entry(json!([{"Name": "billing"}])));
     mesh.register_caller(&[mesh.upstream_definition("billing", HTTP_GATEWAY_PORT)]);

@@ -9,7 +9,7 @@ use agent_core::state::tables::Index;
 
 use super::super::Fleet;
 use super::super::model::site_name;
-use super::{RolloutPlan, SITES, STAGE_WAIT};
+use super::{RolloutPlan, SITE_COUNT, STAGE_WAIT_TIME};
 
 /// The stable revision at the start.
 pub(super) const OLD_REVISION: RevisionId = 1;
@@ -20,11 +20,12 @@ pub(super) const NEW_REVISION: RevisionId = 2;
 /// The keys that a revision changes together.
 pub(super) const KEYS: [&str; 2] = ["config/a", "config/b"];
 
-/// The tolerance for recorded times, in microseconds. The ledger sees a change up to one step late.
+/// The tolerance for recorded times, in microseconds. Changes are observed only between simulation steps, so they are
+/// recorded up to one step late.
 const TIMING_TOLERANCE_US: u64 = 2 * super::super::STEP_MS_MAX * 1_000;
 
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct RolloutLedger {
     /// The site that is off during the whole rollout.
     pub offline: Option<usize>,
     /// How many changes to the rollout have been seen.
@@ -36,17 +37,19 @@ pub(super) struct Ledger {
     applied: BTreeMap<usize, RevisionId>,
     /// When each site first applied the new revision.
     updated_us: BTreeMap<usize, u64>,
-    /// When each site lost power, if the site stays off for the rest of the rollout.
-    died_us: BTreeMap<usize, u64>,
+    /// When each site lost power for the rest of the rollout. Temporary power cuts are not recorded.
+    lost_power_us: BTreeMap<usize, u64>,
     /// The Raft index at which each host was last checked.
     checked: BTreeMap<String, Index>,
 }
 
-impl Ledger {
-    pub(super) fn observe(&mut self, fleet: &Fleet) -> Result<(), String> {
+impl RolloutLedger {
+    pub(super) fn observe_fleet(&mut self, fleet: &Fleet) -> Result<(), String> {
         let now_us = fleet.ground.clock.elapsed_us();
         for host in &fleet.hosts {
-            let Some(state) = host.life.as_ref().and_then(|life| life.store()).filter(|store| store.is_ready()) else {
+            let Some(state) =
+                host.life.as_ref().and_then(|life| life.store()).filter(|store| store.is_ready_for_stale_reads())
+            else {
                 continue;
             };
             let state = state.snapshot();
@@ -67,17 +70,18 @@ impl Ledger {
             return Ok(());
         };
         let members = state.rollout_members(head.rollout.id);
-        let stages = (0..SITES).filter_map(|site| Some((site, members.get(&site_name(site))?.stage)));
+        let stages = (0..SITE_COUNT).filter_map(|site| Some((site, members.get(&site_name(site))?.stage)));
         let members: BTreeMap<usize, usize> = stages.collect();
         if self.members.iter().any(|(site, stage)| members.get(site) != Some(stage)) {
             return Err(format!("durability: the members changed from {:?} to {members:?}", self.members));
         }
-        // The rollout has passed the gates of all stages before `reached`.
+        // `reached` is the rollout's current stage, or `usize::MAX` once the new revision is stable. All earlier stages
+        // have passed their gates.
         let reached = if head.stable == NEW_REVISION { usize::MAX } else { head.rollout.stage };
         (self.writes, self.members, self.head) = (self.writes + 1, members, Some(head));
         let has_waited = |site| {
-            let waited_until_us = self.updated_us.get(site)? + STAGE_WAIT.as_micros() as u64 - TIMING_TOLERANCE_US;
-            Some(waited_until_us <= now_us.min(self.died_us.get(site).copied().unwrap_or(u64::MAX)))
+            let waited_until_us = self.updated_us.get(site)? + STAGE_WAIT_TIME.as_micros() as u64 - TIMING_TOLERANCE_US;
+            Some(waited_until_us <= now_us.min(self.lost_power_us.get(site).copied().unwrap_or(u64::MAX)))
         };
         match self.members.iter().find(|(site, stage)| **stage < reached && has_waited(*site) != Some(true)) {
             Some((site, stage)) => Err(format!("gate: stage {stage} passed before site {site} had waited: {self:?}")),
@@ -105,7 +109,7 @@ impl Ledger {
     }
 
     pub(super) fn record_permanent_power_loss(&mut self, site: usize, now_us: u64) {
-        self.died_us.insert(site, now_us);
+        self.lost_power_us.insert(site, now_us);
     }
 
     pub(super) fn phase(&self) -> Option<Phase> {
@@ -113,19 +117,19 @@ impl Ledger {
     }
 
     pub(super) fn all_sites_have_applied(&self, revision: RevisionId) -> bool {
-        (0..SITES).all(|site| self.applied.get(&site) == Some(&revision))
+        (0..SITE_COUNT).all(|site| self.applied.get(&site) == Some(&revision))
     }
 
     /// Checks how the rollout ended, and returns the revision that all sites must get.
-    pub(super) fn check_outcome(&self, plan: &RolloutPlan) -> Result<RevisionId, String> {
-        let is_reachable = |site: &usize| Some(*site) != self.offline && !self.died_us.contains_key(site);
+    pub(super) fn check_rollout_outcome(&self, plan: &RolloutPlan) -> Result<RevisionId, String> {
+        let is_reachable = |site: &usize| Some(*site) != self.offline && !self.lost_power_us.contains_key(site);
         let broken_stage = plan.broken_site.and_then(|site| self.members.get(&site));
-        let has_dead_member = self.died_us.keys().any(|site| self.members.contains_key(site));
+        let has_dead_member = self.lost_power_us.keys().any(|site| self.members.contains_key(site));
         let is_right = match (self.phase(), broken_stage) {
             (Some(Phase::Undone), Some(broken)) => self.members.values().all(|stage| stage <= broken),
             (Some(Phase::Undone), None) => has_dead_member,
             (Some(Phase::Complete), None) => {
-                (0..SITES).filter(is_reachable).all(|site| self.members.contains_key(&site))
+                (0..SITE_COUNT).filter(is_reachable).all(|site| self.members.contains_key(&site))
             }
             _ => false,
         };

@@ -1,8 +1,8 @@
-//! Complete agents update themselves at a site with three servers and a till (a client agent). The site confirms a good
-//! release despite a power cut, and rolls back a release that cuts the uplink.
+//! Simulates self-updates at a site with three servers and one client agent. The site confirms a good release despite a
+//! power cut, and rolls back a release that cuts the uplink.
 //!
-//! A release's files are not simulated. The simulator acts as each node's supervisor, and keeps the supervisor's record
-//! in memory.
+//! The nodes run the complete agent, but a release's files are not simulated. The simulator acts as each node's
+//! supervisor, and keeps the supervisor's record in memory.
 
 use std::future::ready;
 use std::io;
@@ -14,13 +14,13 @@ use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision, RevisionId};
 use agent_core::fleet::release::{
-    Candidate, Compatibility, KEY_PREFIX, Launch, Manifest, NodeFacts, Part, Record, ReleaseFile, ReleaseKey,
-    SignedRelease, StageError, Supervisor,
+    AcceptedReleases, KEY_PREFIX, LaunchParameters, Manifest, NodeProperties, ReleaseFile, ReleaseKey, ReleasePart,
+    ReleaseRecord, SignedRelease, StagingError, Supervisor, SupportedDataFormats,
 };
 use agent_core::fleet::rollout::Phase;
 use agent_core::level::HIGHEST_SUPPORTED_LEVEL;
 use agent_core::plugin::signature::SigningKey;
-use agent_daemon::release::{Installation, UpdateDependencies};
+use agent_daemon::release::{ReleaseInstaller, UpdaterDependencies};
 use agent_endpoints::Api;
 use agent_runtime::env::BoxFuture;
 use base64::Engine;
@@ -30,11 +30,11 @@ use serde_json::json;
 use super::super::model::{Node, site_name};
 use super::super::{Fleet, Plan, simulate};
 use super::ledger::{NEW_REVISION, OLD_REVISION};
-use crate::federation::driver::Driver;
+use crate::federation::driver::SimulationDriver;
 use crate::world::Report;
 
 const SITE: usize = 0;
-const TILL: Node = Node::Site { site: SITE, device: 0, number: 3 };
+const CLIENT_AGENT: Node = Node::Site { site: SITE, device: 0, number: 3 };
 const INSTALLED_VERSION: &str = "0.1.0";
 
 const GOOD_RELEASE: &str = "good";
@@ -43,25 +43,30 @@ const BAD_RELEASE: &str = "cuts-the-uplink";
 /// The time limit for each rollout to end, and for the nodes to apply the rollout's result.
 const WAIT_MAX: Duration = Duration::from_secs(20 * 60);
 
-/// The part of a node that outlives its agent.
+/// A node's update state, which survives restarts of its agent: the release record, and whether a restart is due.
 #[derive(Default)]
-struct MemoryInstallation {
-    record: Mutex<Record>,
+struct SimulatedInstallation {
+    record: Mutex<ReleaseRecord>,
     must_restart: AtomicBool,
 }
 
-impl MemoryInstallation {
-    fn record(&self) -> MutexGuard<'_, Record> {
+impl SimulatedInstallation {
+    fn record(&self) -> MutexGuard<'_, ReleaseRecord> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Installation for MemoryInstallation {
-    fn stage<'a>(&'a self, _: &'a Arc<Api>, _: &'a Candidate, _: Duration) -> BoxFuture<'a, Result<(), StageError>> {
+impl ReleaseInstaller for SimulatedInstallation {
+    fn stage<'a>(
+        &'a self,
+        _: &'a Arc<Api>,
+        _: &'a AcceptedReleases,
+        _: Duration,
+    ) -> BoxFuture<'a, Result<(), StagingError>> {
         Box::pin(ready(Ok(())))
     }
 
-    fn store(&self, record: Record) -> BoxFuture<'_, io::Result<()>> {
+    fn store(&self, record: ReleaseRecord) -> BoxFuture<'_, io::Result<()>> {
         *self.record() = record;
         Box::pin(ready(Ok(())))
     }
@@ -77,8 +82,8 @@ impl Installation for MemoryInstallation {
 
 struct Device {
     node: Node,
-    installation: Arc<MemoryInstallation>,
-    launch: Launch,
+    installation: Arc<SimulatedInstallation>,
+    launch: LaunchParameters,
 }
 
 impl Device {
@@ -86,12 +91,13 @@ impl Device {
         self.launch.selection.name().as_deref() == Some(release)
     }
 
-    fn is_unproven_server(&self) -> bool {
-        self.node != TILL && self.installation.record().trial.as_ref().is_some_and(|trial| !trial.is_proven())
+    fn is_server_testing_a_release(&self) -> bool {
+        self.node != CLIENT_AGENT
+            && self.installation.record().trial.as_ref().is_some_and(|trial| !trial.has_reached_hub())
     }
 }
 
-struct Run<'a> {
+struct ReleaseScenario<'a> {
     fleet: &'a mut Fleet,
     devices: Vec<Device>,
 }
@@ -101,8 +107,8 @@ pub fn run(seed: u64) -> Report {
     let mut plan = Plan::default();
     plan.sites[SITE].is_cluster = true;
     simulate(seed, plan, |fleet| {
-        let mut run = Run { fleet, devices: Vec::new() };
-        run.install()?;
+        let mut run = ReleaseScenario { fleet, devices: Vec::new() };
+        run.install_hub_and_site()?;
         run.roll_out_good_release()?;
         run.roll_out_bad_release()
     })
@@ -112,15 +118,15 @@ fn signing_key() -> SigningKey {
     SigningKey::from_seed(&[1; 32]).0
 }
 
-impl Run<'_> {
-    fn install(&mut self) -> Result<(), String> {
+impl ReleaseScenario<'_> {
+    fn install_hub_and_site(&mut self) -> Result<(), String> {
         let fleet = &mut *self.fleet;
         fleet.install_hub()?;
         let image = json!({ "Site": true, "TTL": "8760h" }).to_string();
         fleet.invitation = fleet.send_management_request("PUT operator/invitation", image)?.json()["Invitation"].take();
         let servers = fleet.install_device(SITE)?.servers;
         let invitation = fleet.request(servers[0], "", "PUT operator/invitation", "{}")?.json();
-        let mut host = fleet.new_host(TILL);
+        let mut host = fleet.new_host(CLIENT_AGENT);
         let config = host.config.as_object_mut().expect("an object");
         config
             .retain(|key, _| !["server", "bootstrap", "retry_join_wan", "advertise_addr_wan"].contains(&key.as_str()));
@@ -130,8 +136,8 @@ impl Run<'_> {
         fleet
             .send_management_request("PUT fleet/rollout", json!({ "Revision": OLD_REVISION, "Base": 0 }).to_string())?;
         self.wait_until_site_runs(OLD_REVISION)?;
-        for node in servers.into_iter().chain([TILL]) {
-            self.devices.push(Device { node, installation: Arc::default(), launch: Launch::default() });
+        for node in servers.into_iter().chain([CLIENT_AGENT]) {
+            self.devices.push(Device { node, installation: Arc::default(), launch: LaunchParameters::default() });
             self.restart(self.devices.len() - 1);
         }
         self.fleet.run_for(Duration::from_secs(90))?;
@@ -166,7 +172,8 @@ impl Run<'_> {
         let manifest = Manifest { name: name.to_owned(), sequence: id, config, ..Manifest::default() };
         let release = SignedRelease::sign(&manifest, &[signing_key()]).expect("a valid manifest").into_bytes();
         let item = |kind, name: &str, content: &[u8]| Item { kind, name: name.into(), content: BlobRef::of(content) };
-        let items = vec![item(ItemKind::Prefix, KEY_PREFIX, b""), item(ItemKind::Key, Part::Config.key(), &release)];
+        let items =
+            vec![item(ItemKind::Prefix, KEY_PREFIX, b""), item(ItemKind::Key, ReleasePart::Config.key(), &release)];
         let assignment = Assignment { name: "all".into(), items, ..Assignment::default() };
         let revision = Revision::new(id, vec![assignment]).manifest();
         let stages = [format!("name={}", site_name(SITE))];
@@ -215,7 +222,7 @@ impl Run<'_> {
                     self.restart(index);
                 }
             }
-            if self.devices.iter().filter(|device| device.is_unproven_server()).count() > 1 {
+            if self.devices.iter().filter(|device| device.is_server_testing_a_release()).count() > 1 {
                 return Err("turn: two servers try a release at once".to_owned());
             }
         }
@@ -228,20 +235,20 @@ impl Run<'_> {
         fleet.cut_power(&[*node]);
         installation.must_restart.store(false, Ordering::Relaxed);
         *launch = Supervisor::new(INSTALLED_VERSION).next_launch(&mut installation.record());
-        let facts = NodeFacts {
+        let facts = NodeProperties {
             site: site_name(SITE),
-            is_server: *node != TILL,
+            is_server: *node != CLIENT_AGENT,
             platform: "aarch64-edge".to_owned(),
             configured_keys: vec![ReleaseKey(signing_key().public())],
             installed_version: INSTALLED_VERSION.to_owned(),
-            compatibility: Compatibility { level: HIGHEST_SUPPORTED_LEVEL, disk_format: 1 },
+            compatibility: SupportedDataFormats { level: HIGHEST_SUPPORTED_LEVEL, disk_format: 1 },
         };
         let record = installation.record().clone();
-        let installation: Arc<MemoryInstallation> = Arc::clone(installation);
-        let updates = UpdateDependencies { installation, node: facts, launch: launch.clone(), record };
+        let installation: Arc<SimulatedInstallation> = Arc::clone(installation);
+        let updates = UpdaterDependencies { installation, node: facts, launch: launch.clone(), record };
         let host = fleet.hosts.iter_mut().find(|host| host.node == *node).expect("every node has a host");
         host.boot_with_updates(&fleet.ground, Some(updates));
-        let is_offline = |device: &&Device| device.node != TILL && device.runs(BAD_RELEASE);
+        let is_offline = |device: &&Device| device.node != CLIENT_AGENT && device.runs(BAD_RELEASE);
         fleet.set_offline_servers(self.devices.iter().filter(is_offline).map(|device| device.node).collect());
     }
 }

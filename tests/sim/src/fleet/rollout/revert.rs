@@ -1,88 +1,95 @@
-//! A site loses its uplink just as it applies a revision. The hub never undoes the revision.
+//! A scenario in which a site loses its uplink just as it applies a revision. The hub is told not to undo the revision,
+//! so the site must revert it by itself.
 
 use std::time::Duration;
 
-use agent_core::fleet::applied::confirmation::Confirmation;
+use agent_core::fleet::applied::confirmation::BundleConfirmation;
 use agent_core::fleet::desired::RevisionId;
 use serde_json::json;
 
 use super::super::model::{Node, site_name};
 use super::super::{Fleet, Plan, Site, SiteClock, simulate};
 use super::ledger::{NEW_REVISION, OLD_REVISION};
-use crate::federation::driver::Driver;
-use crate::outside::SimRandom;
+use crate::environment::SimRandom;
+use crate::federation::driver::SimulationDriver;
 use crate::world::Report;
 
 /// The site that gets the new revision.
-const SITE: usize = 0;
+const UPDATED_SITE: usize = 0;
 
-/// The time limit for the site to confirm the first revision, whose rollout uses the default timeout.
+/// The time limit for the site to confirm the first revision.
+///
+/// How long a site waits before it confirms depends on the rollout's timeout. The first rollout uses the default
+/// timeout, which is long, so this limit must be long too.
 const CONFIRMATION_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// How long the site is observed. This covers three attempts to apply the revision, and the delay after which a fourth
 /// attempt would begin.
 const OBSERVATION_TIME: Duration = Duration::from_secs(1200);
 
-const UNRELATED_OUTAGE_TIME: Duration = Duration::from_secs(240);
+const UNRELATED_OUTAGE_DURATION: Duration = Duration::from_secs(240);
 
 /// Why the uplink fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
-    /// The uplink is down whenever the site has the new revision.
+pub enum OutageCause {
+    /// The new revision breaks the uplink, which is down for as long as the site runs that revision.
     Revision,
-    /// The uplink is down for a few minutes, regardless of the site's revision.
+    /// The outage is a coincidence. The uplink is down for a few minutes, whichever revision the site runs.
     Unrelated,
 }
 
 /// Runs the scenario once. `seed` selects the site's clock and transport, and the time of a power cut. Call outside a
 /// runtime.
-pub fn run(seed: u64, cause: Cause) -> Report {
+pub fn run(seed: u64, cause: OutageCause) -> Report {
     let random = SimRandom::new(!seed);
     let mut plan = Plan::default();
-    plan.sites[SITE] = Site {
+    plan.sites[UPDATED_SITE] = Site {
         blocks_udp: random.chance_per_mille(300),
         clock: random.pick(&[SiteClock::Correct, SiteClock::In1970, SiteClock::Ahead(400)]),
         ..Site::default()
     };
     let power_cut_delay = Duration::from_millis(random.below(60_000));
     simulate(seed, plan, |fleet| {
-        fleet.start_uplink_rollout()?;
-        let attempts = fleet.observe_attempts(cause, power_cut_delay)?;
-        fleet.check_attempts(cause, attempts)
+        fleet.install_fleet_and_start_rollout()?;
+        let attempts = fleet.count_attempts_to_apply_revision(cause, power_cut_delay)?;
+        fleet.check_revert_outcome(cause, attempts)
     })
 }
 
 impl Fleet {
     fn servers_of_updated_site(&self) -> Vec<Node> {
-        self.nodes(|node| node.site() == Some(SITE))
+        self.nodes(|node| node.site() == Some(UPDATED_SITE))
     }
 
-    /// Returns the applied revision and its confirmation state, or `None` while the site is starting.
-    fn record_of_updated_site(&self) -> Option<(RevisionId, Confirmation)> {
+    /// Returns the revision that `UPDATED_SITE` has applied, and the record of whether the site has confirmed or
+    /// reverted it. Returns `None` while the site is starting.
+    fn applied_revision_state(&self) -> Option<(RevisionId, BundleConfirmation)> {
         let store = self.host(self.servers_of_updated_site()[0]).life.as_ref()?.store()?;
-        store.is_ready().then(|| store.read(|state| (state.applied_revision(), state.bundle_confirmation())))
+        store
+            .is_ready_for_stale_reads()
+            .then(|| store.read(|state| (state.applied_revision(), state.bundle_confirmation())))
     }
 
     fn has_site_confirmed(&self, revision: RevisionId) -> bool {
-        self.record_of_updated_site().is_some_and(|(applied, it)| applied == revision && it.unconfirmed.is_none())
+        self.applied_revision_state().is_some_and(|(applied, it)| applied == revision && it.unconfirmed.is_none())
     }
 
-    fn start_uplink_rollout(&mut self) -> Result<(), String> {
-        self.install()?;
+    fn install_fleet_and_start_rollout(&mut self) -> Result<(), String> {
+        self.install_hub_and_sites()?;
         self.store_revision(OLD_REVISION, None)?;
         self.send_management_request("PUT fleet/rollout", json!({ "Revision": OLD_REVISION, "Base": 0 }).to_string())?;
         self.store_revision(NEW_REVISION, None)?;
         let deadline_us = self.ground.clock.deadline_us(CONFIRMATION_TIME_MAX);
         while !self.has_site_confirmed(OLD_REVISION) {
             if self.ground.clock.elapsed_us() > deadline_us {
-                return Err(format!("confirmation: the site has {:?}", self.record_of_updated_site()));
+                return Err(format!("confirmation: the site has {:?}", self.applied_revision_state()));
             }
             self.step()?;
         }
         let request = json!({
             "Revision": NEW_REVISION,
             "Base": OLD_REVISION,
-            "Stages": [format!("name={}", site_name(SITE))],
+            "Stages": [format!("name={}", site_name(UPDATED_SITE))],
             "Wait": "24h",
             "Timeout": "20s",
             "OnFailure": "halt",
@@ -90,21 +97,28 @@ impl Fleet {
         self.send_management_request("PUT fleet/rollout", request.to_string()).map(drop)
     }
 
-    /// Injects the uplink outages and one power cut. Returns how many times the site has applied the new revision.
-    fn observe_attempts(&mut self, cause: Cause, power_cut_delay: Duration) -> Result<u32, String> {
+    /// Runs the simulation for `OBSERVATION_TIME`, and counts the site's attempts. Each time that the site applies the
+    /// new revision is one attempt.
+    ///
+    /// During that time, the uplink fails as `cause` specifies, and the site loses power once.
+    fn count_attempts_to_apply_revision(
+        &mut self,
+        cause: OutageCause,
+        power_cut_delay: Duration,
+    ) -> Result<u32, String> {
         let (end_us, servers) = (self.ground.clock.deadline_us(OBSERVATION_TIME), self.servers_of_updated_site());
         let (mut attempts, mut revision, mut outage_end_us, mut power_cut_us) = (0, OLD_REVISION, 0, None);
         while self.ground.clock.elapsed_us() < end_us {
-            let current = self.record_of_updated_site().map_or(revision, |(applied, _)| applied);
+            let current = self.applied_revision_state().map_or(revision, |(applied, _)| applied);
             if std::mem::replace(&mut revision, current) != current && current == NEW_REVISION {
                 attempts += 1;
                 if attempts == 1 {
-                    outage_end_us = self.ground.clock.deadline_us(UNRELATED_OUTAGE_TIME);
+                    outage_end_us = self.ground.clock.deadline_us(UNRELATED_OUTAGE_DURATION);
                     power_cut_us = Some(self.ground.clock.deadline_us(power_cut_delay));
                 }
             }
             let now_us = self.ground.clock.elapsed_us();
-            let is_cut = if cause == Cause::Revision { revision == NEW_REVISION } else { now_us < outage_end_us };
+            let is_cut = if cause == OutageCause::Revision { revision == NEW_REVISION } else { now_us < outage_end_us };
             if is_cut == self.fault.offline.is_empty() {
                 self.fault.offline = if is_cut { servers.clone() } else { Vec::new() };
                 self.apply_partitions();
@@ -118,16 +132,16 @@ impl Fleet {
         Ok(attempts)
     }
 
-    fn check_attempts(&mut self, cause: Cause, attempts: u32) -> Result<(), String> {
+    fn check_revert_outcome(&mut self, cause: OutageCause, attempts: u32) -> Result<(), String> {
         let (expected_attempts, revision, reverted) = match cause {
-            Cause::Revision => (3, OLD_REVISION, json!(NEW_REVISION)),
-            Cause::Unrelated => (2, NEW_REVISION, json!(null)),
+            OutageCause::Revision => (3, OLD_REVISION, json!(NEW_REVISION)),
+            OutageCause::Unrelated => (2, NEW_REVISION, json!(null)),
         };
-        let site = self.read_site(SITE)?;
+        let site = self.read_site(UPDATED_SITE)?;
         let is_reported = site["Status"] == "online" && site["Report"]["Reverted"]["Revision"] == reverted;
         match attempts == expected_attempts && self.has_site_confirmed(revision) && is_reported {
             true => Ok(()),
-            false => Err(format!("revert: {attempts} attempts led to {:?}: {site}", self.record_of_updated_site())),
+            false => Err(format!("revert: {attempts} attempts led to {:?}: {site}", self.applied_revision_state())),
         }
     }
 }

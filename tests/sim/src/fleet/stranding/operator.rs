@@ -9,29 +9,33 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use super::content::Blobs;
+use super::revisions::Blobs;
 use super::shops::server;
-use super::{Bug, Episode, Flaw, Outage, Run, SITES, STAGE_WAIT, Stages, WAIT_MAX, WindowClosure};
+use super::{
+    ClosedMaintenanceWindow, Episode, FirstRolloutStage, InjectedBug, Outage, RevisionFlaw, SITE_COUNT,
+    STAGE_WAIT_TIME, StrandingScenario, WAIT_MAX,
+};
 use crate::agents::clock::WallClock;
-use crate::federation::driver::Driver;
-use crate::fleet::Restore;
+use crate::federation::driver::SimulationDriver;
+use crate::fleet::RestoreTarget;
 use crate::fleet::model::{Node, site_name};
 
-/// The operator's delay before undoing a flawed revision that was rolled out without stages. The operator waits twice
-/// as long before confirming a restore.
+/// How long the operator waits before undoing a flawed revision that was rolled out without stages. After a restore,
+/// the operator waits twice this long before confirming a revision, which resumes delivery to the sites.
 const OPERATOR_REACTION_DELAY: Duration = Duration::from_secs(100);
 
-/// The delay from the start of a rollout until a site is relabeled. This is also the interval at which the operator
-/// polls the hub for the status of a relabeled site.
-const LABEL_INTERVAL: Duration = Duration::from_secs(10);
+/// The delay from the start of a rollout until the operator changes a site's `size` label.
+///
+/// Also used as the interval at which the operator polls the hub for a site's status after a label change.
+const RELABEL_WAIT_TIME: Duration = Duration::from_secs(10);
 
-const WINDOW_CLOSURE_MINUTES: u64 = 3;
+const MINUTES_OUTSIDE_MAINTENANCE_WINDOW: u64 = 3;
 const MINUTE_US: u64 = 60_000_000;
 
 /// The longest time for which a request waits for the hub. Longer than any outage.
 const HUB_OUTAGE_MAX: Duration = Duration::from_secs(300);
 
-impl Run<'_> {
+impl StrandingScenario<'_> {
     fn hub_leader(&self) -> Option<Node> {
         let is_leader = |node: &Node| {
             let raft = self.fleet.host(*node).life.as_ref().and_then(|life| life.consensus());
@@ -41,8 +45,14 @@ impl Run<'_> {
     }
 
     /// The stable revision and the latest rollout, while the hub has a leader.
-    pub(super) fn rollout_head(&self) -> Option<RolloutHead> {
-        let store = self.fleet.host(self.hub_leader()?).life.as_ref()?.store().filter(|store| store.is_ready())?;
+    pub(super) fn rollout_state_at_hub(&self) -> Option<RolloutHead> {
+        let store = self
+            .fleet
+            .host(self.hub_leader()?)
+            .life
+            .as_ref()?
+            .store()
+            .filter(|store| store.is_ready_for_stale_reads())?;
         Some(store.read(|state| state.rollout_head().unwrap_or_default()))
     }
 
@@ -55,7 +65,7 @@ impl Run<'_> {
     }
 
     /// Repeats a request at the hub until it succeeds, and returns the response.
-    pub(super) fn manage(&mut self, request: &str, body: Value) -> Result<Value, String> {
+    pub(super) fn send_management_request(&mut self, request: &str, body: Value) -> Result<Value, String> {
         let (hub, body) = (self.wait_for_hub()?, if body.is_null() { String::new() } else { body.to_string() });
         let response = match self.request(hub, "", request, body.clone()) {
             // The hub lost power during the request, and stayed down until the retries ran out. Wait for the hub and
@@ -70,83 +80,102 @@ impl Run<'_> {
     }
 
     /// Checks that the hub lists every site as online, healthy and up to date.
-    pub(super) fn check_listed_as_current(&mut self) -> Result<(), String> {
-        let sites = self.manage("GET sites", Value::Null)?;
+    pub(super) fn check_hub_lists_sites_as_up_to_date(&mut self) -> Result<(), String> {
+        let sites = self.send_management_request("GET sites", Value::Null)?;
         let is_current =
             |site: &Value| site["Status"] == "online" && site["Behind"] == false && site["Health"] == "passing";
-        match (0..SITES).map(|site| &sites[site]).find(|site| !is_current(site)) {
+        match (0..SITE_COUNT).map(|site| &sites[site]).find(|site| !is_current(site)) {
             Some(site) => Err(format!("listing: a site is not listed as healthy and up to date: {site}")),
             None => Ok(()),
         }
     }
 
     /// Stores a new revision and starts its rollout.
-    pub(super) fn apply(&mut self, flaw: Option<Flaw>, stages: Stages) -> Result<RevisionId, String> {
-        let (version, directories) =
-            (self.ledger.new_version(flaw), Vec::from_iter((0..SITES).map(|site| self.shops.directory(site))));
-        let blobs = Blobs::of_revision(version, flaw, &directories);
-        let base = self.manage("GET fleet/rollout", Value::Null)?["Stable"].take();
-        self.manage("PUT fleet/blobs", blobs.0.iter().map(|blob| STANDARD.encode(blob)).collect())?;
-        let header = self.manage("PUT fleet/revision", json!({ "Manifest": blobs.manifest(), "Base": base }))?;
+    pub(super) fn start_new_rollout(
+        &mut self,
+        flaw: Option<RevisionFlaw>,
+        stages: FirstRolloutStage,
+    ) -> Result<RevisionId, String> {
+        let (version, directories) = (
+            self.ledger.new_version(flaw),
+            Vec::from_iter((0..SITE_COUNT).map(|site| self.shops.template_output_directory(site))),
+        );
+        let blobs = Blobs::for_revision(version, flaw, &directories);
+        let base = self.send_management_request("GET fleet/rollout", Value::Null)?["Stable"].take();
+        self.send_management_request("PUT fleet/blobs", blobs.0.iter().map(|blob| STANDARD.encode(blob)).collect())?;
+        let header =
+            self.send_management_request("PUT fleet/revision", json!({ "Manifest": blobs.manifest(), "Base": base }))?;
         let revision = header["ID"].as_u64().ok_or_else(|| format!("operator: no revision number in {header}"))?;
         self.ledger.record_revision(revision, version, stages)?;
         let mut request = json!({ "Revision": revision, "Base": base });
-        if stages != Stages::None {
-            let first = if let Stages::Site(site) = stages { format!("name={}", site_name(site)) } else { "1".into() };
+        if stages != FirstRolloutStage::None {
+            let first = if let FirstRolloutStage::Site(site) = stages {
+                format!("name={}", site_name(site))
+            } else {
+                "1".into()
+            };
             request["Stages"] = json!([first]);
-            request["Wait"] = json!(format!("{}s", STAGE_WAIT.as_secs()));
-            request["Timeout"] = json!(if self.bug == Some(Bug::LateRevert) { "1h" } else { "90s" });
+            request["Wait"] = json!(format!("{}s", STAGE_WAIT_TIME.as_secs()));
+            request["Timeout"] = json!(if self.bug == Some(InjectedBug::LateRevert) { "1h" } else { "90s" });
         }
-        self.manage("PUT fleet/rollout", request).map(|_| revision)
+        self.send_management_request("PUT fleet/rollout", request).map(|_| revision)
     }
 
-    pub(super) fn roll_out(&mut self, flaw: Option<Flaw>, stages: Stages, episode: &Episode) -> Result<(), String> {
+    pub(super) fn roll_out_revision(
+        &mut self,
+        flaw: Option<RevisionFlaw>,
+        stages: FirstRolloutStage,
+        episode: &Episode,
+    ) -> Result<(), String> {
         let revision = self.with_outage(episode.outage, |run| {
-            let revision = run.apply(flaw, stages)?;
+            let revision = run.start_new_rollout(flaw, stages)?;
             if let Some(site) = episode.relabeled {
-                run.run_for(LABEL_INTERVAL)?;
-                run.toggle_size_label(site)?;
+                run.run_for(RELABEL_WAIT_TIME)?;
+                run.toggle_site_label(site)?;
             }
             Ok(revision)
         })?;
-        if stages == Stages::None && flaw.is_some() {
+        if stages == FirstRolloutStage::None && flaw.is_some() {
             self.run_for(OPERATOR_REACTION_DELAY)?;
-            return self.manage("PUT fleet/rollout/undo", Value::Null).map(drop);
+            return self.send_management_request("PUT fleet/rollout/undo", Value::Null).map(drop);
         }
-        let rollout = self.wait_for(|run| match run.rollout_head().map(|head| head.rollout) {
+        let rollout = self.wait_for(|run| match run.rollout_state_at_hub().map(|head| head.rollout) {
             Some(rollout) if rollout.to == revision && !rollout.phase.is_active() => Ok(rollout),
             rollout => Err(format!("progress: the rollout does not end: {rollout:?}")),
         })?;
-        if rollout.phase == Phase::Undone && flaw.is_none() && !episode.may_fail_a_harmless_rollout() {
+        if rollout.phase == Phase::Undone && flaw.is_none() && !episode.can_make_good_rollout_fail() {
             return Err(format!("outcome: a harmless rollout failed: {rollout:?}"));
         }
         Ok(())
     }
 
-    fn toggle_size_label(&mut self, site: usize) -> Result<(), String> {
-        let labels = json!({ "size": if self.ledger.toggle_size(site) { "large" } else { "small" } });
-        self.manage(&format!("PUT sites/labels/{}", site_name(site)), labels).map(drop)
+    fn toggle_site_label(&mut self, site: usize) -> Result<(), String> {
+        let labels = json!({ "size": if self.ledger.record_site_label_change(site) { "large" } else { "small" } });
+        self.send_management_request(&format!("PUT sites/labels/{}", site_name(site)), labels).map(drop)
     }
 
-    /// Changes a site's label. Checks that the hub reports the site as `Behind` until the site has received the items
-    /// that the new label selects.
+    /// Toggles a site's `size` label, which changes the KV keys that the site gets. Checks that the hub reports the
+    /// site as `Behind` until the site has the right keys for the new label.
     pub(super) fn relabel(&mut self, site: usize, outage: Option<Outage>) -> Result<(), String> {
-        self.with_outage(outage, |run| run.toggle_size_label(site))?;
+        self.with_outage(outage, |run| run.toggle_site_label(site))?;
         let deadline_us = self.fleet.ground.clock.deadline_us(WAIT_MAX);
         while !self.ledger.keys_match_size_label(site) && self.now_us() < deadline_us {
-            self.check_listed_as_behind(site)?;
-            self.run_for(LABEL_INTERVAL)?;
-            if self.bug == Some(Bug::LostLabel) {
-                self.manage(&format!("PUT sites/labels/{}", site_name(site)), json!({ "size": "small" }))?;
+            self.check_hub_lists_site_as_behind(site)?;
+            self.run_for(RELABEL_WAIT_TIME)?;
+            if self.bug == Some(InjectedBug::LostLabel) {
+                self.send_management_request(
+                    &format!("PUT sites/labels/{}", site_name(site)),
+                    json!({ "size": "small" }),
+                )?;
             }
         }
         Ok(())
     }
 
-    fn check_listed_as_behind(&mut self, site: usize) -> Result<(), String> {
-        let view = self.manage(&format!("GET site/{}", site_name(site)), Value::Null)?;
+    fn check_hub_lists_site_as_behind(&mut self, site: usize) -> Result<(), String> {
+        let view = self.send_management_request(&format!("GET site/{}", site_name(site)), Value::Null)?;
         let is_listed = match self.bug {
-            Some(Bug::BehindByNumberOnly) => view["DesiredRevision"] != view["Report"]["AppliedRevision"],
+            Some(InjectedBug::BehindByNumberOnly) => view["DesiredRevision"] != view["Report"]["AppliedRevision"],
             _ => view["Behind"] == true,
         };
         if is_listed || self.ledger.keys_match_size_label(site) {
@@ -155,41 +184,46 @@ impl Run<'_> {
         Err(format!("behind: a site lacks its new items, but is not listed: {view}"))
     }
 
-    pub(super) fn restore_older_backup(&mut self, restore: Restore, outage: Option<Outage>) -> Result<(), String> {
-        let stable = self.manage("GET fleet/rollout", Value::Null)?["Stable"].take();
+    pub(super) fn restore_older_backup(
+        &mut self,
+        restore: RestoreTarget,
+        outage: Option<Outage>,
+    ) -> Result<(), String> {
+        let stable = self.send_management_request("GET fleet/rollout", Value::Null)?["Stable"].take();
         let hub = self.wait_for_hub()?;
         let backup = self.request(hub, "", "GET snapshot", "")?.body;
-        self.apply(None, Stages::None)?;
+        self.start_new_rollout(None, FirstRolloutStage::None)?;
         // Give the sites time to apply the new revision. A site that is waiting for its maintenance window stays on the
         // backup's revision.
         self.run_for(Duration::from_secs(20))?;
         self.with_outage(outage, |run| {
-            if restore == Restore::NewServers {
+            if restore == RestoreTarget::NewServers {
                 run.fleet.install_hub()?;
             }
             let hub = run.wait_for_hub()?;
-            run.ledger.start_restore();
-            run.request(hub, "", "PUT snapshot", backup).map(|_| run.ledger.finish_restore(run.now_us()))
+            run.ledger.record_restore_started();
+            run.request(hub, "", "PUT snapshot", backup).map(|_| run.ledger.record_restore_finished(run.now_us()))
         })?;
         let confirm = format!("PUT fleet/rollout/confirm?revision={stable}");
-        if self.bug == Some(Bug::EarlyConfirmation) {
-            self.manage(&confirm, Value::Null)?;
+        if self.bug == Some(InjectedBug::EarlyConfirmation) {
+            self.send_management_request(&confirm, Value::Null)?;
         }
         self.run_for(OPERATOR_REACTION_DELAY + OPERATOR_REACTION_DELAY)?;
-        self.ledger.confirm_restore();
-        self.manage(&confirm, Value::Null).map(drop)
+        self.ledger.record_restore_confirmed();
+        self.send_management_request(&confirm, Value::Null).map(drop)
     }
 
-    /// Gives a site a maintenance window that is open all day, except for a few minutes.
-    pub(super) fn close_window(
+    /// Closes a site's maintenance window for a few minutes. To do so, defines a window that is open all day except
+    /// during those minutes.
+    pub(super) fn close_maintenance_window(
         &mut self,
-        WindowClosure { site, zone: (zone, offset), starts_later }: WindowClosure,
+        ClosedMaintenanceWindow { site, zone: (zone, offset), starts_later }: ClosedMaintenanceWindow,
     ) -> Result<(), String> {
-        let zone = if self.bug == Some(Bug::IgnoredTimeZone) { "UTC" } else { zone };
-        self.manage(&format!("PUT sites/labels/{}", site_name(site)), json!({ "tz": zone }))?;
+        let zone = if self.bug == Some(InjectedBug::IgnoredTimeZone) { "UTC" } else { zone };
+        self.send_management_request(&format!("PUT sites/labels/{}", site_name(site)), json!({ "tz": zone }))?;
         let first = self.now_us() / MINUTE_US + u64::from(starts_later);
         let wall = match self.bug {
-            Some(Bug::WindowShiftedBySiteClock) => self.fleet.host(server(site)).wall.clone(),
+            Some(InjectedBug::WindowShiftedBySiteClock) => self.fleet.host(server(site)).wall.clone(),
             _ => WallClock::new(&self.fleet.ground.clock, 0),
         };
         let start_ms = wall.wall_ms() - self.now_us() / 1_000;
@@ -199,16 +233,19 @@ impl Run<'_> {
         };
         let window = json!({
             "Sites": { "name": site_name(site) },
-            "Start": local_time(first + WINDOW_CLOSURE_MINUTES),
+            "Start": local_time(first + MINUTES_OUTSIDE_MAINTENANCE_WINDOW),
             "End": local_time(first),
             "TimeZoneLabel": "tz",
         });
-        self.manage("PUT sites/window/shop", window)?;
-        self.ledger.close_window(site, first * MINUTE_US..(first + WINDOW_CLOSURE_MINUTES) * MINUTE_US);
+        self.send_management_request("PUT sites/window/shop", window)?;
+        self.ledger.record_closed_maintenance_window(
+            site,
+            first * MINUTE_US..(first + MINUTES_OUTSIDE_MAINTENANCE_WINDOW) * MINUTE_US,
+        );
         Ok(())
     }
 
-    pub(super) fn delete_window(&mut self) -> Result<(), String> {
-        self.manage("DELETE sites/window/shop", Value::Null).map(drop)
+    pub(super) fn delete_maintenance_window(&mut self) -> Result<(), String> {
+        self.send_management_request("DELETE sites/window/shop", Value::Null).map(drop)
     }
 }

@@ -1,5 +1,8 @@
-//! The site leader's task that applies the desired state: the bundle that the hub offers, or else the last applied
-//! bundle.
+//! The site leader's task that applies the desired state.
+//!
+//! The task applies the bundle that the hub offers. While there is no offer, for example because the hub is
+//! unreachable, the site stays on the bundle that it applied last. The task then only undoes local edits to the items
+//! of that bundle.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -8,29 +11,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::backoff::Backoff;
-use agent_core::fleet::applied::confirmation::{self, Revert, apply_offer_command, record_offer_status_command};
-use agent_core::fleet::applied::limits::{SiteLimits, is_content_validated};
+use agent_core::fleet::applied::confirmation::{
+    self, RevertRecord, command_to_apply_offered_bundle, command_to_update_withdrawn_flag,
+};
+use agent_core::fleet::applied::limits::{SiteLimits, validation_needs_content};
 use agent_core::fleet::applied::{plan, transfer};
 use agent_core::fleet::blob::{self, BlobRef};
 use agent_core::fleet::delivery::ChunkId;
 use agent_core::fleet::desired::{Bundle, ItemKind, check_bundle};
 use agent_core::fleet::report::RejectedRevision;
 use agent_core::fleet::window::prefetch;
-use agent_core::level::ROLLOUTS;
+use agent_core::level::ROLLOUTS_LEVEL;
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::Collection;
 use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::watch::Topic;
 use tokio::time::sleep;
 
-use super::receive::Offer;
+use super::receive::BundleOffer;
 use super::run_cpu_work;
 use crate::ServerError;
 use crate::leader::levels::OutdatedAgents;
 use crate::wan::fleet::Fleet;
 
 /// The delay after a failure.
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
+const APPLY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 
 /// The delay before a local change to a hub-managed item is reverted. Each revert is a write, so the delay limits how
 /// many such writes a local client can cause.
@@ -56,7 +61,7 @@ pub(super) enum ApplyError {
 }
 
 /// The approximate number of bytes that validating or planning a bundle reads.
-pub(super) fn estimate_bytes_to_process(bundle: &Bundle) -> u64 {
+pub(super) fn estimate_bytes_to_read(bundle: &Bundle) -> u64 {
     let read = bundle.items.iter().filter(|((kind, _), _)| *kind != ItemKind::PluginFile);
     read.map(|(_, content)| content.size + 256).sum()
 }
@@ -69,25 +74,26 @@ impl Fleet {
             tokio::select! {
                 biased;
                 _ = self.deps.consensus.wait_for_leadership_change(&leadership) => {}
-                never = self.reconcile_continuously(), if leadership.is_self => match never {},
+                never = self.run_desired_state_loop(), if leadership.is_self => match never {},
             }
-            self.set_rejected(None);
+            self.set_rejected_revision(None);
         }
     }
 
-    async fn reconcile_continuously(&self) -> Infallible {
+    async fn run_desired_state_loop(&self) -> Infallible {
         let (mut offers, mut settings) = (self.delivery.offer.subscribe(), self.delivery.limits.subscribe());
-        let (mut backoff, mut is_rejected) = (BACKOFF, false);
+        let (mut backoff, mut is_rejected) = (APPLY_BACKOFF, false);
         loop {
-            let topics = [&[Topic::documents(Collection::Site)][..], &confirmation::topics()].concat();
+            let topics = [&[Topic::documents(Collection::Site)][..], &confirmation::bundle_status_topics()].concat();
             let changed = self.deps.store.watch(&topics);
-            let edited = self.deps.store.watch(&plan::managed_topics(&self.deps.store.snapshot().applied_bundle()));
+            let edited =
+                self.deps.store.watch(&plan::topics_of_bundle_items(&self.deps.store.snapshot().applied_bundle()));
             if [offers.has_changed(), settings.has_changed()].iter().any(|changed| matches!(changed, Ok(true))) {
-                (backoff, is_rejected) = (BACKOFF, false);
+                (backoff, is_rejected) = (APPLY_BACKOFF, false);
             }
             let (offer, limits) = (offers.borrow_and_update().clone(), settings.borrow_and_update().clone());
             let result = match limits {
-                Some(limits) => Box::pin(self.reconcile(offer, &limits, &mut is_rejected)).await,
+                Some(limits) => Box::pin(self.reconcile_desired_state(offer, &limits, &mut is_rejected)).await,
                 None => Ok(()),
             };
             if let Err(error) = &result {
@@ -106,18 +112,21 @@ impl Fleet {
         }
     }
 
-    /// Makes one attempt to bring the site to its desired state. `is_rejected` records whether `offer` has already been
-    /// rejected under the current `limits`.
-    async fn reconcile(
+    /// Makes one attempt to bring the site to its desired state.
+    ///
+    /// `limits` defines what the site accepts from its hub. If the site rejects `offer`, this method sets
+    /// `is_rejected`, so that later calls skip the offer. The caller clears the flag when the offer or the limits
+    /// change.
+    async fn reconcile_desired_state(
         &self,
-        offer: Option<Arc<Offer>>,
+        offer: Option<Arc<BundleOffer>>,
         limits: &Arc<SiteLimits>,
         is_rejected: &mut bool,
     ) -> Result<(), ApplyError> {
-        let provider = self.desired_state_hub();
+        let provider = self.managing_hub();
         let offer = offer.filter(|offer| Some(&offer.hub) == provider.as_ref());
         if provider.is_none() {
-            self.set_rejected(None);
+            self.set_rejected_revision(None);
         }
         let has_data =
             |state: &State| state.applied_bundle_record().is_some() || transfer::has_blobs_of_former_hub(state);
@@ -125,7 +134,7 @@ impl Fleet {
             return Ok(());
         }
         self.server().barrier().await?;
-        if let Some(release) = self.deps.store.read(plan::release_managed_items_command) {
+        if let Some(release) = self.deps.store.read(plan::command_to_delete_bundle_records) {
             self.write_as_leader(release).await?;
             tracing::info!("stopped the definitions from a hub that this site has left");
         }
@@ -135,23 +144,23 @@ impl Fleet {
         if let Some(offer) = offer.filter(|_| !*is_rejected) {
             let revision = offer.bundle.revision;
             self.delivery.rejected.send_if_modified(|last| last.take_if(|last| last.revision != revision).is_some());
-            if self.is_held_back_after_revert(&offer).await? {
+            if self.is_bundle_blocked_by_revert(&offer).await? {
                 return self.revert_local_changes(limits).await;
             }
-            match self.apply_offer(&offer, limits).await {
+            match self.apply_offered_bundle(&offer, limits).await {
                 Ok(()) => {
-                    self.set_rejected(None);
+                    self.set_rejected_revision(None);
                     self.prefetch(&offer).await?;
                 }
                 Err(ApplyError::Superseded) => {}
                 Err(ApplyError::Rejected(reason)) => {
                     *is_rejected = true;
                     let error = reason.replace(char::is_control, " ").chars().take(REASON_CHARS_MAX).collect();
-                    self.set_rejected(Some(RejectedRevision { revision, error }));
+                    self.set_rejected_revision(Some(RejectedRevision { revision, error }));
                     return self.revert_local_changes(limits).await;
                 }
                 Err(ApplyError::Outdated(agents)) => {
-                    self.set_rejected(Some(RejectedRevision { revision, error: agents.to_string() }));
+                    self.set_rejected_revision(Some(RejectedRevision { revision, error: agents.to_string() }));
                     return Err(agents.into());
                 }
                 Err(error) => return Err(error),
@@ -161,21 +170,26 @@ impl Fleet {
         self.revert_local_changes(limits).await
     }
 
-    /// Returns whether an earlier revert prevents the site from applying `offer`. Also records whether the hub still
-    /// offers the reverted bundle.
-    async fn is_held_back_after_revert(&self, offer: &Offer) -> Result<bool, ApplyError> {
-        if let Some(command) = self.deps.store.read(|state| record_offer_status_command(state, offer.as_offered())) {
+    /// Returns whether the site refuses to apply the offered bundle, because it has tried that bundle before and
+    /// reverted it.
+    ///
+    /// May also write to the replicated state: the record of the site's last revert has an `is_withdrawn` flag, which
+    /// says that the hub no longer offers the reverted bundle. This method updates that flag to match `offer`.
+    async fn is_bundle_blocked_by_revert(&self, offer: &BundleOffer) -> Result<bool, ApplyError> {
+        if let Some(command) =
+            self.deps.store.read(|state| command_to_update_withdrawn_flag(state, offer.as_offered_bundle()))
+        {
             self.write_as_leader(command).await?;
         }
         Ok(self
             .deps
             .store
             .read(State::bundle_confirmation)
-            .revert_of(offer.as_offered())
-            .is_some_and(Revert::blocks_bundle))
+            .find_revert_record(offer.as_offered_bundle())
+            .is_some_and(RevertRecord::is_retry_blocked))
     }
 
-    fn set_rejected(&self, rejected: Option<RejectedRevision>) {
+    fn set_rejected_revision(&self, rejected: Option<RejectedRevision>) {
         self.delivery.rejected.send_if_modified(|last| {
             let is_new = *last != rejected;
             if let Some(RejectedRevision { revision, error }) = rejected.as_ref().filter(|_| is_new) {
@@ -188,20 +202,20 @@ impl Fleet {
 
     /// Transfers, validates and applies an offered bundle. The bundle is validated before its large blobs cross the
     /// uplink.
-    async fn apply_offer(&self, offer: &Arc<Offer>, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
+    async fn apply_offered_bundle(&self, offer: &Arc<BundleOffer>, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
         let bundle = &offer.bundle;
         check_bundle(&bundle.items).map_err(|error| ApplyError::Rejected(error.to_string()))?;
-        if !self.deps.levels.has_reached(ROLLOUTS) {
-            self.deps.levels.try_reach_level(ROLLOUTS).await?;
+        if !self.deps.levels.has_reached(ROLLOUTS_LEVEL) {
+            self.deps.levels.try_reach_level(ROLLOUTS_LEVEL).await?;
         }
         self.delete_unreferenced_blobs(bundle, &offer.terms.prefetch).await?;
-        let validated = bundle.items.iter().filter(|((kind, _), _)| is_content_validated(*kind));
+        let validated = bundle.items.iter().filter(|((kind, _), _)| validation_needs_content(*kind));
         let first = validated.map(|(_, content)| *content);
         let inline = bundle.items.values().filter(|content| offer.inline.contains_key(&content.digest)).copied();
         self.store_blobs(offer, inline.collect(), true).await?;
         self.store_blobs(offer, first.collect(), false).await?;
         let (state, checked, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
-        run_cpu_work(estimate_bytes_to_process(bundle), move || site.check(&state, &checked.bundle))
+        run_cpu_work(estimate_bytes_to_read(bundle), move || site.check(&state, &checked.bundle))
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?;
         self.store_blobs(offer, bundle.items.values().copied().collect(), false).await?;
@@ -209,9 +223,15 @@ impl Fleet {
 
         let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         let before = state.applied_bundle_record();
-        let planning =
-            move || apply_offer_command(&state, planned.as_offered(), &site.permissions, trusts_open_connection);
-        let Some(command) = run_cpu_work(estimate_bytes_to_process(bundle), planning)
+        let planning = move || {
+            command_to_apply_offered_bundle(
+                &state,
+                planned.as_offered_bundle(),
+                &site.permissions,
+                trusts_open_connection,
+            )
+        };
+        let Some(command) = run_cpu_work(estimate_bytes_to_read(bundle), planning)
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?
         else {
@@ -232,14 +252,15 @@ impl Fleet {
     }
 
     /// Downloads and stores the content that the hub has announced, ahead of the site's next maintenance window.
-    async fn prefetch(&self, offer: &Arc<Offer>) -> Result<(), ApplyError> {
-        let mut blobs: BTreeSet<BlobRef> = prefetch::within_limits(offer.terms.prefetch.iter().copied()).collect();
+    async fn prefetch(&self, offer: &Arc<BundleOffer>) -> Result<(), ApplyError> {
+        let mut blobs: BTreeSet<BlobRef> = prefetch::truncate_to_limits(offer.terms.prefetch.iter().copied()).collect();
         self.deps.store.read(|state| blobs.retain(|blob| !state.has_blob(blob)));
         let bytes: u64 = blobs.iter().map(|blob| blob.size).sum();
         match self.store_blobs(offer, blobs, false).await {
             Ok(()) if bytes > 0 => tracing::info!(bytes, "downloaded content ahead of the maintenance window"),
             Ok(()) | Err(ApplyError::Superseded) => {}
-            // Log the error instead of returning it, because a retry would waste traffic on the same content.
+            // Only log the error. Returning it would cause a retry, which would download the same rejected content
+            // again.
             Err(ApplyError::Rejected(error)) => {
                 tracing::warn!(error, "could not download ahead of the maintenance window")
             }
@@ -248,16 +269,18 @@ impl Fleet {
         Ok(())
     }
 
-    fn is_current_offer(&self, offer: &Arc<Offer>) -> bool {
+    fn is_current_offer(&self, offer: &Arc<BundleOffer>) -> bool {
         self.delivery.offer.borrow().as_ref().is_some_and(|current| Arc::ptr_eq(current, offer))
     }
 
-    /// Stores the missing chunks of blobs. If `is_inline` is set, the chunks come from the offer itself. A new offer
-    /// can interrupt a download from the hub, but never interrupts a write. No write is therefore in flight when this
-    /// method returns.
+    /// Stores the chunks of `blobs` that the site does not have yet. If `is_inline` is set, takes the data from `offer`
+    /// instead of downloading it.
+    ///
+    /// If the hub sends a new offer during a download, the download is canceled. A Raft write that stores chunks is
+    /// never canceled, so no such write is still in flight when this method returns.
     async fn store_blobs(
         &self,
-        offer: &Arc<Offer>,
+        offer: &Arc<BundleOffer>,
         blobs: BTreeSet<BlobRef>,
         is_inline: bool,
     ) -> Result<(), ApplyError> {
@@ -273,10 +296,10 @@ impl Fleet {
                     _ = offers.wait_for(|now| now.as_ref().is_none_or(|now| !Arc::ptr_eq(now, offer))) => {
                         return Err(ApplyError::Superseded);
                     }
-                    data = offer.fetch(&batch) => data?,
+                    data = offer.download_chunks(&batch) => data?,
                 }
             };
-            let ops = batch.store(&data, self.env.clock.wall_ms()).ok_or_else(digest_mismatch_error)?;
+            let ops = batch.ops_to_store(&data, self.env.clock.wall_ms()).ok_or_else(digest_mismatch_error)?;
             self.write_as_leader(Command::Documents(ops)).await?;
         }
         for blob in blobs {
@@ -284,8 +307,9 @@ impl Fleet {
             if state.has_blob(&blob) {
                 continue;
             }
-            let Ok(seal) = run_cpu_work(blob.size, move || blob::seal(&state, &blob, now_ms)).await else {
-                for ops in self.deps.store.read(|state| blob::delete(state, &blob.digest)).chunks(OPS_MAX) {
+            let Ok(seal) = run_cpu_work(blob.size, move || blob::verify_and_mark_complete(&state, &blob, now_ms)).await
+            else {
+                for ops in self.deps.store.read(|state| blob::ops_to_delete_blob(state, &blob.digest)).chunks(OPS_MAX) {
                     self.write_as_leader(Command::Documents(ops.to_vec())).await?;
                 }
                 return Err(digest_mismatch_error());
@@ -296,7 +320,7 @@ impl Fleet {
     }
 
     async fn delete_unreferenced_blobs(&self, target: &Bundle, upcoming: &[BlobRef]) -> Result<(), ApplyError> {
-        for ops in self.deps.store.read(|state| transfer::delete_unused_blobs(state, target, upcoming)) {
+        for ops in self.deps.store.read(|state| transfer::ops_to_delete_unused_blobs(state, target, upcoming)) {
             self.write_as_leader(Command::Documents(ops)).await?;
         }
         Ok(())
@@ -307,10 +331,10 @@ impl Fleet {
         let (state, limits) = (self.deps.store.snapshot(), Arc::clone(limits));
         let Some(applied) = state.applied_bundle_record() else { return Ok(()) };
         let bundle = state.applied_bundle();
-        let planned = run_cpu_work(estimate_bytes_to_process(&bundle), move || {
+        let planned = run_cpu_work(estimate_bytes_to_read(&bundle), move || {
             // Revert nothing if the site's limits have been tightened and no longer allow the applied bundle.
             limits.check(&state, &bundle).ok()?;
-            plan::apply_bundle_command(&state, &applied.hub, &bundle, &limits.permissions).ok()?
+            plan::command_to_apply_bundle(&state, &applied.hub, &bundle, &limits.permissions).ok()?
         });
         if let Some(command) = planned.await {
             self.write_as_leader(command).await?;
@@ -319,8 +343,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Writes a command only if this server is the leader. A former leader must not forward a command that is based on
-    /// an old offer.
+    /// Writes a command only if this server is the leader. A former leader must not forward the command, because it may
+    /// be based on an outdated bundle from the hub.
     pub(super) async fn write_as_leader(&self, command: Command) -> Result<(), ApplyError> {
         if !self.deps.consensus.leadership().is_self {
             return Err(ApplyError::Superseded);

@@ -8,12 +8,12 @@ use std::sync::{Arc, Weak};
 use agent_core::digest::Digest;
 use agent_core::fleet::Labels;
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
-use agent_core::fleet::delivery::{BundleVersion, ChunkId, Update};
-use agent_core::fleet::desired::placeholder::SiteValues;
-use agent_core::fleet::desired::{Bundle, Comparison, ExpandedContents, ExpansionError, Revision, RevisionId};
+use agent_core::fleet::delivery::{BundleUpdate, BundleVersion, ChunkId};
+use agent_core::fleet::desired::placeholder::PlaceholderValues;
+use agent_core::fleet::desired::{Bundle, ExpandedContents, ExpansionError, Revision, RevisionComparison, RevisionId};
 use agent_core::fleet::registry::Site;
-use agent_core::fleet::release::transfer::part_of_item;
-use agent_core::fleet::report::SiteState;
+use agent_core::fleet::release::transfer::release_part_for_bundle_item;
+use agent_core::fleet::report::SiteOverview;
 use agent_core::state::State;
 use agent_core::state::tables::{Collection, Index};
 use bytes::Bytes;
@@ -27,8 +27,8 @@ use crate::wan::fleet::Fleet;
 /// that reconnecting sites still run.
 const CACHED_REVISIONS_MAX: usize = 6;
 
-/// The maximum number of cached bundles of one revision, and the maximum number of cached updates. A full cache is
-/// emptied.
+/// The maximum number of entries in each of these caches: a revision's `bundles`, a revision's `expanded_bundles`, and
+/// the encoded updates. A full cache is emptied.
 const ENTRIES_PER_CACHE_MAX: usize = 32;
 
 struct DecodedRevision {
@@ -36,13 +36,15 @@ struct DecodedRevision {
     /// revision.
     index: Index,
     revision: Revision,
-    /// The cached bundles. Each key lists the assignments that make up the bundle.
+    /// The cached bundles. A key lists the revision's assignments that apply to a site, by position. Sites with the
+    /// same assignments therefore share a bundle.
     bundles: Mutex<BTreeMap<Vec<usize>, Arc<SiteBundle>>>,
     has_placeholders: bool,
     /// The cached bundles whose placeholders were replaced with a site's values, keyed by the site's name and labels.
     expanded_bundles: Mutex<BTreeMap<(String, Labels), Arc<SiteBundle>>>,
-    /// The cached results of [`Revision::check_values`], keyed by site name. Each entry also refers to the site record
-    /// that was checked.
+    /// Caches, by site name, whether the site has a value for each placeholder ([`Revision::check_values`]). Each entry
+    /// remembers which version of the site's record was checked. If the record has changed since then, the check runs
+    /// again.
     value_checks: Mutex<BTreeMap<String, (Weak<Site>, Option<Arc<ExpansionError>>)>>,
 }
 
@@ -63,18 +65,20 @@ impl DecodedRevision {
         if let Some((_, error)) = checks.get(name).filter(|(checked, _)| checked.ptr_eq(&record)) {
             return error.clone();
         }
-        let error = self.revision.check_values(SiteValues { name, labels: &site.labels }).err().map(Arc::new);
+        let error = self.revision.check_values(PlaceholderValues { name, labels: &site.labels }).err().map(Arc::new);
         checks.insert(name.to_owned(), (record, error.clone()));
         error
     }
 }
 
-/// A bundle with its derived values.
+/// A site's bundle, with its version and blob digests. Also holds the content in which placeholders were replaced for
+/// this site.
 pub(super) struct SiteBundle {
     pub bundle: Bundle,
     pub position: BundleVersion,
     pub blobs: BTreeSet<Digest>,
-    /// The content whose placeholders were replaced with the site's values. All other content is in the blob store.
+    /// The content in which placeholders were replaced with the site's name and labels. All other content is in the
+    /// blob store.
     expanded: ExpandedContents,
 }
 
@@ -93,13 +97,16 @@ impl SiteBundle {
         if let Some(content) = self.expanded.get(digest) {
             return content.chunks(CHUNK_BYTES).nth(*number as usize).map(<[u8]>::to_vec);
         }
-        let seal = state.blob_seal(digest).filter(|_| self.blobs.contains(digest))?;
+        let seal = state.blob_completion_marker(digest).filter(|_| self.blobs.contains(digest))?;
         if seal.size > 0 { state.blob_chunk(digest, *number) } else { Some(Vec::new()) }
     }
 }
 
-/// The inputs from which a site's bundle is computed. A connection stores these inputs instead of the bundle. A
-/// `BundleSource` is created only if every placeholder in the site's part of the revision has a value for that site.
+/// The revision and the site record from which a site's bundle is computed. A connection stores these inputs instead of
+/// the bundle.
+///
+/// The computation cannot fail: a `BundleSource` is created only if the site has a value for every placeholder in its
+/// bundle.
 pub(super) struct BundleSource {
     decoded: Arc<DecodedRevision>,
     site: Arc<Site>,
@@ -113,7 +120,7 @@ impl PartialEq for BundleSource {
 }
 
 impl BundleSource {
-    pub fn bundle(&self, name: &str) -> Arc<SiteBundle> {
+    pub fn bundle_for_site(&self, name: &str) -> Arc<SiteBundle> {
         let DecodedRevision { revision, bundles, expanded_bundles, .. } = &*self.decoded;
         let labels = &self.site.labels;
         let selection = revision.matching_assignment_positions(name, labels);
@@ -122,7 +129,7 @@ impl BundleSource {
             return cached_bundle(bundles, selection, build);
         }
         cached_bundle(expanded_bundles, (name.to_owned(), labels.clone()), || {
-            let expanded = revision.expanded_bundle(SiteValues { name, labels });
+            let expanded = revision.expanded_bundle(PlaceholderValues { name, labels });
             let (bundle, contents) = expanded.expect("the site's values were checked when this source was loaded");
             SiteBundle::new(bundle, contents)
         })
@@ -149,16 +156,16 @@ impl BundleCache {
         name: &str,
         site: Arc<Site>,
     ) -> Option<BundleSource> {
-        let index = revision_index(state, id);
+        let index = revision_modify_index(state, id);
         let decoded = match self.cached_revision(id, index) {
             Some(decoded) => decoded,
-            None => self.decode_revision_once(state, id, index).await?,
+            None => self.decode_and_cache_revision(state, id, index).await?,
         };
         decoded.expansion_error(name, &site).is_none().then_some(BundleSource { decoded, site })
     }
 
     /// Decodes and caches a revision. Concurrent callers wait for the first caller, and use its result.
-    async fn decode_revision_once(
+    async fn decode_and_cache_revision(
         &self,
         state: &Arc<State>,
         id: RevisionId,
@@ -174,7 +181,7 @@ impl BundleCache {
 
     /// Returns a revision from the cache, or else decodes it on this thread.
     fn decoded_revision(&self, state: &State, id: RevisionId) -> Option<Arc<DecodedRevision>> {
-        let index = revision_index(state, id);
+        let index = revision_modify_index(state, id);
         self.cached_revision(id, index).or_else(|| Some(self.cache_revision(index, state.revision(id)?)))
     }
 
@@ -197,13 +204,19 @@ impl BundleCache {
     }
 
     /// The encoded update from `base` to `target`.
-    pub fn encoded_update(&self, state: &State, base: Option<&SiteBundle>, target: &SiteBundle) -> io::Result<Bytes> {
+    pub fn encoded_bundle_update(
+        &self,
+        state: &State,
+        base: Option<&SiteBundle>,
+        target: &SiteBundle,
+    ) -> io::Result<Bytes> {
         let key = (base.map(|base| base.position.items), target.position);
         if let Some(cached) = self.updates.lock().get(&key) {
             return Ok(cached.clone());
         }
-        let update =
-            Update::between(base.map(|base| &base.bundle.items), &target.bundle, |blob| target.content(state, blob));
+        let update = BundleUpdate::between(base.map(|base| &base.bundle.items), &target.bundle, |blob| {
+            target.content(state, blob)
+        });
         let message = Bytes::from(encode_message_head(&update, 0)?);
         insert_bounded(&self.updates, key, message.clone());
         Ok(message)
@@ -213,39 +226,43 @@ impl BundleCache {
 impl Fleet {
     /// The revision that a site should run. `None` if the hub has no desired state.
     pub(super) fn target_revision(&self, state: &State, name: &str) -> Option<RevisionId> {
-        Some(self.current_targets(state)?.revision(name))
+        Some(self.current_target_revisions(state)?.revision(name))
     }
 
-    /// The digest of the items that a revision assigns to a site. `None` if the site's bundle cannot be computed for
-    /// that revision.
-    pub async fn items_digest(&self, name: &str, record: &Arc<Site>, id: RevisionId) -> Option<Digest> {
+    /// The digest of the items (keys, policies, plugins and so on) in a site's bundle for revision `id`. `None` if that
+    /// bundle cannot be computed.
+    pub async fn bundle_items_digest(&self, name: &str, record: &Arc<Site>, id: RevisionId) -> Option<Digest> {
         let state = self.deps.store.snapshot();
         let source = self.delivery.bundles.load_bundle_source(&state, id, name, Arc::clone(record)).await?;
-        Some(source.bundle(name).position.items)
+        Some(source.bundle_for_site(name).position.items)
     }
 
     /// Whether a revision assigns a release to any site.
-    fn has_release(&self, id: RevisionId) -> bool {
+    fn has_release_in_revision(&self, id: RevisionId) -> bool {
         let decoded = self.delivery.bundles.decoded_revision(&self.deps.store.snapshot(), id);
-        decoded
-            .is_some_and(|decoded| decoded.revision.items().any(|item| part_of_item(item.kind, &item.name).is_some()))
+        decoded.is_some_and(|decoded| {
+            decoded.revision.items().any(|item| release_part_for_bundle_item(item.kind, &item.name).is_some())
+        })
     }
 
-    /// Removes from `sites` every site that is unaffected by a change from revision `from` to revision `to`. A site is
-    /// unaffected if two conditions hold. First, both revisions give the site the same items. Second, the site has
-    /// already applied `from` with its current labels, and runs the releases of `from`.
-    pub(in crate::wan::fleet) fn without_unaffected_sites(
+    /// Returns those of `sites` that are affected by a change from revision `from` to revision `to`. A site is left out
+    /// only if all of these conditions hold:
+    ///
+    /// - Both revisions give the site the same items.
+    /// - The site has already applied `from`, with the labels that it has now.
+    /// - If `from` contains a release, the site's nodes are already running it.
+    pub(in crate::wan::fleet) fn sites_affected_by_revision_change(
         &self,
-        mut sites: Vec<SiteState>,
+        mut sites: Vec<SiteOverview>,
         from: RevisionId,
         to: RevisionId,
-    ) -> Vec<SiteState> {
+    ) -> Vec<SiteOverview> {
         let state = self.deps.store.snapshot();
         let [Some(old), Some(new)] = [from, to].map(|id| self.delivery.bundles.decoded_revision(&state, id)) else {
             return sites;
         };
-        let needs_restarts = self.has_release(from);
-        let mut comparison = Comparison::new(&old.revision, &new.revision);
+        let needs_restarts = self.has_release_in_revision(from);
+        let mut comparison = RevisionComparison::new(&old.revision, &new.revision);
         sites.retain(|site| {
             let labels = &site.record.labels;
             let runs_from = site.report.as_ref().is_some_and(|stored| {
@@ -253,14 +270,14 @@ impl Fleet {
                     && (stored.report.converged || !needs_restarts)
                     && stored.labels.as_deref().is_none_or(|applied| applied == labels)
             });
-            !runs_from || site.has_outdated_items || comparison.affects(&site.name, labels)
+            !runs_from || site.has_outdated_items || comparison.affects_site(&site.name, labels)
         });
         sites
     }
 
-    /// If the hub withholds a site's desired revision because the revision cannot be expanded, adds the reason to that
-    /// site's report.
-    pub(in crate::wan::fleet) fn add_withheld_revisions_to_reports(&self, state: &State, sites: &mut [SiteState]) {
+    /// Adds an error to the report of each site for which the placeholders in the desired revision cannot be expanded.
+    /// The hub does not send that revision to such a site.
+    pub(in crate::wan::fleet) fn add_expansion_errors_to_reports(&self, state: &State, sites: &mut [SiteOverview]) {
         let mut revisions = BTreeMap::new();
         for site in sites {
             let Some(id) = site.desired else { continue };
@@ -273,7 +290,7 @@ impl Fleet {
 }
 
 /// The modify index of a revision's document.
-fn revision_index(state: &State, id: RevisionId) -> Index {
+fn revision_modify_index(state: &State, id: RevisionId) -> Index {
     state.document(Collection::Revision, &Revision::document_id(id)).value.map_or(0, |document| document.modify_index)
 }
 

@@ -1,17 +1,18 @@
 //! Delivers the desired state from a hub to its sites. The rules are in [`agent_core::fleet::delivery`] and
-//! [`agent_core::fleet::applied`].
+//! [`agent_core::fleet::applied`]. An offer is the bundle that a hub currently wants a site to apply.
 //!
 //! ```text
 //! bundles.rs  at the hub: decodes each revision once, and computes the bundles and their differences
-//! offer.rs    at the hub: decides whether a site gets its target now, and what it downloads ahead of its window
+//! offer.rs    at the hub: decides whether a site gets its target revision now, or prefetches it for a later window
 //! send.rs     at the hub: sends updates and chunks to one site
 //! receive.rs  at the site: subscribes, and keeps the hub's latest offer
 //! apply.rs    at the site: the leader transfers, validates and applies the offer, and reverts local changes
-//! confirm.rs  at the site: the leader confirms a new bundle, or returns to the last confirmed one
+//! confirm.rs  at the site: the leader confirms a new bundle, or reverts it
 //! ```
 //!
-//! Before a hub server sends an update, it confirms with the Raft leader that its own state is current. A site
-//! therefore never needs to compare indexes, and needs no special handling for a hub that was restored from a backup.
+//! Before a hub server sends an update, it confirms with the Raft leader that its own state is current. A site can
+//! therefore treat every update as the latest, without comparing indexes. Because it compares no indexes, the site also
+//! needs no special case for a hub that was restored from a backup.
 
 mod apply;
 mod bundles;
@@ -23,7 +24,7 @@ mod send;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use agent_core::fleet::applied::confirmation::Reachability;
+use agent_core::fleet::applied::confirmation::UplinkTestResult;
 use agent_core::fleet::applied::limits::SiteLimits;
 use agent_core::fleet::report::RejectedRevision;
 use agent_runtime::task::spawn_blocking;
@@ -32,25 +33,30 @@ use tokio::sync::{Mutex, watch};
 use super::Fleet;
 
 /// The maximum amount of data, in bytes, that `run_cpu_work` processes directly on the async runtime.
-const INLINE_WORK_BYTES_MAX: u64 = 128 << 10;
+const INLINE_INPUT_BYTES_MAX: u64 = 128 << 10;
 
-/// One server's delivery state, as a hub and as a site.
+/// This server's state for sending bundles as a hub, and for receiving them as a site.
 #[derive(Default)]
-pub(super) struct Delivery {
+pub(super) struct BundleDelivery {
     bundles: bundles::BundleCache,
-    /// The number of the last read barrier that was started.
+    /// The sequence number of the last read barrier that was started.
     barriers_started: AtomicU64,
-    /// The number of the last read barrier that succeeded. The lock is held during a barrier.
+    /// The sequence number of the last read barrier that succeeded.
+    ///
+    /// The mutex also lets tasks share a barrier. A task holds the mutex while it runs a barrier, so other tasks queue
+    /// up. When a queued task gets the mutex, it skips its own barrier if one has started and succeeded during its
+    /// wait.
     barriers_done: Mutex<u64>,
     /// The limits on what this site accepts from its hub; `None` until the agent has set the limits. No bundle is
     /// accepted until then.
     limits: watch::Sender<Option<Arc<SiteLimits>>>,
-    offer: watch::Sender<Option<Arc<receive::Offer>>>,
+    offer: watch::Sender<Option<Arc<receive::BundleOffer>>>,
     rejected: watch::Sender<Option<RejectedRevision>>,
     /// The result of this server's latest test of the uplink.
-    last_uplink_test: parking_lot::Mutex<Option<Reachability>>,
+    last_uplink_test: parking_lot::Mutex<Option<UplinkTestResult>>,
     new_connections_blocked: watch::Sender<bool>,
-    /// Signals that this site may have reverted a bundle.
+    /// Signaled after each attempt to revert a bundle. A failed attempt counts too, because its Raft write may still
+    /// have taken effect.
     reverts: watch::Sender<()>,
 }
 
@@ -70,22 +76,22 @@ impl Fleet {
         self.delivery.limits.borrow().as_ref().is_some_and(|limits| limits.may_replace_plugin(name))
     }
 
-    /// Returns a receiver for the revision that this site has rejected. The value is cleared when that revision stops
-    /// being the hub's target. The value is meaningful only on the site's leader.
-    pub(crate) fn rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
+    /// Returns a channel that reports which revision this site has rejected. The rejection is cleared when the hub no
+    /// longer offers that revision. Meaningful only on the site's leader.
+    pub(crate) fn watch_rejected_revision(&self) -> watch::Receiver<Option<RejectedRevision>> {
         self.delivery.rejected.subscribe()
     }
 
     /// The one hub from which this site takes its desired state.
-    pub fn desired_state_hub(&self) -> Option<String> {
+    pub fn managing_hub(&self) -> Option<String> {
         let limits = self.delivery.limits.borrow().clone()?;
-        self.deps.store.read(|state| state.desired_state_hub(limits.hub.as_deref()))
+        self.deps.store.read(|state| state.managing_hub(limits.hub.as_deref()))
     }
 }
 
 /// Runs work that decodes or hashes about `bytes` of data, without blocking the runtime for long.
 async fn run_cpu_work<T: Send + 'static>(bytes: u64, work: impl FnOnce() -> T + Send + 'static) -> T {
-    if bytes <= INLINE_WORK_BYTES_MAX {
+    if bytes <= INLINE_INPUT_BYTES_MAX {
         return work();
     }
     match spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {

@@ -5,9 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::delivery::{BundleVersion, ChunkId, FETCH_BYTES_MAX, FETCH_CHUNKS_MAX, Terms, Update};
+use agent_core::fleet::delivery::{
+    BYTES_PER_FETCH_MAX, BundleApplyOptions, BundleUpdate, BundleVersion, CHUNKS_PER_FETCH_MAX, ChunkId,
+};
 use agent_core::fleet::desired::RevisionId;
-use agent_core::fleet::rollout::Targets;
+use agent_core::fleet::rollout::TargetRevisions;
 use agent_core::fleet::{registry, trailer, window};
 use agent_core::state::State;
 use agent_raft::ReadMode;
@@ -15,7 +17,7 @@ use agent_runtime::env::Stream;
 use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
-use super::offer::{NextOffer, StreamOfferState};
+use super::offer::{DeliveryStreamState, NextBundleOffer};
 use crate::wan::exchange::encode_message_head;
 use crate::wan::fleet::Fleet;
 use crate::wan::fleet::quota::with_transfer_timeout;
@@ -33,12 +35,17 @@ impl Fleet {
         from: BundleVersion,
         mut stream: Box<dyn Stream>,
     ) -> io::Result<()> {
-        let mut changed = self.deps.store.watch(&[Targets::topic(), registry::topic(site), window::topic()]);
+        let mut changed = self.deps.store.watch(&[
+            TargetRevisions::topic(),
+            registry::site_record_topic(site),
+            window::maintenance_windows_topic(),
+        ]);
         let mut transitions = self.windows.transitions.subscribe();
-        let mut offered = StreamOfferState { version: from, source: None, prefetch: Vec::new(), changed_from: None };
+        let mut offered = DeliveryStreamState { version: from, source: None, prefetch: Vec::new(), changed_from: None };
         loop {
-            // Withdraw an expired offer by ending the stream, because sites of every lictor version understand this
-            // signal. The site then subscribes again, and reports the bundle that it actually has.
+            // An offer expires if the maintenance window closes before the site applies it. Withdraw the offer by
+            // ending the stream, which sites of every version understand. The site then subscribes again, and reports
+            // which bundle it has.
             if self.has_offer_expired(site, &offered) {
                 return Ok(());
             }
@@ -56,10 +63,10 @@ impl Fleet {
     async fn send_update(
         &self,
         site: &str,
-        offered: &mut StreamOfferState,
+        offered: &mut DeliveryStreamState,
         stream: &mut Box<dyn Stream>,
     ) -> io::Result<()> {
-        if self.next_offer(&self.deps.store.snapshot(), site, offered).await.is_some() {
+        if self.next_bundle_offer(&self.deps.store.snapshot(), site, offered).await.is_some() {
             while self.try_send_update(site, offered, stream).await?.is_none() {
                 sleep(RETRY_INTERVAL).await;
             }
@@ -67,33 +74,37 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns `None` if there is no buffer space for the update.
+    /// Sends the site its next update. Returns `Some(())` if the update was sent, or if there was nothing to send.
+    /// Returns `None` if the hub has no buffer space for the update at present, so the caller should retry.
     async fn try_send_update(
         &self,
         site: &str,
-        offered: &mut StreamOfferState,
+        offered: &mut DeliveryStreamState,
         stream: &mut Box<dyn Stream>,
     ) -> io::Result<Option<()>> {
         self.wait_for_read_barrier().await;
         let state = self.deps.store.snapshot();
-        let Some(NextOffer { source, prefetch }) = self.next_offer(&state, site, offered).await else {
+        let Some(NextBundleOffer { source, prefetch }) = self.next_bundle_offer(&state, site, offered).await else {
             return Ok(Some(()));
         };
-        let bundle = source.as_ref().map(|source| source.bundle(site));
+        let bundle = source.as_ref().map(|source| source.bundle_for_site(site));
         let version = bundle.as_ref().map_or(offered.version, |bundle| bundle.position);
         if offered.source.is_none() || version != offered.version || prefetch != offered.prefetch {
             let update = match bundle {
                 Some(bundle) => {
                     let base = self.offered_bundle(&state, site, offered, &bundle).await;
-                    self.delivery.bundles.encoded_update(&state, base.as_deref(), &bundle)?
+                    self.delivery.bundles.encoded_bundle_update(&state, base.as_deref(), &bundle)?
                 }
-                None => encode_message_head(&Update::unchanged(version), 0)?.into(),
+                None => encode_message_head(&BundleUpdate::unchanged(version), 0)?.into(),
             };
             let is_change = offered.changed_from.is_some() || version.items != offered.version.items;
-            let terms = Terms { prefetch: prefetch.clone(), ..self.terms(&state, version.revision, is_change) };
+            let terms = BundleApplyOptions {
+                prefetch: prefetch.clone(),
+                ..self.bundle_apply_options(&state, version.revision, is_change)
+            };
             drop(state);
             let Some(_reserved) = self.buffers.reserve(update.len()) else { return Ok(None) };
-            let message = with_terms(&update, &terms)?;
+            let message = append_apply_options(&update, &terms)?;
             with_transfer_timeout(message.len(), stream.write_all(&message)).await?;
         }
         if version.items != offered.version.items {
@@ -103,13 +114,15 @@ impl Fleet {
         Ok(Some(()))
     }
 
-    /// Returns the terms that are sent with the offer of a revision. The terms list the undone revisions only if
-    /// `is_change` is set. A site that merely reconnects does not need that list, because it applies no change and so
-    /// has nothing to revert.
-    fn terms(&self, state: &State, revision: RevisionId, is_change: bool) -> Terms {
-        let Some(targets) = self.current_targets(state) else { return Terms::default() };
+    /// Returns the rollout details to send with an update to `revision`.
+    ///
+    /// Pass true for `is_change` if this update, or an earlier one on the same stream, changes the site's items. The
+    /// details then also list the revisions that the hub has undone. The site needs that list only if it has to revert
+    /// the new items. A site that merely reconnects has no new items, so it does not get the list.
+    fn bundle_apply_options(&self, state: &State, revision: RevisionId, is_change: bool) -> BundleApplyOptions {
+        let Some(targets) = self.current_target_revisions(state) else { return BundleApplyOptions::default() };
         let undone = targets.rollout().undone_revisions().filter(|_| is_change).collect();
-        Terms { undone, ..targets.terms(revision) }
+        BundleApplyOptions { undone, ..targets.bundle_options_for(revision) }
     }
 
     /// Waits until this server has applied every write that was acknowledged before the call. Concurrent callers share
@@ -131,29 +144,36 @@ impl Fleet {
     /// bundle, or to the bundle that the site may prefetch.
     pub(in crate::wan::fleet) async fn read_chunks_for_site(&self, site: &str, chunks: &[ChunkId]) -> Option<Vec<u8>> {
         let state = self.deps.store.snapshot();
-        let bundle =
-            self.target_bundle_source(&state, site).await.filter(|_| chunks.len() <= FETCH_CHUNKS_MAX)?.bundle(site);
-        let upcoming = self.upcoming_bundle(&state, site).await;
+        let bundle = self
+            .load_target_bundle_source(&state, site)
+            .await
+            .filter(|_| chunks.len() <= CHUNKS_PER_FETCH_MAX)?
+            .bundle_for_site(site);
+        let upcoming = self.bundle_of_active_rollout(&state, site).await;
         let mut data = Vec::new();
         for chunk in chunks {
             data.extend(bundle.chunk(&state, chunk).or_else(|| upcoming.as_ref()?.chunk(&state, chunk))?);
-            if data.len() > FETCH_BYTES_MAX {
+            if data.len() > BYTES_PER_FETCH_MAX {
                 return None;
             }
         }
         Some(data)
     }
 
-    /// Whether `blob` is a release file in the site's own bundle. Checks both the target revision and the stable
-    /// revision. The stable revision matters because the site still runs it while delivery is on hold, or while the
-    /// target is waiting or has been rejected.
+    /// Whether `blob` is a release file in the site's bundle.
+    ///
+    /// Checks the bundles of two revisions: the site's target revision and the fleet's stable revision. The stable
+    /// revision counts too, because the site may still be running it. That is the case while delivery is on hold, while
+    /// the site has not been given its target revision yet, or after it has rejected that revision.
     pub(in crate::wan::fleet) async fn is_release_file_of_site(&self, site: &str, blob: &BlobRef) -> bool {
         let (state, bundles) = (self.deps.store.snapshot(), &self.delivery.bundles);
         let Some(record) = self.site(site) else { return false };
         let stable = state.rollout_head().map(|head| head.stable);
         for revision in self.target_revision(&state, site).into_iter().chain(stable) {
             let source = bundles.load_bundle_source(&state, revision, site, record.clone()).await;
-            if source.is_some_and(|source| state.bundle_downloads(&source.bundle(site).bundle.items).contains(blob)) {
+            if source.is_some_and(|source| {
+                state.downloadable_release_blobs(&source.bundle_for_site(site).bundle.items).contains(blob)
+            }) {
                 return true;
             }
         }
@@ -161,8 +181,8 @@ impl Fleet {
     }
 }
 
-/// Appends the terms to an encoded update. `update` starts with a length prefix.
-fn with_terms(update: &[u8], terms: &Terms) -> io::Result<Vec<u8>> {
+/// Appends the apply options `terms` to an encoded update as a JSON trailer, and adjusts the update's length prefix.
+fn append_apply_options(update: &[u8], terms: &BundleApplyOptions) -> io::Result<Vec<u8>> {
     let trailer = if trailer::is_default(terms) { Vec::new() } else { trailer::encode(terms) };
     let mut message = [update, &trailer].concat();
     let length = u32::try_from(message.len() - 4).map_err(io::Error::other)?;

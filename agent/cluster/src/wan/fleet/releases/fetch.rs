@@ -1,8 +1,8 @@
-//! Gets the files that this server lacks, one at a time.
+//! Downloads the release files that this server lacks, one at a time.
 //!
-//! A server first copies the data that the other servers of its datacenter have, including a former leader's partial
-//! file. Only the server that holds the site's connection requests the rest from the hub, so each byte crosses the
-//! uplink once.
+//! A server first copies what the other servers of its datacenter have. That includes a former leader's partial file.
+//! The rest comes from the hub, through the one server that holds the site's connection. Each byte therefore crosses
+//! the uplink once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use agent_core::digest::Digest;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::release::transfer::{
-    CHUNK_BYTES, ChunkReply, ChunkRequest, ChunkScope, FetchError, ReleaseRequest,
+    CHUNK_BYTES, ChunkLookupScope, ChunkRequest, ChunkResponseHeader, FetchError, ReleaseRequest,
 };
 use agent_core::fleet::trailer;
 use agent_core::fleet::wire::SiteRequest;
@@ -20,23 +20,27 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ChunkResult;
-use crate::wan::exchange::{SiblingRequest, read_up_to, split_message, write};
+use crate::wan::exchange::{SiblingRequest, read_message_up_to, split_message, write_message};
 use crate::wan::fleet::Fleet;
 use crate::wan::fleet::quota::with_transfer_timeout;
 use crate::wan::fleet::siblings::send_sibling_request;
 
-/// How long a request waits for a transfer. This is much shorter than the time that a client agent waits for its
-/// server.
-const TRANSFER_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a request for a missing release file waits for this server to download the file. This is much shorter than
+/// the time that a client agent waits for its server.
+const FILE_DOWNLOAD_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// How long a failed transfer's error is kept. During this time, requests for the file receive that error, so that
 /// every waiting node learns of the failure.
 const TRANSFER_ERROR_RETENTION: Duration = Duration::from_secs(3);
 
-/// The delay before a request is repeated. It is shorter than [`TRANSFER_ERROR_RETENTION`].
-const REPEAT_DELAY: Duration = Duration::from_millis(500);
+/// The delay before a chunk is requested again, after the source has replied that the chunk is not ready. The source
+/// may still be downloading the file itself.
+///
+/// If that download fails, the source reports the error only for [`TRANSFER_ERROR_RETENTION`]. This delay must be
+/// shorter, so that the next request does not miss the error.
+const CHUNK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-const SIBLING_TIMEOUT: Duration = Duration::from_secs(10);
+const SIBLING_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to skip a server that did not respond. Without this pause, every file transfer would wait for the
 /// unresponsive server until its connection ends.
@@ -46,34 +50,36 @@ const REPLY_BYTES_MAX: usize = CHUNK_BYTES + 1024;
 
 /// The transfers, keyed by file. The value is `None` while a transfer is queued or running. For a transfer that has
 /// just failed, the value holds the time of the failure and the error.
-pub(super) type Transfers = BTreeMap<BlobRef, Option<(Instant, FetchError)>>;
+pub(super) type TransferStates = BTreeMap<BlobRef, Option<(Instant, FetchError)>>;
 
 /// A server that may have a file.
-enum Source {
-    Sibling(Uplink, ChunkScope),
+enum FileSource {
+    Sibling(Uplink, ChunkLookupScope),
     Hub(Uplink),
 }
 
-impl Source {
-    async fn exchange(&self, request: ChunkRequest) -> io::Result<Bytes> {
+impl FileSource {
+    async fn send_chunk_request(&self, request: ChunkRequest) -> io::Result<Bytes> {
         let mut stream = match self {
-            Source::Sibling(uplink, scope) => {
+            FileSource::Sibling(uplink, scope) => {
                 send_sibling_request(uplink, SiblingRequest::ReleaseChunk(request, *scope)).await?
             }
-            Source::Hub(uplink) => {
-                let mut stream = uplink.open().await.map_err(io::Error::other)?;
+            FileSource::Hub(uplink) => {
+                let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
                 let encoded = trailer::encode(&ReleaseRequest::ReleaseChunk(request));
-                write(&mut stream, &SiteRequest::Ping, &encoded).await?;
+                write_message(&mut stream, &SiteRequest::Ping, &encoded).await?;
                 stream
             }
         };
-        read_up_to(&mut stream, REPLY_BYTES_MAX).await
+        read_message_up_to(&mut stream, REPLY_BYTES_MAX).await
     }
 
-    async fn chunk(&self, request: ChunkRequest) -> ChunkResult {
+    async fn fetch_chunk(&self, request: ChunkRequest) -> ChunkResult {
         let message = match self {
-            Source::Sibling(..) => timeout(SIBLING_TIMEOUT, self.exchange(request)).await.ok().and_then(Result::ok),
-            Source::Hub(_) => with_transfer_timeout(CHUNK_BYTES, self.exchange(request)).await.ok(),
+            FileSource::Sibling(..) => {
+                timeout(SIBLING_RESPONSE_TIMEOUT, self.send_chunk_request(request)).await.ok().and_then(Result::ok)
+            }
+            FileSource::Hub(_) => with_transfer_timeout(CHUNK_BYTES, self.send_chunk_request(request)).await.ok(),
         };
         decode_chunk(&message.ok_or(FetchError::Offline)?)
     }
@@ -83,7 +89,7 @@ fn decode_chunk(message: &Bytes) -> ChunkResult {
     if message.is_empty() {
         return Err(FetchError::OldHub);
     }
-    match split_message::<ChunkReply>(message).map_err(|_| FetchError::Offline)? {
+    match split_message::<ChunkResponseHeader>(message).map_err(|_| FetchError::Offline)? {
         (Ok(true), data) if data.is_empty() => Err(FetchError::Missing),
         (Ok(has_data), data) => Ok(has_data.then(|| data.to_vec())),
         (Err(FetchError::Disk(_)), _) => Err(FetchError::RemoteDisk),
@@ -93,7 +99,7 @@ fn decode_chunk(message: &Bytes) -> ChunkResult {
 
 impl Fleet {
     /// Queues a transfer of `blob` unless one already exists. Returns whether the transfer has completed within
-    /// [`TRANSFER_WAIT_TIMEOUT`].
+    /// [`FILE_DOWNLOAD_WAIT_MAX`].
     pub(super) async fn wait_for_transfer(&self, blob: BlobRef) -> Result<bool, FetchError> {
         self.releases.transfers.send_modify(|all| {
             all.retain(|_, failure| failure.as_ref().is_none_or(|(at, _)| at.elapsed() < TRANSFER_ERROR_RETENTION));
@@ -104,7 +110,7 @@ impl Fleet {
             let all = transfers.wait_for(|all| !matches!(all.get(&blob), Some(None))).await.ok()?;
             all.get(&blob).cloned().flatten()
         };
-        match timeout(TRANSFER_WAIT_TIMEOUT, ended).await {
+        match timeout(FILE_DOWNLOAD_WAIT_MAX, ended).await {
             Ok(Some((_, error))) => Err(error),
             Ok(None) => Ok(true),
             Err(_) => Ok(false),
@@ -130,29 +136,31 @@ impl Fleet {
 
     async fn transfer_release_file(&self, blob: BlobRef) -> Result<(), FetchError> {
         if self.deps.release_files.stored_bytes(blob).await == 0 {
-            self.remove_replaced_release_files().await;
+            self.remove_unassigned_release_files().await;
         }
-        match self.download_from_any_source(blob, ChunkScope::Partial).await {
-            // Retry, and this time copy only from complete files. The damaged data may have come from another server's
-            // partial file, which has not been verified against a digest.
-            Err(FetchError::Damaged) => self.download_from_any_source(blob, ChunkScope::Complete).await,
+        match self.download_from_any_source(blob, ChunkLookupScope::Partial).await {
+            // The file failed its digest check. The bad data may have come from another server's partial file, which is
+            // unverified. Retry, and copy only from complete files.
+            Err(FetchError::Damaged) => self.download_from_any_source(blob, ChunkLookupScope::Complete).await,
             result => result,
         }
     }
 
-    /// At a site: deletes the files of earlier releases. This happens only when the download of another release starts,
-    /// so that a partial download can resume if a rollout is undone and then repeated.
-    async fn remove_replaced_release_files(&self) {
+    /// At a site: deletes the files of releases that are no longer assigned to the site.
+    ///
+    /// This method is called only when a new download starts, not as soon as a release is unassigned. A rollout may be
+    /// undone and later repeated. Its partly downloaded files are then still there, and the download can resume.
+    async fn remove_unassigned_release_files(&self) {
         let kept: Option<BTreeSet<Digest>> = self.deps.store.read(|state| {
             state.applied_bundle_record().filter(|applied| !applied.is_undo)?;
-            Some(state.assigned_downloads().iter().map(|blob| blob.digest).collect())
+            Some(state.assigned_release_blobs().iter().map(|blob| blob.digest).collect())
         });
         if let Some(kept) = kept.filter(|kept| !kept.is_empty()) {
             self.deps.release_files.remove(move |digest| !kept.contains(digest)).await;
         }
     }
 
-    async fn download_from_any_source(&self, blob: BlobRef, scope: ChunkScope) -> Result<(), FetchError> {
+    async fn download_from_any_source(&self, blob: BlobRef, scope: ChunkLookupScope) -> Result<(), FetchError> {
         if self.deps.release_files.append(blob, 0, Vec::new()).await? == blob.size {
             return Ok(());
         }
@@ -164,28 +172,28 @@ impl Fleet {
             if sibling.has_ended() || unresponsive.lock().contains_key(&address) {
                 continue;
             }
-            match self.download_from_source(&Source::Sibling(sibling, scope), blob).await {
+            match self.download_from_source(&FileSource::Sibling(sibling, scope), blob).await {
                 result @ (Ok(()) | Err(FetchError::Disk(_) | FetchError::Damaged)) => return result,
                 Err(FetchError::Offline) => _ = unresponsive.lock().insert(address, Instant::now()),
                 Err(_) => {}
             }
         }
-        let hub = self.hub_assigning_releases().ok_or(FetchError::Missing)?;
+        let hub = self.hub_for_releases().ok_or(FetchError::Missing)?;
         let source = match self.route_to_hub(&hub).ok_or(FetchError::Offline)? {
-            route if route.is_local => Source::Hub(route.uplink),
-            route => Source::Sibling(route.uplink, ChunkScope::Hub),
+            route if route.is_local => FileSource::Hub(route.uplink),
+            route => FileSource::Sibling(route.uplink, ChunkLookupScope::Hub),
         };
         self.download_from_source(&source, blob).await
     }
 
-    /// Appends a source's chunks until the file is complete.
-    async fn download_from_source(&self, source: &Source, blob: BlobRef) -> Result<(), FetchError> {
+    /// Downloads the rest of the file `blob` from `source`, and appends each chunk to this server's copy.
+    async fn download_from_source(&self, source: &FileSource, blob: BlobRef) -> Result<(), FetchError> {
         let files = &self.deps.release_files;
         let mut offset = files.append(blob, 0, Vec::new()).await?;
         while offset < blob.size {
-            match source.chunk(ChunkRequest { blob, offset }).await? {
+            match source.fetch_chunk(ChunkRequest { blob, offset }).await? {
                 Some(data) => offset = files.append(blob, offset, data).await?,
-                None => sleep(REPEAT_DELAY).await,
+                None => sleep(CHUNK_RETRY_DELAY).await,
             }
         }
         Ok(())
@@ -197,8 +205,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_chunk_reply_indicates_an_old_hub_and_remote_error_text_is_discarded() {
-        let decode = |reply: ChunkReply, data: &[u8]| {
+    fn chunk_replies_are_decoded_to_data_or_a_fetch_error() {
+        let decode = |reply: ChunkResponseHeader, data: &[u8]| {
             decode_chunk(&Bytes::from([&postcard::to_allocvec(&reply).unwrap()[..], data].concat()))
         };
         assert_eq!(decode_chunk(&Bytes::new()), Err(FetchError::OldHub));

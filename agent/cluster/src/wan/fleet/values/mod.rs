@@ -12,4 +12,4 @@ mod send;
 
 pub(super) use receive::ReceivedValues;
 pub use remote_write::RemoteWriteSettings;
-pub(super) use send::Outbox;
+pub(super) use send::ValueOutbox;

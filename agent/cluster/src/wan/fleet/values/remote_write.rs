@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use agent_core::fleet::values::remote_write::{Attempts, Verdict, WriteCounts, WriteRequest};
+use agent_core::fleet::values::remote_write::{AttemptOutcome, RetryState, SampleCounts, WriteRequest};
 use agent_core::secret::{Redactor, Secret};
 use agent_runtime::task::spawn_blocking;
 use agent_tls::fetch::{Client, InvalidCaError, RequestError, UrlError, parse_url};
@@ -18,14 +18,14 @@ use tokio::time::{sleep, timeout};
 use crate::wan::fleet::Fleet;
 
 /// How long to wait after new values arrive, so that the values of several sites can be combined into one request.
-const GATHER_DELAY: Duration = Duration::from_secs(1);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The minimum time between two warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const SETTING_FILE_BYTES_MAX: u64 = 1 << 20;
 const LOGGED_RESPONSE_CHARS_MAX: usize = 200;
 
 /// The `remote_write` block of the configuration. The files are read for each request, so they can be rotated.
@@ -59,7 +59,7 @@ enum AttemptError {
 }
 
 /// The receiver's response.
-struct Reply {
+struct ReceiverResponse {
     status: StatusCode,
     retry_after: Option<Duration>,
     /// The start of the receiver's explanation for rejecting a sample, with credentials removed.
@@ -70,14 +70,14 @@ struct Reply {
 async fn read_setting_file(path: Option<&Path>) -> Result<String, AttemptError> {
     let Some(path) = path else { return Ok(String::new()) };
     let owned = path.to_owned();
-    let read = move || io::read_to_string(std::fs::File::open(owned)?.take(FILE_BYTES_MAX));
+    let read = move || io::read_to_string(std::fs::File::open(owned)?.take(SETTING_FILE_BYTES_MAX));
     let text = spawn_blocking(read).await.map_err(io::Error::other).flatten();
     text.map_err(|cause| AttemptError::File { path: path.to_owned(), cause })
 }
 
 impl RemoteWriteSettings {
     /// Returns the `Authorization` header, if any, and adds its secrets to `redactor`.
-    async fn authorization(&self, redactor: &mut Redactor) -> Result<Option<HeaderValue>, AttemptError> {
+    async fn authorization_header(&self, redactor: &mut Redactor) -> Result<Option<HeaderValue>, AttemptError> {
         let text = read_setting_file(self.credential_file.as_deref()).await?;
         let credential = text.trim_end_matches(['\r', '\n']);
         let (scheme, encoded) = match (self.username.as_str(), &self.credential_file) {
@@ -86,7 +86,7 @@ impl RemoteWriteSettings {
             ("", Some(_)) => ("Bearer", credential.to_owned()),
             (username, _) => ("Basic", STANDARD.encode(format!("{username}:{credential}"))),
         };
-        [credential, &encoded].into_iter().for_each(|secret| redactor.add_secret_block_value(&Secret(secret.into())));
+        [credential, &encoded].into_iter().for_each(|secret| redactor.add_configured_secret(&Secret(secret.into())));
         let header = HeaderValue::from_str(&format!("{scheme} {encoded}"));
         header.map(Some).map_err(|_| AttemptError::Credential)
     }
@@ -101,8 +101,8 @@ fn protocol_headers() -> HeaderMap {
 }
 
 impl Fleet {
-    /// The sample counters of remote write; `None` if remote write is not configured.
-    pub fn remote_write_counts(&self) -> Option<WriteCounts> {
+    /// Statistics about the samples for Prometheus remote write; `None` if remote write is not configured.
+    pub fn remote_write_counts(&self) -> Option<SampleCounts> {
         self.settings.remote_write.as_ref().map(|_| self.values.unwritten.lock().counts())
     }
 
@@ -120,17 +120,17 @@ impl Fleet {
             let request = self.values.unwritten.lock().take_request();
             let Some(request) = request else {
                 self.values.queued.notified().await;
-                sleep(GATHER_DELAY).await;
+                sleep(BATCH_DELAY).await;
                 continue;
             };
-            let is_accepted = Box::pin(self.deliver(settings, &request, &mut warn)).await;
-            let sites = self.values.unwritten.lock().finish(&request, is_accepted);
-            sites.into_iter().for_each(|site| self.values.announce(&site.into()));
+            let is_accepted = Box::pin(self.send_remote_write_with_retries(settings, &request, &mut warn)).await;
+            let sites = self.values.unwritten.lock().finish_request(&request, is_accepted);
+            sites.into_iter().for_each(|site| self.values.notify_siblings_of_values(&site.into()));
         }
     }
 
     /// Sends a request until the receiver accepts or rejects it. Returns whether it was accepted.
-    async fn deliver(
+    async fn send_remote_write_with_retries(
         &self,
         settings: &RemoteWriteSettings,
         request: &WriteRequest,
@@ -138,23 +138,23 @@ impl Fleet {
     ) -> bool {
         // Compression fails only for an input of 4 GiB.
         let Ok(body) = snap::raw::Encoder::new().compress_vec(&request.body).map(Bytes::from) else { return false };
-        let mut attempts = Attempts::default();
+        let mut attempts = RetryState::default();
         loop {
             let reply = timeout(REQUEST_TIMEOUT, self.post(settings, body.clone())).await;
             let (verdict, cause) = match reply.unwrap_or(Err(AttemptError::Timeout)) {
-                Ok(Reply { status, retry_after, explanation }) => (
-                    attempts.judge(Some(status.as_u16()), retry_after),
+                Ok(ReceiverResponse { status, retry_after, explanation }) => (
+                    attempts.record_attempt(Some(status.as_u16()), retry_after),
                     format!("the receiver responded with {status}{explanation}"),
                 ),
-                Err(error) => (attempts.judge(None, None), error.to_string()),
+                Err(error) => (attempts.record_attempt(None, None), error.to_string()),
             };
             match verdict {
-                Verdict::Accepted => return true,
-                Verdict::Rejected => {
+                AttemptOutcome::Accepted => return true,
+                AttemptOutcome::Rejected => {
                     warn(format!("remote write dropped {} samples: {cause}", request.samples));
                     return false;
                 }
-                Verdict::Retry(delay) => {
+                AttemptOutcome::Retry(delay) => {
                     warn(format!("remote write failed and will be retried: {cause}"));
                     sleep(delay).await;
                 }
@@ -162,7 +162,7 @@ impl Fleet {
         }
     }
 
-    async fn post(&self, settings: &RemoteWriteSettings, body: Bytes) -> Result<Reply, AttemptError> {
+    async fn post(&self, settings: &RemoteWriteSettings, body: Bytes) -> Result<ReceiverResponse, AttemptError> {
         let ca_pem = read_setting_file(settings.ca_file.as_deref()).await?;
         if settings.ca_file.is_some() && ca_pem.is_empty() {
             return Err(InvalidCaError.into());
@@ -170,7 +170,7 @@ impl Fleet {
         let (client, url) = (Client::new(&ca_pem)?, parse_url(&settings.url.0, false)?);
         let (mut headers, mut redactor) = (protocol_headers(), Redactor::default());
         redactor.add_url_with_secret_path(&settings.url.0);
-        headers.extend(settings.authorization(&mut redactor).await?.map(|value| (AUTHORIZATION, value)));
+        headers.extend(settings.authorization_header(&mut redactor).await?.map(|value| (AUTHORIZATION, value)));
         let response = client.post(&self.env, &url, headers, body).await.map_err(|error| error.cause)?;
         let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         let mut explanation = String::new();
@@ -178,6 +178,10 @@ impl Fleet {
             let text = redactor.apply(String::from_utf8_lossy(response.body()).into_owned());
             explanation = format!(": {:?}", text.trim().chars().take(LOGGED_RESPONSE_CHARS_MAX).collect::<String>());
         }
-        Ok(Reply { status: response.status(), retry_after: retry_after.map(Duration::from_secs), explanation })
+        Ok(ReceiverResponse {
+            status: response.status(),
+            retry_after: retry_after.map(Duration::from_secs),
+            explanation,
+        })
     }
 }

@@ -5,13 +5,13 @@ use std::convert::Infallible;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use agent_core::acl::{Default as DefaultPolicy, Permissions};
+use agent_core::acl::{DefaultPolicy, Permissions};
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::fleet::trailer;
 use agent_core::fleet::values::NodeValues;
-use agent_core::fleet::values::backlog::Backlog;
-use agent_core::fleet::values::pacer::Pacer;
-use agent_core::fleet::values::wire::{BatchEncoder, BatchHead, OpenValueStream, ValueStreamAccepted};
+use agent_core::fleet::values::backlog::ValueBacklog;
+use agent_core::fleet::values::pacer::BatchPacer;
+use agent_core::fleet::values::wire::{BatchEncoder, BatchHead, ValueStreamRequest, ValueStreamResponse};
 use agent_core::fleet::wire::SiteRequest;
 use agent_runtime::env::Stream;
 use agent_uplink::Uplink;
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until};
 
-use crate::wan::exchange::{read_up_to, write};
+use crate::wan::exchange::{read_message_up_to, write_message};
 use crate::wan::fleet::Fleet;
 use crate::wan::fleet::quota::with_transfer_timeout;
 
@@ -33,31 +33,32 @@ const RESPONSE_BYTES_MAX: usize = 256;
 const COMPRESSION_THRESHOLD_BYTES: usize = 128;
 
 #[derive(Default)]
-struct Queue {
-    /// The hub that selected the queued values for collection.
+struct ValueQueue {
+    /// The hub that asked for the queued values, and to which they are sent.
     hub: String,
-    backlog: Backlog,
-    pacer: Pacer,
+    backlog: ValueBacklog,
+    pacer: BatchPacer,
 }
 
-/// The values that this server has received as a site's leader. They are kept when the connection to the hub is lost.
+/// The metric values that a site's leader has collected from its nodes, to be sent to the hub. They are kept when the
+/// connection to the hub is lost.
 #[derive(Default)]
-pub(in crate::wan::fleet) struct Outbox {
-    queue: Mutex<Queue>,
+pub(in crate::wan::fleet) struct ValueOutbox {
+    queue: Mutex<ValueQueue>,
     changed: watch::Sender<()>,
 }
 
-impl Outbox {
-    fn has_delivered_to(&self, hub: &str) -> bool {
+impl ValueOutbox {
+    fn has_delivered_values_to(&self, hub: &str) -> bool {
         let queue = self.queue.lock();
-        queue.hub == hub && queue.backlog.has_delivered()
+        queue.hub == hub && queue.backlog.has_values_to_resend()
     }
 
     /// Queues the latest values again for a hub that has lost them.
-    fn requeue_delivered_values(&self, hub: &str) {
+    fn requeue_values_lost_by_hub(&self, hub: &str) {
         let mut queue = self.queue.lock();
-        if queue.hub == hub && queue.backlog.has_delivered() {
-            queue.backlog.requeue_delivered();
+        if queue.hub == hub && queue.backlog.has_values_to_resend() {
+            queue.backlog.requeue_for_resend();
             queue.pacer.restart_schedule();
         }
     }
@@ -84,7 +85,7 @@ impl Fleet {
             return false;
         }
         let (applied, selection) =
-            self.deps.store.read(|state| (state.applied_bundle_record(), state.value_selection()));
+            self.deps.store.read(|state| (state.applied_bundle_record(), state.applied_value_rules()));
         let hub = applied.map(|applied| applied.hub).unwrap_or_default();
         let policy = self.settings.hub_policy.clone().map(|rules| Permissions::new(rules, DefaultPolicy::Deny));
         let mut queue = self.outbox.queue.lock();
@@ -93,7 +94,7 @@ impl Fleet {
             queue.hub = hub;
         }
         if !queue.hub.is_empty() {
-            queue.pacer.select(&selection);
+            queue.pacer.configure(&selection);
             queue.backlog.push(values, policy.as_ref(), self.env.now());
             self.outbox.changed.send_replace(());
         }
@@ -103,9 +104,9 @@ impl Fleet {
     /// Sends values to a hub for as long as the connection lasts. Opens no stream until there are values.
     pub(in crate::wan::fleet) async fn send_values(&self, hub: &str, uplink: &Uplink) -> Infallible {
         let (mut open, mut backoff) = (None, RETRY_BACKOFF);
-        // Open a stream at once if values were delivered before, because the hub may have restarted. The hub's response
-        // says whether it needs the latest values again.
-        let mut must_open = self.outbox.has_delivered_to(hub);
+        // The hub may have restarted and lost the values that this server sent earlier. So if any were sent, open a
+        // stream at once. The hub's response says whether to resend the latest values.
+        let mut must_open = self.outbox.has_delivered_values_to(hub);
         loop {
             let result = if must_open {
                 Box::pin(self.open_value_stream(hub, uplink)).await
@@ -117,7 +118,8 @@ impl Fleet {
                 Ok(stream) => {
                     must_open = false;
                     backoff.reset();
-                    open = Some(stream).filter(|_| !self.deps.store.read(|state| state.value_selection().is_empty()));
+                    open =
+                        Some(stream).filter(|_| !self.deps.store.read(|state| state.applied_value_rules().is_empty()));
                 }
                 Err(SendError::Unsupported) => {
                     tracing::warn!(hub, "the hub server cannot receive the selected values: upgrade it to lictor 0.8");
@@ -136,31 +138,35 @@ impl Fleet {
         loop {
             let due = {
                 let queue = self.outbox.queue.lock();
-                queue.backlog.oldest().filter(|_| queue.hub == hub).map(|oldest| queue.pacer.due(oldest))
+                queue
+                    .backlog
+                    .oldest_received_at()
+                    .filter(|_| queue.hub == hub)
+                    .map(|oldest| queue.pacer.next_batch_at(oldest))
             };
             tokio::select! {
                 biased;
                 _ = changed.changed() => {}
-                () = sleep_until(self.env.deadline(due.unwrap_or_default())), if due.is_some() => return,
+                () = sleep_until(self.env.to_tokio_instant(due.unwrap_or_default())), if due.is_some() => return,
             }
         }
     }
 
     async fn open_value_stream(&self, hub: &str, uplink: &Uplink) -> Result<ValueStream, SendError> {
         let acknowledged_sequence = self.outbox.queue.lock().backlog.acknowledged_sequence();
-        let request = trailer::encode(&OpenValueStream { values_instance: self.instance, acknowledged_sequence });
+        let request = trailer::encode(&ValueStreamRequest { values_instance: self.instance, acknowledged_sequence });
         let exchange = async {
-            let mut stream = uplink.open().await.map_err(io::Error::other)?;
-            write(&mut stream, &SiteRequest::Ping, &request).await?;
-            Ok((read_up_to(&mut stream, RESPONSE_BYTES_MAX).await?, stream))
+            let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
+            write_message(&mut stream, &SiteRequest::Ping, &request).await?;
+            Ok((read_message_up_to(&mut stream, RESPONSE_BYTES_MAX).await?, stream))
         };
         let (response, stream) = with_transfer_timeout(0, exchange).await?;
-        // The request was sent as a ping, and a ping's response has a length of zero. The whole message is therefore
-        // the trailer.
-        let ValueStreamAccepted { has_no_values } =
+        // Most responses are a postcard message followed by a JSON trailer. The request was sent as a ping, and the
+        // response to a ping has no postcard part. So decode all of `response` as JSON.
+        let ValueStreamResponse { has_no_values } =
             trailer::decode(&response).map_err(io::Error::other)?.ok_or(SendError::Unsupported)?;
         if has_no_values {
-            self.outbox.requeue_delivered_values(hub);
+            self.outbox.requeue_values_lost_by_hub(hub);
         }
         Ok(ValueStream { stream, encoder: BatchEncoder::default() })
     }
@@ -182,17 +188,17 @@ impl Fleet {
             if queue.hub != hub {
                 return Ok(open);
             }
-            if let Some(until) = queue.pacer.exhausted_until() {
+            if let Some(until) = queue.pacer.budget_exhausted_until() {
                 queue.backlog.drop_superseded_values(until);
             }
-            queue.backlog.batch(now)
+            queue.backlog.peek_batch(now)
         };
         let (is_compressed, payload) = compress_if_smaller(open.encoder.encode(&batch))?;
-        let pause = self.outbox.queue.lock().pacer.charge(payload.len(), is_whole_backlog, now);
+        let pause = self.outbox.queue.lock().pacer.record_sent_batch(payload.len(), is_whole_backlog, now);
         let head = BatchHead { is_compressed, pause_s: u32::try_from(pause.as_secs()).unwrap_or(u32::MAX) };
         let exchange = async {
-            write(&mut open.stream, &head, &payload).await?;
-            read_up_to(&mut open.stream, RESPONSE_BYTES_MAX).await
+            write_message(&mut open.stream, &head, &payload).await?;
+            read_message_up_to(&mut open.stream, RESPONSE_BYTES_MAX).await
         };
         with_transfer_timeout(payload.len(), exchange).await?;
         self.outbox.queue.lock().backlog.acknowledge(&batch);

@@ -9,16 +9,25 @@
 //!
 //! The write that applies a bundle also marks it as unconfirmed, and stores the previous bundle as the *fallback*. A
 //! successful new connection to the hub confirms the bundle. If the bundle is not confirmed, the leader applies the
-//! fallback and records a [`Revert`], which blocks the bundle until the next attempt.
+//! fallback and records a [`RevertRecord`]. The site then refuses the reverted bundle until a retry is due.
 //!
-//! A site reverts to a revision that the hub has undone only as a *last resort*, because that revision is known to be
-//! bad. The undo itself may have cut the uplink, so the site does try the undone revision after hours without contact
-//! with its hub. The site keeps that revision only if the uplink then recovers.
+//! # Undone revisions
 //!
-//! The [`Confirmation`] is stored in its own document and not in the applied bundle's record, because every change to
-//! that record makes nodes run their checks again. The document is safe to use at any feature level, because it names
-//! the bundle that it describes. If a leader of version 0.7 applies another bundle, the document does not match that
-//! bundle and is ignored.
+//! When a revision turns out to be bad, the hub *undoes* it: the hub sends the site the older, good revision again. The
+//! site's fallback is then the bad revision. If the site now loses its uplink, it does not revert as quickly as usual:
+//!
+//! 1. The site keeps the good revision for hours, because the fallback is known to be bad.
+//! 2. If the outage lasts, the site tries the bad revision as a *last resort*. The undo itself may have cut the uplink.
+//! 3. If that does not repair the uplink, the site returns to the good revision.
+//!
+//! # Storage
+//!
+//! The [`BundleConfirmation`] has its own document. It is not part of the applied bundle's record, because every change
+//! to that record makes nodes run their checks again.
+//!
+//! A leader of version 0.7 does not know this document, and may apply another bundle without updating it. The document
+//! therefore contains a digest of the bundle that it describes, and is ignored if another bundle is applied. This makes
+//! it safe to use at any feature level.
 
 mod commands;
 mod node;
@@ -30,84 +39,102 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(super) use commands::fallback_blobs;
-pub use commands::{RevertError, apply_offer_command, record_offer_status_command, record_outcome_command};
-pub use node::NodeGuard;
-pub use watch::{Outcome, Reachability, Step, Watch};
+pub(super) use commands::blobs_needed_for_revert;
+pub use commands::{
+    RevertError, command_for_confirmation_outcome, command_to_apply_offered_bundle, command_to_update_withdrawn_flag,
+};
+pub use node::DefinitionSafeguard;
+pub use watch::{ConfirmationOutcome, ConfirmationStateMachine, ConfirmationStep, UplinkTestResult};
 
 use crate::Instant;
 use crate::backoff::Backoff;
-use crate::fleet::delivery::{BundleVersion, Terms};
+use crate::fleet::delivery::{BundleApplyOptions, BundleVersion};
 use crate::fleet::desired::{Bundle, RevisionId};
 use crate::state::State;
 use crate::state::tables::{Collection, Index};
 use crate::watch::Topic;
 
-const CONFIRMATION_ID: &str = "confirmation";
-const FALLBACK_ID: &str = "fallback";
+const CONFIRMATION_DOCUMENT_ID: &str = "confirmation";
+const FALLBACK_BUNDLE_DOCUMENT_ID: &str = "fallback";
 
 /// This module's documents in [`Collection::Applied`].
-pub(super) const DOCUMENT_IDS: [&str; 2] = [CONFIRMATION_ID, FALLBACK_ID];
+pub(super) const DOCUMENT_IDS: [&str; 2] = [CONFIRMATION_DOCUMENT_ID, FALLBACK_BUNDLE_DOCUMENT_ID];
 
-/// The confirmation timeout to use if the hub specifies none. A timeout from the hub is clamped between `TIMEOUT_MIN`
-/// and `TIMEOUT_MAX`, because a rollout may allow a day for a download, but a site must not stay disconnected for that
-/// long.
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10 * 60);
-const TIMEOUT_MIN: Duration = Duration::from_secs(10);
-const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// How long a site tries to confirm a new bundle before it reverts, if the hub specifies no timeout.
+///
+/// If the hub does specify one, it is the rollout's timeout, which may be a whole day so that slow sites can download
+/// the bundle. A site must not stay disconnected for that long. The hub's timeout is therefore clamped between
+/// `CONFIRMATION_TIMEOUT_MIN` and `CONFIRMATION_TIMEOUT_MAX`.
+const CONFIRMATION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10 * 60);
+const CONFIRMATION_TIMEOUT_MIN: Duration = Duration::from_secs(10);
+const CONFIRMATION_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// How long an outage must last before a site or a node tries a revision that the hub has undone. The delay must be
-/// shorter than a working day, because a restart resets the timer.
-const LAST_RESORT_DELAY: Duration = Duration::from_secs(4 * 3600);
+/// How long an outage must last before a site or a node goes back to a revision that the hub has undone. Such a
+/// revision is known to be bad, so it is only a last resort. It is still worth trying, because the undo itself may have
+/// caused the outage.
+///
+/// Some hosts are switched on only during working hours, and each restart resets the timer. The delay must therefore be
+/// shorter than a working day, or it would never expire on those hosts.
+const LAST_RESORT_REVERT_DELAY: Duration = Duration::from_secs(4 * 3600);
 
-/// The longest wait for nodes to settle, that is, to run the commands of a bundle. A node may never settle, for example
-/// if a TTL check is not updated.
-const SETTLE_TIME_MAX: Duration = Duration::from_secs(10 * 60);
+/// The longest time to wait for a node to *settle* after a new bundle is applied. A node is settled when each of the
+/// bundle's plugins, templates and checks has produced its first result. That may never happen, for example if a TTL
+/// check is not updated.
+const FIRST_RUN_WAIT_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// The longest wait for delayed effects after the commands of a bundle have run.
-const LATE_EFFECTS_WAIT_MAX: Duration = Duration::from_secs(60);
+/// The upper limit of `ConfirmationTimeout::confirmation_delay`, the wait between running a bundle's commands and
+/// testing whether the connection still works.
+const CONFIRMATION_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The longest interval between two connection tests.
 const CONNECTION_TEST_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(4 * 3600);
 
-/// The number of failures that a bundle must cause before the site gives up on it.
-const FAULTS_MAX: u32 = 3;
+/// A site stops retrying a bundle once that bundle has caused this many outages or node failures.
+const BUNDLE_FAILURES_MAX: u32 = 3;
 
-/// After this many reverts, the next attempt is delayed even if the outage seems unrelated to the bundle. An outage
-/// that a bad bundle caused can look unrelated if the uplink recovers slowly after the revert.
-const IMMEDIATE_RETRIES_MAX: u32 = 2;
+/// The number of times that a site retries a reverted bundle without a delay.
+///
+/// If an outage continues after the revert, the bundle probably did not cause it, so the site retries the bundle at
+/// once. But the bundle might be the cause, with an uplink that is just slow to recover. Further retries are therefore
+/// delayed.
+const IMMEDIATE_BUNDLE_RETRIES_MAX: u32 = 2;
 
-/// How long a site may be disconnected from its hub, or a node from its servers, after a new bundle is applied. The
-/// other delays and intervals are derived from this timeout.
+/// How long an outage may last after a new bundle is applied, before the previous bundle is restored. For a site, an
+/// outage is the loss of its hub. For a node, it is the loss of its servers.
+///
+/// The methods derive related durations from this timeout, such as the interval between connection tests and the delay
+/// before a retry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Timeout {
-    /// Zero selects the default.
+pub struct ConfirmationTimeout {
+    /// The timeout that the hub specified. Zero selects `CONFIRMATION_TIMEOUT_DEFAULT`.
     seconds: u64,
-    /// Whether a revert would return to a revision that the hub has undone.
+    /// Whether the bundle to revert to is known to be bad, because the hub has undone its revision. The site then
+    /// reverts only after an outage of several hours.
     is_last_resort: bool,
 }
 
-impl Timeout {
+impl ConfirmationTimeout {
     /// Returns the timeout, clamped to the allowed range, or the default if none is set.
     pub fn duration(self) -> Duration {
         match self.seconds {
-            0 => TIMEOUT_DEFAULT,
-            seconds => Duration::from_secs(seconds).clamp(TIMEOUT_MIN, TIMEOUT_MAX),
+            0 => CONFIRMATION_TIMEOUT_DEFAULT,
+            seconds => Duration::from_secs(seconds).clamp(CONFIRMATION_TIMEOUT_MIN, CONFIRMATION_TIMEOUT_MAX),
         }
     }
 
-    /// How long an outage must last before the bundle is reverted.
-    fn outage_before_revert(self) -> Duration {
-        if self.is_last_resort { LAST_RESORT_DELAY } else { self.duration() }
+    /// How long the hub or the site's leader must be unreachable before the bundle is reverted.
+    fn disconnected_time_max(self) -> Duration {
+        if self.is_last_resort { LAST_RESORT_REVERT_DELAY } else { self.duration() }
     }
 
-    /// How long to wait after the bundle's commands have run, before a working connection counts as evidence that the
-    /// bundle is harmless.
-    fn late_effects_wait(self) -> Duration {
-        (self.duration() / 2).min(LATE_EFFECTS_WAIT_MAX)
+    /// How long to wait between running a bundle's commands and testing whether the connection still works. A command
+    /// may break the connection only some time after it has run. A test that ran at once could miss that, and confirm a
+    /// bad bundle.
+    fn confirmation_delay(self) -> Duration {
+        (self.duration() / 2).min(CONFIRMATION_DELAY_MAX)
     }
 
     fn connection_test_interval(self) -> Duration {
@@ -115,32 +142,33 @@ impl Timeout {
     }
 
     /// The delay before the next attempt. It grows fourfold with each failure.
-    fn retry_delay(self, failures: u32) -> Duration {
+    fn bundle_retry_delay(self, failures: u32) -> Duration {
         let doublings = failures.saturating_sub(1).saturating_mul(2);
         Backoff::new(2 * self.duration(), RETRY_DELAY_MAX).delay_after_doublings(doublings)
     }
 }
 
-/// Tracks when the commands of a bundle finished running.
+/// Tracks when nodes finish their first run of a new bundle's plugins, templates and checks. A node that has finished
+/// is *settled*.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct SettleTracker {
+struct FirstRunTracker {
     started: Instant,
     settled_since: Option<Instant>,
 }
 
-impl SettleTracker {
-    fn new(now: Instant) -> SettleTracker {
-        SettleTracker { started: now, settled_since: None }
+impl FirstRunTracker {
+    fn new(now: Instant) -> FirstRunTracker {
+        FirstRunTracker { started: now, settled_since: None }
     }
 
-    fn observe(&mut self, now: Instant, is_settled: bool) {
+    fn record_progress(&mut self, now: Instant, is_settled: bool) {
         self.settled_since = is_settled.then(|| self.settled_since.unwrap_or(now));
     }
 
-    /// Returns the time at which the commands finished running, but no later than `SETTLE_TIME_MAX` after the start.
-    /// Returns that deadline if the commands are still running.
-    fn end(&self) -> Instant {
-        let latest = self.started + SETTLE_TIME_MAX;
+    /// Returns when to stop waiting for the nodes to settle. That is when they settled, or `FIRST_RUN_WAIT_MAX` after
+    /// `started`, whichever comes first.
+    fn settling_end_time(&self) -> Instant {
+        let latest = self.started + FIRST_RUN_WAIT_MAX;
         self.settled_since.map_or(latest, |since| since.min(latest))
     }
 }
@@ -152,35 +180,37 @@ pub struct OfferedBundle<'a> {
     pub hub: &'a str,
     /// The bundle.
     pub bundle: &'a Bundle,
-    /// The hub's terms.
-    pub terms: &'a Terms,
+    /// The parameters that the hub sends with the bundle, such as the rollout ID and the confirmation timeout.
+    pub terms: &'a BundleApplyOptions,
 }
 
 /// One attempt to run a bundle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Attempt {
-    /// See [`Terms::rollout`].
+pub struct ApplyAttempt {
+    /// The ID of the rollout that assigned the bundle, or zero. See [`BundleApplyOptions::rollout`].
     rollout: u64,
-    pub(super) timeout: Timeout,
-    /// Whether a response on the existing connection is enough to confirm the bundle. This is true only if the site was
-    /// already unable to open a second connection before it applied the bundle.
+    pub(super) timeout: ConfirmationTimeout,
+    /// Normally, the site must open a new connection to the hub to show that the bundle works. If this is true, a
+    /// response on the existing connection is enough. It is true only if new connections were already failing before
+    /// the site applied the bundle.
     trusts_open_connection: bool,
     /// How often the site has reverted this bundle.
     reverts: u32,
-    /// How many of the reverts repaired a failure, which indicates that the bundle caused the failure.
+    /// The number of failures that this bundle has caused. The bundle is blamed for an outage if reverting it ends the
+    /// outage.
     faults: u32,
 }
 
-/// The next step for a bundle that the site has reverted.
+/// The state of a reverted bundle, which determines when the site may apply it again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum RevertStage {
-    /// The site is finding out whether the revert has repaired the uplink.
+    /// The site is testing whether the uplink works again after the revert.
     Recovering,
-    /// The site waits before the next attempt.
+    /// The site waits for the retry delay before it applies the reverted bundle again.
     Waiting,
-    /// The site applies the bundle again as soon as it reaches the hub.
+    /// The bundle is no longer blocked. The site applies it again as soon as it reaches the hub.
     Released,
     /// The site has given up on the bundle.
     Abandoned,
@@ -190,71 +220,75 @@ enum RevertStage {
 /// items.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Revert {
+pub struct RevertRecord {
     /// The hub that provided the bundle.
     pub hub: String,
-    /// The revision of the bundle.
+    /// The revision of the bundle that failed and was reverted.
     pub revision: RevisionId,
     /// Why the site reverted the bundle.
     pub reason: String,
-    /// The digest of the bundle's list of items.
+    /// A digest that identifies the items of the reverted bundle.
     items: String,
-    attempt: Attempt,
+    attempt: ApplyAttempt,
     stage: RevertStage,
-    /// Whether the hub's latest offer differs from the reverted bundle. This flag is also set while the maintenance
-    /// window is closed.
+    /// Whether the hub has stopped offering the reverted bundle. The hub may have moved on to another bundle. Or the
+    /// site's maintenance window may have closed, because the hub offers no new bundle outside that window.
     is_withdrawn: bool,
 }
 
-impl Revert {
-    /// Whether the site refuses to apply the bundle now.
-    pub fn blocks_bundle(&self) -> bool {
+impl RevertRecord {
+    /// Whether the site currently refuses to apply the reverted bundle again.
+    pub fn is_retry_blocked(&self) -> bool {
         matches!(self.stage, RevertStage::Recovering | RevertStage::Waiting | RevertStage::Abandoned)
     }
 
-    /// Whether the hub still offers the bundle and the site refuses to apply it.
-    pub fn is_current(&self) -> bool {
-        self.blocks_bundle() && !self.is_withdrawn
+    /// Whether the hub still offers the reverted bundle, and the site refuses to apply it again.
+    pub fn is_offered_bundle_blocked(&self) -> bool {
+        self.is_retry_blocked() && !self.is_withdrawn
     }
 
     /// Whether the site has given up on the bundle.
-    pub fn is_final(&self) -> bool {
+    pub fn is_bundle_abandoned(&self) -> bool {
         self.stage == RevertStage::Abandoned
     }
 
-    /// Records that the bundle caused the failure.
-    fn blamed(mut self) -> Revert {
+    /// Returns this record with one more failure counted against the reverted bundle. The site then waits before it
+    /// retries the bundle, or gives up after `BUNDLE_FAILURES_MAX` failures.
+    fn with_failure_blamed_on_bundle(mut self) -> RevertRecord {
         self.attempt.faults = self.attempt.faults.saturating_add(1);
-        let stage = if self.attempt.faults < FAULTS_MAX { RevertStage::Waiting } else { RevertStage::Abandoned };
-        Revert { stage, ..self }
+        let stage =
+            if self.attempt.faults < BUNDLE_FAILURES_MAX { RevertStage::Waiting } else { RevertStage::Abandoned };
+        RevertRecord { stage, ..self }
     }
 
-    /// Records that the outage continued after the revert, so the bundle is probably not the cause.
-    fn acquitted(self) -> Revert {
-        let is_prompt = self.attempt.reverts <= IMMEDIATE_RETRIES_MAX;
-        Revert { stage: if is_prompt { RevertStage::Released } else { RevertStage::Waiting }, ..self }
+    /// Records that the bundle is probably not at fault, because the outage continued after the revert. The site may
+    /// then retry the bundle at once, up to `IMMEDIATE_BUNDLE_RETRIES_MAX` times.
+    fn with_outage_not_blamed_on_bundle(self) -> RevertRecord {
+        let is_prompt = self.attempt.reverts <= IMMEDIATE_BUNDLE_RETRIES_MAX;
+        RevertRecord { stage: if is_prompt { RevertStage::Released } else { RevertStage::Waiting }, ..self }
     }
 }
 
 /// Whether the applied bundle is confirmed, and whether it was applied by a revert.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Confirmation {
+pub struct BundleConfirmation {
     /// The digest of the applied bundle's list of items.
     items: String,
     /// The current attempt to run the applied bundle; `None` once the bundle is confirmed.
-    pub unconfirmed: Option<Attempt>,
+    pub unconfirmed: Option<ApplyAttempt>,
     /// The bundle that the site has reverted.
-    pub revert: Option<Revert>,
+    pub revert: Option<RevertRecord>,
 }
 
-impl Confirmation {
-    /// Returns the record of an earlier revert of the offered bundle. Returns `None` if there is no record, or if the
-    /// bundle or the rollout has changed since the revert.
-    pub fn revert_of(&self, OfferedBundle { hub, bundle, terms }: OfferedBundle<'_>) -> Option<&Revert> {
+impl BundleConfirmation {
+    /// Returns the [`RevertRecord`] for the offered bundle, if the site has reverted that bundle before. A record for
+    /// another bundle or from another rollout does not count.
+    pub fn find_revert_record(&self, OfferedBundle { hub, bundle, terms }: OfferedBundle<'_>) -> Option<&RevertRecord> {
         self.revert.as_ref().filter(|revert| {
-            // If the hub sends no rollout ID, treat the offer as part of the same rollout, unless the hub has offered a
-            // different bundle since the revert.
+            // A new rollout may retry a reverted bundle, so compare the rollout IDs. An offer can also come without an
+            // ID (zero). Then assume that the rollout is unchanged, unless the hub had stopped offering the reverted
+            // bundle in the meantime (`is_withdrawn`).
             let is_same_rollout =
                 if terms.rollout == 0 { !revert.is_withdrawn } else { terms.rollout == revert.attempt.rollout };
             is_same_rollout
@@ -264,22 +298,25 @@ impl Confirmation {
     }
 }
 
-/// Returns the topics that signal a change of the applied bundle or of its [`Confirmation`].
-pub fn topics() -> [Topic; 2] {
-    [super::topic(), Topic::document(Collection::Applied, CONFIRMATION_ID)]
+/// Returns the topics that signal a change of the applied bundle or of its [`BundleConfirmation`].
+pub fn bundle_status_topics() -> [Topic; 2] {
+    [super::applied_bundle_topic(), Topic::document(Collection::Applied, CONFIRMATION_DOCUMENT_ID)]
 }
 
 impl State {
-    /// The confirmation of the applied bundle. To learn of changes, watch [`topics`].
-    pub fn bundle_confirmation(&self) -> Confirmation {
+    /// Returns whether the applied bundle is confirmed, and the record of any reverted bundle. To learn of changes,
+    /// watch [`bundle_status_topics`].
+    pub fn bundle_confirmation(&self) -> BundleConfirmation {
         let items = self.applied_bundle_record().unwrap_or_default().items;
-        let document = self.document(Collection::Applied, CONFIRMATION_ID).value;
-        let stored = document.and_then(|document| serde_json::from_str::<Confirmation>(&document.text).ok());
-        stored.filter(|stored| stored.items == items).unwrap_or(Confirmation { items, ..Confirmation::default() })
+        let document = self.document(Collection::Applied, CONFIRMATION_DOCUMENT_ID).value;
+        let stored = document.and_then(|document| serde_json::from_str::<BundleConfirmation>(&document.text).ok());
+        stored
+            .filter(|stored| stored.items == items)
+            .unwrap_or(BundleConfirmation { items, ..BundleConfirmation::default() })
     }
 
     /// The last index at which the applied bundle or its confirmation changed.
-    pub fn confirmation_index(&self) -> Index {
-        self.applied_index().max(self.document(Collection::Applied, CONFIRMATION_ID).index)
+    pub fn bundle_confirmation_index(&self) -> Index {
+        self.applied_bundle_index().max(self.document(Collection::Applied, CONFIRMATION_DOCUMENT_ID).index)
     }
 }

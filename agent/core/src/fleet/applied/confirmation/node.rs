@@ -1,81 +1,92 @@
 //! Lets a single node protect itself against harmful new definitions.
 //!
 //! An agent that crashes at every start, or that cannot reach its servers, would never receive a revert. If that agent
-//! is a server, the site may not even have a leader. Such a node therefore *suspends* the new definitions, runs the
-//! previous definitions, and reports a problem. If the bundle is unconfirmed, the leader responds to the problem by
-//! reverting the bundle. Otherwise, the node tries the new definitions again later.
+//! is a server, the site may not even have a leader. Such a node therefore *suspends* the new definitions, falls back
+//! to the previous definitions, and reports a problem. If the bundle is unconfirmed, the leader responds to the problem
+//! by reverting the bundle. Otherwise, the node tries the new definitions again later.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{SettleTracker, Timeout};
+use super::{ConfirmationTimeout, FirstRunTracker};
 use crate::Instant;
 use crate::fleet::applied::NodeDefinitions;
 use crate::fleet::desired::RevisionId;
 
-/// The number of restarts that a node tolerates before it suspends the new definitions. A few restarts are allowed,
-/// because a power cut or a command that restarts the agent is not a failure.
+/// The number of restarts that a node tolerates after its definitions change. After more restarts, the node suspends
+/// the new definitions and runs the previous ones. A few restarts are allowed, because a power cut or a command that
+/// restarts the agent is not a failure.
 const RESTARTS_MAX: u32 = 3;
 
-/// The name of the problem that a node reports while it has suspended a revision.
-pub(super) fn suspension_problem_name(revision: RevisionId) -> String {
+/// Returns the name of the problem that a node reports when `revision` has failed on it. The node reports the problem
+/// for as long as it runs its previous definitions.
+pub(super) fn fallback_problem_name(revision: RevisionId) -> String {
     format!("lictor:revision-{revision}")
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum SuspensionCause {
+enum FallbackCause {
     Restarts,
     NoLeader,
 }
 
-/// The part of a [`NodeGuard`] that is reset when the agent restarts.
+/// What a node has observed while it runs new definitions: when they first produced results, and whether the node
+/// reaches a leader. Unlike the rest of [`DefinitionSafeguard`], this is not saved, and starts afresh when the agent
+/// restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Timers {
-    settling: SettleTracker,
-    /// The result of the node's last connectivity test (true if the node reached a leader), and the time at which the
-    /// tests started to give that result.
+struct SafeguardTimers {
+    settling: FirstRunTracker,
+    /// Whether the node reached a leader in its last connectivity test, and when that result last changed.
     contact: Option<(bool, Instant)>,
 }
 
-impl Timers {
-    fn new(now: Instant) -> Timers {
-        Timers { settling: SettleTracker::new(now), contact: None }
+impl SafeguardTimers {
+    fn new(now: Instant) -> SafeguardTimers {
+        SafeguardTimers { settling: FirstRunTracker::new(now), contact: None }
     }
 }
 
-/// Protects a node until its new definitions (the *guarded* definitions) have proved harmless. The node persists the
-/// guard before it runs those definitions, and again whenever a method reports that the guard has changed.
+/// Protects a node against bad definitions. If new definitions make the node restart repeatedly or lose contact with
+/// the leader, the node switches back to its previous definitions. The new definitions are *guarded* until they have
+/// proved harmless.
+///
+/// The caller must save this value to disk before it runs the new definitions. It must save the value again whenever a
+/// method reports a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct NodeGuard {
-    /// The last definitions that proved harmless.
+pub struct DefinitionSafeguard {
+    /// The last definitions that are known to work on this node.
     fallback: NodeDefinitions,
-    /// The Base64 contents of the files that the templates in `fallback` rendered from KV keys, indexed by destination.
-    /// The files are saved because the templates cannot render them again after the site's keys have changed.
+    /// Copies of the files that the previous definitions rendered from KV keys. Maps each destination path to its
+    /// Base64 content.
+    ///
+    /// The copies are needed because the site's keys may have changed, so the templates cannot render the same files
+    /// again.
     #[serde(default)]
     pub fallback_files: BTreeMap<String, String>,
-    /// The digest of the items of the guarded bundle.
+    /// Identifies the new definitions. It is a copy of their `NodeDefinitions::items` digest.
     items: String,
-    timeout: Timeout,
+    timeout: ConfirmationTimeout,
     restarts: u32,
-    /// How often the node has suspended the guarded definitions.
+    /// The number of times that the node has suspended the new definitions and run `fallback` instead.
     suspensions: u32,
-    suspension: Option<SuspensionCause>,
+    suspension: Option<FallbackCause>,
     #[serde(skip)]
-    timers: Timers,
+    timers: SafeguardTimers,
 }
 
-impl NodeGuard {
-    /// Returns the guard to use after the node's definitions change from `old` to `new`, or `None` if no guard is
-    /// needed. `guard` is the node's current guard.
-    pub fn after_change(
-        guard: Option<NodeGuard>,
+impl DefinitionSafeguard {
+    /// Creates the [`DefinitionSafeguard`] for a node that switches from the definitions `old` to `new`. `guard` is the
+    /// node's existing safeguard, if it has one. Returns `None` if the node will not need to fall back from `new`, for
+    /// example because these definitions are already known to work.
+    pub fn for_new_definitions(
+        guard: Option<DefinitionSafeguard>,
         old: &NodeDefinitions,
         new: &NodeDefinitions,
         now: Instant,
-    ) -> Option<NodeGuard> {
+    ) -> Option<DefinitionSafeguard> {
         if old.items == new.items {
             return guard;
         }
@@ -83,10 +94,10 @@ impl NodeGuard {
             Some(guard) => (guard.fallback, guard.fallback_files),
             None => (NodeDefinitions { is_undo: true, ..old.clone() }, BTreeMap::new()),
         };
-        // Definitions with an empty digest are not guarded. The digest is empty if the site has left its hub, or if the
-        // server runs version 0.7.
+        // There is nothing to guard against if `new` equals the definitions that are known to work. Also return `None`
+        // if `new.items` is empty. That happens if the site has left its hub, or if the server runs version 0.7.
         let is_unproven = !new.items.is_empty() && new.items != fallback.items;
-        is_unproven.then(|| NodeGuard {
+        is_unproven.then(|| DefinitionSafeguard {
             fallback,
             fallback_files,
             items: new.items.clone(),
@@ -94,63 +105,74 @@ impl NodeGuard {
             restarts: 0,
             suspensions: 0,
             suspension: None,
-            timers: Timers::new(now),
+            timers: SafeguardTimers::new(now),
         })
     }
 
-    /// Counts a start of the agent. Returns `None` if the guard does not belong to the `stored` definitions, which
-    /// happens if the agent stopped between writing the guard and writing the definitions.
-    pub fn after_restart(mut self, stored: &NodeDefinitions, now: Instant) -> Option<NodeGuard> {
-        (self.restarts, self.timers) = (self.restarts.saturating_add(1), Timers::new(now));
+    /// Counts a restart of the agent, and returns `self` with the new count. `stored` holds the definitions that the
+    /// agent loaded from disk.
+    ///
+    /// Returns `None` if `self` was created for other definitions than `stored`. That can happen because the agent
+    /// saves `self` before it saves the new definitions, and may stop between the two writes.
+    pub fn count_restart(mut self, stored: &NodeDefinitions, now: Instant) -> Option<DefinitionSafeguard> {
+        (self.restarts, self.timers) = (self.restarts.saturating_add(1), SafeguardTimers::new(now));
         if self.restarts > RESTARTS_MAX && self.suspension.is_none() {
-            self.suspend(SuspensionCause::Restarts, now);
+            self.suspend_new_definitions(FallbackCause::Restarts, now);
         }
         (self.items == stored.items).then_some(self)
     }
 
     /// How often the node must test whether it reaches a leader.
-    pub fn connection_test_interval(&self) -> Duration {
+    pub fn connectivity_test_interval(&self) -> Duration {
         self.timeout.connection_test_interval()
     }
 
-    /// Records whether the node reached a leader in its latest connectivity test. Returns true if the node must suspend
-    /// or resume the guarded definitions. `is_settled` is true if the node has run the commands of those definitions.
-    pub fn record_test(&mut self, now: Instant, has_leader: bool, is_settled: bool) -> bool {
-        self.timers.settling.observe(now, is_settled);
+    /// Records whether the node reached a leader in its latest connectivity test. `is_settled` is true once the node
+    /// has finished its first run of the new definitions.
+    ///
+    /// Returns true if the node must switch definitions: it either falls back to the previous ones, or retries the new
+    /// ones.
+    pub fn record_connectivity_test(&mut self, now: Instant, has_leader: bool, is_settled: bool) -> bool {
+        self.timers.settling.record_progress(now, is_settled);
         let since = self.timers.contact.filter(|(last, _)| *last == has_leader).map_or(now, |(_, since)| since);
         self.timers.contact = Some((has_leader, since));
         match (self.suspension, has_leader) {
-            (None, false) if now >= since + self.timeout.outage_before_revert() => {
-                self.suspend(SuspensionCause::NoLeader, now)
+            (None, false) if now >= since + self.timeout.disconnected_time_max() => {
+                self.suspend_new_definitions(FallbackCause::NoLeader, now)
             }
-            (Some(_), true) if now >= since + self.timeout.retry_delay(self.suspensions) => {
-                (self.suspension, self.restarts, self.timers) = (None, 0, Timers::new(now));
+            (Some(_), true) if now >= since + self.timeout.bundle_retry_delay(self.suspensions) => {
+                (self.suspension, self.restarts, self.timers) = (None, 0, SafeguardTimers::new(now));
             }
             _ => return false,
         }
         true
     }
 
-    /// Whether the guarded definitions have proved harmless on this node, as of the test at `now`. Even then, the node
-    /// must keep the guard until the site has confirmed the bundle, because each restart resets the leader's timeout.
-    pub fn has_proved_harmless(&self, now: Instant) -> bool {
+    /// Whether the new definitions have proved harmless on this node. `now` is the time of the latest connectivity
+    /// test.
+    ///
+    /// Even if they have, the node must keep this [`DefinitionSafeguard`] and go on counting restarts until the site
+    /// has confirmed the bundle. The leader cannot detect a restart loop by itself: its confirmation timer starts over
+    /// whenever the agent restarts, and so would never expire.
+    pub fn are_new_definitions_harmless(&self, now: Instant) -> bool {
         let has_leader = matches!(self.timers.contact, Some((true, _)));
-        let has_waited = now >= self.timers.settling.end() + self.timeout.late_effects_wait();
+        let has_waited = now >= self.timers.settling.settling_end_time() + self.timeout.confirmation_delay();
         self.suspension.is_none() && has_leader && has_waited
     }
 
-    /// If the `received` definitions are suspended, returns the definitions to run instead, and the name and detail of
-    /// the problem to report.
-    pub fn suspension(&self, received: &NodeDefinitions) -> Option<(&NodeDefinitions, (String, String))> {
+    /// If the node has suspended the new definitions, `received`, returns what it must do instead: the previous
+    /// definitions to run, and the problem to report, as `(name, detail)`. Returns `None` if the node may run
+    /// `received`.
+    pub fn active_fallback(&self, received: &NodeDefinitions) -> Option<(&NodeDefinitions, (String, String))> {
         let detail = match self.suspension? {
-            SuspensionCause::Restarts => "the agent restarted repeatedly with this revision",
-            SuspensionCause::NoLeader => "the agent lost contact with the site's leader with this revision",
+            FallbackCause::Restarts => "the agent restarted repeatedly with this revision",
+            FallbackCause::NoLeader => "the agent lost contact with the site's leader with this revision",
         };
-        Some((&self.fallback, (suspension_problem_name(received.revision), detail.to_owned())))
+        Some((&self.fallback, (fallback_problem_name(received.revision), detail.to_owned())))
     }
 
-    fn suspend(&mut self, cause: SuspensionCause, now: Instant) {
+    fn suspend_new_definitions(&mut self, cause: FallbackCause, now: Instant) {
         self.suspensions = self.suspensions.saturating_add(1);
-        (self.suspension, self.timers) = (Some(cause), Timers::new(now));
+        (self.suspension, self.timers) = (Some(cause), SafeguardTimers::new(now));
     }
 }

@@ -1,12 +1,13 @@
-//! Finds the context of each placeholder in a template: its text, an action, a string or a comment.
+//! Finds where each placeholder is in a template: in literal text, in a `{{ ... }}` action, in a string or in a
+//! comment.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use agent_compat::go;
 
-use super::context::{Context, QuoteTracker};
-use super::{MARKER, PatternError};
+use super::context::{PlaceholderContext, QuoteTracker};
+use super::{PLACEHOLDER_MARKER, PlaceholderParseError};
 
 /// The characters that the template language treats as whitespace.
 const SPACES: [char; 4] = [' ', '\t', '\r', '\n'];
@@ -19,31 +20,34 @@ pub(super) struct Delimiters {
 }
 
 impl Delimiters {
-    /// Whether every action is certain to end at the first right delimiter that is not inside a string. The end is
-    /// uncertain if the delimiter can also be part of a name, a number or an operator.
+    /// Whether the delimiters are unambiguous, so that every action ends at the first right delimiter outside a string.
+    ///
+    /// A delimiter that contains whitespace is ambiguous. So is a right delimiter that could be part of a name, a
+    /// number or an operator.
     fn are_unambiguous(&self) -> bool {
         let may_continue_token = |c: char| c.is_alphanumeric() || "\"'`_.=+-".contains(c);
         let has_spaces = self.left.contains(SPACES) || self.right.contains(SPACES);
         !has_spaces && (!self.right.starts_with(may_continue_token) || self.right.starts_with("--"))
     }
 
-    /// Returns template source that prints `value`. The value is written literally if that is safe. If the value could
-    /// form part of a delimiter, or if a neighboring action could trim its whitespace, the value is written as a quoted
-    /// string in an action.
+    /// Returns template source that prints `value`: the value itself if that is safe, and otherwise an action such as
+    /// `{{ "value" }}`. The action is needed if the value could form part of a delimiter. It is also needed for leading
+    /// or trailing whitespace, which an adjacent `{{-` or `-}}` would trim.
     pub(super) fn escape_for_template<'a>(&self, value: &'a str, follows_space: bool) -> Cow<'a, str> {
         let Delimiters { left, right } = self;
         if !value.contains(|c: char| left.contains(c)) && value.trim() == value {
             return value.into();
         }
-        // A space must separate the left delimiter from the preceding text, which may end in a brace. If there is no
-        // such space, add one, and use `-` so that the action trims the added space from the output.
+        // The text before the new action may end in `{`, which would merge with the action's opening delimiter. Insert
+        // a space between them, unless there already is one. The trim marker `-` then keeps the inserted space out of
+        // the output.
         let (space, trim) = if follows_space { ("", "") } else { (" ", "-") };
         format!("{space}{left}{trim} {} {right}", go::quote(value)).into()
     }
 }
 
 #[derive(Clone, Copy)]
-enum Mode {
+enum LexerState {
     Text,
     Action,
     Comment,
@@ -51,30 +55,36 @@ enum Mode {
     Quoted(char),
 }
 
-/// Returns the context of each marker in a template.
-pub(super) fn contexts_in_template(marked: &str, delimiters: Delimiters) -> Result<Vec<Context>, PatternError> {
+/// Returns the `PlaceholderContext` of each placeholder in a template. In `marked`, each placeholder has been replaced
+/// with `PLACEHOLDER_MARKER`.
+pub(super) fn placeholder_contexts_in_template(
+    marked: &str,
+    delimiters: Delimiters,
+) -> Result<Vec<PlaceholderContext>, PlaceholderParseError> {
     if !delimiters.are_unambiguous() {
-        return Err(PatternError::UnsupportedDelimiters);
+        return Err(PlaceholderParseError::UnsupportedDelimiters);
     }
     let (delimiters, mut contexts) = (Arc::new(delimiters), Vec::new());
-    let (mut mode, mut quotes, mut position) = (Mode::Text, QuoteTracker::default(), 0);
+    let (mut mode, mut quotes, mut position) = (LexerState::Text, QuoteTracker::default(), 0);
     while let Some(character) = marked[position..].chars().next() {
-        if character == MARKER {
+        if character == PLACEHOLDER_MARKER {
             contexts.push(match mode {
-                Mode::Text => Context::TemplateText {
+                LexerState::Text => PlaceholderContext::TemplateText {
                     is_quoted: quotes.is_quoted,
                     follows_space: marked[..position].ends_with(SPACES),
                     delimiters: Arc::clone(&delimiters),
                 },
-                Mode::Action => Context::TemplateOperand,
-                Mode::Comment => Context::TemplateComment,
-                Mode::Quoted('"') => Context::TemplateString,
-                Mode::Quoted('`') => Context::TemplateRawString,
-                Mode::Quoted(_) => return Err(PatternError::Misplaced { place: "a character constant".to_owned() }),
+                LexerState::Action => PlaceholderContext::TemplateOperand,
+                LexerState::Comment => PlaceholderContext::TemplateComment,
+                LexerState::Quoted('"') => PlaceholderContext::TemplateString,
+                LexerState::Quoted('`') => PlaceholderContext::TemplateRawString,
+                LexerState::Quoted(_) => {
+                    return Err(PlaceholderParseError::Misplaced { place: "a character constant".to_owned() });
+                }
             });
         }
         let (next, length) = read_token(mode, character, &marked[position..], &delimiters)?;
-        if matches!((mode, next), (Mode::Text, Mode::Text)) {
+        if matches!((mode, next), (LexerState::Text, LexerState::Text)) {
             quotes.advance(character);
         }
         (mode, position) = (next, position + length);
@@ -83,24 +93,31 @@ pub(super) fn contexts_in_template(marked: &str, delimiters: Delimiters) -> Resu
 }
 
 /// Reads the delimiter, escape sequence or character at the start of `rest`, whose first character is `first`. Returns
-/// the next mode and the number of bytes read.
-fn read_token(mode: Mode, first: char, rest: &str, delimiters: &Delimiters) -> Result<(Mode, usize), PatternError> {
+/// the next lexer state and the number of bytes read.
+fn read_token(
+    mode: LexerState,
+    first: char,
+    rest: &str,
+    delimiters: &Delimiters,
+) -> Result<(LexerState, usize), PlaceholderParseError> {
     Ok(match mode {
-        Mode::Text if rest.starts_with(&delimiters.left) => {
+        LexerState::Text if rest.starts_with(&delimiters.left) => {
             let action = &rest[delimiters.left.len()..];
             let after_dash = action.strip_prefix('-').filter(|after| after.starts_with(SPACES));
             let action = after_dash.map_or(action, |after| after.trim_start_matches(SPACES));
             match action.strip_prefix("/*") {
-                Some(comment) => (Mode::Comment, rest.len() - comment.len()),
-                None => (Mode::Action, rest.len() - action.len()),
+                Some(comment) => (LexerState::Comment, rest.len() - comment.len()),
+                None => (LexerState::Action, rest.len() - action.len()),
             }
         }
-        Mode::Action if rest.starts_with(&delimiters.right) => (Mode::Text, delimiters.right.len()),
-        Mode::Action if matches!(first, '"' | '\'' | '`') => (Mode::Quoted(first), 1),
-        Mode::Comment if rest.starts_with("*/") => (Mode::Action, 2),
-        Mode::Quoted(quote) if first == quote => (Mode::Action, 1),
-        Mode::Quoted('"' | '\'') if first == '\\' => match rest[1..].chars().next() {
-            Some(MARKER) => return Err(PatternError::Misplaced { place: "an escape sequence".to_owned() }),
+        LexerState::Action if rest.starts_with(&delimiters.right) => (LexerState::Text, delimiters.right.len()),
+        LexerState::Action if matches!(first, '"' | '\'' | '`') => (LexerState::Quoted(first), 1),
+        LexerState::Comment if rest.starts_with("*/") => (LexerState::Action, 2),
+        LexerState::Quoted(quote) if first == quote => (LexerState::Action, 1),
+        LexerState::Quoted('"' | '\'') if first == '\\' => match rest[1..].chars().next() {
+            Some(PLACEHOLDER_MARKER) => {
+                return Err(PlaceholderParseError::Misplaced { place: "an escape sequence".to_owned() });
+            }
             escaped => (mode, 1 + escaped.map_or(0, char::len_utf8)),
         },
         _ => (mode, first.len_utf8()),

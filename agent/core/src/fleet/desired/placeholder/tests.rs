@@ -1,4 +1,4 @@
-//! The syntax of placeholders, and how values are written in keys, definitions and templates.
+//! Tests the syntax of placeholders, and how label values are escaped in KV values, definitions and templates.
 
 use serde_json::{Value, json};
 
@@ -6,8 +6,8 @@ use super::*;
 
 fn expand(kind: ItemKind, content: &str, value: &str) -> Result<String, String> {
     let labels = Labels::from([("x".to_owned(), value.to_owned())]);
-    let site = SiteValues { name: "shop-1", labels: &labels };
-    let pattern = Pattern::parse(kind, content.as_bytes()).map_err(|error| error.to_string())?;
+    let site = PlaceholderValues { name: "shop-1", labels: &labels };
+    let pattern = PlaceholderText::parse(kind, content.as_bytes()).map_err(|error| error.to_string())?;
     let expanded = pattern.expand(site).map_err(|error| error.to_string())?;
     assert_eq!(pattern.size(site), Ok(expanded.len() as u64));
     Ok(String::from_utf8(expanded).unwrap())
@@ -56,13 +56,13 @@ fn a_label_cannot_change_the_structure_of_a_json_value() {
 }
 
 #[test]
-fn a_label_cannot_break_out_of_a_quoted_string_if_the_text_format_is_unknown() {
+fn a_label_cannot_break_out_of_a_quoted_string_in_a_non_json_kv_value() {
     assert_fails(expand(ItemKind::Key, "a = \"${label.x}\"", "\" b = \""), "must not contain \"");
     assert_eq!(expand(ItemKind::Key, "\"\n\"a\" ${label.x}", "\"").as_deref(), Ok("\"\n\"a\" \""));
 }
 
 #[test]
-fn a_definition_accepts_arbitrary_label_values_only_in_descriptive_fields() {
+fn a_label_with_punctuation_is_allowed_in_tags_meta_and_notes_but_not_in_a_url() {
     let service = |text: &str| json!({"name": "a", "tags": [text], "meta": {"city": text}, "check": {"notes": text}});
     assert_eq!(expand_body(ItemKind::Service, &service("${label.x}"), "\"} \\"), Ok(service("\"} \\")));
     let check = |host: &str| json!({"id": "a", "http": format!("http://{host}/health")});
@@ -73,7 +73,7 @@ fn a_definition_accepts_arbitrary_label_values_only_in_descriptive_fields() {
 }
 
 #[test]
-fn a_label_cannot_refer_to_a_secret_of_the_node() {
+fn a_label_value_cannot_inject_a_secret_reference_into_a_check() {
     let text = "${label.x}";
     for body in [json!({"config": {"tags": text}}), json!({"header": {"Tags": [text]}}), json!({"body": text})] {
         assert_fails(expand_body(ItemKind::Check, &body, "${secret:meter}"), "is used in a place where it must");
@@ -94,7 +94,7 @@ fn names_and_acl_rules_cannot_contain_placeholders() {
 }
 
 #[test]
-fn a_label_is_quoted_according_to_its_place_in_a_template() {
+fn a_label_in_a_template_is_escaped_for_the_surrounding_syntax() {
     for (contents, value, expected) in [
         ("a ${label.x}", "New York", "a New York"),
         ("a ${label.x}", "{{ 1 }}", r#"a {{ "{{ 1 }}" }}"#),
@@ -112,7 +112,7 @@ fn a_label_is_quoted_according_to_its_place_in_a_template() {
 }
 
 #[test]
-fn a_label_is_refused_if_it_cannot_be_quoted_in_the_template() {
+fn a_label_is_rejected_where_the_template_syntax_cannot_escape_it() {
     for (contents, value, expected) in [
         ("{{ `${label.x}` }}", "`", "must not contain `"),
         ("{{/* ${label.x} */}}", "*/", "must not contain *"),

@@ -1,14 +1,14 @@
 //! Rollouts whose first stage tests only a part of the revision.
 
 use super::*;
-use crate::fleet::evidence::{NodeLabels, Untested};
+use crate::fleet::evidence::{NodeLabels, NotTestedReason};
 
 impl SimulatedSite {
     fn set_kiosk_running(&mut self, is_running: bool) {
         self.details.node_labels = Some(Arc::new(NodeLabels::of([("kiosk", &kiosk_selector())].into_iter())));
         self.details.idle_selectors = Vec::from_iter((!is_running).then(kiosk_selector));
         self.details.untested =
-            (!is_running).then(|| Untested { selector: "role=kiosk".into(), are_nodes_absent: true });
+            (!is_running).then(|| NotTestedReason { selector: "role=kiosk".into(), are_nodes_absent: true });
         self.details.has_absent_nodes = !is_running;
     }
 }
@@ -17,9 +17,10 @@ fn kiosk_selector() -> Labels {
     Labels::from([("role".into(), "kiosk".into())])
 }
 
-/// Starts a rollout to 8 sites: first to `ring=0`, and then to the rest. The revision changes both till nodes and kiosk
-/// nodes. Only the sites in `with_kiosks` have kiosks, and `prepare` is called on each of those sites.
-fn start_kiosk_change(with_kiosks: &[&str], prepare: fn(&mut SimulatedSite)) -> SimulatedHub {
+/// Starts a rollout to 8 sites: first to `ring=0`, and then to the rest. The revision contains one change for all
+/// sites, and one for nodes with `role=kiosk`. Only the sites in `with_kiosks` have kiosk nodes. `prepare` is called on
+/// each of those sites.
+fn start_rollout_with_kiosk_nodes(with_kiosks: &[&str], prepare: fn(&mut SimulatedSite)) -> SimulatedHub {
     let mut hub = SimulatedHub::new(8);
     hub.devices.values_mut().for_each(|site| site.details.idle_selectors = vec![kiosk_selector()]);
     for name in with_kiosks {
@@ -36,26 +37,26 @@ fn stage_names(hub: &SimulatedHub) -> Vec<String> {
 }
 
 #[test]
-fn an_added_stage_limits_a_faulty_change_to_one_site_if_the_first_stage_cannot_test_it() {
-    let mut hub = start_kiosk_change(&["s5", "s6", "s7"], |site| site.breaks_on = Some(1));
+fn a_change_that_the_first_stage_cannot_test_is_tried_at_one_site_in_an_extra_stage() {
+    let mut hub = start_rollout_with_kiosk_nodes(&["s5", "s6", "s7"], |site| site.breaks_on = Some(1));
     hub.run_for_seconds(60);
     assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Undone, 1), 3));
     assert_eq!(stage_names(&hub), ["ring=0", "1 site with role=kiosk nodes", "100%"]);
 }
 
 #[test]
-fn no_stage_is_added_if_a_change_is_already_tested_or_reaches_at_most_one_site() {
+fn a_rollout_adds_no_unnecessary_stage_for_kiosk_nodes() {
     for with_kiosks in [&[][..], &["s7"], &["s0", "s6", "s7"]] {
-        let mut hub = start_kiosk_change(with_kiosks, |_| {});
+        let mut hub = start_rollout_with_kiosk_nodes(with_kiosks, |_| {});
         hub.run_for_seconds(30);
         assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Complete, 1), 8), "{with_kiosks:?}");
     }
 }
 
 #[test]
-fn an_added_stage_waits_for_absent_nodes_even_if_the_first_stage_has_similar_nodes() {
+fn a_stage_added_to_test_kiosk_nodes_waits_for_a_kiosk_to_be_switched_on() {
     let with_kiosks = ["s0", "s6", "s7"];
-    let mut hub = start_kiosk_change(&with_kiosks, |site| site.set_kiosk_running(false));
+    let mut hub = start_rollout_with_kiosk_nodes(&with_kiosks, |site| site.set_kiosk_running(false));
     hub.run_for_seconds(500);
     assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 1), 3));
     with_kiosks.into_iter().for_each(|name| hub.site(name).set_kiosk_running(true));
@@ -64,8 +65,8 @@ fn an_added_stage_waits_for_absent_nodes_even_if_the_first_stage_has_similar_nod
 }
 
 #[test]
-fn an_added_stage_is_skipped_if_its_sites_are_removed() {
-    let mut hub = start_kiosk_change(&["s6", "s7"], |site| site.is_outside_window = true);
+fn a_stage_added_to_test_kiosk_nodes_is_skipped_once_no_site_has_kiosks() {
+    let mut hub = start_rollout_with_kiosk_nodes(&["s6", "s7"], |site| site.is_outside_window = true);
     hub.run_for_seconds(20);
     assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Running, 1), 2));
     hub.devices.retain(|_, site| !site.is_outside_window);
@@ -74,7 +75,7 @@ fn an_added_stage_is_skipped_if_its_sites_are_removed() {
 }
 
 #[test]
-fn a_changed_assignment_gets_its_own_stage_if_it_selects_no_site_of_the_first_stage() {
+fn a_rollout_adds_a_stage_to_test_a_change_that_the_first_stage_missed() {
     let mut hub = SimulatedHub::new(8);
     let assignments = [1, 2].into_iter().flat_map(|id| hub.state.revision(id).unwrap().assignments);
     let named = assignments.zip(["all", "ring"]).map(|(it, name)| Assignment { name: name.into(), ..it });

@@ -3,16 +3,16 @@
 use super::tests::{ca, cluster_with_documents, restore, write};
 use crate::ca::enrollment::store_initial_ca_op;
 use crate::fleet::desired::{Revision, RevisionId};
-use crate::fleet::invitation::become_hub;
-use crate::fleet::numbering::{next_revision_id, next_rollout_id};
+use crate::fleet::invitation::become_hub_op;
+use crate::fleet::issued_ids::{next_revision_id, next_rollout_id};
 use crate::fleet::rollout::operations::{
-    Action, RolloutError, StartRequest, change_latest_rollout, confirm_after_restore, start,
+    Action, RolloutError, StartRequest, change_latest_rollout, confirm_restored_revision, start,
 };
-use crate::fleet::rollout::{Phase, PolicyText, Sites, Targets};
-use crate::level::{Level, ROLLOUTS, SAFE_ROLLOUTS, raise_level_command};
+use crate::fleet::rollout::{Phase, PolicyText, Sites, TargetRevisions};
+use crate::level::{Level, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL, raise_level_command};
 use crate::state::State;
 use crate::state::tables::DocumentOp;
-use crate::state::trial::StateHarness;
+use crate::state::test_harness::StateHarness;
 
 const NOW_SECONDS: u64 = 1_800_000_000;
 
@@ -26,7 +26,7 @@ fn cluster(name: &str, level: Level) -> StateHarness {
 /// Returns a hub whose stable revision is 1.
 fn hub(level: Level) -> StateHarness {
     let mut hub = cluster("hub", level);
-    write(&mut hub, vec![become_hub(&State::default(), [1; 4]).unwrap()]);
+    write(&mut hub, vec![become_hub_op(&State::default(), [1; 4]).unwrap()]);
     roll_out_new_revision(&mut hub, &[]).unwrap();
     hub
 }
@@ -44,42 +44,42 @@ fn roll_out_new_revision(hub: &mut StateHarness, stages: &[String]) -> Result<Re
 }
 
 fn shop_target_revision(hub: &StateHarness) -> Option<RevisionId> {
-    Targets::load(&hub.state).map(|targets| targets.revision("shop"))
+    TargetRevisions::load(&hub.state).map(|targets| targets.revision("shop"))
 }
 
 #[test]
-fn a_restored_hub_assigns_no_revision_to_sites_until_the_stable_revision_is_confirmed() {
-    let mut original = hub(SAFE_ROLLOUTS);
+fn a_restored_hub_pauses_revision_delivery_until_an_operator_confirms() {
+    let mut original = hub(SAFE_ROLLOUTS_LEVEL);
     roll_out_new_revision(&mut original, &["1".into()]).unwrap();
-    for mut hub in [original.clone(), cluster("new", SAFE_ROLLOUTS)] {
+    for mut hub in [original.clone(), cluster("new", SAFE_ROLLOUTS_LEVEL)] {
         restore(&mut hub, &original.state);
-        assert_eq!((shop_target_revision(&hub), Targets::index(&hub.state)), (None, hub.index));
+        assert_eq!((shop_target_revision(&hub), TargetRevisions::last_change_index(&hub.state)), (None, hub.index));
         assert_eq!(hub.state.delivery_hold().unwrap().canceled, Some(2));
         assert_eq!(hub.state.rollout_head().unwrap().rollout.phase, Phase::Undone);
-        assert_eq!(confirm_after_restore(&hub.state, 2), Err(RolloutError::OtherRevisionOnHold(1)));
-        let ops = confirm_after_restore(&hub.state, 1).unwrap();
+        assert_eq!(confirm_restored_revision(&hub.state, 2), Err(RolloutError::OtherRevisionOnHold(1)));
+        let ops = confirm_restored_revision(&hub.state, 1).unwrap();
         write(&mut hub, ops);
-        assert_eq!((shop_target_revision(&hub), Targets::index(&hub.state)), (Some(1), hub.index));
-        assert_eq!(confirm_after_restore(&hub.state, 1), Err(RolloutError::NotOnHold));
+        assert_eq!((shop_target_revision(&hub), TargetRevisions::last_change_index(&hub.state)), (Some(1), hub.index));
+        assert_eq!(confirm_restored_revision(&hub.state, 1), Err(RolloutError::NotOnHold));
     }
 }
 
 #[test]
-fn confirming_a_restore_advances_the_revision_targets_index_even_if_two_restores_share_an_index() {
-    let mut backup = hub(SAFE_ROLLOUTS).state;
+fn resuming_revision_delivery_after_a_second_restore_is_reported_as_a_change() {
+    let mut backup = hub(SAFE_ROLLOUTS_LEVEL).state;
     for _ in 0..2 {
-        let mut new = cluster("new", SAFE_ROLLOUTS);
+        let mut new = cluster("new", SAFE_ROLLOUTS_LEVEL);
         restore(&mut new, &backup);
-        let ops = confirm_after_restore(&new.state, 1).unwrap();
+        let ops = confirm_restored_revision(&new.state, 1).unwrap();
         write(&mut new, ops);
-        assert_eq!(Targets::index(&new.state), new.index);
+        assert_eq!(TargetRevisions::last_change_index(&new.state), new.index);
         backup = new.state;
     }
 }
 
 #[test]
 fn a_restored_hub_rejects_staged_rollouts_while_revision_delivery_is_on_hold() {
-    let mut hub = hub(SAFE_ROLLOUTS);
+    let mut hub = hub(SAFE_ROLLOUTS_LEVEL);
     let backup = hub.state.clone();
     restore(&mut hub, &backup);
     for action in [Action::Pause, Action::Resume, Action::Undo] {
@@ -90,8 +90,8 @@ fn a_restored_hub_rejects_staged_rollouts_while_revision_delivery_is_on_hold() {
 }
 
 #[test]
-fn the_first_rollout_after_a_restore_cannot_be_undone() {
-    let mut hub = hub(SAFE_ROLLOUTS);
+fn the_first_rollout_after_a_hub_restore_cannot_be_undone() {
+    let mut hub = hub(SAFE_ROLLOUTS_LEVEL);
     let backup = hub.state.clone();
     restore(&mut hub, &backup);
     let undo_errors = [(); 2].map(|()| {
@@ -102,8 +102,8 @@ fn the_first_rollout_after_a_restore_cannot_be_undone() {
 }
 
 #[test]
-fn a_restore_does_not_put_delivery_on_hold_if_the_cluster_may_have_older_servers() {
-    let mut hub = hub(ROLLOUTS);
+fn a_hub_with_an_old_feature_level_keeps_delivering_revisions_after_a_restore() {
+    let mut hub = hub(ROLLOUTS_LEVEL);
     let backup = hub.state.clone();
     roll_out_new_revision(&mut hub, &[]).unwrap();
     restore(&mut hub, &backup);
@@ -112,7 +112,7 @@ fn a_restore_does_not_put_delivery_on_hold_if_the_cluster_may_have_older_servers
 
 #[test]
 fn a_hub_does_not_reuse_revision_or_rollout_ids_after_restoring_its_own_backup() {
-    let mut hub = hub(SAFE_ROLLOUTS);
+    let mut hub = hub(SAFE_ROLLOUTS_LEVEL);
     let backup = hub.state.clone();
     roll_out_new_revision(&mut hub, &[]).unwrap();
     for _ in 0..2 {
@@ -122,10 +122,10 @@ fn a_hub_does_not_reuse_revision_or_rollout_ids_after_restoring_its_own_backup()
 }
 
 #[test]
-fn a_replacement_cluster_derives_its_next_revision_and_rollout_ids_from_the_restore_time() {
-    let backup = hub(SAFE_ROLLOUTS).state;
+fn a_replacement_hub_derives_its_next_revision_id_from_the_clock() {
+    let backup = hub(SAFE_ROLLOUTS_LEVEL).state;
     for seconds in [NOW_SECONDS, NOW_SECONDS + 600] {
-        let mut new = cluster("new", SAFE_ROLLOUTS);
+        let mut new = cluster("new", SAFE_ROLLOUTS_LEVEL);
         new.now_ms = seconds * 1000;
         restore(&mut new, &backup);
         assert_eq!((next_revision_id(&new.state), next_rollout_id(&new.state)), (seconds + 1, seconds + 1));
@@ -133,16 +133,16 @@ fn a_replacement_cluster_derives_its_next_revision_and_rollout_ids_from_the_rest
 }
 
 #[test]
-fn a_replacement_cluster_skips_many_revision_ids_even_if_its_clock_is_not_set() {
-    let mut new = cluster("new", SAFE_ROLLOUTS);
+fn a_replacement_hub_skips_many_revision_ids_if_its_clock_is_not_set() {
+    let mut new = cluster("new", SAFE_ROLLOUTS_LEVEL);
     new.now_ms = 60_000;
-    restore(&mut new, &hub(SAFE_ROLLOUTS).state);
+    restore(&mut new, &hub(SAFE_ROLLOUTS_LEVEL).state);
     assert!(next_revision_id(&new.state) > 100_000);
 }
 
 #[test]
-fn restoring_a_backup_of_a_non_hub_cluster_does_not_pause_delivery_or_skip_revision_ids() {
-    let mut new = cluster("new", SAFE_ROLLOUTS);
-    restore(&mut new, &cluster("lost", SAFE_ROLLOUTS).state);
+fn restoring_an_ordinary_cluster_creates_no_delivery_hold() {
+    let mut new = cluster("new", SAFE_ROLLOUTS_LEVEL);
+    restore(&mut new, &cluster("lost", SAFE_ROLLOUTS_LEVEL).state);
     assert_eq!((new.state.delivery_hold(), next_revision_id(&new.state)), (None, 1));
 }

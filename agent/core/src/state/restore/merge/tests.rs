@@ -1,12 +1,12 @@
 //! Tests of which records survive a restore, in the same cluster and in a replacement cluster.
 
 use super::*;
-use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_unenforced_since_upgrade};
-use crate::ca::enrollment::{revoke_node_op, store_initial_ca_op, trust_datacenter_op, unrevoke_node_op};
+use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, are_acls_unenforced_since_upgrade};
+use crate::ca::enrollment::{lift_revocation_op, revoke_node_op, store_initial_ca_op, trust_datacenter_ca_op};
 use crate::ca::rotation::{remove_former_ca, rotate};
-use crate::level::{RECOVERY, raise_level_command};
+use crate::level::{RAFT_RECOVERY_LEVEL, raise_level_command};
 use crate::state::tables::{DocumentOp, RestoreChunk};
-use crate::state::trial::StateHarness;
+use crate::state::test_harness::StateHarness;
 use crate::state::{Command, Reply, snapshot};
 
 #[test]
@@ -27,14 +27,14 @@ fn a_cluster_keeps_its_current_sites_and_revocations_when_it_restores_its_own_ba
     for authority in [vec![store_initial_ca_op(ca("own"))], Vec::new()] {
         let mut own = cluster_with_documents([authority, vec![revoke_node_op("a"), trust_site_op("dc2")]].concat());
         let backup = own.state.clone();
-        write(&mut own, vec![unrevoke_node_op("a"), revoke_node_op("b"), remove_site_op("dc2")]);
+        write(&mut own, vec![lift_revocation_op("a"), revoke_node_op("b"), remove_site_op("dc2")]);
         restore(&mut own, &backup);
         assert!(!own.state.is_revoked("a") && own.state.is_revoked("b") && site_names(&own).is_empty());
     }
 }
 
 #[test]
-fn only_the_sites_in_the_newest_backup_are_kept_regardless_of_the_restore_order() {
+fn the_most_recently_taken_backup_decides_which_sites_are_trusted() {
     let mut lost = cluster_with_documents(vec![store_initial_ca_op(ca("lost")), trust_site_op("dc2")]);
     let older = lost.state.clone();
     write(&mut lost, vec![revoke_node_op("a"), remove_site_op("dc2"), trust_site_op("dc3")]);
@@ -74,7 +74,7 @@ fn a_withdrawn_ca_stays_untrusted_regardless_of_the_order_in_which_backups_are_r
     write(&mut lost, rotation);
     for backups in [[&older, &lost.state], [&lost.state, &older]] {
         let mut new = cluster_with_documents(vec![store_initial_ca_op(ca("new"))]);
-        new.apply(raise_level_command(&new.state, SAFE_ROLLOUTS));
+        new.apply(raise_level_command(&new.state, SAFE_ROLLOUTS_LEVEL));
         backups.into_iter().for_each(|backup| restore(&mut new, backup));
         let trusted = new.state.former_ca_records().into_iter().filter(|former| former.is_trusted(1));
         assert!(new.state.agent_ca() == Some(ca("next")) && trusted.map(|former| former.ca()).eq([ca("new")]));
@@ -88,7 +88,7 @@ fn existing_tokens_survive_a_restore_only_if_the_backup_predates_the_acl_bootstr
     let cases = [
         (vec![], vec!["live"]),
         (vec![bootstrap()], vec!["live"]),
-        (vec![token(ANONYMOUS_ID), token("saved")], vec!["live", "saved"]),
+        (vec![token(ANONYMOUS_ACCESSOR_ID), token("saved")], vec!["live", "saved"]),
         (vec![bootstrap(), token("saved")], vec!["saved"]),
     ];
     for (saved, expected) in cases {
@@ -97,21 +97,21 @@ fn existing_tokens_survive_a_restore_only_if_the_backup_predates_the_acl_bootstr
         let tokens = documents_in_collections(&live.state, &[Collection::AclToken]);
         assert_eq!(tokens.iter().map(|token| token.id.as_str()).collect::<Vec<_>>(), expected);
         assert!(is_bootstrapped(&live.state));
-        assert_eq!(live.state.permissions_index(), live.index, "cached permissions are invalidated");
+        assert_eq!(live.state.last_permission_change_index(), live.index, "cached permissions are invalidated");
     }
 }
 
 #[test]
 fn restoring_a_backup_with_unenforced_acls_does_not_disable_acl_enforcement() {
-    let open = cluster_with_documents(vec![put_op(Collection::Setting, UPGRADE_SETTING_ID, r#"{"Open":true}"#)]);
+    let open = cluster_with_documents(vec![put_op(Collection::Setting, PRE_UPGRADE_SETTING_ID, r#"{"Open":true}"#)]);
     let mut new = cluster_with_documents(Vec::new());
     restore(&mut new, &open.state);
-    assert!(is_unenforced_since_upgrade(&open.state) && !is_unenforced_since_upgrade(&new.state));
+    assert!(are_acls_unenforced_since_upgrade(&open.state) && !are_acls_unenforced_since_upgrade(&new.state));
 }
 
 pub(super) fn cluster_with_documents(ops: Vec<DocumentOp>) -> StateHarness {
     let mut trial = StateHarness::new();
-    trial.apply(raise_level_command(&trial.state, RECOVERY));
+    trial.apply(raise_level_command(&trial.state, RAFT_RECOVERY_LEVEL));
     write(&mut trial, ops);
     trial
 }
@@ -135,7 +135,7 @@ pub(super) fn ca(name: &str) -> AgentCa {
 }
 
 fn trust_site_op(name: &str) -> DocumentOp {
-    trust_datacenter_op(name, String::new())
+    trust_datacenter_ca_op(name, String::new())
 }
 
 fn remove_site_op(name: &str) -> DocumentOp {

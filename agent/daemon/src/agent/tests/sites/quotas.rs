@@ -9,18 +9,20 @@ use super::*;
 const REQUEST_BYTES_MAX: u32 = (1 << 20) + (64 << 10);
 
 /// Announces a request of `bytes` bytes but sends no data, so that the hub keeps a buffer reserved.
-async fn send_request_length_only(site: &RawSite, bytes: u32) -> Box<dyn Stream> {
-    let mut stream = site.uplink.open().await.unwrap();
+async fn start_stalled_request(site: &CompromisedSite, bytes: u32) -> Box<dyn Stream> {
+    let mut stream = site.uplink.open_stream().await.unwrap();
     stream.write_u32(bytes).await.unwrap();
     stream
 }
 
-/// Announces five requests of 1 MiB. The hub rejects one. The other four keep the site's buffers full until the
-/// returned tasks are dropped.
-async fn fill_buffers(site: &RawSite) -> JoinSet<u16> {
+/// Fills the buffers that the hub has reserved for `site`. They stay full until the returned tasks are dropped.
+///
+/// To do so, it announces five requests of 1 MiB without sending their data. Four of them fit, and the hub rejects the
+/// remaining one.
+async fn fill_hub_buffers(site: &CompromisedSite) -> JoinSet<u16> {
     let mut requests = JoinSet::new();
     for _ in 0..5 {
-        let mut stream = send_request_length_only(site, 1 << 20).await;
+        let mut stream = start_stalled_request(site, 1 << 20).await;
         requests.spawn(async move { read_reply_status(&mut stream).await });
     }
     assert_eq!(requests.join_next().await.unwrap().unwrap(), 429);
@@ -28,34 +30,35 @@ async fn fill_buffers(site: &RawSite) -> JoinSet<u16> {
 }
 
 /// Lists the hub's nodes with a request body of about `bytes` bytes, and returns the response status.
-async fn list_nodes_with_padded_body(site: &RawSite, bytes: usize) -> u16 {
-    site.http("dc1", "GET", "/v1/catalog/nodes", &"x".repeat(bytes).into()).await.0
+async fn list_nodes_with_padded_body(site: &CompromisedSite, bytes: usize) -> u16 {
+    site.request("dc1", "GET", "/v1/catalog/nodes", &"x".repeat(bytes).into()).await.0
 }
 
 #[tokio::test]
 async fn a_hub_disconnects_a_site_that_sends_an_oversized_request() {
     let (hub, invitation) = start_hub(false).await;
-    let site = RawSite::join(&hub, &invitation, "shop").await;
-    let mut largest = send_request_length_only(&site, REQUEST_BYTES_MAX).await;
+    let site = CompromisedSite::join(&hub, &invitation, "shop").await;
+    let mut largest = start_stalled_request(&site, REQUEST_BYTES_MAX).await;
     let ping = postcard::to_allocvec(&SiteRequest::Ping).unwrap();
     largest.write_all(&[ping.clone(), vec![0; REQUEST_BYTES_MAX as usize - ping.len()]].concat()).await.unwrap();
-    read(&mut largest).await.unwrap();
+    read_message(&mut largest).await.unwrap();
 
-    let _oversized = send_request_length_only(&site, REQUEST_BYTES_MAX + 1).await;
+    let _oversized = start_stalled_request(&site, REQUEST_BYTES_MAX + 1).await;
 
     assert!(site.uplink.closed().await.contains("the request is too large"));
 }
 
 #[tokio::test]
-async fn a_large_message_is_rejected_with_status_429_only_for_the_site_whose_buffers_are_full() {
+async fn full_buffers_of_one_site_do_not_block_large_messages_of_other_sites() {
     let (hub, invitation) = start_hub(false).await;
-    let (full, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
+    let (full, other) =
+        (CompromisedSite::join(&hub, &invitation, "a").await, CompromisedSite::join(&hub, &invitation, "b").await);
     let policy = json!({"Rules": r#"key "large" { policy = "read" }"#});
     hub.call("", Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
     hub.call("", Method::PUT, "/v1/kv/large", "x".repeat(9_000).into()).await.unwrap();
-    let read_large = async |site: &RawSite| site.http("dc1", "GET", "/v1/kv/large", &Value::Null).await.0;
+    let read_large = async |site: &CompromisedSite| site.request("dc1", "GET", "/v1/kv/large", &Value::Null).await.0;
 
-    let stalled = fill_buffers(&full).await;
+    let stalled = fill_hub_buffers(&full).await;
 
     assert_eq!([list_nodes_with_padded_body(&full, 9_000).await, read_large(&full).await], [429, 429]);
     assert_eq!(list_nodes_with_padded_body(&full, 8_000).await, 200);
@@ -68,11 +71,11 @@ async fn a_large_message_is_rejected_with_status_429_only_for_the_site_whose_buf
 #[tokio::test]
 async fn all_sites_share_128_mib_of_buffers() {
     let (hub, invitation) = start_hub(false).await;
-    let (other, mut stalled) = (RawSite::join(&hub, &invitation, "other").await, Vec::new());
+    let (other, mut stalled) = (CompromisedSite::join(&hub, &invitation, "other").await, Vec::new());
     for number in 0..32 {
         assert_eq!(list_nodes_with_padded_body(&other, 9_000).await, 200, "after {number} sites");
-        let site = RawSite::join(&hub, &invitation, &format!("shop-{number}")).await;
-        stalled.push((fill_buffers(&site).await, site));
+        let site = CompromisedSite::join(&hub, &invitation, &format!("shop-{number}")).await;
+        stalled.push((fill_hub_buffers(&site).await, site));
     }
 
     assert_eq!(
@@ -83,17 +86,20 @@ async fn all_sites_share_128_mib_of_buffers() {
 
 /// Starts a hub that lets all sites reach each other, and adds a site named `silent`. That site responds to a request
 /// only when the test sends the response.
-async fn hub_with_a_silent_site() -> (SecuredServer, Invitation, RawSite) {
+async fn hub_with_a_silent_site() -> (SecuredServer, Invitation, CompromisedSite) {
     let (hub, invitation) = start_hub(false).await;
     let policy = json!({"To": {"name": "*"}, "Rules": r#"key "a" { policy = "read" }"#});
     hub.call("", Method::PUT, "/v1/sites/policy/p", policy).await.unwrap();
-    let silent = RawSite::join(&hub, &invitation, "silent").await;
+    let silent = CompromisedSite::join(&hub, &invitation, "silent").await;
     silent.uplink.set_stream_limit(4_096);
     (hub, invitation, silent)
 }
 
-/// Sends 64 requests, and returns both ends of their streams once the hub has forwarded all of them.
-async fn fill_forwarding_quota(from: &RawSite, silent: &RawSite) -> Vec<Box<dyn Stream>> {
+/// Uses up the forwarding quota of one site, by sending 64 requests to a site that does not respond. Waits until the
+/// hub has forwarded them all.
+///
+/// Returns the streams of both sites, which keep the requests open.
+async fn fill_forwarding_quota(from: &CompromisedSite, silent: &CompromisedSite) -> Vec<Box<dyn Stream>> {
     let mut streams = Vec::new();
     for _ in 0..64 {
         streams.push(from.send("silent", "GET", "/v1/kv/a", &Value::Null).await);
@@ -102,16 +108,19 @@ async fn fill_forwarding_quota(from: &RawSite, silent: &RawSite) -> Vec<Box<dyn 
     streams
 }
 
-/// Sends one more request to the silent site, and returns the response status. If the hub forwards the request, this
-/// function makes the silent site respond to it.
-async fn send_extra_request_to_silent_site(from: &RawSite, silent: &RawSite) -> u16 {
+/// Sends a request through the hub to `silent`, a site that leaves other requests unanswered. Returns the response
+/// status.
+///
+/// The hub may reject this request or forward it. If it is forwarded, `silent` answers it as an exception, so that the
+/// test does not hang.
+async fn send_request_to_silent_site(from: &CompromisedSite, silent: &CompromisedSite) -> u16 {
     let respond = async {
         silent.respond_to_hub_request(&[]).await;
         std::future::pending().await
     };
     tokio::select! {
         biased;
-        (status, _) = from.http("silent", "GET", "/v1/kv/a", &Value::Null) => status,
+        (status, _) = from.request("silent", "GET", "/v1/kv/a", &Value::Null) => status,
         never = respond => never,
     }
 }
@@ -119,32 +128,33 @@ async fn send_extra_request_to_silent_site(from: &RawSite, silent: &RawSite) -> 
 #[tokio::test]
 async fn a_hub_forwards_at_most_64_concurrent_requests_from_each_site() {
     let (hub, invitation, silent) = hub_with_a_silent_site().await;
-    let (busy, other) = (RawSite::join(&hub, &invitation, "a").await, RawSite::join(&hub, &invitation, "b").await);
+    let (busy, other) =
+        (CompromisedSite::join(&hub, &invitation, "a").await, CompromisedSite::join(&hub, &invitation, "b").await);
 
     let open = fill_forwarding_quota(&busy, &silent).await;
 
     assert_eq!(
-        [
-            send_extra_request_to_silent_site(&busy, &silent).await,
-            send_extra_request_to_silent_site(&other, &silent).await
-        ],
+        [send_request_to_silent_site(&busy, &silent).await, send_request_to_silent_site(&other, &silent).await],
         [429, 200]
     );
     assert_eq!(list_nodes_with_padded_body(&busy, 0).await, 200);
     drop(open);
-    while send_extra_request_to_silent_site(&busy, &silent).await != 200 {}
+    while send_request_to_silent_site(&busy, &silent).await != 200 {}
 }
 
 #[tokio::test]
-async fn the_hub_itself_is_exempt_from_the_limit_of_512_concurrent_requests_to_a_site() {
+async fn a_hub_can_still_query_a_site_that_has_512_open_requests_from_other_sites() {
     let (hub, invitation, silent) = hub_with_a_silent_site().await;
     let mut open = Vec::new();
     for number in 0..8 {
-        let site = RawSite::join(&hub, &invitation, &format!("shop-{number}")).await;
+        let site = CompromisedSite::join(&hub, &invitation, &format!("shop-{number}")).await;
         open.push((fill_forwarding_quota(&site, &silent).await, site));
     }
 
-    assert_eq!(send_extra_request_to_silent_site(&RawSite::join(&hub, &invitation, "late").await, &silent).await, 429);
+    assert_eq!(
+        send_request_to_silent_site(&CompromisedSite::join(&hub, &invitation, "late").await, &silent).await,
+        429
+    );
     let own = hub.call("", Method::GET, "/v1/kv/a?dc=silent", Value::Null);
     assert_eq!(tokio::join!(own, silent.respond_to_hub_request(&[])).0, Ok(json!([])));
 }

@@ -1,7 +1,8 @@
-//! Tests of the reports and agent endpoints of a compromised site, which skips the checks that an honest site makes.
+//! Tests how the hub handles reports and agent API responses from a compromised site. Such a site skips the checks that
+//! an honest site makes.
 
 use agent_cluster::wan::fleet::RefreshError;
-use agent_core::fleet::report::{Delta, Problem, ProblemKind, Report, ReportUpdate};
+use agent_core::fleet::report::{Problem, ProblemKind, Report, ReportDelta, ReportUpdate};
 use agent_runtime::env::Stream;
 
 use super::*;
@@ -12,20 +13,20 @@ fn report_with_failing_check(detail: &str) -> Report {
     Report { problems: vec![problem], ..Report::default() }
 }
 
-async fn open_report_stream(site: &RawSite) -> Box<dyn Stream> {
-    let mut stream = site.uplink.open().await.unwrap();
-    write(&mut stream, &SiteRequest::Reports, &[]).await.unwrap();
+async fn open_report_stream(site: &CompromisedSite) -> Box<dyn Stream> {
+    let mut stream = site.uplink.open_stream().await.unwrap();
+    write_message(&mut stream, &SiteRequest::Reports, &[]).await.unwrap();
     stream
 }
 
 async fn send_report_delta(stream: &mut Box<dyn Stream>, request: u64, old: &Report, new: &Report) {
-    write(stream, &ReportUpdate { request, delta: Delta::between(old, new) }, &[]).await.unwrap();
+    write_message(stream, &ReportUpdate { request, delta: ReportDelta::between(old, new) }, &[]).await.unwrap();
 }
 
 #[tokio::test]
-async fn site_reports_are_sanitized_throttled_and_limited() {
+async fn a_hub_sanitizes_site_reports_and_limits_their_rate_and_size() {
     let ((hub, invitation), empty) = (start_hub(false).await, Report::default());
-    let (site, fleet) = (RawSite::join(&hub, &invitation, "shop").await, &hub.api().fleet);
+    let (site, fleet) = (CompromisedSite::join(&hub, &invitation, "shop").await, &hub.api().fleet);
     let (mut stream, mut changes) = (open_report_stream(&site).await, fleet.site_changes());
     let started = tokio::time::Instant::now();
     for applied in 1..=31 {
@@ -38,7 +39,7 @@ async fn site_reports_are_sanitized_throttled_and_limited() {
     assert_eq!(*fleet.report("shop").unwrap().report, expected);
 
     let respond = async {
-        let request = split_message(&read(&mut stream).await.unwrap()).unwrap().0;
+        let request = split_message(&read_message(&mut stream).await.unwrap()).unwrap().0;
         send_report_delta(&mut stream, request, &expected, &empty).await;
     };
     assert_eq!(tokio::join!(fleet.refresh_report("shop"), respond).0, Ok(Arc::new(empty.clone())));
@@ -49,7 +50,7 @@ async fn site_reports_are_sanitized_throttled_and_limited() {
         ("b", &empty, &report_with_failing_check(&"x".repeat(50_000))),
         ("c", &report_with_failing_check(""), &report_with_failing_check("")),
     ] {
-        let site = RawSite::join(&hub, &invitation, name).await;
+        let site = CompromisedSite::join(&hub, &invitation, name).await;
         let mut stream = open_report_stream(&site).await;
         send_report_delta(&mut stream, 0, old, new).await;
         assert!(site.uplink.closed().await.contains("the site's report"), "{name}");
@@ -60,17 +61,17 @@ async fn site_reports_are_sanitized_throttled_and_limited() {
 #[tokio::test]
 async fn a_log_streamed_from_a_site_is_served_as_plain_text_and_cut_off_at_16_mib() {
     let (hub, invitation) = start_hub(false).await;
-    let site = RawSite::join(&hub, &invitation, "shop").await;
+    let site = CompromisedSite::join(&hub, &invitation, "shop").await;
     let endless = async {
         let mut stream = site.uplink.accept_stream().await.unwrap();
         let headers = vec![("content-type".to_owned(), "text/html".to_owned())];
-        write::<HttpReplyHead>(&mut stream, &(0, 200, headers, None), &[]).await.unwrap();
+        write_message::<HttpReplyHead>(&mut stream, &(0, 200, headers, None), &[]).await.unwrap();
         while stream.write_all(&[0x1b; 1 << 16]).await.is_ok() {}
     };
     let reading = async {
         let uri = "/v1/site/shop/agent/monitor".parse().unwrap();
         let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Default::default(), None).unwrap();
-        let response = agent_endpoints::respond_to_agent(Arc::clone(hub.api()), request).await;
+        let response = agent_endpoints::respond_to_forwarded_request(Arc::clone(hub.api()), request).await;
         assert_eq!(response.headers["content-type"], "text/plain; charset=utf-8");
         let agent_http::Content::Stream(mut chunks) = response.body else { panic!("the log is not streamed") };
         let mut length = 0;

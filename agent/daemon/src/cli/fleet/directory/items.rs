@@ -1,4 +1,5 @@
-//! Turns the blocks inside an assignment into items.
+//! Converts the contents of an `assignment` or `site` block into the items of a revision, such as keys, policies and
+//! services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,38 +7,38 @@ use agent_compat::hcl::outline::Node;
 use agent_core::acl::rules::unknown_resource_warning;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::limits::{REVISION_BYTES_MAX, item_bytes_max};
-use agent_core::fleet::desired::placeholder::{Pattern, PatternError, mentions_placeholder};
+use agent_core::fleet::desired::placeholder::{PlaceholderParseError, PlaceholderText, mentions_placeholder};
 use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem, check_item};
 use agent_core::fleet::is_valid_name;
 use agent_core::fleet::release::KEY_PREFIX as RELEASE_KEY_PREFIX;
 use agent_core::fleet::values::selection::KEY_PREFIX as VALUES_KEY_PREFIX;
-use agent_core::plugin::release::store_name;
-use agent_endpoints::fleet::content::{self, TEMPLATE_NAME};
+use agent_core::plugin::release::storage_name_for_releases;
+use agent_endpoints::fleet::content::{self, INLINE_TEMPLATE_NAME};
 use agent_wasm::Host;
 use serde::Serialize;
 
-use super::Location;
-use super::releases::{Release, Releases, is_release_file, release_paths};
+use super::SourceLocation;
+use super::releases::{Release, Releases, decode_release_paths, is_release_file};
 use super::scripts::ScriptReader;
 use super::syntax::{Block, LineError, error, labeled_blocks, list_elements, unknown_field_error};
 use super::tree::Tree;
-use super::values::read_value_rule;
+use super::values::decode_values_block;
 
 /// A blob and its optional signature. The blob is a plugin file or a release.
 type SignedBlob = (BlobRef, Option<BlobRef>);
 
-/// The content of all items.
+/// The content of all items in the fleet directory.
 #[derive(Default)]
-pub(super) struct Contents {
+pub(super) struct ContentStore {
     blobs: BTreeMap<BlobRef, Vec<u8>>,
     bytes: u64,
-    /// A cache of each plugin file and its release, keyed by path. With this cache, a large plugin is read only once,
-    /// even if many blocks name it.
+    /// A cache of each plugin file and its optional release file (precompiled variants), keyed by path. With this
+    /// cache, a large plugin is read only once, even if many blocks name it.
     plugins: BTreeMap<String, (SignedBlob, Option<SignedBlob>)>,
     pub(super) releases: Releases,
 }
 
-impl Contents {
+impl ContentStore {
     pub(super) fn get(&self, blob: &BlobRef) -> Option<&[u8]> {
         self.blobs.get(blob).map(Vec::as_slice)
     }
@@ -57,31 +58,34 @@ fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("JSON values can be serialized")
 }
 
-/// The content of one item.
+/// The content of one item of a revision, such as a key's value or a service definition.
 struct ItemContent {
     bytes: Vec<u8>,
     /// The parsed content, if it has placeholders.
-    pattern: Option<Pattern>,
+    pattern: Option<PlaceholderText>,
 }
 
 impl ItemContent {
-    /// Validates the content as a definition, with sample values for its placeholders.
+    /// Decodes the content as a `Definition`, and validates it with `check`. Placeholders are replaced by sample
+    /// values.
     fn validate<T>(&self, check: impl Fn(&Definition) -> Result<T, String>) -> Result<T, String> {
         let validate = |json: &[u8]| check(&serde_json::from_slice(json).map_err(|error| error.to_string())?);
-        self.pattern.as_ref().map_or_else(|| validate(&self.bytes), |pattern| pattern.validate_with_samples(validate))
+        self.pattern
+            .as_ref()
+            .map_or_else(|| validate(&self.bytes), |pattern| pattern.validate_with_dummy_values(validate))
     }
 }
 
-/// The items of the assignment that is being read.
+/// Collects the items of the `assignment` or `site` block that is being read.
 pub(super) struct AssignmentDraft<'a> {
     tree: &'a Tree,
-    contents: &'a mut Contents,
+    contents: &'a mut ContentStore,
     /// Whether the assignment has `expand = true`.
     expands: bool,
     /// The content and the line of each item.
     pub(super) items: BTreeMap<(ItemKind, String), (BlobRef, usize)>,
     pub(super) sensitive: Vec<String>,
-    /// The items whose content has placeholders.
+    /// The items to expand for each site, because their content has placeholders.
     pub(super) expanded: BTreeSet<(ItemKind, String)>,
     pub(super) errors: Vec<LineError>,
     pub(super) warnings: Vec<LineError>,
@@ -91,7 +95,7 @@ pub(super) struct AssignmentDraft<'a> {
 }
 
 impl<'a> AssignmentDraft<'a> {
-    pub(super) fn new(tree: &'a Tree, file: &'a Location, contents: &'a mut Contents, expands: bool) -> Self {
+    pub(super) fn new(tree: &'a Tree, file: &'a SourceLocation, contents: &'a mut ContentStore, expands: bool) -> Self {
         let (items, sensitive, expanded, errors, warnings, plugin_uses, policy_uses) = Default::default();
         let script_reader = ScriptReader::new(tree, file, expands);
         AssignmentDraft {
@@ -110,7 +114,7 @@ impl<'a> AssignmentDraft<'a> {
     }
 
     /// Reads one field of the assignment.
-    pub(super) fn read(&mut self, name: &str, node: Node) {
+    pub(super) fn read_field(&mut self, name: &str, node: Node) {
         match name {
             "keys" => self.read_labeled_blocks(node, "keys", AssignmentDraft::read_keys_block),
             "policy" => self.read_labeled_blocks(node, "policy", AssignmentDraft::read_policy_block),
@@ -145,7 +149,8 @@ impl<'a> AssignmentDraft<'a> {
 
     fn read_definitions(&mut self, node: Node, kind: ItemKind) {
         for node in list_elements(node) {
-            let result = Block::open(node, "the definition").and_then(|block| self.read_definition_block(kind, block));
+            let result =
+                Block::from_node(node, "the definition").and_then(|block| self.read_definition_block(kind, block));
             if let Err(LineError { line, message }) = result {
                 let prefix =
                     if message.starts_with(kind.name()) { String::new() } else { format!("{}: ", kind.name()) };
@@ -165,18 +170,18 @@ impl<'a> AssignmentDraft<'a> {
         }
     }
 
-    /// Finds the placeholders in the content of a key or definition, if the assignment expands them.
-    fn parse_content(&self, kind: ItemKind, bytes: Vec<u8>) -> Result<ItemContent, PatternError> {
+    /// Finds the placeholders in the content of a key or definition, if the assignment has `expand = true`.
+    fn parse_content(&self, kind: ItemKind, bytes: Vec<u8>) -> Result<ItemContent, PlaceholderParseError> {
         let is_text = || !bytes.contains(&0) && str::from_utf8(&bytes).is_ok();
         if self.expands && is_text() {
-            let pattern = Pattern::parse(kind, &bytes)?;
+            let pattern = PlaceholderText::parse(kind, &bytes)?;
             return Ok(match pattern.as_literal() {
                 Some(text) => ItemContent { bytes: text.into(), pattern: None },
                 None => ItemContent { bytes, pattern: Some(pattern) },
             });
         }
         match self.expands && mentions_placeholder(&bytes) {
-            true => Err(PatternError::NotText),
+            true => Err(PlaceholderParseError::NotText),
             false => Ok(ItemContent { bytes, pattern: None }),
         }
     }
@@ -240,24 +245,30 @@ impl<'a> AssignmentDraft<'a> {
         }
     }
 
-    /// Stores a `values` block as a key. The keys of all `values` blocks in an assignment share one prefix item.
+    /// Reads a `values` block, and stores it in a KV key below `VALUES_KEY_PREFIX`.
+    ///
+    /// Also adds an `ItemKind::Prefix` item, which makes the hub the owner of that prefix. All `values` blocks of an
+    /// assignment share this item.
     fn read_values_block(&mut self, name: &str, block: Block) -> Result<(), LineError> {
         let line = block.line;
         if !is_valid_name(name) {
             return Err(error(line, "the name must have 1 to 63 lowercase letters, digits, dashes or underscores"));
         }
-        let json = serde_json::to_vec_pretty(&read_value_rule(block)?).expect("strings and numbers can be serialized");
+        let json =
+            serde_json::to_vec_pretty(&decode_values_block(block)?).expect("strings and numbers can be serialized");
         let content = self.parse_content(ItemKind::Key, json).map_err(|reason| error(line, reason.to_string()))?;
         let empty = self.contents.add(Vec::new());
         self.items.entry((ItemKind::Prefix, VALUES_KEY_PREFIX.to_owned())).or_insert((empty, line));
         self.insert_content(ItemKind::Key, &format!("{VALUES_KEY_PREFIX}{name}"), content, line)
     }
 
-    /// Stores a release as one key for each of its parts. Placeholders in the release's text are not expanded, because
-    /// that text is signed.
+    /// Reads the `release` field, and stores each release's signed manifest in KV keys. There is one key for the agent
+    /// and one for the configuration. A release sets only the keys of the parts that it contains.
+    ///
+    /// Placeholders in the manifest are not expanded, because it is signed.
     fn read_release_field(&mut self, node: Node) -> Result<(), LineError> {
         let (line, empty) = (node.line, self.contents.add(Vec::new()));
-        for path in release_paths(node)? {
+        for path in decode_release_paths(node)? {
             let failed = |reason: String| error(line, format!("release {path:?}: {reason}"));
             let Release { text, parts } = self.contents.releases.read(self.tree, &path).map_err(failed)?;
             let content = self.contents.add(text);
@@ -297,7 +308,7 @@ impl<'a> AssignmentDraft<'a> {
 
     fn read_definition_block(&mut self, kind: ItemKind, mut block: Block) -> Result<(), LineError> {
         block.reject_repeated_attributes()?;
-        self.script_reader.read(kind, &mut block.fields)?;
+        self.script_reader.read_definition(kind, &mut block.fields)?;
         let (nodes, is_template) = (block.take_label_selector("nodes")?, kind == ItemKind::Template);
         let (source, is_sensitive) =
             if is_template { (block.take_string("source")?, block.take_bool("sensitive")?) } else { (None, false) };
@@ -315,7 +326,7 @@ impl<'a> AssignmentDraft<'a> {
         let parsed = self.parse_definition(kind, &definition, block.line)?;
         let summary =
             parsed.validate(|definition| content::check_definition(kind, definition)).map_err(|reason| {
-                match (reason.strip_prefix(&format!("template: {TEMPLATE_NAME}:")), &source) {
+                match (reason.strip_prefix(&format!("template: {INLINE_TEMPLATE_NAME}:")), &source) {
                     (Some(rest), Some((line, path))) => error(*line, format!("{}:{rest}", self.tree.display(path))),
                     _ => block.to_line_error(&reason),
                 }
@@ -323,8 +334,11 @@ impl<'a> AssignmentDraft<'a> {
         self.insert_content(kind, &summary.name, parsed, block.line)?;
         self.warnings.extend(summary.warnings.iter().map(|warning| block.to_line_error(warning)));
         self.plugin_uses.extend(summary.plugins.into_iter().map(|plugin| (block.line, plugin)));
-        // Record only the policy names that appear literally in the template. A name that comes from a placeholder is
-        // only a sample value at this point.
+        // Collect the policies that the template uses, to check later that they are defined.
+        //
+        // A name with a placeholder, such as `${label.role}`, cannot be checked. Validation has replaced the
+        // placeholder with a dummy value, so `summary` lists a made-up name. To skip those, keep only the names that
+        // appear in quotes in the template's text.
         let text = definition.body["contents"].as_str().unwrap_or_default();
         let is_written = |name: &String| ['"', '`'].iter().any(|quote| text.contains(&format!("{quote}{name}{quote}")));
         self.policy_uses.extend(summary.policies.into_iter().filter(is_written).map(|policy| (block.line, policy)));
@@ -343,7 +357,7 @@ impl<'a> AssignmentDraft<'a> {
         let Some((line, path)) = source else { return Ok(()) };
         let (plugin, release) = self.read_plugin_package(&path).map_err(|reason| error(line, reason))?;
         for (name, (file, signature)) in
-            [(name.to_owned(), plugin)].into_iter().chain(release.map(|it| (store_name(name), it)))
+            [(name.to_owned(), plugin)].into_iter().chain(release.map(|it| (storage_name_for_releases(name), it)))
         {
             self.insert(ItemKind::PluginFile, &name, file, line)?;
             signature.map(|signature| self.insert(ItemKind::PluginSignature, &name, signature, line)).transpose()?;
@@ -363,8 +377,8 @@ impl<'a> AssignmentDraft<'a> {
         Ok((plugin, release))
     }
 
-    /// Reads a file and its `.sig` file. If the file is a plugin release, `component` refers to the WebAssembly
-    /// component that the release describes.
+    /// Reads a file and its `.sig` file. If the file is a plugin release, pass the plugin's WebAssembly file as
+    /// `component`.
     fn read_signed_file(&mut self, path: &str, component: Option<BlobRef>) -> Result<SignedBlob, String> {
         let (file, beside) = (self.tree.read(path, item_bytes_max(ItemKind::PluginFile))?, format!("{path}.sig"));
         let signature =
@@ -372,7 +386,7 @@ impl<'a> AssignmentDraft<'a> {
         let signature = signature.transpose()?.map(|text| format!("{}\n", text.trim()).into_bytes());
         content::check_plugin_file(&file, signature.as_deref(), component.map(|blob| blob.digest), &[])
             .map_err(|reason| format!("{path}: {reason}"))?;
-        Host::check_file_name(path.as_ref(), &file).map_err(|error| format!("{path}: {error}"))?;
+        Host::check_native_code_extension(path.as_ref(), &file).map_err(|error| format!("{path}: {error}"))?;
         // Parse the component's sections instead of compiling it, which would take seconds. Parsing is enough to detect
         // a truncated file.
         if component.is_none() && !Host::is_compiled(&file) {

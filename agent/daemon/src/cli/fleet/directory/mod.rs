@@ -19,12 +19,12 @@ use std::path::{Path, PathBuf};
 use agent_compat::hcl::outline::{self, Node};
 use agent_compat::hcl::{ParseError, SIZE_BYTES_MAX};
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::desired::check::{Sites, Violation, check, check_name_and_selector};
-use agent_core::fleet::desired::placeholder::SiteValues;
-use agent_core::fleet::desired::{Assignment, ExpandedItem, Item, ItemKind, Revision, Tier};
+use agent_core::fleet::desired::check::{LabelsBySite, Violation, check, check_name_and_selector};
+use agent_core::fleet::desired::placeholder::PlaceholderValues;
+use agent_core::fleet::desired::{Assignment, AssignmentTier, ExpandedItem, Item, ItemKind, Revision};
 
 use super::format_site_list;
-use items::{AssignmentDraft, Contents};
+use items::{AssignmentDraft, ContentStore};
 use scripts::Script;
 use syntax::{Block, LineError, error, labeled_blocks, unknown_field_error};
 use tree::Tree;
@@ -35,20 +35,20 @@ const CONTENT_DIRECTORY: &str = "files";
 
 /// A line of a file. Line 0 stands for the whole file or directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Location {
+struct SourceLocation {
     file: String,
     line: usize,
 }
 
-impl fmt::Display for Location {
+impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.line == 0 { f.write_str(&self.file) } else { write!(f, "{}:{}", self.file, self.line) }
     }
 }
 
-impl Location {
-    fn at(&self, line: usize) -> Location {
-        Location { file: self.file.clone(), line }
+impl SourceLocation {
+    fn at(&self, line: usize) -> SourceLocation {
+        SourceLocation { file: self.file.clone(), line }
     }
 
     fn diagnostic(&self, message: impl Into<String>) -> Diagnostic {
@@ -60,28 +60,28 @@ impl Location {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[error("{location}: {message}")]
 pub struct Diagnostic {
-    location: Location,
+    location: SourceLocation,
     message: String,
 }
 
-/// The source locations of an assignment and its items.
+/// The source locations of an `assignment` or `site` block, and of the items in that block.
 struct AssignmentLocations {
-    location: Location,
+    location: SourceLocation,
     lines: BTreeMap<(ItemKind, String), usize>,
 }
 
 /// A valid fleet directory.
 pub struct Directory {
-    /// The revision, without a number.
+    /// The revision that the directory defines. It has no revision number yet.
     pub revision: Revision,
     /// The warnings, sorted by file and line.
     pub warnings: Vec<Diagnostic>,
     /// The scripts of the checks. Their syntax has not been checked.
     pub scripts: BTreeSet<Script>,
-    root: Location,
+    root: SourceLocation,
     /// The source location of each assignment, in the order of the assignments.
     origins: Vec<AssignmentLocations>,
-    contents: Contents,
+    contents: ContentStore,
 }
 
 impl Directory {
@@ -90,12 +90,12 @@ impl Directory {
     /// # Errors
     /// All errors, sorted by file and line.
     pub fn load(path: &Path) -> Result<Directory, Vec<Diagnostic>> {
-        let root = Location { file: path.display().to_string(), line: 0 };
+        let root = SourceLocation { file: path.display().to_string(), line: 0 };
         let tree = Tree::open(path).map_err(|message| vec![root.diagnostic(message)])?;
         let files = tree.list("", Some(CONTENT_DIRECTORY)).map_err(|message| vec![root.diagnostic(message)])?;
-        let mut reader = Reader::default();
+        let mut reader = DirectoryReader::default();
         files.iter().for_each(|file| reader.read_file(&tree, file));
-        let Reader { blocks, mut errors, mut warnings, plugin_uses, policy_uses, scripts, contents } = reader;
+        let DirectoryReader { blocks, mut errors, mut warnings, plugin_uses, policy_uses, scripts, contents } = reader;
         let (assignments, origins) = blocks.into_values().unzip();
         let mut revision = Revision { assignments, ..Revision::default() };
         revision.load_patterns(|blob| contents.get(blob).map(<[u8]>::to_vec));
@@ -113,7 +113,7 @@ impl Directory {
             errors.extend(unknown_policy_errors(&revision, &policy_uses));
         }
         let directory = Directory { revision, warnings, scripts, root, origins, contents };
-        errors.extend(directory.check(&Sites::new()));
+        errors.extend(directory.check(&LabelsBySite::new()));
         errors.sort();
         if errors.is_empty() { Ok(directory) } else { Err(errors) }
     }
@@ -129,7 +129,7 @@ impl Directory {
     }
 
     /// Returns an error for each conflict, exceeded limit or missing value that the revision would cause at `sites`.
-    pub fn check(&self, sites: &Sites) -> Vec<Diagnostic> {
+    pub fn check(&self, sites: &LabelsBySite) -> Vec<Diagnostic> {
         let diagnose = |Violation { assignment, item, other, message }| {
             let locate = |position: usize| {
                 let AssignmentLocations { location, lines } = &self.origins[position];
@@ -138,14 +138,15 @@ impl Directory {
             let other = other.map(|other| format!(" (see {})", locate(other))).unwrap_or_default();
             assignment.map_or_else(|| self.root.clone(), locate).diagnostic(format!("{message}{other}"))
         };
-        check(&self.revision, sites).into_iter().chain(self.value_violations(sites)).map(diagnose).collect()
+        check(&self.revision, sites).into_iter().chain(self.check_placeholder_expansion(sites)).map(diagnose).collect()
     }
 
-    /// Returns one violation for each reason why an item cannot be expanded. Each violation names the affected sites.
-    fn value_violations(&self, sites: &Sites) -> Vec<Violation> {
+    /// Checks that the items' placeholders can be expanded for each of `sites`. Returns one violation for each distinct
+    /// error, with the names of the affected sites.
+    fn check_placeholder_expansion(&self, sites: &LabelsBySite) -> Vec<Violation> {
         let mut groups = BTreeMap::<_, BTreeSet<&str>>::new();
         for (name, labels) in sites {
-            if let Err(error) = self.revision.check_values(SiteValues { name, labels }) {
+            if let Err(error) = self.revision.check_values(PlaceholderValues { name, labels }) {
                 groups.entry((error.assignment, error.to_string(), error.kind, error.name)).or_default().insert(name);
             }
         }
@@ -158,21 +159,23 @@ impl Directory {
         violations.collect()
     }
 
-    /// A warning for each block that selects none of these sites.
-    pub(crate) fn unmatched_block_warnings(&self, sites: &Sites) -> Vec<Diagnostic> {
+    /// Returns a warning for each `assignment` or `site` block that selects none of `sites`.
+    pub(crate) fn unmatched_block_warnings(&self, sites: &LabelsBySite) -> Vec<Diagnostic> {
         let is_matched = |assignment: &Assignment| match assignment.tier {
-            Tier::Site => sites.contains_key(&assignment.name),
-            Tier::Ordinary | Tier::Override => sites.iter().any(|(name, labels)| assignment.selects(name, labels)),
+            AssignmentTier::Site => sites.contains_key(&assignment.name),
+            AssignmentTier::Ordinary | AssignmentTier::Override => {
+                sites.iter().any(|(name, labels)| assignment.selects(name, labels))
+            }
         };
         let unmatched = self.revision.assignments.iter().zip(&self.origins).filter(|(one, _)| !is_matched(one));
         unmatched.map(|(one, origin)| origin.location.diagnostic(format!("{} matches no site", one.title()))).collect()
     }
 }
 
-fn unknown_policy_errors(revision: &Revision, uses: &[(Location, String)]) -> Vec<Diagnostic> {
+fn unknown_policy_errors(revision: &Revision, uses: &[(SourceLocation, String)]) -> Vec<Diagnostic> {
     let policies = revision.items().filter(|item| item.kind == ItemKind::Policy);
     let policies: BTreeSet<&String> = policies.map(|item| &item.name).collect();
-    let diagnose = |(location, name): &(Location, String)| {
+    let diagnose = |(location, name): &(SourceLocation, String)| {
         location.diagnostic(format!("policyToken names the policy {name:?}, which no policy block defines"))
     };
     uses.iter().filter(|(_, name)| !policies.contains(name)).map(diagnose).collect()
@@ -180,33 +183,33 @@ fn unknown_policy_errors(revision: &Revision, uses: &[(Location, String)]) -> Ve
 
 /// Accumulates the results of reading the directory's files.
 #[derive(Default)]
-struct Reader {
-    /// The assignments and their source locations, in the order that they have in a revision.
-    blocks: BTreeMap<(Tier, String), (Assignment, AssignmentLocations)>,
+struct DirectoryReader {
+    /// The `assignment` and `site` blocks with their source locations. Sorted by tier and name, as in a revision.
+    blocks: BTreeMap<(AssignmentTier, String), (Assignment, AssignmentLocations)>,
     errors: Vec<Diagnostic>,
     warnings: Vec<Diagnostic>,
     /// The plugin names that appear in checks and templates, each with its location.
-    plugin_uses: Vec<(Location, String)>,
+    plugin_uses: Vec<(SourceLocation, String)>,
     /// The policy names that templates pass to `policyToken`, each with its location.
-    policy_uses: Vec<(Location, String)>,
+    policy_uses: Vec<(SourceLocation, String)>,
     scripts: BTreeSet<Script>,
-    contents: Contents,
+    contents: ContentStore,
 }
 
-impl Reader {
+impl DirectoryReader {
     fn read_file(&mut self, tree: &Tree, path: &str) {
         let parse = match path.rsplit_once('.').map(|(_, extension)| extension.to_ascii_lowercase()).as_deref() {
             Some("hcl") => outline::parse,
             Some("json") if !releases::is_release_file(tree, path) => outline::from_json,
             _ => return,
         };
-        let file = Location { file: tree.display(path), line: 0 };
+        let file = SourceLocation { file: tree.display(path), line: 0 };
         let text = tree.read_text(path, SIZE_BYTES_MAX as u64).map_err(|message| error(0, message));
         // Git may check a file out with CRLF, which must not change the content of its heredocs.
         let parsed = text.and_then(|text| {
             parse(&text.replace("\r\n", "\n")).map_err(|ParseError { line, message, .. }| error(line, message))
         });
-        let document = self.record_if_error(&file, parsed.and_then(|node| Block::open(node, "the file")));
+        let document = self.record_if_error(&file, parsed.and_then(|node| Block::from_node(node, "the file")));
         for (name, node) in document.into_iter().flat_map(|document| document.fields) {
             let blocks = match name.as_str() {
                 "assignment" | "site" => labeled_blocks(node, &name),
@@ -218,15 +221,15 @@ impl Reader {
         }
     }
 
-    fn record_if_error<T>(&mut self, file: &Location, result: Result<T, LineError>) -> Option<T> {
+    fn record_if_error<T>(&mut self, file: &SourceLocation, result: Result<T, LineError>) -> Option<T> {
         result.map_err(|LineError { line, message }| self.errors.push(file.at(line).diagnostic(message))).ok()
     }
 
-    fn read_block(&mut self, tree: &Tree, location: &Location, is_site: bool, name: String, mut block: Block) {
+    fn read_block(&mut self, tree: &Tree, location: &SourceLocation, is_site: bool, name: String, mut block: Block) {
         let heading = self.record_if_error(location, parse_assignment_header(is_site, name, &mut block));
         let expands = self.record_if_error(location, block.take_bool("expand")).unwrap_or_default();
         let mut draft = AssignmentDraft::new(tree, location, &mut self.contents, expands);
-        block.fields.into_iter().for_each(|(name, node)| draft.read(&name, node));
+        block.fields.into_iter().for_each(|(name, node)| draft.read_field(&name, node));
         let AssignmentDraft {
             items,
             mut sensitive,
@@ -245,7 +248,8 @@ impl Reader {
         self.plugin_uses.extend(plugin_uses.into_iter().map(|(line, name)| (location.at(line), name)));
         self.policy_uses.extend(policy_uses.into_iter().map(|(line, name)| (location.at(line), name)));
         let Some(heading) = heading else { return };
-        let tiers = if is_site { &[Tier::Site][..] } else { &[Tier::Ordinary, Tier::Override] };
+        let tiers =
+            if is_site { &[AssignmentTier::Site][..] } else { &[AssignmentTier::Ordinary, AssignmentTier::Override] };
         if let Some((_, first)) = tiers.iter().find_map(|tier| self.blocks.get(&(*tier, heading.name.clone()))) {
             return self.errors.push(location.diagnostic(format!(
                 "{} is already defined at {}",
@@ -273,10 +277,10 @@ fn misplaced_field_error(name: &str, node: &Node) -> LineError {
 
 /// Parses the fields of an assignment other than its items.
 fn parse_assignment_header(is_site: bool, name: String, block: &mut Block) -> Result<Assignment, LineError> {
-    let mut assignment = Assignment { name, tier: Tier::Site, ..Assignment::default() };
+    let mut assignment = Assignment { name, tier: AssignmentTier::Site, ..Assignment::default() };
     if !is_site {
         let (is_override, sites) = (block.take_bool("override"), block.take_label_selector("sites"));
-        assignment.tier = if is_override? { Tier::Override } else { Tier::Ordinary };
+        assignment.tier = if is_override? { AssignmentTier::Override } else { AssignmentTier::Ordinary };
         assignment.sites = sites?;
     }
     check_name_and_selector(&assignment)

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::PathBuf;
 
-use agent_compat::go::io_error;
+use agent_compat::go::format_io_error;
 use agent_compat::hcl::outline::Node;
 use agent_core::fleet::blob::BlobRef;
-use agent_core::fleet::release::{Part, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
-use agent_runtime::release_files::measure;
+use agent_core::fleet::release::{ReleasePart, SIGNED_RELEASE_BYTES_MAX, SignedRelease};
+use agent_runtime::release_files::compute_blob_ref;
 use serde_json::Value;
 
 use super::syntax::{LineError, error, list_elements};
@@ -23,7 +23,7 @@ const RELEASE_FILE: &str = "release.json";
 pub(super) struct Release {
     /// The exact content of [`RELEASE_FILE`].
     pub(super) text: Vec<u8>,
-    pub(super) parts: Vec<Part>,
+    pub(super) parts: Vec<ReleasePart>,
 }
 
 /// The releases of a fleet directory.
@@ -36,16 +36,16 @@ pub(super) struct Releases {
 }
 
 /// Decodes a `release` field.
-pub(super) fn release_paths(node: Node) -> Result<Vec<String>, LineError> {
+pub(super) fn decode_release_paths(node: Node) -> Result<Vec<String>, LineError> {
     let line = node.line;
     let path = |node: Node| Value::from(node).as_str().filter(|path| !path.is_empty()).map(str::to_owned);
     let paths: Option<Vec<String>> = list_elements(node).into_iter().map(path).collect();
-    let paths = paths.filter(|paths| (1..=Part::ALL.len()).contains(&paths.len()));
+    let paths = paths.filter(|paths| (1..=ReleasePart::ALL.len()).contains(&paths.len()));
     paths.ok_or_else(|| error(line, "release must be the path of a release directory, or a list of two such paths"))
 }
 
-/// Whether a file is a release manifest, even an invalid one. Such a file is treated neither as configuration nor as a
-/// key.
+/// Whether a file is a release manifest, even an invalid one. Such a file is neither parsed as configuration nor
+/// imported as a KV key.
 pub(super) fn is_release_file(tree: &Tree, path: &str) -> bool {
     let read = || serde_json::from_slice::<Value>(&tree.read(path, SIGNED_RELEASE_BYTES_MAX as u64).ok()?).ok();
     path.rsplit('/').next() == Some(RELEASE_FILE)
@@ -72,7 +72,7 @@ fn read_release(tree: &Tree, directory: &str, files: &mut BTreeMap<BlobRef, Path
     if let Some(key) = release.claimed_signers().find(|key| !release.is_signed_by(key)) {
         return Err(format!("{path} was altered after it was signed with {key}: create the release again"));
     }
-    for blob in release.manifest.downloads() {
+    for blob in release.manifest.downloadable_blobs() {
         files.insert(blob, verify_file(tree, directory, &blob)?);
     }
     Ok(Release { text, parts: release.manifest.parts().collect() })
@@ -84,9 +84,9 @@ fn verify_file(tree: &Tree, directory: &str, blob: &BlobRef) -> Result<PathBuf, 
         return Err(format!("{path} is missing: copy the whole release directory"));
     }
     let resolved = tree.regular_file(&path)?;
-    match File::open(&resolved).and_then(measure) {
+    match File::open(&resolved).and_then(compute_blob_ref) {
         Ok(found) if found == *blob => Ok(resolved),
         Ok(_) => Err(format!("{path} does not match its digest: copy or create the release again")),
-        Err(error) => Err(format!("{path}: {}", io_error(&error))),
+        Err(error) => Err(format!("{path}: {}", format_io_error(&error))),
     }
 }

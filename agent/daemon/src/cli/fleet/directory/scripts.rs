@@ -3,7 +3,7 @@
 //! Placeholders are never replaced in a script, because JavaScript has its own meaning for `${`, and because a
 //! substituted label value would run as code.
 
-use agent_compat::hcl::outline::{Content, Node};
+use agent_compat::hcl::outline::{Node, NodeContent};
 use agent_core::fleet::desired::ItemKind;
 use agent_core::fleet::desired::limits::item_bytes_max;
 use agent_core::fleet::desired::placeholder::mentions_placeholder;
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::syntax::{LineError, error};
 use super::tree::Tree;
-use super::{Diagnostic, Location};
+use super::{Diagnostic, SourceLocation};
 use crate::cli::plugin::script_syntax::{PLUGIN_NAME, SyntaxError};
 
 type Fields = Vec<(String, Node)>;
@@ -23,12 +23,12 @@ pub struct Script {
     pub text: String,
     /// The location of the script: either a separate script file, or the line of the attribute that contains the
     /// script.
-    location: Location,
+    location: SourceLocation,
 }
 
 impl Script {
     /// Converts a syntax error in this script to a diagnostic with a location in the fleet directory.
-    pub fn diagnostic(&self, SyntaxError { line, message }: SyntaxError) -> Diagnostic {
+    pub fn syntax_error_diagnostic(&self, SyntaxError { line, message }: SyntaxError) -> Diagnostic {
         match line {
             Some(line) if self.location.line == 0 => self.location.at(line).diagnostic(message),
             Some(line) => self.location.diagnostic(format!("line {line} of the script: {message}")),
@@ -37,11 +37,11 @@ impl Script {
     }
 }
 
-/// Collects the scripts of one assignment.
+/// Collects the check scripts of one `assignment` or `site` block.
 pub(super) struct ScriptReader<'a> {
     tree: &'a Tree,
-    /// The file that contains the assignment.
-    file: &'a Location,
+    /// The file that contains the `assignment` or `site` block.
+    file: &'a SourceLocation,
     /// Whether the assignment has `expand = true`.
     expands: bool,
     pub(super) scripts: Vec<Script>,
@@ -49,12 +49,12 @@ pub(super) struct ScriptReader<'a> {
 }
 
 impl<'a> ScriptReader<'a> {
-    pub(super) fn new(tree: &'a Tree, file: &'a Location, expands: bool) -> Self {
+    pub(super) fn new(tree: &'a Tree, file: &'a SourceLocation, expands: bool) -> Self {
         ScriptReader { tree, file, expands, scripts: Vec::new(), warnings: Vec::new() }
     }
 
     /// Reads the scripts in the fields of a definition.
-    pub(super) fn read(&mut self, kind: ItemKind, fields: &mut Fields) -> Result<(), LineError> {
+    pub(super) fn read_definition(&mut self, kind: ItemKind, fields: &mut Fields) -> Result<(), LineError> {
         match kind {
             ItemKind::Check => self.read_check(fields),
             ItemKind::Service => self.read_service(fields),
@@ -77,11 +77,13 @@ impl<'a> ScriptReader<'a> {
     fn read_check(&mut self, check: &mut Fields) -> Result<(), LineError> {
         let file = check.iter().position(|(name, _)| name.eq_ignore_ascii_case("source"));
         let file = file.map(|position| self.inline_script_file(check.remove(position).1, check)).transpose()?;
-        let uses_script_plugin = field(check, "plugin").and_then(text_of).is_some_and(|name| name == PLUGIN_NAME);
-        let Some(source) = config_of(check).and_then(|config| field(config, "source")) else { return Ok(()) };
+        let uses_script_plugin = field(check, "plugin").and_then(as_string_mut).is_some_and(|name| name == PLUGIN_NAME);
+        let Some(source) = config_block_of_check(check).and_then(|config| field(config, "source")) else {
+            return Ok(());
+        };
         let line = source.line;
         let location = file.or_else(|| uses_script_plugin.then(|| self.file.at(line)));
-        let (Some(location), Some(text)) = (location, text_of(source)) else { return Ok(()) };
+        let (Some(location), Some(text)) = (location, as_string_mut(source)) else { return Ok(()) };
         self.scripts.push(Script { text: text.clone(), location });
         if self.expands {
             if mentions_placeholder(text.as_bytes()) {
@@ -94,9 +96,9 @@ impl<'a> ScriptReader<'a> {
     }
 
     /// Sets a check's `config.source` to the text of the file that `path` names. Returns the location of that file.
-    fn inline_script_file(&self, mut path: Node, check: &mut Fields) -> Result<Location, LineError> {
+    fn inline_script_file(&self, mut path: Node, check: &mut Fields) -> Result<SourceLocation, LineError> {
         let line = path.line;
-        let path = text_of(&mut path).ok_or_else(|| error(line, "source must be a string in quotes"))?;
+        let path = as_string_mut(&mut path).ok_or_else(|| error(line, "source must be a string in quotes"))?;
         if field(check, "plugin").is_none() {
             return Err(error(line, format!("source names a script: add plugin = {PLUGIN_NAME:?}")));
         }
@@ -105,15 +107,18 @@ impl<'a> ScriptReader<'a> {
             return Err(error(line, format!("{path} is empty")));
         }
         if field(check, "config").is_none() {
-            check.push(("config".to_owned(), Node { line, content: Content::Object(Vec::new()) }));
+            check.push(("config".to_owned(), Node { line, content: NodeContent::Object(Vec::new()) }));
         }
-        let config = config_of(check).ok_or_else(|| error(line, "config must be one block in braces"))?;
+        let config = config_block_of_check(check).ok_or_else(|| error(line, "config must be one block in braces"))?;
         if let Some((name, _)) = config.iter().find(|(name, _)| name == "source" || name == "file") {
             return Err(error(line, format!("source and config.{name} are mutually exclusive: set only one of them")));
         }
         // Git may check the file out with CRLF, which must not change the revision.
-        config.push(("source".to_owned(), Node { line, content: Content::Scalar(text.replace("\r\n", "\n").into()) }));
-        Ok(Location { file: self.tree.display(path), line: 0 })
+        config.push((
+            "source".to_owned(),
+            Node { line, content: NodeContent::Scalar(text.replace("\r\n", "\n").into()) },
+        ));
+        Ok(SourceLocation { file: self.tree.display(path), line: 0 })
     }
 }
 
@@ -121,20 +126,20 @@ fn field<'a>(fields: &'a mut Fields, name: &str) -> Option<&'a mut Node> {
     fields.iter_mut().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, node)| node)
 }
 
-fn text_of(node: &mut Node) -> Option<&mut String> {
-    if let Content::Scalar(Value::String(text)) = &mut node.content { Some(text) } else { None }
+fn as_string_mut(node: &mut Node) -> Option<&mut String> {
+    if let NodeContent::Scalar(Value::String(text)) = &mut node.content { Some(text) } else { None }
 }
 
 /// The fields of a block, or of each block in a list.
 fn blocks_in(node: &mut Node) -> Vec<&mut Fields> {
     match &mut node.content {
-        Content::Object(fields) => vec![fields],
-        Content::List(items) => items.iter_mut().flat_map(blocks_in).collect(),
-        Content::Scalar(_) => Vec::new(),
+        NodeContent::Object(fields) => vec![fields],
+        NodeContent::List(items) => items.iter_mut().flat_map(blocks_in).collect(),
+        NodeContent::Scalar(_) => Vec::new(),
     }
 }
 
-fn config_of(check: &mut Fields) -> Option<&mut Fields> {
+fn config_block_of_check(check: &mut Fields) -> Option<&mut Fields> {
     blocks_in(field(check, "config")?).pop()
 }
 

@@ -1,6 +1,6 @@
 //! Reads blocks and attributes from a parsed file. Each error has a line number.
 
-use agent_compat::hcl::outline::{Content, Node};
+use agent_compat::hcl::outline::{Node, NodeContent};
 use agent_core::fleet::Labels;
 use serde_json::Value;
 
@@ -14,26 +14,29 @@ pub(super) fn error(line: usize, message: impl Into<String>) -> LineError {
     LineError { line, message: message.into() }
 }
 
-/// An object whose fields are taken one by one.
+/// An HCL or JSON object that is being decoded. The `take` methods remove each field that they read.
 pub(super) struct Block {
     pub(super) line: usize,
     pub(super) fields: Vec<(String, Node)>,
 }
 
 impl Block {
-    /// Opens an object, or a list of one object. Field names are not case-sensitive, as in the agent's configuration.
-    pub(super) fn open(node: Node, what: &str) -> Result<Block, LineError> {
-        let mut block = Block::open_verbatim(node, what)?;
+    /// Converts an object, or a list of one object, to a block. Field names are not case-sensitive, as in the agent's
+    /// configuration.
+    pub(super) fn from_node(node: Node, what: &str) -> Result<Block, LineError> {
+        let mut block = Block::from_node_keeping_case(node, what)?;
         block.fields.iter_mut().for_each(|(name, _)| name.make_ascii_lowercase());
         Ok(block)
     }
 
-    /// Opens an object whose field names are user data, and so keep their case.
-    fn open_verbatim(node: Node, what: &str) -> Result<Block, LineError> {
+    /// Converts an object to a block, and keeps the case of its field names. Used where the names are user data.
+    fn from_node_keeping_case(node: Node, what: &str) -> Result<Block, LineError> {
         match node.content {
-            Content::Object(fields) => Ok(Block { line: node.line, fields }),
-            Content::List(mut items) if items.len() == 1 => Block::open_verbatim(items.remove(0), what),
-            Content::List(_) | Content::Scalar(_) => Err(error(node.line, format!("{what} must be a block in braces"))),
+            NodeContent::Object(fields) => Ok(Block { line: node.line, fields }),
+            NodeContent::List(mut items) if items.len() == 1 => Block::from_node_keeping_case(items.remove(0), what),
+            NodeContent::List(_) | NodeContent::Scalar(_) => {
+                Err(error(node.line, format!("{what} must be a block in braces")))
+            }
         }
     }
 
@@ -47,13 +50,13 @@ impl Block {
 
     /// Takes the string field `name`, and returns its line number and value.
     pub(super) fn take_string(&mut self, name: &str) -> Result<Option<(usize, String)>, LineError> {
-        self.take(name)?.map(|node| Ok((node.line, text(name, node)?))).transpose()
+        self.take(name)?.map(|node| Ok((node.line, decode_string(name, node)?))).transpose()
     }
 
     pub(super) fn take_bool(&mut self, name: &str) -> Result<bool, LineError> {
         match self.take(name)? {
             None => Ok(false),
-            Some(Node { content: Content::Scalar(Value::Bool(flag)), .. }) => Ok(flag),
+            Some(Node { content: NodeContent::Scalar(Value::Bool(flag)), .. }) => Ok(flag),
             Some(node) => Err(error(node.line, format!("{name} must be true or false, without quotes"))),
         }
     }
@@ -61,8 +64,9 @@ impl Block {
     /// The entries of a map of strings, each with its line.
     pub(super) fn take_string_map(&mut self, name: &str) -> Result<Vec<(usize, String, String)>, LineError> {
         let Some(node) = self.take(name)? else { return Ok(Vec::new()) };
-        let entry = |(key, node): (String, Node)| Ok((node.line, key.clone(), text(&format!("{name}.{key}"), node)?));
-        Block::open_verbatim(node, name)?.fields.into_iter().map(entry).collect()
+        let entry =
+            |(key, node): (String, Node)| Ok((node.line, key.clone(), decode_string(&format!("{name}.{key}"), node)?));
+        Block::from_node_keeping_case(node, name)?.fields.into_iter().map(entry).collect()
     }
 
     pub(super) fn take_label_selector(&mut self, name: &str) -> Result<Labels, LineError> {
@@ -75,7 +79,7 @@ impl Block {
         Ok(selector)
     }
 
-    /// Rejects the fields that have not been taken.
+    /// Reports an unknown field if any field is left after the calls to the `take` methods.
     pub(super) fn reject_remaining_fields(self, known: &str) -> Result<(), LineError> {
         self.fields.first().map_or(Ok(()), |(name, node)| Err(unknown_field_error(name, node, known)))
     }
@@ -83,7 +87,7 @@ impl Block {
     /// Rejects an attribute that is set twice. The agent's parser would silently use the last value.
     pub(super) fn reject_repeated_attributes(&self) -> Result<(), LineError> {
         let mut seen = std::collections::BTreeMap::new();
-        for (name, node) in self.fields.iter().filter(|(_, node)| matches!(node.content, Content::Scalar(_))) {
+        for (name, node) in self.fields.iter().filter(|(_, node)| matches!(node.content, NodeContent::Scalar(_))) {
             if let Some(first) = seen.insert(name, node) {
                 return Err(repeated_attribute_error(name, first, node));
             }
@@ -91,9 +95,9 @@ impl Block {
         Ok(())
     }
 
-    /// The remaining fields, as the agent's parser would return them.
+    /// Returns the fields that no `take` method has removed, as the agent's configuration parser would return them.
     pub(super) fn remaining_fields_as_value(&self) -> Value {
-        Node { line: self.line, content: Content::Object(self.fields.clone()) }.into()
+        Node { line: self.line, content: NodeContent::Object(self.fields.clone()) }.into()
     }
 
     /// Adds a line number to an error message from one of the agent's decoders. Uses the line of the field that the
@@ -117,9 +121,9 @@ impl Block {
 
 fn fields_of(node: &Node) -> Vec<&(String, Node)> {
     match &node.content {
-        Content::Object(fields) => fields.iter().collect(),
-        Content::List(items) => items.iter().flat_map(fields_of).collect(),
-        Content::Scalar(_) => Vec::new(),
+        NodeContent::Object(fields) => fields.iter().collect(),
+        NodeContent::List(items) => items.iter().flat_map(fields_of).collect(),
+        NodeContent::Scalar(_) => Vec::new(),
     }
 }
 
@@ -136,9 +140,9 @@ fn repeated_attribute_error(name: &str, first: &Node, second: &Node) -> LineErro
 
 /// Returns the value of a string node. A number is not converted to a string, because `0600` or `1.10` would not keep
 /// its spelling.
-fn text(name: &str, node: Node) -> Result<String, LineError> {
+fn decode_string(name: &str, node: Node) -> Result<String, LineError> {
     match node.content {
-        Content::Scalar(Value::String(text)) => Ok(text),
+        NodeContent::Scalar(Value::String(text)) => Ok(text),
         _ => Err(error(node.line, format!("{name} must be a string in quotes"))),
     }
 }
@@ -150,8 +154,8 @@ pub(super) fn unknown_field_error(name: &str, node: &Node, known: &str) -> LineE
 /// The elements of a list, or else the node itself. JSON writes repeated blocks as a list.
 pub(super) fn list_elements(node: Node) -> Vec<Node> {
     match node.content {
-        Content::List(items) => items,
-        Content::Object(_) | Content::Scalar(_) => vec![node],
+        NodeContent::List(items) => items,
+        NodeContent::Object(_) | NodeContent::Scalar(_) => vec![node],
     }
 }
 
@@ -160,8 +164,8 @@ pub(super) fn labeled_blocks(node: Node, what: &str) -> Result<Vec<(String, Bloc
     let (line, mut blocks) = (node.line, Vec::new());
     let unnamed = || error(line, format!("the block needs a name, as in {what} \"NAME\" {{ ... }}"));
     for node in list_elements(node) {
-        for (name, body) in Block::open_verbatim(node, what)?.fields {
-            blocks.push((name, Block::open(body, what).map_err(|_| unnamed())?));
+        for (name, body) in Block::from_node_keeping_case(node, what)?.fields {
+            blocks.push((name, Block::from_node(body, what).map_err(|_| unnamed())?));
         }
     }
     Ok(blocks)

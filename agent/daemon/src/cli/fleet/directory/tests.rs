@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 
 use agent_core::digest::Digest;
 use agent_core::fleet::Labels;
-use agent_core::fleet::release::{Manifest, Part, SignedRelease};
+use agent_core::fleet::release::{Manifest, ReleasePart, SignedRelease};
 use agent_core::plugin::release::Release;
 use agent_core::plugin::signature::SigningKey;
 use agent_endpoints::fleet::content::check_revision;
@@ -18,7 +18,7 @@ use super::super::releases::tests::sample_manifest;
 use super::*;
 
 /// An empty component.
-const COMPONENT: &[u8] = b"\0asm\x0d\0\x01\0";
+const EMPTY_WASM_COMPONENT: &[u8] = b"\0asm\x0d\0\x01\0";
 
 fn temp_dir_with_files(files: &[(&str, &[u8])]) -> TempDir {
     let root = tempfile::tempdir().unwrap();
@@ -39,7 +39,7 @@ fn load(root: &TempDir) -> Directory {
     Directory::load(root.path()).unwrap_or_else(|errors| panic!("{:#?}", format_diagnostics(root, &errors)))
 }
 
-fn load_errors(root: &TempDir) -> Vec<String> {
+fn collect_load_errors(root: &TempDir) -> Vec<String> {
     format_diagnostics(root, &Directory::load(root.path()).err().unwrap_or_default())
 }
 
@@ -51,9 +51,9 @@ fn site_item_content(directory: &Directory, site: &str, kind: ItemKind, name: &s
 #[test]
 fn the_hub_accepts_a_fleet_directory_that_uses_every_block_type() {
     let key = SigningKey::from_seed(&[1; 32]).0;
-    let release = Release::new(Digest::of(COMPONENT), "p", "1", "").encode().unwrap();
+    let release = Release::new(Digest::of(EMPTY_WASM_COMPONENT), "p", "1", "").encode().unwrap();
     let [signature, release_signature] =
-        [COMPONENT, &release].map(|file| format_sig_file(&key.sign(&Digest::of(file))));
+        [EMPTY_WASM_COMPONENT, &release].map(|file| format_sig_file(&key.sign(&Digest::of(file))));
     let fleet = br#"
         assignment "all" {
           keys "c/" { source = "files/keys" values = { Name = "all" } }
@@ -68,7 +68,7 @@ fn the_hub_accepts_a_fleet_directory_that_uses_every_block_type() {
         ("sites/shop.json", br#"{"site": {"shop": {"keys": {"c/": {"values": {"Name": "shop"}}}}}}"#),
         ("files/keys/sub/app.json", b"\xff\r\n"),
         ("files/keys/.gitkeep", b""),
-        ("files/p.wasm", COMPONENT),
+        ("files/p.wasm", EMPTY_WASM_COMPONENT),
         ("files/p.wasm.sig", signature.as_bytes()),
         ("files/p.wasm.release", &release),
         ("files/p.wasm.release.sig", release_signature.as_bytes()),
@@ -133,11 +133,11 @@ fn every_invalid_block_is_reported_with_its_line() {
     ];
     let text = format!("assignment \"all\" {{\n{}\n}}", cases.map(|(block, _, _)| block).join("\n"));
     let signature = format_sig_file(&SigningKey::from_seed(&[1; 32]).0.sign(&Digest::of(b"other")));
-    let found = load_errors(&temp_dir_with_files(&[
+    let found = collect_load_errors(&temp_dir_with_files(&[
         ("fleet.hcl", text.as_bytes()),
         ("files/bad.tpl", b"\n{{ end }}"),
-        ("files/cut.wasm", &[COMPONENT, b"\0\x7f"].concat()),
-        ("files/p.wasm", COMPONENT),
+        ("files/cut.wasm", &[EMPTY_WASM_COMPONENT, b"\0\x7f"].concat()),
+        ("files/p.wasm", EMPTY_WASM_COMPONENT),
         ("files/p.wasm.sig", signature.as_bytes()),
     ]));
     assert_eq!(found.len(), cases.len(), "{found:#?}");
@@ -151,7 +151,7 @@ fn every_invalid_block_is_reported_with_its_line() {
 
 #[test]
 fn an_error_that_involves_two_files_names_both_locations() {
-    let found = load_errors(&temp_dir_with_files(&[
+    let found = collect_load_errors(&temp_dir_with_files(&[
         ("a.hcl", b"assignment \"a\" {\nkeys \"c/\" { values = { k = \"1\" } } }\nsite \"s\" {}"),
         (
             "b.json",
@@ -188,7 +188,7 @@ fn a_source_path_or_symlink_cannot_escape_the_fleet_directory() {
         let root =
             temp_dir_with_files(&[("fleet.hcl", text.as_bytes()), ("files/keys/a", b"1"), (".git/config", b"x")]);
         symlink(target, root.path().join("files/keys/link")).unwrap();
-        load_errors(&root).join("\n")
+        collect_load_errors(&root).join("\n")
     };
     for (source, target, expected) in [
         ("files/keys", secret.as_path(), "outside the fleet directory"),
@@ -249,8 +249,8 @@ fn placeholders_are_expanded_in_script_config_but_not_in_script_source() {
     let root = temp_dir_with_files(&[("fleet.hcl", fleet), ("a.js", script.as_bytes())]);
     let directory = load(&root);
     let stored = directory.content(&directory.revision.items().next().unwrap().content).unwrap();
-    let pattern = agent_core::fleet::desired::placeholder::Pattern::parse(ItemKind::Check, stored).unwrap();
-    let expanded = pattern.expand(SiteValues { name: "shop", labels: &Labels::new() }).unwrap();
+    let pattern = agent_core::fleet::desired::placeholder::PlaceholderText::parse(ItemKind::Check, stored).unwrap();
+    let expanded = pattern.expand(PlaceholderValues { name: "shop", labels: &Labels::new() }).unwrap();
     let definition: agent_core::fleet::desired::Definition = serde_json::from_slice(&expanded).unwrap();
     assert_eq!(definition.body["config"], json!({"name": "shop", "source": script}));
     let warnings = format_diagnostics(&root, &directory.warnings);
@@ -267,13 +267,13 @@ fn a_check_with_an_unusable_script_file_is_rejected() {
     ] {
         let fleet = format!("assignment \"all\" {{\n check {{ name = \"a\" interval = \"1s\" {fields} }} }}");
         let files = [("fleet.hcl", fleet.as_bytes()), ("a.js", b"passing()"), ("empty.js", b"\n")];
-        let errors = load_errors(&temp_dir_with_files(&files));
+        let errors = collect_load_errors(&temp_dir_with_files(&files));
         assert!(matches!(&errors[..], [it] if it.starts_with("fleet.hcl:2: ") && it.contains(expected)), "{errors:?}");
     }
 }
 
 #[test]
-fn the_policy_token_function_requires_the_quoted_name_of_a_defined_policy() {
+fn a_template_must_pass_a_valid_policy_name_to_the_policy_token_function() {
     for (action, expected) in [
         ("policyToken `pos`", None),
         ("policyToken `${label.role}`", None),
@@ -289,12 +289,13 @@ fn the_policy_token_function_requires_the_quoted_name_of_a_defined_policy() {
             }}
             assignment "all" {{ policy "pos" {{ rules = "operator = \"read\"" }} }}"#
         );
-        let errors = load_errors(&temp_dir_with_files(&[("fleet.hcl", fleet.as_bytes())])).concat();
+        let errors = collect_load_errors(&temp_dir_with_files(&[("fleet.hcl", fleet.as_bytes())])).concat();
         assert!(expected.map_or(errors.is_empty(), |part| errors.contains(part)), "{action}: {errors}");
     }
 }
 
-/// Writes a release with the files of `sample_manifest`, and returns its text.
+/// Writes the release directory `name`, with `manifest` signed by `keys` and the files that `sample_manifest` lists.
+/// Returns the content of its `release.json`.
 fn write_release(root: &TempDir, name: &str, manifest: &Manifest, keys: &[SigningKey]) -> String {
     let (directory, text) = (root.path().join(name), SignedRelease::sign(manifest, keys).unwrap());
     fs::create_dir_all(directory.join("files")).unwrap();
@@ -306,7 +307,7 @@ fn write_release(root: &TempDir, name: &str, manifest: &Manifest, keys: &[Signin
 }
 
 #[test]
-fn release_parts_are_stored_as_separate_keys_and_unassigned_releases_are_ignored() {
+fn the_agent_and_config_parts_of_a_release_are_stored_in_separate_kv_keys() {
     let fleet = br#"
         assignment "all" { release = "releases/0.8.1" }
         site "shop" { release = ["binary", "fragment/"] }"#;
@@ -318,7 +319,7 @@ fn release_parts_are_stored_as_separate_keys_and_unassigned_releases_are_ignored
 
     let directory = load(&root);
 
-    let texts = |site| Part::ALL.map(|part| site_item_content(&directory, site, ItemKind::Key, part.key()));
+    let texts = |site| ReleasePart::ALL.map(|part| site_item_content(&directory, site, ItemKind::Key, part.key()));
     assert_eq!(texts("other"), [both.as_bytes(), both.as_bytes()]);
     assert_eq!(texts("shop"), [binary.as_bytes(), fragment.as_bytes()]);
     assert_eq!(directory.release_files().len(), 3);
@@ -348,7 +349,7 @@ fn an_unsigned_altered_or_incomplete_release_is_an_error() {
         (r#"keys "c/" { source = "good" }"#, "belongs to a release"),
     ] {
         fs::write(root.path().join("fleet.hcl"), format!("assignment \"all\" {{ {field} }}")).unwrap();
-        let errors = load_errors(&root);
+        let errors = collect_load_errors(&root);
         assert!(errors.len() == 1 && errors[0].contains(expected), "{field}: {errors:?}");
     }
 }

@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Component, Path, PathBuf};
 
-use agent_compat::go::io_error;
+use agent_compat::go::format_io_error;
 use agent_compat::text;
 
 /// The maximum number of directory entries that one listing visits.
@@ -37,7 +37,7 @@ fn is_windows_metadata(name: &std::ffi::OsStr) -> bool {
 
 impl Tree {
     pub(super) fn open(path: &Path) -> Result<Tree, String> {
-        match path.canonicalize().map_err(|error| io_error(&error))? {
+        match path.canonicalize().map_err(|error| format_io_error(&error))? {
             canonical if canonical.is_dir() => Ok(Tree { given: path.to_owned(), canonical }),
             _ => Err("not a directory: specify the directory that contains the fleet's files".to_owned()),
         }
@@ -60,7 +60,7 @@ impl Tree {
         }
         let resolved = self.canonical.join(path).canonicalize().map_err(|error| {
             let hint = if path.contains('\\') { "; separate directories with /" } else { "" };
-            format!("{path}: {} (paths are relative to the root of the fleet directory{hint})", io_error(&error))
+            format!("{path}: {} (paths are relative to the root of the fleet directory{hint})", format_io_error(&error))
         })?;
         if resolved.strip_prefix(&self.canonical).map_err(|_| outside())?.iter().any(is_hidden) {
             return Err(format!("{path} leads to a hidden file or directory: use a name without a leading dot"));
@@ -78,7 +78,7 @@ impl Tree {
         let mut bytes = Vec::new();
         File::open(resolved)
             .and_then(|file| file.take(bytes_max + 1).read_to_end(&mut bytes))
-            .map_err(|error| format!("{path}: {}", io_error(&error)))?;
+            .map_err(|error| format!("{path}: {}", format_io_error(&error)))?;
         if bytes.len() as u64 > bytes_max {
             return Err(format!("{path} is larger than the limit of {bytes_max} bytes"));
         }
@@ -95,7 +95,7 @@ impl Tree {
         let (mut files, mut pending, mut visited) = (Vec::new(), vec![(String::new(), 0)], 0);
         while let Some((below, depth)) = pending.pop() {
             let path = Path::new(directory).join(&below).display().to_string();
-            let failed = |error| format!("{path}: {}", io_error(&error));
+            let failed = |error| format!("{path}: {}", format_io_error(&error));
             for entry in fs::read_dir(self.resolve(&path)?).map_err(failed)? {
                 let entry = entry.map_err(failed)?;
                 visited += 1;

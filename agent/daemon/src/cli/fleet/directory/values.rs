@@ -7,12 +7,13 @@ use serde_json::Value;
 
 use super::syntax::{Block, LineError, error};
 
-/// Decodes and validates the block.
-pub(super) fn read_value_rule(mut block: Block) -> Result<ValueRule, LineError> {
+/// Decodes and validates a `values` block.
+pub(super) fn decode_values_block(mut block: Block) -> Result<ValueRule, LineError> {
     let default = ValueRule::default();
     let rule = ValueRule {
-        checks: take_field(&mut block, "checks", patterns, RuleError::Patterns("checks"))?.unwrap_or_default(),
-        metrics: take_field(&mut block, "metrics", patterns, RuleError::Patterns("metrics"))?.unwrap_or_default(),
+        checks: take_field(&mut block, "checks", decode_patterns, RuleError::Patterns("checks"))?.unwrap_or_default(),
+        metrics: take_field(&mut block, "metrics", decode_patterns, RuleError::Patterns("metrics"))?
+            .unwrap_or_default(),
         interval_seconds: take_field(&mut block, "interval", decode_whole_seconds, RuleError::Interval)?
             .unwrap_or(default.interval_seconds),
         megabytes_per_month: take_field(&mut block, "megabytes_per_month", decode_whole_number, RuleError::Budget)?
@@ -20,7 +21,7 @@ pub(super) fn read_value_rule(mut block: Block) -> Result<ValueRule, LineError> 
     };
     let line = block.line;
     block.reject_remaining_fields("checks, metrics, interval or megabytes_per_month")?;
-    rule.check().map_err(|reason| error(line, reason.to_string()))?;
+    rule.validate().map_err(|reason| error(line, reason.to_string()))?;
     Ok(rule)
 }
 
@@ -37,8 +38,9 @@ fn take_field<T>(
     block.take(name)?.map(decode_node).transpose()
 }
 
-/// Decodes a list of patterns. An empty list is invalid, because it would select everything.
-fn patterns(value: Value) -> Option<Vec<String>> {
+/// Decodes the patterns of the `checks` or `metrics` field. Rejects `[]`, because it looks like "select nothing", while
+/// `ValueRule` treats an empty list as "select everything".
+fn decode_patterns(value: Value) -> Option<Vec<String>> {
     serde_json::from_value::<Vec<String>>(value).ok().filter(|patterns| !patterns.is_empty())
 }
 

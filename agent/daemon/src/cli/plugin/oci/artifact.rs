@@ -1,9 +1,13 @@
-//! The layout of a plugin in a registry: a CNCF Wasm OCI artifact, with the component as its only layer.
+//! The layout of a plugin in a registry. A plugin consists of up to two artifacts:
 //!
-//! Other tools reject a Wasm artifact with more than one layer, so the plugin's release is a second artifact. An
-//! annotation on the plugin's manifest holds the release's digest, so the plugin's digest also pins the release. Each
-//! layer has annotations for its signature and its file name. The release is attached to the plugin as an OCI referrer,
-//! so that other tools can find it.
+//! - The plugin itself: a CNCF Wasm OCI artifact, with the component as its only layer.
+//! - The release file, which holds precompiled builds of the plugin. It cannot be a second layer, because other tools
+//!   reject a Wasm artifact with several layers.
+//!
+//! The plugin's manifest has an annotation with the release's digest. Pinning the plugin by digest therefore also pins
+//! the release. Other tools find the release as an OCI referrer of the plugin.
+//!
+//! Each layer has annotations for its signature and its file name.
 
 use std::collections::BTreeMap;
 
@@ -15,25 +19,28 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use wasmparser::{Parser, Payload};
 
-use super::http::DOCUMENT_BYTES_MAX;
+use super::http::METADATA_BYTES_MAX;
 use super::referrers;
 use super::registry::{MANIFEST_TYPE, Registry, quote_for_terminal};
-use crate::cli::plugin::package::{Package, SignedFile, release_path};
+use crate::cli::plugin::package::{Package, SignedFile, release_file_path};
 
 /// The media types of an artifact with one layer.
-struct Layout {
+struct ArtifactMediaTypes {
     config: &'static str,
     layer: &'static str,
 }
 
-const WASM: Layout = Layout { config: "application/vnd.wasm.config.v0+json", layer: "application/wasm" };
-const RELEASE: Layout =
-    Layout { config: "application/vnd.lictor.release.config.v1+json", layer: "application/vnd.lictor.release.v1" };
+const WASM_MEDIA_TYPES: ArtifactMediaTypes =
+    ArtifactMediaTypes { config: "application/vnd.wasm.config.v0+json", layer: "application/wasm" };
+const RELEASE_MEDIA_TYPES: ArtifactMediaTypes = ArtifactMediaTypes {
+    config: "application/vnd.lictor.release.config.v1+json",
+    layer: "application/vnd.lictor.release.v1",
+};
 
 /// The layer annotation with the content of the `.sig` file.
 const SIGNATURE_ANNOTATION: &str = "lictor.plugin.signature";
 
-/// The manifest annotation with the digest of the release's manifest.
+/// The annotation that links a plugin's manifest to its release. The value is the digest of the release's OCI manifest.
 const RELEASE_ANNOTATION: &str = "lictor.plugin.release";
 
 /// The layer annotation with the name of the file that `oras pull` writes.
@@ -71,27 +78,28 @@ impl Descriptor {
 }
 
 /// The result of an upload.
-pub(super) struct Published {
+pub(super) struct PublishedArtifact {
     /// The digest of the plugin's manifest.
     pub(super) digest: Digest,
-    /// The error, if the release could not be made a referrer of the plugin. `plugin pull` works despite such an error.
+    /// The error, if the release could not be attached to the plugin as an OCI referrer. `plugin pull` works despite
+    /// such an error.
     pub(super) referrer_error: Option<String>,
 }
 
 /// The names that a component imports and exports.
 #[derive(Default, Serialize)]
-pub(super) struct Interfaces {
+pub(super) struct ComponentInterfaces {
     exports: Vec<String>,
     imports: Vec<String>,
 }
 
 /// Reads the interfaces of a plugin without compiling it.
-pub(super) fn read_component_interfaces(component: &[u8]) -> Result<Interfaces, String> {
+pub(super) fn read_component_interfaces(component: &[u8]) -> Result<ComponentInterfaces, String> {
     let invalid = |error| format!("the file is not a valid .wasm component: {error}");
     if !Parser::is_component(component) {
         return Err("the file is not a .wasm component".to_owned());
     }
-    let (mut found, mut depth) = (Interfaces::default(), 0);
+    let (mut found, mut depth) = (ComponentInterfaces::default(), 0);
     for payload in Parser::new(0).parse_all(component) {
         match payload.map_err(invalid)? {
             Payload::Version { .. } => depth += 1,
@@ -121,13 +129,14 @@ pub(super) async fn upload(
     tag: &str,
     name: &str,
     package: &Package,
-    interfaces: &Interfaces,
-) -> Result<Published, String> {
+    interfaces: &ComponentInterfaces,
+) -> Result<PublishedArtifact, String> {
     let (mut annotations, mut release) = (Annotations::new(), None);
     if let Some(file) = &package.release {
         // Give the release its own tag, which protects it from the registry's garbage collection.
-        let (tag, name) = (format!("sha256-{}.release", file.digest.hex()), release_path(name));
-        let manifest = upload_artifact(registry, &tag, &RELEASE, b"{}", (&name, file), Annotations::new()).await?;
+        let (tag, name) = (format!("sha256-{}.release", file.digest.hex()), release_file_path(name));
+        let manifest =
+            upload_artifact(registry, &tag, &RELEASE_MEDIA_TYPES, b"{}", (&name, file), Annotations::new()).await?;
         annotations.insert(RELEASE_ANNOTATION.to_owned(), manifest.digest.clone());
         release = Some(manifest);
     }
@@ -140,19 +149,21 @@ pub(super) async fn upload(
         "component": interfaces,
     });
     let config = config.to_string();
-    let plugin = upload_artifact(registry, tag, &WASM, config.as_bytes(), (name, &package.plugin), annotations).await?;
+    let plugin =
+        upload_artifact(registry, tag, &WASM_MEDIA_TYPES, config.as_bytes(), (name, &package.plugin), annotations)
+            .await?;
     let referrer_error = match &release {
-        Some(release) => referrers::attach(registry, &plugin, release, RELEASE.layer).await.err(),
+        Some(release) => referrers::attach_referrer(registry, &plugin, release, RELEASE_MEDIA_TYPES.layer).await.err(),
         None => None,
     };
-    Ok(Published { digest: Digest::parse(&plugin.digest).map_err(|error| error.to_string())?, referrer_error })
+    Ok(PublishedArtifact { digest: Digest::parse(&plugin.digest).map_err(|error| error.to_string())?, referrer_error })
 }
 
 /// Uploads one file as an artifact, and returns the descriptor of its manifest.
 async fn upload_artifact(
     registry: &mut Registry,
     tag: &str,
-    layout: &Layout,
+    layout: &ArtifactMediaTypes,
     config: &[u8],
     (name, file): (&str, &SignedFile),
     annotations: Annotations,
@@ -176,13 +187,17 @@ async fn upload_blob(registry: &mut Registry, media_type: &str, bytes: &[u8]) ->
 
 /// Downloads the package whose manifest has this digest, and verifies every manifest and blob.
 pub(super) async fn download(registry: &mut Registry, digest: &Digest) -> Result<Package, String> {
-    let (plugin, annotations) = download_artifact(registry, digest, &WASM).await?;
+    let (plugin, annotations) = download_artifact(registry, digest, &WASM_MEDIA_TYPES).await?;
     read_component_interfaces(&plugin.bytes)?;
     let Some(release_digest) = annotations.get(RELEASE_ANNOTATION) else {
         return Ok(Package { plugin, release: None });
     };
-    let release =
-        download_artifact(registry, &Digest::parse(release_digest).map_err(|error| error.to_string())?, &RELEASE).await;
+    let release = download_artifact(
+        registry,
+        &Digest::parse(release_digest).map_err(|error| error.to_string())?,
+        &RELEASE_MEDIA_TYPES,
+    )
+    .await;
     let (release, _) = release.map_err(|error| {
         format!(
             "{error}. If this registry is a mirror, also copy the plugin's precompiled variants, as `oras copy -r` does"
@@ -199,7 +214,7 @@ pub(super) async fn download(registry: &mut Registry, digest: &Digest) -> Result
 async fn download_artifact(
     registry: &mut Registry,
     digest: &Digest,
-    layout: &Layout,
+    layout: &ArtifactMediaTypes,
 ) -> Result<(SignedFile, Annotations), String> {
     let bytes = registry.download_manifest(&digest.to_string()).await?;
     if Digest::of(&bytes) != *digest {
@@ -221,11 +236,11 @@ async fn download_artifact(
             ));
         }
     };
-    download_blob(registry, &manifest.config, DOCUMENT_BYTES_MAX).await?;
+    download_blob(registry, &manifest.config, METADATA_BYTES_MAX).await?;
     let mut file = SignedFile::new(download_blob(registry, layer, COMPONENT_BYTES_MAX).await?, None);
     let signature = layer.annotations.get(SIGNATURE_ANNOTATION).map(|text| parse_sig_file(text));
     file.signature = signature.transpose().map_err(|error| error.to_string())?;
-    if file.signature.is_some_and(|signature| !signature.verifies(&file.digest)) {
+    if file.signature.is_some_and(|signature| !signature.is_valid_for(&file.digest)) {
         return Err(format!("the signature of {} in the artifact is invalid: publish the plugin again", file.digest));
     }
     Ok((file, manifest.annotations))

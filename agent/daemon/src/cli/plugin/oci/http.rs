@@ -25,7 +25,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The size limit of a response that is not a blob, in bytes.
-pub(super) const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
+pub(super) const METADATA_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) struct Request {
     pub(super) method: Method,
@@ -37,7 +37,7 @@ pub(super) struct Request {
 
 impl Request {
     pub(super) fn new(method: Method, url: Url) -> Request {
-        Request { method, url, header: None, body: Bytes::new(), response_bytes_max: DOCUMENT_BYTES_MAX }
+        Request { method, url, header: None, body: Bytes::new(), response_bytes_max: METADATA_BYTES_MAX }
     }
 }
 
@@ -152,7 +152,7 @@ impl RegistryHttpClient {
         }
         let message = head.body(Full::new(request.body.clone())).map_err(|error| format!("invalid URL: {error}"))?;
         let (head, mut incoming) = sender.send_request(message).await.map_err(failed)?.into_parts();
-        let limit = if head.status.is_success() { request.response_bytes_max } else { DOCUMENT_BYTES_MAX };
+        let limit = if head.status.is_success() { request.response_bytes_max } else { METADATA_BYTES_MAX };
         let mut body = Vec::new();
         while let Some(frame) = incoming.frame().await {
             body.extend_from_slice(&frame.map_err(failed)?.into_data().unwrap_or_default());

@@ -16,8 +16,8 @@ use agent_core::plugin::oci::Reference;
 use agent_wasm::COMPONENT_BYTES_MAX;
 
 use super::package::{KEY_FLAG, Package, SIG_FLAG, TARGET_FLAG};
-use super::{block_on, read, single_argument};
-use artifact::Published;
+use super::{block_on, read_bounded_file, single_argument};
+use artifact::PublishedArtifact;
 use registry::{Credentials, Options, Registry};
 
 const CA_FILE_FLAG: FlagSpec =
@@ -59,15 +59,15 @@ pub fn publish(run: &mut Invocation) -> Result<(), Failure> {
         return Err(Failure::new("the reference must have a tag and no digest, such as ghcr.io/acme/redis:1.0.0"));
     };
     let options = registry_options_from_flags(run, "pull,push")?;
-    let bytes = read(&path, COMPONENT_BYTES_MAX)?;
+    let bytes = read_bounded_file(&path, COMPONENT_BYTES_MAX)?;
     let interfaces = artifact::read_component_interfaces(&bytes)
         .map_err(|reason| Failure::new(format!("could not publish {path}: {reason}")))?;
-    let (package, _) = Package::prepare(run, &path, bytes)?;
+    let (package, _) = Package::read_or_build(run, &path, bytes)?;
     let name = Path::new(&path).file_name().unwrap_or_default().to_string_lossy();
     let published = block_on(async {
         artifact::upload(&mut Registry::new(&reference, options).await?, tag, &name, &package, &interfaces).await
     });
-    let Published { digest, referrer_error } =
+    let PublishedArtifact { digest, referrer_error } =
         published.map_err(|error| Failure::new(format!("Error publishing {reference}: {error}")))?;
     if let Some(error) = referrer_error {
         run.eprint_line(&format!("Warning: `oras copy -r` will not copy the precompiled variants: {error}"));
@@ -108,9 +108,11 @@ fn registry_options_from_flags(run: &Invocation, actions: &'static str) -> Resul
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let username = run.flags.last("username").map(str::to_owned).or_else(|| variable("LICTOR_REGISTRY_USERNAME"));
     let password = match run.flags.last("password-file") {
-        Some(path) => {
-            Some(String::from_utf8_lossy(&read(path, PASSWORD_BYTES_MAX)?).trim_end_matches(['\r', '\n']).into())
-        }
+        Some(path) => Some(
+            String::from_utf8_lossy(&read_bounded_file(path, PASSWORD_BYTES_MAX)?)
+                .trim_end_matches(['\r', '\n'])
+                .into(),
+        ),
         None => variable("LICTOR_REGISTRY_PASSWORD"),
     };
     let credentials = match (username, password) {

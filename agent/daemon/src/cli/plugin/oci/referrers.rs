@@ -1,8 +1,11 @@
-//! Makes one artifact a referrer of another, so that tools such as `oras copy -r` copy both.
+//! Links a plugin's release file to the plugin in a registry, so that tools such as `oras copy -r` copy both.
 //!
-//! An OCI referrer contains the digest of its subject. The release cannot contain the plugin's digest, because the
-//! plugin's manifest already contains the release's digest. The referrer is therefore a separate index that has the
-//! plugin as its subject and lists the release.
+//! These tools follow OCI referrers. A referrer is a manifest that points to another manifest, by naming its digest in
+//! the `subject` field.
+//!
+//! The release's manifest cannot be the referrer itself. The plugin's manifest already contains the release's digest,
+//! and two manifests cannot contain each other's digests. This module therefore uploads a third manifest, an OCI index,
+//! which lists the release and has the plugin as its `subject`.
 
 use serde_json::{Value, json};
 
@@ -10,7 +13,7 @@ use super::artifact::Descriptor;
 use super::registry::{INDEX_TYPE, Registry};
 
 /// Attaches `artifact` to `subject`. Both manifests must be in the registry.
-pub(super) async fn attach(
+pub(super) async fn attach_referrer(
     registry: &mut Registry,
     subject: &Descriptor,
     artifact: &Descriptor,

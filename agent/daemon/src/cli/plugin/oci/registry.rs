@@ -3,7 +3,7 @@
 //! Credentials go only to the registry and to the token service that the registry itself names.
 
 use agent_core::digest::Digest;
-use agent_core::plugin::oci::{Challenge, Reference, token_scopes};
+use agent_core::plugin::oci::{AuthChallenge, Reference, token_scopes};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -110,8 +110,10 @@ impl Registry {
         Ok(Some(self.require_success(response, "download the list of referrers")?.body))
     }
 
-    /// Uploads a manifest or an index under a tag or under its digest. Returns `true` if the registry has processed the
-    /// `subject` field, which means that the registry has recorded the upload as a referrer.
+    /// Uploads a manifest or an index under a tag or under its digest.
+    ///
+    /// Returns `true` if the registry has recorded the upload as an OCI referrer. The registry reports this with the
+    /// `OCI-Subject` header, after it has processed the manifest's `subject` field.
     pub(super) async fn put_manifest(
         &mut self,
         reference: &str,
@@ -128,7 +130,8 @@ impl Registry {
         Ok(Request::new(method, self.base.join(path).map_err(|error| format!("invalid registry URL: {error}"))?))
     }
 
-    /// Sends a request. If the registry itself demands authentication, authenticates and repeats the request once.
+    /// Sends a request. If the registry responds with 401, authenticates and repeats the request once. A 401 from
+    /// another origin, such as a redirect target, is returned unchanged.
     async fn send(&mut self, request: &Request) -> Result<Response, String> {
         let registry = self.base.origin();
         let is_registry = request.url.origin() == registry;
@@ -137,12 +140,12 @@ impl Registry {
             return Ok(response);
         }
         let mut headers = response.headers.get_all(WWW_AUTHENTICATE).into_iter();
-        self.authorization = match headers.find_map(|header| Challenge::parse(header.to_str().ok()?)) {
-            Some(Challenge::Bearer { realm, service, scopes }) => {
+        self.authorization = match headers.find_map(|header| AuthChallenge::parse(header.to_str().ok()?)) {
+            Some(AuthChallenge::Bearer { realm, service, scopes }) => {
                 Some(self.fetch_bearer_token(&realm, service.as_deref(), &scopes).await?)
             }
-            Some(Challenge::Basic) if self.basic.is_some() => self.basic.clone(),
-            Some(Challenge::Basic) | None => return Ok(response),
+            Some(AuthChallenge::Basic) if self.basic.is_some() => self.basic.clone(),
+            Some(AuthChallenge::Basic) | None => return Ok(response),
         };
         self.http.send(request, self.authorization.as_ref()).await
     }

@@ -8,9 +8,9 @@ use agent_api::definition::{DecodeError, Fields, Source};
 use agent_wasm::{CheckOutcome, DirectoryGrant};
 use serde_json::{Map, Value};
 
-use super::catalog::DeclaredCatalog;
-use super::http::DeclaredResponse;
-use super::sockets::Exchange;
+use super::catalog::MockCatalog;
+use super::http::MockResponse;
+use super::sockets::MockExchange;
 
 /// The maximum value of `runs`.
 const RUNS_MAX: u32 = 100;
@@ -19,7 +19,7 @@ const RUNS_MAX: u32 = 100;
 /// error of 32-bit floats.
 const METRIC_RELATIVE_TOLERANCE: f64 = 1e-6;
 
-const KEYS: &[&str] =
+const TEST_BLOCK_KEYS: &[&str] =
     &["kind", "config", "runs", "http", "tcp", "udp", "directories", "template", "instance", "keys", "expect"];
 
 /// A result whose error is a message for the test's author.
@@ -33,12 +33,12 @@ pub(super) struct Case {
     pub(super) config: Value,
     /// How many times the plugin runs. Only the last run is compared with `expect`.
     pub(super) runs: u32,
-    pub(super) http: Vec<DeclaredResponse>,
-    pub(super) tcp: Vec<Exchange>,
-    pub(super) udp: Vec<Exchange>,
+    pub(super) http: Vec<MockResponse>,
+    pub(super) tcp: Vec<MockExchange>,
+    pub(super) udp: Vec<MockExchange>,
     pub(super) directories: Vec<DirectoryGrant>,
     pub(super) template: String,
-    pub(super) catalog: DeclaredCatalog,
+    pub(super) catalog: MockCatalog,
     pub(super) expect: Expectation,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Expectation {
 /// Parses a file of tests. Relative paths start at `directory`, which must be absolute.
 pub(super) fn parse_file(text: &str, directory: &Path) -> ParseResult<Vec<Case>> {
     let document = Value::Object(agent_compat::hcl::parse_keeping_repeated_keys(text)?);
-    let blocks = open(&document, &["test"])?.list("test", "block")?;
+    let blocks = parse_block_fields(&document, &["test"])?.list("test", "block")?;
     let mut cases = Vec::new();
     for (name, block) in blocks.iter().filter_map(Value::as_object).flatten() {
         cases.push(Case::parse(name, block, directory).map_err(|error| format!("test {name:?}: {error}"))?);
@@ -64,8 +64,8 @@ pub(super) fn parse_file(text: &str, directory: &Path) -> ParseResult<Vec<Case>>
     Ok(cases)
 }
 
-/// Opens a block that may contain only the `known` keys.
-pub(super) fn open<'a>(block: &'a Value, known: &[&str]) -> ParseResult<Fields<'a>> {
+/// Returns the fields of `block`. Fails if it has a key that is not in `known`.
+pub(super) fn parse_block_fields<'a>(block: &'a Value, known: &[&str]) -> ParseResult<Fields<'a>> {
     Fields::open(block, known, Source::File, "block").map_err(|error| match error {
         DecodeError::UnknownKey(key) => format!("unknown key {key}; valid keys are {}", known.join(", ")).into(),
         other => other.into(),
@@ -83,13 +83,13 @@ pub(super) fn parse_blocks<T>(
 }
 
 /// Reads a string that must not be empty.
-pub(super) fn required(fields: &Fields<'_>, key: &str) -> ParseResult<String> {
+pub(super) fn required_string(fields: &Fields<'_>, key: &str) -> ParseResult<String> {
     Some(fields.string(key)?).filter(|text| !text.is_empty()).ok_or_else(|| format!("{key} is missing").into())
 }
 
 impl Case {
     fn parse(name: &str, block: &Value, directory: &Path) -> ParseResult<Case> {
-        let fields = open(block, KEYS)?;
+        let fields = parse_block_fields(block, TEST_BLOCK_KEYS)?;
         let runs = if fields.get("runs").is_some() { fields.count("runs")? } else { 1 };
         if !(1..=RUNS_MAX).contains(&runs) {
             return Err(format!("runs must be 1 to {RUNS_MAX}").into());
@@ -103,12 +103,12 @@ impl Case {
             kind: fields.string("kind")?,
             config: config.into(),
             runs,
-            http: parse_blocks(&fields, "http", DeclaredResponse::parse)?,
-            tcp: parse_blocks(&fields, "tcp", Exchange::parse)?,
-            udp: parse_blocks(&fields, "udp", Exchange::parse)?,
+            http: parse_blocks(&fields, "http", MockResponse::parse)?,
+            tcp: parse_blocks(&fields, "tcp", MockExchange::parse)?,
+            udp: parse_blocks(&fields, "udp", MockExchange::parse)?,
             directories: fields.string_map("directories")?.into_iter().map(mount).collect(),
             template: fields.string("template")?,
-            catalog: DeclaredCatalog::parse(&fields)?,
+            catalog: MockCatalog::parse(&fields)?,
             expect: expect.map_err(|error| format!("expect: {error}"))?,
         })
     }
@@ -116,7 +116,7 @@ impl Case {
 
 impl Expectation {
     fn parse(block: &Value) -> ParseResult<Expectation> {
-        let fields = open(block, &["status", "output", "metrics"])?;
+        let fields = parse_block_fields(block, &["status", "output", "metrics"])?;
         let status = fields.string("status")?;
         if !["passing", "warning", "critical"].contains(&status.as_str()) {
             return Err("status must be \"passing\", \"warning\" or \"critical\"".into());

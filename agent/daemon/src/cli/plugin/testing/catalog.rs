@@ -7,31 +7,31 @@ use agent_api::definition::Fields;
 use agent_wasm::catalog::{Catalog, CatalogFuture, Entry, Health, Instance, Node};
 use serde_json::Value;
 
-use super::case::{ParseResult, open, parse_blocks, required};
-use super::{DATACENTER, NODE};
+use super::case::{ParseResult, parse_block_fields, parse_blocks, required_string};
+use super::{DATACENTER_NAME, NODE_NAME};
 
-/// The declared data. Every datacenter has the same data.
+/// The service instances and KV entries that a `test` block declares. Every datacenter has the same data.
 #[derive(Clone)]
-pub(super) struct DeclaredCatalog {
+pub(super) struct MockCatalog {
     instances: Vec<Instance>,
     keys: BTreeMap<String, String>,
 }
 
-impl DeclaredCatalog {
+impl MockCatalog {
     /// Reads the catalog from the fields of a `test` block.
-    pub(super) fn parse(test: &Fields<'_>) -> ParseResult<DeclaredCatalog> {
+    pub(super) fn parse(test: &Fields<'_>) -> ParseResult<MockCatalog> {
         let mut instances = parse_blocks(test, "instance", parse_instance)?;
         instances.sort_by(|a, b| (&a.node.name, &a.id).cmp(&(&b.node.name, &b.id)));
-        Ok(DeclaredCatalog { instances, keys: test.string_map("keys")? })
+        Ok(MockCatalog { instances, keys: test.string_map("keys")? })
     }
 }
 
 fn parse_instance(block: &Value) -> ParseResult<Instance> {
-    let fields = open(block, &["service", "id", "node", "address", "port", "tags", "meta", "status"])?;
+    let fields = parse_block_fields(block, &["service", "id", "node", "address", "port", "tags", "meta", "status"])?;
     let string_or = |key: &str, default: &str| {
         fields.string(key).map(|text| if text.is_empty() { default.to_owned() } else { text })
     };
-    let (service, address) = (required(&fields, "service")?, string_or("address", "127.0.0.1")?);
+    let (service, address) = (required_string(&fields, "service")?, string_or("address", "127.0.0.1")?);
     let health = match string_or("status", "passing")?.as_str() {
         "passing" => Health::Passing,
         "warning" => Health::Warning,
@@ -39,11 +39,11 @@ fn parse_instance(block: &Value) -> ParseResult<Instance> {
         "maintenance" => Health::Maintenance,
         _ => return Err("status must be \"passing\", \"warning\", \"critical\" or \"maintenance\"".into()),
     };
-    let name = string_or("node", NODE)?;
+    let name = string_or("node", NODE_NAME)?;
     Ok(Instance {
         id: string_or("id", &service)?,
         service,
-        node: Node { name, address: address.clone(), datacenter: DATACENTER.to_owned(), meta: Vec::new() },
+        node: Node { name, address: address.clone(), datacenter: DATACENTER_NAME.to_owned(), meta: Vec::new() },
         address,
         port: u16::try_from(fields.integer("port")?).map_err(|_| "port must be 0 to 65535")?,
         tags: fields.strings("tags")?,
@@ -53,7 +53,7 @@ fn parse_instance(block: &Value) -> ParseResult<Instance> {
     })
 }
 
-fn ready<'a, T: Send + 'a>(value: T) -> CatalogFuture<'a, T> {
+fn ready_future<'a, T: Send + 'a>(value: T) -> CatalogFuture<'a, T> {
     Box::pin(std::future::ready(Ok(value)))
 }
 
@@ -61,7 +61,7 @@ fn entry((key, value): (&String, &String)) -> Entry {
     Entry { key: key.clone(), value: value.clone().into_bytes(), flags: 0 }
 }
 
-impl Catalog for DeclaredCatalog {
+impl Catalog for MockCatalog {
     fn instances<'a>(
         &'a self,
         service: &'a str,
@@ -74,7 +74,7 @@ impl Catalog for DeclaredCatalog {
                 && (tag.is_empty() || instance.tags.iter().any(|own| own == tag))
                 && (!passing || instance.health == Health::Passing)
         };
-        ready(self.instances.iter().filter(is_selected).cloned().collect())
+        ready_future(self.instances.iter().filter(is_selected).cloned().collect())
     }
 
     fn services<'a>(&'a self, _: &'a str) -> CatalogFuture<'a, Vec<(String, Vec<String>)>> {
@@ -82,20 +82,20 @@ impl Catalog for DeclaredCatalog {
         for instance in &self.instances {
             services.entry(instance.service.clone()).or_default().extend(instance.tags.iter().cloned());
         }
-        ready(services.into_iter().map(|(name, tags)| (name, tags.into_iter().collect())).collect())
+        ready_future(services.into_iter().map(|(name, tags)| (name, tags.into_iter().collect())).collect())
     }
 
     fn nodes<'a>(&'a self, _: &'a str) -> CatalogFuture<'a, Vec<Node>> {
         let mut nodes: Vec<Node> = self.instances.iter().map(|instance| instance.node.clone()).collect();
         nodes.dedup_by(|a, b| a.name == b.name);
-        ready(nodes)
+        ready_future(nodes)
     }
 
     fn key<'a>(&'a self, path: &'a str, _: &'a str) -> CatalogFuture<'a, Option<Entry>> {
-        ready(self.keys.get_key_value(path).map(entry))
+        ready_future(self.keys.get_key_value(path).map(entry))
     }
 
     fn tree<'a>(&'a self, prefix: &'a str, _: &'a str) -> CatalogFuture<'a, Vec<Entry>> {
-        ready(self.keys.iter().filter(|(key, _)| key.starts_with(prefix)).map(entry).collect())
+        ready_future(self.keys.iter().filter(|(key, _)| key.starts_with(prefix)).map(entry).collect())
     }
 }

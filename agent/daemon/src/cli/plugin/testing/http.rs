@@ -9,14 +9,14 @@ use hyper::{Request, Response, StatusCode};
 use serde_json::Value;
 use url::Url;
 
-use super::case::{ParseResult, open, required};
+use super::case::{ParseResult, parse_block_fields, required_string};
 
 /// The maximum number of unexpected requests that are reported per test.
 const UNEXPECTED_REQUESTS_MAX: usize = 8;
 
 /// An `http` block: a request and its response.
 #[derive(Clone)]
-pub(super) struct DeclaredResponse {
+pub(super) struct MockResponse {
     /// The request's method; empty for any method.
     method: String,
     url: Url,
@@ -27,10 +27,11 @@ pub(super) struct DeclaredResponse {
     is_used: bool,
 }
 
-impl DeclaredResponse {
-    pub(super) fn parse(block: &Value) -> ParseResult<DeclaredResponse> {
-        let fields = open(block, &["url", "method", "request", "status", "headers", "body", "refuse"])?;
-        let url = Url::parse(&required(&fields, "url")?).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+impl MockResponse {
+    pub(super) fn parse(block: &Value) -> ParseResult<MockResponse> {
+        let fields = parse_block_fields(block, &["url", "method", "request", "status", "headers", "body", "refuse"])?;
+        let url =
+            Url::parse(&required_string(&fields, "url")?).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
         let mut response = Response::new(Bytes::from(fields.string("body")?));
         if fields.get("status").is_some() {
             let status = u16::try_from(fields.integer("status")?).ok().and_then(|code| StatusCode::from_u16(code).ok());
@@ -41,7 +42,7 @@ impl DeclaredResponse {
             let (name, value) = header.ok_or_else(|| format!("the header {name:?} is malformed"))?;
             response.headers_mut().append(name, value);
         }
-        Ok(DeclaredResponse {
+        Ok(MockResponse {
             method: fields.string("method")?.to_ascii_uppercase(),
             url: url.ok_or("url must start with http:// or https://")?,
             request: fields.string("request")?,
@@ -59,29 +60,29 @@ impl DeclaredResponse {
 
 /// Answers requests with the responses of the current test.
 #[derive(Default)]
-pub(super) struct HttpServers(Mutex<State>);
+pub(super) struct HttpServers(Mutex<HttpMockState>);
 
 #[derive(Default)]
-struct State {
-    declared: Vec<DeclaredResponse>,
+struct HttpMockState {
+    declared: Vec<MockResponse>,
     unexpected: Vec<String>,
 }
 
 impl HttpServers {
-    pub(super) fn start_test(&self, declared: &[DeclaredResponse]) {
-        *self.state() = State { declared: declared.to_vec(), unexpected: Vec::new() };
+    pub(super) fn start_test(&self, declared: &[MockResponse]) {
+        *self.state() = HttpMockState { declared: declared.to_vec(), unexpected: Vec::new() };
     }
 
     /// Returns an error message for each request that matched no `http` block, and for each `http` block that was never
     /// used.
     pub(super) fn finish_test(&self) -> Vec<String> {
-        let State { declared, unexpected } = std::mem::take(&mut *self.state());
+        let HttpMockState { declared, unexpected } = std::mem::take(&mut *self.state());
         let unused = declared.into_iter().filter(|response| !response.is_used);
         let unused = unused.map(|response| format!("No request matched the http block for {}.", response.url));
         unexpected.into_iter().chain(unused).collect()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, HttpMockState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -90,7 +91,7 @@ impl HttpResponder for HttpServers {
     /// Responds with the first unused `http` block that matches the request. Once all matching blocks have been used,
     /// repeats the last one.
     fn respond(&self, request: &Request<Bytes>) -> Option<Response<Bytes>> {
-        let State { declared, unexpected } = &mut *self.state();
+        let HttpMockState { declared, unexpected } = &mut *self.state();
         let matching = declared.iter_mut().filter(|response| response.matches(request));
         let Some(chosen) = matching.reduce(|earlier, later| if earlier.is_used { later } else { earlier }) else {
             if unexpected.len() < UNEXPECTED_REQUESTS_MAX {
@@ -112,7 +113,7 @@ mod tests {
 
     fn servers(blocks: &[Value]) -> HttpServers {
         let servers = HttpServers::default();
-        servers.start_test(&blocks.iter().map(|block| DeclaredResponse::parse(block).unwrap()).collect::<Vec<_>>());
+        servers.start_test(&blocks.iter().map(|block| MockResponse::parse(block).unwrap()).collect::<Vec<_>>());
         servers
     }
 

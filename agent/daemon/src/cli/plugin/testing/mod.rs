@@ -19,26 +19,26 @@ use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 use agent_core::plugin::notification::Notification;
 use agent_wasm::{
-    CheckOutcome, FailureKind, File, Grants, Limits, Lookup, LookupFuture, Plugin, RenderRequest, RunReport, Status,
-    World,
+    CheckOutcome, FailureKind, File, Grants, Limits, LookupFuture, NameResolver, Plugin, RenderRequest, RunReport,
+    Status, WitWorld,
 };
 use tokio::task::LocalSet;
 
-use super::run::{self, CPU_FLAG, INPUT_FILE_BYTES_MAX, MEMORY_FLAG, PLUGIN_DIR_FLAG, WALL_FLAG};
-use super::watch::{self, Inputs};
+use super::run::{self, CPU_FLAG, INPUT_FILE_BYTES_MAX, MEMORY_FLAG, PLUGIN_DIR_FLAG, WALL_TIME_FLAG};
+use super::watch::{self, WatchedInputs};
 use case::Case;
 use http::HttpServers;
-use sockets::Peers;
+use sockets::MockPeers;
 
 /// The flags of `plugin test`.
-pub const FLAGS: &[FlagSpec] = &[MEMORY_FLAG, CPU_FLAG, WALL_FLAG, PLUGIN_DIR_FLAG, watch::FLAG];
+pub const FLAGS: &[FlagSpec] = &[MEMORY_FLAG, CPU_FLAG, WALL_TIME_FLAG, PLUGIN_DIR_FLAG, watch::FLAG];
 
 /// The test file that is used if the command line names no file.
 const DEFAULT_FILE: &str = "tests.hcl";
 
-/// The datacenter name and node name that a test passes to notifiers and renderers.
-const DATACENTER: &str = "dc1";
-const NODE: &str = "example-node";
+/// The datacenter name that a test passes to notifiers and renderers. `NODE_NAME` is the node name that it passes.
+const DATACENTER_NAME: &str = "dc1";
+const NODE_NAME: &str = "example-node";
 
 /// The time of the sample notification, in milliseconds since 1970. It is fixed, so that requests are repeatable.
 const NOTIFICATION_TIME_MS: u64 = 1_700_000_000_000;
@@ -53,23 +53,23 @@ pub fn test(call: &mut Invocation) -> Result<(), Failure> {
         [plugin] => (plugin.clone(), vec![DEFAULT_FILE.to_owned()]),
         [plugin, files @ ..] => (plugin.clone(), files.to_vec()),
     };
-    let mut runner = Runner { http: Arc::default(), limits: run::limits_from_flags(call)?, started: 0 };
+    let mut runner = Runner { http: Arc::default(), limits: run::limits_from_flags(call)?, tests_started: 0 };
     watch::run_or_watch(call, |call, inputs| runner.run_files(call, inputs, &plugin, &files))
 }
 
 struct Runner {
     http: Arc<HttpServers>,
     limits: Limits,
-    /// The number of tests that have started. Each test uses the current count as the key of its saved plugin state, so
-    /// that no two tests share state.
-    started: u64,
+    /// The number of tests started so far. The count also serves as each test's unique key for plugin state, so that no
+    /// two tests share state.
+    tests_started: u64,
 }
 
 impl Runner {
     fn run_files(
         &mut self,
         call: &mut Invocation,
-        inputs: &mut Inputs,
+        inputs: &mut WatchedInputs,
         path: &str,
         files: &[String],
     ) -> Result<(), Failure> {
@@ -80,7 +80,8 @@ impl Runner {
             cases.extend(read_cases(file)?);
         }
         cases.iter().for_each(|case| inputs.watch_script(&case.config, &case.directories));
-        let plugin = inputs.load_plugin(super::read_file_or_bundled(call, path)?, |component| self.load(component));
+        let plugin =
+            inputs.load_plugin(super::read_file_or_bundled_plugin(call, path)?, |component| self.load(component));
         let plugin = plugin.map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
         let mut failed = 0;
         for case in &cases {
@@ -96,36 +97,36 @@ impl Runner {
 
     fn load(&self, component: Vec<u8>) -> Result<Plugin, String> {
         super::block_on(async {
-            let host = super::start_host(Arc::new(NoLookup)).await?;
+            let host = super::start_host(Arc::new(EmptyResolver)).await?;
             host.set_http_responder(self.http.clone());
-            host.load_trusted(component).await.map_err(|error| error.to_string())
+            host.load_trusted_file(component).await.map_err(|error| error.to_string())
         })
     }
 
     /// Runs one test, and returns what went wrong. An error means that the test could not start.
     async fn run_case(&mut self, plugin: &Plugin, case: &Case) -> Result<Vec<String>, String> {
-        let world = if case.kind.is_empty() { plugin.world() } else { run::parse_kind("kind", &case.kind)? };
+        let world = if case.kind.is_empty() { plugin.world() } else { run::parse_plugin_kind("kind", &case.kind)? };
         let schema = plugin.description().schema.check(&case.config);
         schema.map_err(|violations| format!("config: {}", violations.messages.join("\n        ")))?;
-        let peers = Peers::start(&case.tcp, &case.udp).await;
-        let peers = peers.map_err(|error| format!("could not listen on loopback: {}", go::io_error(&error)))?;
+        let peers = MockPeers::start(&case.tcp, &case.udp).await;
+        let peers = peers.map_err(|error| format!("could not listen on loopback: {}", go::format_io_error(&error)))?;
         let (network, directories) = (peers.grants(), case.directories.clone());
         self.http.start_test(&case.http);
-        self.started += 1;
+        self.tests_started += 1;
         let attempt = ConfiguredPlugin {
             plugin,
             case,
             grants: Grants { network, directories, state: true, ..Grants::default() },
             limits: &self.limits,
-            subject: self.started.to_string(),
-            config: peers.to_local(&case.config.to_string()),
+            subject: self.tests_started.to_string(),
+            config: peers.substitute_loopback_addresses(&case.config.to_string()),
         };
         for _ in 1..case.runs {
             attempt.run(world).await?;
         }
         let (mut outcome, denied) = attempt.run(world).await?;
         outcome.output = peers.restore_declared_addresses(&outcome.output);
-        let unfinished = peers.finish().await;
+        let unfinished = peers.finish_test().await;
         let mut problems = [case.expect.differences(&outcome), self.http.finish_test(), unfinished].concat();
         problems
             .extend(denied.iter().map(|clause| format!("The plugin {}.", peers.restore_declared_addresses(clause))));
@@ -148,24 +149,31 @@ struct ConfiguredPlugin<'a> {
 
 impl ConfiguredPlugin<'_> {
     /// Runs the plugin once. Returns the result as a check outcome, and the operations that were denied during the run.
-    async fn run(&self, world: World) -> Result<(CheckOutcome, Vec<String>), String> {
+    async fn run(&self, world: WitWorld) -> Result<(CheckOutcome, Vec<String>), String> {
         let ConfiguredPlugin { plugin, case, grants, limits, subject, config } = self;
         match world {
-            World::HealthCheck => to_outcome(plugin.check(grants, limits, subject, config).await, |outcome| outcome),
-            World::Notifier => {
-                let sample = Notification::sample(DATACENTER, NODE, NOTIFICATION_TIME_MS);
-                let ran = plugin.notify(grants, limits, subject, config, &sample).await;
-                to_outcome(ran, |_| text_outcome(Status::Passing, String::new()))
+            WitWorld::HealthCheck => {
+                to_check_outcome(plugin.check(grants, limits, subject, config).await, |outcome| outcome)
             }
-            World::Discoverer => to_outcome(plugin.discover(grants, limits, subject, config).await, |services| {
-                let lines: Vec<String> = services.into_iter().map(run::format_service).collect();
-                text_outcome(Status::Passing, lines.join("\n"))
-            }),
-            World::TemplateRenderer => {
+            WitWorld::Notifier => {
+                let sample = Notification::sample(DATACENTER_NAME, NODE_NAME, NOTIFICATION_TIME_MS);
+                let ran = plugin.notify(grants, limits, subject, config, &sample).await;
+                to_check_outcome(ran, |_| outcome_without_metrics(Status::Passing, String::new()))
+            }
+            WitWorld::Discoverer => {
+                to_check_outcome(plugin.discover(grants, limits, subject, config).await, |services| {
+                    let lines: Vec<String> = services.into_iter().map(run::format_service).collect();
+                    outcome_without_metrics(Status::Passing, lines.join("\n"))
+                })
+            }
+            WitWorld::TemplateRenderer => {
                 let (config, template) = (config.clone(), case.template.clone());
-                let request = RenderRequest { config, template, node: NODE.into(), datacenter: DATACENTER.into() };
+                let request =
+                    RenderRequest { config, template, node: NODE_NAME.into(), datacenter: DATACENTER_NAME.into() };
                 let ran = plugin.render(grants, limits, subject, request, Arc::new(case.catalog.clone())).await;
-                to_outcome(ran, |files| text_outcome(Status::Passing, files.iter().map(format_file).collect()))
+                to_check_outcome(ran, |files| {
+                    outcome_without_metrics(Status::Passing, files.iter().map(format_file).collect())
+                })
             }
         }
     }
@@ -173,20 +181,20 @@ impl ConfiguredPlugin<'_> {
 
 /// Converts a run's result to a check outcome. An error that the plugin itself reports becomes a critical outcome. A
 /// crash or an exceeded limit is returned as `Err`, so that the test fails even if it expects a critical outcome.
-fn to_outcome<T>(
+fn to_check_outcome<T>(
     ran: RunReport<Result<T, agent_wasm::Failure>>,
     convert: impl FnOnce(T) -> CheckOutcome,
 ) -> Result<(CheckOutcome, Vec<String>), String> {
     match ran.result {
         Ok(value) => Ok((convert(value), ran.denied)),
         Err(failure) if matches!(failure.kind, FailureKind::Reported(..) | FailureKind::Renderer(_)) => {
-            Ok((text_outcome(Status::Critical, failure.kind.to_string()), ran.denied))
+            Ok((outcome_without_metrics(Status::Critical, failure.kind.to_string()), ran.denied))
         }
         Err(failure) => Err(failure.to_string()),
     }
 }
 
-fn text_outcome(status: Status, output: String) -> CheckOutcome {
+fn outcome_without_metrics(status: Status, output: String) -> CheckOutcome {
     CheckOutcome { status, output, metrics: Vec::new(), metric_errors: Vec::new() }
 }
 
@@ -196,7 +204,7 @@ fn format_file(file: &File) -> String {
 }
 
 fn read_cases(file: &str) -> Result<Vec<Case>, Failure> {
-    let bytes = super::read(file, INPUT_FILE_BYTES_MAX)?;
+    let bytes = super::read_bounded_file(file, INPUT_FILE_BYTES_MAX)?;
     let parse = || -> case::ParseResult<Vec<Case>> {
         let path = std::path::absolute(file)?;
         case::parse_file(&agent_compat::text::decode(&bytes)?, path.parent().unwrap_or(Path::new("/")))
@@ -204,16 +212,16 @@ fn read_cases(file: &str) -> Result<Vec<Case>, Failure> {
     parse().map_err(|error| Failure::new(format!("{file}: {error}")))
 }
 
-/// Quotes the start of a request for a message.
+/// Returns the start of a request as a quoted string, for use in an error message.
 fn excerpt(bytes: &[u8]) -> String {
     let ellipsis = if bytes.len() > EXCERPT_BYTES_MAX { "..." } else { "" };
     format!("\"{}\"{ellipsis}", bytes[..bytes.len().min(EXCERPT_BYTES_MAX)].escape_ascii())
 }
 
 /// A resolver that knows no names, so that a test sends no DNS query.
-struct NoLookup;
+struct EmptyResolver;
 
-impl Lookup for NoLookup {
+impl NameResolver for EmptyResolver {
     fn lookup(&self, _: &str) -> LookupFuture {
         Box::pin(std::future::ready(Err(io::Error::other("host names do not resolve in a test"))))
     }

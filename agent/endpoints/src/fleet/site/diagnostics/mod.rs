@@ -10,9 +10,11 @@ mod queue;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use agent_core::fleet::diagnostics::{NODES_MAX, NodeDiagnostics, Query, RESPONSE_BYTES_MAX, Subject};
-use agent_core::fleet::wire::RuleSet;
-use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS};
+use agent_core::fleet::diagnostics::{
+    DiagnosticsKind, DiagnosticsQuery, NodeDiagnostics, QUERIED_NODES_MAX, RESPONSE_BYTES_MAX,
+};
+use agent_core::fleet::wire::AclRuleSet;
+use agent_core::level::{LEVEL_TAG, Level, SAFE_ROLLOUTS_LEVEL};
 use agent_core::state::catalog::SERF_HEALTH;
 use agent_core::state::tables::fold_case;
 use agent_gossip::{Member, Status};
@@ -21,7 +23,7 @@ use agent_http::message::{ApiError, Request, Response};
 use futures_util::future::join_all;
 use hyper::StatusCode;
 
-pub use queue::Diagnostics;
+pub use queue::DiagnosticsState;
 
 use super::node_values::is_server_too_old_for_node_values;
 use crate::{Api, ServerApi};
@@ -33,7 +35,7 @@ pub(super) const ENDPOINTS: [&str; 2] = ["logs", "doctor"];
 /// reach these endpoints.
 pub(super) const SITE_PATH_PREFIX: &str = "/v1/internal/site/diagnostics/";
 
-const DEFAULT_MAX_AGE: &str = "1h";
+const DEFAULT_LOG_MAX_AGE: &str = "1h";
 
 /// Why a node's diagnostics are missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,37 +56,37 @@ enum NodeError {
 
 /// Serves a request that the hub forwarded to this site's leader. The caller's permissions apply even if ACLs are
 /// disabled at the site.
-pub(super) async fn collect(api: &Arc<ServerApi>, request: &mut Request) -> Result<Response, ApiError> {
-    let authorizer = crate::identify::resolve_authorizer(api, request.authorizer.token()).await?;
+pub(super) async fn collect_diagnostics(api: &Arc<ServerApi>, request: &mut Request) -> Result<Response, ApiError> {
+    let authorizer = crate::token_resolution::resolve_authorizer(api, request.authorizer.token()).await?;
     request.authorizer = authorizer;
     let request = &*request;
-    let caller = request.authorizer.resolved_permissions().ok_or_else(ApiError::denied)?;
-    let limits: Vec<RuleSet> = caller.rights.limits().iter().map(RuleSet::from).collect();
-    let (subject, nodes) = (parse_subject(request)?, select_nodes(api, request)?);
+    let caller = request.authorizer.resolved_token().ok_or_else(ApiError::denied)?;
+    let limits: Vec<AclRuleSet> = caller.rights.intersection_parts().iter().map(AclRuleSet::from).collect();
+    let (subject, nodes) = (parse_diagnostics_kind(request)?, select_nodes(api, request)?);
     let Ok(_slot) = api.diagnostics.requests.try_acquire() else {
         let message = "the site is already serving several diagnostic requests: retry later";
         return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, message));
     };
     let (mut queries, bytes_max) = (Vec::new(), RESPONSE_BYTES_MAX / nodes.len());
     for (name, member) in nodes {
-        let query = Query { id: api.env.random.u64(), subject, limits: limits.clone(), bytes_max };
+        let query = DiagnosticsQuery { id: api.env.random.u64(), subject, limits: limits.clone(), bytes_max };
         queries.push(diagnose_node(api, request, name, member, query));
     }
     Ok(Response::json(request, false, &join_all(queries).await))
 }
 
-fn parse_subject(request: &Request) -> Result<Subject, ApiError> {
+fn parse_diagnostics_kind(request: &Request) -> Result<DiagnosticsKind, ApiError> {
     match request.path.strip_prefix(SITE_PATH_PREFIX) {
-        Some("doctor") => Ok(Subject::Doctor),
-        Some("logs") => agent_compat::duration::parse_ms(request.parameter("max-age").unwrap_or(DEFAULT_MAX_AGE))
-            .map(|age_ms_max| Subject::Logs { age_ms_max })
+        Some("doctor") => Ok(DiagnosticsKind::Doctor),
+        Some("logs") => agent_compat::duration::parse_ms(request.parameter("max-age").unwrap_or(DEFAULT_LOG_MAX_AGE))
+            .map(|age_ms_max| DiagnosticsKind::Logs { age_ms_max })
             .map_err(|error| ApiError::bad_request(format!("invalid max-age: {error}"))),
         _ => Err(ApiError::not_found("the site's version of lictor does not offer these diagnostics")),
     }
 }
 
-/// Returns the selected nodes that are visible to the caller, each with its gossip member, if any. The list is never
-/// empty.
+/// Returns the node that `?node=` names, or else all of the site's nodes that are visible to the caller. Each node
+/// comes with its gossip member, if any. The list is never empty.
 fn select_nodes(api: &ServerApi, request: &Request) -> Result<Vec<(String, Option<Member>)>, ApiError> {
     let (state, roster) = (api.store.snapshot(), api.gossip.roster());
     // Start with the agents in the catalog, because after a restart the gossip member list lacks the agents that have
@@ -111,8 +113,10 @@ fn select_nodes(api: &ServerApi, request: &Request) -> Result<Vec<(String, Optio
     if !nodes.values().any(|(name, _)| may_read(Resource::Agent(name.as_str()))) {
         return Err(ApiError::denied());
     }
-    if nodes.len() > NODES_MAX {
-        return Err(ApiError::bad_request(format!("the site has more than {NODES_MAX} nodes: select one node")));
+    if nodes.len() > QUERIED_NODES_MAX {
+        return Err(ApiError::bad_request(format!(
+            "the site has more than {QUERIED_NODES_MAX} nodes: select one node"
+        )));
     }
     Ok(nodes.into_values().collect())
 }
@@ -122,7 +126,7 @@ async fn diagnose_node(
     request: &Request,
     name: String,
     member: Option<Member>,
-    query: Query,
+    query: DiagnosticsQuery,
 ) -> NodeDiagnostics {
     if !request.authorizer.allows(Access::Read, Resource::Agent(&name)) {
         return NodeDiagnostics { node: name, ..NodeDiagnostics::from_error(NodeError::Denied) };
@@ -130,7 +134,7 @@ async fn diagnose_node(
     let bytes_max = query.bytes_max;
     // Query even a failed member, because the problem may be only with its gossip.
     let reply = match name == api.identity.node_name {
-        true => Ok(Box::pin(node::answer(&Api::Server(Arc::clone(api)), query)).await),
+        true => Ok(Box::pin(node::answer_query(&Api::Server(Arc::clone(api)), query)).await),
         false => api.diagnostics.query_node(&name, query).await,
     };
     let reply =
@@ -146,6 +150,6 @@ fn explain_missing_reply(api: &ServerApi, member: Option<&Member>, error: NodeEr
     let Some(member) = member.filter(|member| member.status != Status::Failed) else { return NodeError::Failed };
     let level = member.profile.tags.get(LEVEL_TAG).and_then(|text| text.parse::<Level>().ok());
     let is_too_old =
-        level < Some(SAFE_ROLLOUTS) || api.gossip.roster().members.iter().any(is_server_too_old_for_node_values);
+        level < Some(SAFE_ROLLOUTS_LEVEL) || api.gossip.roster().members.iter().any(is_server_too_old_for_node_values);
     if is_too_old { NodeError::TooOld } else { error }
 }

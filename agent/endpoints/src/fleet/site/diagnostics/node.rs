@@ -1,5 +1,5 @@
-//! A node that sets `fleet.allow_diagnostics` keeps a request open to receive diagnostic queries from its leader. This
-//! module sends and serves that request, and answers the queries.
+//! Long polling for diagnostic queries. A node that sets `fleet.allow_diagnostics` keeps a poll request open at its
+//! leader, which responds with the next query. This module contains both the node's side and the server's side.
 //!
 //! A node authenticates in the same way as for its status requests, so it receives only its own queries and can reply
 //! only for itself.
@@ -7,12 +7,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::acl::TokenUse;
+use agent_cluster::acl::TokenPurpose;
 use agent_cluster::client::RetryPolicy;
-use agent_cluster::rpc::{CatalogRequestHead, Lane, RequestHead};
+use agent_cluster::rpc::{CatalogRequestHead, RequestHead, TrafficLane};
 use agent_core::backoff::{Backoff, with_jitter};
 use agent_core::ca::identity::Principal;
-use agent_core::fleet::diagnostics::{NodeDiagnostics, Query, RESPONSE_BYTES_MAX, Subject};
+use agent_core::fleet::diagnostics::{DiagnosticsKind, DiagnosticsQuery, NodeDiagnostics, RESPONSE_BYTES_MAX};
 use agent_core::fleet::trailer::{decode, encode};
 use agent_core::fleet::wire::Caller;
 use agent_http::message::authorize::{Access, Authorizer, Resource};
@@ -25,16 +25,17 @@ use crate::fleet::site::node_status::{StatusError, authorize_node};
 use crate::fleet::site::node_values::is_server_too_old_for_node_values;
 use crate::{Api, ServerApi};
 
-/// The size limit for the payload of a request, in bytes. The payload is either empty or contains a query's ID and the
-/// reply to that query as JSON.
-const PAYLOAD_BYTES_MAX: usize = RESPONSE_BYTES_MAX + 64;
+/// The size limit for the payload of a node's poll request, in bytes. A node uses the payload to reply to the previous
+/// query, so the payload is either empty or contains that query's ID and the reply as JSON.
+const POLL_PAYLOAD_BYTES_MAX: usize = RESPONSE_BYTES_MAX + 64;
 
 /// The time after which a node replaces its open request, whose connection may have died unnoticed.
-const REQUEST_LIFETIME: Duration = Duration::from_secs(600);
+const POLL_REQUEST_LIFETIME: Duration = Duration::from_secs(600);
 
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
+const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 
-/// A [`Query`] as JSON, or an empty vector if the node should send its request to a new leader.
+/// The response to a node's poll request. On success, the bytes are the next [`DiagnosticsQuery`] as JSON. They are
+/// empty if the leader has changed and the node should poll again.
 type PollResult = Result<Vec<u8>, StatusError>;
 
 /// Answers the leader's queries while `fleet.allow_diagnostics` is set. Runs until the future is dropped.
@@ -51,15 +52,15 @@ pub async fn run(api: Arc<Api>) {
 }
 
 async fn answer_queries(api: &Api) {
-    let (mut reply, mut backoff) = (Bytes::new(), BACKOFF);
+    let (mut reply, mut backoff) = (Bytes::new(), POLL_BACKOFF);
     loop {
-        let request = Box::pin(poll(api, std::mem::take(&mut reply)));
-        let Ok(response) = timeout(REQUEST_LIFETIME, request).await else { continue };
-        match response.and_then(|bytes| decode::<Query>(&bytes).map_err(|_| StatusError::Malformed)) {
+        let request = Box::pin(poll_for_next_query(api, std::mem::take(&mut reply)));
+        let Ok(response) = timeout(POLL_REQUEST_LIFETIME, request).await else { continue };
+        match response.and_then(|bytes| decode::<DiagnosticsQuery>(&bytes).map_err(|_| StatusError::Malformed)) {
             Ok(Some(query)) => {
                 let id = query.id;
-                let diagnostics = Box::pin(answer(api, query)).await;
-                (reply, backoff) = (Bytes::from(encode(&(id, diagnostics))), BACKOFF);
+                let diagnostics = Box::pin(answer_query(api, query)).await;
+                (reply, backoff) = (Bytes::from(encode(&(id, diagnostics))), POLL_BACKOFF);
                 continue;
             }
             Ok(None) => backoff.reset(),
@@ -69,20 +70,25 @@ async fn answer_queries(api: &Api) {
     }
 }
 
-/// Returns this node's diagnostics, if its configuration and the caller's permissions allow that.
-pub(super) async fn answer(api: &Api, Query { subject, limits, bytes_max, .. }: Query) -> NodeDiagnostics {
+/// Returns this node's diagnostics. The result holds an error instead if `fleet.allow_diagnostics` is off or the caller
+/// lacks `agent:read`.
+pub(super) async fn answer_query(
+    api: &Api,
+    DiagnosticsQuery { subject, limits, bytes_max, .. }: DiagnosticsQuery,
+) -> NodeDiagnostics {
     let is_allowed = *api.diagnostics.is_allowed.borrow();
     if !is_allowed {
         return NodeDiagnostics::from_error(NodeError::NotAllowed);
     }
     let mut authorizer = Authorizer::new(String::new());
-    authorizer.restrict_to_permissions(Ok(Some(Arc::new(Caller { limits, ..Caller::default() }.resolve(0)))));
+    authorizer
+        .restrict_to_permissions(Ok(Some(Arc::new(Caller { limits, ..Caller::default() }.into_resolved_token(0)))));
     if !authorizer.allows(Access::Read, Resource::Agent(&api.identity.node_name)) {
         return NodeDiagnostics::from_error(NodeError::Denied);
     }
     let mut diagnostics = match subject {
-        Subject::Logs { age_ms_max } => crash_log::read(age_ms_max),
-        Subject::Doctor => match crate::agent::doctor::run_checks(api, &authorizer, false).await {
+        DiagnosticsKind::Logs { age_ms_max } => crash_log::recent_diagnostics(age_ms_max),
+        DiagnosticsKind::Doctor => match crate::agent::doctor::run_checks(api, &authorizer, false).await {
             Ok(report) => NodeDiagnostics { problems: report.problems, skipped: report.skipped, ..Default::default() },
             Err(error) => NodeDiagnostics::from_error(error),
         },
@@ -91,22 +97,23 @@ pub(super) async fn answer(api: &Api, Query { subject, limits, bytes_max, .. }: 
     diagnostics
 }
 
-/// Sends the reply to the previous query, if any, and waits for the next query.
-async fn poll(api: &Api, reply: Bytes) -> PollResult {
+/// Sends `reply`, this node's reply to the leader's previous query, and waits for the leader's next query. `reply` is
+/// empty if there is nothing to reply to.
+async fn poll_for_next_query(api: &Api, reply: Bytes) -> PollResult {
     let mut roster = api.gossip.roster();
     while roster.members.iter().any(is_server_too_old_for_node_values) {
-        roster = api.gossip.roster_changed(roster.version).await;
+        roster = api.gossip.wait_for_roster_change(roster.version).await;
     }
     drop(roster);
-    let (node, token) = (&api.identity.node_name, api.access.token(TokenUse::Agent));
+    let (node, token) = (&api.identity.node_name, api.access.token(TokenPurpose::Agent));
     let servers = match api {
         Api::Server(server) => return long_poll_at_leader(server, node, &token, reply, false).await,
         Api::Client(client) => &client.servers,
     };
     let head =
         RequestHead::CatalogAs(&token, CatalogRequestHead::Diagnostics { node: node.clone(), is_forwarded: false });
-    let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
-    let call = |to| servers.pool.call_unary(to, Lane::Requests, &head, reply.clone());
+    let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, per_server_timeout: None };
+    let call = |to| servers.pool.call_unary(to, TrafficLane::Requests, &head, reply.clone());
     decode_response(servers.call_with_retries(retry_policy, call).await)
 }
 
@@ -115,21 +122,24 @@ fn decode_response<E>(response: Result<Bytes, E>) -> PollResult {
         .map_err(|_| StatusError::Malformed)?
 }
 
-/// Serves another agent's request. `who` is the identity in that agent's certificate, if it has a certificate.
-pub(crate) async fn receive(
+/// Serves another agent's poll for diagnostic queries. `who` is the identity in that agent's certificate, if it has a
+/// certificate.
+pub(crate) async fn handle_diagnostics_poll(
     api: &ServerApi,
     (who, token): (Option<&Principal>, &str),
     (node, is_forwarded): (&str, bool),
     payload: Bytes,
 ) -> PollResult {
     authorize_node(api, (who, token), node).await?;
-    if payload.len() > PAYLOAD_BYTES_MAX {
+    if payload.len() > POLL_PAYLOAD_BYTES_MAX {
         return Err(StatusError::Malformed);
     }
     long_poll_at_leader(api, node, token, payload, is_forwarded).await
 }
 
-/// Passes a node's request to the leader. Returns when there is a query for the node, or when the leader changes.
+/// Handles the poll request of `node`. If this server is not the leader, it forwards the request to the leader.
+///
+/// Returns when the leader has a diagnostic query for that node, or when the leader changes.
 async fn long_poll_at_leader(
     api: &ServerApi,
     node: &str,
@@ -151,7 +161,7 @@ async fn long_poll_at_leader(
             token,
             CatalogRequestHead::Diagnostics { node: node.to_owned(), is_forwarded: true },
         );
-        decode_response(api.servers.call_unary(leader.address, Lane::Requests, &head, payload).await)
+        decode_response(api.servers.call_unary(leader.address, TrafficLane::Requests, &head, payload).await)
     };
     tokio::select! {
         biased;

@@ -1,8 +1,10 @@
-//! The queries that a site's leader holds for its nodes, and this node's permission to answer such queries.
+//! The queue of diagnostic queries at a site's leader. A query stays in the queue until its node replies.
+//!
+//! On every node, this module also stores the current value of `fleet.allow_diagnostics`.
 
 use std::time::Duration;
 
-use agent_core::fleet::diagnostics::{NodeDiagnostics, Query};
+use agent_core::fleet::diagnostics::{DiagnosticsQuery, NodeDiagnostics};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::timeout;
@@ -10,20 +12,24 @@ use tokio::time::timeout;
 use super::NodeError;
 
 /// The maximum number of concurrent requests from hubs.
-const REQUESTS_MAX: usize = 4;
+const CONCURRENT_HUB_REQUESTS_MAX: usize = 4;
 
-/// How long a query waits for a node that has no open request.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the leader waits for a node to pick up a diagnostic query. Nodes get their queries by long polling.
+const QUERY_PICKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The additional time to wait for the node's reply. `doctor` needs 3 s if a server is down, and the hub waits 10 s in
-/// total.
+/// How much longer the leader waits after `QUERY_PICKUP_TIMEOUT`, if the node has picked up a query but not replied
+/// yet.
+///
+/// `doctor` takes 3 s if a server is down, so this must be longer than that. The two timeouts together must be shorter
+/// than the hub's timeout of 10 s.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An agent's state for `lictor site logs` and `lictor site doctor`.
-pub struct Diagnostics {
+pub struct DiagnosticsState {
     /// The setting `fleet.allow_diagnostics`.
     pub(super) is_allowed: watch::Sender<bool>,
-    /// Each request from a hub holds one permit. This limit also bounds the length of `pending`.
+    /// Limits the concurrent requests from hubs to `CONCURRENT_HUB_REQUESTS_MAX`, which also bounds the length of
+    /// `pending`.
     pub(super) requests: Semaphore,
     /// The queries without a reply, oldest first.
     pending: Mutex<Vec<PendingQuery>>,
@@ -32,17 +38,17 @@ pub struct Diagnostics {
 
 struct PendingQuery {
     node: String,
-    query: Query,
+    query: DiagnosticsQuery,
     is_delivered: bool,
     reply: oneshot::Sender<NodeDiagnostics>,
 }
 
-impl Diagnostics {
+impl DiagnosticsState {
     /// Creates an agent's diagnostics state. `is_allowed` is the initial value of `fleet.allow_diagnostics`.
-    pub fn new(is_allowed: bool) -> Diagnostics {
-        Diagnostics {
+    pub fn new(is_allowed: bool) -> DiagnosticsState {
+        DiagnosticsState {
             is_allowed: watch::Sender::new(is_allowed),
-            requests: Semaphore::new(REQUESTS_MAX),
+            requests: Semaphore::new(CONCURRENT_HUB_REQUESTS_MAX),
             pending: Mutex::default(),
             added: watch::Sender::new(()),
         }
@@ -54,11 +60,11 @@ impl Diagnostics {
     }
 
     /// Offers a query to a node, and waits for the reply.
-    pub(super) async fn query_node(&self, node: &str, query: Query) -> Result<NodeDiagnostics, NodeError> {
+    pub(super) async fn query_node(&self, node: &str, query: DiagnosticsQuery) -> Result<NodeDiagnostics, NodeError> {
         let (reply, mut rx) = oneshot::channel();
         self.lock_pending().push(PendingQuery { node: node.to_owned(), query, is_delivered: false, reply });
         self.added.send_replace(());
-        if let Ok(Ok(reply)) = timeout(DELIVERY_TIMEOUT, &mut rx).await {
+        if let Ok(Ok(reply)) = timeout(QUERY_PICKUP_TIMEOUT, &mut rx).await {
             return Ok(reply);
         }
         // Keep waiting if any query was delivered to the node, because the node may be busy with another caller's
@@ -73,10 +79,10 @@ impl Diagnostics {
 
     /// Waits until there is a query for `node`, and returns the query. The query stays pending until the node replies,
     /// because the node's connection may be dead, in which case the query must be delivered again.
-    pub(super) async fn next_query(&self, node: &str) -> Query {
+    pub(super) async fn next_query(&self, node: &str) -> DiagnosticsQuery {
         let mut added = self.added.subscribe();
         loop {
-            if let Some(query) = self.deliver(node) {
+            if let Some(query) = self.deliver_next_query(node) {
                 return query;
             }
             // Ignore the result: `changed` cannot fail, because the sender lives as long as `self`.
@@ -93,7 +99,7 @@ impl Diagnostics {
         }
     }
 
-    fn deliver(&self, node: &str) -> Option<Query> {
+    fn deliver_next_query(&self, node: &str) -> Option<DiagnosticsQuery> {
         let mut queries = self.lock_pending();
         let pending = queries.iter_mut().find(|pending| pending.node == node)?;
         pending.is_delivered = true;
@@ -110,14 +116,14 @@ impl Diagnostics {
 
 #[cfg(test)]
 mod tests {
-    use agent_core::fleet::diagnostics::Subject;
+    use agent_core::fleet::diagnostics::DiagnosticsKind;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_queried_node_can_reply() {
-        let leader = &Diagnostics::new(false);
-        let query = Query { id: 7, subject: Subject::Doctor, limits: Vec::new(), bytes_max: 0 };
+    async fn only_the_queried_node_can_reply_to_a_diagnostic_query() {
+        let leader = &DiagnosticsState::new(false);
+        let query = DiagnosticsQuery { id: 7, subject: DiagnosticsKind::Doctor, limits: Vec::new(), bytes_max: 0 };
         assert_eq!(leader.query_node("till", query.clone()).await, Err(NodeError::NotListening));
         for (sender, expected) in [("other", Err(NodeError::TimedOut)), ("till", Ok(NodeDiagnostics::default()))] {
             let reply = async {

@@ -1,43 +1,50 @@
-//! The site's end of a forwarded connection: applies the server's own configuration, and connects to the target.
+//! The site's end of a forwarded connection: checks that this server's own configuration allows the hub's request, and
+//! connects to the target.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_cluster::wan::fleet::forward::{ForwardSlot, write_reply};
+use agent_cluster::wan::fleet::forward::{PortForwardSlot, write_reply};
 use agent_core::fleet::forward::{ForwardRequest, Refusal};
 use agent_runtime::dial::is_local;
 use agent_runtime::env::Stream;
 use tokio::time::timeout;
 
 use crate::ServerApi;
-use crate::audit::forward::{ForwardRecord, ForwardSide};
+use crate::audit::forward::{AuditedPortForward, ConnectionSide};
 
 /// The connect timeout for each address of the target.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Serves a hub's request until the connection ends, or until a configuration reload forbids the connection.
-pub(crate) async fn serve_hub(api: Arc<ServerApi>, hub: String, request: ForwardRequest, mut remote: Box<dyn Stream>) {
-    let record = ForwardRecord::new(&api, ForwardSide::AtSite { hub: &hub }, &request);
+/// Serves a hub's request to forward a port. Relays data until the forwarded connection ends, or until a configuration
+/// reload forbids that connection.
+pub(crate) async fn forward_port_for_hub(
+    api: Arc<ServerApi>,
+    hub: String,
+    request: ForwardRequest,
+    mut remote: Box<dyn Stream>,
+) {
+    let record = AuditedPortForward::new(&api, ConnectionSide::AtSite { hub: &hub }, &request);
     let (target, slot) = match connect(&api, &hub, &request).await {
         Ok(connected) => connected,
         Err(refusal) => {
-            record.refuse(refusal);
+            record.record_refusal(refusal);
             return write_reply(&mut remote, Err(refusal)).await;
         }
     };
     write_reply(&mut remote, Ok(())).await;
     let revoked = async {
-        let mut policy = api.fleet.forward_policy();
+        let mut policy = api.fleet.watch_forward_policy();
         // Ignore the result. An error means that the agent is stopping, which also ends the connection.
-        drop(policy.wait_for(|policy| !policy.lists(&request.target) || !is_managed_by(&api, &hub)).await);
+        drop(policy.wait_for(|policy| !policy.lists_target(&request.target) || !is_managed_by(&api, &hub)).await);
     };
-    record.relay(slot, remote, target, revoked).await;
+    record.relay_and_audit(slot, remote, target, revoked).await;
 }
 
 fn is_managed_by(api: &ServerApi, hub: &str) -> bool {
-    api.fleet.desired_state_hub().as_deref() == Some(hub)
+    api.fleet.managing_hub().as_deref() == Some(hub)
 }
 
 /// Authorizes a request, and returns the addresses of its target.
@@ -46,16 +53,16 @@ fn authorize(api: &ServerApi, hub: &str, request: &ForwardRequest) -> Result<Vec
     if !is_managed_by(api, hub) {
         return Err(Refusal::OtherHub);
     }
-    let policy = api.fleet.forward_policy().borrow().clone();
-    policy.resolve(&request.target, &api.identity.node_name, &api.gossip.roster().members, is_local)
+    let policy = api.fleet.watch_forward_policy().borrow().clone();
+    policy.resolve_target(&request.target, &api.identity.node_name, &api.gossip.roster().members, is_local)
 }
 
 async fn connect(
     api: &ServerApi,
     hub: &str,
     request: &ForwardRequest,
-) -> Result<(Box<dyn Stream>, ForwardSlot), Refusal> {
-    let (addresses, slot) = (authorize(api, hub, request)?, api.fleet.admit_forward()?);
+) -> Result<(Box<dyn Stream>, PortForwardSlot), Refusal> {
+    let (addresses, slot) = (authorize(api, hub, request)?, api.fleet.admit_port_forward()?);
     let mut refusal = Refusal::Unreachable;
     for address in addresses {
         match timeout(CONNECT_TIMEOUT, api.env.network.connect(address)).await {

@@ -18,7 +18,7 @@ use agent_cluster::rpc::CallError;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::{PortForwardRequest, TunnelTarget};
 use agent_cluster::wan::fleet::forward::read_reply;
-use agent_core::fleet::forward::{Refusal, TIME_LIMIT_DEFAULT, Target, UPGRADE_PROTOCOL, parse_time_limit};
+use agent_core::fleet::forward::{CONNECTION_TIME_LIMIT_DEFAULT, Refusal, Target, UPGRADE_PROTOCOL, parse_time_limit};
 use agent_http::message::request::UpgradeHandler;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::env::{BoxFuture, Stream};
@@ -26,27 +26,27 @@ use hyper::StatusCode;
 use tokio::io::copy_bidirectional;
 use tokio::time::{Instant, timeout};
 
-use self::at_hub::Session;
+use self::at_hub::ForwardSession;
 use crate::routes::{Route, route};
 use crate::{Api, ClientApi};
 
-pub(crate) const ROUTES: &[Route] = &[route!(here PUT "/v1/sites/forward/" => forward)];
+pub(crate) const ROUTES: &[Route] = &[route!(here PUT "/v1/sites/forward/" => forward_port)];
 
-async fn forward(api: &Api, request: &Request) -> Result<Response, ApiError> {
+async fn forward_port(api: &Api, request: &Request) -> Result<Response, ApiError> {
     let Some(upgrade) = &request.upgrade else {
         return Err(ApiError::bad_request("the request needs an Upgrade header: use `lictor site forward`"));
     };
-    let (order, token) = (decode_order(request)?, request.authorizer.token());
+    let (order, token) = (decode_forward_request(request)?, request.authorizer.token());
     let handler: UpgradeHandler = match api {
         Api::Server(server) => {
-            let session = Session::open(Arc::clone(server), order, token.to_owned()).await.map_err(api_error)?;
+            let session = ForwardSession::open(Arc::clone(server), order, token.to_owned()).await.map_err(api_error)?;
             Box::new(move |client: Box<dyn Stream>| -> BoxFuture<'static, ()> { Box::pin(session.run(client)) })
         }
         Api::Client(agent) => {
             let time_limit = order.time_limit;
-            let mut server = open_through_server(agent, order, token).await?;
+            let mut server = open_tunnel_through_server(agent, order, token).await?;
             Box::new(move |mut client: Box<dyn Stream>| -> BoxFuture<'static, ()> {
-                // Ignore the result, because the server records how the connection ended.
+                // The result of the copy need not be logged here, because the hub server logs how the connection ended.
                 Box::pin(async move { drop(timeout(time_limit, copy_bidirectional(&mut client, &mut server)).await) })
             })
         }
@@ -58,18 +58,18 @@ async fn forward(api: &Api, request: &Request) -> Result<Response, ApiError> {
     Ok(response)
 }
 
-fn decode_order(request: &Request) -> Result<PortForwardRequest, ApiError> {
+fn decode_forward_request(request: &Request) -> Result<PortForwardRequest, ApiError> {
     let target = request.parameter("address").unwrap_or_default().parse::<Target>();
-    let time_limit = request.parameter("time-limit").map_or(Ok(TIME_LIMIT_DEFAULT), parse_time_limit);
+    let time_limit = request.parameter("time-limit").map_or(Ok(CONNECTION_TIME_LIMIT_DEFAULT), parse_time_limit);
     Ok(PortForwardRequest {
-        site: request.path_after_pattern().to_ascii_lowercase(),
+        site: request.path_after_route().to_ascii_lowercase(),
         target: target.map_err(ApiError::bad_request)?,
         time_limit: time_limit.map_err(ApiError::bad_request)?,
         client: request.peer,
     })
 }
 
-async fn open_through_server(
+async fn open_tunnel_through_server(
     api: &ClientApi,
     order: PortForwardRequest,
     token: &str,
@@ -79,12 +79,13 @@ async fn open_through_server(
     let open = |server| async move {
         match api.servers.pool.tunnel(server, target, credential).await {
             Ok(stream) => Ok(Some(stream)),
-            // A server of version 0.7 closes the connection. Do not count that as a failure of the server.
+            // A server of version 0.7 does not support port forwarding, and closes the connection instead of
+            // responding. Do not count that as a failure of the server.
             Err(CallError::Lost(_)) => Ok(None),
             Err(error) => Err(error),
         }
     };
-    let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, limit: None };
+    let retry_policy = RetryPolicy { until: Instant::now(), repeatable: true, per_server_timeout: None };
     let opened = api.servers.call_with_retries(retry_policy, open).await.map_err(ApiError::internal)?;
     let mut stream = opened.ok_or_else(|| api_error(Refusal::NoResponse))?;
     read_reply(&mut stream).await.map_err(api_error)?;

@@ -1,0 +1,86 @@
+//! `/v1/agent/members`, `join` and `force-leave`: this agent's view of the gossip pool.
+
+use agent_core::filter::{JsonRow, RecordKind};
+use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::{ApiError, Request, Response};
+use hyper::StatusCode;
+
+use crate::Api;
+use crate::read::check_namespace;
+use crate::routes::{Route, route};
+use crate::view::MemberView;
+
+pub(crate) const ROUTES: &[Route] = &[
+    route!(here GET "/v1/agent/members" => members),
+    route!(here PUT "/v1/agent/join/" => join).with_agent_permission(Access::Write),
+    route!(here PUT "/v1/agent/force-leave/" => force_leave).with_permission(Access::Write, Resource::Operator),
+];
+
+/// Lists the LAN members. With `?wan`, lists the WAN members instead, which only servers know.
+async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    check_namespace(request)?;
+    if !matches!(request.parameter("segment"), None | Some("" | "_all")) {
+        return Err(ApiError::internal("Network segments are not supported in this version of Consul"));
+    }
+    let filter = super::service::compile_filter_parameter(request, RecordKind::Members)?;
+    let may_read = |name: &str| request.authorizer.allows(Access::Read, Resource::Node(name));
+    let mut views: Vec<MemberView> = if is_wan(request) {
+        let servers = match api {
+            Api::Server(server) => [server.wan.members(), server.fleet.members()].concat(),
+            Api::Client(_) => Vec::new(),
+        };
+        let servers = servers.iter().filter(|(server, _)| may_read(&server.name));
+        servers.map(|(server, status)| MemberView::of_wan_server(server, *status)).collect()
+    } else {
+        let members = api.gossip.inspect(|pool| pool.members().collect::<Vec<_>>()).await?;
+        members.iter().filter(|member| may_read(&member.profile.name)).map(MemberView::new).collect()
+    };
+    views.retain(|view| filter.is_empty() || filter.matches(&JsonRow(&serde_json::json!(view))));
+    Ok(Response::json(request, api.limits.pretty, &views))
+}
+
+async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let is_invitation = agent_core::ca::invitation::looks_like_invitation(request.path_after_route());
+    if is_wan(request) {
+        let Api::Server(server) = api else {
+            return Err(ApiError::internal("only servers can join other datacenters: send this request to a server"));
+        };
+        if is_invitation {
+            // Require `acl:write`, as for creating an invitation, because accepting an invitation makes this datacenter
+            // trust another datacenter's CA.
+            request.require(Access::Write, Resource::Acl)?;
+        }
+        server.wan.join(request.path_after_route()).await.map_err(ApiError::internal)?;
+        return Ok(Response::empty(StatusCode::OK));
+    }
+    if is_invitation {
+        return Err(ApiError::bad_request(
+            "a running agent cannot join another cluster with an invitation: start a new agent with \
+             -retry-join=INVITATION. For a WAN invitation, use `lictor join -wan`",
+        ));
+    }
+    let joined = api.gossip.join(&[request.path_after_route().to_owned()]).await;
+    joined.map_err(ApiError::internal)?;
+    Ok(Response::empty(StatusCode::OK))
+}
+
+async fn force_leave(api: &Api, request: &Request) -> Result<Response, ApiError> {
+    let (name, prune, is_wan_only) =
+        (request.path_after_route(), request.has_parameter("prune"), request.has_parameter("wan"));
+    let is_wan_member = match api {
+        Api::Server(server) => server.wan.force_leave(name, prune),
+        Api::Client(_) if is_wan_only => {
+            return Err(ApiError::internal("only servers are in the WAN pool: send this request to a server"));
+        }
+        Api::Client(_) => false,
+    };
+    if is_wan_member || (!is_wan_only && api.gossip.force_leave(name, prune).await?) {
+        return Ok(Response::empty(StatusCode::OK));
+    }
+    Err(ApiError::internal(format!("agent: No node found with name '{name}'")))
+}
+
+/// Whether the request is for the WAN pool. An empty `wan` parameter means the LAN pool, as in Consul.
+fn is_wan(request: &Request) -> bool {
+    request.parameter("wan").is_some_and(|value| !value.is_empty())
+}

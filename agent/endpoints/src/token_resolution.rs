@@ -1,0 +1,246 @@
+//! Resolves the token of a request before its handler runs. A blocking query is authorized again before it returns.
+
+use agent_cluster::acl::{PERMISSION_DENIED_MESSAGE, TokenPermissions, UnknownToken};
+use agent_core::acl::resolve::permission_change_topics;
+use agent_core::digest::Digest;
+use agent_http::message::authorize::Authorizer;
+use agent_http::message::{ApiError, Request, Response};
+use agent_runtime::telemetry::Timer;
+use hyper::{Method, StatusCode};
+use tokio::time::Instant;
+
+use super::read::{Consistency, barrier};
+use super::routes::{
+    Handler, LocalHandler, Route, RoutePermission, ServerHandler, ServingLocation, check_route_access,
+    remote_datacenter,
+};
+use super::{Api, ServerApi};
+
+/// The text that appears in the error message when a token cannot be resolved during an outage. Callers recognize that
+/// error by this text.
+pub(super) const UNRESOLVED_TOKEN_MESSAGE: &str = "the token cannot be resolved";
+
+/// The parameters that make a read wait for a change.
+const BLOCKING_PARAMETERS: [&str; 2] = ["index", "hash"];
+
+/// Resolves the token of a request that this agent answers itself.
+pub(super) async fn resolve_token_for_local_request(
+    api: &Api,
+    request: &mut Request,
+    route: &Route,
+) -> Result<(), ApiError> {
+    if !api.access.settings.enabled {
+        return Ok(());
+    }
+    let found = match (api.access.resolve_recovery_token(request.authorizer.token()), api) {
+        (Some(recovery), _) => Ok(Some(recovery)),
+        (None, Api::Server(server)) => return resolve_token_with_leader_fallback(server, request, route).await,
+        (None, Api::Client(client)) => Box::pin(client.permissions(request.authorizer.token())).await,
+    };
+    apply_token_permissions(request, route, found)
+}
+
+/// Resolves the token of a request as [`resolve_token_on_server`] does, for a handler that does not read the replicated
+/// state. Such a handler works even while the state is outdated.
+pub(super) async fn resolve_token_with_leader_fallback(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+) -> Result<(), ApiError> {
+    if api.access.settings.enabled
+        && api.consensus.leader_if_local_disk_is_faulty().is_some()
+        && let Some(found) = Box::pin(api.fetch_permissions_from_leader(request.authorizer.token())).await
+    {
+        return apply_token_permissions(request, route, found);
+    }
+    resolve_token_on_server(api, request, route).await
+}
+
+/// Resolves the token of a request on a server. Skips a request for another datacenter, because that datacenter
+/// authorizes it.
+pub(super) async fn resolve_token_on_server(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+) -> Result<(), ApiError> {
+    if api.store.is_behind_leader() && depends_on_replicated_state(api, request, route) {
+        // Catch up first: after a power cut, the outdated state could accept a deleted token or serve an empty catalog.
+        Box::pin(barrier(api, if request.has_parameter("stale") { Consistency::Stale } else { Consistency::Default }))
+            .await?;
+    }
+    if !api.access.requires_authorization(request.authorizer.token())
+        || route.reach != ServingLocation::Here && remote_datacenter(api, request).is_some()
+    {
+        return Ok(());
+    }
+    if request.path.starts_with("/v1/status/") {
+        // Health probes call the status endpoints, which need no permission and must not wait for the primary
+        // datacenter. So skip the token lookup, and treat the token as unknown.
+        return apply_token_permissions(request, route, Err(UnknownToken));
+    }
+    let is_required = route.right != RoutePermission::Nothing;
+    let found = look_up_token(api, request.authorizer.token(), is_required || request.method == Method::PUT).await?;
+    if is_required {
+        reject_unresolved_token(api, &found)?;
+    }
+    apply_token_permissions(request, route, found)
+}
+
+/// Resolves a token as [`resolve_token_on_server`] does, for an operation that runs in process and needs a valid token.
+pub(super) async fn resolve_authorizer(api: &ServerApi, token: &str) -> Result<Authorizer, ApiError> {
+    if api.store.is_behind_leader() {
+        Box::pin(barrier(api, Consistency::Default)).await?;
+    }
+    let mut authorizer = Authorizer::new(token.to_owned());
+    if api.access.requires_authorization(token) {
+        let found = look_up_token(api, token, true).await?;
+        reject_unresolved_token(api, &found)?;
+        authorizer.restrict_to_permissions(Ok(found?));
+    }
+    Ok(authorizer)
+}
+
+/// Returns the authorizer for `token`, on a server or a client agent. The lookup is the same as in
+/// [`resolve_token_for_local_request`], but needs no HTTP request. Fails if the token is unknown.
+pub(super) async fn resolve_authorizer_on_any_agent(api: &Api, token: &str) -> Result<Authorizer, ApiError> {
+    let mut local = Authorizer::new(token.to_owned());
+    if api.access.settings.enabled {
+        local.restrict_to_permissions(Ok(match (api.access.resolve_recovery_token(token), api) {
+            (Some(recovery), _) => Some(recovery),
+            (None, Api::Server(server)) => match Box::pin(server.fetch_permissions_from_leader(token)).await {
+                Some(found) => found?,
+                None => return resolve_authorizer(server, token).await,
+            },
+            (None, Api::Client(client)) => client.permissions(token).await?,
+        }));
+    }
+    Ok(local)
+}
+
+/// Looks up a token. With `retry`, an unknown token is looked up again once this server has caught up.
+async fn look_up_token(
+    api: &ServerApi,
+    token: &str,
+    retry: bool,
+) -> Result<Result<TokenPermissions, UnknownToken>, ApiError> {
+    let started = Instant::now();
+    let mut found = api.access.resolve(&api.store, token).await;
+    api.metrics.record_duration(Timer::ResolveToken, started.elapsed().as_secs_f64() * 1000.0);
+    if found.is_err() && retry {
+        // Catch up and look again, because the token may be newer than this server's state.
+        Box::pin(barrier(api, Consistency::Default)).await?;
+        if token == api.access.settings.first_secret.0 {
+            // Right after the first election, the configured bootstrap token may not exist yet, so create it now.
+            Box::pin(super::acl::create_initial_management_token(api)).await?;
+        }
+        found = api.access.resolve_cached(&api.store, token);
+    }
+    Ok(found)
+}
+
+fn reject_unresolved_token(api: &ServerApi, found: &Result<TokenPermissions, UnknownToken>) -> Result<(), ApiError> {
+    let is_unresolved = matches!(found, Ok(Some(token)) if token.is_denied_by_down_policy());
+    if is_unresolved {
+        // Return an error instead of a filtered result. An unresolved token would get an empty list, which would look
+        // as if every service were gone.
+        let primary = &api.access.settings.primary;
+        let why = format!(
+            "{PERMISSION_DENIED_MESSAGE}: {UNRESOLVED_TOKEN_MESSAGE} while primary datacenter {primary} is unreachable"
+        );
+        return Err(ApiError::new(StatusCode::FORBIDDEN, why));
+    }
+    Ok(())
+}
+
+/// Whether the response or its authorization depends on this server's replicated state.
+fn depends_on_replicated_state(api: &ServerApi, request: &Request, route: &Route) -> bool {
+    let is_remote = route.reach != ServingLocation::Here && remote_datacenter(api, request).is_some();
+    let reads_state = matches!(route.handler, Handler::Server(_)) && !request.path.starts_with("/v1/operator/");
+    let needs_token = api.access.settings.enabled && route.right != RoutePermission::Nothing;
+    !is_remote && !request.path.starts_with("/v1/status/") && (reads_state || needs_token)
+}
+
+fn apply_token_permissions(
+    request: &mut Request,
+    route: &Route,
+    found: Result<TokenPermissions, UnknownToken>,
+) -> Result<(), ApiError> {
+    let is_accepted = found.is_ok() || route.right == RoutePermission::Nothing;
+    request.authorizer.restrict_to_permissions(found);
+    if is_accepted { Ok(()) } else { Err(request.permission_error()) }
+}
+
+/// Whether a read must be authorized again before it returns. This is true for a blocking query, and for a read of the
+/// changes after an index (`?since=`).
+///
+/// The token's permissions may change while such a read runs. The response would then be filtered by the old
+/// permissions but carry the new index. A client that continues from that index would miss the records that became
+/// readable.
+pub(super) fn needs_reauthorization(request: &Request) -> bool {
+    request.method == Method::GET
+        && (request.has_parameter("since") || BLOCKING_PARAMETERS.iter().any(|name| request.has_parameter(name)))
+}
+
+/// Runs a blocking query of the replicated state. The query returns as soon as its token's permissions change.
+pub(super) async fn run_server_blocking_query(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+    handler: ServerHandler,
+) -> Result<Response, ApiError> {
+    let mut before = permissions_fingerprint(&request.authorizer);
+    let mut result = tokio::select! {
+        biased;
+        result = handler(api, request) => Some(result),
+        () = wait_for_permission_change(api, &request.authorizer) => None,
+    };
+    // Run the handler again if the token's permissions have changed. They can change during the rerun too, so loop
+    // until they are stable.
+    loop {
+        Box::pin(resolve_token_on_server(api, request, route)).await?;
+        if let Some(result) = result.filter(|_| permissions_fingerprint(&request.authorizer) == before) {
+            return result;
+        }
+        before = permissions_fingerprint(&request.authorizer);
+        remove_blocking_parameters(request);
+        check_route_access(api, request, route)?;
+        result = Some(handler(api, request).await);
+    }
+}
+
+/// Runs a blocking query of this agent's own state.
+pub(super) async fn run_local_blocking_query(
+    api: &Api,
+    request: &mut Request,
+    route: &Route,
+    handler: LocalHandler,
+) -> Result<Response, ApiError> {
+    let before = permissions_fingerprint(&request.authorizer);
+    let result = handler(api, request).await;
+    Box::pin(resolve_token_for_local_request(api, request, route)).await?;
+    if permissions_fingerprint(&request.authorizer) == before {
+        return result;
+    }
+    remove_blocking_parameters(request);
+    check_route_access(api, request, route)?;
+    handler(api, request).await
+}
+
+/// Resolves when a token's permissions differ from those in its authorizer.
+pub(super) async fn wait_for_permission_change(api: &ServerApi, authorizer: &Authorizer) {
+    let Some(before) = authorizer.resolved_token() else { return std::future::pending().await };
+    let mut changed = api.store.watch(&permission_change_topics(Some(&before.accessor)));
+    while matches!(api.access.resolve_cached(&api.store, authorizer.token()), Ok(Some(now)) if now.mark == before.mark)
+    {
+        (&mut changed).await;
+    }
+}
+
+/// Returns a digest that identifies a token's permissions.
+pub(super) fn permissions_fingerprint(authorizer: &Authorizer) -> Option<Digest> {
+    authorizer.resolved_token().map(|token| token.mark)
+}
+
+fn remove_blocking_parameters(request: &mut Request) {
+    request.query.retain(|(name, _)| !BLOCKING_PARAMETERS.contains(&name.as_str()));
+}

@@ -1,0 +1,56 @@
+//! Applies a route's path rewrite to a request, and reverses that rewrite in the redirect URLs of the response.
+
+use agent_core::mesh::routing::{PrefixMapping, Rewrite};
+use hyper::HeaderMap;
+use hyper::header::{CONTENT_LOCATION, HeaderValue, LOCATION};
+use hyper::http::request::Parts;
+
+use super::message::{PREFIX_HEADER, host, rewrite_path};
+
+/// Reverses a path rewrite in the `Location` and `Content-Location` headers of one response. Holds `None`, the default,
+/// if there is nothing to reverse.
+#[derive(Default)]
+pub(crate) struct RedirectTranslator(Option<PrefixMappings>);
+
+/// The path prefix mappings of a request. A request's path may be rewritten twice: by a gateway's route, and then by a
+/// service router.
+struct PrefixMappings {
+    of_route: PrefixMapping,
+    /// The overall mapping from the client's path to the service's path. It includes both this route's rewrite and any
+    /// earlier one.
+    combined: PrefixMapping,
+    /// The host that the client asked for.
+    host: String,
+}
+
+/// Rewrites the request's path, and sets `X-Forwarded-Prefix` to the prefix that clients see. Returns `None` if the new
+/// path is invalid.
+pub(crate) fn apply_rewrite(head: &mut Parts, rewrite: Option<Rewrite>) -> Option<RedirectTranslator> {
+    let Some(Rewrite { path, prefixes }) = rewrite else { return Some(RedirectTranslator::default()) };
+    if !rewrite_path(head, &path) {
+        return None;
+    }
+    let Some(of_route) = prefixes else { return Some(RedirectTranslator::default()) };
+    let earlier = head.extensions.insert(of_route.clone());
+    let combined = earlier.map_or_else(|| of_route.clone(), |earlier| of_route.combine_with_earlier_rewrite(&earlier));
+    if let Some(prefix) = HeaderValue::try_from(combined.public_prefix()).ok().filter(|prefix| !prefix.is_empty()) {
+        head.headers.insert(PREFIX_HEADER, prefix);
+    }
+    Some(RedirectTranslator(Some(PrefixMappings { of_route, combined, host: host(head).to_owned() })))
+}
+
+impl RedirectTranslator {
+    pub fn apply(&self, headers: &mut HeaderMap) {
+        let Some(PrefixMappings { of_route, combined, host }) = &self.0 else { return };
+        for name in [LOCATION, CONTENT_LOCATION] {
+            let url = headers.get(&name).and_then(|url| std::str::from_utf8(url.as_bytes()).ok());
+            // A service that reads `X-Forwarded-Prefix` has already put the client-facing prefix in the URL. Do not
+            // translate such a URL again.
+            let url = url.filter(|url| !combined.is_client_facing_url(url, host));
+            let public = url.and_then(|url| of_route.client_facing_url(url, host));
+            if let Some(public) = public.and_then(|url| HeaderValue::try_from(url).ok()) {
+                headers.insert(name, public);
+            }
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Tests notifiers, discoverers, components that implement several plugin kinds at once, and components built for
+//! lictor 0.6 and 0.7.
+
+use crate::fixture::{Fixture, assert_report_contains, network_grants};
+use agent_core::plugin::notification::Notification;
+use agent_wasm::{CompileTarget, Grants, Host, Limits, WitWorld};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+#[tokio::test]
+async fn one_component_can_act_as_check_and_notifier_and_discoverer() {
+    let fixture = Fixture::new();
+    let plugin = fixture.load("devices").await;
+    assert_eq!(WitWorld::ALL.map(|world| plugin.supports(world)), [true, false, true, true]);
+    let (grants, limits) = (Grants::default(), Limits::default());
+
+    let sample = Notification::sample("dc1", "n1", 1);
+    plugin.notify(&grants, &limits, "ops", "{}", &sample).await.result.unwrap();
+    let failure = plugin.notify(&grants, &limits, "ops", r#"{"fail": 1}"#, &sample).await.result.unwrap_err();
+    assert_eq!(failure.to_string(), format!("rejected {}", sample.title));
+
+    let found = plugin.discover(&grants, &limits, "lan", r#"{"count": 2}"#).await.result.unwrap();
+    assert_eq!((found.len(), found[1].id.as_str(), found[1].port), (2, "printer-1", 631));
+    let failure = plugin.discover(&grants, &limits, "lan", r#"{"count": 1025}"#).await.result.unwrap_err();
+    assert!(failure.to_string().contains("the limit is 1024"), "{failure}");
+
+    let failure = fixture.load("trivial").await.discover(&grants, &limits, "lan", "{}").await.result.unwrap_err();
+    assert_eq!(failure.to_string(), "the plugin trivial is a health check and cannot run as a discoverer");
+}
+
+#[tokio::test]
+async fn a_plugin_built_for_version_0_6_runs_unchanged() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            while stream.read(&mut [0; 100]).await.is_ok_and(|length| length > 0) {
+                stream.write_all(b"+PONG\r\n").await.unwrap();
+            }
+        }
+    });
+    let component = include_bytes!("../../../../tests/cases/data/redis-0.6.wasm").to_vec();
+    let fixture = Fixture::new();
+    for file in [Host::compile(&component, CompileTarget::Portable).unwrap(), component] {
+        let plugin = fixture.host.load_trusted_file(file).await.unwrap();
+        let config = serde_json::json!({"address": address}).to_string();
+        assert_report_contains(
+            &plugin.check(&network_grants(&[&address]), &Limits::default(), "", &config).await,
+            &["Passing"],
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_plugin_built_for_version_0_7_runs_unchanged() {
+    let device = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = device.local_addr().unwrap().to_string();
+    tokio::spawn(async move { device.send_to(b"here", device.recv_from(&mut [0; 100]).await.unwrap().1).await });
+    let fixture = Fixture::new();
+    let component = include_bytes!("../../../../tests/cases/data/devices-0.7.wasm").to_vec();
+    let plugin = fixture.host.load(component).await.unwrap();
+    let (grants, limits) = (network_grants(&[&address]), Limits::default());
+
+    let config = serde_json::json!({"use": "udp", "with": address}).to_string();
+    assert_report_contains(&plugin.check(&grants, &limits, "", &config).await, &["Passing: here"]);
+    let sample = Notification::sample("dc1", "n1", 1);
+    plugin.notify(&grants, &limits, "ops", "{}", &sample).await.result.unwrap();
+    let failure = plugin.notify(&grants, &limits, "ops", r#"{"fail": 1}"#, &sample).await.result.unwrap_err();
+    assert_eq!(failure.to_string(), format!("rejected {}", sample.title));
+    assert_eq!(plugin.discover(&grants, &limits, "lan", r#"{"count": 2}"#).await.result.unwrap().len(), 2);
+}

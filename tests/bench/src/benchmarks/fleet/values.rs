@@ -1,0 +1,58 @@
+//! The measured values of a simulated site, in the wire format of a real site, but without compression.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use agent_core::fleet::desired::Bundle;
+use agent_core::fleet::trailer;
+use agent_core::fleet::values::selection::KEY_PREFIX;
+use agent_core::fleet::values::wire::{BatchEncoder, BatchHead, ValueStreamRequest};
+use agent_core::fleet::values::{Batch, Sampling, SamplingWithAge, Series};
+use agent_core::fleet::wire::SiteRequest;
+use agent_uplink::Uplink;
+use tokio::time::sleep;
+
+use super::state::{read_wan_message, write_wan_message};
+
+/// The metric name that all series share.
+pub(super) const METRIC_NAME: &str = "air_celsius";
+/// The number of time series at each site. Each batch has one value per series.
+pub(super) const SERIES_PER_SITE: usize = 10;
+
+/// The default interval of a `values` block.
+const VALUES_INTERVAL_S: u32 = 300;
+
+/// Whether a bundle has a `values` block.
+pub(super) fn has_values_block(bundle: &Bundle) -> bool {
+    bundle.items.keys().any(|(_, name)| name.starts_with(KEY_PREFIX))
+}
+
+/// Sends a batch now and after each interval, until the connection fails. Calls `delivered` for each acknowledgment.
+pub(super) async fn send_batches(uplink: &Uplink, instance: u64, delivered: impl Fn()) -> io::Result<Infallible> {
+    let mut stream = uplink.open_stream().await.map_err(io::Error::other)?;
+    let request = trailer::encode(&ValueStreamRequest { values_instance: instance, acknowledged_sequence: 0 });
+    let message = postcard::to_allocvec(&SiteRequest::Ping).map(|head| [head, request].concat());
+    write_wan_message(&mut stream, message).await?;
+    read_wan_message(&mut stream).await?;
+    let (mut encoder, mut sequence) = (BatchEncoder::default(), 0);
+    loop {
+        sequence += 1;
+        let payload = encoder.encode(&build_batch(sequence)?);
+        let head = postcard::to_allocvec(&BatchHead { is_compressed: false, pause_s: 0 });
+        write_wan_message(&mut stream, head.map(|head| [head, payload].concat())).await?;
+        read_wan_message(&mut stream).await?;
+        delivered();
+        sleep(Duration::from_secs(VALUES_INTERVAL_S.into())).await;
+    }
+}
+
+fn build_batch(sequence: u64) -> io::Result<Batch> {
+    let mut sampling = Sampling { interval_s: VALUES_INTERVAL_S, ..Sampling::default() };
+    for number in 0..SERIES_PER_SITE {
+        let check = format!("freezer-{number}");
+        let series = Series::new(METRIC_NAME, [("node", "box"), ("check", check.as_str()), ("plugin", "nagios")]);
+        sampling.values.insert(series.map_err(io::Error::other)?, Some(number as f64 / 4.0 - 20.0));
+    }
+    Ok(Batch { samplings: vec![SamplingWithAge { sequence, age_ms: 0, sampling }], dropped: 0 })
+}
