@@ -29,7 +29,8 @@ impl TemplateKeyReads {
     /// Finds the KV keys and prefixes that a template reads. `body` is the body of its `template` block.
     pub fn of_template(body: &Value) -> TemplateKeyReads {
         let field = |name: &str| body.get(name).and_then(Value::as_str).filter(|text| !text.is_empty());
-        let Some(contents) = field("contents") else {
+        // A renderer plugin has its own template language, which this scan does not understand.
+        let Some(contents) = field("contents").filter(|_| field("renderer").is_none()) else {
             return TemplateKeyReads { has_computed_keys: true, ..TemplateKeyReads::default() };
         };
         let (left, right) = (field("left_delimiter").unwrap_or("{{"), field("right_delimiter").unwrap_or("}}"));
@@ -109,5 +110,12 @@ mod tests {
         let body = json!({ "contents": "[[ key `a/b` ]] key `c`", "left_delimiter": "[[", "right_delimiter": "]]" });
         let reads = TemplateKeyReads::of_template(&body);
         assert_eq!((reads.overlaps_prefix("a/"), reads.references_key("c")), (true, false));
+    }
+
+    #[test]
+    fn a_template_with_a_renderer_may_read_any_key() {
+        let body = json!({ "contents": "{% for name in names %}{{ name }}{% endfor %}", "renderer": "jinja" });
+        assert!(TemplateKeyReads::of_template(&body).has_computed_keys);
+        assert!(template_might_read_keys(&body));
     }
 }
