@@ -127,10 +127,12 @@ pub enum SiteChangeError {
     /// `site approve` was run, but the site already has a registered device.
     #[error("another device is registered as {0}: run `lictor site replace {0}` to replace it with the new device")]
     Occupied(String),
-    /// The operator ran `site replace` for a site without a registered device, or `site label` for a site with neither
-    /// a registered nor a pending device.
+    /// The operator tried to replace the device of a site that has no registered device.
     #[error("site {0} has no registered device to replace: run `lictor site approve {0}` instead")]
     Vacant(String),
+    /// The operator tried to label a site that has neither a registered nor a pending device.
+    #[error("site {0} has no device, so it cannot have labels: connect a device as {0} first")]
+    NoDevice(String),
     /// The device is already registered as another site, whose name is the value. This happens if a device is admitted
     /// under one name while it still waits for approval under another.
     #[error("this device's key is already registered as site {0}: remove that site first")]
@@ -352,7 +354,7 @@ pub fn relabel(state: &State, name: &str, changes: &Labels, is_emergency: bool) 
     let mut record = load_existing(state, name)?;
     let site = &mut record.content.known;
     if site.device.is_none() && site.pending.is_empty() {
-        return Err(SiteChangeError::Vacant(name.to_owned()));
+        return Err(SiteChangeError::NoDevice(name.to_owned()));
     }
     let before = site.labels.clone();
     site.labels.extend(changes.clone());

@@ -117,6 +117,18 @@ fn a_replacement_device_waits_for_approval_and_keeps_the_site_labels() {
 }
 
 #[test]
+fn a_removed_site_cannot_be_labeled() {
+    let state = &mut hub_state_with_invitation(1);
+    connect(state, "shop1", 1, Some(1)).unwrap();
+    apply_document_ops(state, |state| remove_datacenter_ops(state, "shop1", false).unwrap());
+    let error = relabel(state, "shop1", &parse_label_pairs("ring=1"), false).unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "site shop1 has no device, so it cannot have labels: connect a device as shop1 first"
+    );
+}
+
+#[test]
 fn a_removed_device_cannot_regain_its_site_name_with_its_stored_credentials() {
     let state = &mut hub_state_with_invitation(100);
     connect(state, "shop1", 1, Some(1)).unwrap();
