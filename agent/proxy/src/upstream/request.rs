@@ -79,7 +79,7 @@ impl UpstreamClient {
 
         let total = overrides.request_timeout.or(policy.request_timeout).or(resolution.request_timeout);
         let mut deadline = Deadline::new(total, overrides.idle_timeout.or(policy.idle_timeout));
-        let retry = if overrides.retry == RetryPolicy::default() { &policy.retry } else { &overrides.retry };
+        let retry = if overrides.retry.is_enabled() { &overrides.retry } else { &policy.retry };
         let protocol = settings.protocol.unwrap_or(routing.table.protocol);
         let outgoing = OutgoingRequest::new(head, body, protocol, &self.upstream.service, deadline.as_ref());
         let exchange = async {

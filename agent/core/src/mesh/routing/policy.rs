@@ -126,6 +126,12 @@ impl RetryPolicy {
         http.into_iter().chain(GRPC_CODES.map(|(name, _)| name))
     }
 
+    /// Whether the policy names a condition or a status to retry. `NumRetries` alone retries nothing.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
+        !self.conditions.is_empty() || !self.statuses.is_empty()
+    }
+
     /// Whether a request that has been retried `retried` times is sent again.
     #[must_use]
     pub fn allows_retry(&self, outcome: AttemptOutcome, retried: usize) -> bool {

@@ -67,6 +67,32 @@ fn a_gateway_on_a_client_agent_routes_by_host_and_obeys_intentions() {
 }
 
 #[test]
+fn a_gateway_applies_the_retry_settings_of_a_service_router() {
+    let mesh = Mesh::with_gateways("");
+    let backends = ["a", "b"].map(|id| mesh.add_instance("api", id));
+    mesh.register_gateway("ingress-gateway", 0);
+    let retry = json!({"RetryOnStatusCodes": [500], "ResponseHeaders": {"Set": {"X-Route": "retry"}}});
+    let route = json!({"Match": {"HTTP": {"PathPrefix": "/"}}, "Destination": retry});
+    mesh.write_config_entry(&json!({"Kind": "service-router", "Name": "api", "Routes": [route]}));
+    mesh.write_config_entry(&ingress_gateway_entry(
+        json!([{"Port": HTTP_GATEWAY_PORT, "Protocol": "http", "Services": {"Name": "api", "Hosts": ["*"]}}]),
+    ));
+    for id in ["a", "b"] {
+        poll_until(AGENT_TIMEOUT, "a routed response from each instance", || {
+            let response = mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", "/").ok()?;
+            (response.header("x-route").is_some() && responding_instance_id(&response) == id).then_some(())
+        });
+    }
+
+    backends[0].state.is_failing.store(true, Ordering::Relaxed);
+    for _ in 0..4 {
+        let response = mesh.get_with_host_header(HTTP_GATEWAY_PORT, "any", "/retried").unwrap();
+        assert_eq!(response.status, 200, "{}", response.text());
+    }
+    assert!(backends[0].request_count("GET /retried") > 0, "no request reached the failing instance");
+}
+
+#[test]
 fn a_listener_enforces_its_connection_limit() {
     let mesh = Mesh::with_gateways("");
     let _backend = mesh.add_instance("api", "api");
