@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
+use agent_compat::text;
 use agent_core::acl::record::ANONYMOUS_SECRET;
 use agent_core::fleet::wire::{Caller, Operation, RemoteCall, SiteRequest};
 use agent_core::state::tables::Collection;
@@ -106,9 +107,10 @@ impl Destination<'_> {
         let state = self.fleet.deps.store.snapshot();
         let is_secret =
             |text: &str| text != ANONYMOUS_SECRET && state.document_by_name(Collection::AclToken, text).value.is_some();
+        // Decode the body as the receiver's handlers do, which also accept UTF-16.
+        let body = || text::decode(&request.body).unwrap_or_else(|_| String::from_utf8_lossy(&request.body));
         ["/v1/acl/", "/v1/query"].iter().any(|prefix| request.path.starts_with(prefix))
-            && (is_secret(request.path_after_route())
-                || String::from_utf8_lossy(&request.body).split('"').any(is_secret))
+            && (is_secret(request.path_after_route()) || body().split('"').any(is_secret))
     }
 
     /// Opens a tunnel to a mesh proxy.
