@@ -9,6 +9,7 @@
 //! | [`duration`], [`cidr`] | Durations such as `1h30m`, and address ranges |
 //! | [`hcl`], [`goflag`] | HCL 1 and Go's flags; `hcl-rs` and `clap` reject syntax that Consul accepts |
 //! | [`fnv`] | The hash for values that must never change |
+//! | [`json`] | Typed decoding of user-written JSON, with errors that name the field |
 //! | [`spelling`] | Suggestions for mistyped settings, commands and flags |
 //! | [`text`] | The only decoder of user-written text (UTF-8 and UTF-16); KV values stay bytes |
 //! | [`time`] | The monotonic time type that state machines take as input |
@@ -19,6 +20,7 @@ pub mod fnv;
 pub mod go;
 pub mod goflag;
 pub mod hcl;
+pub mod json;
 pub mod spelling;
 pub mod text;
 pub mod time;

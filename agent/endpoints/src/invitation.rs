@@ -6,7 +6,7 @@ use agent_api::site::{InvitationDetails, InvitationRequest, InvitationView, time
 use agent_cluster::ca::creation::get_or_create_agent_ca;
 use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
-use agent_compat::duration;
+use agent_compat::{duration, json};
 use agent_core::ca::enrollment::{StoredInvitation, store_invitation_op};
 use agent_core::ca::invitation::{Invitation, Invitee, InviteeSettings, LISTED_SERVERS_MAX, ServerEndpoint};
 use agent_core::ca::invitation_options::InvitationOptions;
@@ -22,7 +22,7 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::routes::{Route, ServingLocation, route};
@@ -58,10 +58,16 @@ fn bad_invitation_request(cause: impl Display) -> ApiError {
 
 /// Decodes an invitation request, and returns its `Clients` field separately. Adding that field to the public struct
 /// [`InvitationRequest`] would break the Rust programs that construct it.
-fn decode_request(body: &[u8]) -> serde_json::Result<(InvitationRequest, u32)> {
-    let mut fields: Map<String, Value> = if body.is_empty() { Map::new() } else { serde_json::from_slice(body)? };
-    let clients = fields.remove("Clients").map(serde_json::from_value).transpose()?;
-    Ok((serde_json::from_value(fields.into())?, clients.unwrap_or(0)))
+fn decode_request(body: &[u8]) -> Result<(InvitationRequest, u32), json::DecodeError> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct ClientLimit {
+        #[serde(default)]
+        clients: u32,
+    }
+    let mut fields: Map<String, Value> = if body.is_empty() { Map::new() } else { json::decode(body)? };
+    let ClientLimit { clients } = json::decode_value(&fields.remove_entry("Clients").into_iter().collect())?;
+    Ok((json::decode_value(&fields.into())?, clients))
 }
 
 fn invitation_options(wanted: &InvitationRequest, clients: u32) -> InvitationOptions<'_> {

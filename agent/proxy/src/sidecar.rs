@@ -255,6 +255,13 @@ impl ListenerHandler {
 }
 
 impl Handler for ListenerHandler {
+    fn service(&self) -> Option<String> {
+        match self.current_role() {
+            ListenerRole::Upstream(client) => Some(client.upstream.service.clone()),
+            ListenerRole::Exposed(_) | ListenerRole::Inbound(_) => None,
+        }
+    }
+
     fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
         match self.current_role() {
             ListenerRole::Upstream(client) => Box::pin(async move { client.send(request, &caller).await }),

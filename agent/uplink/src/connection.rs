@@ -41,6 +41,15 @@ pub enum Transport {
 }
 
 impl Transport {
+    /// Returns the name that the API and the log use.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Transport::Quic => "quic",
+            Transport::Tcp => "tcp",
+        }
+    }
+
     /// Returns the transport to fall back to if this one fails.
     #[must_use]
     pub fn other(self) -> Transport {

@@ -193,6 +193,11 @@ fn the_hub_forwards_token_permissions_to_a_site_without_sending_the_token() {
     }
     assert_eq!(get(&hub, &format!("/v1/snapshot?dc=open&token={app}")).status, 403);
     assert_eq!(get(&hub, &format!("/v1/acl/tokens?dc=strict&token={ROOT_TOKEN}")).status, 403);
+    let query = format!("\u{feff}{{\"Service\": {{\"Service\": \"till\"}}, \"Token\": \"{app}\"}}");
+    for body in [query.as_bytes().to_vec(), query.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        let response = request(hub.address, "POST", &format!("/v1/query?dc=open&token={ROOT_TOKEN}"), &body);
+        assert!(response.text().contains("contains the secret of a local ACL token"), "{}", response.text());
+    }
     let disk = disks.0.path().join("open");
     assert!(any_file_contains(&disk, "stored-key"));
     for secret in [ROOT_TOKEN, app] {
@@ -243,6 +248,44 @@ fn the_hub_remembers_removed_and_offline_sites_across_a_restart() {
     disks.start_server("late", "late", &image).wait_for_line("unknown or was canceled");
     let _closed = disks.start_server("closed", "closed", &[]);
     wait_until_datacenter_is_reachable(&hub, "closed");
+}
+
+#[test]
+fn a_search_for_the_site_field_finds_the_removal_and_the_rejection_of_a_site() {
+    let disks = DataDirectories::new();
+    let mut hub = disks.start_server("hub", "hub", &[]);
+    let mut shop = disks.start_site(&hub, "shop", &[]);
+    let established = shop.output_lines().iter().find(|line| line.contains("connection established")).cloned().unwrap();
+    assert!(established.contains("transport=quic"), "{established}");
+
+    run(&hub, &["site", "remove", "shop"]);
+
+    let [removed, disconnected, rejected] =
+        ["removed the named site", "site disconnected", "rejected a WAN"].map(|text| {
+            poll_until(AGENT_TIMEOUT, text, || hub.output_lines().iter().find(|line| line.contains(text)).cloned())
+        });
+    for line in [&removed, &disconnected, &rejected] {
+        assert!(line.contains(" site=shop"), "{line}");
+    }
+    assert!(disconnected.contains(r#"reason="the device"#), "{disconnected}");
+}
+
+#[test]
+fn an_invalid_request_body_is_rejected_with_the_field_and_its_json_type() {
+    let disks = DataDirectories::new();
+    let hub = disks.start_server("hub", "hub", &[]);
+    for (path, body, error) in [
+        ("fleet/rollout", r#"{"Stages": [1]}"#, "Stages[0]: invalid type: integer `1`, expected a string"),
+        ("fleet/revision", r#"{"Manifest": true}"#, "Manifest: invalid type: boolean `true`, expected an object"),
+        ("operator/invitation", r#"{"Uses": "1"}"#, r#"Uses: invalid type: string "1", expected an integer from 0"#),
+        ("operator/invitation", r#"{"Clients": -1}"#, "Clients: invalid value: integer `-1`, expected an integer"),
+        ("plugin/name/p", r#"{"Digest": []}"#, "Digest: invalid type: list, expected a string"),
+        ("sites/policy/p", r#""x""#, r#"invalid type: string "x", expected an object"#),
+        ("sites/window/w", "\u{feff}{\"Days\": 1}", "Days: invalid type: integer `1`, expected a list"),
+    ] {
+        let response = request(hub.address, "PUT", &format!("/v1/{path}"), body.as_bytes());
+        assert!(response.status == 400 && response.text().contains(error), "{path}: {}", response.text());
+    }
 }
 
 #[test]

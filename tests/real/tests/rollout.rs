@@ -158,7 +158,7 @@ fn a_bad_revision_reaches_only_the_sites_of_the_first_stage() {
 
 #[test]
 fn an_operator_pauses_resumes_and_undoes_a_rollout() {
-    let fleet = Fleet::start(2);
+    let mut fleet = Fleet::start(2);
     let sites = [0, 1].map(|number| fleet.start_site(number, unique_address()));
     fleet.wait_until_sites_run_revision(2, 0);
     let directory = fleet.root.path().join("fleet");
@@ -181,4 +181,6 @@ fn an_operator_pauses_resumes_and_undoes_a_rollout() {
     fleet.wait_until_sites_run_revision(2, 0);
     assert_eq!(request(sites[1].address, "GET", "/v1/kv/config/a", b"").status, 404);
     expect(&["rollout", "status", "-watch"], false, "was undone");
+    fleet.hub.wait_for_line("started a rollout: rollout=1 ");
+    fleet.hub.wait_for_line("an operator changed the rollout: rollout=1 action=pause");
 }

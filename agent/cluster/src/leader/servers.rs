@@ -210,9 +210,13 @@ async fn apply_autopilot_steps(deps: &Deps, autopilot: &mut Autopilot, known: &[
             MembershipChange::Promote(id) => ("Promoting server", Change::Promote(id.clone())),
             MembershipChange::Remove(id) => ("Removing server", Change::Remove(id.clone())),
         };
-        tracing::info!(change = ?change, "{what}");
+        let (id, node, address) = match &step {
+            MembershipChange::Add(known) => (&known.id, Some(known.name.as_str()), Some(known.address.to_string())),
+            MembershipChange::Promote(id) | MembershipChange::Remove(id) => (id, None, None),
+        };
+        tracing::info!(id, node, address, "{what}");
         if let Err(error) = deps.consensus.change_membership(&change).await {
-            tracing::warn!(change = ?change, error = %error, "could not add, promote or remove a Raft server: will retry");
+            tracing::warn!(id, node, address, %error, "could not add, promote or remove a Raft server: will retry");
             return;
         }
         last = Some(step);

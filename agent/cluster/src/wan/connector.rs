@@ -400,7 +400,8 @@ async fn accept_and_authenticate(
         Err(cause) => {
             let was_test = uplink.has_ended() && uplink.closed().await == UPLINK_TEST_CLOSE_REASON;
             if !was_test && !matches!(cause, ConnectError::OwnAddress) {
-                tracing::warn!(address = %uplink.address(), "rejected a WAN connection: {cause}");
+                let site = if let ConnectError::Site(error) = &cause { error.site.as_deref() } else { None };
+                tracing::warn!(site, address = %uplink.address(), "rejected a WAN connection: {cause}");
             }
             uplink.close(&cause.to_string());
             None

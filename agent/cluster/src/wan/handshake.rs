@@ -25,7 +25,7 @@ use super::exchange::{
 };
 use super::links::{InvalidPoolState, Links};
 use super::peers::PeeringIdentity;
-use super::site_connections::SiteConnectionFuture;
+use super::site_connections::{SiteConnectionFuture, SiteHandshakeError};
 use super::trust::{VerifiedServer, identify_server_by_ca_digest, identify_server_by_certificate};
 use crate::gossip::resolve;
 use crate::rpc::frame::{FrameError, ReplyHead};
@@ -64,6 +64,8 @@ pub(super) enum ConnectError {
     Malformed(#[from] FrameError),
     #[error(transparent)]
     InvalidPoolState(#[from] InvalidPoolState),
+    #[error(transparent)]
+    Site(#[from] SiteHandshakeError),
     #[error("{0}")]
     Failed(String),
 }
@@ -83,9 +85,10 @@ impl ConnectError {
             ConnectError::OwnAddress | ConnectError::Hub => DialOutcome::OwnAddress,
             ConnectError::Excluded(datacenter, _) => DialOutcome::Excluded(datacenter.clone()),
             ConnectError::Rejected(cause) => DialOutcome::Rejected(cause.clone()),
-            ConnectError::Malformed(_) | ConnectError::InvalidPoolState(_) | ConnectError::Failed(_) => {
-                DialOutcome::Failed(self.to_string())
-            }
+            ConnectError::Malformed(_)
+            | ConnectError::InvalidPoolState(_)
+            | ConnectError::Site(_)
+            | ConnectError::Failed(_) => DialOutcome::Failed(self.to_string()),
         }
     }
 }

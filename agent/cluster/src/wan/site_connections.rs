@@ -21,6 +21,15 @@ use crate::rpc::frame::ProxyAddress;
 /// A future that serves an accepted site connection until the connection ends.
 pub(super) type SiteConnectionFuture = BoxFuture<'static, ()>;
 
+/// Why a hub did not accept a site connection.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
+pub(super) struct SiteHandshakeError {
+    /// The name that the device gave, if that name is valid. The device may have failed to prove it.
+    pub site: Option<String>,
+    pub reason: String,
+}
+
 /// The route of a request over site connections: the destination datacenter, and the sites or hubs to try as the next
 /// hop.
 pub(super) struct SiteRoute<'a> {
@@ -46,7 +55,7 @@ pub(super) trait SiteConnections: Send + Sync {
         links: &'a Arc<Links>,
         uplink: &'a Uplink,
         tls: &'a WanTls,
-    ) -> BoxFuture<'a, Result<SiteConnectionFuture, String>>;
+    ) -> BoxFuture<'a, Result<SiteConnectionFuture, SiteHandshakeError>>;
 
     /// Stores a hub's invitation, and waits for the connection to that hub.
     fn join<'a>(&'a self, invitation: &'a Invitation) -> BoxFuture<'a, Result<(), String>>;

@@ -73,7 +73,7 @@ impl LocalState {
             if status == outcome.status {
                 self.awaited.remove(id);
             }
-            self.log_status(id, status);
+            self.log_status(id, status, &outcome.output);
             self.set_result(now, id, CheckOutcome { status, output: outcome.output });
         }
     }
@@ -107,16 +107,19 @@ impl LocalState {
     }
 
     /// Logs a probe's status only when it changes, so that a persistently failing check does not fill the disk.
-    fn log_status(&mut self, id: &str, status: Status) {
+    fn log_status(&mut self, id: &str, status: Status, output: &str) {
         let Some(track) = self.tracks.get_mut(id) else { return };
         if track.logged.replace(status) == Some(status) {
             return;
         }
-        self.log(match status {
-            Status::Critical => LogLine::new(LogSeverity::Warn, "Check is now critical").with_check(id),
-            Status::Warning => LogLine::new(LogSeverity::Warn, "Check is now warning").with_check(id),
-            Status::Passing => status_update_log_line(id, status),
-        });
+        let message = match status {
+            Status::Critical => "Check is now critical",
+            Status::Warning => "Check is now warning",
+            Status::Passing => return self.log(status_update_log_line(id, status)),
+        };
+        let check = self.view.checks.get(id).filter(|_| !self.settings.discard_check_output);
+        let error = check.and_then(|local| text::loggable_failure_cause(&local.spec.kind, output));
+        self.log(LogLine { error, ..LogLine::new(LogSeverity::Warn, message).with_check(id) });
     }
 
     fn track_critical_duration(&mut self, now: Instant, id: &str, status: Status) {

@@ -24,7 +24,7 @@ pub use users::{AllowedUsers, AllowedUsersError};
 /// for the header's values.
 pub const ORIGIN_HEADER: &str = "X-Lictor-Origin";
 
-/// Who supplied a service or check definition.
+/// The source of a service or check definition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Origin {
@@ -51,7 +51,7 @@ impl Origin {
         [Origin::File, Origin::Administrator, Origin::Token, Origin::Hub, Origin::Discoverer, Origin::Container];
 }
 
-/// Who supplied a service or check definition, and for which service.
+/// The source of a service or check definition, and the service that the definition belongs to.
 #[derive(Clone, Copy, Debug)]
 pub struct DefinitionAuthor<'a> {
     /// Where the definition comes from.

@@ -190,7 +190,7 @@ fn a_duration_without_a_unit_is_rejected_with_a_hint() {
 #[test]
 fn an_invalid_replicate_block_is_rejected_with_its_index() {
     for (rule, why) in [
-        (r#"datacenter = "dc2" source = "a" exclude = "b""#, "invalid type: string \"b\", expected a sequence"),
+        (r#"datacenter = "dc2" source = "a" exclude = "b""#, "exclude: invalid type: string \"b\", expected a list"),
         (r#"datacenter = "dc2" sorce = "b""#, "unknown field `sorce`, expected one of `datacenter`, `source`,"),
         (r#"datacenter = "dc1" source = "a""#, "must name the source datacenter, which cannot be the local one"),
     ] {

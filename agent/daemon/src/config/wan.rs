@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use agent_cluster::wan::fleet::FleetSettings;
-use agent_compat::duration;
+use agent_compat::{duration, json};
 use agent_core::acl::rules::{RuleSyntax, parse, unknown_resource_warning, validate};
 use agent_core::auto_join::provider_name;
 use agent_core::ca::invitation::{self, Invitation, check_addresses, check_site_eligibility};
@@ -107,7 +107,7 @@ fn read_fleet_settings(reader: &mut SettingsReader<'_>) -> FleetSettings {
 fn read_replication_rules(reader: &mut SettingsReader<'_>) -> Vec<KeyReplicationRule> {
     let mut rules = Vec::new();
     for (place, written) in reader.document.definitions("replicate").into_iter().enumerate() {
-        match serde_json::from_value(written) {
+        match json::decode_value(&written) {
             Ok(rule) => rules.push(rule),
             Err(error) => reader.mistakes.push(format!("replicate[{place}]: {error}")),
         }

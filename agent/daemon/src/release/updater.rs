@@ -204,7 +204,7 @@ impl UpdaterTask {
         self.api.update_status.send_if_modified(|last| {
             let [old, new] = [&*last, &status].map(|status| status.as_ref().and_then(|it| it.problem.as_ref()));
             if let Some((_, detail)) = new.filter(|_| old != new) {
-                tracing::warn!(reason = ?detail, "release: the node cannot run its assigned releases");
+                tracing::warn!(reason = detail, "release: the node cannot run its assigned releases");
             }
             std::mem::replace(last, status.clone()) != status
         });

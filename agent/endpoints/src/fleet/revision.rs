@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_api::revision::{MissingBlob, RevisionRequest};
+use agent_compat::json::DecodeError;
 use agent_core::acl::rules::ResourceKind;
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::desired::check::{self, LabelsBySite};
@@ -23,6 +24,7 @@ use agent_core::state::tables::{Collection, DocumentOp};
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use tokio::time::timeout;
@@ -102,8 +104,7 @@ enum SubmissionStep {
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     reject_upload_at_site(api).await?;
-    let body: RevisionRequest = serde_json::from_slice(&request.body)
-        .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
+    let body: RevisionRequest = decode_typed_body(&request.body)?;
     body.check().map_err(ApiError::bad_request)?;
     if body.manifest.size > MANIFEST_BYTES_MAX {
         return Err(ApiError::bad_request(format!("the manifest exceeds {MANIFEST_BYTES_MAX} bytes")));
@@ -199,7 +200,7 @@ impl RevisionSubmission {
         let assignments = serde_json::from_slice(text).map_err(|error| {
             // `self.caller` is set only for an unprivileged caller, which lacks `acl:write`. Hide the decoder's error
             // from such a caller, because the error can quote a blob that the caller may not read.
-            let detail = if self.caller.is_some() { String::new() } else { format!(": {error}") };
+            let detail = if self.caller.is_some() { String::new() } else { format!(": {}", DecodeError::from(&error)) };
             ApiError::bad_request(format!("the manifest is not a list of assignments{detail}"))
         })?;
         let revision = Revision { assignments, ..Revision::default() };

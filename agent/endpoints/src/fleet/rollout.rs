@@ -14,6 +14,7 @@ use agent_core::state::tables::Collection;
 use agent_core::state::{QueryResult, State};
 use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 
@@ -85,8 +86,7 @@ fn count_and_list_failed_sites(failures: Vec<PostRolloutFailure<'_>>) -> (usize,
 }
 
 async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let body: StartRollout = serde_json::from_slice(&request.body)
-        .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
+    let body: StartRollout = decode_typed_body(&request.body)?;
     let (stages, policy) = PolicyText::from(&body).parse().map_err(ApiError::bad_request)?;
     let start = StartRequest { revision: body.revision, base: body.base, stages, policy, is_emergency: body.emergency };
     let caller = UnprivilegedCaller::of(request, ResourceKind::Fleet)?;
@@ -106,14 +106,16 @@ async fn start(api: &ServerApi, request: &Request) -> Result<Response, ApiError>
         _ => operations::start(state, &start, &sites, now_ms).map_err(api_error),
     })
     .await?;
+    let status = api.store.read(|state| delivery_status(api, state));
     tracing::info!(
+        rollout = status.rollout.as_ref().map(|rollout| rollout.id),
         revision = start.revision,
         previous = start.base,
         stages = start.stages.len(),
         emergency = body.emergency,
         "started a rollout"
     );
-    Ok(Response::json(request, api.limits.pretty, &api.store.read(|state| delivery_status(api, state))))
+    Ok(Response::json(request, api.limits.pretty, &status))
 }
 
 async fn pause(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
@@ -185,8 +187,9 @@ async fn apply_rollout_action(
         authorize(&state.rollout_head().unwrap_or_default().rollout).map(|()| ops)
     })
     .await?;
-    tracing::info!(action = action.name(), "an operator changed the rollout");
     let mut status = api.store.read(|state| delivery_status(api, state));
+    let rollout = status.rollout.as_ref().map(|rollout| rollout.id);
+    tracing::info!(rollout, action = action.name(), "an operator changed the rollout");
     add_reported_state(api, &mut status);
     Ok(Response::json(request, api.limits.pretty, &status))
 }

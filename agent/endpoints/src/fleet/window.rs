@@ -3,6 +3,7 @@
 use agent_core::fleet::window::{self, Window};
 use agent_core::level::SAFE_ROLLOUTS_LEVEL;
 use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
 
 use crate::ServerApi;
@@ -27,8 +28,7 @@ async fn list(api: &ServerApi, request: &Request) -> Result<Response, ApiError> 
 
 async fn write(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let name = request.path_after_route();
-    let body: Window = serde_json::from_slice(&request.body)
-        .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
+    let body: Window = decode_typed_body(&request.body)?;
     api.store.read(|state| window::write_window_op(state, name, body.clone())).map_err(ApiError::bad_request)?;
     // Call `barrier` first, so that the request fails if there is no leader. `try_reach_level` would wait for a leader
     // without a timeout.

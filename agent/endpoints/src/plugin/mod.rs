@@ -12,6 +12,7 @@ pub mod view;
 
 use agent_cluster::leader::propose::propose;
 use agent_compat::go::parse_uint;
+use agent_compat::json;
 use agent_core::digest::Digest;
 use agent_core::plugin::signature;
 use agent_core::state::plugin::{self, CHUNK_BYTES};
@@ -76,7 +77,7 @@ async fn publish(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     request.require(Access::Write, Resource::Key(&key))?;
     let bad = |reason: String| ApiError::bad_request(format!("Request decode failed: {reason}"));
     let body = parse_first_json_value(&request.body).map_err(bad)?;
-    let publication: PublishRequest = serde_json::from_value(body).map_err(|error| bad(error.to_string()))?;
+    let publication: PublishRequest = json::decode_value(&body).map_err(|error| bad(error.to_string()))?;
     let version = publication.into_plugin_version().map_err(bad)?;
     let trusted = &api.limits.plugin_trust;
     signature::check_file_signature(&version.digest, version.signature.as_ref(), trusted)

@@ -8,6 +8,7 @@ use agent_core::level::{self, LEVEL_TAG, Level};
 use agent_core::plugin::report::{GossipMember, NodePluginState, PluginStatus, Report, Reports};
 use agent_gossip::{Member, Status};
 use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::decode_typed_body;
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -84,8 +85,7 @@ fn to_gossip_member(member: &Member) -> Option<GossipMember<'_>> {
 pub(super) async fn receive_plugin_report(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let node = request.path_after_route();
     request.require(Access::Write, Resource::Node(node))?;
-    let report: Report = serde_json::from_slice(&request.body)
-        .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))?;
+    let report: Report = decode_typed_body(&request.body)?;
     let roster = api.gossip.roster();
     let members = roster.members.iter().map(|member| &*member.profile.name);
     if !members.clone().any(|name| name == node) {

@@ -5,6 +5,7 @@
 //! A session therefore reaches only the routes listed here, and a new route is closed to sessions by default.
 
 use agent_api::site::InvitationRequest;
+use agent_compat::json;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::{Method, StatusCode};
@@ -111,7 +112,7 @@ pub(crate) fn restrict_ui_session_invitations(request: &Request) -> Result<(), A
     let invites_sites = |wanted: InvitationRequest| wanted.site && !wanted.server && !wanted.wan;
     if request.session.is_some()
         && request.path == INVITATION_PATH
-        && !serde_json::from_slice(&request.body).is_ok_and(invites_sites)
+        && !json::decode(&request.body).is_ok_and(invites_sites)
     {
         let message =
             "Permission denied: a web UI session can invite only sites; use `lictor invite` with an ACL token";

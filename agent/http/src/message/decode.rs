@@ -7,8 +7,10 @@
 use std::borrow::Cow;
 
 use agent_compat::go::json_error;
+use agent_compat::json;
 use agent_compat::text::{self, DecodeError};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::ApiError;
@@ -19,6 +21,14 @@ use super::ApiError;
 /// 400 `Request decode failed: ...`.
 pub fn parse_json_body(body: &[u8]) -> Result<Value, ApiError> {
     parse_first_json_value(body).map_err(|reason| ApiError::bad_request(format!("Request decode failed: {reason}")))
+}
+
+/// Decodes the body of a route that Consul does not have. Such a body need not follow Go's rules or messages.
+///
+/// # Errors
+/// 400 `Request decode failed: ...`, with the name of the invalid field.
+pub fn decode_typed_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    json::decode(body).map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))
 }
 
 /// Parses the first JSON value in `body`.

@@ -87,7 +87,7 @@ impl DiscovererTask {
         // Log a rejection only if the previous successful run had no rejections, so that a misbehaving device cannot
         // fill the log.
         if let Some((id, reason)) = rejections.first().filter(|_| status.rejected == 0) {
-            tracing::warn!(discoverer = %policy.name, ?id, %reason, rejected, "rejected a discovered service");
+            tracing::warn!(discoverer = %policy.name, id, %reason, rejected, "rejected a discovered service");
         }
         *status = Status { last_success_ms: Some(self.env.clock.wall_ms()), rejected, rejections, ..Status::default() };
     }

@@ -51,6 +51,12 @@ pub(crate) trait Handler: Send + Sync {
     /// Responds to one request. A response with `Connection: close` ends the connection gracefully, in both HTTP/1.1
     /// and HTTP/2.
     fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>>;
+
+    /// Returns the service that the requests are addressed to, for the log. A gateway has none, because it selects a
+    /// service for each request.
+    fn service(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The state that the requests of one connection share.
@@ -92,16 +98,6 @@ pub(crate) async fn serve(stream: Box<dyn Stream>, caller: Caller, handler: Arc<
     if let Err(error) = served {
         tracing::debug!(%error, "HTTP connection of the proxy failed");
     }
-}
-
-/// If debug logging is enabled, gives a request an ID that appears in each of the request's log lines.
-fn with_request_id(response: BoxFuture<'static, Response<Body>>) -> BoxFuture<'static, Response<Body>> {
-    let Some(id) = RequestId::generate() else { return response };
-    id.scope(async {
-        let response = response.await;
-        tracing::debug!(status = response.status().as_u16(), "Proxied request finished");
-        response
-    })
 }
 
 /// Reads until the first word of the stream is complete. Returns `None` if that word cannot be an HTTP method.
@@ -219,7 +215,7 @@ impl Connection {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
         let mut response = match self.validate_request(request) {
             Ok((request, client)) => {
-                let response = with_request_id(Arc::clone(&self.handler).handle(request, self.caller)).await;
+                let response = self.handle_with_request_id(request).await;
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                     return Ok(self.switch_protocols(client, response));
                 }
@@ -248,6 +244,20 @@ impl Connection {
         !status.is_success()
             && self.private.get().is_none()
             && self.http1.get().is_some_and(ClientStream::has_partial_request)
+    }
+
+    /// Passes a request to the handler. If debug logging is enabled, gives the request an ID that appears in each of its
+    /// log lines. The path may contain secrets, so only the access log has it, which the operator must enable.
+    fn handle_with_request_id(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        let handler = Arc::clone(&self.handler);
+        let Some(id) = RequestId::generate() else { return handler.handle(request, self.caller) };
+        let (to, method) = (handler.service(), request.method().clone());
+        let response = handler.handle(request, self.caller);
+        id.scope(async move {
+            let response = response.await;
+            tracing::debug!(to, %method, status = response.status().as_u16(), "Proxied request finished");
+            response
+        })
     }
 
     /// Validates a request. If the request asks for an upgrade, also returns the client's side of the upgrade.

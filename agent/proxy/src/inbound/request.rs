@@ -29,6 +29,10 @@ pub(super) struct InboundRequestHandler {
 }
 
 impl Handler for InboundRequestHandler {
+    fn service(&self) -> Option<String> {
+        Some(self.proxy.context.service.clone())
+    }
+
     fn handle(self: Arc<Self>, request: Request<Body>, caller: Caller) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move {
             let context = &self.proxy.context;

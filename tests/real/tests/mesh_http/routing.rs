@@ -76,14 +76,15 @@ fn a_service_router_applies_the_settings_of_the_matching_route() {
 fn the_debug_log_uses_the_same_request_id_throughout_a_proxied_request() {
     let mut mesh = Mesh::start_with_flags(&["-log-level=debug"]);
     let _backend = mesh.add_instance("api", "a");
-    mesh.wait_for_instance("GET /", "a");
+    mesh.wait_for_instance("GET /reset/secret", "a");
 
     let selected = mesh.agent.wait_for_line("selected an instance: upstream=api");
     let id = selected.split_once("request_id=").expect("the line has a request ID").1[..16].to_owned();
-    poll_until(AGENT_TIMEOUT, "the request's last line", || {
+    let last = poll_until(AGENT_TIMEOUT, "the request's last line", || {
         let is_last = |line: &&String| line.contains("Proxied request finished") && line.contains(&id);
-        mesh.agent.output_lines().iter().find(is_last).map(drop)
+        mesh.agent.output_lines().iter().find(is_last).cloned()
     });
+    assert!(last.contains("to=api method=GET status=") && !last.contains("secret"), "{last}");
 }
 
 #[test]

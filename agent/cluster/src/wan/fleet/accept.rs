@@ -24,7 +24,7 @@ use super::inbound::{self, RemoteEnd};
 use crate::ServerError;
 use crate::wan::exchange::{DuplicateConnectionCheck, read_message_up_to, split_message, write_message};
 use crate::wan::links::Links;
-use crate::wan::site_connections::SiteConnectionFuture;
+use crate::wan::site_connections::{SiteConnectionFuture, SiteHandshakeError};
 use crate::wan::trust::verify_against_pinned_ca;
 
 const HELLO_BYTES_MAX: usize = 4 << 10;
@@ -70,17 +70,20 @@ pub(super) async fn handshake(
     links: &Links,
     uplink: &Uplink,
     tls: &WanTls,
-) -> Result<AcceptedSite, String> {
+) -> Result<AcceptedSite, SiteHandshakeError> {
     let receiving = async {
         let mut stream = uplink.accept_stream().await.map_err(|error| error.to_string())?;
         let message = read_message_up_to(&mut stream, HELLO_BYTES_MAX).await.map_err(|error| error.to_string())?;
         Ok::<_, String>((split_message::<Hello>(&message).map_err(|error| error.to_string())?.0, stream))
     };
     let received = timeout(HELLO_TIMEOUT, receiving).await;
-    let (hello, mut stream) = received.map_err(|_| "timed out waiting for the site's handshake")??;
+    let received = received.unwrap_or_else(|_| Err("timed out waiting for the site's handshake".to_owned()));
+    let (hello, mut stream) = received.map_err(|reason| SiteHandshakeError { site: None, reason })?;
+    let failed =
+        |reason: String| SiteHandshakeError { site: is_valid_name(&hello.site).then(|| hello.site.clone()), reason };
     let admitted =
         timeout(SITE_ADMISSION_TIMEOUT, admit_site(fleet, links, uplink, &hello, Digest::of(&tls.authority))).await;
-    let admitted = admitted.map_err(|_| "timed out registering the site")?;
+    let admitted = admitted.map_err(|_| failed("timed out registering the site".to_owned()))?;
     let verdict = match &admitted {
         Ok(AcceptedSite { presence: None, .. }) => HandshakeResponse::Pending,
         Ok(site) => HandshakeResponse::Accepted(Box::new(build_welcome(fleet, site))),
@@ -96,7 +99,7 @@ pub(super) async fn handshake(
     };
     // A timeout can be ignored: a site that receives no handshake response closes the connection itself.
     let _ = timeout(REJECTION_DELIVERY_TIMEOUT, sending).await;
-    admitted.map_err(|error| format!("site {:.63}: {error}", hello.site.escape_debug().to_string()))
+    admitted.map_err(|error| failed(format!("site {:.63}: {error}", hello.site.escape_debug().to_string())))
 }
 
 async fn admit_site(
@@ -242,7 +245,7 @@ impl AcceptedSite {
         };
         fleet.count_traffic(&name, &uplink);
         uplink.close(&reason);
-        tracing::info!(site = name, reason = ?reason, "site disconnected");
+        tracing::info!(site = name, reason, "site disconnected");
     }
 }
 

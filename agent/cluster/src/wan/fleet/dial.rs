@@ -375,7 +375,7 @@ impl HubConnection {
                 .reached
                 .insert(name.clone(), HubConnectionInfo { address, servers: welcome.server_addresses.len() });
         });
-        tracing::info!(hub = name, address = %uplink.address(), transport = ?uplink.transport(), "site connection established");
+        tracing::info!(hub = name, address = %uplink.address(), transport = uplink.transport().name(), "site connection established");
         fleet.set_keep_alive_interval(name, uplink.effective_keep_alive_interval(self.keep_alive_interval()));
         let path = HubConnectionRef { hub: name, address: dialed, uplink };
         let (mut replacement, announces_servers) = (None, welcome.configured_addresses.is_empty());

@@ -16,7 +16,7 @@ use super::{Fleet, accept, dial, known_nodes, rollout};
 use crate::rpc::frame::ProxyAddress;
 use crate::wan::exchange::SiblingRequest;
 use crate::wan::links::Links;
-use crate::wan::site_connections::{SiteConnectionFuture, SiteConnections, SiteRoute};
+use crate::wan::site_connections::{SiteConnectionFuture, SiteConnections, SiteHandshakeError, SiteRoute};
 use crate::wan::{DialFailureView, RemoteError};
 
 impl SiteConnections for Fleet {
@@ -50,7 +50,7 @@ impl SiteConnections for Fleet {
         links: &'a Arc<Links>,
         uplink: &'a Uplink,
         tls: &'a WanTls,
-    ) -> BoxFuture<'a, Result<SiteConnectionFuture, String>> {
+    ) -> BoxFuture<'a, Result<SiteConnectionFuture, SiteHandshakeError>> {
         Box::pin(async move {
             let site = accept::handshake(&self, links, uplink, tls).await?;
             Ok(site.serve(self, Arc::clone(links), uplink.clone()))

@@ -36,6 +36,16 @@ fn a_probe_is_logged_only_when_its_status_changes() {
 }
 
 #[test]
+fn a_failing_network_check_logs_the_cause() {
+    let mut world = World::new();
+    world.add_check(tcp_check_spec("db"));
+    world.advance_time(10 * SECOND);
+    world.take_log();
+    world.finish_run(Critical, "connection refused");
+    assert_eq!(world.take_log()[0], "Warn Check is now critical: check=db error=connection refused");
+}
+
+#[test]
 fn an_expired_ttl_check_is_logged() {
     let mut world = World::new();
     world.add_check(ttl_check_spec("beat", 10));

@@ -268,7 +268,7 @@ impl<'a> NodePlanAttempt<'a> {
             let is_new =
                 |problem: &&Problem| problem.kind == ProblemKind::Definition && !last.problems.contains(problem);
             for Problem { name, detail, .. } in progress.problems.iter().filter(is_new) {
-                tracing::warn!(definition = ?name, reason = ?detail, "cannot use a definition from the hub");
+                tracing::warn!(definition = name, reason = detail, "cannot use a definition from the hub");
             }
             std::mem::replace(last, progress.clone()) != progress
         });

@@ -13,11 +13,12 @@ use agent_core::fleet::registry::{self, Device};
 use agent_core::fleet::wire::ServerInfo;
 use agent_core::fleet::{PinnedCa, hub};
 use agent_http::message::authorize::Authorizer;
+use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::{HeaderMap, Method, StatusCode, Uri};
 use serde::{Deserialize, Serialize};
 
-use super::{decode, require_acl_write, site_response, update_documents_with_retry};
+use super::{require_acl_write, site_response, update_documents_with_retry};
 use crate::ServerApi;
 use crate::fleet::history::history_event_origin;
 use crate::invitation::{server_ca, wan_endpoints};
@@ -120,7 +121,7 @@ pub(super) async fn handle_site_conversion_request(api: &ServerApi, request: &Re
     if !request.is_remote_origin || is_delegated_token(request.authorizer.token()) {
         return Err(ApiError::denied());
     }
-    let DatacenterIdentity { datacenter, ca, addresses, .. } = decode(request)?;
+    let DatacenterIdentity { datacenter, ca, addresses, .. } = decode_typed_body(&request.body)?;
     check_site_eligibility(&datacenter, &api.identity.datacenter, &api.access.settings.primary)
         .map_err(conflict_error)?;
     let own = own_datacenter_identity(api).await?;

@@ -19,9 +19,9 @@ use agent_core::fleet::{hub, policy};
 use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
 use agent_http::message::authorize::{Access, Resource};
+use agent_http::message::decode::decode_typed_body;
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
-use serde::de::DeserializeOwned;
 
 use crate::ServerApi;
 use crate::fleet::history::update_documents_and_record_history;
@@ -65,11 +65,6 @@ fn api_error(error: SiteChangeError) -> ApiError {
         _ => StatusCode::CONFLICT,
     };
     ApiError::new(status, error.to_string())
-}
-
-fn decode<T: DeserializeOwned>(request: &Request) -> Result<T, ApiError> {
-    serde_json::from_slice(&request.body)
-        .map_err(|error| ApiError::bad_request(format!("Request decode failed: {error}")))
 }
 
 /// Computes a change from the current state and writes it. After a concurrent write, computes the change again.
@@ -125,7 +120,7 @@ async fn remove_site(api: &ServerApi, request: &Request) -> Result<Response, Api
     })
     .await?;
     tracing::info!(
-        name,
+        site = name,
         fingerprint = request.parameter("fingerprint"),
         "removed the named site, hub or federated datacenter (or only its pending device, if a fingerprint is shown)"
     );
@@ -154,7 +149,7 @@ async fn approve_or_replace_site(api: &ServerApi, request: &Request, replace: bo
 
 async fn relabel_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acl_write(request)?;
-    let changes: Labels = decode(request)?;
+    let changes: Labels = decode_typed_body(&request.body)?;
     let is_emergency = request.is_parameter_enabled("emergency");
     update_documents_and_record_history(api, request, |state| {
         Ok([registry::relabel(state, request.path_after_route(), &changes, is_emergency).map_err(api_error)?])
@@ -172,10 +167,10 @@ async fn write_site_policy(api: &ServerApi, request: &Request) -> Result<Respons
     require_acl_write(request)?;
     let name = request.path_after_route();
     update_documents_and_record_history(api, request, |state| {
-        Ok([policy::write_policy_op(state, name, decode(request)?).map_err(ApiError::bad_request)?])
+        Ok([policy::write_policy_op(state, name, decode_typed_body(&request.body)?).map_err(ApiError::bad_request)?])
     })
     .await?;
-    if let Some(warning) = unknown_resource_warning(&decode::<policy::SitePolicy>(request)?.rules) {
+    if let Some(warning) = unknown_resource_warning(&decode_typed_body::<policy::SitePolicy>(&request.body)?.rules) {
         tracing::warn!("Site policy {name:?}: {warning}");
     }
     Ok(Response::json(request, api.limits.pretty, &true))
