@@ -1,7 +1,7 @@
 //! Decodes user-written JSON into typed values.
 //!
-//! Serde's own errors name Rust types, such as `struct Window` or `u64`, and do not say which field is wrong. The errors
-//! of this module name the field and the JSON type that it needs.
+//! Serde's own errors name Rust types, such as `struct Window` or `u64`, and do not say which field is wrong. The
+//! errors of this module name the field and the JSON type that it needs.
 
 use std::fmt;
 

@@ -254,6 +254,6 @@ struct AlwaysPassingProber;
 
 impl Prober for AlwaysPassingProber {
     fn probe<'a>(&'a self, _: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome> {
-        Box::pin(async { CheckOutcome { status: Status::Passing, output: String::new() } })
+        Box::pin(async { CheckOutcome::new(Status::Passing, String::new()) })
     }
 }

@@ -21,7 +21,7 @@ pub fn compute_outcome<'a>(
 ) -> CheckOutcome {
     if !service_id.is_empty() && !service_exists {
         let output = format!("Service {service_id} could not be found on node {node}");
-        return CheckOutcome { status: Status::Critical, output };
+        return CheckOutcome::new(Status::Critical, output);
     }
     let mut worst: Option<&Check> = None;
     for check in checks.filter(|c| is_aliased_check(own_id, service_id, c)) {
@@ -35,7 +35,7 @@ pub fn compute_outcome<'a>(
         Some(check) if copies_output => format!("Aliased check {:?} failing: {}", check.name, check.output),
         Some(check) => format!("Aliased check {:?} failing", check.name),
     };
-    CheckOutcome { status: worst.map_or(Status::Passing, |worst| worst.status), output }
+    CheckOutcome::new(worst.map_or(Status::Passing, |worst| worst.status), output)
 }
 
 fn is_aliased_check(own_id: &str, service_id: &str, check: &Check) -> bool {
@@ -75,14 +75,14 @@ mod tests {
         ];
         for (service, exists, status, output) in cases {
             let outcome = compute_outcome("a", "n1", service, exists, true, checks.iter());
-            assert_eq!(outcome, CheckOutcome { status, output: output.into() }, "{service}");
+            assert_eq!(outcome, CheckOutcome::new(status, output.into()), "{service}");
         }
     }
 
     #[test]
     fn an_alias_check_is_passing_if_its_target_has_no_checks() {
         let checks = [check("db", "db", Status::Critical)];
-        let expected = CheckOutcome { status: Status::Passing, output: "No checks found.".into() };
+        let expected = CheckOutcome::new(Status::Passing, "No checks found.".into());
         assert_eq!(compute_outcome("a", "n1", "bare", true, true, checks.iter()), expected);
     }
 

@@ -227,4 +227,23 @@ pub struct CheckOutcome {
     pub status: Status,
     /// The check output.
     pub output: String,
+    /// Why the check did not pass, for the log.
+    ///
+    /// More people can read the log than a check's output. The cause therefore omits the URL and the response body,
+    /// and there is none for a script or a plugin, whose output could be anything.
+    pub loggable_cause: Option<String>,
+}
+
+impl CheckOutcome {
+    /// Creates an outcome that adds no cause to the log.
+    pub fn new(status: Status, output: String) -> Self {
+        CheckOutcome { status, output, loggable_cause: None }
+    }
+
+    /// Sets the cause for the log, unless the check passed or `cause` is empty.
+    #[must_use]
+    pub fn with_loggable_cause(self, cause: &str) -> Self {
+        let is_logged = self.status != Status::Passing && !cause.is_empty();
+        CheckOutcome { loggable_cause: is_logged.then(|| cause.to_owned()), ..self }
+    }
 }

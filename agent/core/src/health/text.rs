@@ -4,13 +4,11 @@ use std::time::Duration;
 
 use agent_compat::duration;
 
-use super::spec::CheckKind;
-
 /// The default limit on stored output, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 4096;
 
 /// The limit on the cause of a failure in a log line, in bytes.
-const LOGGED_CAUSE_BYTES_MAX: usize = 256;
+pub(crate) const LOGGED_CAUSE_BYTES_MAX: usize = 256;
 
 /// Returns the output of an expired TTL check. `last_output` is the text that was sent with the check's latest update.
 pub(crate) fn ttl_expired_output(last_output: &str) -> String {
@@ -29,22 +27,6 @@ pub(crate) fn truncate_output(mut note: String, bytes_max: usize) -> String {
         note.push_str(&format!(" ... (captured {bytes_max} of {total} bytes)"));
     }
     note
-}
-
-/// Extracts the cause of a network check's failure from the check's output, for the log.
-///
-/// More people can read the log than a check's output. The cause therefore omits the URL and the response body, and
-/// there is none for a script or a plugin, whose output could be anything.
-pub(crate) fn loggable_failure_cause(kind: &CheckKind, output: &str) -> Option<String> {
-    let cause = match kind {
-        CheckKind::Tcp { .. } | CheckKind::Udp { .. } | CheckKind::Grpc { .. } | CheckKind::H2ping { .. } => output,
-        // The output is either `HTTP GET url: status Output: body` or `Get "url": error`.
-        CheckKind::Http { .. } if output.starts_with("HTTP ") => output.split_once(" Output: ")?.0.split_once(": ")?.1,
-        // Stop at a quotation in the error, which can be a redirect's URL or a part of a malformed response.
-        CheckKind::Http { .. } => output.split_once("\": ")?.1.split('"').next()?.trim_end(),
-        _ => return None,
-    };
-    (!cause.is_empty()).then(|| truncate_output(cause.to_owned(), LOGGED_CAUSE_BYTES_MAX))
 }
 
 /// Formats a script's output, with a notice if the output was truncated. The script printed `total` bytes, and `tail`
@@ -67,23 +49,5 @@ mod tests {
     fn a_long_note_is_truncated_at_a_character_boundary() {
         assert_eq!(truncate_output("ab".into(), 2), "ab");
         assert_eq!(truncate_output("abé".into(), 3), "ab ... (captured 3 of 4 bytes)");
-    }
-
-    #[test]
-    fn a_logged_cause_contains_no_url_response_body_or_script_output() {
-        let http = CheckKind::Http {
-            url: "http://db/?key=secret".into(),
-            method: "GET".into(),
-            header: [].into(),
-            body: String::new(),
-            disable_redirects: false,
-            tls: crate::health::spec::TlsOptions::default(),
-        };
-        let cause = |output| loggable_failure_cause(&http, output);
-        assert_eq!(cause("HTTP GET http://db/?key=secret: 500 Oops Output: a: secret").unwrap(), "500 Oops");
-        assert_eq!(cause(r#"Get "http://db/?key=secret": dial tcp: i/o timeout"#).unwrap(), "dial tcp: i/o timeout");
-        assert_eq!(cause(r#"Get "http://db/": malformed HTTP response "secret""#).unwrap(), "malformed HTTP response");
-        assert_eq!(cause("secret"), None);
-        assert_eq!(loggable_failure_cause(&CheckKind::Script { args: vec![] }, "secret"), None);
     }
 }

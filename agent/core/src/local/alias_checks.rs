@@ -35,11 +35,11 @@ impl LocalState {
             }
             let results: Vec<_> =
                 self.aliases.iter().filter_map(|id| Some((id.clone(), self.evaluate_alias(id, &touched)?))).collect();
-            for (id, CheckOutcome { status, output }) in results {
+            for (id, CheckOutcome { status, output, .. }) in results {
                 // Truncate the output. Otherwise, the output of two checks that are aliases of each other would grow
                 // without bound.
                 let output = text::truncate_output(output, self.settings.output_bytes_max);
-                self.set_result(now, &id, CheckOutcome { status, output });
+                self.set_result(now, &id, CheckOutcome::new(status, output));
             }
         }
         self.touched.clear();

@@ -29,12 +29,9 @@ impl LocalState {
             let check = self.view.checks.get(&id).expect("only registered checks are on the schedule");
             match self.view.authorized_check_spec(check) {
                 Ok(spec) => self.emit(Output::Run { spec, run }),
-                Err(denial) => self.apply_probe_result(
-                    now,
-                    &id,
-                    run,
-                    CheckOutcome { status: Status::Critical, output: denial.to_string() },
-                ),
+                Err(denial) => {
+                    self.apply_probe_result(now, &id, run, CheckOutcome::new(Status::Critical, denial.to_string()))
+                }
             }
         }
         self.update_alias_checks(now);

@@ -36,7 +36,7 @@ impl LocalState {
         let state = TtlCheckUpdate { status, output: output.clone() };
         self.emit(Output::Persist(PersistedRecord::Ttl { id: id.to_owned(), state, ttl_ms }));
         self.log(status_update_log_line(id, status));
-        self.set_result(now, id, CheckOutcome { status, output });
+        self.set_result(now, id, CheckOutcome::new(status, output));
         Ok(())
     }
 
@@ -44,7 +44,7 @@ impl LocalState {
         let note = self.tracks.get(id).map(|t| t.note.as_str()).unwrap_or_default();
         let output = text::ttl_expired_output(note);
         self.log(LogLine::new(LogSeverity::Warn, "Check missed TTL, is now critical").with_check(id));
-        self.set_result(now, id, CheckOutcome { status: Status::Critical, output });
+        self.set_result(now, id, CheckOutcome::new(Status::Critical, output));
     }
 
     pub(super) fn apply_probe_result(&mut self, now: Instant, id: &str, run: RunId, outcome: CheckOutcome) {
@@ -73,14 +73,14 @@ impl LocalState {
             if status == outcome.status {
                 self.awaited.remove(id);
             }
-            self.log_status(id, status, &outcome.output);
-            self.set_result(now, id, CheckOutcome { status, output: outcome.output });
+            self.log_status(id, status, outcome.loggable_cause);
+            self.set_result(now, id, CheckOutcome::new(status, outcome.output));
         }
     }
 
     /// Records a check's latest result.
     pub(super) fn set_result(&mut self, now: Instant, id: &str, outcome: CheckOutcome) {
-        let CheckOutcome { status, mut output } = outcome;
+        let CheckOutcome { status, mut output, .. } = outcome;
         if self.settings.discard_check_output {
             output.clear();
         }
@@ -107,7 +107,7 @@ impl LocalState {
     }
 
     /// Logs a probe's status only when it changes, so that a persistently failing check does not fill the disk.
-    fn log_status(&mut self, id: &str, status: Status, output: &str) {
+    fn log_status(&mut self, id: &str, status: Status, cause: Option<String>) {
         let Some(track) = self.tracks.get_mut(id) else { return };
         if track.logged.replace(status) == Some(status) {
             return;
@@ -117,8 +117,8 @@ impl LocalState {
             Status::Warning => "Check is now warning",
             Status::Passing => return self.log(status_update_log_line(id, status)),
         };
-        let check = self.view.checks.get(id).filter(|_| !self.settings.discard_check_output);
-        let error = check.and_then(|local| text::loggable_failure_cause(&local.spec.kind, output));
+        let cause = cause.filter(|_| !self.settings.discard_check_output);
+        let error = cause.map(|cause| text::truncate_output(cause, text::LOGGED_CAUSE_BYTES_MAX));
         self.log(LogLine { error, ..LogLine::new(LogSeverity::Warn, message).with_check(id) });
     }
 

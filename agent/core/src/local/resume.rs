@@ -63,7 +63,7 @@ impl LocalState {
             // after startup gets no early probe, and could keep a wrong status for a whole interval.
             let is_confirmed_soon = self.unprobed.contains(id) || self.tracks.get(id)?.streak.is_succeeding();
             (is_same && is_confirmed_soon && known.status != Status::Critical && self.has_default_status(local))
-                .then(|| (id.clone(), CheckOutcome { status: known.status, output: known.output.clone() }))
+                .then(|| (id.clone(), CheckOutcome::new(known.status, known.output.clone())))
         });
         for (id, outcome) in resumed.collect::<Vec<_>>() {
             self.set_result(now, &id, outcome);

@@ -131,8 +131,12 @@ impl World {
     }
 
     fn finish_run(&mut self, status: Status, output: &str) {
+        self.finish_run_with(CheckOutcome::new(status, output.into()));
+    }
+
+    fn finish_run_with(&mut self, outcome: CheckOutcome) {
         let (id, run) = self.runs.pop().expect("a run is in flight");
-        self.step(Input::ProbeDone { id, run, outcome: CheckOutcome { status, output: output.into() } });
+        self.step(Input::ProbeDone { id, run, outcome });
     }
 
     fn add_service(&mut self, id: &str, checks: Vec<CheckSpec>) {

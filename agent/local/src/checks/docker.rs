@@ -93,7 +93,7 @@ impl DockerProber {
         let ran = engine.run_exec(&id, output_bytes_max).await?;
         self.record_run_end(command, &id);
         let status = status_of(i32::try_from(ran.code).ok());
-        Ok(CheckOutcome { status, output: String::from_utf8_lossy(&ran.output).into_owned() })
+        Ok(CheckOutcome::new(status, String::from_utf8_lossy(&ran.output).into_owned()))
     }
 
     /// Records the runs of `command` that are already in progress, such as those that an earlier agent process started.

@@ -63,10 +63,10 @@ pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Du
     let method = if request.method.is_empty() { "GET" } else { request.method };
     let url = match Url::parse(request.url) {
         Ok(url) => url,
-        Err(error) => return critical_outcome(format!("parse {:?}: {error}", request.url)),
+        Err(error) => return failed_request_outcome("parse", request.url, error, request.redactor),
     };
     match send_following_redirects(request, method, url, tls, deadline).await {
-        Err((url, error)) => critical_outcome(format!("{} {url:?}: {error}", go_style_method_name(method))),
+        Err((url, error)) => failed_request_outcome(&go_style_method_name(method), &url, error, request.redactor),
         Ok((head, body)) => {
             let result = match head.code {
                 200..=299 => Status::Passing,
@@ -74,9 +74,17 @@ pub(super) async fn probe(request: &Request<'_>, tls: &TlsConnector, timeout: Du
                 _ => Status::Critical,
             };
             let output = format!("HTTP {method} {}: {} Output: {body}", request.url, head.status);
-            CheckOutcome { status: result, output }
+            CheckOutcome::new(result, output).with_loggable_cause(&request.redactor.apply(head.status))
         }
     }
+}
+
+/// Returns the outcome of a request that got no usable response. `operation` on `url` failed with `error`.
+fn failed_request_outcome(operation: &str, url: &str, error: String, redactor: &Redactor) -> CheckOutcome {
+    let outcome = critical_outcome(format!("{operation} {url:?}: {error}"));
+    // The cause ends at the first quotation, which can be a part of a URL or of a malformed response.
+    let error = redactor.apply(error);
+    outcome.with_loggable_cause(error.split('"').next().unwrap_or_default().trim_end())
 }
 
 /// Formats the method as Go's client does in errors: `Get`, `Post`.

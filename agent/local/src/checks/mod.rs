@@ -104,14 +104,14 @@ impl Prober for SystemProber {
             match &spec.kind {
                 CheckKind::Http { .. } => probe_http(spec, connector, timeout, output_bytes_max).await,
                 CheckKind::Tcp { address, use_tls, tls } => {
-                    tcp::probe(address, use_tls.then_some((connector, tls)), timeout).await
+                    with_output_as_cause(tcp::probe(address, use_tls.then_some((connector, tls)), timeout).await)
                 }
-                CheckKind::Udp { address } => udp::probe(address, timeout).await,
+                CheckKind::Udp { address } => with_output_as_cause(udp::probe(address, timeout).await),
                 CheckKind::Grpc { target, use_tls, tls } => {
-                    grpc::probe(target, use_tls.then_some((connector, tls)), timeout).await
+                    with_output_as_cause(grpc::probe(target, use_tls.then_some((connector, tls)), timeout).await)
                 }
                 CheckKind::H2ping { address, use_tls, tls } => {
-                    h2ping::probe(address, use_tls.then_some((connector, tls)), timeout).await
+                    with_output_as_cause(h2ping::probe(address, use_tls.then_some((connector, tls)), timeout).await)
                 }
                 CheckKind::Script { args } => {
                     let ran = script::probe(args, timeout, output_bytes_max).await;
@@ -160,8 +160,14 @@ async fn probe_http(
     let (follow_redirects, permit, redactor) = (!disable_redirects, &spec.permit, &redactor);
     let request =
         http::Request { url, method, header, body, follow_redirects, tls_options, output_bytes_max, permit, redactor };
-    let CheckOutcome { status, output } = http::probe(&request, tls, timeout).await;
-    CheckOutcome { status, output: redactor.apply(output) }
+    let outcome = http::probe(&request, tls, timeout).await;
+    CheckOutcome { output: redactor.apply(outcome.output), ..outcome }
+}
+
+/// Uses the whole output as the cause in the log. For probes whose output has only an address and an error.
+fn with_output_as_cause(outcome: CheckOutcome) -> CheckOutcome {
+    let cause = outcome.output.clone();
+    outcome.with_loggable_cause(&cause)
 }
 
 /// Returns the check's timeout. The default is 30 seconds for scripts and 10 for other checks.
@@ -174,9 +180,9 @@ fn timeout_of(spec: &CheckSpec) -> Duration {
 }
 
 fn passing_outcome(output: String) -> CheckOutcome {
-    CheckOutcome { status: Status::Passing, output }
+    CheckOutcome::new(Status::Passing, output)
 }
 
 fn critical_outcome(output: String) -> CheckOutcome {
-    CheckOutcome { status: Status::Critical, output }
+    CheckOutcome::new(Status::Critical, output)
 }

@@ -83,7 +83,7 @@ pub(super) async fn probe(
             if output.is_empty() && exit.signal() == Some(Signal::KILL.as_raw()) {
                 KILLED_MESSAGE.clone_into(&mut output);
             }
-            Ok((CheckOutcome { status: status_of(exit.code()), output }, captured.perfdata()))
+            Ok((CheckOutcome::new(status_of(exit.code()), output), captured.perfdata()))
         }
         Ok(Err(error)) => Err(exec_error_message(program, &error)),
         Err(_) => {

@@ -25,6 +25,17 @@ async fn run_check_with_tls(kind: CheckKind, tls: TlsConnector) -> CheckOutcome 
     SystemProber::new(tls).probe(&CheckSpec { timeout_ms: 5_000, ..CheckSpec::new("c", kind) }).await
 }
 
+/// The expected outcome of a GET request that got no response. The log has the error up to its first quotation.
+fn failed_get_outcome(url: &str, error: &str) -> CheckOutcome {
+    let cause = error.split_once(" \"").map_or(error, |(cause, _)| cause);
+    critical_outcome(format!("Get {url:?}: {error}")).with_loggable_cause(cause)
+}
+
+/// The expected outcome of a failed TCP, UDP or gRPC check, whose whole output is logged.
+pub(super) fn logged_failure(output: String) -> CheckOutcome {
+    CheckOutcome { status: Critical, loggable_cause: Some(output.clone()), output }
+}
+
 fn http_check(url: String) -> CheckKind {
     CheckKind::Http {
         url,
@@ -112,7 +123,7 @@ async fn the_http_status_code_determines_the_check_status_and_output() {
         let url = format!("http://{address}/{path}");
         let body = if path.starts_with("204") { "" } else { "hello\n" };
         let output = format!("HTTP GET {url}: {line} Output: {body}");
-        assert_eq!(run(http_check(url)).await, CheckOutcome { status, output });
+        assert_eq!(run(http_check(url)).await, CheckOutcome::new(status, output).with_loggable_cause(line));
     }
 }
 
@@ -163,7 +174,7 @@ async fn an_http_check_follows_redirects_up_to_a_limit() {
     })
     .await;
     let outcome = run(http_check(format!("http://{address}/loop"))).await;
-    assert_eq!(outcome, critical_outcome("Get \"/loop\": stopped after 10 redirects".into()));
+    assert_eq!(outcome, failed_get_outcome("/loop", "stopped after 10 redirects"));
 
     let mut posted = http_check(format!("http://{address}/a/start"));
     let CheckKind::Http { method, body, .. } = &mut posted else { unreachable!() };
@@ -174,7 +185,7 @@ async fn an_http_check_follows_redirects_up_to_a_limit() {
     let CheckKind::Http { disable_redirects, .. } = &mut posted else { unreachable!() };
     *disable_redirects = true;
     let output = format!("HTTP POST http://{address}/a/start: 302 Found Output: ");
-    assert_eq!(run(posted).await, critical_outcome(output));
+    assert_eq!(run(posted).await, critical_outcome(output).with_loggable_cause("302 Found"));
 }
 
 #[tokio::test]
@@ -206,7 +217,7 @@ async fn http_errors_match_go() {
         (format!("https://{plain}/"), "tls: first record does not look like a TLS handshake".to_owned()),
     ];
     for (url, error) in cases {
-        assert_eq!(run(http_check(url.clone())).await, critical_outcome(format!("Get {url:?}: {error}")));
+        assert_eq!(run(http_check(url.clone())).await, failed_get_outcome(&url, &error));
     }
 }
 
@@ -232,7 +243,7 @@ async fn an_http_check_times_out_if_the_server_does_not_respond() {
     read_request(&mut stream).await;
     advance_one_hour().await;
     let expected = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
-    assert_eq!(running.await.unwrap(), critical_outcome(format!("Get {url:?}: {expected}")));
+    assert_eq!(running.await.unwrap(), failed_get_outcome(&url, expected));
 }
 
 /// Starts a TLS server for `foo.example`, and returns its address and roots that trust it.
@@ -282,7 +293,7 @@ async fn certificates_are_verified_unless_skip_verify_is_set() {
         let outcome = run_check_with_tls(kind, connector).await;
         let expected = match error {
             None => passing_outcome(format!("HTTP GET https://{address}/: 200 OK Output: tls")),
-            Some(error) => critical_outcome(format!("Get \"https://{address}/\": {error}")),
+            Some(error) => failed_get_outcome(&format!("https://{address}/"), error),
         };
         assert_eq!(outcome, expected);
     }
@@ -296,8 +307,8 @@ async fn a_tcp_check_passes_when_the_connection_opens() {
     let cases = [
         (open.to_string(), passing_outcome(format!("TCP connect {open}: Success"))),
         (format!("localhost:{port}"), passing_outcome(format!("TCP connect localhost:{port}: Success"))),
-        (closed.to_string(), critical_outcome(format!("dial tcp {closed}: connect: connection refused"))),
-        ("127.0.0.1".into(), critical_outcome("dial tcp: address 127.0.0.1: missing port in address".into())),
+        (closed.to_string(), logged_failure(format!("dial tcp {closed}: connect: connection refused"))),
+        ("127.0.0.1".into(), logged_failure("dial tcp: address 127.0.0.1: missing port in address".into())),
     ];
     for (address, expected) in cases {
         let kind = CheckKind::Tcp { address, use_tls: false, tls: TlsOptions::default() };
@@ -313,7 +324,7 @@ async fn a_tcp_check_with_tls_passes_only_if_the_handshake_succeeds() {
     let outcome = run_check_with_tls(kind.clone(), TlsConnector::trusting(roots)).await;
     assert_eq!(outcome, passing_outcome(format!("TCP connect {address}: Success")));
     let outcome = run_check_with_tls(kind, TlsConnector::trusting(TrustedRoots::none())).await;
-    assert_eq!(outcome, critical_outcome("x509: certificate signed by unknown authority".into()));
+    assert_eq!(outcome, logged_failure("x509: certificate signed by unknown authority".into()));
 }
 
 #[tokio::test]
@@ -324,7 +335,7 @@ async fn a_udp_check_passes_unless_the_port_is_closed() {
     // the "connection refused" error may take a moment to arrive.
     for (address, timeout_ms, expected) in [
         (open, 50, passing_outcome(format!("UDP connect {open}: Success"))),
-        (closed, 5_000, critical_outcome(format!("udp {closed}: connection refused"))),
+        (closed, 5_000, logged_failure(format!("udp {closed}: connection refused"))),
     ] {
         let kind = CheckKind::Udp { address: address.to_string() };
         let spec = CheckSpec { timeout_ms, ..CheckSpec::new("c", kind) };
@@ -342,7 +353,7 @@ async fn script_exit_code_determines_the_status() {
         ("kill -9 $$", Critical, script::KILLED_MESSAGE),
     ];
     for (program, status, output) in cases {
-        assert_eq!(run(script_check(program)).await, CheckOutcome { status, output: output.into() }, "{program}");
+        assert_eq!(run(script_check(program)).await, CheckOutcome::new(status, output.into()), "{program}");
     }
     let missing = |program: &str| run(CheckKind::Script { args: vec![program.to_owned()] });
     assert_eq!(missing("/no/such").await, critical_outcome("fork/exec /no/such: no such file or directory".into()));
@@ -457,9 +468,9 @@ async fn a_grpc_check_passes_when_the_health_status_is_serving() {
     let cases = [
         (format!("{serving}"), passing_outcome(format!("gRPC check {serving}: success"))),
         (format!("{serving}/web"), passing_outcome(format!("gRPC check {serving}/web: success"))),
-        (format!("{ailing}"), critical_outcome("gRPC application didn't report service healthy".into())),
-        (format!("{unknown}/x"), critical_outcome("rpc error: code = NotFound desc = unknown service".into())),
-        (format!("{closed}"), critical_outcome(refused)),
+        (format!("{ailing}"), logged_failure("gRPC application didn't report service healthy".into())),
+        (format!("{unknown}/x"), logged_failure("rpc error: code = NotFound desc = unknown service".into())),
+        (format!("{closed}"), logged_failure(refused)),
     ];
     for (target, expected) in cases {
         let kind = CheckKind::Grpc { target, use_tls: false, tls: TlsOptions::default() };

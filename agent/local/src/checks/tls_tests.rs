@@ -246,7 +246,7 @@ async fn errors_explain_why_a_certificate_cannot_be_verified() {
         let server = OpensslServer::start(folder.path(), &["-cipher", "DEFAULT@SECLEVEL=0"]);
         let trusted = CertificateDer::from_pem_file(certificate).unwrap();
         let outcome = run(tcp_check(server.address, TlsOptions::default()), &[trusted]).await;
-        assert_eq!(outcome, super::critical_outcome(expected.to_owned()));
+        assert_eq!(outcome, super::tests::logged_failure(expected.to_owned()));
     }
 }
 
@@ -264,7 +264,7 @@ async fn the_check_output_explains_that_a_tls_version_or_cipher_suite_is_unsuppo
         let server = OpensslServer::start(folder.path(), &flags);
         assert_eq!(
             run(tcp_check(server.address, skip_verify_options()), &[]).await,
-            super::critical_outcome(expected.to_owned())
+            super::tests::logged_failure(expected.to_owned())
         );
     }
 }
@@ -286,7 +286,7 @@ async fn an_obsolete_server_tls_version_is_named_in_the_error() {
             let _ = stream.read_to_end(&mut Vec::new()).await;
         });
         let expected = format!("tls: the server offers only {name}, which lictor does not support");
-        assert_eq!(run(tcp_check(address, skip_verify_options()), &[]).await, super::critical_outcome(expected));
+        assert_eq!(run(tcp_check(address, skip_verify_options()), &[]).await, super::tests::logged_failure(expected));
         server.await.unwrap();
     }
 }

@@ -187,7 +187,7 @@ impl Plugins {
 
     /// Runs a check once. A failure is reported as a critical outcome.
     pub async fn probe(&self, run: &CheckRunParameters<'_>) -> CheckOutcome {
-        let critical = |output| CheckOutcome { status: Status::Critical, output };
+        let critical = |output| CheckOutcome::new(Status::Critical, output);
         if let Some(slot) = self.slots().get(run.plugin) {
             slot.wait_for_first_load(run.timeout.unwrap_or(slot.settings.limits.wall)).await;
         }

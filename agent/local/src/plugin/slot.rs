@@ -273,7 +273,7 @@ impl LoadedPluginVersion {
                 for (_, value) in found.metrics.iter_mut().flat_map(|metric| &mut metric.labels) {
                     *value = secrets.redact(&*value);
                 }
-                (Ok(CheckOutcome { status: found.status, output: secrets.redact(output) }), found.metrics)
+                (Ok(CheckOutcome::new(found.status, secrets.redact(output))), found.metrics)
             }
             Err(failure) => (Err(RunError::Failed(secrets.redact(failure))), Vec::new()),
         }

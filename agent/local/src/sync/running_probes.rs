@@ -88,7 +88,7 @@ async fn probe_catching_panics(prober: &dyn Prober, spec: &CheckSpec) -> CheckOu
         polled.unwrap_or_else(|_| {
             let output =
                 "could not run the check because of a bug in the agent; the service's health is unknown".to_owned();
-            Poll::Ready(CheckOutcome { status: Status::Critical, output })
+            Poll::Ready(CheckOutcome::new(Status::Critical, output))
         })
     })
     .await

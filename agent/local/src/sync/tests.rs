@@ -74,7 +74,7 @@ impl Prober for PanicOnceProber {
     fn probe<'a>(&'a self, _spec: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome> {
         Box::pin(async move {
             assert!(self.runs.fetch_add(1, Ordering::Relaxed) > 0, "clumsy");
-            CheckOutcome { status: Status::Passing, output: "fine".into() }
+            CheckOutcome::new(Status::Passing, "fine".into())
         })
     }
 }

@@ -223,7 +223,7 @@ pub(crate) struct AlwaysPassingProber;
 
 impl Prober for AlwaysPassingProber {
     fn probe<'a>(&'a self, _: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome> {
-        Box::pin(async { CheckOutcome { status: Status::Passing, output: String::new() } })
+        Box::pin(async { CheckOutcome::new(Status::Passing, String::new()) })
     }
 
     /// Returns values that use the full precision of an `f64`, which is the most expensive case for the uplink.

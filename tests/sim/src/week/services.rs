@@ -39,7 +39,7 @@ impl Prober for HostServices {
     fn probe<'a>(&'a self, spec: &'a CheckSpec) -> BoxFuture<'a, CheckOutcome> {
         let works = self.lock().get(&*spec.service_id).copied().unwrap_or(false);
         let status = if works { Status::Passing } else { Status::Critical };
-        Box::pin(async move { CheckOutcome { status, output: String::new() } })
+        Box::pin(async move { CheckOutcome::new(status, String::new()) })
     }
 }
 

@@ -35,7 +35,7 @@ fn applying_a_hub_revision_waits_for_fresh_check_results_in_the_catalog() {
     let (id, run) = world.runs.pop().unwrap();
     world.step(Input::Hub(hub_definitions(vec![check])));
     rerun_checks(&mut world);
-    world.step(Input::ProbeDone { id, run, outcome: CheckOutcome { status: Status::Passing, output: "old".into() } });
+    world.step(Input::ProbeDone { id, run, outcome: CheckOutcome::new(Status::Passing, "old".into()) });
     assert_eq!(
         (world.status_and_output_of_check("port"), is_hub_revision_fully_applied(&world)),
         ((Status::Passing, "open".into()), false)

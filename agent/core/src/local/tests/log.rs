@@ -36,13 +36,18 @@ fn a_probe_is_logged_only_when_its_status_changes() {
 }
 
 #[test]
-fn a_failing_network_check_logs_the_cause() {
-    let mut world = World::new();
-    world.add_check(tcp_check_spec("db"));
-    world.advance_time(10 * SECOND);
-    world.take_log();
-    world.finish_run(Critical, "connection refused");
-    assert_eq!(world.take_log()[0], "Warn Check is now critical: check=db error=connection refused");
+fn a_failing_check_logs_its_cause_unless_output_is_discarded() {
+    for (is_discarded, expected) in [
+        (false, "Warn Check is now critical: check=db error=connection refused"),
+        (true, "Warn Check is now critical: check=db"),
+    ] {
+        let mut world = World::with_settings(|settings| settings.discard_check_output = is_discarded);
+        world.add_check(tcp_check_spec("db"));
+        world.advance_time(10 * SECOND);
+        world.take_log();
+        world.finish_run_with(CheckOutcome::new(Critical, "secret".into()).with_loggable_cause("connection refused"));
+        assert_eq!(world.take_log()[0], expected);
+    }
 }
 
 #[test]

@@ -75,8 +75,35 @@ async fn an_http_check_passes_despite_malformed_response_headers() {
         let device = start_mock_device(move |_| answer.clone()).await;
         let url = device.url("/");
         let output = format!("HTTP GET {url}: 200 OK Output: hi");
-        assert_eq!(run_http_check(&url, &[]).await, CheckOutcome { status: Status::Passing, output }, "{headers:.20?}");
+        assert_eq!(run_http_check(&url, &[]).await, CheckOutcome::new(Status::Passing, output), "{headers:.20?}");
     }
+}
+
+#[tokio::test]
+async fn the_loggable_cause_of_an_http_check_omits_the_url_and_the_body() {
+    let redirect = "HTTP/1.1 302 Found\r\nLocation: ftp://device/a\": secret\r\nContent-Length: 0\r\n\r\n";
+    for (answer, cause) in [
+        ("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n", None),
+        ("HTTP/1.1 500 Oops\r\nContent-Length: 9\r\n\r\na: secret", Some("500 Oops")),
+        ("secret\r\n\r\n", Some("net/http: HTTP/1.x transport connection broken: malformed HTTP response")),
+        (redirect, Some("unsupported protocol scheme")),
+    ] {
+        let device = start_mock_device(move |_| answer.into()).await;
+        for path in ["/?key=secret", "/a: secret", "/a\": secret", "/a: secret Output: b"] {
+            let outcome = run_http_check(&device.url(path), &[]).await;
+            assert_eq!(outcome.loggable_cause.as_deref(), cause, "{}", outcome.output);
+        }
+    }
+    let malformed = run_http_check("http://127.0.0.1:secret/a\": secret", &[]).await;
+    assert_eq!(malformed.loggable_cause.as_deref(), Some("invalid port"), "{}", malformed.output);
+}
+
+#[tokio::test]
+async fn the_loggable_cause_of_an_http_check_omits_credentials_that_the_server_repeats() {
+    let device = start_mock_device(|_| b"HTTP/1.1 401 Bad open-sesame\r\nContent-Length: 0\r\n\r\n".to_vec()).await;
+    let outcome = run_http_check(&device.url("/"), &[("X-Api-Key", "open-sesame")]).await;
+    let cause = outcome.loggable_cause.expect("the check failed");
+    assert!(cause.starts_with("401 Bad ") && !cause.contains("sesame"), "{cause}");
 }
 
 #[tokio::test]
