@@ -397,6 +397,10 @@ impl Gossip {
         let MemberRecord { profile, incarnation, state, time, age_s } = known;
         self.clock.witness(time);
         let name = Arc::clone(&profile.name);
+        if self.is_me(&name) {
+            let has_departed = matches!(state, SyncedMemberState::Failed | SyncedMemberState::Left);
+            self.supersede_former_profile(now, &profile, has_departed);
+        }
         let is_known = self.is_me(&name) || self.table.find(&name).is_some();
         match state {
             SyncedMemberState::Failed | SyncedMemberState::Left if !is_known => {

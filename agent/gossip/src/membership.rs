@@ -54,9 +54,12 @@ impl Gossip {
         }
         if let Some(profile) = &profile {
             let known = self.table.find(name).and_then(|slot| self.table.get(slot));
-            let is_memory =
-                |entry: &Entry| incarnation <= entry.incarnation && profile.revision <= entry.profile.revision;
-            if known.is_some_and(is_memory) || self.is_profile_from_before_rename(profile) {
+            // A higher incarnation at another address or with another ID is no evidence that the known member is alive.
+            let is_outdated = |entry: &Entry| {
+                let is_same_node = profile.id == entry.profile.id && profile.address == entry.profile.address;
+                profile.revision <= entry.profile.revision && (incarnation <= entry.incarnation || !is_same_node)
+            };
+            if known.is_some_and(is_outdated) || self.is_profile_from_before_rename(profile) {
                 // Ignore this outdated message. It describes the member's old address, the member's old name, or a
                 // previous holder of the name.
                 return;
@@ -235,12 +238,35 @@ impl Gossip {
 
     /// Replaces the local member's tags and broadcasts the change.
     pub(super) fn set_tags(&mut self, now: Instant, tags: Tags) {
+        self.broadcast_new_revision(now, tags);
+        self.emit_member_event(LOCAL_SLOT, Event::MemberChanged);
+    }
+
+    /// Increments the local incarnation, and broadcasts the local profile with that revision and with `tags`.
+    fn broadcast_new_revision(&mut self, now: Instant, tags: Tags) {
         let me = self.table.local_entry_mut();
         me.incarnation = me.incarnation.saturating_add(1);
         let profile = MemberProfile { tags, revision: me.incarnation, ..(*me.profile).clone() };
         self.table.set_profile(LOCAL_SLOT, Arc::new(profile));
         self.broadcast_alive(now, LOCAL_SLOT, true);
-        self.emit_member_event(LOCAL_SLOT, Event::MemberChanged);
+    }
+
+    /// Handles `theirs`, the profile that a peer has under the local member's name. If it belongs to an earlier run or
+    /// to a departed host, and its revision prevents the peer from accepting the local profile, raises the local
+    /// revision. A revision above the local incarnation is left to [`Self::refute`].
+    pub(super) fn supersede_former_profile(&mut self, now: Instant, theirs: &MemberProfile, has_departed: bool) {
+        let me = self.table.local_entry();
+        let is_former = *theirs != *me.profile && (has_departed || !self.is_profile_of_another_node(theirs));
+        if is_former && (me.profile.revision..=me.incarnation).contains(&theirs.revision) && !self.is_leaving() {
+            self.broadcast_new_revision(now, me.profile.tags.clone());
+        }
+    }
+
+    /// Whether both the ID and the address of `profile` differ from the local ones. A different ID at the local address
+    /// is just this node's old ID, from before it lost its data directory.
+    fn is_profile_of_another_node(&self, profile: &MemberProfile) -> bool {
+        let me = &self.table.local_entry().profile;
+        profile.id != me.id && profile.address != me.address
     }
 
     /// Broadcasts that a member is alive. If `is_new` is set, the message includes the member's `MemberProfile` (its
@@ -267,10 +293,7 @@ impl Gossip {
 
     fn handle_alive_for_local_member(&mut self, now: Instant, incarnation: u64, profile: Option<&MemberProfile>) {
         let me = self.table.local_entry();
-        // Treat the profile as another node's only if both its ID and its address differ from the local ones. A
-        // different ID at the local address is just this node's old ID, from before it lost its data directory.
-        let is_other = |theirs: &&MemberProfile| theirs.id != me.profile.id && theirs.address != me.profile.address;
-        if let Some(theirs) = profile.filter(is_other) {
+        if let Some(theirs) = profile.filter(|theirs| self.is_profile_of_another_node(theirs)) {
             // Report a conflict only if the other node's incarnation is at least as high as the local one. A lower
             // incarnation belongs to a node that had this name earlier.
             if incarnation >= me.incarnation {

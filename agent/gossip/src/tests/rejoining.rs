@@ -86,6 +86,33 @@ fn a_new_host_takes_over_a_dead_members_name_despite_a_lower_incarnation_number(
     assert_rejoined_cleanly(pool);
 }
 
+/// A host without a real-time clock can start with the same incarnation as its predecessor. Refuting a suspicion then
+/// raises its incarnation, but not the revision of its profile.
+#[test]
+fn a_member_regains_its_name_if_its_profile_is_no_newer_than_the_old_one() {
+    let (old, new) = (member_config(1), member_config(9));
+    for (id, address) in [(new.id, new.address), (old.id, new.address), (new.id, old.address)] {
+        for refutations in [0, 3] {
+            let mut pool = Pool::with_joined_members(3);
+            pool.dead.insert(1);
+            pool.add(Config { id, address, ..member_config(1) });
+            for incarnation in 1..=refutations {
+                pool.inject_message(
+                    3,
+                    0,
+                    &wire::Message::Suspect { name: "m1".into(), incarnation, accuser: "m0".into() },
+                );
+            }
+            pool.join(3, 0);
+            let joined = pool.run_until(4, |pool| is_listed_as_alive(pool, 3));
+            assert!(joined.is_some(), "ID {id} at {address} after {refutations} refutations");
+            let pool = assert_rejoined_cleanly(pool);
+            let revives_old = |event: &Event| matches!(event, Event::MemberUp(member) if member.profile == pool.members[1].me().profile && member.incarnation > 1);
+            assert_eq!(pool.count_events(0, revives_old), 0);
+        }
+    }
+}
+
 /// Member A is offline while member B changes its address. When A reconnects, it first receives an `Alive` message from
 /// B that lacks the new address. A must not mark B as failed.
 #[test]
