@@ -1,6 +1,8 @@
 //! The replicated log of the servers: openraft and its storage, behind the [`Consensus`] handle.
 //!
-//! openraft's types stay inside this crate, so upgrading it affects nothing else.
+//! openraft's types stay inside this crate, so upgrading it affects nothing else. So does its code: `start`, `handle`
+//! and `write` return boxed futures, because an `async` method is compiled in the crate that awaits it, at that crate's
+//! optimization level.
 //!
 //! ```text
 //! Consensus::write -> openraft -> log (caches recent entries) -> disk: one thread, one sync per batch

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::catch_up::is_probe_for_last_entry;
 use crate::consensus::{Consensus, Inner, ReadError, ReadMode, WriteError, describe_fatal_error};
-use crate::disk::{SnapshotData, SnapshotSpool};
+use crate::disk::{BoxFuture, SnapshotData, SnapshotSpool};
 use crate::snapshot::{SNAPSHOT_ACTIVATION_RESERVE_BYTES, run_blocking};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
@@ -57,12 +57,14 @@ impl Consensus {
     /// # Errors
     /// Returns an [`RpcRejection`] if the message is rejected, in which case the message had no effect. Report the
     /// rejection to the sender as [`crate::network::TransportError::Refused`].
-    pub async fn handle(&self, rpc: Rpc, message: &[u8]) -> Result<Vec<u8>, RpcRejection> {
-        let (envelope, body) = split_envelope(message)?;
-        self.inner.check_envelope(envelope)?;
-        self.inner.reject_if_stopped()?;
-        self.inner.reject_during_disk_fault(rpc, body)?;
-        self.inner.dispatch_rpc(rpc, envelope, body).await
+    pub fn handle<'a>(&'a self, rpc: Rpc, message: &'a [u8]) -> BoxFuture<'a, Result<Vec<u8>, RpcRejection>> {
+        Box::pin(async move {
+            let (envelope, body) = split_envelope(message)?;
+            self.inner.check_envelope(envelope)?;
+            self.inner.reject_if_stopped()?;
+            self.inner.reject_during_disk_fault(rpc, body)?;
+            self.inner.dispatch_rpc(rpc, envelope, body).await
+        })
     }
 }
 

@@ -22,7 +22,7 @@ use crate::compaction::CompactionMeter;
 use crate::consensus::{
     Consensus, Inner, LeaderWaitBackoff, LeaderWaitTimeoutError, Raft, Server, describe_fatal_error,
 };
-use crate::disk::{Disk, LogIntegrity, Op, WriteCompletion};
+use crate::disk::{BoxFuture, Disk, LogIntegrity, Op, WriteCompletion};
 use crate::log::LogStore;
 use crate::machine::StateMachine;
 use crate::members::{ChangeError, initialize};
@@ -129,13 +129,15 @@ impl Consensus {
     ///
     /// # Errors
     /// Returns a [`StartError`] if Raft cannot start. The disk is closed in that case.
-    pub async fn start(config: Config) -> Result<Consensus, StartError> {
-        let disk = config.disk.clone();
-        let started = start(config).await;
-        if started.is_err() {
-            disk.close().await;
-        }
-        started
+    pub fn start(config: Config) -> BoxFuture<'static, Result<Consensus, StartError>> {
+        Box::pin(async move {
+            let disk = config.disk.clone();
+            let started = start(config).await;
+            if started.is_err() {
+                disk.close().await;
+            }
+            started
+        })
     }
 }
 

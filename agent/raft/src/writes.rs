@@ -14,6 +14,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 use crate::consensus::{
     Consensus, Inner, LeaderLocation, LeaderWaitBackoff, LeaderWaitTimeoutError, WriteError, describe_fatal_error,
 };
+use crate::disk::BoxFuture;
 use crate::network::CallError;
 use crate::trace::{self, TraceId};
 use crate::types::{ApplyResponse, SharedProposal};
@@ -43,19 +44,21 @@ impl Consensus {
     /// # Errors
     /// Returns a [`WriteError`] if the write fails or its outcome is unknown. Only `NoLeader` and `Rejected` guarantee
     /// that nothing was written.
-    pub async fn write(&self, command: Command) -> Result<ApplyResult, WriteError> {
-        let (id, now_ms) = (self.inner.stamp)();
-        let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
-        trace::log_write_start(&proposed.0);
-        let mut hold = LeaderWaitBackoff::new(self.inner.hold_time);
-        loop {
-            if let ProposalOutcome::Applied(index, reply) = self.inner.propose(&proposed).await? {
-                return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
+    pub fn write(&self, command: Command) -> BoxFuture<'_, Result<ApplyResult, WriteError>> {
+        Box::pin(async move {
+            let (id, now_ms) = (self.inner.stamp)();
+            let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
+            trace::log_write_start(&proposed.0);
+            let mut hold = LeaderWaitBackoff::new(self.inner.hold_time);
+            loop {
+                if let ProposalOutcome::Applied(index, reply) = self.inner.propose(&proposed).await? {
+                    return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
+                }
+                let timed_out =
+                    |LeaderWaitTimeoutError| self.inner.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
+                hold.wait_before_retry().await.map_err(timed_out)?;
             }
-            let timed_out =
-                |LeaderWaitTimeoutError| self.inner.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
-            hold.wait_before_retry().await.map_err(timed_out)?;
-        }
+        })
     }
 }
 

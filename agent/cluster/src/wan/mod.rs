@@ -63,7 +63,7 @@ use agent_core::wan::Server;
 use agent_core::wan::cache::RemoteDatacenterCache;
 use agent_core::wan::pool::Status;
 use agent_raft::Consensus;
-use agent_runtime::env::Env;
+use agent_runtime::env::{BoxFuture, Env};
 use agent_runtime::telemetry::Metrics;
 use agent_tls::AgentTls;
 use parking_lot::Mutex;
@@ -348,12 +348,14 @@ impl Wan {
     ///
     /// # Errors
     /// The listener cannot start.
-    pub async fn run(self: Arc<Self>, deps: Deps) -> Result<(), StartError> {
-        self.wait_until_port_requested().await;
-        let joins = self.to_join.lock().take();
-        let joins = joins.ok_or(StartError::AlreadyRunning)?;
-        let fleet = self.fleet.get().cloned().expect("a server attaches its fleet before it starts its tasks");
-        connector::run(&self, deps, fleet, joins).await
+    pub fn run(self: Arc<Self>, deps: Deps) -> BoxFuture<'static, Result<(), StartError>> {
+        Box::pin(async move {
+            self.wait_until_port_requested().await;
+            let joins = self.to_join.lock().take();
+            let joins = joins.ok_or(StartError::AlreadyRunning)?;
+            let fleet = self.fleet.get().cloned().expect("a server attaches its fleet before it starts its tasks");
+            connector::run(&self, deps, fleet, joins).await
+        })
     }
 
     /// The members of the WAN pool, this server first.

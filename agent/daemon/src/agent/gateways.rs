@@ -36,7 +36,7 @@ pub async fn supervise(api: &Arc<Api>, settings: GatewaySettings, tasks: &mut Jo
                             (source.clone().into_proxy_dependencies(), settings.key_directory.clone());
                         let (source, capacity) = (Arc::new(source), Arc::clone(&capacity));
                         let gateway = Gateway { spec, host, source, capacity, key_directory };
-                        tasks.spawn_boxed(gateway.run(async { stopped.await.unwrap_or_default() }));
+                        tasks.spawn_boxed(gateway.run(Box::pin(async { stopped.await.unwrap_or_default() })));
                     }
                     Err(error) => tracing::error!(service = known.service.id, error, "could not start the gateway"),
                 }

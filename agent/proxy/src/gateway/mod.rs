@@ -25,6 +25,7 @@ use agent_core::mesh::routing::InboundSettings;
 use agent_core::pressure::Level;
 use agent_core::state::tables::Service;
 use agent_runtime::dial::join_host_port;
+use agent_runtime::env::BoxFuture;
 use agent_runtime::task::SpawnBoxed;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -129,22 +130,24 @@ type Snapshots = watch::Receiver<Snapshot>;
 
 impl Gateway {
     /// Runs the gateway until `stop` resolves, and then drains its connections.
-    pub async fn run(self, stop: impl Future<Output = ()>) {
-        let (gateway, (tx, snapshots)) = (Arc::new(self), watch::channel(Snapshot::default()));
-        let published = async {
-            tokio::select! {
-                biased;
-                () = stop => {}
-                () = gateway.publish_snapshots(tx) => {}
-            }
-        };
-        let served = async {
-            match gateway.spec.kind == gateway::TERMINATING_SERVICE_KIND {
-                true => terminating::run(&gateway, snapshots).await,
-                false => ingress::run(&gateway, snapshots).await,
-            }
-        };
-        tokio::join!(published, served);
+    pub fn run<'a>(self, stop: BoxFuture<'a, ()>) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let (gateway, (tx, snapshots)) = (Arc::new(self), watch::channel(Snapshot::default()));
+            let published = async {
+                tokio::select! {
+                    biased;
+                    () = stop => {}
+                    () = gateway.publish_snapshots(tx) => {}
+                }
+            };
+            let served = async {
+                match gateway.spec.kind == gateway::TERMINATING_SERVICE_KIND {
+                    true => terminating::run(&gateway, snapshots).await,
+                    false => ingress::run(&gateway, snapshots).await,
+                }
+            };
+            tokio::join!(published, served);
+        })
     }
 
     async fn publish_snapshots(&self, tx: watch::Sender<Snapshot>) {
