@@ -187,9 +187,14 @@ fn secrets_in_urls_reach_neither_the_log_nor_the_metrics() {
             NO_BODY,
         );
     }
-    let metrics = send(&agent, &token_header(ROOT_TOKEN), "GET", "/v1/agent/metrics?format=prometheus", NO_BODY).text();
+    let metrics = send(&agent, &token_header(ROOT_TOKEN), "GET", "/v1/agent/metrics?format=prometheus", NO_BODY);
+    let (status, metrics) = (metrics.status, metrics.text());
+    assert_eq!(status, 200, "{metrics}");
+    for route in ["/v1/acl/token/", "/v1/agent/join/"] {
+        assert!(metrics.contains(route), "the metrics lack the requests to {route}: {metrics}");
+    }
+    assert!(!metrics.contains(ROOT_TOKEN), "{metrics}");
     agent.wait_for_line("/v1/agent/metrics");
-    assert!(!metrics.contains(ROOT_TOKEN));
     assert_eq!(agent.output_lines().iter().find(|line| line.contains(ROOT_TOKEN)), None);
 }
 

@@ -157,7 +157,13 @@ fn alerts_are_batched_when_many_sites_fail_one_after_another() {
         );
     }
     world.wait(3600);
-    assert!(world.received.len() <= 35, "{:?}", world.titles());
+    let titles = world.take_message_titles();
+    assert!(titles.len() <= 35, "{titles:?}");
+    let group_size =
+        |title: &String| title.strip_prefix("CRITICAL: ")?.strip_suffix(" sites are unhealthy")?.parse().ok();
+    let groups: Vec<usize> = titles.iter().filter_map(group_size).collect();
+    assert!(matches!(groups[..], [10..=99, 100..=300]), "{titles:?}");
+    assert!(titles.iter().all(|title| title.starts_with("CRITICAL: ")), "{titles:?}");
 }
 
 #[test]
