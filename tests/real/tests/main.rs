@@ -9,6 +9,7 @@ mod authorization;
 mod auto_join;
 mod backup;
 mod boot;
+mod build_cache;
 mod cases;
 mod certificates;
 mod cli;
