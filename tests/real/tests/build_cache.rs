@@ -23,7 +23,6 @@ fn checkout(files: &[(&str, &str)]) -> TempDir {
         let old = UNIX_EPOCH + Duration::from_secs(1_000_000_000);
         fs::File::open(path).and_then(|file| file.set_modified(old)).expect("the file's time can be set");
     }
-    expect_success(Command::new("git").arg("init").arg(directory.path()).output().expect("git starts"));
     directory
 }
 
@@ -37,9 +36,11 @@ impl Cache {
         cache
     }
 
+    /// Makes `checkout` a Git repository, and runs `script` in it.
     fn shell(&self, checkout: &Path, script: &str) -> Output {
+        let script = format!("unset $(git rev-parse --local-env-vars); git init --quiet; {script}");
         let mut shell = Command::new("bash");
-        shell.args(["-ec", script]).current_dir(checkout).env("CARGO_TERM_COLOR", "never");
+        shell.args(["-ec", &script]).current_dir(checkout).env("CARGO_TERM_COLOR", "never");
         shell.env("CARGO_TARGET_DIR", self.0.path().join("build cache")).output().expect("bash starts")
     }
 
@@ -97,6 +98,23 @@ fn a_build_from_another_directory_is_not_reused() {
 #[test]
 fn a_change_is_compiled_after_the_clock_was_set_back() {
     let cache = Cache::warm();
-    expect_success(cache.shell(cache.0.path(), "find . -exec touch --date=tomorrow {} +"));
+    expect_success(cache.shell(checkout(&[]).path(), r#"find "$CARGO_TARGET_DIR"* -exec touch -d tomorrow {} +"#));
     cache.assert_prints(&[WRONG], "wrong");
+}
+
+#[test]
+fn a_run_from_a_git_hook_leaves_the_repository_unchanged() {
+    let script = r#"git add src/main.rs
+        GIT_DIR=$PWD/.git GIT_INDEX_FILE=$PWD/.git/index bash .ci/cached true
+        git ls-files"#;
+    assert_eq!(expect_success(Cache::warm().shell(checkout(&[RIGHT]).path(), script)), "src/main.rs\n");
+}
+
+#[test]
+fn a_directory_that_is_not_a_copy_is_never_overwritten() {
+    let cache = Cache(tempfile::tempdir().unwrap());
+    let own = cache.0.path().join("build cache.source/own");
+    fs::create_dir_all(&own).unwrap();
+    assert_eq!(cache.run_program(&[RIGHT]).status.code(), Some(2));
+    assert!(own.exists());
 }
