@@ -21,6 +21,9 @@ const SEPARATOR: &str = "=== next block ===";
 /// The time limit for a page's script. It stops a page whose `until` loop never finishes.
 const PAGE_SCRIPT_TIMEOUT: &str = "180s";
 
+/// The variables with which an example finds the Rust toolchain and the downloaded crates.
+const RUST_LOCATION_VARIABLES: [&str; 3] = ["CARGO_HOME", "RUSTUP_HOME", "RUSTUP_TOOLCHAIN"];
+
 macro_rules! pages {
     ($($test:ident: $page:literal, $fixture:literal;)*) => {
         const TESTED_PAGES: &[&str] = &[$($page),*];
@@ -127,6 +130,7 @@ fn run(script: &str) -> String {
         ])
         .current_dir(&directory)
         .env_clear()
+        .envs(env::vars_os().filter(|(name, _)| RUST_LOCATION_VARIABLES.iter().any(|kept| name == kept)))
         .env("PATH", format!("{}:{}:/usr/sbin:/sbin", binaries.display(), env::var("PATH").expect("PATH is set")))
         .env("TMPDIR", directory.path())
         .env("REAL_CONSUL", Binary::Consul.path())

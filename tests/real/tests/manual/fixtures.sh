@@ -13,12 +13,16 @@ running_agent() {
 }
 
 # The README's first command starts the binary under test, and the README must put that binary on the PATH itself.
+# Later commands get the real Cargo, which reuses the compiled dependencies of the bundled plugins.
 prebuilt_checkout() {
+  CARGO_BUILD_BUILD_DIR=$(realpath target/plugins)
+  export CARGO_BUILD_BUILD_DIR CARGO_NET_OFFLINE=true
   # shellcheck disable=SC2317,SC2329 # The README calls it.
   cargo() {
     [ "${*:1:5}" = 'run --profile trial -- agent' ]
     running_agent "${@:6}"
     PATH=${PATH#*:}
+    unset -f cargo
   }
 }
 

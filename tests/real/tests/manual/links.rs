@@ -61,10 +61,11 @@ fn all_links_resolve() {
 }
 
 #[test]
-fn the_readme_links_to_every_page() {
-    let linked = links(&read_page("README.md"));
-    for page in user_guide_pages() {
-        assert!(page == "README.md" || linked.contains(&page), "add {page} to the README");
+fn the_index_links_to_every_page() {
+    assert!(links(&read_page("README.md")).iter().any(|link| link == "docs/README.md"));
+    let linked = links(&read_page("docs/README.md"));
+    for page in user_guide_pages().iter().filter_map(|page| page.strip_prefix("docs/")) {
+        assert!(page == "README.md" || linked.iter().any(|link| link == page), "add {page} to docs/README.md");
     }
 }
 
