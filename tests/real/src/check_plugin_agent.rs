@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::address::unique_address;
 use crate::agent::{Agent, write_config_file};
 use crate::http::{get, request};
-use crate::plugins::{CheckCase, built_component_path};
+use crate::plugins::{CheckCase, precompiled_component_path};
 use crate::pool::poll_until;
 use crate::readme::blocks;
 
@@ -41,7 +41,7 @@ pub fn readme_example_config(plugin: &str, index: usize, replacements: &[(&str, 
     let mut text = block.text.lines().filter(is_kept).collect::<Vec<_>>().join("\n");
     let opening = format!("plugin {plugin:?} {{");
     let settings =
-        format!("{opening} path = {:?} limits {{ cpu = \"10s\" wall = \"60s\" }}", built_component_path(plugin));
+        format!("{opening} path = {:?} limits {{ cpu = \"10s\" wall = \"60s\" }}", precompiled_component_path(plugin));
     for (old, new) in replacements.iter().chain([&(opening.as_str(), settings.as_str())]) {
         assert!(text.contains(old), "the README of {plugin} does not contain {old}");
         text = text.replace(old, new);

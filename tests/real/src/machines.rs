@@ -23,7 +23,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tempfile::TempDir;
 
 use crate::agent::Binary;
-use crate::plugins::built_component_path;
+use crate::plugins::{built_component_path, precompiled_component_path};
 use crate::tools::{expect_success, installed_tool_command};
 
 /// The address of the DNS resolver on the simulated internet.
@@ -264,6 +264,8 @@ pub fn make_release(directory: &Path, plugins: &[&str]) {
     for name in plugins {
         fs::copy(built_component_path(name), components.path().join(format!("{name}.wasm")))
             .expect("the plugin is built");
+        let compiled = precompiled_component_path(name);
+        fs::copy(&compiled, components.path().join(compiled.file_name().expect("a file name"))).expect("a copy");
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../cross/release-directory");
     let mut command = installed_tool_command(&script.to_string_lossy());

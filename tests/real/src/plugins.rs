@@ -1,6 +1,7 @@
 //! Runs this repository's plugins on agents: locates the components, grants capabilities and verifies check results.
 //! `servers.rs` provides the servers that the plugins are tested against.
 
+use std::env::consts::ARCH;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,6 +25,31 @@ pub fn built_component_path(name: &str) -> PathBuf {
     file
 }
 
+/// Returns the path of the precompiled form of a component built by `just plugins`. Compiling takes longer than most
+/// tests, so the tests of a plugin's behavior share the result until the component or the agent is rebuilt. The file is
+/// named as in a package, so its directory can be an agent's `plugin_dir`.
+///
+/// # Panics
+/// If the component is missing or does not compile.
+pub fn precompiled_component_path(name: &str) -> PathBuf {
+    let (component, directory) = (built_component_path(name), target_dir().join("precompiled"));
+    fs::create_dir_all(&directory).expect("the target directory is writable");
+    let compiled = directory.join(format!("{}.{ARCH}.cwasm", name.replace('_', "-")));
+    let lock = fs::File::create(compiled.with_extension("lock")).expect("the target directory is writable");
+    lock.lock().expect("a file lock");
+
+    let built_at = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).expect("the file exists");
+    let inputs = format!("{:?}", [built_at(&component), built_at(&Binary::Peer.path())]);
+    let record = compiled.with_extension("inputs");
+    if !fs::read_to_string(&record).is_ok_and(|recorded| recorded == inputs) {
+        let mut compile = Command::new(Binary::Peer.path());
+        compile.args(["plugin", "compile", "-target", ARCH, "-out"]).args([&compiled, &component]);
+        expect_success(compile.output().expect("the binary can be started"));
+        fs::write(record, inputs).expect("the target directory is writable");
+    }
+    compiled
+}
+
 /// A check's configuration, its expected status, and a substring of its expected output.
 pub type CheckCase = (Value, &'static str, &'static str);
 
@@ -33,7 +59,7 @@ pub type CheckCase = (Value, &'static str, &'static str);
 /// If a case has an unexpected result.
 pub fn assert_plugin_results(plugin: &str, allow: &str, cases: &[CheckCase]) {
     let cases: Vec<_> = cases.iter().map(|case| (plugin, case.clone())).collect();
-    PluginAgent::start(&[(plugin, &built_component_path(plugin), allow)]).assert_check_results(&cases);
+    PluginAgent::start(&[(plugin, &precompiled_component_path(plugin), allow)]).assert_check_results(&cases);
 }
 
 /// A development agent with plugins.
@@ -147,7 +173,7 @@ impl PluginAgent {
             .arg(format!("-template={file}"))
             .arg(format!("-out={}", folder.path().join("out").display()))
             .arg(format!("-config={config}"))
-            .arg(built_component_path(renderer))
+            .arg(precompiled_component_path(renderer))
             .output();
         expect_success(done.expect("the binary can be started"));
         fs::read_to_string(folder.path().join("out/out")).expect("the renderer's file")

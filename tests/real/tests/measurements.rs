@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, write_config_file};
 use real::http::{Connection, request};
-use real::plugins::built_component_path;
+use real::plugins::precompiled_component_path;
 use real::pool::poll_until;
 use real::servers::start_fixed_http_server;
 use serde_json::{Value, json};
@@ -47,7 +47,7 @@ fn the_measurements_of_a_check_on_a_server_can_be_read_through_any_agent() {
               name = "pump" token = "root"
               check {{ id = "a b&c" plugin = "json" interval = "1s" config = {{ url = "http://{device}/" pointer = "/{node}" }} }}
             }}"#,
-            built_component_path("http-json")
+            precompiled_component_path("http-json")
         );
         let config = format!("-config-file={}", write_config_file(folder.path(), &format!("{node}.hcl"), &text));
         let role: &[&str] = if node == "c1" { &[] } else { &["-server", "-bootstrap-expect=2"] };

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use real::plugins::{PluginAgent, assert_plugin_results, built_component_path};
+use real::plugins::{PluginAgent, assert_plugin_results, precompiled_component_path};
 use real::servers::{self, free_address};
 use serde_json::{Value, json};
 
@@ -29,7 +29,7 @@ fn assert_all_checks_critical(address: SocketAddr, part: &'static str) {
         ("modbus", json!({"register": 0})),
         ("tls-expiry", json!({"server_name": "localhost"})),
     ];
-    let files = connecting.each_ref().map(|(name, _)| built_component_path(name));
+    let files = connecting.each_ref().map(|(name, _)| precompiled_component_path(name));
     let allow = network_grant(address);
     let plugins: Vec<_> =
         connecting.iter().zip(&files).map(|((name, _), file)| (*name, file.as_path(), allow.as_str())).collect();

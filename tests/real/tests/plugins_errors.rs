@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::net::{SocketAddr, UdpSocket};
 
-use real::plugins::{PluginAgent, built_component_path};
+use real::plugins::{PluginAgent, precompiled_component_path};
 use real::servers::{free_address, start_mock_server};
 use serde_json::json;
 
@@ -14,7 +14,7 @@ fn start_server_that_hangs_up(length: usize) -> SocketAddr {
 
 #[test]
 fn failed_connections_are_described_without_error_numbers() {
-    let files = ["redis", "modbus"].map(|name| (name, built_component_path(name)));
+    let files = ["redis", "modbus"].map(|name| (name, precompiled_component_path(name)));
     let agent =
         PluginAgent::start(&files.each_ref().map(|(name, file)| (*name, &**file, r#"network = ["127.0.0.0/8:*"]"#)));
     let cases = [
@@ -41,7 +41,8 @@ fn a_udp_error_in_a_script_mentions_the_failed_operation_only_once() {
     let closed = UdpSocket::bind("127.0.0.1:0").expect("a free port");
     let [silent_address, closed_address] = [&silent, &closed].map(|socket| socket.local_addr().expect("an address"));
     closed.connect(silent_address).expect("a peer");
-    let agent = PluginAgent::start(&[("script", &built_component_path("script"), r#"network = ["127.0.0.1:*"]"#)]);
+    let agent =
+        PluginAgent::start(&[("script", &precompiled_component_path("script"), r#"network = ["127.0.0.1:*"]"#)]);
     for (name, address, call, expected) in [
         ("closed", closed_address, "receive()", format!("could not receive from {closed_address}: connection refused")),
         ("silent", silent_address, "receive()", format!("timed out waiting for a response from {silent_address}")),

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use real::plugins::{PluginAgent, assert_plugin_results, built_component_path};
+use real::plugins::{PluginAgent, assert_plugin_results, precompiled_component_path};
 use real::servers::start_mock_server;
 use serde_json::{Value, json};
 
@@ -84,7 +84,7 @@ fn a_body_that_stalls_is_reported_as_a_timeout() {
 #[test]
 fn a_check_with_tls_pins_reports_that_an_http_url_lacks_tls() {
     let [granted, ungranted] = [(); 2].map(|()| start_device(b"HTTP/1.0 200 OK\r\n\r\n"));
-    let agent = PluginAgent::start(&[("http", &built_component_path("http-json"), &url_grant([granted]))]);
+    let agent = PluginAgent::start(&[("http", &precompiled_component_path("http-json"), &url_grant([granted]))]);
     let pinned = |device| json!({"Config": battery_check_config(device), "TLSPins": ["ab".repeat(32)]});
     agent.assert_results_with_check_fields(
         "http",

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use real::agent::AGENT_TIMEOUT;
-use real::plugins::{PluginAgent, assert_plugin_results, built_component_path};
+use real::plugins::{PluginAgent, assert_plugin_results, precompiled_component_path};
 use real::pool::poll_until;
 use real::servers::Server;
 use real::tls_files::TlsFiles;
@@ -79,7 +79,7 @@ fn the_postgres_check_negotiates_tls_and_never_falls_back_to_plain_text() {
         (ask(&plain, true, "device"), "critical", "does not offer TLS"),
     ];
     let allow = format!("network = [\"{}\", \"{}\"]", secure.address, plain.address);
-    let agent = PluginAgent::start(&[("postgres", &built_component_path("postgres"), &allow)]);
+    let agent = PluginAgent::start(&[("postgres", &precompiled_component_path("postgres"), &allow)]);
     agent.assert_results_with_check_fields("postgres", &cases);
 }
 

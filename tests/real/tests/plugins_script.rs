@@ -10,7 +10,7 @@ use std::thread;
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent};
 use real::http::get;
-use real::plugins::{CheckCase, PluginAgent, assert_plugin_results, built_component_path, lictor_command};
+use real::plugins::{CheckCase, PluginAgent, assert_plugin_results, lictor_command, precompiled_component_path};
 use real::pool::poll_until;
 use real::servers::{self, start_mock_server};
 use serde_json::json;
@@ -27,7 +27,7 @@ fn script_case_with_address(address: SocketAddr, source: &str, status: &'static 
 }
 
 fn start_agent(allow: &str) -> PluginAgent {
-    PluginAgent::start(&[("script", &built_component_path("script"), allow)])
+    PluginAgent::start(&[("script", &precompiled_component_path("script"), allow)])
 }
 
 /// Starts an HTTP server that responds with the request's head and body.
@@ -184,7 +184,7 @@ fn an_exceeded_cpu_or_stack_or_memory_limit_fails_only_the_check_of_that_script(
     // The infinite loops use a short CPU limit, which ends them. The allocating scripts need a long CPU limit, so that
     // they reach the memory limit first.
     let plugins = [("short", "200ms"), ("long", "5s")].map(|(name, cpu)| {
-        let path = built_component_path("script");
+        let path = precompiled_component_path("script");
         format!(r#"-hcl=plugin {name:?} {{ path = {path:?} limits {{ cpu = {cpu:?} memory = "4MiB" }} }}"#)
     });
     let arguments = ["-server", "-bootstrap", &plugins[0], &plugins[1]];
@@ -226,7 +226,7 @@ fn run_fleet_command(words: &[&str], plugins: &Path, directory: &Path) -> (bool,
 
 #[test]
 fn validating_a_fleet_directory_reports_syntax_errors_in_scripts() {
-    let (directory, plugin) = (tempfile::tempdir().unwrap(), built_component_path("script"));
+    let (directory, plugin) = (tempfile::tempdir().unwrap(), precompiled_component_path("script"));
     let fleet = r#"assignment "all" {
         plugin "script" {}
         check { name = "a" plugin = "script" interval = "1s" config { source = "\nif (" } }
@@ -247,7 +247,7 @@ fn validating_a_fleet_directory_reports_syntax_errors_in_scripts() {
 #[test]
 fn a_script_from_a_fleet_directory_runs_at_a_site_with_site_specific_values() {
     let (disk, directory) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let plugin = built_component_path("script");
+    let plugin = precompiled_component_path("script");
     let plugins = plugin.parent().unwrap();
     let start = |name: &str, more: &[&str]| {
         let arguments = [&["-server", "-bootstrap", "-datacenter", name], more].concat();

@@ -7,7 +7,7 @@ use std::{fs, thread};
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::get;
-use real::plugins::{PluginAgent, assert_plugin_results, built_component_path, lictor_command};
+use real::plugins::{PluginAgent, assert_plugin_results, lictor_command, precompiled_component_path};
 use real::pool::poll_until;
 use real::servers::{Server, start_fixed_http_server, start_mock_server};
 use real::tls_files::TlsFiles;
@@ -15,7 +15,7 @@ use real::tools::installed_tool_command;
 use serde_json::{Value, json};
 
 fn start_agent(plugin: &str, allow: &str) -> PluginAgent {
-    PluginAgent::start(&[(plugin, &built_component_path(plugin), allow)])
+    PluginAgent::start(&[(plugin, &precompiled_component_path(plugin), allow)])
 }
 
 /// Returns an `allow` entry that grants access to the CA certificate, the client certificate and the client key.
@@ -123,7 +123,7 @@ fn the_mqtt_check_and_the_mqtt_notifier_use_the_configured_tls_files() {
         command.args(["-c", &write_config_file(folder, "mosquitto.conf", &text)]);
         command
     });
-    let (address, plugin) = (broker.address, built_component_path("mqtt"));
+    let (address, plugin) = (broker.address, precompiled_component_path("mqtt"));
     let [certificate, key] = ["client.pem", "client.key"].map(|file| files.path(file));
     let shared = format!(
         r#"plugin = "mqtt" config = {{ address = "{address}" tls = true topic = "a" }}
@@ -173,7 +173,7 @@ fn the_plugin_run_command_uses_a_proxy_without_printing_the_proxy_password() {
     for (password, expected) in [("secret", "answered 200"), ("hunter2", "the proxy responded with status 407")] {
         let mut command = lictor_command(&["plugin", "run", "-cpu=2s", "-allow-proxy", "-allow-url", url]);
         command.args(["-tls-ca-file", &files.path("ca.pem"), "-tls-server-name=server.test"]);
-        command.arg(format!("-config={}", json!({"url": url}))).arg(built_component_path("http-json"));
+        command.arg(format!("-config={}", json!({"url": url}))).arg(precompiled_component_path("http-json"));
         command
             .env("HTTPS_PROXY", format!("http://me:{password}@{proxy}"))
             .env_remove("NO_PROXY")

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, write_config_file};
 use real::http::{get, request};
-use real::plugins::built_component_path;
+use real::plugins::precompiled_component_path;
 use real::pool::poll_until;
 use real::servers::start_fixed_http_server;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ struct AgentWithSavedChecks {
 
 impl AgentWithSavedChecks {
     fn new() -> AgentWithSavedChecks {
-        let (directory, plugin) = (tempfile::tempdir().expect("a directory"), built_component_path("http-json"));
+        let (directory, plugin) = (tempfile::tempdir().expect("a directory"), precompiled_component_path("http-json"));
         let url = format!("http://{}/", start_fixed_http_server("200 OK", ""));
         let text =
             format!(r#"plugin "http" {{ path = {plugin:?} allow {{ urls = [{url:?}] }} limits {{ cpu = "2s" }} }}"#);

@@ -9,7 +9,7 @@ use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::guests::{guest_component, write_file};
 use real::http::Connection;
-use real::plugins::built_component_path;
+use real::plugins::precompiled_component_path;
 use real::pool::poll_until;
 use real::servers::start_mock_server;
 use serde_json::{Value, json};
@@ -55,7 +55,7 @@ fn a_check_never_gets_the_default_token_if_it_was_registered_with_a_service_toke
     let config = format!(
         r#"plugin "http-json" {{ path = {:?} usable_by = ["api"] limits {{ cpu = "2s" }}
             allow {{ urls = ["http://localhost:8500/"] network = ["127.0.0.0/8:*"] }} }}"#,
-        built_component_path("http_json")
+        precompiled_component_path("http_json")
     );
     let (mut agent, root) = start(directory.path(), &config);
     root.call_ok("PUT kv/pin 4711");

@@ -6,7 +6,7 @@ use std::process::{Child, Stdio};
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::get;
 use real::namespaces::{Host, Network};
-use real::plugins::built_component_path;
+use real::plugins::precompiled_component_path;
 use real::pool::poll_until;
 use real::tools::tools_dir;
 use serde_json::{Value, json};
@@ -64,7 +64,7 @@ fn mdns_devices_are_registered_as_services_until_they_leave() {
           }}
           check {{ tcp = "${{address}}:${{port}}" interval = "1s" }}
         }}"#,
-        built_component_path("mdns")
+        precompiled_component_path("mdns")
     );
     let config = format!("-config-file={}", write_config_file(folder.path(), "agent.hcl", &config));
     let mut agent = Agent::start_on_host(host, &[], &["-dev".to_owned(), config]);
@@ -101,7 +101,7 @@ fn an_mdns_error_names_the_missing_setting() {
     ] {
         let mut command = network.host(0).command(&Binary::Lictor.path());
         command.args(["plugin", "run", "-cpu=2s", r#"-config={"services": [{"type": "_ipp._tcp"}]}"#]).args(flags);
-        let done = command.arg(built_component_path("mdns")).output().unwrap();
+        let done = command.arg(precompiled_component_path("mdns")).output().unwrap();
         assert!(!done.status.success() && String::from_utf8_lossy(&done.stderr).contains(expected), "{done:?}");
     }
 }

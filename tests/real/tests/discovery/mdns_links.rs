@@ -7,7 +7,7 @@ use std::process::Stdio;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use real::http::get;
 use real::namespaces::{Host, Network};
-use real::plugins::built_component_path;
+use real::plugins::precompiled_component_path;
 use real::pool::poll_until;
 use real::tools::expect_success;
 use serde_json::json;
@@ -38,7 +38,7 @@ fn browsing_an_interface_returns_only_the_devices_on_that_interface() {
     let devices = [("eth0", network.host(1).clone()), ("eth1", add_second_link(host, network.host(2)))];
     let mut config = format!(
         r#"plugin "mdns" {{ path = {:?} allow {{ multicast = ["224.0.0.251:5353"] }} limits {{ cpu = "2s" }} }}"#,
-        built_component_path("mdns")
+        precompiled_component_path("mdns")
     );
     let _responders = devices.each_ref().map(|(interface, device)| {
         config += &format!(
@@ -86,7 +86,9 @@ fn a_device_is_discovered_even_if_it_sends_a_malformed_record() {
         record(target, 1, &device.address.octets()),
     ];
     let mut command = host.command(&Binary::Lictor.path());
-    command.args(["plugin", "run", "-cpu=2s", "-allow-multicast=224.0.0.251:5353"]).arg(built_component_path("mdns"));
+    command
+        .args(["plugin", "run", "-cpu=2s", "-allow-multicast=224.0.0.251:5353"])
+        .arg(precompiled_component_path("mdns"));
     command.arg(r#"-config={"interface": "eth0", "wait_seconds": 2, "services": [{"type": "_ipp._tcp"}]}"#);
     let mut browser = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     device.enter();

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use real::agent::{Agent, Binary, write_config_file};
 use real::http::request;
-use real::plugins::built_component_path;
+use real::plugins::precompiled_component_path;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -27,7 +27,7 @@ const OUTPUT_WITH_MARKUP: &str =
 fn plugin_block(name: &str, allow: &str) -> String {
     format!(
         "plugin {name:?} {{ path = {:?} allow {{ {allow} }} limits {{ cpu = \"2s\" }} }}\n",
-        built_component_path(name)
+        precompiled_component_path(name)
     )
 }
 
