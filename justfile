@@ -1,6 +1,7 @@
 # Development tasks. `just` lists every recipe; CI runs only recipes.
 
 set shell := ["bash", "-euo", "pipefail", "-c"]
+set positional-arguments
 
 # The programs that tests/setup provides.
 export PATH := env("LICTOR_TOOLS", env("HOME") / ".cache/lictor/tools") / "bin:" + env("PATH")
@@ -12,13 +13,16 @@ export guests := env("CARGO_TARGET_DIR", "target") / "guests"
 # Property tests use a fixed seed, so their results are repeatable. `just properties` tries other seeds.
 export PROPTEST_RNG_SEED := env("PROPTEST_RNG_SEED", "1")
 
+# Most tests wait for timers. .config/nextest.toml limits those that compute.
+export NEXTEST_TEST_THREADS := env("NEXTEST_TEST_THREADS", `echo $((3 * $(nproc)))`)
+
 # List every recipe.
 default:
     @just --list --unsorted
 
 # Build and start an in-memory development server on Consul's default ports.
 dev *ARGS:
-    cargo run --profile trial -- agent -dev {{ARGS}}
+    cargo run --profile trial -- agent -dev "$@"
 
 # Run everything that CI runs.
 ci: check test-all
@@ -50,11 +54,10 @@ fmt:
     cargo fmt --all --check --manifest-path tests/guests/Cargo.toml
     rustfmt --check --edition 2024 sdk/templates/rust/*.rs
 
-# Run the linters and type checkers. Covers the fuzz targets, the edge feature set and the API documentation.
+# Run the linters and type checkers. Covers the fuzz targets and the API documentation.
 lint:
     tests/lint/run
     cargo clippy --workspace --all-targets --features fuzz/daemon -- -D warnings
-    cargo clippy --workspace --exclude features --no-default-features --bin lictor --test suite -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --lib --no-deps
     cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" --workspace --all-targets -- -D warnings
     cargo clippy --manifest-path plugins/Cargo.toml --target-dir "$plugins" -p lictor-plugin --all-targets -- -D warnings
@@ -73,11 +76,27 @@ build:
 
 # Run every Rust test: rules, storage, simulator, real processes and clients.
 test *ARGS: plugins build
-    NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(nproc) + 1))}" \
-        cargo nextest run --workspace -E "$(tests/runnable)" {{ARGS}}
+    cargo nextest run --workspace -E "$(tests/runnable)" "$@"
 
-# Run the slow checks that CI omits: the remaining SDK examples, every simulator seed, disk faults and the fuzzers.
-release-check: _go (real "--ignore-default-filter" "sdk::") sim-all disk-faults fuzz
+# Run the unit tests, simulations and real-process tests of one area: fleet, mesh or plugins.
+area NAME *ARGS:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    case $1 in
+    fleet) packages='none()'
+        modules='fleet|site_|desired_state|rollout|stranding|updates?::|release|dialing|(alert::tests|notify)::sites' ;;
+    mesh) packages='package(agent-proxy)' modules='(stalled_)?mesh|gateway|intention|last_known|power_cut::' ;;
+    plugins) packages='package(agent-wasm)' modules='plugin|sdk::|discovery::|notify::|measurements::' ;;
+    *) echo "unknown area $1: use fleet, mesh or plugins" >&2; exit 2 ;;
+    esac
+    just plugins build
+    cargo nextest run --workspace -E "$(tests/runnable) and ($packages or test(/(^|::)($modules)/))" "${@:2}"
+
+# Run the slow checks that CI omits: edge lints, the remaining real tests, all simulator seeds, disk faults, fuzzing.
+release-check: _lint-edge _go plugins (real "--ignore-default-filter" "-E" "not default()") sim-all disk-faults fuzz
+
+_lint-edge:
+    cargo clippy --workspace --exclude features --no-default-features --bin lictor --test suite -- -D warnings
 
 # Installs the Go of the plugin template, which is newer than Debian's. Without micromamba, the tests use the Go on PATH.
 _go:
@@ -90,7 +109,7 @@ edge: plugins build
 
 # Run the unit tests of one package, such as agent-dns.
 unit PACKAGE *ARGS:
-    cargo nextest run -p features -p {{PACKAGE}} --lib {{ARGS}}
+    cargo nextest run -p features -p {{PACKAGE}} --lib "${@:2}"
 
 # Build the plugins into <target>/plugins and the guests, and run the native unit tests of the plugins and the SDK.
 plugins:
@@ -101,7 +120,7 @@ plugins:
 
 # Test only agent-core.
 core *ARGS:
-    cargo nextest run -p features -p agent-core {{ARGS}}
+    cargo nextest run -p features -p agent-core "$@"
 
 # Run the crates' tests with CASES random cases per property. Pass the same CASES and SEED to repeat a failure.
 properties CASES="40000" SEED=`od -An -N4 -tu4 /dev/urandom | tr -d ' '`:
@@ -114,7 +133,7 @@ acl-cases CASES="10000" SEED="0": build
 
 # Run only the simulator tests. SEED=n runs one seed.
 sim *ARGS:
-    cargo nextest run --workspace --test simulations {{ARGS}}
+    cargo nextest run --workspace --test simulations "$@"
 
 # Run the simulator with every seed. Required before a release.
 sim-all:
@@ -208,7 +227,7 @@ ui-speed SITES="5000":
 # Run only the tests that use real processes and third-party clients.
 real *ARGS:
     cargo build --workspace --bin lictor --test suite
-    cargo nextest run --workspace --test suite {{ARGS}}
+    cargo nextest run --workspace --test suite "$@"
 
 # Run Nomad, Vault, Traefik and other programs against lictor. LICTOR=path skips the build. Needs root; not in CI.
 ecosystem *SCENARIOS:

@@ -289,11 +289,14 @@ fn member_launch_settings(plan: &PoolOptions, place: usize, network: &Network, f
 pub fn poll_until<T>(patience: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let began = std::time::Instant::now();
     loop {
+        let attempt = std::time::Instant::now();
         if let Some(found) = look() {
             return found;
         }
         assert!(began.elapsed() < patience, "no {what} within {patience:?}");
-        sleep(Duration::from_millis(20));
+        // Many tests wait at once, so a costly attempt is repeated less often. This lengthens a wait by at most 5%.
+        let pause = (attempt.elapsed() * 20).min(began.elapsed() / 20);
+        sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(250)));
     }
 }
 

@@ -88,16 +88,19 @@ fn cargo_folder() -> PathBuf {
 #[test]
 fn the_rust_example_checks_a_url() {
     assert_check_works(&RUST);
+    assert_push_succeeds(&RUST.build_cached());
 }
 
 #[test]
 fn the_c_example_checks_a_url() {
     assert_check_works(&C);
+    assert_push_succeeds(&C.build_cached());
 }
 
 #[test]
 fn the_go_example_checks_a_url() {
     assert_check_works(&GO);
+    assert_push_succeeds(&GO.build_cached());
 }
 
 #[test]
@@ -126,7 +129,27 @@ fn assert_check_works(example: &Example) {
         case(format!("http://{closed}/"), "critical", "refused"),
         case(format!("https://{server}/"), "critical", "allow.urls"),
     ]);
-    let (is_pushed, output) = agent.agent.run_cli(&["plugin", "push", &example.build_cached().display().to_string()]);
+}
+
+/// A push compiles the component, which takes a minute if it contains an interpreter.
+mod variations {
+    use super::*;
+
+    #[test]
+    fn the_python_example_can_be_pushed() {
+        assert_push_succeeds(&PYTHON.build_cached());
+    }
+
+    #[test]
+    fn the_javascript_example_can_be_pushed() {
+        assert_push_succeeds(&JAVASCRIPT.build_cached());
+    }
+}
+
+fn assert_push_succeeds(component: &Path) {
+    let mut agent = Agent::start(Binary::Lictor, &["-dev"]);
+    agent.wait_for_leadership();
+    let (is_pushed, output) = agent.run_cli(&["plugin", "push", &component.display().to_string()]);
     assert!(is_pushed, "{output}");
 }
 
@@ -302,6 +325,10 @@ impl Example {
         let written = self.create(folder.path());
         let folder = target_dir().join("examples").join(format!("{}-{}", self.language, self.kind));
         let kept = folder.join(format!("{:016x}.wasm", hash_directory(&written)));
+        // Several tests use the same example.
+        fs::create_dir_all(&folder).expect("the target folder can be written");
+        let example_lock = fs::File::create(folder.with_extension("lock")).expect("the target folder can be written");
+        example_lock.lock().expect("a file lock");
         if !kept.exists() {
             // Lock while building a Rust project, because all Rust projects write the same file in a shared build
             // directory.
