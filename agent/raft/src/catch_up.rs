@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use agent_core::store::StateReadiness;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::VoteResponse;
 use parking_lot::MutexGuard;
 use tokio::time::{Instant, sleep};
 
@@ -20,14 +20,14 @@ use crate::abstention::VotingRestrictions;
 use crate::consensus::{Inner, ReadMode};
 use crate::disk::{LogIntegrity, LogRecoveryState, Op, write_durably};
 use crate::types::{LogId, TypeConfig, Vote, cluster_id_of};
-use crate::wire::Rpc;
+use crate::wire::{Rpc, VoteMessage};
 
 /// How often a server logs that it still cannot vote in elections.
 const CANNOT_VOTE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Whether a pre-vote request is a probe, which only asks for the receiver's last log entry. A probe uses term 0, which
 /// no election uses, so a probe does not change the receiver's state.
-pub(crate) fn is_probe_for_last_entry(request: &VoteRequest<TypeConfig>) -> bool {
+pub(crate) fn is_probe_for_last_entry(request: &VoteMessage) -> bool {
     request.vote.leader_id.term == 0
 }
 
@@ -180,7 +180,7 @@ impl Inner {
     /// respond, and `Some(None)` if none of them has an entry.
     async fn fetch_newest_log_id_from_voters(&self) -> Option<Option<LogId>> {
         let stored = self.membership();
-        let probe = VoteRequest::<TypeConfig>::new(Vote::new(0, self.raft_id), None);
+        let probe = VoteMessage { vote: Vote::new(0, self.raft_id), last_log_id: None, is_transfer: false };
         let mut newest = None;
         for id in stored.voter_ids().filter(|id| *id != self.raft_id) {
             let server = self.server(stored.membership(), id)?;

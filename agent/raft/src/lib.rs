@@ -37,9 +37,6 @@
 //! redb would overwrite its file header in place. The header is therefore stored in the manifest, a small file that is
 //! kept in two copies. This depends on redb's file layout, so run `just disk-faults` after upgrading redb. See
 //! [`disk`].
-//!
-//! openraft depends on the `base2histogram` crate, which allocates 25 MB at startup. The workspace replaces that crate
-//! with the small one in `agent/raft/histogram`.
 
 mod abstention;
 mod admission;

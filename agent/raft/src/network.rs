@@ -11,8 +11,8 @@ use std::time::Duration;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::{RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use serde::Serialize;
@@ -22,7 +22,7 @@ use crate::Server;
 use crate::disk::{BoxFuture, SnapshotData};
 use crate::snapshot::{SnapshotStore, read_chunk};
 use crate::types::{ServerNode, Snapshot, TypeConfig, Vote};
-use crate::wire::{self, Chunk, ChunkResponse, Envelope, Rpc, RpcRejection};
+use crate::wire::{self, AppendResponse, Chunk, ChunkResponse, Envelope, Rpc, RpcRejection, VoteMessage};
 
 /// The timeout for one snapshot chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -213,9 +213,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let kind = if rpc.entries.is_empty() { Rpc::Heartbeat } else { Rpc::Append };
-        self.call(kind, RPCTypes::AppendEntries, option.soft_ttl(), &rpc).await
+        let response: AppendResponse = self.call(kind, RPCTypes::AppendEntries, option.soft_ttl(), &rpc).await?;
+        let invalid = || TransportError::Broken("the follower reported a conflict before the first entry".to_owned());
+        response.into_result(&rpc).ok_or_else(|| NetworkError::new(&invalid()).into())
     }
 
     async fn vote(
@@ -223,7 +225,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Rpc::Vote, RPCTypes::Vote, option.soft_ttl(), &rpc).await
+        self.call(Rpc::Vote, RPCTypes::Vote, option.soft_ttl(), &VoteMessage::from(rpc)).await
     }
 
     async fn pre_vote(
@@ -231,7 +233,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.call(Rpc::PreVote, RPCTypes::Vote, option.soft_ttl(), &rpc).await
+        self.call(Rpc::PreVote, RPCTypes::Vote, option.soft_ttl(), &VoteMessage::from(rpc)).await
     }
 
     async fn full_snapshot(

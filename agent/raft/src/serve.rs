@@ -10,7 +10,7 @@ use std::time::Duration;
 use agent_core::state::Proposal;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use tokio::time::Instant;
 
 use crate::catch_up::is_probe_for_last_entry;
@@ -20,8 +20,8 @@ use crate::snapshot::{SNAPSHOT_ACTIVATION_RESERVE_BYTES, run_blocking};
 use crate::trace::TraceId;
 use crate::types::{SharedProposal, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::wire::{
-    Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc, RpcRejection, SNAPSHOT_BYTES_MAX,
-    decode_message, encode_response, split_envelope,
+    AppendResponse, Chunk, ChunkResponse, Envelope, ForwardResponse, ReadIndexResponse, Rpc, RpcRejection,
+    SNAPSHOT_BYTES_MAX, VoteMessage, decode_message, encode_response, split_envelope,
 };
 use crate::writes::ProposalOutcome;
 
@@ -127,16 +127,16 @@ impl Inner {
         match rpc {
             Rpc::Append | Rpc::Heartbeat => {
                 let request: AppendEntriesRequest<TypeConfig> = decode_message(body)?;
-                let vote = request.vote;
+                let (vote, last) = (request.vote, request.last_log_id());
                 let known = request.leader_commit.max(request.prev_log_id);
                 self.record_catch_up_target(known).await.map_err(disk_failure_rejection)?;
                 // Record contact with the leader before the append, so that the contact time is current when watchers
                 // learn of the leader. Record contact again after the append, because the disk may be slow.
                 self.record_contact_if_current_leader(&vote);
                 let answer = raft.append_entries(request).await.map_err(raft_error_to_rejection)?;
-                self.voting_restrictions().has_accepted_append |= matches!(answer, AppendEntriesResponse::Success);
+                self.voting_restrictions().has_accepted_append |= answer.is_ok();
                 self.record_contact_if_current_leader(&vote);
-                Ok(encode_response(&answer))
+                Ok(encode_response(&AppendResponse::new(answer, last)))
             }
             Rpc::Vote => {
                 let request = self.decode_and_check_vote_request(body)?;
@@ -195,10 +195,10 @@ impl Inner {
     /// Decodes a vote request. Rejects it if this server may have lost entries and therefore must not vote for the
     /// candidate.
     fn decode_and_check_vote_request(&self, body: &[u8]) -> Result<VoteRequest<TypeConfig>, RpcRejection> {
-        let request: VoteRequest<TypeConfig> = decode_message(body)?;
+        let request: VoteMessage = decode_message(body)?;
         let own = self.log.newest_log_id();
         if self.voting_restrictions().may_vote(own, request.last_log_id) {
-            Ok(request)
+            Ok(request.into_request(self.raft.server_metrics().borrow_watched().vote))
         } else {
             Err(RpcRejection::Abstains)
         }

@@ -159,7 +159,10 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     let reached = machine.last_applied_handle();
     let settings = Arc::new(build_openraft_config(timing)?);
     let network = Network { id, snapshots, transport: transport.clone() };
-    let raft = Raft::build(id, settings, network, log.clone(), machine).await?;
+    let raft = Raft::build(id, settings, network, log.clone(), machine).await.map_err(|error| match error {
+        RaftError::Fatal(fatal) => fatal.into(),
+        RaftError::APIError(error) => StartError::Settings(error.to_string()),
+    })?;
 
     let reached = reached.lock().clone();
     let tail = log.summarize_unapplied(reached.last_log_id).await.map_err(StartError::Disk)?;

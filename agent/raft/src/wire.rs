@@ -4,15 +4,15 @@
 //! version, another recipient or another cluster is rejected before its body is decoded.
 
 use agent_core::state::{Proposal, Reply};
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::members::Change;
 use crate::types::{LogId, SnapshotMeta, SnapshotResponse, TypeConfig, Vote};
 
-/// The version byte that prefixes every message. Raft's own messages use openraft's layout, so increment the version
-/// when an openraft upgrade changes one of those messages.
+/// The version byte that prefixes every message. Most of Raft's own messages use openraft's layout, which a test pins.
+/// If an openraft upgrade changes a layout, define the previous one in this module.
 pub(crate) const WIRE_VERSION: u8 = 1;
 
 /// The maximum size of a message between servers, in bytes. In practice, the largest message holds a log entry for the
@@ -112,7 +112,7 @@ pub fn check_decodable(rpc: Rpc, message: &[u8]) -> Result<(), RpcRejection> {
     let (_, body) = split_envelope(message)?;
     match rpc {
         Rpc::Append | Rpc::Heartbeat => decode_message::<AppendEntriesRequest<TypeConfig>>(body).map(drop),
-        Rpc::Vote | Rpc::PreVote => decode_message::<VoteRequest<TypeConfig>>(body).map(drop),
+        Rpc::Vote | Rpc::PreVote => decode_message::<VoteMessage>(body).map(drop),
         Rpc::TransferLeader => decode_message::<TransferLeaderRequest<TypeConfig>>(body).map(drop),
         Rpc::Snapshot => decode_message::<Chunk>(body).map(drop),
         Rpc::Forward => decode_message::<Proposal>(body).map(drop),
@@ -127,6 +127,65 @@ pub(crate) fn encode_response<T: Serialize>(answer: &T) -> Vec<u8> {
 
 fn malformed_message_rejection(why: postcard::Error) -> RpcRejection {
     RpcRejection::Damaged(why.to_string())
+}
+
+/// The body of [`Rpc::Vote`] and [`Rpc::PreVote`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct VoteMessage {
+    pub(crate) vote: Vote,
+    pub(crate) last_log_id: Option<LogId>,
+    /// Whether the leader of the previous term has asked the candidate to take over.
+    pub(crate) is_transfer: bool,
+}
+
+impl From<VoteRequest<TypeConfig>> for VoteMessage {
+    fn from(VoteRequest { vote, last_log_id, leadership_transfer_from }: VoteRequest<TypeConfig>) -> Self {
+        VoteMessage { vote, last_log_id, is_transfer: leadership_transfer_from.is_some() }
+    }
+}
+
+impl VoteMessage {
+    /// Returns the request for a voter whose vote is `own`. A transfer overrides only the lease of the leader that
+    /// started it. A term has one leader, so the term identifies that leader.
+    pub(crate) fn into_request(self, own: Vote) -> VoteRequest<TypeConfig> {
+        let is_from_own_leader =
+            self.is_transfer && self.vote.leader_id.term.checked_sub(1) == Some(own.leader_id.term);
+        let leadership_transfer_from = is_from_own_leader.then_some(own);
+        VoteRequest { vote: self.vote, last_log_id: self.last_log_id, leadership_transfer_from }
+    }
+}
+
+/// The response to [`Rpc::Append`] and [`Rpc::Heartbeat`].
+#[derive(Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    Success,
+    /// The follower has stored the entries up to this one.
+    PartialSuccess(Option<LogId>),
+    /// The follower lacks the entry that precedes the request's entries.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl AppendResponse {
+    /// Returns the response to a request whose entries end at `last`.
+    pub(crate) fn new(result: AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
+        match result {
+            Ok(stored) if stored == last => AppendResponse::Success,
+            Ok(stored) => AppendResponse::PartialSuccess(stored),
+            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+        }
+    }
+
+    /// Returns the result of `request`, or `None` if the response cannot belong to that request.
+    pub(crate) fn into_result(self, request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendResult<TypeConfig>> {
+        Some(match self {
+            AppendResponse::Success => Ok(request.last_log_id()),
+            AppendResponse::PartialSuccess(stored) => Ok(stored),
+            AppendResponse::Conflict => Err(AppendError::Conflict { log_id: request.prev_log_id?, hint: None }),
+            AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
 }
 
 /// The response to [`Rpc::Forward`].
@@ -173,7 +232,12 @@ pub(crate) enum ChunkResponse {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use openraft::raft::{TransferLeaderError, TransferLeaderResponse, VoteResponse};
+
     use super::*;
+    use crate::types::{Entry, Membership, Payload, ServerNode, StoredMembership, log_id};
 
     const ENVELOPE: Envelope = Envelope { cluster: 7, from: 1, to: 300 };
 
@@ -205,5 +269,40 @@ mod tests {
             refused.to_string(),
             "the Raft message has version 2, but this server uses version 1: upgrade the older server"
         );
+    }
+
+    #[test]
+    fn raft_messages_keep_the_layout_of_wire_version_1() {
+        let (vote, last) = (Vote::new_committed(2, 9), Some(log_id(2, 5)));
+        let members = Membership::new(vec![BTreeSet::from([9])], BTreeMap::from([(9, ServerNode::default())])).unwrap();
+        let members_bytes: &[u8] = &[1, 1, 9, 1, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+        let entries = vec![Entry { log_id: log_id(2, 6), payload: Payload::Membership(members.clone()) }];
+        let append = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: last, entries, leader_commit: None };
+        assert_eq!(encode_response(&append), [&[2, 9, 1, 1, 2, 5, 1, 2, 6, 2], members_bytes, &[0]].concat());
+        assert_eq!(encode_response(&AppendResponse::new(Ok(last), last)), [0]);
+        assert_eq!(encode_response(&AppendResponse::Conflict), [2]);
+        assert_eq!(encode_response(&AppendResponse::HigherVote(vote)), [3, 2, 9, 1]);
+
+        let request = VoteRequest { vote: Vote::new(3, 8), last_log_id: last, leadership_transfer_from: Some(vote) };
+        assert_eq!(encode_response(&VoteMessage::from(request)), [3, 8, 0, 1, 2, 5, 1]);
+        assert_eq!(encode_response(&VoteResponse::<TypeConfig>::new(vote, last, false)), [2, 9, 1, 0, 1, 2, 5]);
+        assert_eq!(encode_response(&TransferLeaderRequest::<TypeConfig>::new(vote, 8, last)), [2, 9, 1, 8, 1, 2, 5]);
+        let refused: TransferLeaderResponse<TypeConfig> =
+            Err(TransferLeaderError::LogNotFlushed { expected: last, actual: None });
+        assert_eq!(encode_response(&refused), [1, 1, 1, 2, 5, 0]);
+
+        let meta = SnapshotMeta { last_log_id: last, last_membership: StoredMembership::new(None, members) };
+        assert_eq!(encode_response(&meta), [&[1, 2, 5, 0], members_bytes, &[0]].concat());
+        assert_eq!(encode_response(&SnapshotResponse::new(vote)), [2, 9, 1]);
+    }
+
+    #[test]
+    fn a_delayed_leadership_transfer_does_not_override_the_lease_of_another_leader() {
+        let overrides = |is_transfer, own_term| {
+            let message = VoteMessage { vote: Vote::new(5, 8), last_log_id: None, is_transfer };
+            message.into_request(Vote::new_committed(own_term, 9)).leadership_transfer_from.is_some()
+        };
+        assert!(overrides(true, 4));
+        assert!(!overrides(false, 4) && !overrides(true, 3) && !overrides(true, 5));
     }
 }
