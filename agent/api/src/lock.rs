@@ -3,11 +3,17 @@
 //! A lock is one key, held by a session. A semaphore consists of one key per contender and one shared key. The shared
 //! key lists the holders as JSON and is updated by check-and-set. This module never modifies a key that is used for
 //! another purpose.
+//!
+//! A session can end at any time, for example because gossip reports its node as failed. What keeps a successor away is
+//! the lock delay, which starts no earlier than the last successful renewal. A holder therefore gives up when its
+//! renewals have failed for most of that delay.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::kv::{Condition, KvEntry};
 use crate::session::{Behavior, NewSession};
@@ -23,13 +29,27 @@ const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 const BLOCKING_QUERY_WAIT: Duration = Duration::from_secs(15);
 
 /// The retry delay when a lock is free but cannot be acquired, for example during a lock delay.
-const ACQUIRE_RETRY_DELAY: Duration = Duration::from_secs(5);
+const ACQUIRE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The session's TTL: the time from its last renewal until it expires.
 const SESSION_TTL: Duration = Duration::from_secs(15);
 
 /// How often the session is renewed.
-const RENEW_INTERVAL: Duration = Duration::from_secs(7);
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The timeout of one renewal. It lets a client agent try a second server, and leaves time for another attempt.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(8);
+
+const RENEW_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// How long the lock counts as held after a successful renewal was sent. It outlasts an election.
+const HOLD_TIME: Duration = Duration::from_secs(14);
+
+/// The time that a holder has to stop its work after that.
+const STOP_TIME: Duration = Duration::from_secs(5);
+
+/// The session's lock delay. The extra second allows for clocks that run at different rates.
+const LOCK_DELAY: Duration = Duration::from_secs(HOLD_TIME.as_secs() + STOP_TIME.as_secs() + 1);
 
 /// Why a lock operation failed. Messages match those of Consul's Go client.
 #[derive(Debug, thiserror::Error)]
@@ -64,6 +84,17 @@ struct SemaphoreHolders {
     holders: BTreeMap<String, bool>,
 }
 
+impl SemaphoreHolders {
+    /// The holders whose sessions have ended.
+    fn without_session(&self, keys: &[KvEntry]) -> Vec<String> {
+        self.holders
+            .keys()
+            .filter(|session| keys.iter().all(|entry| entry.session.as_ref() != Some(session)))
+            .cloned()
+            .collect()
+    }
+}
+
 /// The outcome of one attempt to acquire the lock.
 enum AcquireOutcome {
     Acquired,
@@ -75,14 +106,25 @@ enum AcquireOutcome {
 }
 
 /// A contender for a lock or semaphore. Poll [`Lock::keep_alive`] while acquiring and holding the lock.
+///
+/// When that method or [`Lock::lost`] returns, stop the protected work within [`Lock::time_to_stop`].
 pub struct Lock {
     client: Client,
     prefix: String,
     limit: usize,
     session: String,
+    opened: Instant,
+    /// When the last successful renewal was sent, in milliseconds after `opened`.
+    renewed_ms: AtomicU64,
+    is_held: AtomicBool,
 }
 
 impl Lock {
+    fn new(client: Client, prefix: &str, limit: usize, session: String) -> Lock {
+        let (prefix, opened) = (prefix.trim_end_matches('/').to_owned(), Instant::now());
+        Lock { client, prefix, limit, session, opened, renewed_ms: AtomicU64::new(0), is_held: AtomicBool::new(false) }
+    }
+
     /// Creates a session called `name` for a lock, or for a semaphore if `limit` is above 1.
     ///
     /// # Errors
@@ -90,9 +132,15 @@ impl Lock {
     pub async fn open(client: &Client, prefix: &str, limit: usize, name: &str) -> Result<Lock, LockError> {
         // Each contender for a semaphore creates its own key, which must be deleted when the session ends.
         let behavior = if limit > 1 { Behavior::Delete } else { Behavior::Release };
-        let session = NewSession { name: name.to_owned(), ttl: Some(SESSION_TTL), behavior, ..NewSession::default() };
+        let session = NewSession {
+            name: name.to_owned(),
+            ttl: Some(SESSION_TTL),
+            lock_delay: Some(LOCK_DELAY),
+            behavior,
+            ..NewSession::default()
+        };
         let session = client.sessions().create(&session).await.map_err(LockError::Session)?;
-        Ok(Lock { client: client.clone(), prefix: prefix.trim_end_matches('/').to_owned(), limit, session })
+        Ok(Lock::new(client.clone(), prefix, limit, session))
     }
 
     /// The key that records the holders.
@@ -101,15 +149,66 @@ impl Lock {
     }
 
     /// Renews the session for as long as the future is polled. Returns when the servers report that the session has
-    /// ended.
+    /// ended, or when the lock is held and no renewal has succeeded for 14 seconds.
     pub async fn keep_alive(&self) {
+        let renewals = async {
+            loop {
+                sleep_until(self.renewed_at() + RENEW_INTERVAL).await;
+                if !self.renew().await {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.wait_until_hold_time_ends() => {}
+            () = renewals => {}
+        }
+    }
+
+    /// How long the protected work may still run after the lock is lost: 5 seconds, or less if this process was paused.
+    pub fn time_to_stop(&self) -> Duration {
+        (HOLD_TIME + STOP_TIME).saturating_sub(self.renewed_at().elapsed()).min(STOP_TIME)
+    }
+
+    fn renewed_at(&self) -> Instant {
+        self.opened + Duration::from_millis(self.renewed_ms.load(Ordering::Acquire))
+    }
+
+    /// Repeats a renewal until the servers respond. Returns whether the session exists.
+    async fn renew(&self) -> bool {
         loop {
-            tokio::time::sleep(RENEW_INTERVAL).await;
-            // An error can be ignored, because the next renewal still comes before the TTL expires.
-            if let Ok(None) = self.client.sessions().renew(&self.session).await {
-                return;
+            let sent_ms = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(u64::MAX);
+            match timeout(RENEW_TIMEOUT, self.client.sessions().renew(&self.session)).await {
+                Ok(Ok(Some(_))) => {
+                    self.renewed_ms.fetch_max(sent_ms, Ordering::AcqRel);
+                    return true;
+                }
+                Ok(Ok(None)) => return false,
+                Ok(Err(_)) | Err(_) => sleep(RENEW_RETRY_DELAY).await,
             }
         }
+    }
+
+    async fn wait_until_hold_time_ends(&self) {
+        loop {
+            match (self.is_held.load(Ordering::Acquire), HOLD_TIME.saturating_sub(self.renewed_at().elapsed())) {
+                (true, Duration::ZERO) => return,
+                (true, left) => sleep(left).await,
+                (false, _) => sleep(RENEW_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Starts holding the lock. The reply that granted it may be old, so the session must be renewed first.
+    async fn start_holding(&self) -> Result<(), LockError> {
+        while self.renew().await {
+            if self.renewed_at().elapsed() <= RENEW_TIMEOUT {
+                self.is_held.store(true, Ordering::Release);
+                return Ok(());
+            }
+        }
+        Err(Error::Transport("the lock's session expired or was destroyed".to_owned()).into())
     }
 
     /// Waits until the lock is acquired.
@@ -126,7 +225,7 @@ impl Lock {
             let attempt =
                 if self.limit == 1 { self.try_lock(&keys).await } else { self.try_acquire_semaphore(&keys).await };
             match attempt? {
-                AcquireOutcome::Acquired => return Ok(()),
+                AcquireOutcome::Acquired => return self.start_holding().await,
                 AcquireOutcome::Contended => {}
                 AcquireOutcome::Delayed => query.retry(),
             }
@@ -134,7 +233,16 @@ impl Lock {
     }
 
     /// Returns when the lock is lost. Tolerates `retries` consecutive failed queries, one second apart.
+    /// Also returns when no renewal has succeeded for 14 seconds, whatever `retries` is.
     pub async fn lost(&self, retries: u32) {
+        tokio::select! {
+            biased;
+            () = self.wait_until_hold_time_ends() => {}
+            () = self.watch_holder(retries) => {}
+        }
+    }
+
+    async fn watch_holder(&self, retries: u32) {
         let mut query =
             self.list_entries_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| Duration::from_secs(1));
         while query.failures() <= retries {
@@ -149,9 +257,11 @@ impl Lock {
     /// # Errors
     /// A request failed. The session then expires by its TTL.
     pub async fn abandon(&self) -> Result<(), LockError> {
-        // For a semaphore, it is enough to end the session. The list of holders may still name this session, but other
-        // contenders ignore that entry: ending the session deletes the key that marks this contender as alive.
-        if self.limit == 1 { self.release().await } else { self.end_session().await }
+        match self.release().await {
+            // A key with another use or an invalid value cannot have been acquired.
+            Err(LockError::KeyConflict(_) | LockError::Decode(_)) => Ok(()),
+            released => released,
+        }
     }
 
     /// Releases the lock and ends the session.
@@ -173,7 +283,7 @@ impl Lock {
         let Some(entry) = self.find_lock_entry(&keys)? else { return Ok(true) };
         let is_in_use = match self.limit {
             1 => entry.session.is_some(),
-            _ => !self.live_holders(&keys)?.holders.is_empty(),
+            _ => !self.decode_semaphore_holders(&keys)?.holders.is_empty(),
         };
         Ok(!is_in_use && self.client.kv().delete_cas(&entry.key, entry.modify_index).await?)
     }
@@ -197,12 +307,20 @@ impl Lock {
     }
 
     async fn try_acquire_semaphore(&self, keys: &[KvEntry]) -> Result<AcquireOutcome, LockError> {
-        let mut holders = self.live_holders(keys)?;
+        let mut holders = self.decode_semaphore_holders(keys)?;
         if holders.limit != 0 && holders.limit != self.limit {
             return Err(LockError::LimitConflict { stored: holders.limit, requested: self.limit });
         }
+        let mut is_delayed = false;
+        for session in holders.without_session(keys) {
+            if self.has_lock_delay_ended(&session).await? {
+                holders.holders.remove(&session);
+            } else {
+                is_delayed = true;
+            }
+        }
         if holders.holders.len() >= self.limit {
-            return Ok(AcquireOutcome::Contended);
+            return Ok(if is_delayed { AcquireOutcome::Delayed } else { AcquireOutcome::Contended });
         }
         holders.limit = self.limit;
         holders.holders.insert(self.session.clone(), true);
@@ -234,15 +352,19 @@ impl Lock {
         if self.limit == 1 {
             return find_entry(keys, &self.key()).is_some_and(|entry| entry.session.as_ref() == Some(&self.session));
         }
-        find_entry(keys, &self.contender_key()).is_some()
+        find_entry(keys, &self.contender_key()).is_some_and(|entry| entry.session.as_ref() == Some(&self.session))
             && self.decode_semaphore_holders(keys).is_ok_and(|holders| holders.holders.contains_key(&self.session))
     }
 
-    /// The holders whose sessions still exist.
-    fn live_holders(&self, keys: &[KvEntry]) -> Result<SemaphoreHolders, LockError> {
-        let mut holders = self.decode_semaphore_holders(keys)?;
-        holders.holders.retain(|session, _| keys.iter().any(|entry| entry.session.as_ref() == Some(session)));
-        Ok(holders)
+    /// Whether a former holder of the semaphore has had time to stop. The end of its session has put its own key under a
+    /// lock delay, so the test is to lock that key.
+    async fn has_lock_delay_ended(&self, session: &str) -> Result<bool, LockError> {
+        let key = format!("{}/{session}", self.prefix);
+        let has_ended = self.kv_put_request(&key, Vec::new(), Condition::Acquire(&self.session)).await?;
+        if has_ended {
+            self.client.kv().delete(&key).await?;
+        }
+        Ok(has_ended)
     }
 
     fn decode_semaphore_holders(&self, keys: &[KvEntry]) -> Result<SemaphoreHolders, LockError> {
@@ -299,7 +421,7 @@ mod tests {
     }
 
     fn lock_with_unreachable_agent(limit: usize) -> Lock {
-        Lock { client: Client::new(OfflineTransport), prefix: "jobs".to_owned(), limit, session: "ours".to_owned() }
+        Lock::new(Client::new(OfflineTransport), "jobs", limit, "ours".to_owned())
     }
 
     fn kv_entry_with_flags(key: &str, flags: u64) -> KvEntry {
@@ -326,15 +448,14 @@ mod tests {
     }
 
     #[test]
-    fn a_semaphore_holder_is_ignored_if_it_has_no_session() {
+    fn a_semaphore_holder_without_a_session_is_recognized() {
         let value = br#"{"Limit":2,"Holders":{"dead":true,"ours":true}}"#.to_vec();
         let found = [
             KvEntry { value, ..kv_entry_with_flags("jobs/.lock", SEMAPHORE_FLAGS) },
             KvEntry { session: Some("ours".to_owned()), ..kv_entry_with_flags("jobs/ours", SEMAPHORE_FLAGS) },
         ];
-        let holders = lock_with_unreachable_agent(2).live_holders(&found).unwrap();
-        let live: Vec<String> = holders.holders.into_keys().collect();
-        assert_eq!((holders.limit, live), (2, vec!["ours".to_owned()]));
+        let holders = lock_with_unreachable_agent(2).decode_semaphore_holders(&found).unwrap();
+        assert_eq!((holders.limit, holders.without_session(&found)), (2, vec!["dead".to_owned()]));
     }
 
     #[tokio::test(start_paused = true)]
@@ -342,5 +463,20 @@ mod tests {
         let started = tokio::time::Instant::now();
         lock_with_unreachable_agent(1).lost(3).await;
         assert_eq!(started.elapsed(), Duration::from_secs(3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_holder_that_cannot_renew_stops_within_the_lock_delay() {
+        let lock = lock_with_unreachable_agent(1);
+        lock.is_held.store(true, Ordering::Release);
+        timeout(LOCK_DELAY, async { tokio::join!(lock.lost(u32::MAX), lock.keep_alive()) }).await.unwrap();
+        assert_eq!((lock.opened.elapsed(), lock.time_to_stop()), (HOLD_TIME, STOP_TIME));
+        sleep_until(lock.opened + LOCK_DELAY).await;
+        assert_eq!(lock.time_to_stop(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiting_contender_keeps_trying_to_renew() {
+        assert!(timeout(10 * LOCK_DELAY, lock_with_unreachable_agent(1).keep_alive()).await.is_err());
     }
 }

@@ -10,6 +10,7 @@ use agent_compat::duration;
 use agent_compat::goflag::FlagSpec;
 use rustix::process::Signal;
 use tokio::process::Child;
+use tokio::time::timeout;
 
 use super::client::Client;
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
@@ -25,6 +26,7 @@ pub const COMMANDS: &[Command] = &[Command {
     arguments: "[options] prefix child...",
     about: "Acquires a lock at a key prefix, runs a command, and releases the lock. If the lock is\n\
         lost, the command and all its child processes get SIGTERM, then SIGKILL after 5 seconds.\n\
+        The lock also counts as lost when the servers have not confirmed it for 14 seconds.\n\
         If -n is greater than 1, the lock is a semaphore that up to -n processes can hold.",
     examples: &["lock jobs/backup ./backup.sh", "lock -n=3 -timeout=10s jobs/import ./import.sh"],
     http: RequestScope::Servers,
@@ -46,8 +48,8 @@ pub const COMMANDS: &[Command] = &[Command {
     ..COMMAND_DEFAULTS
 }];
 
-/// How long the child and its descendants may take to exit after the lock is lost or a shutdown signal arrives.
-const CHILD_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// How long `lock` tries to release the lock. The agent may hang, and the session then expires by itself.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The interval for polling whether the child's descendants have exited, after the child itself has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -129,17 +131,23 @@ async fn run_child_under_lock(run: &mut Invocation<'_>, client: &Client, wish: &
     print_verbose(run, wish, "Attempting lock acquisition");
     if let Err(failure) = acquire(&keys, &mut signals, wish.timeout).await {
         // Ignore a failure to abandon the lock, because the session then expires after its TTL.
-        let _ = keys.abandon().await;
+        let _ = timeout(RELEASE_TIMEOUT, keys.abandon()).await;
         return Err(failure);
     }
     let has_failed = run_child(run, &keys, &mut signals, wish).await;
+    let timed_out = |_| Failure::new("Lock release failed: the agent or the servers do not respond");
+    timeout(RELEASE_TIMEOUT, release(run, &keys, wish)).await.map_err(timed_out)??;
+    Ok(has_failed)
+}
+
+async fn release(run: &mut Invocation<'_>, keys: &Lock, wish: &LockOptions) -> Result<(), Failure> {
     keys.release().await.map_err(|error| Failure::new(format!("Lock release failed: {error}")))?;
     match keys.clean_up().await {
         Ok(true) => print_verbose(run, wish, "Cleanup succeeded"),
         Ok(false) => print_verbose(run, wish, "Cleanup aborted, lock in use"),
         Err(error) => return Err(Failure::new(format!("Lock cleanup failed: {error}"))),
     }
-    Ok(has_failed)
+    Ok(())
 }
 
 fn print_verbose(run: &mut Invocation<'_>, wish: &LockOptions, text: &str) {
@@ -208,11 +216,11 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
         }
         WaitOutcome::Asked(signal) => {
             print_verbose(run, wish, "Shutdown triggered, killing child");
-            terminate_child(&mut child, signals, signal).await
+            terminate_child(&mut child, signals, signal, keys.time_to_stop()).await
         }
         WaitOutcome::Lost => {
             print_verbose(run, wish, "Lock lost, killing child");
-            terminate_child(&mut child, signals, Signal::TERM).await
+            terminate_child(&mut child, signals, Signal::TERM, keys.time_to_stop()).await
         }
     };
     if let Some(guard) = guard {
@@ -230,14 +238,19 @@ async fn run_child(run: &mut Invocation<'_>, keys: &Lock, signals: &mut Signals,
 
 /// Sends `signal` to the child and its descendants. Kills them after the grace period, so that they cannot run at the
 /// same time as the next lock holder. Forwards any signals received in the meantime.
-async fn terminate_child(child: &mut Child, signals: &mut Signals, signal: Signal) -> io::Result<ExitStatus> {
+async fn terminate_child(
+    child: &mut Child,
+    signals: &mut Signals,
+    signal: Signal,
+    grace: Duration,
+) -> io::Result<ExitStatus> {
     let Some(mut tree) = ProcessTree::of(child) else { return child.wait().await };
     tree.signal(signal);
     // Also send SIGTERM, as Consul does: the child may ignore an interrupt.
     if signal != Signal::TERM {
         tree.signal(Signal::TERM);
     }
-    let mut grace = std::pin::pin!(tokio::time::sleep(CHILD_GRACE_PERIOD));
+    let mut grace = std::pin::pin!(tokio::time::sleep(grace));
     loop {
         tokio::select! {
             biased;
