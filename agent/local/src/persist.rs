@@ -2,7 +2,7 @@
 //!
 //! Each record is a small JSON file with a checksum, named by a hash of its ID, in `services/`, `checks/`,
 //! `checks/tls/` or `checks/state/` of the data directory. Files are replaced atomically, so a crash leaves the old or
-//! the new content. An unreadable file is renamed with a warning and does not affect the others. All functions block.
+//! the new content. An unreadable file is set aside with a warning and does not affect the others. All functions block.
 
 mod checks;
 mod consul;
@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use agent_core::health::spec::{CheckSpec, ServiceSpec};
+use agent_core::local::damaged_checks::{UNIDENTIFIED_CHECK_PREFIX, file_name};
 use agent_core::local::{PersistedRecord, PersistedState, TtlCheckUpdate};
 use agent_core::state::tables::{CheckId, UnixMs};
 use agent_raft::disk::open::has_log;
@@ -107,7 +108,7 @@ impl RecordStore {
     pub fn load(&self, now_ms: UnixMs) -> PersistedState {
         self.import_consul_records(now_ms);
         let services = read_all::<ServiceSpec>(&self.services_directory()).into_iter().map(|(_, spec)| spec).collect();
-        let checks = self.load_checks();
+        let (checks, damaged_checks) = self.load_checks();
         let mut ttl = BTreeMap::new();
         for (path, stored) in read_all::<StoredTtlCheckState>(&self.ttl_states_directory()) {
             let has_no_age = stored.expires_ms < EARLIEST_PLAUSIBLE_TIME_MS && now_ms >= EARLIEST_PLAUSIBLE_TIME_MS;
@@ -117,7 +118,7 @@ impl RecordStore {
                 warn!("could not remove {}: {error}", path.display());
             }
         }
-        PersistedState { services, checks, ttl }
+        PersistedState { services, checks, damaged_checks, ttl }
     }
 
     /// Imports a Consul agent's registrations from this data directory. Consul's files are renamed and kept for a
@@ -192,7 +193,8 @@ impl RecordStore {
     /// An I/O error, with the file name.
     pub(crate) fn remove_check_record(&self, id: &str) -> io::Result<()> {
         self.remove_ttl_record(id)?;
-        remove_durably(&self.checks_directory().join(file_name(id)))?;
+        let name = id.strip_prefix(UNIDENTIFIED_CHECK_PREFIX).filter(|name| is_record_file_name(name));
+        remove_durably(&self.checks_directory().join(name.map_or_else(|| file_name(id), str::to_owned)))?;
         self.remove_tls_check_file(id)
     }
 
@@ -264,13 +266,8 @@ impl RecordStore {
     }
 }
 
-/// Returns a record's file name: the 128-bit FNV-1a hash of its ID, because an ID may contain characters that a file
-/// name cannot.
-fn file_name(id: &str) -> String {
-    let basis = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
-    let prime = 0x0000_0000_0100_0000_0000_0000_0000_013b_u128;
-    let hash = id.bytes().fold(basis, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(prime));
-    format!("{hash:032x}")
+fn is_record_file_name(name: &str) -> bool {
+    name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn write<T: Serialize>(folder: &Path, id: &str, record: &T, durability: Durability) -> io::Result<()> {
@@ -304,6 +301,10 @@ fn list_files(folder: &Path) -> Vec<PathBuf> {
 
 /// Reads the records in a directory, sorted by file name. Removes temporary files left by interrupted writes.
 fn read_all<T: KeyedRecord>(folder: &Path) -> Vec<(PathBuf, T)> {
+    read_all_with(folder, quarantine_file)
+}
+
+fn read_all_with<T: KeyedRecord>(folder: &Path, mut on_damage: impl FnMut(&Path, &io::Error)) -> Vec<(PathBuf, T)> {
     let mut records = Vec::new();
     for path in list_files(folder) {
         match path.extension().and_then(|e| e.to_str()) {
@@ -314,7 +315,7 @@ fn read_all<T: KeyedRecord>(folder: &Path) -> Vec<(PathBuf, T)> {
             }
             _ => match read_record(&path) {
                 Ok(StoredRecord { record, .. }) => records.push((path, record)),
-                Err(error) => quarantine_file(&path, &error),
+                Err(error) => on_damage(&path, &error),
             },
         }
     }
@@ -424,7 +425,7 @@ mod tests {
         let state = r#"{"CheckID":"service:b1","Output":"fine","Status":"passing","Expires":1798108375}"#;
         fs::write(persist.ttl_states_directory().join("1d67a99c"), state).unwrap();
 
-        let PersistedState { services, checks, ttl } = persist.load(0);
+        let PersistedState { services, checks, ttl, .. } = persist.load(0);
 
         let [found] = &services[..] else { panic!("{services:?}") };
         assert_eq!((found.service.name.as_str(), found.service.port, found.token.as_str()), ("db", 99, "t"));

@@ -134,6 +134,7 @@ impl<'a> WriteAuthorizer<'a> {
             | Input::Hub(_)
             | Input::Recheck(_)
             | Input::ProbeDone { .. }
+            | Input::ProbeOverdue { .. }
             | Input::AliasNode { .. }
             | Input::Adjust { .. }
             | Input::Plugins(_)

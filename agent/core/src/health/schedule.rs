@@ -87,6 +87,13 @@ impl Schedule {
         }
     }
 
+    /// Whether the check is still waiting for the result of `run`.
+    pub fn is_current_run(&self, id: &str, run: RunId) -> bool {
+        self.entries
+            .get(id)
+            .is_some_and(|entry| matches!(entry.phase, Phase::Running { run: current } if current == run))
+    }
+
     /// When the next check is due.
     pub fn deadline(&self) -> Option<Instant> {
         self.waiting.first().map(|(at, _)| *at)

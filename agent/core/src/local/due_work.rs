@@ -103,6 +103,10 @@ impl LocalState {
             Ok(remote) => {
                 self.track_presence_in_catalog(&remote);
                 if !std::mem::replace(&mut self.has_compared, true) {
+                    remote
+                        .checks
+                        .values()
+                        .for_each(|check| self.identify_damaged_check(now, &check.id, &check.service_id));
                     self.restore_statuses_from_catalog(now, &remote, &self.compare_with_catalog(&remote));
                 }
                 let drift = self.compare_with_catalog(&remote);

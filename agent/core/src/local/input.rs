@@ -42,6 +42,8 @@ pub struct PersistedState {
     pub services: Vec<ServiceSpec>,
     /// Checks registered over HTTP.
     pub checks: Vec<CheckSpec>,
+    /// The checks whose files cannot be read.
+    pub damaged_checks: Vec<super::damaged_checks::DamagedCheck>,
     /// The unexpired results of TTL checks.
     pub ttl: BTreeMap<CheckId, TtlCheckUpdate>,
 }
@@ -148,6 +150,15 @@ pub enum Input {
         enable: bool,
         /// The reason; empty for Consul's default text.
         reason: String,
+    },
+    /// A check run has had no result for so long that the check's status expires. The run continues.
+    ProbeOverdue {
+        /// The check.
+        id: CheckId,
+        /// The ID of the run, from `Output::Run`.
+        run: RunId,
+        /// The check's output, which names the cause.
+        output: String,
     },
     /// A check run finished.
     ProbeDone {
@@ -332,6 +343,9 @@ impl LogLine {
 /// The reason an input was rejected without changing anything. `Display` gives Consul's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
+    /// Only the agent itself creates checks with such an ID.
+    #[error("the check ID {0:?} is reserved: choose another ID")]
+    ReservedCheckId(CheckId),
     /// The token lacks a permission.
     #[error(transparent)]
     Denied(MissingPermission),

@@ -231,6 +231,7 @@ impl LocalState {
                 self.apply_hub_definitions(now);
             }
             Input::Recheck(plugins) => self.schedule_check_reruns(now, &plugins),
+            Input::ProbeOverdue { id, run, output } => self.expire_status(now, &id, run, output),
             Input::ProbeDone { id, run, outcome } => self.apply_probe_result(now, &id, run, outcome),
             Input::AliasNode { node, remote } => self.set_alias_target_records(node, *remote),
             Input::Plugins(plugins) => {

@@ -12,6 +12,7 @@ mod admin_promotion;
 mod alias_checks;
 pub mod anti_entropy;
 mod cadence;
+pub mod damaged_checks;
 mod denials;
 mod due_work;
 mod external_services;

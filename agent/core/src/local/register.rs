@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::damaged_checks::UNIDENTIFIED_CHECK_PREFIX;
 use super::input::{Definitions, LogLine, LogSeverity, Output, PersistedRecord, PersistedState, Refusal};
 use super::machine::{CheckTracker, LocalState};
 use super::origin_authorization::ProxyAddresses;
@@ -69,6 +70,7 @@ impl LocalState {
             }
         }
         self.reapply_hub_definitions(now);
+        self.restore_damaged_checks(now, persisted.damaged_checks);
         self.restored.clear();
         self.kept_ports.clear();
         self.schedule_first_probes(now);
@@ -85,11 +87,16 @@ impl LocalState {
         Ok(())
     }
 
-    /// Registers a persisted check. If the policy no longer permits the check, the check stays registered and reports a
-    /// failure. Without the check, its service would appear healthy without being checked.
+    /// Registers a persisted check. If the check is no longer permitted or lacks its plugin, it stays registered and
+    /// reports a failure. Without the check, its service would appear healthy without being checked.
     fn restore_check(&mut self, now: Instant, spec: CheckSpec) -> Result<(), Refusal> {
         match self.add_check(now, spec.clone(), DefinitionSource::Api) {
-            Err(Refusal::NotPermitted(_)) => self.put_check(now, spec, DefinitionSource::Api),
+            Err(
+                Refusal::NotPermitted(_)
+                | Refusal::ScriptsDisabled(_)
+                | Refusal::UnknownPlugin(_)
+                | Refusal::PluginConfig { .. },
+            ) => self.put_check(now, spec, DefinitionSource::Api),
             result => result?,
         }
         Ok(())
@@ -219,6 +226,9 @@ impl LocalState {
         service: Option<&Service>,
         source: DefinitionSource,
     ) -> Result<(), Refusal> {
+        if spec.id.starts_with(UNIDENTIFIED_CHECK_PREFIX) {
+            return Err(Refusal::ReservedCheckId(spec.id.clone()));
+        }
         self.view.authorize_new_check(spec, service).map_err(|denial| match denial {
             Denial::Command => Refusal::ScriptsDisabled(source),
             denial => Refusal::NotPermitted(denial),
@@ -296,7 +306,10 @@ impl LocalState {
         self.apply_check_defaults(&mut spec);
         let id = spec.id.clone();
         let previous = self.view.checks.get(&id).cloned();
+        self.remove_unidentified_check(&id, source);
         match source {
+            // The damaged file stays, and is found again at the next start.
+            DefinitionSource::Api if id.starts_with(UNIDENTIFIED_CHECK_PREFIX) => {}
             DefinitionSource::Api => self.emit(Output::Persist(PersistedRecord::Check(Box::new(spec.clone())))),
             DefinitionSource::Config if previous.as_ref().is_some_and(|p| p.source == DefinitionSource::Api) => {
                 self.emit(Output::ForgetCheck(id.clone()));

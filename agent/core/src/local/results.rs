@@ -78,6 +78,18 @@ impl LocalState {
         }
     }
 
+    /// Makes a check critical because the agent cannot refresh its status.
+    pub(super) fn expire_status(&mut self, now: Instant, id: &str, run: RunId, output: String) {
+        if !self.schedule.is_current_run(id, run) {
+            return;
+        }
+        self.log_status(id, Status::Critical, Some(output.clone()));
+        self.set_result(now, id, CheckOutcome::new(Status::Critical, output));
+        self.pending.checks.insert(id.to_owned());
+        // The service may be healthy, and must return by itself, so this time does not count toward its deregistration.
+        self.tracks.entry(id.to_owned()).or_default().critical_since = None;
+    }
+
     /// Records a check's latest result.
     pub(super) fn set_result(&mut self, now: Instant, id: &str, outcome: CheckOutcome) {
         let CheckOutcome { status, mut output, .. } = outcome;

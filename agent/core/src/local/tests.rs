@@ -16,6 +16,7 @@ use Status::{Critical, Passing, Warning};
 mod check_status;
 mod denials;
 mod discovering;
+mod evidence;
 mod hub;
 mod log;
 mod origins;

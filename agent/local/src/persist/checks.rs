@@ -11,13 +11,18 @@
 //! an upgrade, a full definition without a placeholder therefore counts as removed.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::io;
+use std::path::Path;
 
 use agent_core::health::spec::{CheckKind, CheckSpec};
+use agent_core::local::damaged_checks::DamagedCheck;
 use agent_runtime::durable_file::{Durability, remove, remove_durably};
 use tracing::warn;
 
-use super::{RecordStore, file_name, read_all, write};
+use super::{
+    RecordStore, file_name, is_record_file_name, quarantine_file, read_all, read_all_with, read_bounded, write,
+};
 
 const PLACEHOLDER_CHECK_NOTES: &str = "This check does not run, because this agent cannot read its TLS settings. Upgrade \
     the agent if it runs lictor 0.7, or register the check again.";
@@ -28,11 +33,16 @@ impl RecordStore {
     /// A plugin check with TLS settings has two files: a placeholder in `checks/`, and the full definition in
     /// `checks/tls/`. Returns the full definition of such a check. If that file is damaged or missing, returns the
     /// placeholder, which is always critical.
-    pub(super) fn load_checks(&self) -> Vec<CheckSpec> {
+    pub(super) fn load_checks(&self) -> (Vec<CheckSpec>, Vec<DamagedCheck>) {
         let definitions = read_all::<CheckSpec>(&self.tls_checks_directory()).into_iter();
         let mut definitions: BTreeMap<_, _> = definitions.map(|(path, spec)| (spec.id.clone(), (path, spec))).collect();
-        let mut checks = Vec::new();
-        for (_, stored) in read_all::<CheckSpec>(&self.checks_directory()) {
+        let (mut checks, mut damaged) = (Vec::new(), Vec::new());
+        if fs::read_dir(self.checks_directory()).is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
+            damaged.push(DamagedCheck { file_name: "all".to_owned(), ids: None });
+        }
+        for (_, stored) in read_all_with::<CheckSpec>(&self.checks_directory(), |path, error| {
+            damaged.extend(examine_damaged_file(path, error))
+        }) {
             let definition = if stored.kind == CheckKind::Fixed { definitions.remove(&stored.id) } else { None };
             checks.push(definition.map_or(stored, |(_, spec)| spec));
         }
@@ -41,7 +51,7 @@ impl RecordStore {
                 warn!("could not remove {}: {error}", path.display());
             }
         }
-        checks
+        (checks, damaged)
     }
 
     /// Stores a check.
@@ -73,4 +83,20 @@ fn build_placeholder_check(spec: &CheckSpec) -> CheckSpec {
         origin: spec.origin,
         ..CheckSpec::new(&spec.id, CheckKind::Fixed)
     }
+}
+
+/// Returns what is left of a check. The file stays until the check is replaced or removed, so that a restart cannot
+/// forget the check. A second link keeps its content for the operator.
+fn examine_damaged_file(path: &Path, error: &io::Error) -> Option<DamagedCheck> {
+    let Some(name) = path.file_name()?.to_str().filter(|name| is_record_file_name(name)) else {
+        quarantine_file(path, error);
+        return None;
+    };
+    warn!("could not read {}: {error}; the check is critical until it is registered again", path.display());
+    // The link exists already after a restart, and some file systems have no links.
+    let _ = fs::hard_link(path, path.with_extension("corrupt"));
+    let bytes = read_bounded(path).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let field = |key: &str| serde_json::Deserializer::from_str(text.split_once(key)?.1).into_iter().next()?.ok();
+    Some(DamagedCheck { file_name: name.to_owned(), ids: field(r#""id":"#).zip(field(r#""service_id":"#)) })
 }

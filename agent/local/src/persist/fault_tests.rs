@@ -58,11 +58,12 @@ fn reading_a_damaged_file_never_returns_wrong_content() {
             assert_eq!(findings[&path] != Finding::Intact, damaged.contains(&path), "seed {seed}: {path:?}");
             !damaged.contains(&path)
         };
-        let PersistedState { mut services, mut checks, mut ttl } = records.clone();
+        let PersistedState { mut services, mut checks, mut ttl, .. } = records.clone();
         services.retain(|spec| is_intact(persist.services_directory(), &spec.service.id));
         checks.retain(|spec| is_intact(persist.checks_directory(), &spec.id));
         ttl.retain(|id, _| is_intact(persist.ttl_states_directory(), id));
         let loaded = persist.load(0);
+        assert_eq!(loaded.damaged_checks.len(), records.checks.len() - checks.len(), "seed {seed}");
         assert_eq!((loaded.services, loaded.checks, loaded.ttl), (services, checks, ttl), "seed {seed}");
     }
     println!("{outcomes:?}");

@@ -103,6 +103,7 @@ fn config_files_override_the_persisted_state_at_startup() {
     let config = Definitions { services: vec![spec("web", "file")], checks: vec![of("web", ttl_check_spec("w", 100))] };
     let state = TtlCheckUpdate { status: Passing, output: "kept".into() };
     let persisted = PersistedState {
+        damaged_checks: Vec::new(),
         services: vec![spec("db", "api"), spec("web", "api")],
         checks: vec![
             CheckSpec { initial_status: Some(Passing), ..of("db", tcp_check_spec("d")) },
