@@ -31,7 +31,7 @@ fn a_single_server_refuses_to_start_until_its_damaged_journal_is_salvaged() {
     for (flags, expected) in [(&[][..], 1), (&["-salvage"], 0)] {
         let (code, report) = verify(&data, flags);
         assert!(code == Some(expected) && report.contains("DAMAGED") && report.contains("at least"), "{report}");
-        assert!(report.contains("can bootstrap ACLs"), "{report}");
+        assert!(report.contains("needs a reset file"), "{report}");
     }
 
     let mut server = start();
@@ -241,4 +241,68 @@ fn dig(address: Ipv4Addr) -> String {
     let output =
         installed_tool_command("dig").args([&format!("@{address}"), "-p", "8600", "db.service.consul"]).output();
     String::from_utf8_lossy(&output.expect("tests/setup has installed dig").stdout).into_owned()
+}
+
+#[test]
+fn a_salvage_that_undoes_the_acl_bootstrap_does_not_reopen_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let (data, address) = (directory.path().join("one"), unique_address());
+    let start = || {
+        let mut server = Agent::start_member(
+            directory.path(),
+            "one",
+            address,
+            &[],
+            &["-server", "-bootstrap", "-hcl=acl { enabled = true }"],
+        );
+        server.wait_for_leadership();
+        server
+    };
+    let bootstrap = || request(address, "PUT", "/v1/acl/bootstrap", b"");
+    let server = start();
+    write_keys(address);
+    assert_eq!(bootstrap().status, 200);
+    server.kill();
+    flip_bit(&data.join("raft/journal"), "value-10");
+    assert_eq!(verify(&data, &["-salvage"]).0, Some(0));
+
+    let _server = start();
+    let refused = bootstrap();
+    assert_eq!(refused.status, 403);
+    std::fs::write(data.join("acl-bootstrap-reset"), refused.text().replace(|c: char| !c.is_ascii_digit(), ""))
+        .unwrap();
+    assert_eq!([bootstrap().status, bootstrap().status], [200, 403]);
+}
+
+#[test]
+fn a_service_is_critical_after_the_file_of_its_check_is_damaged() {
+    let (directory, address) = (tempfile::tempdir().unwrap(), unique_address());
+    let start = || {
+        let mut server = Agent::start_member(directory.path(), "one", address, &[], &["-server", "-bootstrap"]);
+        server.wait_for_leadership();
+        server
+    };
+    let wait_for =
+        |status: &str| real::http::get_until(address, "/v1/health/checks/web", |checks| checks[0]["Status"] == status);
+    let server = start();
+    request(
+        address,
+        "PUT",
+        "/v1/agent/service/register",
+        br#"{"Name":"web","Check":{"CheckID":"own","TTL":"1h","Status":"passing"}}"#,
+    );
+    wait_for("passing");
+    server.kill();
+    let files = std::fs::read_dir(directory.path().join("one/checks")).unwrap().map(|entry| entry.unwrap().path());
+    files.filter(|path| path.is_file()).for_each(|path| std::fs::write(path, [0; 100]).unwrap());
+
+    for _ in 0..2 {
+        let server = start();
+        wait_for("critical");
+        poll_until(AGENT_TIMEOUT, "one critical check", || {
+            let checks = real::http::get(address, "/v1/agent/checks");
+            (checks["own"]["Status"] == "critical" && checks.as_object()?.len() == 1).then_some(())
+        });
+        server.kill();
+    }
 }

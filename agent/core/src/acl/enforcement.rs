@@ -21,6 +21,19 @@ pub const BOOTSTRAP_SETTING_ID: &str = "acl-bootstrap";
 /// written if ACLs are already bootstrapped, because they are then always enforced.
 pub(crate) const PRE_UPGRADE_SETTING_ID: &str = "acl-upgrade";
 
+/// The ID of the `Setting` document that records a salvage of the Raft log, which may have undone the bootstrap.
+const SALVAGED_SETTING_ID: &str = "acl-salvaged";
+
+/// The file in the data directory through which a salvage tells the server to write that document.
+pub const SALVAGED_MARKER_FILE: &str = "acl-salvaged";
+
+/// Returns the command that keeps `acl bootstrap` unavailable after a salvage, unless it is unavailable anyway.
+#[must_use]
+pub fn command_to_record_salvage(state: &State) -> Option<Command> {
+    let document = Box::new(Document::new(Collection::Setting, SALVAGED_SETTING_ID, "{}".into()));
+    (!is_bootstrapped(state)).then(|| Command::Documents(vec![DocumentOp::Put { document, cas: Some(0) }]))
+}
+
 /// Whether the bootstrap token was created.
 #[must_use]
 pub fn is_bootstrapped(state: &State) -> bool {
@@ -32,7 +45,9 @@ pub fn is_bootstrapped(state: &State) -> bool {
 /// Node tokens do not make the command unavailable.
 #[must_use]
 pub fn bootstrap_disabled_at_index(state: &State) -> Option<Index> {
-    if let Some(marker) = state.document(Collection::Setting, BOOTSTRAP_SETTING_ID).value {
+    if let Some(marker) =
+        [BOOTSTRAP_SETTING_ID, SALVAGED_SETTING_ID].iter().find_map(|id| state.document(Collection::Setting, id).value)
+    {
         return Some(marker.modify_index);
     }
     let tokens = state.document_list(Collection::AclToken).value;

@@ -10,7 +10,7 @@ use agent_core::acl::enforcement::{bootstrap_disabled_at_index, command_to_recor
 use agent_core::level::ACLS_LEVEL;
 use agent_core::watch::Topic;
 use agent_endpoints::ServerApi;
-use agent_endpoints::acl::{WanPrimaryClient, create_initial_management_token};
+use agent_endpoints::acl::{WanPrimaryClient, close_bootstrap_after_salvage, create_initial_management_token};
 use agent_endpoints::read::{Consistency, barrier};
 use agent_http::message::ApiError;
 use agent_runtime::durable_file::replace_secret;
@@ -70,6 +70,10 @@ impl AclInitializer {
             write_acl_upgrade_marker(marker).await;
         }
         api.levels.request_level(ACLS_LEVEL);
+        while let Err(error) = close_bootstrap_after_salvage(&api).await {
+            tracing::debug!(%error, "could not record that the Raft log was salvaged; retrying");
+            sleep(RETRY_DELAY).await;
+        }
         loop {
             // Watch for snapshot restores, which change `Topic::Everything`. A restored snapshot may be from before
             // ACLs were enabled, so the management token must then be installed again.

@@ -1,5 +1,6 @@
 //! `operator raft verify`: checks the data directory of a stopped agent, and salvages a damaged log.
 
+use std::fs::File;
 use std::path::PathBuf;
 
 use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
@@ -40,7 +41,7 @@ not needed: the server fetches the data from the leader when it starts.";
 const ROLLBACK_WARNING: &str =
     "Warning  -salvage undoes all writes after the last intact entry, so ACL tokens that were deleted
          after that entry work again. If the ACL bootstrap is undone,
-         any caller can bootstrap ACLs. If the built-in CA is lost, all agents need new invitations.
+         a new one needs a reset file. If the built-in CA is lost, all agents need new invitations.
          If you have a backup that is newer than the last intact entry, restore that backup instead.";
 
 fn verification_failure(reason: impl std::fmt::Display) -> Failure {
@@ -74,6 +75,12 @@ fn verify(run: &mut Invocation) -> Result<(), Failure> {
     }
     let is_damaged = |(_, finding): &(PathBuf, Finding)| matches!(finding, Finding::Damaged(_));
     if let Some(inspection) = inspection.filter(|_| raft.iter().any(is_damaged)) {
+        if run.flags.bool("salvage") {
+            // Write the marker first, so that a power cut cannot leave a salvaged log without it.
+            let marker = data_dir.join(agent_core::acl::enforcement::SALVAGED_MARKER_FILE);
+            let written = File::create(&marker).and_then(|_| File::open(&data_dir)?.sync_all());
+            written.map_err(|error| Failure::new(format!("could not write {}: {error}", marker.display())))?;
+        }
         salvage(run, &inspection)?;
     }
     if local.iter().any(is_damaged) {

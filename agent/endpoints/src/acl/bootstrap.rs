@@ -4,7 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use agent_compat::go::uuid_error;
-use agent_core::acl::enforcement::{BOOTSTRAP_SETTING_ID, bootstrap_disabled_at_index, is_bootstrapped};
+use agent_core::acl::enforcement::{
+    BOOTSTRAP_SETTING_ID, SALVAGED_MARKER_FILE, bootstrap_disabled_at_index, command_to_record_salvage, is_bootstrapped,
+};
 use agent_core::acl::node_token::is_node_token;
 use agent_core::acl::record::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID, Record};
 use agent_core::level::ACLS_LEVEL;
@@ -86,8 +88,30 @@ pub async fn create_initial_management_token(api: &ServerApi) -> Result<(), ApiE
     Ok(())
 }
 
+/// If this server's log was salvaged, makes `acl bootstrap` require a reset on all servers.
+///
+/// # Errors
+/// The salvage cannot be recorded yet.
+pub async fn close_bootstrap_after_salvage(api: &ServerApi) -> Result<(), ApiError> {
+    let Some(marker) = api.access.settings.data_dir.as_ref().map(|dir| dir.join(SALVAGED_MARKER_FILE)) else {
+        return Ok(());
+    };
+    let path = marker.clone();
+    if !spawn_blocking(move || path.try_exists()).await.map_err(ApiError::internal)?.map_err(ApiError::internal)? {
+        return Ok(());
+    }
+    barrier(api, Consistency::Default).await?;
+    if let Some(command) = api.store.read(command_to_record_salvage) {
+        api.write(command).await?;
+    }
+    // If the file stays, the next call finds nothing to change.
+    let _ = spawn_blocking(move || std::fs::remove_file(marker)).await;
+    Ok(())
+}
+
 pub(super) async fn bootstrap(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
+    close_bootstrap_after_salvage(api).await?;
     if !api.access.settings.first_secret.0.is_empty() {
         // Create the token from `acl.tokens.initial_management` first. Otherwise this request could bootstrap ACLs with
         // a different token.

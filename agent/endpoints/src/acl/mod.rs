@@ -34,7 +34,7 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use serde_json::{Map, Value};
 
-pub use bootstrap::create_initial_management_token;
+pub use bootstrap::{close_bootstrap_after_salvage, create_initial_management_token};
 pub(super) use replication::changes_since;
 pub(super) use replication::owning_datacenter;
 pub use secondary::WanPrimaryClient;
