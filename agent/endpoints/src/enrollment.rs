@@ -14,6 +14,7 @@ use agent_core::ca::enrollment::{AgentCa, AlternativeNames, Refusal, store_invit
 use agent_core::ca::node_keys::{
     CertificateRejection, CertificateToRenew, NodeKey, RequestCredential, admit_node_ops, certificate_issuance_ops,
 };
+use agent_core::ca::server_names::ServerNames;
 use agent_core::digest::Digest;
 use agent_core::state::State;
 use agent_core::state::document::DocumentBody;
@@ -117,10 +118,18 @@ pub(crate) async fn issue_certificate(
         }
         RequestCredential::Token => {
             names.uris.push(AUTO_ENCRYPT_URI.to_owned());
-            if let Some(alternative) = &request.https {
+            if let Some(mut alternative) = request.https.clone() {
+                let removed = server_names(api).remove_from(&mut alternative).join(", ");
+                if !removed.is_empty() {
+                    tracing::warn!(
+                        node = request.node,
+                        "left {removed} out of a client's HTTPS certificate, because that names a server: \
+                         correct auto_encrypt.dns_san or ip_san on the client"
+                    );
+                }
                 // If the mesh CA fails, log the error and continue, because that failure must not cut the client off
                 // from the servers.
-                let signed = sign_https_certificate(api, &signer, public_key, names.clone(), alternative).await;
+                let signed = sign_https_certificate(api, &signer, public_key, names.clone(), &alternative).await;
                 let warn = |error: &EnrollError| tracing::warn!(node = request.node, %error, "could not issue an HTTPS certificate");
                 https_chain = signed.inspect_err(warn).ok();
             }
@@ -163,6 +172,19 @@ async fn store_node_key(
 fn issuer_of(state: &State, renewed: &RenewalCredential) -> Option<AgentCa> {
     let former = state.former_cas().into_iter().find(|former| renewed.certificate.ends_with(&former.certificate));
     former.or_else(|| state.agent_ca())
+}
+
+fn server_names(api: &ServerApi) -> ServerNames {
+    let mut names = ServerNames::default();
+    api.https_tls.certificate_names().iter().for_each(|name| names.add(name));
+    for server in api.consensus.servers() {
+        names.add_node(&server.node, &api.identity.datacenter, &api.identity.domain);
+        names.add(&server.address.ip().to_string());
+        if let Some(node) = api.store.read(|state| state.node(&server.node).value) {
+            node.tagged_addresses.values().chain([&node.address]).for_each(|address| names.add(address));
+        }
+    }
+    names
 }
 
 fn issuing_policy(api: &ServerApi) -> IssuingPolicy<'_> {

@@ -1,11 +1,14 @@
 //! Certificate fields that rustls does not expose, read with `x509-parser`. Nothing here verifies a signature.
 
+use std::net::IpAddr;
+
 use agent_core::digest::Digest;
 use agent_core::state::tables::UnixMs;
 use rustls::CertificateError;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::GeneralName;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
@@ -105,6 +108,21 @@ pub fn validity_of(pem: &str) -> Option<(UnixMs, UnixMs)> {
 pub(super) fn dns_names_and_uris(certificate: &CertificateDer<'_>) -> Vec<String> {
     let Ok(read) = webpki::EndEntityCert::try_from(certificate) else { return Vec::new() };
     read.valid_dns_names().chain(read.valid_uri_names()).map(str::to_owned).collect()
+}
+
+/// Returns the DNS names and IP addresses of a certificate.
+pub(super) fn dns_names_and_addresses(certificate: &CertificateDer<'_>) -> Vec<String> {
+    let Some(parsed) = parse(certificate) else { return Vec::new() };
+    let Ok(Some(extension)) = parsed.subject_alternative_name() else { return Vec::new() };
+    let text = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let version_4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            Some(version_4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    };
+    extension.value.general_names.iter().filter_map(text).collect()
 }
 
 pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {

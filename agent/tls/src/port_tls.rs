@@ -62,6 +62,7 @@ struct CertificateSources {
 struct ActiveConfig {
     config: Arc<ServerConfig>,
     expiry: CertificateExpiry,
+    names: Vec<String>,
     defect: Option<CertificateDefect>,
 }
 
@@ -99,6 +100,11 @@ impl PortTls {
     /// Returns the expiry times of the certificates in use.
     pub fn expiry(&self) -> CertificateExpiry {
         self.in_use.load().as_ref().map(|in_use| in_use.expiry).unwrap_or_default()
+    }
+
+    /// Returns the DNS names and IP addresses of the certificate in use.
+    pub fn certificate_names(&self) -> Vec<String> {
+        self.in_use.load().as_ref().map(|in_use| in_use.names.clone()).unwrap_or_default()
     }
 
     async fn set_certificate_sources(
@@ -208,7 +214,8 @@ impl CertificateSources {
         let mut config = crate::ciphers::apply_cipher_suite_preference(builder.with_cert_resolver(resolver));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         let defect = CertificateDefect::check_validity_period(&own, cert_file).filter(|_| !cert_file.is_empty());
-        Ok(Some(ActiveConfig { config: Arc::new(config), expiry, defect }))
+        let names = own.chain.first().map(crate::certificate::dns_names_and_addresses).unwrap_or_default();
+        Ok(Some(ActiveConfig { config: Arc::new(config), expiry, names, defect }))
     }
 }
 

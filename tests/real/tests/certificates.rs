@@ -180,8 +180,9 @@ fn an_auto_encrypt_client_serves_https_with_its_issued_certificate_across_restar
     );
     let address = unique_address();
     let requesting = format!(
-        r#"ca_file = "{}/ca.pem" auto_encrypt {{ tls = true, ip_san = ["{address}"], dns_san = ["*.example.test"] }}"#,
-        site.0.path().display()
+        r#"ca_file = "{}/ca.pem" auto_encrypt {{ tls = true, ip_san = ["{address}", "{}"], dns_san = ["*.example.test", "server.lan"] }}"#,
+        site.0.path().display(),
+        server.address
     );
     let seeds = [server.address];
     let start = || {
@@ -201,6 +202,14 @@ fn an_auto_encrypt_client_serves_https_with_its_issued_certificate_across_restar
         poll_until(AGENT_TIMEOUT, "HTTPS by ip_san", || {
             site.curl_succeeds(&client, "--cacert roots.pem").then_some(())
         });
+        let is_valid_for = |name: &str| {
+            site.run(
+                Path::new("curl"),
+                &format!("--noproxy * --cacert roots.pem --connect-to ::{address}: https://{name}:8501/"),
+            )
+            .0
+        };
+        assert_eq!(["web.example.test", "server.lan", &seeds[0].to_string()].map(is_valid_for), [true, false, false]);
     }
 
     server.kill();

@@ -8,5 +8,6 @@ pub mod invitation_options;
 pub mod node_keys;
 pub mod renewal;
 pub mod rotation;
+pub mod server_names;
 #[cfg(test)]
 mod tests;
