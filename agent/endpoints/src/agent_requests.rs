@@ -125,6 +125,13 @@ impl RpcHandlers for ServerRpcHandlers {
         Box::pin(async move { crate::acl::node_tokens::handle_token_request(&api, node.as_deref(), &request).await })
     }
 
+    fn gossip_key(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+        let api = Arc::clone(&self.api);
+        Box::pin(
+            async move { crate::keyring::handle_key_request(&api, &request).await.map_err(|error| error.to_string()) },
+        )
+    }
+
     fn enroll(&self, request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
         let api = Arc::clone(&self.api);
         Box::pin(async move {

@@ -166,6 +166,8 @@ pub struct ServerApi {
     pub lists: ListCache,
     /// Notifies the leader's timers that a session was renewed.
     pub renewed: mpsc::Sender<SessionId>,
+    /// The new gossip keys that members can fetch from this server.
+    pub offered_keys: agent_cluster::gossip::key_transfer::OfferedKeys,
     /// Autopilot's view of the servers.
     pub server_health: Arc<ServerHealth>,
     /// The feature level of the datacenter.

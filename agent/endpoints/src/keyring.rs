@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use agent_cluster::gossip::key_transfer::{KeyRequest, KeyResponse, KeyTransfer};
 use agent_cluster::gossip::{decode_key, encode_key};
 use agent_compat::go;
 use agent_gossip::{Key, KeyOperation, KeyOperationReport};
@@ -13,8 +14,8 @@ use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
 use serde::Serialize;
 
-use super::Api;
 use super::routes::{Route, route};
+use super::{Api, ServerApi};
 
 pub(super) const ROUTES: &[Route] = &[
     route!(here GET "/v1/operator/keyring" => list),
@@ -92,7 +93,7 @@ async fn change_keyring(
     });
     let key = decode_key(key.unwrap_or_default())
         .map_err(|error| error_from_reasons(&[format!("{} (LAN) error: {error}", api.identity.datacenter)]))?;
-    let report = api.gossip.run_keyring_operation(operation(key)).await?;
+    let report = key_transfer(api).change_keyring(operation(key)).await?;
     require_all_members_succeeded(api, &report)?;
     Ok(Response::empty(StatusCode::OK))
 }
@@ -133,4 +134,29 @@ fn require_all_members_succeeded(api: &Api, report: &KeyOperationReport) -> Resu
 
 fn error_from_reasons(reasons: &[String]) -> ApiError {
     ApiError::internal(go::error_list(reasons))
+}
+
+fn key_transfer(api: &Api) -> KeyTransfer<'_> {
+    let pool = match api {
+        Api::Server(server) => &server.servers,
+        Api::Client(client) => &client.servers.pool,
+    };
+    KeyTransfer { gossip: &api.gossip, pool, datacenter: &api.identity.datacenter }
+}
+
+/// Fetches new gossip keys from the servers. Runs until the future is dropped.
+pub async fn fetch_gossip_keys(api: std::sync::Arc<Api>) {
+    key_transfer(&api).fetch_wanted_keys().await;
+}
+
+/// Responds to an agent that offers or fetches a new gossip key.
+pub(crate) async fn handle_key_request(api: &ServerApi, request: &[u8]) -> postcard::Result<Vec<u8>> {
+    let request = postcard::from_bytes(request)?;
+    // Without `verify_incoming`, a revoked node could fetch the key too.
+    if !api.agent_tls.settings().verify_incoming {
+        return postcard::to_allocvec(&KeyResponse::Nothing);
+    }
+    let is_current =
+        matches!(request, KeyRequest::Offer(_)) && api.consensus.has_leader() && api.server().barrier().await.is_ok();
+    postcard::to_allocvec(&api.store.read(|state| api.offered_keys.respond(state, is_current, request)))
 }

@@ -93,6 +93,7 @@ pub use fleet::site::diagnostics::DiagnosticsState;
 pub use fleet::site::diagnostics::node::run as answer_diagnostic_queries;
 pub use fleet::site::node_status::run as report_node_status;
 pub use fleet::site::node_values::run as report_node_values;
+pub use keyring::fetch_gossip_keys;
 pub use limits::{ApiLimits, MeshSettings};
 pub use lists::ListCache;
 pub use stream::shared::InFlightFetches;

@@ -330,6 +330,7 @@ async fn start_server(
         servers: agent_cluster::rpc::Pool::new(Env::real(), test_peer_identity()),
         encoded: BodyCache::default(),
         lists: crate::ListCache::new(1 << 20),
+        offered_keys: Default::default(),
         plugin_reports: Default::default(),
         authenticator: Default::default(),
         renewed,

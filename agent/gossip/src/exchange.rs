@@ -56,6 +56,12 @@ pub(super) struct PendingJoin {
 }
 
 impl Gossip {
+    pub(super) fn sync_with_member(&mut self, now: Instant, name: &str) {
+        if let Some(to) = self.table.find(name).and_then(|slot| self.address_of(slot)) {
+            self.start_state_sync_with(now, to);
+        }
+    }
+
     pub(super) fn join(&mut self, now: Instant, ticket: CommandTicket, addresses: Vec<SocketAddr>) {
         let mut join = PendingJoin::default();
         let mut opened = Vec::new();

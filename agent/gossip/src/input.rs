@@ -82,6 +82,12 @@ pub enum Input {
     /// Remove the members with these lowercase names from the local table. Ignore those members until another `Exclude`
     /// replaces the set of names.
     Exclude(std::collections::BTreeSet<String>),
+    /// Exchange the state with this member now. A member that is wrongly considered failed then refutes that.
+    SyncWith(String),
+    /// The key that [`Event::KeyWanted`] asked for.
+    KeyFetched(Key),
+    /// Report the keys of an unfinished rotation only by their fingerprints, because they may have been installed hidden.
+    HideStoredKeys,
     /// Replace the local member's tags.
     SetTags(Tags),
     /// Fire a user event. It is also delivered locally.
@@ -108,6 +114,25 @@ pub enum KeyOperation {
     Use(Key),
     /// No longer accept this key.
     Remove(Key),
+    /// Install the key with this fingerprint. Each member gets the key outside gossip; see [`Event::KeyWanted`].
+    InstallHidden(Key),
+    /// Use the key with this fingerprint.
+    UseHidden(Key),
+    /// Remove the key with this fingerprint.
+    RemoveHidden(Key),
+}
+
+impl KeyOperation {
+    /// Returns the same operation with a fingerprint instead of the key. Members of version 0.8 ignore it.
+    #[must_use]
+    pub fn hidden(self) -> KeyOperation {
+        match self {
+            KeyOperation::Install(key) => KeyOperation::InstallHidden(key.fingerprint()),
+            KeyOperation::Use(key) => KeyOperation::UseHidden(key.fingerprint()),
+            KeyOperation::Remove(key) => KeyOperation::RemoveHidden(key.fingerprint()),
+            other => other,
+        }
+    }
 }
 
 /// An action for the driver to perform.
@@ -167,6 +192,8 @@ pub enum Event {
     UserEvent(Arc<UserEvent>),
     /// The keyring changed and should be persisted.
     KeysChanged(KeyRing),
+    /// A keyring query needs the key with this fingerprint. Respond with [`Input::KeyFetched`].
+    KeyWanted(Key),
     /// A cluster-wide keyring operation completed.
     KeysAnswered {
         /// The ID that was passed in `Input::Keys`.

@@ -6,6 +6,7 @@
 use std::fmt;
 
 use ring::aead::{AES_128_GCM, AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::digest::{SHA256, digest};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +41,13 @@ impl Key {
             16 | 24 | 32 => Ok(Key(bytes.to_vec())),
             _ => Err("key size must be 16, 24 or 32 bytes".to_owned()),
         }
+    }
+
+    /// Returns a value that identifies the key without revealing it. It has the form of a key, so that it fits into the
+    /// messages of earlier versions.
+    #[must_use]
+    pub fn fingerprint(&self) -> Key {
+        Key(digest(&SHA256, &[b"lictor gossip key fingerprint", self.bytes()].concat()).as_ref().to_vec())
     }
 
     /// Returns the raw bytes, for display in base64 or for the keyring file.

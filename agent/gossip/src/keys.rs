@@ -2,6 +2,8 @@
 //!
 //! A query is broadcast, and members respond directly to its sender. Halfway through the timeout, the query is resent
 //! over streams to members that have not responded. Each query is applied at most once, and stale queries are ignored.
+//!
+//! Every holder of the current key can read these messages. A *hidden* key appears in them only as its fingerprint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,6 +12,7 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::input::{CommandTicket, Event, KeyOperation, KeyOperationReport};
+use super::keyring::{Key, KeyRing};
 use super::lamport::{LamportClock, LamportTime};
 use super::machine::Gossip;
 use super::queue::BroadcastSubject;
@@ -41,6 +44,10 @@ pub(super) struct KeyQueries {
     /// The received queries, each with the error that its keyring operation returned on this member, if any.
     heard: BTreeMap<(LamportTime, u64), Option<String>>,
     oldest: LamportTime,
+    /// The query that is answered once its hidden key has been fetched.
+    awaits_key: Option<KeyQuery>,
+    /// The installed keys that responses must not reveal.
+    hidden: BTreeSet<Key>,
 }
 
 #[derive(Debug)]
@@ -102,7 +109,38 @@ impl Gossip {
                 error
             }
         };
-        let keys = self.envelope.ring.keys().cloned().collect();
+        match &query.operation {
+            KeyOperation::InstallHidden(fingerprint)
+                if error.is_none() && find_key(&self.envelope.ring, fingerprint).is_none() =>
+            {
+                self.emit(Event::KeyWanted(fingerprint.clone()));
+                self.key_queries.awaits_key = Some(query);
+            }
+            _ => self.respond_to_key_query(&query, error),
+        }
+    }
+
+    pub(super) fn install_fetched_key(&mut self, key: Key) {
+        let operation = KeyOperation::InstallHidden(key.fingerprint());
+        let Some(query) = self.key_queries.awaits_key.take_if(|query| query.operation == operation) else { return };
+        self.key_queries.hidden.insert(key.clone());
+        let error = self.change_keys(&KeyOperation::Install(key)).err();
+        self.remember_key_query((query.time, query.id), error.clone());
+        self.respond_to_key_query(&query, error);
+    }
+
+    pub(super) fn hide_stored_keys(&mut self) {
+        if self.envelope.ring.keys().count() > 1 {
+            self.key_queries.hidden.extend(self.envelope.ring.keys().cloned());
+        }
+    }
+
+    fn respond_to_key_query(&mut self, query: &KeyQuery, error: Option<String>) {
+        let (ring, hidden) = (&self.envelope.ring, &mut self.key_queries.hidden);
+        hidden.retain(|key| ring.keys().any(|installed| installed == key));
+        // The primary key encrypts the response, so whoever can read the response has that key.
+        let is_hidden = |key: &Key| hidden.contains(key) && ring.primary() != Some(key);
+        let keys = ring.keys().map(|key| if is_hidden(key) { key.fingerprint() } else { key.clone() }).collect();
         let answer = KeyResponse { id: query.id, name: self.my_name(), error, keys };
         if self.is_me(&query.origin) {
             self.handle_key_response(answer);
@@ -113,9 +151,10 @@ impl Gossip {
         }
     }
 
-    pub(super) fn handle_key_response(&mut self, answer: KeyResponse) {
+    pub(super) fn handle_key_response(&mut self, mut answer: KeyResponse) {
         let Some(asked) = self.key_queries.asked.get_mut(&answer.id) else { return };
         if asked.waiting.remove(&answer.name) {
+            answer.keys = answer.keys.iter().map(|key| key_or_fingerprint(&self.envelope.ring, key).clone()).collect();
             asked.answers.insert(Arc::clone(&answer.name), answer);
         }
     }
@@ -163,7 +202,11 @@ impl Gossip {
             KeyOperation::List => Ok(()),
             KeyOperation::Install(key) => ring.install(key.clone()),
             KeyOperation::Use(key) => ring.use_key(key),
-            KeyOperation::Remove(key) => ring.remove(key),
+            KeyOperation::InstallHidden(_) => Ok(()),
+            KeyOperation::UseHidden(fingerprint) => ring.use_key(key_or_fingerprint(&before, fingerprint)),
+            KeyOperation::Remove(key) | KeyOperation::RemoveHidden(key) => {
+                ring.remove(key_or_fingerprint(&before, key))
+            }
         }?;
         if self.envelope.ring != before {
             let ring = self.envelope.ring.clone();
@@ -187,6 +230,15 @@ impl Gossip {
         let digits = ((self.table.live_count() + 1) as f64).log10().ceil() as u32;
         self.config.timing.gossip_interval * QUERY_TIMEOUT_ROUNDS * digits
     }
+}
+
+fn find_key<'a>(ring: &'a KeyRing, fingerprint: &Key) -> Option<&'a Key> {
+    ring.keys().find(|key| key.fingerprint() == *fingerprint)
+}
+
+/// Replaces the fingerprint of an installed key with that key.
+fn key_or_fingerprint<'a>(ring: &'a KeyRing, given: &'a Key) -> &'a Key {
+    find_key(ring, given).unwrap_or(given)
 }
 
 fn build_key_report(answers: &BTreeMap<Arc<str>, KeyResponse>, silent: &BTreeSet<Arc<str>>) -> KeyOperationReport {

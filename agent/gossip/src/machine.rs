@@ -167,6 +167,9 @@ impl Gossip {
             Input::Join { ticket, addresses } => self.join(now, ticket, addresses),
             Input::Leave => self.leave(now),
             Input::ForceLeave { name, prune } => self.force_leave(now, &name, prune),
+            Input::SyncWith(name) => self.sync_with_member(now, &name),
+            Input::KeyFetched(key) => self.install_fetched_key(key),
+            Input::HideStoredKeys => self.hide_stored_keys(),
             Input::Exclude(names) => self.set_excluded_members(now, names),
             Input::SetTags(tags) => self.set_tags(now, tags),
             Input::Fire(fired) => self.fire_user_event(now, fired),
@@ -567,6 +570,9 @@ impl Gossip {
             | Input::Join { .. }
             | Input::ForceLeave { .. }
             | Input::Exclude(_)
+            | Input::SyncWith(_)
+            | Input::KeyFetched(_)
+            | Input::HideStoredKeys
             | Input::SetTags(_)
             | Input::Fire(_)
             | Input::Keys { .. }

@@ -214,3 +214,30 @@ fn a_client_needs_an_unused_invitation_to_move_to_a_new_cluster() {
     let has_tried = |line: &String| line.contains("keeping the stored certificate");
     poll_until(AGENT_TIMEOUT, "rejection", || client.output_lines().iter().any(has_tried).then_some(()));
 }
+
+#[test]
+fn a_revoked_node_does_not_get_the_next_gossip_key() {
+    const NEXT_KEY: &str = "AQIDBAUGBwgJCgsMDQ4PEBESExQVFhcYGRobHB0eHyA=";
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let server = start_server(folder.path());
+    let [client, stolen] = ["client", "stolen"].map(|name| {
+        let mut agent = join(folder.path(), name, &invite(&server, &[]));
+        agent.wait_for_line("agent running!");
+        agent
+    });
+    poll_until(AGENT_TIMEOUT, "three members", || get(client.address, "/v1/agent/members").get(2).map(drop));
+    let run = |agent: &Agent, words: &[&str]| {
+        let (succeeded, output) = agent.run_cli(words);
+        assert!(succeeded, "{output}");
+        output
+    };
+    run(&server, &["revoke", "stolen"]);
+
+    run(&client, &["keyring", "-install", NEXT_KEY]);
+    assert!(!stolen.run_cli(&["keyring", "-list"]).1.contains(NEXT_KEY));
+    run(&server, &["keyring", "-use", NEXT_KEY]);
+    run(&server, &["keyring", "-remove", GOSSIP_KEY]);
+    let listed = run(&server, &["keyring", "-list"]);
+    assert!(listed.contains(&format!("{NEXT_KEY} [2/2]")) && !listed.contains(GOSSIP_KEY), "{listed}");
+    assert!(!std::fs::read_to_string(folder.path().join("stolen/serf/local.keyring")).unwrap().contains(NEXT_KEY));
+}

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use agent_compat::go::error_list;
-use agent_gossip::{Gossip, KeyOperation, KeyOperationReport, Member, Tags, UserEventContent};
+use agent_gossip::{Gossip, Input, Key, KeyOperation, KeyOperationReport, Member, Tags, UserEventContent};
 use agent_http::message::ApiError;
 use agent_runtime::env::Network;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::addresses;
 use super::latest_value::LatestValue;
@@ -46,8 +46,7 @@ pub(super) enum Request {
     Join { addresses: Vec<SocketAddr>, reply: oneshot::Sender<JoinOutcome> },
     Leave { reply: oneshot::Sender<()> },
     ForceLeave { name: String, prune: bool, reply: oneshot::Sender<bool> },
-    Exclude { names: BTreeSet<String> },
-    SetTags { tags: Tags },
+    Step(Input),
     Fire { fired: UserEventContent, reply: oneshot::Sender<()> },
     Keys { operation: KeyOperation, reply: oneshot::Sender<KeyOperationReport> },
 }
@@ -84,6 +83,8 @@ pub struct GossipHandle {
     /// The network, for resolving host names.
     network: Arc<dyn Network>,
     port: u16,
+    /// The fingerprint of the key that the latest keyring query needs.
+    pub(super) wanted_key: watch::Receiver<Option<Key>>,
 }
 
 impl GossipHandle {
@@ -94,8 +95,9 @@ impl GossipHandle {
         limits: Arc<StreamLimits>,
         network: Arc<dyn Network>,
         port: u16,
+        wanted_key: watch::Receiver<Option<Key>>,
     ) -> Self {
-        GossipHandle { requests, roster, heard, limits, network, port }
+        GossipHandle { requests, roster, heard, limits, network, port, wanted_key }
     }
 
     /// This agent's gossip port, which is also the default for join addresses.
@@ -185,7 +187,16 @@ impl GossipHandle {
     /// # Errors
     /// [`GossipError::Stopped`].
     pub async fn set_excluded_members(&self, names: BTreeSet<String>) -> Result<(), GossipError> {
-        self.requests.send(Request::Exclude { names }).await.map_err(|_| GossipError::Stopped)
+        self.send_input(Input::Exclude(names)).await
+    }
+
+    /// Starts an exchange of the state with a member, even a failed one.
+    pub(crate) async fn sync_with_member(&self, name: String) -> Result<(), GossipError> {
+        self.send_input(Input::SyncWith(name)).await
+    }
+
+    pub(super) async fn send_input(&self, input: Input) -> Result<(), GossipError> {
+        self.requests.send(Request::Step(input)).await.map_err(|_| GossipError::Stopped)
     }
 
     /// Replaces this member's tags.
@@ -193,7 +204,7 @@ impl GossipHandle {
     /// # Errors
     /// [`GossipError::Stopped`].
     pub async fn set_tags(&self, tags: Tags) -> Result<(), GossipError> {
-        self.requests.send(Request::SetTags { tags }).await.map_err(|_| GossipError::Stopped)
+        self.send_input(Input::SetTags(tags)).await
     }
 
     /// Fires a user event, which must be within the size limit ([`UserEventContent::check_size_limit`]). This agent

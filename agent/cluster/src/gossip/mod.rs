@@ -12,6 +12,7 @@
 mod addresses;
 mod files;
 mod handle;
+pub mod key_transfer;
 mod latest_value;
 mod log;
 mod rejoin;
@@ -154,6 +155,7 @@ pub async fn start(
     if let Some(files) = files.clone() {
         tasks.spawn_boxed(files::persist_peers(files, changed, settings.rejoin_after_leave));
     }
+    let (wanted_key, wanted) = watch::channel(None);
     let keys = files.filter(|_| settings.keyring_file);
     let parts = task::GossipTaskInputs {
         env,
@@ -164,8 +166,12 @@ pub async fn start(
         limits: Arc::clone(&limits),
         keys,
     };
-    tasks.spawn_boxed(task::run(parts, task::GossipPublishers { roster, heard, peers, interest }, stop.clone()));
-    let handle = GossipHandle::new(requests, rosters, events, limits, network, port);
+    tasks.spawn_boxed(task::run(
+        parts,
+        task::GossipPublishers { roster, heard, peers, interest, wanted_key },
+        stop.clone(),
+    ));
+    let handle = GossipHandle::new(requests, rosters, events, limits, network, port, wanted);
     tasks.spawn_boxed(rejoin::rejoin(handle.clone(), peers_before));
     Ok(handle)
 }

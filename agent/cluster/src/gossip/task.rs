@@ -41,6 +41,7 @@ pub(super) struct GossipTaskInputs {
 /// The channels through which the gossip task publishes its state, and the filter that selects the user events to
 /// publish.
 pub(super) struct GossipPublishers {
+    pub wanted_key: watch::Sender<Option<agent_gossip::Key>>,
     pub roster: LatestValue<Roster>,
     pub heard: LatestValue<ReceivedEvents>,
     pub peers: watch::Sender<Arc<MembersToRejoin>>,
@@ -161,8 +162,7 @@ impl Task {
                 let _ = reply.send(self.machine.member(&name).is_some());
                 self.step(Input::ForceLeave { name, prune }).await;
             }
-            Request::Exclude { names } => self.step(Input::Exclude(names)).await,
-            Request::SetTags { tags } => self.step(Input::SetTags(tags)).await,
+            Request::Step(input) => self.step(input).await,
             Request::Fire { fired, reply } => {
                 self.step(Input::Fire(fired)).await;
                 // The event is fired even if the caller has dropped the receiver.
@@ -228,6 +228,7 @@ impl Task {
                     self.published.heard.set(heard);
                 }
             }
+            Event::KeyWanted(fingerprint) => _ = self.published.wanted_key.send_replace(Some(fingerprint)),
             Event::KeysChanged(ring) => self.save_keyring(ring).await,
             Event::KeysAnswered { ticket, report } => {
                 if let Some(reply) = self.waiting.keys.remove(&ticket) {
@@ -291,6 +292,7 @@ fn is_membership_event(event: &Event) -> bool {
         | Event::MemberReaped(_) => true,
         Event::UserEvent(_)
         | Event::KeysChanged(_)
+        | Event::KeyWanted(_)
         | Event::KeysAnswered { .. }
         | Event::Joined { .. }
         | Event::LeftPool => false,

@@ -44,6 +44,8 @@ pub enum RequestHead<'a> {
     CatalogAs(&'a str, CatalogRequestHead),
     /// A request for node tokens. The caller's certificate identifies the node.
     NodeTokens,
+    /// Offers or fetches a new gossip key. See [`crate::gossip::key_transfer`].
+    GossipKey,
 }
 
 /// The identity of the agent that opens a connection.

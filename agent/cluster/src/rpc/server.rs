@@ -105,6 +105,11 @@ pub trait RpcHandlers: Send + Sync + 'static {
         Box::pin(std::future::ready(Err("this server does not issue node tokens".to_owned())))
     }
 
+    /// Responds to a [`crate::gossip::key_transfer::KeyRequest`].
+    fn gossip_key(&self, _request: Bytes) -> BoxFuture<'static, Result<Vec<u8>, String>> {
+        Box::pin(std::future::ready(Err("this server does not distribute gossip keys".to_owned())))
+    }
+
     /// Forwards a DNS question about another datacenter to that datacenter. Returns `None` for all other questions.
     fn forward_dns_if_remote(
         &self,
@@ -483,6 +488,7 @@ impl RequestHandler {
             | RequestHead::DnsAs(..)
             | RequestHead::Catalog(_)
             | RequestHead::CatalogAs(..)
+            | RequestHead::GossipKey
             | RequestHead::NodeTokens => Some(RpcOperation::Query),
         };
         if let (Some(who), Some(asks)) = (caller.who.get(), asks)
@@ -513,6 +519,9 @@ impl RequestHandler {
                 let names = caller.proof.names().unwrap_or_default();
                 let node = caller.who.get().and_then(|who| node_token::node_name_from_certificate(who, names));
                 PendingResponse::Catalog { writes: false, answer: self.serve.node_tokens(node, payload) }
+            }
+            RequestHead::GossipKey => {
+                PendingResponse::Catalog { writes: false, answer: self.serve.gossip_key(payload) }
             }
             RequestHead::Enroll => PendingResponse::Enroll(self.serve.enroll(payload)),
             RequestHead::Dns(head) => self.dispatch_dns_question("", &head, &payload),

@@ -48,6 +48,7 @@ impl BackgroundTasks {
         self.spawn_until_stopped(admin_promotion::restore_administrator_origins(Arc::clone(api)));
         self.spawn_metrics_sender(settings.collectors.clone(), api);
         self.spawn_until_stopped(agent_endpoints::acl::node_tokens::run(Arc::clone(api)));
+        self.spawn_until_stopped(agent_endpoints::fetch_gossip_keys(Arc::clone(api)));
         self.spawn_until_stopped(agent_endpoints::report_node_status(Arc::clone(api)));
         self.spawn_until_stopped(agent_endpoints::answer_diagnostic_queries(Arc::clone(api)));
         self.watch_containers(&settings.config.containers, &api.local);

@@ -234,6 +234,7 @@ impl ServerComponents {
             servers: pool,
             encoded: agent_endpoints::BodyCache::default(),
             lists: agent_endpoints::ListCache::new(settings.config.resources.list_bytes_max),
+            offered_keys: Default::default(),
             plugin_reports: Default::default(),
             authenticator: Default::default(),
             renewed,

@@ -133,3 +133,17 @@ fn encryption_is_rolled_out_without_splitting_the_pool() {
         assert_eq!((pool.status_seen_by(1, 0), pool.status_seen_by(0, 1)), (Some(Status::Alive), Some(Status::Alive)));
     }
 }
+
+#[test]
+fn a_member_that_cannot_fetch_a_hidden_key_does_not_learn_it() {
+    let mut pool = encrypted_pool(3);
+    assert_eq!(run_key_operation(&mut pool, KeyOperation::Install(key(2)).hidden()).answered, 0);
+    pool.step(0, Input::KeyFetched(key(3)));
+    (1..3).for_each(|number| pool.step(number, Input::KeyFetched(key(2))));
+    assert_eq!(run_key_operation(&mut pool, KeyOperation::List).keys, [(key(1), 3), (key(2).fingerprint(), 2)].into());
+
+    pool.step(0, Input::KeyFetched(key(2)));
+    assert_eq!(run_key_operation(&mut pool, KeyOperation::List).keys, [(key(1), 3), (key(2), 3)].into());
+    run_key_operation(&mut pool, KeyOperation::Use(key(2)).hidden());
+    assert_eq!(run_key_operation(&mut pool, KeyOperation::Remove(key(1)).hidden()).keys, [(key(2), 3)].into());
+}

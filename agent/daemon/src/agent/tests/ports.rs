@@ -241,7 +241,13 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
         _ => {
             let node = if name.ends_with("+other") { "other" } else { "caller" };
             let command = Command::Deregister { node: node.into(), service_id: None, check_id: None };
-            let payload = if name.contains(".Write") { postcard::to_allocvec(&command).unwrap() } else { Vec::new() };
+            let payload = match name {
+                "GossipKey" => {
+                    postcard::to_allocvec(&agent_cluster::gossip::key_transfer::KeyRequest::Offer(None)).unwrap()
+                }
+                _ if name.contains(".Write") => postcard::to_allocvec(&command).unwrap(),
+                _ => Vec::new(),
+            };
             let answer = pool
                 .call(to, TrafficLane::Requests, &sample_rpc_head(name).expect("add a sample"), payload.into())
                 .await;
@@ -271,6 +277,7 @@ fn sample_rpc_head(name: &str) -> Option<RequestHead<'static>> {
         "DnsAs" => RequestHead::DnsAs("token", sample_dns_head()),
         "Catalog" => RequestHead::Catalog(catalog()),
         "CatalogAs" => RequestHead::CatalogAs("token", catalog()),
+        "GossipKey" => RequestHead::GossipKey,
         "NodeTokens" => RequestHead::NodeTokens,
         _ => return None,
     })
