@@ -6,6 +6,31 @@ use agent_core::state::tables::Index;
 use agent_core::state::{Command, Reply};
 use agent_raft::consensus::{ReadError, WriteError};
 use agent_runtime::env::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// A server's reply to another agent's write.
+pub type WriteReply = Result<Reply, WriteError>;
+
+/// Appends a Raft index to a catalog write or to its reply. Version 0.8 ignores the index, and sends none.
+///
+/// A write can wait in a paused server until its sender has given up and written a newer status through another server.
+/// A write therefore carries the index of the last reply that its sender has seen. If one of its records has changed
+/// since, the server replies `Bool(false)`. Only a sender that is still waiting repeats the write, with the new index.
+///
+/// # Panics
+/// The message cannot be serialized.
+pub fn encode_with_index(message: &impl Serialize, index: Index) -> Vec<u8> {
+    postcard::to_allocvec(&(message, index)).expect("commands and replies are serializable")
+}
+
+/// Decodes the result of [`encode_with_index`], or a message without an index.
+///
+/// # Errors
+/// The message is malformed.
+pub fn decode_with_index<T: DeserializeOwned>(bytes: &[u8]) -> postcard::Result<(T, Option<Index>)> {
+    postcard::take_from_bytes(bytes).map(|(message, rest)| (message, postcard::from_bytes(rest).ok()))
+}
 
 /// Reads and writes the catalog: through Raft on a server, or through any reachable server on a client agent.
 pub trait Catalog: Send + Sync {
@@ -43,7 +68,8 @@ pub trait Catalog: Send + Sync {
 pub fn to_sync_result(outcome: Result<Reply, WriteError>) -> SyncResult {
     match outcome {
         Ok(Reply::Refused(refusal)) => SyncResult::Failed(refusal.to_string()),
-        Ok(Reply::Done | Reply::Bool(_) | Reply::Txn(_) | Reply::TxnRefused(_)) => SyncResult::Done,
+        Ok(Reply::Bool(false) | Reply::TxnRefused(_)) => SyncResult::Failed(crate::ServerError::Conflict.to_string()),
+        Ok(Reply::Done | Reply::Bool(true) | Reply::Txn(_)) => SyncResult::Done,
         Err(error @ WriteError::Rejected(_)) => SyncResult::Deferred(error.to_string()),
         Err(error) => SyncResult::Failed(error.to_string()),
     }

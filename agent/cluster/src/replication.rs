@@ -25,10 +25,9 @@ use agent_core::watch::Topic;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::response::names;
 use agent_http::message::{Request, Response};
-use agent_raft::{Consensus, ReadMode};
+use agent_raft::ReadMode;
 use agent_runtime::env::Env;
 use agent_runtime::task::SpawnBoxed;
-use agent_runtime::telemetry::Metrics;
 use bytes::Bytes;
 use hyper::header::HeaderMap;
 use hyper::{Method, StatusCode};
@@ -38,8 +37,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::acl::{AccessControl, TokenPurpose};
-use crate::leader::levels::FeatureLevels;
-use crate::leader::propose::propose;
+use crate::leader::{Leader, LeaderScope};
 use crate::wan::Wan;
 
 /// The wait time of blocking queries.
@@ -63,12 +61,6 @@ pub struct Deps {
     pub env: Env,
     /// The replicated state.
     pub store: Arc<Store>,
-    /// The Raft handle for changing the state.
-    pub consensus: Consensus,
-    /// The datacenter's feature level.
-    pub levels: Arc<FeatureLevels>,
-    /// The metrics registry.
-    pub metrics: Arc<Metrics>,
     /// The source of the replication token, which is sent to other datacenters.
     pub access: Arc<AccessControl>,
     /// The connections to other datacenters.
@@ -243,22 +235,20 @@ impl Replication {
     }
 
     /// Replicates whenever this server is the leader, for as long as the future is polled.
-    pub async fn run(self: Arc<Self>, deps: Deps) {
+    pub async fn run(self: Arc<Self>, scope: LeaderScope, deps: Deps) {
         if self.copies.is_empty() {
             return;
         }
         let deps = Arc::new(deps);
-        loop {
-            let leadership = deps.consensus.leadership();
+        let replicate = |leader: Leader| {
             let mut copying = JoinSet::new();
-            if leadership.is_self {
-                for place in 0..self.copies.len() {
-                    let (all, deps) = (Arc::clone(&self), Arc::clone(&deps));
-                    copying.spawn_boxed(async move { all.copies[place].run_with_restarts(&deps).await });
-                }
+            for place in 0..self.copies.len() {
+                let (all, deps, leader) = (Arc::clone(&self), Arc::clone(&deps), leader.clone());
+                copying.spawn_boxed(async move { all.copies[place].run_with_restarts(&deps, &leader).await });
             }
-            deps.consensus.wait_for_leadership_change(&leadership).await;
-        }
+            copying.join_all()
+        };
+        scope.run(replicate).await;
     }
 }
 
@@ -291,7 +281,7 @@ impl ReplicationTask {
         self.progress.lock()
     }
 
-    async fn run_with_restarts(&self, deps: &Deps) {
+    async fn run_with_restarts(&self, deps: &Deps, leader: &Leader) {
         loop {
             // Restart replication after a snapshot restore, because the restore discards everything that was replicated
             // after the snapshot was taken.
@@ -304,15 +294,15 @@ impl ReplicationTask {
                 // Restart replication when the replication token changes, because the new token may be allowed to read
                 // different keys.
                 () = deps.access.wait_for_token_change(TokenPurpose::Replication) => {}
-                never = self.replicate_with_backoff(deps) => match never {},
+                never = self.replicate_with_backoff(deps, leader) => match never {},
             }
         }
     }
 
-    async fn replicate_with_backoff(&self, deps: &Deps) -> Infallible {
+    async fn replicate_with_backoff(&self, deps: &Deps, leader: &Leader) -> Infallible {
         let mut backoff = BACKOFF;
         loop {
-            match self.replicate_next_change(deps).await {
+            match self.replicate_next_change(deps, leader).await {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
                     self.record_failure(error, deps.env.clock.wall_ms());
@@ -336,7 +326,7 @@ impl ReplicationTask {
     }
 
     /// Waits for the next change and replicates it.
-    async fn replicate_next_change(&self, deps: &Deps) -> Result<(), String> {
+    async fn replicate_next_change(&self, deps: &Deps, leader: &Leader) -> Result<(), String> {
         let ReplicationProgress { index: from, servers: known, failures, .. } = self.progress().clone();
         // After a failure, use a non-blocking query. Otherwise the progress would keep showing the error until the
         // source changes again.
@@ -351,12 +341,12 @@ impl ReplicationTask {
         if index != from {
             self.progress().behind_since.get_or_insert_with(Instant::now);
             // Wait until the writes of earlier leaders are applied, before comparing the local state with the source.
-            deps.consensus.barrier(ReadMode::Quorum).await.map_err(|error| error.to_string())?;
+            leader.term.barrier(ReadMode::Quorum).await.map_err(|error| error.to_string())?;
             for command in self.what.changes_to_commands((&news, is_partial), &deps.store.snapshot())? {
-                write_command(deps, command).await?;
+                write_command(leader, command).await?;
             }
             if let ReplicatedData::Plugins(rule) = &self.what {
-                plugins::replicate_plugins(deps, rule, &news).await?;
+                plugins::replicate_plugins(deps, leader, rule, &news).await?;
             }
         }
         let mut progress = self.progress();
@@ -412,8 +402,8 @@ async fn get_from_source(deps: &Deps, datacenter: &str, call: &Call) -> Result<R
         .map_err(|error| error.to_string())
 }
 
-async fn write_command(deps: &Deps, command: Command) -> Result<(), String> {
-    let applied = propose(&deps.consensus, &deps.levels, &deps.metrics, command).await;
+async fn write_command(leader: &Leader, command: Command) -> Result<(), String> {
+    let applied = leader.propose(command).await;
     match applied.map_err(|error| error.to_string())?.reply {
         Reply::TxnRefused(failures) => Err(failures.first().map(|failure| failure.what.clone()).unwrap_or_default()),
         Reply::Refused(refusal) => Err(Refusal::to_string(&refusal)),

@@ -14,6 +14,8 @@ use crate::leader::levels::FeatureLevels;
 use crate::leader::propose::propose;
 
 /// A server's access to the replicated state. It checks no ACLs: callers authorize first.
+///
+/// Its writes are forwarded to the leader. Work that only the leader may do uses [`crate::leader::Leader`] instead.
 #[derive(Clone, Copy)]
 pub struct Server<'a> {
     /// The local datacenter.
@@ -78,11 +80,7 @@ impl Server<'_> {
     /// # Errors
     /// The command was rejected or not acknowledged.
     pub async fn write(&self, command: Command) -> Result<ApplyResult, ServerError> {
-        let applied = propose(self.consensus, self.levels, self.metrics, command).await?;
-        match applied.reply {
-            Reply::Refused(refusal) => Err(ServerError::Refused(refusal)),
-            Reply::Done | Reply::Bool(_) | Reply::Txn(_) | Reply::TxnRefused(_) => Ok(applied),
-        }
+        refusal_as_error(propose(self.consensus, self.levels, self.metrics, command).await?)
     }
 
     /// Writes documents and waits until this server can read them. Returns false if a check-and-set failed.
@@ -103,6 +101,13 @@ impl Server<'_> {
     /// [`Server::write_documents`].
     pub async fn update_documents(&self, ops: Vec<DocumentOp>) -> Result<(), ServerError> {
         if self.write_documents(ops).await? { Ok(()) } else { Err(ServerError::Conflict) }
+    }
+}
+
+pub(crate) fn refusal_as_error(applied: ApplyResult) -> Result<ApplyResult, ServerError> {
+    match applied.reply {
+        Reply::Refused(refusal) => Err(ServerError::Refused(refusal)),
+        Reply::Done | Reply::Bool(_) | Reply::Txn(_) | Reply::TxnRefused(_) => Ok(applied),
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::enrollment;
 use crate::fleet::site::clients::handle_join_application;
+use agent_cluster::catalog::{decode_with_index, encode_with_index};
 use agent_cluster::client::DNS_CACHE_FALLBACK_DELAY;
 use agent_cluster::load_shedding::TunnelSlot;
 use agent_cluster::load_shedding::rate::RateLimitKind;
@@ -296,7 +297,7 @@ async fn handle_catalog_rpc(
     });
     let answer = match head {
         CatalogRequestHead::Write => {
-            let command = postcard::from_bytes(&payload)
+            let (command, seen_index) = decode_with_index(&payload)
                 .map_err(|error| format!("could not decode a catalog update from a client agent: {error}"))?;
             let node = match &command {
                 Command::Register(register) => &register.node.name,
@@ -310,7 +311,11 @@ async fn handle_catalog_rpc(
             if !who.is_none_or(|who| is_rpc_authorized(who, RpcOperation::Records { node }, &api.identity.datacenter)) {
                 return Err(format!("the calling agent's certificate is not valid for node {node}"));
             }
-            postcard::to_allocvec(&catalog.write_on_behalf_of_agent(command, token, own_node).await)
+            if api.consensus.has_left_cluster() {
+                return Err("this server has left the cluster".to_owned());
+            }
+            let reply = catalog.write_on_behalf_of_agent(&command, seen_index, token, own_node).await;
+            Ok(encode_with_index(&reply, api.store.read(|state| state.index)))
         }
         CatalogRequestHead::Read { node, past } => {
             postcard::to_allocvec(&catalog.read_node_filtered_by_acls(&node, past, token, own_node).await)

@@ -13,6 +13,7 @@ use agent_cluster::gossip::GossipHandle;
 use agent_cluster::last_known::LastKnownResults;
 use agent_cluster::leader::levels::FeatureLevels;
 use agent_cluster::leader::servers::ServerHealth;
+use agent_cluster::leader::{LeaderScope, SessionDeadlines};
 use agent_cluster::load_shedding::LoadShedding;
 use agent_cluster::mesh::{LeafCertificates, MeshCa};
 use agent_cluster::notify::Notifiers;
@@ -23,7 +24,6 @@ use agent_cluster::wan::fleet::Fleet;
 use agent_core::doctor::ConfigSummary;
 use agent_core::fleet::release::ReleaseUpdateStatus;
 use agent_core::fleet::report::NodeApplyProgress;
-use agent_core::state::tables::SessionId;
 use agent_core::state::{ApplyResult, Command};
 use agent_core::store::Store;
 use agent_http::message::ApiError;
@@ -36,7 +36,7 @@ use agent_runtime::release_files::FileStore;
 use agent_runtime::telemetry::{LogStream, Metrics};
 use agent_tls::{AgentTls, PortTls};
 use arc_swap::{ArcSwap, ArcSwapOption};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use super::snapshot::status::BackupStatus;
 use super::stream::shared::InFlightFetches;
@@ -164,8 +164,8 @@ pub struct ServerApi {
     pub encoded: BodyCache,
     /// The cache of encoded lists.
     pub lists: ListCache,
-    /// Notifies the leader's timers that a session was renewed.
-    pub renewed: mpsc::Sender<SessionId>,
+    /// The deadlines of sessions, while this server is the leader.
+    pub sessions: SessionDeadlines,
     /// The new gossip keys that members can fetch from this server.
     pub offered_keys: agent_cluster::gossip::key_transfer::OfferedKeys,
     /// Autopilot's view of the servers.
@@ -251,6 +251,11 @@ impl ServerApi {
     pub fn server(&self) -> Server<'_> {
         let ServerApi { agent: AgentApi { identity, env, metrics, .. }, store, consensus, levels, .. } = self;
         Server { datacenter: &identity.datacenter, env, store, consensus, levels, metrics }
+    }
+
+    /// Returns the scope for work that only the leader may do.
+    pub fn leader_scope(&self) -> LeaderScope {
+        LeaderScope::new(&self.consensus, &self.levels, &self.metrics)
     }
 
     /// Returns an `Issuer` with everything that this server needs to issue its own certificate.

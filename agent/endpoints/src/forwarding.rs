@@ -45,9 +45,9 @@ impl ClientApi {
         };
         let is_cached = is_cacheable(request) && self.access.settings.may_serve_cached_responses();
         let question = options.as_ref().filter(|_| is_cached).map(|_| question_of(request));
-        let retry_policy = retry_policy_for_request(servers, request, options.as_ref(), question.as_deref());
-        let head = RequestHead::Http(HttpHead::of(request, &self.identity.node_name));
         let is_remote = remote_datacenter(self, request).is_some();
+        let retry_policy = retry_policy_for_request(servers, request, options.as_ref(), question.as_deref(), is_remote);
+        let head = RequestHead::Http(HttpHead::of(request, &self.identity.node_name));
         let answered = servers.call_with_retries(retry_policy, |to| {
             let (head, body) = (&head, request.body.clone());
             async move {
@@ -349,6 +349,7 @@ fn retry_policy_for_request(
     request: &Request,
     options: Option<&ReadOptions>,
     question: Option<&str>,
+    is_remote: bool,
 ) -> RetryPolicy {
     let (now, hold_time) = (Instant::now(), servers.hold_time);
     let kept = question.filter(|_| accepts_stale(options)).and_then(|question| servers.seen.cached_response(question));
@@ -358,6 +359,10 @@ fn retry_policy_for_request(
         (Some(_), _) => now,
         (None, _) => now + hold_time,
     };
+    // A renewal must not wait for a server that hangs or is cut off, because the session would expire meanwhile.
+    if request.path.starts_with("/v1/session/renew/") && !is_remote {
+        return RetryPolicy { until, repeatable: true, per_server_timeout: Some(hold_time / 2) };
+    }
     let repeatable = matches!(request.method, Method::GET | Method::HEAD);
     // `per_server_timeout` must exceed `hold_time`, which is how long a server may wait for a leader before it
     // responds.
@@ -448,7 +453,7 @@ mod tests {
         let request = request("/v1/kv/a?stale");
         let question = question_of(&request);
         let held = |options: &ReadOptions| {
-            let retry_policy = retry_policy_for_request(&servers, &request, Some(options), Some(&question));
+            let retry_policy = retry_policy_for_request(&servers, &request, Some(options), Some(&question), false);
             retry_policy.until - Instant::now()
         };
         // Nothing is cached yet, so the request waits for a server.

@@ -327,7 +327,7 @@ async fn delete(api: &ServerApi, request: &Request) -> Result<Response, ApiError
 
 /// Proposes the operation, and responds with whether it took effect.
 async fn apply(api: &ServerApi, request: &Request, op: KvOp) -> Result<Response, ApiError> {
-    let happened = match api.authorize_and_write(request, Command::Kv(op)).await?.reply {
+    let happened = match api.authorize_and_write(request, Command::Kv(op)).await? {
         Reply::Bool(happened) => happened,
         Reply::Done | Reply::Txn(_) | Reply::TxnRefused(_) | Reply::Refused(_) => true,
     };

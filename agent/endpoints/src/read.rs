@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent_cluster::views::wire::NEEDS_LEADER_PARAMETER;
 use agent_compat::duration;
 use agent_compat::go::parse_uint;
 use agent_core::state::tables::Index;
@@ -35,10 +34,6 @@ pub(super) const INDEX_RESET_DELAY: Duration = Duration::from_secs(1);
 
 /// How often a query is rechecked while the client's index is greater than this server's latest index.
 const FUTURE_INDEX_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-
-/// How often a blocking query checks that this server still has a leader. This applies only to the queries that other
-/// agents send to keep their cached views current.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a stale read waits for a restarted server to recover the state that it had before the restart.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,8 +65,6 @@ pub struct ReadOptions {
     pub node_meta: BTreeMap<String, String>,
     /// A filter expression; empty for none.
     pub filter: String,
-    /// Whether a blocking query fails once this server has lost its leader, instead of waiting with old data.
-    pub needs_leader: bool,
 }
 
 impl ReadOptions {
@@ -84,7 +77,6 @@ impl ReadOptions {
             wait,
             node_meta: BTreeMap::new(),
             filter: String::new(),
-            needs_leader: false,
         }
     }
 
@@ -109,9 +101,7 @@ impl ReadOptions {
         let node_meta = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let filter = request.parameter("filter").unwrap_or_default().to_owned();
         let index_min = request.authorizer.resolved_token().map_or(0, |token| token.modify_index);
-        let needs_leader =
-            index > 0 && consistency != Consistency::Stale && request.has_parameter(NEEDS_LEADER_PARAMETER);
-        Ok(ReadOptions { consistency, index, index_min, wait, node_meta, filter, needs_leader })
+        Ok(ReadOptions { consistency, index, index_min, wait, node_meta, filter })
     }
 }
 
@@ -272,19 +262,9 @@ fn wait_for_newer_index<'a, T>(
             tokio::select! {
                 biased;
                 () = &mut changed => {}
-                () = async { Box::pin(wait_for_leader_loss(api)).await }, if options.needs_leader => {}
+                () = api.consensus.wait_for_leader_loss(), if options.consistency != Consistency::Stale => {}
                 () = tokio::time::sleep_until(look_again) => if Instant::now() >= deadline { return Ok(answer) },
             }
-        }
-    }
-}
-
-/// Resolves a few seconds after this server loses its leader and so stops receiving changes.
-pub(crate) async fn wait_for_leader_loss(api: &ServerApi) {
-    loop {
-        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
-        if !api.consensus.has_leader() {
-            return;
         }
     }
 }

@@ -509,7 +509,39 @@ async fn dispatch_server_route(
     route: &Route,
     handler: ServerHandler,
 ) -> Result<Response, ApiError> {
+    if token_resolution::must_catch_up_first(api, request, route)
+        && let Err(error) = api.server().barrier().await
+    {
+        let cannot_catch_up =
+            api.consensus.has_left_cluster() || api.consensus.leader_if_local_disk_is_faulty().is_some();
+        // The leader must not mistake a request from another datacenter for a local one.
+        let forwarded = if cannot_catch_up && !request.is_remote_origin {
+            Box::pin(api.forward_to_leader(request)).await
+        } else {
+            None
+        };
+        return forwarded.unwrap_or(Err(error.into()));
+    }
+    let index = api.store.read(|state| state.index);
     resolve_token_on_server(api, request, route).await?;
+    loop {
+        let result = serve_with_resolved_token(api, request, route, handler).await;
+        let was_denied = result.as_ref().is_err_and(|error| error.status() == StatusCode::FORBIDDEN);
+        if request.authorizer.resolved_token().is_none()
+            || !token_resolution::is_read(route)
+            || !token_resolution::must_repeat_read(api, request, route, index, was_denied).await?
+        {
+            return result;
+        }
+    }
+}
+
+async fn serve_with_resolved_token(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+    handler: ServerHandler,
+) -> Result<Response, ApiError> {
     if let Some(datacenter) = check_route_access(api, request, route)? {
         if subscription::is_cacheable_or_shareable(request) {
             return Box::pin(subscription::read(ForwardTarget::Datacenter(api, datacenter), request)).await;

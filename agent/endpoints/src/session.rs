@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use agent_api::definition::{Fields, Source, milliseconds};
 use agent_compat::duration;
@@ -15,17 +16,20 @@ use agent_core::watch::Topic;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::parse_json_body;
 use agent_http::message::{ApiError, Request, Response};
+use agent_raft::{LeaderTerm, ReadError, ReadMode};
 use serde::Serialize;
 use serde_json::Value;
+use tokio::time::{sleep, timeout};
 
 use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
-use super::routes::{Route, ServingLocation, route};
+use super::routes::{Route, route};
+use super::token_resolution::require_unchanged_permissions;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/session/create" => create),
     route!(PUT "/v1/session/destroy/" => destroy),
-    route!(PUT "/v1/session/renew/" => renew).with_serving_location(ServingLocation::Leader),
+    route!(PUT "/v1/session/renew/" => renew),
     route!(GET "/v1/session/info/" => show_session),
     route!(GET "/v1/session/node/" => list_node_sessions),
     route!(GET "/v1/session/list" => list),
@@ -36,6 +40,9 @@ const LOCK_DELAY_MS_DEFAULT: u64 = 15_000;
 
 /// The maximum TTL, in milliseconds: 1 day.
 const TTL_MS_MAX: i64 = 86_400_000;
+
+/// The delay before a renewal looks for the leader again.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The length of a UUID in text form.
 const UUID_TEXT_BYTES: usize = 36;
@@ -250,19 +257,51 @@ async fn destroy(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
     Ok(Response::json(request, api.limits.pretty, &true))
 }
 
-/// Renews a session. Runs on the leader, because only the leader has the TTL timers.
+/// Renews a session at the leader, which alone has the deadlines. A renewal can safely be repeated, so it follows the
+/// leadership through an election.
 async fn renew(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     ReadOptions::parse(api, request)?;
     let id = session_id(request)?;
-    barrier(api, Consistency::Default).await?;
-    let Some(session) = api.store.snapshot().session(id).value else {
-        return Err(ApiError::not_found(format!("Session id '{id}' not found")));
+    let attempts = async {
+        loop {
+            let leadership = api.consensus.leadership();
+            let attempt = async {
+                match api.consensus.leader_term() {
+                    Some(term) => renew_as_leader(api, request, &term, id).await.transpose(),
+                    None => api.forward_to_leader(request).await.filter(Result::is_ok),
+                }
+            };
+            tokio::select! {
+                biased;
+                outcome = attempt => if let Some(outcome) = outcome { return outcome },
+                _ = api.consensus.wait_for_leadership_change(&leadership) => {}
+            }
+            sleep(RENEWAL_RETRY_DELAY).await;
+        }
     };
-    request.require(Access::Write, Resource::Session(&session.node))?;
-    if session.ttl_ms > 0 && api.renewed.send(id.to_owned()).await.is_err() {
-        return Err(ApiError::internal("the agent is shutting down"));
+    timeout(api.consensus.hold_time(), attempts).await.unwrap_or_else(|_| Err(ApiError::internal(ReadError::NoLeader)))
+}
+
+/// Returns `None` if this server cannot confirm that it still leads.
+async fn renew_as_leader(
+    api: &ServerApi,
+    request: &Request,
+    term: &LeaderTerm,
+    id: &str,
+) -> Result<Option<Response>, ApiError> {
+    // A lease is not enough, because the clock of a suspended machine stands still.
+    if term.barrier(ReadMode::Quorum).await.is_err() {
+        return Ok(None);
     }
-    Ok(Response::json(request, api.limits.pretty, &[SessionView::new(&session)]))
+    require_unchanged_permissions(api, request)?;
+    let not_found = || ApiError::not_found(format!("Session id '{id}' not found"));
+    let session = api.store.read(|state| state.session(id).value).ok_or_else(not_found)?;
+    request.require(Access::Write, Resource::Session(&session.node))?;
+    match api.sessions.renew(&api.env, term, &api.store, &session) {
+        Ok(true) => Ok(Some(Response::json(request, api.limits.pretty, &[SessionView::new(&session)]))),
+        Ok(false) => Err(not_found()),
+        Err(_) => Ok(None),
+    }
 }
 
 async fn show_session(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {

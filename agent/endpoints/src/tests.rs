@@ -17,7 +17,7 @@ use agent_core::local::SyncResult;
 use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::local::{Definitions, Settings};
 use agent_core::state::command::Register;
-use agent_core::state::tables::{AutopilotConfig, Check, Index, Node, SessionId, Status};
+use agent_core::state::tables::{AutopilotConfig, Check, Index, Node, Status};
 use agent_core::state::{Command, State};
 use agent_core::store::Store;
 use agent_local::checks::Prober;
@@ -35,7 +35,7 @@ use hyper::header::HeaderMap;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::*;
@@ -91,8 +91,8 @@ async fn request_lines_with_unescaped_characters_are_accepted() {
 }
 
 #[tokio::test]
-async fn renewing_a_session_notifies_the_ttl_timer() {
-    let ApiFixture { api, mut renewals } = fixture_without_catalog_sync().await;
+async fn renewing_a_session_returns_the_session() {
+    let ApiFixture { api } = fixture_without_catalog_sync().await;
     let created = send(&api, Method::PUT, "/v1/session/create", &[], br#"{"TTL":"10s"}"#).await;
     let created: Value = serde_json::from_slice(created.body_bytes()).unwrap();
     let id = created["ID"].as_str().unwrap();
@@ -100,7 +100,7 @@ async fn renewing_a_session_notifies_the_ttl_timer() {
     let renewed = send(&api, Method::PUT, &format!("/v1/session/renew/{id}"), &[], b"").await;
 
     assert_eq!(renewed.status.as_u16(), 200);
-    assert_eq!(renewals.try_recv().unwrap(), id);
+    assert_eq!(serde_json::from_slice::<Value>(renewed.body_bytes()).unwrap()[0]["ID"], id);
 }
 
 #[tokio::test]
@@ -197,10 +197,9 @@ pub(super) fn index_of(response: &Response) -> u64 {
     response.headers["x-consul-index"].to_str().unwrap().parse().unwrap()
 }
 
-/// The API of a single-server datacenter, and the receiver of its session renewals.
+/// The API of a single-server datacenter.
 pub(super) struct ApiFixture {
     pub(super) api: Arc<Api>,
-    renewals: mpsc::Receiver<SessionId>,
 }
 
 /// Returns an API whose local state is never synced to the catalog, so that only requests change its indexes.
@@ -225,8 +224,7 @@ pub(super) async fn api_with_acls(access: Arc<AccessControl>) -> Arc<Api> {
         let pool = agent_cluster::rpc::Pool::new(Env::real(), test_peer_identity());
         Arc::new(RaftCatalog { consensus, levels, store, metrics, access, node, pool })
     };
-    let ApiFixture { api, mut renewals } = fixture_with_acls_and_catalog(&access, catalog).await;
-    tokio::spawn(async move { while renewals.recv().await.is_some() {} });
+    let ApiFixture { api } = fixture_with_acls_and_catalog(&access, catalog).await;
     api
 }
 
@@ -234,20 +232,19 @@ async fn fixture_with_acls_and_catalog(
     access: &Arc<AccessControl>,
     catalog: impl FnOnce(&Consensus, &Arc<Store>, &Arc<Metrics>) -> Arc<dyn Catalog>,
 ) -> ApiFixture {
-    let (server, renewals) = start_server(true, access, catalog).await;
+    let server = start_server(true, access, catalog).await;
     let alive =
         Check { node: "n1".to_owned(), id: "serfHealth".to_owned(), status: Status::Passing, ..Check::default() };
     let register = Register { node: test_node(), checks: vec![alive], ..Register::default() };
     server.write(Command::Register(Box::new(register))).await.unwrap();
-    ApiFixture { api: Arc::new(Api::Server(server)), renewals }
+    ApiFixture { api: Arc::new(Api::Server(server)) }
 }
 
 /// Returns the API of a server that is waiting for peers and has no leader.
 pub(super) async fn leaderless_api() -> Arc<Api> {
     Arc::new(Api::Server(
         start_server(false, &AccessControl::with_acls_disabled(Env::real()), |_, _, _| Arc::new(NeverSyncingCatalog))
-            .await
-            .0,
+            .await,
     ))
 }
 
@@ -259,7 +256,7 @@ async fn start_server(
     leads: bool,
     access: &Arc<AccessControl>,
     catalog: impl FnOnce(&Consensus, &Arc<Store>, &Arc<Metrics>) -> Arc<dyn Catalog>,
-) -> (Arc<ServerApi>, mpsc::Receiver<SessionId>) {
+) -> Arc<ServerApi> {
     let env = Env::real();
     let store = Arc::new(Store::new(State::default()));
     let consensus = start_consensus(&store, leads).await;
@@ -274,7 +271,6 @@ async fn start_server(
     })
     .await
     .expect("no file defines anything");
-    let (renewed, renewals) = mpsc::channel(16);
     let (control, limits) = (control::channel().0, ApiLimits::default());
     let gossip = start_gossip_pool().await;
     let views = agent_cluster::views::Views::new(env.clone(), Arc::clone(&metrics), "n1", 16 << 20);
@@ -322,7 +318,7 @@ async fn start_server(
             access: Arc::clone(access),
         },
     );
-    let server = Arc::new(ServerApi {
+    Arc::new(ServerApi {
         levels,
         agent,
         store,
@@ -333,15 +329,14 @@ async fn start_server(
         offered_keys: Default::default(),
         plugin_reports: Default::default(),
         authenticator: Default::default(),
-        renewed,
+        sessions: Default::default(),
         server_health: Arc::new(ServerHealth::new(AutopilotConfig::default(), RaftTiming::default().heartbeat)),
         wan,
         fleet,
         replication: Arc::default(),
         notifiers: Arc::default(),
         mesh_authority: Some(Default::default()),
-    });
-    (server, renewals)
+    })
 }
 
 /// The RPC identity of the test server, which is the only server in its cluster.

@@ -1,8 +1,12 @@
 //! Resolves the token of a request before its handler runs. A blocking query is authorized again before it returns.
+//!
+//! A token must be as new as the state that the request uses. A server therefore catches up before it resolves the
+//! token of a write. For a read, the handler decides how new the state must be, and the token is checked again afterward.
 
 use agent_cluster::acl::{PERMISSION_DENIED_MESSAGE, TokenPermissions, UnknownToken};
 use agent_core::acl::resolve::permission_change_topics;
 use agent_core::digest::Digest;
+use agent_core::state::tables::Index;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::{ApiError, Request, Response};
 use agent_runtime::telemetry::Timer;
@@ -11,7 +15,7 @@ use tokio::time::Instant;
 
 use super::read::{Consistency, barrier};
 use super::routes::{
-    Handler, LocalHandler, Route, RoutePermission, ServerHandler, ServingLocation, check_route_access,
+    Handler, LocalHandler, Route, RoutePermission, ServerHandler, ServingLocation, check_route_access, named_peer,
     remote_datacenter,
 };
 use super::{Api, ServerApi};
@@ -22,6 +26,64 @@ pub(super) const UNRESOLVED_TOKEN_MESSAGE: &str = "the token cannot be resolved"
 
 /// The parameters that make a read wait for a change.
 const BLOCKING_PARAMETERS: [&str; 2] = ["index", "hash"];
+
+/// The routes that only read, although their method is not `GET`.
+const READS_WITH_A_BODY: [&str; 4] =
+    ["/v1/agent/connect/authorize", "/v1/discovery-chain/", "/v1/internal/acl/authorize", "/v1/internal/query"];
+
+pub(super) fn is_read(route: &Route) -> bool {
+    route.method == Method::GET || READS_WITH_A_BODY.contains(&route.pattern)
+}
+
+/// Whether this server must catch up with the leader before it resolves the request's token.
+pub(super) fn must_catch_up_first(api: &ServerApi, request: &Request, route: &Route) -> bool {
+    if !api.access.requires_authorization(request.authorizer.token()) || remote_datacenter(api, request).is_some() {
+        return false;
+    }
+    // The handlers of these two routes call `require_unchanged_permissions`.
+    match route.pattern {
+        "/v1/session/renew/" => false,
+        "/v1/txn" => !request.has_parameter("stale"),
+        // A peer gets no token, so no later check would see newer state.
+        _ if is_read(route) => {
+            named_peer(request).is_some() && !request.has_parameter("stale") && !request.has_parameter("cached")
+        }
+        _ => true,
+    }
+}
+
+/// Rejects a request whose token has been deleted or changed since it was resolved.
+pub(super) fn require_unchanged_permissions(api: &ServerApi, request: &Request) -> Result<(), ApiError> {
+    let Some(before) = permissions_fingerprint(&request.authorizer) else { return Ok(()) };
+    match api.access.resolve_cached(&api.store, request.authorizer.token())? {
+        Some(now) if now.mark != before => {
+            Err(ApiError::internal("the token's permissions changed during the request: try again"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Resolves the token again after a read that began at the Raft index `index`. Returns whether the permissions have
+/// changed, so that the read must be repeated.
+pub(super) async fn must_repeat_read(
+    api: &ServerApi,
+    request: &mut Request,
+    route: &Route,
+    index: Index,
+    was_denied: bool,
+) -> Result<bool, ApiError> {
+    if was_denied && !request.has_parameter("stale") && api.consensus.has_leader() {
+        // The permission may be newer than this server's state. The denial stands if the server cannot catch up.
+        let _ = barrier(api, Consistency::Default).await;
+    }
+    if api.store.read(|state| state.index) == index || require_unchanged_permissions(api, request).is_ok() {
+        return Ok(false);
+    }
+    let before = permissions_fingerprint(&request.authorizer);
+    Box::pin(resolve_token_on_server(api, request, route)).await?;
+    remove_blocking_parameters(request);
+    Ok(permissions_fingerprint(&request.authorizer) != before)
+}
 
 /// Resolves the token of a request that this agent answers itself.
 pub(super) async fn resolve_token_for_local_request(

@@ -1,28 +1,58 @@
 //! Performs writes on behalf of a request. Each write is authorized by [`agent_core::acl::effect`] and then proposed.
 
+use agent_cluster::ServerError;
+use agent_cluster::leader::propose::propose_checked;
 use agent_core::acl::effect::WriteAuthorizer;
-use agent_core::state::{ApplyResult, Command};
+use agent_core::acl::{Access, Resource};
+use agent_core::state::{Command, Reply, State};
 use agent_http::message::{ApiError, Request};
 
 use super::ServerApi;
-use super::read::{Consistency, barrier};
 
 impl ServerApi {
     /// Proposes a change of keys, sessions or the catalog, if the request's token is authorized to make that change.
     ///
     /// # Errors
     /// Returns 403 if the token is not authorized. Also returns any error from [`ServerApi::write`].
-    pub async fn authorize_and_write(&self, request: &Request, command: Command) -> Result<ApplyResult, ApiError> {
+    pub async fn authorize_and_write(&self, request: &Request, command: Command) -> Result<Reply, ApiError> {
+        let written = self
+            .write_if_authorized(request, command, |writer, state, command| writer.authorize_command(state, command));
+        written.await?.map_err(|_| ApiError::denied())
+    }
+
+    /// Proposes a command if `authorize` accepts it. The decision still holds when the command is applied, even if a
+    /// concurrent write registers the same service or check. The inner error is that of `authorize`.
+    pub(crate) async fn write_if_authorized<E>(
+        &self,
+        request: &Request,
+        command: Command,
+        authorize: impl Fn(WriteAuthorizer<'_>, &State, &Command) -> Result<(), E>,
+    ) -> Result<Result<Reply, E>, ApiError> {
         if let Some(token) = request.permissions_to_enforce()? {
-            // Catch up before authorizing, because a lagging follower may not know the current owner of a record. KV
-            // commands skip this step, because keys have no owner.
-            if !matches!(command, Command::Kv(_)) {
-                Box::pin(barrier(self, Consistency::Default)).await?;
+            let check = |state: &State, _| authorize(WriteAuthorizer::new(&token.rights), state, &command);
+            let depends_on_owners =
+                matches!(command, Command::Register(_) | Command::Deregister { .. } | Command::Txn(_))
+                    && !(token.rights.allows_all_names(Access::Write, |name| Resource::Service(name))
+                        && token.rights.allows_all_names(Access::Write, |name| Resource::Node(name)));
+            if depends_on_owners {
+                return match Box::pin(propose_checked(
+                    &self.consensus,
+                    &self.levels,
+                    &self.metrics,
+                    &self.store,
+                    &command,
+                    check,
+                ))
+                .await?
+                {
+                    Ok(Reply::Refused(refusal)) => Err(ServerError::Refused(refusal).into()),
+                    outcome => Ok(outcome),
+                };
             }
-            let decision =
-                self.store.read(|state| WriteAuthorizer::new(&token.rights).authorize_command(state, &command));
-            decision.map_err(|_| ApiError::denied())?;
+            if let Err(denial) = self.store.read(|state| check(state, 0)) {
+                return Ok(Err(denial));
+            }
         }
-        self.write(command).await
+        Ok(Ok(self.write(command).await?.reply))
     }
 }

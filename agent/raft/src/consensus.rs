@@ -17,12 +17,13 @@ use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::abstention::VotingRestrictions;
 use crate::admission::WriteAdmission;
 use crate::disk::Disk;
+use crate::locks::LockDelayClock;
 use crate::log::LogStore;
 use crate::machine::StateMachine;
 use crate::network::{CallError, Transport, send_rpc, with_current_address};
@@ -30,6 +31,7 @@ use crate::proposals::ProposalTracker;
 use crate::request_batcher::RequestBatcher;
 use crate::serve::PartialSnapshot;
 use crate::start::{ProposalStampFn, RaftTiming};
+use crate::term::TermLease;
 use crate::types::{Membership, TypeConfig, Vote, cluster_id_of, is_sole_voter, is_voter};
 use crate::wire::{Envelope, Rpc};
 
@@ -152,6 +154,11 @@ pub(crate) struct Inner {
     /// During that time, this server rejects messages from leaders. It still saves the newest `Vote` from those
     /// messages here, because a `Vote` names its leader.
     pub(crate) leader_hint: watch::Sender<Option<Vote>>,
+    /// The state of this server's current [`crate::LeaderTerm`].
+    pub(crate) leader_term: watch::Sender<Option<Arc<TermLease>>>,
+    /// Notified repeatedly while this server has no leader.
+    pub(crate) leader_lost: Notify,
+    pub(crate) lock_delays: Arc<LockDelayClock>,
     pub(crate) store: Arc<Store>,
     /// Whether this server is the only voter, is the leader, and has applied all entries from before its election.
     pub(crate) alone: AtomicBool,
@@ -189,6 +196,11 @@ impl Consensus {
         let result = Box::pin(self.inner.run_read_barrier(mode)).await;
         tracing::debug!(?mode, ok = result.is_ok(), "finished the Raft consistency check for a read");
         result
+    }
+
+    /// How long a request waits for a leader (`rpc_hold_timeout`).
+    pub fn hold_time(&self) -> Duration {
+        self.inner.hold_time
     }
 
     /// The current leader and term.

@@ -19,6 +19,7 @@
 //! - A write is acknowledged only after a quorum has synced it. openraft learns the result of each append through its
 //!   `IOFlushed` callback, which is always called and never just dropped.
 //! - A write is retried only if it was certainly not proposed; see [`TransportError`].
+//! - A decision of the leader enters the log in the term in which it was made, or never; see [`LeaderTerm`].
 //! - Members are identified by node ID. The recorded address is used only if gossip has none.
 //! - A server that may have lost acknowledged entries does not vote, even after a restart. A new server therefore
 //!   becomes a voter only once it has the whole log.
@@ -26,7 +27,7 @@
 //!   [`agent_core::store::StateReadiness`].
 //! - No write touches the only copy of acknowledged data, and everything read from disk is verified.
 //! - A [recovered](recover) server belongs to a new cluster and rejects the old members.
-//! - A full, read-only or failing disk suspends writes and never stops Raft. Only damage stops Raft.
+//! - A full, read-only, failing or hung disk suspends writes and never stops Raft. Only damage stops Raft.
 //! - An idle server writes nothing. In a cluster of one server, Raft's timer for heartbeats and elections is off too.
 //!
 //! # Storage
@@ -44,6 +45,7 @@ mod catch_up;
 mod compaction;
 pub mod consensus;
 pub mod disk;
+mod locks;
 mod log;
 mod machine;
 pub mod members;
@@ -58,6 +60,7 @@ pub mod runtime;
 mod serve;
 mod snapshot;
 pub mod start;
+mod term;
 mod trace;
 mod types;
 mod watch;
@@ -68,4 +71,5 @@ pub use consensus::{Consensus, Leadership, ReadError, ReadMode, Server, Stats, W
 pub use members::{Change, ChangeError, Follower};
 pub use network::{ResponseFuture, Transport, TransportError};
 pub use start::{Config, RaftTiming, StartError};
+pub use term::LeaderTerm;
 pub use wire::{Rpc, RpcRejection};

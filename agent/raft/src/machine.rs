@@ -20,6 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk::open::{BASE_FORMAT_VERSION, format_for_level};
 use crate::disk::{Op, SnapshotData, WriteCompletion, snapshot_data};
+use crate::locks::LockDelayClock;
 use crate::restore_thread::RestoreThread;
 use crate::snapshot::{SnapshotBuilder, SnapshotStore, run_blocking};
 use crate::trace::TraceId;
@@ -37,6 +38,7 @@ pub struct StateMachine {
     state: State,
     reached: Arc<Mutex<SnapshotMeta>>,
     snapshots: SnapshotStore,
+    pub(crate) lock_delays: Arc<LockDelayClock>,
     /// Whether the store is recording health check transitions. Recording starts with the first write after startup or
     /// a restore, even if that write changes no check.
     is_recording_transitions: bool,
@@ -58,6 +60,7 @@ impl StateMachine {
             state: State::default(),
             reached: Arc::default(),
             snapshots,
+            lock_delays: Arc::new(LockDelayClock::new()),
             is_recording_transitions: false,
             has_shrunk: false,
             restore_thread: RestoreThread::default(),
@@ -110,9 +113,10 @@ impl StateMachine {
                 self.has_shrunk |= self.snapshots.meter.is_disk_nearly_full()
                     && proposal.command.state_growth(&self.state) == StateGrowth::Shrinks;
                 let applied = match is_restore || self.state.restoring.is_some() {
-                    true => self.apply_on_restore_thread(index, proposal).await?,
+                    true => self.apply_on_restore_thread(index, Arc::clone(&proposal)).await?,
                     false => apply(&mut self.state, index, &proposal),
                 };
+                self.lock_delays.with(|delays, now| delays.observe(now, &self.state, &proposal));
                 tracing::debug!(request_id = trace.request_id(), index = applied.index, "applied a log entry");
                 agent_core::trace!(trace_id = %trace, index = applied.index, changes = ?applied.changes, "Raft write applied");
                 touched.extend(applied.changes);
@@ -196,6 +200,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // Store the snapshot only after it has been decoded successfully.
         self.snapshots.store_received_snapshot(meta, &data).await?;
         self.state = state;
+        self.lock_delays.with(|delays, now| delays.observe_snapshot(now, &self.state));
         *self.lock_last_applied() = meta.clone();
         self.pause_or_resume_snapshots();
         self.store.replace(self.state.clone());

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, InitializeError, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _};
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,8 @@ use crate::consensus::{
     Consensus, Inner, LeaderLocation, LeaderWaitBackoff, LeaderWaitTimeoutError, Raft, Server, describe_fatal_error,
 };
 use crate::network::CallError;
-use crate::types::{LogId, ServerNode, StoredMembership, cluster_id_of, is_voter, raft_id};
+use crate::term::LeaderTerm;
+use crate::types::{LogId, ServerNode, StoredMembership, cluster_id_of, is_voter, leader_of_term, raft_id};
 use crate::wire::Rpc;
 
 /// The timeout after which the outcome of a membership change is reported as unknown.
@@ -113,7 +114,7 @@ impl Consensus {
         let mut hold = LeaderWaitBackoff::new(self.inner.hold_time);
         loop {
             let changed = match self.inner.leader() {
-                LeaderLocation::Local => self.inner.change_membership_as_leader(change).await,
+                LeaderLocation::Local => self.inner.change_membership_as_leader(change, None).await,
                 LeaderLocation::Remote(id, server) => {
                     match self.inner.send_rpc((id, &server), Rpc::Change, change, MEMBERSHIP_CHANGE_TIMEOUT).await {
                         Ok(changed) => changed,
@@ -144,6 +145,11 @@ impl Consensus {
         }
         self.inner.resigned.store(true, Ordering::Relaxed);
         self.change_membership(&Change::Remove(self.inner.server.id.clone())).await
+    }
+
+    /// Whether this server has removed itself from the cluster, so that its state is no longer current.
+    pub fn has_left_cluster(&self) -> bool {
+        self.inner.resigned.load(Ordering::Relaxed)
     }
 
     /// Transfers leadership before a shutdown, which saves the cluster an election timeout.
@@ -208,15 +214,19 @@ const PROPOSAL_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Inner {
     /// Applies a change, if this server is the leader.
-    pub(crate) async fn change_membership_as_leader(&self, change: &Change) -> ChangeResponse {
+    pub(crate) async fn change_membership_as_leader(
+        &self,
+        change: &Change,
+        term: Option<&LeaderTerm>,
+    ) -> ChangeResponse {
         let changing = async {
             let _one_at_a_time = self.changing.lock().await;
             self.finish_joint_configuration().await?;
             match change {
-                Change::Add(server) => self.add(server).await,
-                Change::Promote(id) => self.promote(raft_id(id), id).await,
-                Change::Demote(id) => self.demote(raft_id(id), id).await,
-                Change::Remove(id) => self.remove(raft_id(id)).await,
+                Change::Add(server) => self.add(server, term).await,
+                Change::Promote(id) => self.promote(raft_id(id), id, term).await,
+                Change::Demote(id) => self.demote(raft_id(id), id, term).await,
+                Change::Remove(id) => self.remove(raft_id(id), term).await,
                 Change::Transfer(to) => self.transfer_leadership_to(to.as_deref()).await,
             }
         };
@@ -241,14 +251,14 @@ impl Inner {
             self.hand_over_leadership(last.iter().copied().next()).await?;
             return Err(ChangeStepError::NotLeader);
         }
-        self.propose_change(&membership, ChangeMembers::ReplaceAllVoters(last.clone()), true).await
+        self.propose_change(&membership, ChangeMembers::ReplaceAllVoters(last.clone()), true, None).await
     }
 
     pub(crate) fn membership(&self) -> StoredMembership {
         StoredMembership::clone(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
-    async fn add(&self, server: &Server) -> ChangeStepResult {
+    async fn add(&self, server: &Server, term: Option<&LeaderTerm>) -> ChangeStepResult {
         let id = raft_id(&server.id);
         let stored = self.membership();
         let node = ServerNode::new(server, cluster_id_of(stored.membership()));
@@ -261,7 +271,7 @@ impl Inner {
         };
         let at_its_place = stored.membership().nodes().find(|(other, known)| **other != id && is_at_its_place(known));
         if let Some((other, _)) = at_its_place {
-            self.remove(*other).await?;
+            self.remove(*other, term).await?;
         }
         let stored = self.membership();
         let nodes = BTreeMap::from([(id, node)]);
@@ -269,10 +279,10 @@ impl Inner {
             Some(_) => ChangeMembers::SetNodes(nodes),
             None => ChangeMembers::AddNodes(nodes),
         };
-        self.propose_change(&stored, change, true).await
+        self.propose_change(&stored, change, true, term).await
     }
 
-    async fn promote(&self, id: u64, name: &str) -> ChangeStepResult {
+    async fn promote(&self, id: u64, name: &str, term: Option<&LeaderTerm>) -> ChangeStepResult {
         let stored = self.membership();
         if is_voter(stored.membership(), id) {
             return Ok(());
@@ -281,7 +291,7 @@ impl Inner {
             return Err(refused_change_error(format!("server {name} is not a member of the Raft cluster")));
         }
         self.wait_for_replication(id, name).await?;
-        self.propose_change(&stored, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await
+        self.propose_change(&stored, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true, term).await
     }
 
     /// Waits until a server has the whole current log. A server that lacks entries does not vote, so promoting that
@@ -301,24 +311,24 @@ impl Inner {
         }
     }
 
-    async fn demote(&self, id: u64, name: &str) -> ChangeStepResult {
+    async fn demote(&self, id: u64, name: &str, term: Option<&LeaderTerm>) -> ChangeStepResult {
         let stored = self.membership();
         if !is_voter(stored.membership(), id) {
             return Ok(());
         }
         self.prepare_voter_removal(&stored, id, name).await?;
-        self.propose_change(&stored, ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await
+        self.propose_change(&stored, ChangeMembers::RemoveVoters(BTreeSet::from([id])), true, term).await
     }
 
-    async fn remove(&self, id: u64) -> ChangeStepResult {
+    async fn remove(&self, id: u64, term: Option<&LeaderTerm>) -> ChangeStepResult {
         let stored = self.membership();
         let Some(node) = stored.membership().get_node(&id) else { return Ok(()) };
         let ids = BTreeSet::from([id]);
         if !is_voter(stored.membership(), id) {
-            return self.propose_change(&stored, ChangeMembers::RemoveNodes(ids), true).await;
+            return self.propose_change(&stored, ChangeMembers::RemoveNodes(ids), true, term).await;
         }
         self.prepare_voter_removal(&stored, id, &node.id).await?;
-        self.propose_change(&stored, ChangeMembers::RemoveVoters(ids), false).await
+        self.propose_change(&stored, ChangeMembers::RemoveVoters(ids), false, term).await
     }
 
     /// Prepares to remove a voter: rejects removing the last voter, and transfers leadership if the voter is this
@@ -417,16 +427,22 @@ impl Inner {
         }
     }
 
-    /// Proposes `change`, on condition that `from` is still the current membership.
+    /// Proposes `change`, on condition that `from` is still the current membership, and that `term` has not ended.
     async fn propose_change(
         &self,
         from: &StoredMembership,
         change: ChangeMembers<u64, ServerNode>,
         retain: bool,
+        term: Option<&LeaderTerm>,
     ) -> ChangeStepResult {
+        if term.is_some_and(|term| !term.is_current()) {
+            return Err(ChangeStepError::NotLeader);
+        }
         self.disable_single_voter_fast_path();
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *from.log_id() };
-        let change = self.raft.change_membership_if(change, retain, [unchanged]).await;
+        let in_term =
+            term.map(|term| Precondition::CommittedLeaderId { committed_leader_id: leader_of_term(term.raft_term()) });
+        let change = self.raft.change_membership_if(change, retain, in_term.into_iter().chain([unchanged])).await;
         match change {
             Ok(response) => self.wait_for_membership(response.log_id).await,
             Err(RaftError::Fatal(fatal)) => {
@@ -438,9 +454,9 @@ impl Inner {
                     ChangeStepError::NotLeader
                 }
                 ClientWriteError::LogEntryDiscarded(_) => ChangeStepError::Failed(ChangeError::Unknown),
-                ClientWriteError::ChangeMembershipError(openraft::errors::ChangeMembershipError::InProgress(_)) => {
-                    ChangeStepError::NotLeader
-                }
+                ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
+                ) => ChangeStepError::NotLeader,
                 ClientWriteError::ChangeMembershipError(error) => refused_change_error(error.to_string()),
             }),
         }

@@ -187,7 +187,7 @@ impl Inner {
             }
             Rpc::Change => {
                 let change = decode_message(body)?;
-                Ok(encode_response(&self.change_membership_as_leader(&change).await))
+                Ok(encode_response(&self.change_membership_as_leader(&change, None).await))
             }
         }
     }
@@ -218,7 +218,7 @@ impl Inner {
             trace_id = %trace, request_id = trace.request_id(),
             "received a write forwarded by another server"
         );
-        match self.propose_to_quorum(&SharedProposal(Arc::new(proposal))).await {
+        match self.propose_to_quorum(&SharedProposal(Arc::new(proposal)), None).await {
             Ok(ProposalOutcome::Applied(index, reply)) => ForwardResponse::Applied { index, reply },
             Ok(ProposalOutcome::NotProposed) | Err(WriteError::NoLeader) => ForwardResponse::NotLeader,
             Err(WriteError::Rejected(why)) => ForwardResponse::Rejected(why),

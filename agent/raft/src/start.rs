@@ -22,6 +22,7 @@ use crate::compaction::CompactionMeter;
 use crate::consensus::{
     Consensus, Inner, LeaderWaitBackoff, LeaderWaitTimeoutError, Raft, Server, describe_fatal_error,
 };
+use crate::disk::watchdog::Watchdog;
 use crate::disk::{BoxFuture, Disk, LogIntegrity, Op, WriteCompletion};
 use crate::log::LogStore;
 use crate::machine::StateMachine;
@@ -144,6 +145,7 @@ impl Consensus {
 async fn start(config: Config) -> Result<Consensus, StartError> {
     let Config { server, bootstrap, timing, hold_time, disk, transport, store, stamp } = config;
     let id = raft_id(&server.id);
+    let (disk, watchdog) = Watchdog::attach(disk);
     let meter = Arc::new(CompactionMeter::new(disk.health()));
     let snapshots = SnapshotStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
     let log = LogStore::load(disk.clone(), meter.clone()).await.map_err(StartError::Disk)?;
@@ -156,7 +158,7 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         log.assume_all_entries_committed();
     }
     let machine = StateMachine::new(store.clone(), snapshots.clone());
-    let reached = machine.last_applied_handle();
+    let (reached, lock_delays) = (machine.last_applied_handle(), Arc::clone(&machine.lock_delays));
     let settings = Arc::new(build_openraft_config(timing)?);
     let network = Network { id, snapshots, transport: transport.clone() };
     let raft = Raft::build(id, settings, network, log.clone(), machine).await.map_err(|error| match error {
@@ -227,6 +229,9 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
         log,
         admission: WriteAdmission::new(meter.clone()),
         leader_hint: tokio::sync::watch::Sender::default(),
+        leader_term: tokio::sync::watch::Sender::default(),
+        leader_lost: tokio::sync::Notify::new(),
+        lock_delays,
         store,
         alone: AtomicBool::new(alone),
         resigned: AtomicBool::new(false),
@@ -234,7 +239,8 @@ async fn start(config: Config) -> Result<Consensus, StartError> {
     });
     tokio::spawn(crate::catch_up::run(Arc::downgrade(&inner)));
     tokio::spawn(record_leader_contact_on_role_change(Arc::downgrade(&inner), inner.raft.server_metrics()));
-    tokio::spawn(run_background_tasks(Arc::downgrade(&inner), inner.raft.server_metrics(), meter));
+    tokio::spawn(run_background_tasks(Arc::downgrade(&inner), inner.raft.server_metrics(), meter, watchdog));
+    tokio::spawn(crate::term::run(Arc::downgrade(&inner)));
     if is_waiting_to_lead {
         tokio::spawn(elect_self_after_disk_recovers(Arc::clone(&inner)));
     }
@@ -426,7 +432,10 @@ async fn run_background_tasks(
     inner: Weak<Inner>,
     mut metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     meter: Arc<CompactionMeter>,
+    watchdog: Arc<Watchdog>,
 ) {
+    let is_only_voter =
+        || inner.upgrade().is_some_and(|inner| is_sole_voter(inner.membership().membership(), inner.raft_id));
     let finish_changes = async {
         while metrics.changed().await.is_ok() {
             finish_pending_joint_configuration(&inner, &metrics);
@@ -435,6 +444,7 @@ async fn run_background_tasks(
     tokio::select! {
         biased;
         () = finish_changes => {}
+        () = watchdog.run(is_only_voter) => {}
         () = trigger_snapshots_when_due(&inner, &meter) => {}
         () = admission::monitor_disk(inner.clone(), meter.clone()) => {}
     }

@@ -111,6 +111,11 @@ pub(crate) fn is_voter(membership: &Membership, id: u64) -> bool {
     membership.get_joint_config().iter().all(|voters| voters.contains(&id))
 }
 
+/// Identifies the leader of `term`.
+pub(crate) fn leader_of_term(term: u64) -> openraft::alias::CommittedLeaderIdOf<TypeConfig> {
+    log_id(term, 0).leader_id
+}
+
 /// The log ID at `index`, proposed in `term`.
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)

@@ -278,22 +278,22 @@ mod tests {
         let members_bytes: &[u8] = &[1, 1, 9, 1, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0];
         let entries = vec![Entry { log_id: log_id(2, 6), payload: Payload::Membership(members.clone()) }];
         let append = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: last, entries, leader_commit: None };
-        assert_eq!(encode_response(&append), [&[2, 9, 1, 1, 2, 5, 1, 2, 6, 2], members_bytes, &[0]].concat());
+        assert_eq!(encode_response(&append), [&[2, 1, 9, 1, 1, 2, 5, 1, 2, 6, 2], members_bytes, &[0]].concat());
         assert_eq!(encode_response(&AppendResponse::new(Ok(last), last)), [0]);
         assert_eq!(encode_response(&AppendResponse::Conflict), [2]);
-        assert_eq!(encode_response(&AppendResponse::HigherVote(vote)), [3, 2, 9, 1]);
+        assert_eq!(encode_response(&AppendResponse::HigherVote(vote)), [3, 2, 1, 9, 1]);
 
         let request = VoteRequest { vote: Vote::new(3, 8), last_log_id: last, leadership_transfer_from: Some(vote) };
-        assert_eq!(encode_response(&VoteMessage::from(request)), [3, 8, 0, 1, 2, 5, 1]);
-        assert_eq!(encode_response(&VoteResponse::<TypeConfig>::new(vote, last, false)), [2, 9, 1, 0, 1, 2, 5]);
-        assert_eq!(encode_response(&TransferLeaderRequest::<TypeConfig>::new(vote, 8, last)), [2, 9, 1, 8, 1, 2, 5]);
+        assert_eq!(encode_response(&VoteMessage::from(request)), [3, 1, 8, 0, 1, 2, 5, 1]);
+        assert_eq!(encode_response(&VoteResponse::<TypeConfig>::new(vote, last, false)), [2, 1, 9, 1, 0, 1, 2, 5]);
+        assert_eq!(encode_response(&TransferLeaderRequest::<TypeConfig>::new(vote, 8, last)), [2, 1, 9, 1, 8, 1, 2, 5]);
         let refused: TransferLeaderResponse<TypeConfig> =
             Err(TransferLeaderError::LogNotFlushed { expected: last, actual: None });
         assert_eq!(encode_response(&refused), [1, 1, 1, 2, 5, 0]);
 
         let meta = SnapshotMeta { last_log_id: last, last_membership: StoredMembership::new(None, members) };
         assert_eq!(encode_response(&meta), [&[1, 2, 5, 0], members_bytes, &[0]].concat());
-        assert_eq!(encode_response(&SnapshotResponse::new(vote)), [2, 9, 1]);
+        assert_eq!(encode_response(&SnapshotResponse::new(vote)), [2, 1, 9, 1]);
     }
 
     #[test]

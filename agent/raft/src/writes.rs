@@ -2,6 +2,7 @@
 //!
 //! A write is acknowledged only after it is durable on a quorum and published on the leader.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,15 +10,17 @@ use std::time::Duration;
 use agent_core::state::{ApplyResult, Command, Proposal, Reply};
 use agent_core::store::StateReadiness;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, Fatal};
+use openraft::impls::ProgressResponder;
 
 use crate::consensus::{
     Consensus, Inner, LeaderLocation, LeaderWaitBackoff, LeaderWaitTimeoutError, WriteError, describe_fatal_error,
 };
 use crate::disk::BoxFuture;
 use crate::network::CallError;
+use crate::term::LeaderTerm;
 use crate::trace::{self, TraceId};
-use crate::types::{ApplyResponse, SharedProposal};
+use crate::types::{ApplyResponse, SharedProposal, leader_of_term};
 use crate::wire::{ForwardResponse, Rpc};
 
 /// The timeout after which a proposal's outcome is reported as unknown. It applies when the leader has a quorum but the
@@ -45,41 +48,50 @@ impl Consensus {
     /// Returns a [`WriteError`] if the write fails or its outcome is unknown. Only `NoLeader` and `Rejected` guarantee
     /// that nothing was written.
     pub fn write(&self, command: Command) -> BoxFuture<'_, Result<ApplyResult, WriteError>> {
-        Box::pin(async move {
-            let (id, now_ms) = (self.inner.stamp)();
-            let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
-            trace::log_write_start(&proposed.0);
-            let mut hold = LeaderWaitBackoff::new(self.inner.hold_time);
-            loop {
-                if let ProposalOutcome::Applied(index, reply) = self.inner.propose(&proposed).await? {
-                    return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
-                }
-                let timed_out =
-                    |LeaderWaitTimeoutError| self.inner.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
-                hold.wait_before_retry().await.map_err(timed_out)?;
-            }
-        })
+        Box::pin(self.inner.write(command, None))
     }
 }
 
 impl Inner {
+    /// Implements [`Consensus::write`] and, with a `term`, [`LeaderTerm::write`].
+    pub(crate) async fn write(&self, command: Command, term: Option<&LeaderTerm>) -> Result<ApplyResult, WriteError> {
+        let (id, now_ms) = (self.stamp)();
+        let proposed = SharedProposal(Arc::new(Proposal { id, now_ms, command }));
+        trace::log_write_start(&proposed.0);
+        let mut hold = LeaderWaitBackoff::new(self.hold_time);
+        while term.is_none_or(LeaderTerm::is_current) {
+            if let ProposalOutcome::Applied(index, reply) = self.propose(&proposed, term).await? {
+                return Ok(ApplyResult { index, reply, changes: Vec::new(), turns: Vec::new() });
+            }
+            let timed_out =
+                |LeaderWaitTimeoutError| self.disk_fault().map_or(WriteError::NoLeader, WriteError::Rejected);
+            hold.wait_before_retry().await.map_err(timed_out)?;
+        }
+        Err(WriteError::NoLeader)
+    }
+
     /// Makes one attempt to propose, locally or through the leader.
-    async fn propose(&self, proposed: &SharedProposal) -> Result<ProposalOutcome, WriteError> {
+    async fn propose(
+        &self,
+        proposed: &SharedProposal,
+        term: Option<&LeaderTerm>,
+    ) -> Result<ProposalOutcome, WriteError> {
         if self.alone.load(Ordering::Acquire) {
             let Some(_reserved) = self.admit(&proposed.0.command).await? else {
                 return Ok(ProposalOutcome::NotProposed);
             };
             return tokio::select! {
                 biased;
-                outcome = self.propose_locally(proposed) => outcome,
+                outcome = self.propose_locally(proposed, term) => outcome,
                 fault = self.admission.meter.health.until_writes_suspended() => Err(WriteError::Suspended(fault)),
             };
         }
         match self.leader() {
             LeaderLocation::Local => {
-                let answer = tokio::time::timeout(WRITE_TIMEOUT, self.propose_to_quorum(proposed)).await;
+                let answer = tokio::time::timeout(WRITE_TIMEOUT, self.propose_to_quorum(proposed, term)).await;
                 answer.unwrap_or(Err(WriteError::Unknown))
             }
+            LeaderLocation::Remote(..) if term.is_some() => Ok(ProposalOutcome::NotProposed),
             // Reject the write instead of forwarding it. With a disk fault, this server may have checked the write's
             // ACL permissions against outdated state.
             LeaderLocation::Remote(..) if let Some(fault) = self.disk_fault() => Err(WriteError::Rejected(fault)),
@@ -142,22 +154,49 @@ impl Inner {
     }
 
     /// Makes one attempt to propose as the leader, and gives up if the quorum is lost.
-    pub(crate) async fn propose_to_quorum(&self, proposed: &SharedProposal) -> Result<ProposalOutcome, WriteError> {
+    pub(crate) async fn propose_to_quorum(
+        &self,
+        proposed: &SharedProposal,
+        term: Option<&LeaderTerm>,
+    ) -> Result<ProposalOutcome, WriteError> {
         if !matches!(self.leader(), LeaderLocation::Local) {
             return Ok(ProposalOutcome::NotProposed);
         }
         let Some(_reserved) = self.admit(&proposed.0.command).await? else { return Ok(ProposalOutcome::NotProposed) };
         tokio::select! {
             biased;
-            answer = self.propose_locally(proposed) => answer,
+            answer = self.propose_locally(proposed, term) => answer,
             () = self.wait_for_leader_contact_loss() => Err(WriteError::Unknown),
         }
     }
 
     /// Makes one attempt to append a proposal to this server's log.
-    async fn propose_locally(&self, proposed: &SharedProposal) -> Result<ProposalOutcome, WriteError> {
+    async fn propose_locally(
+        &self,
+        proposed: &SharedProposal,
+        term: Option<&LeaderTerm>,
+    ) -> Result<ProposalOutcome, WriteError> {
+        let proposed = if proposed.0.command.acquired_locks().next().is_none() {
+            proposed.clone()
+        } else {
+            match Box::pin(self.check_locks(&proposed.0)).await {
+                ControlFlow::Continue(checked) => checked,
+                ControlFlow::Break(outcome) => return Ok(outcome),
+            }
+        };
         let Some(_under_way) = self.proposals.begin() else { return Ok(ProposalOutcome::NotProposed) };
-        match self.raft.client_write(proposed.clone()).await {
+        let (responder, response) = ProgressResponder::complete_only();
+        let request = self.raft.write(proposed).responder(responder);
+        let request = match term {
+            Some(term) if !term.is_current() => return Ok(ProposalOutcome::NotProposed),
+            // Raft checks the term again, because the process can be paused at any point.
+            Some(term) => request.with_leader(leader_of_term(term.raft_term())),
+            None => request,
+        };
+        let stopped = |fatal| WriteError::Stopped(describe_fatal_error(&fatal));
+        request.await.map_err(stopped)?;
+        let cause = || self.raft.metrics().borrow_watched().running_state.clone().err().unwrap_or(Fatal::Stopped);
+        match response.await.map_err(|_| stopped(cause()))? {
             Ok(response) => match response.data {
                 ApplyResponse(Some((index, reply))) => {
                     self.store.advance_readiness(StateReadiness::Ready);
@@ -165,9 +204,8 @@ impl Inner {
                 }
                 ApplyResponse(None) => Err(WriteError::Unknown),
             },
-            Err(RaftError::Fatal(fatal)) => Err(WriteError::Stopped(describe_fatal_error(&fatal))),
-            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => Err(WriteError::Unknown),
-            Err(RaftError::APIError(_)) => Ok(ProposalOutcome::NotProposed),
+            Err(ClientWriteError::LogEntryDiscarded(_)) => Err(WriteError::Unknown),
+            Err(_) => Ok(ProposalOutcome::NotProposed),
         }
     }
 }

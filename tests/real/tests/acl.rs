@@ -430,3 +430,45 @@ fn acl_cli_cases_pass_for_consul() {
 fn consul_acl_commands_work_against_lictor() {
     replay_acl_cli_cases(Binary::Consul, Binary::Lictor);
 }
+
+#[test]
+fn only_one_of_several_concurrent_registrations_gets_a_service_id() {
+    let directory = tempfile::tempdir().unwrap();
+    let acl = r#"-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" } }"#;
+    let mut server = Agent::start_member(
+        directory.path(),
+        "one",
+        real::address::unique_address(),
+        &[],
+        &["-server", "-bootstrap", acl],
+    );
+    server.wait_for_leadership();
+    let address = server.address;
+    let put = |path: &str, token: &str, body: Value| {
+        real::http::request(address, "PUT", &format!("/v1/{path}?token={token}"), body.to_string().as_bytes())
+    };
+    assert_eq!(put("catalog/register", "root", json!({"Node": "n", "Address": "192.0.2.1"})).status, 200);
+    let owners = ["a", "b", "c", "d"].map(|name| {
+        let token: Value = serde_json::from_slice(
+            &put("acl/token", "root", json!({"ServiceIdentities": [{"ServiceName": name}]})).body,
+        )
+        .unwrap();
+        (name, token["SecretID"].as_str().unwrap().to_owned())
+    });
+    for round in 0..40 {
+        let register = |(name, token): &(&str, String)| {
+            let service = json!({"ID": format!("id{round}"), "Service": name});
+            match round % 2 {
+                0 => put("catalog/register", token, json!({"Node": "n", "SkipNodeUpdate": true, "Service": service})),
+                _ => put("txn", token, json!([{"Service": {"Verb": "set", "Node": "n", "Service": service}}])),
+            }
+        };
+        let statuses = std::thread::scope(|scope| {
+            owners
+                .each_ref()
+                .map(|owner| scope.spawn(move || register(owner)))
+                .map(|request| request.join().unwrap().status)
+        });
+        assert_eq!(statuses.iter().filter(|status| **status == 200).count(), 1, "round {round}: {statuses:?}");
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use agent_core::local::SyncResult;
@@ -17,25 +17,37 @@ use tokio::time::Instant;
 
 use super::{ForwardError, RetryPolicy, Servers};
 use crate::acl::{PERMISSION_DENIED_MESSAGE, TokenPurpose, UnknownToken};
-use crate::catalog::{Catalog, to_sync_result};
+use crate::catalog::{Catalog, WriteReply, decode_with_index, encode_with_index, to_sync_result};
 use crate::rpc::{CatalogRequestHead, Pool, RequestHead, TrafficLane};
 
 /// The per-server timeout for a write or a non-blocking read. Both can take a long time, because a server holds
 /// requests while there is no leader.
 const CATALOG_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How often a write is sent while other writers keep changing its records.
+const WRITE_ATTEMPTS_MAX: usize = 5;
+
 /// The catalog as a client agent accesses it, through the servers.
-pub struct ClientAgentCatalog(pub Arc<Servers>);
+pub struct ClientAgentCatalog {
+    servers: Arc<Servers>,
+    /// The index in the latest reply to a write. See [`encode_with_index`].
+    seen_index: AtomicU64,
+}
 
 impl ClientAgentCatalog {
-    async fn send_catalog_request<T: DeserializeOwned>(
+    /// Creates a catalog that uses any of `servers`.
+    pub fn new(servers: Arc<Servers>) -> Self {
+        ClientAgentCatalog { servers, seen_index: AtomicU64::new(0) }
+    }
+
+    async fn send_catalog_request(
         &self,
         token: &str,
         head: CatalogRequestHead,
         payload: Bytes,
         limit: Option<Duration>,
-    ) -> Result<T, ForwardError> {
-        let servers = &self.0;
+    ) -> Result<Bytes, ForwardError> {
+        let servers = &self.servers;
         // Retries are safe, because registrations are idempotent: they describe a state, not a change.
         let patience =
             RetryPolicy { until: Instant::now() + servers.hold_time, repeatable: true, per_server_timeout: limit };
@@ -44,8 +56,7 @@ impl ClientAgentCatalog {
                 (build_request_head(servers.token_for_server(to, token), head.clone()), payload.clone());
             async move { servers.pool.call_unary(to, TrafficLane::Requests, &head, payload).await }
         };
-        let answer = servers.call_with_rate_limit(patience, send).await?;
-        postcard::from_bytes(&answer).map_err(|error| ForwardError::Unknown(error.to_string()))
+        servers.call_with_rate_limit(patience, send).await
     }
 }
 
@@ -56,7 +67,7 @@ fn build_request_head(token: &str, head: CatalogRequestHead) -> RequestHead<'_> 
 impl ClientAgentCatalog {
     /// Sends a blocking query to one server, and waits for as long as that server is alive.
     async fn send_blocking_query<T: DeserializeOwned>(&self, token: &str, head: CatalogRequestHead) -> Option<T> {
-        let servers = &self.0;
+        let servers = &self.servers;
         let address = servers.server_list().addresses_by_preference().next()?;
         let head = build_request_head(servers.token_for_server(address, token), head);
         let call = servers.pool.call_unary(address, TrafficLane::Requests, &head, Bytes::new());
@@ -67,28 +78,24 @@ impl ClientAgentCatalog {
 
 impl Catalog for ClientAgentCatalog {
     fn write<'a>(&'a self, command: Command, token: &'a str) -> BoxFuture<'a, SyncResult> {
-        Box::pin(async move {
-            let payload = postcard::to_allocvec(&command).expect("commands are serializable");
-            sync_result_from_reply(
-                match self
-                    .send_catalog_request(token, CatalogRequestHead::Write, payload.into(), Some(CATALOG_CALL_TIMEOUT))
-                    .await
-                {
-                    Ok(answer) => answer,
-                    Err(ForwardError::NoServers | ForwardError::Unreachable(_)) => Err(WriteError::NoLeader),
-                    Err(ForwardError::Unknown(_)) => Err(WriteError::Unknown),
-                },
-            )
-        })
+        let send = move |payload| async move {
+            let reply =
+                self.send_catalog_request(token, CatalogRequestHead::Write, payload, Some(CATALOG_CALL_TIMEOUT));
+            reply.await.map_err(|error| match error {
+                ForwardError::NoServers | ForwardError::Unreachable(_) => WriteError::NoLeader,
+                ForwardError::Unknown(_) => WriteError::Unknown,
+            })
+        };
+        Box::pin(async move { write_with_index(&command, &self.seen_index, send).await })
     }
 
     fn tokens(&self, command: &Command, given: &str) -> Vec<String> {
-        self.0.access.candidate_tokens_for_command(command, given)
+        self.servers.access.candidate_tokens_for_command(command, given)
     }
 
     fn read<'a>(&'a self, name: &'a str, past: Index) -> BoxFuture<'a, Result<(Index, CatalogNodeRecords), ReadError>> {
         Box::pin(async move {
-            let token = self.0.access.token(TokenPurpose::Agent);
+            let token = self.servers.access.token(TokenPurpose::Agent);
             let head = |past| CatalogRequestHead::Read { node: name.to_owned(), past };
             if past > 0
                 && let Some(Ok(answer)) = self.send_blocking_query::<Result<_, ReadError>>(&token, head(past)).await
@@ -98,22 +105,22 @@ impl Catalog for ClientAgentCatalog {
             // `past` is zero, or the blocking query has failed. Read without an index, so that the server responds at
             // once. `past` may no longer be valid: the servers could have been replaced by a new cluster, whose indexes
             // restart from zero.
-            self.send_catalog_request(&token, head(0), Bytes::new(), Some(CATALOG_CALL_TIMEOUT))
-                .await
-                .unwrap_or(Err(ReadError::NoLeader))
+            decode_records(
+                self.send_catalog_request(&token, head(0), Bytes::new(), Some(CATALOG_CALL_TIMEOUT)).await.ok(),
+            )
         })
     }
 
     fn members(&self) -> usize {
-        self.0.members.load(Ordering::Relaxed)
+        self.servers.members.load(Ordering::Relaxed)
     }
 
     fn introduce(&self) {
-        self.0.happened.forgotten.increment();
+        self.servers.happened.forgotten.increment();
     }
 
     fn wait_for_new_server<'a>(&'a self, seen: &'a mut u64) -> BoxFuture<'a, ()> {
-        Box::pin(async move { *seen = self.0.happened.appeared.wait_for_change(*seen).await })
+        Box::pin(async move { *seen = self.servers.happened.appeared.wait_for_change(*seen).await })
     }
 }
 
@@ -126,26 +133,17 @@ pub struct RemoteCatalog<'a> {
 }
 
 impl RemoteCatalog<'_> {
-    async fn send_catalog_request<T: DeserializeOwned>(
-        &self,
-        token: &str,
-        head: CatalogRequestHead,
-        payload: Bytes,
-    ) -> Option<T> {
-        let response =
-            self.pool.call_unary(self.address, TrafficLane::Requests, &build_request_head(token, head), payload).await;
-        postcard::from_bytes(&response.ok()?).ok()
+    async fn send_catalog_request(&self, token: &str, head: CatalogRequestHead, payload: Bytes) -> Option<Bytes> {
+        self.pool.call_unary(self.address, TrafficLane::Requests, &build_request_head(token, head), payload).await.ok()
     }
 
     /// Writes `command` through the remote server. See [`Catalog::write`].
     pub async fn write(&self, command: &Command, token: &str) -> SyncResult {
-        let payload = postcard::to_allocvec(command).expect("commands are serializable");
-        let reply = tokio::time::timeout(
-            CATALOG_CALL_TIMEOUT,
-            self.send_catalog_request(token, CatalogRequestHead::Write, payload.into()),
-        )
-        .await;
-        sync_result_from_reply(reply.ok().flatten().unwrap_or(Err(WriteError::Unknown)))
+        let send = |payload| async move {
+            let reply = self.send_catalog_request(token, CatalogRequestHead::Write, payload);
+            tokio::time::timeout(CATALOG_CALL_TIMEOUT, reply).await.ok().flatten().ok_or(WriteError::Unknown)
+        };
+        write_with_index(command, &AtomicU64::new(0), send).await
     }
 
     /// Reads the records of `node` from the remote server. See [`Catalog::read`].
@@ -154,8 +152,34 @@ impl RemoteCatalog<'_> {
     /// The server did not respond, or has no leader.
     pub async fn read(&self, node: &str, past: Index, token: &str) -> Result<(Index, CatalogNodeRecords), ReadError> {
         let head = CatalogRequestHead::Read { node: node.to_owned(), past };
-        self.send_catalog_request(token, head, Bytes::new()).await.unwrap_or(Err(ReadError::NoLeader))
+        decode_records(self.send_catalog_request(token, head, Bytes::new()).await)
     }
+}
+
+fn decode_records(reply: Option<Bytes>) -> Result<(Index, CatalogNodeRecords), ReadError> {
+    reply.and_then(|reply| postcard::from_bytes(&reply).ok()).unwrap_or(Err(ReadError::NoLeader))
+}
+
+/// Sends a write as [`encode_with_index`] describes.
+async fn write_with_index<F: Future<Output = Result<Bytes, WriteError>>>(
+    command: &Command,
+    seen_index: &AtomicU64,
+    send: impl Fn(Bytes) -> F,
+) -> SyncResult {
+    let (mut reply, mut index): (WriteReply, _) = (Err(WriteError::Unknown), seen_index.load(Ordering::Relaxed));
+    for _ in 0..WRITE_ATTEMPTS_MAX {
+        let response = send(encode_with_index(command, index).into()).await;
+        (reply, index) = match response.and_then(|bytes| decode_with_index(&bytes).map_err(|_| WriteError::Unknown)) {
+            Ok((reply, newer)) => (reply, newer.unwrap_or(index)),
+            Err(error) => (Err(error), index),
+        };
+        // The index decreases if the servers were replaced by a new cluster.
+        seen_index.store(index, Ordering::Relaxed);
+        if reply != Ok(Reply::Bool(false)) {
+            break;
+        }
+    }
+    sync_result_from_reply(reply)
 }
 
 /// Converts a server's reply to a sync result. An ACL denial is recognized by its message. The wire format has no

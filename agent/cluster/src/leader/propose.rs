@@ -6,18 +6,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::level::Level;
-use agent_core::state::proposal_time::ProposalTime;
-use agent_core::state::{ApplyResult, Command, Refusal, Reply};
+use agent_core::state::catalog::ConditionalWrite;
+use agent_core::state::tables::Index;
+use agent_core::state::{ApplyResult, Command, Refusal, Reply, State};
 use agent_core::store::Store;
-use agent_raft::Consensus;
 use agent_raft::consensus::WriteError;
 use agent_raft::start::ProposalStampFn;
-use agent_runtime::env::Env;
+use agent_raft::{Consensus, ReadMode};
+use agent_runtime::env::{BoxFuture, Env};
 use agent_runtime::telemetry::{Counter, Metrics, RequestId, Timer};
-use parking_lot::Mutex;
+use tokio::time::Instant;
 
+use crate::ServerError;
 use crate::leader::levels::FeatureLevels;
+
+/// How long a write of the catalog is repeated while concurrent writes change its records.
+const CONFLICT_RETRY_TIME: Duration = Duration::from_secs(30);
+
+type WriteFuture<'a> = BoxFuture<'a, Result<ApplyResult, WriteError>>;
 
 /// How long a command waits for the leader to raise the datacenter's feature level to the one that the command needs.
 /// This server asks the leader for that level through gossip.
@@ -30,6 +36,16 @@ const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// [`WriteError`].
 pub async fn propose(
     consensus: &Consensus,
+    levels: &FeatureLevels,
+    metrics: &Metrics,
+    command: Command,
+) -> Result<ApplyResult, WriteError> {
+    propose_with(|command| consensus.write(command), levels, metrics, command).await
+}
+
+/// Proposes a command as [`propose`] does, with the given `write` function.
+pub(crate) async fn propose_with<'a>(
+    write: impl FnOnce(Command) -> WriteFuture<'a>,
     levels: &FeatureLevels,
     metrics: &Metrics,
     command: Command,
@@ -47,28 +63,59 @@ pub async fn propose(
             });
         }
     }
-    write(consensus, metrics, command).await
+    measure_write(metrics, timer_metric_for(&command), write(command)).await
 }
 
-/// Proposes the command that raises the feature level. This is the only command that may exceed the current level.
+/// Writes to the catalog, on condition that `check` accepts the services and checks that the command replaces. `check`
+/// gets the state, and the index of the last change to those records. It runs again if they change before the write is
+/// applied. The caller must first pass [`Consensus::barrier`].
 ///
 /// # Errors
-/// [`WriteError`].
-pub async fn raise_feature_level(
+/// The outer error is that of the write, and the inner error is that of `check`.
+pub async fn propose_checked<E>(
     consensus: &Consensus,
-    store: &Store,
+    levels: &FeatureLevels,
     metrics: &Metrics,
-    level: Level,
-) -> Result<ApplyResult, WriteError> {
-    write(consensus, metrics, agent_core::level::raise_level_command(&store.snapshot(), level)).await
+    store: &Store,
+    command: &Command,
+    check: impl Fn(&State, Index) -> Result<(), E>,
+) -> Result<Result<Reply, E>, ServerError> {
+    let (deadline, mut refused) = (Instant::now() + CONFLICT_RETRY_TIME, None);
+    loop {
+        let state = store.snapshot();
+        let prepared = ConditionalWrite::prepare(&state, command);
+        if let Err(error) = check(&state, prepared.as_ref().map_or(0, |write| write.modify_index)) {
+            return Ok(Err(error));
+        }
+        drop(state);
+        let write = match (prepared, refused) {
+            (Err(reply), _) => return Ok(Ok(reply)),
+            // The records are unchanged, so the transaction was refused for a reason of its own.
+            (Ok(write), Some((same, reply))) if write == same && matches!(command, Command::Txn(_)) => {
+                return Ok(Ok(reply));
+            }
+            _ if Instant::now() >= deadline => return Err(ServerError::Conflict),
+            (Ok(write), _) => write,
+        };
+        // The original command selects the feature level and the metrics.
+        let applied = propose_with(|_| consensus.write(write.command.clone()), levels, metrics, command.clone());
+        match write.original_reply(applied.await?.reply) {
+            reply @ Reply::TxnRefused(_) if write.command != *command => refused = Some((write, reply)),
+            reply => return Ok(Ok(reply)),
+        }
+        consensus.barrier(ReadMode::Lease).await?;
+    }
 }
 
-async fn write(consensus: &Consensus, metrics: &Metrics, command: Command) -> Result<ApplyResult, WriteError> {
-    let family = timer_metric_for(&command);
-    let started = tokio::time::Instant::now();
+pub(super) async fn measure_write(
+    metrics: &Metrics,
+    family: Option<Timer>,
+    write: WriteFuture<'_>,
+) -> Result<ApplyResult, WriteError> {
+    let started = Instant::now();
     metrics.increment(Counter::Rpc);
     metrics.increment(Counter::RaftApply);
-    let applied = consensus.write(command).await;
+    let applied = write.await;
     let ms = started.elapsed().as_secs_f64() * 1000.0;
     if applied.is_ok() {
         metrics.record_duration(Timer::RaftCommit, ms);
@@ -98,54 +145,13 @@ fn timer_metric_for(command: &Command) -> Option<Timer> {
     }
 }
 
-/// Returns a function that generates the ID and timestamp of each proposal. While a lock delay is active, the timestamp
-/// ignores jumps of the wall clock.
-pub fn id_and_timestamp_generator(env: Env, store: Arc<Store>) -> ProposalStampFn {
-    let time = Mutex::new(ProposalTime::default());
+/// Returns a function that generates the ID and timestamp of each proposal.
+pub fn id_and_timestamp_generator(env: Env) -> ProposalStampFn {
     Arc::new(move || {
         // Put the request ID in the upper 64 bits of the proposal ID, because every server logs those bits as the
         // request ID.
         let request = RequestId::current().unwrap_or(RequestId(env.random.u64()));
         let id = (u128::from(request.0) << 64) | u128::from(env.random.u64());
-        let matters = |now_ms| store.read(|state| state.has_any_lock_delay(now_ms));
-        let mut time = time.lock();
-        (id, time.timestamp(env.now(), env.clock.wall_ms(), matters))
+        (id, env.clock.wall_ms())
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-
-    use agent_core::state::State;
-    use agent_core::state::tables::UnixMs;
-
-    use super::*;
-    use agent_runtime::env::Clock;
-
-    struct SettableClock(AtomicU64);
-
-    impl Clock for SettableClock {
-        fn wall_ms(&self) -> UnixMs {
-            self.0.load(Ordering::Relaxed)
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_wall_clock_jump_does_not_end_a_lock_delay_early() {
-        const TODAY_MS: UnixMs = 1_790_000_000_000;
-        let clock = Arc::new(SettableClock(AtomicU64::new(5_000)));
-        let real = Env::real();
-        let env = Env::new(clock.clone(), real.random, real.network);
-        let mut state = State::default();
-        state.lock_delays.insert("key".to_owned(), 20_000);
-        let stamp = id_and_timestamp_generator(env, Arc::new(Store::new(state)));
-        assert_eq!(stamp().1, 5_000);
-
-        clock.0.store(TODAY_MS, Ordering::Relaxed);
-        tokio::time::advance(Duration::from_secs(10)).await;
-        assert_eq!(stamp().1, 15_000);
-        tokio::time::advance(Duration::from_secs(5)).await;
-        assert_eq!(stamp().1, TODAY_MS);
-    }
 }

@@ -1,4 +1,4 @@
-//! The loop that bootstraps a cluster and runs autopilot.
+//! Bootstraps a cluster and runs autopilot.
 //!
 //! The loop passes the gossip and Raft state to autopilot, and applies one membership change at a time. The first
 //! leader stores the autopilot configuration. In a single-server cluster, the loop sleeps until another server is
@@ -8,7 +8,6 @@ mod health;
 mod level;
 
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -21,21 +20,25 @@ use agent_raft::{Change, Consensus, Server};
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics, Timer};
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use crate::gossip::{self, GossipHandle, roster};
 use crate::leader::levels::FeatureLevels;
-use crate::leader::propose::propose;
+use crate::leader::{Leader, LeaderScope};
 
 pub use health::ServerHealth;
 
 /// The interval at which the leader checks the other servers and retries failed changes.
 const AUTOPILOT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a new leader removes no server. It may have been cut off, and then considers healthy servers failed.
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(3);
+
 /// The dependencies of the autopilot loop.
 pub struct Deps {
     /// The clock, network and random source.
     pub env: Env,
-    /// The Raft handle for membership changes.
+    /// The Raft node.
     pub consensus: Consensus,
     /// The gossip pool.
     pub gossip: GossipHandle,
@@ -57,62 +60,71 @@ pub struct Deps {
     pub wan_port: watch::Receiver<Option<u16>>,
 }
 
-/// An event that wakes the loop.
-enum WakeEvent {
-    Stop,
-    Changed,
-    Look,
+/// Announces this server, bootstraps the cluster, and runs autopilot on the leader. Runs until the future is dropped.
+pub async fn run(deps: Deps) {
+    let scope = LeaderScope::new(&deps.consensus, &deps.levels, &deps.metrics);
+    let autopilot = async {
+        loop {
+            scope.run_for_one_term(|leader| run_autopilot(&deps, leader)).await;
+            deps.server_health.publish_health(Autopilot::default().health());
+        }
+    };
+    tokio::join!(announce_and_bootstrap(&deps), autopilot);
 }
 
-/// Runs the bootstrap and autopilot loop until `stop` resolves.
-pub async fn run(mut deps: Deps, stop: impl Future<Output = ()>) {
-    let mut autopilot = Autopilot::default();
-    let mut stop = std::pin::pin!(stop);
-    let mut look = tokio::time::interval(AUTOPILOT_INTERVAL);
-    look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut warned = None;
-    let mut warned_of_old = BTreeSet::new();
-    let mut told = deps.identity.clone();
-    let mut counted_term = 0;
-    let mut ca_changed = deps.store.watch(&[current_ca_topic()]);
+async fn announce_and_bootstrap(deps: &Deps) {
+    let (mut warned, mut told, mut counted_term, mut logged) = (None, deps.identity.clone(), 0, None);
+    let (mut ca_changed, mut wan_port) = (deps.store.watch(&[current_ca_topic()]), deps.wan_port.clone());
     loop {
-        record_metrics(&deps, &mut counted_term);
-        publish_gossip_tags(&deps, &mut told).await;
+        record_metrics(deps, &mut counted_term);
+        publish_gossip_tags(deps, &mut told).await;
         let (leadership, known) = (deps.consensus.leadership(), deps.gossip.roster());
-        level::update_feature_level(&deps, &known, leadership.is_self).await;
-        let candidates = roster::servers_in_datacenter(&known, &deps.identity.datacenter);
-        if leadership.is_self {
-            let mut ours = autopilot::servers_managed_by_leader(
-                deps.consensus.cluster_id(),
-                deps.levels.current_level(),
-                &candidates,
-            );
-            ours.retain(|server| !deps.store.read(|state| state.is_expelled(&server.name)));
-            level::warn_about_outdated_servers(&deps, &candidates, &mut warned_of_old);
-            init_autopilot_config(&deps).await;
-            apply_autopilot_steps(&deps, &mut autopilot, &ours).await;
-        } else {
-            autopilot = Autopilot::default();
-            maybe_bootstrap(&deps, &candidates, &mut warned).await;
+        if let Some(leader) = leadership.leader.as_ref().filter(|_| logged != Some(leadership.term)) {
+            tracing::info!(payload = %leader.node, "New leader elected");
+            logged = Some(leadership.term);
         }
-        deps.server_health.publish_health(autopilot.health());
-        // A single server needs no periodic check.
-        let has_company = candidates.len() > 1 || deps.consensus.servers().len() > 1;
-        let event = tokio::select! {
+        if let Some(agents) = level::agents_if_level_is_requested(deps, &known) {
+            deps.levels.set_agent_levels(agents);
+        }
+        let candidates = roster::servers_in_datacenter(&known, &deps.identity.datacenter);
+        maybe_bootstrap(deps, &candidates, &mut warned).await;
+        tokio::select! {
             biased;
-            () = &mut stop => WakeEvent::Stop,
-            _ = deps.consensus.wait_for_leadership_change(&leadership) => WakeEvent::Changed,
-            _ = deps.gossip.wait_for_roster_change(known.version) => WakeEvent::Changed,
-            () = deps.levels.wait_for_level_tag_change() => WakeEvent::Changed,
-            Ok(()) = deps.wan_port.changed() => WakeEvent::Changed,
-            () = &mut ca_changed => WakeEvent::Changed,
-            _ = look.tick(), if has_company => WakeEvent::Look,
-        };
-        match event {
-            WakeEvent::Stop => return,
-            WakeEvent::Changed | WakeEvent::Look => {}
+            _ = deps.consensus.wait_for_leadership_change(&leadership) => {}
+            _ = deps.gossip.wait_for_roster_change(known.version) => {}
+            () = deps.levels.wait_for_level_tag_change() => {}
+            Ok(()) = wan_port.changed() => {}
+            () = &mut ca_changed => {}
+            () = sleep(AUTOPILOT_INTERVAL), if has_other_servers(deps, &candidates) => {}
         }
     }
+}
+
+async fn run_autopilot(deps: &Deps, leader: Leader) {
+    let (mut autopilot, mut warned_of_old) = (Autopilot::default(), BTreeSet::new());
+    let removals_start = deps.env.now() + REMOVAL_GRACE_PERIOD;
+    loop {
+        let known = deps.gossip.roster();
+        let must_retry = !level::raise_feature_level(deps, &leader, &known).await;
+        let candidates = roster::servers_in_datacenter(&known, &deps.identity.datacenter);
+        let mut ours =
+            autopilot::servers_managed_by_leader(deps.consensus.cluster_id(), deps.levels.current_level(), &candidates);
+        ours.retain(|server| !deps.store.read(|state| state.is_expelled(&server.name)));
+        level::warn_about_outdated_servers(deps, &candidates, &mut warned_of_old);
+        init_autopilot_config(deps, &leader).await;
+        apply_autopilot_steps(deps, &leader, &mut autopilot, &ours, deps.env.now() >= removals_start).await;
+        deps.server_health.publish_health(autopilot.health());
+        tokio::select! {
+            biased;
+            _ = deps.gossip.wait_for_roster_change(known.version) => {}
+            () = sleep(AUTOPILOT_INTERVAL), if must_retry || has_other_servers(deps, &candidates) => {}
+        }
+    }
+}
+
+/// Whether gossip or Raft knows another server. A single server needs no periodic check.
+fn has_other_servers(deps: &Deps, candidates: &[autopilot::CandidateServer]) -> bool {
+    candidates.len() > 1 || deps.consensus.servers().len() > 1
 }
 
 /// Records Raft metrics. Counts an election if this server has campaigned in a term later than `counted_term`, and
@@ -183,26 +195,32 @@ async fn maybe_bootstrap(
 
 /// Stores the configured autopilot settings if no settings are stored yet. After that, only the API changes the stored
 /// settings, because the servers' configuration files may differ.
-async fn init_autopilot_config(deps: &Deps) {
+async fn init_autopilot_config(deps: &Deps, leader: &Leader) {
     if deps.store.snapshot().autopilot.is_some() {
         return;
     }
     let command =
         Command::Autopilot { config: Box::new(deps.server_health.initial_autopilot_config().clone()), cas: Some(0) };
-    if let Err(error) = propose(&deps.consensus, &deps.levels, &deps.metrics, command).await {
+    if let Err(error) = leader.propose(command).await {
         tracing::warn!(%error, "could not initialize autopilot configuration: will retry");
     }
 }
 
 /// Applies autopilot's membership changes one at a time. A step that fails or has no effect is left for the next check.
-async fn apply_autopilot_steps(deps: &Deps, autopilot: &mut Autopilot, known: &[GossipServer]) {
+async fn apply_autopilot_steps(
+    deps: &Deps,
+    leader: &Leader,
+    autopilot: &mut Autopilot,
+    known: &[GossipServer],
+    may_remove: bool,
+) {
     let mut last = None;
     loop {
         let peers = health::raft_peers(&deps.consensus);
         let settings = deps.server_health.settings(&deps.store.snapshot());
         let view = ClusterView { own_id: &deps.identity.id, known, peers: &peers };
         let Some(step) = autopilot.evaluate(deps.env.now(), &settings, view) else { return };
-        if last.as_ref() == Some(&step) {
+        if last.as_ref() == Some(&step) || !may_remove && matches!(step, MembershipChange::Remove(_)) {
             return;
         }
         let (what, change) = match &step {
@@ -215,7 +233,7 @@ async fn apply_autopilot_steps(deps: &Deps, autopilot: &mut Autopilot, known: &[
             MembershipChange::Promote(id) | MembershipChange::Remove(id) => (id, None, None),
         };
         tracing::info!(id, node, address, "{what}");
-        if let Err(error) = deps.consensus.change_membership(&change).await {
+        if let Err(error) = leader.term.change_membership(&change).await {
             tracing::warn!(id, node, address, %error, "could not add, promote or remove a Raft server: will retry");
             return;
         }

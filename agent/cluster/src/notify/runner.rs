@@ -13,13 +13,14 @@ use agent_core::plugin::notification::{DeliveryError, Notification, RepeatedAler
 use agent_core::state::tables::Collection;
 use agent_core::store::Watch;
 use agent_core::watch::Topic;
-use agent_raft::{Leadership, ReadMode};
+use agent_raft::ReadMode;
 use agent_runtime::task::SpawnBoxed;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::supervisor::{Deps, RAFT_RETRY_DELAY};
+use crate::leader::Leader;
 
 /// The minimum time between two passes over all sites.
 const SITE_SCAN_INTERVAL_MIN: Duration = Duration::from_secs(2);
@@ -37,9 +38,8 @@ async fn wait_for_site_change(sites: &mut watch::Receiver<u64>, records: &mut Wa
     }
 }
 
-/// Runs the notifier `name` on the leader until the task is aborted. `leadership` is the term in which this server is
-/// the leader.
-pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSettings, leadership: Leadership) {
+/// Runs the notifier `name` on the leader until the task is aborted.
+pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSettings, leader: Leader) {
     let mut reloaded = deps.notifiers.declared.subscribe();
     // Read the current settings, because a reload may have happened since this task was spawned.
     let settings = reloaded.borrow_and_update().get(&name).cloned().unwrap_or(settings);
@@ -64,16 +64,16 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
         let (now, state) = (deps.env.now(), deps.store.snapshot());
         let ops = machine.plan_alert_updates(now, deps.env.clock.wall_ms(), &state);
         if let Some(message) = machine.start_delivery(now, &state) {
-            delivery.spawn_boxed(deliver(Arc::clone(&deps), name.clone(), leadership.clone(), message));
+            delivery.spawn_boxed(deliver(Arc::clone(&deps), name.clone(), leader.clone(), message));
         }
         if let Some(alerts) = machine.start_alert_repetition(now, &state) {
-            repetition.spawn_boxed(repeat_alerts(Arc::clone(&deps), name.clone(), leadership.clone(), alerts));
+            repetition.spawn_boxed(repeat_alerts(Arc::clone(&deps), name.clone(), leader.clone(), alerts));
         }
         drop(state);
         deps.notifiers.activity().progress.insert(name.clone(), machine.delivery_progress());
         let mut deadline = machine.deadline();
         if !ops.is_empty() {
-            if let Err(error) = deps.as_server().write_documents(ops).await {
+            if let Err(error) = leader.write_documents(ops).await {
                 tracing::warn!(notifier = %name, %error, "could not update the notification queue; retrying");
                 sleep(RAFT_RETRY_DELAY).await;
             }
@@ -98,20 +98,15 @@ pub(super) async fn run(deps: Arc<Deps>, name: String, settings: NotifierSetting
 
 /// Confirms before each delivery attempt that this server is still the leader. Otherwise, a former leader could send an
 /// alert about a failure after the new leader has already reported the recovery from that failure.
-async fn confirm_leadership(deps: &Deps, leadership: &Leadership) -> Result<(), DeliveryError> {
-    if deps.consensus.barrier(ReadMode::Quorum).await.is_err() || deps.consensus.leadership() != *leadership {
+async fn confirm_leadership(leader: &Leader) -> Result<(), DeliveryError> {
+    if leader.term.barrier(ReadMode::Quorum).await.is_err() {
         return Err(DeliveryError::temporary("this server could not confirm that it is still the leader"));
     }
     Ok(())
 }
 
-async fn deliver(
-    deps: Arc<Deps>,
-    name: String,
-    leadership: Leadership,
-    message: Notification,
-) -> Result<(), DeliveryError> {
-    confirm_leadership(&deps, &leadership).await?;
+async fn deliver(deps: Arc<Deps>, name: String, leader: Leader, message: Notification) -> Result<(), DeliveryError> {
+    confirm_leadership(&leader).await?;
     let (result, Notification { id, title, .. }) = (deps.notifiers.send(&name, &message).await, &message);
     match &result {
         Ok(()) => tracing::info!(notifier = %name, %id, %title, "delivered a notification"),
@@ -126,10 +121,10 @@ async fn deliver(
 async fn repeat_alerts(
     deps: Arc<Deps>,
     name: String,
-    leadership: Leadership,
+    leader: Leader,
     alerts: Vec<RepeatedAlert>,
 ) -> RepeatAlertsResult {
-    confirm_leadership(&deps, &leadership).await?;
+    confirm_leadership(&leader).await?;
     deps.notifiers.repeat_alerts(&name, &alerts).await
 }
 

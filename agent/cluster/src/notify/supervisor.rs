@@ -9,9 +9,9 @@ use agent_core::alert::declared_notifiers::{self, UnusedNotifierCleanup};
 use agent_core::alert::settings::NotifierDeclarations;
 use agent_core::level::ALERTS_LEVEL;
 use agent_core::state::tables::{Collection, DocumentOp};
-use agent_core::store::Store;
+use agent_core::store::{Store, Watch};
 use agent_core::watch::Topic;
-use agent_raft::{Consensus, Leadership};
+use agent_raft::Consensus;
 use agent_runtime::env::Env;
 use agent_runtime::task::SpawnBoxed;
 use agent_runtime::telemetry::Metrics;
@@ -20,6 +20,7 @@ use tokio::time::sleep;
 
 use super::{Notifiers, runner};
 use crate::leader::levels::FeatureLevels;
+use crate::leader::{Leader, LeaderScope};
 use crate::wan::fleet::Fleet;
 use crate::{Server, ServerError};
 
@@ -55,112 +56,107 @@ pub struct Deps {
 }
 
 impl Deps {
-    pub(super) fn as_server(&self) -> Server<'_> {
+    fn as_server(&self) -> Server<'_> {
         let Deps { datacenter, env, store, consensus, levels, metrics, .. } = self;
         Server { datacenter, env, store, consensus, levels, metrics }
     }
 }
 
-/// The state of one leadership term. Dropping the value stops the term's notifier tasks.
-#[derive(Default)]
-struct LeadershipTerm {
-    leadership: Leadership,
-    runners: BTreeMap<String, JoinSet<()>>,
-    cleanup: UnusedNotifierCleanup,
+/// Supervises this server's notifiers until the future is dropped.
+pub async fn run(deps: Deps) {
+    let (scope, deps) = (LeaderScope::new(&deps.consensus, &deps.levels, &deps.metrics), Arc::new(deps));
+    let lead = async {
+        loop {
+            scope.run_for_one_term(|leader| run_notifiers(&deps, leader)).await;
+            deps.notifiers.activity().progress.clear();
+        }
+    };
+    tokio::join!(keep_names_recorded(&deps), lead);
 }
 
-/// Supervises this server's notifiers until the future is dropped. Records the names of the `notify` blocks in the
-/// replicated state. On the leader, also runs one task per block.
-pub async fn run(deps: Deps) {
-    let deps = Arc::new(deps);
-    let mut reloaded = deps.notifiers.declared.subscribe();
-    let mut recorded =
-        deps.store.watch(&[Topic::document(Collection::Alert, declared_notifiers::NOTIFIER_LIST_DOCUMENT_ID)]);
-    let mut term = LeadershipTerm::default();
+fn watch_recorded_names(deps: &Deps) -> Watch {
+    deps.store.watch(&[Topic::document(Collection::Alert, declared_notifiers::NOTIFIER_LIST_DOCUMENT_ID)])
+}
+
+fn has_alert_state(deps: &Deps) -> bool {
+    deps.levels.has_reached(ALERTS_LEVEL)
+        && deps.store.read(|state| state.last_document_change_index(Collection::Alert) > 0)
+}
+
+/// Returns the operation that records the names of this server's `notify` blocks, unless they are recorded.
+fn op_to_record_names(deps: &Deps, declared: &NotifierDeclarations) -> Option<DocumentOp> {
+    let names = declared.keys().cloned().collect();
+    deps.store.read(|state| declared_notifiers::declare_notifiers_op(state, &deps.node_id, &deps.node_name, names))
+}
+
+async fn keep_names_recorded(deps: &Deps) {
+    let (mut reloaded, mut recorded) = (deps.notifiers.declared.subscribe(), watch_recorded_names(deps));
     loop {
         let declared = Arc::clone(&reloaded.borrow_and_update());
-        let leadership = deps.consensus.leadership();
-        if term.leadership != leadership {
-            term = LeadershipTerm { leadership: leadership.clone(), ..LeadershipTerm::default() };
-        }
-        term.runners.retain(|name, _| declared.contains_key(name));
-        deps.notifiers.activity().progress.retain(|name, _| term.runners.contains_key(name));
         deps.notifiers.activity().blocked = None;
         let work = async {
-            while let Err(error) = term.reconcile_notifiers(&deps, &declared).await {
+            while let Err(error) = record_names(deps, &declared).await {
                 tracing::debug!(%error, "could not update the replicated list of notifiers; retrying");
                 sleep(RAFT_RETRY_DELAY).await;
             }
-            let has_state = !declared.is_empty()
-                || deps.store.read(|state| state.last_document_change_index(Collection::Alert) > 0);
-            tokio::select! {
-                biased;
-                () = &mut recorded => {}
-                () = sleep(CLEANUP_INTERVAL), if leadership.is_self && has_state => {}
-            }
+            (&mut recorded).await;
         };
         tokio::select! {
             biased;
-            _ = deps.consensus.wait_for_leadership_change(&leadership) => {}
             _ = reloaded.changed() => {}
             () = work => {}
         }
     }
 }
 
-impl LeadershipTerm {
-    /// Brings the notifiers in line with `declared`, this server's `notify` blocks. Each block declares one notifier.
-    ///
-    /// Records the blocks' names in the replicated state. On the leader, also starts a task for each notifier. If no
-    /// server has a block for a notifier any more, the leader deletes that notifier's stored state.
-    ///
-    /// The future is safe to cancel, because every write is a check-and-set.
-    async fn reconcile_notifiers(
-        &mut self,
-        deps: &Arc<Deps>,
-        declared: &NotifierDeclarations,
-    ) -> Result<(), ServerError> {
-        if !deps.levels.has_reached(ALERTS_LEVEL) {
-            if declared.is_empty() {
-                return Ok(());
+/// The future is safe to cancel, because every write is a check-and-set.
+async fn record_names(deps: &Deps, declared: &NotifierDeclarations) -> Result<(), ServerError> {
+    if declared.is_empty() && !has_alert_state(deps) {
+        return Ok(());
+    }
+    if !deps.levels.has_reached(ALERTS_LEVEL) {
+        wait_for_alerts_feature_level(deps).await;
+    }
+    deps.as_server().barrier().await?;
+    while let Some(op) = op_to_record_names(deps, declared) {
+        deps.as_server().write_documents(vec![op]).await?;
+    }
+    Ok(())
+}
+
+/// Runs one task for each `notify` block, and deletes the state of notifiers that no server declares.
+async fn run_notifiers(deps: &Arc<Deps>, leader: Leader) {
+    let (mut reloaded, mut recorded) = (deps.notifiers.declared.subscribe(), watch_recorded_names(deps));
+    let (mut runners, mut cleanup) = (BTreeMap::<String, JoinSet<()>>::new(), UnusedNotifierCleanup::default());
+    loop {
+        let declared = Arc::clone(&reloaded.borrow_and_update());
+        runners.retain(|name, _| declared.contains_key(name));
+        deps.notifiers.activity().progress.retain(|name, _| runners.contains_key(name));
+        // Start the tasks only after their names are recorded. Otherwise the next leader could consider the notifiers
+        // unused, and delete their queued messages.
+        if has_alert_state(deps) && op_to_record_names(deps, &declared).is_none() {
+            for (name, settings) in declared.iter() {
+                runners.entry(name.clone()).or_insert_with(|| {
+                    let mut task = JoinSet::new();
+                    task.spawn_boxed(runner::run(Arc::clone(deps), name.clone(), settings.clone(), leader.clone()));
+                    task
+                });
             }
-            wait_for_alerts_feature_level(deps).await;
-        }
-        if declared.is_empty() && deps.store.read(|state| state.last_document_change_index(Collection::Alert) == 0) {
-            return Ok(());
-        }
-        deps.as_server().barrier().await?;
-        let names = || declared.keys().cloned().collect();
-        // Record the names of this server's `notify` blocks before starting their tasks. Otherwise the next leader
-        // could consider the notifiers unused, and delete their queued messages.
-        while let Some(op) = deps
-            .store
-            .read(|state| declared_notifiers::declare_notifiers_op(state, &deps.node_id, &deps.node_name, names()))
-        {
-            deps.as_server().write_documents(vec![op]).await?;
-        }
-        if !self.leadership.is_self {
-            return Ok(());
-        }
-        for (name, settings) in declared {
-            self.runners.entry(name.clone()).or_insert_with(|| {
-                let mut task = JoinSet::new();
-                task.spawn_boxed(runner::run(
-                    Arc::clone(deps),
-                    name.clone(),
-                    settings.clone(),
-                    self.leadership.clone(),
-                ));
-                task
-            });
-        }
-        loop {
             let members = deps.consensus.servers().into_iter().map(|server| server.id).collect();
-            let ops: Vec<DocumentOp> = self.cleanup.plan_next_step(deps.env.now(), &deps.store.snapshot(), &members);
-            if ops.is_empty() {
-                return Ok(());
+            let ops = cleanup.plan_next_step(deps.env.now(), &deps.store.snapshot(), &members);
+            if !ops.is_empty() {
+                if let Err(error) = leader.write_documents(ops).await {
+                    tracing::debug!(%error, "could not delete the state of an unused notifier; retrying");
+                    sleep(RAFT_RETRY_DELAY).await;
+                }
+                continue;
             }
-            deps.as_server().write_documents(ops).await?;
+        }
+        tokio::select! {
+            biased;
+            _ = reloaded.changed() => {}
+            () = &mut recorded => {}
+            () = sleep(CLEANUP_INTERVAL), if has_alert_state(deps) => {}
         }
     }
 }

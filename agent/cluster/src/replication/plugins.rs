@@ -17,7 +17,7 @@ use hyper::StatusCode;
 use serde::Deserialize;
 
 use super::{DECODE_ERROR, Deps, get_from_source};
-use crate::leader::propose::propose;
+use crate::leader::Leader;
 
 /// The ID prefix of the documents that mark a plugin as replicated. Replication removes only plugins with such a
 /// marker.
@@ -51,7 +51,12 @@ enum PluginReplicationError {
 }
 
 /// Makes the plugin store match `listing`, the source's response to `/v1/plugins`.
-pub(super) async fn replicate_plugins(deps: &Deps, rule: &KeyReplicationRule, listing: &[u8]) -> Result<(), String> {
+pub(super) async fn replicate_plugins(
+    deps: &Deps,
+    leader: &Leader,
+    rule: &KeyReplicationRule,
+    listing: &[u8],
+) -> Result<(), String> {
     let mut plugins: Vec<RemotePlugin> = serde_json::from_slice(listing).map_err(|_| DECODE_ERROR)?;
     plugins.retain(|plugin| check_name(&plugin.name).is_ok() && rule.replicates_plugin_version_key(&plugin.name));
     // Copy a plugin's precompiled files before the plugin itself. Otherwise an agent without the plugin compiler could
@@ -63,7 +68,7 @@ pub(super) async fn replicate_plugins(deps: &Deps, rule: &KeyReplicationRule, li
         let release = plugin.versions.iter().find(|version| Some(&version.version) == component.as_ref());
         let selected = release.or_else(|| plugin.versions.iter().find(|version| version.digest == plugin.digest));
         let Some(selected) = selected else { continue };
-        match replicate_plugin_version(deps, rule, &plugin.name, selected).await {
+        match replicate_plugin_version(deps, leader, rule, &plugin.name, selected).await {
             Ok(()) => {}
             Err(PluginReplicationError::Failed(error)) => {
                 return Err(format!("could not copy plugin {}: {error}", plugin.name));
@@ -78,11 +83,13 @@ pub(super) async fn replicate_plugins(deps: &Deps, rule: &KeyReplicationRule, li
             }
         }
     }
-    remove_plugins_deleted_at_source(deps, rule, plugins.iter().map(|plugin| plugin.name.as_str()).collect()).await
+    remove_plugins_deleted_at_source(deps, leader, rule, plugins.iter().map(|plugin| plugin.name.as_str()).collect())
+        .await
 }
 
 async fn replicate_plugin_version(
     deps: &Deps,
+    leader: &Leader,
     rule: &KeyReplicationRule,
     name: &str,
     remote: &RemoteVersion,
@@ -115,7 +122,7 @@ async fn replicate_plugin_version(
         }
         let bytes =
             response.body.collect_limited(CHUNK_BYTES as usize).await.map_err(PluginReplicationError::Failed)?;
-        write(deps, Command::PluginChunk { digest, size, offset, bytes: bytes[..].into() }).await?;
+        write(leader, Command::PluginChunk { digest, size, offset, bytes: bytes[..].into() }).await?;
     }
     let document =
         Box::new(Document::new(Collection::Applied, &format!("{REPLICATED_PLUGIN_ID_PREFIX}{name}"), "{}".into()));
@@ -124,17 +131,18 @@ async fn replicate_plugin_version(
     // Servers that run lictor 0.6 cannot store this mark, so ignore a rejection. The plugin then stays after the source
     // removes it.
     if let Err(error @ PluginReplicationError::Failed(_)) =
-        write(deps, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await
+        write(leader, Command::Documents(vec![DocumentOp::Put { document, cas: None }])).await
     {
         return Err(error);
     }
-    write(deps, Command::PluginSet { name: name.to_owned(), version: Box::new(version), cas: None }).await
+    write(leader, Command::PluginSet { name: name.to_owned(), version: Box::new(version), cas: None }).await
 }
 
 /// Removes the replicated plugins that the source no longer lists. The listing omits plugins that the token cannot
 /// read, so the source must confirm each removal.
 async fn remove_plugins_deleted_at_source(
     deps: &Deps,
+    leader: &Leader,
     rule: &KeyReplicationRule,
     listed: BTreeSet<&str>,
 ) -> Result<(), String> {
@@ -152,15 +160,15 @@ async fn remove_plugins_deleted_at_source(
                 id: format!("{REPLICATED_PLUGIN_ID_PREFIX}{name}"),
                 cas: None,
             };
-            super::write_command(deps, Command::PluginRemove { name }).await?;
-            super::write_command(deps, Command::Documents(vec![marker])).await?;
+            super::write_command(leader, Command::PluginRemove { name }).await?;
+            super::write_command(leader, Command::Documents(vec![marker])).await?;
         }
     }
     Ok(())
 }
 
-async fn write(deps: &Deps, command: Command) -> Result<(), PluginReplicationError> {
-    let applied = propose(&deps.consensus, &deps.levels, &deps.metrics, command).await;
+async fn write(leader: &Leader, command: Command) -> Result<(), PluginReplicationError> {
+    let applied = leader.propose(command).await;
     match applied.map_err(|error| PluginReplicationError::Failed(error.to_string()))?.reply {
         Reply::Refused(refusal @ Refusal::PluginIncomplete { .. }) => {
             Err(PluginReplicationError::Failed(refusal.to_string()))

@@ -192,8 +192,8 @@ impl Autopilot {
         voters.clone().find(is_dead).filter(|_| can_be_spared).map(|peer| MembershipChange::Remove(peer.id.clone()))
     }
 
-    /// Whether a server counts as dead. A server is dead if gossip reports it as failed. A server that is unknown to
-    /// gossip, possibly because it was reaped, is dead once it has been silent in Raft for a long time.
+    /// Whether a server counts as dead: it is silent in Raft, and gossip reports it as failed. A server that is unknown
+    /// to gossip, possibly because it was reaped, is dead once it has been silent for a long time.
     fn is_dead(&self, now: Instant, settings: &Settings, peer: &Peer, view: ClusterView<'_>) -> bool {
         let is_silent = peer.silence.is_none_or(|silence| silence > settings.last_contact_max);
         let is_missed = || {
@@ -201,7 +201,7 @@ impl Autopilot {
             health.is_some_and(|health| now.saturating_since(health.since) >= MISSING_SERVER_TIMEOUT)
         };
         match find_gossip_server(&peer.id, view) {
-            Some(known) => known.presence == GossipPresence::Failed,
+            Some(known) => is_silent && known.presence == GossipPresence::Failed,
             None => is_silent && is_missed(),
         }
     }

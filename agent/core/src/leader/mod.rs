@@ -2,6 +2,8 @@
 
 pub mod autopilot;
 pub mod document_timer;
+pub mod failures;
+pub mod lock_delays;
 pub mod reconcile;
 pub mod session_timer;
 pub mod tombstone_timer;

@@ -35,8 +35,6 @@ pub enum Input {
     /// Keys have been deleted, and their tombstones still exist. The index is at least as high as the index of the
     /// newest tombstone.
     Deleted(Index),
-    /// This server is no longer the leader.
-    LostLeadership,
     /// Time has passed.
     Tick,
 }
@@ -57,7 +55,6 @@ impl TombstoneTimer {
                 self.close_batch_at.get_or_insert(now + TOMBSTONE_BATCH_INTERVAL);
             }
             Input::Deleted(_) | Input::Tick => {}
-            Input::LostLeadership => *self = TombstoneTimer::default(),
         }
         if self.close_batch_at.is_some_and(|at| at <= now) {
             self.close_batch_at = None;
@@ -120,13 +117,5 @@ mod tests {
         timer.step(instant_at(130), Input::Tick);
         assert_eq!(timer.step(instant_at(930), Input::Tick), [Output::Reap(1)]);
         assert_eq!(timer.step(instant_at(1030), Input::Tick), [Output::Reap(2)]);
-    }
-
-    #[test]
-    fn losing_leadership_cancels_the_scheduled_reaping_of_tombstones() {
-        let mut timer = TombstoneTimer::default();
-        timer.step(instant_at(0), Input::Deleted(1));
-        assert_eq!(timer.step(instant_at(2000), Input::LostLeadership), []);
-        assert_eq!(timer.deadline(), None);
     }
 }

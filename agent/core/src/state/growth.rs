@@ -90,9 +90,11 @@ fn growth_of_txn_op(op: &TxnOp, state: &State) -> StateGrowth {
     };
     match op {
         TxnOp::Kv(op) => growth_of_kv_op(op, state),
-        TxnOp::Node { verb, node } => of_verb(verb, state.nodes.contains_key(&fold_case(&node.name))),
+        TxnOp::Node { verb, node } => {
+            of_verb(verb, state.nodes.contains_key(&fold_case(&node.name))).min(StateGrowth::Control)
+        }
         TxnOp::Service { verb, service } => of_verb(verb, has_service(state, &service.node, service)),
-        TxnOp::Check { verb, check } => of_verb(verb, has_check(state, &check.node, check)),
+        TxnOp::Check { verb, check } => of_verb(verb, has_check(state, &check.node, check)).min(StateGrowth::Control),
         TxnOp::KvGet { .. }
         | TxnOp::KvGetOrEmpty { .. }
         | TxnOp::KvGetTree { .. }

@@ -20,7 +20,7 @@ pub use records::{KvEntry, KvOp, KvWrite};
 use super::QueryResult;
 use super::command::{Refusal, Reply};
 use super::invariants::{InvariantViolation, check_create_and_modify_indexes, ensure};
-use super::tables::{Index, SessionId, State, UnixMs};
+use super::tables::{Index, SessionId, State};
 use super::write::WriteContext;
 use crate::watch::Topic;
 
@@ -35,11 +35,6 @@ const TOMBSTONES_PER_REAP_MAX: usize = 100_000;
 const LOCK_DELAY_MS_MAX: u64 = 60_000;
 
 impl State {
-    /// Whether any key is under a lock delay at `now_ms`.
-    pub fn has_any_lock_delay(&self, now_ms: UnixMs) -> bool {
-        self.lock_delays.values().any(|until_ms| is_lock_delay_active(*until_ms, now_ms))
-    }
-
     /// Looks up a key. The result carries the Raft index of the key's last change or deletion. Blocking queries watch
     /// `Topic::KvKey`.
     pub fn kv_get(&self, key: &str) -> QueryResult<Option<Arc<KvEntry>>> {

@@ -32,7 +32,6 @@ pub mod inspect;
 pub mod invariants;
 pub mod kv;
 pub mod plugin;
-pub mod proposal_time;
 pub mod restore;
 pub mod session;
 pub mod snapshot;

@@ -267,6 +267,22 @@ proptest! {
     }
 
     #[test]
+    fn a_conditional_write_has_the_effect_of_its_command(commands in prop::collection::vec(command(), 1..40)) {
+        let (mut plain, mut conditional) = (StateHarness::new(), StateHarness::new());
+        for command in commands {
+            let expected = plain.apply(command.clone());
+            let reply = match super::catalog::ConditionalWrite::prepare(&conditional.state, &command) {
+                Ok(write) => write.original_reply(conditional.apply(write.command.clone())),
+                Err(refusal) => {
+                    conditional.apply(Command::Txn(Vec::new()));
+                    refusal
+                }
+            };
+            prop_assert_eq!((reply, &conditional.state), (expected, &plain.state), "{:?}", command);
+        }
+    }
+
+    #[test]
     fn decoding_corrupt_bytes_never_panics(command in command(), damage in any_byte_corruptions()) {
         assert_corruption_does_not_panic(command, &damage);
     }

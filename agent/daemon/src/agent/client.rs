@@ -49,7 +49,7 @@ impl ClientComponents {
     }
 
     pub(super) fn catalog(&self) -> Arc<dyn Catalog> {
-        Arc::new(ClientAgentCatalog(Arc::clone(&self.servers)))
+        Arc::new(ClientAgentCatalog::new(Arc::clone(&self.servers)))
     }
 
     /// Starts tracking the servers in the LAN pool.

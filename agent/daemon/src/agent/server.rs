@@ -23,14 +23,10 @@ use agent_raft::{Consensus, Server};
 use agent_runtime::env::{Env, ListenAddress, Listener};
 use agent_runtime::telemetry::Metrics;
 use agent_tls::AgentTls;
-use tokio::sync::mpsc;
 
 use super::acl::AclInitializer;
 use super::disks::Disks;
 use super::{AgentError, BackgroundTasks, Settings};
-
-/// The capacity of the channel that sends session renewals to the leader's timers. Senders wait when it is full.
-const SESSION_RENEWAL_QUEUE_CAPACITY: usize = 1024;
 
 /// The server resources whose acquisition can fail with an operating system error. They are acquired before Raft
 /// starts.
@@ -152,7 +148,7 @@ impl ServerResources {
                 Arc::clone(&self.book),
             )),
             store: Arc::clone(&self.store),
-            stamp: propose::id_and_timestamp_generator(env.clone(), Arc::clone(&self.store)),
+            stamp: propose::id_and_timestamp_generator(env.clone()),
         };
         let consensus = Consensus::start(config).await.map_err(AgentError::Raft)?;
         self.started.get_or_init(|| consensus.clone());
@@ -197,19 +193,17 @@ impl ServerComponents {
             prepared;
         let known_cluster = Arc::clone(&cluster);
         book.set_gossip_source(agent.gossip.clone(), settings.identity.datacenter.clone());
-        let (renewed, renewals) = mpsc::channel(SESSION_RENEWAL_QUEUE_CAPACITY);
+        let sessions = leader::SessionDeadlines::default();
         let duties = leader::Deps {
             env: agent.env.clone(),
             store: Arc::clone(&store),
-            consensus: consensus.clone(),
-            levels: Arc::clone(&levels),
             own_name: settings.identity.node_name.clone(),
             datacenter: settings.identity.datacenter.clone(),
             gossip: agent.gossip.clone(),
-            renewed: renewals,
+            sessions: sessions.clone(),
             metrics: Arc::clone(&agent.metrics),
         };
-        running.tasks.spawn(leader::run(duties, running.until_stopped()));
+        running.spawn_until_stopped(leader::run(leader::LeaderScope::new(&consensus, &levels, &agent.metrics), duties));
         let server_health =
             Arc::new(servers::ServerHealth::new(settings.config.autopilot.clone(), settings.timing.heartbeat));
         let care = servers::Deps {
@@ -225,7 +219,7 @@ impl ServerComponents {
             cluster,
             wan_port: wan.watch_listening_port(),
         };
-        running.tasks.spawn(servers::run(care, running.until_stopped()));
+        running.spawn_until_stopped(servers::run(care));
         let api = Arc::new(ServerApi {
             fleet: Fleet::new_attached_to_wan(&wan, settings.site_connections.clone(), fleet_deps(&catalog, &agent)),
             agent,
@@ -237,7 +231,7 @@ impl ServerComponents {
             offered_keys: Default::default(),
             plugin_reports: Default::default(),
             authenticator: Default::default(),
-            renewed,
+            sessions,
             server_health,
             levels,
             wan,
@@ -286,16 +280,13 @@ fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running
     let copying = replication::Deps {
         env: api.env.clone(),
         store: Arc::clone(&api.store),
-        consensus: api.consensus.clone(),
-        levels: Arc::clone(&api.levels),
-        metrics: Arc::clone(&api.metrics),
         access: Arc::clone(access),
         wan: Arc::clone(&api.wan),
         plugin_trust: api.limits.plugin_trust.clone(),
     };
     running.spawn_until_stopped(Arc::clone(&api.fleet).apply_desired_state());
     running.spawn_until_stopped(Arc::clone(&api.fleet).maintain_release_files());
-    running.spawn_until_stopped(Arc::clone(&api.replication).run(copying));
+    running.spawn_until_stopped(Arc::clone(&api.replication).run(api.leader_scope(), copying));
     running.spawn_until_stopped(notify::run(notify::Deps {
         notifiers: Arc::clone(&api.notifiers),
         fleet: Arc::clone(&api.fleet),

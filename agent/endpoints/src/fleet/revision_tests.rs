@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use agent_api::revision::{BLOBS_MISSING, MissingBlob};
-use agent_cluster::leader::propose::raise_feature_level;
 use agent_core::fleet::blob::{BlobRef, CHUNK_BYTES};
 use agent_core::fleet::desired::store::REVISIONS_MAX;
 use agent_core::fleet::desired::{Assignment, Item, ItemKind, Revision};
@@ -20,7 +19,11 @@ use crate::tests::{api_with_catalog_sync, send};
 async fn start_hub() -> Arc<Api> {
     let api = api_with_catalog_sync().await;
     let Api::Server(server) = &*api else { panic!("the API is a server's") };
-    raise_feature_level(&server.consensus, &server.store, &server.metrics, ROLLOUTS_LEVEL).await.unwrap();
+    server
+        .consensus
+        .write(agent_core::level::raise_level_command(&server.store.snapshot(), ROLLOUTS_LEVEL))
+        .await
+        .unwrap();
     api
 }
 

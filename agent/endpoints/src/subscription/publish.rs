@@ -17,7 +17,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::ServerApi;
-use crate::read::{Consistency, ReadOptions, barrier, wait_for_leader_loss};
+use crate::read::{Consistency, ReadOptions, barrier};
 use crate::routes::{Route, ServingLocation, route};
 
 pub(crate) const ROUTES: &[Route] =
@@ -165,7 +165,7 @@ async fn wait_for_change(api: &ServerApi, subject: &Subject, options: &ReadOptio
             () = &mut changed => {}
             () = others_changed => {}
             () = sleep_until(deadline) => return,
-            () = wait_for_leader_loss(api) => return,
+            () = api.consensus.wait_for_leader_loss() => return,
         }
     }
 }

@@ -20,6 +20,7 @@ use super::routes::{Route, route};
 use super::view::{NodeView, ServiceView, TxnCheckView};
 use crate::catalog::body::CheckWarning;
 use crate::fleet::site::scope;
+use crate::token_resolution::require_unchanged_permissions;
 use body::{Body, decode_ops};
 
 pub(super) const ROUTES: &[Route] = &[route!(PUT "/v1/txn" => handle_transaction, Txn)];
@@ -45,19 +46,30 @@ async fn handle_transaction(api: &ServerApi, request: &Request) -> Result<Respon
         true => Consistency::Default,
         false => ReadOptions::parse(api, request)?.consistency,
     };
-    let failures =
-        if failures.is_empty() { find_denied_operations(api, request, &ops, writes).await? } else { failures };
+    let token = request.permissions_to_enforce()?;
+    if failures.is_empty() && (!writes || token.is_some()) {
+        barrier(api, consistency).await?;
+        require_unchanged_permissions(api, request)?;
+    }
+    let failures = match token.filter(|_| failures.is_empty() && !writes) {
+        Some(token) => find_denied_operations(WriteAuthorizer::new(&token.rights), &api.store.snapshot(), &ops),
+        None => failures,
+    };
     let outcome = if !failures.is_empty() {
         TxnOutcome { results: Vec::new(), failures }
     } else if writes {
         warnings.retain(|warning| api.store.read(|state| warning.is_new(state)));
-        let outcome = outcome_from_reply(api.write(Command::Txn(ops)).await?.reply)?;
+        let written = api.write_if_authorized(request, Command::Txn(ops), |writer, state, command| {
+            let Command::Txn(ops) = command else { unreachable!("the command is a transaction") };
+            let denied = find_denied_operations(writer, state, ops);
+            if denied.is_empty() { Ok(()) } else { Err(denied) }
+        });
+        let outcome = outcome_from_reply(written.await?.unwrap_or_else(Reply::TxnRefused))?;
         if outcome.failures.is_empty() {
             warnings.iter().for_each(CheckWarning::log);
         }
         outcome
     } else {
-        barrier(api, consistency).await?;
         run_read_only(api, ops)?
     };
     let outcome = filter_results(request, outcome);
@@ -102,20 +114,13 @@ fn kv_write_of(op: &TxnOp) -> Option<&KvWrite> {
 
 /// Returns a failure for each operation that the token may not perform. Results are not checked here: `filter_results`
 /// later removes those that the token may not read.
-async fn find_denied_operations(
-    api: &ServerApi,
-    request: &Request,
+fn find_denied_operations(
+    writer: WriteAuthorizer<'_>,
+    state: &agent_core::state::State,
     ops: &[TxnOp],
-    writes: bool,
-) -> Result<Vec<TxnFailure>, ApiError> {
-    let Some(token) = request.permissions_to_enforce()? else { return Ok(Vec::new()) };
-    if writes {
-        // Catch up before authorizing, because a lagging follower may not know the current owner of a record.
-        barrier(api, Consistency::Default).await?;
-    }
-    let decisions = WriteAuthorizer::new(&token.rights).authorize_transaction(&api.store.snapshot(), ops);
-    let denied = (0..).zip(decisions).filter(|(_, decision)| decision.is_err());
-    Ok(denied.map(|(op_index, _)| TxnFailure { op_index, what: PERMISSION_DENIED_MESSAGE.to_owned() }).collect())
+) -> Vec<TxnFailure> {
+    let denied = (0..).zip(writer.authorize_transaction(state, ops)).filter(|(_, decision)| decision.is_err());
+    denied.map(|(op_index, _)| TxnFailure { op_index, what: PERMISSION_DENIED_MESSAGE.to_owned() }).collect()
 }
 
 /// Removes the results that the token may not read.

@@ -3,19 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_cluster::ServerError;
 use agent_cluster::acl::{AccessControl, PERMISSION_DENIED_MESSAGE, TokenPurpose, UnknownToken};
-use agent_cluster::catalog::{Catalog, to_sync_result};
+use agent_cluster::catalog::{Catalog, WriteReply, to_sync_result};
 use agent_cluster::client::RemoteCatalog;
 use agent_cluster::leader::levels::FeatureLevels;
-use agent_cluster::leader::propose::propose;
+use agent_cluster::leader::propose::propose_checked;
 use agent_cluster::rpc::Pool;
-use agent_core::acl::effect::WriteAuthorizer;
+use agent_core::acl::effect::{MissingPermission, WriteAuthorizer};
 use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::{Access, Resource};
 use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::local::{Input, SyncId, SyncResult};
 use agent_core::state::tables::{Collection, Index, fold_case};
-use agent_core::state::{Command, Refusal, Reply};
+use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::store::Store;
 use agent_core::watch::Topic;
 use agent_raft::consensus::{Consensus, ReadError, ReadMode, WriteError};
@@ -59,52 +60,60 @@ impl RaftCatalog {
         Some(RemoteCatalog { pool: &self.pool, address: self.consensus.leader_if_local_disk_is_faulty()?.address })
     }
 
-    /// Writes on behalf of an agent. `own_node` is the node that the agent has authenticated as, if any.
+    /// Writes on behalf of an agent. `own_node` is the node that the agent has authenticated as, if any. Replies
+    /// `Bool(false)` if one of the command's records has changed after `seen_index`.
     ///
     /// # Errors
     /// [`WriteError`].
     pub async fn write_on_behalf_of_agent(
         &self,
-        command: Command,
+        command: &Command,
+        seen_index: Option<Index>,
         token: &str,
         own_node: Option<&str>,
-    ) -> Result<Reply, WriteError> {
-        if let Some(why) = self.denial_reason(&command, token, own_node).await? {
-            return Ok(Reply::Refused(Refusal::Other(why)));
+    ) -> WriteReply {
+        match self.authorize_and_write(command, seen_index, token, own_node).await {
+            Ok(reply) => reply,
+            Err(denial) => Ok(Reply::Refused(Refusal::Other(denial))),
         }
-        self.propose(command).await
     }
 
-    async fn propose(&self, command: Command) -> Result<Reply, WriteError> {
-        Ok(propose(&self.consensus, &self.levels, &self.metrics, command).await?.reply)
-    }
-
-    /// Returns the reason for denial if the token is not authorized for the command.
-    async fn denial_reason(
+    /// The outer error is the reason for an ACL denial.
+    async fn authorize_and_write(
         &self,
         command: &Command,
+        seen_index: Option<Index>,
         token: &str,
         own_node: Option<&str>,
-    ) -> Result<Option<String>, WriteError> {
-        if !self.access.settings.enabled {
-            return Ok(None);
-        }
+    ) -> Result<WriteReply, String> {
         // Catch up with the leader first, because a lagging follower may not know about a new token or the current
-        // owner of a record.
-        self.consensus.barrier(ReadMode::Lease).await.map_err(|_| WriteError::NoLeader)?;
-        let mut found = self.access.resolve(&self.store, token).await;
+        // version of a record.
+        if self.consensus.barrier(ReadMode::Lease).await.is_err() {
+            return Ok(Err(WriteError::NoLeader));
+        }
+        let mut found =
+            if self.access.settings.enabled { self.access.resolve(&self.store, token).await } else { Ok(None) };
         if found.is_err() && !token.is_empty() && token == self.access.settings.first_secret.0 {
             Box::pin(self.wait_for_bootstrap()).await;
             found = self.access.resolve(&self.store, token).await;
         }
-        let resolved = match found {
-            Ok(None) => return Ok(None),
-            Ok(Some(resolved)) => resolved,
-            Err(UnknownToken) => return Ok(Some(UnknownToken.to_string())),
+        let resolved = found.map_err(|UnknownToken| UnknownToken.to_string())?;
+        let check = |state: &State, modify_index| -> Result<(), Option<MissingPermission>> {
+            if let Some(resolved) = &resolved {
+                WriteAuthorizer { rights: &resolved.rights, own_node }
+                    .authorize_command(state, command)
+                    .map_err(Some)?;
+            }
+            if seen_index.is_some_and(|seen| seen < modify_index) { Err(None) } else { Ok(()) }
         };
-        let decision =
-            WriteAuthorizer { rights: &resolved.rights, own_node }.authorize_command(&self.store.snapshot(), command);
-        Ok(decision.err().map(|missing| missing.to_string()))
+        Ok(match propose_checked(&self.consensus, &self.levels, &self.metrics, &self.store, command, check).await {
+            Ok(Ok(reply)) => Ok(reply),
+            Ok(Err(Some(missing))) => return Err(missing.to_string()),
+            Ok(Err(None)) | Err(ServerError::Conflict) => Ok(Reply::Bool(false)),
+            Err(ServerError::Refused(refusal)) => Ok(Reply::Refused(refusal)),
+            Err(ServerError::Read(_)) => Err(WriteError::NoLeader),
+            Err(ServerError::Write(error)) => Err(error),
+        })
     }
 
     /// Waits until ACLs are bootstrapped or a timeout expires. In a new datacenter, the first sync can run before the
@@ -153,11 +162,9 @@ impl Catalog for RaftCatalog {
             if let Some(leader) = self.leader_catalog_if_disk_is_faulty() {
                 return Box::pin(leader.write(&command, token)).await;
             }
-            match self.denial_reason(&command, token, Some(&self.node)).await {
-                Ok(Some(denial)) => SyncResult::Blocked(denial),
-                Ok(None) => to_sync_result(self.propose(command).await),
-                Err(error) => to_sync_result(Err(error)),
-            }
+            self.authorize_and_write(&command, None, token, Some(&self.node))
+                .await
+                .map_or_else(SyncResult::Blocked, to_sync_result)
         })
     }
 
@@ -186,7 +193,11 @@ impl Catalog for RaftCatalog {
                     return Ok((index, CatalogNodeRecords::of(&state, name)));
                 }
                 drop(state);
-                changed.await;
+                tokio::select! {
+                    biased;
+                    () = changed => {}
+                    () = self.consensus.wait_for_leader_loss() => {}
+                }
             }
         })
     }

@@ -4,10 +4,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::watch;
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum Fault {
+    #[error("{0}")]
+    WriteError(String),
+    #[error("could not write to the raft log: the disk does not respond")]
+    Overdue,
+}
+
 /// Whether a disk accepts writes, and how much space it has.
 #[derive(Debug)]
 pub struct DiskHealth {
-    fault: watch::Sender<Option<String>>,
+    fault: watch::Sender<Option<Fault>>,
     free_bytes: AtomicU64,
 }
 
@@ -21,18 +29,35 @@ impl Default for DiskHealth {
 impl DiskHealth {
     /// Why writes are suspended, if they are.
     pub fn fault(&self) -> Option<String> {
-        self.fault.borrow().clone()
+        self.fault.borrow().as_ref().map(Fault::to_string)
     }
 
     /// Waits until writes are suspended, and returns the cause.
     pub(crate) async fn until_writes_suspended(&self) -> String {
         let fault = self.fault.subscribe().wait_for(Option::is_some).await.map(|fault| fault.clone());
-        fault.ok().flatten().expect("the sender is alive")
+        fault.ok().flatten().expect("the sender is alive").to_string()
     }
 
     /// Suspends writes with the given cause, or resumes them if `fault` is `None`.
     pub fn set_fault(&self, fault: Option<String>) {
-        self.fault.send_replace(fault);
+        self.fault.send_replace(fault.map(Fault::WriteError));
+    }
+
+    /// Whether writes are suspended because one has failed, as opposed to being overdue.
+    pub fn has_write_error(&self) -> bool {
+        matches!(*self.fault.borrow(), Some(Fault::WriteError(_)))
+    }
+
+    /// Suspends writes while a flush is overdue. A write error takes precedence.
+    pub(super) fn set_overdue(&self, is_overdue: bool) {
+        self.fault.send_if_modified(|fault| match fault {
+            Some(Fault::WriteError(_)) => false,
+            _ => std::mem::replace(fault, is_overdue.then_some(Fault::Overdue)) != *fault,
+        });
+    }
+
+    pub(super) async fn until_overdue(&self) {
+        let _ = self.fault.subscribe().wait_for(|fault| *fault == Some(Fault::Overdue)).await;
     }
 
     /// The free space after the last write or refresh.

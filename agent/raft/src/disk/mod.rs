@@ -35,6 +35,7 @@ pub(crate) mod snapshot_data;
 mod snapshot_file;
 mod storage;
 pub mod verify;
+pub(crate) mod watchdog;
 mod writer;
 
 use std::future::Future;

@@ -7,33 +7,36 @@ use agent_core::level::{DatacenterAgents, first_release_with_level};
 
 use super::Deps;
 use crate::gossip::{Roster, roster};
-use crate::leader::propose;
+use crate::leader::Leader;
 
-/// If a higher feature level is requested, records the level that each agent supports. On the leader, also raises the
-/// datacenter's level once all agents support the new one.
-pub(super) async fn update_feature_level(deps: &Deps, roster: &Roster, leads: bool) {
-    let wish = deps.levels.pending_requested_level();
-    if wish == 0 && !roster::any_member_awaits_feature_level(roster) {
-        return;
+/// Returns the level that each agent supports, if any agent requests a higher feature level.
+pub(super) fn agents_if_level_is_requested(deps: &Deps, roster: &Roster) -> Option<DatacenterAgents> {
+    if deps.levels.pending_requested_level() == 0 && !roster::any_member_awaits_feature_level(roster) {
+        return None;
     }
-    let now = deps.levels.current_level();
     let servers = deps.consensus.servers().into_iter().map(|server| (server.id, server.node)).collect();
-    let view = DatacenterAgents { agents: roster::agent_feature_levels(roster, &deps.identity.datacenter), servers };
-    if let Some(level) = view.next_feature_level(now).filter(|_| leads) {
+    Some(DatacenterAgents { agents: roster::agent_feature_levels(roster, &deps.identity.datacenter), servers })
+}
+
+/// Raises the datacenter's level if all agents support a requested one. Returns false if that write failed.
+pub(super) async fn raise_feature_level(deps: &Deps, leader: &Leader, roster: &Roster) -> bool {
+    let agents = agents_if_level_is_requested(deps, roster);
+    if let Some(level) = agents.and_then(|agents| agents.next_feature_level(deps.levels.current_level())) {
         tracing::info!(
             level,
             "all agents run lictor {} or later, so the features of that version are now enabled in this \
              datacenter",
             first_release_with_level(level)
         );
-        if let Err(error) = propose::raise_feature_level(&deps.consensus, &deps.store, &deps.metrics, level).await {
+        if let Err(error) = leader.raise_feature_level(&deps.store, level).await {
             tracing::warn!(
                 %error,
                 "could not enable the features of the new lictor version in this datacenter; retrying"
             );
+            return false;
         }
     }
-    deps.levels.set_agent_levels(view);
+    true
 }
 
 /// Logs one warning for each server whose version is too old to be added to the cluster.

@@ -15,6 +15,7 @@ use agent_core::fleet::failover::failover_address;
 use agent_core::fleet::hub::{self, FleetMembership, Hub};
 use agent_core::fleet::keep_alive::TcpFallback;
 use agent_core::fleet::wire::{HandshakeResponse, Hello, SiteInvitationCredential, Welcome};
+use agent_core::state::Command;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_runtime::task::SpawnBoxed;
@@ -30,6 +31,7 @@ use super::connections::build_connection_details;
 use super::inbound::{self, RemoteEnd};
 use super::keep_alive::{HubConnectionRef, MOVE_TO_TCP_REASON};
 use crate::ServerError;
+use crate::leader::Leader;
 use crate::wan::DialFailureView;
 use crate::wan::exchange::{read_message_up_to, split_message, write_message};
 use crate::wan::links::Links;
@@ -103,18 +105,24 @@ fn failed_attempt_error(cause: impl ToString) -> AttemptError {
 
 /// Runs one task for each hub while this server is the leader.
 pub(super) async fn maintain_hub_connections(fleet: &Arc<Fleet>, links: &Arc<Links>) {
+    loop {
+        fleet.leader_scope().run_for_one_term(|leader| connect_to_hubs(fleet, links, leader)).await;
+        fleet.attempts.send_modify(|attempts| attempts.failures.clear());
+    }
+}
+
+async fn connect_to_hubs(fleet: &Arc<Fleet>, links: &Arc<Links>, leader: Leader) {
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
     let mut changed = fleet.deps.store.watch(&[Topic::documents(Collection::Site)]);
     loop {
-        let (leadership, state) = (fleet.deps.consensus.leadership(), fleet.deps.store.snapshot());
         let wanted: BTreeSet<String> =
-            state.hubs().filter(|_| leadership.is_self).map(|(name, _)| name.into()).collect();
-        drop(state);
+            fleet.deps.store.read(|state| state.hubs().map(|(name, _)| name.into()).collect());
         running.extract_if(.., |name, _| !wanted.contains(name)).for_each(|(_, task)| task.abort());
         fleet.attempts.send_modify(|attempts| attempts.failures.retain(|name, _| wanted.contains(name)));
         while tasks.try_join_next().is_some() {}
         for name in wanted {
             let connection = HubConnection {
+                leader: leader.clone(),
                 fleet: Arc::clone(fleet),
                 links: Arc::clone(links),
                 name: name.clone(),
@@ -127,15 +135,12 @@ pub(super) async fn maintain_hub_connections(fleet: &Arc<Fleet>, links: &Arc<Lin
                 tasks.spawn_boxed(connection.run().instrument(info_span!("hub_connection", hub)))
             });
         }
-        tokio::select! {
-            biased;
-            () = &mut changed => {}
-            _ = fleet.deps.consensus.wait_for_leadership_change(&leadership) => {}
-        }
+        (&mut changed).await;
     }
 }
 
 struct HubConnection {
+    leader: Leader,
     fleet: Arc<Fleet>,
     links: Arc<Links>,
     name: String,
@@ -362,7 +367,7 @@ impl HubConnection {
             }
         };
         if let Some(op) = fleet.deps.store.read(|state| hub::update_hub_op(state, name, learn)) {
-            let written = fleet.server().update_documents(vec![op]).await;
+            let written = self.leader.update(Command::Documents(vec![op])).await;
             written.map_err(|error| {
                 failed_attempt_error(format!("could not store the hub's CA and addresses: {error}"))
             })?;

@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use super::Fleet;
 use super::changed_sites::ChangedSites;
+use crate::leader::Leader;
 
 /// The minimum time between two Raft writes that add the sites' rejections and reverts to the history.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,13 +86,8 @@ impl Fleet {
     }
 
     /// Records reported failures while this server is the leader.
-    pub(super) async fn record_reported_failures(&self) {
+    pub(super) async fn record_reported_failures(&self, leader: Leader) {
         loop {
-            let leadership = self.deps.consensus.leadership();
-            if !leadership.is_self {
-                self.deps.consensus.wait_for_leadership_change(&leadership).await;
-                continue;
-            }
             let batch = self.reported_failures.next_batch();
             if batch.is_empty() {
                 self.reported_failures.added.notified().await;
@@ -102,7 +98,7 @@ impl Fleet {
             });
             // If the write fails, the batch stays pending and is retried. The error is not logged, because other tasks
             // report why the hub cannot write.
-            if ops.is_empty() || matches!(self.server().write_documents(ops).await, Ok(true)) {
+            if ops.is_empty() || matches!(leader.write_documents(ops).await, Ok(true)) {
                 self.reported_failures.mark_recorded(&batch);
             }
             sleep(WRITE_INTERVAL).await;
@@ -112,18 +108,19 @@ impl Fleet {
     /// Adds a history event for each site that fails after a rollout is complete. Does so only while this server is the
     /// leader.
     pub(super) async fn record_post_rollout_failures(&self) {
+        let mut recorded = RecordedLateFailures::default();
+        loop {
+            self.leader_scope().run_for_one_term(|leader| self.record_late_failures(leader, &mut recorded)).await;
+        }
+    }
+
+    async fn record_late_failures(&self, leader: Leader, recorded: &mut RecordedLateFailures) {
         let mut records =
             self.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
-        let (mut sites, mut recorded) = (self.site_changes(), RecordedLateFailures::default());
-        let mut changed = self.changed_sites();
+        let (mut sites, mut changed) = (self.site_changes(), self.changed_sites());
         loop {
-            let leadership = self.deps.consensus.leadership();
-            if !leadership.is_self {
-                self.deps.consensus.wait_for_leadership_change(&leadership).await;
-                continue;
-            }
             sites.mark_unchanged();
-            let may_have_more = self.record_late_failures_batch(&mut recorded, &mut changed).await;
+            let may_have_more = self.record_late_failures_batch(&leader, recorded, &mut changed).await;
             if may_have_more {
                 changed.mark_all_changed();
             }
@@ -131,7 +128,6 @@ impl Fleet {
             if !may_have_more {
                 tokio::select! {
                     biased;
-                    _ = self.deps.consensus.wait_for_leadership_change(&leadership) => {}
                     () = &mut records => {}
                     Ok(()) = sites.changed() => {}
                 }
@@ -143,6 +139,7 @@ impl Fleet {
     /// remain, which is the case if the batch was full or the write failed.
     async fn record_late_failures_batch(
         &self,
+        leader: &Leader,
         recorded: &mut RecordedLateFailures,
         changed: &mut ChangedSites,
     ) -> bool {
@@ -176,7 +173,7 @@ impl Fleet {
                 &origin,
             )
         });
-        let is_written = ops.is_empty() || matches!(self.server().write_documents(ops).await, Ok(true));
+        let is_written = ops.is_empty() || matches!(leader.write_documents(ops).await, Ok(true));
         let is_full = names.len() == SITES_PER_WRITE_MAX;
         if is_written {
             recorded.sites.extend(names);

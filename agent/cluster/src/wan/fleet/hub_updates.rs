@@ -179,7 +179,8 @@ impl Fleet {
         let Some(op) = self.deps.store.read(|state| hub::update_hub_op(state, name, change_unless_left)) else {
             return Ok(false);
         };
-        self.server().update_documents(vec![op]).await.map_err(io::Error::other)?;
+        let leader = self.leader_scope().current().ok_or_else(|| io::Error::other(agent_raft::WriteError::NoLeader))?;
+        leader.update(agent_core::state::Command::Documents(vec![op])).await.map_err(io::Error::other)?;
         Ok(true)
     }
 }

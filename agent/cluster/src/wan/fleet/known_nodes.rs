@@ -10,6 +10,7 @@ use agent_core::watch::Topic;
 use tokio::time::sleep;
 
 use super::Fleet;
+use crate::leader::Leader;
 
 /// How often the leader checks for nodes that have been gone long enough to be removed from the site's known nodes.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
@@ -19,19 +20,19 @@ const WRITE_BATCH_DELAY: Duration = Duration::from_millis(200);
 
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Keeps the site's stored list of known nodes current while this server is the leader. This task runs on every server.
-pub(super) async fn maintain_known_nodes(fleet: &Fleet) {
-    let (store, consensus) = (&fleet.deps.store, &fleet.deps.consensus);
+/// Keeps the site's stored list of known nodes current.
+pub(super) async fn maintain_known_nodes(fleet: &Fleet, leader: Leader) {
+    let store = &fleet.deps.store;
     loop {
         // This task may write only once the feature level `ROLLOUTS_LEVEL` is reached. The level is stored as a
         // setting, so watch the settings too.
         let records = store.watch(&[Collection::Site, Collection::Setting].map(Topic::documents));
-        let (nodes, leadership) = (store.watch(&[Topic::Nodes]), consensus.leadership());
-        let may_write = leadership.is_self && fleet.deps.levels.has_reached(ROLLOUTS_LEVEL);
+        let nodes = store.watch(&[Topic::Nodes]);
+        let may_write = fleet.deps.levels.has_reached(ROLLOUTS_LEVEL);
         let now_ms = fleet.env.clock.wall_ms();
         let ops = if may_write { store.read(|state| ops_to_update_known_nodes(state, now_ms)) } else { Vec::new() };
         if !ops.is_empty() {
-            if let Err(error) = fleet.server().write_documents(ops).await {
+            if let Err(error) = leader.write_documents(ops).await {
                 tracing::warn!(%error, "could not store the list of this site's nodes; retrying");
                 sleep(WRITE_RETRY_DELAY).await;
             }
@@ -40,8 +41,7 @@ pub(super) async fn maintain_known_nodes(fleet: &Fleet) {
         let is_site_leader = may_write && store.read(|state| state.hubs().next().is_some());
         tokio::select! {
             biased;
-            _ = consensus.wait_for_leadership_change(&leadership) => {}
-            () = records, if leadership.is_self => {}
+            () = records => {}
             () = nodes, if is_site_leader => sleep(WRITE_BATCH_DELAY).await,
             () = sleep(EXPIRY_CHECK_INTERVAL), if is_site_leader => {}
         }

@@ -97,6 +97,7 @@ use tokio::sync::{Notify, watch};
 use super::{ServerIdentity, Wan};
 use crate::Server;
 use crate::acl::AccessControl;
+use crate::leader::LeaderScope;
 use crate::leader::levels::FeatureLevels;
 
 pub use reporting::supports_node_statuses;
@@ -248,6 +249,10 @@ impl Fleet {
             state.hubs().filter(|(_, hub)| hub.stage == FleetMembership::Joined).map(|(name, _)| name.to_owned());
         let configured = self.configured_invitations().map(|invitation| invitation.datacenter);
         joined.chain(configured.filter(|name| state.hub(name).is_none())).collect()
+    }
+
+    fn leader_scope(&self) -> LeaderScope {
+        LeaderScope::new(&self.deps.consensus, &self.deps.levels, &self.deps.metrics)
     }
 
     pub(super) fn server(&self) -> Server<'_> {

@@ -76,6 +76,14 @@ impl Destination<'_> {
         }
         let mut query = request.query.clone();
         query.retain(|(name, _)| name != "token");
+        // The other datacenter trusts the permissions that it gets, so they must be as new as the request requires.
+        let may_be_stale = request.method == hyper::Method::GET && request.has_parameter("stale");
+        if self.fleet.deps.access.settings.enabled
+            && !may_be_stale
+            && let Err(error) = self.fleet.server().barrier().await
+        {
+            return Ok(ApiError::from(error).response());
+        }
         let mut caller = self.resolve_caller(request.authorizer.token()).await;
         loop {
             let Ok((sent, expires_ms)) = caller.clone() else {

@@ -8,6 +8,7 @@ use agent_core::state::State;
 use tokio::time::sleep;
 
 use super::Fleet;
+use crate::leader::Leader;
 
 const SITE_STATUS_SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
@@ -34,14 +35,15 @@ impl Fleet {
     pub(super) async fn run_hub_maintenance(&self) {
         self.wait_until_datacenter_is_hub().await;
         tokio::join!(
-            self.store_site_statuses_periodically(),
+            self.leader_scope().run(|leader| self.store_site_statuses_periodically(leader)),
             self.disconnect_sites_when_isolated(),
             self.signal_window_transitions(),
-            self.record_reported_failures(),
+            self.leader_scope().run(|leader| self.record_reported_failures(leader)),
             self.record_post_rollout_failures(),
             self.expire_values(),
             self.forward_values(),
-            self.evict_and_save_reports()
+            self.evict_reports(),
+            self.leader_scope().run(|leader| self.save_reports_when_due(leader))
         );
     }
 
@@ -53,12 +55,9 @@ impl Fleet {
         self.deps.consensus.time_without_leader_contact().is_some_and(|silence| silence >= LEADER_CONTACT_TIMEOUT)
     }
 
-    async fn store_site_statuses_periodically(&self) {
+    async fn store_site_statuses_periodically(&self, leader: Leader) {
         loop {
             sleep(SITE_STATUS_SAVE_INTERVAL).await;
-            if !self.deps.consensus.leadership().is_self {
-                continue;
-            }
             for batch in self.all_site_records().chunks(SITE_RECORDS_PER_RAFT_ENTRY_MAX) {
                 let changes = batch.iter().filter_map(|(name, site)| {
                     let observed = match self.connections.newest_connection_details(name) {
@@ -71,7 +70,7 @@ impl Fleet {
                 });
                 let ops: Vec<_> = changes.collect();
                 if !ops.is_empty()
-                    && let Err(error) = self.server().write_documents(ops).await
+                    && let Err(error) = leader.write_documents(ops).await
                 {
                     tracing::warn!(%error, "could not store the status of the sites; retrying in 10 minutes");
                     break;

@@ -27,6 +27,7 @@ use super::changed_sites::SitesToVisit;
 use super::connections::SiteChangeSubscription;
 use super::siblings::send_sibling_request;
 use super::sorted_lookup::SortedCursor;
+use crate::leader::Leader;
 use crate::wan::exchange::{SiblingRequest, read_exactly, read_message_up_to, split_message, write_message};
 use crate::wan::links::ServerName;
 
@@ -390,32 +391,40 @@ impl Fleet {
         }
     }
 
-    /// Evicts the reports of removed and replaced devices from memory. The leader also saves changed reports to Raft
-    /// when they are due.
-    pub(super) async fn evict_and_save_reports(&self) {
-        let mut changes = self.site_changes();
+    /// Evicts the reports of removed and replaced devices from memory.
+    pub(super) async fn evict_reports(&self) {
+        let (mut changes, mut changed) = (self.site_changes(), self.changed_sites());
         let mut records = self.deps.store.watch(&[Topic::documents(Collection::Site)]);
-        let (mut changed, mut due) = (self.changed_sites(), ReportSaveDeadlines::new());
-        let mut previous_leadership = self.deps.consensus.leadership();
         loop {
             sleep(REPORT_SCAN_INTERVAL).await;
             changes.mark_unchanged();
-            let leadership = self.deps.consensus.leadership();
-            if std::mem::replace(&mut previous_leadership, leadership.clone()) != leadership {
-                changed.mark_all_changed();
+            self.evict_obsolete_reports(&self.deps.store.read(|state| changed.take_changes(state)));
+            tokio::select! {
+                biased;
+                _ = changes.changed() => {}
+                () = &mut records => {}
             }
+        }
+    }
+
+    /// Saves changed reports to Raft when they are due.
+    pub(super) async fn save_reports_when_due(&self, leader: Leader) {
+        let mut changes = self.site_changes();
+        let mut records = self.deps.store.watch(&[Topic::documents(Collection::Site)]);
+        let (mut changed, mut due) = (self.changed_sites(), ReportSaveDeadlines::new());
+        loop {
+            sleep(REPORT_SCAN_INTERVAL).await;
+            changes.mark_unchanged();
             let now_ms = self.env.clock.wall_ms();
             due.extract_if(.., |_, due_ms| *due_ms <= now_ms).for_each(|(name, _)| changed.mark_changed(&name));
             let visit = self.deps.store.read(|state| changed.take_changes(state));
-            self.evict_obsolete_reports(&visit);
             if matches!(visit, SitesToVisit::All) {
                 due.clear();
             }
-            let ops =
-                if leadership.is_self { self.ops_to_save_due_reports(&visit, &mut due, false) } else { Vec::new() };
+            let ops = self.ops_to_save_due_reports(&visit, &mut due, false);
             let mut delay = due.values().min().map(|due_ms| Duration::from_millis(due_ms.saturating_sub(now_ms)));
             for batch in split_into_batches(ops) {
-                if let Err(error) = self.server().write_documents(batch).await {
+                if let Err(error) = leader.write_documents(batch).await {
                     tracing::warn!(%error, "could not store the reports of the sites; retrying");
                     changed.mark_all_changed();
                     delay = Some(REPORT_SCAN_INTERVAL);
@@ -426,7 +435,6 @@ impl Fleet {
                 biased;
                 _ = changes.changed() => {}
                 () = &mut records => {}
-                _ = self.deps.consensus.wait_for_leadership_change(&leadership) => {}
                 () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             }
         }
@@ -436,12 +444,10 @@ impl Fleet {
     /// writes every changed report to Raft immediately.
     pub async fn save_reports(&self) {
         self.connections.all_local_routes().iter().for_each(|(name, route)| self.count_traffic(name, &route.uplink));
-        if !self.deps.consensus.leadership().is_self {
-            return;
-        }
+        let Some(leader) = self.leader_scope().current() else { return };
         let ops = self.ops_to_save_due_reports(&SitesToVisit::All, &mut ReportSaveDeadlines::new(), true);
         for batch in split_into_batches(ops) {
-            if let Err(error) = self.server().write_documents(batch).await {
+            if let Err(error) = leader.write_documents(batch).await {
                 return tracing::warn!(%error, "could not store the reports of the sites before shutting down");
             }
         }

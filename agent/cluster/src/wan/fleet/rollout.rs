@@ -15,6 +15,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use tracing::{Instrument, info_span};
 
 use super::Fleet;
+use crate::leader::Leader;
 
 /// The minimum pause after a controller step that writes nothing. Each step examines every site, so the pause lets one
 /// step handle many changes.
@@ -36,18 +37,11 @@ pub(super) async fn run(fleet: &Arc<Fleet>) {
         (&mut changed).await;
     }
     drop(changed);
-    loop {
-        let leadership = fleet.deps.consensus.leadership();
-        tokio::select! {
-            biased;
-            _ = fleet.deps.consensus.wait_for_leadership_change(&leadership) => {}
-            () = drive_rollouts(fleet), if leadership.is_self => {}
-        }
-    }
+    fleet.leader_scope().run(|leader| drive_rollouts(fleet, leader)).await;
 }
 
 /// Runs the rollout controller on the leader. Canceling the future is safe, because every write is a check-and-set.
-async fn drive_rollouts(fleet: &Arc<Fleet>) {
+async fn drive_rollouts(fleet: &Arc<Fleet>, leader: Leader) {
     let mut records =
         fleet.deps.store.watch(&[Topic::documents(Collection::Rollout), Topic::documents(Collection::Site)]);
     let (mut sites, mut controller, mut probes) =
@@ -68,7 +62,9 @@ async fn drive_rollouts(fleet: &Arc<Fleet>) {
         }
         probes.queued.extend(step.probes);
         if !step.ops.is_empty() {
-            store_progress(fleet, &before, step.ops).instrument(info_span!("rollout", rollout = before.id)).await;
+            store_progress(fleet, &leader, &before, step.ops)
+                .instrument(info_span!("rollout", rollout = before.id))
+                .await;
             continue;
         }
         tokio::select! {
@@ -89,8 +85,8 @@ async fn drive_rollouts(fleet: &Arc<Fleet>) {
 
 /// Writes the document operations from one step of the rollout controller to Raft. After a failure, waits for
 /// `WRITE_RETRY_DELAY`.
-async fn store_progress(fleet: &Fleet, before: &Rollout, ops: Vec<DocumentOp>) {
-    match fleet.server().write_documents(fleet.with_history_events(ops)).await {
+async fn store_progress(fleet: &Fleet, leader: &Leader, before: &Rollout, ops: Vec<DocumentOp>) {
+    match leader.write_documents(fleet.with_history_events(ops)).await {
         Ok(true) => log_change(before, &fleet.deps.store.read(State::rollout_head).unwrap_or_default().rollout),
         Ok(false) => {}
         Err(error) => {

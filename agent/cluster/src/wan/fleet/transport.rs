@@ -28,7 +28,7 @@ impl SiteConnections for Fleet {
                 self.confirm_bundles(&links.deps.gossip),
                 self.run_hub_maintenance(),
                 self.track_server_addresses(&links),
-                known_nodes::maintain_known_nodes(&self),
+                self.leader_scope().run(|leader| known_nodes::maintain_known_nodes(&self, leader)),
                 rollout::run(&self)
             );
         })

@@ -168,6 +168,14 @@ fn dead_voters_are_removed_only_if_a_majority_remains() {
         let pool: Vec<GossipServer> =
             (1..=voters).map(|number| gossip_server(number, if is_dead(number) { Failed } else { Alive })).collect();
         let peers: Vec<Peer> = (1..=voters).map(|number| peer(number, true)).collect();
+        assert_eq!(
+            evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &peers),
+            None,
+            "all respond in Raft"
+        );
+        let peers: Vec<Peer> = (1..=voters)
+            .map(|number| Peer { silence: (!is_dead(number)).then_some(Duration::ZERO), ..peer(number, true) })
+            .collect();
         let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &peers);
         assert_eq!(step.is_some(), goes, "{dead} of {voters} are dead");
     }
@@ -176,7 +184,12 @@ fn dead_voters_are_removed_only_if_a_majority_remains() {
 #[test]
 fn a_dead_non_voter_is_removed_regardless_of_quorum() {
     let pool = [gossip_server(1, GossipPresence::Alive), gossip_server(2, GossipPresence::Failed)];
-    let step = evaluate_as_leader(&mut Autopilot::default(), instant_at(0), &pool, &[peer(1, true), peer(2, false)]);
+    let step = evaluate_as_leader(
+        &mut Autopilot::default(),
+        instant_at(0),
+        &pool,
+        &[peer(1, true), Peer { silence: None, ..peer(2, false) }],
+    );
     assert_eq!(step, Some(MembershipChange::Remove(server_id(2))));
 }
 

@@ -7,6 +7,7 @@
 //! The `queries` module reads the tables. The `register` and `deregister` modules write the tables through the
 //! `indexes` module. This file contains the iteration and change tracking that all those modules share.
 
+mod conditional;
 mod coordinates;
 mod deregister;
 mod indexes;
@@ -23,6 +24,7 @@ mod wan_address;
 
 use std::sync::Arc;
 
+pub use conditional::ConditionalWrite;
 pub use indexes::ServiceTags;
 pub use listeners::{NamedPort, ServiceListeners};
 pub use listing::{CatalogListing, DistanceOrder};

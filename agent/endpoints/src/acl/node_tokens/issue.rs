@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_cluster::ServerError;
+use agent_cluster::leader::Leader;
 use agent_core::acl::DefaultPolicy;
 use agent_core::acl::node_token::{self, HubGrants, NodeTokenRequest, NodeTokens, Planner};
 use agent_core::backoff::Backoff;
 use agent_core::level::SAFE_ROLLOUTS_LEVEL;
-use agent_core::state::State;
 use agent_core::state::tables::DocumentOp;
+use agent_core::state::{Command, State};
 use agent_raft::ReadError;
 use tokio::time::{sleep, timeout};
 
@@ -127,29 +128,26 @@ pub async fn keep_issued_tokens_updated(api: Arc<ServerApi>) {
     if !api.access.settings.enabled {
         return;
     }
+    api.leader_scope().run(|leader| update_tokens_on_change(&api, leader)).await;
+}
+
+async fn update_tokens_on_change(api: &ServerApi, leader: Leader) {
     let mut backoff = TOKEN_UPDATE_BACKOFF;
     loop {
-        let (leadership, changed) = (api.consensus.leadership(), api.store.watch(&node_token::reconciliation_topics()));
-        if leadership.is_self {
-            if let Err(error) = update_all_node_tokens(&api).await {
-                tracing::debug!(%error, "could not update the node tokens; retrying");
-                sleep(backoff.next_delay()).await;
-                continue;
-            }
-            backoff.reset();
-            sleep(backoff.delay()).await;
+        let changed = api.store.watch(&node_token::reconciliation_topics());
+        if let Err(error) = update_all_node_tokens(api, &leader).await {
+            tracing::debug!(%error, "could not update the node tokens; retrying");
+            sleep(backoff.next_delay()).await;
+            continue;
         }
-        tokio::select! {
-            biased;
-            _ = api.consensus.wait_for_leadership_change(&leadership) => {}
-            () = changed, if leadership.is_self => {}
-        }
+        backoff.reset();
+        sleep(backoff.delay()).await;
+        changed.await;
     }
 }
 
 /// Updates the tokens of each node. A failure for one node does not hold up the others.
-async fn update_all_node_tokens(api: &ServerApi) -> Result<(), ServerError> {
-    api.server().barrier().await?;
+async fn update_all_node_tokens(api: &ServerApi, leader: &Leader) -> Result<(), ServerError> {
     let mut result = Ok(());
     for node in node_token::nodes_with_tokens(&api.store.snapshot()) {
         let ops = plan_token_ops(api, &api.store.snapshot(), |planner| planner.plan_reconciliation(&node)).await;
@@ -157,7 +155,7 @@ async fn update_all_node_tokens(api: &ServerApi) -> Result<(), ServerError> {
             tokio::task::coop::consume_budget().await;
             continue;
         }
-        match api.server().update_documents(ops).await {
+        match leader.update(Command::Documents(ops)).await {
             Ok(()) => {}
             Err(error @ (ServerError::Conflict | ServerError::Refused(_))) => result = Err(error),
             Err(error) => return Err(error),

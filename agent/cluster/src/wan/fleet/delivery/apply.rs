@@ -24,13 +24,14 @@ use agent_core::fleet::window::prefetch;
 use agent_core::level::ROLLOUTS_LEVEL;
 use agent_core::state::document::OPS_MAX;
 use agent_core::state::tables::Collection;
-use agent_core::state::{Command, Refusal, Reply, State};
+use agent_core::state::{Command, Refusal, State};
 use agent_core::watch::Topic;
 use tokio::time::sleep;
 
 use super::receive::BundleOffer;
 use super::run_cpu_work;
 use crate::ServerError;
+use crate::leader::Leader;
 use crate::leader::levels::OutdatedAgents;
 use crate::wan::fleet::Fleet;
 
@@ -70,17 +71,12 @@ impl Fleet {
     /// Applies the desired state whenever this server is the leader.
     pub async fn apply_desired_state(self: Arc<Self>) {
         loop {
-            let leadership = self.deps.consensus.leadership();
-            tokio::select! {
-                biased;
-                _ = self.deps.consensus.wait_for_leadership_change(&leadership) => {}
-                never = self.run_desired_state_loop(), if leadership.is_self => match never {},
-            }
+            self.leader_scope().run_for_one_term(|leader| self.run_desired_state_loop(leader)).await;
             self.set_rejected_revision(None);
         }
     }
 
-    async fn run_desired_state_loop(&self) -> Infallible {
+    async fn run_desired_state_loop(&self, leader: Leader) -> Infallible {
         let (mut offers, mut settings) = (self.delivery.offer.subscribe(), self.delivery.limits.subscribe());
         let (mut backoff, mut is_rejected) = (APPLY_BACKOFF, false);
         loop {
@@ -93,7 +89,7 @@ impl Fleet {
             }
             let (offer, limits) = (offers.borrow_and_update().clone(), settings.borrow_and_update().clone());
             let result = match limits {
-                Some(limits) => Box::pin(self.reconcile_desired_state(offer, &limits, &mut is_rejected)).await,
+                Some(limits) => Box::pin(self.reconcile_desired_state(&leader, offer, &limits, &mut is_rejected)).await,
                 None => Ok(()),
             };
             if let Err(error) = &result {
@@ -119,6 +115,7 @@ impl Fleet {
     /// change.
     async fn reconcile_desired_state(
         &self,
+        leader: &Leader,
         offer: Option<Arc<BundleOffer>>,
         limits: &Arc<SiteLimits>,
         is_rejected: &mut bool,
@@ -133,31 +130,31 @@ impl Fleet {
         if offer.is_none() && !self.deps.store.read(has_data) {
             return Ok(());
         }
-        self.server().barrier().await?;
+        leader.barrier().await?;
         if let Some(release) = self.deps.store.read(plan::command_to_delete_bundle_records) {
-            self.write_as_leader(release).await?;
+            leader.update(release).await?;
             tracing::info!("stopped the definitions from a hub that this site has left");
         }
         if self.deps.store.read(transfer::has_blobs_of_former_hub) {
-            self.delete_unreferenced_blobs(&Bundle::default(), &[]).await?;
+            self.delete_unreferenced_blobs(leader, &Bundle::default(), &[]).await?;
         }
         if let Some(offer) = offer.filter(|_| !*is_rejected) {
             let revision = offer.bundle.revision;
             self.delivery.rejected.send_if_modified(|last| last.take_if(|last| last.revision != revision).is_some());
-            if self.is_bundle_blocked_by_revert(&offer).await? {
-                return self.revert_local_changes(limits).await;
+            if self.is_bundle_blocked_by_revert(leader, &offer).await? {
+                return self.revert_local_changes(leader, limits).await;
             }
-            match self.apply_offered_bundle(&offer, limits).await {
+            match self.apply_offered_bundle(leader, &offer, limits).await {
                 Ok(()) => {
                     self.set_rejected_revision(None);
-                    self.prefetch(&offer).await?;
+                    self.prefetch(leader, &offer).await?;
                 }
                 Err(ApplyError::Superseded) => {}
                 Err(ApplyError::Rejected(reason)) => {
                     *is_rejected = true;
                     let error = reason.replace(char::is_control, " ").chars().take(REASON_CHARS_MAX).collect();
                     self.set_rejected_revision(Some(RejectedRevision { revision, error }));
-                    return self.revert_local_changes(limits).await;
+                    return self.revert_local_changes(leader, limits).await;
                 }
                 Err(ApplyError::Outdated(agents)) => {
                     self.set_rejected_revision(Some(RejectedRevision { revision, error: agents.to_string() }));
@@ -167,7 +164,7 @@ impl Fleet {
             }
             return Ok(());
         }
-        self.revert_local_changes(limits).await
+        self.revert_local_changes(leader, limits).await
     }
 
     /// Returns whether the site refuses to apply the offered bundle, because it has tried that bundle before and
@@ -175,11 +172,11 @@ impl Fleet {
     ///
     /// May also write to the replicated state: the record of the site's last revert has an `is_withdrawn` flag, which
     /// says that the hub no longer offers the reverted bundle. This method updates that flag to match `offer`.
-    async fn is_bundle_blocked_by_revert(&self, offer: &BundleOffer) -> Result<bool, ApplyError> {
+    async fn is_bundle_blocked_by_revert(&self, leader: &Leader, offer: &BundleOffer) -> Result<bool, ApplyError> {
         if let Some(command) =
             self.deps.store.read(|state| command_to_update_withdrawn_flag(state, offer.as_offered_bundle()))
         {
-            self.write_as_leader(command).await?;
+            leader.update(command).await?;
         }
         Ok(self
             .deps
@@ -202,23 +199,28 @@ impl Fleet {
 
     /// Transfers, validates and applies an offered bundle. The bundle is validated before its large blobs cross the
     /// uplink.
-    async fn apply_offered_bundle(&self, offer: &Arc<BundleOffer>, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
+    async fn apply_offered_bundle(
+        &self,
+        leader: &Leader,
+        offer: &Arc<BundleOffer>,
+        limits: &Arc<SiteLimits>,
+    ) -> Result<(), ApplyError> {
         let bundle = &offer.bundle;
         check_bundle(&bundle.items).map_err(|error| ApplyError::Rejected(error.to_string()))?;
         if !self.deps.levels.has_reached(ROLLOUTS_LEVEL) {
             self.deps.levels.try_reach_level(ROLLOUTS_LEVEL).await?;
         }
-        self.delete_unreferenced_blobs(bundle, &offer.terms.prefetch).await?;
+        self.delete_unreferenced_blobs(leader, bundle, &offer.terms.prefetch).await?;
         let validated = bundle.items.iter().filter(|((kind, _), _)| validation_needs_content(*kind));
         let first = validated.map(|(_, content)| *content);
         let inline = bundle.items.values().filter(|content| offer.inline.contains_key(&content.digest)).copied();
-        self.store_blobs(offer, inline.collect(), true).await?;
-        self.store_blobs(offer, first.collect(), false).await?;
+        self.store_blobs(leader, offer, inline.collect(), true).await?;
+        self.store_blobs(leader, offer, first.collect(), false).await?;
         let (state, checked, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
         run_cpu_work(estimate_bytes_to_read(bundle), move || site.check(&state, &checked.bundle))
             .await
             .map_err(|error| ApplyError::Rejected(error.to_string()))?;
-        self.store_blobs(offer, bundle.items.values().copied().collect(), false).await?;
+        self.store_blobs(leader, offer, bundle.items.values().copied().collect(), false).await?;
         let trusts_open_connection = self.must_confirm_over_existing_connection(offer).await?;
 
         let (state, planned, site) = (self.deps.store.snapshot(), Arc::clone(offer), Arc::clone(limits));
@@ -240,7 +242,7 @@ impl Fleet {
         if !self.is_current_offer(offer) {
             return Err(ApplyError::Superseded);
         }
-        self.write_as_leader(command).await.map_err(|error| match error {
+        leader.update(command).await.map_err(|error| match error.into() {
             ApplyError::Server(ServerError::Refused(Refusal::Other(reason))) => ApplyError::Rejected(reason),
             other => other,
         })?;
@@ -252,11 +254,11 @@ impl Fleet {
     }
 
     /// Downloads and stores the content that the hub has announced, ahead of the site's next maintenance window.
-    async fn prefetch(&self, offer: &Arc<BundleOffer>) -> Result<(), ApplyError> {
+    async fn prefetch(&self, leader: &Leader, offer: &Arc<BundleOffer>) -> Result<(), ApplyError> {
         let mut blobs: BTreeSet<BlobRef> = prefetch::truncate_to_limits(offer.terms.prefetch.iter().copied()).collect();
         self.deps.store.read(|state| blobs.retain(|blob| !state.has_blob(blob)));
         let bytes: u64 = blobs.iter().map(|blob| blob.size).sum();
-        match self.store_blobs(offer, blobs, false).await {
+        match self.store_blobs(leader, offer, blobs, false).await {
             Ok(()) if bytes > 0 => tracing::info!(bytes, "downloaded content ahead of the maintenance window"),
             Ok(()) | Err(ApplyError::Superseded) => {}
             // Only log the error. Returning it would cause a retry, which would download the same rejected content
@@ -280,6 +282,7 @@ impl Fleet {
     /// never canceled, so no such write is still in flight when this method returns.
     async fn store_blobs(
         &self,
+        leader: &Leader,
         offer: &Arc<BundleOffer>,
         blobs: BTreeSet<BlobRef>,
         is_inline: bool,
@@ -300,7 +303,7 @@ impl Fleet {
                 }
             };
             let ops = batch.ops_to_store(&data, self.env.clock.wall_ms()).ok_or_else(digest_mismatch_error)?;
-            self.write_as_leader(Command::Documents(ops)).await?;
+            leader.update(Command::Documents(ops)).await?;
         }
         for blob in blobs {
             let (state, now_ms) = (self.deps.store.snapshot(), self.env.clock.wall_ms());
@@ -310,24 +313,29 @@ impl Fleet {
             let Ok(seal) = run_cpu_work(blob.size, move || blob::verify_and_mark_complete(&state, &blob, now_ms)).await
             else {
                 for ops in self.deps.store.read(|state| blob::ops_to_delete_blob(state, &blob.digest)).chunks(OPS_MAX) {
-                    self.write_as_leader(Command::Documents(ops.to_vec())).await?;
+                    leader.update(Command::Documents(ops.to_vec())).await?;
                 }
                 return Err(digest_mismatch_error());
             };
-            self.write_as_leader(Command::Documents(vec![seal])).await?;
+            leader.update(Command::Documents(vec![seal])).await?;
         }
         Ok(())
     }
 
-    async fn delete_unreferenced_blobs(&self, target: &Bundle, upcoming: &[BlobRef]) -> Result<(), ApplyError> {
+    async fn delete_unreferenced_blobs(
+        &self,
+        leader: &Leader,
+        target: &Bundle,
+        upcoming: &[BlobRef],
+    ) -> Result<(), ApplyError> {
         for ops in self.deps.store.read(|state| transfer::ops_to_delete_unused_blobs(state, target, upcoming)) {
-            self.write_as_leader(Command::Documents(ops)).await?;
+            leader.update(Command::Documents(ops)).await?;
         }
         Ok(())
     }
 
     /// Undoes local changes to the items of the applied bundle. This works without a connection to the hub.
-    async fn revert_local_changes(&self, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
+    async fn revert_local_changes(&self, leader: &Leader, limits: &Arc<SiteLimits>) -> Result<(), ApplyError> {
         let (state, limits) = (self.deps.store.snapshot(), Arc::clone(limits));
         let Some(applied) = state.applied_bundle_record() else { return Ok(()) };
         let bundle = state.applied_bundle();
@@ -337,21 +345,10 @@ impl Fleet {
             plan::command_to_apply_bundle(&state, &applied.hub, &bundle, &limits.permissions).ok()?
         });
         if let Some(command) = planned.await {
-            self.write_as_leader(command).await?;
+            leader.update(command).await?;
             tracing::warn!("reverted local changes to the keys, policies or plugins that the hub manages");
         }
         Ok(())
-    }
-
-    /// Writes a command only if this server is the leader. A former leader must not forward the command, because it may
-    /// be based on an outdated bundle from the hub.
-    pub(super) async fn write_as_leader(&self, command: Command) -> Result<(), ApplyError> {
-        if !self.deps.consensus.leadership().is_self {
-            return Err(ApplyError::Superseded);
-        }
-        let applied = self.server().write(command).await?;
-        self.server().barrier().await?;
-        if applied.reply == Reply::Bool(false) { Err(ServerError::Conflict.into()) } else { Ok(()) }
     }
 }
 

@@ -18,6 +18,7 @@ use super::apply::{ApplyError, estimate_bytes_to_read};
 use super::receive::BundleOffer;
 use super::run_cpu_work;
 use crate::gossip::GossipHandle;
+use crate::leader::Leader;
 use crate::wan::fleet::Fleet;
 
 /// The retry delay after a failed attempt to write a bundle's confirmation or revert.
@@ -38,12 +39,9 @@ impl Fleet {
         // forever.
         let mut current = None;
         loop {
-            let leadership = self.deps.consensus.leadership();
-            tokio::select! {
-                biased;
-                _ = self.deps.consensus.wait_for_leadership_change(&leadership) => {}
-                never = self.run_bundle_confirmation_loop(gossip, &mut current), if leadership.is_self => match never {},
-            }
+            self.leader_scope()
+                .run_for_one_term(|leader| self.run_bundle_confirmation_loop(leader, gossip, &mut current))
+                .await;
         }
     }
 
@@ -59,6 +57,7 @@ impl Fleet {
 
     async fn run_bundle_confirmation_loop(
         &self,
+        leader: Leader,
         gossip: &GossipHandle,
         current: &mut Option<BundleConfirmationMonitor>,
     ) -> Infallible {
@@ -75,7 +74,7 @@ impl Fleet {
                 () = changed => continue,
                 outcome = Box::pin(self.wait_for_confirmation_outcome(gossip, current)) => outcome,
             };
-            if let Err(error) = Box::pin(self.record_confirmation_outcome(current.index, outcome)).await {
+            if let Err(error) = Box::pin(self.record_confirmation_outcome(&leader, current.index, outcome)).await {
                 tracing::warn!(%error, "could not confirm or revert the desired state; retrying in {WRITE_RETRY_INTERVAL:?}");
                 sleep(WRITE_RETRY_INTERVAL).await;
             }
@@ -125,7 +124,12 @@ impl Fleet {
 
     /// Writes the `outcome` of monitoring the applied bundle, such as a confirmation or a revert. Does nothing if the
     /// bundle or its confirmation record has changed since `index`.
-    async fn record_confirmation_outcome(&self, index: Index, outcome: ConfirmationOutcome) -> Result<(), ApplyError> {
+    async fn record_confirmation_outcome(
+        &self,
+        leader: &Leader,
+        index: Index,
+        outcome: ConfirmationOutcome,
+    ) -> Result<(), ApplyError> {
         let limits = self.delivery.limits.borrow().clone().ok_or(ApplyError::Superseded)?;
         let state = self.deps.store.snapshot();
         if state.bundle_confirmation_index() != index {
@@ -140,7 +144,7 @@ impl Fleet {
             ),
         };
         let (Some(command), result) = run_cpu_work(bytes, planning).await else { return Ok(()) };
-        let written = self.write_as_leader(command).await;
+        let written = leader.update(command).await;
         // Notify the `reverts` subscribers even if the write returned an error, because the write may still have taken
         // effect.
         if matches!(result, Ok(ConfirmationOutcome::RevertRequired { .. })) {
