@@ -184,6 +184,9 @@ clusters COUNT="1000" FIRST="0": (_seeds "cluster::invariants_hold_under_random_
 # Simulate a datacenter of complete agents: COUNT seeds starting at FIRST.
 worlds COUNT="1000" FIRST="0": (_seeds "agents::invariants_hold_under_random_faults" COUNT FIRST)
 
+# Simulate sessions, locks, tokens and checks through long faults: COUNT seeds starting at FIRST.
+long-faults COUNT="500" FIRST="0": (_seeds "agents::locks_tokens_and_health_survive_long_faults" COUNT FIRST)
+
 # Compare a client agent's views with direct reads, under faults: COUNT seeds starting at FIRST.
 views COUNT="500" FIRST="0": (_seeds "agents::queries_served_from_cached_views_match_direct_reads" COUNT FIRST)
 
@@ -267,7 +270,7 @@ device-install *OPTIONS: plugins build
 # Update an emulated device with a read-only root from its hub, through power cuts. Needs root; not in CI.
 device-update *OPTIONS: (device-install "--update" OPTIONS)
 
-# Run a real cluster under load for MINUTES, with a fault every 20 seconds. SEED selects the faults. Needs root.
+# Run real clusters through short and long faults for MINUTES. CONTROL=consul tests Consul instead. Needs root.
 faults MINUTES="30" SEED="1" CLIENTS="2":
     cargo build --release --quiet
     cargo build --release --quiet -p real --bin faults

@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import threading
 import time
@@ -158,3 +159,12 @@ class Cluster:
         leader = until("a leader", lambda: self.api("GET", "status/leader"))
         self.servers[leader.split(":")[0]].kill()
         until("another leader", lambda: self.api("GET", "status/leader") not in ("", leader))
+
+    def pause_leader(self, seconds: float) -> None:
+        """Stops the Raft leader's process for a time, and waits until it votes again."""
+        leader = until("a leader", lambda: self.api("GET", "status/leader"))
+        process = self.servers[leader.split(":")[0]]
+        process.send_signal(signal.SIGSTOP)
+        time.sleep(seconds)
+        process.send_signal(signal.SIGCONT)
+        until("three voters", lambda: sum(one["Voter"] for one in self._raft()) == len(SERVERS))

@@ -54,6 +54,15 @@ def main() -> None:
     until("replication", lambda: sql(replica, "select answer from t") == "42")
     passed("a primary and a replica are elected and registered")
 
+    def primary_state() -> tuple[str, str]:
+        session = cluster.api("GET", "kv/service/db/leader")[0]["Session"]
+        return session, sql(primary, "select pg_is_in_recovery(), pg_postmaster_start_time()")
+
+    before = primary_state()
+    cluster.pause_leader(45)
+    assert primary_state() == before
+    passed("the primary keeps its session and its role through a paused Raft leader")
+
     members[primary].kill()
     os.kill(int(Path(f"pg{primary}/postmaster.pid").read_text().split()[0]), signal.SIGQUIT)
     until("the promotion", lambda: tagged("primary") == [replica])

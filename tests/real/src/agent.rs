@@ -90,7 +90,17 @@ impl Agent {
 
     /// Starts `lictor agent` on a host of a private network, with these environment variables and arguments.
     pub fn start_on_host(host: &Host, variables: &[(&str, String)], arguments: &[String]) -> Agent {
-        let mut command = host.command(&Binary::Lictor.path());
+        Agent::start_binary_on_host(Binary::Lictor, host, variables, arguments)
+    }
+
+    /// Starts the agent of `binary` as [`Agent::start_on_host`] does.
+    pub fn start_binary_on_host(
+        binary: Binary,
+        host: &Host,
+        variables: &[(&str, String)],
+        arguments: &[String],
+    ) -> Agent {
+        let mut command = host.command(&binary.path());
         command.envs(variables.iter().map(|(name, value)| (name, value)));
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         Agent::spawn(command, host.address, &arguments)

@@ -13,6 +13,7 @@ pub mod command_case;
 pub mod devices;
 pub mod guests;
 pub mod http;
+pub mod long_faults;
 pub mod machines;
 pub mod namespaces;
 pub mod nat_datacenters;

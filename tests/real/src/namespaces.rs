@@ -305,14 +305,32 @@ impl FixedSizeDisk {
     /// # Panics
     /// If `mount` fails.
     pub fn mount_with_mib(mib: u32) -> FixedSizeDisk {
+        FixedSizeDisk::mount(Command::new("mount").args(["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"]))
+    }
+
+    /// Mounts an ext4 file system on a loop device, which can hang.
+    pub fn mount_ext4() -> FixedSizeDisk {
+        let image = tempfile::NamedTempFile::new().expect("a temporary file can be made");
+        run(Command::new("mke2fs").args(["-q", "-t", "ext4"]).arg(image.path()).arg("256M"));
+        FixedSizeDisk::mount(Command::new("mount").args(["-o", "loop"]).arg(image.path()))
+    }
+
+    /// Makes all writes to an ext4 disk hang, until the result is dropped or this process ends.
+    pub fn hang(&self) -> HungDisk {
+        run(Command::new("fsfreeze").arg("--freeze").arg(&self.path));
+        let script = r#"trap '' HUP INT TERM; read -r _; fsfreeze --unfreeze "$0""#;
+        let thaw = Command::new("sh").args(["-c", script]).arg(&self.path).stdin(std::process::Stdio::piped()).spawn();
+        HungDisk(thaw.expect("there is a shell"))
+    }
+
+    fn mount(command: &mut Command) -> FixedSizeDisk {
         remove_stale_namespaces_and_disks();
         static NEXT_DISK_NUMBER: AtomicU32 = AtomicU32::new(0);
         let name =
             format!("{NAME_PREFIX}{}-disk{}", std::process::id(), NEXT_DISK_NUMBER.fetch_add(1, Ordering::Relaxed));
         let path = std::env::temp_dir().join(name);
         fs::create_dir(&path).expect("a temporary folder can be made");
-        let size = format!("size={mib}m");
-        run(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(&path));
+        run(command.arg(&path));
         FixedSizeDisk { path }
     }
 
@@ -341,6 +359,15 @@ impl FixedSizeDisk {
 
     fn filler_file_path(&self) -> PathBuf {
         self.path.join("filler")
+    }
+}
+
+/// A shell that lets a disk continue when its input closes. A process that writes to a hung disk cannot be killed.
+pub struct HungDisk(std::process::Child);
+
+impl Drop for HungDisk {
+    fn drop(&mut self) {
+        let _ = self.0.wait();
     }
 }
 

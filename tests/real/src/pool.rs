@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::agent::{AGENT_TIMEOUT, Agent, write_config_file};
+use crate::agent::{AGENT_TIMEOUT, Agent, Binary, write_config_file};
 use crate::http::Response;
 use crate::namespaces::{FixedSizeDisk, Host, Network};
 use crate::tools::faketime_library;
@@ -47,6 +47,10 @@ pub struct PoolOptions<'a> {
     pub disk: Option<(usize, &'a FixedSizeDisk)>,
     /// Whether the agents' wall clocks can be set, see [`Pool::set_clock`].
     pub clocks: bool,
+    /// The disks of the first agents, one for each.
+    pub disks: &'a [FixedSizeDisk],
+    /// The programs of the first agents. The other agents run lictor.
+    pub binaries: &'a [Binary],
 }
 
 /// The configuration file that all agents read.
@@ -57,6 +61,7 @@ const CLOCK_FILE_VARIABLE: &str = "FAKETIME_TIMESTAMP_FILE";
 
 /// An agent's launch settings, reused on every restart.
 struct AgentLaunchSettings {
+    binary: Binary,
     name: String,
     arguments: Vec<String>,
     variables: Vec<(&'static str, String)>,
@@ -130,8 +135,8 @@ impl Pool {
     /// Starts a stopped agent.
     pub fn start_agent(&mut self, place: usize) {
         assert!(self.agents[place].is_none(), "{} runs already", self.members[place].name);
-        let AgentLaunchSettings { arguments, variables, .. } = &self.members[place];
-        self.agents[place] = Some(Agent::start_on_host(self.network.host(place), variables, arguments));
+        let AgentLaunchSettings { binary, arguments, variables, .. } = &self.members[place];
+        self.agents[place] = Some(Agent::start_binary_on_host(*binary, self.network.host(place), variables, arguments));
     }
 
     /// Sets the wall clock of an agent to an offset from the real time: `+1d`, `-30s`, `+0`.
@@ -256,7 +261,7 @@ fn member_launch_settings(plan: &PoolOptions, place: usize, network: &Network, f
     let name = if is_server { format!("s{}", place + 1) } else { format!("c{}", place - plan.servers + 1) };
     let data = match plan.disk {
         Some((full, disk)) if full == place => disk.path().join("data"),
-        Some(_) | None => folder.join(&name),
+        Some(_) | None => plan.disks.get(place).map_or(folder, FixedSizeDisk::path).join(&name),
     };
     let mut arguments =
         vec![format!("-node={name}"), format!("-config-file={}", folder.join(CONFIG_FILE_NAME).display())];
@@ -278,7 +283,8 @@ fn member_launch_settings(plan: &PoolOptions, place: usize, network: &Network, f
             at_once,
         ]);
     }
-    AgentLaunchSettings { name, arguments, variables, past_output: Vec::new() }
+    let binary = plan.binaries.get(place).copied().unwrap_or(Binary::Lictor);
+    AgentLaunchSettings { binary, name, arguments, variables, past_output: Vec::new() }
 }
 
 /// Polls `look` until it returns a value.

@@ -101,8 +101,14 @@ fn doctor_reports_every_injected_problem() {
         template {{ contents = "{{{{ key \"absent\" }}}}" destination = "{files}/waiting" }}
         plugin "probe" {{ path = "{files}/missing.wasm" }}"#
     );
-    let mut pool =
-        Pool::start(&PoolOptions { servers: 3, clients: 0, config: &config, disk: Some((0, &disk)), clocks: true });
+    let mut pool = Pool::start(&PoolOptions {
+        servers: 3,
+        clients: 0,
+        config: &config,
+        disk: Some((0, &disk)),
+        clocks: true,
+        ..PoolOptions::default()
+    });
     let host = pool.host(0).clone();
     let space = rustix::fs::statvfs(disk.path()).unwrap();
     let filler = disk.path().join("filler");

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
 use real::http::{self, get_until};
+use real::long_faults::LockCommand;
 use real::pool::poll_until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -253,4 +254,31 @@ fn losing_the_lock_terminates_a_foreground_process_tree() {
     for pid in pids {
         assert!(has_process_exited(&pid));
     }
+}
+
+#[test]
+fn a_command_whose_agent_hangs_stops_before_its_successor_starts() {
+    let (server, files) = (start_agent(), tempfile::tempdir().unwrap());
+    let mut client =
+        Agent::start_member(files.path(), "client", real::address::unique_address(), &[server.address], &[]);
+    client.wait_for_line("agent running!");
+    get_until(server.address, "/v1/health/node/client", |checks| checks[0]["Status"] == "passing");
+    let start = |agent: &Agent, words: &[&str], name: &str| {
+        LockCommand::start(&mut lock_command(agent.address, words), files.path().join(name))
+    };
+    let (lock, semaphore) = (["lock"], ["-n=2", "semaphore"]);
+    let _holders = [
+        start(&client, &lock, "a.first"),
+        start(&client, &semaphore, "b.first"),
+        start(&server, &semaphore, "c.first"),
+    ]
+    .map(LockCommand::started);
+
+    client.signal(Signal::STOP);
+    // The worst case: the sessions end right after their last renewal.
+    for session in http::get(server.address, "/v1/session/node/client").as_array().unwrap() {
+        request(server.address, "PUT", &format!("/v1/session/destroy/{}", session["ID"].as_str().unwrap()));
+    }
+    let successors = [start(&server, &lock, "a.second"), start(&server, &semaphore, "b.second")];
+    assert_eq!(successors.map(|successor| successor.started().has_overlapped()), [false; 2]);
 }

@@ -58,6 +58,8 @@ struct Inner {
     speed: FlushLatency,
     /// Whether writes are acknowledged before they are flushed. The durability check must detect this injected bug.
     lies: bool,
+    /// Whether flushes neither complete nor fail.
+    hangs: bool,
     outage: Option<Outage>,
     open: Option<Arc<SimDisk>>,
     /// The files in which proxies and DNS cache their last known data, by file name.
@@ -73,6 +75,7 @@ impl SimDisks {
             durable: DiskContents::default(),
             speed: FlushLatency::FAST,
             lies: false,
+            hangs: false,
             outage: None,
             open: None,
             files: BTreeMap::new(),
@@ -97,6 +100,13 @@ impl SimDisks {
     /// Starts or ends an outage. The server notices the change at its next flush or refresh.
     pub fn set_outage(&self, outage: Option<Outage>) {
         self.inner().outage = outage;
+    }
+
+    /// Makes flushes hang without an error, or lets them continue.
+    pub fn set_hanging(&self, hangs: bool) {
+        let mut inner = self.inner();
+        inner.hangs = hangs;
+        inner.open.iter().for_each(|disk| disk.filled.notify_one());
     }
 
     /// Makes the disk acknowledge writes before it flushes them.
@@ -228,7 +238,7 @@ impl SimDisk {
                 }
                 queue.waiting.len()
             };
-            if group == 0 || self.health.fault().is_some() {
+            if group == 0 || self.health.has_write_error() || self.disks.inner().hangs {
                 self.filled.notified().await;
                 continue;
             }
@@ -248,7 +258,7 @@ impl SimDisk {
         if let (Some(outage), None) = (self.refresh_outage_state(), self.health.fault()) {
             self.health.set_fault(Some(format!("the simulated disk is {outage:?}")));
         }
-        self.health.fault().is_none()
+        !self.health.has_write_error()
     }
 
     fn complete_flush(&self, group: usize) {
@@ -316,7 +326,7 @@ impl Disk for SimDisk {
 
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if self.refresh_outage_state().is_none() && self.health.fault().is_some() {
+            if self.refresh_outage_state().is_none() && self.health.has_write_error() {
                 self.health.set_fault(None);
                 self.filled.notify_one();
             }

@@ -1,7 +1,9 @@
 //! Simulations of one datacenter of complete agents: random faults, upgrades and restores. Some tests inject a bug, to
 //! verify that the simulator detects it.
 
-use sim::agents::{InjectedBugs, Plan, access, alerts, mesh, outages, plugin_reports, run, snapshot, upgrade, views};
+use sim::agents::{
+    InjectedBugs, Plan, access, alerts, long_faults, mesh, outages, plugin_reports, run, snapshot, upgrade, views,
+};
 use sim::first_sync::{self, ServiceTokenKind};
 use sim::seeds::{Seeds, expect_simulation_failure};
 use sim::world::Report;
@@ -13,6 +15,11 @@ fn simulate_datacenter(seed: u64, bugs: InjectedBugs) -> Report {
 #[test]
 fn invariants_hold_under_random_faults() {
     Seeds { ci: 12, all: 80 }.assert_all_pass(|seed| simulate_datacenter(seed, InjectedBugs::default()));
+}
+
+#[test]
+fn locks_tokens_and_health_survive_long_faults() {
+    Seeds { ci: 27, all: 500 }.assert_all_pass(long_faults::run);
 }
 
 #[test]

@@ -14,6 +14,7 @@ pub mod clients;
 pub mod clock;
 pub mod final_checks;
 pub mod hosts;
+pub mod long_faults;
 pub mod mesh;
 pub mod nat;
 pub mod net;

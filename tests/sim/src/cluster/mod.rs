@@ -230,7 +230,8 @@ async fn inject_faults(scene: &SharedRunState) {
             wires.heal();
         }
         let id = pick_leader_half_the_time(scene, any());
-        let what = random.below(20);
+        // Lying disks show only if a quorum loses power during writes, and random faults rarely cause that.
+        let what = if scene.plan.bugs.lying_disks && random.chance_per_mille(500) { 5 } else { random.below(20) };
         scene.trace.note(format_args!("chaos {what} {id}"));
         match what {
             0..5 => servers.crash(&id),

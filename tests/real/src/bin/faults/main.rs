@@ -5,12 +5,15 @@
 //! and reports whether an acknowledged write was lost, whether the key histories are linearizable, whether the stream
 //! subscribers have the right keys (`follower.rs`), and each agent's peak memory (`memory.rs`). The exit code is 1 if
 //! an invariant was violated.
+//!
+//! A second cluster meanwhile goes through long faults (`long.rs`). With `CONTROL=consul`, only that part runs, on Consul.
 
 #![expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "processes run in real time")]
 
 mod fault_injector;
 mod follower;
 mod load;
+mod long;
 mod memory;
 mod record;
 
@@ -22,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use fault_injector::FaultInjector;
 use memory::PeakMemoryTracker;
+use real::agent::Binary;
 use real::pool::{Pool, PoolOptions, poll_until};
 use record::WorkloadRecorder;
 
@@ -41,7 +45,15 @@ fn main() -> ExitCode {
     let (minutes, seed, clients) = (number(1, 30), number(2, 1), number(3, 2));
     let clients = usize::try_from(clients).expect("a small number of clients");
     println!("{minutes} minutes, seed {seed}: {SERVERS} servers, {clients} clients, a fault every {FAULT_INTERVAL:?}");
-    let broken = run(Duration::from_secs(60 * minutes), seed, clients);
+    let length = Duration::from_secs(60 * minutes);
+    let broken = match std::env::var("CONTROL").unwrap_or_default().as_str() {
+        "" => thread::scope(|scope| {
+            let long = scope.spawn(|| long::run(Binary::Lictor, length, seed));
+            [run(length, seed, clients), long.join().expect("the cluster recovers from long faults")].concat()
+        }),
+        "consul" => long::run(Binary::Consul, length, seed),
+        other => panic!("CONTROL must be unset or \"consul\", not {other:?}"),
+    };
     for what in &broken {
         println!("BROKEN {what}");
     }
