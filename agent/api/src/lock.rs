@@ -211,7 +211,8 @@ impl Lock {
         Err(Error::Transport("the lock's session expired or was destroyed".to_owned()).into())
     }
 
-    /// Waits until the lock is acquired.
+    /// Waits until the lock is acquired. Once it is waiting, it outlasts an outage of the agent or the servers, unless its
+    /// session ends.
     ///
     /// # Errors
     /// A request failed, or the existing key has another use, a different semaphore limit or an invalid value.
@@ -220,15 +221,23 @@ impl Lock {
             self.kv_put_request(&self.contender_key(), Vec::new(), Condition::Acquire(&self.session)).await?;
         }
         let mut query = self.list_entries_request().watch().wait(BLOCKING_QUERY_WAIT).backoff(|_| ACQUIRE_RETRY_DELAY);
+        let mut is_waiting = false;
         loop {
-            let keys = query.next_response().await?.value;
-            let attempt =
-                if self.limit == 1 { self.try_lock(&keys).await } else { self.try_acquire_semaphore(&keys).await };
-            match attempt? {
-                AcquireOutcome::Acquired => return self.start_holding().await,
-                AcquireOutcome::Contended => {}
-                AcquireOutcome::Delayed => query.retry(),
+            let attempt = match query.next_response().await {
+                Ok(keys) if self.limit == 1 => self.try_lock(&keys.value).await,
+                Ok(keys) => self.try_acquire_semaphore(&keys.value).await,
+                Err(error) => Err(error.into()),
+            };
+            match attempt {
+                Ok(AcquireOutcome::Acquired) => return self.start_holding().await,
+                Ok(AcquireOutcome::Contended) => {}
+                Ok(AcquireOutcome::Delayed) => query.retry(),
+                Err(LockError::Request(error)) if is_waiting && is_outage(&error) && self.renew().await => {
+                    query.retry()
+                }
+                Err(error) => return Err(error),
             }
+            is_waiting = true;
         }
     }
 
@@ -310,6 +319,10 @@ impl Lock {
         let mut holders = self.decode_semaphore_holders(keys)?;
         if holders.limit != 0 && holders.limit != self.limit {
             return Err(LockError::LimitConflict { stored: holders.limit, requested: self.limit });
+        }
+        // An earlier attempt may have succeeded without a response.
+        if self.is_held_by_this_session(keys) {
+            return Ok(AcquireOutcome::Acquired);
         }
         let mut is_delayed = false;
         for session in holders.without_session(keys) {
@@ -399,6 +412,10 @@ impl Lock {
     fn list_entries_request(&self) -> Request<Vec<KvEntry>> {
         self.client.kv().list(&format!("{}/", self.prefix)).consistent()
     }
+}
+
+fn is_outage(error: &Error) -> bool {
+    matches!(error, Error::Connect(_) | Error::Transport(_) | Error::Status { status: 429 | 500.., .. })
 }
 
 fn find_entry<'k>(keys: &'k [KvEntry], key: &str) -> Option<&'k KvEntry> {

@@ -34,7 +34,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::bool("child-exit-code", "Exit with 2 if the command fails. The default is false."),
         FlagSpec::int(
             "monitor-retry",
-            "Number of times to retry when the lock cannot be read. Retries are 1 second apart. (default 3)",
+            "Number of times to retry when the lock cannot be read. Retries are 1 second apart. (default 15)",
         ),
         FlagSpec::int("n", "Number of processes that may hold the lock at a time. (default 1)"),
         FlagSpec::value("name", "string", "Name of the session. The default is derived from the command."),
@@ -107,7 +107,7 @@ fn parse_lock_options(run: &Invocation) -> Result<LockOptions, Failure> {
         limit,
         timeout,
         name: text("name").map_or(default_name, str::to_owned),
-        retries: u32::try_from(number("monitor-retry", 3)).unwrap_or(0),
+        retries: u32::try_from(number("monitor-retry", 15)).unwrap_or(0),
         pass_stdin: run.flags.bool("pass-stdin"),
         verbose: run.flags.bool("verbose"),
         prefix,

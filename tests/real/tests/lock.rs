@@ -282,3 +282,31 @@ fn a_command_whose_agent_hangs_stops_before_its_successor_starts() {
     let successors = [start(&server, &lock, "a.second"), start(&server, &semaphore, "b.second")];
     assert_eq!(successors.map(|successor| successor.started().has_overlapped()), [false; 2]);
 }
+
+#[test]
+fn the_holder_and_a_waiting_command_outlast_a_restart_of_their_agent() {
+    let (files, address) = (tempfile::tempdir().unwrap(), real::address::unique_address());
+    let start = || {
+        let mut server = Agent::start_member(files.path(), "one", address, &[], &["-server", "-bootstrap"]);
+        server.wait_for_leadership();
+        get_until(address, "/v1/health/node/one", |checks| checks[0].is_object());
+        server
+    };
+    let server = start();
+    let mut holder = LockHolder::start(address, &[], "job");
+    let waiter = lock_command(address, &["job", "echo next"]).stdout(Stdio::piped()).spawn().unwrap();
+    poll_until(AGENT_TIMEOUT, "two blocking queries", || {
+        let metrics = http::get(address, "/v1/agent/metrics");
+        metrics["Gauges"]
+            .as_array()?
+            .iter()
+            .find(|gauge| gauge["Name"].to_string().contains("queries_blocking") && gauge["Value"] == 2)
+            .map(drop)
+    });
+
+    server.kill();
+    real::pool::repeat_for(std::time::Duration::from_secs(4), || assert!(holder.0.try_wait().unwrap().is_none()));
+    let _server = start();
+    assert_eq!(holder.release_and_read_output(), "done\n");
+    assert_eq!(waiter.wait_with_output().unwrap().stdout, b"next\n");
+}
