@@ -46,7 +46,7 @@ fn authorize(request: &Request, access: Access, refusal: &str) -> Result<(), Api
 async fn list(api: &Api, request: &Request) -> Result<Response, ApiError> {
     authorize(request, Access::Read, "Reading keyring denied by ACLs")?;
     parse_local_only_and_relay_factor(request)?;
-    let report = api.gossip.run_keyring_operation(KeyOperation::List).await?;
+    let report = key_transfer(api).list_keys().await?;
     require_all_members_succeeded(api, &report)?;
     let view = KeyringView {
         wan: false,
@@ -156,7 +156,8 @@ pub(crate) async fn handle_key_request(api: &ServerApi, request: &[u8]) -> postc
     if !api.agent_tls.settings().verify_incoming {
         return postcard::to_allocvec(&KeyResponse::Nothing);
     }
-    let is_current =
-        matches!(request, KeyRequest::Offer(_)) && api.consensus.has_leader() && api.server().barrier().await.is_ok();
+    let is_current = matches!(request, KeyRequest::Revocations)
+        && api.consensus.has_leader()
+        && api.server().barrier().await.is_ok();
     postcard::to_allocvec(&api.store.read(|state| api.offered_keys.respond(state, is_current, request)))
 }

@@ -237,7 +237,7 @@ fn a_revoked_node_does_not_get_the_next_gossip_key() {
     assert!(!stolen.run_cli(&["keyring", "-list"]).1.contains(NEXT_KEY));
     run(&server, &["keyring", "-use", NEXT_KEY]);
     run(&server, &["keyring", "-remove", GOSSIP_KEY]);
-    let listed = run(&server, &["keyring", "-list"]);
+    let listed = run(&client, &["keyring", "-list"]);
     assert!(listed.contains(&format!("{NEXT_KEY} [2/2]")) && !listed.contains(GOSSIP_KEY), "{listed}");
     assert!(!std::fs::read_to_string(folder.path().join("stolen/serf/local.keyring")).unwrap().contains(NEXT_KEY));
 }

@@ -3,7 +3,7 @@
 //! A revoked node can still read gossip, so the keyring query carries only the key's fingerprint. The agent that starts
 //! the query leaves the key in a server's memory. Each member fetches it over RPC, which needs a valid certificate.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -28,8 +28,10 @@ const FETCH_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The payload of [`RequestHead::GossipKey`].
 #[derive(Serialize, Deserialize)]
 pub enum KeyRequest {
-    /// Announces a change of the keyring, with the key if that is to be installed.
-    Offer(Option<Key>),
+    /// Asks whether keys must be hidden.
+    Revocations,
+    /// Leaves a key for the members to fetch.
+    Offer(Key),
     /// Requests the offered key with this fingerprint.
     Fetch(Key),
 }
@@ -37,7 +39,7 @@ pub enum KeyRequest {
 /// The response to a [`KeyRequest`].
 #[derive(Serialize, Deserialize)]
 pub enum KeyResponse {
-    /// No key has to be hidden, or no offered key has the fingerprint.
+    /// No key has to be hidden, the offer is accepted, or no offered key has the fingerprint.
     Nothing,
     /// The key must be hidden. The nodes with these lowercase names are revoked.
     Hide(BTreeSet<String>),
@@ -61,16 +63,19 @@ impl OfferedKeys {
                 .find(|key| key.fingerprint() == wanted)
                 .cloned()
                 .map_or(KeyResponse::Nothing, KeyResponse::Key),
-            // A new invitation lifts the revocation of a name, but the former host still has the gossip key.
-            KeyRequest::Offer(key) if state.last_document_change_index(Collection::Revocation) > 0 => {
-                key.into_iter().for_each(|key| offered.push_front(key));
+            KeyRequest::Offer(key) => {
+                offered.push_front(key);
                 offered.truncate(OFFERED_KEYS_MAX);
+                KeyResponse::Nothing
+            }
+            // A new invitation lifts the revocation of a name, but the former host still has the gossip key.
+            KeyRequest::Revocations if state.last_document_change_index(Collection::Revocation) > 0 => {
                 KeyResponse::Hide(
                     state.document_list(Collection::Revocation).value.iter().map(|record| record.id.clone()).collect(),
                 )
             }
-            KeyRequest::Offer(_) if is_current => KeyResponse::Nothing,
-            KeyRequest::Offer(_) => KeyResponse::Unknown,
+            KeyRequest::Revocations if is_current => KeyResponse::Nothing,
+            KeyRequest::Revocations => KeyResponse::Unknown,
         }
     }
 }
@@ -91,37 +96,58 @@ impl KeyTransfer<'_> {
     /// # Errors
     /// This agent has a certificate, and no server can say whether a node is revoked.
     pub async fn change_keyring(&self, operation: KeyOperation) -> Result<KeyOperationReport, ApiError> {
-        let Some(revoked) = self.offer(&operation).await? else {
+        let Some(revoked) = self.revoked_nodes().await? else {
             return Ok(self.gossip.run_keyring_operation(operation).await?);
         };
-        let mut report = self.gossip.run_keyring_operation(operation.hidden()).await?;
-        // Client agents still list revoked nodes as members.
-        let failed = report.errors.extract_if(.., |name, _| revoked.contains(&name.to_lowercase())).count();
-        report.silent.retain(|name| !revoked.contains(&name.to_lowercase()));
-        report.answered = report.answered.saturating_sub(failed);
-        report.members = report.answered + report.silent.len();
+        if let KeyOperation::Install(key) = &operation {
+            self.offer(key, &revoked).await?;
+        }
+        Ok(without_revoked_nodes(self.gossip.run_keyring_operation(operation.hidden()).await?, &revoked))
+    }
+
+    /// Lists the keys of the members. A revoked node need not respond.
+    ///
+    /// # Errors
+    /// The agent is shutting down.
+    pub async fn list_keys(&self) -> Result<KeyOperationReport, ApiError> {
+        let report = self.gossip.run_keyring_operation(KeyOperation::List).await?;
+        if !report.silent.is_empty()
+            && let Ok(Some(revoked)) = self.revoked_nodes().await
+        {
+            return Ok(without_revoked_nodes(report, &revoked));
+        }
         Ok(report)
     }
 
-    /// Returns the revoked nodes if the key must be hidden.
-    async fn offer(&self, operation: &KeyOperation) -> Result<Option<BTreeSet<String>>, ApiError> {
+    async fn offer(&self, key: &Key, revoked: &BTreeSet<String>) -> Result<(), ApiError> {
+        for (server, name) in self.servers() {
+            if !revoked.contains(&name)
+                && self.call(server, &KeyRequest::Offer(key.clone()), 2 * FETCH_TIMEOUT).await.is_ok()
+            {
+                return Ok(());
+            }
+        }
+        Err(ApiError::internal("cannot install the key, because no server responds: try again"))
+    }
+
+    /// Returns the revoked nodes if keys must be hidden. Asks every server, because this agent may still trust one that has
+    /// just been revoked.
+    async fn revoked_nodes(&self) -> Result<Option<BTreeSet<String>>, ApiError> {
         if !self.has_certificate() {
             return Ok(None);
         }
-        let request =
-            KeyRequest::Offer(if let KeyOperation::Install(key) = operation { Some(key.clone()) } else { None });
-        let (servers, mut refusals) = (self.servers(), 0);
-        for server in &servers {
-            match self.call(*server, &request, 4 * FETCH_TIMEOUT).await {
-                Ok(KeyResponse::Hide(revoked)) => return Ok(Some(revoked)),
-                Ok(KeyResponse::Nothing) => return Ok(None),
+        let (servers, mut revoked, mut is_known, mut refusals) = (self.servers(), None::<BTreeSet<String>>, false, 0);
+        for server in servers.keys() {
+            match self.call(*server, &KeyRequest::Revocations, 2 * FETCH_TIMEOUT).await {
+                Ok(KeyResponse::Hide(names)) => revoked.get_or_insert_default().extend(names),
+                Ok(KeyResponse::Nothing) => is_known = true,
                 Err(CallError::Refused(_)) => refusals += 1,
                 Ok(KeyResponse::Key(_) | KeyResponse::Unknown) | Err(_) => {}
             }
         }
-        // Servers of version 0.8 do not know the request.
-        if refusals > 0 && refusals == servers.len() {
-            return Ok(None);
+        // Servers of version 0.8 refuse the request.
+        if revoked.is_some() || is_known || refusals > 0 && refusals == servers.len() {
+            return Ok(revoked);
         }
         Err(ApiError::internal(
             "cannot change the keyring, because no server can say which nodes are revoked: try again when there is a leader",
@@ -136,7 +162,7 @@ impl KeyTransfer<'_> {
         let mut wanted = self.gossip.wanted_key.clone();
         while wanted.changed().await.is_ok() {
             let Some(request) = wanted.borrow_and_update().clone().map(KeyRequest::Fetch) else { continue };
-            for server in self.servers() {
+            for server in self.servers().into_keys() {
                 if let Ok(KeyResponse::Key(key)) = self.call(server, &request, FETCH_TIMEOUT).await {
                     // An error means that the agent is shutting down.
                     let _ = self.gossip.send_input(Input::KeyFetched(key)).await;
@@ -150,11 +176,14 @@ impl KeyTransfer<'_> {
         self.pool.tls().expiry().certificate_ms.is_some()
     }
 
-    /// The live servers, in the same order on every agent.
-    fn servers(&self) -> BTreeSet<SocketAddr> {
+    /// The live servers and their lowercase names, in the same order on every agent.
+    fn servers(&self) -> BTreeMap<SocketAddr, String> {
         let known =
             roster::servers_in_datacenter(&self.gossip.roster(), self.datacenter).into_iter().map(|found| found.server);
-        known.filter(|server| server.presence == GossipPresence::Alive).map(|server| server.address).collect()
+        known
+            .filter(|server| server.presence == GossipPresence::Alive)
+            .map(|server| (server.address, server.name.to_lowercase()))
+            .collect()
     }
 
     async fn call(&self, server: SocketAddr, request: &KeyRequest, limit: Duration) -> Result<KeyResponse, CallError> {
@@ -163,4 +192,13 @@ impl KeyTransfer<'_> {
         let response = timeout(limit, call).await.map_err(|error| CallError::Lost(error.to_string()))??;
         postcard::from_bytes(&response).map_err(|error| CallError::Lost(error.to_string()))
     }
+}
+
+/// Removes the failures of revoked nodes from a report. Client agents still list such nodes as members.
+fn without_revoked_nodes(mut report: KeyOperationReport, revoked: &BTreeSet<String>) -> KeyOperationReport {
+    let failed = report.errors.extract_if(.., |name, _| revoked.contains(&name.to_lowercase())).count();
+    report.silent.retain(|name| !revoked.contains(&name.to_lowercase()));
+    report.answered = report.answered.saturating_sub(failed);
+    report.members = report.answered + report.silent.len();
+    report
 }

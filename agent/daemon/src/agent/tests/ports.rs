@@ -243,7 +243,7 @@ async fn send_rpc(settings: &AgentTlsSettings, to: SocketAddr, name: &str) -> Re
             let command = Command::Deregister { node: node.into(), service_id: None, check_id: None };
             let payload = match name {
                 "GossipKey" => {
-                    postcard::to_allocvec(&agent_cluster::gossip::key_transfer::KeyRequest::Offer(None)).unwrap()
+                    postcard::to_allocvec(&agent_cluster::gossip::key_transfer::KeyRequest::Revocations).unwrap()
                 }
                 _ if name.contains(".Write") => postcard::to_allocvec(&command).unwrap(),
                 _ => Vec::new(),
