@@ -159,9 +159,13 @@ impl Consensus {
     /// leader.
     pub async fn step_down(&self) -> Result<(), ChangeError> {
         let has_heirs = self.servers().iter().any(|server| server.voter && server.id != self.inner.server.id);
-        match self.leadership().is_self && has_heirs {
-            true => self.change_membership(&Change::Transfer(None)).await,
-            false => Ok(()),
+        if !has_heirs || !self.leadership().is_self {
+            return Ok(());
+        }
+        // Do not forward the transfer, because it would depose the next leader.
+        match self.inner.change_membership_as_leader(&Change::Transfer(None), None).await {
+            ChangeResponse::Done | ChangeResponse::NotLeader => Ok(()),
+            ChangeResponse::Failed(error) => Err(error),
         }
     }
 
@@ -221,6 +225,9 @@ impl Inner {
     ) -> ChangeResponse {
         let changing = async {
             let _one_at_a_time = self.changing.lock().await;
+            if !matches!(self.leader(), LeaderLocation::Local) {
+                return Err(ChangeStepError::NotLeader);
+            }
             self.finish_joint_configuration().await?;
             match change {
                 Change::Add(server) => self.add(server, term).await,
