@@ -27,6 +27,10 @@ use super::read::{Consistency, ReadOptions};
 use super::routes::remote_datacenter;
 use super::{ClientApi, ServerApi, question_of};
 
+/// If a request for a key or session takes this long, later requests prefer another server. Lock holders such as Patroni
+/// cancel their requests before any timeout of the agent, and would otherwise keep getting the same server.
+const SLOW_SERVER_TIME: Duration = Duration::from_secs(2);
+
 impl ClientApi {
     /// Forwards a request to a server.
     ///
@@ -48,10 +52,21 @@ impl ClientApi {
         let is_remote = remote_datacenter(self, request).is_some();
         let retry_policy = retry_policy_for_request(servers, request, options.as_ref(), question.as_deref(), is_remote);
         let head = RequestHead::Http(HttpHead::of(request, &self.identity.node_name));
+        let is_urgent = !is_remote
+            && options.as_ref().is_none_or(|options| options.index == 0)
+            && ["/v1/kv/", "/v1/session/"].iter().any(|prefix| request.path.starts_with(prefix));
         let answered = servers.call_with_retries(retry_policy, |to| {
             let (head, body) = (&head, request.body.clone());
             async move {
-                let response = servers.pool.forward_http(to, head, body).await?;
+                let mut call = std::pin::pin!(servers.pool.forward_http(to, head, body));
+                let response = tokio::select! {
+                    biased;
+                    response = &mut call => response?,
+                    () = tokio::time::sleep(SLOW_SERVER_TIME), if is_urgent => {
+                        servers.mark_failed(to);
+                        call.await?
+                    }
+                };
                 // If the request was for another datacenter, the server only passed it on. Do not mark that server as
                 // failed because of an error that came from the other datacenter.
                 match server_failure_reason(&response).filter(|_| !is_remote) {

@@ -350,3 +350,16 @@ fn a_server_with_a_full_disk_catches_up_without_a_restart() {
         assert_eq!((answer.status, answer.body.len()), (200, value.len()), "{key}: {}", answer.text());
     }
 }
+
+#[test]
+fn a_client_agent_leaves_a_paused_server_although_its_caller_cancels_each_request() {
+    let config = r#"gossip_lan { probe_interval = "1m" }"#;
+    let mut pool = Pool::start(&PoolOptions { servers: 3, clients: 1, config, ..PoolOptions::default() });
+    for server in pool.servers() {
+        pool.signal(server, Signal::STOP);
+        let write =
+            || pool.host(3).connect()?.with_read_timeout(Duration::from_secs(3))?.request("PUT", "/v1/kv/a", b"1");
+        poll_until(Duration::from_secs(20), "write", || write().ok().filter(|response| response.status == 200));
+        pool.signal(server, Signal::CONT);
+    }
+}
