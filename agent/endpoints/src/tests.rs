@@ -91,6 +91,32 @@ async fn request_lines_with_unescaped_characters_are_accepted() {
 }
 
 #[tokio::test]
+async fn an_agents_delayed_check_update_does_not_overwrite_a_newer_one() {
+    let ApiFixture { api } = fixture_without_catalog_sync().await;
+    let Api::Server(server) = &*api else { unreachable!() };
+    let catalog = RaftCatalog {
+        consensus: server.consensus.clone(),
+        levels: server.levels.clone(),
+        store: server.store.clone(),
+        metrics: server.metrics.clone(),
+        access: server.access.clone(),
+        node: "n1".to_owned(),
+        pool: server.servers.clone(),
+    };
+    let index = || server.store.read(|state| state.index);
+    let update = async |status, seen_index| {
+        let checks = vec![Check { id: "web".to_owned(), status, ..Check::default() }];
+        let command = Command::Register(Box::new(Register { node: test_node(), checks, ..Register::default() }));
+        catalog.write_on_behalf_of_agent(&command, Some(seen_index), "", None).await.unwrap();
+        server.store.read(|state| state.checks.find("n1", "web").unwrap().status)
+    };
+    let before = index();
+    assert_eq!(update(Status::Critical, before).await, Status::Critical);
+    assert_eq!(update(Status::Passing, before).await, Status::Critical);
+    assert_eq!(update(Status::Passing, index()).await, Status::Passing);
+}
+
+#[tokio::test]
 async fn renewing_a_session_returns_the_session() {
     let ApiFixture { api } = fixture_without_catalog_sync().await;
     let created = send(&api, Method::PUT, "/v1/session/create", &[], br#"{"TTL":"10s"}"#).await;

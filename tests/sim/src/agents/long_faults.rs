@@ -48,6 +48,8 @@ struct Expectations {
     minority: Vec<usize>,
     /// The highest value of each node's counter check.
     counters: BTreeMap<String, u64>,
+    /// The index of the state from which `counters` was last read.
+    checked_index: u64,
 }
 
 /// Runs the simulation for `seed`. Each 27 seeds cover every long fault, target and cluster size.
@@ -76,7 +78,8 @@ impl World {
             "setup: timed out".into()
         })?;
         let fixtures = self.people.block_on(started).expect("clients do not panic");
-        let expected = &mut Expectations { fixtures, minority: Vec::new(), counters: BTreeMap::new() };
+        let expected =
+            &mut Expectations { fixtures, minority: Vec::new(), counters: BTreeMap::new(), checked_index: 0 };
         // Sessions expire after 20 s, and writes time out after 30 s. The longest timer, autopilot's, runs for 120 s.
         let long_ms = if self.random.chance_per_mille(40) { 400_000 } else { 25_000 + self.random.below(50_000) };
         let short = |limit_ms| (self.random.pick(&FAULTS), self.random.pick(&TARGETS), 1 + self.random.below(limit_ms));
@@ -159,19 +162,27 @@ impl World {
         limit: Duration,
         is_done: impl Fn(&World) -> bool,
     ) -> Result<bool, String> {
-        let mut verdict = Ok(());
-        let has_ended = self.run_until(limit, |world| {
-            if world.random.chance_per_mille(20) {
-                let offset_ms = world.random.pick(&[0, 0, 4_000, -4_000, 90_000, -90_000, 3 * 86_400_000]);
-                world.hosts[world.pick_fault_target()].wall.set_offset_ms(offset_ms);
+        let ends = self.ground.clock.deadline_us(limit);
+        while self.ground.clock.elapsed_us() < ends {
+            self.step();
+            // Anti-entropy can repair an overwritten check within milliseconds.
+            self.check_counters(expected)?;
+            if !self.ground.clock.elapsed_us().is_multiple_of(100_000) {
+                continue;
             }
-            verdict = world.check_newest_state(expected);
-            verdict.is_err() || is_done(world)
-        });
-        verdict.map(|()| has_ended)
+            if self.random.chance_per_mille(20) {
+                let offset_ms = self.random.pick(&[0, 0, 4_000, -4_000, 90_000, -90_000, 3 * 86_400_000]);
+                self.hosts[self.pick_fault_target()].wall.set_offset_ms(offset_ms);
+            }
+            self.check_newest_state(expected)?;
+            if is_done(self) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
-    fn check_newest_state(&self, expected: &mut Expectations) -> Result<(), String> {
+    fn check_newest_state(&self, expected: &Expectations) -> Result<(), String> {
         let (state, Fixtures { renewed_session, expiring_token, .. }) = (self.newest_state(), &expected.fixtures);
         require(self.scene.checkers().broken.is_empty(), || "the run ends at a client's violation".into())?;
         require(state.sessions.contains_key(renewed_session), || "session: it ended while it was renewed".into())?;
@@ -182,6 +193,16 @@ impl World {
             require(expected.minority.contains(&place) || self.is_healthy_member(&state, host), || {
                 format!("majority: {} lost its health or its vote", host.name)
             })?;
+        }
+        Ok(())
+    }
+
+    fn check_counters(&self, expected: &mut Expectations) -> Result<(), String> {
+        let state = self.newest_state();
+        if std::mem::replace(&mut expected.checked_index, state.index) == state.index {
+            return Ok(());
+        }
+        for host in &self.hosts {
             if let Some(Ok(value)) =
                 state.checks.find(&host.name, COUNTER_CHECK).map(|check| check.output.parse::<u64>())
             {
