@@ -113,6 +113,7 @@ pub struct Lock {
     prefix: String,
     limit: usize,
     session: String,
+    /// When the request that created the session was sent.
     opened: Instant,
     /// When the last successful renewal was sent, in milliseconds after `opened`.
     renewed_ms: AtomicU64,
@@ -120,8 +121,8 @@ pub struct Lock {
 }
 
 impl Lock {
-    fn new(client: Client, prefix: &str, limit: usize, session: String) -> Lock {
-        let (prefix, opened) = (prefix.trim_end_matches('/').to_owned(), Instant::now());
+    fn new(client: Client, prefix: &str, limit: usize, session: String, opened: Instant) -> Lock {
+        let prefix = prefix.trim_end_matches('/').to_owned();
         Lock { client, prefix, limit, session, opened, renewed_ms: AtomicU64::new(0), is_held: AtomicBool::new(false) }
     }
 
@@ -139,8 +140,9 @@ impl Lock {
             behavior,
             ..NewSession::default()
         };
+        let opened = Instant::now();
         let session = client.sessions().create(&session).await.map_err(LockError::Session)?;
-        Ok(Lock::new(client.clone(), prefix, limit, session))
+        Ok(Lock::new(client.clone(), prefix, limit, session, opened))
     }
 
     /// The key that records the holders.
@@ -200,15 +202,15 @@ impl Lock {
         }
     }
 
-    /// Starts holding the lock. The reply that granted it may be old, so the session must be renewed first.
+    /// Starts holding the lock. The reply that granted it may be old, so this needs a recent renewal.
     async fn start_holding(&self) -> Result<(), LockError> {
-        while self.renew().await {
-            if self.renewed_at().elapsed() <= RENEW_TIMEOUT {
-                self.is_held.store(true, Ordering::Release);
-                return Ok(());
+        while self.renewed_at().elapsed() > RENEW_TIMEOUT {
+            if !self.renew().await {
+                return Err(Error::Transport("the lock's session expired or was destroyed".to_owned()).into());
             }
         }
-        Err(Error::Transport("the lock's session expired or was destroyed".to_owned()).into())
+        self.is_held.store(true, Ordering::Release);
+        Ok(())
     }
 
     /// Waits until the lock is acquired. Once it is waiting, it outlasts an outage of the agent or the servers, unless its
@@ -438,7 +440,7 @@ mod tests {
     }
 
     fn lock_with_unreachable_agent(limit: usize) -> Lock {
-        Lock::new(Client::new(OfflineTransport), "jobs", limit, "ours".to_owned())
+        Lock::new(Client::new(OfflineTransport), "jobs", limit, "ours".to_owned(), Instant::now())
     }
 
     fn kv_entry_with_flags(key: &str, flags: u64) -> KvEntry {
