@@ -355,11 +355,23 @@ fn a_server_with_a_full_disk_catches_up_without_a_restart() {
 fn a_client_agent_leaves_a_paused_server_although_its_caller_cancels_each_request() {
     let config = r#"gossip_lan { probe_interval = "1m" }"#;
     let mut pool = Pool::start(&PoolOptions { servers: 3, clients: 1, config, ..PoolOptions::default() });
+    poll_until(WAIT_TIMEOUT, "client that knows all servers", || {
+        pool.servers().all(|server| pool.status_of(server, 3) == Some("alive")).then_some(())
+    });
     for server in pool.servers() {
+        // Pause only followers, so that no request waits for an election.
+        poll_until(WAIT_TIMEOUT, "other leader", || {
+            if pool.wait_for_agreed_leader() != server {
+                return Some(());
+            }
+            let _ = pool.request(server, "POST", "/v1/operator/raft/transfer-leader", b"");
+            None
+        });
         pool.signal(server, Signal::STOP);
-        let write =
-            || pool.host(3).connect()?.with_read_timeout(Duration::from_secs(3))?.request("PUT", "/v1/kv/a", b"1");
-        poll_until(Duration::from_secs(20), "write", || write().ok().filter(|response| response.status == 200));
+        let write = || {
+            pool.host(3).connect()?.with_read_timeout(Duration::from_millis(2_500))?.request("PUT", "/v1/kv/a", b"1")
+        };
+        assert!((0..3).any(|_| write().is_ok_and(|response| response.status == 200)));
         pool.signal(server, Signal::CONT);
     }
 }
