@@ -138,7 +138,7 @@ impl Gossip {
     fn respond_to_key_query(&mut self, query: &KeyQuery, error: Option<String>) {
         let (ring, hidden) = (&self.envelope.ring, &mut self.key_queries.hidden);
         hidden.retain(|key| ring.keys().any(|installed| installed == key));
-        // The primary key encrypts the response, so whoever can read the response has that key.
+        // The primary key encrypts the response, so any member that can read the response has that key.
         let is_hidden = |key: &Key| hidden.contains(key) && ring.primary() != Some(key);
         let keys = ring.keys().map(|key| if is_hidden(key) { key.fingerprint() } else { key.clone() }).collect();
         let answer = KeyResponse { id: query.id, name: self.my_name(), error, keys };
