@@ -190,7 +190,7 @@ async fn run_query_once(
         return Ok(Some(Bytes::from_static(b"null")));
     }
     let is_json = response.headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
-    let body = response.body.collect().await.unwrap_or_else(|never| match never {}).to_bytes();
+    let body = response.body.collect().await.map_err(|error| ApiError::internal(error).response())?.to_bytes();
     if std::str::from_utf8(&body).is_err() {
         return Err(ApiError::bad_request("this response cannot be streamed: it is not UTF-8 text").response());
     }

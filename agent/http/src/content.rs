@@ -1,15 +1,15 @@
 //! A response body, complete or streamed.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::{Stream, stream};
 use hyper::body::{Body, Frame, SizeHint};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 /// A response body.
 #[derive(Debug)]
@@ -20,18 +20,58 @@ pub enum Content {
     Stream(Chunks),
 }
 
+/// The error with which a streamed body ends if it is incomplete. An HTTP client sees an aborted transfer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the response was cut off: {0}")]
+pub struct BodyError(pub String);
+
 /// The chunks of a streamed body.
-pub struct Chunks(Pin<Box<dyn Stream<Item = Bytes> + Send + Sync>>);
+pub struct Chunks(Pin<Box<dyn Stream<Item = Result<Bytes, BodyError>> + Send + Sync>>);
+
+/// The sending half of [`Chunks::channel`]. The body is incomplete unless [`ChunkSender::finish`] says otherwise.
+pub struct ChunkSender {
+    /// Takes the chunks.
+    pub chunks: mpsc::Sender<Bytes>,
+    result: oneshot::Sender<Result<(), BodyError>>,
+}
+
+impl ChunkSender {
+    /// Ends the body after the chunks that have been sent.
+    pub fn finish(self, result: Result<(), impl fmt::Display>) {
+        // Ignore the error, because the receiver may have stopped reading.
+        let _ = self.result.send(result.map_err(|error| BodyError(error.to_string())));
+    }
+}
 
 impl Chunks {
-    /// Wraps a stream of chunks.
+    /// Wraps a stream of chunks that cannot fail.
     pub fn new(pieces: impl Stream<Item = Bytes> + Send + Sync + 'static) -> Self {
-        Chunks(Box::pin(pieces))
+        Chunks(Box::pin(pieces.map(Ok)))
+    }
+
+    /// Creates a body whose source can fail. Up to `capacity` chunks are buffered.
+    pub fn channel(capacity: usize) -> (ChunkSender, Chunks) {
+        let ((chunks, mut chunks_rx), (result, result_rx)) = (mpsc::channel(capacity), oneshot::channel());
+        let end = stream::once(result_rx).flat_map(|result: Result<Result<(), BodyError>, _>| {
+            let result = result.unwrap_or_else(|_| Err(BodyError("its source was lost".to_owned())));
+            stream::iter(result.err().map(Err))
+        });
+        let pieces = stream::poll_fn(move |context| chunks_rx.poll_recv(context));
+        (ChunkSender { chunks, result }, Chunks(Box::pin(pieces.map(Ok).chain(end))))
+    }
+
+    /// Passes each chunk through `change`, when the chunk is read.
+    #[must_use]
+    pub fn map(self, mut change: impl FnMut(Bytes) -> Bytes + Send + Sync + 'static) -> Chunks {
+        Chunks(Box::pin(self.0.map(move |piece| piece.map(&mut change))))
     }
 
     /// Returns the next chunk, or `None` at the end.
-    pub async fn recv(&mut self) -> Option<Bytes> {
-        poll_fn(|context| self.0.as_mut().poll_next(context)).await
+    ///
+    /// # Errors
+    /// The body is incomplete.
+    pub async fn recv(&mut self) -> Result<Option<Bytes>, BodyError> {
+        poll_fn(|context| self.0.as_mut().poll_next(context)).await.transpose()
     }
 }
 
@@ -59,14 +99,14 @@ impl Content {
     /// Collects the body, up to `bytes_max`.
     ///
     /// # Errors
-    /// A streamed body exceeds `bytes_max`.
+    /// A streamed body is incomplete, or exceeds `bytes_max`.
     pub async fn collect_limited(self, bytes_max: usize) -> Result<Bytes, String> {
         let mut pieces = match self {
             Content::Whole(bytes) => return Ok(bytes),
             Content::Stream(pieces) => pieces,
         };
         let mut whole = Vec::new();
-        while let Some(piece) = pieces.recv().await {
+        while let Some(piece) = pieces.recv().await.map_err(|error| error.to_string())? {
             if whole.len() + piece.len() > bytes_max {
                 return Err(format!("the response is larger than {bytes_max} bytes: request less data at a time"));
             }
@@ -78,14 +118,14 @@ impl Content {
 
 impl Body for Content {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = BodyError;
 
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self.get_mut() {
             Content::Whole(bytes) if bytes.is_empty() => Poll::Ready(None),
             Content::Whole(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
             Content::Stream(pieces) => {
-                pieces.0.as_mut().poll_next(context).map(|piece| piece.map(|bytes| Ok(Frame::data(bytes))))
+                pieces.0.as_mut().poll_next(context).map(|piece| piece.map(|result| result.map(Frame::data)))
             }
         }
     }

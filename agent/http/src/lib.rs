@@ -13,4 +13,4 @@ pub mod message;
 mod request_line;
 
 pub use connection::{ResponseFuture, Service, Stream, serve};
-pub use content::{Chunks, Content};
+pub use content::{BodyError, ChunkSender, Chunks, Content};

@@ -151,6 +151,8 @@ struct StreamSender {
     priority: Priority,
     /// The connection's tunnels if this stream is a tunnel, or `None` if it is a management stream.
     tunnels: Option<Arc<TunnelTracker>>,
+    /// See [`TrafficClass::fail_unless_shut_down`].
+    resets_on_drop: bool,
 }
 
 impl StreamSender {
@@ -170,6 +172,10 @@ impl StreamSender {
 
 impl Drop for StreamSender {
     fn drop(&mut self) {
+        if self.resets_on_drop {
+            // Ignore the error: the other side has already stopped reading.
+            let _ = self.tx.reset(crate::connection::CLOSE_CODE);
+        }
         if let Some(tunnels) = &self.tunnels {
             tunnels.open.fetch_sub(1, Ordering::Relaxed);
         }
@@ -184,6 +190,14 @@ pub struct TrafficClass {
 }
 
 impl TrafficClass {
+    /// Makes the other side's read fail if the stream is dropped without a shutdown. Use this for data whose only
+    /// delimiter is the end of the stream.
+    pub fn fail_unless_shut_down(self) {
+        if let Some(sender) = self.sender.upgrade() {
+            sender.lock().resets_on_drop = true;
+        }
+    }
+
     /// Marks the stream as a tunnel, which lowers its priority and enlarges the connection's flow control windows. If
     /// the other side opened the stream, authorize the tunnel before calling this method.
     pub fn mark_as_tunnel(self) {
@@ -201,7 +215,12 @@ pub(crate) fn build_prioritized_stream(
     tunnels: &Arc<TunnelTracker>,
     (tx, rx): (SendStream, RecvStream),
 ) -> (Box<dyn Stream>, TrafficClass) {
-    let sender = Arc::new(Mutex::new(StreamSender { tx, priority: Priority::ShortMessage, tunnels: None }));
+    let sender = Arc::new(Mutex::new(StreamSender {
+        tx,
+        priority: Priority::ShortMessage,
+        tunnels: None,
+        resets_on_drop: false,
+    }));
     let class =
         TrafficClass { connection: connection.clone(), tunnels: Arc::clone(tunnels), sender: Arc::downgrade(&sender) };
     (Box::new(PrioritizedStream { rx, sender, transfer: TransferTracker::default(), phase: None }), class)
@@ -273,7 +292,9 @@ impl AsyncWrite for PrioritizedStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.sender.lock().tx).poll_shutdown(context)
+        let mut sender = self.sender.lock();
+        sender.resets_on_drop = false;
+        Pin::new(&mut sender.tx).poll_shutdown(context)
     }
 }
 

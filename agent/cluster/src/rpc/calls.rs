@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use agent_http::{ChunkSender, Chunks};
 use agent_runtime::env::Stream;
 use agent_runtime::task::spawn;
 use bytes::Bytes;
@@ -72,7 +73,7 @@ enum PendingCall {
     /// Awaiting the remaining frames of the response.
     Rest(oneshot::Sender<Result<RpcResponse, CallError>>, PartialMessage),
     /// Awaiting the next chunk of a stream.
-    Pieces(mpsc::Sender<Bytes>),
+    Pieces(ChunkSender),
 }
 
 /// The state shared by callers and the connection's task.
@@ -233,18 +234,20 @@ impl std::fmt::Debug for InFlightRequest {
 /// A streamed payload. Dropping it cancels the stream.
 #[derive(Debug)]
 pub struct ChunkStream {
-    receiver: mpsc::Receiver<Bytes>,
+    receiver: Chunks,
     asked: Option<InFlightRequest>,
 }
 
 impl ChunkStream {
-    /// Returns the next chunk, or `None` at the end.
-    pub async fn next(&mut self) -> Option<Bytes> {
-        let piece = self.receiver.recv().await?;
-        if let Some(asked) = &self.asked {
-            asked.calling.shared.link.with_state(|state| state.out.queue_frame(FrameKind::Credit, asked.id, &[]));
-        }
-        Some(piece)
+    /// Converts the payload to a body. Each chunk that is read lets the server send another.
+    pub fn into_chunks(self) -> Chunks {
+        let ChunkStream { receiver, asked } = self;
+        receiver.map(move |piece| {
+            if let Some(asked) = &asked {
+                asked.calling.shared.link.with_state(|state| state.out.queue_frame(FrameKind::Credit, asked.id, &[]));
+            }
+            piece
+        })
     }
 }
 
@@ -285,7 +288,7 @@ impl FrameHandler for ResponseFrameHandler {
             FrameKind::More => self.on_continuation_frame(id, body)?,
             FrameKind::Stream => self.on_stream_frame(id, body),
             FrameKind::Chunk => self.on_chunk_frame(id, body)?,
-            FrameKind::End => drop(self.shared.link.with_state(|state| state.remove_pending(id))),
+            FrameKind::End => self.on_end_frame(id, body),
             FrameKind::Closing => {
                 self.shared.is_closed.store(true, Ordering::Release);
                 self.shared.link.with_state(LinkState::<PendingCalls>::stop_accepting_requests);
@@ -335,7 +338,7 @@ impl ResponseFrameHandler {
     }
 
     fn on_stream_frame(&self, id: u64, body: &[u8]) {
-        let (pieces, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT_MAX);
+        let (pieces, receiver) = Chunks::channel(CHUNKS_IN_FLIGHT_MAX);
         let waiting = self.shared.link.with_state(|state| match state.side.waiting.remove(&id) {
             Some(PendingCall::Answer(sender, _)) => {
                 state.side.waiting.insert(id, PendingCall::Pieces(pieces));
@@ -350,10 +353,17 @@ impl ResponseFrameHandler {
         }
     }
 
+    /// `error` is empty if the payload is complete.
+    fn on_end_frame(&self, id: u64, error: &[u8]) {
+        if let Some(PendingCall::Pieces(sender)) = self.shared.link.with_state(|state| state.remove_pending(id)) {
+            sender.finish(if error.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(error)) });
+        }
+    }
+
     fn on_chunk_frame(&self, id: u64, body: &[u8]) -> Result<(), FrameError> {
         let full = self.shared.link.with_state(|state| match state.side.waiting.get(&id) {
             Some(PendingCall::Pieces(sender)) => {
-                matches!(sender.try_send(Bytes::copy_from_slice(body)), Err(TrySendError::Full(_)))
+                matches!(sender.chunks.try_send(Bytes::copy_from_slice(body)), Err(TrySendError::Full(_)))
             }
             _ => false,
         });

@@ -19,9 +19,6 @@ use super::calls::ChunkStream;
 use super::frame::{DnsAnswer, DnsQuestion, HttpHead, ReplyHead, RequestHead};
 use super::pool::{CallError, Pool, TrafficLane};
 
-/// The maximum number of response chunks buffered for the client.
-const BUFFERED_CHUNKS_MAX: usize = 8;
-
 impl<'a> HttpHead<'a> {
     /// The head for forwarding a request from `agent`.
     pub fn of(request: &'a Request, agent: &'a str) -> Self {
@@ -108,14 +105,7 @@ impl Pool {
             }
         };
         let status = StatusCode::from_u16(status).map_err(|error| CallError::Lost(error.to_string()))?;
-        let body = match pieces {
-            None => Content::Whole(body),
-            Some(pieces) => {
-                let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
-                tokio::spawn(forward_chunks(pieces, sender));
-                Content::Stream(receiver.into())
-            }
-        };
+        let body = pieces.map_or(Content::Whole(body), |pieces| Content::Stream(pieces.into_chunks()));
         Ok(Response { status, headers, body })
     }
 
@@ -142,21 +132,6 @@ impl Pool {
             (ReplyHead::Done | ReplyHead::Http { .. }, _) => {
                 Err(CallError::Lost("the server did not return a DNS response".to_owned()))
             }
-        }
-    }
-}
-
-/// Forwards a body's chunks until it ends or the receiver is dropped.
-async fn forward_chunks(mut pieces: ChunkStream, sender: mpsc::Sender<Bytes>) {
-    loop {
-        let piece = tokio::select! {
-            biased;
-            () = sender.closed() => return,
-            piece = pieces.next() => piece,
-        };
-        let Some(piece) = piece else { return };
-        if sender.send(piece).await.is_err() {
-            return;
         }
     }
 }

@@ -421,7 +421,15 @@ async fn stream_response_body(
         }
     });
     drop(head);
-    while let Some(mut piece) = pieces.recv().await {
+    let error = loop {
+        let mut piece = match pieces.recv().await {
+            Ok(Some(piece)) => piece,
+            Ok(None) => break "",
+            Err(error) => {
+                tracing::debug!(%error, "could not stream a response to an agent");
+                break "the server lost its source";
+            }
+        };
         while !piece.is_empty() {
             let part = piece.split_to(piece.len().min(CHUNK_BYTES_MAX));
             credit.acquire().await.expect("the semaphore is never closed").forget();
@@ -431,10 +439,10 @@ async fn stream_response_body(
                 }
             });
         }
-    }
+    };
     link.with_state(|state| {
         if let Some(out) = state.finish_request(id) {
-            out.queue_frame(FrameKind::End, id, &[]);
+            out.queue_frame(FrameKind::End, id, error.as_bytes());
         }
     });
 }

@@ -215,10 +215,10 @@ async fn a_streamed_response_arrives_in_chunks() {
 
     for piece in ["one", "two"] {
         sender.send(Bytes::from_static(piece.as_bytes())).await.unwrap();
-        assert_eq!(stream.recv().await.unwrap(), piece);
+        assert_eq!(stream.recv().await.unwrap().unwrap(), piece);
     }
     drop(sender);
-    assert_eq!(stream.recv().await, None);
+    assert_eq!(stream.recv().await, Ok(None));
 }
 
 #[tokio::test]

@@ -134,7 +134,7 @@ impl Wan {
 /// Decodes the instances in a response.
 async fn decode_instances(response: Response) -> Result<Vec<Value>, ApiError> {
     let status = response.status;
-    let body = response.body.collect().await.unwrap_or_else(|never| match never {}).to_bytes();
+    let body = response.body.collect().await.map_err(ApiError::internal)?.to_bytes();
     match status {
         StatusCode::OK => {
             let mut instances: Vec<Value> = serde_json::from_slice(&body).map_err(ApiError::internal)?;

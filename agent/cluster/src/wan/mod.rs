@@ -11,6 +11,7 @@
 //! views.rs             describes connections for the HTTP API and for metrics
 //! datacenters.rs       which datacenters are known; drops those that were removed or became sites
 //! exchange.rs          the wire format
+//! body.rs              HTTP response bodies, and their errors
 //! remote.rs            requests to a datacenter or a peer
 //! cache/               the last responses of other datacenters, also on disk
 //! failover.rs          prepared query failover
@@ -30,6 +31,7 @@
 //! until federation or peering is configured.
 
 mod admission;
+mod body;
 mod ca_rotation;
 mod cache;
 mod connector;

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Wan;
+use super::body::{read_body, take_length};
 use super::exchange::{WanRequest, read_message, split_message};
 use super::links::{Links, ServerName, ServerPath};
 use super::site_connections::{SiteConnections, SiteRoute};
@@ -48,9 +49,6 @@ const ROUTE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a waiting request checks whether a route to its destination is available.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The size threshold for streaming a response body, in bytes. Smaller bodies are read whole.
-const UNSTREAMED_BODY_BYTES_MAX: usize = 256 << 10;
 
 /// The answer to a DNS query whose token was rejected: an empty packet, which an agent turns into SERVFAIL. Returning
 /// an error instead would make a client agent fall back to its cache.
@@ -395,39 +393,15 @@ async fn send_http_via_path(
     match split_message::<ReplyHead<'_>>(&answer).map_err(connection_lost_error)?.0 {
         ReplyHead::Http { status, headers } => {
             let status = StatusCode::from_u16(status).map_err(connection_lost_error)?;
-            let headers = header_map(&headers, &answer);
-            Ok(Response { status, headers, body: read_body(stream).await.map_err(connection_lost_error)? })
+            let mut headers = header_map(&headers, &answer);
+            let body = read_body(stream, take_length(&mut headers)).await.map_err(connection_lost_error)?;
+            Ok(Response { status, headers, body })
         }
         ReplyHead::Refused(why) => Err(CallError::Refused(why.into_owned())),
         ReplyHead::Done | ReplyHead::Dns(_) => Err(CallError::Lost(
             "the remote server sent an unexpected type of response to a forwarded HTTP request".to_owned(),
         )),
     }
-}
-
-/// Reads the rest of `stream` as a response body. A short body is returned whole, and a long body in chunks as it
-/// arrives.
-pub(super) async fn read_body(mut stream: Box<dyn Stream>) -> io::Result<Content> {
-    let mut whole = Vec::new();
-    (&mut stream).take(UNSTREAMED_BODY_BYTES_MAX as u64).read_to_end(&mut whole).await?;
-    if whole.len() < UNSTREAMED_BODY_BYTES_MAX {
-        return Ok(Content::Whole(whole.into()));
-    }
-    let (sender, receiver) = mpsc::channel(8);
-    tokio::spawn(async move {
-        let mut chunk = Bytes::from(whole);
-        while sender.send(chunk).await.is_ok() {
-            let mut next = vec![0; 16 << 10];
-            match stream.read(&mut next).await {
-                Ok(length @ 1..) => next.truncate(length),
-                Ok(0) | Err(_) => break,
-            }
-            chunk = next.into();
-        }
-        // The stream may already be closed.
-        let _ = stream.shutdown().await;
-    });
-    Ok(Content::Stream(receiver.into()))
 }
 
 #[cfg(test)]

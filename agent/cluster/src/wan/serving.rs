@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirec
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::body::write_response;
 use super::exchange::{
     ROUTE_HOPS_MAX, RequestEnvelope, WanRequest, read_message_up_to, refusal_head, split_message, write_message,
     write_stream_head,
@@ -107,7 +108,7 @@ async fn serve_request(
                 // Box the response to keep the future of `serve_request` small. An unboxed `response` would take up
                 // space even while the request is blocked.
                 response = async { Box::new(responding.await) } => {
-                    Box::pin(respond(&mut to, response)).await.map_err(io_error_text)?;
+                    Box::pin(write_response(&mut to, response)).await.map_err(io_error_text)?;
                 }
             }
         }
@@ -157,6 +158,8 @@ async fn open_onward_stream(
     if memory.is_some() {
         from_class.mark_as_tunnel();
         class.mark_as_tunnel();
+    } else {
+        from_class.fail_unless_shut_down();
     }
     Ok((onward, memory))
 }
@@ -259,6 +262,7 @@ async fn read_and_dispatch_request(
             Err(why) => write_message(&mut stream, &refusal_head(why), &[]).await.map_err(io_error_text)?,
         },
         WanRequest::Http(head) => {
+            class.fail_unless_shut_down();
             return Ok(DispatchOutcome::HandledLocally(
                 stream,
                 links.deps.serve.handle_http_from_remote(peer, head, payload),
@@ -273,22 +277,6 @@ pub(super) async fn until_closed(from: &mut (impl AsyncRead + Unpin)) {
     while matches!(from.read(&mut [0; 16]).await, Ok(1..)) {}
 }
 
-async fn respond(to: &mut (impl AsyncWrite + Unpin), response: Box<Response>) -> io::Result<()> {
-    let Response { status, headers, body } = *response;
-    let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
-    let head = ReplyHead::Http { status: status.as_u16(), headers };
-    match body {
-        Content::Whole(bytes) => write_stream_head(to, &head, &bytes).await?,
-        Content::Stream(mut pieces) => {
-            write_message(to, &head, &[]).await?;
-            while let Some(piece) = pieces.recv().await {
-                to.write_all(&piece).await?;
-            }
-        }
-    }
-    to.shutdown().await
-}
-
 /// Relays the response until it ends or the requester cancels.
 async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
     let (mut question, mut to_asker) = tokio::io::split(asking);
@@ -300,9 +288,10 @@ async fn relay(asking: Box<dyn Stream>, answering: Box<dyn Stream>) {
         let _ = to_server.shutdown().await;
     };
     let back = async {
-        // Ignore a failed copy, because the requester sees the end of the stream in either case.
-        let _ = copy_with_lazy_buffer(&mut reply, &mut to_asker).await;
-        let _ = to_asker.shutdown().await;
+        // After a failed copy, dropping the stream resets it.
+        if copy_with_lazy_buffer(&mut reply, &mut to_asker).await.is_ok() {
+            let _ = to_asker.shutdown().await;
+        }
     };
     tokio::select! {
         biased;

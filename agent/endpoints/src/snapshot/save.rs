@@ -1,7 +1,7 @@
 //! Saves a snapshot.
 //!
-//! On a stream between agents, the receiver cannot tell an interruption from the normal end. The agent that the HTTP
-//! client contacted therefore buffers and verifies the whole archive, and then sends it to the client with its length.
+//! An agent of version 0.8 relays an interrupted stream as a complete one. The agent that the HTTP client contacted
+//! therefore buffers and verifies the whole archive, and then sends it to the client with its length.
 //! The client thus cannot mistake a partial archive for a backup.
 
 use std::io::{self, Write};
@@ -71,7 +71,7 @@ pub async fn verify_relayed_archive(
     match &mut response.body {
         Content::Whole(bytes) => spool = spool.append(bytes).await?,
         Content::Stream(pieces) => {
-            while let Ok(Some(piece)) = timeout(STALL_TIMEOUT, pieces.recv()).await {
+            while let Ok(Ok(Some(piece))) = timeout(STALL_TIMEOUT, pieces.recv()).await {
                 spool = spool.append(&piece).await?;
             }
         }
@@ -124,9 +124,9 @@ fn measure_output_bytes(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) ->
 /// The writer runs on its own thread, because the blocking pool can have as few as 2 threads, and slow receivers must
 /// not occupy them.
 fn body_from_writer(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Content {
-    let (tx, rx) = mpsc::channel(16);
-    let mut pipe = ChannelWriter { tx, runtime: Handle::current() };
-    let warn = |error: io::Error| tracing::warn!(%error, "could not send the snapshot");
+    let (sender, body) = Chunks::channel(16);
+    let mut pipe = ChannelWriter { tx: sender.chunks.clone(), runtime: Handle::current() };
+    let warn = |error: &io::Error| tracing::warn!(%error, "could not send the snapshot");
     spawn(async move {
         let permit = tokio::select! {
             biased;
@@ -134,12 +134,12 @@ fn body_from_writer(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send 
             permit = WRITER_THREADS.acquire() => permit,
         };
         let thread = std::thread::Builder::new().name("snapshot-send".to_owned()).spawn(move || {
-            write(&mut pipe).unwrap_or_else(warn);
+            sender.finish(write(&mut pipe).inspect_err(warn));
             drop(permit);
         });
-        thread.map(drop).unwrap_or_else(warn);
+        thread.map(drop).unwrap_or_else(|error| warn(&error));
     });
-    Content::Stream(rx.into())
+    Content::Stream(body)
 }
 
 struct ChannelWriter {
@@ -178,7 +178,7 @@ mod tests {
         runtime.unwrap().block_on(async {
             let endless = body_from_writer(|out| io::copy(&mut io::repeat(0), out).map(drop));
             let Content::Stream(mut body) = endless else { panic!("expected a stream") };
-            assert!(body.recv().await.is_some());
+            assert!(body.recv().await.unwrap().is_some());
             assert!(timeout(STALL_TIMEOUT / 2, run_blocking(|| Ok(()))).await.is_ok());
         });
     }

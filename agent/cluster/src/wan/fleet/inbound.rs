@@ -240,10 +240,10 @@ impl Connection {
             }
             request => request,
         };
-        if matches!(request.0, SiteRequest::Forward(_)) {
-            class.mark_as_tunnel();
-        } else {
-            drop(class);
+        match request.0 {
+            SiteRequest::Forward(_) => class.mark_as_tunnel(),
+            SiteRequest::Call(RemoteCall { operation: Operation::Http { .. }, .. }) => class.fail_unless_shut_down(),
+            _ => drop(class),
         }
         let Ok(open) = self.requests.try_acquire() else {
             Box::pin(reject_request_over_limit(stream, self.requests_max)).await?;

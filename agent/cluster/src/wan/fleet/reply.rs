@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use agent_core::fleet::wire::{Operation, RemoteCall};
+use agent_http::Chunks;
 use agent_http::message::Response;
 use agent_http::message::response::{Content, names};
 use agent_runtime::env::Stream;
@@ -18,8 +19,8 @@ use tokio::time::timeout;
 
 use super::quota::with_transfer_timeout;
 use crate::rpc::forward::header_map;
+use crate::wan::body::{copy_to_body, read_body};
 use crate::wan::exchange::{read_exactly, split_message, write_message, write_stream_head};
-use crate::wan::remote::read_body;
 use crate::wan::serving::until_closed;
 
 /// The status for a request whose destination datacenter does not exist, or is hidden from the calling site.
@@ -88,8 +89,7 @@ pub(super) async fn write_response(stream: &mut Box<dyn Stream>, response: Respo
         }
         Content::Stream(mut chunks) => {
             with_transfer_timeout(0, write_message(stream, &head(None), &[])).await?;
-            while let Some(chunk) =
-                tokio::select! { biased; () = until_closed(stream) => None, chunk = chunks.recv() => chunk }
+            while let Some(chunk) = tokio::select! { biased; () = until_closed(stream) => None, chunk = chunks.recv() => chunk.map_err(io::Error::other)? }
             {
                 with_transfer_timeout(chunk.len(), stream.write_all(&chunk)).await?;
             }
@@ -119,7 +119,7 @@ impl Reply {
                 Content::Whole(with_transfer_timeout(length, read_exactly(&mut stream, length)).await?)
             }
             None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/snapshot?")) => {
-                read_body(stream).await?
+                read_body(stream, None).await?
             }
             None if !is_forwarded && uri.is_some_and(|uri| uri.starts_with("/v1/agent/monitor?")) => {
                 forward_log_stream(stream)
@@ -133,15 +133,12 @@ impl Reply {
 
 /// Forwards a log stream as it arrives, until the client disconnects or a limit is reached.
 fn forward_log_stream(stream: Box<dyn Stream>) -> Content {
-    let (tx, rx) = mpsc::channel(1);
-    spawn(timeout(LOG_STREAM_DURATION_MAX, async move {
-        let (mut stream, mut buffer) = (stream.take(LOG_STREAM_BYTES_MAX), vec![0; 8 << 10]);
-        while let Ok(length @ 1..) =
-            tokio::select! { biased; () = tx.closed() => Ok(0), read = stream.read(&mut buffer) => read }
-            && tx.send(Bytes::copy_from_slice(&buffer[..length])).await.is_ok()
-        {}
-    }));
-    Content::Stream(rx.into())
+    let (sender, body) = Chunks::channel(1);
+    spawn(async move {
+        let copied = timeout(LOG_STREAM_DURATION_MAX, copy_to_body(stream.take(LOG_STREAM_BYTES_MAX), &sender)).await;
+        sender.finish(copied.map_or(Ok(()), |result| result.map(drop)));
+    });
+    Content::Stream(body)
 }
 
 /// Drops any headers that a site could use to set cookies, redirect clients or run scripts in the hub's origin.

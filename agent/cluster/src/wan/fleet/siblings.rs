@@ -73,6 +73,8 @@ async fn relay(mut from: Box<dyn Stream>, from_class: TrafficClass, uplink: &Upl
     {
         from_class.mark_as_tunnel();
         class.mark_as_tunnel();
+    } else {
+        from_class.fail_unless_shut_down();
     }
     to.write_all(&[&length.to_be_bytes()[..], &start[..]].concat()).await?;
     drop(start);

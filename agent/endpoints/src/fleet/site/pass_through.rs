@@ -66,16 +66,9 @@ pub(super) async fn forward_to_site(
     };
     let body = match response.body {
         Content::Whole(bytes) => Content::Whole(ControlCharacterFilter::default().apply(&bytes)),
-        Content::Stream(mut chunks) => {
-            let (tx, rx) = mpsc::channel(1);
-            spawn(async move {
-                let mut filter = ControlCharacterFilter::default();
-                while let Some(chunk) =
-                    tokio::select! { biased; () = tx.closed() => None, chunk = chunks.recv() => chunk }
-                    && tx.send(filter.apply(&chunk)).await.is_ok()
-                {}
-            });
-            Content::Stream(rx.into())
+        Content::Stream(chunks) => {
+            let mut filter = ControlCharacterFilter::default();
+            Content::Stream(chunks.map(move |chunk| filter.apply(&chunk)))
         }
     };
     let is_json = response.headers.get(CONTENT_TYPE).is_some_and(|sent| sent == "application/json");

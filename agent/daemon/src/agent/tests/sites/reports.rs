@@ -75,7 +75,7 @@ async fn a_log_streamed_from_a_site_is_served_as_plain_text_and_cut_off_at_16_mi
         assert_eq!(response.headers["content-type"], "text/plain; charset=utf-8");
         let agent_http::Content::Stream(mut chunks) = response.body else { panic!("the log is not streamed") };
         let mut length = 0;
-        while let Some(chunk) = chunks.recv().await {
+        while let Some(chunk) = chunks.recv().await.unwrap() {
             assert!(!chunk.contains(&0x1b));
             length += chunk.len();
         }

@@ -1,0 +1,100 @@
+//! HTTP response bodies on WAN streams. A body ends with its stream, and an incomplete body resets the stream.
+
+use std::io;
+
+use agent_http::message::Response;
+use agent_http::{ChunkSender, Chunks, Content};
+use agent_runtime::env::Stream;
+use agent_runtime::task::spawn;
+use hyper::HeaderMap;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::exchange::{write_message, write_stream_head};
+use crate::rpc::frame::ReplyHead;
+
+/// The size threshold for streaming a response body, in bytes. Smaller bodies are read whole.
+const UNSTREAMED_BODY_BYTES_MAX: usize = 256 << 10;
+
+const CHUNK_BYTES: usize = 16 << 10;
+const BUFFERED_CHUNKS_MAX: usize = 8;
+
+/// The header with the length of a body. A relay of version 0.8 ends an incomplete body without a reset.
+const LENGTH_HEADER: &str = "x-lictor-length";
+
+/// Sends a response, and ends the stream unless the body is incomplete.
+pub(super) async fn write_response(to: &mut (impl AsyncWrite + Unpin), response: Box<Response>) -> io::Result<()> {
+    let Response { status, mut headers, body } = *response;
+    if let Content::Whole(bytes) = &body {
+        headers.insert(LENGTH_HEADER, bytes.len().into());
+    }
+    let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+    let head = ReplyHead::Http { status: status.as_u16(), headers };
+    match body {
+        Content::Whole(bytes) => write_stream_head(to, &head, &bytes).await?,
+        Content::Stream(mut pieces) => {
+            write_message(to, &head, &[]).await?;
+            while let Some(piece) = pieces.recv().await.map_err(io::Error::other)? {
+                to.write_all(&piece).await?;
+            }
+        }
+    }
+    to.shutdown().await
+}
+
+/// Removes and returns the length that [`write_response`] has announced.
+pub(super) fn take_length(headers: &mut HeaderMap) -> Option<usize> {
+    headers.remove(LENGTH_HEADER)?.to_str().ok()?.parse().ok()
+}
+
+/// Reads the rest of `stream` as a response body. A short body is returned whole, and a long body in chunks as it
+/// arrives.
+pub(super) async fn read_body(mut stream: Box<dyn Stream>, length: Option<usize>) -> io::Result<Content> {
+    let check_length = move |read: usize| match length {
+        Some(length) if length != read => Err(io::Error::other(format!("received {read} of {length} bytes"))),
+        _ => Ok(()),
+    };
+    let mut start = Vec::new();
+    (&mut stream).take(UNSTREAMED_BODY_BYTES_MAX as u64).read_to_end(&mut start).await?;
+    if start.len() < UNSTREAMED_BODY_BYTES_MAX {
+        return check_length(start.len()).map(|()| Content::Whole(start.into()));
+    }
+    let (sender, body) = Chunks::channel(BUFFERED_CHUNKS_MAX);
+    spawn(async move {
+        let copied = copy_to_body(io::Cursor::new(start).chain(stream), &sender).await;
+        sender.finish(copied.and_then(check_length));
+    });
+    Ok(Content::Stream(body))
+}
+
+/// Copies a stream until it ends or the body is dropped. Returns the number of bytes.
+pub(super) async fn copy_to_body(mut from: impl AsyncRead + Unpin, to: &ChunkSender) -> io::Result<usize> {
+    let mut total = 0;
+    loop {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        total += tokio::select! {
+            biased;
+            () = to.chunks.closed() => 0,
+            read = from.read_buf(&mut chunk) => read?,
+        };
+        if chunk.is_empty() || to.chunks.send(chunk.into()).await.is_err() {
+            return Ok(total);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_body_that_ends_before_its_announced_length_is_an_error() {
+        for (sent, announced) in [(9, 9), (9, 10), (400_000, 400_000), (400_000, 500_000)] {
+            let (here, mut there) = tokio::io::duplex(sent);
+            there.write_all(&vec![7; sent]).await.unwrap();
+            drop(there);
+            let read =
+                async { read_body(Box::new(here), Some(announced)).await.ok()?.collect_limited(sent).await.ok() };
+            assert_eq!(read.await.map(|body| body.len()), (sent == announced).then_some(sent));
+        }
+    }
+}
