@@ -16,7 +16,8 @@ use agent_compat::go::escape_path;
 use agent_core::backoff::Backoff;
 use agent_core::plugin::signature::PublicKey;
 use agent_core::replication::keys::{KeyChanges, KeyReplicationRule};
-use agent_core::replication::records;
+use agent_core::replication::outage;
+use agent_core::replication::records::{self, Direction, RecordChanges, SkippedRecords};
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::store::Store;
@@ -57,6 +58,8 @@ const DECODE_ERROR: &str = "could not decode the source datacenter's response";
 
 /// The dependencies of replication.
 pub struct Deps {
+    /// The local datacenter.
+    pub datacenter: String,
     /// The clock, network and random source.
     pub env: Env,
     /// The replicated state.
@@ -101,6 +104,12 @@ struct ReplicationProgress {
     servers: BTreeSet<Arc<str>>,
     /// The time when the replica may have started to fall behind; `None` while it is known to be up to date.
     behind_since: Option<Instant>,
+    /// The lag at `behind_since`, which an earlier leader has recorded.
+    earlier_lag: Duration,
+    /// When a response of the source last showed that the replica was up to date.
+    current_at: Option<Instant>,
+    /// The records that conflict with local ones. They are retried after each local change.
+    skipped: SkippedRecords,
     /// Whether the source has omitted keys because the replication token cannot read them. Stays set until all data is
     /// fetched again.
     filtered: bool,
@@ -162,41 +171,18 @@ impl ReplicatedData {
         }
     }
 
-    /// Returns the commands that bring the local state up to date.
-    fn changes_to_commands(&self, (news, is_partial): (&[u8], bool), state: &State) -> Result<Vec<Command>, String> {
+    /// The collections of the replicated records; none for keys and plugins.
+    fn collections(&self) -> &'static [Collection] {
         match self {
-            ReplicatedData::Keys(rule) => {
-                let mut news = serde_json::from_slice::<KeyChanges>(news).map_err(|_| DECODE_ERROR)?;
-                news.is_partial = is_partial;
-                rule.plan_writes(news, state).map_err(|error| error.to_string())
-            }
-            // The commands for plugins depend on downloads, so the `plugins` module creates them.
-            ReplicatedData::Plugins(_) => Ok(Vec::new()),
-            ReplicatedData::Acl(datacenter) => {
-                Self::plan_record_updates(news, records::ACL_COLLECTIONS, datacenter, state)
-            }
-            ReplicatedData::Entries(datacenter) => {
-                Self::plan_record_updates(news, records::CONFIG_ENTRY_COLLECTIONS, datacenter, state)
-            }
+            ReplicatedData::Keys(_) | ReplicatedData::Plugins(_) => &[],
+            ReplicatedData::Acl(_) => records::ACL_COLLECTIONS,
+            ReplicatedData::Entries(_) => records::CONFIG_ENTRY_COLLECTIONS,
         }
     }
 
-    fn plan_record_updates(
-        news: &[u8],
-        collections: &[Collection],
-        datacenter: &str,
-        state: &State,
-    ) -> Result<Vec<Command>, String> {
-        let news = postcard::from_bytes(news).map_err(|_| DECODE_ERROR)?;
-        let (commands, in_the_way) = records::plan_writes(news, collections, datacenter, state);
-        for name in in_the_way {
-            tracing::warn!(
-                %datacenter,
-                "cannot replicate {name} from the source datacenter because a local record has the same name: \
-                rename one of the two records"
-            );
-        }
-        Ok(commands)
+    /// Identifies the task in the replicated state.
+    fn name(&self) -> String {
+        format!("{} {}", self.source_datacenter(), self.full_fetch_request().path)
     }
 }
 
@@ -254,9 +240,9 @@ impl Replication {
 
 impl ReplicationTask {
     fn progress_view(&self) -> ProgressView {
-        let ReplicationProgress { index, behind_since, filtered, error, succeeded_ms, failed_ms, .. } =
+        let ReplicationProgress { index, behind_since, earlier_lag, filtered, error, succeeded_ms, failed_ms, .. } =
             self.progress().clone();
-        let behind = behind_since.map_or(Duration::ZERO, |since| since.elapsed());
+        let behind = behind_since.map_or(Duration::ZERO, |since| since.elapsed() + earlier_lag);
         let (kind, source, destination) = match &self.what {
             ReplicatedData::Keys(rule) => ("keys", rule.source.clone(), rule.destination().to_owned()),
             ReplicatedData::Plugins(rule) => ("plugins", rule.source.clone(), rule.source.clone()),
@@ -286,8 +272,15 @@ impl ReplicationTask {
             // Restart replication after a snapshot restore, because the restore discards everything that was replicated
             // after the snapshot was taken.
             let restored = deps.store.watch(&[Topic::Everything]);
-            *self.progress() =
-                ReplicationProgress { behind_since: Some(Instant::now()), ..ReplicationProgress::default() };
+            let succeeded_ms = deps.store.read(|state| outage::last_current_ms(state, &self.what.name()));
+            let earlier_lag =
+                Duration::from_millis(succeeded_ms.map_or(0, |at| deps.env.clock.wall_ms().saturating_sub(at)));
+            *self.progress() = ReplicationProgress {
+                behind_since: Some(Instant::now()),
+                earlier_lag,
+                succeeded_ms,
+                ..ReplicationProgress::default()
+            };
             tokio::select! {
                 biased;
                 () = restored => {}
@@ -309,6 +302,20 @@ impl ReplicationTask {
                     tokio::time::sleep(backoff.next_delay()).await;
                 }
             }
+            self.record_outage(deps, leader).await;
+        }
+    }
+
+    /// Stores the start or the end of a lasting failure. A failed write is repeated after the next attempt.
+    async fn record_outage(&self, deps: &Deps, leader: &Leader) {
+        let since_ms = match *self.progress() {
+            ReplicationProgress { failures: 1..FAILURES_BEFORE_WARNING, .. } => return,
+            ReplicationProgress { behind_since, succeeded_ms, .. } => behind_since.and(succeeded_ms),
+        };
+        if let Some(op) = deps.store.read(|state| outage::update_op(state, &self.what.name(), since_ms))
+            && let Err(error) = leader.write_documents(vec![op]).await
+        {
+            tracing::debug!(%error, "could not store the replication status");
         }
     }
 
@@ -321,16 +328,22 @@ impl ReplicationTask {
             tracing::warn!(%datacenter, %path, %error, "replication from another datacenter is failing");
         }
         progress.failed_ms = Some(now_ms);
-        progress.behind_since.get_or_insert_with(Instant::now);
+        progress.behind_since = progress.current_at.or(progress.behind_since);
         progress.error = error;
     }
 
     /// Waits for the next change and replicates it.
     async fn replicate_next_change(&self, deps: &Deps, leader: &Leader) -> Result<(), String> {
-        let ReplicationProgress { index: from, servers: known, failures, .. } = self.progress().clone();
+        let ReplicationProgress { index: from, servers: known, error, .. } = self.progress().clone();
         // After a failure, use a non-blocking query. Otherwise the progress would keep showing the error until the
         // source changes again.
-        let (index, news, is_partial) = self.fetch_changes(deps, from, failures == 0).await?;
+        let conflict = self.progress().skipped.error();
+        let blocks = error == conflict.as_deref().unwrap_or_default();
+        let (index, news, is_partial) = tokio::select! {
+            biased;
+            fetched = self.fetch_changes(deps, from, blocks) => fetched?,
+            () = self.wait_until_a_conflict_ends(deps), if conflict.is_some() => self.fetch_changes(deps, from, false).await?,
+        };
         let servers = deps.wan.server_ids(self.what.source_datacenter());
         if from > 0 && !servers.is_subset(&known) {
             // The source datacenter has new servers, which may belong to a new cluster with unrelated indexes. Reset
@@ -338,18 +351,21 @@ impl ReplicationTask {
             self.progress().index = 0;
             return Ok(());
         }
-        if index != from {
+        if index != from || conflict.is_some() {
             self.progress().behind_since.get_or_insert_with(Instant::now);
             // Wait until the writes of earlier leaders are applied, before comparing the local state with the source.
             leader.term.barrier(ReadMode::Quorum).await.map_err(|error| error.to_string())?;
-            for command in self.what.changes_to_commands((&news, is_partial), &deps.store.snapshot())? {
-                write_command(leader, command).await?;
-            }
-            if let ReplicatedData::Plugins(rule) = &self.what {
-                plugins::replicate_plugins(deps, leader, rule, &news).await?;
-            }
+            self.apply_changes(deps, leader, &news, is_partial).await?;
         }
         let mut progress = self.progress();
+        if let Some(error) = progress.skipped.error() {
+            if progress.error != error {
+                tracing::warn!(datacenter = %self.what.source_datacenter(), "{error}");
+            }
+            let failed_ms = Some(deps.env.clock.wall_ms());
+            *progress = ReplicationProgress { index, servers, error, failed_ms, failures: 0, ..progress.clone() };
+            return Ok(());
+        }
         if progress.failures >= FAILURES_BEFORE_WARNING {
             tracing::info!(datacenter = %self.what.source_datacenter(), path = %self.what.full_fetch_request().path, "replication from another datacenter has resumed");
         }
@@ -366,9 +382,46 @@ impl ReplicationTask {
             servers,
             succeeded_ms,
             failed_ms: progress.failed_ms,
+            current_at: Some(Instant::now()),
             ..ReplicationProgress::default()
         };
         Ok(())
+    }
+
+    /// Brings the local state up to date with a response of the source.
+    async fn apply_changes(&self, deps: &Deps, leader: &Leader, news: &Bytes, is_partial: bool) -> Result<(), String> {
+        let (commands, skipped) = match &self.what {
+            ReplicatedData::Plugins(rule) => return plugins::replicate_plugins(deps, leader, rule, news).await,
+            ReplicatedData::Keys(rule) => {
+                let mut news = serde_json::from_slice::<KeyChanges>(news).map_err(|_| DECODE_ERROR)?;
+                news.is_partial = is_partial;
+                let commands = rule.plan_writes(news, &deps.store.snapshot()).map_err(|error| error.to_string())?;
+                (commands, SkippedRecords::default())
+            }
+            ReplicatedData::Acl(_) | ReplicatedData::Entries(_) => {
+                self.plan_record_writes(deps, RecordChanges::decode(news).map_err(|_| DECODE_ERROR)?)
+            }
+        };
+        for command in commands {
+            write_command(leader, command).await?;
+        }
+        self.progress().skipped = skipped;
+        Ok(())
+    }
+
+    fn plan_record_writes(&self, deps: &Deps, news: RecordChanges) -> (Vec<Command>, SkippedRecords) {
+        let news = news.with_retry_of(&self.progress().skipped);
+        let direction = Direction { from: self.what.source_datacenter(), to: &deps.datacenter };
+        records::plan_writes(news, self.what.collections(), direction, &deps.store.snapshot())
+    }
+
+    /// Waits until a local change lets one of the skipped records be written.
+    async fn wait_until_a_conflict_ends(&self, deps: &Deps) {
+        let topics: Vec<Topic> = self.what.collections().iter().copied().map(Topic::documents).collect();
+        let mut changed = deps.store.watch(&topics);
+        while self.plan_record_writes(deps, RecordChanges::default()).0.is_empty() {
+            (&mut changed).await;
+        }
     }
 
     /// Fetches the source's changes after index `from`. Returns the new index, the response body, and whether ACLs

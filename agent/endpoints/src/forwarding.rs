@@ -14,6 +14,7 @@ use agent_cluster::rpc::frame::ProxyAddress;
 use agent_cluster::rpc::tunnel::TunnelTarget;
 use agent_cluster::rpc::{CallError, HttpHead, RequestHead};
 use agent_cluster::wan::RemoteError;
+use agent_compat::go::encode_query;
 use agent_core::acl::ResolvedToken;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::{ApiError, Request, Response};
@@ -281,6 +282,15 @@ impl ServerApi {
             self.subscriptions.views.evict_token(datacenter, token);
         }
         Ok(response)
+    }
+
+    /// Forwards a request that names this datacenter, or none, to the primary datacenter.
+    pub(crate) async fn forward_to_primary(&self, primary: &str, request: &mut Request) -> Result<Response, ApiError> {
+        if request.has_parameter("dc") {
+            request.query.retain(|(name, _)| name != "dc");
+            request.raw_query = Some(encode_query(&request.query));
+        }
+        self.forward_to_datacenter(primary, request).await
     }
 
     /// Forwards a request to another datacenter or a peer. A request for a peer must already be authorized.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use agent_cluster::acl::TokenPurpose;
+use agent_cluster::acl::{TokenPurpose, is_delegated_token};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::response::names;
 use agent_http::message::{ApiError, Request, Response, path};
@@ -552,12 +552,12 @@ async fn serve_with_resolved_token(
         return Box::pin(super::mesh::exported_services::forward_to_peer(api, request, route, &peer)).await;
     }
     if let Some(primary) = acl::forwarding_target(api, request)? {
-        return Box::pin(api.forward_to_datacenter(primary, request)).await;
+        return Box::pin(api.forward_to_primary(primary, request)).await;
     }
     if route.reach == ServingLocation::Primary
         && let Some(primary) = datacenter_to_forward_write_to(api, request)
     {
-        return Box::pin(api.forward_to_datacenter(&primary, request)).await;
+        return Box::pin(api.forward_to_primary(&primary, request)).await;
     }
     if route.reach == ServingLocation::Leader
         && let Some(answer) = Box::pin(api.forward_to_leader(request)).await
@@ -572,6 +572,10 @@ async fn serve_with_resolved_token(
 
 /// Returns the remote datacenter that owns the record being written, if any.
 fn datacenter_to_forward_write_to(api: &ServerApi, request: &Request) -> Option<String> {
+    // A remote request without `?dc=` has already been forwarded to a primary. Forwarding it again could create a loop.
+    if request.is_remote_origin && (!request.has_parameter("dc") || is_delegated_token(request.authorizer.token())) {
+        return None;
+    }
     if !request.path.starts_with("/v1/acl/") {
         return super::mesh::replication::datacenter_to_forward_to(api, request);
     }

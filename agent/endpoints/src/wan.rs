@@ -34,7 +34,16 @@ enum WanConnectionView {
 
 /// Returns the leader's progress in replicating from other datacenters.
 async fn replication_status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    require_replicating_leader(api)?;
     Ok(Response::json(request, api.limits.pretty, &api.replication.progress()))
+}
+
+/// Fails if replication is configured, but this server does not run it and therefore has no current status.
+pub(crate) fn require_replicating_leader(api: &ServerApi) -> Result<(), ApiError> {
+    if api.replication.progress().is_empty() || api.consensus.leader_term().is_some() {
+        return Ok(());
+    }
+    Err(ApiError::internal(agent_raft::ReadError::NoLeader))
 }
 
 /// Lists this server's WAN connections, followed by the addresses that it could not connect to.

@@ -3,4 +3,5 @@
 //! Records that already match are not written again, so a full comparison causes no disk writes.
 
 pub mod keys;
+pub mod outage;
 pub mod records;

@@ -1,6 +1,8 @@
 //! Plans the replication of ACL records and config entries from the primary datacenter.
 //!
-//! A replicated record (a replica) stores the name of its source datacenter. Locally created records are never changed.
+//! A replicated record (a replica) stores the name of its source datacenter. A locally created record is
+//! kept, and a source record that conflicts with it is skipped. The exception is a former primary datacenter: all its
+//! records belong to its successor.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_bootstrapped};
 use crate::acl::record::Record;
 use crate::mesh::Kind;
-use crate::state::document::OPS_MAX;
+use crate::state::document::{DocumentBody, OPS_MAX};
 use crate::state::tables::{Collection, Document, DocumentOp, Index};
 use crate::state::{Command, QueryResult, State};
 
@@ -35,6 +37,100 @@ pub struct RecordChanges {
     all: Option<Vec<(Collection, String)>>,
     /// The created or modified records.
     changed: Vec<Document>,
+    /// The datacenters from which the source replicated before it became the primary. Version 0.8 sends none.
+    #[serde(skip)]
+    pub former_primaries: BTreeSet<String>,
+}
+
+impl RecordChanges {
+    /// Encodes the changes for another datacenter.
+    ///
+    /// # Errors
+    /// Never, because postcard supports all types of the message.
+    pub fn encode(&self) -> postcard::Result<Vec<u8>> {
+        postcard::to_allocvec(&(self, &self.former_primaries))
+    }
+
+    /// Decodes the result of [`RecordChanges::encode`].
+    ///
+    /// # Errors
+    /// The message is malformed.
+    pub fn decode(bytes: &[u8]) -> postcard::Result<RecordChanges> {
+        let (changes, rest) = postcard::take_from_bytes(bytes)?;
+        let former_primaries = if rest.is_empty() { BTreeSet::new() } else { postcard::from_bytes(rest)? };
+        Ok(RecordChanges { former_primaries, ..changes })
+    }
+
+    /// Adds the records that an earlier update has skipped, unless the source has changed or deleted them since.
+    #[must_use]
+    pub fn with_retry_of(mut self, skipped: &SkippedRecords) -> RecordChanges {
+        for document in &skipped.0 {
+            let is_it = |collection: Collection, id: &String| collection == document.collection && *id == document.id;
+            let exists = self.all.as_ref().is_none_or(|all| all.iter().any(|(collection, id)| is_it(*collection, id)));
+            if exists && !self.changed.iter().any(|newer| is_it(newer.collection, &newer.id)) {
+                self.changed.push(document.clone());
+            }
+        }
+        self
+    }
+}
+
+/// The source's records that are not replicated, because local records have their names or IDs.
+#[derive(Clone, Debug, Default)]
+pub struct SkippedRecords(Vec<Document>);
+
+impl SkippedRecords {
+    /// The replication error, if any record was skipped.
+    pub fn error(&self) -> Option<String> {
+        const NAMED_MAX: usize = 5;
+        let mut names: Vec<String> = self.0.iter().take(NAMED_MAX).map(describe).collect();
+        names.extend((self.0.len() > NAMED_MAX).then(|| format!("{} more", self.0.len() - NAMED_MAX)));
+        (!names.is_empty()).then(|| {
+            format!(
+                "cannot replicate {} because a local record has the same name or ID: rename or delete the local record",
+                names.join(", ")
+            )
+        })
+    }
+}
+
+/// The two datacenters of a replication.
+#[derive(Clone, Copy, Debug)]
+pub struct Direction<'a> {
+    /// The source datacenter.
+    pub from: &'a str,
+    /// The local datacenter.
+    pub to: &'a str,
+}
+
+/// The datacenters whose records this one has received. The list outlasts those records.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct SourceHistory {
+    datacenters: BTreeSet<String>,
+}
+
+fn source_history_id(collections: &[Collection]) -> &'static str {
+    if collections == ACL_COLLECTIONS { "replication/acl-sources" } else { "replication/entry-sources" }
+}
+
+fn source_history(state: &State, collections: &[Collection]) -> DocumentBody<SourceHistory> {
+    let stored = state.document(Collection::Setting, source_history_id(collections)).value;
+    stored.and_then(|document| DocumentBody::parse(&document.text).ok()).unwrap_or_default()
+}
+
+fn extend_source_history_op(
+    state: &State,
+    collections: &[Collection],
+    mut sources: BTreeSet<String>,
+) -> Option<DocumentOp> {
+    let mut history = source_history(state, collections);
+    if sources.is_subset(&history.known.datacenters) {
+        return None;
+    }
+    history.known.datacenters.append(&mut sources);
+    let document = Document::new(Collection::Setting, source_history_id(collections), history.to_json().ok()?);
+    Some(DocumentOp::Put { document: Box::new(document), cas: None })
 }
 
 /// Returns the changes to `collections` after the index `since`. To wait for such changes, a blocking query watches the
@@ -49,8 +145,26 @@ pub fn changed_records_since(state: &State, collections: &[Collection], since: I
         since == 0 || collections.iter().any(|collection| state.last_document_removal_index(*collection) > since);
     let all = is_complete.then(|| records().map(|document| (document.collection, document.id.clone())).collect());
     let changed = records().filter(|document| document.modify_index > since).map(|document| Document::clone(document));
-    let changed = changed.collect();
-    QueryResult { index, value: RecordChanges { all, changed } }
+    let changed: Vec<Document> = changed.collect();
+    let mut former_primaries = source_history(state, collections).known.datacenters;
+    // Version 0.8 has stored the source only in the replicas.
+    former_primaries.extend(
+        changed.iter().filter_map(|document| source_datacenter_of(&Record::from_document(document)).map(str::to_owned)),
+    );
+    QueryResult { index, value: RecordChanges { all, changed, former_primaries } }
+}
+
+/// Whether each datacenter has its own config entries of this kind: private keys, and the exports to its own peers.
+#[must_use]
+pub fn is_local_kind(kind: Kind) -> bool {
+    matches!(kind, Kind::InlineCertificate | Kind::ExportedServices)
+}
+
+/// Whether replication may write or delete a document. The source also sends its exports, because a secondary of
+/// version 0.8 would otherwise delete its copy.
+fn is_shared(document: &Document) -> bool {
+    let kind = document.id.split('/').next().filter(|_| document.collection == Collection::ConfigEntry);
+    is_replicated(document) && !kind.is_some_and(|kind| kind.parse().is_ok_and(is_local_kind))
 }
 
 /// Whether a document is replicated to other datacenters. Local tokens and the private keys of gateways are not.
@@ -72,44 +186,57 @@ pub fn source_datacenter_of(record: &Record) -> Option<&str> {
     Some(record.string_field(SOURCE_DATACENTER_FIELD)).filter(|source| !source.is_empty())
 }
 
-/// Returns the writes that bring the local replicas in line with the source datacenter. Also returns the names of the
-/// records that were skipped because a local record has the same name.
+/// Returns the writes that bring the local replicas in line with the source datacenter. Also returns the records that
+/// were skipped.
 #[must_use]
 pub fn plan_writes(
     news: RecordChanges,
     collections: &[Collection],
-    datacenter: &str,
+    direction: Direction<'_>,
     state: &State,
-) -> (Vec<Command>, Vec<String>) {
-    let is_copy = |document: &Document| source_datacenter_of(&Record::from_document(document)) == Some(datacenter);
-    let (mut gone, mut written, mut in_the_way) = (BTreeSet::new(), Vec::new(), Vec::new());
+) -> (Vec<Command>, SkippedRecords) {
+    let was_primary = news.former_primaries.contains(direction.to);
+    let is_copy = |document: &Document| {
+        is_shared(document) && (was_primary || source_datacenter_of(&Record::from_document(document)).is_some())
+    };
+    let (mut gone, mut written, mut skipped) = (BTreeSet::new(), Vec::new(), Vec::new());
     if let Some(all) = news.all {
         let all: BTreeSet<(Collection, String)> = all.into_iter().collect();
         let ours = collections.iter().flat_map(|collection| state.document_list(*collection).value);
         let ours = ours.filter(|document| is_copy(document)).map(|document| (document.collection, document.id.clone()));
         gone.extend(ours.filter(|key| !all.contains(key)));
     }
-    for document in news.changed.into_iter().filter(|document| collections.contains(&document.collection)) {
-        let mut record = Record::from_document(&document);
-        record.set(SOURCE_DATACENTER_FIELD, datacenter.into());
-        let copy = record.to_document();
-        let known = state.document(document.collection, &document.id).value;
+    let mut sources = news.former_primaries;
+    sources.extend((!news.changed.is_empty()).then(|| direction.from.to_owned()));
+    for document in
+        news.changed.into_iter().filter(|document| collections.contains(&document.collection) && is_shared(document))
+    {
+        let copy = to_replica(&document, direction.from);
         let is_same = |known: &Document| {
             (&known.text, &known.names, known.expires_ms) == (&copy.text, &copy.names, copy.expires_ms)
         };
-        if known.is_some_and(|known| !is_copy(&known) || is_same(&known)) {
+        // An ACL record with the same ID is the same record, and so is a token with the same secret.
+        let is_replaceable = |local: &Document| {
+            let is_identical = match local.collection {
+                Collection::ConfigEntry => is_same(&to_replica(local, direction.from)),
+                collection => local.id == copy.id || collection == Collection::AclToken,
+            };
+            is_copy(local) || is_identical && is_shared(local)
+        };
+        let known = state.document(document.collection, &document.id).value;
+        if known.as_deref().is_some_and(is_same) {
             continue;
         }
         // Another replica may have this record's name. For example, the source renamed policy A from `web` to
         // `web-old`, and then named policy B `web`. Delete A's outdated replica to free the name. A is among the
         // changes too, so it is written again under its new name.
         let holder = copy.names.first().and_then(|name| state.document_by_name(document.collection, name).value);
-        match holder.filter(|holder| holder.id != document.id) {
-            Some(holder) if !is_copy(&holder) => in_the_way.push(describe(&record)),
-            holder => {
-                gone.extend(holder.map(|holder| (holder.collection, holder.id.clone())));
-                written.push(DocumentOp::Put { document: Box::new(copy), cas: None });
-            }
+        let holder = holder.filter(|holder| holder.id != document.id);
+        if known.iter().chain(&holder).all(|local| is_replaceable(local)) {
+            gone.extend(holder.map(|holder| (holder.collection, holder.id.clone())));
+            written.push(DocumentOp::Put { document: Box::new(copy), cas: None });
+        } else {
+            skipped.push(document);
         }
     }
     let mut ops: Vec<DocumentOp> =
@@ -121,15 +248,24 @@ pub fn plan_writes(
         let marker = Document::new(Collection::Setting, BOOTSTRAP_SETTING_ID, "{}".into());
         ops.push(DocumentOp::Put { document: Box::new(marker), cas: None });
     }
-    (split_into_commands(ops), in_the_way)
+    ops.extend(extend_source_history_op(state, collections, sources));
+    (split_into_commands(ops), SkippedRecords(skipped))
+}
+
+fn to_replica(document: &Document, source: &str) -> Document {
+    let mut record = Record::from_document(document);
+    record.set(SOURCE_DATACENTER_FIELD, source.into());
+    record.to_document()
 }
 
 /// Describes a record for operators, without revealing a token's secret.
-fn describe(record: &Record) -> String {
+fn describe(document: &Document) -> String {
+    let record = Record::from_document(document);
     match record.collection {
         Collection::AclToken => format!("token {}", record.id),
         Collection::AclRole => format!("role {}", record.name),
-        _ => format!("policy {}", record.name),
+        Collection::AclPolicy => format!("policy {}", record.name),
+        _ => format!("config entry {}", record.id),
     }
 }
 
@@ -151,116 +287,4 @@ fn split_into_commands(ops: Vec<DocumentOp>) -> Vec<Command> {
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::mesh::Entry;
-    use crate::state::command::Reply;
-    use crate::state::test_harness::StateHarness;
-
-    fn put(trial: &mut StateHarness, collection: Collection, id: &str, name: &str, members: serde_json::Value) {
-        let mut record = Record::new(collection, id, name);
-        record.members = members.as_object().expect("an object").clone();
-        let op = DocumentOp::Put { document: Box::new(record.to_document()), cas: None };
-        assert_eq!(trial.apply(Command::Documents(vec![op])), Reply::Bool(true));
-    }
-
-    fn delete(trial: &mut StateHarness, collection: Collection, id: &str) {
-        let op = DocumentOp::Delete { collection, id: id.to_owned(), cas: None };
-        trial.apply(Command::Documents(vec![op]));
-    }
-
-    /// Replicates the changes since an index. Returns the next index and the records with name conflicts.
-    fn replicate_acls(primary: &StateHarness, other: &mut StateHarness, since: Index) -> (Index, Vec<String>) {
-        replicate_collections(ACL_COLLECTIONS, primary, other, since)
-    }
-
-    fn replicate_collections(
-        what: &[Collection],
-        primary: &StateHarness,
-        other: &mut StateHarness,
-        since: Index,
-    ) -> (Index, Vec<String>) {
-        let QueryResult { index, value } = changed_records_since(&primary.state, what, since);
-        let sent = postcard::to_allocvec(&value).expect("it is plain data");
-        let (commands, in_the_way) =
-            plan_writes(postcard::from_bytes(&sent).expect("the same"), what, "dc1", &other.state);
-        for command in commands {
-            assert_eq!(other.apply(command), Reply::Bool(true));
-        }
-        (index, in_the_way)
-    }
-
-    fn document_names(trial: &StateHarness, collection: Collection) -> Vec<String> {
-        trial.state.document_list(collection).value.iter().map(|document| document.names[0].clone()).collect()
-    }
-
-    #[test]
-    fn replicated_acl_records_are_kept_in_sync_with_the_primary_datacenter() {
-        let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
-        put(&mut primary, Collection::AclPolicy, "p1", "read", json!({"Rules": "x"}));
-        put(&mut primary, Collection::AclPolicy, "p2", "write", json!({"Rules": "y"}));
-        put(&mut primary, Collection::AclToken, "t1", "secret", json!({"Policies": ["p1"]}));
-        put(&mut primary, Collection::AclToken, "t2", "local", json!({"Local": true}));
-        put(&mut other, Collection::AclPolicy, "own", "mine", json!({}));
-
-        let (index, in_the_way) = replicate_acls(&primary, &mut other, 0);
-
-        assert_eq!((document_names(&other, Collection::AclToken), in_the_way), (vec!["secret".to_owned()], vec![]));
-        assert!(is_bootstrapped(&other.state), "nobody else gets a first token");
-        let before = other.state.index;
-        replicate_acls(&primary, &mut other, 0);
-        assert_eq!(other.state.index, before, "nothing is written twice");
-
-        // Two policies swap names, and the token is deleted.
-        put(&mut primary, Collection::AclPolicy, "p1", "third", json!({}));
-        put(&mut primary, Collection::AclPolicy, "p2", "read", json!({}));
-        put(&mut primary, Collection::AclPolicy, "p1", "write", json!({}));
-        delete(&mut primary, Collection::AclToken, "t1");
-        replicate_acls(&primary, &mut other, index);
-        assert_eq!(document_names(&other, Collection::AclPolicy), ["mine", "write", "read"]);
-        assert_eq!(document_names(&other, Collection::AclToken), Vec::<String>::new());
-    }
-
-    #[test]
-    fn replication_does_not_overwrite_locally_created_records() {
-        let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
-        put(&mut primary, Collection::AclPolicy, "p1", "read", json!({"Rules": "theirs"}));
-        put(&mut primary, Collection::AclRole, "r1", "ops", json!({"Policies": ["p1"]}));
-        put(&mut other, Collection::AclPolicy, "p9", "read", json!({"Rules": "ours"}));
-        put(&mut other, Collection::AclRole, "r1", "other", json!({}));
-
-        assert_eq!(replicate_acls(&primary, &mut other, 0).1, ["policy read"]);
-
-        let ours = Record::by_name(&other.state, Collection::AclPolicy, "read").expect("it is there");
-        assert_eq!((ours.string_field("Rules"), source_datacenter_of(&ours)), ("ours", None));
-        assert_eq!(document_names(&other, Collection::AclRole), ["other"]);
-    }
-    #[test]
-    fn config_entries_are_replicated_without_overwriting_local_ones() {
-        let write = |trial: &mut StateHarness, name: &str, protocol: &str| {
-            let entry = json!({"Kind": "service-defaults", "Name": name, "Protocol": protocol});
-            trial.apply(Command::Documents(vec![Entry::decode(&entry).expect("it is one").put_op(None)]));
-        };
-        let protocols = |trial: &StateHarness| {
-            let all = Entry::list(&trial.state, None).into_iter();
-            all.map(|entry| format!("{} {} {}", entry.name, entry.string_field("Protocol"), entry.source))
-                .collect::<Vec<_>>()
-        };
-        let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
-        write(&mut primary, "web", "http");
-        write(&mut primary, "db", "tcp");
-        write(&mut other, "db", "grpc");
-        let (index, in_the_way) = replicate_collections(CONFIG_ENTRY_COLLECTIONS, &primary, &mut other, 0);
-        assert_eq!((protocols(&other), in_the_way), (vec!["db grpc ".to_owned(), "web http dc1".to_owned()], vec![]));
-        assert!(!is_bootstrapped(&other.state), "that is about tokens");
-
-        write(&mut primary, "web", "http2");
-        let (index, _) = replicate_collections(CONFIG_ENTRY_COLLECTIONS, &primary, &mut other, index);
-        assert_eq!(protocols(&other), ["db grpc ", "web http2 dc1"]);
-        primary.apply(Command::Documents(vec![Entry::new(Kind::ServiceDefaults, "web").delete_op(None)]));
-        replicate_collections(CONFIG_ENTRY_COLLECTIONS, &primary, &mut other, index);
-        assert_eq!(protocols(&other), ["db grpc "]);
-    }
-}
+mod tests;

@@ -278,6 +278,7 @@ fn fleet_deps(
 /// the cached responses of remote datacenters to disk.
 fn spawn_server_tasks(api: &Arc<ServerApi>, access: &Arc<AccessControl>, running: &mut BackgroundTasks) {
     let copying = replication::Deps {
+        datacenter: api.identity.datacenter.clone(),
         env: api.env.clone(),
         store: Arc::clone(&api.store),
         access: Arc::clone(access),

@@ -138,10 +138,10 @@ impl Settings {
         )
     }
 
-    /// Returns the primary datacenter, if this datacenter is a secondary with a service mesh. Config entries are
-    /// replicated from the primary even if tokens are not.
+    /// Returns the primary datacenter, if this datacenter is a secondary. Config entries are replicated from the
+    /// primary even if tokens are not.
     fn config_entry_replication_source(&self) -> Option<&str> {
-        Some(self.access.primary.as_str()).filter(|primary| self.config.mesh_authority.is_some() && !primary.is_empty())
+        Some(self.access.primary.as_str()).filter(|primary| !primary.is_empty())
     }
 
     /// Derives the settings from a configuration. `seed` randomizes the timing of checks and syncs.

@@ -39,14 +39,19 @@ pub async fn changes_since(
             collections.iter().map(|collection| state.last_document_change_index(*collection)).max().unwrap_or(0);
         changed_records_since(state, collections, if since == options.index_min { since.min(changed) } else { since })
     };
-    let found = read(api, &options, topics, ask).await?;
-    let encoded = postcard::to_allocvec(&found.value).map_err(ApiError::internal)?;
+    let mut found = read(api, &options, topics, ask).await?;
+    if !api.access.settings.primary.is_empty() {
+        // This datacenter is still a secondary, so it has not taken over the records of its source.
+        found.value.former_primaries.clear();
+    }
+    let encoded = found.value.encode().map_err(ApiError::internal)?;
     Ok(found.add_read_headers(Response::text(StatusCode::OK, encoded)))
 }
 
 /// Returns the leader's ACL replication status.
 pub(super) async fn acl_replication_status(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     require_acls_enabled(api)?;
+    crate::wan::require_replicating_leader(api)?;
     let copy = api.replication.acl_progress();
     let (running, index) = copy.as_ref().map_or((false, 0), |copy| (copy.error.is_empty(), copy.index));
     let time = |at: Option<u64>| at.map_or("0001-01-01T00:00:00Z".to_owned(), view::format_consul_time);
@@ -65,10 +70,9 @@ pub(super) async fn acl_replication_status(api: &ServerApi, request: &Request) -
 }
 
 /// Returns the remote datacenter that owns the token, policy or role being written, if any. A new record belongs to the
-/// primary datacenter, unless it is a local token. An existing record belongs to the datacenter that it was replicated
-/// from.
+/// primary datacenter, unless it is a local token. So does a replica, even if it came from a former primary.
 pub fn owning_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
-    let primary = api.access.settings.replication_source_datacenter().filter(|_| !request.is_remote_origin)?;
+    let primary = api.access.settings.replication_source_datacenter()?;
     let family = request.path.trim_start_matches("/v1/acl/").split('/').next()?;
     let collection = match family {
         "token" => Collection::AclToken,
@@ -79,7 +83,7 @@ pub fn owning_datacenter(api: &ServerApi, request: &Request) -> Option<String> {
     if !id.is_empty() {
         let known = api.store.read(|state| Record::by_id(state, collection, id));
         return match known {
-            Some(record) => source_datacenter_of(&record).map(str::to_owned),
+            Some(record) => source_datacenter_of(&record).map(|_| primary.to_owned()),
             None => Some(primary.to_owned()),
         };
     }

@@ -4,7 +4,7 @@ use agent_cluster::acl::TokenPurpose;
 use agent_core::mesh::intention::Intention;
 use agent_core::mesh::namespaced::NamespacedName;
 use agent_core::mesh::{Entry, Kind};
-use agent_core::replication::records::CONFIG_ENTRY_COLLECTIONS;
+use agent_core::replication::records::{CONFIG_ENTRY_COLLECTIONS, is_local_kind};
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::decode::{parse_first_json_value, string_field_or_empty};
 use agent_http::message::{ApiError, Request, Response};
@@ -37,10 +37,9 @@ async fn list_config_entry_changes(api: &ServerApi, request: &Request) -> Result
 /// Returns the primary datacenter if a write to a config entry must be forwarded there. A write to an existing entry
 /// that was created in this datacenter is not forwarded.
 pub fn datacenter_to_forward_to(api: &ServerApi, request: &Request) -> Option<String> {
-    let primary = api.replication.config_entry_source_datacenter().filter(|_| !request.is_remote_origin)?;
+    let primary = api.replication.config_entry_source_datacenter()?;
     let changed = affected_entry(api, request);
-    // An inline certificate is written locally, because it holds a private key, and such keys are not replicated.
-    if changed.as_ref().is_some_and(|(kind, _)| *kind == Kind::InlineCertificate) {
+    if changed.as_ref().is_some_and(|(kind, _)| is_local_kind(*kind)) {
         return None;
     }
     let stored = changed.and_then(|(kind, name)| api.store.read(|state| Entry::find(state, kind, &name)));

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 use crate::mesh::access::tests::Request;
 use crate::mesh::report;
-use crate::replication::records::{CONFIG_ENTRY_COLLECTIONS, changed_records_since, plan_writes};
+use crate::replication::records::{CONFIG_ENTRY_COLLECTIONS, Direction, changed_records_since, plan_writes};
 use crate::state::test_harness::StateHarness;
 use crate::state::{Command, State};
 
@@ -189,7 +189,7 @@ fn a_private_key_is_sent_only_to_the_gateway_that_references_its_certificate() {
     for command in plan_writes(
         changed_records_since(&state, CONFIG_ENTRY_COLLECTIONS, 0).value,
         CONFIG_ENTRY_COLLECTIONS,
-        "dc1",
+        Direction { from: "dc1", to: "dc2" },
         &secondary.state,
     )
     .0
