@@ -10,7 +10,8 @@ use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_array_
 pub const COMMANDS: &[Command] = &[Command {
     name: "keyring",
     synopsis: "Manage the gossip encryption keys",
-    about: "Lists or changes the gossip encryption keys of all members.\n\
+    about: "Lists or changes the gossip encryption keys of all members of one datacenter.\n\
+        Each datacenter has its own keys: to change those of another, run the command there.\n\
         To rotate the key, run three commands: -install=NEW, then -use=NEW, then -remove=OLD.\n\
         Exits with 1 if any member does not confirm the operation.",
     examples: &["keyring -list", "keyring -install=$(lictor keygen)"],
@@ -47,6 +48,9 @@ const ACTIONS_THAT_LIST_KEYS: [(&str, &str, &str); 2] = [
     ("list-primary", "PrimaryKeys", "==> Gathering installed primary encryption keys..."),
 ];
 
+const OTHER_DATACENTERS_NOTE: &str = "Only this datacenter's keyring was changed. Each datacenter has its own gossip \
+    keys: to change the others, run this command on an agent of each.";
+
 fn keyring(run: &mut Invocation) -> Result<(), Failure> {
     let given = |name: &str| run.flags.last(name).is_some_and(|text| !text.is_empty());
     let changes: Vec<_> = ACTIONS_THAT_CHANGE_KEYS.into_iter().filter(|(flag, ..)| given(flag)).collect();
@@ -71,7 +75,12 @@ fn keyring(run: &mut Invocation) -> Result<(), Failure> {
         run.print_line(remark);
         let body = json!({ "Key": run.flags.last(flag).unwrap_or_default() }).to_string();
         let call = with_relays(Call::new(method, "/v1/operator/keyring").body(body.into_bytes()));
-        return client.send_expecting_200(call).map(|_| ()).map_err(failed);
+        client.send_expecting_200(call).map_err(failed)?;
+        let datacenters = client.fetch_json(Call::get("/v1/catalog/datacenters")).unwrap_or_default();
+        if datacenters.get(1).is_some() {
+            run.eprint_line(OTHER_DATACENTERS_NOTE);
+        }
+        return Ok(());
     }
     let [(_, field, remark)] = lists[..] else { return Ok(()) };
     run.print_line(remark);

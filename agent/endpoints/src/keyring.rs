@@ -82,6 +82,11 @@ async fn change_keyring(
     operation: impl FnOnce(Key) -> KeyOperation,
 ) -> Result<Response, ApiError> {
     authorize(request, Access::Write, "Modifying keyring denied due to ACLs")?;
+    if let Some(other) = crate::routes::remote_datacenter(api, request) {
+        return Err(ApiError::bad_request(format!(
+            "Bad request: each datacenter has its own keyring: send this request to an agent of {other:?}"
+        )));
+    }
     let body = parse_first_json_value(&request.body)
         .map_err(|reason| ApiError::bad_request(format!("Bad request: Request decode failed: {reason}")))?;
     if parse_local_only_and_relay_factor(request)? {

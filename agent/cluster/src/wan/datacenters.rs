@@ -59,7 +59,7 @@ impl Wan {
         self.read_state(|state| state.wan_pool_exclusion_reason(datacenter))
     }
 
-    fn read_state<T>(&self, query: impl FnOnce(&State) -> Option<T>) -> Option<T> {
+    pub(super) fn read_state<T>(&self, query: impl FnOnce(&State) -> Option<T>) -> Option<T> {
         self.store.get()?.read(query)
     }
 

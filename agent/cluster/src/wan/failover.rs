@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
+use agent_core::acl::record::ANONYMOUS_SECRET;
 use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
 use agent_core::state::tables::{Check, Node, Service, ServiceAddress, Status, Weights};
@@ -75,6 +76,8 @@ impl Wan {
             // ID is a secret too: any client that knows the ID can execute the query.
             sent = Query { service: sent.service, ..Query::default() };
             token = if query.token.is_empty() || is_delegated_token(token) { token } else { &query.token };
+        } else if self.is_local_token(&query.token) {
+            ANONYMOUS_SECRET.clone_into(&mut sent.token);
         }
         let body = serde_json::to_vec(&sent).map_err(|error| failed(error.to_string()))?;
         let uri = Uri::from_static("/v1/internal/query");

@@ -6,7 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use agent_compat::go::{encode_query, escape_path};
+use agent_core::acl::record::Record;
 use agent_core::dns::MESSAGE_BYTES_MAX;
+use agent_core::replication::records::is_local_token;
+use agent_core::state::tables::Collection;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::authorize::Authorizer;
 use agent_http::message::response::Content;
@@ -97,7 +101,20 @@ fn remote_request_head<'r>(to: RemoteTarget<'_>, request: &'r Request, agent: &'
     }
 }
 
+/// Makes a request anonymous. Its token may also be in the query string.
+fn without_token<'r>(head: HttpHead<'r>, request: &Request) -> HttpHead<'r> {
+    let query: Vec<_> = request.query.iter().filter(|(name, _)| name != "token").cloned().collect();
+    let uri = format!("{}?{}", escape_path(&request.path), encode_query(&query)).into();
+    HttpHead { token: "", uri, ..head }.with_request_id()
+}
+
 impl Wan {
+    /// Whether a token is local to this datacenter. Its secret is never sent, so it is anonymous in other datacenters.
+    pub(super) fn is_local_token(&self, secret: &str) -> bool {
+        self.read_state(|state| Record::by_name(state, Collection::AclToken, secret))
+            .is_some_and(|token| is_local_token(&token))
+    }
+
     /// Sends an HTTP request. A read has a shorter timeout if `has_cached` is true.
     ///
     /// # Errors
@@ -126,7 +143,10 @@ impl Wan {
             return fleet.http(route, request, limit).await;
         }
         let links = self.links_for_target(to)?;
-        let head = remote_request_head(to, request, &self.identity.node);
+        let mut head = remote_request_head(to, request, &self.identity.node);
+        if self.is_local_token(head.token) {
+            head = without_token(head, request);
+        }
         let ask = |path: ServerPath| send_http_via_path(path, &head, &request.body, limit.is_some());
         try_servers(&links, to, reads, limit, ask).await
     }
@@ -173,6 +193,8 @@ impl Wan {
             return fleet.tunnel(route, to).await;
         }
         let links = self.links_for_target(target)?;
+        let token = if self.is_local_token(&to.token) { "" } else { &to.token };
+        let to = &ProxyAddress { token: token.into(), ..to.clone() };
         let ask = |path: ServerPath| async move {
             let (answer, stream) = send_and_read_head(&path, WanRequest::Proxy(to.clone()), &[]).await?;
             match split_message::<ReplyHead<'_>>(&answer).map_err(connection_lost_error)?.0 {
@@ -219,6 +241,7 @@ impl Wan {
         token: &str,
     ) -> Result<DnsAnswer, CallError> {
         if !token.is_empty()
+            && !self.is_local_token(token)
             && let Some(answer) = self.query_dns_with_token(path.clone(), question, token).await?
         {
             return Ok(answer);

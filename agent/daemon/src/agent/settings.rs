@@ -273,13 +273,17 @@ fn member_identity(identity: &AgentIdentity, expect: u32) -> gossip::MemberIdent
 fn wan_settings(config: &Config) -> WanSettings {
     let port = config.network.ports.serf_wan.filter(|_| config.server.enabled).unwrap_or(0);
     let sources = config.wan.replicate.iter().map(|rule| &rule.datacenter).chain([&config.access.primary]);
+    let needs_ipv6 = config.network.bind.is_unspecified() && config.wan.advertise.is_some_and(|ip| ip.is_ipv6());
+    let default_bind = if needs_ipv6 { std::net::Ipv6Addr::UNSPECIFIED.into() } else { config.network.bind };
     WanSettings {
         sources: sources.filter(|name| !name.is_empty()).cloned().collect(),
-        bind: SocketAddr::new(config.wan.bind.unwrap_or(config.network.bind), port),
+        bind: SocketAddr::new(config.wan.bind.unwrap_or(default_bind), port),
         advertise: SocketAddr::new(config.wan.advertise.unwrap_or(config.network.advertise), port),
         join: config.wan.join.clone(),
         retry_interval: config.wan.retry_interval,
-        is_open: config.wan.bind.is_some() || config.wan.advertise.is_some(),
+        is_open: config.wan.bind.is_some()
+            || config.wan.advertise.is_some()
+            || config.wan.is_port_set && !config.agent_tls.cert_file.is_empty(),
         data_dir: config.data_dir.clone(),
         wan_addresses: config.http.translate_wan_addrs,
         allowed: config.wan.allowed.clone(),

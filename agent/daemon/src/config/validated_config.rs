@@ -332,6 +332,8 @@ pub struct GossipConfig {
 /// WAN federation settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WanConfig {
+    /// Whether the configuration sets `ports.serf_wan`.
+    pub is_port_set: bool,
     /// The WAN listen address, if it differs from [`NetworkConfig::bind`].
     pub bind: Option<IpAddr>,
     /// The advertised WAN address, if it differs from [`NetworkConfig::advertise`].

@@ -45,6 +45,7 @@ pub(super) fn read_wan_settings(reader: &mut SettingsReader<'_>, host: &[Interfa
         }
     }
     WanConfig {
+        is_port_set: reader.document.int("ports.serf_wan").is_some_and(|port| port > 0),
         bind: read_single_local_address(reader, host, "serf_wan"),
         advertise: read_wan_advertise_address(reader, host),
         join,

@@ -8,9 +8,11 @@ use agent_cluster::load_shedding::rate::RateLimitKind;
 use agent_cluster::rpc::frame::ProxyAddress;
 use agent_core::mesh::chain::Destination;
 use agent_core::peering::PEERING_DISABLED_MESSAGE;
+use agent_core::state::catalog::HealthInstance;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::ApiError;
 use agent_http::message::authorize::{Access, Authorizer, PERMISSION_DENIED_MESSAGE, Resource};
+use agent_proxy::Endpoint;
 use agent_runtime::dial::connect_unless_forbidden;
 use agent_runtime::env::Stream;
 
@@ -31,14 +33,19 @@ pub async fn open_inbound_tunnel(
     peer: Option<Arc<str>>,
     to: &ProxyAddress<'_>,
 ) -> Result<Box<dyn Stream>, String> {
-    authorize(&api, peer.as_deref(), to).await.map_err(|error| error.to_string())?;
-    let is_closed = api.local.view().is_forbidden_gateway_target(&to.service, to.port);
-    connect_unless_forbidden(&api.env, (&to.host, to.port), is_closed, PROXY_CONNECT_TIMEOUT).await
+    let Endpoint { host, port, .. } = authorize(&api, peer.as_deref(), to).await.map_err(|error| error.to_string())?;
+    let is_closed = api.local.view().is_forbidden_gateway_target(&to.service, port);
+    connect_unless_forbidden(&api.env, (&host, port), is_closed, PROXY_CONNECT_TIMEOUT).await
 }
 
 /// Authorizes a tunnel to an address. Only the addresses of registered mesh instances are allowed: otherwise a tunnel
-/// could reach any host of this network.
-pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAddress<'_>) -> Result<(), ApiError> {
+/// could reach any host of this network. Returns the LAN address of the instance, which a caller with
+/// `translate_wan_addrs` knows only by its WAN address.
+pub(super) async fn authorize(
+    api: &ServerApi,
+    peer: Option<&str>,
+    to: &ProxyAddress<'_>,
+) -> Result<Endpoint, ApiError> {
     let ProxyAddress { service, host, port, token } = to;
     api.limits.rates.admit(RateLimitKind::Tunnel, api.env.now(), &api.metrics)?;
     barrier(api, Consistency::Stale).await?;
@@ -54,11 +61,21 @@ pub(super) async fn authorize(api: &ServerApi, peer: Option<&str>, to: &ProxyAdd
     let options = ReadOptions { consistency: Consistency::Stale, ..ReadOptions::blocking(0, Duration::ZERO) };
     let destination = Destination { service: service.to_string(), ..Destination::default() };
     let instances = read_instances(api, &caller, &options, &destination).await?.value;
-    match instances.iter().map(instance_endpoint).any(|registered| registered.host == *host && registered.port == *port)
-    {
-        true => Ok(()),
-        false => Err(ApiError::not_found(format!("service {service} has no proxy at {host}:{port} in the catalog"))),
-    }
+    let has_address = |instance: &HealthInstance| {
+        let registered = instance_endpoint(instance);
+        registered.host == *host && registered.port == *port
+    };
+    let has_wan_address = |HealthInstance { node, service, .. }: &HealthInstance| {
+        has_address(&HealthInstance {
+            node: node.with_wan_address(),
+            service: service.with_wan_address(),
+            checks: Vec::new(),
+        })
+    };
+    // The instances behind one NAT can share a WAN address, so spread the tunnels over them.
+    let found = instances.iter().filter(|one| has_address(one) || has_wan_address(one));
+    let found = found.max_by_key(|one| (has_address(one), api.env.random.u64())).map(instance_endpoint);
+    found.ok_or_else(|| ApiError::not_found(format!("service {service} has no proxy at {host}:{port} in the catalog")))
 }
 
 /// Opens a tunnel to an instance in another datacenter or a peer.
