@@ -43,6 +43,7 @@ mod change_streams;
 mod client;
 pub mod definition;
 mod error;
+pub mod federation;
 pub mod history;
 pub mod hold;
 mod lock;

@@ -88,6 +88,7 @@ const COMMANDS_BY_MODULE: &[&[Command]] = &[
     operator::COMMANDS,
     operator::autopilot::COMMANDS,
     operator::ca::COMMANDS,
+    operator::datacenter::COMMANDS,
     operator::raft::COMMANDS,
     operator::usage::COMMANDS,
     reload::COMMANDS,

@@ -19,7 +19,7 @@ use agent_core::replication::keys::{KeyChanges, KeyReplicationRule};
 use agent_core::replication::outage;
 use agent_core::replication::records::{self, Direction, RecordChanges, SkippedRecords};
 use agent_core::state::tables::{Collection, UnixMs};
-use agent_core::state::{Command, Refusal, Reply, State};
+use agent_core::state::{Command, Refusal, Reply, };
 use agent_core::store::Store;
 use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;

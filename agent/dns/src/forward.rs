@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use agent_cluster::rpc::frame::{DnsAnswer, DnsHead, DnsQuestion, DnsReply, RecursorResponses};
 use agent_cluster::views::ViewContents;
+use agent_cluster::wan::FailoverError;
 use agent_cluster::wan::RemoteQueryResult;
 use agent_core::dns::DnsConfig;
 use agent_core::query::Query;
@@ -65,7 +66,11 @@ pub trait RemoteResolver: Send + Sync {
     fn servers(&self, datacenter: String, nxdomain: Bytes) -> Arc<dyn ServerResolver>;
 
     /// Runs a prepared query in its failover datacenters, after the query has found no local instances.
-    fn execute(&self, query: Query, token: String) -> BoxFuture<'static, Option<RemoteQueryResult>>;
+    fn execute(
+        &self,
+        query: Query,
+        token: String,
+    ) -> BoxFuture<'static, Result<Option<RemoteQueryResult>, FailoverError>>;
 }
 
 /// Forwards questions on a client agent, which has no catalog.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use agent_cluster::acl::{AccessControl, TokenPurpose};
 use agent_cluster::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply};
+use agent_cluster::wan::FailoverError;
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError, RemoteQueryResult, Wan};
 use agent_core::digest::Digest;
 use agent_core::query::Query;
@@ -28,7 +29,11 @@ impl RemoteResolver for WanDns {
         Arc::new(DatacenterResolver { wan: Arc::clone(&self.0), access: Arc::clone(&self.1), datacenter, nxdomain })
     }
 
-    fn execute(&self, query: Query, token: String) -> BoxFuture<'static, Option<RemoteQueryResult>> {
+    fn execute(
+        &self,
+        query: Query,
+        token: String,
+    ) -> BoxFuture<'static, Result<Option<RemoteQueryResult>, FailoverError>> {
         let wan = Arc::clone(&self.0);
         Box::pin(async move { wan.execute_remote_prepared_query(&query, &token).await })
     }

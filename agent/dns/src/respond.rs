@@ -525,7 +525,10 @@ impl Responder {
     ) {
         let (CatalogBackend::Here(store), Some(remote)) = (&self.catalog, &self.remote) else { return };
         let token = self.access.token(TokenPurpose::Dns);
-        let Some(found) = remote.execute(Query::clone(&query), token.to_string()).await else { return };
+        let Ok(found) = remote.execute(Query::clone(&query), token.to_string()).await else {
+            return write_servfail(bytes, out);
+        };
+        let Some(found) = found else { return };
         let seed = self.env.random.u64();
         self.with_catalog_view(&store.snapshot(), None, seed, &self.nothing_resolved, |view, config| {
             respond_with_remote_result(view, !config.recursors.is_empty(), bytes, transport, (&query, found), out);

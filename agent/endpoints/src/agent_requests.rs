@@ -178,8 +178,11 @@ impl RpcHandlers for ServerRpcHandlers {
                         }
                     }
                     RemoteLookup::Query(query) => match api.wan.execute_remote_prepared_query(&query, &token).await {
-                        Some(found) => dns.answer_with_failover_result(&question.head, &question.packet, &query, found),
-                        None => dns.answer(&token, &question.head, &question.packet, false),
+                        Ok(Some(found)) => {
+                            dns.answer_with_failover_result(&question.head, &question.packet, &query, found)
+                        }
+                        Ok(None) => dns.answer(&token, &question.head, &question.packet, false),
+                        Err(error) => Err(error.to_string()),
                     },
                 }
             }),

@@ -1,8 +1,12 @@
-//! WAN federation endpoints: the status for operators, and DNS queries that other datacenters forward.
+//! WAN federation endpoints: its members and status, and DNS queries that other datacenters forward.
 
 use std::sync::Arc;
 
 use agent_cluster::wan::{DialFailureView, LinkView};
+use agent_core::acl::secondary_tokens;
+use agent_core::fleet::{WanPoolExclusionReason, registry};
+use agent_core::state::State;
+use agent_core::wan::records;
 use agent_dns::DnsResponder;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
@@ -11,11 +15,16 @@ use serde::Serialize;
 
 use super::ServerApi;
 use super::routes::{Route, ServingLocation, route};
+use crate::fleet::site::update_documents_with_retry;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(GET "/v1/operator/links" => list_wan_connections)
         .with_permission(Access::Read, Resource::Operator)
         .with_serving_location(ServingLocation::Here),
+    route!(GET "/v1/operator/datacenters" => list_datacenters).with_permission(Access::Read, Resource::Operator),
+    route!(DELETE "/v1/operator/datacenter/" => remove_datacenter)
+        .with_permission(Access::Write, Resource::Operator)
+        .with_serving_location(ServingLocation::Ours),
     route!(GET "/v1/operator/replication" => replication_status)
         .with_permission(Access::Read, Resource::Operator)
         .with_serving_location(ServingLocation::Leader),
@@ -30,6 +39,46 @@ pub(super) const ROUTES: &[Route] = &[
 enum WanConnectionView {
     Open(LinkView),
     Failed(DialFailureView),
+}
+
+async fn list_datacenters(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    Ok(Response::json(request, api.limits.pretty, &api.wan.datacenter_views()))
+}
+
+/// Whether a datacenter is a current member of the WAN federation.
+pub(crate) fn is_federated(api: &ServerApi, name: &str) -> bool {
+    api.store.read(|state| state.is_federated_with(name))
+        || api.wan.datacenters().iter().any(|(known, _)| known == name)
+}
+
+pub(crate) async fn remove_datacenter(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
+    let name = request.path_after_route();
+    update_documents_with_retry(api, |state| {
+        let is_removed = state.datacenter_record(name).is_some() && state.wan_pool_exclusion_reason(name) == Some(WanPoolExclusionReason::Removed);
+        if !is_removed && !is_federated(api, name) {
+            return Err(ApiError::not_found(format!(
+                "there is no federated datacenter named {name:?}: run `lictor operator datacenter list`"
+            )));
+        }
+        let mut ops = records::remove_ops(state, name, api.env.clock.wall_ms());
+        ops.extend(registry::remove_datacenter_ops(state, name, true).map_err(ApiError::internal)?);
+        if api.access.settings.primary.is_empty() {
+            ops.extend(secondary_tokens::delete_ops(state, name));
+        }
+        Ok(ops)
+    })
+    .await?;
+    tracing::info!(datacenter = name, "removed a datacenter from the WAN federation");
+    Ok(Response::json(request, api.limits.pretty, &true))
+}
+
+/// Stops listing and dialing a datacenter whose last server was pruned. Returns whether that is a change.
+pub(crate) async fn prune_datacenter(api: &ServerApi, name: &str) -> Result<bool, ApiError> {
+    let prune = |state: &State| records::update_ops(state, name, |record| record.pruned = true);
+    if api.wan.members().iter().any(|(server, _)| *server.datacenter == *name) || api.store.read(prune).is_empty() {
+        return Ok(false);
+    }
+    update_documents_with_retry(api, |state| Ok(prune(state))).await.map(|()| true)
 }
 
 /// Returns the leader's progress in replicating from other datacenters.

@@ -9,7 +9,7 @@ use agent_core::mesh::chain::{Chain, Destination};
 use agent_core::mesh::inbound::InboundPolicy;
 use agent_core::mesh::intention::Decision;
 use agent_core::mesh::proxy_policy::ProxySettings;
-use agent_core::wan::target::{DatacenterOfflineError, RemoteTarget};
+use agent_core::wan::target::{DatacenterOfflineError, NoRouteError, RemoteTarget};
 use agent_runtime::env::{BoxFuture, Stream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -120,7 +120,8 @@ pub(crate) async fn latest_value<T: Clone>(rx: &watch::Receiver<Option<T>>) -> O
 
 /// Whether a query failed because the target site is offline, or because the hub on the route to that site is offline.
 pub(crate) fn is_site_offline(error: &Error) -> bool {
-    matches!(error, Error::Status { message, .. } if DatacenterOfflineError::decode(message).is_some())
+    let Error::Status { message, .. } = error else { return false };
+    DatacenterOfflineError::decode(message).is_some() || NoRouteError::is_in(message)
 }
 
 pub(crate) fn log_failure(query: &str, error: &Error) {

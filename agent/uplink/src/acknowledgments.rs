@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use quinn::ConnectionStats;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, };
 
 use crate::Uplink;
 
@@ -11,16 +10,8 @@ use crate::Uplink;
 /// for acknowledgments.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a packet may stay unacknowledged before its connection counts as unresponsive.
-const ACKNOWLEDGMENT_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// The minimum timeout for an acknowledgment, in round trips.
 const ACK_TIMEOUT_RTT_MULTIPLIER: u32 = 4;
-
-/// Counts the keepalive and stream frames that have been sent. The other side must acknowledge these frames.
-fn frames_to_acknowledge(stats: &ConnectionStats) -> u64 {
-    stats.frame_tx.ping + stats.frame_tx.datagram + stats.frame_tx.stream
-}
 
 impl Uplink {
     /// Waits for the next acknowledgment. Sends nothing, and never resolves on a closed connection.
@@ -28,23 +19,6 @@ impl Uplink {
         let before = self.acknowledgments_received();
         while self.acknowledgments_received() == before {
             sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Waits until a keepalive or a request has stayed unacknowledged for a few seconds. Sends nothing.
-    pub async fn wait_until_unresponsive(&self) {
-        loop {
-            let before = self.shared.connection.stats();
-            sleep(ACKNOWLEDGMENT_TIMEOUT).await;
-            let after = self.shared.connection.stats();
-            if frames_to_acknowledge(&after) > frames_to_acknowledge(&before)
-                && after.frame_rx.acks == before.frame_rx.acks
-                && timeout(self.extend_timeout_for_rtt(ACKNOWLEDGMENT_TIMEOUT), self.wait_for_next_acknowledgment())
-                    .await
-                    .is_err()
-            {
-                return;
-            }
         }
     }
 

@@ -15,14 +15,15 @@ use ring::{hkdf, hmac};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::EndpointError;
+use crate::Transport;
 use crate::address::AllowList;
 use crate::congestion::{CongestionControllerFactory, PeerRespondedFlag};
 use crate::reset_key::StatelessResetKey;
 
-/// The default keepalive interval of a site. Many NATs drop a UDP mapping after 30 seconds.
+/// The default keepalive interval. Many NATs drop a UDP mapping after 30 seconds.
 pub const KEEP_ALIVE_DEFAULT: Duration = Duration::from_secs(25);
 
-/// The supported keepalive intervals of a site.
+/// The supported keepalive intervals.
 pub const KEEP_ALIVE_RANGE: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(300);
 
 /// The initial limit on streams that the other side opens. quinn reserves memory for each stream.
@@ -31,9 +32,9 @@ pub const INITIAL_STREAM_LIMIT: u32 = 4;
 /// The initial limit on streams that an authenticated server may open. Applies to WAN pool members and cluster peers.
 pub const WAN_POOL_INITIAL_STREAM_LIMIT: u32 = 64;
 
-/// The keepalive interval of a connection to a WAN pool member or cluster peer.
-pub const WAN_POOL_KEEP_ALIVE: Duration = Duration::from_secs(10);
-const WAN_POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a keepalive of a WAN pool member or cluster peer may stay unanswered. The time is shorter than a site's,
+/// because the accepting side detects a failed server only through this timeout.
+const WAN_POOL_SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// The maximum number of connection attempts that can be waiting to be accepted. `PENDING_CONNECTION_BYTES_MAX` limits
 /// the bytes buffered for each attempt.
@@ -65,6 +66,14 @@ const SITE_INITIAL_RTT: Duration = Duration::from_millis(1_100);
 /// The jitter is small enough that a connection attempt still has time for two retransmissions.
 const RTT_JITTER_MS_MAX: u64 = 400;
 
+/// The role in which this side dials.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Site,
+    /// A member of the WAN pool, or a cluster peer.
+    Server,
+}
+
 /// Everything needed to open or accept a connection with one certificate.
 pub(crate) struct Config {
     pub env: Env,
@@ -76,7 +85,7 @@ pub(crate) struct Config {
     /// To send in batches, quinn needs a buffer for at least ten packets per connection. That buffer occupies physical
     /// memory once it has been used.
     pub compact_server: Arc<ServerConfig>,
-    pub pool_client: ClientConfig,
+    pool_client: ClientConfig,
     site_client: ClientConfig,
     pub tunnel_acceptor: TlsAcceptor,
     pub tunnel_connector: TlsConnector,
@@ -100,51 +109,46 @@ impl Config {
             .time_source(Arc::new(SteadyClock(env.clone())));
         let mut compact_server = server.clone();
         compact_server.transport_config(inbound_transport(false));
-        let mut pool = build_transport_config(path_mtu, WAN_POOL_IDLE_TIMEOUT);
-        pool.keep_alive_interval(Some(WAN_POOL_KEEP_ALIVE))
-            .max_concurrent_bidi_streams(WAN_POOL_INITIAL_STREAM_LIMIT.into());
-        let mut pool_client =
-            build_quic_client_config(env, QuicClientConfig::try_from(tls.client_config_for_wan_pool()?)?);
-        pool_client.transport_config(Arc::new(pool));
         Ok(Config {
             env: env.clone(),
             allowed,
             path_mtu,
             server,
             compact_server: Arc::new(compact_server),
-            pool_client,
+            pool_client: build_quic_client_config(env, QuicClientConfig::try_from(tls.client_config_for_wan_pool()?)?),
             site_client: build_quic_client_config(env, QuicClientConfig::try_from(tls.client_config_for_hub()?)?),
             tunnel_acceptor: Arc::new(tls.tunnel_server_config()?).into(),
             tunnel_connector: Arc::new(WanTls::tunnel_client_config()?).into(),
         })
     }
 
-    /// Builds the client configuration for one connection attempt of a site over UDP. `responded` is set when the hub
-    /// responds.
-    pub(crate) fn site_udp_client_config(&self, keep_alive: Duration, responded: PeerRespondedFlag) -> ClientConfig {
-        let mut transport = build_transport_config(self.path_mtu, idle_timeout(keep_alive));
-        transport
-            .congestion_controller_factory(Arc::new(CongestionControllerFactory::with_peer_responded_flag(responded)));
-        self.site_client_config(transport, keep_alive)
-    }
-
-    /// Builds the client configuration for a site that connects over TCP.
+    /// Builds the client configuration for one connection attempt. `responded` is set when the other side responds.
     ///
     /// `keep_alive` is the keepalive interval for UDP. TCP uses a longer interval, for two reasons. A keepalive costs
     /// 2.5 times as much traffic, because of TCP's headers and acknowledgments. NATs also keep TCP mappings longer.
     ///
     /// The default interval for TCP is 55 seconds, just below the idle timeout of many proxies.
-    pub(crate) fn site_tcp_client_config(&self, keep_alive: Duration) -> ClientConfig {
-        self.site_client_config(
-            build_transport_config(self.path_mtu, idle_timeout(keep_alive)),
-            tcp_keep_alive_interval(keep_alive),
-        )
-    }
-
-    fn site_client_config(&self, mut transport: TransportConfig, interval: Duration) -> ClientConfig {
-        let jitter = Duration::from_millis(self.env.random.u64() % RTT_JITTER_MS_MAX);
-        transport.keep_alive_interval(Some(interval)).initial_rtt(SITE_INITIAL_RTT + jitter);
-        let mut client = self.site_client.clone();
+    pub(crate) fn client_config(
+        &self,
+        role: Role,
+        over: Transport,
+        keep_alive: Duration,
+        responded: PeerRespondedFlag,
+    ) -> ClientConfig {
+        let interval = if over == Transport::Tcp { tcp_keep_alive_interval(keep_alive) } else { keep_alive };
+        let (mut client, idle_timeout) = match role {
+            Role::Site => (self.site_client.clone(), idle_timeout(keep_alive)),
+            Role::Server => (self.pool_client.clone(), interval + WAN_POOL_SILENCE_MAX),
+        };
+        let mut transport = build_transport_config(self.path_mtu, idle_timeout);
+        transport
+            .keep_alive_interval(Some(interval))
+            .congestion_controller_factory(Arc::new(CongestionControllerFactory::with_peer_responded_flag(responded)));
+        match role {
+            Role::Site => transport
+                .initial_rtt(SITE_INITIAL_RTT + Duration::from_millis(self.env.random.u64() % RTT_JITTER_MS_MAX)),
+            Role::Server => transport.max_concurrent_bidi_streams(WAN_POOL_INITIAL_STREAM_LIMIT.into()),
+        };
         client.transport_config(Arc::new(transport));
         client
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use agent_runtime::env::Stream;
 use agent_tls::sites::SITE_PROTOCOL;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
 use rustls::pki_types::CertificateDer;
@@ -17,6 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::address::AllowList;
+use crate::liveness::Silence;
 use crate::priority::{TrafficClass, TunnelTracker, build_prioritized_stream};
 use crate::{ConnectionOutcome, StreamError};
 
@@ -94,6 +96,13 @@ pub struct Uplink {
     pub chain: Arc<[CertificateDer<'static>]>,
 }
 
+impl PartialEq for Uplink {
+    /// Whether both are handles of the same connection.
+    fn eq(&self, other: &Uplink) -> bool {
+        Arc::ptr_eq(&self.shared, &other.shared)
+    }
+}
+
 pub(crate) struct ConnectionState {
     pub connection: Connection,
     /// The number of this connection's bytes that [`Uplink::take_uncounted_bytes`] has already reported.
@@ -103,6 +112,8 @@ pub(crate) struct ConnectionState {
     tunnels: Arc<TunnelTracker>,
     /// The signal that a request was sent or received on the connection.
     used: Notify,
+    pub reply_expected: Notify,
+    pub silence: Mutex<Option<Silence>>,
     /// The reason why this side closed the connection. quinn does not store that reason.
     local_reason: OnceLock<String>,
 }
@@ -129,6 +140,8 @@ impl Uplink {
                 is_site,
                 tunnels: Arc::new(TunnelTracker::new(is_site)),
                 used: Notify::new(),
+                reply_expected: Notify::new(),
+                silence: Mutex::new(None),
                 local_reason: OnceLock::new(),
             }),
             chain: chain.map(|chain| *chain).unwrap_or_default().into(),

@@ -2,8 +2,8 @@
 //! the other transport. A pool member or cluster peer does the same with one address.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_runtime::env::{QuicSocket, Stream};
@@ -11,9 +11,9 @@ use agent_tls::HostPort;
 use agent_tls::proxy::{Proxy, ProxySettings};
 use quinn::{ConnectionError, Endpoint, TokioRuntime, TransportErrorCode};
 use rustls::AlertDescription;
-use tokio::time::{sleep, timeout};
+use tokio::time::{ timeout};
 
-use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE};
+use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, Role};
 use crate::congestion::PeerRespondedFlag;
 use crate::connection::{NetworkPath, Transport, Uplink};
 use crate::{ConnectError, EndpointError, reset_key, tunnel};
@@ -31,16 +31,13 @@ const SECOND_UDP_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for all attempts over one transport, including DNS lookups and handshakes.
 const DIAL_TIMEOUT_PER_TRANSPORT: Duration = Duration::from_secs(15);
 
-/// The timeout for a pool member's or cluster peer's handshake over one transport.
-const WAN_POOL_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
-
 /// The maximum number of addresses to try per host name.
 const ADDRESSES_MAX: usize = 16;
 
-/// How a site connects to its hub.
+/// How to connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HubDialOptions {
-    /// The keepalive interval, clamped to [`KEEP_ALIVE_RANGE`]. Over TCP the interval is 2.2 times as long. The idle
+pub struct DialOptions {
+    /// The keepalive interval, clamped to [`KEEP_ALIVE_RANGE`]. Over TCP the interval is 2.2 times as long. A site's idle
     /// timeout is `3 * keep_alive` plus 5 seconds.
     pub keep_alive: Duration,
     /// The transport to try first.
@@ -49,13 +46,13 @@ pub struct HubDialOptions {
     pub proxy: ProxySettings,
 }
 
-impl Default for HubDialOptions {
+impl Default for DialOptions {
     fn default() -> Self {
-        HubDialOptions { keep_alive: KEEP_ALIVE_DEFAULT, prefer: Transport::Quic, proxy: ProxySettings::default() }
+        DialOptions { keep_alive: KEEP_ALIVE_DEFAULT, prefer: Transport::Quic, proxy: ProxySettings::default() }
     }
 }
 
-/// Why a site could not connect to its hub.
+/// Why no connection could be opened.
 ///
 /// `causes` has one message for each failed attempt. The messages are sorted, so that the same failure has the same
 /// text regardless of the order of the addresses.
@@ -77,6 +74,8 @@ pub enum DialError {
 #[derive(Clone)]
 pub struct Dialer {
     pub(crate) endpoint: Endpoint,
+    /// The endpoint for IPv6 addresses, if `endpoint` has an IPv4 address. It is opened on first use.
+    pub(crate) ipv6: Arc<OnceLock<Endpoint>>,
     pub(crate) config: Arc<Config>,
 }
 
@@ -86,47 +85,32 @@ impl Dialer {
     /// # Errors
     /// No port can be bound.
     pub fn with_new_port(&self) -> Result<Dialer, EndpointError> {
-        let (config, address) = (Arc::clone(&self.config), SocketAddr::new(self.endpoint.local_addr()?.ip(), 0));
-        let QuicSocket { socket, path_mtu } = config.env.network.quic_socket(address)?;
-        let settings = config.build_endpoint_config(&reset_key::generate(&config.env), path_mtu)?;
-        let endpoint = Endpoint::new_with_abstract_socket(settings, None, socket, Arc::new(TokioRuntime))?;
-        Ok(Dialer { endpoint, config })
+        let endpoint = self.open_endpoint(self.endpoint.local_addr()?.ip())?;
+        Ok(Dialer { endpoint, ipv6: Arc::default(), config: Arc::clone(&self.config) })
+    }
+
+    fn open_endpoint(&self, ip: IpAddr) -> Result<Endpoint, EndpointError> {
+        let QuicSocket { socket, path_mtu } = self.config.env.network.quic_socket(SocketAddr::new(ip, 0))?;
+        let settings = self.config.build_endpoint_config(&reset_key::generate(&self.config.env), path_mtu)?;
+        Ok(Endpoint::new_with_abstract_socket(settings, None, socket, Arc::new(TokioRuntime))?)
+    }
+
+    fn endpoint_for(&self, to: SocketAddr) -> Result<&Endpoint, EndpointError> {
+        if to.is_ipv4() || self.endpoint.local_addr()?.is_ipv6() {
+            return Ok(&self.endpoint);
+        }
+        match self.ipv6.get() {
+            Some(endpoint) => Ok(endpoint),
+            None => self.open_endpoint(Ipv6Addr::UNSPECIFIED.into()).map(|endpoint| self.ipv6.get_or_init(|| endpoint)),
+        }
     }
 
     /// Connects to a pool member or a cluster peer.
     ///
     /// # Errors
     /// The address is not allowed, or the handshake fails.
-    pub async fn dial(&self, to: SocketAddr, prefer: Transport) -> Result<Uplink, ConnectError> {
-        self.config.allowed.check(to)?;
-        if prefer == Transport::Tcp
-            && let Ok(uplink) = self.dial_server_over_tcp(to).await
-        {
-            return Ok(uplink);
-        }
-        // Probe TCP during the last seconds of the QUIC attempt, instead of after it. If the server is down, both then
-        // time out together, so the probe adds no delay. If the server has just come back up, QUIC can still succeed.
-        let accepts_tcp = async {
-            let probe = async {
-                sleep(WAN_POOL_HANDSHAKE_TIMEOUT - TCP_RESPONSE_TIMEOUT).await;
-                prefer == Transport::Quic && self.connect_tcp(to).await.is_ok()
-            };
-            tokio::join!(probe, sleep(WAN_POOL_HANDSHAKE_TIMEOUT)).0
-        };
-        // The server name is a placeholder: the caller verifies the certificate.
-        let connecting = self.endpoint.connect_with(self.config.pool_client.clone(), to, "server")?;
-        let accepts_tcp = tokio::select! {
-            biased;
-            result = connecting => return Ok(Uplink::new(result?, NetworkPath::Udp(self.config.allowed.clone()))),
-            accepts_tcp = accepts_tcp => accepts_tcp,
-        };
-        if accepts_tcp { self.dial_server_over_tcp(to).await } else { Err(ConnectError::TimedOut) }
-    }
-
-    async fn dial_server_over_tcp(&self, to: SocketAddr) -> Result<Uplink, ConnectError> {
-        let (stream, name) = (self.connect_tcp(to).await?, to.ip().into());
-        let handshake = tunnel::connect(&self.config, stream, to, &name, self.config.pool_client.clone());
-        timeout(WAN_POOL_HANDSHAKE_TIMEOUT, Box::pin(handshake)).await.map_err(|_| ConnectError::TimedOut)?
+    pub async fn dial(&self, to: SocketAddr, options: &DialOptions) -> Result<Uplink, DialError> {
+        self.connect(Role::Server, to.into(), options, &[]).await
     }
 
     async fn connect_tcp(&self, to: SocketAddr) -> Result<Box<dyn Stream>, ConnectError> {
@@ -138,7 +122,7 @@ impl Dialer {
     ///
     /// # Errors
     /// The address is malformed, or both transports fail.
-    pub async fn dial_hub(&self, address: &str, options: &HubDialOptions) -> Result<Uplink, DialError> {
+    pub async fn dial_hub(&self, address: &str, options: &DialOptions) -> Result<Uplink, DialError> {
         self.dial_hub_avoiding_addresses(address, options, &[]).await
     }
 
@@ -150,15 +134,26 @@ impl Dialer {
     pub async fn dial_hub_avoiding_addresses(
         &self,
         address: &str,
-        options: &HubDialOptions,
+        options: &DialOptions,
         avoided: &[IpAddr],
     ) -> Result<Uplink, DialError> {
         let hub = HostPort::parse(address, DEFAULT_PORT)
             .ok_or_else(|| DialError::InvalidAddress { address: address.to_owned() })?;
+        self.connect(Role::Site, hub, options, avoided).await
+    }
+
+    async fn connect(
+        &self,
+        role: Role,
+        host: HostPort,
+        options: &DialOptions,
+        avoided: &[IpAddr],
+    ) -> Result<Uplink, DialError> {
         let keep_alive = options.keep_alive.clamp(*KEEP_ALIVE_RANGE.start(), *KEEP_ALIVE_RANGE.end());
-        let mut attempt = HubDialAttempt {
+        let mut attempt = DialAttempt {
             dialer: self,
-            hub,
+            role,
+            remote: host,
             keep_alive,
             avoided,
             resolved: None,
@@ -178,19 +173,20 @@ impl Dialer {
             match timeout(DIAL_TIMEOUT_PER_TRANSPORT, Box::pin(connecting)).await {
                 Ok(Some(uplink)) => return Ok(uplink),
                 Ok(None) => {}
-                Err(_) => attempt.causes.push(format!("{name} connection to {}: timed out", attempt.hub)),
+                Err(_) => attempt.causes.push(format!("{name} connection to {}: timed out", attempt.remote)),
             }
         }
-        let HubDialAttempt { mut causes, is_rejected, .. } = attempt;
+        let DialAttempt { mut causes, is_rejected, .. } = attempt;
         causes.sort();
         Err(if is_rejected { DialError::Rejected { causes } } else { DialError::Unreachable { causes } })
     }
 }
 
-/// The state of one call of [`Dialer::dial_hub`].
-struct HubDialAttempt<'a> {
+/// The state of one call of [`Dialer::connect`].
+struct DialAttempt<'a> {
     dialer: &'a Dialer,
-    hub: HostPort,
+    role: Role,
+    remote: HostPort,
     keep_alive: Duration,
     /// The addresses to try last.
     avoided: &'a [IpAddr],
@@ -203,7 +199,7 @@ struct HubDialAttempt<'a> {
     is_rejected: bool,
 }
 
-impl HubDialAttempt<'_> {
+impl DialAttempt<'_> {
     fn ok_or_record_error<T>(&mut self, result: Result<T, impl fmt::Display>) -> Option<T> {
         result.map_err(|cause| self.causes.push(cause.to_string())).ok()
     }
@@ -219,7 +215,7 @@ impl HubDialAttempt<'_> {
             return addresses.clone();
         }
         let Config { env, allowed, .. } = &*self.dialer.config;
-        let found = self.hub.resolve(env).await;
+        let found = self.remote.resolve(env).await;
         let mut addresses = self.ok_or_record_error(found).unwrap_or_default();
         addresses.truncate(ADDRESSES_MAX);
         addresses.retain(|address| {
@@ -245,9 +241,9 @@ impl HubDialAttempt<'_> {
     }
 
     async fn quic_handshake(&mut self, to: SocketAddr, silence: Duration) -> Result<Uplink, ConnectError> {
-        let (Dialer { endpoint, config }, responded) = (self.dialer, PeerRespondedFlag::default());
-        let client = config.site_udp_client_config(self.keep_alive, responded.clone());
-        let mut connecting = endpoint.connect_with(client, to, &self.hub.host.to_str())?;
+        let (config, responded) = (&self.dialer.config, PeerRespondedFlag::default());
+        let client = config.client_config(self.role, Transport::Quic, self.keep_alive, responded.clone());
+        let mut connecting = self.dialer.endpoint_for(to)?.connect_with(client, to, &self.remote.host.to_str())?;
         let result = match timeout(silence, &mut connecting).await {
             Ok(result) => result,
             // UDP works, but the hub is busy or the path is slow. Keep waiting, because trying TCP would only add load.
@@ -260,7 +256,9 @@ impl HubDialAttempt<'_> {
         let unknown_protocol = TransportErrorCode::crypto(AlertDescription::NoApplicationProtocol.into());
         match result {
             Ok(connection) => Ok(Uplink::new(connection, NetworkPath::Udp(config.allowed.clone()))),
-            Err(ConnectionError::ConnectionClosed(close)) if close.error_code == unknown_protocol => {
+            Err(ConnectionError::ConnectionClosed(close))
+                if close.error_code == unknown_protocol && self.role == Role::Site =>
+            {
                 Err(ConnectError::SitesUnsupported)
             }
             Err(error) => Err(error.into()),
@@ -268,7 +266,7 @@ impl HubDialAttempt<'_> {
     }
 
     async fn dial_over_tcp(&mut self, settings: &ProxySettings) -> Option<Uplink> {
-        if let Some(proxy) = self.ok_or_record_error(settings.proxy_for(&self.hub))? {
+        if let Some(proxy) = self.ok_or_record_error(settings.proxy_for(&self.remote))? {
             return self.dial_through_proxy(proxy).await;
         }
         for to in self.resolve_allowed_addresses().await {
@@ -297,7 +295,7 @@ impl HubDialAttempt<'_> {
 
     async fn dial_through_proxy(&mut self, proxy: &Proxy) -> Option<Uplink> {
         let target = match self.dialer.config.allowed.allows_all() {
-            true => self.hub.clone(),
+            true => self.remote.clone(),
             // Resolve the name locally, because the proxy could resolve it to an address that is not allowed.
             false => HostPort::from(*self.resolve_allowed_addresses().await.first()?),
         };
@@ -319,6 +317,7 @@ impl HubDialAttempt<'_> {
 
     async fn perform_tunnel_handshake(&self, stream: Box<dyn Stream>, to: SocketAddr) -> Result<Uplink, ConnectError> {
         let config = &self.dialer.config;
-        tunnel::connect(config, stream, to, &self.hub.host, config.site_tcp_client_config(self.keep_alive)).await
+        let client = config.client_config(self.role, Transport::Tcp, self.keep_alive, PeerRespondedFlag::default());
+        tunnel::connect(config, stream, to, &self.remote.host, client).await
     }
 }

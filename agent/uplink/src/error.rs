@@ -65,9 +65,6 @@ pub enum ConnectError {
     /// The hub does not offer the protocol for sites.
     #[error("the server does not support site connections: upgrade the hub to 0.7 or later")]
     SitesUnsupported,
-    /// A pool member or cluster peer did not complete the handshake in time.
-    #[error("the connection attempt timed out")]
-    TimedOut,
 }
 
 impl ConnectError {
@@ -84,7 +81,6 @@ impl ConnectError {
             | Self::NotStarted(_)
             | Self::Unreachable(_)
             | Self::NoResponse
-            | Self::TimedOut
             | Self::TunnelClosed
             | Self::HandshakeTimeout => false,
         }

@@ -6,6 +6,7 @@
 //! transport_choice.rs  the transport that the next connection tries first
 //! stall.rs             detects a network path that drops all packets after the handshake
 //! acknowledgments.rs   whether the other side still receives packets
+//! liveness.rs          probes a connection when a request gets no reply
 //! retry_limit.rs       stops responding to a connection attempt that the client has abandoned
 //! connection.rs        an open connection
 //! error.rs             the errors of endpoints, connections and streams
@@ -36,6 +37,7 @@ mod connection;
 mod dial;
 mod error;
 mod hub_failover;
+mod liveness;
 mod metering;
 mod priority;
 mod queue_limit;
@@ -50,11 +52,9 @@ mod transport_choice;
 mod tunnel;
 
 pub use agent_tls::proxy::{ProxyError, ProxySettings};
-pub use config::{
-    INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, WAN_POOL_INITIAL_STREAM_LIMIT, WAN_POOL_KEEP_ALIVE,
-};
+pub use config::{INITIAL_STREAM_LIMIT, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, WAN_POOL_INITIAL_STREAM_LIMIT};
 pub use connection::{TrafficCounters, Transport, Uplink};
-pub use dial::{DialError, Dialer, HubDialOptions};
+pub use dial::{DialError, DialOptions, Dialer};
 pub use error::{AddressNotAllowed, ConnectError, EndpointError, StreamError};
 pub use priority::{TUNNEL_WINDOW_MIN, TrafficClass};
 pub use quic::{IncomingConnection, QuicEndpoint};

@@ -3,8 +3,8 @@
 use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use agent_compat::cidr::Cidr;
@@ -37,6 +37,7 @@ pub(crate) const PACKET_BATCHING_CONNECTIONS_MAX: usize = 256;
 /// Accepts and opens WAN connections.
 pub struct QuicEndpoint {
     endpoint: Endpoint,
+    ipv6: Arc<OnceLock<Endpoint>>,
     config: Arc<Config>,
     tcp_listeners: JoinSet<()>,
     tcp_tx: mpsc::Sender<(IncomingTransport, SocketAddr)>,
@@ -72,6 +73,7 @@ impl QuicEndpoint {
         let (tcp_tx, tcp_rx) = mpsc::channel(PENDING_CONNECTIONS_MAX);
         Ok(QuicEndpoint {
             endpoint: endpoint?,
+            ipv6: Arc::default(),
             config: Arc::new(config),
             tcp_listeners: JoinSet::new(),
             tcp_tx,
@@ -138,7 +140,7 @@ impl QuicEndpoint {
 
     /// A dialer that presents the current certificate.
     pub fn dialer(&self) -> Dialer {
-        Dialer { endpoint: self.endpoint.clone(), config: Arc::clone(&self.config) }
+        Dialer { endpoint: self.endpoint.clone(), ipv6: Arc::clone(&self.ipv6), config: Arc::clone(&self.config) }
     }
 
     /// Returns the next connection attempt from an allowed and validated address, or `None` if the socket has failed.

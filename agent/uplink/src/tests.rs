@@ -43,8 +43,8 @@ async fn start_hub(allowed: &[Cidr]) -> (QuicEndpoint, SocketAddr) {
     }
 }
 
-fn dial_options_preferring(prefer: Transport) -> HubDialOptions {
-    HubDialOptions { prefer, ..HubDialOptions::default() }
+fn dial_options_preferring(prefer: Transport) -> DialOptions {
+    DialOptions { prefer, ..DialOptions::default() }
 }
 
 async fn accept(hub: &QuicEndpoint) -> Uplink {
@@ -56,7 +56,7 @@ async fn accept(hub: &QuicEndpoint) -> Uplink {
 }
 
 /// Opens a connection, and returns the site's end and the hub's end.
-async fn connect(hub: &QuicEndpoint, address: impl ToString, options: &HubDialOptions) -> (Uplink, Uplink) {
+async fn connect(hub: &QuicEndpoint, address: impl ToString, options: &DialOptions) -> (Uplink, Uplink) {
     let dialer = start_endpoint(&[]).dialer();
     tokio::join!(async { dialer.dial_hub(&address.to_string(), options).await.unwrap() }, accept(hub))
 }
@@ -87,7 +87,7 @@ async fn echo(client: &Uplink, server: &Uplink, bytes: usize) {
 }
 
 /// Starts a proxy that expects one request for `hub.invalid:443`, responds, and forwards the connection to `to`.
-async fn start_proxy(response: String, to: SocketAddr) -> (HubDialOptions, JoinHandle<()>) {
+async fn start_proxy(response: String, to: SocketAddr) -> (DialOptions, JoinHandle<()>) {
     let listener = TcpListener::bind(ANY_PORT).await.unwrap();
     let proxy = ProxySettings::new(&format!("http://me:p%40ss@{}", listener.local_addr().unwrap()), "");
     let task = tokio::spawn(async move {
@@ -102,7 +102,11 @@ async fn start_proxy(response: String, to: SocketAddr) -> (HubDialOptions, JoinH
             let _ = copy_bidirectional(&mut client, &mut TcpStream::connect(to).await.unwrap()).await;
         }
     });
-    (HubDialOptions { proxy, ..dial_options_preferring(Transport::Tcp) }, task)
+    (DialOptions { proxy, ..dial_options_preferring(Transport::Tcp) }, task)
+}
+
+async fn dial_server(dialer: &Dialer, to: SocketAddr, prefer: Transport) -> Result<Uplink, DialError> {
+    dialer.dial(to, &dial_options_preferring(prefer)).await
 }
 
 #[tokio::test]
@@ -110,7 +114,7 @@ async fn one_port_accepts_both_sites_and_wan_pool_members() {
     let (hub, address) = start_hub(&[]).await;
     let dialer = start_endpoint(&[]).dialer();
     for transport in TRANSPORTS {
-        let (member, accepted) = tokio::join!(dialer.dial(address, transport), accept(&hub));
+        let (member, accepted) = tokio::join!(dial_server(&dialer, address, transport), accept(&hub));
         assert!(!member.unwrap().is_site_to_hub() && !accepted.is_site_to_hub());
         assert_eq!(accepted.transport(), transport);
         let (site, accepted) = connect(&hub, address, &dial_options_preferring(transport)).await;
@@ -123,7 +127,7 @@ async fn packet_batching_is_turned_off_once_a_hub_has_many_connections() {
     let (hub, address) = start_hub(&[]).await;
     let (dialer, mut open) = (start_endpoint(&[]).dialer(), Vec::new());
     for _ in 0..=PACKET_BATCHING_CONNECTIONS_MAX {
-        let (dialed, accepted) = tokio::join!(dialer.dial(address, Transport::Quic), accept(&hub));
+        let (dialed, accepted) = tokio::join!(dial_server(&dialer, address, Transport::Quic), accept(&hub));
         open.push((dialed.unwrap(), accepted));
     }
     let (dialed, accepted) = open.last().unwrap();
@@ -250,7 +254,7 @@ async fn a_site_falls_back_to_tcp_after_only_a_few_unanswered_udp_packets() {
             break socket;
         }
     };
-    let (site, hub) = connect(&hub, silent.local_addr().unwrap(), &HubDialOptions::default()).await;
+    let (site, hub) = connect(&hub, silent.local_addr().unwrap(), &DialOptions::default()).await;
     assert_eq!(site.transport(), Transport::Tcp);
     echo(&site, &hub, 1).await;
     silent.set_nonblocking(true).unwrap();
@@ -274,7 +278,7 @@ async fn a_site_retries_udp_after_its_tcp_connection_to_the_hub_succeeds() {
         udp.recv(&mut packet).await.unwrap();
         packet[6..14].to_vec()
     };
-    let (options, second_try) = (HubDialOptions::default(), async {
+    let (options, second_try) = (DialOptions::default(), async {
         let first = connection_id().await;
         while connection_id().await == first {}
     });
@@ -288,7 +292,7 @@ async fn a_site_retries_udp_after_its_tcp_connection_to_the_hub_succeeds() {
 #[tokio::test]
 async fn a_site_does_not_fall_back_to_tcp_when_the_hub_postpones_the_quic_handshake() {
     let (hub, address) = start_hub(&[]).await;
-    let (dialer, address, options) = (start_endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
+    let (dialer, address, options) = (start_endpoint(&[]).dialer(), address.to_string(), DialOptions::default());
     let busy = async {
         hub.next().await.unwrap().ignore_attempt();
         accept(&hub).await
@@ -306,7 +310,7 @@ async fn a_hub_does_not_keep_answering_an_abandoned_quic_handshake() {
     let client = tokio::select! {
         biased;
         received = relay.recv_from(&mut packet) => received.unwrap().1,
-        _ = dialer.dial(relay.local_addr().unwrap(), Transport::Quic) => panic!("the relay does not respond"),
+        _ = dial_server(&dialer, relay.local_addr().unwrap(), Transport::Quic) => panic!("the relay does not respond"),
     };
     let count_responses = async {
         let mut responses = 0;
@@ -377,14 +381,14 @@ async fn a_proxy_error_includes_the_cause() {
 async fn allowed_cidrs_apply_to_both_transports_and_both_directions() {
     let others = [Cidr::parse("192.0.2.0/24").unwrap()];
     let (hub, address) = start_hub(&others).await;
-    let (dialer, address, options) = (start_endpoint(&[]).dialer(), address.to_string(), HubDialOptions::default());
+    let (dialer, address, options) = (start_endpoint(&[]).dialer(), address.to_string(), DialOptions::default());
     tokio::select! {
         biased;
         _ = hub.next() => panic!("the address is not allowed"),
         result = dialer.dial_hub(&address, &options) => assert!(result.is_err()),
     }
     for proxy in [ProxySettings::default(), ProxySettings::new(&address, "")] {
-        let result = start_endpoint(&others).dialer().dial_hub(&address, &HubDialOptions { proxy, ..options }).await;
+        let result = start_endpoint(&others).dialer().dial_hub(&address, &DialOptions { proxy, ..options }).await;
         assert!(matches!(result, Err(DialError::Rejected { .. })));
         assert_eq!(result.err().unwrap().to_string(), "127.0.0.1 is not in serf_wan_allowed_cidrs");
     }
@@ -419,7 +423,7 @@ async fn a_restarted_hub_answers_a_site_keepalive_with_a_connection_reset() {
         }
     };
     let restart = async {
-        let options = HubDialOptions { keep_alive: *KEEP_ALIVE_RANGE.start(), ..HubDialOptions::default() };
+        let options = DialOptions { keep_alive: *KEEP_ALIVE_RANGE.start(), ..DialOptions::default() };
         let (site, _accepted) = connect(&old, relay.local_addr().unwrap(), &options).await;
         assert!(timeout(QUIET_PERIOD, site.closed()).await.is_err());
         current.set(hubs[1]);
@@ -438,4 +442,13 @@ async fn quic_stateless_resets_are_not_rate_limited() {
         let reset = timeout(Duration::from_secs(30), socket.recv(&mut [0; 64])).await;
         assert!(reset.unwrap().unwrap() < keepalive.len());
     }
+}
+
+#[tokio::test]
+async fn an_ipv4_endpoint_dials_an_ipv6_address_over_quic() {
+    let remote = QuicEndpoint::listen(&Env::real(), "[::1]:0".parse().unwrap(), &[], &new_wan_tls(), &[7; 32]).unwrap();
+    let (dialer, address) = (start_endpoint(&[]).dialer(), remote.local_address().unwrap());
+    let dialing = async { dial_server(&dialer, address, Transport::Quic).await.unwrap() };
+    let (dialed, accepted) = tokio::join!(dialing, accept(&remote));
+    echo(&dialed, &accepted, 100).await;
 }

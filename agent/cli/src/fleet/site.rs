@@ -66,11 +66,12 @@ pub const COMMANDS: &[Command] = &[
     },
     Command {
         name: "site remove",
-        synopsis: "Remove a site, a client agent of a site, or a federated datacenter",
-        about: "Disconnects a site or a federated datacenter, and rejects its future connections.\n\
+        synopsis: "Remove a site, or a client agent of a site",
+        about: "Disconnects a site, and rejects its future connections.\n\
             With -fingerprint, rejects one device that is waiting for approval instead.\n\
             With -node, removes one client agent of the site for good, and revokes its certificate.\n\
-            To make a site leave its hub, run this command on the site and pass the hub's name.",
+            To make a site leave its hub, run this command on the site and pass the hub's name.\n\
+            For a federated datacenter, see `operator datacenter remove`.",
         examples: &["site remove shop-17", "site remove -node=till-2 shop-17"],
         flags: &[FINGERPRINT, NODE],
         run: Some(|run| if run.flags.is_set("node") { site_clients::remove(run) } else { remove(run) }),

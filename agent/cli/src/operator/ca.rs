@@ -45,7 +45,7 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "operator ca rotate",
         synopsis: "Replace the CA",
-        about: "Replaces the CA. Agents, sites and federated datacenters move to the new CA by themselves,\n\
+        about: "Replaces the CA. Agents, sites, peers and federated datacenters move to the new CA by themselves,\n\
             at once or when they return. The former CA is withdrawn after certificate_lifetime.\n\
             Requires acl = \"write\".",
         examples: &["operator ca rotate", "operator ca rotate -compromised"],

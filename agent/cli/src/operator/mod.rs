@@ -2,6 +2,7 @@
 
 pub mod autopilot;
 pub mod ca;
+pub mod datacenter;
 pub mod raft;
 pub mod usage;
 

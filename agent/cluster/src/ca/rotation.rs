@@ -32,7 +32,7 @@ pub enum CaOperationError {
     /// The servers use certificate files instead of the built-in CA.
     #[error("this datacenter uses certificate files, so lictor cannot replace its CA: install a new CA in ca_file")]
     CertificateFiles,
-    /// The CA cannot be replaced or removed at present, for example because a peer pins it.
+    /// The CA cannot be replaced or removed at present, for example because nodes still need it.
     #[error(transparent)]
     Rotation(#[from] RotationError),
     /// Some agents run a version that is too old. An old server would ignore the withdrawal of a CA.

@@ -39,9 +39,10 @@ async fn wait_until_any_server_is_federated(gossip: &GossipHandle, datacenter: &
 
 async fn wait_until_wan_is_needed(server: Server<'_>) {
     loop {
-        let changed = server
-            .store
-            .watch(&[Collection::Authority, Collection::Invitation, Collection::Site].map(Topic::documents));
+        let changed = server.store.watch(
+            &[Collection::Authority, Collection::Invitation, Collection::Setting, Collection::Site]
+                .map(Topic::documents),
+        );
         if server.store.read(|state| state.has_other_datacenters_or_peers(server.env.clock.wall_ms())) {
             return;
         }

@@ -13,9 +13,7 @@ use agent_runtime::telemetry::RequestId;
 use bytes::Bytes;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode, Uri};
-use tokio::sync::mpsc;
 
-use super::calls::ChunkStream;
 use super::frame::{DnsAnswer, DnsQuestion, HttpHead, ReplyHead, RequestHead};
 use super::pool::{CallError, Pool, TrafficLane};
 

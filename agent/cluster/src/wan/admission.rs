@@ -1,23 +1,27 @@
-//! Stores the CA certificates that two datacenters exchange when one invites the other with a `-wan` invitation. Each
-//! datacenter stores the other's CA.
+//! Admits a datacenter that presents a `-wan` invitation, and stores its CA.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter, trust_inviter_ca_op};
+use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter};
 use agent_core::digest::Digest;
+use agent_core::fleet::WanPoolExclusionReason;
+use agent_core::state::State;
 use agent_core::wan::pool::Status;
+use agent_runtime::task::SpawnBoxed;
 use agent_uplink::Uplink;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::Deps;
-use super::exchange::{Handshake, WanInvitation};
+use super::exchange::{Handshake, WanInvitation, WanRequest, read_message, refusal_head, split_message};
 use super::links::Links;
 use super::trust::{VerifiedServer, identify_server_by_ca_digest};
+use crate::rpc::frame::ReplyHead;
 
-/// The retry delay after a failed attempt to store another datacenter's CA certificate.
-pub(super) const CA_WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long the other datacenters have to object to the name of a new one.
+const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Authenticates a remote server that has connected to this server. `trusted` is the result of verifying the remote
 /// server against the CAs that are already trusted.
@@ -27,7 +31,11 @@ pub(super) async fn admit(
     trusted: Result<VerifiedServer, String>,
     handshake: &Handshake,
 ) -> Result<VerifiedServer, String> {
-    let Some(invitation) = &handshake.invitation else { return trusted };
+    let Some(invitation) = &handshake.invitation else {
+        let claimed = &handshake.server.datacenter;
+        let removal = links.pool_exclusion_reason(claimed).filter(|reason| *reason == WanPoolExclusionReason::Removed);
+        return trusted.map_err(|cause| removal.map_or(cause, |reason| format!("datacenter {claimed} {reason}")));
+    };
     let is_trusted = trusted.is_ok();
     let verified =
         trusted.or_else(|_| identify_server_by_ca_digest(&uplink.chain, Digest::of(&invitation.authority), links))?;
@@ -75,6 +83,7 @@ async fn redeem_invitation(
         if ops.is_empty() {
             return Ok(());
         }
+        require_name_unused_by_sites(links, name).await?;
         if server.write_documents(ops).await.map_err(|error| error.to_string())? {
             tracing::warn!(
                 datacenter = name,
@@ -86,28 +95,29 @@ async fn redeem_invitation(
     }
 }
 
-/// Stores the CA of the inviting datacenter. Retries for as long as the connection to that datacenter is open.
-pub(super) async fn store_inviter_ca(links: Arc<Links>, uplink: Uplink, datacenter: Arc<str>, ca: Digest) {
-    let Some(ca) = uplink.chain.iter().find(|certificate| Digest::of(certificate) == ca) else { return };
-    let (server, ca) = (local_server(&links), STANDARD.encode(ca));
-    while let Some(op) =
-        server.read(|state| trust_inviter_ca_op(state, &datacenter, &ca)).filter(|_| !uplink.has_ended())
-    {
-        match server.update_documents(vec![op]).await {
-            Ok(()) => {
-                return tracing::info!(
-                    %datacenter,
-                    "stored the CA certificate of the datacenter that issued the WAN invitation"
-                );
-            }
-            Err(error) => {
-                tracing::debug!(
-                    %error,
-                    "could not store the CA certificate of the datacenter that issued the WAN invitation; retrying"
-                )
-            }
+/// Fails if a reachable member of the federation has a site with this name.
+async fn require_name_unused_by_sites(links: &Links, name: &str) -> Result<(), String> {
+    let mut checks = JoinSet::new();
+    for datacenter in links.deps.store.read(State::datacenter_records).keys() {
+        let Some((_, path)) = links.paths(datacenter).into_iter().next() else { continue };
+        let request = WanRequest::CheckName(name.to_owned());
+        checks.spawn_boxed(timeout(NAME_CHECK_TIMEOUT, async move {
+            let response = read_message(&mut path.open(request, &[]).await.ok()?).await.ok()?;
+            let ReplyHead::Refused(why) = split_message(&response).ok()?.0 else { return None };
+            Some(why.into_owned())
+        }));
+    }
+    checks.join_all().await.into_iter().flatten().flatten().next().map_or(Ok(()), Err)
+}
+
+/// Responds to [`WanRequest::CheckName`].
+pub(super) fn check_name(links: &Links, name: &str) -> ReplyHead<'static> {
+    let hub = &links.identity.datacenter;
+    match links.pool_exclusion_reason(name) {
+        Some(WanPoolExclusionReason::Site) => {
+            refusal_head(format!("{name} is the name of a site of datacenter {hub}: choose another name"))
         }
-        tokio::time::sleep(CA_WRITE_RETRY_DELAY).await;
+        _ => ReplyHead::Done,
     }
 }
 

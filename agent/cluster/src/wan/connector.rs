@@ -1,41 +1,39 @@
 //! Maintains this server's WAN connections: opens the port, dials the targets that [`agent_core::wan`] selects, and
 //! accepts authenticated servers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{ BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_core::ca::invitation::{Invitation, InvitationError};
+use agent_core::digest::Digest;
 use agent_core::fleet::handshake_limit::HandshakeLimit;
 use agent_core::fleet::wire::UPLINK_TEST_CLOSE_REASON;
-use agent_core::wan::pool::Status;
-use agent_core::wan::{DialOutcome, DialReason, DialSchedule, DialTarget, Server};
+use agent_core::state::State;
+use agent_core::wan::dialing::RemoteDatacenter;
+use agent_core::wan::{DialOutcome, DialReason, DialSchedule, DialTarget, Server, datacenter_of};
 use agent_runtime::accept::{ConnectionSlot, ConnectionsPerAddress};
 use agent_runtime::task::{SpawnBoxed, spawn_blocking};
 use agent_tls::{ConfigError, WanTls};
 use agent_uplink::reset_key::ResetKeyError;
 use agent_uplink::{Dialer, EndpointError, IncomingConnection, QuicEndpoint, Uplink, reset_key};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::admission::store_inviter_ca;
-use super::ca_rotation::wait_until_certificate_rejected;
+use super::attempts::forget_ended_outages;
 use super::handshake::{self, ConnectError, INBOUND_QUIC_TIMEOUT, InboundPeer, OutboundPeer};
+use super::keep_alive::LOCAL_KEEP_ALIVE;
 use super::links::{LinkDirection, Links};
-use super::serving::serve;
+use super::member_connection::MemberConnection;
+use super::records::{self, Introduction};
 use super::site_connections::SiteConnections;
 use super::tcp_port::{self, TcpPort};
 use super::{Deps, Wan};
 use crate::gossip::{JoinError, roster};
-
-/// How often this server compares its pool state with a neighbor's, to make up for lost messages.
-const SYNC_INTERVAL: Duration = Duration::from_secs(60);
-
-/// How often the dialing side sends a heartbeat packet. The heartbeat detects a restart of the remote server, and opens
-/// a new NAT mapping after an address change.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The maximum number of connections to federated datacenters and cluster peers. Connections from fleet sites are
 /// limited by the site registry instead.
@@ -49,14 +47,15 @@ const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
 /// A `join -wan` request.
 pub(super) struct JoinRequest {
     pub address: String,
-    pub reply: oneshot::Sender<Result<(), JoinError>>,
+    /// Receives the name of the joined datacenter.
+    pub reply: oneshot::Sender<Result<String, JoinError>>,
 }
 
 /// A join request whose addresses have not all been tried.
 struct PendingJoin {
     addresses: BTreeSet<String>,
     reasons: Vec<String>,
-    reply: oneshot::Sender<Result<(), JoinError>>,
+    reply: oneshot::Sender<Result<String, JoinError>>,
 }
 
 /// The dialed address, and the result of the connection attempt.
@@ -115,14 +114,13 @@ pub(super) async fn run(
     let mut certificates = deps.tls.subscribe_to_changes();
     let mut connector = Connector::start(wan, deps, Arc::clone(&fleet)).await?;
     let mut changed = connector.links.changed.subscribe();
-    let mut sync_at = Instant::now() + SYNC_INTERVAL;
     let (mut becomes_hub, mut is_hub) = (fleet.until_hub(), false);
     let mut tcp_port = TcpPort::new(&wan.settings, &connector.links);
     loop {
         tcp_port.open_or_close_as_needed(&connector.links, &mut connector.quic).await;
         while connector.tasks.try_join_next().is_some() {}
         let roster_version = connector.links.deps.gossip.roster().version;
-        let next = connector.dial_due_targets().map_or(sync_at, |due| due.min(sync_at));
+        let next = connector.dial_due_targets();
         tokio::select! {
             biased;
             extra_port = &mut becomes_hub, if !is_hub => {
@@ -145,10 +143,7 @@ pub(super) async fn run(
             _ = connector.links.deps.gossip.wait_for_roster_change(roster_version) => {}
             () = &mut tcp_port.changed, if !is_hub => {}
             () = certificates.changed() => connector.reload_certificate().await,
-            () = sleep_until(next) => if Instant::now() >= sync_at {
-                sync_at = Instant::now() + SYNC_INTERVAL;
-                connector.sync_with_random_neighbor();
-            },
+            () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {}
         }
     }
 }
@@ -182,6 +177,8 @@ impl Connector {
         wan.opened.send_replace(Some(settings.bind.port()));
         let mut tasks = JoinSet::new();
         tasks.spawn_boxed(Arc::clone(&links).run_timers());
+        tasks.spawn_boxed(Arc::clone(&links).sync_periodically());
+        tasks.spawn_boxed(records::track_pool(Arc::clone(&links)));
         tasks.spawn_boxed(Arc::clone(wan).enforce_pool_exclusions(Arc::clone(&links)));
         tasks.spawn_boxed(Arc::clone(&links.fleet).run(Arc::clone(&links)));
         if settings.peering_enabled {
@@ -205,10 +202,19 @@ impl Connector {
 
     /// Dials the targets that are due. Returns the time at which the next target is due.
     fn dial_due_targets(&mut self) -> Option<Instant> {
-        self.schedule.set_members(&local_servers_to_dial(&self.links), &remote_servers(&self.links));
+        forget_ended_outages(&self.links);
+        let local = local_servers_to_dial(&self.links);
+        self.schedule.set_members(self.links.env.now(), &local, &remote_datacenters(&self.links));
         let is_excluded = |datacenter: &str| self.links.pool_exclusion_reason(datacenter).is_some();
         for target in self.schedule.take_due_targets(self.links.env.now(), &self.links.neighbors(), &is_excluded) {
-            self.dials.spawn_boxed(dial(Arc::clone(&self.links), self.quic.dialer(), Arc::clone(&self.tls), target));
+            let keep_alive = if local.contains(&target.address) { LOCAL_KEEP_ALIVE } else { self.links.keep_alive };
+            self.dials.spawn_boxed(dial(
+                Arc::clone(&self.links),
+                self.quic.dialer(),
+                Arc::clone(&self.tls),
+                target,
+                keep_alive,
+            ));
         }
         self.links.failures.store(Arc::new(self.schedule.failures()));
         self.schedule.deadline().map(|at| self.links.env.to_tokio_instant(at))
@@ -224,9 +230,9 @@ impl Connector {
         for mut joining in std::mem::take(&mut self.joining) {
             let was_tried = joining.addresses.remove(&address);
             match &result {
-                Ok(_) if was_tried => {
+                Ok((peer, _)) if was_tried => {
                     // Ignore a send error, because the caller may have disconnected.
-                    let _ = joining.reply.send(Ok(()));
+                    let _ = joining.reply.send(Ok(peer.server.datacenter.to_string()));
                     continue;
                 }
                 Err(cause) if was_tried => joining.reasons.push(format!("Failed to join {address}: {cause}")),
@@ -239,18 +245,13 @@ impl Connector {
         }
         match result {
             Ok((OutboundPeer { server, new_ca }, uplink)) => {
-                if let Some(ca) = new_ca {
-                    self.tasks.spawn_boxed(store_inviter_ca(
-                        Arc::clone(&self.links),
-                        uplink.clone(),
-                        Arc::clone(&server.datacenter),
-                        ca,
-                    ));
-                }
-                self.serve_federation_connection(&server, uplink, LinkDirection::Outbound);
+                let inviter_ca =
+                    uplink.chain.iter().find(|ca| Some(Digest::of(ca)) == new_ca).map(|ca| STANDARD.encode(ca));
+                let introduction = Introduction { dialed: Some(address), inviter_ca, ..self.introduction(&uplink) };
+                self.serve_member(server, uplink, LinkDirection::Outbound, introduction);
             }
             Err(cause) if is_new_error => tracing::warn!(address, "could not open a WAN connection: {cause}"),
-            Err(_) => {}
+            Err(cause) => tracing::debug!(address, "could not open a WAN connection: {cause}"),
         }
     }
 
@@ -260,7 +261,8 @@ impl Connector {
             InboundPeer::Site(serving) => _ = self.sites.spawn_boxed(serving),
             _ if self.tasks.len() >= LINKS_MAX => uplink.close("this server has too many WAN connections"),
             InboundPeer::Server(server, cluster) => {
-                self.serve_federation_connection(&server, uplink, LinkDirection::Inbound(cluster))
+                let introduction = self.introduction(&uplink);
+                self.serve_member(*server, uplink, LinkDirection::Inbound(cluster), introduction);
             }
             InboundPeer::Peer(name, peering) => {
                 let links = Arc::clone(&self.links);
@@ -274,9 +276,14 @@ impl Connector {
         }
     }
 
+    fn introduction(&self, uplink: &Uplink) -> Introduction {
+        let has_shared_ca = self.tls.verify_chain_and_get_names(&uplink.chain, &*self.links.env.clock).is_ok();
+        Introduction { dialed: None, inviter_ca: None, has_shared_ca, own_ca: STANDARD.encode(&self.tls.authority) }
+    }
+
     /// Serves a connection to another server of the WAN federation, until the connection closes.
-    fn serve_federation_connection(&mut self, server: &Server, uplink: Uplink, direction: LinkDirection) {
-        self.links.add(server, uplink.clone(), direction);
+    fn serve_member(&mut self, server: Server, uplink: Uplink, direction: LinkDirection, introduction: Introduction) {
+        self.links.add(&server, uplink.clone(), direction);
         if server.is_version_0_6_or_older() {
             self.tasks
                 .spawn_boxed(Arc::clone(&self.links).poll_old_version_server(Arc::clone(&server.name), uplink.clone()));
@@ -284,34 +291,7 @@ impl Connector {
         if *server.datacenter == self.links.identity.datacenter {
             self.tasks.spawn_boxed(Arc::clone(&self.links.fleet).track_sibling_site_connections(uplink.clone()));
         }
-        let (links, name, datacenter) = (Arc::clone(&self.links), Arc::clone(&server.name), server.datacenter.clone());
-        self.tasks.spawn_boxed(async move {
-            let since = Instant::now();
-            let serving = async {
-                tokio::select! {
-                    biased;
-                    cause = serve(Arc::clone(&links), uplink.clone(), None) => cause,
-                    cause = Box::pin(wait_until_certificate_rejected(&links, &uplink, &datacenter)) => {
-                        uplink.close(&cause);
-                        cause
-                    }
-                }
-            };
-            let cause = match direction {
-                // Only the dialing side keeps the NAT mapping open, because only that side can be behind NAT.
-                LinkDirection::Outbound => tokio::select! {
-                    biased;
-                    cause = serving => cause,
-                    never = uplink.keep_nat_open() => match never {},
-                    never = uplink.send_heartbeats(HEARTBEAT_INTERVAL) => match never {},
-                },
-                LinkDirection::Inbound(_) => serving.await,
-            };
-            if direction == LinkDirection::Outbound {
-                links.transports.record_disconnected(&uplink, since.elapsed());
-            }
-            links.remove_closed_links(&name, &cause);
-        });
+        self.tasks.spawn_boxed(MemberConnection { links: Arc::clone(&self.links), server, uplink, introduction }.run());
     }
 
     /// Starts an inbound handshake if the limits allow it.
@@ -338,16 +318,14 @@ impl Connector {
     fn join(&mut self, JoinRequest { address, reply }: JoinRequest) {
         match self.schedule.add_address_or_invitation(&address, DialReason::Operator).map_err(|error| error.to_string())
         {
-            Ok(addresses) if addresses.iter().any(|address| self.schedule.is_connected(address)) => {
-                _ = reply.send(Ok(()))
-            }
-            Ok(addresses) => {
-                self.joining.push(PendingJoin {
+            Ok(addresses) => match addresses.iter().find_map(|address| self.schedule.connected_server(address)) {
+                Some(server) => _ = reply.send(Ok(datacenter_of(server).to_owned())),
+                None => self.joining.push(PendingJoin {
                     addresses: addresses.into_iter().collect(),
                     reasons: Vec::new(),
                     reply,
-                });
-            }
+                }),
+            },
             // Ignore a send error, because the caller may have disconnected.
             Err(reason) => _ = reply.send(Err(JoinError { reasons: vec![reason] })),
         }
@@ -358,9 +336,9 @@ impl Connector {
         let renewed = match self.links.deps.tls.build_wan_tls().await {
             Ok(Some(tls)) => self.quic.replace_certificate(&tls).map_err(|error| error.to_string()).map(|()| {
                 if tls.authority != self.tls.authority && !self.links.deps.tls.uses_certificate_files() {
-                    self.links.close_links_to_remote_datacenters(
-                        "the datacenter has a new CA, which the next connection presents",
-                    );
+                    let reason = "the datacenter has a new CA, which the next connection presents";
+                    self.links.close_links_to_remote_datacenters(reason);
+                    self.links.peers.close_all(reason);
                 }
                 self.tls = Arc::new(tls);
                 self.schedule.retry_now();
@@ -372,15 +350,6 @@ impl Connector {
         };
         if let Err(error) = renewed {
             tracing::error!(%error, "could not load the new WAN certificate; still using the previous one");
-        }
-    }
-
-    /// Syncs the pool state with a random neighbor.
-    fn sync_with_random_neighbor(&mut self) {
-        let servers: Vec<_> = self.links.neighbors().into_iter().collect();
-        if !servers.is_empty() {
-            let position = (self.links.env.random.u64() % servers.len() as u64) as usize;
-            self.tasks.spawn_boxed(Arc::clone(&self.links).sync_membership_with(Arc::clone(&servers[position])));
         }
     }
 }
@@ -409,12 +378,18 @@ async fn accept_and_authenticate(
     }
 }
 
-async fn dial(links: Arc<Links>, dialer: Dialer, tls: Arc<WanTls>, target: DialTarget) -> DialResult {
+async fn dial(
+    links: Arc<Links>,
+    dialer: Dialer,
+    tls: Arc<WanTls>,
+    target: DialTarget,
+    keep_alive: Duration,
+) -> DialResult {
     if links.fleet.is_hub_target(&target.address, target.invitation.as_ref()) {
         return (target.address, Err(ConnectError::Hub));
     }
     let initiate = async |uplink: Uplink| handshake::initiate(&links, &uplink, &tls, target.invitation.as_ref()).await;
-    let result = handshake::connect(&links, &dialer, &target.address, initiate).await;
+    let result = handshake::connect(&links, &dialer, (&target.address, keep_alive), initiate).await;
     (target.address, result)
 }
 
@@ -426,11 +401,9 @@ fn local_servers_to_dial(links: &Links) -> BTreeSet<String> {
     later.map(|(_, address)| address.to_string()).collect()
 }
 
-/// The live servers of other datacenters, by address.
-fn remote_servers(links: &Links) -> BTreeMap<String, Server> {
-    let members = links
-        .members()
-        .into_iter()
-        .filter(|(server, status)| *status == Status::Alive && *server.datacenter != *links.identity.datacenter);
-    members.map(|(server, _)| (server.address.to_string(), server)).collect()
+/// The federated datacenters that this server may dial.
+fn remote_datacenters(links: &Links) -> Vec<RemoteDatacenter> {
+    let records = links.deps.store.read(State::datacenter_records).into_iter();
+    let members = records.filter(|(_, record)| !record.removed && !record.pruned);
+    members.map(|(name, record)| RemoteDatacenter { links: links.datacenter_links(&name), name, record }).collect()
 }

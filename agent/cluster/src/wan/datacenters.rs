@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_api::federation::DatacenterView;
 use agent_core::ca::invitation::Invitation;
 use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::state::State;
-use agent_core::state::tables::Collection;
 use agent_core::wan::Input;
 use agent_core::wan::cache::DatacenterLinkKind;
+use agent_core::wan::records::{self, DatacenterRecord};
+use agent_core::wan::sharing::records_to_share;
 use agent_core::wan::target::RemoteTarget;
-use agent_core::watch::Topic;
 use tokio::time::sleep;
 
 use super::Wan;
@@ -47,7 +48,7 @@ impl Wan {
     pub(super) fn is_in_pool(&self, datacenter: &str) -> bool {
         let is_known = self.cache.datacenter_link_kind(datacenter) == Some(DatacenterLinkKind::Pool)
             || self.links_if_running().is_some_and(|links| links.has_members_in(datacenter))
-            || self.read_state(|state| state.datacenter_ca(datacenter)).is_some();
+            || self.read_state(|state| state.datacenter_record(datacenter)).is_some();
         is_known && self.pool_exclusion_reason(datacenter).is_none()
     }
 
@@ -65,7 +66,13 @@ impl Wan {
 
     /// The other datacenters of the WAN pool, nearest first, each with its round-trip time if there is a route.
     pub fn datacenters(&self) -> Vec<(String, Option<Duration>)> {
-        let stored = self.cache.datacenters(DatacenterLinkKind::Pool);
+        let mut stored = self.cache.datacenters(DatacenterLinkKind::Pool);
+        let is_pruned = |name: &str| self.links_if_running().is_some_and(|links| links.is_pruned(name));
+        for (name, record) in self.read_state(|state| Some(state.datacenter_records())).unwrap_or_default() {
+            if !record.addresses.is_empty() && !record.pruned && !is_pruned(&name) {
+                stored.push(name);
+            }
+        }
         let mut nearest: BTreeMap<String, Option<Duration>> = stored.into_iter().map(|name| (name, None)).collect();
         for (server, rtt) in self.links_if_running().map(|links| links.remote_members()).unwrap_or_default() {
             let best = nearest.entry(server.datacenter.to_string()).or_default();
@@ -75,6 +82,27 @@ impl Wan {
             nearest.into_iter().filter(|(name, _)| self.pool_exclusion_reason(name).is_none()).collect();
         listed.sort_by_key(|(_, rtt)| rtt.unwrap_or(Duration::MAX));
         listed
+    }
+
+    /// Describes the current and removed members of the federation.
+    pub fn datacenter_views(&self) -> Vec<DatacenterView> {
+        let mut records =
+            self.read_state(|state| Some(records_to_share(state, &self.identity.datacenter))).unwrap_or_default();
+        // A datacenter behind a relay of version 0.8 has no record.
+        self.datacenters().into_iter().for_each(|(name, _)| _ = records.entry(name).or_default());
+        let describe = |(name, record): (String, DatacenterRecord)| {
+            let status = match self.links_if_running().filter(|links| !links.paths(&name).is_empty()) {
+                _ if record.removed => "removed",
+                Some(links) if links.datacenter_links(&name).is_direct() => "direct",
+                Some(_) => "relayed",
+                None => "unreachable",
+            };
+            let mut view = DatacenterView::default();
+            (view.name, view.status) = (name, status.to_owned());
+            (view.introduced_by, view.addresses) = (record.sponsor.unwrap_or_default(), record.addresses);
+            view
+        };
+        records.into_iter().map(describe).collect()
     }
 
     /// Marks a server as left. If `prune` is set, also removes the server from all lists. Returns whether the server is
@@ -98,11 +126,11 @@ impl Wan {
         }
     }
 
-    /// Whenever the site registry changes, drops the datacenters that are excluded from the WAN pool: closes their
+    /// Whenever a datacenter's record changes, drops the datacenters that are excluded from the WAN pool: closes their
     /// connections, and removes them from the pool and the cache.
     pub(super) async fn enforce_pool_exclusions(self: Arc<Self>, links: Arc<Links>) {
         loop {
-            let changed = links.deps.store.watch(&[Topic::documents(Collection::Site)]);
+            let changed = links.deps.store.watch(&records::topics());
             self.drop_excluded_datacenters(&links);
             sleep(EXCLUSION_CHECK_INTERVAL_MIN).await;
             changed.await;
@@ -114,11 +142,12 @@ impl Wan {
         links.close_links_to_excluded_datacenters();
         links.handle_gossip_input(Input::ExclusionsChanged);
         // Check whether this datacenter has been converted to a site: one of the datacenters that it was federated with
-        // is now its hub. If so, also remove the pool members that it could reach only through that datacenter.
+        // is now its hub. If so, also remove the pool members that that datacenter has introduced.
         let is_converted =
             equal.iter().any(|name| links.pool_exclusion_reason(name) == Some(WanPoolExclusionReason::Hub));
         if is_converted {
-            for (server, _) in links.remote_members().into_iter().filter(|(_, rtt)| rtt.is_none()) {
+            let stays = |name: &str| links.deps.store.read(|state| state.is_federated_with(name));
+            for (server, _) in links.remote_members().into_iter().filter(|(server, _)| !stays(&server.datacenter)) {
                 links.force_leave(&server.name, true);
             }
         }

@@ -60,12 +60,23 @@ pub enum WanRequest<'a> {
     Peer(Box<PeerHandshake>),
     /// A request about site connections, from a server of the same datacenter. It is never relayed.
     Sibling(SiblingRequest),
+    /// A ping, whose payload may be a NAT probe.
+    Ping,
+    /// Subscribes to the receiver's records of other datacenters. After the response, each message has a name, and
+    /// its record as JSON.
+    Datacenters,
+    /// Asks whether a new datacenter may have this name. A hub refuses if one of its sites has it.
+    CheckName(String),
 }
 
 impl WanRequest<'_> {
-    /// Whether the request is made on behalf of a client rather than a server.
+    /// Whether the request is made on behalf of a client rather than a server. Replication, which reads the changes
+    /// `since` an index, continues while a datacenter is idle.
     pub(crate) fn is_on_behalf_of_client(&self) -> bool {
-        matches!(self, WanRequest::Http(_) | WanRequest::Dns { .. } | WanRequest::Proxy(_))
+        match self {
+            WanRequest::Http(head) => !head.uri.contains("since="),
+            other => matches!(other, WanRequest::Dns { .. } | WanRequest::Proxy(_)),
+        }
     }
 }
 

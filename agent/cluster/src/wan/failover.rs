@@ -1,6 +1,7 @@
 //! Prepared query failover to other datacenters, and DNS lookups of a peer's services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,10 +21,12 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::Wan;
+use super::attempts::{RouteWait, has_just_failed};
+use super::remote::{HttpPolicy, RemoteError};
 use crate::acl::is_delegated_token;
 
-/// How long to wait for a response from one datacenter before trying the next datacenter.
-const PER_DATACENTER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for a response from one server before trying the next server or datacenter.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of instances used from one remote response.
 const INSTANCES_MAX: usize = 4_096;
@@ -40,38 +43,68 @@ pub struct FailoverResult {
     pub failovers: usize,
 }
 
+/// No instance was found, but a datacenter or a peer that may have one gave no result.
+#[derive(Debug, thiserror::Error)]
+#[error("found no healthy instance, and could not query {target}: {cause}")]
+pub struct FailoverError {
+    target: String,
+    cause: String,
+}
+
+impl FailoverError {
+    fn new(target: RemoteTarget<'_>, cause: impl Display) -> FailoverError {
+        FailoverError { target: target.to_string(), cause: cause.to_string() }
+    }
+}
+
 impl Wan {
-    /// Tries the query's failover datacenters in order, until one has an instance that the token may read.
-    pub async fn execute_failover(&self, query: &Query, token: &str) -> FailoverResult {
-        let mut found = FailoverResult::default();
+    /// Tries the query's failover datacenters in order, until one has an instance that the token may read. Federated
+    /// datacenters that have just failed are tried last, and unknown datacenters are ignored.
+    ///
+    /// # Errors
+    /// See [`FailoverError`].
+    pub async fn execute_failover(&self, query: &Query, token: &str) -> Result<FailoverResult, FailoverError> {
+        let (mut found, mut failure) = (FailoverResult::default(), None);
         let nearest = self.trusted_datacenters();
         let others =
             query.failover_datacenters(&nearest).into_iter().filter(|other| *other != self.identity.datacenter);
-        for datacenter in others {
-            found.failovers += 1;
-            let late = |_| Err(ApiError::internal("the remote datacenter did not respond in time"));
-            match timeout(PER_DATACENTER_TIMEOUT, self.execute_remotely(query, token, &datacenter))
-                .await
-                .unwrap_or_else(late)
-            {
-                Ok(instances) => (found.instances, found.datacenter) = (instances, Some(datacenter)),
+        let mut queue: VecDeque<_> = others.map(|datacenter| (datacenter, false)).collect();
+        while let Some((datacenter, is_deferred)) = queue.pop_front() {
+            found.failovers += usize::from(!is_deferred);
+            let is_down = || {
+                self.is_in_pool(&datacenter)
+                    && self.links_if_running().is_some_and(|links| has_just_failed(&links, &datacenter))
+            };
+            if !is_deferred && is_down() {
+                queue.push_back((datacenter, true));
+                continue;
+            }
+            let route_wait = if is_deferred || queue.is_empty() { RouteWait::SHORT } else { RouteWait::NONE };
+            match self.execute_remotely(query, token, &datacenter, route_wait).await {
+                Ok(None) => {}
+                Ok(Some(instances)) if instances.is_empty() => found.datacenter = Some(datacenter),
+                Ok(Some(instances)) => return Ok(FailoverResult { datacenter: Some(datacenter), instances, ..found }),
                 Err(error) => {
-                    tracing::warn!(query = %query.name, %datacenter, %error, "prepared query failover to a datacenter failed")
+                    tracing::warn!(query = %query.name, %datacenter, %error, "prepared query failover to a datacenter failed");
+                    failure = Some(FailoverError::new(RemoteTarget::Datacenter(&datacenter), error));
                 }
             }
-            if !found.instances.is_empty() {
-                break;
-            }
         }
-        found
+        failure.map_or(Ok(found), Err)
     }
 
     /// Executes a prepared query in another datacenter. The request includes the query's definition, because that
-    /// datacenter does not store the definition.
-    async fn execute_remotely(&self, query: &Query, token: &str, datacenter: &str) -> Result<Vec<Value>, ApiError> {
-        let failed = |why: String| ApiError::internal(why);
+    /// datacenter does not store the definition. Returns `None` if there is no such datacenter.
+    async fn execute_remotely(
+        &self,
+        query: &Query,
+        token: &str,
+        datacenter: &str,
+        route_wait: RouteWait,
+    ) -> Result<Option<Vec<Value>>, ApiError> {
+        let is_site_route = self.has_fleet_route_to(datacenter);
         let (mut sent, mut token) = (query.clone(), token);
-        if self.site_route_to(RemoteTarget::Datacenter(datacenter)).is_some() {
+        if is_site_route {
             // Send only the service definition, because the query's token and ID must not cross a site connection. The
             // ID is a secret too: any client that knows the ID can execute the query.
             sent = Query { service: sent.service, ..Query::default() };
@@ -79,22 +112,37 @@ impl Wan {
         } else if self.is_local_token(&query.token) {
             ANONYMOUS_SECRET.clone_into(&mut sent.token);
         }
-        let body = serde_json::to_vec(&sent).map_err(|error| failed(error.to_string()))?;
+        let body = serde_json::to_vec(&sent).map_err(ApiError::internal)?;
         let uri = Uri::from_static("/v1/internal/query");
         let asked = Request::new(Method::POST, &uri, &HeaderMap::new(), Bytes::from(body), None)?;
         let asked = Request { authorizer: Authorizer::new(token.to_owned()), ..asked };
-        decode_instances(
-            self.send_remote_http(RemoteTarget::Datacenter(datacenter), &asked, false)
-                .await
-                .map_err(|error| failed(error.to_string()))?,
-        )
-        .await
+        // A site has one connection. Of a federated datacenter, several servers share the time.
+        let limit = if is_site_route { ATTEMPT_TIMEOUT } else { 2 * ATTEMPT_TIMEOUT };
+        let policy = HttpPolicy { reads: true, limit: Some(limit), route_wait };
+        let executing = async {
+            match self.send_with_policy(RemoteTarget::Datacenter(datacenter), &asked, policy).await {
+                Ok(response) => decode_instances(response).await.map(Some),
+                Err(RemoteError::NoPath)
+                    if is_site_route || is_delegated_token(token) || !self.datacenter_may_exist(datacenter) =>
+                {
+                    Ok(None)
+                }
+                Err(error) => Err(ApiError::internal(error)),
+            }
+        };
+        timeout(limit, executing)
+            .await
+            .map_err(|_| ApiError::internal("the remote datacenter did not respond in time"))?
     }
 
     /// Returns a peer's instances for a DNS query. Uses the cached response while none of the peer's servers is
     /// reachable.
-    pub(super) async fn peer_instances(&self, query: &Query) -> Vec<HealthInstance> {
+    pub(super) async fn peer_instances(&self, query: &Query) -> Result<Vec<HealthInstance>, FailoverError> {
         let wanted = &query.service;
+        let peer = RemoteTarget::Peer(&wanted.failover.peer);
+        if self.read_state(|state| state.peer(&wanted.failover.peer)).is_none() {
+            return Ok(Vec::new());
+        }
         let family = if wanted.connect { "connect" } else { "service" };
         let tags: Vec<_> = wanted.tags.iter().flatten().map(|tag| ("tag".to_owned(), tag.clone())).collect();
         let target = format!("/v1/health/{family}/{}?{}", escape_path(&wanted.service), encode_query(&tags));
@@ -102,10 +150,10 @@ impl Wan {
         let asked = async {
             let uri: Uri = target.parse().map_err(|_| ApiError::bad_request("invalid service name"))?;
             let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None)?;
-            let answer = self.send_remote_http(RemoteTarget::Peer(&wanted.failover.peer), &request, false).await;
+            let answer = self.send_remote_http(peer, &request, false).await;
             answer.map_err(ApiError::internal)
         };
-        let response = match timeout(PER_DATACENTER_TIMEOUT, asked).await {
+        let response = match timeout(ATTEMPT_TIMEOUT, asked).await {
             Ok(Ok(response)) => {
                 self.peer_cache.cache_response(&question, &response);
                 Some(response)
@@ -114,10 +162,14 @@ impl Wan {
                 self.peer_cache.cached_response(&question).map(|(seen, age_ms)| seen.into_response_with_age(age_ms))
             }
         };
-        let Some(response) = response else { return Vec::new() };
+        let response = response.ok_or_else(|| FailoverError::new(peer, "none of its servers responds"))?;
+        // A service that the peer does not export does not exist here.
+        if response.status.is_client_error() {
+            return Ok(Vec::new());
+        }
+        let listed = decode_instances(response).await.map_err(|error| FailoverError::new(peer, error))?;
         let worst = if wanted.only_passing { Status::Passing } else { Status::Warning };
-        let mut found: Vec<HealthInstance> =
-            decode_instances(response).await.unwrap_or_default().iter().map(decode_health_instance).collect();
+        let mut found: Vec<HealthInstance> = listed.iter().map(decode_health_instance).collect();
         found.retain(|one| one.checks.iter().all(|check| check.status <= worst));
         for one in &mut found {
             if self.settings.wan_addresses {
@@ -130,7 +182,7 @@ impl Wan {
             let address = one.address().to_owned();
             Arc::make_mut(&mut one.service).address = address;
         }
-        found
+        Ok(found)
     }
 }
 

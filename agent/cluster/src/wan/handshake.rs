@@ -13,7 +13,7 @@ use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{DialOutcome, Server};
 use agent_tls::WanTls;
-use agent_uplink::{Dialer, StallError, Transport, Uplink};
+use agent_uplink::{DialOptions, Dialer, StallError, Uplink};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -106,7 +106,7 @@ impl From<String> for ConnectError {
 pub(super) async fn connect<T, E, F>(
     links: &Links,
     dialer: &Dialer,
-    address: &str,
+    (address, keep_alive): (&str, Duration),
     handshake: impl Fn(Uplink) -> F,
 ) -> Result<(T, Uplink), E>
 where
@@ -115,10 +115,12 @@ where
 {
     let (resolved, reasons) = resolve(&*links.env.network, &[address.to_owned()], PORT).await;
     let mut failure = E::from(reasons.into_iter().next().unwrap_or_default());
+    let options = |prefer| DialOptions { keep_alive, prefer, ..DialOptions::default() };
     for address in resolved {
-        let mut result = attempt_connection(dialer, address, links.transports.preferred(address), &handshake).await;
+        let mut result =
+            attempt_connection(dialer, address, &options(links.transports.preferred(address)), &handshake).await;
         if let Err(StallError(transport)) = result {
-            result = attempt_connection(dialer, address, transport.other(), &handshake).await;
+            result = attempt_connection(dialer, address, &options(transport.other()), &handshake).await;
         }
         match result {
             Ok(Ok((remote, uplink))) => {
@@ -137,14 +139,14 @@ where
 async fn attempt_connection<T, E, F>(
     dialer: &Dialer,
     address: SocketAddr,
-    prefer: Transport,
+    options: &DialOptions,
     handshake: &impl Fn(Uplink) -> F,
 ) -> Result<Result<(T, Uplink), E>, StallError>
 where
     E: From<String> + Display,
     F: Future<Output = Result<T, E>>,
 {
-    let uplink = match dialer.dial(address, prefer).await {
+    let uplink = match dialer.dial(address, options).await {
         Ok(uplink) => uplink,
         Err(error) => return Ok(Err(error.to_string().into())),
     };
@@ -175,6 +177,10 @@ pub(super) async fn initiate(
     }
     let trusted = identify_server_by_certificate(&uplink.chain, tls, links);
     let invitation = invitation.filter(|invitation| !is_invitation_ca_replaced(links, invitation));
+    // The inviter may have been rebuilt and admitted again since.
+    let is_inviter = |invitation: &&Invitation| uplink.chain.iter().any(|ca| Digest::of(ca) == invitation.authority);
+    let is_known_as = |name: &str| trusted.as_ref().is_ok_and(|server| server.datacenter.eq_ignore_ascii_case(name));
+    let invitation = invitation.filter(|invitation| is_inviter(invitation) || !is_known_as(&invitation.datacenter));
     let new_ca = invitation.filter(|_| trusted.is_err()).map(|invitation| invitation.authority);
     let verified = match invitation {
         Some(invitation) => verify_inviter(links, uplink, invitation, trusted.is_ok())?,
@@ -184,7 +190,7 @@ pub(super) async fn initiate(
     let handshake = Handshake {
         server: links.own_member_record(),
         cluster: (links.deps.cluster)(),
-        invitation: invitation.map(|invitation| WanInvitation {
+        invitation: invitation.filter(|invitation| invitation.has_secret()).map(|invitation| WanInvitation {
             id: invitation.id,
             secret: invitation.secret,
             authority: tls.authority.to_vec(),
@@ -213,7 +219,7 @@ pub(super) async fn initiate(
 /// not authenticate a server.
 fn is_invitation_ca_replaced(links: &Links, invitation: &Invitation) -> bool {
     let stored = links.deps.store.read(|state| state.datacenter_ca(&invitation.datacenter.to_ascii_lowercase()));
-    stored.is_some_and(|record| record.content.known.replaced.contains(&invitation.authority))
+    stored.is_some_and(|ca| ca.replaced.contains(&invitation.authority))
 }
 
 fn verify_inviter(
@@ -232,7 +238,7 @@ fn verify_inviter(
         .into());
     }
     let stored = links.deps.store.read(|state| state.datacenter_ca(name));
-    if !is_trusted && stored.is_some_and(|record| !record.content.known.inviter) {
+    if !is_trusted && stored.is_some_and(|ca| !ca.inviter) {
         return Err(ConnectError::Rejected(AdmissionError::NameTaken(name.clone()).to_string()));
     }
     Ok(verified)
@@ -341,6 +347,7 @@ fn check_identity(links: &Links, verified: &VerifiedServer, server: &Server) -> 
     // is unreachable, the joining server replaces it.
     if server.name == me.name || (links.members().iter().any(is_namesake) && links.best_path_to(&server.name).is_some())
     {
+        links.probe(&server.name);
         return Err(
             format!("another server named {} is already in the WAN pool: rename one of them", server.name).into()
         );

@@ -11,7 +11,8 @@ use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::state::tables::Index;
 use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::pool::Status;
-use agent_core::wan::{Input, Pool, Server};
+use agent_core::wan::topology::DatacenterLinks;
+use agent_core::wan::{Input, Pool, Server, datacenter_of};
 use agent_runtime::env::{Env, Stream};
 use agent_uplink::{StreamError, Uplink};
 use arc_swap::ArcSwap;
@@ -21,8 +22,10 @@ use tokio::time::Instant;
 
 pub(super) use gossip::InvalidPoolState;
 
+use super::attempts::RequestFailures;
 use super::cache::SharedRemoteCache;
 use super::exchange::{RequestEnvelope, WanRequest, write_message};
+use super::member_connection::SURPLUS_CLOSE_REASON;
 use super::peers::Peers;
 use super::site_connections::SiteConnections;
 use super::transports::TransportChoices;
@@ -35,6 +38,8 @@ pub(super) type ServerName = Arc<str>;
 #[derive(Clone)]
 pub(super) struct ServerPath {
     pub uplink: Uplink,
+    /// The first hop.
+    pub first: ServerName,
     /// The servers after the first hop, with the destination last.
     pub behind: Vec<ServerName>,
     pub rtt_us: u64,
@@ -55,6 +60,7 @@ impl ServerPath {
         if request.is_on_behalf_of_client() {
             self.uplink.record_request_activity();
         }
+        self.uplink.expect_reply();
         let (mut stream, class) = self.uplink.open_stream_with_class().await?;
         if matches!(request, WanRequest::Proxy(_)) {
             class.mark_as_tunnel();
@@ -82,13 +88,22 @@ struct Link {
     /// The modify index of the datacenter's registry record when the connection was opened, from
     /// [`Links::site_registry_modify_index`]. The connection is closed if that index changes.
     registry_index: Option<Index>,
+    /// Whether the datacenter was a recorded member when the connection was opened.
+    had_record: bool,
 }
 
 /// The WAN gossip pool, and this server's open connections to its members.
 pub(super) struct Links {
     pub env: Env,
     pub identity: ServerIdentity,
+    own_name: ServerName,
     pub deps: Deps,
+    /// `wan.keep_alive`.
+    pub keep_alive: Duration,
+    /// The primary datacenter; empty for this one.
+    pub primary: String,
+    /// The servers and targets that have recently failed a request.
+    pub request_failures: RequestFailures,
     pub fleet: Arc<dyn SiteConnections>,
     cache: Arc<SharedRemoteCache>,
     pool: Mutex<Pool>,
@@ -112,7 +127,11 @@ impl Links {
     pub fn new(wan: &Wan, deps: Deps, fleet: Arc<dyn SiteConnections>) -> Arc<Links> {
         Arc::new(Links {
             env: wan.env.clone(),
+            own_name: wan.advertised_member_record().name,
             identity: wan.identity.clone(),
+            keep_alive: wan.settings.keep_alive,
+            primary: wan.settings.primary.clone(),
+            request_failures: RequestFailures::default(),
             deps,
             fleet,
             cache: Arc::clone(&wan.cache),
@@ -171,7 +190,28 @@ impl Links {
     pub fn best_path_to(&self, name: &str) -> Option<ServerPath> {
         let route = self.pool().route(name)?;
         let (first, behind) = route.through.split_first()?;
-        Some(ServerPath { uplink: self.connection_to(first)?, behind: behind.to_vec(), rtt_us: route.rtt_us })
+        Some(ServerPath {
+            uplink: self.connection_to(first)?,
+            first: Arc::clone(first),
+            behind: behind.to_vec(),
+            rtt_us: route.rtt_us,
+        })
+    }
+
+    /// Whether every connection of a path still works, as far as this server knows.
+    pub fn is_intact(&self, path: &ServerPath) -> bool {
+        let mut hops = [&path.first].into_iter().chain(&path.behind).zip(&path.behind);
+        path.uplink.is_responsive() && hops.all(|(from, to)| self.pool().directory().are_connected(from, to))
+    }
+
+    /// The connections between this datacenter and another.
+    pub fn datacenter_links(&self, datacenter: &str) -> DatacenterLinks {
+        DatacenterLinks::of(&mut self.pool(), datacenter)
+    }
+
+    /// Whether all servers of a datacenter were pruned from the pool.
+    pub fn is_pruned(&self, datacenter: &str) -> bool {
+        self.pool().is_pruned(datacenter)
     }
 
     /// Whether the pool has a member in `datacenter`, other than this server.
@@ -214,32 +254,37 @@ impl Links {
         self.failures.load().iter().map(view).collect()
     }
 
-    /// The newest connection to a server.
+    /// The best working connection to a server. Both ends choose the same: the newest that the smaller name has dialed.
     pub fn connection_to(&self, name: &str) -> Option<Uplink> {
-        self.lock_open_links()
-            .get(name)?
-            .iter()
-            .rev()
-            .map(|link| &link.uplink)
-            .find(|uplink| !uplink.has_ended())
-            .cloned()
+        let open = self.lock_open_links();
+        let prefers_outbound = *self.own_name < *name;
+        let working = open.get(name)?.iter().filter(|link| link.uplink.is_responsive());
+        working
+            .max_by_key(|link| (link.direction == LinkDirection::Outbound) == prefers_outbound)
+            .map(|link| link.uplink.clone())
     }
 
-    /// Whether a request may be relayed through these servers. Returns false if any of them is in a datacenter that is
-    /// excluded from the WAN pool.
-    pub(crate) fn may_relay(&self, route: &[ServerName]) -> bool {
-        route
-            .iter()
-            .filter_map(|name| name.rsplit_once('.'))
-            .all(|(_, datacenter)| self.pool_exclusion_reason(datacenter).is_none())
+    /// Tests whether the connections to a server still work.
+    pub fn probe(&self, name: &str) {
+        self.lock_open_links().get(name).into_iter().flatten().for_each(|link| link.uplink.expect_reply());
+    }
+
+    /// Whether a request that arrived on `from` may be relayed through these servers.
+    pub(crate) fn may_relay(&self, from: &Uplink, route: &[ServerName]) -> bool {
+        let Some(source) = self.datacenter_at(from) else { return false };
+        let mut others = route.iter().map(|name| datacenter_of(name)).filter(|name| *name != self.identity.datacenter);
+        others.all(|datacenter| self.deps.store.read(|state| state.may_relay(&source, datacenter)))
+    }
+
+    /// The datacenter at the other end of a connection.
+    fn datacenter_at(&self, uplink: &Uplink) -> Option<Arc<str>> {
+        let open = self.lock_open_links();
+        open.values().flatten().find(|link| link.uplink == *uplink).map(|link| Arc::clone(&link.datacenter))
     }
 
     /// Whether a server of this datacenter is at the other end of a connection.
     pub(crate) fn is_within_own_datacenter(&self, uplink: &Uplink) -> bool {
-        let matches = |link: &Link| {
-            *link.datacenter == self.identity.datacenter && Arc::ptr_eq(&link.uplink.chain, &uplink.chain)
-        };
-        self.lock_open_links().values().flatten().any(matches)
+        self.datacenter_at(uplink).is_some_and(|datacenter| *datacenter == self.identity.datacenter)
     }
 
     /// Whether a different cluster already uses the datacenter name of `server`. `cluster` is the cluster ID of
@@ -250,14 +295,20 @@ impl Links {
     pub(crate) fn has_cluster_id_conflict(&self, server: &Server, cluster: u128) -> bool {
         let conflicts = |link: &Link| {
             link.datacenter == server.datacenter
+                && link.uplink.is_responsive()
                 && matches!(link.direction, LinkDirection::Inbound(Some(id)) if id != cluster)
         };
         self.lock_open_links().iter().any(|(name, links)| *name != server.name && links.iter().any(conflicts))
     }
 
-    /// The connected servers.
+    /// The connected servers. A remote server counts only while it responds, so that a silent one is dialed again.
     pub fn neighbors(&self) -> BTreeSet<ServerName> {
-        self.lock_open_links().keys().cloned().collect()
+        let counts = |link: &Link| *link.datacenter == self.identity.datacenter || link.uplink.is_responsive();
+        self.lock_open_links()
+            .iter()
+            .filter(|(_, links)| links.iter().any(counts))
+            .map(|(name, _)| Arc::clone(name))
+            .collect()
     }
 
     /// Adds a connection to an authenticated server.
@@ -270,7 +321,10 @@ impl Links {
             since: Instant::now(),
             direction,
             registry_index,
+            had_record: self.deps.store.read(|state| state.is_federated_with(&server.datacenter)),
         };
+        // The server may have restarted, or found its earlier connection dead.
+        self.probe(&server.name);
         self.lock_open_links().entry(Arc::clone(&server.name)).or_default().push(link);
         // Check the exclusions again, because the datacenter may have been excluded since the handshake.
         self.close_links_to_excluded_datacenters();
@@ -289,6 +343,8 @@ impl Links {
         for link in self.lock_open_links().values().flatten() {
             if let Some(exclusion) = self.pool_exclusion_reason(&link.datacenter) {
                 link.uplink.close(&format!("datacenter {} {exclusion}", link.datacenter));
+            } else if link.had_record && !self.deps.store.read(|state| state.is_federated_with(&link.datacenter)) {
+                link.uplink.close("this datacenter has left the federation");
             } else if link.registry_index != self.site_registry_modify_index(&link.datacenter) {
                 // The datacenter's record in the site registry has changed since this connection opened. The name may
                 // now belong to a different datacenter, so close the connection.
@@ -314,20 +370,29 @@ impl Links {
             links.retain(|link| !link.uplink.has_ended());
             if links.is_empty() {
                 open.remove(name);
-                tracing::warn!(server = name, "WAN connection lost: {cause}");
+                match cause.contains(SURPLUS_CLOSE_REASON) {
+                    true => tracing::info!(server = name, "WAN connection closed: {SURPLUS_CLOSE_REASON}"),
+                    false => tracing::warn!(server = name, "WAN connection lost: {cause}"),
+                }
             }
         }
         drop(open);
         self.report_links_to_pool();
     }
 
-    /// Passes the list of open connections to the state machine of the WAN gossip pool.
-    fn report_links_to_pool(self: &Arc<Self>) {
-        let rtt_us = |links: &Vec<Link>| links.last().map_or(0, |link| link.uplink.rtt_us());
+    /// Passes the list of working connections to the state machine of the WAN gossip pool.
+    pub fn report_links_to_pool(self: &Arc<Self>) {
+        let rtt_us =
+            |links: &Vec<Link>| links.iter().rfind(|link| link.uplink.is_responsive()).map(|link| link.uplink.rtt_us());
         // Read the connections under the pool's lock. Otherwise two concurrent calls could pass their lists out of
         // order, and leave the pool with the older list.
         self.handle_lazy_gossip_input(|| {
-            Input::Links(self.lock_open_links().iter().map(|(name, links)| (name.clone(), rtt_us(links))).collect())
+            Input::Links(
+                self.lock_open_links()
+                    .iter()
+                    .filter_map(|(name, links)| Some((name.clone(), rtt_us(links)?)))
+                    .collect(),
+            )
         });
         self.notify_change_subscribers();
     }

@@ -2,8 +2,12 @@
 //!
 //! ```text
 //! connector.rs         dials and accepts connections
+//! member_connection.rs the tasks of one connection, and when it closes
+//! keep_alive.rs        keepalives and NAT probes
 //! handshake.rs         the handshake
 //! admission.rs         redeems invitations, and stores the CAs that they introduce
+//! records.rs           stores the CAs and addresses of connected datacenters
+//! sharing.rs           exchanges those records with other datacenters
 //! trust.rs             which CA is trusted for which datacenter
 //! transports.rs        whether QUIC or TCP works for each dialed address
 //! tcp_port.rs          whether the port also accepts TCP
@@ -13,6 +17,7 @@
 //! exchange.rs          the wire format
 //! body.rs              HTTP response bodies, and their errors
 //! remote.rs            requests to a datacenter or a peer
+//! attempts.rs          tries the servers of a target, and remembers their failures
 //! cache/               the last responses of other datacenters, also on disk
 //! failover.rs          prepared query failover
 //! serving.rs           serves or relays incoming requests
@@ -21,7 +26,7 @@
 //! peers.rs             connections to cluster peers
 //! ```
 //!
-//! Each request lists its whole route of at most four hops, so a request cannot loop. Each gossip message has its own
+//! Each request lists its whole route, so a request cannot loop. Each gossip message has its own
 //! stream, so packet loss delays a probe but does not make the probe fail. On a lossy connection, a read request is
 //! sent again after one round trip. A write that may have been applied is never retried. While a connection is in use,
 //! the dialing side sends a packet every second. These packets are needed after an address change, because a NAT blocks
@@ -31,6 +36,7 @@
 //! until federation or peering is configured.
 
 mod admission;
+mod attempts;
 mod body;
 mod ca_rotation;
 mod cache;
@@ -40,11 +46,15 @@ pub mod exchange;
 mod failover;
 pub mod fleet;
 mod handshake;
+mod keep_alive;
 mod links;
+mod member_connection;
 mod names;
 mod peers;
+mod records;
 mod remote;
 mod serving;
+mod sharing;
 mod site_connections;
 mod tcp_port;
 mod transports;
@@ -76,10 +86,12 @@ use crate::gossip::{GossipHandle, JoinError};
 use crate::leader::levels::FeatureLevels;
 use crate::rpc::RpcHandlers;
 
+pub use agent_core::wan::dialing::PORT;
 pub use cache::RemoteDnsQuery;
 use cache::SharedRemoteCache;
 use connector::JoinRequest;
 pub use connector::StartError;
+pub use failover::FailoverError;
 use links::Links;
 pub use names::RemoteQueryResult;
 pub use peers::{FORWARDED_QUERY_PARAMETERS, PeeringRedeemError};
@@ -96,9 +108,6 @@ const PENDING_JOINS_MAX: usize = 16;
 /// The error message that a server returns when its WAN port is disabled.
 pub const PORT_DISABLED_ERROR: &str = "ports.serf_wan is disabled on this server";
 
-/// The default WAN port.
-pub const PORT: u16 = 8302;
-
 /// The settings of WAN federation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WanSettings {
@@ -110,6 +119,10 @@ pub struct WanSettings {
     pub join: Vec<String>,
     /// The other datacenters that are named in the configuration: the primary, and the sources of `replicate` blocks.
     pub sources: Vec<String>,
+    /// The primary datacenter; empty for this one.
+    pub primary: String,
+    /// The longest time between two keepalives (`wan.keep_alive`).
+    pub keep_alive: Duration,
     /// `retry_interval_wan`: the maximum delay before redialing a server that did not respond.
     pub retry_interval: Duration,
     /// Whether to open the WAN port at startup even if `join` lists no address.
@@ -132,6 +145,8 @@ impl Default for WanSettings {
             advertise: nowhere,
             join: Vec::new(),
             sources: Vec::new(),
+            primary: String::new(),
+            keep_alive: agent_uplink::KEEP_ALIVE_DEFAULT,
             retry_interval: Duration::from_secs(30),
             is_open: false,
             data_dir: None,
@@ -163,9 +178,6 @@ impl ServerIdentity {
         format!("server.{}.{}", self.datacenter, self.domain.trim_matches('.')).to_lowercase()
     }
 }
-
-/// A function that returns the CA certificates of other datacenters as base64-encoded DER, keyed by datacenter name.
-pub type DatacenterCaLookup = Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync>;
 
 /// The WAN connections of one server.
 pub struct Wan {
@@ -199,8 +211,6 @@ impl fmt::Debug for Wan {
 pub struct Deps {
     /// The TLS certificates for connections between agents.
     pub tls: Arc<AgentTls>,
-    /// Provides the CA certificates of the other datacenters that have been admitted to the federation.
-    pub datacenter_cas: DatacenterCaLookup,
     /// The replicated state, which lists the cluster peers.
     pub store: Arc<Store>,
     /// The LAN pool, which lists the other servers of this datacenter.
@@ -343,7 +353,13 @@ impl Wan {
         let (reply, joined) = oneshot::channel();
         let join = JoinRequest { address: address.to_owned(), reply };
         self.joins.try_send(join).map_err(|_| refused("too many WAN joins are pending: try again later"))?;
-        joined.await.unwrap_or_else(|_| Err(refused("the agent is shutting down")))
+        let datacenter = joined.await.unwrap_or_else(|_| Err(refused("the agent is shutting down")))?;
+        match self.links_if_running() {
+            Some(links) if records::wait_until_stored(&links, &datacenter).await => Ok(()),
+            _ => Err(refused(
+                "connected, but could not store the datacenter for the next start: check that this datacenter has a leader",
+            )),
+        }
     }
 
     /// Maintains the WAN connections for as long as the future is polled.

@@ -4,7 +4,7 @@ use agent_core::query::Query;
 use agent_core::state::catalog::HealthInstance;
 
 use super::Wan;
-use super::failover::decode_health_instance;
+use super::failover::{FailoverError, decode_health_instance};
 
 /// The result of a prepared query in another datacenter.
 #[derive(Clone, Debug)]
@@ -20,15 +20,26 @@ pub struct RemoteQueryResult {
 impl Wan {
     /// Runs a prepared query in its failover datacenters or at its cluster peer. Returns `None` if no instances are
     /// found there.
-    pub async fn execute_remote_prepared_query(&self, query: &Query, token: &str) -> Option<RemoteQueryResult> {
-        if !query.service.failover.peer.is_empty() {
-            let (instances, datacenter) = (self.peer_instances(query).await, self.identity.datacenter.clone());
-            return Some(RemoteQueryResult { datacenter, instances, wan_addresses: false })
-                .filter(|found| !found.instances.is_empty());
-        }
-        let found = self.execute_failover(query, token).await;
-        let instances: Vec<HealthInstance> = found.instances.iter().map(decode_health_instance).collect();
-        let datacenter = found.datacenter.filter(|_| !instances.is_empty())?;
-        Some(RemoteQueryResult { datacenter, instances, wan_addresses: self.settings.wan_addresses })
+    ///
+    /// # Errors
+    /// See [`FailoverError`].
+    pub async fn execute_remote_prepared_query(
+        &self,
+        query: &Query,
+        token: &str,
+    ) -> Result<Option<RemoteQueryResult>, FailoverError> {
+        let found = if query.service.failover.peer.is_empty() {
+            let found = self.execute_failover(query, token).await?;
+            let instances = found.instances.iter().map(decode_health_instance).collect();
+            RemoteQueryResult {
+                datacenter: found.datacenter.unwrap_or_default(),
+                instances,
+                wan_addresses: self.settings.wan_addresses,
+            }
+        } else {
+            let instances = self.peer_instances(query).await?;
+            RemoteQueryResult { datacenter: self.identity.datacenter.clone(), instances, wan_addresses: false }
+        };
+        Ok(Some(found).filter(|found| !found.instances.is_empty()))
     }
 }

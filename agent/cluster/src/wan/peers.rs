@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::backoff::Backoff;
-use agent_core::peering::{DisconnectReason, PeerHandshake, PeerInfo, StoredPeering, Token};
+use agent_core::peering::{AdmissionError, DisconnectReason, PeerHandshake, PeerInfo, StoredPeering, Token};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -30,16 +30,19 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::ca_rotation::pin_successor_ca_of_peer;
 use super::exchange::{RequestEnvelope, WanRequest, read_message_up_to, refusal_head, split_message, write_message};
-use super::handshake;
 use super::links::{Links, ServerName, ServerPath};
 use super::serving::serve;
 use super::trust::verify_peer_server;
 use super::{PORT_DISABLED_ERROR, Wan};
+use super::{handshake, keep_alive};
 use crate::rpc::frame::ReplyHead;
 
 /// The delay after a connection fails.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+const SPARE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The handshake timeout, which allows for a Raft write on the peer.
 const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,7 +91,7 @@ impl PeeringIdentity {
 
 /// Closes and removes a connection when the task that serves it ends or is aborted.
 struct ConnectionGuard<'a> {
-    peers: &'a Peers,
+    links: &'a Links,
     name: &'a str,
     uplink: &'a Uplink,
 }
@@ -96,10 +99,10 @@ struct ConnectionGuard<'a> {
 impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
         self.uplink.close("the server is shutting down, or the addresses of the peering have changed");
-        if let Some(of_peer) = self.peers.lock_open_connections().get_mut(self.name) {
+        if let Some(of_peer) = self.links.peers.lock_open_connections().get_mut(self.name) {
             of_peer.retain(|open| !open.uplink.has_ended());
         }
-        self.peers.changed.send_replace(());
+        self.links.notify_change_subscribers();
     }
 }
 
@@ -107,24 +110,6 @@ struct PeerConnection {
     peering: PeeringIdentity,
     server: ServerName,
     uplink: Uplink,
-    /// The number of bytes that this connection had received when a newer connection to the same peer last opened. A
-    /// keep-alive was sent on this connection at that moment. If the current byte count still equals this number,
-    /// nothing came back, and this connection may be dead.
-    received_before_newer: Option<u64>,
-}
-
-impl PeerConnection {
-    /// Records the number of bytes received so far and sends a keep-alive, to test whether the connection is still open
-    /// at the peer's end.
-    fn send_liveness_probe(&mut self) {
-        self.received_before_newer = Some(self.uplink.traffic_counters().bytes_received);
-        self.uplink.send_keep_alive();
-    }
-
-    /// Whether nothing has arrived since [`PeerConnection::send_liveness_probe`].
-    fn may_be_dead(&self) -> bool {
-        self.received_before_newer == Some(self.uplink.traffic_counters().bytes_received)
-    }
 }
 
 /// The status of this server's connections to a peer.
@@ -142,8 +127,6 @@ pub(super) struct Peers {
     open: Mutex<BTreeMap<String, Vec<PeerConnection>>>,
     /// The reason for each peer's disconnection.
     failures: Mutex<BTreeMap<String, DisconnectReason>>,
-    /// Signals that a connection opened or closed.
-    changed: watch::Sender<()>,
     /// The dialer and the current certificates for new connections. `None` until `set_dialer` is called.
     dialer_and_tls: watch::Sender<Option<(Dialer, Arc<WanTls>)>>,
 }
@@ -158,16 +141,24 @@ impl Peers {
         self.dialer_and_tls.send_replace(Some((dialer, tls)));
     }
 
-    /// The connected servers of a peer, nearest first. Connections that may be dead come last.
+    /// Closes the connections to all peers.
+    pub(crate) fn close_all(&self, reason: &str) {
+        self.lock_open_connections().values().flatten().for_each(|open| open.uplink.close(reason));
+    }
+
+    /// The servers of a peer that are connected and respond, nearest first.
     pub fn paths_to_peer(&self, name: &str) -> Vec<(ServerName, ServerPath)> {
         let open = self.lock_open_connections();
-        let alive = open.get(&name.to_lowercase()).into_iter().flatten().filter(|open| !open.uplink.has_ended());
+        let alive = open.get(&name.to_lowercase()).into_iter().flatten().filter(|open| open.uplink.is_responsive());
         let path = |open: &PeerConnection| {
             let (uplink, rtt_us) = (open.uplink.clone(), open.uplink.rtt_us().into());
-            (Arc::clone(&open.server), ServerPath { uplink, behind: Vec::new(), rtt_us })
+            (
+                Arc::clone(&open.server),
+                ServerPath { uplink, first: Arc::clone(&open.server), behind: Vec::new(), rtt_us },
+            )
         };
         let mut alive: Vec<_> = alive.collect();
-        alive.sort_by_cached_key(|open| (open.may_be_dead(), open.uplink.rtt_us()));
+        alive.sort_by_cached_key(|open| open.uplink.rtt_us());
         alive.into_iter().map(path).collect()
     }
 
@@ -178,6 +169,9 @@ impl Peers {
             for open in links {
                 match &current {
                     Some(current) if *current == open.peering => {}
+                    Some(current) if (&current.id, &current.peer_id) == (&open.peering.id, &open.peering.peer_id) => {
+                        open.uplink.close("the peer has replaced the CA that authenticated this connection");
+                    }
                     Some(current) if current.id == open.peering.id => {
                         open.uplink.close("the peering was established again with a new peering token");
                     }
@@ -274,7 +268,16 @@ async fn connect_to_target(links: &Arc<Links>, target: &PeerDialTarget) -> Resul
     // This cannot fail, because `links` owns the sender.
     let _ = dialling.wait_for(Option::is_some).await;
     let (dialer, tls) = dialling.borrow().clone().ok_or_else(|| PeeringRedeemError::NoCertificate.to_string())?;
-    let (about, uplink) = connect_to_peer(links, &dialer, &tls, target, "").await?;
+    let mut connected = connect_to_peer(links, &dialer, &tls.authority, target, "").await;
+    // A peer of version 0.8 recognizes only the CA that this cluster had when the peering was established.
+    for former in tls.own_chain().iter().filter(|ca| **ca != tls.authority && agent_tls::is_self_issued(ca)) {
+        if connected.as_ref().is_err_and(|why| *why == AdmissionError::InvalidSecret.to_string()) {
+            connected = connect_to_peer(links, &dialer, former, target, "").await;
+        }
+    }
+    let (about, uplink) = connected?;
+    // Without a leader, the next connection stores the CA.
+    let _ = timeout(PEER_HANDSHAKE_TIMEOUT, pin_successor_ca_of_peer(links, &uplink, &target.peering.id)).await;
     if let Err(error) = links.deps.serve.record_peer_info(target.name.clone(), about).await {
         tracing::debug!(peer = target.name, error, "could not store the peer's datacenter and trust domain");
     }
@@ -313,13 +316,17 @@ async fn serve_with_spare_connection(
 /// waiting if `current` recovers first or the attempt fails.
 async fn open_spare_connection(links: &Arc<Links>, target: &PeerDialTarget, current: &Uplink) -> Uplink {
     loop {
-        current.wait_until_unresponsive().await;
+        // This cannot fail, because `links` owns the sender.
+        let _ = links.changed.subscribe().wait_for(|_| !current.is_responsive()).await;
         tokio::select! {
             biased;
             () = current.wait_for_next_acknowledgment() => {}
             connected = connect_to_target(links, target) => match connected {
                 Ok(uplink) => return uplink,
-                Err(error) => tracing::debug!(peer = target.name, error, "could not open a spare connection"),
+                Err(error) => {
+                    tracing::debug!(peer = target.name, error, "could not open a spare connection");
+                    sleep(SPARE_RETRY_DELAY).await;
+                }
             },
         }
     }
@@ -333,12 +340,7 @@ pub(super) async fn serve_peer_connection(
     uplink: Uplink,
     is_ours: bool,
 ) -> DisconnectReason {
-    let open = PeerConnection {
-        peering: peering.clone(),
-        server: server.into(),
-        uplink: uplink.clone(),
-        received_before_newer: None,
-    };
+    let open = PeerConnection { peering: peering.clone(), server: server.into(), uplink: uplink.clone() };
     {
         let mut all = links.peers.lock_open_connections();
         let of_peer = all.entry(name.to_owned()).or_default();
@@ -348,23 +350,20 @@ pub(super) async fn serve_peer_connection(
             uplink.close(&why);
             return DisconnectReason::Other(why);
         }
-        of_peer.iter_mut().for_each(PeerConnection::send_liveness_probe);
+        of_peer.iter().for_each(|older| older.uplink.expect_reply());
         of_peer.push(open);
     }
-    let (_guard, since) = (ConnectionGuard { peers: &links.peers, name, uplink: &uplink }, Instant::now());
+    let (_guard, since) = (ConnectionGuard { links, name, uplink: &uplink }, Instant::now());
     tracing::info!(peer = name, server, "connected to peer");
-    links.peers.changed.send_replace(());
+    links.notify_change_subscribers();
     let serving = serve(Arc::clone(links), uplink.clone(), Some(name.into()));
-    let why = match is_ours {
-        true => tokio::select! {
-            biased;
-            why = serving => why,
-            never = uplink.keep_nat_open() => match never {},
-        },
-        false => serving.await,
+    let why = tokio::select! {
+        biased;
+        why = serving => why,
+        never = keep_alive::maintain(links, &uplink, is_ours, |_| links.notify_change_subscribers()) => match never {},
     };
     if is_ours {
-        links.transports.record_disconnected(&uplink, since.elapsed());
+        links.transports.record_disconnected(&uplink, since.elapsed(), links.keep_alive);
     }
     DisconnectReason::from_wire(why)
 }
@@ -386,22 +385,22 @@ fn local_peer_info(links: &Links) -> PeerInfo {
 async fn connect_to_peer(
     links: &Arc<Links>,
     dialer: &Dialer,
-    tls: &WanTls,
+    own_ca: &[u8],
     target: &PeerDialTarget,
     secret: &str,
 ) -> Result<(PeerInfo, Uplink), String> {
     let introduced = async |uplink: Uplink| {
         let introduced =
-            timeout(PEER_HANDSHAKE_TIMEOUT, send_peer_handshake(links, &uplink, tls, target, secret)).await;
+            timeout(PEER_HANDSHAKE_TIMEOUT, send_peer_handshake(links, &uplink, own_ca, target, secret)).await;
         introduced.unwrap_or_else(|_| Err("the peering handshake timed out".to_owned()))
     };
-    handshake::connect(links, dialer, &target.address, introduced).await
+    handshake::connect(links, dialer, (&target.address, links.keep_alive), introduced).await
 }
 
 async fn send_peer_handshake(
     links: &Links,
     uplink: &Uplink,
-    tls: &WanTls,
+    own_ca: &[u8],
     target: &PeerDialTarget,
     secret: &str,
 ) -> Result<PeerInfo, String> {
@@ -410,7 +409,7 @@ async fn send_peer_handshake(
         to: target.peering.peer_id.clone(),
         from: target.peering.id.clone(),
         secret: secret.to_owned(),
-        authority: tls.authority.to_vec(),
+        authority: own_ca.to_vec(),
         server_name: links.identity.server_name(),
         about: local_peer_info(links),
     };
@@ -437,6 +436,7 @@ pub(super) async fn accept_peer_handshake(
     who: PeerHandshake,
 ) -> Result<(String, PeeringIdentity), String> {
     let peering = PeeringIdentity { id: who.to.clone(), peer_id: who.from.clone(), authority: who.authority.clone() };
+    pin_successor_ca_of_peer(links, uplink, &who.to).await;
     let judged = match verify_peer_server(&who.authority, &uplink.chain, &who.server_name, &*links.env.clock) {
         Ok(()) => links.deps.serve.peer(who).await,
         Err(why) => Err(why),
@@ -519,7 +519,7 @@ impl Wan {
                 server_name: token.server_name.clone(),
                 address: address.clone(),
             };
-            match connect_to_peer(&links, &dialer, &tls, &target, &token.establishment_secret).await {
+            match connect_to_peer(&links, &dialer, &tls.authority, &target, &token.establishment_secret).await {
                 Ok((about, uplink)) => {
                     uplink.close(DisconnectReason::Introduced.to_wire());
                     return Ok(about);
@@ -543,7 +543,7 @@ impl Wan {
         // The peering may have just been replaced. Close the old peering's connections, so that the wait below does not
         // mistake them for connections of the new peering.
         links.peers.retain_peers(&links.deps.store.read(State::peers));
-        let mut changed = links.peers.changed.subscribe();
+        let mut changed = links.changed.subscribe();
         let linked = async { while links.peers.paths_to_peer(name).is_empty() && changed.changed().await.is_ok() {} };
         // Connection attempts continue after the timeout.
         let _ = timeout(longest, linked).await;

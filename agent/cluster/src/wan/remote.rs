@@ -1,11 +1,12 @@
-//! Sends a request to another datacenter or a peer. Tries its servers in turn, each over the best route.
+//! Sends a request to another datacenter or a peer.
 
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
+use std::{fmt, };
 
+use agent_api::Rejection;
 use agent_compat::go::{encode_query, escape_path};
 use agent_core::acl::record::Record;
 use agent_core::dns::MESSAGE_BYTES_MAX;
@@ -13,28 +14,24 @@ use agent_core::replication::records::is_local_token;
 use agent_core::state::tables::Collection;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::authorize::Authorizer;
-use agent_http::message::response::Content;
 use agent_http::message::{Request, Response};
 use agent_runtime::env::Stream;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::io::{ };
+use tokio::time::{  timeout};
 
 use super::Wan;
+use super::attempts::{Attempts, RouteWait, no_route_error};
 use super::body::{read_body, take_length};
 use super::exchange::{WanRequest, read_message, split_message};
-use super::links::{Links, ServerName, ServerPath};
+use super::links::{Links,  ServerPath};
 use super::site_connections::{SiteConnections, SiteRoute};
 use crate::acl::is_delegated_token;
 use crate::client::ForwardError;
 use crate::rpc::forward::header_map;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply, ProxyAddress, ReplyHead};
 use crate::rpc::{CallError, HttpHead};
-
-/// The maximum number of servers that a request tries.
-const SERVERS_TRIED_MAX: usize = 4;
 
 /// The time limit for a read that does not block.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,12 +44,6 @@ const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait beyond the round-trip time before a read request is sent again.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
-
-/// How long a request waits for a route.
-const ROUTE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How often a waiting request checks whether a route to its destination is available.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The answer to a DNS query whose token was rejected: an empty packet, which an agent turns into SERVFAIL. Returning
 /// an error instead would make a client agent fall back to its cache.
@@ -79,15 +70,17 @@ impl fmt::Display for RemoteError {
 
 impl std::error::Error for RemoteError {}
 
-fn no_route_error(to: RemoteTarget<'_>) -> ForwardError {
-    ForwardError::Unreachable(format!("no route to {to}"))
+/// How an HTTP request is retried. The fields are those of [`Attempts`].
+pub(super) struct HttpPolicy {
+    pub reads: bool,
+    pub limit: Option<Duration>,
+    pub route_wait: RouteWait,
 }
 
-fn available_paths(to: RemoteTarget<'_>, links: &Links) -> Vec<(ServerName, ServerPath)> {
-    match to {
-        RemoteTarget::Datacenter(name) => links.paths(name),
-        RemoteTarget::Peer(name) => links.peers.paths_to_peer(name),
-    }
+/// Whether the remote server has no leader, or is stopping.
+pub(super) fn lacks_leader(response: &Response) -> bool {
+    let reason = || Rejection::classify(response.status.as_u16(), response.body_bytes());
+    response.status.is_server_error() && matches!(reason(), Rejection::NoLeader | Rejection::ServerStopped)
 }
 
 /// Builds the head of a remote request. A cluster peer receives neither the caller's token nor the agent's name.
@@ -126,10 +119,6 @@ impl Wan {
         request: &Request,
         has_cached: bool,
     ) -> Result<Response, RemoteError> {
-        // A request that came over a site connection is not forwarded again.
-        if is_delegated_token(request.authorizer.token()) {
-            return Err(RemoteError::NoPath);
-        }
         let reads = matches!(request.method, Method::GET | Method::HEAD);
         let waits = request.parameter("index").is_some_and(|index| !matches!(index, "" | "0"));
         // Only a non-blocking read gets a timeout. The timeout is shorter if the caller has a cached response to fall
@@ -139,6 +128,19 @@ impl Wan {
             false => READ_TIMEOUT,
         };
         let limit = (reads && !waits).then_some(limit);
+        self.send_with_policy(to, request, HttpPolicy { reads, limit, route_wait: RouteWait::LONG }).await
+    }
+
+    pub(super) async fn send_with_policy(
+        &self,
+        to: RemoteTarget<'_>,
+        request: &Request,
+        HttpPolicy { reads, limit, route_wait }: HttpPolicy,
+    ) -> Result<Response, RemoteError> {
+        // A request that came over a site connection is not forwarded again.
+        if is_delegated_token(request.authorizer.token()) {
+            return Err(RemoteError::NoPath);
+        }
         if let Some((fleet, route)) = self.site_route_to(to) {
             return fleet.http(route, request, limit).await;
         }
@@ -148,7 +150,10 @@ impl Wan {
             head = without_token(head, request);
         }
         let ask = |path: ServerPath| send_http_via_path(path, &head, &request.body, limit.is_some());
-        try_servers(&links, to, reads, limit, ask).await
+        Attempts { links: &links, to, reads, limit, route_wait }
+            .run(ask, lacks_leader)
+            .await
+            .map_err(RemoteError::NoResponse)
     }
 
     /// Sends a DNS query.
@@ -177,7 +182,9 @@ impl Wan {
             if self.datacenter_may_exist(datacenter) { RemoteError::NoResponse(no_route_error(to)) } else { error }
         })?;
         let ask = |path: ServerPath| self.query_dns_via_path(path, question, token);
-        try_servers(&links, to, true, Some(DNS_TIMEOUT), ask).await
+        let attempts =
+            Attempts { links: &links, to, reads: true, limit: Some(DNS_TIMEOUT), route_wait: RouteWait::SHORT };
+        attempts.run(ask, |_| false).await.map_err(RemoteError::NoResponse)
     }
 
     /// Opens a tunnel to a remote mesh proxy.
@@ -207,7 +214,14 @@ impl Wan {
                 )),
             }
         };
-        try_servers(&links, target, true, Some(READ_TIMEOUT), ask).await
+        let attempts = Attempts {
+            links: &links,
+            to: target,
+            reads: true,
+            limit: Some(READ_TIMEOUT),
+            route_wait: RouteWait::SHORT,
+        };
+        attempts.run(ask, |_| false).await.map_err(RemoteError::NoResponse)
     }
 
     /// Sends a DNS query together with an ACL token. To carry the token, the query is wrapped in an HTTP request.
@@ -316,43 +330,6 @@ fn decode_dns_answer(response: &Response) -> Result<DnsAnswer, CallError> {
     }
 }
 
-/// Tries the servers, nearest first, until one responds. `limit` is the total timeout, and each attempt gets half of
-/// the remaining time. A request that may have been applied is retried only if `reads` is true.
-async fn try_servers<T, F>(
-    links: &Links,
-    to: RemoteTarget<'_>,
-    reads: bool,
-    limit: Option<Duration>,
-    ask: impl Fn(ServerPath) -> F,
-) -> Result<T, RemoteError>
-where
-    F: Future<Output = Result<T, CallError>>,
-{
-    let mut failure = no_route_error(to);
-    let until = limit.map(|limit| Instant::now() + limit);
-    for (server, path) in wait_for_paths(links, to).await.into_iter().take(SERVERS_TRIED_MAX) {
-        tracing::debug!(%server, "forwarding to {to}");
-        let answered = match until {
-            None => ask(path).await,
-            Some(until) => {
-                let late = |_| Err(CallError::Lost("the server did not answer in time".to_owned()));
-                timeout(until.saturating_duration_since(Instant::now()) / 2, ask(path)).await.unwrap_or_else(late)
-            }
-        };
-        match answered {
-            Ok(answer) => return Ok(answer),
-            Err(error) => {
-                tracing::debug!(%server, %error, "request to a remote server failed");
-                failure = ForwardError::from_call_error(error, reads);
-                if matches!(failure, ForwardError::Unknown(_)) {
-                    break;
-                }
-            }
-        }
-    }
-    Err(RemoteError::NoResponse(failure))
-}
-
 /// Sends a request and reads the head of its response. The body follows on the stream.
 async fn send_and_read_head(
     path: &ServerPath,
@@ -383,18 +360,6 @@ where
         biased;
         answer = &mut first => if answer.is_ok() { answer } else { second.await },
         answer = &mut second => if answer.is_ok() { answer } else { first.await },
-    }
-}
-
-/// Returns the paths to a target. Waits briefly if there are none, because a closed connection may be about to reopen.
-async fn wait_for_paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(ServerName, ServerPath)> {
-    let until = Instant::now() + ROUTE_WAIT_TIMEOUT;
-    loop {
-        let paths = available_paths(to, links);
-        if !paths.is_empty() || Instant::now() >= until {
-            return paths;
-        }
-        sleep(POLL_INTERVAL).await;
     }
 }
 

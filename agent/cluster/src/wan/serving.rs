@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use agent_core::wan::Input;
 use agent_http::message::Response;
-use agent_http::message::response::Content;
 use agent_runtime::env::{BoxFuture, Stream};
 use agent_runtime::telemetry::RequestId;
 use agent_uplink::{TrafficClass, Uplink, WAN_POOL_INITIAL_STREAM_LIMIT};
@@ -17,9 +16,10 @@ use tokio::time::timeout;
 use super::body::write_response;
 use super::exchange::{
     ROUTE_HOPS_MAX, RequestEnvelope, WanRequest, read_message_up_to, refusal_head, split_message, write_message,
-    write_stream_head,
+    
 };
 use super::links::Links;
+use super::{admission, keep_alive, sharing};
 use crate::load_shedding::TunnelSlot;
 use crate::rpc::frame::{HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ProxyAddress, ReplyHead};
 
@@ -154,6 +154,7 @@ async fn open_onward_stream(
     request: &WanRequest<'_>,
 ) -> Result<(Box<dyn Stream>, Option<TunnelSlot>), String> {
     let memory = matches!(request, WanRequest::Proxy(_)).then(|| admit_tunnel(links, from, false)).transpose()?;
+    to.expect_reply();
     let (onward, class) = to.open_stream_with_class().await.map_err(|error| error.to_string())?;
     if memory.is_some() {
         from_class.mark_as_tunnel();
@@ -193,7 +194,9 @@ async fn read_and_dispatch_request(
     if asks.is_on_behalf_of_client() {
         uplink.record_request_activity();
     }
-    if peer.is_some() && (!through.is_empty() || !matches!(asks, WanRequest::Http(_) | WanRequest::Proxy(_))) {
+    if peer.is_some()
+        && (!through.is_empty() || !matches!(asks, WanRequest::Http(_) | WanRequest::Proxy(_) | WanRequest::Ping))
+    {
         let why = "request denied: a peered cluster may only access the services that are exported to it".to_owned();
         return write_message(&mut stream, &refusal_head(why), &[])
             .await
@@ -207,14 +210,16 @@ async fn read_and_dispatch_request(
     }
     if let Some((next, rest)) = through.split_first() {
         log_relay(next, &asks, &payload);
-        let passed =
-            match links.connection_to(next).filter(|_| rest.len() < ROUTE_HOPS_MAX && links.may_relay(&through)) {
-                Some(to) => open_onward_stream(links, (uplink, class), &to, &asks).await,
-                None => Err(format!(
-                    "could not forward the request: no WAN connection from {} to {next}",
-                    links.own_member_record().name
-                )),
-            };
+        let passed = match links
+            .connection_to(next)
+            .filter(|_| rest.len() < ROUTE_HOPS_MAX && links.may_relay(uplink, &through))
+        {
+            Some(to) => open_onward_stream(links, (uplink, class), &to, &asks).await,
+            None => Err(format!(
+                "could not forward the request: no WAN connection from {} to {next}",
+                links.own_member_record().name
+            )),
+        };
         return match passed {
             Ok((mut onward, tunnel)) => {
                 write_message(&mut onward, &RequestEnvelope { through: rest.to_vec(), asks }, &payload)
@@ -240,6 +245,11 @@ async fn read_and_dispatch_request(
         }
         WanRequest::Sibling(request) => {
             links.fleet.serve_sibling(request, stream, class).await.map_err(io_error_text)?
+        }
+        WanRequest::Ping => _ = keep_alive::answer_ping(&payload, stream).await.map_err(io_error_text)?,
+        WanRequest::Datacenters => sharing::publish(links, stream).await.map_err(io_error_text)?,
+        WanRequest::CheckName(name) => {
+            write_message(&mut stream, &admission::check_name(links, &name), &[]).await.map_err(io_error_text)?
         }
         WanRequest::Pool => links.handle_gossip_input(Input::Message(payload.to_vec())),
         WanRequest::Exchange => {

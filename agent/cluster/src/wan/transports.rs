@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use agent_uplink::{Transport, TransportChoice, Uplink, WAN_POOL_KEEP_ALIVE};
+use agent_uplink::{Transport, TransportChoice, Uplink};
 use parking_lot::Mutex;
 
 /// The maximum number of addresses whose transport is remembered. Any other address is tried over QUIC first.
@@ -26,10 +26,8 @@ impl TransportChoices {
     }
 
     /// Records that an outbound connection has ended.
-    pub fn record_disconnected(&self, uplink: &Uplink, lasted: Duration) {
-        self.update(uplink.address(), |choice| {
-            choice.record_outcome(uplink.connection_outcome(lasted, WAN_POOL_KEEP_ALIVE))
-        });
+    pub fn record_disconnected(&self, uplink: &Uplink, lasted: Duration, keep_alive: Duration) {
+        self.update(uplink.address(), |choice| choice.record_outcome(uplink.connection_outcome(lasted, keep_alive)));
     }
 
     fn update(&self, address: SocketAddr, change: impl FnOnce(&mut TransportChoice)) {

@@ -2,6 +2,7 @@
 
 use agent_core::ca::identity::{Principal, SubjectAltName};
 use agent_core::digest::Digest;
+use agent_core::state::State;
 use agent_runtime::env::Clock;
 use agent_tls::WanTls;
 use agent_tls::sites::{verify_chain_with_ca, verify_ignoring_dates};
@@ -49,7 +50,7 @@ pub(super) fn identify_server_by_certificate(
         .and_then(|names| links.deps.tls.check_peer(chain).map(|()| names).map_err(|error| error.to_string()))
         .and_then(|names| server_from_names(&names, ours));
     let Err(why) = by_ours else { return by_ours };
-    for (datacenter, authority) in (links.deps.datacenter_cas)() {
+    for (datacenter, authority) in links.deps.store.read(State::datacenter_cas) {
         let Ok(authority) = STANDARD.decode(authority) else { continue };
         let proven = verify_chain_with_ca(&authority.into(), chain, clock).map(|names| server_from_names(&names, ours));
         if let Ok(Ok(proven)) = proven
@@ -58,7 +59,10 @@ pub(super) fn identify_server_by_certificate(
             return Ok(proven);
         }
     }
-    Err(format!("could not verify the remote server's certificate with any trusted CA ({why})"))
+    Err(format!(
+        "could not verify the remote server's certificate with any trusted CA ({why}): datacenters need a shared \
+         CA in ca_file, or an invitation from `lictor invite -wan`"
+    ))
 }
 
 /// Verifies that `chain` holds a certificate for `server_name` that was issued by the CA `authority`. That CA is

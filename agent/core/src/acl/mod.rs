@@ -19,6 +19,7 @@ pub mod resolve;
 pub mod rights;
 mod rule_table;
 pub mod rules;
+pub mod secondary_tokens;
 pub mod templated;
 pub mod token;
 pub mod token_cache;

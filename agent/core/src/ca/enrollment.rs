@@ -6,15 +6,15 @@
 mod datacenters;
 mod names;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use datacenters::put_datacenter_ca_op;
 pub use datacenters::{
-    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, replace_datacenter_ca_op,
-    trust_datacenter_ca_op, trust_inviter_ca_op,
+    AdmissionError, DatacenterApplicant, DatacenterCa, admit_datacenter, replace_datacenter_ca_ops,
+    trust_datacenter_ca_op, trust_inviter_ca_ops,
 };
 pub use names::{AlternativeNames, NameError, check_node_name};
 
@@ -198,13 +198,6 @@ impl State {
         documents.filter_map(|(id, document)| Some((id, DocumentBody::parse(&document.text).ok()?.known)))
     }
 
-    /// Returns the CAs of other datacenters as base64 DER, keyed by datacenter name.
-    pub fn datacenter_cas(&self) -> BTreeMap<String, String> {
-        let documents = self.documents_with_id_prefix(Collection::Authority, DATACENTER_CA_ID_PREFIX);
-        let parse = |text: &str| DocumentBody::<DatacenterCa>::parse(text).ok();
-        documents.filter_map(|(name, found)| Some((name.to_owned(), parse(&found.text)?.known.authority))).collect()
-    }
-
     /// Whether there are other datacenters or peers, or unexpired invitations for them.
     pub fn has_other_datacenters_or_peers(&self, now_ms: UnixMs) -> bool {
         self.hubs().next().is_some() || self.expects_inbound_wan_connections(now_ms)
@@ -219,6 +212,7 @@ impl State {
         };
         let has_any = |prefix| self.documents_with_id_prefix(Collection::Authority, prefix).next().is_some();
         self.is_hub()
+            || self.datacenter_records().values().any(|record| !record.removed)
             || [DATACENTER_CA_ID_PREFIX, PEER_PREFIX].into_iter().any(has_any)
             || self.document_list(Collection::Invitation).value.iter().any(is_for_site)
     }

@@ -92,6 +92,13 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), AddressError> {
     }
 }
 
+/// Lists the `current` addresses of a datacenter, and then its `earlier` ones while there is space, because their
+/// servers may return.
+pub(crate) fn merge_addresses(current: &[String], earlier: &[String]) -> Vec<String> {
+    let earlier = earlier.iter().filter(|address| !current.contains(address));
+    current.iter().chain(earlier).take(ADDRESSES_MAX).cloned().collect()
+}
+
 /// Why a datacenter cannot be a site of a hub.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the message documents the fields")]
@@ -232,6 +239,11 @@ impl Invitation {
     #[must_use]
     pub fn without_secret(&self) -> Invitation {
         Invitation { secret: [0; 16], ..self.clone() }
+    }
+
+    /// Whether the invitation is not a copy from [`Invitation::without_secret`].
+    pub fn has_secret(&self) -> bool {
+        self.secret != [0; 16]
     }
 
     /// The addresses that an invited datacenter dials.

@@ -100,12 +100,6 @@ pub enum RotationError {
     /// The datacenter has no built-in CA to replace.
     #[error("this datacenter has no built-in CA")]
     NoCa,
-    /// A peer identifies this cluster by its exact CA.
-    #[error(
-        "cannot replace the CA, because the peered cluster {0} pins it: delete each peering with `lictor peering \
-         delete`, repeat this command, and establish the peerings again"
-    )]
-    Peered(String),
     /// The certificate chain cannot grow any further.
     #[error(
         "cannot replace the CA, because there are already {FORMER_CAS_MAX} former CAs: remove one with `lictor \
@@ -192,9 +186,6 @@ pub fn current_ca_topic() -> Topic {
 /// See [`RotationError`].
 pub fn check_can_rotate(state: &State) -> Result<(), RotationError> {
     state.agent_ca().ok_or(RotationError::NoCa)?;
-    if let Some(peer) = state.peers().into_iter().next() {
-        return Err(RotationError::Peered(peer.name));
-    }
     if former_ca_documents(state).count() >= FORMER_CAS_MAX { Err(RotationError::TooMany) } else { Ok(()) }
 }
 

@@ -135,7 +135,7 @@ pub fn decide(state: &State, applicant: Applicant<'_>, now_ms: UnixMs) -> Result
         Some(credential) => redeem_invitation(state, &hello.site, site, credential, now_ms)?,
         None => redeem_admission_ticket(state, hello, ca)?,
     };
-    if is_name_reserved || state.hub(&hello.site).is_some() || state.datacenter_cas().contains_key(&hello.site) {
+    if is_name_reserved || state.hub(&hello.site).is_some() || state.is_federated_with(&hello.site) {
         return Err(Rejection::NameReserved);
     }
     let (server, external_ca) = (hello.server.clone(), hello.external_ca);

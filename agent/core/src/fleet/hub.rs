@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::wire::Welcome;
 use super::{PinnedCa, decode, load_record, new_record, store_record_op};
 use crate::ca::enrollment::{VersionedRecord, delete_datacenter_ca_op};
-use crate::ca::invitation::{ADDRESSES_MAX, Invitation};
+use crate::ca::invitation::{ADDRESSES_MAX, Invitation, merge_addresses};
 use crate::state::State;
 use crate::state::tables::{Collection, DocumentOp, Index, UnixMs};
 
@@ -119,9 +119,9 @@ impl Hub {
         if !servers.contains(&dialed.to_string()) || live.iter().all(is_known) {
             return;
         }
-        let earlier = self.announced_addresses.iter().filter(|address| !live.contains(address));
-        let announced = live.iter().filter(|address| !self.initial_addresses.contains(address)).chain(earlier);
-        self.announced_addresses = announced.take(ADDRESSES_MAX).cloned().collect();
+        let new: Vec<String> =
+            live.iter().filter(|address| !self.initial_addresses.contains(address)).cloned().collect();
+        self.announced_addresses = merge_addresses(&new, &self.announced_addresses);
     }
 }
 

@@ -116,6 +116,11 @@ impl KeepAliveTuner {
         self.interval
     }
 
+    /// Whether the interval is shorter than the one that the connection was dialed with.
+    pub fn is_below_limit(&self) -> bool {
+        self.interval < self.limit
+    }
+
     /// The keepalive interval that the site reports to the hub. Once a day, the site tries a longer interval. The
     /// longer interval is returned only after it has been shown to work.
     pub fn settled_interval(&self) -> Duration {

@@ -53,6 +53,7 @@ use crate::digest::Digest;
 use crate::state::State;
 use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp};
+use crate::wan::records::is_marked_as_removed;
 
 /// The labels of a site. Only the hub's operator sets them.
 pub type Labels = BTreeMap<String, String>;
@@ -150,7 +151,7 @@ impl PinnedCa {
 /// Why a datacenter is not allowed to be a member of the WAN gossip pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WanPoolExclusionReason {
-    /// An operator has removed the datacenter with `lictor site remove`.
+    /// An operator has removed the datacenter.
     #[error("was removed from the federation: create a new invitation with `lictor invite -wan`")]
     Removed,
     /// The remote datacenter is a site of the local datacenter.
@@ -163,7 +164,7 @@ pub enum WanPoolExclusionReason {
 
 impl State {
     /// Returns the reason why `datacenter` is excluded from the WAN pool, or `None` if it is not excluded. To watch for
-    /// changes, subscribe to `Topic::documents` for [`Collection::Site`].
+    /// changes, subscribe to [`crate::wan::records::topics`].
     pub fn wan_pool_exclusion_reason(&self, datacenter: &str) -> Option<WanPoolExclusionReason> {
         let name = datacenter.to_ascii_lowercase();
         match self.site(&name).map(|record| record.content.known) {
@@ -172,7 +173,8 @@ impl State {
             _ => self
                 .hub(&name)
                 .filter(|hub| hub.content.known.stage == hub::FleetMembership::Joined)
-                .map(|_| WanPoolExclusionReason::Hub),
+                .map(|_| WanPoolExclusionReason::Hub)
+                .or_else(|| is_marked_as_removed(self, &name).then_some(WanPoolExclusionReason::Removed)),
         }
     }
 }

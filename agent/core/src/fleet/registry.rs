@@ -282,7 +282,7 @@ pub fn approve_device_op(
     if let Some(other) = state.site_with_ca(&device.ca) {
         return Err(SiteChangeError::KeyInUse(other));
     }
-    if state.datacenter_cas().contains_key(name) {
+    if state.is_federated_with(name) {
         return Err(SiteChangeError::Invalid(format!(
             "the name {name} is already used by a federated datacenter: rename the site"
         )));
@@ -313,13 +313,13 @@ pub fn reject_device_op(state: &State, name: &str, fingerprint: &str) -> Result<
 
 /// Removes the site or WAN-federated datacenter `name`. A site's pending devices are removed too.
 ///
-/// `is_in_pool` is whether `name` is a member of the WAN pool. The caller must supply this, because `state` knows only
-/// the federated datacenters that have their own CA.
+/// `is_in_pool` is whether `name` is a member of the WAN pool. The caller must supply this, because `state` lacks the
+/// datacenters behind a relay of version 0.8.
 ///
 /// # Errors
 /// The name is unknown.
 pub fn remove_datacenter_ops(state: &State, name: &str, is_in_pool: bool) -> Result<Vec<DocumentOp>, SiteChangeError> {
-    let is_equal = is_in_pool || state.datacenter_cas().contains_key(name);
+    let is_equal = is_in_pool || state.is_federated_with(name);
     let mut record = if is_equal { load_or_new(state, name) } else { load_existing(state, name)? };
     let site = &mut record.content.known;
     let pending = std::mem::take(&mut site.pending).into_iter().map(|pending| pending.device);
@@ -340,8 +340,10 @@ pub fn readmit_datacenter_op(state: &State, name: &str) -> Option<DocumentOp> {
 /// Turns a WAN-federated datacenter into a site.
 pub fn convert_datacenter_to_site(state: &State, name: &str, device: Device) -> Vec<DocumentOp> {
     let mut record = load_or_new(state, name);
+    let mut ops = crate::wan::records::remove_ops(state, name, device.since_ms);
     record.content.known.device = Some(device);
-    vec![save_site_op(name, &record), delete_datacenter_ca_op(name)]
+    ops.push(save_site_op(name, &record));
+    ops
 }
 
 /// Applies `changes` to a site's labels. An empty value deletes its label. If the site has only pending devices, the

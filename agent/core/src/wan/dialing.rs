@@ -1,23 +1,43 @@
 //! Decides which servers to open WAN connections to.
 //!
-//! There are three kinds of targets: each configured address, a second server in that address's datacenter, and each
-//! local server whose name sorts after this server's name. The caller dials the targets and reports the outcome of each
-//! attempt.
+//! There are three kinds of targets: configured addresses, the local servers whose names sort after this server's name,
+//! and the addresses of federated datacenters. An address of a federated datacenter, even a configured one, is dialed
+//! only while [`super::topology`] needs it. The caller dials the targets and reports the outcome of each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Server;
+use super::datacenter_of;
 use super::pool::DatacenterExclusionFn;
-use super::redial::{DELAY_MIN, RedialBackoff};
+use super::records::DatacenterRecord;
+use super::redial::{DELAY_MIN, RedialBackoff, optional_delay, unproven_delay};
+use super::topology::{DatacenterLinks, DialNeed};
 use crate::Instant;
 use crate::backoff::with_jitter;
 use crate::ca::invitation::{self, Invitation, InvitationError};
 use crate::split_mix::SplitMix64;
 
-/// The number of servers to connect to in one remote datacenter.
-const CONNECTIONS_PER_DATACENTER: usize = 2;
+/// The default WAN port.
+pub const PORT: u16 = 8302;
+
+/// The time between the starts of two attempts to reach one datacenter. The first often makes the second unnecessary.
+const ATTEMPT_SPACING: Duration = Duration::from_millis(750);
+
+/// How long an outage must last before an address that has always failed is tried again.
+const UNPROVEN_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// A federated datacenter, and the current connections to it.
+#[derive(Clone, Debug)]
+pub struct RemoteDatacenter {
+    /// The name.
+    pub name: String,
+    /// The durable record.
+    pub record: DatacenterRecord,
+    /// The connections.
+    pub links: DatacenterLinks,
+}
 
 /// A server to dial.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +55,7 @@ pub enum DialReason {
     Configured,
     /// `join -wan`: the address is kept for redialing only if the first attempt succeeds.
     Operator,
-    /// The target is a member of the LAN or WAN pool. It is retried for as long as that member is alive.
+    /// The target is a local server or belongs to a federated datacenter. It is retried for as long as that is so.
     Members,
 }
 
@@ -63,8 +83,29 @@ enum DialPhase {
     Suspended,
 }
 
+/// Whether a connection to a target is wanted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Demand {
+    /// The target is a local server, or its datacenter is not known yet.
+    Always,
+    /// The target's datacenter has enough connections.
+    None,
+    Needed {
+        datacenter: String,
+        need: DialNeed,
+        since: Instant,
+    },
+}
+
 #[derive(Clone, Debug)]
 struct Entry {
+    demand: Demand,
+    /// Whether an operator waits for the next attempt.
+    is_awaited: bool,
+    /// Whether an operator has given the address, or a local server has ever connected to it.
+    is_proven: bool,
+    /// The time of the first failure since the last connection.
+    failing_since: Option<Instant>,
     target: DialTarget,
     origin: DialReason,
     phase: DialPhase,
@@ -82,6 +123,8 @@ struct Entry {
 #[derive(Clone, Debug)]
 pub struct DialSchedule {
     entries: Vec<Entry>,
+    /// When the next attempt to reach each datacenter may start.
+    next_attempts: BTreeMap<String, Instant>,
     retry_interval: Duration,
     random: SplitMix64,
 }
@@ -89,7 +132,12 @@ pub struct DialSchedule {
 impl DialSchedule {
     /// Creates an empty schedule. `retry_interval` is the longest delay after an unanswered attempt.
     pub fn new(retry_interval: Duration, seed: u64) -> DialSchedule {
-        DialSchedule { entries: Vec::new(), retry_interval, random: SplitMix64::new(seed) }
+        DialSchedule {
+            entries: Vec::new(),
+            next_attempts: BTreeMap::new(),
+            retry_interval,
+            random: SplitMix64::new(seed),
+        }
     }
 
     /// Schedules an address, or the addresses in an invitation, to be dialed immediately. Returns the addresses.
@@ -120,6 +168,7 @@ impl DialSchedule {
         match self.entries.iter_mut().find(|entry| entry.target.address == target.address) {
             Some(_) if origin == DialReason::Members => {}
             Some(entry) => {
+                entry.is_awaited = origin == DialReason::Operator;
                 entry.target.invitation = target.invitation.or(entry.target.invitation.take());
                 (entry.datacenter, entry.backoff) = (datacenter, RedialBackoff::default());
                 if matches!(entry.phase, DialPhase::Waiting(_) | DialPhase::Suspended) {
@@ -130,6 +179,10 @@ impl DialSchedule {
                 }
             }
             None => self.entries.push(Entry {
+                demand: Demand::Always,
+                is_awaited: origin == DialReason::Operator,
+                is_proven: origin != DialReason::Members,
+                failing_since: None,
                 target,
                 origin,
                 phase,
@@ -142,63 +195,57 @@ impl DialSchedule {
         }
     }
 
-    /// Updates the dial targets after a change of gossip membership.
-    ///
-    /// `local` has the addresses to dial in this datacenter. `remote` has the live servers of other datacenters, by
-    /// address. Most of those are not dialed. For each datacenter that this server has already connected to, one more
-    /// server is picked from `remote` as a standby.
-    pub fn set_members(&mut self, local: &BTreeSet<String>, remote: &BTreeMap<String, Server>) {
-        self.entries.retain(|entry| {
-            let address = &entry.target.address;
-            entry.origin != DialReason::Members || local.contains(address) || remote.contains_key(address)
-        });
-        let local = local.iter().map(|address| DialTarget { address: address.clone(), invitation: None });
-        for target in local.chain(self.choose_standby_servers(remote)) {
-            self.insert(target, DialReason::Members);
-        }
-    }
-
-    /// Chooses a second server to dial in each remote datacenter that this server has connected to. That server is a
-    /// standby: it keeps the datacenter reachable if the first server fails.
-    fn choose_standby_servers(&self, remote: &BTreeMap<String, Server>) -> Vec<DialTarget> {
-        let is_target = |(address, server): &(&String, &Server)| {
-            let matches =
-                |entry: &Entry| entry.target.address == **address || entry.server.as_ref() == Some(&server.name);
-            self.entries.iter().any(matches)
-        };
-        let mut targets: BTreeMap<&str, DialTarget> = BTreeMap::new();
-        for entry in &self.entries {
-            let Some(first) = remote.values().find(|server| Some(&server.name) == entry.server.as_ref()) else {
-                continue;
-            };
-            let candidates = || remote.iter().filter(|(_, server)| server.datacenter == first.datacenter);
-            if candidates().filter(is_target).count() < CONNECTIONS_PER_DATACENTER
-                && let Some((address, _)) = candidates().find(|candidate| !is_target(candidate))
-            {
-                let target = DialTarget { address: address.clone(), invitation: entry.target.invitation.clone() };
-                targets.insert(&first.datacenter, target);
+    /// Updates the dial targets. `local` has the addresses to dial in this datacenter.
+    pub fn set_members(&mut self, now: Instant, local: &BTreeSet<String>, remote: &[RemoteDatacenter]) {
+        // Datacenters behind NAT may advertise the same private address.
+        let mut owners: BTreeMap<String, Vec<&RemoteDatacenter>> = BTreeMap::new();
+        for datacenter in remote {
+            for address in datacenter.links.addresses().chain(datacenter.record.all_addresses().cloned()) {
+                owners.entry(with_port(&address)).or_default().push(datacenter);
             }
         }
-        targets.into_values().collect()
+        self.next_attempts.retain(|_, at| *at > now);
+        self.entries.retain(|entry| {
+            let address = &entry.target.address;
+            entry.origin != DialReason::Members || local.contains(address) || owners.contains_key(address)
+        });
+        let known: BTreeSet<String> = self.entries.iter().map(|entry| with_port(&entry.target.address)).collect();
+        for address in local.iter().chain(owners.keys().filter(|address| !known.contains(*address))) {
+            self.insert(DialTarget { address: address.clone(), invitation: None }, DialReason::Members);
+        }
+        for entry in &mut self.entries {
+            let mut owners = owners.get(&with_port(&entry.target.address)).cloned().unwrap_or_default();
+            owners.extend(remote.iter().find(|datacenter| Some(&datacenter.name) == entry.datacenter.as_ref()));
+            if owners.is_empty() || entry.is_awaited || local.contains(&entry.target.address) {
+                entry.demand = Demand::Always;
+            } else {
+                entry.update_demand(now, &owners);
+            }
+        }
     }
 
-    /// The last error of each target that is not connected, by address.
+    /// The last error of each target that is essential but not connected, by address.
     pub fn failures(&self) -> BTreeMap<String, String> {
         self.entries
             .iter()
+            .filter(|entry| entry.is_essential())
             .filter_map(|entry| Some((entry.target.address.clone(), entry.last_error.clone()?)))
             .collect()
     }
 
-    /// Whether the server at this address was connected at the last call of [`DialSchedule::take_due_targets`].
-    pub fn is_connected(&self, address: &str) -> bool {
-        self.entries.iter().any(|entry| entry.target.address == address && entry.phase == DialPhase::Connected)
+    /// The server at this address, if it was connected at the last call of [`DialSchedule::take_due_targets`].
+    pub fn connected_server(&self, address: &str) -> Option<&str> {
+        self.entries
+            .iter()
+            .find(|entry| entry.target.address == address && entry.phase == DialPhase::Connected)?
+            .server
+            .as_deref()
     }
 
-    /// Resets the backoff of every target, and makes waiting targets due now. Called when this server has a new
+    /// Resets the backoff of the essential targets, and makes them due now. Called when this server has a new
     /// certificate, with which a failed attempt may succeed.
     pub fn retry_now(&mut self) {
-        for entry in &mut self.entries {
+        for entry in self.entries.iter_mut().filter(|entry| entry.is_essential()) {
             entry.backoff = RedialBackoff::default();
             if let DialPhase::Waiting(until) = &mut entry.phase {
                 *until = Instant::START;
@@ -213,6 +260,8 @@ impl DialSchedule {
         connected: &BTreeSet<Arc<str>>,
         is_excluded: DatacenterExclusionFn<'_>,
     ) -> Vec<DialTarget> {
+        // Try failed targets last.
+        self.entries.sort_by_key(|entry| if let DialPhase::Waiting(until) = entry.phase { Some(until) } else { None });
         let mut due = Vec::new();
         for entry in self.entries.iter_mut().filter(|entry| entry.phase != DialPhase::Dialing) {
             if entry.datacenter.as_deref().is_some_and(is_excluded) {
@@ -220,12 +269,21 @@ impl DialSchedule {
             } else if entry.server.as_ref().is_some_and(|server| connected.contains(server)) {
                 // A connection to the target is open. It counts even if the remote server was the one that dialed.
                 (entry.phase, entry.last_error, entry.backoff) = (DialPhase::Connected, None, RedialBackoff::default());
+                entry.is_awaited = false;
             } else if entry.phase == DialPhase::Connected {
                 entry.lost_at = Some(now);
                 entry.phase = DialPhase::Waiting(now + with_jitter(DELAY_MIN / 2, self.random.next_u64()));
-            } else if entry.next_dial_at().is_none_or(|until| until <= now) {
-                entry.phase = DialPhase::Dialing;
-                due.push(entry.target.clone());
+            } else {
+                if entry.phase == DialPhase::Suspended {
+                    entry.phase = DialPhase::Waiting(now);
+                }
+                if entry.next_dial_at(&self.next_attempts).is_some_and(|at| at <= now) {
+                    entry.phase = DialPhase::Dialing;
+                    due.push(entry.target.clone());
+                    if let Demand::Needed { datacenter, .. } = &entry.demand {
+                        self.next_attempts.insert(datacenter.clone(), now + ATTEMPT_SPACING);
+                    }
+                }
             }
         }
         due
@@ -233,19 +291,30 @@ impl DialSchedule {
 
     /// When the next target is due.
     pub fn deadline(&self) -> Option<Instant> {
-        self.entries.iter().filter_map(Entry::next_dial_at).min()
+        self.entries.iter().filter_map(|entry| entry.next_dial_at(&self.next_attempts)).min()
     }
 
     /// Records the result of an attempt. Returns whether the result is a new error, which the caller logs.
     pub fn record_outcome(&mut self, now: Instant, address: &str, outcome: DialOutcome) -> bool {
-        let Some(position) = self.entries.iter().position(|entry| entry.target.address == address) else { return true };
+        let Some(position) = self.entries.iter().position(|entry| entry.target.address == address) else {
+            return false;
+        };
         let entry = &mut self.entries[position];
         let is_single_attempt = entry.origin == DialReason::Operator && entry.server.is_none();
+        entry.is_awaited = false;
         let (delay, error) = match outcome {
             DialOutcome::Connected(server) => {
+                (entry.is_proven, entry.failing_since) = (true, None);
+                if entry.origin != DialReason::Members {
+                    entry.datacenter = Some(datacenter_of(&server).to_owned());
+                }
                 (entry.phase, entry.server, entry.last_error) = (DialPhase::Connected, Some(server), None);
                 return false;
             }
+            DialOutcome::OwnAddress if entry.origin == DialReason::Members => (
+                entry.backoff.delay_after_rejection(self.retry_interval),
+                "the address leads to this server or its hub".to_owned(),
+            ),
             DialOutcome::OwnAddress => {
                 self.entries.remove(position);
                 return false;
@@ -264,14 +333,58 @@ impl DialSchedule {
                 (entry.backoff.delay_after_failure(self.retry_interval, outage), error)
             }
         };
+        let failing_for = now.saturating_since(*entry.failing_since.get_or_insert(now));
+        let delay = match entry.demand {
+            _ if !entry.is_essential() => optional_delay(failing_for),
+            Demand::Needed { since, .. } if !entry.is_proven => delay.max(unproven_delay(now.saturating_since(since))),
+            _ => delay,
+        };
         entry.phase = DialPhase::Waiting(now + with_jitter(delay, self.random.next_u64()));
-        entry.last_error.replace(error) != entry.last_error
+        entry.last_error.replace(error) != entry.last_error && entry.is_essential()
     }
 }
 
+/// Adds the default port to an IP address without one.
+fn with_port(address: &str) -> String {
+    address.parse().map_or_else(|_| address.to_owned(), |ip| SocketAddr::new(ip, PORT).to_string())
+}
+
 impl Entry {
-    fn next_dial_at(&self) -> Option<Instant> {
-        if let DialPhase::Waiting(until) = self.phase { Some(until) } else { None }
+    /// Whether a server or a datacenter is unreachable without this connection.
+    fn is_essential(&self) -> bool {
+        matches!(self.demand, Demand::Always | Demand::Needed { need: DialNeed { is_urgent: true, .. }, .. })
+    }
+
+    /// Updates the demand from the datacenters that have this address.
+    fn update_demand(&mut self, now: Instant, owners: &[&RemoteDatacenter]) {
+        let address = with_port(&self.target.address);
+        self.is_proven |=
+            owners.iter().flat_map(|owner| &owner.record.dialed).any(|dialed| with_port(dialed) == address);
+        let needs =
+            owners.iter().filter_map(|owner| Some((owner.links.need(&address, self.server.as_deref())?, &owner.name)));
+        let Some((need, datacenter)) = needs.max() else { return self.demand = Demand::None };
+        let is_worth_retrying = match self.demand {
+            Demand::Needed { need: before, .. } if before == need => return,
+            Demand::Needed { need: before, .. } => need.is_urgent && !before.is_urgent || need.life > before.life,
+            Demand::None => need.is_urgent || self.is_proven,
+            Demand::Always => false,
+        };
+        self.demand = Demand::Needed { datacenter: datacenter.clone(), need, since: now };
+        if let (DialPhase::Waiting(until), true) = (&mut self.phase, is_worth_retrying) {
+            *until = if self.is_proven { now } else { now + UNPROVEN_RETRY_DELAY }.min(*until);
+            (self.backoff, self.last_error, self.lost_at) = (RedialBackoff::default(), None, Some(now));
+        }
+    }
+
+    fn next_dial_at(&self, next_attempts: &BTreeMap<String, Instant>) -> Option<Instant> {
+        let DialPhase::Waiting(until) = self.phase else { return None };
+        match &self.demand {
+            Demand::Always => Some(until),
+            Demand::None => None,
+            Demand::Needed { datacenter, need, since } => {
+                Some(until.max(*since + need.delay)).max(next_attempts.get(datacenter).copied())
+            }
+        }
     }
 }
 

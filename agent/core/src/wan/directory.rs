@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of hops in a route. The longest route has these hops: another local server, a hub server, a
-/// second hub server, and the destination.
-pub const ROUTE_HOPS_MAX: usize = 4;
+/// The maximum number of hops in a route. It allows for three relaying datacenters, each with a hop between two of its
+/// servers.
+pub const ROUTE_HOPS_MAX: usize = 9;
 
 /// A cost added to each hop's round-trip time, in microseconds. If two routes are equally fast, the route with fewer
 /// hops therefore wins.
@@ -100,6 +100,21 @@ impl ConnectionDirectory {
 
     fn name(&self, slot: ServerSlot) -> Arc<str> {
         Arc::clone(&self.servers[slot as usize].name)
+    }
+
+    /// The servers in the connection list of the server `of`.
+    pub fn neighbors(&self, of: &str) -> BTreeSet<Arc<str>> {
+        let links = self.slots.get(of).into_iter().flat_map(|slot| self.servers[*slot as usize].links.keys());
+        links.map(|slot| self.name(*slot)).collect()
+    }
+
+    /// Whether both servers report a connection to each other.
+    pub fn are_connected(&self, one: &str, other: &str) -> bool {
+        let lists = |from: &ServerSlot, to| self.servers[*from as usize].links.contains_key(to);
+        self.slots
+            .get(one)
+            .zip(self.slots.get(other))
+            .is_some_and(|(one, other)| lists(one, other) && lists(other, one))
     }
 
     /// Iterates over the latest connection list of each server that has announced one.

@@ -32,6 +32,11 @@ pub struct Server {
     pub tags: Arc<BTreeMap<String, String>>,
 }
 
+/// The datacenter in a server's name.
+pub fn datacenter_of(server: &str) -> &str {
+    server.rsplit_once('.').map_or("", |(_, datacenter)| datacenter)
+}
+
 impl Server {
     /// The update that marks this server as left. With `prune`, it also removes the server from member lists.
     pub(super) fn departure_update(&self, prune: bool) -> Member<Server> {

@@ -7,6 +7,9 @@
 //! update_flooder.rs  which updates to send to which neighbor
 //! message.rs         the gossip and state sync formats
 //! directory.rs       routes through other servers, computed from the connections that each server announces
+//! records.rs         the durable record of each remote datacenter
+//! sharing.rs         which records and removals a datacenter accepts from another
+//! topology.rs        which connections two datacenters need
 //! dialing.rs         which connections this server opens
 //! redial.rs          when this server dials again
 //! cache.rs           responses of remote datacenters, and when they are written to disk
@@ -21,14 +24,17 @@ pub mod directory;
 mod member;
 mod message;
 pub mod pool;
+pub mod records;
 mod redial;
+pub mod sharing;
 #[cfg(test)]
 mod simulated_tests;
 pub mod target;
+pub mod topology;
 mod update_flooder;
 
 pub use dialing::{DialOutcome, DialReason, DialSchedule, DialTarget};
 pub use directory::{ConnectionDirectory, ConnectionList, WanRoute};
-pub use member::Server;
+pub use member::{Server, datacenter_of};
 pub use message::PoolUpdates;
 pub use pool::{Input, Output, Pool};

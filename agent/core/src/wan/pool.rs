@@ -26,8 +26,8 @@ use crate::Instant;
 /// How long a failed or left server stays listed.
 const REAP_AFTER: Duration = Duration::from_secs(72 * 3600);
 
-/// The time between two probes.
-const PROBE_INTERVAL: Duration = Duration::from_secs(60);
+/// The time between two probes. A probe costs as much traffic as 12 keepalives.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How long a server may be unreachable before it is marked as failed. This is longer than it takes to reconnect to a
 /// restarted hub.
@@ -90,6 +90,11 @@ pub enum Output {
     /// This server has rejoined the pool under a higher generation number. The caller must sync state with its
     /// neighbors.
     Rejoined,
+    /// Another server has announced a new list of connections, which may change routes.
+    ConnectionsChanged {
+        /// The servers that it no longer reaches. They may be down, so the caller tests its own connections to them.
+        lost: Vec<Arc<str>>,
+    },
 }
 
 /// A member's status in member lists.
@@ -232,6 +237,22 @@ impl Pool {
         self.directory.route(self.routes.insert(routes), to)
     }
 
+    /// The connections of all servers.
+    pub fn directory(&self) -> &ConnectionDirectory {
+        &self.directory
+    }
+
+    /// Whether the pool had servers of this datacenter, and all of them were pruned.
+    pub fn is_pruned(&self, datacenter: &str) -> bool {
+        let mut servers = self
+            .foca
+            .iter_membership_state()
+            .map(Member::id)
+            .filter(|server| *server.datacenter == *datacenter)
+            .peekable();
+        servers.peek().is_some() && servers.all(Server::is_pruned)
+    }
+
     fn live_names(&self) -> BTreeSet<&str> {
         self.foca.iter_members().map(|member| &*member.id().name).collect()
     }
@@ -366,8 +387,11 @@ impl Pool {
     ) -> Result<(), foca::Error> {
         self.flood.record_received(&updates, source);
         for notice in updates.notices {
+            let before = self.directory.neighbors(&notice.of);
+            let lost = before.into_iter().filter(|name| !notice.links.contains_key(name)).collect();
             if notice.of != self.own_connections.of && self.directory.store_connection_list(notice) {
                 self.routes = None;
+                effects.outputs.push(Output::ConnectionsChanged { lost });
             }
         }
         for update in updates.members {

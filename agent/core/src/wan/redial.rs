@@ -19,6 +19,17 @@ const DELAY_AFTER_REJECTION_MAX: Duration = Duration::from_secs(15 * 60);
 const SHORT_OUTAGE_THRESHOLD: Duration = Duration::from_secs(15 * 60);
 const DELAY_DURING_SHORT_OUTAGE_MAX: Duration = Duration::from_secs(2);
 
+/// The delay after a failed attempt to add a route to a reachable datacenter. Such attempts never succeed between two
+/// NATs, so they soon become rare. `failing_for` is the time since the first failure.
+pub(super) fn optional_delay(failing_for: Duration) -> Duration {
+    (failing_for * 3).clamp(DELAY_MIN * 2, Duration::from_secs(12 * 3600))
+}
+
+/// The delay after a failure at an address that has never worked, while its datacenter is unreachable.
+pub(super) fn unproven_delay(outage: Duration) -> Duration {
+    (outage / 4).clamp(DELAY_MIN, Duration::from_secs(3600))
+}
+
 /// The consecutive failures of one target.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RedialBackoff {

@@ -203,7 +203,7 @@ impl World {
                     self.noticed.remove(name);
                     self.schedule_event_after(Duration::ZERO, Event::Notice(Arc::clone(name)));
                 }
-                Output::Up(_) | Output::DatacenterPruned(_) => {}
+                Output::Up(_) | Output::DatacenterPruned(_) | Output::ConnectionsChanged { .. } => {}
             }
         }
     }

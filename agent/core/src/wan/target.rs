@@ -20,6 +20,19 @@ impl fmt::Display for RemoteTarget<'_> {
     }
 }
 
+/// The error returned when no working connection leads to a federated datacenter or a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("no route to {0}")]
+pub struct NoRouteError<'a>(pub RemoteTarget<'a>);
+
+impl NoRouteError<'_> {
+    /// Whether a relayed message contains this error.
+    #[must_use]
+    pub fn is_in(message: &str) -> bool {
+        ["no route to datacenter ", "no route to peer "].iter().any(|text| message.contains(text))
+    }
+}
+
 /// The error returned when there is no connection to the next site or hub on a request's route.
 ///
 /// Servers relay errors as text, over HTTP and RPC, and agents of all versions send this same text.

@@ -331,10 +331,8 @@ async fn run_wan_federation(
     serve: Arc<dyn rpc::RpcHandlers>,
     cluster: Arc<OnceLock<u128>>,
 ) {
-    let store = Arc::clone(&api.store);
     let deps = wan::Deps {
         tls,
-        datacenter_cas: Arc::new(move || store.read(State::datacenter_cas)),
         store: Arc::clone(&api.store),
         gossip: api.gossip.clone(),
         consensus: api.consensus.clone(),

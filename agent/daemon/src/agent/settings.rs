@@ -280,6 +280,8 @@ fn wan_settings(config: &Config) -> WanSettings {
         bind: SocketAddr::new(config.wan.bind.unwrap_or(default_bind), port),
         advertise: SocketAddr::new(config.wan.advertise.unwrap_or(config.network.advertise), port),
         join: config.wan.join.clone(),
+        primary: config.access.primary.clone(),
+        keep_alive: config.wan.fleet.keep_alive,
         retry_interval: config.wan.retry_interval,
         is_open: config.wan.bind.is_some()
             || config.wan.advertise.is_some()

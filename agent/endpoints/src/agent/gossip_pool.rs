@@ -1,6 +1,7 @@
 //! `/v1/agent/members`, `join` and `force-leave`: this agent's view of the gossip pool.
 
 use agent_core::filter::{JsonRow, RecordKind};
+use agent_core::wan::datacenter_of;
 use agent_http::message::authorize::{Access, Resource};
 use agent_http::message::{ApiError, Request, Response};
 use hyper::StatusCode;
@@ -68,7 +69,10 @@ async fn force_leave(api: &Api, request: &Request) -> Result<Response, ApiError>
     let (name, prune, is_wan_only) =
         (request.path_after_route(), request.has_parameter("prune"), request.has_parameter("wan"));
     let is_wan_member = match api {
-        Api::Server(server) => server.wan.force_leave(name, prune),
+        Api::Server(server) => {
+            let is_known = server.wan.force_leave(name, prune);
+            prune && crate::wan::prune_datacenter(server, datacenter_of(name)).await? || is_known
+        }
         Api::Client(_) if is_wan_only => {
             return Err(ApiError::internal("only servers are in the WAN pool: send this request to a server"));
         }

@@ -215,7 +215,8 @@ async fn execute_with_failover(api: &ServerApi, request: &Request, asked: &str) 
     let mut found: Vec<Value> = serde_json::from_slice(&found).map_err(ApiError::internal)?;
     let (mut datacenter, mut failovers) = (api.identity.datacenter.clone(), 0);
     if found.is_empty() && query.has_failover_targets() {
-        let elsewhere = api.wan.execute_failover(&query, request.authorizer.token()).await;
+        let elsewhere =
+            api.wan.execute_failover(&query, request.authorizer.token()).await.map_err(ApiError::internal)?;
         (found, failovers) = (elsewhere.instances, elsewhere.failovers);
         datacenter = elsewhere.datacenter.unwrap_or(datacenter);
         if api.limits.wan_addresses {

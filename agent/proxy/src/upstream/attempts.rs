@@ -87,6 +87,7 @@ impl<'a> InstanceSelector<'a> {
             endpoint: &attempt.active.0.endpoint,
             removals: &attempt.group.removals,
             node_failure: &attempt.active.0.node_failure,
+            direct_failure: &attempt.active.0.direct_failure,
         }
     }
 

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::dial::DirectRouteFailure;
 use crate::Upstream;
 use crate::http::Pool;
 use crate::node_failure::NodeFailureSignal;
@@ -47,6 +48,7 @@ pub(super) struct Instance {
     pub health: Mutex<InstanceHealth>,
     pub pool: Pool,
     pub node_failure: NodeFailureSignal,
+    pub direct_failure: DirectRouteFailure,
 }
 
 /// Publishes the list of healthy instances of one destination.
@@ -135,6 +137,7 @@ impl InstancePublisher {
                 active: AtomicUsize::new(0),
                 health: Mutex::default(),
                 pool: Pool::default(),
+                direct_failure: DirectRouteFailure::default(),
                 node_failure: NodeFailureSignal::default(),
             }),
         };

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use agent_core::mesh::authority::SpiffeId;
 use agent_core::mesh::chain::Destination;
-use agent_core::wan::target::DatacenterOfflineError;
+use agent_core::wan::target::{DatacenterOfflineError, NoRouteError};
 use agent_runtime::dial::{connect, join_host_port};
-use agent_runtime::env::{BoxFuture, Stream};
+use agent_runtime::env::{BoxFuture, Env, Stream};
+use agent_runtime::task::spawn;
+use parking_lot::Mutex;
 use rustls::pki_types::{IpAddr, Ipv4Addr, ServerName};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 
 use crate::http::Connect;
@@ -21,6 +24,33 @@ use crate::{Context, Endpoint, HANDSHAKE_TIMEOUT, TLS_BUFFER_LIMIT};
 /// where the attempt cannot succeed. It is still long enough to reach a site on a nearby network.
 const OFFLINE_SITE_CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The timeout for a direct connection to a federated datacenter or a peer whose servers are unreachable.
+const UNREACHABLE_DATACENTER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The minimum time between two tests of a failed direct route.
+const DIRECT_ROUTE_TEST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// When a direct connection to a remote instance last failed. Only a background test waits for that route again.
+#[derive(Default)]
+pub(super) struct DirectRouteFailure(Arc<Mutex<Option<Instant>>>);
+
+impl DirectRouteFailure {
+    /// Returns whether the route has failed, and starts a test if one is due.
+    fn check(&self, env: &Env, address: &str, timeout: Duration) -> bool {
+        let mut failure = self.0.lock();
+        if failure.is_some_and(|at| at.elapsed() >= DIRECT_ROUTE_TEST_INTERVAL) {
+            *failure = Some(Instant::now());
+            let (shared, env, address) = (Arc::clone(&self.0), env.clone(), address.to_owned());
+            spawn(async move {
+                if connect(&env, &address, timeout).await.is_ok() {
+                    *shared.lock() = None;
+                }
+            });
+        }
+        failure.is_some()
+    }
+}
+
 /// Opens mTLS connections from this proxy to one instance of an upstream's destination.
 pub(super) struct MeshDialer<'a> {
     pub context: &'a Context,
@@ -29,6 +59,7 @@ pub(super) struct MeshDialer<'a> {
     /// Signals that the destination's datacenter no longer exists, as after `site remove`.
     pub removals: &'a watch::Sender<()>,
     pub node_failure: &'a NodeFailureSignal,
+    pub direct_failure: &'a DirectRouteFailure,
 }
 
 impl Connect for MeshDialer<'_> {
@@ -93,9 +124,18 @@ impl MeshDialer<'_> {
             // Fall back to a direct connection, because the instance may be routable even while the WAN connection is
             // down.
             Err(tunnel_error) => {
-                let is_offline = DatacenterOfflineError::decode(&tunnel_error).is_some();
-                let timeout = if is_offline { timeout.min(OFFLINE_SITE_CONNECT_TIMEOUT) } else { timeout };
-                direct(timeout).await.map_err(|error| format!("{tunnel_error}; {error}"))
+                let timeout = timeout.min(match DatacenterOfflineError::decode(&tunnel_error) {
+                    Some(_) => OFFLINE_SITE_CONNECT_TIMEOUT,
+                    None if NoRouteError::is_in(&tunnel_error) => UNREACHABLE_DATACENTER_CONNECT_TIMEOUT,
+                    None => timeout,
+                });
+                if self.direct_failure.check(&host.env, address, timeout) {
+                    return Err(tunnel_error);
+                }
+                direct(timeout).await.map_err(|error| {
+                    *self.direct_failure.0.lock() = Some(Instant::now());
+                    format!("{tunnel_error}; {error}")
+                })
             }
         }
     }

@@ -1,6 +1,5 @@
 //! HTTP reads from another datacenter, with the cache as the fallback for `?stale`.
 
-use agent_api::Rejection;
 use agent_core::digest::Digest;
 use agent_core::wan::cache::{CacheKey, CacheValue, QueryProtocol};
 use agent_core::wan::target::RemoteTarget;
@@ -9,6 +8,7 @@ use agent_http::message::{Request, Response};
 use hyper::StatusCode;
 
 use crate::client::CachedResponse;
+use crate::wan::remote::lacks_leader;
 use crate::wan::{RemoteError, Wan};
 
 /// The routes whose responses may be written to disk. Other routes may return tokens or private keys.
@@ -78,11 +78,6 @@ impl Wan {
         let cached = CachedResponse::decode(&bytes.into())?;
         (!cached.has_expired(self.env.clock.wall_ms())).then(|| cached.into_response_with_age(age_ms))
     }
-}
-
-fn lacks_leader(response: &Response) -> bool {
-    response.status.is_server_error()
-        && Rejection::classify(response.status.as_u16(), response.body_bytes()) == Rejection::NoLeader
 }
 
 /// Returns the fingerprint of a response: a digest of its status and body.

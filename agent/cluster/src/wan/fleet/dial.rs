@@ -20,7 +20,7 @@ use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
 use agent_runtime::task::SpawnBoxed;
 use agent_tls::WanTls;
-use agent_uplink::{Dialer, HubDialOptions, StallError, Transport, TransportChoice, Uplink};
+use agent_uplink::{DialOptions, Dialer, StallError, Transport, TransportChoice, Uplink};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{Instrument, info_span};
@@ -267,7 +267,7 @@ impl HubConnection {
     async fn dial(&self, dialer: &Dialer, hub: &Hub, address: &str, prefer: Transport) -> Result<Uplink, AttemptError> {
         let fleet = &self.fleet;
         let (keep_alive, proxy) = (self.keep_alive_interval(), fleet.settings.proxy.clone());
-        let options = HubDialOptions { keep_alive, prefer, proxy };
+        let options = DialOptions { keep_alive, prefer, proxy };
         let avoided = self.avoided.list(fleet.env.now());
         let mut uplink =
             dialer.dial_hub_avoiding_addresses(address, &options, avoided).await.map_err(failed_attempt_error)?;

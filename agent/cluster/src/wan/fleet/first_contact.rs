@@ -16,7 +16,7 @@ use agent_core::fleet::wire::{HandshakeResponse, Hello, ServerInfo, SiteInvitati
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
 use agent_tls::issue::SigningCa;
-use agent_uplink::{Dialer, HubDialOptions, QuicEndpoint, Transport, Uplink, reset_key};
+use agent_uplink::{DialOptions, Dialer, QuicEndpoint, Transport, Uplink, reset_key};
 use tokio::time::timeout;
 
 use super::FleetSettings;
@@ -158,7 +158,7 @@ impl RedemptionAttempts<'_> {
     /// Connects to an address, and authenticates the hub.
     async fn connect(&mut self, address: &str, prefer: Transport) -> Option<Uplink> {
         let FleetSettings { keep_alive, proxy, .. } = self.site.settings;
-        let options = HubDialOptions { keep_alive: *keep_alive, prefer, proxy: proxy.clone() };
+        let options = DialOptions { keep_alive: *keep_alive, prefer, proxy: proxy.clone() };
         let dialed = self.dialer.dial_hub(address, &options).await;
         let uplink = dialed.map_err(|error| self.causes.push(error.to_string())).ok()?;
         let Invitation { authority, datacenter: hub, .. } = self.invitation;

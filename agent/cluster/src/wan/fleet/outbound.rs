@@ -40,6 +40,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12 * 60);
 
 const TUNNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A request fails once its connection has acknowledged nothing for this long.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+
 fn unreachable_error(cause: impl ToString) -> RemoteError {
     RemoteError::NoResponse(ForwardError::Unreachable(cause.to_string()))
 }
@@ -224,13 +227,17 @@ impl Fleet {
         }
         let is_tunnel = matches!(call.operation, Operation::Tunnel { .. });
         let body = if is_tunnel { FlowControlOffer::encode_for_datacenter(hop).into() } else { body.clone() };
-        let mut failure = ForwardError::Unreachable(DatacenterOfflineError(hop).to_string());
+        let offline = || DatacenterOfflineError(hop).to_string();
+        let mut failure = ForwardError::Unreachable(offline());
         for route in self.routes_for_call(hop, call).await {
             tracing::debug!(server = route.presence.server.node, "forwarding to datacenter {hop}");
             let lost = |error: std::io::Error| CallError::Lost(format!("request to datacenter {hop} failed: {error}"));
             let window = is_tunnel.then(|| self.admit_outbound_tunnel(hop, &route));
             let window = window.transpose().map_err(unreachable_error)?;
             let start = async {
+                if route.uplink.silent_since().is_some() && !route.uplink.responds_within(SILENCE_MAX).await {
+                    return Err(CallError::NotSent(offline()));
+                }
                 let (mut stream, class) =
                     route.open_stream(hop).await.map_err(|error| CallError::NotSent(error.to_string()))?;
                 if is_tunnel {
@@ -238,9 +245,17 @@ impl Fleet {
                 }
                 // Read the reply even if the write fails, because the other end may reject a request without reading
                 // all of it.
-                let written = write_message(&mut stream, &request, &body).await;
-                let head = read_message_up_to(&mut stream, REPLY_HEADER_BYTES_MAX).await;
-                Ok((head.map_err(|error| lost(written.err().unwrap_or(error)))?, stream))
+                let exchange = async {
+                    let written = write_message(&mut stream, &request, &body).await;
+                    let head = read_message_up_to(&mut stream, REPLY_HEADER_BYTES_MAX).await;
+                    head.map_err(|error| lost(written.err().unwrap_or(error)))
+                };
+                let head = tokio::select! {
+                    biased;
+                    false = route.uplink.responds_within(SILENCE_MAX) => Err(CallError::Lost(offline())),
+                    head = exchange => head,
+                };
+                Ok((head?, stream))
             };
             let result = match timeout(limit.unwrap_or(RESPONSE_TIMEOUT), start).await {
                 Ok(Ok((head, stream))) => match (split_message(&head), window) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use agent_core::fleet::applied::confirmation::UplinkTestResult;
 use agent_core::fleet::wire::{SiteRequest, UPLINK_TEST_CLOSE_REASON};
-use agent_uplink::{Dialer, HubDialOptions, Transport, Uplink};
+use agent_uplink::{DialOptions, Dialer, Transport, Uplink};
 use tokio::time::timeout;
 
 use super::Fleet;
@@ -63,7 +63,7 @@ impl Fleet {
         let hub = self.deps.store.read(|state| state.hub(name))?.content.known;
         for prefer in [prefer, prefer.other()] {
             let (keep_alive, proxy) = (self.settings.keep_alive, self.settings.proxy.clone());
-            let dialed = Box::pin(dialer.dial_hub(address, &HubDialOptions { keep_alive, prefer, proxy })).await;
+            let dialed = Box::pin(dialer.dial_hub(address, &DialOptions { keep_alive, prefer, proxy })).await;
             let log = |error: &dyn Display| tracing::debug!(hub = name, address, %error, "a test connection failed");
             let uplink = dialed.inspect_err(|error| log(error)).ok()?;
             let path = uplink.check_connectivity().await;

@@ -14,7 +14,6 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::quota::with_transfer_timeout;
@@ -89,8 +88,11 @@ pub(super) async fn write_response(stream: &mut Box<dyn Stream>, response: Respo
         }
         Content::Stream(mut chunks) => {
             with_transfer_timeout(0, write_message(stream, &head(None), &[])).await?;
-            while let Some(chunk) = tokio::select! { biased; () = until_closed(stream) => None, chunk = chunks.recv() => chunk.map_err(io::Error::other)? }
-            {
+            while let Some(chunk) = tokio::select! {
+                biased;
+                () = until_closed(stream) => None,
+                chunk = chunks.recv() => chunk.map_err(io::Error::other)?,
+            } {
                 with_transfer_timeout(chunk.len(), stream.write_all(&chunk)).await?;
             }
         }

@@ -78,7 +78,11 @@ async fn relay(mut from: Box<dyn Stream>, from_class: TrafficClass, uplink: &Upl
     }
     to.write_all(&[&length.to_be_bytes()[..], &start[..]].concat()).await?;
     drop(start);
-    copy_bidirectional(&mut from, &mut to).await.map(drop)
+    tokio::select! {
+        biased;
+        false = uplink.responds_within(super::outbound::SILENCE_MAX) => Err(io::ErrorKind::TimedOut.into()),
+        copied = copy_bidirectional(&mut from, &mut to) => copied.map(drop),
+    }
 }
 
 async fn receive<T: serde::de::DeserializeOwned>(stream: &mut Box<dyn Stream>) -> io::Result<T> {

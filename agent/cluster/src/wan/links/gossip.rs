@@ -4,11 +4,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_core::backoff::Backoff;
 use agent_core::wan::cache::DatacenterLinkKind;
 use agent_core::wan::{Input, Output, PoolUpdates};
 use agent_uplink::Uplink;
 use tokio::time::error::Elapsed;
-use tokio::time::{sleep_until, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use super::{Links, OpenError, ServerName, ServerPath};
 use crate::rpc::frame::{FrameError, ReplyHead};
@@ -19,6 +20,9 @@ pub(super) const MESSAGES_IN_FLIGHT_MAX: u32 = 4_096;
 
 /// The time limit for sending a gossip message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time between two state syncs. It starts anew with each change of the pool.
+const SYNC_BACKOFF: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(3600));
 
 /// The time limit for a state sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
@@ -68,7 +72,12 @@ impl Links {
         if let Err(error) = result {
             tracing::debug!(%error, "ignored an invalid WAN gossip message");
         }
-        if outputs.iter().any(|output| matches!(output, Output::Up(_) | Output::Gone(_))) {
+        if outputs.iter().any(|output| {
+            matches!(
+                output,
+                Output::Up(_) | Output::Gone(_) | Output::ConnectionsChanged { .. } | Output::DatacenterPruned(_)
+            )
+        }) {
             self.notify_change_subscribers();
         }
         outputs.into_iter().for_each(|output| self.perform_pool_action(output));
@@ -89,6 +98,7 @@ impl Links {
                 tracing::warn!(server = %server.name, "server in the WAN pool is unreachable; marked as failed");
             }
             Output::DatacenterPruned(datacenter) => _ = self.cache.remove_federated_datacenter(&datacenter),
+            Output::ConnectionsChanged { lost } => lost.iter().for_each(|name| self.probe(name)),
             Output::Rejoined => {
                 for name in self.neighbors() {
                     tokio::spawn(Arc::clone(self).sync_membership_with(name));
@@ -113,6 +123,21 @@ impl Links {
         }
     }
 
+    /// Compares the pool state with a random neighbor's, to make up for lost messages. An idle pool does so rarely.
+    pub(crate) async fn sync_periodically(self: Arc<Self>) {
+        let (mut changed, mut backoff) = (self.changed.subscribe(), SYNC_BACKOFF);
+        loop {
+            if timeout(backoff.next_delay(), changed.changed()).await.is_ok() {
+                backoff.reset();
+                sleep(backoff.next_delay()).await;
+                changed.mark_unchanged();
+            }
+            if let Some(name) = self.neighbors().into_iter().max_by_key(|_| self.env.random.u64()) {
+                Arc::clone(&self).sync_membership_with(name).await;
+            }
+        }
+    }
+
     /// Periodically sends an empty message to a connected server that runs version 0.6, until `uplink` closes.
     ///
     /// The other server may have marked this server as failed. Version 0.6 does not announce that on its own. It only
@@ -124,7 +149,12 @@ impl Links {
     }
 
     fn direct_path(&self, name: &str) -> Option<ServerPath> {
-        self.connection_to(name).map(|uplink| ServerPath { rtt_us: uplink.rtt_us().into(), uplink, behind: Vec::new() })
+        self.connection_to(name).map(|uplink| ServerPath {
+            rtt_us: uplink.rtt_us().into(),
+            uplink,
+            first: name.into(),
+            behind: Vec::new(),
+        })
     }
 
     /// Sends a gossip message. If the message is dropped, the state sync makes up for the loss.

@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{DATACENTER_CA_ID_PREFIX, Refusal, VersionedRecord, encode_content, store_invitation_op};
 use crate::digest::Digest;
-use crate::fleet::{WanPoolExclusionReason, registry};
+use crate::fleet::WanPoolExclusionReason;
 use crate::state::State;
 use crate::state::document::DocumentBody;
 use crate::state::tables::{Collection, Document, DocumentOp, Index, UnixMs};
+use crate::wan::records::{self, DatacenterRecord};
 
 /// The maximum length of [`DatacenterCa::replaced`]. The first entry is never removed, because it is the CA that the
 /// original invitation names.
@@ -29,6 +30,13 @@ pub struct DatacenterCa {
     /// invitation in the configuration still names it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaced: Vec<Digest>,
+}
+
+impl DatacenterCa {
+    /// Whether this CA has replaced `other` in a rotation.
+    pub(crate) fn is_successor_of(&self, other: &DatacenterCa) -> bool {
+        self.replaced.contains(&Digest::of(&STANDARD.decode(&other.authority).unwrap_or_default()))
+    }
 }
 
 /// A datacenter that presents an invitation. This type does not implement `Debug`, because it contains the secret.
@@ -63,20 +71,26 @@ pub enum AdmissionError {
     Excluded(String, WanPoolExclusionReason),
     /// Another datacenter has the name.
     #[error(
-        "another datacenter named {0} is already federated: choose another name, or run `lictor site remove {0}` first"
+        "another datacenter named {0} is already federated: choose another name, or run `lictor operator datacenter \
+         remove {0}` first"
     )]
     NameTaken(String),
 }
 
 impl State {
-    /// The stored CA of another datacenter.
-    pub fn datacenter_ca(&self, datacenter: &str) -> Option<VersionedRecord<DatacenterCa>> {
+    /// The datacenters that have an [`State::invited_datacenter_ca`].
+    pub(crate) fn invited_datacenters(&self) -> impl Iterator<Item = &str> {
+        self.documents_with_id_prefix(Collection::Authority, DATACENTER_CA_ID_PREFIX).map(|(name, _)| name)
+    }
+
+    /// The CA of a datacenter that has invited this one, or was invited by it.
+    pub(crate) fn invited_datacenter_ca(&self, datacenter: &str) -> Option<VersionedRecord<DatacenterCa>> {
         let document = self.document(Collection::Authority, &format!("{DATACENTER_CA_ID_PREFIX}{datacenter}")).value?;
         Some(VersionedRecord { content: DocumentBody::parse(&document.text).ok()?, index: document.modify_index })
     }
 }
 
-fn put_datacenter_ca_op(datacenter: &str, ca: &DocumentBody<DatacenterCa>, index: Index) -> DocumentOp {
+pub(crate) fn put_datacenter_ca_op(datacenter: &str, ca: &DocumentBody<DatacenterCa>, index: Index) -> DocumentOp {
     let document =
         Document::new(Collection::Authority, &format!("{DATACENTER_CA_ID_PREFIX}{datacenter}"), encode_content(ca));
     DocumentOp::Put { document: Box::new(document), cas: Some(index) }
@@ -92,39 +106,37 @@ pub fn trust_datacenter_ca_op(datacenter: &str, authority: String) -> DocumentOp
     )
 }
 
-/// Returns the operation that stores the inviting datacenter's CA as trusted. The CA comes from an invitation that the
-/// local datacenter has accepted. Returns `None` if there is nothing to write.
-pub fn trust_inviter_ca_op(state: &State, datacenter: &str, authority: &str) -> Option<DocumentOp> {
-    let known = DatacenterCa { authority: authority.to_owned(), inviter: true, replaced: Vec::new() };
-    let digest = Digest::of(&STANDARD.decode(authority).unwrap_or_default());
+/// Returns the writes that store the inviting datacenter's CA as trusted. The CA comes from an invitation that the
+/// local datacenter has accepted.
+pub fn trust_inviter_ca_ops(state: &State, datacenter: &str, authority: &str) -> Vec<DocumentOp> {
+    let new = DatacenterCa { authority: authority.to_owned(), inviter: true, replaced: Vec::new() };
     match state.datacenter_ca(datacenter) {
-        _ if state.wan_pool_exclusion_reason(datacenter).is_some() => None,
-        Some(VersionedRecord { content, .. }) if !content.known.inviter || content.known.authority == authority => None,
-        Some(VersionedRecord { content, .. }) if content.known.replaced.contains(&digest) => None,
-        Some(VersionedRecord { content, index }) => {
-            Some(put_datacenter_ca_op(datacenter, &DocumentBody { known, ..content }, index))
-        }
-        None => Some(put_datacenter_ca_op(datacenter, &DocumentBody::new(known), 0)),
+        _ if state.wan_pool_exclusion_reason(datacenter).is_some() => Vec::new(),
+        Some(old) if !old.inviter || old.authority == authority || old.is_successor_of(&new) => Vec::new(),
+        Some(_) => records::update_ops(state, datacenter, |record| {
+            *record = DatacenterRecord { ca: Some(new), ..record.next_generation(0) };
+        }),
+        None => vec![put_datacenter_ca_op(datacenter, &DocumentBody::new(new), 0)],
     }
 }
 
-/// Returns the operation that replaces the trusted CA `former` with `next`. Both are DER certificates, and `former`
-/// must have cross-signed `next`.
+/// Returns the writes that replace the trusted CA `former` with `next`. Both are DER certificates, and `former` must
+/// have cross-signed `next`.
 ///
-/// Returns `None` if `former` is not the stored CA. Also returns `None` if `next` equals `former`, or is a CA that was
-/// replaced earlier.
-pub fn replace_datacenter_ca_op(state: &State, datacenter: &str, former: &[u8], next: &[u8]) -> Option<DocumentOp> {
-    let VersionedRecord { mut content, index } = state.datacenter_ca(datacenter)?;
-    let stored = &mut content.known;
-    if stored.authority != STANDARD.encode(former) || former == next || stored.replaced.contains(&Digest::of(next)) {
-        return None;
-    }
-    if stored.replaced.len() >= REPLACED_CAS_MAX {
-        stored.replaced.remove(1);
-    }
-    stored.replaced.push(Digest::of(former));
-    stored.authority = STANDARD.encode(next);
-    Some(put_datacenter_ca_op(datacenter, &content, index))
+/// Returns none if `former` is not the stored CA, or if `next` equals `former` or a CA that was replaced earlier.
+pub fn replace_datacenter_ca_ops(state: &State, datacenter: &str, former: &[u8], next: &[u8]) -> Vec<DocumentOp> {
+    records::update_ops(state, datacenter, |record| {
+        let Some(stored) = &mut record.ca else { return };
+        if stored.authority != STANDARD.encode(former) || former == next || stored.replaced.contains(&Digest::of(next))
+        {
+            return;
+        }
+        if stored.replaced.len() >= REPLACED_CAS_MAX {
+            stored.replaced.remove(1);
+        }
+        stored.replaced.push(Digest::of(former));
+        stored.authority = STANDARD.encode(next);
+    })
 }
 
 /// Returns the writes that admit a datacenter, or an empty list if the datacenter is already admitted. A rejection
@@ -151,7 +163,7 @@ pub fn admit_datacenter(
     {
         return Err(AdmissionError::Excluded(name.to_owned(), exclusion));
     }
-    let stored = state.datacenter_ca(name).map(|record| record.content.known.authority);
+    let stored = state.datacenter_ca(name).map(|ca| ca.authority);
     let is_trusted = applicant.is_trusted || stored.as_ref() == Some(&applicant.ca);
     let Some(known) = redeemed else {
         // The invitation was already used with the same CA. That is normal, because every server of the invited
@@ -159,11 +171,14 @@ pub fn admit_datacenter(
         // if its CA is already trusted for `name`.
         return if is_trusted { Ok(Vec::new()) } else { Err(AdmissionError::Used) };
     };
-    if !is_trusted && (stored.is_some() || (applicant.is_name_in_use && exclusion.is_none())) {
+    if !is_trusted && (state.is_federated_with(name) || (applicant.is_name_in_use && exclusion.is_none())) {
         return Err(AdmissionError::NameTaken(name.to_owned()));
     }
     let mut ops = vec![store_invitation_op(invitation, &DocumentBody { known, ..record.content }, record.index)];
-    ops.extend((!is_trusted).then(|| trust_datacenter_ca_op(name, applicant.ca.clone())));
-    ops.extend(registry::readmit_datacenter_op(state, name));
+    if !state.is_federated_with(name) {
+        let next = state.datacenter_record(name).unwrap_or_default().next_generation(now_ms);
+        ops.extend(records::put_ops(state, name, next));
+        ops.extend((!is_trusted || stored.is_some()).then(|| trust_datacenter_ca_op(name, applicant.ca.clone())));
+    }
     Ok(ops)
 }

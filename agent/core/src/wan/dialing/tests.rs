@@ -1,23 +1,17 @@
 //! Tests of the dial schedule and its backoff.
 
 use super::*;
+use crate::wan::topology::tests::view;
 
 fn instant_at(seconds: u64) -> Instant {
     Instant::from_start(Duration::from_secs(seconds))
 }
 
-fn server_with_address(number: u8, datacenter: &str) -> (String, Server) {
-    let address = std::net::SocketAddr::from(([10, 0, 0, number], 8302));
-    let server = Server {
-        name: format!("s{number}.{datacenter}").into(),
-        life: 1,
-        datacenter: datacenter.into(),
-        id: number.to_string().into(),
-        address,
-        leaves: false,
-        tags: Arc::default(),
-    };
-    (address.to_string(), server)
+/// Tells the schedule of the server `1.a` about the datacenter `b`.
+fn set_links(schedule: &mut DialSchedule, now: Instant, links: &[&str]) {
+    let remote =
+        RemoteDatacenter { name: "b".to_owned(), record: DatacenterRecord::default(), links: view("1.a", links) };
+    schedule.set_members(now, &BTreeSet::new(), &[remote]);
 }
 
 /// A schedule whose first attempt at `hub` is in flight.
@@ -76,7 +70,10 @@ fn jitter_makes_servers_retry_at_different_times_after_a_simultaneous_failure() 
 fn a_lost_connection_is_redialed_at_short_intervals_for_the_first_15_minutes() {
     let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
     schedule.record_outcome(instant_at(0), "hub", DialOutcome::Connected("s1.hub".into()));
-    assert!(due_addresses(&mut schedule, instant_at(9), &["s1.hub"]).is_empty() && schedule.is_connected("hub"));
+    assert!(
+        due_addresses(&mut schedule, instant_at(9), &["s1.hub"]).is_empty()
+            && schedule.connected_server("hub").is_some()
+    );
     due_addresses(&mut schedule, instant_at(5_000), &[]);
     assert_eq!(due_addresses(&mut schedule, instant_at(5_001), &[]), ["hub"]);
     assert_delays(&mut schedule, instant_at(5_001), &no_response_outcome(), &[1, 2, 2, 2, 2, 2]);
@@ -99,20 +96,31 @@ fn an_excluded_datacenter_is_not_dialed_until_it_is_readmitted() {
 #[test]
 fn a_server_dials_a_second_server_of_a_remote_datacenter_for_redundancy() {
     let mut schedule = schedule_with_dial_in_flight(DialReason::Configured, 0);
-    schedule.record_outcome(instant_at(0), "hub", DialOutcome::Connected("s1.hub".into()));
-    let remote = [
-        server_with_address(1, "hub"),
-        server_with_address(2, "hub"),
-        server_with_address(3, "hub"),
-        server_with_address(4, "other"),
-    ]
-    .into();
-    for _ in 0..2 {
-        schedule.set_members(&BTreeSet::from(["10.1.0.1:8302".to_owned()]), &remote);
-    }
-    assert_eq!(due_addresses(&mut schedule, instant_at(2), &["s1.hub"]), ["10.1.0.1:8302", "10.0.0.2:8302"]);
-    schedule.set_members(&BTreeSet::new(), &BTreeMap::new());
+    schedule.record_outcome(instant_at(0), "hub", DialOutcome::Connected("4.b".into()));
+    set_links(&mut schedule, instant_at(0), &["14"]);
+    assert_eq!(due_addresses(&mut schedule, instant_at(9), &["4.b"]), ["10.0.0.5:8302"]);
+
+    set_links(&mut schedule, instant_at(10), &["24", "35"]);
+    due_addresses(&mut schedule, instant_at(10), &[]);
+    assert_eq!(schedule.deadline(), None, "other servers have enough connections");
+    schedule.set_members(instant_at(11), &BTreeSet::new(), &[]);
     assert_eq!(schedule.entries.len(), 1, "the configured target stays");
+}
+
+#[test]
+fn a_datacenter_behind_nat_is_rarely_dialed_until_its_relay_fails() {
+    let (mut schedule, mut attempts, day) = (DialSchedule::new(Duration::from_secs(30), 0), 0, instant_at(86_400));
+    set_links(&mut schedule, instant_at(0), &["17", "47"]);
+    while let Some(now) = schedule.deadline().filter(|now| *now < day) {
+        for address in due_addresses(&mut schedule, now, &[]) {
+            assert!(!schedule.record_outcome(now, &address, no_response_outcome()), "the failure is not logged");
+            attempts += 1;
+        }
+    }
+    assert!((3..=3 * 15).contains(&attempts) && schedule.failures().is_empty(), "{attempts}");
+
+    set_links(&mut schedule, day, &[]);
+    assert_eq!(schedule.deadline(), Some(day + UNPROVEN_RETRY_DELAY));
 }
 
 #[test]

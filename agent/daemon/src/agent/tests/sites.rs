@@ -19,7 +19,7 @@ use agent_core::fleet::wire::{
 use agent_http::message::Request;
 use agent_tls::test_files::Files;
 use agent_tls::{AgentTls, AgentTlsSettings};
-use agent_uplink::{HubDialOptions, QuicEndpoint, Transport, Uplink};
+use agent_uplink::{DialOptions, QuicEndpoint, Transport, Uplink};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::{HeaderMap, Method};
@@ -67,7 +67,7 @@ impl CompromisedSite {
         let endpoint =
             QuicEndpoint::listen(&Env::real(), (Ipv4Addr::LOCALHOST, 0).into(), &[], &tls, &[0; 32]).unwrap();
         let options =
-            HubDialOptions { keep_alive: Duration::from_secs(25), prefer: Transport::Quic, proxy: Default::default() };
+            DialOptions { keep_alive: Duration::from_secs(25), prefer: Transport::Quic, proxy: Default::default() };
         let uplink = endpoint.dialer().dial_hub(&hub.wan.to_string(), &options).await.unwrap();
         let hello = Hello {
             site: name.to_owned(),

@@ -105,7 +105,19 @@ fn site_response(api: &ServerApi, request: &Request) -> Result<Response, ApiErro
 /// Removes a site, one pending device, a WAN-federated datacenter, or this site's hub.
 async fn remove_site(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let name = request.path_after_route();
-    let is_in_pool = api.wan.datacenters().iter().any(|(known, _)| known == name);
+    api.server().barrier().await?;
+    let is_own_hub = api.store.read(|state| state.hubs().any(|(hub, _)| hub == name));
+    if !request.has_parameter("fingerprint") && !is_own_hub && crate::wan::is_federated(api, name) {
+        // Version 0.8 had no other way to remove a datacenter. Only at a hub could the operator mean a site.
+        if api.store.read(State::is_hub) {
+            let why = format!(
+                "{name} is a federated datacenter, not a site: to remove it, run \
+                 `lictor operator datacenter remove {name}`"
+            );
+            return Err(ApiError::new(StatusCode::CONFLICT, why));
+        }
+        return crate::wan::remove_datacenter(api, request).await;
+    }
     update_documents_and_record_history(api, request, |state| match request.parameter("fingerprint") {
         Some("") => Err(ApiError::bad_request(
             "the fingerprint is empty: use a device fingerprint listed by `lictor site read`",
@@ -113,7 +125,7 @@ async fn remove_site(api: &ServerApi, request: &Request) -> Result<Response, Api
         Some(fingerprint) => Ok(vec![registry::reject_device_op(state, name, fingerprint).map_err(api_error)?]),
         None if state.hubs().any(|(hub, _)| hub == name) => Ok(hub::leave_hub_ops(state, name)),
         None => {
-            let mut ops = registry::remove_datacenter_ops(state, name, is_in_pool).map_err(api_error)?;
+            let mut ops = registry::remove_datacenter_ops(state, name, false).map_err(api_error)?;
             ops.push(remove_all_clients_op(state, name, api.env.clock.wall_ms()));
             Ok(ops)
         }
@@ -122,7 +134,7 @@ async fn remove_site(api: &ServerApi, request: &Request) -> Result<Response, Api
     tracing::info!(
         site = name,
         fingerprint = request.parameter("fingerprint"),
-        "removed the named site, hub or federated datacenter (or only its pending device, if a fingerprint is shown)"
+        "removed the named site or hub (or only its pending device, if a fingerprint is shown)"
     );
     Ok(Response::json(request, api.limits.pretty, &true))
 }

@@ -11,11 +11,9 @@ use agent_core::fleet::registry::SiteChangeError;
 use agent_core::wan::target::RemoteTarget;
 use agent_http::message::response::Content;
 use agent_http::message::{ApiError, Request, Response};
-use agent_runtime::task::spawn;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method, StatusCode};
-use tokio::sync::mpsc;
 
 use super::diagnostics;
 use crate::routes::{Handler, check_route_access, route_of};

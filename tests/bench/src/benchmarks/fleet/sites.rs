@@ -17,7 +17,7 @@ use agent_core::fleet::wire::{HandshakeResponse, Hello, ServerInfo, SiteInvitati
 use agent_runtime::env::Env;
 use agent_tls::WanTls;
 use agent_tls::issue::{CertificateNames, SigningCa, Validity, create_ca};
-use agent_uplink::{Dialer, HubDialOptions, QuicEndpoint, TrafficCounters, Transport, Uplink, reset_key};
+use agent_uplink::{DialOptions, Dialer, QuicEndpoint, TrafficCounters, Transport, Uplink, reset_key};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -207,7 +207,7 @@ impl Site {
 
     async fn dial(&self, address: &str) -> Result<Uplink, Box<dyn Error + Send + Sync>> {
         let _permit = self.dials.acquire().await?;
-        Ok(self.dialer.dial_hub(address, &HubDialOptions::default()).await?)
+        Ok(self.dialer.dial_hub(address, &DialOptions::default()).await?)
     }
 
     async fn dial_other_server(&self, address: Option<&String>) -> Option<FailoverConnection> {

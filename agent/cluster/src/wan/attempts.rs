@@ -1,0 +1,187 @@
+//! Tries the servers of a datacenter or a peer in turn, and remembers which ones have failed.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use agent_core::wan::target::{NoRouteError, RemoteTarget};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::links::{Links, ServerName, ServerPath};
+use crate::client::ForwardError;
+use crate::rpc::CallError;
+
+const ATTEMPTS_MAX: usize = 5;
+const REMEMBERED_SERVERS_MAX: usize = 1_024;
+
+/// How long a failover query tries a datacenter last after all its servers have failed.
+const RECENT_FAILURE_PERIOD: Duration = Duration::from_secs(15);
+
+/// How long a read whose stream was reset waits for the news that a relay has lost its connection.
+const ROUTE_UPDATE_DELAY: Duration = Duration::from_millis(250);
+
+/// How long a request waits while no route works. Radio links stall for seconds, and a closed connection may reopen.
+#[derive(Clone, Copy)]
+pub(super) struct RouteWait {
+    /// The time from the start of the outage.
+    in_outage: Duration,
+    /// The time for which a request waits even if the outage is older.
+    at_least: Duration,
+}
+
+impl RouteWait {
+    pub const LONG: RouteWait = RouteWait { in_outage: Duration::from_secs(8), at_least: Duration::from_secs(1) };
+    /// For a caller that may have other targets.
+    pub const SHORT: RouteWait = RouteWait { in_outage: Duration::from_secs(2), at_least: Duration::ZERO };
+    /// For a caller that tries its other targets first.
+    pub const NONE: RouteWait = RouteWait { in_outage: Duration::ZERO, at_least: Duration::ZERO };
+}
+
+/// The failures of earlier requests.
+#[derive(Default)]
+pub(super) struct RequestFailures {
+    /// When each server last timed out or had no leader, unless it has responded since.
+    servers: Mutex<BTreeMap<ServerName, Instant>>,
+    /// When a request first found each target without a route. The key says whether the target is a peer, and its name.
+    outages: Mutex<BTreeMap<(bool, String), Instant>>,
+}
+
+impl RequestFailures {
+    fn record(&self, server: &ServerName) {
+        let mut servers = self.servers.lock();
+        if servers.len() >= REMEMBERED_SERVERS_MAX {
+            servers.pop_first();
+        }
+        servers.insert(server.clone(), Instant::now());
+    }
+
+    fn outage_start(&self, to: RemoteTarget<'_>) -> Instant {
+        let (RemoteTarget::Datacenter(name) | RemoteTarget::Peer(name)) = to;
+        *self.outages.lock().entry((matches!(to, RemoteTarget::Peer(_)), name.to_owned())).or_insert_with(Instant::now)
+    }
+}
+
+/// Forgets the outages of the targets that have a route again.
+pub(super) fn forget_ended_outages(links: &Links) {
+    links.request_failures.outages.lock().retain(|(is_peer, name), _| {
+        paths(links, if *is_peer { RemoteTarget::Peer(name) } else { RemoteTarget::Datacenter(name) }).is_empty()
+    });
+}
+
+/// Whether each reachable server of a datacenter has just failed a request.
+pub(super) fn has_just_failed(links: &Links, datacenter: &str) -> bool {
+    let failed_at = |server: &ServerName| links.request_failures.servers.lock().get(server).copied();
+    links
+        .paths(datacenter)
+        .iter()
+        .all(|(server, _)| failed_at(server).is_some_and(|at| at.elapsed() < RECENT_FAILURE_PERIOD))
+}
+
+pub(super) fn no_route_error(to: RemoteTarget<'_>) -> ForwardError {
+    ForwardError::Unreachable(NoRouteError(to).to_string())
+}
+
+/// The working paths to a target: nearest first, and the servers that have failed last.
+fn paths(links: &Links, to: RemoteTarget<'_>) -> Vec<(ServerName, ServerPath)> {
+    let mut paths = match to {
+        RemoteTarget::Datacenter(name) => links.paths(name),
+        RemoteTarget::Peer(name) => links.peers.paths_to_peer(name),
+    };
+    let failed = links.request_failures.servers.lock();
+    paths.sort_by_key(|(server, _)| failed.get(server));
+    paths
+}
+
+/// The attempts of one request.
+pub(super) struct Attempts<'a> {
+    pub links: &'a Links,
+    pub to: RemoteTarget<'a>,
+    /// Whether the request may be sent again after it may have been applied.
+    pub reads: bool,
+    /// The total timeout. Each attempt gets half of the remaining time.
+    pub limit: Option<Duration>,
+    pub route_wait: RouteWait,
+}
+
+impl Attempts<'_> {
+    /// Tries the servers until one responds. `lacks_leader` recognizes a response that another server may improve on.
+    pub async fn run<T, F>(self, ask: impl Fn(ServerPath) -> F, lacks_leader: fn(&T) -> bool) -> Result<T, ForwardError>
+    where
+        F: Future<Output = Result<T, CallError>>,
+    {
+        let (started, failures) = (Instant::now(), &self.links.request_failures);
+        let share = || self.limit.map_or(Duration::MAX, |limit| limit.saturating_sub(started.elapsed()) / 2);
+        let (mut result, mut tried) = (Err(no_route_error(self.to)), Vec::new());
+        for _ in 0..ATTEMPTS_MAX {
+            let paths = timeout(share(), self.wait_for_paths(started)).await.unwrap_or_default();
+            let Some((server, path)) = paths.into_iter().find(|(server, _)| !tried.contains(server)) else { break };
+            tracing::debug!(%server, "forwarding to {}", self.to);
+            let answered = tokio::select! {
+                biased;
+                answered = timeout(share(), ask(path.clone())) => answered,
+                () = self.wait_until_abandoned(&path) => Ok(Err(CallError::Lost(NoRouteError(self.to).to_string()))),
+            };
+            let has_server_failed = answered.as_ref().map_or(true, |answer| answer.as_ref().is_ok_and(lacks_leader));
+            let is_reset = matches!(answered, Ok(Err(CallError::Lost(_))));
+            let answered =
+                answered.unwrap_or_else(|_| Err(CallError::Lost("the server did not answer in time".into())));
+            result = answered.map_err(|error| ForwardError::from_call_error(error, self.reads));
+            if has_server_failed && self.links.is_intact(&path) {
+                failures.record(&server);
+            }
+            match &result {
+                Ok(_) if !has_server_failed => {
+                    failures.servers.lock().remove(&server);
+                    break;
+                }
+                Ok(_) | Err(ForwardError::Unknown(_)) if !self.reads => break,
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%server, %error, "request to a remote server failed"),
+            }
+            // If only the path has failed, another route may lead to the same server.
+            let delay = if is_reset { ROUTE_UPDATE_DELAY } else { Duration::ZERO };
+            if !self.wait_until(Some(Instant::now() + delay), || !self.links.is_intact(&path)).await {
+                tried.push(server);
+            }
+        }
+        result
+    }
+
+    /// Checks `condition` after each change of the connections. Returns false if the deadline passes first.
+    async fn wait_until(&self, deadline: Option<Instant>, condition: impl Fn() -> bool) -> bool {
+        let mut changed = self.links.changed.subscribe();
+        let waiting = async { while !condition() && changed.changed().await.is_ok() {} };
+        match deadline {
+            Some(deadline) => timeout_at(deadline, waiting).await.is_ok(),
+            None => {
+                waiting.await;
+                true
+            }
+        }
+    }
+
+    async fn wait_for_paths(&self, started: Instant) -> Vec<(ServerName, ServerPath)> {
+        let found = paths(self.links, self.to);
+        if !found.is_empty() {
+            return found;
+        }
+        let RouteWait { in_outage, at_least } = self.route_wait;
+        let deadline = (self.links.request_failures.outage_start(self.to) + in_outage).max(started + at_least);
+        self.wait_until(Some(deadline), || !paths(self.links, self.to).is_empty()).await;
+        paths(self.links, self.to)
+    }
+
+    /// Waits until `path` has failed, and the request should not wait for it to recover.
+    async fn wait_until_abandoned(&self, path: &ServerPath) {
+        let is_intact = || self.links.is_intact(path);
+        while is_intact() {
+            self.wait_until(None, || !is_intact()).await;
+            if self.reads {
+                Box::pin(self.wait_for_paths(Instant::now())).await;
+            } else {
+                // A write cannot move to another path, so only this one can tell its outcome.
+                self.wait_until(Some(Instant::now() + self.route_wait.in_outage), is_intact).await;
+            }
+        }
+    }
+}

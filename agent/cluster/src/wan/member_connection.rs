@@ -1,0 +1,91 @@
+//! The tasks of one connection to a member of the WAN pool.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_core::wan::Server;
+use agent_runtime::task::spawn;
+use agent_uplink::Uplink;
+use tokio::time::{Instant, sleep};
+
+use super::ca_rotation::wait_until_certificate_rejected;
+use super::keep_alive::{self, LOCAL_KEEP_ALIVE};
+use super::links::Links;
+use super::records::{self, Introduction};
+use super::serving::serve;
+use super::sharing;
+
+pub(super) const SURPLUS_CLOSE_REASON: &str = "the two datacenters have enough other connections";
+
+/// How long a connection must be both surplus and unused before it is closed.
+const SURPLUS_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// An open connection to an authenticated server.
+pub(super) struct MemberConnection {
+    pub links: Arc<Links>,
+    pub server: Server,
+    pub uplink: Uplink,
+    pub introduction: Introduction,
+}
+
+impl MemberConnection {
+    /// Serves the connection until it closes.
+    pub async fn run(self) {
+        let MemberConnection { links, server, uplink, introduction } = &self;
+        let (since, is_dialed) = (Instant::now(), introduction.dialed.is_some());
+        let is_local = *server.datacenter == links.identity.datacenter;
+        let report = |responds| self.report_responsiveness(responds);
+        let cause = tokio::select! {
+            biased;
+            cause = serve(Arc::clone(links), uplink.clone(), None) => cause,
+            cause = Box::pin(wait_until_certificate_rejected(links, uplink, &server.datacenter)) => cause,
+            () = self.wait_until_surplus(), if is_dialed && !is_local => SURPLUS_CLOSE_REASON.to_owned(),
+            never = uplink.monitor(LOCAL_KEEP_ALIVE, report), if is_local => match never {},
+            never = keep_alive::maintain(links, uplink, is_dialed, report), if !is_local => match never {},
+            never = Box::pin(self.store_records()), if !is_local => match never {},
+        };
+        uplink.close(&cause);
+        if is_dialed {
+            links.transports.record_disconnected(uplink, since.elapsed(), links.keep_alive);
+        }
+        links.remove_closed_links(&server.name, &cause);
+    }
+
+    fn report_responsiveness(&self, responds: bool) {
+        self.links.report_links_to_pool();
+        if responds {
+            tracing::info!(server = %self.server.name, "WAN connection responds again");
+            // The server got no updates of the pool meanwhile.
+            spawn(Arc::clone(&self.links).sync_membership_with(Arc::clone(&self.server.name)));
+        } else {
+            tracing::info!(server = %self.server.name, "WAN connection does not respond; preferring other routes");
+        }
+    }
+
+    async fn store_records(&self) -> Infallible {
+        let MemberConnection { links, server, uplink, introduction } = self;
+        records::store_connected_datacenter(links, &server.datacenter, introduction).await;
+        let Err(error) = sharing::subscribe(links, uplink, &server.datacenter, &introduction.own_ca).await;
+        // A server of version 0.8 ends the subscription at once.
+        tracing::debug!(server = %server.name, %error, "the server does not share its datacenter records");
+        std::future::pending().await
+    }
+
+    /// Waits until closing the connection costs no redundancy, and interrupts nothing but blocking queries.
+    async fn wait_until_surplus(&self) {
+        let MemberConnection { links, server, uplink, .. } = self;
+        let activity_if_surplus = || {
+            let is_duplicate = links.connection_to(&server.name).is_some_and(|best| best != *uplink);
+            let is_surplus = is_duplicate || links.datacenter_links(&server.datacenter).is_surplus(&server.name);
+            (is_surplus && uplink.is_responsive() && uplink.tunnel_count() == 0).then(|| uplink.stream_activity())
+        };
+        loop {
+            let before = activity_if_surplus();
+            sleep(SURPLUS_GRACE_PERIOD).await;
+            if before.is_some() && before == activity_if_surplus() {
+                return;
+            }
+        }
+    }
+}
