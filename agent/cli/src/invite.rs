@@ -21,15 +21,20 @@ pub const COMMANDS: &[Command] = &[
             its TLS certificate and the gossip key. On the new machine, run:\n\n\
             \x20 lictor agent -data-dir=/var/lib/lictor -join=INVITATION\n\n\
             The first invitation creates the CA that signs the agent certificates.\n\n\
-            With -site or -wan, pass the invitation to the new datacenter's servers as -retry-join-wan.\n\
+            With -site or -wan, pass the invitation to `lictor init -join`, or to the new datacenter's\n\
+            servers as -retry-join-wan.\n\
             Use `invite list` and `invite cancel` to manage the invitations.",
         examples: &["invite", "invite -server -ttl=10m", "invite -site -uses=300 -ttl=8760h -names='shop-*'"],
         flags: &[
             FlagSpec::bool("server", "Invite a server. Requires acl = \"write\"."),
             FlagSpec::bool(
                 "wan",
-                "Invite another datacenter: pass the invitation to its servers as -retry-join-wan. Requires acl = \
-                 \"write\".",
+                "Invite another datacenter. With `lictor init`, it becomes a secondary that gets all ACL tokens. \
+                 Requires acl = \"write\".",
+            ),
+            FlagSpec::bool(
+                "no-replication",
+                "With -wan: give the datacenter no tokens. It joins with -retry-join-wan.",
             ),
             FlagSpec::value("ttl", "duration", "How long the invitation is valid. The default is 1h."),
             FlagSpec::bool(
@@ -102,6 +107,9 @@ fn invite(run: &mut Invocation) -> Result<(), Failure> {
     // Send `Clients` only if it is nonzero, because version 0.7 rejects the field.
     if run.flags.uint("clients") > 0 {
         body["Clients"] = u32::try_from(run.flags.uint("clients")).unwrap_or(u32::MAX).into();
+    }
+    if run.flags.bool("no-replication") {
+        body["NoReplication"] = true.into();
     }
     let call = Call::new("PUT", "/v1/operator/invitation".to_owned()).json(&body);
     let made = run.client()?.fetch_json(call);

@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use agent_api::Call;
 use agent_compat::go::escape_path;
+use agent_core::acl::secondary_tokens::replication_secret;
 use agent_core::backoff::Backoff;
 use agent_core::plugin::signature::PublicKey;
 use agent_core::replication::keys::{KeyChanges, KeyReplicationRule};
 use agent_core::replication::outage;
 use agent_core::replication::records::{self, Direction, RecordChanges, SkippedRecords};
 use agent_core::state::tables::{Collection, UnixMs};
-use agent_core::state::{Command, Refusal, Reply, };
+use agent_core::state::{Command, Refusal, Reply};
 use agent_core::store::Store;
 use agent_core::wan::target::RemoteTarget;
 use agent_core::watch::Topic;
@@ -442,13 +443,20 @@ impl ReplicationTask {
     }
 }
 
+/// The configured replication token, or else the one that the primary created when this datacenter joined.
+fn replication_token(deps: &Deps) -> String {
+    let configured = deps.access.token_without_default_fallback(TokenPurpose::Replication);
+    let issued = || deps.store.read(|state| replication_secret(state, &deps.datacenter));
+    configured.or_else(issued).unwrap_or_else(|| deps.access.token(TokenPurpose::Replication))
+}
+
 /// Sends a request to the source with the replication token.
 async fn get_from_source(deps: &Deps, datacenter: &str, call: &Call) -> Result<Response, String> {
     let path = call.target();
     let uri = path.parse().map_err(|_| format!("invalid replication path {path:?}"))?;
     let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None);
     let request = request.map_err(|error| error.to_string())?;
-    let request = Request { authorizer: Authorizer::new(deps.access.token(TokenPurpose::Replication)), ..request };
+    let request = Request { authorizer: Authorizer::new(replication_token(deps)), ..request };
     deps.wan
         .send_remote_http(RemoteTarget::Datacenter(datacenter), &request, false)
         .await

@@ -7,6 +7,7 @@ use agent_cluster::ca::creation::get_or_create_agent_ca;
 use agent_cluster::gossip::roster;
 use agent_cluster::wan::PORT_DISABLED_ERROR;
 use agent_compat::{duration, json};
+use agent_core::acl::secondary_tokens::replication_secret;
 use agent_core::ca::enrollment::{StoredInvitation, store_invitation_op};
 use agent_core::ca::invitation::{Invitation, Invitee, InviteeSettings, LISTED_SERVERS_MAX, ServerEndpoint};
 use agent_core::ca::invitation_options::InvitationOptions;
@@ -56,18 +57,19 @@ fn bad_invitation_request(cause: impl Display) -> ApiError {
     ApiError::bad_request(format!("Bad request: {cause}"))
 }
 
-/// Decodes an invitation request, and returns its `Clients` field separately. Adding that field to the public struct
-/// [`InvitationRequest`] would break the Rust programs that construct it.
-fn decode_request(body: &[u8]) -> Result<(InvitationRequest, u32), json::DecodeError> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct ClientLimit {
-        #[serde(default)]
-        clients: u32,
-    }
+/// The newer fields of a request. Adding them to the public struct [`InvitationRequest`] would break the Rust programs
+/// that construct it.
+#[derive(Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ExtraOptions {
+    clients: u32,
+    no_replication: bool,
+}
+
+fn decode_request(body: &[u8]) -> Result<(InvitationRequest, ExtraOptions), json::DecodeError> {
     let mut fields: Map<String, Value> = if body.is_empty() { Map::new() } else { json::decode(body)? };
-    let ClientLimit { clients } = json::decode_value(&fields.remove_entry("Clients").into_iter().collect())?;
-    Ok((json::decode_value(&fields.into())?, clients))
+    let extra = ["Clients", "NoReplication"].into_iter().filter_map(|name| fields.remove_entry(name)).collect();
+    Ok((json::decode_value(&fields.into())?, json::decode_value(&extra)?))
 }
 
 fn invitation_options(wanted: &InvitationRequest, clients: u32) -> InvitationOptions<'_> {
@@ -77,7 +79,10 @@ fn invitation_options(wanted: &InvitationRequest, clients: u32) -> InvitationOpt
 }
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
-    let (wanted, clients) = decode_request(&request.body).map_err(bad_invitation_request)?;
+    let (wanted, extra) = decode_request(&request.body).map_err(bad_invitation_request)?;
+    if extra.no_replication && !wanted.wan {
+        return Err(bad_invitation_request("-no-replication applies only to -wan"));
+    }
     let is_for_datacenter = wanted.wan || wanted.site;
     if wanted.server || is_for_datacenter {
         // Invitations for a server, a datacenter or a site require `acl:write` because they give access to data. A
@@ -85,7 +90,7 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
         // that the site policies grant.
         request.require(Access::Write, Resource::Acl)?;
     }
-    let ttl = invitation_options(&wanted, clients).validate_and_parse_ttl().map_err(bad_invitation_request)?;
+    let ttl = invitation_options(&wanted, extra.clients).validate_and_parse_ttl().map_err(bad_invitation_request)?;
     if is_for_datacenter && api.wan.port() == 0 {
         return Err(ApiError::new(StatusCode::CONFLICT, PORT_DISABLED_ERROR));
     }
@@ -98,7 +103,8 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     let random = || api.env.random.u64();
     let (id, secret) = (random(), (u128::from(random()) << 64 | u128::from(random())).to_be_bytes());
     let until_ms = api.env.clock.wall_ms().saturating_add(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-    store_invitation(api, &wanted, clients, id, Digest::of(&secret), until_ms).await?;
+    store_invitation(api, &wanted, extra, id, Digest::of(&secret), until_ms).await?;
+    let membership = (!wanted.site).then(|| settings_for_invitee(api, &wanted, extra));
     let (datacenter, mut addresses) = (api.identity.datacenter.clone(), wanted.addresses);
     if addresses.is_empty() && wanted.site {
         addresses.clone_from(&api.fleet.settings().addresses);
@@ -111,7 +117,6 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     if is_for_datacenter {
         api.wan.ask_to_open_port();
     }
-    let membership = (!wanted.site).then(|| settings_for_invitee(api, wanted.server, wanted.wan));
     let invitation =
         Invitation { datacenter, servers, authority, id, secret, is_site: wanted.site, addresses, membership };
     let ttl = duration::format(i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX));
@@ -124,32 +129,43 @@ async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError
     Ok(Response::json(request, api.limits.pretty, &view))
 }
 
-fn settings_for_invitee(api: &ServerApi, is_for_server: bool, is_for_datacenter: bool) -> InviteeSettings {
+fn settings_for_invitee(api: &ServerApi, wanted: &InvitationRequest, extra: ExtraOptions) -> InviteeSettings {
     let acls = &api.access.settings;
     let denies_by_default = acls.enabled && acls.default == agent_core::acl::DefaultPolicy::Deny;
+    let is_secured = denies_by_default && api.servers.tls().settings().verify_incoming;
+    // A further server of a secondary needs a replication token, which it finds only if the primary has issued one.
+    let has_token = || api.store.read(|state| replication_secret(state, &api.identity.datacenter).is_some());
+    let primary = match acls.primary.as_str() {
+        _ if !is_secured || extra.no_replication => "",
+        "" if wanted.wan => &api.identity.datacenter,
+        _ if wanted.server && !(acls.copies && has_token()) => "",
+        primary => primary,
+    };
     InviteeSettings {
-        invitee: match (is_for_datacenter, is_for_server) {
+        primary: primary.to_owned(),
+        invitee: match (wanted.wan, wanted.server) {
             (true, _) => Invitee::Datacenter,
             (false, true) => Invitee::Server,
             (false, false) => Invitee::Client,
         },
-        is_secured: denies_by_default && acls.primary.is_empty() && api.servers.tls().settings().verify_incoming,
+        is_secured: is_secured && acls.primary.is_empty(),
         is_at_site: api.store.read(|state| state.hubs().next().is_some()),
-        wan_addresses: if is_for_server { api.fleet.settings().addresses.clone() } else { Vec::new() },
+        wan_addresses: if wanted.server { api.fleet.settings().addresses.clone() } else { Vec::new() },
     }
 }
 
 async fn store_invitation(
     api: &ServerApi,
     wanted: &InvitationRequest,
-    clients: u32,
+    extra @ ExtraOptions { clients, .. }: ExtraOptions,
     id: u64,
     secret: Digest,
     until_ms: u64,
 ) -> Result<(), ApiError> {
     if !wanted.site {
         let (server, site) = (wanted.server, wanted.wan);
-        let stored = StoredInvitation { secret, server, site, until_ms, used_by: None, used_for: None };
+        let replicates = settings_for_invitee(api, wanted, extra).primary == api.identity.datacenter;
+        let stored = StoredInvitation { secret, server, site, replicates, until_ms, used_by: None, used_for: None };
         return api
             .write(Command::Documents(vec![store_invitation_op(id, &DocumentBody::new(stored), 0)]))
             .await

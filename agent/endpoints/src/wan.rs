@@ -54,7 +54,8 @@ pub(crate) fn is_federated(api: &ServerApi, name: &str) -> bool {
 pub(crate) async fn remove_datacenter(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let name = request.path_after_route();
     update_documents_with_retry(api, |state| {
-        let is_removed = state.datacenter_record(name).is_some() && state.wan_pool_exclusion_reason(name) == Some(WanPoolExclusionReason::Removed);
+        let is_removed = state.datacenter_record(name).is_some()
+            && state.wan_pool_exclusion_reason(name) == Some(WanPoolExclusionReason::Removed);
         if !is_removed && !is_federated(api, name) {
             return Err(ApiError::not_found(format!(
                 "there is no federated datacenter named {name:?}: run `lictor operator datacenter list`"

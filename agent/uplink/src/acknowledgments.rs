@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::{sleep, };
+use tokio::time::sleep;
 
 use crate::Uplink;
 

@@ -11,7 +11,7 @@ use agent_tls::HostPort;
 use agent_tls::proxy::{Proxy, ProxySettings};
 use quinn::{ConnectionError, Endpoint, TokioRuntime, TransportErrorCode};
 use rustls::AlertDescription;
-use tokio::time::{ timeout};
+use tokio::time::timeout;
 
 use crate::config::{Config, KEEP_ALIVE_DEFAULT, KEEP_ALIVE_RANGE, Role};
 use crate::congestion::PeerRespondedFlag;
@@ -37,8 +37,8 @@ const ADDRESSES_MAX: usize = 16;
 /// How to connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialOptions {
-    /// The keepalive interval, clamped to [`KEEP_ALIVE_RANGE`]. Over TCP the interval is 2.2 times as long. A site's idle
-    /// timeout is `3 * keep_alive` plus 5 seconds.
+    /// The keepalive interval, clamped to [`KEEP_ALIVE_RANGE`]. Over TCP the interval is 2.2 times as long. A site's
+    /// idle timeout is `3 * keep_alive` plus 5 seconds.
     pub keep_alive: Duration,
     /// The transport to try first.
     pub prefer: Transport,

@@ -12,7 +12,7 @@ use agent_runtime::env::Stream;
 use agent_runtime::task::spawn;
 use bytes::Bytes;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Semaphore,  oneshot};
+use tokio::sync::{Semaphore, oneshot};
 
 use super::frame::{self, FrameError, HEAD_BYTES_MAX, PAYLOAD_BYTES_MAX, ReplyHead, RequestHead};
 use super::link::{CancelOutcome, FrameHandler, Link, LinkState};

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use agent_core::ca::enrollment::{DatacenterApplicant, admit_datacenter};
+use agent_core::acl::secondary_tokens::SecondaryTokens;
+use agent_core::ca::enrollment::{AdmissionError, DatacenterApplicant, admit_datacenter};
 use agent_core::digest::Digest;
 use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::state::State;
@@ -44,14 +45,31 @@ pub(super) async fn admit(
     let is_unused =
         stored.is_some_and(|stored| stored.used_by.is_none() && links.env.clock.wall_ms() <= stored.until_ms);
     if !is_member {
-        redeem_invitation(links, &verified.datacenter, &handshake.server.id, invitation, is_trusted).await?;
+        redeem_invitation(links, &verified.datacenter, &handshake.server.id, invitation, is_trusted, None).await?;
     } else if is_unused {
         // An already federated datacenter needs no invitation, but mark its invitation as used anyway. Otherwise the
         // datacenter could use that invitation to rejoin after it is removed.
-        let redeemed = redeem_invitation(links, &verified.datacenter, &handshake.server.id, invitation, true).await;
+        let redeemed =
+            redeem_invitation(links, &verified.datacenter, &handshake.server.id, invitation, true, None).await;
         redeemed.unwrap_or_else(|error| tracing::debug!(%error, "could not mark a WAN invitation as used"));
     }
     Ok(verified)
+}
+
+/// Admits a secondary datacenter before its first server starts, and returns its tokens. A repeated request gets the
+/// same tokens.
+pub(super) async fn enroll(
+    links: &Links,
+    uplink: &Uplink,
+    invitation: &WanInvitation,
+) -> Result<SecondaryTokens, String> {
+    let name = identify_server_by_ca_digest(&uplink.chain, Digest::of(&invitation.authority), links)?.datacenter;
+    if !links.primary.is_empty() {
+        return Err(AdmissionError::NoReplication.to_string());
+    }
+    let tokens = SecondaryTokens { replication: links.env.uuid(), management: links.env.uuid() };
+    redeem_invitation(links, &name, "", invitation, false, Some(tokens)).await?;
+    links.deps.store.read(|state| SecondaryTokens::find(state, &name)).ok_or_else(|| AdmissionError::Used.to_string())
 }
 
 async fn redeem_invitation(
@@ -60,6 +78,7 @@ async fn redeem_invitation(
     node_id: &str,
     invitation: &WanInvitation,
     is_trusted: bool,
+    tokens: Option<SecondaryTokens>,
 ) -> Result<(), String> {
     let server = local_server(links);
     if name.eq_ignore_ascii_case(server.datacenter) {
@@ -73,6 +92,7 @@ async fn redeem_invitation(
         ca_digest: Digest::of(&invitation.authority),
         invitation: invitation.id,
         secret: invitation.secret,
+        tokens,
         is_trusted,
         is_name_in_use: !namesakes.is_empty() && namesakes.iter().all(|(member, _)| *member.id != *node_id),
     };

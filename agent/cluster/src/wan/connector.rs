@@ -1,7 +1,7 @@
 //! Maintains this server's WAN connections: opens the port, dials the targets that [`agent_core::wan`] selects, and
 //! accepts authenticated servers.
 
-use std::collections::{ BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -258,6 +258,7 @@ impl Connector {
     /// Serves an inbound connection.
     fn serve_inbound(&mut self, peer: InboundPeer, uplink: Uplink) {
         match peer {
+            InboundPeer::Enrolled => {}
             InboundPeer::Site(serving) => _ = self.sites.spawn_boxed(serving),
             _ if self.tasks.len() >= LINKS_MAX => uplink.close("this server has too many WAN connections"),
             InboundPeer::Server(server, cluster) => {

@@ -12,13 +12,15 @@ use agent_core::digest::Digest;
 use agent_core::fleet::WanPoolExclusionReason;
 use agent_core::wan::pool::Status;
 use agent_core::wan::{DialOutcome, Server};
+use agent_runtime::env::Stream;
 use agent_tls::WanTls;
 use agent_uplink::{DialOptions, Dialer, StallError, Uplink};
+use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::PORT;
-use super::admission::admit;
+use super::admission::{admit, enroll};
 use super::exchange::{
     Handshake, RequestEnvelope, WanInvitation, WanRequest, read_message, read_message_up_to, refusal_head,
     split_message, write_message,
@@ -256,6 +258,8 @@ pub(super) enum InboundPeer {
     Peer(String, PeeringIdentity),
     /// A site, with the future that serves its connection.
     Site(SiteConnectionFuture),
+    /// `lictor init`, which has redeemed its invitation and needs the connection no longer.
+    Enrolled,
 }
 
 /// Performs the handshake on an inbound connection.
@@ -283,25 +287,35 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
             let (name, peering) = super::peers::accept_peer_handshake(links, uplink, stream, *peer).await?;
             return Ok(InboundPeer::Peer(name, peering));
         }
+        WanRequest::Enroll(invitation) => {
+            let tokens = enroll(links, uplink, &invitation).await;
+            send_decision(stream, tokens.as_ref()).await?;
+            return Ok(tokens.map(|_| InboundPeer::Enrolled)?);
+        }
         _ => return Err("the connection did not start with a WAN handshake".to_owned().into()),
     };
     let decision = authorize_inbound_server(links, uplink, trusted, &handshake)
         .await
         .and_then(|()| Ok(links.merge_pool_state(&view)?));
-    let written = match &decision {
-        Ok(_) => {
-            let payload = postcard::to_allocvec(&(links.own_member_record(), links.membership_snapshot()))
-                .map_err(|error| error.to_string())?;
-            write_message(&mut stream, &ReplyHead::Done, &payload).await
-        }
-        Err(error) => write_message(&mut stream, &refusal_head(error.to_string()), &[]).await,
+    send_decision(stream, decision.as_ref().map(|_| (links.own_member_record(), links.membership_snapshot()))).await?;
+    decision.map(|_| InboundPeer::Server(Box::new(handshake.server), handshake.cluster))
+}
+
+/// Responds to the first request of a connection.
+pub(super) async fn send_decision(
+    mut stream: Box<dyn Stream>,
+    decision: Result<impl Serialize, impl Display>,
+) -> Result<(), String> {
+    let (head, payload) = match decision {
+        Ok(value) => (ReplyHead::Done, postcard::to_allocvec(&value).map_err(|error| error.to_string())?),
+        Err(error) => (refusal_head(error.to_string()), Vec::new()),
     };
-    written.map_err(|error| error.to_string())?;
+    write_message(&mut stream, &head, &payload).await.map_err(|error| error.to_string())?;
     // Wait for the remote server to end the stream, because closing the connection would discard a response that has
     // not been delivered.
     let _ = stream.shutdown().await;
     let _ = stream.read(&mut [0]).await;
-    decision.map(|_| InboundPeer::Server(Box::new(handshake.server), handshake.cluster))
+    Ok(())
 }
 
 async fn authorize_inbound_server(

@@ -6,6 +6,7 @@
 //! keep_alive.rs        keepalives and NAT probes
 //! handshake.rs         the handshake
 //! admission.rs         redeems invitations, and stores the CAs that they introduce
+//! first_contact.rs     `lictor init` redeems an invitation before the first server has started
 //! records.rs           stores the CAs and addresses of connected datacenters
 //! sharing.rs           exchanges those records with other datacenters
 //! trust.rs             which CA is trusted for which datacenter
@@ -44,6 +45,7 @@ mod connector;
 mod datacenters;
 pub mod exchange;
 mod failover;
+pub mod first_contact;
 pub mod fleet;
 mod handshake;
 mod keep_alive;

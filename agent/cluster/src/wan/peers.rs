@@ -31,7 +31,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ca_rotation::pin_successor_ca_of_peer;
-use super::exchange::{RequestEnvelope, WanRequest, read_message_up_to, refusal_head, split_message, write_message};
+use super::exchange::{RequestEnvelope, WanRequest, read_message_up_to, split_message, write_message};
 use super::links::{Links, ServerName, ServerPath};
 use super::serving::serve;
 use super::trust::verify_peer_server;
@@ -432,7 +432,7 @@ async fn send_peer_handshake(
 pub(super) async fn accept_peer_handshake(
     links: &Arc<Links>,
     uplink: &Uplink,
-    mut stream: Box<dyn Stream>,
+    stream: Box<dyn Stream>,
     who: PeerHandshake,
 ) -> Result<(String, PeeringIdentity), String> {
     let peering = PeeringIdentity { id: who.to.clone(), peer_id: who.from.clone(), authority: who.authority.clone() };
@@ -441,18 +441,7 @@ pub(super) async fn accept_peer_handshake(
         Ok(()) => links.deps.serve.peer(who).await,
         Err(why) => Err(why),
     };
-    let written = match &judged {
-        Ok(_) => {
-            let said = postcard::to_allocvec(&local_peer_info(links)).expect("it has no type that is refused");
-            write_message(&mut stream, &ReplyHead::Done, &said).await
-        }
-        Err(why) => write_message(&mut stream, &refusal_head(why.clone()), &[]).await,
-    };
-    written.map_err(|error| error.to_string())?;
-    // End this side of the stream, and then wait for the peer to end its side. The response must be delivered before
-    // the connection is closed.
-    let _ = tokio::io::AsyncWriteExt::shutdown(&mut stream).await;
-    let _ = tokio::io::AsyncReadExt::read(&mut stream, &mut [0]).await;
+    handshake::send_decision(stream, judged.as_ref().map(|_| local_peer_info(links))).await?;
     judged.map(|name| (name, peering))
 }
 

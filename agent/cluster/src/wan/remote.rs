@@ -1,10 +1,10 @@
 //! Sends a request to another datacenter or a peer.
 
+use std::fmt;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, };
 
 use agent_api::Rejection;
 use agent_compat::go::{encode_query, escape_path};
@@ -18,14 +18,13 @@ use agent_http::message::{Request, Response};
 use agent_runtime::env::Stream;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
-use tokio::io::{ };
-use tokio::time::{  timeout};
+use tokio::time::timeout;
 
 use super::Wan;
 use super::attempts::{Attempts, RouteWait, no_route_error};
 use super::body::{read_body, take_length};
 use super::exchange::{WanRequest, read_message, split_message};
-use super::links::{Links,  ServerPath};
+use super::links::{Links, ServerPath};
 use super::site_connections::{SiteConnections, SiteRoute};
 use crate::acl::is_delegated_token;
 use crate::client::ForwardError;

@@ -16,7 +16,6 @@ use tokio::time::timeout;
 use super::body::write_response;
 use super::exchange::{
     ROUTE_HOPS_MAX, RequestEnvelope, WanRequest, read_message_up_to, refusal_head, split_message, write_message,
-    
 };
 use super::links::Links;
 use super::{admission, keep_alive, sharing};
@@ -237,10 +236,7 @@ async fn read_and_dispatch_request(
         };
     }
     match asks {
-        WanRequest::Peer(_) => {
-            return Err("WAN protocol violation: received a second handshake on an established connection".to_owned());
-        }
-        WanRequest::Handshake(_) => {
+        WanRequest::Peer(_) | WanRequest::Enroll(_) | WanRequest::Handshake(_) => {
             return Err("WAN protocol violation: received a second handshake on an established connection".to_owned());
         }
         WanRequest::Sibling(request) => {

@@ -56,6 +56,9 @@ pub struct StoredInvitation {
     /// datacenter. Despite its name, this field has nothing to do with a hub's sites.
     #[serde(default)]
     pub site: bool,
+    /// Whether the invited datacenter may obtain the tokens of a secondary.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replicates: bool,
     /// The expiration time.
     pub until_ms: UnixMs,
     /// The key of the agent that redeemed the invitation. That agent may retry, in case the response was lost.
@@ -277,6 +280,7 @@ mod tests {
             secret: Digest::of(SECRET),
             server: false,
             site: false,
+            replicates: false,
             until_ms: 1000,
             used_by: None,
             used_for: None,

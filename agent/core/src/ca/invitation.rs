@@ -162,6 +162,10 @@ pub struct InviteeSettings {
     pub is_at_site: bool,
     /// The datacenter's `wan.addresses`, if the invitee is a server.
     pub wan_addresses: Vec<String>,
+    /// The primary datacenter, if the invitee is or belongs to a secure secondary that replicates tokens; otherwise
+    /// empty. It follows the other fields, where version 0.8 ignores it.
+    #[serde(skip)]
+    pub primary: String,
 }
 
 /// A decoded invitation.
@@ -205,7 +209,10 @@ impl fmt::Display for Invitation {
             false => (1, postcard::to_allocvec(self)),
         };
         let body = match &self.membership {
-            Some(membership) => body.and_then(|body| postcard::to_extend(membership, body)),
+            Some(membership) if membership.primary.is_empty() => {
+                body.and_then(|body| postcard::to_extend(membership, body))
+            }
+            Some(membership) => body.and_then(|body| postcard::to_extend(&(membership, &membership.primary), body)),
             None => body,
         };
         let body = body.expect("postcard supports every type in an invitation");
@@ -273,7 +280,11 @@ impl Invitation {
                 let appended =
                     if version == 1 { Ok((Default::default(), rest)) } else { postcard::take_from_bytes(rest) };
                 let ((is_site, addresses), rest) = appended.map_err(|_| InvitationError::Corrupted)?;
-                Ok(Invitation { is_site, addresses, membership: postcard::from_bytes(rest).ok(), ..invitation })
+                let membership = postcard::take_from_bytes(rest).ok().map(|(settings, rest)| InviteeSettings {
+                    primary: postcard::from_bytes(rest).unwrap_or_default(),
+                    ..settings
+                });
+                Ok(Invitation { is_site, addresses, membership, ..invitation })
             }
             Some((&version, _)) if version > VERSION => Err(InvitationError::NewerVersion),
             _ => Err(InvitationError::Corrupted),
@@ -341,8 +352,13 @@ mod tests {
     #[test]
     fn settings_for_lictor_init_are_encoded_at_the_end_of_an_invitation() {
         let wan_addresses = vec!["hub.example.com".to_owned()];
-        let membership =
-            InviteeSettings { invitee: Invitee::Server, is_secured: true, is_at_site: false, wan_addresses };
+        let membership = InviteeSettings {
+            invitee: Invitee::Server,
+            is_secured: true,
+            is_at_site: false,
+            wan_addresses,
+            primary: "dc1".to_owned(),
+        };
         let bytes = |invitation: &Invitation| {
             URL_SAFE_NO_PAD.decode(&invitation.to_string()[INVITATION_PREFIX.len()..]).unwrap()
         };

@@ -132,7 +132,15 @@ fn a_rotation_can_shorten_but_not_extend_the_grace_period_of_a_former_ca() {
 fn a_former_ca_cannot_be_removed_while_nodes_or_invitations_depend_on_it() {
     let state = &mut state_with_admitted_node(client_node_key(1));
     let secret = Digest::of(b"secret");
-    let stored = StoredInvitation { secret, server: false, site: false, until_ms: 500, used_by: None, used_for: None };
+    let stored = StoredInvitation {
+        secret,
+        server: false,
+        site: false,
+        replicates: false,
+        until_ms: 500,
+        used_by: None,
+        used_for: None,
+    };
     write(state, |_| vec![store_invitation_op(7, &DocumentBody::new(stored), 0)]);
     (1..=FORMER_CAS_MAX).for_each(|number| write(state, |state| rotate(state, ca(number), 10, 0).unwrap()));
     assert_eq!(check_can_rotate(state), Err(RotationError::TooMany));

@@ -4,8 +4,7 @@
 //! never has to be stored in the site's configuration or Raft log. A secret that was written to the Raft log could not
 //! be erased.
 
-use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::net::IpAddr;
 
 use agent_core::ca::enrollment::AgentCa;
 use agent_core::ca::invitation::Invitation;
@@ -14,23 +13,14 @@ use agent_core::fleet::PinnedCa;
 use agent_core::fleet::admission::Rejection;
 use agent_core::fleet::wire::{HandshakeResponse, Hello, ServerInfo, SiteInvitationCredential};
 use agent_runtime::env::Env;
-use agent_tls::WanTls;
-use agent_tls::issue::SigningCa;
-use agent_uplink::{DialOptions, Dialer, QuicEndpoint, Transport, Uplink, reset_key};
+use agent_uplink::{DialOptions, Dialer, Transport, Uplink};
 use tokio::time::timeout;
 
 use super::FleetSettings;
 use super::accept::SITE_ADMISSION_TIMEOUT;
 use super::dial::send_hello;
-use crate::ca::{agent_certificate_names, validity_from_now};
 use crate::wan::ServerIdentity;
-use crate::wan::trust::verify_against_pinned_ca;
-
-/// The lifetime of the temporary certificate that the site presents when it redeems the invitation.
-const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3600);
-
-/// How long to wait for the hub to learn that the connection is closed.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::wan::first_contact::{CLOSE_TIMEOUT, open_endpoint, verify_inviter};
 
 /// A site that has no running server yet.
 pub struct NewSite<'a> {
@@ -79,7 +69,8 @@ pub async fn redeem_site_invitation(
     site: &NewSite<'_>,
     invitation: &Invitation,
 ) -> Result<SiteAdmission, FirstContactError> {
-    let (endpoint, tls) = open_endpoint(env, site).map_err(|error| FirstContactError::Local(error.to_string()))?;
+    let (endpoint, tls) = open_endpoint(env, site.identity, site.ca, site.bind)
+        .map_err(|error| FirstContactError::Local(error.to_string()))?;
     let version = env!("CARGO_PKG_VERSION").to_owned();
     let hello = Hello {
         site: site.identity.datacenter.clone(),
@@ -103,17 +94,6 @@ pub async fn redeem_site_invitation(
         _ if attempts.was_sent => Err(FirstContactError::Undecided(attempts.causes.join("; "))),
         _ => Err(FirstContactError::Unreachable(attempts.causes.join("; "))),
     }
-}
-
-fn open_endpoint(env: &Env, site: &NewSite<'_>) -> Result<(QuicEndpoint, WanTls), Box<dyn std::error::Error>> {
-    let (AgentCa { certificate, private_key }, ServerIdentity { node, datacenter, domain, .. }) =
-        (site.ca, site.identity);
-    let names = agent_certificate_names(node, true, datacenter, domain);
-    let validity = validity_from_now(env.clock.wall_ms(), CERTIFICATE_LIFETIME);
-    let issued = SigningCa::read(certificate.as_bytes(), private_key.as_bytes())?.issue(&names, validity)?;
-    let tls = WanTls::from_pem(&issued.certificate, &issued.key, certificate)?;
-    let endpoint = QuicEndpoint::listen(env, SocketAddr::new(site.bind, 0), &[], &tls, &reset_key::load(None, env)?)?;
-    Ok((endpoint, tls))
 }
 
 struct RedemptionAttempts<'a> {
@@ -161,14 +141,7 @@ impl RedemptionAttempts<'_> {
         let options = DialOptions { keep_alive: *keep_alive, prefer, proxy: proxy.clone() };
         let dialed = self.dialer.dial_hub(address, &options).await;
         let uplink = dialed.map_err(|error| self.causes.push(error.to_string())).ok()?;
-        let Invitation { authority, datacenter: hub, .. } = self.invitation;
-        // The validity period of the hub's certificate is not checked, because a new site has no reliable time. Its own
-        // clock may be wrong, and it has never connected to the hub, so it has not learned the time from there either.
-        let verified = match uplink.chain.iter().find(|ca| Digest::of(ca) == *authority) {
-            Some(ca) => verify_against_pinned_ca(ca, &uplink.chain, hub, self.site.identity).map(drop),
-            None => Err("its certificate is not signed by the CA in the invitation".to_owned()),
-        };
-        if let Err(cause) = verified {
+        if let Err(cause) = verify_inviter(&uplink, self.invitation, self.site.identity) {
             uplink.close("the site could not verify the hub's certificate");
             self.causes.push(format!("{address} is not the hub that issued the invitation ({cause})"));
             return None;

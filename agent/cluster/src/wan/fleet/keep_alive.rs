@@ -3,14 +3,13 @@
 use std::io;
 use std::time::Duration;
 
-use agent_core::fleet::keep_alive::{KeepAliveTuner,    TcpFallback};
+use agent_core::fleet::keep_alive::{KeepAliveTuner, TcpFallback};
 use agent_core::fleet::wire::SiteRequest;
 use agent_runtime::env::Stream;
 use agent_uplink::{Transport, Uplink};
-use tokio::time::{ sleep,   };
+use tokio::time::sleep;
 
 use super::Fleet;
-use crate::wan::exchange::{ };
 use crate::wan::keep_alive::{self, FIRST_PROBE_DELAY, KEEP_ALIVE_DELAY_AFTER_REPLY};
 
 /// The close reason that a site sends when it closes its QUIC connection to move to TCP.

@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use super::{DATACENTER_CA_ID_PREFIX, Refusal, VersionedRecord, encode_content, store_invitation_op};
+use crate::acl::secondary_tokens::SecondaryTokens;
 use crate::digest::Digest;
 use crate::fleet::WanPoolExclusionReason;
 use crate::state::State;
@@ -55,6 +56,8 @@ pub struct DatacenterApplicant<'a> {
     pub is_trusted: bool,
     /// Whether the WAN pool has a different datacenter of this name.
     pub is_name_in_use: bool,
+    /// The tokens to create, if the applicant asks to become a secondary.
+    pub tokens: Option<SecondaryTokens>,
 }
 
 /// Why a datacenter was not admitted.
@@ -66,6 +69,9 @@ pub enum AdmissionError {
     /// Another datacenter has used the invitation.
     #[error("the invitation was used by another datacenter: create a new one with `lictor invite -wan`")]
     Used,
+    /// The applicant asks for tokens that the invitation does not grant.
+    #[error("the invitation does not permit replication: create one with `lictor invite -wan` in the primary")]
+    NoReplication,
     /// The joining datacenter's name is excluded from the WAN pool.
     #[error("datacenter {0} {1}")]
     Excluded(String, WanPoolExclusionReason),
@@ -155,6 +161,9 @@ pub fn admit_datacenter(
     let redeemed = redeemed.map_err(|refusal| {
         if refusal == Refusal::Used { AdmissionError::Used } else { AdmissionError::Invitation(refusal) }
     })?;
+    if applicant.tokens.is_some() && !record.content.known.replicates {
+        return Err(AdmissionError::NoReplication);
+    }
     let exclusion = state.wan_pool_exclusion_reason(name);
     // A datacenter may be barred from the WAN pool because it is a site or a hub, or because an operator removed it.
     // Only the last kind can rejoin, and it needs an unused invitation.
@@ -175,6 +184,7 @@ pub fn admit_datacenter(
         return Err(AdmissionError::NameTaken(name.to_owned()));
     }
     let mut ops = vec![store_invitation_op(invitation, &DocumentBody { known, ..record.content }, record.index)];
+    ops.extend(applicant.tokens.iter().flat_map(|tokens| tokens.create_ops(state, name, now_ms)));
     if !state.is_federated_with(name) {
         let next = state.datacenter_record(name).unwrap_or_default().next_generation(now_ms);
         ops.extend(records::put_ops(state, name, next));

@@ -9,7 +9,7 @@ use agent_cluster::rpc::wire::{FrameKind, PREAMBLE, encode_header};
 use agent_cluster::rpc::{
     CallError, CatalogRequestHead, DnsHead, HttpHead, PeerIdentity, Pool, RequestHead, TrafficLane, enroll,
 };
-use agent_cluster::wan::exchange::WanRequest;
+use agent_cluster::wan::exchange::{WanInvitation, WanRequest};
 use agent_compat::cidr::Cidr;
 use agent_core::peering::{PeerHandshake, PeerInfo, Token};
 use agent_core::state::Command;
@@ -38,7 +38,10 @@ const HANDLER_ERRORS: [&str; 6] = [
 ];
 
 /// The errors that show that the port rejected the caller.
-const ACCESS_DENIED_ERRORS: [&str; 9] = [
+const ACCESS_DENIED_ERRORS: [&str; 12] = [
+    "unknown invitation",
+    "both datacenters are named",
+    "instead of a server",
     "presented no certificate",
     "does not permit this request",
     "is not valid for node",
@@ -126,7 +129,7 @@ async fn the_wan_port_accepts_only_the_callers_listed_in_ports_txt() {
     for row in port_table_rows("8302") {
         for (column, (settings, datacenter, handshake)) in (1..).zip(&callers) {
             let caller = WanCaller::connect(settings, server.wan).await.unwrap();
-            if !matches!(row[0], "Greeting" | "Peer") {
+            if !matches!(row[0], "Greeting" | "Peer" | "Enroll") {
                 let hasty = WanCaller::connect(settings, server.wan).await.unwrap();
                 assert_eq!(send_wan(&hasty, datacenter, &token, row[0]).await, Err("disconnected".to_owned()));
                 // Perform the handshake but ignore its result, so that even a rejected caller goes on to send its
@@ -293,6 +296,9 @@ async fn send_wan(caller: &WanCaller, datacenter: &str, token: &Token, name: &st
         "Ping" => WanRequest::Ping,
         "Datacenters" => WanRequest::Datacenters,
         "CheckName" => WanRequest::CheckName("shop".to_owned()),
+        "Enroll" => {
+            WanRequest::Enroll(Box::new(WanInvitation { id: 1, secret: [1; 16], authority: caller.authority.clone() }))
+        }
         "Pool" => WanRequest::Pool,
         "Http" => WanRequest::Http(sample_http_head()),
         "Dns" => WanRequest::Dns { head: sample_dns_head(), wan_addresses: false },

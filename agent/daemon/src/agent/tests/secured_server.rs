@@ -129,8 +129,8 @@ impl WanCaller {
         };
         let response: Bytes = match exchange.await {
             // The response to a ping is empty.
-Ok(response) if response.is_empty() => return Ok(()),
-Ok(response) => response,
+            Ok(response) if response.is_empty() => return Ok(()),
+            Ok(response) => response,
             // This message gets no response, so the end of the stream does not show whether it was accepted. However,
             // the server closes the connection if it rejects the message. Find out by sending another request on the
             // same connection.

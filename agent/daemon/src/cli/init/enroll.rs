@@ -9,7 +9,9 @@ use agent_cluster::ca::joining::{Enrollee, OnCertificateNotYetValid, redeem_invi
 use agent_cluster::ca::site_client::{self, JoinError, JoinRequest, SiteJoinOutcome};
 use agent_cluster::gossip::save_keyring;
 use agent_cluster::wan::ServerIdentity;
+use agent_cluster::wan::first_contact::{FederationError, redeem_wan_invitation};
 use agent_cluster::wan::fleet::first_contact::{FirstContactError, NewSite, SiteAdmission, redeem_site_invitation};
+use agent_core::acl::secondary_tokens::SecondaryTokens;
 use agent_core::ca::invitation::Invitation;
 use agent_runtime::env::Env;
 
@@ -22,6 +24,8 @@ use crate::config::Config;
 /// The result of enrollment.
 pub(super) struct Enrollment {
     pub datacenter: String,
+    /// The tokens that the primary has created for a new secondary.
+    pub tokens: Option<SecondaryTokens>,
     /// The fingerprint of this device, if an operator must approve it at the hub.
     pub awaited_fingerprint: Option<String>,
 }
@@ -34,12 +38,18 @@ pub(super) fn enroll(
 ) -> Result<Enrollment, InitError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| FirstContactError::Local(error.to_string()))?;
-    let enrollment = |awaited_fingerprint| Enrollment { datacenter: plan.datacenter.clone(), awaited_fingerprint };
+    let enrollment =
+        |awaited_fingerprint| Enrollment { datacenter: plan.datacenter.clone(), tokens: None, awaited_fingerprint };
     let result = runtime.block_on(async {
         match &plan.kind {
             EnrollmentKind::FirstServer => create_ca(env, plan).map(|_| enrollment(None)),
             EnrollmentKind::Member(invitation, _) => {
                 join_cluster(env, plan, config, invitation).await.map(|()| enrollment(None))
+            }
+            EnrollmentKind::Secondary(invitation) => {
+                let (ca, bind) = (create_ca(env, plan)?.ca, config.wan.bind.unwrap_or(config.network.bind));
+                let tokens = redeem_wan_invitation(env, &server_identity(plan, config), &ca, bind, invitation).await?;
+                Ok(Enrollment { tokens: Some(tokens), ..enrollment(None) })
             }
             EnrollmentKind::Site(invitation) => match join_hub(env, plan, config, invitation).await? {
                 SiteAdmission::Accepted => Ok(enrollment(None)),
@@ -48,7 +58,12 @@ pub(super) fn enroll(
             EnrollmentKind::SiteClient(invitation) => join_site(env, plan, config, invitation).await,
         }
     });
-    if let Err(InitError::Hub(FirstContactError::Undecided(_)) | InitError::Site(JoinError::Unconfirmed(_))) = &result {
+    if let Err(
+        InitError::Hub(FirstContactError::Undecided(_))
+        | InitError::Federation(FederationError::NotAdmitted(_))
+        | InitError::Site(JoinError::Unconfirmed(_)),
+    ) = &result
+    {
         transaction.keep_credentials_on_failure();
     }
     result
@@ -73,19 +88,23 @@ async fn join_cluster(env: &Env, plan: &Plan, config: &Config, invitation: &Invi
     stored.map_err(InitError::failed_to_write(&plan.data_dir))
 }
 
+fn server_identity(plan: &Plan, config: &Config) -> ServerIdentity {
+    ServerIdentity {
+        node: plan.node.clone(),
+        datacenter: plan.datacenter.clone(),
+        domain: config.dns.domain.clone(),
+        id: String::new(),
+        tags: BTreeMap::new(),
+    }
+}
+
 async fn join_hub(
     env: &Env,
     plan: &Plan,
     config: &Config,
     invitation: &Invitation,
 ) -> Result<SiteAdmission, InitError> {
-    let identity = ServerIdentity {
-        node: plan.node.clone(),
-        datacenter: plan.datacenter.clone(),
-        domain: config.dns.domain.clone(),
-        id: String::new(),
-        tags: BTreeMap::new(),
-    };
+    let identity = server_identity(plan, config);
     let (ca, settings) = (create_ca(env, plan)?.ca, config.wan.fleet.clone().with_proxy_from_env());
     let bind = config.wan.bind.unwrap_or(config.network.bind);
     let site = NewSite { identity: &identity, ca: &ca, bind, settings: &settings };
@@ -98,5 +117,5 @@ async fn join_site(env: &Env, plan: &Plan, config: &Config, invitation: &Invitat
     let request =
         JoinRequest { node: &plan.node, domain: &config.dns.domain, invitation, site, data_dir: &plan.data_dir };
     let SiteJoinOutcome { site, is_pending, fingerprint } = site_client::join(env, request, &servers).await?;
-    Ok(Enrollment { datacenter: site, awaited_fingerprint: is_pending.then_some(fingerprint) })
+    Ok(Enrollment { datacenter: site, tokens: None, awaited_fingerprint: is_pending.then_some(fingerprint) })
 }

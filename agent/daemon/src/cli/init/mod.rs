@@ -33,12 +33,14 @@ pub const COMMANDS: &[Command] = &[Command {
     synopsis: "Set up this host as a secure server, client agent or site",
     about: "Writes a configuration with default-deny ACLs, mutual TLS and gossip encryption. Without an\n\
         invitation, the host becomes the first server of a new cluster, which can also be a hub.\n\
-        With an invitation from `lictor invite`, it becomes a server, a client agent or a site.\n\n\
+        With an invitation from `lictor invite`, it becomes a server, a client agent, a site, or the\n\
+        first server of a secondary datacenter.\n\n\
         Other files in the configuration directory stay in effect. Running the command again is\n\
         safe: it never replaces a cluster or its configuration.",
     examples: &[
         "init -start -datacenter=hub -address=hub.example.com",
         "init -start -join=INVITATION",
+        "init -start -join=WAN_INVITATION -datacenter=dc2",
         "init -start -join=SITE_INVITATION -datacenter=shop-17",
     ],
     http: RequestScope::NoRequests,
@@ -50,7 +52,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::value(
             "datacenter",
             "name",
-            "Name of the new cluster (by default dc1), or of the site (by default the node name).",
+            "Name of the new cluster (by default dc1), secondary datacenter, or site (by default the node name).",
         ),
         FlagSpec::value("node", "name", "Name of this node. The default is the host name."),
         FlagSpec::value(
@@ -125,6 +127,7 @@ fn initialize(options: &Options) -> Result<Enrollment, InitError> {
     secrets.adopt_gossip_key(&config);
     let mut transaction = InitTransaction::begin(&plan, &render::files(&plan, &secrets))?;
     let enrollment = enroll::enroll(&env, &plan, &config, &mut transaction)?;
+    secrets.issued.clone_from(&enrollment.tokens);
     plan.datacenter.clone_from(&enrollment.datacenter);
     transaction.commit(&plan, &render::files(&plan, &secrets))?;
     Ok(enrollment)

@@ -17,7 +17,8 @@ pub(super) fn summary(host: &InitializedHost, is_new: bool) -> String {
     let role = if host.config.server.enabled { "a server" } else { "a client agent" };
     let place = match hub_name(host) {
         Some(hub) => format!("site {datacenter}, whose hub is {hub}"),
-        None => format!("datacenter {datacenter}"),
+        None if host.config.access.primary.is_empty() => format!("datacenter {datacenter}"),
+        None => format!("datacenter {datacenter}, whose primary is {}", host.config.access.primary),
     };
     let directory = host.config_dir.display();
     match is_new {

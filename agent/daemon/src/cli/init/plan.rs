@@ -100,6 +100,8 @@ pub(super) enum EnrollmentKind {
     FirstServer,
     /// A server or client agent that a member of the cluster has invited.
     Member(Invitation, InviteeSettings),
+    /// The first server of a secondary datacenter.
+    Secondary(Invitation),
     /// The first server of a site.
     Site(Invitation),
     /// A client agent of a site, which joins with the hub's invitation.
@@ -125,8 +127,13 @@ impl EnrollmentKind {
         }
         let membership = invitation.membership.clone().ok_or(InitError::UnsecuredCluster)?;
         match (membership.invitee, options.is_server) {
-            (Invitee::Datacenter, _) => Err(InitError::FederationInvitation),
-            _ if !membership.is_secured => Err(InitError::UnsecuredCluster),
+            (Invitee::Datacenter, Some(false)) => Err(InitError::OtherRole("the first server of a datacenter")),
+            (Invitee::Datacenter, _) if membership.primary.is_empty() => Err(InitError::NoReplication),
+            (Invitee::Datacenter, _) if membership.primary == invitation.datacenter => {
+                Ok(EnrollmentKind::Secondary(invitation))
+            }
+            (Invitee::Datacenter, _) => Err(InitError::NotFromPrimary(membership.primary)),
+            _ if !membership.is_secured && membership.primary.is_empty() => Err(InitError::UnsecuredCluster),
             (Invitee::Server, Some(false)) => Err(InitError::OtherRole("a server")),
             (Invitee::Client, Some(true)) => Err(InitError::OtherRole("a client agent")),
             _ => Ok(EnrollmentKind::Member(invitation, membership)),
@@ -137,6 +144,7 @@ impl EnrollmentKind {
         match self {
             EnrollmentKind::FirstServer => None,
             EnrollmentKind::Member(invitation, _)
+            | EnrollmentKind::Secondary(invitation)
             | EnrollmentKind::Site(invitation)
             | EnrollmentKind::SiteClient(invitation) => Some(invitation),
         }
@@ -144,7 +152,7 @@ impl EnrollmentKind {
 
     pub(super) fn is_server(&self) -> bool {
         match self {
-            EnrollmentKind::FirstServer | EnrollmentKind::Site(_) => true,
+            EnrollmentKind::FirstServer | EnrollmentKind::Secondary(_) | EnrollmentKind::Site(_) => true,
             EnrollmentKind::Member(_, membership) => membership.invitee == Invitee::Server,
             EnrollmentKind::SiteClient(_) => false,
         }
@@ -152,12 +160,21 @@ impl EnrollmentKind {
 
     /// Whether this host forms a new cluster.
     pub(super) fn is_first_server(&self) -> bool {
-        matches!(self, EnrollmentKind::FirstServer | EnrollmentKind::Site(_))
+        matches!(self, EnrollmentKind::FirstServer | EnrollmentKind::Secondary(_) | EnrollmentKind::Site(_))
+    }
+
+    /// The primary datacenter, if this host is in a secondary.
+    pub(super) fn primary(&self) -> Option<&str> {
+        match self {
+            EnrollmentKind::Secondary(invitation) => Some(&invitation.datacenter),
+            EnrollmentKind::Member(_, membership) => Some(&*membership.primary).filter(|name| !name.is_empty()),
+            EnrollmentKind::FirstServer | EnrollmentKind::Site(_) | EnrollmentKind::SiteClient(_) => None,
+        }
     }
 
     pub(super) fn is_site_node(&self) -> bool {
         match self {
-            EnrollmentKind::FirstServer => false,
+            EnrollmentKind::FirstServer | EnrollmentKind::Secondary(_) => false,
             EnrollmentKind::Member(_, membership) => membership.is_at_site,
             EnrollmentKind::Site(_) | EnrollmentKind::SiteClient(_) => true,
         }
@@ -169,6 +186,9 @@ impl EnrollmentKind {
                 Err(InitError::OtherDatacenter { invited: datacenter.clone(), wanted })
             }
             (EnrollmentKind::Member(invitation, _), _) => Ok(invitation.datacenter.clone()),
+            (EnrollmentKind::Secondary(_), wanted) => {
+                wanted.ok_or(InitError::Flags("the invitation is for a new datacenter: name it with -datacenter"))
+            }
             (EnrollmentKind::Site(invitation), wanted) => {
                 let site = wanted.unwrap_or_else(|| node.split('.').next().unwrap_or(node).to_ascii_lowercase());
                 check_site_eligibility(&invitation.datacenter, &site, "")?;
@@ -279,7 +299,8 @@ fn first_overridden_setting(kind: &EnrollmentKind, own: &Config, merged: &Config
         ("bootstrap or bootstrap_expect", merged.server.bootstrap || merged.server.bootstrap_expect != 0),
         ("acl.enabled or acl.default_policy", (acl.enabled, acl.default) != (own.access.enabled, own.access.default)),
         ("acl.tokens.initial_management", acl.first_secret != own.access.first_secret),
-        ("primary_datacenter", !acl.primary.is_empty()),
+        ("primary_datacenter", acl.primary != own.access.primary),
+        ("acl.enable_token_replication", own.access.copies && !acl.copies),
         // The operator's files must not set their own gossip key. The exception is `EnrollmentKind::FirstServer`, which
         // may be replacing a lost cluster and then needs the old key. A site gets no such exception, because all sites
         // built from one disk image would then share a key.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use agent_cluster::gossip::encode_key;
 use agent_compat::hcl::quote;
+use agent_core::acl::secondary_tokens::SecondaryTokens;
 use agent_runtime::env::Env;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -44,6 +45,8 @@ pub(super) struct Secrets {
     agent_token: String,
     /// The management token and the gossip key, if this host forms a new cluster.
     cluster: Option<(String, String)>,
+    /// The tokens from the primary datacenter. They take the place of the generated management token.
+    pub issued: Option<SecondaryTokens>,
 }
 
 impl Secrets {
@@ -51,7 +54,7 @@ impl Secrets {
         let mut key = [0; 32];
         rand::rng().fill_bytes(&mut key);
         let cluster = plan.kind.is_first_server().then(|| (env.uuid(), STANDARD.encode(key)));
-        Secrets { agent_token: env.uuid(), cluster }
+        Secrets { agent_token: env.uuid(), cluster, issued: None }
     }
 
     /// Replaces the generated gossip key with the key in `config`, the merged configuration.
@@ -68,11 +71,12 @@ impl Secrets {
 /// Returns the configuration and token files that `init` writes for this host.
 pub(super) fn files(plan: &Plan, secrets: &Secrets) -> Vec<GeneratedFile> {
     let line = |text: &String| format!("{text}\n");
+    let issued = secrets.issued.as_ref().map(|tokens| &tokens.management);
     let texts = [
         (MAIN_FILE, Some(main_file_text(plan))),
         (SECRETS_FILE, Some(secrets_file(secrets))),
         (EXTRA_HCL_FILE, plan.hcl.as_ref().map(line)),
-        (MANAGEMENT_TOKEN_FILE, secrets.cluster.as_ref().map(|(token, _)| line(token))),
+        (MANAGEMENT_TOKEN_FILE, secrets.cluster.as_ref().map(|(token, _)| line(issued.unwrap_or(token)))),
         (AGENT_TOKEN_FILE, Some(line(&secrets.agent_token))),
     ];
     texts.into_iter().filter_map(|(name, text)| Some(GeneratedFile { name, text: text? })).collect()
@@ -90,7 +94,9 @@ fn main_file_text(plan: &Plan) -> String {
         plan.bind.as_deref().map(|address| format!("bind_addr = {}\n", quote(address))),
         plan.uses_edge_profile
             .then(|| "# Smaller caches and fewer threads, for this small host.\nprofile = \"edge\"\n".into()),
-        Some(SECURITY_SECTION.to_owned()),
+        plan.kind.primary().map(secondary_section),
+        Some(acl_section(plan)),
+        Some(TLS_SECTION.to_owned()),
         retry_join_section(plan),
         (!plan.wan_addresses.is_empty()).then(|| {
             format!(
@@ -123,12 +129,15 @@ fn identity_section(plan: &Plan) -> String {
     )
 }
 
-const SECURITY_SECTION: &str = r#"# A request without a token is denied. The agent obtains the tokens for its own work with its certificate.
-acl {
-  enabled        = true
-  default_policy = "deny"
+fn acl_section(plan: &Plan) -> String {
+    format!(
+        "# A request without a token is denied. The agent obtains the tokens for its own work with its certificate.\n\
+         acl {{\n  enabled        = true\n  default_policy = \"deny\"\n{}}}\n",
+        if plan.kind.primary().is_some() { "\n  enable_token_replication = true\n" } else { "" }
+    )
 }
 
+const TLS_SECTION: &str = "\
 # Agents authenticate each other with certificates from the built-in CA, which they renew by themselves.
 tls {
   internal_rpc {
@@ -137,16 +146,31 @@ tls {
     verify_server_hostname = true
   }
 }
-"#;
+";
 
 const UI_SECTION: &str = "# The web UI, at http://localhost:8500/ui/.\nui_config {\n  enabled = true\n}\n";
 
 const MDNS_ANNOUNCE_SECTION: &str =
     "# Lets the site's client agents find this server with multicast DNS.\nannounce = true\n";
 
+fn secondary_section(primary: &str) -> String {
+    format!(
+        "# ACLs and config entries are replicated from this datacenter.\n\
+         primary_datacenter = {}\n",
+        quote(primary)
+    )
+}
+
 fn retry_join_section(plan: &Plan) -> Option<String> {
     let mut entries = match &plan.kind {
         EnrollmentKind::FirstServer => return None,
+        EnrollmentKind::Secondary(invitation) => {
+            return Some(format!(
+                "# The primary's addresses and CA, for the first connection. The invitation's secret is removed.\n\
+                 retry_join_wan = {}\n",
+                format_hcl_list([invitation.without_secret().to_string()])
+            ));
+        }
         EnrollmentKind::Site(invitation) => {
             return Some(format!(
                 "# The hub's name, addresses and CA. The invitation's secret is removed: the hub knows this site by its key.\n\
@@ -212,6 +236,12 @@ fn secrets_file(secrets: &Secrets) -> String {
             "    # The token in {MANAGEMENT_TOKEN_FILE}. It is installed at the first start, which disables `acl bootstrap`.\n    \
              initial_management = {}\n\n",
             quote(management)
+        );
+    }
+    if let Some(issued) = &secrets.issued {
+        tokens = format!(
+            "    # Created by the primary datacenter. Further servers find it by themselves.\n    replication = {}\n\n",
+            quote(&issued.replication)
         );
     }
     format!(

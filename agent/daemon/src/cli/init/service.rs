@@ -163,7 +163,11 @@ pub(super) fn wait_until_ready(host: &InitializedHost, reachability: &AgentReach
     let has_exited = || manager == ServiceManagerKind::None && !recorded_pid(host).is_some_and(is_alive);
     let is_ready = poll_until(AGENT_READY_TIMEOUT, || has_exited() || api.is_ready());
     if !is_ready || has_exited() {
-        let state = if is_ready { "has exited" } else { "has not reached a leader yet" };
+        let state = match () {
+            () if is_ready => "has exited",
+            () if host.config.access.primary.is_empty() => "has not reached a leader yet",
+            () => "has not reached a leader or replicated the primary's tokens yet",
+        };
         return Err(InitError::Start(format!(
             "the agent {state}. For its log, run: {}",
             manager.log_viewer_command(host)

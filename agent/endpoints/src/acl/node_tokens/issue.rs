@@ -70,7 +70,8 @@ pub(super) async fn wait_for_changed_tokens(
     has_mutual_tls: bool,
 ) -> Result<NodeTokens, ServerError> {
     let settings = &api.access.settings;
-    if !settings.enabled || !settings.primary.is_empty() {
+    // Node tokens are local tokens, which a secondary datacenter has only with token replication.
+    if !settings.enabled || settings.token_lookup_datacenter().is_some() {
         return Ok(respond_without_tokens(&query).await);
     }
     loop {
