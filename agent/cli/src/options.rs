@@ -91,6 +91,9 @@ pub(crate) fn client_config_from_flags(
     flags: &ParsedFlags,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Config, String> {
+    // A token file takes precedence over a token, but not an inherited file over an explicit `-token`.
+    let has_token = flags.last("token").is_some_and(|token| !token.is_empty());
+    let variable = |name: &str| variable(name).filter(|_| !(has_token && name == "CONSUL_HTTP_TOKEN_FILE"));
     let config = Config::from_variables(&|name| {
         let flag = ENV_VARIABLES_BY_FLAG
             .iter()
@@ -105,6 +108,13 @@ pub(crate) fn client_config_from_flags(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_token_flag_overrides_the_token_file_of_the_environment() {
+        let flags = agent_compat::goflag::parse(&RequestScope::Agent.flags(), &["-token=own".to_owned()]).unwrap();
+        let variable = |name: &str| (name == "CONSUL_HTTP_TOKEN_FILE").then(|| "management.token".to_owned());
+        assert_eq!(client_config_from_flags(&flags, &variable).map(|found| found.token), Ok("own".to_owned()));
+    }
 
     #[test]
     fn a_token_file_may_be_utf8_or_utf16_with_a_bom() {
