@@ -1,11 +1,12 @@
 //! Tries the servers of a datacenter or a peer in turn, and remembers which ones have failed.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::time::Duration;
 
 use agent_core::wan::target::{NoRouteError, RemoteTarget};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::links::{Links, ServerName, ServerPath};
 use crate::client::ForwardError;
@@ -13,6 +14,9 @@ use crate::rpc::CallError;
 
 const ATTEMPTS_MAX: usize = 5;
 const REMEMBERED_SERVERS_MAX: usize = 1_024;
+
+/// The round trips that a server gets beyond its time limit. On a saturated link, each takes seconds.
+const EXTRA_ROUND_TRIPS: u64 = 3;
 
 /// How long a failover query tries a datacenter last after all its servers have failed.
 const RECENT_FAILURE_PERIOD: Duration = Duration::from_secs(15);
@@ -98,33 +102,56 @@ pub(super) struct Attempts<'a> {
     pub to: RemoteTarget<'a>,
     /// Whether the request may be sent again after it may have been applied.
     pub reads: bool,
-    /// The total timeout. Each attempt gets half of the remaining time.
+    /// The total wait for the start of a response. Each server but the last gets half of the remaining time.
     pub limit: Option<Duration>,
     pub route_wait: RouteWait,
 }
 
 impl Attempts<'_> {
-    /// Tries the servers until one responds. `lacks_leader` recognizes a response that another server may improve on.
-    pub async fn run<T, F>(self, ask: impl Fn(ServerPath) -> F, lacks_leader: fn(&T) -> bool) -> Result<T, ForwardError>
+    /// Tries the servers until one responds.
+    pub async fn run<T, F>(self, ask: impl Fn(ServerPath) -> F) -> Result<T, ForwardError>
     where
         F: Future<Output = Result<T, CallError>>,
+    {
+        self.run_with_body(ask, |response| ready(Ok(response)), |_| false).await
+    }
+
+    /// Tries the servers until one responds. `ask` reads the head of a response, and `read_body` the rest, for as long
+    /// as the path works. `lacks_leader` recognizes a response that another server may improve on.
+    pub async fn run_with_body<H, T, F, B>(
+        self,
+        ask: impl Fn(ServerPath) -> F,
+        read_body: impl Fn(H) -> B,
+        lacks_leader: fn(&T) -> bool,
+    ) -> Result<T, ForwardError>
+    where
+        F: Future<Output = Result<H, CallError>>,
+        B: Future<Output = Result<T, CallError>>,
     {
         let (started, failures) = (Instant::now(), &self.links.request_failures);
         let share = || self.limit.map_or(Duration::MAX, |limit| limit.saturating_sub(started.elapsed()) / 2);
         let (mut result, mut tried) = (Err(no_route_error(self.to)), Vec::new());
         for _ in 0..ATTEMPTS_MAX {
             let paths = timeout(share(), self.wait_for_paths(started)).await.unwrap_or_default();
-            let Some((server, path)) = paths.into_iter().find(|(server, _)| !tried.contains(server)) else { break };
+            let mut untried = paths.into_iter().filter(|(server, _)| !tried.contains(server));
+            let (Some((server, path)), is_last) = (untried.next(), untried.next().is_none()) else { break };
             tracing::debug!(%server, "forwarding to {}", self.to);
+            let exchange = async {
+                let head = tokio::select! {
+                    biased;
+                    head = ask(path.clone()) => head,
+                    () = self.wait_until_overdue(&path, share(), is_last) => return None,
+                };
+                Some(async { read_body(head?).await }.await)
+            };
             let answered = tokio::select! {
                 biased;
-                answered = timeout(share(), ask(path.clone())) => answered,
-                () = self.wait_until_abandoned(&path) => Ok(Err(CallError::Lost(NoRouteError(self.to).to_string()))),
+                answered = exchange => answered,
+                () = self.wait_until_abandoned(&path) => Some(Err(CallError::Lost(NoRouteError(self.to).to_string()))),
             };
-            let has_server_failed = answered.as_ref().map_or(true, |answer| answer.as_ref().is_ok_and(lacks_leader));
-            let is_reset = matches!(answered, Ok(Err(CallError::Lost(_))));
-            let answered =
-                answered.unwrap_or_else(|_| Err(CallError::Lost("the server did not answer in time".into())));
+            let has_server_failed = answered.as_ref().is_none_or(|answer| answer.as_ref().is_ok_and(lacks_leader));
+            let is_reset = matches!(answered, Some(Err(CallError::Lost(_))));
+            let answered = answered.unwrap_or_else(|| Err(CallError::Lost("the server did not answer in time".into())));
             result = answered.map_err(|error| ForwardError::from_call_error(error, self.reads));
             if has_server_failed && self.links.is_intact(&path) {
                 failures.record(&server);
@@ -145,6 +172,17 @@ impl Attempts<'_> {
             }
         }
         result
+    }
+
+    /// Waits until a server has had enough time to start its response.
+    async fn wait_until_overdue(&self, path: &ServerPath, share: Duration, is_last: bool) {
+        sleep(share).await;
+        if is_last && self.links.is_intact(path) {
+            sleep(share).await;
+        }
+        if self.links.is_intact(path) {
+            sleep(Duration::from_micros(path.rtt_us.max(path.uplink.rtt_us().into()) * EXTRA_ROUND_TRIPS)).await;
+        }
     }
 
     /// Checks `condition` after each change of the connections. Returns false if the deadline passes first.

@@ -1,6 +1,7 @@
 //! HTTP response bodies on WAN streams. A body ends with its stream, and an incomplete body resets the stream.
 
 use std::io;
+use std::time::Duration;
 
 use agent_http::message::Response;
 use agent_http::{ChunkSender, Chunks, Content};
@@ -8,12 +9,16 @@ use agent_runtime::env::Stream;
 use agent_runtime::task::spawn;
 use hyper::HeaderMap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::timeout;
 
 use super::exchange::{write_message, write_stream_head};
 use crate::rpc::frame::ReplyHead;
 
 /// The size threshold for streaming a response body, in bytes. Smaller bodies are read whole.
 const UNSTREAMED_BODY_BYTES_MAX: usize = 256 << 10;
+
+/// The longest pause in a body that is read whole. The total time has no limit, because it depends on the link.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CHUNK_BYTES: usize = 16 << 10;
 const BUFFERED_CHUNKS_MAX: usize = 8;
@@ -53,8 +58,8 @@ pub(super) async fn read_body(mut stream: Box<dyn Stream>, length: Option<usize>
         Some(length) if length != read => Err(io::Error::other(format!("received {read} of {length} bytes"))),
         _ => Ok(()),
     };
-    let mut start = Vec::new();
-    (&mut stream).take(UNSTREAMED_BODY_BYTES_MAX as u64).read_to_end(&mut start).await?;
+    let (mut start, mut limited) = (Vec::new(), (&mut stream).take(UNSTREAMED_BODY_BYTES_MAX as u64));
+    while timeout(STALL_TIMEOUT, limited.read_buf(&mut start)).await?? > 0 {}
     if start.len() < UNSTREAMED_BODY_BYTES_MAX {
         return check_length(start.len()).map(|()| Content::Whole(start.into()));
     }

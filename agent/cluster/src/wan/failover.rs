@@ -28,6 +28,9 @@ use crate::acl::is_delegated_token;
 /// How long to wait for a response from one server before trying the next server or datacenter.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a federated datacenter may take for a whole response.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The maximum number of instances used from one remote response.
 const INSTANCES_MAX: usize = 4_096;
 
@@ -130,7 +133,7 @@ impl Wan {
                 Err(error) => Err(ApiError::internal(error)),
             }
         };
-        timeout(limit, executing)
+        timeout(if is_site_route { limit } else { TRANSFER_TIMEOUT }, executing)
             .await
             .map_err(|_| ApiError::internal("the remote datacenter did not respond in time"))?
     }

@@ -32,7 +32,7 @@ use crate::rpc::forward::header_map;
 use crate::rpc::frame::{DnsAnswer, DnsQuestion, DnsReply, ProxyAddress, ReplyHead};
 use crate::rpc::{CallError, HttpHead};
 
-/// The time limit for a read that does not block.
+/// How long a read that does not block waits for the start of its response.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time limit for a non-blocking read when a cached response is available.
@@ -150,7 +150,7 @@ impl Wan {
         }
         let ask = |path: ServerPath| send_http_via_path(path, &head, &request.body, limit.is_some());
         Attempts { links: &links, to, reads, limit, route_wait }
-            .run(ask, lacks_leader)
+            .run_with_body(ask, read_http_response, lacks_leader)
             .await
             .map_err(RemoteError::NoResponse)
     }
@@ -183,7 +183,7 @@ impl Wan {
         let ask = |path: ServerPath| self.query_dns_via_path(path, question, token);
         let attempts =
             Attempts { links: &links, to, reads: true, limit: Some(DNS_TIMEOUT), route_wait: RouteWait::SHORT };
-        attempts.run(ask, |_| false).await.map_err(RemoteError::NoResponse)
+        attempts.run(ask).await.map_err(RemoteError::NoResponse)
     }
 
     /// Opens a tunnel to a remote mesh proxy.
@@ -220,7 +220,7 @@ impl Wan {
             limit: Some(READ_TIMEOUT),
             route_wait: RouteWait::SHORT,
         };
-        attempts.run(ask, |_| false).await.map_err(RemoteError::NoResponse)
+        attempts.run(ask).await.map_err(RemoteError::NoResponse)
     }
 
     /// Sends a DNS query together with an ACL token. To carry the token, the query is wrapped in an HTTP request.
@@ -234,7 +234,8 @@ impl Wan {
         token: &str,
     ) -> Result<Option<DnsAnswer>, CallError> {
         let request = self.dns_request(question, token)?;
-        let response = send_http_via_path(path, &HttpHead::of(&request, ""), &request.body, true).await?;
+        let head = send_http_via_path(path, &HttpHead::of(&request, ""), &request.body, true).await?;
+        let response = read_http_response(head).await?;
         (response.status != StatusCode::NOT_FOUND).then(|| decode_dns_answer(&response)).transpose()
     }
 
@@ -371,12 +372,12 @@ async fn send_http_via_path(
     head: &HttpHead<'_>,
     body: &Bytes,
     is_answered_soon: bool,
-) -> Result<Response, CallError> {
+) -> Result<(Bytes, Box<dyn Stream>), CallError> {
     let ask = || send_and_read_head(&path, WanRequest::Http(head.clone()), body);
-    let (answer, stream) = match is_answered_soon {
-        true => send_hedged_read(&path, ask).await?,
-        false => ask().await?,
-    };
+    if is_answered_soon { send_hedged_read(&path, ask).await } else { ask().await }
+}
+
+async fn read_http_response((answer, stream): (Bytes, Box<dyn Stream>)) -> Result<Response, CallError> {
     match split_message::<ReplyHead<'_>>(&answer).map_err(connection_lost_error)?.0 {
         ReplyHead::Http { status, headers } => {
             let status = StatusCode::from_u16(status).map_err(connection_lost_error)?;

@@ -34,8 +34,11 @@ const PEER_STREAMS_MAX: u32 = 1_024;
 const TUNNELS_PER_SERVER_MAX: u32 = 12_288;
 const PEER_TUNNELS_MAX: u32 = 2_048;
 
-/// The timeout for receiving a request.
+/// The timeout for receiving a request from a peer.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The timeout for receiving a request that may have a body. It allows for 512 KiB at 16 kbit/s.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The size of the relay buffer in each direction, in bytes. It is allocated when data first arrives.
 const BUFFER_BYTES: usize = 16 << 10;
@@ -186,8 +189,12 @@ async fn read_and_dispatch_request(
     (mut stream, class): (Box<dyn Stream>, TrafficClass),
 ) -> Result<DispatchOutcome, String> {
     // A peered cluster sends only reads, which have no payload.
-    let bytes_max = if peer.is_some() { HEAD_BYTES_MAX } else { HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX };
-    let reading = timeout(READ_TIMEOUT, read_message_up_to(&mut stream, bytes_max));
+    let (bytes_max, limit) = if peer.is_some() {
+        (HEAD_BYTES_MAX, READ_TIMEOUT)
+    } else {
+        (HEAD_BYTES_MAX + PAYLOAD_BYTES_MAX, UPLOAD_TIMEOUT)
+    };
+    let reading = timeout(limit, read_message_up_to(&mut stream, bytes_max));
     let message = reading.await.map_err(|error| error.to_string())?.map_err(io_error_text)?;
     let (RequestEnvelope { through, asks }, payload) = split_message(&message).map_err(|error| error.to_string())?;
     if asks.is_on_behalf_of_client() {
