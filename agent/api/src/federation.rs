@@ -11,7 +11,7 @@ pub struct DatacenterView {
     pub name: String,
     /// `direct`, `relayed`, `unreachable` or `removed`.
     pub status: String,
-    /// The datacenter that has introduced this member; empty if the member shares the local CA.
+    /// The datacenter that has introduced this member; empty if the member has invited this one, or shares its CA.
     pub introduced_by: String,
     /// The stored addresses of its servers.
     pub addresses: Vec<String>,

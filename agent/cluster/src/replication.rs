@@ -11,7 +11,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent_api::Call;
+use agent_api::{Call, Rejection};
 use agent_compat::go::escape_path;
 use agent_core::acl::secondary_tokens::replication_secret;
 use agent_core::backoff::Backoff;
@@ -297,13 +297,16 @@ impl ReplicationTask {
         let mut backoff = BACKOFF;
         loop {
             match self.replicate_next_change(deps, leader).await {
-                Ok(()) => backoff.reset(),
+                Ok(()) => {
+                    backoff.reset();
+                    self.record_outage(deps, leader).await;
+                }
                 Err(error) => {
                     self.record_failure(error, deps.env.clock.wall_ms());
+                    self.record_outage(deps, leader).await;
                     tokio::time::sleep(backoff.next_delay()).await;
                 }
             }
-            self.record_outage(deps, leader).await;
         }
     }
 
@@ -313,10 +316,12 @@ impl ReplicationTask {
             ReplicationProgress { failures: 1..FAILURES_BEFORE_WARNING, .. } => return,
             ReplicationProgress { behind_since, succeeded_ms, .. } => behind_since.and(succeeded_ms),
         };
-        if let Some(op) = deps.store.read(|state| outage::update_op(state, &self.what.name(), since_ms))
-            && let Err(error) = leader.write_documents(vec![op]).await
-        {
-            tracing::debug!(%error, "could not store the replication status");
+        let task = self.what.name();
+        let Some(op) = deps.store.read(|state| outage::update_op(state, &task, since_ms)) else { return };
+        match leader.write_documents(vec![op]).await {
+            Ok(_) if since_ms.is_some() => tracing::info!(task, "stored the start of a replication outage"),
+            Ok(_) => {}
+            Err(error) => tracing::debug!(%error, "could not store the replication status"),
         }
     }
 
@@ -344,6 +349,11 @@ impl ReplicationTask {
             biased;
             fetched = self.fetch_changes(deps, from, blocks) => fetched?,
             () = self.wait_until_a_conflict_ends(deps), if conflict.is_some() => self.fetch_changes(deps, from, false).await?,
+            // A new server can answer before the WAN pool lists it.
+            () = deps.wan.wait_for_new_server(self.what.source_datacenter(), &known), if from > 0 => {
+                self.progress().index = 0;
+                return Ok(());
+            }
         };
         let servers = deps.wan.server_ids(self.what.source_datacenter());
         if from > 0 && !servers.is_subset(&known) {
@@ -438,25 +448,43 @@ impl ReplicationTask {
         match (status, index) {
             (StatusCode::OK, Some(index)) => Ok((index, body, is_partial)),
             (StatusCode::OK, None) => Err("the source datacenter's response has no X-Consul-Index header".to_owned()),
+            (status, _) if is_unknown_token(status, &body) && matches!(self.what, ReplicatedData::Acl(_)) => {
+                Err(format!(
+                    "{status}: ACL not found: replace acl.tokens.replication. If `lictor init` has set up this \
+                 datacenter, run `lictor join -wan` with a new invitation from the primary"
+                ))
+            }
             (status, _) => Err(format!("{status}: {}", String::from_utf8_lossy(&body).trim_end())),
         }
     }
 }
 
-/// The configured replication token, or else the one that the primary created when this datacenter joined.
-fn replication_token(deps: &Deps) -> String {
+/// Sends a request to the source with the configured replication token. If there is none, or the source does not know
+/// it, uses the token that the primary has created for this datacenter.
+async fn get_from_source(deps: &Deps, datacenter: &str, call: &Call) -> Result<Response, String> {
     let configured = deps.access.token_without_default_fallback(TokenPurpose::Replication);
-    let issued = || deps.store.read(|state| replication_secret(state, &deps.datacenter));
-    configured.or_else(issued).unwrap_or_else(|| deps.access.token(TokenPurpose::Replication))
+    let issued = deps.store.read(|state| replication_secret(state, &deps.datacenter));
+    let first = configured.or_else(|| issued.clone()).unwrap_or_else(|| deps.access.token(TokenPurpose::Replication));
+    let second = issued.filter(|issued| *issued != first);
+    let response = get_with_token(deps, datacenter, call, first).await?;
+    match second {
+        Some(token) if is_unknown_token(response.status, response.body_bytes()) => {
+            get_with_token(deps, datacenter, call, token).await
+        }
+        _ => Ok(response),
+    }
 }
 
-/// Sends a request to the source with the replication token.
-async fn get_from_source(deps: &Deps, datacenter: &str, call: &Call) -> Result<Response, String> {
+fn is_unknown_token(status: StatusCode, body: &[u8]) -> bool {
+    Rejection::classify(status.as_u16(), body) == Rejection::UnknownToken
+}
+
+async fn get_with_token(deps: &Deps, datacenter: &str, call: &Call, token: String) -> Result<Response, String> {
     let path = call.target();
     let uri = path.parse().map_err(|_| format!("invalid replication path {path:?}"))?;
     let request = Request::new(Method::GET, &uri, &HeaderMap::new(), Bytes::new(), None);
     let request = request.map_err(|error| error.to_string())?;
-    let request = Request { authorizer: Authorizer::new(replication_token(deps)), ..request };
+    let request = Request { authorizer: Authorizer::new(token), ..request };
     deps.wan
         .send_remote_http(RemoteTarget::Datacenter(datacenter), &request, false)
         .await

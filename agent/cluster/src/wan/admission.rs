@@ -56,19 +56,23 @@ pub(super) async fn admit(
     Ok(verified)
 }
 
-/// Admits a secondary datacenter before its first server starts, and returns its tokens. A repeated request gets the
-/// same tokens.
+/// Admits a secondary datacenter, and returns its tokens. A member keeps the tokens that it has.
 pub(super) async fn enroll(
     links: &Links,
     uplink: &Uplink,
+    trusted: Result<VerifiedServer, String>,
     invitation: &WanInvitation,
 ) -> Result<SecondaryTokens, String> {
     let name = identify_server_by_ca_digest(&uplink.chain, Digest::of(&invitation.authority), links)?.datacenter;
     if !links.primary.is_empty() {
         return Err(AdmissionError::NoReplication.to_string());
     }
-    let tokens = SecondaryTokens { replication: links.env.uuid(), management: links.env.uuid() };
-    redeem_invitation(links, &name, "", invitation, false, Some(tokens)).await?;
+    let kept =
+        links.deps.store.read(|state| SecondaryTokens::find(state, &name).filter(|_| state.is_federated_with(&name)));
+    let tokens =
+        kept.unwrap_or_else(|| SecondaryTokens { replication: links.env.uuid(), management: links.env.uuid() });
+    let is_trusted = trusted.is_ok_and(|server| server.datacenter == name);
+    redeem_invitation(links, &name, "", invitation, is_trusted, Some(tokens)).await?;
     links.deps.store.read(|state| SecondaryTokens::find(state, &name)).ok_or_else(|| AdmissionError::Used.to_string())
 }
 
@@ -105,11 +109,15 @@ async fn redeem_invitation(
         }
         require_name_unused_by_sites(links, name).await?;
         if server.write_documents(ops).await.map_err(|error| error.to_string())? {
-            tracing::warn!(
-                datacenter = name,
-                "a remote datacenter joined the WAN federation; unless ACLs are enabled, the remote \
-                 datacenter can read and write all local data"
-            );
+            if applicant.tokens.is_some() {
+                tracing::info!(datacenter = name, "admitted a secondary datacenter, and issued its tokens");
+            } else {
+                tracing::warn!(
+                    datacenter = name,
+                    "a remote datacenter joined the WAN federation; unless ACLs are enabled, the remote \
+                     datacenter can read and write all local data"
+                );
+            }
             return Ok(());
         }
     }

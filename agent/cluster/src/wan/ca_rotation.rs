@@ -16,10 +16,16 @@ use super::trust::verify_peer_server;
 
 /// Waits until the remote server's certificate is no longer accepted. `datacenter` is that server's datacenter. Returns
 /// the reason for closing the connection.
-pub(super) async fn wait_until_certificate_rejected(links: &Links, uplink: &Uplink, datacenter: &str) -> String {
+pub(super) async fn wait_until_certificate_rejected(
+    links: &Links,
+    uplink: &Uplink,
+    datacenter: &str,
+    has_shared_ca: bool,
+) -> String {
     let tls = &links.deps.tls;
-    let has_own_ca =
-        stored_ca_for_connection(links, uplink, datacenter).is_some() || tls.check_peer(&uplink.chain).is_err();
+    let has_own_ca = !has_shared_ca
+        || stored_ca_for_connection(links, uplink, datacenter).is_some()
+        || tls.check_peer(&uplink.chain).is_err();
     if datacenter == links.identity.datacenter || !has_own_ca {
         return tls.wait_until_peer_is_rejected(&uplink.chain).await.to_string();
     }
@@ -86,5 +92,7 @@ pub(super) async fn pin_successor_ca_of_peer(links: &Links, uplink: &Uplink, id:
         known.authority = STANDARD.encode(next);
         Some(put_peering_op(&peer.name, &peer.content, peer.modify_index))
     };
-    write_with_retries(links, |state| plan(state).into_iter().collect()).await;
+    if write_with_retries(links, |state| plan(state).into_iter().collect()).await {
+        tracing::info!(peering = id, "stored the new CA of a peer");
+    }
 }

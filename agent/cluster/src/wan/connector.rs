@@ -405,6 +405,8 @@ fn local_servers_to_dial(links: &Links) -> BTreeSet<String> {
 /// The federated datacenters that this server may dial.
 fn remote_datacenters(links: &Links) -> Vec<RemoteDatacenter> {
     let records = links.deps.store.read(State::datacenter_records).into_iter();
-    let members = records.filter(|(_, record)| !record.removed && !record.pruned);
+    // A datacenter without a stored address is still in its first handshake, and does not trust this one yet.
+    let members =
+        records.filter(|(_, record)| !record.removed && !record.pruned && record.all_addresses().next().is_some());
     members.map(|(name, record)| RemoteDatacenter { links: links.datacenter_links(&name), name, record }).collect()
 }

@@ -48,8 +48,14 @@ impl Wan {
     pub(super) fn is_in_pool(&self, datacenter: &str) -> bool {
         let is_known = self.cache.datacenter_link_kind(datacenter) == Some(DatacenterLinkKind::Pool)
             || self.links_if_running().is_some_and(|links| links.has_members_in(datacenter))
-            || self.read_state(|state| state.datacenter_record(datacenter)).is_some();
+            || self
+                .read_state(|state| state.datacenter_record(datacenter))
+                .is_some_and(|record| !self.is_pruned(datacenter, &record));
         is_known && self.pool_exclusion_reason(datacenter).is_none()
+    }
+
+    fn is_pruned(&self, datacenter: &str, record: &DatacenterRecord) -> bool {
+        record.pruned || self.links_if_running().is_some_and(|links| links.is_pruned(datacenter))
     }
 
     pub(super) fn has_fleet_route_to(&self, datacenter: &str) -> bool {
@@ -67,9 +73,8 @@ impl Wan {
     /// The other datacenters of the WAN pool, nearest first, each with its round-trip time if there is a route.
     pub fn datacenters(&self) -> Vec<(String, Option<Duration>)> {
         let mut stored = self.cache.datacenters(DatacenterLinkKind::Pool);
-        let is_pruned = |name: &str| self.links_if_running().is_some_and(|links| links.is_pruned(name));
         for (name, record) in self.read_state(|state| Some(state.datacenter_records())).unwrap_or_default() {
-            if !record.addresses.is_empty() && !record.pruned && !is_pruned(&name) {
+            if !record.addresses.is_empty() && !self.is_pruned(&name, &record) {
                 stored.push(name);
             }
         }
@@ -97,9 +102,11 @@ impl Wan {
                 Some(_) => "relayed",
                 None => "unreachable",
             };
+            let is_inviter = self.read_state(|state| state.datacenter_ca(&name)).is_some_and(|ca| ca.inviter);
             let mut view = DatacenterView::default();
             (view.name, view.status) = (name, status.to_owned());
-            (view.introduced_by, view.addresses) = (record.sponsor.unwrap_or_default(), record.addresses);
+            (view.introduced_by, view.addresses) =
+                (record.sponsor.filter(|_| !is_inviter).unwrap_or_default(), record.addresses);
             view
         };
         records.into_iter().map(describe).collect()

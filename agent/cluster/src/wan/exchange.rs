@@ -67,7 +67,7 @@ pub enum WanRequest<'a> {
     Datacenters,
     /// Asks whether a new datacenter may have this name. A hub refuses if one of its sites has it.
     CheckName(String),
-    /// The only request of `lictor init` for a new secondary datacenter. The response has its tokens.
+    /// The only request of a connection on which a secondary datacenter fetches its tokens.
     Enroll(Box<WanInvitation>),
 }
 

@@ -81,6 +81,17 @@ pub async fn redeem_wan_invitation(
 ) -> Result<SecondaryTokens, FederationError> {
     let (endpoint, tls) =
         open_endpoint(env, identity, ca, bind).map_err(|error| FederationError::Local(error.to_string()))?;
+    request_tokens(env, identity, &endpoint, &tls, invitation).await
+}
+
+/// Exchanges an invitation for the tokens of a secondary. `endpoint` must have no other connections.
+pub(super) async fn request_tokens(
+    env: &Env,
+    identity: &ServerIdentity,
+    endpoint: &QuicEndpoint,
+    tls: &WanTls,
+    invitation: &Invitation,
+) -> Result<SecondaryTokens, FederationError> {
     let request = WanInvitation { id: invitation.id, secret: invitation.secret, authority: tls.authority.to_vec() };
     let (addresses, mut unreachable) = resolve(&*env.network, &invitation.wan_addresses(), PORT).await;
     let mut refusals = Vec::new();
@@ -89,7 +100,7 @@ pub async fn redeem_wan_invitation(
             let connected = connect(&endpoint.dialer(), address, prefer, invitation, identity).await;
             let Ok(uplink) = connected.map_err(|cause| unreachable.push(cause)) else { break };
             let result = uplink.run_with_stall_detection(timeout(RESPONSE_TIMEOUT, enroll(&uplink, &request))).await;
-            uplink.close("the datacenter will connect again when its first server starts");
+            uplink.close("the invitation was presented");
             let is_stalled = result.is_err();
             refusals.push(match result {
                 Ok(Ok(Ok(tokens))) => {

@@ -258,7 +258,7 @@ pub(super) enum InboundPeer {
     Peer(String, PeeringIdentity),
     /// A site, with the future that serves its connection.
     Site(SiteConnectionFuture),
-    /// `lictor init`, which has redeemed its invitation and needs the connection no longer.
+    /// A secondary that has fetched its tokens, and needs the connection no longer.
     Enrolled,
 }
 
@@ -288,7 +288,7 @@ async fn respond(links: &Arc<Links>, uplink: &Uplink, tls: &WanTls) -> Result<In
             return Ok(InboundPeer::Peer(name, peering));
         }
         WanRequest::Enroll(invitation) => {
-            let tokens = enroll(links, uplink, &invitation).await;
+            let tokens = enroll(links, uplink, trusted, &invitation).await;
             send_decision(stream, tokens.as_ref()).await?;
             return Ok(tokens.map(|_| InboundPeer::Enrolled)?);
         }

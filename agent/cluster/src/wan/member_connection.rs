@@ -36,10 +36,11 @@ impl MemberConnection {
         let (since, is_dialed) = (Instant::now(), introduction.dialed.is_some());
         let is_local = *server.datacenter == links.identity.datacenter;
         let report = |responds| self.report_responsiveness(responds);
+        let rejected = wait_until_certificate_rejected(links, uplink, &server.datacenter, introduction.has_shared_ca);
         let cause = tokio::select! {
             biased;
             cause = serve(Arc::clone(links), uplink.clone(), None) => cause,
-            cause = Box::pin(wait_until_certificate_rejected(links, uplink, &server.datacenter)) => cause,
+            cause = Box::pin(rejected) => cause,
             () = self.wait_until_surplus(), if is_dialed && !is_local => SURPLUS_CLOSE_REASON.to_owned(),
             never = uplink.monitor(LOCAL_KEEP_ALIVE, report), if is_local => match never {},
             never = keep_alive::maintain(links, uplink, is_dialed, report), if !is_local => match never {},

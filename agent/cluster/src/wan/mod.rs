@@ -53,6 +53,7 @@ mod links;
 mod member_connection;
 mod names;
 mod peers;
+pub mod primary;
 mod records;
 mod remote;
 mod serving;
@@ -359,7 +360,8 @@ impl Wan {
         match self.links_if_running() {
             Some(links) if records::wait_until_stored(&links, &datacenter).await => Ok(()),
             _ => Err(refused(
-                "connected, but could not store the datacenter for the next start: check that this datacenter has a leader",
+                "connected, but could not store the datacenter for the next start: check that this datacenter has \
+                 a leader",
             )),
         }
     }
@@ -392,6 +394,13 @@ impl Wan {
         let cluster = self.fleet.get().and_then(|fleet| fleet.cluster_id_of(datacenter));
         let servers = self.members().into_iter().map(|(server, _)| server);
         servers.filter(|server| *server.datacenter == *datacenter).map(|server| server.id).chain(cluster).collect()
+    }
+
+    /// Waits until [`Wan::server_ids`] has an ID that is not in `known`.
+    pub(crate) async fn wait_for_new_server(&self, datacenter: &str, known: &BTreeSet<Arc<str>>) {
+        let Some(links) = self.links_if_running() else { return std::future::pending().await };
+        let mut changed = links.changed.subscribe();
+        while self.server_ids(datacenter).is_subset(known) && changed.changed().await.is_ok() {}
     }
 
     /// The reachable servers of other datacenters, each with its round-trip time.

@@ -134,8 +134,8 @@ pub(super) fn check_wan(facts: &Facts, findings: &mut Findings<'_>) {
              is reachable, run `lictor site list` at the hub to see this site's status."
         }
         false => {
-            "Check that the server is running and that its WAN port (8302 by default) is open for UDP. If the \
-             server rejects this datacenter, create a new invitation with `lictor invite -wan`."
+            "Check that the server is running and that its WAN port (8302 by default) is open for UDP or TCP. If \
+             the server rejects this datacenter, create a new invitation with `lictor invite -wan`."
         }
     };
     for ComponentFailure { subject, cause } in &federation.unreachable {

@@ -81,12 +81,15 @@ impl ServerResources {
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let policy = CertificatePolicy::install_on(&identity.tls, Arc::clone(&store), Arc::clone(&env.clock));
         let who = &settings.identity;
+        let mut tags = settings.gossip.identity.tags();
+        let primary = if settings.access.primary.is_empty() { &who.datacenter } else { &settings.access.primary };
+        tags.extend(settings.access.enabled.then(|| (wan::primary::PRIMARY_TAG.to_owned(), primary.clone())));
         let wan_identity = wan::ServerIdentity {
             node: who.node_name.clone(),
             datacenter: who.datacenter.clone(),
             domain: who.domain.clone(),
             id: who.node_id.clone(),
-            tags: settings.gossip.identity.tags(),
+            tags,
         };
         let wan = Wan::new(env.clone(), settings.wan.clone(), wan_identity);
         wan.load_cache().await;

@@ -1,5 +1,6 @@
 //! `/v1/agent/members`, `join` and `force-leave`: this agent's view of the gossip pool.
 
+use agent_core::ca::invitation::{Invitation, looks_like_invitation};
 use agent_core::filter::{JsonRow, RecordKind};
 use agent_core::wan::datacenter_of;
 use agent_http::message::authorize::{Access, Resource};
@@ -41,7 +42,7 @@ async fn members(api: &Api, request: &Request) -> Result<Response, ApiError> {
 }
 
 async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
-    let is_invitation = agent_core::ca::invitation::looks_like_invitation(request.path_after_route());
+    let is_invitation = looks_like_invitation(request.path_after_route());
     if is_wan(request) {
         let Api::Server(server) = api else {
             return Err(ApiError::internal("only servers can join other datacenters: send this request to a server"));
@@ -50,6 +51,11 @@ async fn join(api: &Api, request: &Request) -> Result<Response, ApiError> {
             // Require `acl:write`, as for creating an invitation, because accepting an invitation makes this datacenter
             // trust another datacenter's CA.
             request.require(Access::Write, Resource::Acl)?;
+        }
+        if let Ok(invitation) = Invitation::parse(request.path_after_route())
+            && is_invitation
+        {
+            Box::pin(server.wan.fetch_secondary_tokens(&invitation, &api.access)).await.map_err(ApiError::internal)?;
         }
         server.wan.join(request.path_after_route()).await.map_err(ApiError::internal)?;
         return Ok(Response::empty(StatusCode::OK));

@@ -71,14 +71,21 @@ fn federation_facts(api: &Api) -> FederationFacts {
     let suffix = format!(".{}", server.identity.datacenter);
     let is_revoked =
         |name: &str| name.strip_suffix(&suffix).is_some_and(|node| server.store.read(|state| state.is_expelled(node)));
+    let silent: Vec<_> = server.wan.datacenters().into_iter().filter(|(_, rtt)| rtt.is_none()).collect();
     for (member, status) in server.wan.members() {
         // Use the pool status to decide whether a member has failed. Dial errors are not enough: a healthy member
         // behind NAT cannot be dialed.
         let address = member.address.to_string();
         let failure = failures.extract_if(.., |failure| failure.address == address).last();
-        if status == wan::pool::Status::Failed && !is_revoked(&member.name) {
-            let cause =
-                failure.map_or_else(|| "the server is marked as failed".to_owned(), |failure| failure.last_error);
+        let cause = match status {
+            wan::pool::Status::Failed => "the server is marked as failed",
+            wan::pool::Status::Alive if silent.iter().any(|(name, _)| **name == *member.datacenter) => {
+                "its datacenter does not respond"
+            }
+            wan::pool::Status::Alive | wan::pool::Status::Left => continue,
+        };
+        if !is_revoked(&member.name) {
+            let cause = failure.map_or_else(|| cause.to_owned(), |failure| failure.last_error);
             unreachable.push(ComponentFailure { subject: format!("{} at {address}", member.name), cause });
         }
     }
@@ -91,9 +98,14 @@ fn federation_facts(api: &Api) -> FederationFacts {
     let failing = server.replication.progress().into_iter().filter(|task| is_leader && !task.error.is_empty());
     let replication = failing
         .map(|task| ComponentFailure { subject: format!("{} from {}", task.kind, task.datacenter), cause: task.error });
+    let diverging = server.wan.datacenters_with_another_primary(&server.store.snapshot()).into_iter();
+    let diverging = diverging.map(|(name, primary)| ComponentFailure {
+        subject: format!("acl with {name}"),
+        cause: format!("its primary is {primary}, unlike this server's: set the same primary_datacenter everywhere"),
+    });
     FederationFacts {
         unreachable,
-        replication: replication.collect(),
+        replication: replication.chain(diverging).collect(),
         is_site: !server.fleet.hubs().is_empty(),
         offline_sites: server.fleet.sites().into_iter().filter(|site| !server.fleet.is_connected(site)).collect(),
         pending_devices: server.fleet.pending_device_count(),
