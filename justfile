@@ -146,6 +146,9 @@ _seeds TEST COUNT FIRST:
 # Simulate federations of three datacenters and a peer: COUNT seeds starting at FIRST.
 federations COUNT="300" FIRST="0": (_seeds "federation::invariants_hold_under_random_faults" COUNT FIRST)
 
+# Simulate the loss of servers, datacenters and network paths in a federation: COUNT seeds starting at FIRST.
+datacenter-losses COUNT="300" FIRST="0": (_seeds "datacenter_loss::invariants_hold_under_random_faults" COUNT FIRST)
+
 # Simulate a hub and its sites: COUNT seeds starting at FIRST.
 fleets COUNT="300" FIRST="0": (_seeds "fleet::invariants_hold_under_random_faults" COUNT FIRST)
 

@@ -13,6 +13,7 @@ pub mod certificates;
 pub mod client;
 pub mod clients;
 pub mod cluster;
+pub mod datacenter_loss;
 pub mod disk;
 pub mod environment;
 pub mod federation;

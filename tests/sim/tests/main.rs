@@ -5,6 +5,7 @@ mod agents;
 mod anti_entropy;
 mod certificates;
 mod cluster;
+mod datacenter_loss;
 mod dialing;
 mod federation;
 mod fleet;

@@ -45,12 +45,17 @@ pub(crate) struct Api {
     /// cryptographic keys, which do not depend on the seed.
     trace: Trace,
     token: String,
+    timeout: Duration,
 }
 
 impl Api {
     pub fn new(ground: &SharedEnvironment) -> Api {
         let network = Arc::new(HostNetwork { net: ground.net.clone(), host: CLIENT_IP.into() });
-        Api { network, trace: Trace::with_clock(&ground.clock), token: ROOT_TOKEN.to_owned() }
+        Api { network, trace: Trace::with_clock(&ground.clock), token: ROOT_TOKEN.to_owned(), timeout: REQUEST_TIMEOUT }
+    }
+
+    pub fn with_timeout(&self, timeout: Duration) -> Api {
+        Api { timeout, ..self.clone() }
     }
 
     pub fn with_token(&self, token: &str) -> Api {
@@ -66,7 +71,7 @@ impl Api {
             method,
             &format!("/v1/{path}"),
             body,
-            REQUEST_TIMEOUT,
+            self.timeout,
         )
         .await;
         response.ok_or_else(|| format!("{}: {request}: no response", node.name()))
