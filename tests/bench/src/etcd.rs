@@ -26,7 +26,7 @@ pub const CLIENT_PORT: u16 = 8500;
 pub fn arguments(role: &Role, address: Ipv4Addr, folder: &Path) -> Vec<String> {
     let alone = vec![address];
     let members = match role {
-        Role::Server(members) => members,
+        Role::Server(members) | Role::ServerWithArgs(members, _) => members,
         Role::Alone | Role::AloneWithArgs(_) | Role::Client(_) => &alone,
     };
     let peer = |address: &Ipv4Addr| format!("{address}=http://{address}:8300");

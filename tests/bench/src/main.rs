@@ -23,6 +23,7 @@ mod relay;
 mod report;
 mod scaling;
 mod targets;
+mod wan_link;
 mod watcher_pool;
 mod wire;
 

@@ -43,6 +43,8 @@ pub enum Role {
     AloneWithArgs(Vec<String>),
     /// A server in a cluster, with the addresses of all servers in that cluster.
     Server(Vec<Ipv4Addr>),
+    /// A server in a cluster, with the addresses of all servers and extra command-line arguments.
+    ServerWithArgs(Vec<Ipv4Addr>, Vec<String>),
     /// A client agent, with the addresses of the servers.
     Client(Vec<Ipv4Addr>),
 }
@@ -252,6 +254,14 @@ impl ProcessUnderTest {
         Ok(())
     }
 
+    /// Suspends the process until it is killed.
+    ///
+    /// # Errors
+    /// The process has exited.
+    pub fn suspend(&self) -> io::Result<()> {
+        Ok(kill_process(Pid::from_child(&self.process), Signal::STOP)?)
+    }
+
     /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.process.id()
@@ -362,17 +372,17 @@ fn agent_arguments(mode: LaunchMode, role: &Role, address: Ipv4Addr, folder: &Pa
     let seeds = match role {
         Role::Alone | Role::AloneWithArgs(_) => {
             words.extend(["-server".to_owned(), "-bootstrap-expect=1".to_owned()]);
-            if let Role::AloneWithArgs(more) = role {
-                words.extend(more.iter().cloned());
-            }
             &Vec::new()
         }
-        Role::Server(seeds) => {
+        Role::Server(seeds) | Role::ServerWithArgs(seeds, _) => {
             words.extend(["-server".to_owned(), format!("-bootstrap-expect={}", seeds.len())]);
             seeds
         }
         Role::Client(seeds) => seeds,
     };
+    if let Role::AloneWithArgs(more) | Role::ServerWithArgs(_, more) = role {
+        words.extend(more.iter().cloned());
+    }
     words.extend(seeds.iter().map(|seed| format!("-retry-join={seed}")));
     words.push("-retry-interval=1s".to_owned());
     Ok(words)

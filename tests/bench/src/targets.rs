@@ -2,8 +2,8 @@
 
 use crate::benchmarks::churn::{deployment, edge, reads};
 use crate::benchmarks::{
-    backup, catalog, cluster, dns, failover, fleet, idle, key, mesh, mesh_http, ping, plugin, pool, register, restart,
-    script, sites, size, snapshot, soak, start, streams, template, tls, token, watch,
+    backup, catalog, cluster, dns, failover, federation, fleet, idle, key, mesh, mesh_http, ping, plugin, pool,
+    register, restart, script, sites, size, snapshot, soak, start, streams, template, tls, token, watch,
 };
 use crate::options::{RELEASE_BENCHMARK_SITES, SITES_DEFAULT, SystemKind};
 use crate::report::{
@@ -161,6 +161,10 @@ const OTHER_TARGETS: &[(&str, Metric, TargetBound)] = &[
     (sites::REMOTE_READ_LABEL, P50, TargetBound::AtMost(204_000.0)),
     (sites::REMOTE_READ_LABEL, P99, TargetBound::AtMost(500_000.0)),
     (sites::REMOTE_READ_LABEL, P99, TargetBound::Share(1.0)),
+    (federation::SERVER_LOSS_LABEL, TIME, TargetBound::AtMost(3000.0)),
+    (federation::DATACENTER_LOSS_LABEL, TIME, TargetBound::AtMost(3000.0)),
+    (federation::IDLE_SINGLE_LABEL, federation::MONTHLY_TRAFFIC, TargetBound::AtMost(50.0)),
+    (federation::IDLE_CLUSTER_LABEL, federation::MONTHLY_TRAFFIC, TargetBound::AtMost(150.0)),
     (fleet::IDLE_HUB_LABEL, RESIDENT_MEMORY, TargetBound::PerDefaultFleet(400.0)),
     (fleet::IDLE_HUB_LABEL, CPU_PERCENT, TargetBound::PerDefaultFleet(5.0)),
     (fleet::IDLE_HUB_LABEL, fleet::DROPPED_SITES, TargetBound::AtMost(0.0)),

@@ -6,6 +6,7 @@ pub mod churn;
 pub mod cluster;
 pub mod dns;
 pub mod failover;
+pub mod federation;
 pub mod fleet;
 pub mod idle;
 pub mod key;
@@ -272,6 +273,26 @@ pub const PARTS: &[BenchmarkPart] = &[
             "reads from another datacenter over a lossy link; needs root",
             ONLY_CONSUL,
             sites::measure_remote_reads,
+        )
+    },
+    BenchmarkPart {
+        long: true,
+        together: true,
+        ..define_benchmark(
+            "federation-loss",
+            "a remote server or datacenter loses power; needs root",
+            ONLY_CONSUL,
+            federation::measure_outages,
+        )
+    },
+    BenchmarkPart {
+        long: true,
+        together: true,
+        ..define_benchmark(
+            "federation-idle",
+            "the WAN traffic of an idle secondary; needs root",
+            ONLY_CONSUL,
+            federation::measure_idle_traffic,
         )
     },
     BenchmarkPart {
