@@ -231,7 +231,7 @@ fn a_wan_connection_survives_a_change_of_the_nat_address() {
     sites.network.set_nat_address(1, 211);
 
     // Allow only 5 seconds, so that recovery cannot depend on a keepalive. An idle WAN connection sends a keepalive
-    // every 10 seconds.
+    // every 25 seconds.
     poll_until(Duration::from_secs(5), "answer from behind the new address", || {
         (sites.can_reach(0, 1) && sites.can_reach(2, 1)).then_some(())
     });
@@ -256,7 +256,7 @@ fn a_federated_datacenter_reconnects_quickly_after_the_hub_restarts() {
 
     let hub = start();
     // Allow only 20 seconds, so that reconnecting cannot depend on the old connection timing out. A silent connection
-    // times out after 30 seconds.
+    // times out after 45 seconds.
     poll_until(Duration::from_secs(20), "link after the restart", || {
         (request(hub.address, "GET", "/v1/kv/where?dc=spoke&raw", b"").text() == "spoke").then_some(())
     });

@@ -40,7 +40,8 @@ fn init_leaves_the_disk_unchanged_if_the_invitation_is_bad_or_the_hub_is_unreach
     fails(&format!("-join={expiring_site}"), "expired");
     fails(&format!("-join={expiring_client}"), "expired");
     fails(&format!("-join={canceled}"), "unknown or was canceled");
-    fails(&format!("-join={}", invite("-wan")), "WAN federation");
+    fails(&format!("-join={}", invite("-wan")), "name it with -datacenter");
+    fails(&format!("-datacenter=dc2 -join={}", invite("-wan -no-replication")), "does not permit a secondary");
     fails(&format!("-join={site} -datacenter=depot"), "-names pattern");
     fails(&format!("-join={site} -datacenter=hub"), "both named hub");
     fails(&format!("-join={site} -release-key=release.key"), "a release key must be the public key");

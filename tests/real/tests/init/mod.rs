@@ -2,6 +2,7 @@
 
 mod cluster;
 mod errors;
+mod federation;
 mod fleet;
 mod forward;
 mod getting_started;

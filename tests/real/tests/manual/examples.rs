@@ -87,10 +87,11 @@ struct Example {
     expected: String,
 }
 
+/// Skips the blocks that name their machine, because the module `init` runs those.
 fn extract_examples(page: &str) -> Vec<Example> {
     let mut blocks = blocks(&read_page(page)).into_iter().peekable();
     let mut examples = Vec::new();
-    while let Some(block) = blocks.find(|block| block.language == "sh") {
+    while let Some(block) = blocks.find(|block| block.language == "sh" && !block.text.starts_with("# On ")) {
         let expected = blocks.next_if(|next| next.language == "text").map(|next| next.text).unwrap_or_default();
         examples.push(Example { commands: block.text, expected });
     }

@@ -59,3 +59,33 @@ fn requests_from_a_peer_obey_l7_intentions_and_fail_once_the_peering_is_deleted(
     assert!((0..5).all(|_| status("GET /deleted") != 200));
     assert_eq!(backend.request_count("GET /deleted"), 0);
 }
+
+#[test]
+fn a_tunnel_reaches_an_instance_by_its_translated_wan_address() {
+    let east = Mesh::start_with_flags(&["-datacenter=east", "-hcl=translate_wan_addrs = true"]);
+    let (invitation, unused) = (run(&east, &["invite", "-wan"]), real::address::unique_address().to_string());
+    let west = Mesh::start_with_flags(&["-datacenter=west", "-retry-join-wan", &invitation, "-advertise-wan", &unused]);
+    let _remote = west.add_instance("api", "west");
+    east.write_config_entry(&json!({"Kind": "service-resolver", "Name": "api", "Redirect": {"Datacenter": "west"}}));
+
+    east.wait_for_instance("GET /", "west");
+}
+
+#[test]
+fn requests_do_not_keep_waiting_for_a_dead_datacenter() {
+    let east = Mesh::start_with_flags(&["-datacenter=east"]);
+    let [west, north] = ["west", "north"].map(|name| {
+        Mesh::start_with_flags(&["-datacenter", name, "-retry-join-wan", &run(&east, &["invite", "-wan"])])
+    });
+    let _instances = [west.add_instance("api", "west"), north.add_instance("api", "north")];
+    // A request that first waits for a route to `west` times out.
+    east.write_config_entry(&json!({
+        "Kind": "service-resolver", "Name": "api", "RequestTimeout": "900ms",
+        "Failover": {"*": {"Datacenters": ["west", "north"]}},
+    }));
+    east.wait_for_instance("GET /", "west");
+
+    west.agent.signal(rustix::process::Signal::KILL);
+
+    east.wait_for_instance("GET /", "north");
+}

@@ -1,6 +1,10 @@
 //! Tests of WAN federation that cover removing a datacenter, converting a datacenter to a site, duplicate names,
 //! address changes, wrong clocks and restarts without an uplink.
 
+mod membership;
+mod outages;
+mod replication;
+
 use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
@@ -19,11 +23,17 @@ struct Host {
     datacenter: &'static str,
     address: Ipv4Addr,
     directory: TempDir,
+    binary: Binary,
 }
 
 impl Host {
     fn new(datacenter: &'static str) -> Host {
-        Host { datacenter, address: unique_address(), directory: tempfile::tempdir().expect("a temporary directory") }
+        Host {
+            binary: Binary::Lictor,
+            datacenter,
+            address: unique_address(),
+            directory: tempfile::tempdir().expect("a temporary directory"),
+        }
     }
 
     fn data_dir(&self) -> String {
@@ -32,7 +42,7 @@ impl Host {
 
     fn spawn(&self, more: &[&str]) -> Agent {
         let common = ["-datacenter", self.datacenter, &self.data_dir()];
-        Agent::start_at(self.address, Binary::Lictor, &[&common, more].concat())
+        Agent::start_at(self.address, self.binary, &[&common, more].concat())
     }
 
     fn start(&self, more: &[&str]) -> Agent {
@@ -66,6 +76,20 @@ fn invite(agent: &Agent, flags: &[&str]) -> String {
 
 fn get(agent: &Agent, path: &str) -> String {
     request(agent.address, "GET", &format!("/v1/{path}"), b"").text()
+}
+
+fn put(agent: &Agent, path: &str, body: &str) -> String {
+    let response = request(agent.address, "PUT", &format!("/v1/{path}"), body.as_bytes());
+    assert_eq!(response.status, 200, "{path}: {}", response.text());
+    response.text()
+}
+
+fn wait_for_text(agent: &Agent, path: &str, text: &str) {
+    poll_until(AGENT_TIMEOUT, &format!("{text} in {path}"), || get(agent, path).contains(text).then_some(()));
+}
+
+fn wait_for_status(agent: &Agent, datacenter: &str, status: &str) {
+    wait_for_text(agent, "operator/datacenters", &format!(r#""Name":"{datacenter}","Status":"{status}""#));
 }
 
 fn wait_until_reachable(agent: &Agent, datacenter: &str) {
@@ -129,7 +153,7 @@ fn a_duplicate_datacenter_name_is_rejected_until_the_first_datacenter_is_removed
     let hub = hosts[0].start(&[]);
     let (_first, second) = (hosts[1].join(&hub), hosts[2].start(&[]));
     let join = ["join", "-wan", &invite(&hub, &["-wan"])];
-    assert_fails(&second, &join, "lictor site remove east");
+    assert_fails(&second, &join, "lictor operator datacenter remove east");
     let is_served_by = |host: &Host| get(&hub, "catalog/nodes?dc=east").contains(&format!("\"{}\"", host.address));
     assert!(is_served_by(&hosts[1]));
 
@@ -154,7 +178,9 @@ fn the_wan_rejects_a_duplicate_datacenter_with_a_trusted_certificate() {
         let stem = format!("{at}/{name}-server-consul-0");
         format!(r#"-hcl=ca_file = "{at}/consul-agent-ca.pem" cert_file = "{stem}.pem" key_file = "{stem}-key.pem""#)
     };
-    let hub = hosts[0].start(&[&tls("hub")]);
+    // Setting the port is enough to make a server with certificate files listen.
+    let hub = hosts[0].start(&[&tls("hub"), "-serf-wan-port=8302"]);
+    poll_until(AGENT_TIMEOUT, "the WAN port", || std::net::TcpStream::connect((hub.address, 8302)).ok());
     let mut east = hosts[1].start(&[&tls("east"), "-retry-join-wan", &invite(&hub, &["-wan"])]);
     wait_until_reachable(&hub, "east");
     let second = hosts[2].start(&[&tls("east"), "-node=other"]);
@@ -271,7 +297,7 @@ fn cached_responses_survive_a_restart_without_the_uplink() {
     let value = damaged.windows(6).position(|bytes| bytes == b"twelve").expect("the value is stored");
     damaged[value] ^= 1;
     fs::write(&file, damaged).expect("the file is writable");
-    assert_eq!(get(&hosts[1].start(&[]), &path), "No path to datacenter");
+    assert!(get(&hosts[1].start(&[]), &path).ends_with("no route to datacenter west"));
 }
 
 #[test]
