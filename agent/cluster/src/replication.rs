@@ -18,7 +18,7 @@ use agent_core::backoff::Backoff;
 use agent_core::plugin::signature::PublicKey;
 use agent_core::replication::keys::{KeyChanges, KeyReplicationRule};
 use agent_core::replication::outage;
-use agent_core::replication::records::{self, Direction, RecordChanges, SkippedRecords};
+use agent_core::replication::records::{self, Direction, RecordChanges, ReplicaSummary, SkippedRecords};
 use agent_core::state::tables::{Collection, UnixMs};
 use agent_core::state::{Command, Refusal, Reply};
 use agent_core::store::Store;
@@ -341,6 +341,10 @@ impl ReplicationTask {
     /// Waits for the next change and replicates it.
     async fn replicate_next_change(&self, deps: &Deps, leader: &Leader) -> Result<(), String> {
         let ReplicationProgress { index: from, servers: known, error, .. } = self.progress().clone();
+        if from == 0 {
+            // The request summarizes the local replicas, so all earlier writes must be applied.
+            leader.barrier().await.map_err(|error| error.to_string())?;
+        }
         // After a failure, use a non-blocking query. Otherwise the progress would keep showing the error until the
         // source changes again.
         let conflict = self.progress().skipped.error();
@@ -348,7 +352,9 @@ impl ReplicationTask {
         let (index, news, is_partial) = tokio::select! {
             biased;
             fetched = self.fetch_changes(deps, from, blocks) => fetched?,
-            () = self.wait_until_a_conflict_ends(deps), if conflict.is_some() => self.fetch_changes(deps, from, false).await?,
+            () = self.wait_until_a_conflict_ends(deps), if conflict.is_some() => {
+                self.fetch_changes(deps, from, false).await?
+            }
             // A new server can answer before the WAN pool lists it.
             () = deps.wan.wait_for_new_server(self.what.source_datacenter(), &known), if from > 0 => {
                 self.progress().index = 0;
@@ -438,7 +444,15 @@ impl ReplicationTask {
     /// Fetches the source's changes after index `from`. Returns the new index, the response body, and whether ACLs
     /// filtered the body. Waits for a change if `blocks` is true and `from` is not zero.
     async fn fetch_changes(&self, deps: &Deps, from: u64, blocks: bool) -> Result<(u64, Bytes, bool), String> {
-        let call = self.what.full_fetch_request().with("since", from.to_string());
+        let mut call = self.what.full_fetch_request().with("since", from.to_string());
+        if from == 0 && !self.what.collections().is_empty() {
+            let summary = ReplicaSummary::of_replicas(
+                &deps.store.snapshot(),
+                self.what.collections(),
+                self.what.source_datacenter(),
+            );
+            call = call.with("summary", summary.to_string());
+        }
         let call = if blocks { call.blocking(from, BLOCKING_QUERY_WAIT) } else { call };
         let response = get_from_source(deps, self.what.source_datacenter(), &call).await?;
         let index = response.headers.get(&names::INDEX).and_then(|index| index.to_str().ok()?.parse().ok());

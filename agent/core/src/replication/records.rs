@@ -4,10 +4,13 @@
 //! kept, and a source record that conflicts with it is skipped. The exception is a former primary datacenter: all its
 //! records belong to its successor.
 
+mod summary;
+
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::summary::{InvalidSummary, ReplicaSummary};
 use crate::acl::enforcement::{BOOTSTRAP_SETTING_ID, is_bootstrapped};
 use crate::acl::record::Record;
 use crate::mesh::Kind;
@@ -200,6 +203,7 @@ pub fn plan_writes(
         is_shared(document) && (was_primary || source_datacenter_of(&Record::from_document(document)).is_some())
     };
     let (mut gone, mut written, mut skipped) = (BTreeSet::new(), Vec::new(), Vec::new());
+    let has_records = !news.changed.is_empty() || news.all.as_ref().is_some_and(|all| !all.is_empty());
     if let Some(all) = news.all {
         let all: BTreeSet<(Collection, String)> = all.into_iter().collect();
         let ours = collections.iter().flat_map(|collection| state.document_list(*collection).value);
@@ -207,7 +211,7 @@ pub fn plan_writes(
         gone.extend(ours.filter(|key| !all.contains(key)));
     }
     let mut sources = news.former_primaries;
-    sources.extend((!news.changed.is_empty()).then(|| direction.from.to_owned()));
+    sources.extend(has_records.then(|| direction.from.to_owned()));
     for document in
         news.changed.into_iter().filter(|document| collections.contains(&document.collection) && is_shared(document))
     {

@@ -1,7 +1,7 @@
 //! ACL replication: secondary datacenters replicate tokens, policies and roles from the primary.
 
 use agent_core::acl::record::Record;
-use agent_core::replication::records::{ACL_COLLECTIONS, changed_records_since, source_datacenter_of};
+use agent_core::replication::records::{ACL_COLLECTIONS, ReplicaSummary, changed_records_since, source_datacenter_of};
 use agent_core::state::State;
 use agent_core::state::tables::Collection;
 use agent_core::watch::Topic;
@@ -29,6 +29,8 @@ pub async fn changes_since(
 ) -> Result<Response, ApiError> {
     let options = ReadOptions::parse(api, request)?;
     let since = parse_uint_parameter(request, "since")?.unwrap_or(0);
+    let summary = request.parameter("summary").filter(|_| since == 0).map(str::parse::<ReplicaSummary>).transpose();
+    let summary = summary.map_err(|error| ApiError::bad_request(error.to_string()))?;
     let topics = || collections.iter().copied().map(Topic::documents).collect();
     // The caller sends the index of the previous response as `since`. A response's index is never below `index_min`,
     // the last change to the caller's token. If the token changed more recently than these collections, `since` is
@@ -43,6 +45,9 @@ pub async fn changes_since(
     if !api.access.settings.primary.is_empty() {
         // This datacenter is still a secondary, so it has not taken over the records of its source.
         found.value.former_primaries.clear();
+    }
+    if let Some(summary) = summary {
+        summary.omit_known_records(&mut found.value);
     }
     let encoded = found.value.encode().map_err(ApiError::internal)?;
     Ok(found.add_read_headers(Response::text(StatusCode::OK, encoded)))

@@ -164,3 +164,30 @@ fn a_skipped_record_is_an_error_until_the_conflict_ends() {
 fn changes_from_version_0_8_can_be_decoded() {
     assert!(RecordChanges::decode(&[0, 0]).unwrap().former_primaries.is_empty());
 }
+
+#[test]
+fn a_full_comparison_sends_little_more_than_the_changed_records() {
+    let (mut primary, mut other) = (StateHarness::new(), StateHarness::new());
+    let compare = |primary: &StateHarness, other: &mut StateHarness| {
+        let summary = ReplicaSummary::of_replicas(&other.state, ACL_COLLECTIONS, "dc1").to_string();
+        let mut listing = changed_records_since(&primary.state, ACL_COLLECTIONS, 0).value;
+        summary.parse::<ReplicaSummary>().unwrap().omit_known_records(&mut listing);
+        receive(&listing, ACL_COLLECTIONS, FROM_DC1, other);
+        assert_eq!(document_names(other, Collection::AclToken), document_names(primary, Collection::AclToken));
+        listing.changed.len()
+    };
+    for number in 0..300 {
+        put(&mut primary, Collection::AclToken, &format!("t{number}"), &format!("s{number}"), json!({"Roles": ["r"]}));
+    }
+    assert_eq!([(); 2].map(|()| compare(&primary, &mut other)), [300, 0]);
+
+    delete(&mut primary, Collection::AclToken, "t1");
+    put(&mut primary, Collection::AclToken, "t2", "s2", json!({}));
+    put(&mut primary, Collection::AclToken, "new", "new", json!({}));
+
+    assert!((2..20).contains(&compare(&primary, &mut other)));
+    assert!(!Record::by_id(&other.state, Collection::AclToken, "t2").unwrap().members.contains_key("Roles"));
+    for malformed in ["", "1.", "g", &["1"; 129].join(".")] {
+        assert!(malformed.parse::<ReplicaSummary>().is_err(), "{malformed}");
+    }
+}
