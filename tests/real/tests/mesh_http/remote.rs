@@ -63,29 +63,40 @@ fn requests_from_a_peer_obey_l7_intentions_and_fail_once_the_peering_is_deleted(
 #[test]
 fn a_tunnel_reaches_an_instance_by_its_translated_wan_address() {
     let east = Mesh::start_with_flags(&["-datacenter=east", "-hcl=translate_wan_addrs = true"]);
-    let (invitation, unused) = (run(&east, &["invite", "-wan"]), real::address::unique_address().to_string());
-    let west = Mesh::start_with_flags(&["-datacenter=west", "-retry-join-wan", &invitation, "-advertise-wan", &unused]);
-    let _remote = west.add_instance("api", "west");
+    let west = Mesh::start_with_flags(&["-datacenter=west", "-retry-join-wan", &run(&east, &["invite", "-wan"])]);
+    let backend = Backend::start(west.agent.address, "west");
+    let mut service = service_definition_with_sidecar(&west.agent, "api", "west", backend.port, json!({}));
+    let unused = json!({"Address": real::address::unique_address().to_string(), "Port": 443});
+    service["Connect"]["SidecarService"]["TaggedAddresses"] = json!({"wan": unused});
+    west.send_api_write("PUT", "/v1/agent/service/register", &service);
     east.write_config_entry(&json!({"Kind": "service-resolver", "Name": "api", "Redirect": {"Datacenter": "west"}}));
 
     east.wait_for_instance("GET /", "west");
 }
 
 #[test]
-fn requests_do_not_keep_waiting_for_a_dead_datacenter() {
+#[expect(clippy::disallowed_types, reason = "processes run in real time")]
+fn connections_do_not_keep_waiting_for_a_dead_datacenter() {
     let east = Mesh::start_with_flags(&["-datacenter=east"]);
     let [west, north] = ["west", "north"].map(|name| {
         Mesh::start_with_flags(&["-datacenter", name, "-retry-join-wan", &run(&east, &["invite", "-wan"])])
     });
     let _instances = [west.add_instance("api", "west"), north.add_instance("api", "north")];
-    // A request that first waits for a route to `west` times out.
-    east.write_config_entry(&json!({
-        "Kind": "service-resolver", "Name": "api", "RequestTimeout": "900ms",
-        "Failover": {"*": {"Datacenters": ["west", "north"]}},
-    }));
-    east.wait_for_instance("GET /", "west");
+    east.write_config_entry(
+        &json!({"Kind": "service-resolver", "Name": "api", "Failover": {"*": {"Datacenters": ["west", "north"]}}}),
+    );
+    let mut upstream = east.upstream_definition("api", 9192);
+    upstream["Config"] = json!({"protocol": "tcp"});
+    east.register_caller(&[upstream]);
+    let is_served_soon_by = |id: &str| {
+        let (started, response) = (std::time::Instant::now(), east.send_to(9192, "GET /", "", ""));
+        response.is_ok_and(|response| responding_instance_id(&response) == id) && started.elapsed().as_secs() < 1
+    };
+    poll_until(AGENT_TIMEOUT, "a response from west", || is_served_soon_by("west").then_some(()));
 
     west.agent.signal(rustix::process::Signal::KILL);
 
-    east.wait_for_instance("GET /", "north");
+    poll_until(AGENT_TIMEOUT, "quick responses from north", || {
+        (0..5).all(|_| is_served_soon_by("north")).then_some(())
+    });
 }
