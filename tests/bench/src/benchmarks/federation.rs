@@ -50,8 +50,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 const PROBING_TIME: Duration = Duration::from_secs(90);
 /// How long the connections get to settle after a server has started.
 const SETTLING_TIME: Duration = Duration::from_secs(45);
-/// How long it takes until the surplus connections of a new datacenter are closed.
-const IDLE_SETTLING_TIME: Duration = Duration::from_secs(420);
+const IDLE_SETTLING_TIME: Duration = Duration::from_secs(180);
 const IDLE_TIME: Duration = Duration::from_secs(600);
 
 /// The hosts at both ends of the link. The servers of `dcN` have addresses in 10.79.N.0/24, and only `dc1` is near.
@@ -146,7 +145,7 @@ pub fn measure_outages(options: &Options, kind: SystemKind) -> io::Result<Vec<Fi
         dc1[0].caller.put("/v1/kv/far?dc=dc2", b"value")?;
         let query = r#"{"Name":"db","Service":{"Service":"db","Failover":{"Datacenters":["dc2","dc3"]}}}"#;
         send_http(dc1[0].address, "POST /v1/query", query)?;
-        resolve(dc1[0].address, [192, 0, 2, 2])?;
+        wait_until_dc2_answers(&dc1)?;
 
         let mut server_loss = Duration::ZERO;
         for server in &mut dc2 {
@@ -157,12 +156,22 @@ pub fn measure_outages(options: &Options, kind: SystemKind) -> io::Result<Vec<Fi
             testbed.power_on(server)?;
         }
         dc1[0].pause(SETTLING_TIME);
-        dc1.iter().try_for_each(|server| resolve(server.address, [192, 0, 2, 2]))?;
+        wait_until_dc2_answers(&dc1)?;
         dc2.iter().try_for_each(|server| testbed.power_off(server))?;
         let datacenter_loss = time_until_last_failure(&dc1, |to| resolve(to, [192, 0, 2, 3]));
         let figure = |line, time: Duration| Figure { line, metric: TIME, value: time.as_secs_f64() * 1e3 };
         Ok(vec![figure(SERVER_LOSS_LABEL, server_loss), figure(DATACENTER_LOSS_LABEL, datacenter_loss)])
     })
+}
+
+fn wait_until_dc2_answers(servers: &[ProcessUnderTest]) -> io::Result<()> {
+    let start = Instant::now();
+    loop {
+        match servers.iter().try_for_each(|server| resolve(server.address, [192, 0, 2, 2])) {
+            Err(_) if start.elapsed() < PROBING_TIME => servers[0].pause(PROBE_INTERVAL),
+            result => return result,
+        }
+    }
 }
 
 /// Probes the servers in turn, without waiting for earlier probes. Returns when the last failed probe ended, or when
