@@ -82,17 +82,17 @@ pub(crate) enum ChangeResponse {
 }
 
 impl Consensus {
-    /// Forms a cluster of `servers`, which must include this server. Every server calls this method with the same set,
-    /// and repeats the call while [`Consensus::servers`] is empty.
+    /// Forms a cluster of `servers`, which must include this server, and `others`. Each of `servers` calls this method
+    /// with the same sets, and repeats the call while [`Consensus::servers`] is empty. The `others` only vote.
     ///
-    /// Only the server with the lowest Raft ID writes anything. This rule prevents two clusters with the same ID if the
+    /// Only the caller with the lowest Raft ID writes anything. This rule prevents two clusters with the same ID if the
     /// servers disagree about the set. The writing server chooses the cluster ID, and the other servers replicate its
     /// log. Returns whether this server formed the cluster.
     ///
     /// # Errors
     /// Returns [`ChangeError::Refused`] if this server is not among `servers`, and [`ChangeError::Unknown`] if Raft has
     /// stopped.
-    pub async fn bootstrap(&self, servers: &[Server]) -> Result<bool, ChangeError> {
+    pub async fn bootstrap(&self, servers: &[Server], others: &[Server]) -> Result<bool, ChangeError> {
         let lowest = servers.iter().map(|server| raft_id(&server.id)).min();
         if !servers.iter().any(|server| raft_id(&server.id) == self.inner.raft_id) {
             return Err(ChangeError::Refused(
@@ -102,7 +102,7 @@ impl Consensus {
         if lowest != Some(self.inner.raft_id) || self.inner.cluster_id() != 0 || !self.inner.may_campaign() {
             return Ok(false);
         }
-        initialize(&self.inner.raft, servers, (self.inner.stamp)().0).await?;
+        initialize(&self.inner.raft, &[servers, others].concat(), (self.inner.stamp)().0).await?;
         Ok(true)
     }
 

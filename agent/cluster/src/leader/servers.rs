@@ -164,7 +164,7 @@ async fn publish_gossip_tags(deps: &Deps, told: &mut gossip::MemberIdentity) {
     }
 }
 
-/// Bootstraps a cluster once the expected number of servers is present. All servers must agree on that number.
+/// Bootstraps a cluster once the expected number of servers is present.
 async fn maybe_bootstrap(
     deps: &Deps,
     candidates: &[autopilot::CandidateServer],
@@ -176,10 +176,13 @@ async fn maybe_bootstrap(
     match autopilot::select_bootstrap_servers(deps.expect, candidates) {
         Ok(None) => {}
         Ok(Some(founders)) => {
-            let servers: Vec<Server> = founders.iter().map(|known| raft_server_from_gossip(known, true)).collect();
-            match deps.consensus.bootstrap(&servers).await {
+            let [initiators, others]: [Vec<Server>; 2] = [deps.expect, 0].map(|expect| {
+                let matching = founders.iter().filter(|founder| founder.expect == expect);
+                matching.map(|founder| raft_server_from_gossip(&founder.server, true)).collect()
+            });
+            match deps.consensus.bootstrap(&initiators, &others).await {
                 Ok(true) => {
-                    tracing::info!(servers = servers.len(), "Found expected number of peers, attempting bootstrap");
+                    tracing::info!(servers = founders.len(), "Found expected number of peers, attempting bootstrap");
                 }
                 Ok(false) => {}
                 Err(error) => tracing::warn!(error = %error, "could not bootstrap the Raft cluster"),

@@ -125,7 +125,7 @@ async fn start_three_servers() -> (Vec<Server>, BTreeMap<String, TestServer>) {
         servers.push(server);
     }
     for started in running.values() {
-        started.consensus.bootstrap(&servers).await.unwrap();
+        started.consensus.bootstrap(&servers, &[]).await.unwrap();
     }
     (servers, running)
 }

@@ -280,15 +280,15 @@ pub enum BootstrapConflict {
     BootstrapMode { member: String },
 }
 
-/// Returns the servers that form a new cluster, once enough servers are alive and have the same `bootstrap_expect`.
-/// Returns `None` if a cluster already exists, because that cluster's leader will add the servers.
+/// Returns the servers that form a new cluster, once enough servers are alive. Servers without `bootstrap_expect` count
+/// too. Returns `None` if a cluster already exists, because that cluster's leader will add the servers.
 ///
 /// # Errors
 /// The servers' settings conflict, so waiting will not help. The message is meant for the log.
 pub fn select_bootstrap_servers(
     expect: usize,
     candidates: &[CandidateServer],
-) -> Result<Option<Vec<GossipServer>>, BootstrapConflict> {
+) -> Result<Option<Vec<&CandidateServer>>, BootstrapConflict> {
     let living = || candidates.iter().filter(|candidate| candidate.server.presence == GossipPresence::Alive);
     if let Some(other) = living().find(|candidate| candidate.expect != 0 && candidate.expect != expect) {
         return Err(BootstrapConflict::Expect { member: other.server.name.clone(), expect: other.expect });
@@ -299,9 +299,7 @@ pub fn select_bootstrap_servers(
     if living().any(|candidate| candidate.cluster.is_some()) {
         return Ok(None);
     }
-    let expecting: Vec<GossipServer> =
-        living().filter(|candidate| candidate.expect == expect).map(|candidate| candidate.server.clone()).collect();
-    Ok((expecting.len() >= expect).then_some(expecting))
+    Ok((living().count() >= expect).then(|| living().collect()))
 }
 
 /// Returns the servers that the leader of `cluster` manages. The result excludes members of another cluster. It also

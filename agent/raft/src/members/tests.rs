@@ -104,7 +104,7 @@ impl TestNetwork {
         }
         let servers = ["a", "b", "c"].map(server);
         for (consensus, _) in &started {
-            consensus.bootstrap(&servers).await.unwrap();
+            consensus.bootstrap(&servers, &[]).await.unwrap();
         }
         for (consensus, _) in &started {
             consensus.barrier(ReadMode::Quorum).await.unwrap();

@@ -199,7 +199,7 @@ async fn form_cluster(scene: &SharedRunState) {
     }
     let servers: Vec<_> = ids.iter().map(|id| Servers::server(id)).collect();
     for (_, life) in scene.servers.running_servers() {
-        life.consensus.bootstrap(&servers).await.expect("everybody is among them");
+        life.consensus.bootstrap(&servers, &[]).await.expect("everybody is among them");
     }
     let (_, life) = scene.servers.random_running_server().expect("all are up");
     let node = Node { name: "n".to_owned(), address: "10.1.0.1".to_owned(), ..Node::default() };

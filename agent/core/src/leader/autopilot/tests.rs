@@ -230,13 +230,22 @@ fn candidate(number: u8, expect: usize) -> CandidateServer {
 fn a_cluster_is_bootstrapped_once_the_expected_servers_are_alive() {
     let three = [candidate(1, 3), candidate(2, 3), candidate(3, 3)];
     assert_eq!(select_bootstrap_servers(3, &three[..2]), Ok(None));
-    let names = |founders: Vec<GossipServer>| founders.into_iter().map(|known| known.name).collect::<Vec<_>>();
+    let names =
+        |founders: Vec<&CandidateServer>| founders.iter().map(|known| known.server.name.clone()).collect::<Vec<_>>();
     assert_eq!(
         select_bootstrap_servers(3, &three).map(|found| found.map(names)),
         Ok(Some(vec!["s1".into(), "s2".into(), "s3".into()]))
     );
     let dead = CandidateServer { server: gossip_server(3, GossipPresence::Failed), ..candidate(3, 3) };
     assert_eq!(select_bootstrap_servers(3, &[candidate(1, 3), candidate(2, 3), dead]), Ok(None));
+}
+
+#[test]
+fn servers_without_bootstrap_expect_count_unless_one_has_a_cluster() {
+    let mut three = [candidate(1, 3), candidate(2, 0), candidate(3, 0)];
+    assert_eq!(select_bootstrap_servers(3, &three), Ok(Some(three.iter().collect())));
+    three[2].cluster = Some(7);
+    assert_eq!(select_bootstrap_servers(3, &three), Ok(None));
 }
 
 #[test]

@@ -290,14 +290,14 @@ async fn the_cluster_recovers_by_itself_from_a_power_cut_during_bootstrap() {
             start_new_server(&mut world).await;
         }
         for id in ALL_SERVERS {
-            world.server(id).bootstrap(&ALL_SERVERS.map(server_identity)).await.unwrap();
+            world.server(id).bootstrap(&ALL_SERVERS.map(server_identity), &[]).await.unwrap();
         }
         sleep(Duration::from_millis(delay)).await;
         world.cut_power(&ALL_SERVERS).await;
 
         world.start_all().await;
         for id in ALL_SERVERS {
-            world.server(id).bootstrap(&ALL_SERVERS.map(server_identity)).await.unwrap();
+            world.server(id).bootstrap(&ALL_SERVERS.map(server_identity), &[]).await.unwrap();
         }
 
         world.converge().await;

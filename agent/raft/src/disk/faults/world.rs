@@ -132,7 +132,7 @@ impl SimulatedCluster {
             SimulatedCluster { random, files, writes: Vec::new(), bootstrap: servers == 1, network: Arc::default() };
         world.start_all().await;
         for id in 0..servers {
-            world.server(id).bootstrap(&Vec::from_iter((0..servers).map(server_identity))).await.unwrap();
+            world.server(id).bootstrap(&Vec::from_iter((0..servers).map(server_identity)), &[]).await.unwrap();
         }
         world.converge().await;
         world
