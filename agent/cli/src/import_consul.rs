@@ -1,5 +1,7 @@
 //! `import-consul`: reads a Consul snapshot, imports it with [`writer`], and reports skipped records.
 
+mod catalog;
+mod keys;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -8,6 +10,7 @@ use agent_api::snapshot::archive;
 use agent_compat::goflag::FlagSpec;
 use agent_core::consul_snapshot::{ConsulState, read};
 
+use super::client::{Call, Client};
 use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use super::options::RequestScope;
 use super::progress::Progress;
@@ -17,31 +20,52 @@ use writer::Report;
 /// The maximum size of the snapshot's state, in bytes.
 const STATE_BYTES_MAX: u64 = 8 << 30;
 
+const IMPORT_PATH: &str = "/v1/operator/import";
+
+/// The response of [`IMPORT_PATH`].
+#[derive(Clone, Copy, Default, serde::Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Destination {
+    /// Whether the servers wait for this import.
+    pending: bool,
+    /// Whether the datacenter gets its global records from a primary datacenter.
+    secondary: bool,
+}
+
 /// This module's entry in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "import-consul",
     synopsis: "Import a Consul snapshot",
     arguments: "[options] FILE",
-    about: "Imports a file from `consul snapshot save`: keys, the catalog, ACLs, prepared queries, config\n\
-        entries, intentions and the mesh CA. Updates existing records and lists skipped records.\n\
+    about: "Imports a file from `consul snapshot save`: keys, sessions, the catalog, ACLs, prepared queries,\n\
+        config entries, intentions and the mesh CA. Updates existing records and lists skipped records.\n\
+        Servers that were started on Consul's data directory answer requests only after the import.\n\
         Exits with 1 if the servers rejected a record.",
     examples: &["import-consul -dry-run backup.snap", "import-consul backup.snap"],
     http: RequestScope::Servers,
-    flags: &[FlagSpec::bool("dry-run", "Show what would be imported without writing anything.")],
+    flags: &[
+        FlagSpec::bool("dry-run", "Show what would be imported without writing anything."),
+        FlagSpec::bool("finish", "Import nothing more, and let the servers answer with the data that they have."),
+    ],
     run: Some(run),
     ..COMMAND_DEFAULTS
 }];
 
 fn run(run: &mut Invocation) -> Result<(), Failure> {
+    if run.flags.bool("finish") {
+        if !run.args().is_empty() || run.flags.bool("dry-run") {
+            return Err(Failure::new("-finish cannot be combined with a file or -dry-run"));
+        }
+        finish(&run.client()?)?;
+        run.print_line("The servers now answer requests.");
+        return Ok(());
+    }
     let file = snapshot::file_argument(run)?;
     let (progress, line) = Progress::start_drawing();
     let saved = read_consul_snapshot(progress.track_file_read("Reading", &snapshot::open(&file)?))
         .map_err(|reason| Failure::new(format!("Error reading {file}: {reason}")))?;
     let is_dry = run.flags.bool("dry-run");
-    let report = match is_dry {
-        true => Report::default(),
-        false => writer::import(&run.client()?, &saved, &progress).map_err(Failure::new)?,
-    };
+    let (destination, report) = if is_dry { Default::default() } else { import(&run.client()?, &saved, &progress)? };
     drop(line);
     for (reason, names) in &saved.skipped {
         let names: BTreeSet<&String> = names.iter().filter(|name| !name.is_empty()).collect();
@@ -51,12 +75,41 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
     run.print_line(&format_import_summary(&saved));
     if !report.rejected.is_empty() {
         let count = report.rejected.len();
-        return Err(Failure::new(format!(
-            "The import finished, but {count} record(s) were rejected. Recreate them manually."
-        )));
+        let remedy = match destination.pending {
+            true => {
+                "The servers answer no requests yet. Remove the cause and import again, or run \
+                 `lictor import-consul -finish` to go on without these records."
+            }
+            false => "Recreate them manually.",
+        };
+        return Err(Failure::new(format!("The import finished, but {count} record(s) were rejected. {remedy}")));
     }
     run.print_line(if is_dry { "\nNothing was written." } else { "\nImported." });
     Ok(())
+}
+
+fn import(client: &Client, saved: &ConsulState, progress: &Progress) -> Result<(Destination, Report), Failure> {
+    let failed = |error: String| Failure::new(format!("Error starting the import: {error}"));
+    let response = client.send(Call::get(IMPORT_PATH)).map_err(failed)?;
+    let hint = match response.status {
+        403 => {
+            "\nThe new servers do not know Consul's tokens yet. Use acl.tokens.initial_management, or a token from \
+             `lictor acl bootstrap`."
+        }
+        404 => "\nThe agents are older than this command: upgrade them, or import with their version.",
+        _ => "",
+    };
+    let destination: Destination = response.json().map_err(|error| failed(format!("{error}{hint}")))?;
+    let report = writer::import(client, saved, destination, progress).map_err(Failure::new)?;
+    if report.rejected.is_empty() {
+        finish(client)?;
+    }
+    Ok((destination, report))
+}
+
+fn finish(client: &Client) -> Result<(), Failure> {
+    let response = client.send_expecting_200(Call::new("PUT", IMPORT_PATH));
+    response.map(drop).map_err(|error| Failure::new(format!("Error finishing the import: {error}")))
 }
 
 fn read_consul_snapshot(file: impl std::io::Read) -> Result<ConsulState, String> {
@@ -80,6 +133,7 @@ fn format_import_summary(saved: &ConsulState) -> String {
     let nodes: BTreeSet<&str> = saved.registrations.iter().filter_map(|found| found["Node"].as_str()).collect();
     let found = [
         ("keys", saved.keys.len()),
+        ("sessions", saved.sessions.len()),
         ("nodes", nodes.len()),
         ("services", count("Service")),
         ("checks", count("Check")),

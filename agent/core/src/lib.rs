@@ -68,6 +68,7 @@ pub mod leader;
 pub mod level;
 pub mod local;
 pub mod mesh;
+pub mod migration;
 pub mod origin;
 pub mod overview;
 pub mod peering;

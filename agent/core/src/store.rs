@@ -18,14 +18,16 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
 use crate::history::{CheckHistory, CheckTransition};
+use crate::migration::import_status;
 use crate::state::State;
+use crate::state::document::Collection;
 use crate::state::tables::UnixMs;
 use crate::watch::{Topic, WatchRegistry, WatchTicket};
 
@@ -46,6 +48,7 @@ pub enum StateReadiness {
 pub struct Store {
     state: ArcSwap<State>,
     readiness: AtomicU8,
+    is_import_pending: AtomicBool,
     history: Mutex<CheckHistory>,
     waiting: Arc<Mutex<WaiterTable>>,
 }
@@ -54,6 +57,7 @@ impl Store {
     /// Creates a store with an initial state.
     pub fn new(state: State) -> Self {
         Store {
+            is_import_pending: AtomicBool::new(import_status(&state).is_some_and(|status| status.pending)),
             state: ArcSwap::from_pointee(state),
             readiness: AtomicU8::new(StateReadiness::Ready as u8),
             history: Mutex::default(),
@@ -75,7 +79,31 @@ impl Store {
 
     /// Whether stale reads and DNS may use the state.
     pub fn is_ready_for_stale_reads(&self) -> bool {
-        self.readiness.load(Ordering::Acquire) == StateReadiness::Ready as u8
+        self.readiness.load(Ordering::Acquire) == StateReadiness::Ready as u8 && !self.is_import_pending()
+    }
+
+    /// Whether the state lacks the data of the Consul cluster that it replaces: see [`crate::migration`].
+    pub fn is_import_pending(&self) -> bool {
+        self.is_import_pending.load(Ordering::Acquire)
+    }
+
+    /// Treats an import as pending until a published state has its status. Call this before Raft starts.
+    pub fn expect_import(&self) {
+        self.is_import_pending.store(true, Ordering::Release);
+    }
+
+    /// Resolves once no import is pending.
+    pub async fn wait_for_import(&self) {
+        let mut changed = self.watch(&[Topic::documents(Collection::Setting)]);
+        while self.is_import_pending() {
+            (&mut changed).await;
+        }
+    }
+
+    fn refresh_import_status(&self) {
+        if let Some(status) = self.read(import_status) {
+            self.is_import_pending.store(status.pending, Ordering::Release);
+        }
     }
 
     /// Whether the state is [`StateReadiness::Behind`], and so must not be used to resolve a token.
@@ -123,6 +151,9 @@ impl Store {
             return self.replace(state);
         }
         self.replace_published_state(state);
+        if changes.contains(&Topic::documents(Collection::Setting)) {
+            self.refresh_import_status();
+        }
         let due = self.waiting.lock().mark_due_and_take_wakers(changes);
         wake(due);
     }
@@ -131,6 +162,7 @@ impl Store {
     pub fn replace(&self, state: State) {
         *self.history.lock() = CheckHistory::default();
         self.replace_published_state(state);
+        self.refresh_import_status();
         let due = self.waiting.lock().mark_all_due_and_take_wakers();
         wake(due);
     }

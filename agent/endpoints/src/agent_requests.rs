@@ -17,6 +17,7 @@ use agent_cluster::rpc::{CatalogRequestHead, DnsHead, HttpHead, RpcHandlers};
 use agent_cluster::wan::{RemoteDnsQuery, RemoteError};
 use agent_core::ca::identity::{Principal, RpcOperation, is_rpc_authorized};
 use agent_core::fleet::forward::ForwardRequest;
+use agent_core::migration::IMPORT_PENDING_MESSAGE;
 use agent_core::peering::{PeerHandshake, PeerInfo};
 use agent_core::state::Command;
 use agent_core::wan::target::RemoteTarget;
@@ -71,6 +72,9 @@ impl ServerRpcHandlers {
         // the client agent try another server.
         if api.consensus.leader_if_local_disk_is_faulty().is_some() {
             return Err("this server's disk accepts no writes".to_owned());
+        }
+        if api.store.is_import_pending() {
+            return Err(IMPORT_PENDING_MESSAGE.to_owned());
         }
         api.limits.rates.admit(budget, api.env.now(), &api.metrics).map_err(|error| error.to_string())
     }

@@ -49,6 +49,7 @@ pub mod last_known_dns;
 mod limits;
 pub mod lists;
 pub mod mesh;
+pub mod migration;
 mod notify;
 mod operator;
 pub mod plugin;

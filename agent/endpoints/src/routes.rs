@@ -22,6 +22,7 @@ use super::{
     AgentApi, Api, ServerApi, acl, agent, autopilot, catalog, coordinate, event, health, invitation, keyring, kv,
     notify, operator, plugin, query, session, snapshot, status, txn, ui, wan, wan_addresses,
 };
+use crate::migration;
 
 /// The future that a handler returns.
 pub type HandlerFuture<'a> = BoxFuture<'a, Result<Response, ApiError>>;
@@ -212,6 +213,7 @@ const ROUTE_TABLES: &[&[Route]] = &[
     wan::ROUTES,
     keyring::ROUTES,
     kv::ROUTES,
+    migration::ROUTES,
     notify::ROUTES,
     operator::ROUTES,
     plugin::ROUTES,
@@ -509,6 +511,9 @@ async fn dispatch_server_route(
     route: &Route,
     handler: ServerHandler,
 ) -> Result<Response, ApiError> {
+    if migration::needs_import(api, request, route) {
+        Box::pin(migration::require_finished_import(api)).await?;
+    }
     if token_resolution::must_catch_up_first(api, request, route)
         && let Err(error) = api.server().barrier().await
     {
@@ -526,6 +531,12 @@ async fn dispatch_server_route(
     resolve_token_on_server(api, request, route).await?;
     loop {
         let result = serve_with_resolved_token(api, request, route, handler).await;
+        // A new server learns of a pending import only when the read makes it catch up.
+        if migration::needs_import(api, request, route) && token_resolution::is_read(route) {
+            drop(result);
+            Box::pin(migration::require_finished_import(api)).await?;
+            continue;
+        }
         let was_denied = result.as_ref().is_err_and(|error| error.status() == StatusCode::FORBIDDEN);
         if request.authorizer.resolved_token().is_none()
             || !token_resolution::is_read(route)

@@ -25,6 +25,7 @@ use super::ServerApi;
 use super::read::{Consistency, ReadOptions, barrier, read};
 use super::routes::{Route, route};
 use super::token_resolution::require_unchanged_permissions;
+use crate::imported_id::imported_or_generated_id;
 
 pub(super) const ROUTES: &[Route] = &[
     route!(PUT "/v1/session/create" => create),
@@ -110,8 +111,9 @@ struct SessionCreatedView<'a> {
 
 async fn create(api: &ServerApi, request: &Request) -> Result<Response, ApiError> {
     let body = if request.body.is_empty() { Value::Null } else { parse_json_body(&request.body)? };
+    let exists = |id: &str| api.store.read(|state| state.session(id).value.is_some());
     let session = Session {
-        id: api.env.uuid(),
+        id: imported_or_generated_id(request, api.env.uuid(), exists)?,
         ..decode_session(api, request.receiving_agent_name(&api.identity.node_name), &body)?
     };
     let id = session.id.clone();

@@ -153,6 +153,9 @@ pub(super) async fn resolve_authorizer(api: &ServerApi, token: &str) -> Result<A
     if api.store.is_behind_leader() {
         Box::pin(barrier(api, Consistency::Default)).await?;
     }
+    if api.store.is_import_pending() {
+        Box::pin(crate::migration::require_finished_import(api)).await?;
+    }
     let mut authorizer = Authorizer::new(token.to_owned());
     if api.access.requires_authorization(token) {
         let found = look_up_token(api, token, true).await?;

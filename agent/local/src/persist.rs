@@ -4,6 +4,7 @@
 //! `checks/tls/` or `checks/state/` of the data directory. Files are replaced atomically, so a crash leaves the old or
 //! the new content. An unreadable file is set aside with a warning and does not affect the others. All functions block.
 
+pub mod adoption;
 mod checks;
 mod consul;
 #[cfg(test)]
@@ -106,7 +107,6 @@ impl RecordStore {
     /// Loads all records, and removes TTL states that have expired by `now_ms`. A TTL state that was stored before the
     /// system clock was set has an unknown age, so its TTL starts again.
     pub fn load(&self, now_ms: UnixMs) -> PersistedState {
-        self.import_consul_records(now_ms);
         let services = read_all::<ServiceSpec>(&self.services_directory()).into_iter().map(|(_, spec)| spec).collect();
         let (checks, damaged_checks) = self.load_checks();
         let mut ttl = BTreeMap::new();
@@ -119,34 +119,6 @@ impl RecordStore {
             }
         }
         PersistedState { services, checks, damaged_checks, ttl }
-    }
-
-    /// Imports a Consul agent's registrations from this data directory. Consul's files are renamed and kept for a
-    /// rollback.
-    fn import_consul_records(&self, now_ms: UnixMs) {
-        let taken: [(PathBuf, consul::ConsulFileParser, UnixMs); 3] = [
-            (self.services_directory(), consul::parse_service_file, now_ms),
-            (self.checks_directory(), consul::parse_check_file, now_ms),
-            (self.ttl_states_directory(), consul::parse_ttl_state_file, 0),
-        ];
-        for (folder, read, since_ms) in taken {
-            // Skip files that have an extension, because files that were already imported have been renamed to
-            // `*.consul`.
-            for path in list_files(&folder).into_iter().filter(|path| path.extension().is_none()) {
-                let bytes = read_bounded(&path).inspect_err(|error| warn!("skipping {}: {error}", path.display()));
-                let Some(record) = bytes.ok().and_then(|bytes| read(&bytes)) else { continue };
-                let aside = path.with_extension("consul");
-                let kept = record.and_then(|record| self.store(&record, since_ms).map_err(|error| error.to_string()));
-                match kept.and_then(|()| fs::rename(&path, &aside).map_err(|error| error.to_string())) {
-                    Ok(()) => tracing::info!(
-                        "imported the Consul registration {} and renamed the file to {}",
-                        path.display(),
-                        aside.display()
-                    ),
-                    Err(error) => warn!("could not import the Consul registration {}: {error}", path.display()),
-                }
-            }
-        }
     }
 
     /// Stores a record. TTL states are not synced to disk: they change often, and losing the latest state only makes a
@@ -204,17 +176,9 @@ impl RecordStore {
     /// A server that lost its log has also lost its vote, so it must not vote again under the old ID.
     ///
     /// # Errors
-    /// Fails if a file cannot be read or written, or does not contain a UUID. Also fails if the directory belongs to a
-    /// Consul server, because that server still needs the stored ID.
+    /// Fails if a file cannot be read or written, or does not contain a UUID.
     pub fn load_or_create_server_id(&self, fresh: impl FnOnce() -> String) -> io::Result<String> {
         if !has_log(&self.data_dir).map_err(|error| add_file_name_to_error(&self.data_dir, &error))? {
-            if self.data_dir.join("raft/raft.db").exists() {
-                let why = format!(
-                    "data_dir {} has the data of a Consul server: use another directory, and migrate the data with `lictor import-consul`",
-                    self.data_dir.display()
-                );
-                return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
-            }
             mirrored::remove(&self.data_dir.join("node-id"))?;
         }
         self.load_or_create_node_id(fresh)
@@ -308,6 +272,7 @@ fn read_all_with<T: KeyedRecord>(folder: &Path, mut on_damage: impl FnMut(&Path,
     let mut records = Vec::new();
     for path in list_files(folder) {
         match path.extension().and_then(|e| e.to_str()) {
+            // Version 0.8 kept the files that it had imported as `*.consul`.
             Some("corrupt" | "consul") => {}
             Some("tmp") => {
                 // The temporary file can be removed, because an interrupted write was never acknowledged.
@@ -402,50 +367,6 @@ mod tests {
         assert_eq!(loaded.services, vec![service("web-1")]);
         assert_eq!(loaded.checks, vec![check]);
         assert_eq!(loaded.ttl["disk/../é"].output, "fine");
-    }
-
-    #[test]
-    fn consul_registrations_are_imported_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let persist = RecordStore::new(folder.path());
-        fs::create_dir_all(persist.checks_directory()).unwrap();
-        fs::create_dir_all(persist.services_directory()).unwrap();
-        let service = r#"{"Token":"t","Service":{"ID":"b1","Service":"db","Tags":["x"],"Address":"10.0.0.9","TaggedAddresses":{"lan_ipv4":
-            {"Address":"10.0.0.9","Port":99}},"Meta":{"a":"b"},"Port":99,"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":true,
-            "Proxy":{"MeshGateway":{},"Expose":{}},"Connect":{},"CreateIndex":0,"ModifyIndex":0},"Source":"remote"}"#;
-        let check = r#"{"Check":{"Node":"vm","CheckID":"service:b1","Name":"Service 'db' check","Status":"critical","Notes":"n","Output":"",
-            "ServiceID":"b1","ServiceName":"db","ServiceTags":["x"],"Type":"http","Definition":{},"CreateIndex":0,"ModifyIndex":0},"ChkType":
-            {"CheckID":"","Name":"","Status":"","Notes":"","ScriptArgs":null,"HTTP":"http://127.0.0.1:9/","Header":{"X":["y"]},"Method":"",
-            "Body":"","TCP":"","Interval":15000000000,"AliasNode":"","AliasService":"","DockerContainerID":"","Shell":"","GRPC":"",
-            "GRPCUseTLS":false,"TLSSkipVerify":false,"Timeout":3000000000,"TTL":0,"SuccessBeforePassing":0,"FailuresBeforeCritical":0,
-            "ProxyHTTP":"","ProxyGRPC":"","DeregisterCriticalServiceAfter":0,"OutputMaxSize":0},"Token":"t","Source":"remote"}"#;
-        fs::write(persist.services_directory().join("edbab455"), service).unwrap();
-        fs::write(persist.checks_directory().join("b639d58b"), check).unwrap();
-        fs::create_dir(persist.ttl_states_directory()).unwrap();
-        let state = r#"{"CheckID":"service:b1","Output":"fine","Status":"passing","Expires":1798108375}"#;
-        fs::write(persist.ttl_states_directory().join("1d67a99c"), state).unwrap();
-
-        let PersistedState { services, checks, ttl, .. } = persist.load(0);
-
-        let [found] = &services[..] else { panic!("{services:?}") };
-        assert_eq!((found.service.name.as_str(), found.service.port, found.token.as_str()), ("db", 99, "t"));
-        assert!(found.service.enable_tag_override && found.service.meta["a"] == "b" && found.checks.is_empty());
-        let [found] = &checks[..] else { panic!("{checks:?}") };
-        assert_eq!((found.id.as_str(), found.service_id.as_str(), found.token.as_str()), ("service:b1", "b1", "t"));
-        assert!(matches!(&found.kind, CheckKind::Http { .. }), "{found:?}");
-        assert_eq!((ttl["service:b1"].status, ttl["service:b1"].output.as_str()), (Status::Passing, "fine"));
-        assert!(persist.services_directory().join("edbab455.consul").exists(), "it may come back");
-        persist.remove_service_record("b1").unwrap();
-        assert_eq!(persist.load(0).services, [], "what was removed since stays so");
-    }
-
-    #[test]
-    fn a_consul_server_data_directory_is_rejected() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("raft")).unwrap();
-        fs::write(folder.path().join("raft/raft.db"), "").unwrap();
-        let refused = RecordStore::new(folder.path()).load_or_create_server_id(|| unreachable!()).unwrap_err();
-        assert!(refused.to_string().contains("import-consul"), "{refused}");
     }
 
     #[test]

@@ -10,19 +10,14 @@ use agent_api::{RawResponse, Rejection};
 use agent_compat::go::escape_path;
 use agent_core::acl::record::{MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
 use agent_core::consul_snapshot::{ConsulState, KvEntry, MeshCa};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use agent_core::migration::IMPORT_PARAMETER;
+use agent_core::replication::records::is_local_kind;
 use serde_json::{Value, json};
 
+use super::Destination;
 use crate::client::{Call, Client};
 use crate::command::{json_array_items, json_field_text};
 use crate::progress::Progress;
-
-/// The maximum number of keys in one transaction.
-const BATCH_KEYS_MAX: usize = 64;
-
-/// The maximum size of the keys and values in one transaction, in bytes before base64 encoding.
-const BATCH_BYTES_MAX: usize = 128 << 10;
 
 /// A type of record that the API lists, creates and updates.
 struct RecordKind {
@@ -82,35 +77,36 @@ pub struct Report {
 ///
 /// # Errors
 /// The servers are unavailable, or the token lacks a permission.
-pub fn import(client: &Client, saved: &ConsulState, progress: &Progress) -> Result<Report, String> {
+pub(super) fn import(
+    client: &Client,
+    saved: &ConsulState,
+    destination: Destination,
+    progress: &Progress,
+) -> Result<Report, String> {
     let ids = [MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID]
         .map(|id| ((POLICY.path, id.to_owned()), Some(id.to_owned())))
         .into();
-    let mut writer = Writer { client, progress, ids, report: Report::default() };
+    let mut writer = Writer { client, progress, destination, ids, report: Report::default() };
     writer.import_acls(saved)?;
-    progress.start("Importing the catalog", saved.registrations.len() as u64);
-    for registration in &saved.registrations {
-        let names = [&registration["Node"], &registration["Service"]["ID"], &registration["Check"]["CheckID"]];
-        let names: Vec<&str> = names.into_iter().filter_map(Value::as_str).collect();
-        writer.write(
-            put_json_call("/v1/catalog/register", registration),
-            &format!("registration {:?}", names.join("/")),
-        )?;
-    }
+    writer.import_catalog(&saved.registrations)?;
     writer.import_mesh(saved)?;
-    writer.import_keys(&saved.keys)?;
+    let (free, locked): (Vec<&KvEntry>, Vec<&KvEntry>) = saved.keys.iter().partition(|key| key.session.is_empty());
+    writer.import_keys(&free)?;
+    // Sessions come late, because their holders cannot renew them during the import.
+    writer.import_sessions(&saved.sessions, &locked)?;
     progress.start("Importing prepared queries", saved.queries.len() as u64);
     writer.import_records(&PREPARED_QUERY, &saved.queries)?;
     Ok(writer.report)
 }
 
-struct Writer<'a> {
+pub(super) struct Writer<'a> {
     client: &'a Client,
-    progress: &'a Progress,
+    destination: Destination,
+    pub progress: &'a Progress,
     /// Maps each record's API path and Consul ID to the record's ID in this cluster, or to `None` if the record was
     /// rejected.
     ids: BTreeMap<(&'static str, String), Option<String>>,
-    report: Report,
+    pub report: Report,
 }
 
 impl Writer<'_> {
@@ -123,7 +119,7 @@ impl Writer<'_> {
             (BINDING_RULE, &saved.binding_rules),
         ];
         let count: usize = kinds.iter().map(|(_, records)| records.len()).sum();
-        let answer = self.client.send(Call::new("GET", POLICY.list_path))?;
+        let answer = self.send(Call::new("GET", POLICY.list_path))?;
         if answer.status == 401 {
             let remark = format!("Skipped {count} ACL record(s): ACLs are disabled. Set acl.enabled and import again.");
             self.report.remarks.extend((count > 0).then_some(remark));
@@ -131,7 +127,25 @@ impl Writer<'_> {
         }
         answer.ok()?;
         self.progress.start("Importing ACLs", count as u64);
+        if self.destination.secondary {
+            return self.import_local_acls(saved);
+        }
         kinds.iter().try_for_each(|(kind, records)| self.import_records(kind, records))
+    }
+
+    /// Imports the ACL records that a secondary datacenter owns. Its replicas must not overwrite the primary's records.
+    fn import_local_acls(&mut self, saved: &ConsulState) -> Result<(), String> {
+        for (kind, records) in [(POLICY, &saved.policies), (ROLE, &saved.roles)] {
+            let replicas = self.get(kind.list_path)?;
+            let id = |record: &Value| json_field_text(record, kind.id);
+            self.ids.extend(records.iter().map(|record| ((kind.path, id(record)), None)));
+            self.ids
+                .extend(json_array_items(&replicas).iter().map(|record| ((kind.path, id(record)), Some(id(record)))));
+        }
+        let local: Vec<Value> = saved.tokens.iter().filter(|token| token["Local"] == true).cloned().collect();
+        self.import_records(&TOKEN, &local)?;
+        self.import_records(&AUTH_METHOD, &saved.auth_methods)?;
+        self.import_records(&BINDING_RULE, &saved.binding_rules)
     }
 
     fn import_records(&mut self, kind: &RecordKind, records: &[Value]) -> Result<(), String> {
@@ -139,7 +153,7 @@ impl Writer<'_> {
             return Ok(());
         }
         let id = |record: &Value| json_field_text(record, kind.id);
-        let existing = self.client.fetch_json(Call::new("GET", kind.list_path))?;
+        let existing = self.get(kind.list_path)?;
         let [existing_ids, imported_ids]: [BTreeSet<String>; 2] =
             [json_array_items(&existing), records].map(|records| records.iter().map(id).collect());
         let others = json_array_items(&existing).iter().filter(|record| !imported_ids.contains(&id(record)));
@@ -175,7 +189,7 @@ impl Writer<'_> {
         if let Err(missing) = self.resolve_policy_and_role_links(&mut record, &label) {
             // A linked record was rejected, so reject this record too. The linked record may contain a deny rule, so
             // dropping the link could grant extra permissions.
-            self.report.rejected.push(format!("Rejected {label}: it depends on {missing}, which was also rejected"));
+            self.report.rejected.push(format!("Rejected {label}: it depends on {missing}, which was not imported"));
             return Ok(None);
         }
         let call = match (target, record.as_object_mut().and_then(|fields| fields.remove("ID"))) {
@@ -211,6 +225,12 @@ impl Writer<'_> {
     }
 
     fn import_mesh(&mut self, saved: &ConsulState) -> Result<(), String> {
+        if self.destination.secondary {
+            let remark = "Policies, roles, global tokens, config entries and intentions come from the primary.";
+            self.report.remarks.push(remark.to_owned());
+            let is_local = |entry: &&Value| json_field_text(entry, "Kind").parse().is_ok_and(is_local_kind);
+            return self.import_config_entries(&Vec::from_iter(saved.entries.iter().filter(is_local).cloned()));
+        }
         self.import_config_entries(&saved.entries)?;
         self.progress.start("Importing intentions", saved.intentions.len() as u64);
         for intention in &saved.intentions {
@@ -254,38 +274,18 @@ impl Writer<'_> {
         }
     }
 
-    fn import_keys(&mut self, mut keys: &[KvEntry]) -> Result<(), String> {
-        self.progress.start("Importing keys", keys.len() as u64);
-        while !keys.is_empty() {
-            let mut bytes = 0;
-            let fits = |key: &&KvEntry| {
-                bytes += key.key.len() + key.value.len();
-                bytes <= BATCH_BYTES_MAX
-            };
-            let batch;
-            (batch, keys) = keys.split_at(keys.iter().take(BATCH_KEYS_MAX).take_while(fits).count().max(1));
-            if batch.len() > 1
-                && self.client.send(put_json_call("/v1/txn", &batch.iter().map(kv_set_operation).collect()))?.status
-                    == 200
-            {
-                self.progress.advance(batch.len());
-                continue;
-            }
-            // Write the keys one by one, without a transaction. This happens in two cases. Either the batch has only
-            // one key, which may be too large for a transaction. Or the transaction has failed, possibly because of
-            // just one bad key.
-            for KvEntry { key, value, flags } in batch {
-                let call = Call::new("PUT", format!("/v1/kv/{}", escape_path(key))).with("flags", flags.to_string());
-                self.write(call.body(value.clone()), &format!("key {key:?}"))?;
-            }
-        }
-        Ok(())
+    pub fn send(&self, call: Call) -> Result<RawResponse, String> {
+        self.client.send(call.with(IMPORT_PARAMETER, "true"))
+    }
+
+    pub fn get(&self, path: &str) -> Result<Value, String> {
+        Ok(self.send(Call::get(path))?.json()?)
     }
 
     /// Writes one record. Returns `None` if the servers did not accept the record.
-    fn write(&mut self, call: Call, label: &str) -> Result<Option<RawResponse>, String> {
+    pub fn write(&mut self, call: Call, label: &str) -> Result<Option<RawResponse>, String> {
         self.progress.advance(1);
-        let answer = self.client.send(call)?;
+        let answer = self.send(call)?;
         let reason = Rejection::classify(answer.status, &answer.body);
         match answer.ok() {
             Ok(answer) => return Ok(Some(answer)),
@@ -307,10 +307,6 @@ impl Writer<'_> {
     }
 }
 
-fn put_json_call(path: &str, body: &Value) -> Call {
+pub(super) fn put_json_call(path: &str, body: &Value) -> Call {
     Call::new("PUT", path).body(body.to_string().into_bytes())
-}
-
-fn kv_set_operation(KvEntry { key, value, flags }: &KvEntry) -> Value {
-    json!({"KV": {"Verb": "set", "Key": key, "Value": STANDARD.encode(value), "Flags": flags}})
 }

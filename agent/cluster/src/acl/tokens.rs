@@ -90,8 +90,7 @@ impl AgentTokens {
     }
 }
 
-/// Returns the path of the token file. The path is the same as in Consul, so that lictor and Consul can read each
-/// other's data directory.
+/// Returns the path of the token file. Its name and format are Consul's.
 fn token_file_path(folder: &Path) -> PathBuf {
     folder.join("acl-tokens.json")
 }

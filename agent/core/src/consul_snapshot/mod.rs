@@ -12,6 +12,7 @@ use agent_compat::go::uuid_error;
 use serde_json::{Map, Value, json};
 
 use crate::acl::record::built_in_policy_name;
+use crate::migration::IMPORTED_NODE_NOTES;
 use msgpack::{Item, Reader};
 
 /// The service name of Consul's servers in the catalog.
@@ -32,6 +33,8 @@ pub struct KvEntry {
     pub value: Vec<u8>,
     /// The flags.
     pub flags: u64,
+    /// The session that holds the lock, or an empty string.
+    pub session: String,
 }
 
 /// The contents of a Consul snapshot, in record order.
@@ -41,6 +44,8 @@ pub struct ConsulState {
     pub keys: Vec<KvEntry>,
     /// The catalog registrations: one for each node, each service and each check.
     pub registrations: Vec<Value>,
+    /// Sessions, with their IDs.
+    pub sessions: Vec<Value>,
     /// ACL policies.
     pub policies: Vec<Value>,
     /// ACL roles.
@@ -141,6 +146,7 @@ impl ConsulState {
         match kind {
             kind::REGISTRATION => self.registrations.extend(convert_registration(record)),
             kind::KEY => self.keys.push(decode_kv_entry(record)),
+            kind::SESSION => self.sessions.push(convert_session(record)),
             kind::QUERY => self.queries.push(json_without_fields(record, &[])),
             kind::TOKEN
                 if record.string_field("AccessorID").starts_with(BUILT_IN_ID_PREFIX) && has_no_grants(record) => {}
@@ -213,8 +219,6 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
     Some(match kind {
         kind::REGISTRATION if has("PeerName") => ("nodes, services and checks that belong to peered clusters", "Node"),
         kind::KEY if is_binary("Key") => ("keys whose names are not UTF-8", "Key"),
-        kind::SESSION => ("sessions", "Name"),
-        kind::QUERY if has("Session") => ("prepared queries bound to a session", "Name"),
         kind::TOKEN if has("AuthMethod") => ("tokens created by logging in with an auth method", "AccessorID"),
         kind::TOKEN if has("ExpirationTime") => ("tokens that expire", "AccessorID"),
         kind::TOKEN if has("Rules") => ("legacy tokens", "AccessorID"),
@@ -246,7 +250,20 @@ fn decode_kv_entry(record: &Item) -> KvEntry {
         Some(Item::Bytes(value)) => value.clone(),
         _ => Vec::new(),
     };
-    KvEntry { key: record.string_field("Key"), value, flags: number("Flags") }
+    KvEntry { key: record.string_field("Key"), value, flags: number("Flags"), session: record.string_field("Session") }
+}
+
+/// Converts a session. An empty lock delay or list of checks is stated, because the API has other defaults.
+fn convert_session(record: &Item) -> Value {
+    let field = |name| record.get(name).map(Item::json).unwrap_or_default();
+    let mut session = json!({"LockDelay": format!("{}ns", field("LockDelay").as_i64().unwrap_or(0))});
+    for name in ["ID", "Name", "Node", "Behavior", "TTL", "NodeChecks", "ServiceChecks"] {
+        session[name] = field(name);
+    }
+    if field("Checks").get(0).is_some() {
+        session["Checks"] = field("Checks");
+    }
+    session
 }
 
 /// Decodes a config entry. The record contains a second layer of MessagePack, which holds the entry's kind followed by
@@ -297,12 +314,11 @@ fn has_no_grants(token: &Item) -> bool {
     links.iter().all(|name| !matches!(token.get(name), Some(Item::List(links)) if !links.is_empty()))
 }
 
-/// Converts a node, or one of its services or checks. The `consul` service and the `serfHealth` checks are dropped,
-/// because they describe the old cluster's members. Node IDs are omitted, because the next agent with the same node
-/// name supplies its own ID.
+/// Converts a node, or one of its services or checks. The `consul` service is dropped, because it describes the old
+/// cluster's servers.
 fn convert_registration(record: &Item) -> Option<Value> {
     let mut wanted = json!({"Node": record.string_field("Node"), "Address": record.string_field("Address")});
-    for name in ["TaggedAddresses", "NodeMeta"] {
+    for name in ["ID", "TaggedAddresses", "NodeMeta"] {
         wanted[name] = record.get(name).map(Item::json).unwrap_or_default();
     }
     if let Some(service @ Item::Map(_)) = record.get("Service") {
@@ -312,10 +328,10 @@ fn convert_registration(record: &Item) -> Option<Value> {
         wanted["Service"] = json_without_defaults(service, &["Proxy", "Connect", "Expose", "MeshGateway"]);
     }
     if let Some(check @ Item::Map(_)) = record.get("Check") {
-        if check.string_field("CheckID") == SERF_HEALTH_CHECK_ID {
-            return None;
-        }
         wanted["Check"] = json_without_defaults(check, &["Definition"]);
+        if check.string_field("CheckID") == SERF_HEALTH_CHECK_ID {
+            wanted["Check"]["Notes"] = IMPORTED_NODE_NOTES.into();
+        }
         for name in ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"] {
             if let Some(nanoseconds) = wanted["Check"]["Definition"].get(name).and_then(Value::as_i64) {
                 wanted["Check"]["Definition"][name] = format!("{nanoseconds}ns").into();
@@ -362,8 +378,8 @@ mod tests {
     #[test]
     fn a_consul_snapshot_is_parsed_and_a_truncated_snapshot_is_rejected() {
         let saved = read(SMALL_SNAPSHOT).expect("Consul 1.8.7 has written it");
-        assert_eq!(saved.keys, [KvEntry { key: "a/b".to_owned(), value: b"hello".to_vec(), flags: 0 }]);
-        assert_eq!((saved.queries.len(), saved.skipped["sessions"].len()), (1, 1));
+        assert_eq!(saved.keys, [KvEntry { key: "a/b".to_owned(), value: b"hello".to_vec(), ..KvEntry::default() }]);
+        assert_eq!((saved.queries.len(), saved.sessions.len()), (1, 1));
         assert!(saved.registrations.iter().any(|found| found["Service"]["Port"] == 5432));
         assert!(
             read(&SMALL_SNAPSHOT[..SMALL_SNAPSHOT.len() - 1])

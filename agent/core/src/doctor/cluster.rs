@@ -34,7 +34,7 @@ pub(super) fn check_quorum(facts: &Facts, findings: &mut Findings<'_>) {
     } else if reachable.iter().all(|status| status.voters.is_empty()) {
         (
             "The cluster has no leader because the servers have not formed a quorum yet.",
-            "Set bootstrap_expect to the same number on all servers. Start that number of servers, and join them \
+            "Set bootstrap_expect to the number of servers. Start that number of servers, and join them \
              with retry_join.",
         )
     } else if !reachable.iter().any(|status| status.has_leader) {
@@ -180,6 +180,23 @@ pub(super) fn check_replication(facts: &Facts, findings: &mut Findings<'_>) {
             format!("Replication of {subject} is failing: {cause}"),
             "Check the WAN connection and the permissions of acl.tokens.replication. If this datacenter is a site, \
              also check that a site policy at the hub allows access to the replicated data.",
+        );
+    }
+}
+
+pub(super) fn check_migration(facts: &Facts, findings: &mut Findings<'_>) {
+    if facts.servers.iter().filter_map(status_if_healthy).any(|status| status.is_import_pending) {
+        findings.add(
+            Critical,
+            "The servers reject requests until the data of the Consul cluster that they replace is imported.",
+            "Run `lictor import-consul SNAPSHOT`. To go on without that data, run `lictor import-consul -finish`.",
+        );
+    } else if !facts.unmigrated_nodes.is_empty() {
+        let nodes = format_truncated_list(&facts.unmigrated_nodes);
+        findings.add(
+            Warning,
+            format!("These nodes do not run lictor yet, so their health is that of the Consul snapshot: {nodes}."),
+            "Replace Consul with lictor on each node. Remove a retired node with PUT /v1/catalog/deregister.",
         );
     }
 }

@@ -20,6 +20,8 @@ pub struct Facts {
     pub config: ConfigSummary,
     /// The servers of the datacenter, including this agent if it is a server.
     pub servers: Vec<ServerProbeResult>,
+    /// The nodes that were imported from Consul, and do not run lictor yet. Empty on a client agent.
+    pub unmigrated_nodes: Vec<String>,
     /// The LAN gossip pool.
     pub gossip: GossipFacts,
     /// The state of WAN federation; `None` if the caller lacks `operator:read`.
@@ -103,6 +105,8 @@ pub struct ServerStatus {
     pub has_leader: bool,
     /// Whether the datacenter is a site of a hub.
     pub is_site: bool,
+    /// Whether the server waits for `import-consul`.
+    pub is_import_pending: bool,
     /// The RPC addresses of the voters.
     pub voters: Vec<SocketAddr>,
     /// How far the server's clock is ahead of the agent's, in milliseconds. The value is a range, because the

@@ -26,13 +26,14 @@ const LISTED_NAMES_MAX: usize = 10;
 type CheckFn = fn(&Facts, &mut Findings<'_>);
 
 /// All checks, each with the name that identifies it in reports and in the `-skip` flag.
-const CHECKS: [(&str, CheckFn); 18] = [
+const CHECKS: [(&str, CheckFn); 19] = [
     ("quorum", cluster::check_quorum),
     ("failure-tolerance", cluster::check_failure_tolerance),
     ("rpc", cluster::check_rpc),
     ("gossip", cluster::check_gossip),
     ("wan", cluster::check_wan),
     ("replication", cluster::check_replication),
+    ("migration", cluster::check_migration),
     ("clock", cluster::check_clock),
     ("certificates", security::check_certificates),
     ("acl", security::check_acls),

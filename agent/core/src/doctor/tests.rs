@@ -12,8 +12,13 @@ const HOUR_MS: u64 = 3_600_000;
 
 fn healthy_server_probes(count: u8) -> Vec<ServerProbeResult> {
     let voters: Vec<_> = (1..=count).map(|host| SocketAddr::from(([10, 0, 0, host], 8300))).collect();
-    let status =
-        ServerStatus { has_leader: true, is_site: false, voters: voters.clone(), clock_offset_ms: Some(0..=0) };
+    let status = ServerStatus {
+        has_leader: true,
+        is_site: false,
+        is_import_pending: false,
+        voters: voters.clone(),
+        clock_offset_ms: Some(0..=0),
+    };
     voters
         .iter()
         .map(|&address| ServerProbeResult { address, is_self: address == voters[0], status: Ok(status.clone()) })

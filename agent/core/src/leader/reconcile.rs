@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::migration::IMPORTED_NODE_NOTES;
 use crate::state::catalog::{SERF_HEALTH, SERVER_SERVICE};
 use crate::state::command::{Command, Register};
 use crate::state::tables::{Check, Node, Service, State, Status, fold_case};
@@ -66,7 +67,7 @@ pub struct ServerTags {
 ///
 /// `own_name` is the name of the leader, which never removes itself. If `forget_unknown` is set, an agent's node is
 /// removed from the catalog when no member has the node's name. Set that flag only after the leader has had time to
-/// discover all members.
+/// discover all members. Nodes that were imported from Consul stay.
 pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &State) -> Vec<Command> {
     let own = fold_case(own_name);
     let living = members.iter().filter(|member| member.presence == GossipPresence::Alive);
@@ -90,7 +91,9 @@ pub fn plan(members: &[Member], own_name: &str, forget_unknown: bool, state: &St
     commands.extend(expelled_agents.map(|check| deregister_node_command(&check.node)));
     if forget_unknown {
         let known: BTreeSet<String> = members.iter().map(|member| fold_case(&member.name)).chain([own]).collect();
-        let agents = state.checks.values().filter(|check| check.id == SERF_HEALTH).map(|check| fold_case(&check.node));
+        let agents =
+            state.checks.values().filter(|check| check.id == SERF_HEALTH && check.notes != IMPORTED_NODE_NOTES);
+        let agents = agents.map(|check| fold_case(&check.node));
         let unknown = agents.filter(|node| !known.contains(node)).filter_map(|node| state.nodes.get(&node));
         commands.extend(unknown.map(|node| deregister_node_command(&node.name)));
     }
@@ -152,7 +155,7 @@ fn deregister_node_command(node: &str) -> Command {
 
 fn has_serf_health_status(member: &Member, status: Status, state: &State) -> bool {
     let health = state.checks.get(&(fold_case(&member.name), SERF_HEALTH.to_owned()));
-    health.is_some_and(|check| check.status == status)
+    health.is_some_and(|check| check.status == status && check.notes != IMPORTED_NODE_NOTES)
 }
 
 fn is_registered(member: &Member, state: &State) -> bool {

@@ -11,7 +11,6 @@ use agent_cluster::ca::reenrollment::Reenrollment;
 use agent_cluster::gossip::GossipHandle;
 use agent_compat::goflag::ParsedFlags;
 use agent_local::checks::SystemProber;
-use agent_local::persist::RecordStore;
 use agent_local::plugin::Plugins;
 use agent_raft::disk::open::OnDamage;
 use agent_runtime::durable_file::is_disk_shortage;
@@ -22,6 +21,7 @@ use agent_runtime::{crash_guard, crash_log, exhaustion, host_memory, open_files,
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
+use super::data_directory::{self, StoredIdentity};
 use super::main_loop::{ExitReason, MainLoop};
 use super::reenrollment::find_servers_on_lan;
 use super::settings::{self, Settings};
@@ -148,14 +148,15 @@ async fn run_agent(
     let StartupConfig { loaded, memory_limit, manager, updates, restart } = prepared;
     let LoadedConfig { config, warnings, ignored, definitions, watches, templates, .. } = loaded;
     let (env, disks) = (Env::real(), system_disks(&config));
-    let persist = config.data_dir.clone().map(RecordStore::new);
-    let node_id = settings::node_id(&config, persist.as_ref(), &env).map_err(|error| error.to_string())?;
+    let StoredIdentity { node_id, replaces_consul_server } =
+        data_directory::prepare(&config, &env).map_err(|error| error.to_string())?;
     log.print(&banner::banner_text(name, &config, &node_id));
     for warning in &warnings {
         tracing::warn!("{warning}");
     }
     let mut signals = Signals::listen().map_err(|error| format!("could not install signal handlers: {error}"))?;
     let mut settings = Settings::from_config(&config, node_id, definitions, env.random.u64());
+    settings.replaces_consul_server = replaces_consul_server;
     settings.config.limits.memory_bytes_max = memory_limit;
     settings.limits.memory_bytes_max = memory_limit.unwrap_or(0);
     settings.load_first_server_ca().map_err(|error| format!("could not read the CA of the new cluster: {error}"))?;

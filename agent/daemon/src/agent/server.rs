@@ -78,6 +78,9 @@ impl ServerResources {
         // DNS is served while Raft is still loading the state. Mark the store as behind, so that DNS does not report
         // services as missing before they are loaded.
         store.reset_readiness(StateReadiness::Behind);
+        if settings.replaces_consul_server {
+            store.expect_import();
+        }
         let levels = Arc::new(FeatureLevels::new(Arc::clone(&store)));
         let policy = CertificatePolicy::install_on(&identity.tls, Arc::clone(&store), Arc::clone(&env.clock));
         let who = &settings.identity;
@@ -245,6 +248,9 @@ impl ServerComponents {
         running.spawn_until_stopped(acl.run(Arc::clone(&api)));
         running.spawn_until_stopped(maintain_certificates(Arc::clone(&api), settings.first_server.clone(), policy));
         running.spawn_until_stopped(agent_endpoints::acl::node_tokens::keep_issued_tokens_updated(Arc::clone(&api)));
+        if settings.replaces_consul_server {
+            running.spawn_until_stopped(agent_endpoints::migration::announce_pending_import(Arc::clone(&api)));
+        }
         spawn_server_tasks(&api, &access, running);
         running.spawn_until_stopped(agent_endpoints::mesh::run(Arc::clone(&api), settings.config.mesh_entries.clone()));
         let dns = DnsResponder::new(Arc::clone(&api.store), &api.identity.datacenter, api.env.clone(), access);

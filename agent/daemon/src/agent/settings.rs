@@ -21,10 +21,9 @@ use agent_core::local::{self, Definitions};
 use agent_core::origin::{OriginPolicy, ScriptPolicy};
 use agent_core::state::tables::Node;
 use agent_endpoints::{AgentIdentity, ApiLimits, ReloadableSettings, Ui};
-use agent_local::persist::RecordStore;
 use agent_local::plugin::PluginHostOptions;
 use agent_raft::RaftTiming;
-use agent_runtime::env::{Env, ListenAddress, hostname};
+use agent_runtime::env::{ListenAddress, hostname};
 use agent_runtime::telemetry::collector::{Collector, CollectorKind};
 use agent_runtime::telemetry::{LogOptions, NamingConfig};
 use agent_tls::IssuedCertificate;
@@ -56,6 +55,8 @@ pub struct Settings {
     pub expect: usize,
     /// Whether the server bootstraps a single-server cluster if it has no Raft state.
     pub elects_itself: bool,
+    /// Whether the server waits for `import-consul` before it answers requests.
+    pub replaces_consul_server: bool,
     /// Raft timeouts.
     pub timing: RaftTiming,
     /// WAN federation.
@@ -76,19 +77,6 @@ pub struct Settings {
     pub template_destinations: Vec<PathBuf>,
     /// ACL settings.
     pub access: AccessSettings,
-}
-
-/// Returns the configured node ID, or else the ID in the data directory, or else a new ID, which is persisted.
-///
-/// # Errors
-/// The data directory cannot be read or written. The message names the file.
-pub fn node_id(config: &Config, persist: Option<&RecordStore>, env: &Env) -> io::Result<String> {
-    match (&config.identity.node_id, persist) {
-        (Some(id), _) => Ok(id.clone()),
-        (None, Some(persist)) if config.server.enabled => persist.load_or_create_server_id(|| env.uuid()),
-        (None, Some(persist)) => persist.load_or_create_node_id(|| env.uuid()),
-        (None, None) => Ok(env.uuid()),
-    }
 }
 
 /// Returns the address, port and telemetry settings that the API exposes to clients.
@@ -166,6 +154,7 @@ impl Settings {
             adjustable: reloadable_settings(&config.identity.node_meta, config.limits.http_conns_per_client_max),
             issued: None,
             first_server: None,
+            replaces_consul_server: false,
             rpc_address: SocketAddr::new(config.network.advertise, rpc_port),
             rpc_bind: SocketAddr::new(config.network.bind, rpc_port),
             expect: config.server.bootstrap_expect as usize,

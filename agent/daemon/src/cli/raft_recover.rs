@@ -10,6 +10,7 @@ use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 use agent_local::persist::RecordStore;
+use agent_local::persist::adoption::own_directory;
 use agent_raft::Server;
 use agent_raft::disk::Disk;
 use agent_raft::disk::file::FileDisk;
@@ -78,8 +79,8 @@ fn recover(run: &mut Invocation) -> Result<(), Failure> {
 /// Returns the `-data-dir` flag, after checking that it names a server's data directory.
 pub(super) fn data_dir(run: &Invocation) -> Result<PathBuf, String> {
     let given = run.flags.last("data-dir").filter(|path| !path.is_empty());
-    let data_dir =
-        PathBuf::from(given.ok_or("-data-dir is required: specify the data directory of the stopped server")?);
+    let given = given.ok_or("-data-dir is required: specify the data directory of the stopped server")?;
+    let data_dir = own_directory(given.into());
     // Check that the log exists first, because opening a missing log would create it.
     let log = data_dir.join("raft/raft.redb");
     match has_log(&data_dir) {

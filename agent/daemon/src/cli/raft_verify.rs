@@ -7,6 +7,7 @@ use agent_cli::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
 use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 use agent_local::persist::RecordStore;
+use agent_local::persist::adoption::own_directory;
 use agent_raft::disk::open::has_log;
 use agent_raft::disk::verify::{DirectoryInspector, Finding, SalvageReport};
 
@@ -50,7 +51,7 @@ fn verification_failure(reason: impl std::fmt::Display) -> Failure {
 
 fn verify(run: &mut Invocation) -> Result<(), Failure> {
     let data_dir = run.flags.last("data-dir").filter(|path| !path.is_empty()).map(PathBuf::from);
-    let data_dir = data_dir.ok_or_else(|| verification_failure("-data-dir is required"))?;
+    let data_dir = data_dir.map(own_directory).ok_or_else(|| verification_failure("-data-dir is required"))?;
     let is_server =
         has_log(&data_dir).map_err(|error| verification_failure(format!("{}: {error}", data_dir.display())))?;
     let inspection =

@@ -15,6 +15,7 @@ use agent_compat::go::{error_list, uuid_error};
 use agent_core::dns::DnsConfig;
 use agent_core::dns::config::{RecursorStrategy, SoaConfig};
 use agent_core::state::tables::AutopilotConfig;
+use agent_local::persist::adoption::own_directory;
 use agent_local::plugin::{PluginDeclarations, settings, trust};
 use agent_runtime::env::hostname;
 use agent_runtime::interfaces::Interface;
@@ -104,7 +105,7 @@ pub(super) fn build_config(
     network.http_extra_loopback = network.http_extra_loopback.filter(|address| allows_writes_from(&http, address));
     reader.finish()?;
     warnings.extend(shared.warning_for_shared_api_port([network.ports.http, network.ports.https]));
-    let data_dir = optional_path_setting(document, "data_dir");
+    let data_dir = optional_path_setting(document, "data_dir").map(own_directory);
     if data_dir.is_none() && !dev {
         return Err(ConfigError::new("data_dir cannot be empty"));
     }

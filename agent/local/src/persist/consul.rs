@@ -13,11 +13,13 @@ pub(super) type ConsulFileParser = fn(&[u8]) -> Option<Result<PersistedRecord, S
 pub(super) fn parse_service_file(file: &[u8]) -> Option<Result<PersistedRecord, String>> {
     let (mut written, token) = extract_record_and_token(file, "Service")?;
     rename_field(&mut written, "Service", "Name");
-    // Consul writes empty `Proxy` and `Connect` fields even if the service is not a proxy.
+    // Consul also writes the fields that are not set, such as an empty `Proxy` for a service that is not a proxy.
     let is_proxy = written.get("Kind").is_some();
-    written.retain(|name, _| {
-        !matches!(name.as_str(), "CreateIndex" | "ModifyIndex")
-            && (is_proxy || !matches!(name.as_str(), "Proxy" | "Connect"))
+    written.retain(|name, value| match name.as_str() {
+        "CreateIndex" | "ModifyIndex" => false,
+        "Proxy" => is_proxy,
+        "Connect" => value["Native"] == true,
+        _ => !value.is_null() && *value != "",
     });
     written.insert("Token".to_owned(), token);
     let decoded = decode_service(&written.into(), &Defaults::http());
@@ -26,7 +28,7 @@ pub(super) fn parse_service_file(file: &[u8]) -> Option<Result<PersistedRecord, 
 
 /// Parses a check file.
 pub(super) fn parse_check_file(file: &[u8]) -> Option<Result<PersistedRecord, String>> {
-    let (known, token) = extract_record_and_token(file, "Check")?;
+    let (mut known, token) = extract_record_and_token(file, "Check")?;
     let Value::Object(mut written) = serde_json::from_slice::<Value>(file).ok()?["ChkType"].take() else {
         return convert_to_always_critical_check(&known, &token).map(Ok);
     };
@@ -36,9 +38,18 @@ pub(super) fn parse_check_file(file: &[u8]) -> Option<Result<PersistedRecord, St
     for (name, ours) in [("CheckID", "ID"), ("Name", "Name"), ("ServiceID", "ServiceID"), ("Notes", "Notes")] {
         written.insert(ours.to_owned(), known.get(name).cloned().unwrap_or_default());
     }
-    written.insert("Token".to_owned(), token);
-    let decoded = decode_check(&written.into(), &Defaults::http());
-    Some(decoded.map(|spec| PersistedRecord::Check(Box::new(spec))).map_err(|error| error.to_string()))
+    written.insert("Token".to_owned(), token.clone());
+    match decode_check(&written.into(), &Defaults::http()) {
+        Ok(spec) => Some(Ok(PersistedRecord::Check(Box::new(spec)))),
+        // Without its check, the service would look healthy.
+        Err(error) => {
+            let notes = format!("lictor cannot run this check from Consul ({error}): register it again");
+            let check = known.get("CheckID")?;
+            tracing::warn!(%check, "{notes}");
+            known.insert("Notes".to_owned(), notes.into());
+            convert_to_always_critical_check(&known, &token).map(Ok)
+        }
+    }
 }
 
 /// Converts a Consul check that has no definition (`ChkType`) into a check that is always critical. Consul stores

@@ -15,7 +15,7 @@ use agent_runtime::mirrored::{self, COPY_EXTENSIONS, FileIntegrity};
 use super::{KeyedRecord, RecordStore, StoredTtlCheckState, list_files, read_record};
 
 /// The files with redundant copies (mirrored files) at the top level of the data directory.
-const FILES_WITH_REDUNDANT_COPIES: [&str; 2] = ["node-id", "acl-tokens.json"];
+const FILES_WITH_REDUNDANT_COPIES: [&str; 3] = ["node-id", "acl-tokens.json", "consul.json"];
 
 /// The directories whose files are stored with redundant copies.
 const DIRECTORIES_WITH_REDUNDANT_COPIES: [&str; 4] = ["serf", "tls", "plugins/names", "plugins/state"];

@@ -15,6 +15,7 @@ use agent_core::acl::enforcement::is_bootstrapped;
 use agent_core::acl::{Access, Resource};
 use agent_core::local::anti_entropy::CatalogNodeRecords;
 use agent_core::local::{Input, SyncId, SyncResult};
+use agent_core::migration::IMPORT_PENDING_MESSAGE;
 use agent_core::state::tables::{Collection, Index, fold_case};
 use agent_core::state::{Command, Refusal, Reply, State};
 use agent_core::store::Store;
@@ -90,6 +91,9 @@ impl RaftCatalog {
         // version of a record.
         if self.consensus.barrier(ReadMode::Lease).await.is_err() {
             return Ok(Err(WriteError::NoLeader));
+        }
+        if self.store.is_import_pending() {
+            return Ok(Err(WriteError::Rejected(IMPORT_PENDING_MESSAGE.to_owned())));
         }
         let mut found =
             if self.access.settings.enabled { self.access.resolve(&self.store, token).await } else { Ok(None) };
@@ -187,6 +191,9 @@ impl Catalog for RaftCatalog {
             loop {
                 let changed = self.store.watch(&[Topic::Node(fold_case(name))]);
                 self.consensus.barrier(ReadMode::Lease).await?;
+                if self.store.is_import_pending() {
+                    return Err(ReadError::NoLeader);
+                }
                 let state = self.store.snapshot();
                 let index = state.node(name).index.max(1);
                 if index > past || state.index < past {
@@ -214,6 +221,7 @@ impl Catalog for RaftCatalog {
             while leadership.leader.is_none() || leadership.term == *seen {
                 leadership = self.consensus.wait_for_leadership_change(&leadership).await;
             }
+            self.store.wait_for_import().await;
             *seen = leadership.term;
         })
     }

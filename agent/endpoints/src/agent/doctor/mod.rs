@@ -10,6 +10,7 @@ mod local;
 mod servers;
 
 use agent_core::doctor::{ComponentFailure, Facts, FederationFacts, GossipFacts, Report, diagnose};
+use agent_core::migration::unmigrated_nodes;
 use agent_core::state::State;
 use agent_core::wan;
 use agent_gossip as gossip;
@@ -42,17 +43,22 @@ pub(crate) async fn run_checks(api: &Api, authorizer: &Authorizer, is_recovery: 
     let federation = may_read(Resource::Operator).then(|| federation_facts(api));
     let mut facts = Facts { servers, gossip: gossip?, disks, federation, ..local::collect_local_facts(api, config) };
     denials::add_denied_updates(&mut facts, &api.local.view(), may_read);
+    if let Api::Server(server) = api {
+        facts.unmigrated_nodes =
+            server.store.read(unmigrated_nodes).iter().map(|name| visible_node_name(authorizer, name)).collect();
+    }
     Ok(diagnose(&facts))
+}
+
+fn visible_node_name(authorizer: &Authorizer, name: &str) -> String {
+    if authorizer.allows(Access::Read, Resource::Node(name)) { name } else { "(name hidden by ACLs)" }.to_owned()
 }
 
 async fn gossip_facts(api: &Api, authorizer: &Authorizer) -> Result<GossipFacts, ApiError> {
     let (is_encrypted, udp_blocked) =
         api.gossip.inspect(|pool| (pool.stats().encrypted, pool.members_unreachable_by_udp())).await?;
     let tcp_blocked = servers::servers_with_unreachable_gossip(api).await;
-    let visible = |name: &str| match authorizer.allows(Access::Read, Resource::Node(name)) {
-        true => name.to_owned(),
-        false => "(name hidden by ACLs)".to_owned(),
-    };
+    let visible = |name: &str| visible_node_name(authorizer, name);
     let roster = api.gossip.roster();
     let failed = roster.members.iter().filter(|member| member.status == gossip::Status::Failed);
     Ok(GossipFacts {

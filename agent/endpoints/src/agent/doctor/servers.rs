@@ -34,6 +34,8 @@ struct ServerStatusView {
     has_leader: bool,
     #[serde(default)]
     is_site: bool,
+    #[serde(default)]
+    is_import_pending: bool,
     voters: Vec<SocketAddr>,
     time_ms: u64,
 }
@@ -43,6 +45,7 @@ impl ServerStatusView {
         ServerStatusView {
             has_leader: server.consensus.known_leader().is_some(),
             is_site: !server.fleet.hubs().is_empty(),
+            is_import_pending: server.store.is_import_pending(),
             voters: server.consensus.servers().iter().filter(|peer| peer.voter).map(|peer| peer.address).collect(),
             time_ms: server.env.clock.wall_ms(),
         }
@@ -64,8 +67,10 @@ pub(super) async fn probe_rpc(api: &Api) -> Vec<ServerProbeResult> {
     let (mut probes, mut others) = (Vec::new(), BTreeSet::new());
     for server in known {
         if let (Api::Server(own), true) = (api, server.id == *own_id) {
-            let ServerStatusView { has_leader, is_site, voters, .. } = ServerStatusView::from_server(own);
-            let status = Ok(ServerStatus { has_leader, is_site, voters, clock_offset_ms: Some(0..=0) });
+            let ServerStatusView { has_leader, is_site, is_import_pending, voters, .. } =
+                ServerStatusView::from_server(own);
+            let status =
+                Ok(ServerStatus { has_leader, is_site, is_import_pending, voters, clock_offset_ms: Some(0..=0) });
             probes.push(ServerProbeResult { address: server.address, is_self: true, status });
             others.extend(own.consensus.servers().iter().filter(|peer| peer.id != *own_id).map(|peer| peer.address));
         } else if matches!(server.presence, GossipPresence::Alive | GossipPresence::Failed) {
@@ -83,18 +88,24 @@ async fn probe(api: &Api, address: SocketAddr) -> ServerProbeResult {
 
 async fn request_status(api: &Api, address: SocketAddr) -> Result<ServerStatus, String> {
     let sent_ms = api.env.clock.wall_ms();
-    if let Some(ServerStatusView { has_leader, is_site, voters, time_ms }) =
+    if let Some(ServerStatusView { has_leader, is_site, is_import_pending, voters, time_ms }) =
         get(api, address, "/v1/status/server").await?
     {
         let offset = |own_ms: u64| time_ms.wrapping_sub(own_ms).cast_signed();
         let clock_offset_ms = Some(offset(api.env.clock.wall_ms())..=offset(sent_ms));
-        return Ok(ServerStatus { has_leader, is_site, voters, clock_offset_ms });
+        return Ok(ServerStatus { has_leader, is_site, is_import_pending, voters, clock_offset_ms });
     }
     // The server lacks `/v1/status/server`, so it is older than 0.7. Treat the server's Raft peers as the voters,
     // although the peer list also includes servers that are not yet voters.
     let leader: String = get(api, address, "/v1/status/leader").await?.unwrap_or_default();
     let voters = get(api, address, "/v1/status/peers").await?.unwrap_or_default();
-    Ok(ServerStatus { has_leader: !leader.is_empty(), is_site: false, voters, clock_offset_ms: None })
+    Ok(ServerStatus {
+        has_leader: !leader.is_empty(),
+        is_site: false,
+        is_import_pending: false,
+        voters,
+        clock_offset_ms: None,
+    })
 }
 
 /// Sends a request to one server over RPC. `None` means that the server lacks the route.
