@@ -106,7 +106,9 @@ mod tests {
                 ValueKind::Text | ValueKind::Size => Value::from(literal),
                 _ => serde_json::from_str(literal).unwrap(),
             };
-            let unset = load_config_with_setting(Some((name, &Value::Null))).unwrap();
+            let mut unset = load_config_with_setting(Some((name, &Value::Null))).unwrap();
+            // Stating the WAN port also opens it.
+            unset.0.wan.is_port_set |= name == "ports.serf_wan";
             assert!(
                 load_config_with_setting(Some((name, &value))) == Some(unset),
                 "the default of {name} is not {literal}"
