@@ -45,7 +45,7 @@ mod progress;
 mod reload;
 mod revoke;
 mod rtt;
-mod signals;
+pub mod signals;
 mod snapshot;
 pub mod table;
 mod template;

@@ -16,6 +16,15 @@ use super::process_tree::ProcessTree;
 const IGNORED_SIGNALS: [SignalKind; 4] =
     [SignalKind::alarm(), SignalKind::io(), SignalKind::user_defined1(), SignalKind::user_defined2()];
 
+/// Keeps `SIGALRM`, `SIGIO`, `SIGUSR1` and `SIGUSR2` from ending the process. Needs a runtime.
+///
+/// # Errors
+/// A handler cannot be installed.
+pub fn ignore_unused_signals() -> std::io::Result<()> {
+    // Install a handler and drop its stream. The handler stays installed, so the signal is ignored.
+    IGNORED_SIGNALS.into_iter().try_for_each(|kind| unix::signal(kind).map(drop))
+}
+
 /// A listener for the shutdown signals.
 pub struct Signals {
     interrupt: unix::Signal,
@@ -28,13 +37,9 @@ impl Signals {
     /// # Errors
     /// A handler cannot be installed.
     pub fn listen() -> Result<Signals, Failure> {
-        let caught = |kind| {
-            unix::signal(kind).map_err(|error| Failure::new(format!("could not install signal handlers: {error}")))
-        };
-        for kind in IGNORED_SIGNALS {
-            // Install a handler and drop its stream. The handler stays installed, so the signal is ignored.
-            drop(caught(kind)?);
-        }
+        let failed = |error| Failure::new(format!("could not install signal handlers: {error}"));
+        let caught = |kind| unix::signal(kind).map_err(failed);
+        ignore_unused_signals().map_err(failed)?;
         Ok(Signals { interrupt: caught(SignalKind::interrupt())?, terminate: caught(SignalKind::terminate())? })
     }
 

@@ -1,11 +1,13 @@
 //! The main loop of a running agent: signals, reloads, and the events that end or restart it.
 
+use std::io::Write;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use agent_cluster::ca::reenrollment::Reenrollment;
 use agent_cluster::gossip::{GossipHandle, RetryJoin, retry_join};
 use agent_compat::goflag::ParsedFlags;
+use agent_endpoints::collect_current_gauges;
 use agent_runtime::control::ControlRequest;
 use agent_runtime::crash_log;
 use agent_runtime::notify::{ServiceManager, ServiceState};
@@ -28,6 +30,8 @@ enum Event {
     Hangup,
     Interrupt,
     Terminate,
+    /// SIGUSR1.
+    DumpMetrics,
     Control(ControlRequest),
     /// A configuration file changed and must be reloaded.
     FilesChanged,
@@ -49,6 +53,7 @@ impl Event {
         match signal {
             Signal::INT => Event::Interrupt,
             Signal::TERM => Event::Terminate,
+            Signal::USR1 => Event::DumpMetrics,
             _ => Event::Hangup,
         }
     }
@@ -159,6 +164,12 @@ impl MainLoop {
                 let _ = reply.send(Ok(()));
                 Some(ExitReason::Left)
             }
+            Event::DumpMetrics => {
+                let text = agent.api.metrics.render_prometheus(&collect_current_gauges(&agent.api).await);
+                // Nothing waits for the result, because standard error may be blocked or closed.
+                drop(spawn_blocking(move || std::io::stderr().write_all(text.as_bytes())));
+                None
+            }
             Event::Beat => {
                 self.manager.notify_state(ServiceState::Beat);
                 None
@@ -254,7 +265,7 @@ impl MainLoop {
             tokio::select! {
                 biased;
                 () = &mut over => return,
-                _ = self.signals.next() => return,
+                signal = self.signals.next() => if signal != Signal::USR1 { return },
                 () = watchdog_tick(&mut self.beats) => self.manager.notify_state(ServiceState::Beat),
             }
         }

@@ -6,19 +6,22 @@ use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::Interval;
 
-/// The handlers of SIGHUP, SIGINT and SIGTERM.
+/// The handlers of SIGHUP, SIGINT, SIGTERM and SIGUSR1.
 pub(crate) struct Signals {
     hangup: unix::Signal,
     interrupt: unix::Signal,
     terminate: unix::Signal,
+    user1: unix::Signal,
 }
 
 impl Signals {
     pub fn listen() -> io::Result<Signals> {
+        agent_cli::signals::ignore_unused_signals()?;
         Ok(Signals {
             hangup: signal(SignalKind::hangup())?,
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
+            user1: signal(SignalKind::user_defined1())?,
         })
     }
 
@@ -29,10 +32,11 @@ impl Signals {
             _ = self.interrupt.recv() => Signal::INT,
             _ = self.terminate.recv() => Signal::TERM,
             _ = self.hangup.recv() => Signal::HUP,
+            _ = self.user1.recv() => Signal::USR1,
         }
     }
 
-    /// Waits for SIGINT or SIGTERM. A SIGHUP stays pending.
+    /// Waits for SIGINT or SIGTERM. Other signals stay pending.
     pub async fn stop_requested(&mut self) {
         tokio::select! {
             biased;

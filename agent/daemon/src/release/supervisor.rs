@@ -165,7 +165,7 @@ impl SupervisorLoop {
     async fn wait_before_restart(&mut self) -> bool {
         tokio::select! {
             biased;
-            signal = self.signals.next() => signal == Signal::HUP,
+            signal = self.signals.next() => matches!(signal, Signal::HUP | Signal::USR1),
             () = sleep(RESTART_DELAY) => true,
         }
     }
@@ -259,9 +259,10 @@ impl AgentProcess {
     }
 
     fn forward(&mut self, signal: Signal) {
-        self.is_asked_to_stop |= signal != Signal::HUP;
-        if signal == Signal::HUP && self.state != Some(ServiceState::Ready) {
-            self.has_pending_reload = true;
+        let is_stop = matches!(signal, Signal::INT | Signal::TERM);
+        self.is_asked_to_stop |= is_stop;
+        if !is_stop && self.state != Some(ServiceState::Ready) {
+            self.has_pending_reload |= signal == Signal::HUP;
         } else if let Some(id) = self.child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
             // This fails only if the agent has just exited.
             let _ = kill_process(id, signal);
