@@ -27,6 +27,10 @@ use super::tail::TailBuffer;
 /// How long to wait for a killed process group to close its output.
 const OUTPUT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long the result of an interrupted script is held back. A service manager may signal all processes of the service
+/// at once. The agent then stops before it can report a failure that the checked service never had.
+const INTERRUPTION_DELAY: Duration = Duration::from_secs(5);
+
 /// The check output for a script that was killed before it printed anything.
 pub(super) const KILLED_MESSAGE: &str =
     "the script was ended by SIGKILL, which the kernel sends when the host is out of memory";
@@ -79,6 +83,9 @@ pub(super) async fn probe(
     match ended {
         Ok(Ok(exit)) => {
             group.detach();
+            if was_interrupted(exit) {
+                tokio::time::sleep(INTERRUPTION_DELAY).await;
+            }
             let mut output = captured.text(output_bytes_max);
             if output.is_empty() && exit.signal() == Some(Signal::KILL.as_raw()) {
                 KILLED_MESSAGE.clone_into(&mut output);
@@ -94,6 +101,12 @@ pub(super) async fn probe(
             Err(text::script_timeout_output(timeout, &captured.text(output_bytes_max)))
         }
     }
+}
+
+/// Whether SIGINT or SIGTERM ended the script, or the last command of a shell script.
+fn was_interrupted(exit: ExitStatus) -> bool {
+    let signal = exit.signal().or(exit.code().map(|code| code - 128));
+    [Signal::INT, Signal::TERM].iter().any(|stop| signal == Some(stop.as_raw()))
 }
 
 fn spawn(args: &[String]) -> io::Result<(Child, pipe::Receiver)> {
