@@ -5,6 +5,7 @@
 //! output. The output streams and exit codes match Consul's.
 
 mod agent;
+mod autocomplete;
 pub mod commands;
 mod container;
 mod docs;
@@ -72,9 +73,20 @@ pub struct CliEnvironment<'a> {
 /// Runs `args` (without the program's name) and returns the exit code.
 pub fn run(args: &[String], shell: &CliEnvironment, out: &mut dyn Write, err: &mut dyn Write) -> u8 {
     let program = shell.program;
+    if let Some(line) = (shell.variable)("COMP_LINE").filter(|_| autocomplete::is_completion_call(args)) {
+        return u8::from(write!(out, "{}", autocomplete::complete(&line, (shell.variable)("COMP_POINT"))).is_err());
+    }
     let (code, text) = match RequestedAction::read(args) {
+        RequestedAction::Autocomplete { install } => match autocomplete::set_installed(install, shell) {
+            Ok(text) => (0, text),
+            Err(text) => (1, text),
+        },
         RequestedAction::Version => (0, version_text()),
-        RequestedAction::Listing(code) => (code, typos::with_command_hint(help::top_level_help(program), "", args)),
+
+        RequestedAction::Listing(code) => {
+            let topic = args.strip_prefix(&["help".to_owned()]).unwrap_or(args);
+            (code, typos::with_command_hint(help::top_level_help(program), "", topic))
+        }
         RequestedAction::Help(command) => (0, help::command_help(program, command)),
         RequestedAction::Group(group) => {
             (1, typos::with_command_hint(help::command_help(program, group), group.name, args))
@@ -92,6 +104,7 @@ pub fn run(args: &[String], shell: &CliEnvironment, out: &mut dyn Write, err: &m
 /// The action that the arguments request.
 enum RequestedAction<'a> {
     Version,
+    Autocomplete { install: bool },
     Listing(u8),
     Help(&'static Command),
     Group(&'static Command),
@@ -101,6 +114,21 @@ enum RequestedAction<'a> {
 
 impl RequestedAction<'_> {
     fn read(args: &[String]) -> RequestedAction<'_> {
+        match args.first().map(String::as_str) {
+            Some("-autocomplete-install" | "--autocomplete-install") => {
+                return RequestedAction::Autocomplete { install: true };
+            }
+            Some("-autocomplete-uninstall" | "--autocomplete-uninstall") => {
+                return RequestedAction::Autocomplete { install: false };
+            }
+            _ => {}
+        }
+        if let [first, topic @ ..] = args
+            && first == "help"
+        {
+            let listing = RequestedAction::Listing(if topic.iter().all(|word| is_help(word)) { 0 } else { 127 });
+            return commands::find(topic).map_or(listing, |(command, _)| RequestedAction::Help(command));
+        }
         let scanned = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
         let first = args[..scanned].iter().position(|arg| !arg.starts_with('-') && !arg.is_empty());
         let before = &args[..first.unwrap_or(scanned)];

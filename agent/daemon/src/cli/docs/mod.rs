@@ -8,7 +8,7 @@ mod man;
 mod metrics;
 mod routes;
 mod settings;
-mod shells;
+pub(super) mod shells;
 mod table;
 
 use std::fs;

@@ -20,7 +20,7 @@ fn command_names_with_root<'a>(commands: &[&'a Command]) -> impl Iterator<Item =
 }
 
 /// Returns a command's completions on one line: its subcommands, then its flags.
-fn completion_candidates(commands: &[&Command], name: &str) -> String {
+pub fn completion_candidates(commands: &[&Command], name: &str) -> String {
     let words = subcommands_of(commands, name).into_iter().map(|(word, _)| word.to_owned());
     let command = commands.iter().find(|command| command.name == name);
     let flags = command.map(|command| help::flags(command)).unwrap_or_default();
