@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use agent_api::Request;
 use agent_api::catalog::Node;
 use agent_compat::goflag::FlagSpec;
+use serde_json::{Value, json};
 
-use super::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation};
 use super::options::RequestScope;
 use super::{table, terminal};
 
@@ -27,6 +28,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "List the datacenters",
         about: "Lists the known datacenters, one per line.",
         http: RequestScope::Servers,
+        flags: &[FORMAT],
         run: Some(list_datacenters),
         ..COMMAND_DEFAULTS
     },
@@ -55,6 +57,7 @@ pub const COMMANDS: &[Command] = &[
             ),
             NODE_META,
             FlagSpec::value("service", "id or name", "List only the nodes that run this service."),
+            FORMAT,
         ],
         run: Some(list_nodes),
         ..COMMAND_DEFAULTS
@@ -70,6 +73,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::value("node", "id or name", "List only the services on this node."),
             NODE_META,
             FlagSpec::bool("tags", "Also show the tags of each service."),
+            FORMAT,
         ],
         run: Some(list_services),
         ..COMMAND_DEFAULTS
@@ -81,6 +85,9 @@ fn list_datacenters(run: &mut Invocation) -> Result<(), Failure> {
     let client = run.client()?;
     let answer = client.block_on(client.api().catalog().datacenters());
     let answer = answer.map_err(|error| Failure::new(format!("Error listing datacenters: {error}")))?;
+    if run.wants_json()? {
+        return run.print_json(&answer);
+    }
     for name in &answer {
         run.print_line(&terminal::escape_list_item(name));
     }
@@ -98,6 +105,9 @@ fn list_nodes(run: &mut Invocation) -> Result<(), Failure> {
     let filter = crate::acl::load_argument_text(flag("filter"), "-filter")?;
     let request = with_node_meta(run, request).near(flag("near")).filter(filter.trim());
     let nodes = client.block_on(request).map_err(|error| Failure::new(format!("Error listing nodes: {error}")))?;
+    if run.wants_json()? {
+        return run.print_json(&Value::from_iter(nodes.iter().map(node_json)));
+    }
     if nodes.is_empty() {
         run.eprint_line("No nodes match the given query - try expanding your search.");
         return Ok(());
@@ -112,6 +122,13 @@ fn list_nodes(run: &mut Invocation) -> Result<(), Failure> {
     rows.extend(nodes.iter().map(|node| node_row(node, detailed)));
     run.print_line(&table::format_columns(&rows));
     Ok(())
+}
+
+fn node_json(node: &Node) -> Value {
+    json!({
+        "ID": node.id, "Node": node.name, "Address": node.address, "Datacenter": node.datacenter,
+        "TaggedAddresses": node.tagged_addresses, "Meta": node.meta,
+    })
 }
 
 fn node_row(node: &Node, detailed: bool) -> Vec<String> {
@@ -134,6 +151,9 @@ fn with_node_meta<T>(run: &Invocation, request: Request<T>) -> Request<T> {
 fn list_services(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let services = tags_by_service(run)?;
+    if run.wants_json()? {
+        return run.print_json(&services);
+    }
     if services.is_empty() {
         run.eprint_line("No services match the given query - try expanding your search.");
         return Ok(());

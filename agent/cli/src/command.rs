@@ -32,6 +32,9 @@ pub struct Command {
     pub run: Option<fn(&mut Invocation) -> Result<(), Failure>>,
 }
 
+/// The flag of every command that lists or shows something.
+pub const FORMAT: FlagSpec = FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
+
 /// The default field values for an entry in the command table.
 pub const COMMAND_DEFAULTS: Command = Command {
     name: "",
@@ -134,12 +137,21 @@ impl Invocation<'_> {
     ///
     /// # Errors
     /// The format is unknown.
-    pub(crate) fn wants_json(&self) -> Result<bool, Failure> {
+    pub fn wants_json(&self) -> Result<bool, Failure> {
         match self.flags.last("format").unwrap_or_default() {
             "" | "pretty" => Ok(false),
             "json" | "JSON" => Ok(true),
             other => Err(Failure::new(format!("Unknown format: {other}"))),
         }
+    }
+
+    /// Prints a value as indented JSON.
+    ///
+    /// # Errors
+    /// JSON cannot represent the value.
+    pub fn print_json(&mut self, value: &impl serde::Serialize) -> Result<(), Failure> {
+        self.print_line(&serde_json::to_string_pretty(value).map_err(Failure::new)?);
+        Ok(())
     }
 
     /// Rejects positional arguments.

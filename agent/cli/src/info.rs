@@ -3,13 +3,14 @@
 use serde_json::Value;
 
 use super::client::Call;
-use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_field_text};
+use super::command::{COMMAND_DEFAULTS, Command, FORMAT, Failure, Invocation, json_field_text};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
     name: "info",
     synopsis: "Show an agent's statistics",
     about: "Shows an agent's build details and its Raft and runtime statistics.",
+    flags: &[FORMAT],
     run: Some(info),
     ..COMMAND_DEFAULTS
 }];
@@ -21,6 +22,9 @@ fn info(run: &mut Invocation) -> Result<(), Failure> {
     let Some(stats) = answer.get("Stats").and_then(Value::as_object) else {
         return Err(Failure::new("Agent did not return stats"));
     };
+    if run.wants_json()? {
+        return run.print_json(stats);
+    }
     let mut families: Vec<_> = stats.iter().collect();
     families.sort_by_key(|(name, _)| name.as_str());
     for (name, values) in families {

@@ -4,7 +4,7 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::{Value, json};
 
 use super::client::Call;
-use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text};
+use super::command::{COMMAND_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items, json_field_text};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -30,6 +30,7 @@ pub const COMMANDS: &[Command] = &[Command {
         ),
         FlagSpec::value("remove", "string", "Remove this key from all members."),
         FlagSpec::value("use", "string", "Make this installed key the primary key, which members use for encryption."),
+        FORMAT,
     ],
     run: Some(keyring),
     ..COMMAND_DEFAULTS
@@ -83,12 +84,17 @@ fn keyring(run: &mut Invocation) -> Result<(), Failure> {
         return Ok(());
     }
     let [(_, field, remark)] = lists[..] else { return Ok(()) };
-    run.print_line(remark);
+    if !run.wants_json()? {
+        run.print_line(remark);
+    }
     let mut call = with_relays(Call::new("GET", "/v1/operator/keyring"));
     if local_only {
         call = call.with("local-only", "true");
     }
     let answer = client.fetch_json(call).map_err(failed)?;
+    if run.wants_json()? {
+        return run.print_json(&answer);
+    }
     for ring in json_array_items(&answer) {
         print_pool_keys(run, ring, field);
     }

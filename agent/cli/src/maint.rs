@@ -4,8 +4,9 @@
 
 use agent_compat::go::quote;
 use agent_compat::goflag::FlagSpec;
+use serde_json::json;
 
-use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, Command, FORMAT, Failure, Invocation};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -24,6 +25,7 @@ pub const COMMANDS: &[Command] = &[Command {
             "string",
             "ID of the service. Without this flag, the command applies to the whole node.",
         ),
+        FORMAT,
     ],
     run: Some(maint),
     ..COMMAND_DEFAULTS
@@ -73,13 +75,19 @@ fn show_maintenance(run: &mut Invocation) -> Result<(), Failure> {
     let checks = client.block_on(client.api().agent().checks());
     let checks = checks.map_err(|error| Failure::new(format!("Error getting checks: {error}")))?;
     let node = own.node_name;
-    for (id, check) in checks {
-        let reason = check.notes;
-        if id == "_node_maintenance" {
-            run.print_line(&format!("Node:\n  Name:   {node}\n  Reason: {reason}\n"));
-        } else if let Some(service) = id.strip_prefix("_service_maintenance:") {
-            run.print_line(&format!("Service:\n  ID:     {service}\n  Reason: {reason}\n"));
-        }
+    let entries = checks.iter().filter_map(|(id, check)| {
+        let service = if id == "_node_maintenance" { "" } else { id.strip_prefix("_service_maintenance:")? };
+        Some((service, &check.notes))
+    });
+    if run.wants_json()? {
+        let entries = entries.map(|(service, reason)| json!({"Node": node, "ServiceID": service, "Reason": reason}));
+        return run.print_json(&Vec::from_iter(entries));
+    }
+    for (service, reason) in entries {
+        run.print_line(&match service {
+            "" => format!("Node:\n  Name:   {node}\n  Reason: {reason}\n"),
+            _ => format!("Service:\n  ID:     {service}\n  Reason: {reason}\n"),
+        });
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use agent_compat::goflag::FlagSpec;
 use serde_json::Value;
 
 use super::client::Call;
-use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text};
+use super::command::{COMMAND_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items, json_field_text};
 use super::table;
 
 /// This module's entries in the command table.
@@ -23,6 +23,7 @@ pub const COMMANDS: &[Command] = &[Command {
         FlagSpec::value("status", "string", "List only the members whose status matches this regular expression."),
         FlagSpec::bool("versions", "Show the lictor version of each member."),
         FlagSpec::bool("wan", "List the servers of all datacenters."),
+        FORMAT,
     ],
     run: Some(run),
     ..COMMAND_DEFAULTS
@@ -47,10 +48,12 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
         run.client()?.fetch_json(call).map_err(|error| Failure::new(format!("Error retrieving members: {error}")))?;
     let mut members: Vec<&Value> =
         json_array_items(&answer).iter().filter(|member| pattern.is_match(member_status_name(member))).collect();
-    if members.is_empty() {
-        return Err(Failure { message: String::new(), code: 2 });
-    }
     members.sort_by_cached_key(|member| json_field_text(member, "Name"));
+    let result = if members.is_empty() { Err(Failure { message: String::new(), code: 2 }) } else { Ok(()) };
+    if run.wants_json()? {
+        return run.print_json(&members).and(result);
+    }
+    result?;
     let (titles, cells): (&[&str], fn(&Value) -> Vec<String>) = if run.flags.bool("detailed") {
         (&["Node", "Address", "Status", "Tags"], detailed_row)
     } else if run.flags.bool("versions") {

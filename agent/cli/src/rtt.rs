@@ -2,10 +2,10 @@
 
 use agent_compat::goflag::FlagSpec;
 use agent_gossip::coordinate::{Coordinate, DIMENSIONS};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::client::Call;
-use super::command::{COMMAND_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text};
+use super::command::{COMMAND_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items, json_field_text};
 
 /// This module's entries in the command table.
 pub const COMMANDS: &[Command] = &[Command {
@@ -15,7 +15,7 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Estimates the round-trip time between two members from their network coordinates. The\n\
         second member defaults to this agent.",
     examples: &["rtt web-1", "rtt web-1 db-1"],
-    flags: &[FlagSpec::bool("wan", "Use WAN coordinates. Specify servers as node.datacenter.")],
+    flags: &[FlagSpec::bool("wan", "Use WAN coordinates. Specify servers as node.datacenter."), FORMAT],
     run: Some(rtt),
     ..COMMAND_DEFAULTS
 }];
@@ -51,6 +51,9 @@ fn rtt(run: &mut Invocation) -> Result<(), Failure> {
     let distance = place(&one)?.distance(&place(&other)?);
     let pool = if is_wan { "WAN" } else { "LAN" };
     let ms = distance.as_secs_f64() * 1000.0;
+    if run.wants_json()? {
+        return run.print_json(&json!({"Nodes": [one, other], "Pool": pool, "RoundTripMs": ms}));
+    }
     run.print_line(&format!("Estimated {one} <-> {other} rtt: {ms:.3} ms (using {pool} coordinates)"));
     Ok(())
 }

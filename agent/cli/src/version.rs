@@ -21,7 +21,10 @@ fn version(run: &mut Invocation) -> Result<(), Failure> {
     match run.flags.last("format").unwrap_or("pretty") {
         "pretty" => run.print_line(&version_text()),
         "json" => run.print_line(&format!(
-            "{{\n   \"Version\": \"{API_VERSION}\",\n   \"Revision\": \"\",\n   \"Prerelease\": \"\",\n   \"RPC\": {{\n      \"Default\": 2,\n      \"Min\": 2,\n      \"Max\": 3\n   }}\n}}"
+            "{{\n   \"Version\": \"{API_VERSION}\",\n   \"Revision\": \"\",\n   \"Prerelease\": \"\",\n   \
+             \"RPC\": {{\n      \"Default\": 2,\n      \"Min\": 2,\n      \"Max\": 3\n   }},\n   \
+             \"LictorVersion\": \"{}\"\n}}",
+            env!("CARGO_PKG_VERSION")
         )),
         other => return Err(Failure::new(format!("Unknown format: {other}"))),
     }

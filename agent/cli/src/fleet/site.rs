@@ -14,8 +14,7 @@ use crate::client::Call;
 use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
 use crate::fleet::site_clients::{self, NODE};
 
-pub(crate) const FORMAT: FlagSpec =
-    FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
+pub(crate) use crate::command::FORMAT;
 
 const FINGERPRINT: FlagSpec = FlagSpec::value(
     "fingerprint",

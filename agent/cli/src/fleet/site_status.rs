@@ -82,6 +82,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Print the metrics of a site's leader",
         about: "Prints the metrics of a site's leader in the Prometheus text format. The site must be online.",
         examples: &["site metrics shop-17"],
+        flags: &[FORMAT],
         run: Some(|run| print_site_response(run, "metrics", ("format", "prometheus"))),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
@@ -99,6 +100,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Print the plugin status of a site's leader",
         about: "Prints the status of the plugins on a site's leader as JSON. The site must be online.",
         examples: &["site plugins shop-17"],
+        flags: &[FORMAT],
         run: Some(|run| print_site_response(run, "plugins", ("pretty", ""))),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
@@ -107,6 +109,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Print the template status of a site's leader",
         about: "Prints the status of the templates on a site's leader as JSON. The site must be online.",
         examples: &["site templates shop-17"],
+        flags: &[FORMAT],
         run: Some(|run| print_site_response(run, "templates", ("pretty", ""))),
         ..COMMAND_WITH_NAME_ARGUMENT
     },
@@ -305,7 +308,8 @@ fn site_agent_path(run: &Invocation, endpoint: &str) -> Result<String, Failure> 
 }
 
 /// Prints a site's response, from which the hub has already removed control characters.
-fn print_site_response(run: &mut Invocation, endpoint: &str, (name, value): (&str, &str)) -> Result<(), Failure> {
+fn print_site_response(run: &mut Invocation, endpoint: &str, parameter: (&str, &str)) -> Result<(), Failure> {
+    let (name, value) = if run.wants_json()? { ("pretty", "") } else { parameter };
     let response = run.client()?.send_expecting_200(Call::get(site_agent_path(run, endpoint)?).with(name, value));
     let response = response.map_err(|error| Failure::new(format!("Error reading the site's {endpoint}: {error}")))?;
     run.print_line(String::from_utf8_lossy(&response.body).trim_end());

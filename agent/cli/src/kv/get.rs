@@ -3,6 +3,7 @@
 use agent_api::kv::KvEntry;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
 
 use super::read;
 use crate::command::{Failure, Invocation, too_many_arguments_error};
@@ -22,7 +23,11 @@ pub fn get(run: &mut Invocation) -> Result<(), Failure> {
     }
     let key = key.strip_prefix('/').unwrap_or(&key).to_owned();
     if keys {
-        for name in read(run, |kv| kv.keys(&key, run.flags.last("separator").unwrap_or("/")))? {
+        let names = read(run, |kv| kv.keys(&key, run.flags.last("separator").unwrap_or("/")))?;
+        if run.wants_json()? {
+            return run.print_json(&names);
+        }
+        for name in names {
             run.print_line(&terminal::escape_list_item(&name));
         }
         return Ok(());
@@ -31,7 +36,18 @@ pub fn get(run: &mut Invocation) -> Result<(), Failure> {
     if !recurse && entries.is_empty() {
         return Err(Failure::new(format!("Error! No key exists at: {key}")));
     }
+    if run.wants_json()? {
+        return run.print_json(&Value::from_iter(entries.iter().map(entry_json)));
+    }
     print_entries(run, &entries, recurse)
+}
+
+/// Returns an entry as the HTTP API does, with its value in base64.
+fn entry_json(entry: &KvEntry) -> Value {
+    json!({
+        "Key": entry.key, "Value": STANDARD.encode(&entry.value), "Flags": entry.flags, "Session": entry.session,
+        "LockIndex": entry.lock_index, "CreateIndex": entry.create_index, "ModifyIndex": entry.modify_index,
+    })
 }
 
 fn print_entries(run: &mut Invocation, entries: &[KvEntry], recurse: bool) -> Result<(), Failure> {

@@ -13,7 +13,7 @@ use agent_api::kv::Kv;
 use agent_compat::go;
 use agent_compat::goflag::FlagSpec;
 
-use super::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
+use super::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation};
 use super::options::RequestScope;
 use delete::delete;
 use get::get;
@@ -60,6 +60,7 @@ pub const COMMANDS: &[Command] = &[
         examples: &["kv export app/ > app.json"],
         http: RequestScope::Servers,
         namespaced: true,
+        flags: &[FORMAT],
         run: Some(export),
         ..COMMAND_DEFAULTS
     },
@@ -86,6 +87,7 @@ pub const COMMANDS: &[Command] = &[
                 "string",
                 "With -keys, the separator at which key names are truncated. (default \"/\")",
             ),
+            FORMAT,
         ],
         flag_error_code: 1,
         run: Some(get),

@@ -12,6 +12,8 @@ use crate::command::{Failure, Invocation, too_many_arguments_error};
 
 /// Runs `kv export`.
 pub fn export(run: &mut Invocation) -> Result<(), Failure> {
+    // Both formats are JSON.
+    run.wants_json()?;
     let prefix = match run.args() {
         [] => String::new(),
         [prefix] => prefix.clone(),

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::read_text_file;
 use crate::client::Call;
-use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
+use crate::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation};
 use crate::options::RequestScope;
 use crate::ordered_json::OrderedJson;
 
@@ -33,6 +33,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Show the CA configuration",
         about: "Shows the configuration of the mesh CA as JSON.",
         http: RequestScope::Servers,
+        flags: &[FORMAT],
         run: Some(get_ca_config),
         ..COMMAND_DEFAULTS
     },
@@ -57,6 +58,8 @@ pub const COMMANDS: &[Command] = &[
 ];
 
 fn get_ca_config(run: &mut Invocation) -> Result<(), Failure> {
+    // Both formats are JSON.
+    run.wants_json()?;
     let found = run.client()?.fetch_json(Call::new("GET", CA_CONFIGURATION_PATH));
     let mut found = found.map_err(|error| Failure::new(format!("Error querying CA configuration: {error}")))?;
     if let Value::Object(members) = &mut found {

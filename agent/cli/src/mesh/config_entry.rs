@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::read_text_file;
 use crate::client::Call;
 use crate::command::{
-    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items, json_field_text,
 };
 use crate::kv::load_argument_data;
 use crate::options::RequestScope;
@@ -54,7 +54,7 @@ pub const COMMANDS: &[Command] = &[
         name: "config read",
         synopsis: "Show a config entry",
         about: "Shows an entry as JSON, and prints its warnings to standard error.",
-        flags: &[KIND, NAME],
+        flags: &[KIND, NAME, FORMAT],
         run: Some(read),
         ..CONFIG_ENTRY_COMMAND_DEFAULTS
     },
@@ -62,7 +62,11 @@ pub const COMMANDS: &[Command] = &[
         name: "config list",
         synopsis: "List the config entries of a kind",
         about: "Lists the names of all entries of a kind.",
-        flags: &[KIND, FlagSpec::value("filter", "string", "List only the entries that match this filter expression.")],
+        flags: &[
+            KIND,
+            FlagSpec::value("filter", "string", "List only the entries that match this filter expression."),
+            FORMAT,
+        ],
         run: Some(list_entry_names),
         ..CONFIG_ENTRY_COMMAND_DEFAULTS
     },
@@ -156,6 +160,8 @@ fn write(run: &mut Invocation) -> Result<(), Failure> {
 }
 
 fn read(run: &mut Invocation) -> Result<(), Failure> {
+    // Both formats are JSON.
+    run.wants_json()?;
     let (kind, name) = (required_flag(run, "kind")?, required_flag(run, "name")?);
     let failed = |error: String| Failure::new(format!("Error reading config entry {kind}/{name}: {error}"));
     let response =
@@ -174,7 +180,11 @@ fn list_entry_names(run: &mut Invocation) -> Result<(), Failure> {
     }
     let found = run.client()?.fetch_json(call);
     let failed = |error| Failure::new(format!("Error listing config entries for kind \"{kind}\": {error}"));
-    for entry in json_array_items(&found.map_err(failed)?) {
+    let found = found.map_err(failed)?;
+    if run.wants_json()? {
+        return run.print_json(&json_array_items(&found));
+    }
+    for entry in json_array_items(&found) {
         run.print_line(&json_field_text(entry, "Name"));
     }
     Ok(())

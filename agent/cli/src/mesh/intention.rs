@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::read_text_file;
 use crate::client::{Call, Client};
 use crate::command::{
-    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items, json_field_text,
 };
 use crate::options::RequestScope;
 use crate::table::format_columns;
@@ -47,6 +47,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Check whether a connection is allowed",
         arguments: "[options] SOURCE DESTINATION",
         about: "Checks whether SOURCE may connect to DESTINATION. Exits with 0 if allowed and 1 if denied.",
+        flags: &[FORMAT],
         run: Some(check),
         ..INTENTION_COMMAND_DEFAULTS
     },
@@ -58,6 +59,7 @@ pub const COMMANDS: &[Command] = &[
         flags: &[
             FlagSpec::bool("destination", "Show the intentions for connections to SERVICE. This is the default."),
             FlagSpec::bool("source", "Show the intentions for connections from SERVICE."),
+            FORMAT,
         ],
         run: Some(match_intentions),
         ..INTENTION_COMMAND_DEFAULTS
@@ -67,6 +69,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Show an intention",
         arguments: "[options] SOURCE DESTINATION | ID",
         about: "Shows an intention.",
+        flags: &[FORMAT],
         run: Some(get),
         ..INTENTION_COMMAND_DEFAULTS
     },
@@ -74,6 +77,7 @@ pub const COMMANDS: &[Command] = &[
         name: "intention list",
         synopsis: "List all intentions",
         about: "Lists all intentions, the most specific first.",
+        flags: &[FORMAT],
         run: Some(list_intentions),
         ..INTENTION_COMMAND_DEFAULTS
     },
@@ -150,7 +154,10 @@ fn check(run: &mut Invocation) -> Result<(), Failure> {
     let answer =
         answer.map_err(|error| Failure { message: format!("Error checking the connection: {error}"), code: 2 })?;
     let allowed = answer["Allowed"] == true;
-    run.print_line(if allowed { "Allowed" } else { "Denied" });
+    match run.wants_json().map_err(|failure| Failure { code: 2, ..failure })? {
+        true => run.print_json(&answer)?,
+        false => run.print_line(if allowed { "Allowed" } else { "Denied" }),
+    }
     if allowed { Ok(()) } else { Err(Failure::new("")) }
 }
 
@@ -167,6 +174,9 @@ fn match_intentions(run: &mut Invocation) -> Result<(), Failure> {
         .client()?
         .fetch_json(call)
         .map_err(|error| Failure::new(format!("Error matching the connection: {error}")))?;
+    if run.wants_json()? {
+        return run.print_json(&json_array_items(&found[&service]));
+    }
     for one in json_array_items(&found[&service]) {
         run.print_line(&describe_intention(one));
     }
@@ -207,6 +217,9 @@ fn selected_intention(run: &Invocation, client: &Client) -> Result<Value, Failur
 
 fn get(run: &mut Invocation) -> Result<(), Failure> {
     let one = selected_intention(run, &run.client()?)?;
+    if run.wants_json()? {
+        return run.print_json(&one);
+    }
     let mut row = |name: &str, value: &str| run.print_line(&format!("{name:<14}{value}"));
     for (name, member) in
         [("Source:", "SourceName"), ("Destination:", "DestinationName"), ("Action:", "Action"), ("ID:", "ID")]
@@ -226,6 +239,9 @@ fn get(run: &mut Invocation) -> Result<(), Failure> {
 fn list_intentions(run: &mut Invocation) -> Result<(), Failure> {
     run.reject_positional_args()?;
     let found = fetch_all_intentions(&run.client()?)?;
+    if run.wants_json()? {
+        return run.print_json(&json_array_items(&found));
+    }
     if json_array_items(&found).is_empty() {
         run.print_line("There are no intentions.");
         return Ok(());

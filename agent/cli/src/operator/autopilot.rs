@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::client::{Call, Client};
 use crate::command::{
-    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items, json_field_text,
 };
 use crate::options::RequestScope;
 
@@ -30,6 +30,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Show the autopilot settings",
         about: "Shows the autopilot settings.",
         http: RequestScope::Servers,
+        flags: &[FORMAT],
         run: Some(get_config),
         ..COMMAND_DEFAULTS
     },
@@ -110,6 +111,9 @@ const FLAG_TO_FIELD_MAPPINGS: [(&str, &str, FlagArgument); 8] = [
 
 fn get_config(run: &mut Invocation) -> Result<(), Failure> {
     let config = fetch_config(&run.client()?)?;
+    if run.wants_json()? {
+        return run.print_json(&config);
+    }
     for field in CONFIG_FIELDS {
         let shown = match field {
             "RedundancyZoneTag" | "UpgradeVersionTag" => quote(&json_field_text(&config, field)),

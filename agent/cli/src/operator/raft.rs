@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::client::Call;
 use crate::command::{
-    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items, json_field_text,
 };
 use crate::options::RequestScope;
 use crate::table;
@@ -26,6 +26,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "List the Raft peers",
         about: "Lists the servers of the Raft cluster, and shows which is the leader and which are voters.",
         http: RequestScope::Servers,
+        flags: &[FORMAT],
         run: Some(list_peers),
         ..COMMAND_DEFAULTS
     },
@@ -62,6 +63,9 @@ fn list_peers(run: &mut Invocation) -> Result<(), Failure> {
     let answer = answer.map_err(|error| {
         Failure::new(format!("Error getting peers: Failed to retrieve raft configuration: {error}"))
     })?;
+    if run.wants_json()? {
+        return run.print_json(&answer["Servers"]);
+    }
     let mut rows = vec![["Node", "ID", "Address", "State", "Voter", "RaftProtocol"].map(str::to_owned).to_vec()];
     for server in answer.get("Servers").map_or(&[][..], json_array_items) {
         let protocol = Some(json_field_text(server, "ProtocolVersion")).filter(|text| !text.is_empty());

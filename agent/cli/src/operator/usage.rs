@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use crate::client::{Call, Client};
 use crate::command::{
-    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items, json_field_text,
 };
 use crate::options::RequestScope;
 use crate::table;
@@ -30,6 +30,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("all-datacenters", "Count in every federated datacenter."),
             FlagSpec::bool("billable", "Show only the regular services, without proxies, gateways and servers."),
             FlagSpec::bool("connect", "Show only the mesh instances, by kind."),
+            FORMAT,
         ],
         run: Some(print_instance_usage),
         ..COMMAND_DEFAULTS
@@ -49,8 +50,12 @@ fn print_instance_usage(run: &mut Invocation) -> Result<(), Failure> {
             (false, false) => (&["Datacenter", "Nodes", "Services", "Instances", "Mesh instances"], summary_rows),
         };
     let usage = fetch_usage(&run.client()?, run.flags.bool("all-datacenters"));
+    let usage = usage.map_err(|error| Failure::new(format!("Error getting usage: {error}")))?;
+    if run.wants_json()? {
+        return run.print_json(&usage);
+    }
     let mut lines = vec![titles.iter().map(|&title| title.to_owned()).collect::<Vec<_>>()];
-    for (datacenter, usage) in usage.map_err(|error| Failure::new(format!("Error getting usage: {error}")))? {
+    for (datacenter, usage) in usage {
         lines.extend(rows(&usage).into_iter().map(|cells| [vec![datacenter.clone()], cells].concat()));
     }
     run.print_line(&table::format_columns(&lines));

@@ -118,6 +118,8 @@ fn totals_by_type_and_key_prefix(run: &Invocation, path: &str) -> Result<(Record
 }
 
 pub(super) fn decode(run: &mut Invocation) -> Result<(), Failure> {
+    // Both formats are JSON.
+    run.wants_json()?;
     let path = file_argument(run)?;
     let (meta, is_ours) = verify_and_read_metadata(&path)?;
     if !is_ours {

@@ -13,7 +13,7 @@ use agent_runtime::draft_file::DraftFile;
 
 use super::client::{Call, Client};
 use super::command::{
-    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, json_array_items, json_field_text,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation, json_array_items, json_field_text,
     too_many_arguments_error,
 };
 use super::options::RequestScope;
@@ -81,6 +81,7 @@ pub const COMMANDS: &[Command] = &[
             tokens, private keys and KV values. No agent is required.",
         examples: &["snapshot decode backup.snap"],
         http: RequestScope::NoRequests,
+        flags: &[FORMAT],
         run: Some(inspect::decode),
         ..COMMAND_DEFAULTS
     },

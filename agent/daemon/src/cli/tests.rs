@@ -177,3 +177,21 @@ fn hints_are_printed_only_when_enabled() {
         assert_eq!(String::from_utf8(err).unwrap().contains("lictor agent -dev"), hints);
     }
 }
+
+#[test]
+fn every_command_that_lists_or_shows_has_a_format_flag() {
+    let shows = |synopsis: &str| {
+        ["List ", "Show ", "Print ", "Describe ", "Count "].iter().any(|verb| synopsis.starts_with(verb))
+    };
+    let mut commands = super::commands::all();
+    commands.retain(|command| command.run.is_some() && shows(command.synopsis));
+    commands.retain(|command| !command.flags.iter().any(|flag| flag.name == "format"));
+    assert_eq!(Vec::from_iter(commands.iter().map(|command| command.name)), [""; 0]);
+}
+
+#[test]
+fn the_help_command_prints_the_same_as_the_help_flag() {
+    assert_eq!(run(&["help"], ""), run(&["-h"], ""));
+    assert_eq!(run(&["help", "kv", "get"], ""), run(&["kv", "get", "-h"], ""));
+    assert_eq!(run(&["help", "nothing"], ""), run(&["nothing"], ""));
+}

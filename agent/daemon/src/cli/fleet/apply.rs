@@ -21,7 +21,7 @@ use agent_core::fleet::rollout::operations::RolloutError;
 use super::directory::Directory;
 use super::encoding::collect_encoding_warnings;
 use super::hub::HubClient;
-use super::plan::PlanPrinter;
+use super::plan::{JsonPlan, PlanPrinter};
 use super::rejections::rejection_warnings;
 use super::{format_site_list, invalid_directory_failure, load_directory, releases, warn};
 
@@ -193,7 +193,10 @@ fn validate_and_print_plan(
         |run: &mut Invocation| print_limited_warnings(run, &rejections, "reasons in total would cause a rejection");
     if old.assignments == directory.revision.assignments {
         warn_about_rejections(run);
-        run.print_line(&format!("No changes. The directory matches revision {stable}."));
+        match run.wants_json()? {
+            true => run.print_json(&JsonPlan { base_revision: stable, ..JsonPlan::default() })?,
+            false => run.print_line(&format!("No changes. The directory matches revision {stable}.")),
+        }
         return Ok(false);
     }
     hub.load_placeholder_patterns(&mut old, |blob| directory.content(blob))?;

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use agent_cli::command::{
-    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation, too_many_arguments_error,
+    COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation, too_many_arguments_error,
 };
 use agent_cli::fleet::rollout;
 use agent_cli::options::RequestScope;
@@ -39,8 +39,6 @@ const BASE_REVISION: FlagSpec =
     FlagSpec::uint("base", "Fail unless this revision is the stable one. Use the number that `fleet plan` printed.");
 
 const DIFF: FlagSpec = FlagSpec::bool("diff", "Show the changed lines of small text items. The default is true.");
-
-const FORMAT: FlagSpec = FlagSpec::value("format", "string", "The output format: pretty (the default) or json.");
 
 const PLUGIN_DIRECTORY: FlagSpec = FlagSpec::value(
     "plugin-dir",
@@ -82,6 +80,7 @@ pub const COMMANDS: &[Command] = &[
             FlagSpec::bool("detailed-exitcode", "Exit with 2 instead of 0 if there are changes."),
             DIFF,
             PLUGIN_DIRECTORY,
+            FORMAT,
         ],
         run: Some(apply::plan),
         ..DIRECTORY_COMMAND_DEFAULTS

@@ -6,10 +6,11 @@ use agent_cli::command::{Failure, Invocation};
 use agent_core::fleet::desired::check::LabelsBySite;
 use agent_core::fleet::desired::placeholder::PlaceholderValues;
 use agent_core::fleet::desired::plan::{AffectedSites, Change, Plan, changed_assignments};
-use agent_core::fleet::desired::{Assignment, AssignmentTier, ItemKind, Revision};
+use agent_core::fleet::desired::{Assignment, AssignmentTier, ItemKind, Revision, RevisionId};
 use agent_core::fleet::release::KEY_PREFIX as RELEASE_KEY_PREFIX;
 use agent_core::fleet::release::transfer::release_part_for_bundle_item;
 use agent_core::fleet::values::selection::KEY_PREFIX as VALUES_KEY_PREFIX;
+use serde_json::{Value, json};
 
 use super::directory::Directory;
 use super::hub::HubClient;
@@ -17,6 +18,17 @@ use super::{diff, format_count, printable, releases};
 
 /// The size limit for showing a diff, in bytes. Larger content is shown only by its size and digest.
 const DIFF_BYTES_MAX: u64 = 32 << 10;
+
+/// The output of `fleet plan -format=json`.
+#[derive(Default, serde::Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct JsonPlan {
+    pub base_revision: RevisionId,
+    /// The number of affected sites.
+    pub sites: usize,
+    pub assignments: Vec<String>,
+    pub changes: Vec<Value>,
+}
 
 /// Prints the differences between the old revision on the hub and the local fleet directory.
 pub struct PlanPrinter<'a> {
@@ -39,6 +51,9 @@ impl<'a> PlanPrinter<'a> {
     /// Prints the plan.
     pub fn print(&self, run: &mut Invocation, plan: &Plan) -> Result<(), Failure> {
         let shows_diffs = !run.flags.is_set("diff") || run.flags.bool("diff");
+        if run.wants_json()? {
+            return run.print_json(&self.to_json(plan, shows_diffs)?);
+        }
         run.print_line(&format!("Changes from revision {}:\n", self.old.id));
         for pair in changed_assignments(self.old, &self.directory.revision) {
             if let Some(line) = describe_assignment_change(pair) {
@@ -69,6 +84,22 @@ impl<'a> PlanPrinter<'a> {
             format_count(self.sites.len(), "site")
         ));
         Ok(())
+    }
+
+    fn to_json(&self, plan: &Plan, shows_diffs: bool) -> Result<JsonPlan, Failure> {
+        let mut changes = Vec::new();
+        for (change, audience) in self.changes_to_print(plan) {
+            let diff = shows_diffs.then(|| self.change_detail_lines(change, &audience.example)).transpose()?;
+            changes.push(json!({
+                "Action": change_symbol(change), "Kind": change.kind.name(), "Name": change.name,
+                "Sites": audience.count, "Diff": diff,
+            }));
+        }
+        let assignments = changed_assignments(self.old, &self.directory.revision)
+            .into_iter()
+            .filter_map(describe_assignment_change)
+            .collect();
+        Ok(JsonPlan { base_revision: self.old.id, sites: plan.sites, assignments, changes })
     }
 
     /// Returns the changes to print. A change to a key prefix is left out if it has no effect, which is the case if

@@ -1,6 +1,6 @@
 //! The command table rows of `plugin` and its subcommands.
 
-use agent_cli::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command};
+use agent_cli::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT};
 use agent_cli::options::RequestScope;
 use agent_compat::goflag::FlagSpec;
 
@@ -58,6 +58,7 @@ const LIST: Command = Command {
     about: "Lists the plugins in the cluster, with the digest of the file that agents run.",
     examples: &["plugin list"],
     http: RequestScope::Servers,
+    flags: &[FORMAT],
     run: Some(show::list),
     ..COMMAND_DEFAULTS
 };
@@ -174,6 +175,7 @@ const SHOW: Command = Command {
         runs, and any version that the node rejected, with the reason.",
     examples: &["plugin show redis"],
     http: RequestScope::Servers,
+    flags: &[FORMAT],
     run: Some(show::show),
     ..COMMAND_DEFAULTS
 };

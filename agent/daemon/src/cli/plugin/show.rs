@@ -12,6 +12,7 @@ use agent_core::state::plugin::check_name;
 use agent_endpoints::plugin::fetch::{self, PublishedPlugin};
 use agent_endpoints::plugin::view::{NodeView, PluginStatusByNode, PluginView, VersionView};
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use super::single_argument;
 
@@ -27,6 +28,9 @@ pub fn list(run: &mut Invocation) -> Result<(), Failure> {
     // list, so that the operator can remove it.
     let releases: BTreeSet<String> = plugins.iter().map(|plugin| storage_name_for_releases(&plugin.name)).collect();
     plugins.retain(|plugin| !releases.contains(&plugin.name));
+    if run.wants_json()? {
+        return run.print_json(&plugins);
+    }
     let mut rows = vec![["Name", "Version", "Digest", "Size", "Signed", "Summary"].map(str::to_owned).to_vec()];
     rows.extend(plugins.iter().map(|plugin| {
         let signed = if plugin.key.is_empty() { "no" } else { "yes" };
@@ -54,12 +58,17 @@ pub fn show(run: &mut Invocation) -> Result<(), Failure> {
     let nodes: Result<Option<PluginStatusByNode>, String> =
         get_json_if_exists(&client, &format!("/v1/plugin/nodes/{name}"));
     let has_report = |nodes: &PluginStatusByNode| nodes.nodes.iter().any(|node| node.status != Default::default());
-    match (&plugin, &nodes) {
-        (Some(plugin), _) => show_versions(run, &client, plugin),
-        (None, Ok(Some(nodes))) if has_report(nodes) => run.print_line(&format!("Plugin {name} is not published.")),
-        (None, _) => return Err(Failure::new(format!("There is no plugin {name}"))),
+    if plugin.is_none() && !matches!(&nodes, Ok(Some(nodes)) if has_report(nodes)) {
+        return Err(Failure::new(format!("There is no plugin {name}")));
+    }
+    let is_json = run.wants_json()?;
+    match &plugin {
+        _ if is_json => run.print_json(&json!({"Plugin": plugin, "Status": nodes.as_ref().ok()}))?,
+        Some(plugin) => show_versions(run, &client, plugin),
+        None => run.print_line(&format!("Plugin {name} is not published.")),
     }
     match nodes {
+        Ok(Some(_)) if is_json => {}
         Ok(Some(nodes)) => show_nodes(run, &nodes),
         Ok(None) => {
             run.eprint_line("The status of each node is unavailable until all servers run lictor 0.7 or later.")

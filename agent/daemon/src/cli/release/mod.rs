@@ -10,7 +10,7 @@ mod show;
 
 use std::collections::BTreeMap;
 
-use agent_cli::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, Failure, Invocation};
+use agent_cli::command::{COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation};
 use agent_cli::options::RequestScope;
 use agent_cli::terminal::escape_list_item;
 use agent_compat::goflag::FlagSpec;
@@ -96,6 +96,7 @@ pub const COMMANDS: &[Command] = &[
             trust one of the signers.",
         examples: &["release show fleet/releases/0.8.1"],
         http: RequestScope::NoRequests,
+        flags: &[FORMAT],
         run: Some(show::show),
         ..COMMAND_DEFAULTS
     },

@@ -6,6 +6,7 @@ use agent_cli::command::{Failure, Invocation};
 use agent_cli::terminal::escape_list_item;
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::release::{Manifest, ReleaseFile, ReleaseKey};
+use serde_json::json;
 
 use super::directory;
 use crate::cli::plugin::single_argument;
@@ -20,14 +21,20 @@ pub(super) fn show(run: &mut Invocation) -> Result<(), Failure> {
         problems.extend((!is_valid).then(|| format!("the release was altered after {key} signed it")));
     }
     problems.extend(signers.is_empty().then(|| "the release is not signed".to_owned()));
-    run.print_line(&summary(&release.manifest, &signers));
     let downloads: BTreeSet<BlobRef> = release.manifest.downloadable_blobs().collect();
     let failures = downloads.iter().filter_map(|blob| directory::read_package_blob(&path, blob).err());
     problems.extend(failures.map(|failure| failure.message));
+    if run.wants_json()? {
+        let valid = release.claimed_signers().filter(|key| release.is_signed_by(key)).map(|key| key.to_string());
+        let valid = BTreeSet::from_iter(valid);
+        run.print_json(&json!({"Manifest": release.manifest, "SignedBy": valid, "Problems": problems}))?;
+    } else {
+        let verdict = if problems.is_empty() { "\n\nAll files are intact." } else { "" };
+        run.print_line(&(summary(&release.manifest, &signers) + verdict));
+    }
     if !problems.is_empty() {
         return Err(Failure::new(format!("{}\nCopy the release again, or create it again.", problems.join("\n"))));
     }
-    run.print_line("\nAll files are intact.");
     Ok(())
 }
 
