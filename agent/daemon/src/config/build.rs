@@ -393,7 +393,7 @@ fn read_telemetry_settings(reader: &mut SettingsReader<'_>, warnings: &mut Vec<S
         let text = document.text(path).filter(|text| !text.is_empty())?;
         let found = address::parse_host_and_port(text, COLLECTOR_PORT);
         if found.is_none() {
-            reader.mistakes.push(format!("{path}: {text:?} is not a valid address: expected HOST:PORT"));
+            warnings.push(format!("{path}: {text:?} is not a valid address, so no metrics are sent: use HOST:PORT"));
         }
         let found = found?.to_string();
         if address::parse_host_and_port(text, 0).is_some_and(|written| written.to_string() != found) {
@@ -537,10 +537,10 @@ fn read_server_settings(
     let Ok(expect) = u32::try_from(expect) else {
         return refused(format!("bootstrap_expect cannot be {expect}. Must be greater than or equal to zero"));
     };
-    if expect > 0 && dev {
+    if expect > 1 && dev {
         return refused("'bootstrap_expect > 0' not allowed in dev mode".to_owned());
     }
-    if expect > 0 && bootstrap {
+    if expect > 1 && bootstrap {
         return refused("'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive".to_owned());
     }
     if bootstrap && !enabled {

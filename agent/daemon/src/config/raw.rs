@@ -243,6 +243,10 @@ fn type_check_object(path: &str, members: Map<String, Value>, mistakes: &mut Dec
     for (name, value) in members {
         let name_known = name.to_ascii_lowercase();
         let inner = if path.is_empty() { name_known.clone() } else { format!("{path}.{name_known}") };
+        // Consul 1.9 to 1.12 advised this setting. It is not in the schema, whose names contain no dot.
+        if inner == "telemetry.disable_compat_1.9" {
+            continue;
+        }
         if let Some(key) = schema::find_key(&inner) {
             if let Some(value) = type_check(&inner, key.kind, value, mistakes) {
                 known.insert(name_known, value);

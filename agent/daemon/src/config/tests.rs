@@ -367,3 +367,17 @@ fn a_config_directory_can_be_validated_without_flags() {
     let text = validate(&[testdata("folder/30-notes.txt")], Some(Format::Hcl)).expect_err("not HCL").to_string();
     assert!(text.starts_with("failed to parse ") && text.contains("key 'not' expected start of object"), "{text}");
 }
+
+#[test]
+fn harmless_settings_that_consul_starts_with_are_accepted() {
+    for (flags, warning) in [
+        (["-bootstrap", "-bootstrap-expect=1"], "same as Bootstrap mode"),
+        (
+            ["-hcl=telemetry { disable_compat_1.9 = true }", r#"-hcl=telemetry { statsd_address = "{{x}:1" }"#],
+            "no metrics are sent",
+        ),
+    ] {
+        let warnings = load_with_flags(&["-dev", flags[0], flags[1]]).unwrap().warnings;
+        assert!(warnings.concat().contains(warning), "{warnings:?}");
+    }
+}
