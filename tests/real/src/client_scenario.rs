@@ -17,6 +17,8 @@ const MANAGEMENT_TOKEN: &str = "2b7a1c52-9c8e-4a80-9a3c-6a3a0a5f2f10";
 pub enum ClientScenario {
     /// `story.py`: python-consul and dig.
     Python,
+    /// `first_steps.py`: python-consul and a gRPC server.
+    FirstSteps,
     /// `story.mjs`: the npm client.
     Npm,
     /// `access.py`, with python-consul.
@@ -40,7 +42,7 @@ fn go_run_command(program: &Path) -> Command {
 
 impl ClientScenario {
     fn uses_acls(self) -> bool {
-        !matches!(self, ClientScenario::Python | ClientScenario::Npm)
+        !matches!(self, ClientScenario::Python | ClientScenario::FirstSteps | ClientScenario::Npm)
     }
 
     fn command(self, address: Ipv4Addr) -> Command {
@@ -54,6 +56,7 @@ impl ClientScenario {
         let python = |file: &str| of(tools.join("python/bin/python"), file);
         let mut command = match self {
             ClientScenario::Python => python("story.py"),
+            ClientScenario::FirstSteps => python("first_steps.py"),
             ClientScenario::PythonAccess | ClientScenario::PyConsulAccess => python("access.py"),
             ClientScenario::Npm => of("node".into(), "story.mjs"),
             ClientScenario::NpmAccess => of("node".into(), "access.mjs"),

@@ -47,3 +47,8 @@ fn the_npm_client_manages_tokens() {
 fn the_official_go_client_gets_the_same_results_from_lictor_and_consul() {
     assert_same_transcript(ClientScenario::Go, 65);
 }
+
+#[test]
+fn the_programs_of_tutorials_get_the_same_results_from_lictor_and_consul() {
+    assert_same_transcript(ClientScenario::FirstSteps, 11);
+}

@@ -168,6 +168,9 @@ fn only_one_fleet_apply_succeeds_when_several_run_concurrently() {
     for ((code, output), (agent, path)) in results.iter().zip(agents.iter().zip(&paths)) {
         assert!(*code == 0 || output.contains("stable revision"), "{output}");
         assert_eq!(run_lictor(agent.address, "", &["fleet", "plan", "-detailed-exitcode", path]).0, 2 * code);
+        let plan = run_lictor(agent.address, "", &["fleet", "plan", "-format=json", path]).1;
+        let plan: serde_json::Value = serde_json::Deserializer::from_str(&plan).into_iter().next().unwrap().unwrap();
+        assert_eq!(plan["Changes"][0]["Name"].is_string(), *code != 0, "{plan}");
     }
     for (agent, path) in agents.iter().zip(&paths).rev() {
         assert_exit_code_and_output(run_lictor(agent.address, "", &["fleet", "apply", path]), 0, &[]);

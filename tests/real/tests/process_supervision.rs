@@ -1,11 +1,14 @@
 //! The agent under supervision: service manager notifications and the memory limit.
 
 use std::os::unix::net::UnixDatagram;
+use std::process::Command;
 
+use real::address::unique_address;
 use real::agent::{AGENT_TIMEOUT, Agent, Binary};
-use real::http::Connection;
-use real::pool::poll_until;
-use rustix::process::Signal;
+use real::http::{Connection, get, get_until};
+use real::pool::{poll_until, repeat_for};
+
+use rustix::process::{Pid, Signal, kill_process_group};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Returns the next notification that is not a watchdog ping, and the number of pings before that notification.
@@ -104,4 +107,39 @@ fn a_server_at_its_memory_limit_accepts_writes_again_after_data_is_deleted() {
     assert_eq!(ask("DELETE", "/v1/kv/full/?recurse", b""), 200);
     let is_back = || (ask("PUT", "/v1/kv/next", &value) == 200).then_some(());
     poll_until(AGENT_TIMEOUT, "room for a value", is_back);
+}
+
+#[test]
+fn sigusr1_dumps_the_metrics_and_sigusr2_is_ignored() {
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"exec "$0" "$@" 2>&1"#]).arg(Binary::Lictor.path());
+    let mut agent = Agent::spawn(command, unique_address(), &["-dev"]);
+    agent.wait_for_leadership();
+    agent.signal(Signal::USR2);
+    agent.signal(Signal::USR1);
+    agent.wait_for_line("# TYPE consul_raft_apply");
+    assert_ne!(get(agent.address, "/v1/status/leader"), "");
+}
+
+#[test]
+fn a_script_that_is_interrupted_with_the_agent_does_not_fail_its_check() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("pid");
+    let script = format!("echo $$ >{}; exec sleep 60", file.display());
+    let check =
+        format!(r#"-hcl=check {{ name = "c" args = ["sh", "-c", "{script}"] interval = "1s" status = "passing" }}"#);
+    let mut agent = Agent::start(Binary::Lictor, &["-dev", "-enable-local-script-checks", &check]);
+    agent.wait_for_line("agent running!");
+    let pid = poll_until(AGENT_TIMEOUT, "script", || {
+        Pid::from_raw(std::fs::read_to_string(&file).ok()?.trim().parse().ok()?)
+    });
+
+    kill_process_group(pid, Signal::TERM).unwrap();
+
+    repeat_for(std::time::Duration::from_millis(500), || {
+        assert_eq!(get(agent.address, "/v1/agent/checks")["c"]["Status"], "passing")
+    });
+    // This agent does not stop, so the failure is real.
+    get_until(agent.address, "/v1/health/state/critical", |checks| checks[0]["CheckID"] == "c");
+    assert!(include_str!("../../../cross/deb/lictor.service").contains("\nKillMode=mixed\n"));
 }

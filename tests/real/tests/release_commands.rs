@@ -142,6 +142,9 @@ fn the_release_show_command_fails_if_the_release_is_altered_or_unsigned_or_incom
     publisher.release().script("#!/bin/sh\n").platform("aarch64-edge").version("1.2.3").create(&shell.path("good"));
     let printed = shell.run_ok("lictor release show good");
     assert!(printed.contains(&format!("{} (valid)", publisher.public_key())) && printed.contains("1.2.3"), "{printed}");
+    let shown: serde_json::Value =
+        serde_json::from_str(&shell.run_ok("lictor release show -format=json good")).unwrap();
+    assert!(shown["SignedBy"][0] == publisher.public_key() && shown["Manifest"]["Version"] == "1.2.3", "{shown}");
     for (damage, expected) in [
         ("sed -i 's/1[.]2[.]3/1.2.4/' copy/release.json", "was altered after"),
         ("sed -i 's/,\"Signatures\".*/}/' copy/release.json", "is not signed"),

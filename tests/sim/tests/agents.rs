@@ -2,7 +2,8 @@
 //! verify that the simulator detects it.
 
 use sim::agents::{
-    InjectedBugs, Plan, access, alerts, long_faults, mesh, outages, plugin_reports, run, snapshot, upgrade, views,
+    InjectedBugs, Plan, access, alerts, long_faults, mesh, migration, outages, plugin_reports, run, snapshot, upgrade,
+    views,
 };
 use sim::first_sync::{self, ServiceTokenKind};
 use sim::seeds::{Seeds, expect_simulation_failure};
@@ -120,4 +121,9 @@ fn the_simulator_detects_when_a_blocking_query_misses_a_change() {
         simulate_datacenter(seed, InjectedBugs { late_subscriptions: true, ..InjectedBugs::default() })
     });
     assert!(found.starts_with("wake: "), "{found}");
+}
+
+#[test]
+fn no_reader_sees_a_partial_import_from_consul() {
+    Seeds { ci: 2, all: 50 }.assert_all_pass(migration::run);
 }

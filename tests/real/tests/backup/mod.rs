@@ -3,6 +3,6 @@
 
 mod disaster;
 mod import;
-mod named_hosts;
+pub mod named_hosts;
 mod schedule;
 mod transfer;

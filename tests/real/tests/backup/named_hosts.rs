@@ -6,6 +6,7 @@ use std::process::Command;
 
 use real::address::unique_address;
 use real::agent::{Agent, Binary};
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::authorization::api::{Api, ROOT_TOKEN, eventually};
@@ -32,11 +33,22 @@ impl Lab {
 
     /// Starts or restarts an agent. Returns an API client for the agent that sends the management token.
     pub fn start(&mut self, name: &'static str, flags: &[&str]) -> Api {
+        self.start_binary(Binary::Lictor, name, flags)
+    }
+
+    /// Stops an agent with SIGINT, as Consul's usual service does.
+    pub fn stop(&mut self, name: &str) {
+        let agent = self.agents.remove(name).expect("the agent is running");
+        agent.signal(Signal::INT);
+        agent.wait();
+    }
+
+    pub fn start_binary(&mut self, binary: Binary, name: &'static str, flags: &[&str]) -> Api {
         self.kill(name);
         let address = *self.addresses.entry(name).or_insert_with(unique_address);
         let (node, data_dir) = (format!("-node={name}"), format!("-data-dir={}", self.path(name)));
         let base = [&node, &data_dir, "-retry-interval=1s", "-retry-interval-wan=1s"];
-        self.agents.insert(name, Agent::start_at(address, Binary::Lictor, &[&base, flags].concat()));
+        self.agents.insert(name, Agent::start_at(address, binary, &[&base, flags].concat()));
         self.agent(name).wait_for_line("agent running!");
         Api { address, secret: ROOT_TOKEN.to_owned() }
     }

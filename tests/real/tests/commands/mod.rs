@@ -2,6 +2,7 @@
 
 mod acl;
 mod data;
+mod habits;
 mod mistakes;
 mod reference;
 

@@ -103,6 +103,7 @@ fn the_supervisor_forwards_signals_and_falls_back_to_the_installed_binary() {
 
     let mut node = node.restart();
     node.wait_for_release("next");
+    node.agent.signal(Signal::USR1);
     node.agent.signal(Signal::HUP);
     node.agent.wait_for_line("Configuration reload complete");
 

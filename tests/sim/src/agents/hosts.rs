@@ -130,6 +130,16 @@ impl Host {
         (self.settings.config.notifiers, self.notification_sender) = (declared, Some(sender));
     }
 
+    /// Starts this server on the data directory of a Consul server.
+    pub fn replace_consul_server(&mut self) {
+        self.settings.replaces_consul_server = true;
+    }
+
+    /// Removes the `bootstrap_expect` setting.
+    pub fn unset_bootstrap_expect(&mut self) {
+        (self.settings.expect, self.settings.gossip.identity.expect) = (0, 0);
+    }
+
     /// Starts the agent with the current contents of the disk.
     pub fn boot(&mut self, ground: &SharedEnvironment, number: u64) {
         ground.trace.note(format_args!("{} boots", self.name));

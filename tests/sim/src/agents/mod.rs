@@ -16,6 +16,7 @@ pub mod final_checks;
 pub mod hosts;
 pub mod long_faults;
 pub mod mesh;
+pub mod migration;
 pub mod nat;
 pub mod net;
 pub mod observe;

@@ -1,0 +1,100 @@
+//! Replaces the real Consul as `docs/moving.md` describes.
+
+mod federation;
+mod round_trip;
+
+use real::agent::{Agent, Binary};
+use serde_json::json;
+
+use crate::authorization::api::{Api, eventually, json_str_or_empty};
+use crate::backup::named_hosts::Lab;
+
+const SINGLE_SERVER: [&str; 3] = ["-server", "-bootstrap", "-hcl=performance { raft_multiplier = 1 }"];
+
+fn start_single_consul(lab: &mut Lab) -> Api {
+    let api = lab.start_binary(Binary::Consul, "s1", &SINGLE_SERVER);
+    eventually("registered server", || api.call("GET health/node/s1").text().contains("serfHealth"));
+    api
+}
+
+/// Creates a certificate, and returns the flag for mutual TLS with it.
+fn tls_flag(lab: &Lab, datacenter: &str, role: &str) -> String {
+    let (ca, name) = (lab.path("consul-agent-ca.pem"), lab.path(&format!("{datacenter}-{role}-consul-0")));
+    let unused = Api { address: std::net::Ipv4Addr::LOCALHOST, secret: String::new() };
+    if !std::path::Path::new(&ca).exists() {
+        lab.run(&unused, "tls ca create");
+    }
+    lab.run(&unused, &format!("tls cert create -{role} -dc={datacenter}"));
+    format!(
+        r#"-hcl=ca_file = "{ca}" cert_file = "{name}.pem" key_file = "{name}-key.pem" datacenter = "{datacenter}"
+        verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true primary_datacenter = "dc1""#
+    )
+}
+
+fn create_lock(api: &Api, key: &str, settings: &str) -> String {
+    let id = json_str_or_empty(&api.call_ok(&format!("PUT session/create {settings}"))["ID"]).to_owned();
+    assert_eq!(api.call_ok(&format!("PUT kv/{key}?acquire={id} holder")), true);
+    id
+}
+
+#[test]
+fn a_lock_stays_with_its_holder_and_ends_with_its_session() {
+    let mut lab = Lab::new();
+    let api = start_single_consul(&mut lab);
+    let kept = create_lock(&api, "kept", r#"{"TTL": "1h", "LockDelay": "0s"}"#);
+    create_lock(&api, "leader", r#"{"TTL": "10s", "Behavior": "delete", "Checks": []}"#);
+    lab.run(&api, "snapshot save consul.snap");
+    lab.stop("s1");
+    lab.start("s1", &SINGLE_SERVER);
+
+    lab.run(&api, "import-consul consul.snap");
+
+    assert_eq!(api.call_ok(&format!("PUT session/renew/{kept}"))[0]["LockDelay"], 0);
+    assert_eq!(api.call_ok("GET kv/kept")[0]["Session"], kept);
+    assert!(api.call_ok("GET kv/leader")[0]["Session"].is_string());
+    api.call_ok(&format!("PUT session/destroy/{kept}"));
+    let next = create_lock(&api, "kept", "{}");
+    lab.run(&api, "import-consul consul.snap");
+    assert_eq!(api.call_ok("GET kv/kept")[0]["Session"], next);
+    eventually("deleted key", || api.call_for_status("GET kv/leader") == 404);
+}
+
+#[test]
+fn a_partial_import_is_not_served_until_the_operator_accepts_it() {
+    let mut lab = Lab::new();
+    let api = start_single_consul(&mut lab);
+    api.call_ok(&format!("PUT kv/large {}", "x".repeat(5_000)));
+    api.call_ok("PUT kv/small v");
+    lab.run(&api, "snapshot save consul.snap");
+    let too_early = Agent::start_at(api.address, Binary::Lictor, &["-server", "-data-dir", &lab.path("s1")]);
+    assert!(too_early.wait().1.contains("stop Consul first"));
+    lab.stop("s1");
+    let flags = [&SINGLE_SERVER[..], &["-hcl=limits { kv_max_value_size = 1000 }"]].concat();
+    lab.start("s1", &flags);
+
+    assert!(lab.try_run(&api, "import-consul consul.snap").unwrap_err().contains("-finish"));
+
+    lab.start("s1", &flags);
+    assert_eq!(api.call_for_status("GET kv/?keys"), 503);
+    lab.run(&api, "import-consul -finish");
+    lab.start("s1", &flags);
+    assert_eq!(api.call_ok("GET kv/?keys&stale"), json!(["small"]));
+    lab.stop("s1");
+    lab.run(&api, "operator raft verify -data-dir=s1");
+}
+
+#[test]
+fn a_former_consul_server_does_not_interrupt_a_cluster_that_is_in_use() {
+    let mut lab = Lab::new();
+    let late = start_single_consul(&mut lab);
+    lab.stop("s1");
+    let first = lab.bootstrap("s2", &[]);
+    first.call_ok("PUT kv/k v");
+
+    lab.start("s1", &["-server", &format!("-retry-join={}", first.address)]);
+
+    eventually("answer", || {
+        first.call_ok("GET kv/k");
+        late.call_for_status("GET kv/k") == 200
+    });
+}

@@ -1,0 +1,86 @@
+//! An import from Consul that power cuts and a long pause interrupt. No reader may see its partial state.
+
+use std::time::Duration;
+
+use agent_core::migration::IMPORTED_NODE_NOTES;
+use serde_json::json;
+
+use super::clients::{REQUEST_TIMEOUT, request_with_timeout};
+use super::hosts::Host;
+use super::shared_client_state::SharedClientState;
+use super::{Plan, World};
+use crate::world::Report;
+
+/// Longer than the leader waits before it removes the nodes that gossip does not know.
+const LONG_TIME: Duration = Duration::from_secs(130);
+
+/// Runs the simulation for `seed`. Call outside a runtime.
+///
+/// # Panics
+/// When a client panics.
+pub fn run(seed: u64) -> Report {
+    agent_raft::runtime::set_random_seed(seed);
+    let mut world = World::new(seed, Plan { servers: 3, clients: 1, ..Plan::from_seed(seed) });
+    world.hosts[..3].iter_mut().for_each(Host::replace_consul_server);
+    world.hosts[1 + usize::from(seed % 2 == 1)..3].iter_mut().for_each(Host::unset_bootstrap_expect);
+    let reader = world.people.spawn(check_answers(world.scene.clone()));
+    if world.boot_cluster() {
+        let verdict = world.import_through_faults();
+        world.scene.record_violation(verdict);
+    }
+    reader.abort();
+    world.report()
+}
+
+async fn check_answers(scene: SharedClientState) {
+    for path in ["/v1/health/service/shop?passing", "/v1/health/service/shop?passing&stale"].into_iter().cycle() {
+        let (_, mut client) = scene.random_client("reader");
+        let answer = request_with_timeout(&mut client, "GET", path, String::new(), REQUEST_TIMEOUT).await;
+        if let Some(answer) = answer.filter(|answer| answer.status < 500) {
+            let body = String::from_utf8_lossy(&answer.body);
+            if ["first", "dead", "last"].map(|node| body.contains(node)) != [true, false, true] {
+                scene.record_violation(Err(format!("migration: {path} returned {body}")));
+            }
+        }
+        scene.pause(20, 400).await;
+    }
+}
+
+impl World {
+    fn import_through_faults(&mut self) -> Result<(), String> {
+        self.request_until_served("GET", "/v1/operator/import", String::new())?;
+        for (server, (node, status)) in
+            [("first", "passing"), ("dead", "critical"), ("last", "passing")].into_iter().enumerate()
+        {
+            let check =
+                json!({"CheckID": "serfHealth", "Name": "serf", "Status": status, "Notes": IMPORTED_NODE_NOTES});
+            let body = json!({"Node": node, "Address": "10.9.0.1", "Service": {"Service": "shop"}, "Check": check});
+            self.request_until_served("PUT", "/v1/catalog/register?consul-import", body.to_string())?;
+            (0..=server).for_each(|place| self.crash(place, true));
+            let outage = Duration::from_millis(self.random.below(3_000));
+            self.run_for(outage);
+            self.heal();
+        }
+        self.run_for(Duration::from_secs(5));
+        self.hosts[0].pause_process(&self.ground, LONG_TIME, true);
+        self.request_until_served("PUT", "/v1/operator/import", String::new())?;
+        self.run_for(LONG_TIME + Duration::from_secs(10));
+        (0..10).try_for_each(|_| self.request_until_served("GET", "/v1/health/service/shop", String::new()))
+    }
+
+    fn request_until_served(&mut self, method: &'static str, path: &'static str, body: String) -> Result<(), String> {
+        let scene = self.scene.clone();
+        let served = self.people.spawn(async move {
+            loop {
+                let (_, mut client) = scene.random_client("operator");
+                match request_with_timeout(&mut client, method, path, body.clone(), REQUEST_TIMEOUT).await {
+                    Some(answer) if answer.status == 200 => return,
+                    _ => scene.pause(5, 200).await,
+                }
+            }
+        });
+        self.run_until(LONG_TIME, |_| served.is_finished())
+            .then_some(())
+            .ok_or(format!("migration: nobody answers {method} {path}"))
+    }
+}
