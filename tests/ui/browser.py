@@ -119,6 +119,19 @@ class Browser:
         screen = {"width": width, "height": height, "deviceScaleFactor": scale, "mobile": width < 800}
         self.call("goog/cdp/execute", {"cmd": "Emulation.setDeviceMetricsOverride", "params": screen})
 
+    def each_size(self):
+        """Runs the body of a loop at the size of a phone, and then of a desktop."""
+        for size in ((320, 640), (1280, 800)):
+            self.size(*size)
+            yield size
+
+    def assert_unclipped(self):
+        """Fails if the page scrolls sideways, or an element cuts off its content."""
+        clipped = self.js("""return [...document.querySelectorAll('html, main :not(.unseen, input)')]
+            .filter(one => one.matches('html') || getComputedStyle(one).overflowX === 'hidden')
+            .filter(one => one.scrollWidth > one.clientWidth).map(one => `${one.tagName}.${one.className}`)""")
+        assert not clipped, f"too wide at {self.js('return location.hash')}: {clipped}"
+
     def complaints(self):
         """What the console holds, apart from answers that flows provoke."""
         return [line["message"] for line in self.call("se/log", {"type": "browser"}) if "Failed to load resource" not in line["message"]]

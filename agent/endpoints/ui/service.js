@@ -58,11 +58,11 @@ function Instance({ one, at, span, mayWrite, isOwn }) {
       <${State} of=${one.Condition} />
       <h2>${one.Node}</h2>
       <${Copy} text=${one.Port ? `${host}:${one.Port}` : host} />
-      <${Tags} of=${one.Tags} />
       <${Strip} story=${one.Story} span=${span} label=${`Health history of ${one.Node}`} />
       <button type="button" class="bare more" aria-expanded=${open} onClick=${() => setOpen(!open)}>
         ${many(quiet.length, 'check')} passing<${Icon} of="back" />
       </button>
+      <${Identity} id=${one.ID} tags=${one.Tags} />
     </header>
     ${loud.map(showCheck)}
     ${open && quiet.map(showCheck)}
@@ -70,6 +70,9 @@ function Instance({ one, at, span, mayWrite, isOwn }) {
     ${open && mayWrite && html`<${Actions} one=${one} isOwn=${isOwn} />`}
   </article>`;
 }
+
+export const Identity = ({ id, tags }) =>
+  html`<div class="identity"><span>ID <code>${id}</code></span><${Tags} of=${tags} /></div>`;
 
 function Check({ check: { ID, Name, Type, Condition, Since, Output, Notes, IsOfNode }, at, node }) {
   return html`<div class=${`check ${Condition}`}>
