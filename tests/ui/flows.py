@@ -12,7 +12,8 @@ import urllib.request
 
 from browser import Browser, free_ports, until
 from agent_site import DENY, MASTER, Site
-from catalog_flows import instances_show_their_id_and_long_tags
+from catalog_flows import (a_node_has_its_own_page, a_node_page_says_what_acls_hide,
+                           instances_show_their_id_and_long_tags)
 from fleet_flows import (a_failure_after_a_complete_rollout_is_shown, devices_are_approved_replaced_and_rejected, failing_sites_are_grouped_by_cause,
                          rollouts_are_controlled, sites_that_wait_for_a_window_are_shown, the_first_site_is_invited, the_hold_after_a_restore_is_shown)
 from plots import measured_values_are_plotted
@@ -407,9 +408,10 @@ OPEN = [failure_appears_by_itself, nothing_moves_under_the_finger, service_rests
         fits_small_screens, words_can_be_read, many_nodes_open_quickly, idle_page_is_quiet, files_are_small,
         hung_agent_is_detected, failing_template_is_a_problem, instances_show_their_tags, failing_sites_are_grouped_by_cause,
         a_failure_after_a_complete_rollout_is_shown, sites_that_wait_for_a_window_are_shown, the_values_of_a_site_are_plotted_at_the_hub,
-        instances_show_their_id_and_long_tags]
+        instances_show_their_id_and_long_tags, a_node_has_its_own_page]
 WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted,
-               rollouts_are_controlled, devices_are_approved_replaced_and_rejected, the_hold_after_a_restore_is_shown, the_first_site_is_invited]
+               rollouts_are_controlled, devices_are_approved_replaced_and_rejected, the_hold_after_a_restore_is_shown, the_first_site_is_invited,
+               a_node_page_says_what_acls_hide]
 
 
 def run(flow, lictor, browser, folder):

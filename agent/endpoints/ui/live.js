@@ -124,7 +124,7 @@ async function run(question) {
         const keepsInterval = question.every_ms && error.kind !== 'lost';
         const delay_ms = keepsInterval ? intervalOf(question) : retry_ms * (0.75 + Math.random() / 2);
         Object.assign(question, { index: 0, next: now() + delay_ms });
-        publish(question, { data: error.kind === 'missing' ? undefined : question.answer?.data, error });
+        publish(question, { ...(error.kind !== 'missing' && question.answer), error });
         await pause(delay_ms, question);
         retry_ms = Math.min(retry_ms * 2, RETRY_MS_MAX);
       }

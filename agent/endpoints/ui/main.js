@@ -15,6 +15,7 @@ import { useFleet } from './fleet-status.js';
 import { History } from './history.js';
 import { Keys } from './keys.js';
 import { Mesh } from './mesh.js';
+import { NodePage } from './node.js';
 import { Nodes } from './nodes.js';
 import { Rollout } from './rollout.js';
 import { Service } from './service.js';
@@ -28,7 +29,11 @@ const PAGES = [
   { page: 'rollout', parent: 'fleet', show: () => html`<${Rollout} />` },
   { page: 'history', parent: 'fleet', show: route => html`<${History} route=${route} />` },
   { page: 'approvals', parent: 'fleet', show: route => html`<${Approvals} route=${route} />` },
-  { page: 'nodes', title: 'Nodes', show: route => html`<${Nodes} route=${route} />` },
+  {
+    page: 'nodes',
+    title: 'Nodes',
+    show: route => html`<${route.name ? NodePage : Nodes} key=${linkTo('nodes', route.name)} route=${route} />`,
+  },
   { page: 'keys', title: 'Keys', show: route => html`<${Keys} route=${route} />` },
   { page: 'mesh', title: 'Mesh', show: route => html`<${Mesh} route=${route} />`, isThere: ({ overview }) => Boolean(overview?.Mesh) },
   { page: 'cluster', title: 'Cluster', show: () => html`<${Cluster} />` },

@@ -30,8 +30,7 @@ export function linkTo(page, name = '', query = {}) {
   return `#/${page}${name && `/${encodeURIComponent(name).replaceAll('%2F', '/')}`}${behind && `?${behind}`}`;
 }
 
-/** What runs on a node. */
-export const linkToNode = node => linkTo('services', '', { find: node });
+export const linkToNode = node => linkTo('nodes', node);
 
 /** Changes what the page is filtered by, without a step of its own on the way back. */
 export function narrow(route, changes) {

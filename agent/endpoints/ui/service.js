@@ -5,7 +5,7 @@ import { useAnswer, useLive } from './live.js';
 import { mayHaveValues, Measurements } from './measurements.js';
 import { byCondition, Columns, Copy, Icon, Instead, many, Refused, State, Strip, Sure, Tags, useNow, useOrder, WORDS } from './parts.js';
 import { useAllowed } from './rights.js';
-import { linkTo } from './route.js';
+import { linkTo, linkToNode } from './route.js';
 import { duration, spanOf } from './time.js';
 
 export function Service({ route }) {
@@ -45,19 +45,23 @@ function Known({ name, service }) {
     ${ordered.map(one => html`<${Instance} key=${keyOfInstance(one)} ...${{ one, at, span, mayWrite }} isOwn=${one.Node === agent?.Config.NodeName} />`)}`;
 }
 
+export function endpointOf(address, port) {
+  const host = address.includes(':') ? `[${address}]` : address;
+  return port ? `${host}:${port}` : host;
+}
+
 /** Open where something is wrong; one line where nothing is. */
 function Instance({ one, at, span, mayWrite, isOwn }) {
   const loud = one.Checks.filter(check => check.Condition !== 'passing');
   const quiet = one.Checks.filter(check => check.Condition === 'passing');
   const [open, setOpen] = useState(false);
-  const host = one.Address.includes(':') ? `[${one.Address}]` : one.Address;
   const meta = Object.entries(one.Meta);
   const showCheck = check => html`<${Check} key=${check.ID} check=${check} at=${at} node=${one.Node} />`;
   return html`<article class=${`instance ${one.Condition}`}>
     <header>
       <${State} of=${one.Condition} />
-      <h2>${one.Node}</h2>
-      <${Copy} text=${one.Port ? `${host}:${one.Port}` : host} />
+      <h2><a href=${linkToNode(one.Node)}>${one.Node}</a></h2>
+      <${Copy} text=${endpointOf(one.Address, one.Port)} />
       <${Strip} story=${one.Story} span=${span} label=${`Health history of ${one.Node}`} />
       <button type="button" class="bare more" aria-expanded=${open} onClick=${() => setOpen(!open)}>
         ${many(quiet.length, 'check')} passing<${Icon} of="back" />
@@ -74,7 +78,7 @@ function Instance({ one, at, span, mayWrite, isOwn }) {
 export const Identity = ({ id, tags }) =>
   html`<div class="identity"><span>ID <code>${id}</code></span><${Tags} of=${tags} /></div>`;
 
-function Check({ check: { ID, Name, Type, Condition, Since, Output, Notes, IsOfNode }, at, node }) {
+export function Check({ check: { ID, Name, Type, Condition, Since, Output, Notes, IsOfNode }, at, node }) {
   return html`<div class=${`check ${Condition}`}>
     <h3><${State} of=${Condition} />${Name}${IsOfNode && html` <small>node check</small>`}</h3>
     ${Since > 0 && html`<time>${WORDS[Condition]} for ${duration(at - Since)}</time>`}

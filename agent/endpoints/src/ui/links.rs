@@ -12,7 +12,7 @@ pub(super) fn redirect_target(path: &str, own: &str) -> String {
         ("services", "") | ("", _) => "services".to_owned(),
         ("services", _) => format!("services/{}", first()),
         ("nodes", "") => "nodes".to_owned(),
-        ("nodes", _) => format!("services?find={}", first()),
+        ("nodes", _) => format!("nodes/{}", first()),
         ("kv", _) => format!("keys/{}", escape_path(name.strip_suffix("/edit").unwrap_or(name))),
         ("acls", _) => "access".to_owned(),
         ("overview", _) => "cluster".to_owned(),
@@ -21,7 +21,7 @@ pub(super) fn redirect_target(path: &str, own: &str) -> String {
     let elsewhere = match datacenter {
         "" => String::new(),
         datacenter if datacenter == own => String::new(),
-        datacenter => format!("{}dc={}", if page.contains('?') { '&' } else { '?' }, escape_path(datacenter)),
+        datacenter => format!("?dc={}", escape_path(datacenter)),
     };
     format!("{}#/{page}{elsewhere}", if up.is_empty() { "./" } else { &up })
 }
@@ -38,12 +38,12 @@ mod tests {
             ("dc1/services/web", "../../#/services/web"),
             ("dc1/services/web/instances", "../../../#/services/web"),
             ("dc1/nodes", "../#/nodes"),
-            ("dc1/nodes/till-1", "../../#/services?find=till-1"),
+            ("dc1/nodes/till-1", "../../#/nodes/till-1"),
             ("dc1/kv", "../#/keys/"),
             ("dc1/kv/a/b/", "../../../../#/keys/a/b/"),
             ("dc1/kv/a/what? 1#/edit", "../../../../#/keys/a/what%3F%201%23"),
             ("dc2/services/web", "../../#/services/web?dc=dc2"),
-            ("dc2/nodes/x", "../../#/services?find=x&dc=dc2"),
+            ("dc2/nodes/x", "../../#/nodes/x?dc=dc2"),
             ("dc1/acls/tokens", "../../#/access"),
             ("dc1/intentions", "../#/services"),
         ] {
