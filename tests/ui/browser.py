@@ -119,6 +119,17 @@ class Browser:
         screen = {"width": width, "height": height, "deviceScaleFactor": scale, "mobile": width < 800}
         self.call("goog/cdp/execute", {"cmd": "Emulation.setDeviceMetricsOverride", "params": screen})
 
+    def answer(self, choice):
+        """Waits for a confirmation dialog. The choice is `accept` or `dismiss`."""
+        def is_open():
+            try:
+                return request("GET", f"{self.session}/alert/text")
+            except AssertionError:
+                return False
+
+        until(is_open)
+        self.call(f"alert/{choice}", {})
+
     def each_size(self):
         """Runs the body of a loop at the size of a phone, and then of a desktop."""
         for size in ((320, 640), (1280, 800)):

@@ -14,6 +14,7 @@ from browser import Browser, free_ports, until
 from agent_site import DENY, MASTER, Site
 from catalog_flows import (a_node_has_its_own_page, a_node_page_says_what_acls_hide,
                            instances_show_their_id_and_long_tags)
+from draft_flows import an_edited_key_is_not_discarded_silently, an_edited_key_outlasts_the_session
 from fleet_flows import (a_failure_after_a_complete_rollout_is_shown, devices_are_approved_replaced_and_rejected, failing_sites_are_grouped_by_cause,
                          rollouts_are_controlled, sites_that_wait_for_a_window_are_shown, the_first_site_is_invited, the_hold_after_a_restore_is_shown)
 from plots import measured_values_are_plotted
@@ -411,7 +412,8 @@ OPEN = [failure_appears_by_itself, nothing_moves_under_the_finger, service_rests
         instances_show_their_id_and_long_tags, a_node_has_its_own_page]
 WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted,
                rollouts_are_controlled, devices_are_approved_replaced_and_rejected, the_hold_after_a_restore_is_shown, the_first_site_is_invited,
-               a_node_page_says_what_acls_hide]
+               a_node_page_says_what_acls_hide, an_edited_key_is_not_discarded_silently,
+               an_edited_key_outlasts_the_session]
 
 
 def run(flow, lictor, browser, folder):

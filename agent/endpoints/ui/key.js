@@ -1,7 +1,8 @@
 /** Views, edits, creates and deletes one key. Every write uses check-and-set. */
 import { ask, Failure, there } from './api.js';
+import { mayDiscardDraft, releaseDraft, useDraft } from './draft.js';
 import { html, useEffect, useMemo, useRef, useState } from './html.js';
-import { useAnswer, useLive } from './live.js';
+import { retry, useAnswer, useLive } from './live.js';
 import { Copy, Icon, Instead, many, Refused, Work } from './parts.js';
 import { useAllowed } from './rights.js';
 import { linkTo } from './route.js';
@@ -41,7 +42,8 @@ export function Key({ name, onDeleted }) {
   const [edited, setEdited] = useState();
   const [failure, setFailure] = useState();
   const [mayWrite] = useAllowed(['key', 'write', name]);
-  const entry = answer.data?.[0];
+  // If another client deletes the key, the editor stays open. Index 0 makes a save create the key again.
+  const entry = answer.data?.[0] ?? (edited && { ModifyIndex: 0, Flags: edited.Flags });
   const value = useMemo(() => entry && readValue(entry.Value), [entry]);
   const folder = folderOf(name);
   if (!entry) {
@@ -127,10 +129,13 @@ function Editor({ name, first, newest, onDone }) {
   const { wrong } = useMemo(() => kindOf(rested), [rested]);
   const rows = Math.min(24, Math.max(8, (before.text ?? '').slice(0, LONG).split('\n').length + 1));
   const same = text === before.text;
+  useDraft(!same);
   const save = async () => {
     setSaving(true);
     try {
       await write(name, writeValue({ ...before, text }), base);
+      // The query for a deleted key is waiting for its next retry.
+      if (!base.ModifyIndex) retry();
       onDone();
     } catch (error) {
       setFailure(error);
@@ -143,14 +148,16 @@ function Editor({ name, first, newest, onDone }) {
     if (!same) save();
   };
   const take = theirs => {
+    if (theirs && !newest.ModifyIndex) return onDone();
     setBase(newest);
     setFailure();
     if (theirs) setText(readValue(newest.Value).text ?? '');
   };
   return html`
     ${newest.ModifyIndex !== base.ModifyIndex && html`<div class="note warning" role="alert">
-      <p>Another client changed this key while you were editing it:</p>
-      <${Difference} changed=${changedLines(before.text ?? '', readValue(newest.Value).text ?? '')} />
+      <p>Another client ${newest.ModifyIndex ? 'changed' : 'deleted'} this key while you were editing it.</p>
+      ${newest.ModifyIndex > 0
+        && html`<${Difference} changed=${changedLines(before.text ?? '', readValue(newest.Value).text ?? '')} />`}
       <p class="actions">
         <button type="button" onClick=${() => take(true)}>Take theirs</button>
         <button type="button" onClick=${() => take(false)}>Keep mine</button>
@@ -163,7 +170,7 @@ function Editor({ name, first, newest, onDone }) {
     <${Difference} changed=${changed} />
     <footer class="actions">
       <span>${changed.length > 0 ? `${many(added, 'line')} added, ${changed.length - added} removed` : 'No changes'}</span>
-      <button type="button" onClick=${onDone}>Cancel</button>
+      <button type="button" onClick=${() => mayDiscardDraft() && onDone()}>Cancel</button>
       <button type="button" class="main" disabled=${saving || same} onClick=${save}>${saving ? 'Saving' : 'Save'}</button>
     </footer>`;
 }
@@ -180,10 +187,12 @@ export function Create({ folder }) {
   const [name, setName] = useState(folder);
   const [text, setText] = useState('');
   const [failure, setFailure] = useState();
+  useDraft(name !== folder || text !== '');
   const save = async event => {
     event.preventDefault();
     try {
       await write(name, writeValue({ text }));
+      releaseDraft();
       location.hash = linkTo('keys', name);
     } catch (error) {
       setFailure(error);

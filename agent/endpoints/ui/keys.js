@@ -5,7 +5,7 @@ import { Create, folderOf, Key, pathOf, restore } from './key.js';
 import { useAnswer, useLive } from './live.js';
 import { Icon, Instead, Search } from './parts.js';
 import { useAllowed } from './rights.js';
-import { linkTo } from './route.js';
+import { linkTo, viewOf } from './route.js';
 
 const KEYS_SHOWN = 300;
 const UNDO_MS = 12_000;
@@ -22,8 +22,8 @@ export function Keys({ route }) {
   }, [deleted]);
   return html`<div class=${`keys ${reads || creates ? 'reading' : 'browsing'}`}>
     <${Folder} route=${route} folder=${folder} reads=${reads} />
-    ${creates && html`<${Create} folder=${folder} />`}
-    ${reads && html`<${Key} key=${name} name=${name} onDeleted=${setDeleted} />`}
+    ${creates && html`<${Create} key=${viewOf(route)} folder=${folder} />`}
+    ${reads && html`<${Key} key=${viewOf(route)} name=${name} onDeleted=${setDeleted} />`}
     ${!creates && !reads && html`<p class="aside">Choose a key to read its value.</p>`}
     ${deleted && html`<div class="toast" role="status">
       Deleted ${deleted.Key}

@@ -1,4 +1,5 @@
 /** The application shell: navigation, sign-in state and connection status. */
+import { hasDraft, mayDiscardDraft } from './draft.js';
 import { html, render, useEffect, useRef, useState } from './html.js';
 import { forgetAll, retry, useAnswer, useConnection, useOverview } from './live.js';
 import { SignIn, signOut } from './login.js';
@@ -65,8 +66,10 @@ function App({ onSignIn, onSignOut, onDenied }) {
   // A datacenter that is not a hub yet has the page too, to invite its first site.
   const mayReadFleet = Boolean(useFleet().answers[0].data);
   const { data: overview, error } = useOverview();
-  // The session has ended, or the token is gone.
-  useEffect(() => (error?.kind === 'denied' && visitor.SignedIn ? onDenied() : undefined), [error]);
+  // The session has ended, or the token is gone. An edited key stays on the screen, so that it can be copied.
+  useEffect(() => {
+    if (error?.kind === 'denied' && visitor.SignedIn && !hasDraft()) onDenied();
+  }, [error, route]);
   const agent = useAnswer('/v1/agent/self', Boolean(lost)).data?.Config;
   const main = useRef();
   const page = PAGES.find(({ page }) => page === route.page) ?? PAGES[0];
@@ -97,8 +100,8 @@ function App({ onSignIn, onSignOut, onDenied }) {
       </nav>
       <${Theme} />
       ${visitor.AccessControl && (visitor.SignedIn
-        ? html`<button type="button" class="bare" onClick=${onSignOut}>Sign out</button>`
-        : html`<button type="button" class="bare" onClick=${onSignIn}>Sign in</button>`)}
+        ? html`<button type="button" class="bare" onClick=${() => mayDiscardDraft() && onSignOut()}>Sign out</button>`
+        : html`<button type="button" class="bare" onClick=${() => mayDiscardDraft() && onSignIn()}>Sign in</button>`)}
     </header>
     ${lost && html`<${Lost} ...${lost} />`}
     ${!lost && !led && html`<div class="lost" role="status"><p><b>No cluster leader.</b> Writes are unavailable, and this data may be stale.</p></div>`}

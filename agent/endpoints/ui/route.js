@@ -4,6 +4,7 @@
  *
  *     #/services  #/services/web  #/keys/app/  #/keys/app/config  and  ?find=…&state=…&dc=… behind each
  */
+import { mayDiscardDraft } from './draft.js';
 import { useEffect, useState } from './html.js';
 
 const parse = () => {
@@ -13,10 +14,19 @@ const parse = () => {
   return { page: page || 'services', name: cut < 0 ? '' : decodeURIComponent(path.slice(cut + 1)), query: new URLSearchParams(query) };
 };
 
+/** Identifies a view regardless of its search and filters. An editor stays open until this changes. */
+export const viewOf = ({ page, name, query }) => JSON.stringify([page, name, query.get('dc'), query.has('new')]);
+
 export function useRoute() {
   const [route, set] = useState(parse);
   useEffect(() => {
-    const listener = () => set(parse());
+    let [view, address] = [viewOf(route), location.href];
+    const listener = () => {
+      // The event cannot be canceled. Replacing the history entry would overwrite the page that Back leads to.
+      if (viewOf(parse()) !== view && !mayDiscardDraft()) history.pushState(null, '', address);
+      [view, address] = [viewOf(parse()), location.href];
+      set(parse());
+    };
     addEventListener('hashchange', listener);
     return () => removeEventListener('hashchange', listener);
   }, []);
