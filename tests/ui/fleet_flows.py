@@ -177,10 +177,12 @@ def rollouts_are_controlled(hub: Site, browser: Browser) -> None:
         browser.sees("1 failed", ".stages")
         browser.sees("not started", ".stages")
         browser.sees("till", "[aria-label='Failed sites'] .said")
+        browser.sees("could not be loaded. Permission denied", ".changes")
         assert not browser.text("main button"), "a token without write access is offered an action"
 
         switch_token(browser, MASTER)
         browser.sees("Undo", "main button")
+        browser.sees("changed service till", ".changes")
         assert_fits_phone(browser)
         browser.press("Undo")
         browser.press("Undo")
@@ -196,6 +198,29 @@ def rollouts_are_controlled(hub: Site, browser: Browser) -> None:
         browser.press("Resume")
         browser.sees("is running", "h1")
         assert phase() == "running"
+
+
+def a_rollout_shows_its_changes(hub: Site, browser: Browser) -> None:
+    def keys(ring: int, values: str) -> str:
+        return f"""assignment "base" {{
+          sites = {{ ring = "{ring}" }}
+          keys "app/" {{ values = {{ same = "1", {values} }} }}
+        }}"""
+
+    with Sites(hub) as sites:
+        sites.invite()
+        sites.apply(keys(0, 'old = "1", password = "hunter1"') + service("till", hub.http))
+        browser.open(hub.ui + "#/rollout")
+        browser.sees("added service till", ".changes")
+        added = ", ".join(f'zone{number} = "1"' for number in range(9))
+        sites.apply(keys(1, f'password = "hunter2", {added}') + service("till", hub.http, "v2"), f"-message={MARKUP}")
+        browser.press("Show 2 more changes")
+        for _ in browser.each_size():
+            for text in (MARKUP, "added key app/zone8", "changed key app/password", "removed key app/old",
+                         "changed service till", "from sites with ring=0 to sites with ring=1"):
+                browser.sees(text, ".changes")
+            assert not re.search("hunter|app/same", browser.text())
+            browser.assert_unclipped()
 
 
 def a_failure_after_a_complete_rollout_is_shown(hub: Site, browser: Browser) -> None:

@@ -16,7 +16,8 @@ from catalog_flows import (a_node_has_its_own_page, a_node_page_says_what_acls_h
                            instances_show_their_id_and_long_tags)
 from draft_flows import an_edited_key_is_not_discarded_silently, an_edited_key_outlasts_the_session
 from fleet_flows import (a_failure_after_a_complete_rollout_is_shown, devices_are_approved_replaced_and_rejected, failing_sites_are_grouped_by_cause,
-                         rollouts_are_controlled, sites_that_wait_for_a_window_are_shown, the_first_site_is_invited, the_hold_after_a_restore_is_shown)
+                         rollouts_are_controlled, sites_that_wait_for_a_window_are_shown, the_first_site_is_invited, the_hold_after_a_restore_is_shown,
+                         a_rollout_shows_its_changes)
 from plots import measured_values_are_plotted
 from site_plots import the_values_of_a_site_are_plotted_at_the_hub
 from status_flows import failing_template_is_a_problem, hung_agent_is_detected, instances_show_their_tags
@@ -409,7 +410,7 @@ OPEN = [failure_appears_by_itself, nothing_moves_under_the_finger, service_rests
         fits_small_screens, words_can_be_read, many_nodes_open_quickly, idle_page_is_quiet, files_are_small,
         hung_agent_is_detected, failing_template_is_a_problem, instances_show_their_tags, failing_sites_are_grouped_by_cause,
         a_failure_after_a_complete_rollout_is_shown, sites_that_wait_for_a_window_are_shown, the_values_of_a_site_are_plotted_at_the_hub,
-        instances_show_their_id_and_long_tags, a_node_has_its_own_page]
+        instances_show_their_id_and_long_tags, a_node_has_its_own_page, a_rollout_shows_its_changes]
 WITH_TOKENS = [token_stays_with_the_agent, foreign_page_changes_nothing, token_is_made_with_a_policy, measured_values_are_plotted,
                rollouts_are_controlled, devices_are_approved_replaced_and_rejected, the_hold_after_a_restore_is_shown, the_first_site_is_invited,
                a_node_page_says_what_acls_hide, an_edited_key_is_not_discarded_silently,

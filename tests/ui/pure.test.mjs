@@ -3,6 +3,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { deliveryNotes, deliveryPhrases } from '../../agent/endpoints/ui/delivery.js';
 import { formatValue, plot } from '../../agent/endpoints/ui/plot.js';
+import { changedBlocks } from '../../agent/endpoints/ui/revision-diff.js';
 import { duration, spanOf, storyBetween } from '../../agent/endpoints/ui/time.js';
 import { changedLines, kindOf, readValue, writeValue } from '../../agent/endpoints/ui/value.js';
 
@@ -65,4 +66,16 @@ test('a site is marked as unable to revert only if its report says so', () => {
   const sites = [siteWith({ CanRevert: false }), siteWith({}), { Window: null, Report: null }];
   assert.deepEqual(sites.map(deliveryPhrases), [['cannot revert by itself'], [], []]);
   assert.deepEqual(sites.map(notesOf), [['warning: The site cannot revert by itself'], [], []]);
+});
+
+test('a block can change while its items keep their digests', () => {
+  const block = { Name: 'a', Tier: 'ordinary', Items: [{ Kind: 'key', Name: 'k', Content: { Digest: '1' } }] };
+  const changesAfter = edit => changedBlocks([block], [{ ...block, ...edit }])
+    .flatMap(({ title, changes }) => changes.map(({ action, subject }) => `${title}: ${action} ${subject}`));
+  for (const [edit, ...expected] of [
+    [{}],
+    [{ Expanded: block.Items }, 'assignment "a": changed key k'],
+    [{ Tier: 'override' }, 'assignment "a": changed from all sites to all sites (override)'],
+    [{ Tier: 'site' }, 'site "a": added key k', 'assignment "a": removed key k'],
+  ]) assert.deepEqual(changesAfter(edit), expected);
 });

@@ -24,6 +24,8 @@ const KINDS = { 401: 'sign-in', 403: 'denied', 404: 'missing', 502: 'lost', 504:
 const ABOUT_AGENT = /^\/v1\/(agent\/|internal\/ui\/login|catalog\/datacenters|sites|site\/|fleet\/)/;
 /** Writes below these paths need the page key. */
 const NEEDS_PAGE_KEY = /^\/v1\/((acl|sites?|fleet)\/|operator\/invitation)/;
+/** So do reads of revisions. */
+const READ_NEEDS_PAGE_KEY = /^\/v1\/fleet\/revision/;
 /** Requests that the agent forwards over the WAN. */
 const REMOTE = /[?&]dc=[^&]|^\/v1\/site\/[^/]+\//;
 /** How long a request may receive nothing. An agent waits up to 7 seconds for a leader before it returns an error. */
@@ -46,7 +48,8 @@ export async function open(path, { method = 'GET', body, signal } = {}) {
   try {
     // The header proves that a page of the agent itself asks: no other site's page can send it.
     const headers = { 'X-Lictor-UI': visitor.SignedIn ? 'signed-in' : 'visitor' };
-    if (method !== 'GET' && NEEDS_PAGE_KEY.test(path)) headers['X-Lictor-UI-Key'] = await pageKey();
+    const needsPageKey = (method === 'GET' ? READ_NEEDS_PAGE_KEY : NEEDS_PAGE_KEY).test(path);
+    if (needsPageKey) headers['X-Lictor-UI-Key'] = await pageKey();
     return await fetch(ROOT + path, { method, body, signal, headers });
   } catch (error) {
     if (signal?.aborted) throw error;

@@ -7,6 +7,7 @@ import { HoldPage } from './hold.js';
 import { html, useState } from './html.js';
 import { retry } from './live.js';
 import { Icon, Instead, IssueCard, many, Refused, State, Sure, useNow, Work } from './parts.js';
+import { RevisionChanges } from './revision.js';
 import { useAllowed } from './rights.js';
 import { duration } from './time.js';
 
@@ -125,6 +126,7 @@ function Known({ rollout }) {
       <ol class="rows stages">${stages.map((stage, place) => html`<${StageRow} ...${{ stage, place, rollout }} />`)}</ol>
     </section>`}
     <${FailedSites} label="Failed sites" sites=${failed} count=${Math.max(failedCount, failed.length)} />
+    <${RevisionChanges} from=${rollout.From} to=${rollout.To} />
     <${Settings} rollout=${rollout} at=${at} />`;
 }
 

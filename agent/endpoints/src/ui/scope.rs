@@ -71,6 +71,10 @@ const WRITABLE_FLEET_PREFIXES: [&str; 5] = [
     "/v1/sites/replace/",
 ];
 
+/// The path prefixes that a session may read only with the page key. A revision lists digests, from which a short
+/// secret can be guessed. The content of its items can hold ACL tokens, so `/v1/fleet/blob/` is closed to sessions.
+const REVISION_PREFIXES: [&str; 2] = ["/v1/fleet/revision/", "/v1/fleet/revisions"];
+
 /// The path that creates invitations. A web UI session may `PUT` it, but only to invite sites: see
 /// [`restrict_ui_session_invitations`]. Besides the cookie, the request must include the secret that the UI page
 /// stores (the page key).
@@ -92,11 +96,14 @@ pub(super) fn check_ui_session_access(request: &Request, has_page_key: bool) -> 
     // With `fingerprint`, a `DELETE` rejects one pending device. Without it, the request would remove the whole site.
     let rejects_device = request.method == Method::DELETE && site.is_some() && request.has_parameter("fingerprint");
     let is_fleet_path = is_below(&WRITABLE_FLEET_PREFIXES) || request.path == INVITATION_PATH;
-    let needs_page_key = is_acl || rejects_device || request.method == Method::PUT && is_fleet_path;
+    let reads_revision = request.method == Method::GET && is_below(&REVISION_PREFIXES);
+    let needs_page_key = is_acl || reads_revision || rejects_device || request.method == Method::PUT && is_fleet_path;
     if is_below(&WRITABLE_PREFIXES) || is_read || needs_page_key && has_page_key {
         return Ok(());
     }
-    let remedy = if needs_page_key {
+    let remedy = if reads_revision {
+        "sign in again to read revisions"
+    } else if needs_page_key {
         "sign in again to make this change"
     } else {
         "this endpoint requires an ACL token, not a web UI session"
@@ -158,7 +165,10 @@ mod tests {
             (Method::DELETE, "/v1/operator/invitation/00", token),
             (Method::DELETE, "/v1/site/shop-1", token),
             (Method::GET, "/v1/site/shop-1/agent/connect/ca/leaf/web", token),
-            (Method::GET, "/v1/fleet/revision/1", token),
+            (Method::GET, "/v1/fleet/revision/1", page_key),
+            (Method::GET, "/v1/fleet/revisions", page_key),
+            (Method::PUT, "/v1/fleet/revision", token),
+            (Method::GET, "/v1/fleet/blob/sha256:00", token),
             (Method::PUT, "/v1/fleet/rollout", token),
             (Method::PUT, "/v1/sites/labels/shop-1", token),
             (Method::PUT, "/v1/sites/forward/shop-1?address=till:22", token),

@@ -35,7 +35,7 @@ const SIGNED_IN_HEADER_VALUE: &str = "signed-in";
 static UI_REQUEST_HEADER: HeaderName = HeaderName::from_static("x-lictor-ui");
 
 /// The header that carries the page key. The page key is a second session secret, which the UI page stores. Changing
-/// ACLs or the fleet requires it.
+/// ACLs or the fleet requires it, and so does reading a revision.
 static PAGE_KEY_HEADER: HeaderName = HeaderName::from_static("x-lictor-ui-key");
 
 /// The active sessions.
