@@ -175,6 +175,7 @@ def rollouts_are_controlled(hub: Site, browser: Browser) -> None:
         browser.sees(f"till is failing at 1 site since revision {bad}", ".cause h2")
         browser.click(".rollout")
         browser.sees("1 failed", ".stages")
+        browser.sees("failed in stage 1 (ring=0); shop-1", ".note")
         browser.sees("not started", ".stages")
         browser.sees("till", "[aria-label='Failed sites'] .said")
         browser.sees("could not be loaded. Permission denied", ".changes")

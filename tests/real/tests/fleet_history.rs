@@ -112,8 +112,8 @@ fn the_history_lists_the_events_of_successful_and_failed_rollouts() {
     let good = [
         "token revision-stored author ci: <b>New</b> prices",
         "token rollout-started replaces revision 0 at 2 sites, in the stages name=shop-1, 100%",
-        "hub stage-passed stage name=shop-1: 1 of 1 site healthy",
-        "hub stage-passed stage 100%",
+        "hub stage-passed stage 1 (name=shop-1): 1 of 1 site healthy",
+        "hub stage-passed stage 2 (100%)",
         "hub rollout-complete",
     ];
     assert_lines_start_with(&hub.history(&["-revision=1"]), &good);

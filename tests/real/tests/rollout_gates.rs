@@ -173,7 +173,8 @@ fn a_rollout_adds_a_one_site_stage_for_a_change_that_its_first_stage_cannot_test
     fleet.apply(&items, &["-stages=name=shop-0", "-wait=1s"]);
     let rollout = fleet.wait_for_rollout("the end of the rollout", |_| false);
     let failure = rollout["Failure"].as_str().unwrap_or_default();
-    assert!(failure.starts_with("1 of 2 updated sites failed in stage 1 site with role=kiosk nodes;"), "{rollout}");
+    let expected = "1 of 2 updated sites failed in stage 2 (1 site with role=kiosk nodes);";
+    assert!(failure.starts_with(expected), "{rollout}");
 }
 
 #[test]

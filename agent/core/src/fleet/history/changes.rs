@@ -67,7 +67,7 @@ fn rollout_changes(before: &State, after: &State) -> Vec<Change> {
     let is_completed = new.phase == Phase::Complete && old.phase != Phase::Complete;
     let passed = new.stages.iter().enumerate().take(new.stage + usize::from(is_completed)).skip(old.stage);
     changes.extend(passed.map(|(position, stage)| {
-        change((EventKind::StagePassed, describe_passed_stage(&new.stage_name(position), stage)))
+        change((EventKind::StagePassed, describe_passed_stage(&new.describe_stage(position), stage)))
     }));
     changes.extend((old.phase != new.phase).then(|| change(describe_phase(&new))));
     changes
@@ -88,8 +88,8 @@ fn describe_rollout_start(rollout: &Rollout) -> String {
 
 fn describe_passed_stage(name: &str, stage: &Stage) -> String {
     match stage.counts.total() {
-        0 => format!("stage {name} had no sites"),
-        total => format!("stage {name}: {} of {} healthy", stage.counts.healthy, format_site_count(total)),
+        0 => format!("{name} had no sites"),
+        total => format!("{name}: {} of {} healthy", stage.counts.healthy, format_site_count(total)),
     }
 }
 
@@ -97,7 +97,7 @@ fn describe_phase(rollout: &Rollout) -> (EventKind, String) {
     let stage = rollout
         .stages
         .get(rollout.stage)
-        .map(|_| format!("in stage {}", rollout.stage_name(rollout.stage)))
+        .map(|_| format!("in {}", rollout.describe_stage(rollout.stage)))
         .unwrap_or_default();
     match (rollout.phase, &rollout.failure) {
         (Phase::Running, _) => (EventKind::RolloutResumed, stage),

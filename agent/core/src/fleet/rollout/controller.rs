@@ -404,10 +404,8 @@ fn reason_to_stop(rollout: &Rollout, batches: &[MemberBatch]) -> Option<String> 
         stage.counts.failed == stage.counts.total() && failed.iter().any(|(_, member)| member.stage == rollout.stage);
     (failed.len() > rollout.policy.failures.count_rounded_down(total) || has_lost_stage).then(|| {
         let (count, reason) = (failed.len(), first.failure.as_deref().unwrap_or_default());
-        format!(
-            "{count} of {total} updated sites failed in stage {}; {site}: {reason}",
-            rollout.stage_name(rollout.stage)
-        )
+        let position = rollout.describe_stage(rollout.stage);
+        format!("{count} of {total} updated sites failed in {position}; {site}: {reason}")
     })
 }
 

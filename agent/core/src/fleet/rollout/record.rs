@@ -189,6 +189,11 @@ impl Rollout {
         self.added_stages.get(&position).map(RevisionPart::to_string).or_else(planned).unwrap_or_default()
     }
 
+    /// Returns a phrase that identifies the stage at `position` in a sentence, such as `stage 2 (10%)`.
+    pub fn describe_stage(&self, position: usize) -> String {
+        format!("stage {} ({})", position + 1, self.stage_name(position))
+    }
+
     /// Inserts an extra stage after the current stage. It updates a single site, to try out the changes that `part`
     /// identifies. Does nothing if the current stage is the last stage.
     pub(super) fn insert_test_stage(&mut self, part: RevisionPart) {

@@ -42,6 +42,7 @@ fn a_change_that_the_first_stage_cannot_test_is_tried_at_one_site_in_an_extra_st
     hub.run_for_seconds(60);
     assert_eq!((hub.phase_and_stage(), hub.sites_that_ran(1)), ((Phase::Undone, 1), 3));
     assert_eq!(stage_names(&hub), ["ring=0", "1 site with role=kiosk nodes", "100%"]);
+    assert_eq!(hub.rollout().describe_stage(1), "stage 2 (1 site with role=kiosk nodes)");
 }
 
 #[test]
