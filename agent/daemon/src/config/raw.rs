@@ -247,11 +247,13 @@ fn type_check_object(path: &str, members: Map<String, Value>, mistakes: &mut Dec
         if inner == "telemetry.disable_compat_1.9" {
             continue;
         }
-        if let Some(key) = schema::find_key(&inner) {
+        // A name such as "acl.enabled" matches a path of the schema, but nothing would read it.
+        let is_plain = !name.contains('.');
+        if is_plain && let Some(key) = schema::find_key(&inner) {
             if let Some(value) = type_check(&inner, key.kind, value, mistakes) {
                 known.insert(name_known, value);
             }
-        } else if schema::has_nested_keys(&inner) {
+        } else if is_plain && schema::has_nested_keys(&inner) {
             if let Some(inner_members) = unwrap_object(&inner, value, mistakes) {
                 known.insert(name_known, Value::Object(type_check_object(&inner, inner_members, mistakes)));
             }

@@ -381,3 +381,10 @@ fn harmless_settings_that_consul_starts_with_are_accepted() {
         assert!(warnings.concat().contains(warning), "{warnings:?}");
     }
 }
+
+#[test]
+fn a_dotted_name_is_rejected_instead_of_being_ignored() {
+    for hcl in ["acl.enabled = true", "tls.defaults { verify_incoming = true }"] {
+        assert!(rejection_message(hcl).contains("invalid config key"), "{hcl}");
+    }
+}
