@@ -5,9 +5,10 @@
 //! since have been given to another record.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
 
 use agent_api::{RawResponse, Rejection};
-use agent_compat::go::escape_path;
+use agent_compat::go::{escape_path, parse_time};
 use agent_core::acl::record::{MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
 use agent_core::consul_snapshot::{ConsulState, KvEntry, MeshCa};
 use agent_core::migration::IMPORT_PARAMETER;
@@ -90,6 +91,10 @@ pub(super) fn import(
     writer.import_acls(saved)?;
     writer.import_catalog(&saved.registrations)?;
     writer.import_mesh(saved)?;
+    // A cluster that is already in use keeps its own settings.
+    if let Some(settings) = saved.autopilot.as_ref().filter(|_| destination.pending) {
+        writer.write(put_json_call("/v1/operator/autopilot/configuration", settings), "autopilot settings")?;
+    }
     let (free, locked): (Vec<&KvEntry>, Vec<&KvEntry>) = saved.keys.iter().partition(|key| key.session.is_empty());
     writer.import_keys(&free)?;
     // Sessions come late, because their holders cannot renew them during the import.
@@ -186,6 +191,10 @@ impl Writer<'_> {
         target: Option<&String>,
     ) -> Result<Option<String>, String> {
         let label = kind.describe_record(&record);
+        if expires_soon(&record) {
+            self.report.remarks.push(format!("Skipped {label}: it has expired, or expires in about a minute"));
+            return Ok(None);
+        }
         if let Err(missing) = self.resolve_policy_and_role_links(&mut record, &label) {
             // A linked record was rejected, so reject this record too. The linked record may contain a deny rule, so
             // dropping the link could grant extra permissions.
@@ -305,6 +314,12 @@ impl Writer<'_> {
         }
         Ok(None)
     }
+}
+
+/// Whether the servers would reject a token, because they create none with a lifetime below one minute.
+fn expires_soon(token: &Value) -> bool {
+    let limit = UNIX_EPOCH.elapsed().unwrap_or_default() + Duration::from_secs(70);
+    token["ExpirationTime"].as_str().is_some_and(|time| u128::from(parse_time(time).unsigned_abs()) < limit.as_millis())
 }
 
 pub(super) fn put_json_call(path: &str, body: &Value) -> Call {

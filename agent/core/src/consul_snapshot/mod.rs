@@ -12,6 +12,7 @@ use agent_compat::go::uuid_error;
 use serde_json::{Map, Value, json};
 
 use crate::acl::record::built_in_policy_name;
+use crate::acl::token::timestamp_value;
 use crate::migration::IMPORTED_NODE_NOTES;
 use msgpack::{Item, Reader};
 
@@ -62,6 +63,8 @@ pub struct ConsulState {
     pub entries: Vec<Value>,
     /// Intentions.
     pub intentions: Vec<Value>,
+    /// The autopilot settings.
+    pub autopilot: Option<Value>,
     /// The mesh CA, if the snapshot has its private key.
     pub mesh_ca: Option<MeshCa>,
     /// The names of skipped records, grouped by reason. A record without a name is listed as an empty string. Secrets
@@ -151,8 +154,13 @@ impl ConsulState {
             kind::TOKEN
                 if record.string_field("AccessorID").starts_with(BUILT_IN_ID_PREFIX) && has_no_grants(record) => {}
             kind::TOKEN => {
-                self.tokens.push(json_without_fields(record, &["Hash", "CreateTime", "ExpirationTTL", "Type", "Rules"]))
+                let mut token = json_without_fields(record, &["Hash", "CreateTime", "ExpirationTTL", "Type", "Rules"]);
+                if let Some(at_ms) = expiration_ms(record) {
+                    token["ExpirationTime"] = timestamp_value(at_ms);
+                }
+                self.tokens.push(token);
             }
+            kind::AUTOPILOT => self.autopilot = convert_autopilot_settings(record),
             kind::POLICY if built_in_policy_name(&record.string_field("ID")).is_some() => {}
             kind::POLICY => self.policies.push(json_without_fields(record, &["Hash", "Syntax"])),
             kind::ROLE => self.roles.push(json_without_fields(record, &["Hash"])),
@@ -220,7 +228,9 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
         kind::REGISTRATION if has("PeerName") => ("nodes, services and checks that belong to peered clusters", "Node"),
         kind::KEY if is_binary("Key") => ("keys whose names are not UTF-8", "Key"),
         kind::TOKEN if has("AuthMethod") => ("tokens created by logging in with an auth method", "AccessorID"),
-        kind::TOKEN if has("ExpirationTime") => ("tokens that expire", "AccessorID"),
+        kind::TOKEN if has("ExpirationTime") && expiration_ms(record).is_none() => {
+            ("tokens with an unreadable expiration time", "AccessorID")
+        }
         kind::TOKEN if has("Rules") => ("legacy tokens", "AccessorID"),
         kind::TOKEN
             if !record.string_field("AccessorID").starts_with(BUILT_IN_ID_PREFIX)
@@ -232,12 +242,32 @@ fn skip_reason(kind: u8, record: &Item) -> Option<(&'static str, &'static str)> 
         kind::AUTH_METHOD if !crate::acl::method::SUPPORTED_TYPES.contains(&record.string_field("Type").as_str()) => {
             ("auth methods of unsupported types", "Name")
         }
-        kind::AUTOPILOT => ("autopilot settings", ""),
         _ if kind::INTERNAL_RECORD_TYPES.contains(&kind) => ("internal records", ""),
         _ if kind::VIRTUAL_IP_RECORD_TYPES.contains(&kind) => ("virtual IPs", ""),
         _ if kind::PEERING_RECORD_TYPES.contains(&kind) => ("peering records", "Name"),
         _ => return None,
     })
+}
+
+/// Decodes a token's expiration time. Go's binary format has a version, the seconds since the year 1, the nanoseconds
+/// and a time zone.
+fn expiration_ms(token: &Item) -> Option<u64> {
+    const SECONDS_BEFORE_1970: u64 = 62_135_596_800;
+    let Item::Bytes(bytes) = token.get("ExpirationTime")? else { return None };
+    let (15 | 16, [1 | 2, rest @ ..]) = (bytes.len(), &bytes[..]) else { return None };
+    let seconds = u64::from_be_bytes(*rest.first_chunk()?).checked_sub(SECONDS_BEFORE_1970)?;
+    Some(u64::from(u32::try_from(seconds).ok()?) * 1000)
+}
+
+fn convert_autopilot_settings(record: &Item) -> Option<Value> {
+    let mut settings = json!({});
+    for name in ["CleanupDeadServers", "MaxTrailingLogs", "MinQuorum"] {
+        settings[name] = record.get(name).map(Item::json).unwrap_or_default();
+    }
+    for name in ["LastContactThreshold", "ServerStabilizationTime"] {
+        settings[name] = format!("{}ns", record.get(name)?.json().as_i64()?).into();
+    }
+    Some(settings)
 }
 
 fn decode_kv_entry(record: &Item) -> KvEntry {

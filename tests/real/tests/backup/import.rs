@@ -35,6 +35,7 @@ fn an_import_from_consul_preserves_token_permissions_and_stored_data() {
     let config = json!({"Host": host, "CACert": roots["Roots"][0]["RootCert"], "ServiceAccountJWT": jwt});
     old.call_ok(&format!("PUT acl/auth-method {}", json!({"Name": "k8s", "Type": "kubernetes", "Config": config})));
     old.call_ok(r#"PUT acl/binding-rule {"AuthMethod": "k8s", "BindType": "role", "BindName": "staff"}"#);
+    let [lasting, ending] = ["1h", "1m"].map(|ttl| old.client_with_new_token(&json!({"ExpirationTTL": ttl})));
     lab.run(&old, "snapshot save consul.snap");
     let (lictor, new) = start_default_deny_server(Binary::Lictor, &[]);
 
@@ -43,6 +44,10 @@ fn an_import_from_consul_preserves_token_permissions_and_stored_data() {
         assert!(succeeded && said.contains(r#"without policy "deleted""#), "{said}");
     }
 
+    let seconds =
+        |token: &Api| json_str_or_empty(&token.call_ok("GET acl/token/self")["ExpirationTime"])[17..19].to_owned();
+    assert_eq!(seconds(&lasting.for_agent(&lictor)), seconds(&lasting));
+    assert_eq!(ending.for_agent(&lictor).call_for_status("GET acl/token/self"), 403);
     let access = |token: &Api| ["GET kv/k", "PUT kv/k v"].map(|line| token.for_agent(&lictor).call_for_status(line));
     assert_eq!([&deleted, &reused, &renamed].map(access), [[403, 403], [403, 403], [200, 403]]);
     assert_eq!(new.call_ok("GET kv/k")[0]["Flags"], u64::MAX);

@@ -65,6 +65,7 @@ fn a_partial_import_is_not_served_until_the_operator_accepts_it() {
     let api = start_single_consul(&mut lab);
     api.call_ok(&format!("PUT kv/large {}", "x".repeat(5_000)));
     api.call_ok("PUT kv/small v");
+    lab.run(&api, "operator autopilot set-config -min-quorum=3");
     lab.run(&api, "snapshot save consul.snap");
     let too_early = Agent::start_at(api.address, Binary::Lictor, &["-server", "-data-dir", &lab.path("s1")]);
     assert!(too_early.wait().1.contains("stop Consul first"));
@@ -79,6 +80,7 @@ fn a_partial_import_is_not_served_until_the_operator_accepts_it() {
     lab.run(&api, "import-consul -finish");
     lab.start("s1", &flags);
     assert_eq!(api.call_ok("GET kv/?keys&stale"), json!(["small"]));
+    assert_eq!(api.call_ok("GET operator/autopilot/configuration")["MinQuorum"], 3);
     lab.stop("s1");
     lab.run(&api, "operator raft verify -data-dir=s1");
 }
