@@ -1,9 +1,12 @@
-"""image.py BINARY ARCHITECTURE VERSION EPOCH AUTHORITIES PLUGINS OUT: an OCI image of one layer, as an archive that `docker load` takes.
+"""image.py BINARY ARCHITECTURE VERSION EPOCH AUTHORITIES PLUGINS OUT [minimal]: an OCI image of one layer, as an
+archive that `docker load` takes.
 
 Made without a daemon: an OCI image layout (image-spec 1.1) with the `manifest.json` that older Dockers look for. The
 root holds the binary, under Consul's names too, the folders that Consul's image has, who may own them, and the
 certificate authorities that checks by HTTPS trust. PLUGINS is the directory of the bundled plugins, as
 `install-plugins` fills it. The same inputs give the same bytes.
+
+The default image adds a shell and tools from Debian (image_base.py). The minimal one is tagged VERSION-minimal.
 """
 
 import gzip
@@ -15,11 +18,14 @@ import sys
 import tarfile
 import time
 
+from image_base import base_files
+
 # Consul's image runs the agent as this user, so volumes that were its stay readable. It starts as root, as this one does, to make
 # the volumes its user's: the entrypoint does that and then runs the agent as this user.
 USER, GROUP = 100, 1000
 
 PASSWD = f"root:x:0:0:root:/:/nonexistent\nconsul:x:{USER}:{GROUP}:consul:/consul:/nonexistent\n"
+SHELL_PASSWD = f"root:x:0:0:root:/root:/bin/sh\nconsul:x:{USER}:{GROUP}:consul:/home/consul:/sbin/nologin\n"
 GROUPS = f"root:x:0:\nconsul:x:{GROUP}:\n"
 
 
@@ -52,8 +58,23 @@ class Tar:
         return self.bytes.getvalue()
 
 
-def root(binary, authorities, plugins, epoch):
-    """The layer: what the container sees."""
+def add_base(tar, files):
+    """Adds the default image's files, and the directories that scripts expect."""
+    parents = {str(parent) for name in files for parent in pathlib.PurePath(name).parents}
+    for name in sorted({*parents, "home", "mnt", "opt", "run", "var/log"} - {".", *tar.archive.getnames()}):
+        tar.folder(name)
+    tar.folder("home/consul", owner=(USER, GROUP))
+    tar.folder("root", mode=0o700)
+    tar.folder("var/tmp", mode=0o1777)
+    for name, file in sorted(files.items()):
+        if file.target:
+            tar.link(name, file.target)
+        else:
+            tar.file(name, file.content, file.mode)
+
+
+def root(binary, authorities, plugins, epoch, base):
+    """The layer: what the container sees. `base` is empty for the minimal image."""
     tar = Tar(epoch)
     for name in ["bin", "etc", "etc/ssl", "etc/ssl/certs", "usr", "usr/local", "usr/local/bin"]:
         tar.folder(name)
@@ -62,21 +83,27 @@ def root(binary, authorities, plugins, epoch):
         tar.folder(name, owner=(USER, GROUP))
     tar.file("bin/lictor", binary, mode=0o755)
     tar.link("bin/consul", "lictor")
-    tar.link("usr/local/bin/docker-entrypoint.sh", "/bin/lictor")
-    tar.file("etc/passwd", PASSWD.encode())
+    if not base:
+        tar.link("usr/local/bin/docker-entrypoint.sh", "/bin/lictor")
+    tar.file("etc/passwd", (SHELL_PASSWD if base else PASSWD).encode())
     tar.file("etc/group", GROUPS.encode())
     tar.file("etc/ssl/certs/ca-certificates.crt", authorities)
     for name in ["usr/lib", "usr/lib/lictor", "usr/lib/lictor/plugins"]:
         tar.folder(name)
     for file in sorted(pathlib.Path(plugins).iterdir()):
         tar.file(f"usr/lib/lictor/plugins/{file.name}", file.read_bytes())
+    if base:
+        add_base(tar, base)
     return tar.finish()
 
 
-def main(binary, architecture, version, epoch, authorities, plugins, out):
+def main(binary, architecture, version, epoch, authorities, plugins, out, flavor="default"):
+    if flavor not in ("default", "minimal"):
+        sys.exit(f"unknown image flavor {flavor}: use default or minimal")
+    base, tag = (base_files(architecture), version) if flavor == "default" else ({}, f"{version}-minimal")
     epoch = int(epoch)
     with open(binary, "rb") as program, open(authorities, "rb") as certificates:
-        layer = root(program.read(), certificates.read(), plugins, epoch)
+        layer = root(program.read(), certificates.read(), plugins, epoch, base)
     blobs = {}
 
     def blob(content, media_type):
@@ -119,8 +146,8 @@ def main(binary, architecture, version, epoch, authorities, plugins, out):
         }),
         "application/vnd.oci.image.manifest.v1+json",
     )
-    name = f"lictor:{version}"
-    manifest["annotations"] = {"io.containerd.image.name": f"docker.io/library/{name}", "org.opencontainers.image.ref.name": version}
+    name = f"lictor:{tag}"
+    manifest["annotations"] = {"io.containerd.image.name": f"docker.io/library/{name}", "org.opencontainers.image.ref.name": tag}
     manifest["platform"] = {"architecture": architecture, "os": "linux"}
 
     def at(descriptor):
