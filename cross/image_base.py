@@ -118,6 +118,8 @@ def base_files(architecture: str) -> dict[str, File]:
         files[f"bin/{name}" if directory in BIN_ALIASES else path] = package.files[path]
     return files | {
         "bin/nc": File(target="nc.openbsd"),
+        "bin/wget": File((BASE / "wget.sh").read_bytes(), 0o755),
+        "bin/wget.gnu": files["bin/wget"],
         "etc/nsswitch.conf": File(b"passwd: files\ngroup: files\nhosts: files dns\n"),
         "usr/lib/lictor/docker-entrypoint.sh": File(target="/bin/lictor"),
         "usr/local/bin/docker-entrypoint.sh": File((BASE / "entrypoint.sh").read_bytes(), 0o755),

@@ -8,7 +8,7 @@ is_other_program() {
   case $1 in
   '' | -* | consul | lictor) return 1 ;;
   */*) return 0 ;;
-  *) command -v "$1" >/dev/null && ! /bin/lictor "$1" -help >/dev/null 2>&1 ;;
+  *) [ -n "$(command -v "$1")" ] && ! /bin/lictor "$1" -help >/dev/null 2>&1 ;;
   esac
 }
 
@@ -20,8 +20,10 @@ can_forward_signals() {
 if ! is_other_program "${1:-}"; then
   set -- /usr/lib/lictor/docker-entrypoint.sh "$@"
 elif [ -n "${CONSUL_LOCAL_CONFIG:-}" ]; then
-  # The program may start an agent. The shell prints a warning if the directory is read-only.
-  printf '%s' "$CONSUL_LOCAL_CONFIG" >"${CONSUL_CONFIG_DIR:-/consul/config}/local.json" || true
+  # The program may start an agent. The file is replaced, so that root follows no link that the image's user has left.
+  file=${CONSUL_CONFIG_DIR:-/consul/config}/local.json
+  (set -C && /bin/rm -f "$file" && printf '%s' "$CONSUL_LOCAL_CONFIG" >"$file") ||
+    echo "warning: could not write CONSUL_LOCAL_CONFIG to $file" >&2
 fi
 
 # Process 1 inherits the orphans of script checks and health checks, and must reap them.
