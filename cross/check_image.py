@@ -50,6 +50,9 @@ def main(path, root):
         count = archive.extractfile(authorities).read().count(b"-----BEGIN CERTIFICATE-----")
         assert count >= 100, f"{count} certificate authorities"
         ok(f"folders of its user; {count} certificate authorities")
+        [tag] = loaded["RepoTags"]
+        tools = {"bin/sh", "bin/curl", "var/lib/dpkg/status"}
+        assert tools & entries.keys() == (set() if tag.endswith("-minimal") else tools), f"{tag} has the wrong tools"
         archive.extractall(root, numeric_owner=True)
 
 

@@ -136,7 +136,7 @@ def main(binary, architecture, version, epoch, authorities, plugins, out, flavor
         }),
         "application/vnd.oci.image.config.v1+json",
     )
-    packed = blob(gzip.compress(layer, 9, mtime=0), "application/vnd.oci.image.layer.v1.tar+gzip")
+    packed = blob(gzip.compress(layer, 6, mtime=0), "application/vnd.oci.image.layer.v1.tar+gzip")
     manifest = blob(
         document({
             "schemaVersion": 2,

@@ -85,7 +85,7 @@ spec:
             - { name: dns-tcp, containerPort: 8600, protocol: TCP }
             - { name: dns-udp, containerPort: 8600, protocol: UDP }
           readinessProbe:
-            # The image has no shell: the command line is the binary's. It fails while there is no leader.
+            # The probe needs no shell, which the minimal image lacks. It fails while there is no leader.
             exec:
               command: [/bin/consul, kv, get, -keys, none/]
             periodSeconds: 5

@@ -99,7 +99,7 @@ release: {{ .Release.Name }}
 - { name: dns-udp, containerPort: 8600, protocol: UDP }
 {{- end -}}
 
-{{/* The image has no shell: the command line is the binary's. */}}
+{{/* The probe needs no shell, which the minimal image lacks. */}}
 {{- define "lictor.probes" -}}
 readinessProbe:
   exec: { command: [/bin/consul, kv, get, -keys, none/] }
