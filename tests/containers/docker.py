@@ -3,13 +3,18 @@
 import os
 
 from engine import (
+    IMAGE,
     PROJECT,
+    SERVER,
     check_container_health,
     check_image,
     check_registration,
-    load_images,
+    docker,
+    remove,
+    start_docker,
+    wait_until_writable,
 )
-from lab import AGENT, http, passed, run, start, until
+from lab import AGENT, LICTOR, http, passed, run, until
 
 
 def compose(*arguments):
@@ -26,9 +31,23 @@ def check_compose():
     passed("compose.yaml forms a cluster, which survives `down` and `up`")
 
 
-start("dockerd", "dockerd", f"--data-root={os.getcwd()}/docker", f"--cgroup-parent=/{os.environ['CGROUP']}")
-load_images()
+def check_minimal_image() -> None:
+    if "(NEEDED)" in run("readelf", "-d", LICTOR):
+        print("  skipped, needs a static binary: the minimal image")
+        return
+    os.mkdir("plugins")
+    inputs = [LICTOR, "amd64", os.environ["VERSION"], "0", "/dev/null", "plugins"]
+    run("python3", str(PROJECT / "cross/image.py"), *inputs, "minimal.tar", "minimal")
+    docker("load", "--input=minimal.tar")
+    docker("run", "--detach", "--name=minimal", f"{IMAGE}-minimal", *SERVER)
+    wait_until_writable("minimal")
+    remove("minimal")
+    passed("the minimal image")
+
+
+start_docker()
 check_image()
+check_minimal_image()
 check_registration()
 check_container_health(can_pause=True, run_healthcheck=lambda _: None)
 check_compose()

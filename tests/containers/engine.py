@@ -44,6 +44,20 @@ def load_images():
     docker("import", *(f"--change={setting}" for setting in settings), busybox_layer(), "nginx:latest")
 
 
+def start_docker() -> None:
+    start("dockerd", "dockerd", f"--data-root={os.getcwd()}/docker", f"--cgroup-parent=/{os.environ['CGROUP']}")
+    load_images()
+
+
+def member_states(container: str) -> dict[str, str]:
+    rows = map(str.split, docker("exec", container, "consul", "members").splitlines()[1:])
+    return {row[0]: row[2] for row in rows}
+
+
+def serves_ui(address: str = AGENT) -> bool:
+    return "<title>" in (http("GET", f"http://{address}/") or "")
+
+
 def run_example(page, first_words):
     """Runs the manual's shell block that starts with `first_words`."""
     blocks = re.findall(r"```sh[^\n]*\n(.*?)```", (PROJECT / "docs" / page).read_text(), re.DOTALL)
@@ -89,8 +103,7 @@ def check_image():
     options = ["--net=host", "--env=CONSUL_ALLOW_PRIVILEGED_PORTS=yes"]
     docker("run", "--detach", "--name=dns", *options, IMAGE, *SERVER, f"-bind={HOST}", "-dns-port=53")
     until("an answer on port 53", lambda: HOST in run("dig", "+short", "@127.0.0.1", "consul.service.consul"))
-    process = docker("inspect", "--format={{.State.Pid}}", "dns")
-    assert "Uid:\t100\t" in Path(f"/proc/{process}/status").read_text()
+    assert "Uid:\t100\t" in docker("exec", "dns", "sh", "-c", "cat /proc/$(pidof lictor)/status")
     remove("dns")
     passed("DNS on the host's port 53, as user 100")
 
