@@ -3,11 +3,13 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
 use std::process::Command;
 
 use real::address::unique_address;
 use real::agent::{Agent, Binary};
 use real::http::get;
+use real::tools::{expect_success, installed_tool_command};
 use tempfile::TempDir;
 
 /// Starts the entrypoint in a mount namespace. The shell script `setup` runs first, in a directory with the
@@ -70,4 +72,10 @@ fn the_entrypoint_drops_root_privileges() {
         assert_eq!(process_status(&agent, "Groups:"), "997");
         assert_eq!(["CapEff:", "CapPrm:"].map(|set| process_status(&agent, set)), [capabilities; 2]);
     }
+}
+
+#[test]
+fn the_default_image_runs_shell_commands_and_script_checks() {
+    let run = Path::new(env!("CARGO_MANIFEST_DIR")).join("../containers/quick");
+    expect_success(installed_tool_command("bash").arg(run).arg(Binary::Lictor.path()).output().expect("bash starts"));
 }
