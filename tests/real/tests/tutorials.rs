@@ -33,9 +33,11 @@ fn servers_elect_a_leader_if_only_the_first_has_bootstrap_expect() {
     lab.start("s3", &["--server=true", "--join", &address]);
     wait_for_three_voters(&client);
 
-    // The first server must not form a second cluster after it has lost its data.
+    // After losing its data, the first server meets two new servers just before it finds the cluster.
     lab.destroy("s1");
-    lab.start("s1", &["-server", "-bootstrap-expect=3", &format!("-retry-join={}", second.address)]);
+    let new = ["s4", "s5"].map(|name| format!("-join={}", lab.start(name, &["-server"]).address));
+    lab.start("s1", &["-server", "-bootstrap-expect=3", &new[0], &new[1]]);
+    lab.run(&first, &format!("join {}", second.address));
     eventually("the old key", || first.call("GET kv/k?raw").text() == "v");
 }
 

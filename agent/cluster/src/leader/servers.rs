@@ -20,7 +20,7 @@ use agent_raft::{Change, Consensus, Server};
 use agent_runtime::env::Env;
 use agent_runtime::telemetry::{Counter, Metrics, Timer};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::gossip::{self, GossipHandle, roster};
 use crate::leader::levels::FeatureLevels;
@@ -33,6 +33,10 @@ const AUTOPILOT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a new leader removes no server. It may have been cut off, and then considers healthy servers failed.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// How long a bootstrap waits if it depends on servers without `bootstrap_expect`. Those may be meant to join a cluster
+/// that gossip is about to find.
+const EXISTING_CLUSTER_WAIT: Duration = Duration::from_secs(5);
 
 /// The dependencies of the autopilot loop.
 pub struct Deps {
@@ -74,6 +78,7 @@ pub async fn run(deps: Deps) {
 
 async fn announce_and_bootstrap(deps: &Deps) {
     let (mut warned, mut told, mut counted_term, mut logged) = (None, deps.identity.clone(), 0, None);
+    let mut complete_since = None;
     let (mut ca_changed, mut wan_port) = (deps.store.watch(&[current_ca_topic()]), deps.wan_port.clone());
     loop {
         record_metrics(deps, &mut counted_term);
@@ -87,7 +92,7 @@ async fn announce_and_bootstrap(deps: &Deps) {
             deps.levels.set_agent_levels(agents);
         }
         let candidates = roster::servers_in_datacenter(&known, &deps.identity.datacenter);
-        maybe_bootstrap(deps, &candidates, &mut warned).await;
+        maybe_bootstrap(deps, &candidates, &mut warned, &mut complete_since).await;
         tokio::select! {
             biased;
             _ = deps.consensus.wait_for_leadership_change(&leadership) => {}
@@ -169,10 +174,12 @@ async fn maybe_bootstrap(
     deps: &Deps,
     candidates: &[autopilot::CandidateServer],
     warned: &mut Option<autopilot::BootstrapConflict>,
+    complete_since: &mut Option<Instant>,
 ) {
     if deps.expect < 2 || !deps.consensus.servers().is_empty() {
         return;
     }
+    let since = complete_since.take().unwrap_or_else(Instant::now);
     match autopilot::select_bootstrap_servers(deps.expect, candidates) {
         Ok(None) => {}
         Ok(Some(founders)) => {
@@ -180,6 +187,10 @@ async fn maybe_bootstrap(
                 let matching = founders.iter().filter(|founder| founder.expect == expect);
                 matching.map(|founder| raft_server_from_gossip(&founder.server, true)).collect()
             });
+            *complete_since = Some(since);
+            if initiators.len() < deps.expect && since.elapsed() < EXISTING_CLUSTER_WAIT {
+                return;
+            }
             match deps.consensus.bootstrap(&initiators, &others).await {
                 Ok(true) => {
                     tracing::info!(servers = founders.len(), "Found expected number of peers, attempting bootstrap");
