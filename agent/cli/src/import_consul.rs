@@ -2,6 +2,7 @@
 
 mod catalog;
 mod keys;
+mod preconditions;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -90,6 +91,7 @@ fn run(run: &mut Invocation) -> Result<(), Failure> {
 
 fn import(client: &Client, saved: &ConsulState, progress: &Progress) -> Result<(Destination, Report), Failure> {
     let failed = |error: String| Failure::new(format!("Error starting the import: {error}"));
+    preconditions::wait_for_acls(client, progress).map_err(failed)?;
     let response = client.send(Call::get(IMPORT_PATH)).map_err(failed)?;
     let hint = match response.status {
         403 => {

@@ -29,6 +29,8 @@ impl Writer<'_> {
         for saved in registrations.iter().filter(|saved| !current.contains(&check_key(&saved["Check"]))) {
             let (node, mut registration) = (node_key(saved), saved.clone());
             match ids.get(&node) {
+                // The agent has Consul's registrations, and may have changed them since.
+                Some(id) if **id == saved["ID"] && agents.contains(&node) && !self.destination.pending => continue,
                 Some(id) => registration["ID"].clone_from(id),
                 // The agent has another name now, and registers its services under that name.
                 None if saved["ID"].as_str().is_some_and(|id| !id.is_empty() && used_ids.contains(id)) => continue,

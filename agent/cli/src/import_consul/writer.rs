@@ -88,6 +88,14 @@ pub(super) fn import(
         .map(|id| ((POLICY.path, id.to_owned()), Some(id.to_owned())))
         .into();
     let mut writer = Writer { client, progress, destination, ids, report: Report::default() };
+    if destination.pending {
+        writer.require_own_snapshot(&saved.registrations)?;
+    }
+    if destination.secondary {
+        // The first wait ends early if the servers have no leader yet.
+        super::preconditions::wait_for_acls(client, progress)?;
+        writer.wait_for_config_entries()?;
+    }
     writer.import_acls(saved)?;
     writer.import_catalog(&saved.registrations)?;
     writer.import_mesh(saved)?;
@@ -105,8 +113,8 @@ pub(super) fn import(
 }
 
 pub(super) struct Writer<'a> {
-    client: &'a Client,
-    destination: Destination,
+    pub client: &'a Client,
+    pub destination: Destination,
     pub progress: &'a Progress,
     /// Maps each record's API path and Consul ID to the record's ID in this cluster, or to `None` if the record was
     /// rejected.
@@ -140,10 +148,9 @@ impl Writer<'_> {
 
     /// Imports the ACL records that a secondary datacenter owns. Its replicas must not overwrite the primary's records.
     fn import_local_acls(&mut self, saved: &ConsulState) -> Result<(), String> {
-        for (kind, records) in [(POLICY, &saved.policies), (ROLE, &saved.roles)] {
+        for kind in [POLICY, ROLE] {
             let replicas = self.get(kind.list_path)?;
             let id = |record: &Value| json_field_text(record, kind.id);
-            self.ids.extend(records.iter().map(|record| ((kind.path, id(record)), None)));
             self.ids
                 .extend(json_array_items(&replicas).iter().map(|record| ((kind.path, id(record)), Some(id(record)))));
         }
@@ -223,10 +230,9 @@ impl Writer<'_> {
                 match self.ids.get(&(kind.path, json_field_text(&link, "ID"))) {
                     Some(Some(id)) => links.push(json!({"ID": id})),
                     Some(None) => return Err(linked),
-                    None => self.report.remarks.push(format!(
-                        "Importing {label} without {linked}, which was deleted before \
-                            the snapshot was saved"
-                    )),
+                    None => {
+                        self.report.remarks.push(format!("Importing {label} without {linked}, which has been deleted"))
+                    }
                 }
             }
         }

@@ -36,9 +36,8 @@ fn a_secondary_imports_its_own_data_and_leaves_the_primary_unchanged() {
     primary.set_rules("app", r#"key_prefix "" { policy = "read" }"#);
     lab.stop("two");
     lab.start("two", &flags2);
-    eventually("import", || {
-        lab.try_run(&secondary, "import-consul two.snap").inspect_err(|error| eprintln!("{error}")).is_ok()
-    });
+    eventually("leader", || secondary.call_for_status("GET acl/replication") == 200);
+    lab.run(&secondary, "import-consul two.snap");
 
     assert_eq!(primary.call("GET kv/k?raw&dc=dc2").text(), "two");
     assert_eq!(["GET kv/k", "PUT kv/k v"].map(|request| local.call_for_status(request)), [200, 403]);

@@ -100,3 +100,23 @@ fn a_former_consul_server_does_not_interrupt_a_cluster_that_is_in_use() {
         late.call_for_status("GET kv/k") == 200
     });
 }
+
+#[test]
+fn neither_a_foreign_snapshot_nor_a_second_import_adds_wrong_services() {
+    let (mut lab, mut other) = (Lab::new(), Lab::new());
+    lab.run(&start_single_consul(&mut other), "snapshot save other.snap");
+    let api = start_single_consul(&mut lab);
+    lab.run(&api, "services register -name=web");
+    eventually("synced service", || api.list("catalog/service/web").len() == 1);
+    lab.run(&api, "snapshot save consul.snap");
+    lab.stop("s1");
+    lab.start("s1", &SINGLE_SERVER);
+
+    assert!(lab.try_run(&api, "import-consul other.snap").unwrap_err().contains("another cluster"));
+    lab.run(&api, "import-consul consul.snap");
+    lab.run(&api, "services deregister -id=web");
+    eventually("removed service", || api.list("catalog/service/web").is_empty());
+    lab.run(&api, "import-consul consul.snap");
+
+    assert!(api.list("catalog/service/web").is_empty());
+}
