@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use super::ExternalServiceSource;
 use super::machine::LocalState;
+use super::resume::first_probe_window;
 use super::view::{DefinitionSource, LocalService, LocalView};
 use crate::Instant;
 use crate::health::spec::{CheckKind, CheckSpec, ServiceSpec};
@@ -22,7 +23,13 @@ impl LocalState {
             self.put_service(spec, DefinitionSource::Api);
         }
         for spec in view.promotable_checks().filter(|spec| view.registration_token(spec) == token) {
+            let is_unprobed = self.unprobed.contains(&spec.id);
             self.put_check(now, CheckSpec { origin, ..spec.clone() }, DefinitionSource::Api);
+            // A changed check starts over, which would cancel its early probe and leave it critical for an interval.
+            if spec.kind.is_probed() {
+                self.schedule_probe_within(now, spec, first_probe_window(view.checks.len()));
+            }
+            self.unprobed.extend(is_unprobed.then(|| spec.id.clone()));
         }
     }
 }

@@ -31,6 +31,10 @@ const FIRST_PROBE_WINDOW_PER_CHECK: Duration = Duration::from_millis(10);
 /// The maximum duration of the agent's startup phase. The limit is needed because the servers may be unreachable.
 const AGENT_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
+pub(super) fn first_probe_window(checks: usize) -> Duration {
+    FIRST_PROBE_WINDOW_MIN.max(FIRST_PROBE_WINDOW_PER_CHECK.saturating_mul(u32::try_from(checks).unwrap_or(u32::MAX)))
+}
+
 impl LocalState {
     /// Schedules an early first probe for each check that was loaded at startup.
     pub(super) fn schedule_first_probes(&mut self, now: Instant) {
@@ -39,8 +43,7 @@ impl LocalState {
         if specs.is_empty() {
             return;
         }
-        let spread = FIRST_PROBE_WINDOW_MIN
-            .max(FIRST_PROBE_WINDOW_PER_CHECK.saturating_mul(u32::try_from(specs.len()).unwrap_or(u32::MAX)));
+        let spread = first_probe_window(specs.len());
         for spec in specs {
             self.schedule_probe_within(now, &spec, spread);
             self.unprobed.insert(spec.id.clone());

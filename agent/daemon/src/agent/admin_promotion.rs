@@ -26,6 +26,9 @@ pub(super) async fn restore_administrator_origins(api: Arc<Api>) {
     if !api.access.settings.enabled {
         return;
     }
+    if let Api::Server(server) = &*api {
+        server.store.wait_for_import().await;
+    }
     let mut pending: Vec<String> =
         api.local.view().promotable_registration_tokens().into_iter().map(str::to_owned).collect();
     let mut backoff = TOKEN_RESOLUTION_BACKOFF;
