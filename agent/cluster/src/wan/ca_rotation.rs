@@ -82,7 +82,8 @@ async fn pin_successor_ca(links: &Links, uplink: &Uplink, datacenter: &str) {
     }
 }
 
-/// Replaces the stored CA of the peering with the local ID `id` with its successor.
+/// Replaces the stored CA of the peering with the local ID `id` with its successor. The write restarts the tasks that
+/// dial the peer, so it may cancel its own caller.
 pub(super) async fn pin_successor_ca_of_peer(links: &Links, uplink: &Uplink, id: &str) {
     let plan = |state: &State| {
         let mut peer = state.peers().into_iter().find(|peer| peer.content.known.id == id)?;
@@ -92,7 +93,5 @@ pub(super) async fn pin_successor_ca_of_peer(links: &Links, uplink: &Uplink, id:
         known.authority = STANDARD.encode(next);
         Some(put_peering_op(&peer.name, &peer.content, peer.modify_index))
     };
-    if write_with_retries(links, |state| plan(state).into_iter().collect()).await {
-        tracing::info!(peering = id, "stored the new CA of a peer");
-    }
+    write_with_retries(links, |state| plan(state).into_iter().collect()).await;
 }

@@ -220,6 +220,7 @@ impl PeerDialTarget {
 pub(super) async fn maintain_peer_connections(links: Arc<Links>) {
     let mut tasks = JoinSet::new();
     let mut reached: BTreeMap<PeerDialTarget, AbortHandle> = BTreeMap::new();
+    let mut previous = Vec::new();
     loop {
         let changed = links.deps.store.watch(&[Topic::documents(Collection::Authority)]);
         let peers = links.deps.store.read(State::peers);
@@ -238,7 +239,19 @@ pub(super) async fn maintain_peer_connections(links: Arc<Links>) {
             reached.entry(target).or_insert_with_key(reach);
         }
         while tasks.try_join_next().is_some() {}
+        log_replaced_cas(&previous, &peers);
+        previous = peers;
         changed.await;
+    }
+}
+
+fn log_replaced_cas(previous: &[StoredPeering], current: &[StoredPeering]) {
+    for peer in current {
+        let now = &peer.content.known;
+        let mut before = previous.iter().map(|peer| &peer.content.known);
+        if before.any(|old| (&old.id, &old.peer_id) == (&now.id, &now.peer_id) && old.authority != now.authority) {
+            tracing::info!(peer = peer.name, "stored the new CA of a peer");
+        }
     }
 }
 
