@@ -70,6 +70,18 @@ pub mod repeater {
     });
 }
 
+/// The interface that any plugin can also export, in order to find mistakes before a definition is deployed.
+pub mod validator {
+    wit_bindgen::generate!({
+        inline: "package lictor:sdk; world of-validator { export lictor:plugin/validator@1.2.0; }",
+        path: "wit",
+        world: "lictor:sdk/of-validator",
+        generate_all,
+        pub_export_macro: true,
+        export_macro_name: "export_validator",
+    });
+}
+
 /// The interface that a discoverer plugin exports.
 pub mod discoverer {
     wit_bindgen::generate!({

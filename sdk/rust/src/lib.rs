@@ -53,7 +53,7 @@ pub use device::Channel;
 pub use explain::explain;
 pub use outcome::{Outcome, Status};
 pub use password::Password;
-pub use plugin::{File, Rendering, Wants};
+pub use plugin::{File, Problem, Rendering, Wants};
 pub use threshold::{Demands, Thresholds};
 pub use word::{host_and_port, word};
 
@@ -187,6 +187,25 @@ macro_rules! discoverer {
             }
 
             $crate::bindings::discoverer::export_discoverer!(Plugin with_types_in $crate::bindings::discoverer);
+        };
+    };
+}
+
+/// Lets `lictor fleet validate` find mistakes that the schema cannot describe, such as a syntax error in a template.
+///
+/// `validate` is a function from a config and a template (`&str`, empty unless the plugin is a renderer) to
+/// `Result<(), Problem>`. It runs without grants.
+#[macro_export]
+macro_rules! validator {
+    (validate: $validate:path $(,)?) => {
+        const _: () = {
+            struct Plugin;
+            impl $crate::bindings::validator::exports::lictor::plugin::validator::Guest for Plugin {
+                fn validate(config: String, template: String) -> ::core::result::Result<(), $crate::Problem> {
+                    $crate::plugin::run_validator(&config, |config| $validate(config, &template))
+                }
+            }
+            $crate::bindings::validator::export_validator!(Plugin with_types_in $crate::bindings::validator);
         };
     };
 }

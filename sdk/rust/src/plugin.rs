@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use crate::bindings::about::exports::lictor::plugin::about;
 use crate::bindings::check::exports::lictor::plugin::check;
 use crate::bindings::renderer::exports::lictor::plugin::renderer;
+pub use crate::bindings::validator::exports::lictor::plugin::validator::Problem;
 use crate::{Context, Outcome, Result, explain};
 
 /// The permissions that a plugin requests, as text for the operator. Requesting a permission does not grant it.
@@ -94,6 +95,23 @@ pub fn run_renderer<C: DeserializeOwned>(
 /// The config cannot be decoded, or `run` failed. The message includes all causes.
 pub fn run_with<C: DeserializeOwned, T>(config: &str, run: impl FnOnce(C) -> Result<T>) -> Result<T, String> {
     read_config(config).and_then(run).map_err(|error| explain(&error))
+}
+
+/// Runs a validator with its decoded config.
+///
+/// # Errors
+/// The config cannot be decoded, or `validate` found a problem.
+pub fn run_validator<C: DeserializeOwned>(
+    config: &str,
+    validate: impl FnOnce(C) -> Result<(), Problem>,
+) -> Result<(), Problem> {
+    validate(read_config(config)?)
+}
+
+impl From<crate::Error> for Problem {
+    fn from(error: crate::Error) -> Problem {
+        Problem { message: explain(&error), line: None }
+    }
 }
 
 fn read_config<C: DeserializeOwned>(config: &str) -> Result<C> {
