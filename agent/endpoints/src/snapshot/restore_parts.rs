@@ -10,6 +10,7 @@ use agent_cluster::leader::levels::OutdatedAgents;
 use agent_core::level::{
     FLEET_LEVEL, GATEWAYS_LEVEL, MESH_LEVEL, RAFT_RECOVERY_LEVEL, ROLLOUTS_LEVEL, SAFE_ROLLOUTS_LEVEL,
 };
+use agent_core::migration::command_to_finish_import;
 use agent_core::state::restore::{
     RESTORE_CHUNK_BYTES, RESTORE_CHUNK_BYTES_USIZE, RESTORE_COMMAND_BYTES_MAX, RestoreChunk,
 };
@@ -139,6 +140,10 @@ pub(super) async fn propose_restore_part(
                 "some agents run an older lictor version, so the restore behaved as in version 0.6: the \
                  cluster kept its current CA, and the snapshot's ACL tokens replaced all existing tokens"
             );
+        }
+        // The backup takes the place of an import that the replacement of a Consul server is waiting for.
+        if api.store.is_import_pending() {
+            api.write(command_to_finish_import()).await?;
         }
         record_restore(api, request).await;
         // Ignore a failed barrier, because the restore has succeeded even if this server cannot read the restored state

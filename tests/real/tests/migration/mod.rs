@@ -120,3 +120,18 @@ fn neither_a_foreign_snapshot_nor_a_second_import_adds_wrong_services() {
 
     assert!(api.list("catalog/service/web").is_empty());
 }
+
+#[test]
+fn a_restored_backup_ends_the_wait_for_an_import() {
+    let mut lab = Lab::new();
+    let (api, other) = (start_single_consul(&mut lab), lab.bootstrap("s2", &[]));
+    other.call_ok("PUT kv/k v");
+    lab.run(&other, "snapshot save backup.snap");
+    lab.stop("s1");
+    lab.start("s1", &SINGLE_SERVER);
+    assert_eq!(api.call_for_status("GET kv/k"), 503);
+
+    eventually("restore", || lab.try_run(&api, "snapshot restore backup.snap").is_ok());
+
+    assert_eq!(api.call_for_status("GET kv/k"), 200);
+}
