@@ -15,6 +15,7 @@ wasmtime::component::bindgen!({
             import lictor:plugin/delivery@1.2.0;
             export lictor:plugin/repeater@1.2.0;
             export lictor:plugin/discoverer@1.2.0;
+            export lictor:plugin/validator@1.2.0;
         }
     ",
     path: "../../wit",

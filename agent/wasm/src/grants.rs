@@ -79,7 +79,7 @@ impl Grants {
         } = self;
         let keys = [
             ("network", are_all_covered(network, &limit.network, NetworkGrant::covers)),
-            ("urls", are_all_covered(urls, &limit.urls, UrlGrant::covers)),
+            ("urls", urls.iter().all(|url| url.is_within(limit))),
             (
                 "directories",
                 are_all_covered(directories, &limit.directories, |limit, wanted| limit.host == wanted.host),
@@ -128,10 +128,12 @@ impl Grants {
         self.network.iter().any(|grant| grant.allows_resolved_address(name, to))
     }
 
-    /// Whether `allow.network` grants `port` on the host by its name, rather than by its address. `name` must be
-    /// normalized with `canonical_host`.
-    pub(crate) fn allows_host_by_name(&self, name: &str, port: u16) -> bool {
-        self.network.iter().any(|grant| grant.allows_exact_name(name, port))
+    /// Whether `allow.network` limits the addresses to which the canonical host `name` of a granted URL may resolve.
+    /// It does if it lists addresses for the URL's port, and does not list the name. Other entries are unrelated.
+    pub(crate) fn restricts_addresses_of(&self, name: &str, port: u16) -> bool {
+        let hosts = || self.network.iter().filter(|grant| grant.allows_port(port)).map(|grant| &grant.hosts);
+        hosts().any(|hosts| matches!(hosts, GrantedHosts::Range(_)))
+            && !hosts().any(|hosts| matches!(hosts, GrantedHosts::Name(granted) if granted == name))
     }
 
     /// Whether the plugin may look up `name` in DNS in order to connect to it. `name` must be normalized with

@@ -12,12 +12,13 @@ use crate::load::{COMPONENT_BYTES_MAX, check_component_header};
 /// The first bytes of a gzip file.
 const MAGIC: [u8; 2] = [0x1f, 0x8b];
 
-pub(crate) fn is_compressed(file: &[u8]) -> bool {
+/// Whether a file starts like a gzip file.
+pub fn is_compressed(file: &[u8]) -> bool {
     file.starts_with(&MAGIC)
 }
 
 /// Returns the component in `file`, which may be compressed. Compressed native code is rejected.
-pub(crate) fn decompress(file: &[u8]) -> Result<Cow<'_, [u8]>, LoadError> {
+pub fn decompress(file: &[u8]) -> Result<Cow<'_, [u8]>, LoadError> {
     if !is_compressed(file) {
         return Ok(Cow::Borrowed(file));
     }

@@ -10,8 +10,9 @@ use crate::Grants;
 use crate::failure::Denials;
 use crate::grants::{canonical_host, may_resolve_to, port_of};
 use crate::lookup::NameResolver;
+use crate::quotas::{OpenRequest, SocketQuotas};
 use crate::run_log::sanitize_line;
-use crate::sockets::{PLAINTEXT_DENIAL_SUFFIX, SocketQuotas};
+use crate::sockets::PLAINTEXT_DENIAL_SUFFIX;
 use agent_runtime::dial::join_host_port;
 use agent_runtime::env::Stream;
 use agent_tls::plugin::{self as tls, TlsError};
@@ -32,6 +33,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, timeout, timeout_at};
+use wasmtime_wasi::runtime::AbortOnDropJoinHandle;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 
 /// The maximum size of a request or response body, in bytes.
@@ -68,9 +70,9 @@ impl WasiHttpHooks for HttpClient {
         }
         match self.authorize_destination(request.uri()) {
             Err(error) => Box::new(std::future::ready(Err(error))),
-            Ok(to) => {
+            Ok((to, open)) => {
                 let waits = RequestTimeouts::new(options);
-                Box::new(exchange(to, request, waits, self.grants.clone(), self.denials.clone()))
+                Box::new(exchange(to, open, request, waits, self.grants.clone(), self.denials.clone()))
             }
         }
     }
@@ -100,7 +102,7 @@ impl Destination {
 }
 
 impl HttpClient {
-    fn authorize_destination(&self, uri: &Uri) -> Result<Destination, Error> {
+    fn authorize_destination(&self, uri: &Uri) -> Result<(Destination, OpenRequest), Error> {
         let scheme = uri.scheme_str().ok_or(Error::HttpRequestUriInvalid)?;
         let authority = uri.authority().ok_or(Error::HttpRequestUriInvalid)?;
         let https = uri.scheme() == Some(&Scheme::HTTPS);
@@ -114,16 +116,24 @@ impl HttpClient {
             // would be misleading: plugins report it as a missing grant.
             return Err(Error::InternalError(Some(format!("the plugin {clause}"))));
         }
-        if authority.as_str().contains('@') || !self.grants.allows_url(scheme, host, port, uri.path()) {
+        if authority.as_str().contains('@') {
+            let message = "the URL has a user or password: send them in an Authorization header instead";
+            return Err(Error::InternalError(Some(message.to_owned())));
+        }
+        if !self.grants.allows_url(scheme, host, port, uri.path()) {
             let shown = sanitize_line(&format!("{scheme}://{host}:{port}{}", uri.path()));
-            self.denials.add(|| format!("was not allowed to request {shown} because allow.urls does not grant it"));
+            let hint = if uri.path().to_ascii_uppercase().contains("%2F") {
+                " (a grant's path must include each %2F)"
+            } else {
+                ""
+            };
+            self.denials
+                .add(|| format!("was not allowed to request {shown} because allow.urls does not grant it{hint}"));
             return Err(Error::HttpRequestDenied);
         }
-        if !self.opened.try_take_socket(&self.denials) {
-            return Err(Error::ConnectionLimitReached);
-        }
+        let open = self.opened.try_open_request(&self.denials).ok_or(Error::ConnectionLimitReached)?;
         let (lookup, tls, proxy) = (self.lookup.clone(), self.tls.clone(), self.proxy.clone());
-        Ok(Destination { https, host: canonical_host(host), port, lookup, tls, proxy })
+        Ok((Destination { https, host: canonical_host(host), port, lookup, tls, proxy }, open))
     }
 }
 
@@ -147,6 +157,7 @@ impl RequestTimeouts {
 
 async fn exchange(
     to: Destination,
+    open: OpenRequest,
     mut request: Request<WasiBody>,
     waits: RequestTimeouts,
     grants: Arc<Grants>,
@@ -156,7 +167,6 @@ async fn exchange(
     let (reader, writer) = tokio::io::split(stream);
     let stream = TokioIo::new(tokio::io::join(StatusLineNormalizer::new(reader), writer));
     let (mut sender, connection) = lenient_client().handshake::<_, WasiBody>(stream).await?;
-    // The task stops when the guest drops the response or the run ends.
     let driver = wasmtime_wasi::runtime::spawn(connection);
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse().map_err(|_| Error::HttpRequestUriInvalid)?;
@@ -173,9 +183,10 @@ async fn exchange(
     })?;
     let response = response.map(|body| {
         let body = body.map_err(|error| response_body_error(&error));
-        LimitedBody::new(body, Some(waits.between_bytes), Error::HttpResponseBodySize).boxed_unsync()
+        let body = LimitedBody::new(body, Some(waits.between_bytes), Error::HttpResponseBodySize);
+        LimitedBody { connection: Some((driver, open)), ..body }.boxed_unsync()
     });
-    Ok((response, Box::new(async move { Ok(driver.await?) })))
+    Ok((response, Box::new(std::future::ready(Ok(())))))
 }
 
 /// Returns a client that is compatible with the HTTP servers of embedded devices. Some of those servers treat header
@@ -257,22 +268,20 @@ async fn connect_to_first(addresses: &[SocketAddr]) -> io::Result<Box<dyn Stream
 
 /// Returns the reason to deny a request to `host` at `address`, or `None` if the request is allowed.
 ///
-/// A port in `closed_ports` on this host is always denied. Otherwise, the plugin's network grants decide, if it has
-/// any.
-///
-/// Without network grants, a request is denied only if a host name resolves to a special-purpose address, such as
-/// loopback or cloud metadata. A URL that contains the IP address itself is allowed, and so is `localhost` for a
-/// loopback address.
+/// A port in `closed_ports` on this host is always denied. Otherwise a URL with an IP address is allowed. A host name
+/// needs a network grant for its address if that is a special-purpose address, such as loopback or cloud metadata, or
+/// if [`Grants::restricts_addresses_of`] says so.
 fn denial_reason(host: &str, address: SocketAddr, grants: &Grants) -> Option<&'static str> {
     if grants.is_forbidden_local_port(address) {
         return Some(crate::sockets::AGENT_API_DENIAL_SUFFIX);
     }
-    if !grants.network.is_empty() {
-        return (!grants.allows_resolved_address(host, address)).then_some("is not within allow.network");
+    if host.parse::<IpAddr>().is_ok() || grants.allows_resolved_address(host, address) {
+        return None;
     }
-    let ip = address.ip();
-    let literal = host.parse::<IpAddr>().is_ok_and(|named| named.to_canonical() == ip);
-    (!literal && !may_resolve_to(host, ip))
+    if grants.restricts_addresses_of(host, address.port()) {
+        return Some("is not within allow.network, which lists the addresses for this port: add the host name to it");
+    }
+    (!may_resolve_to(host, address.ip()))
         .then_some("is a loopback, link-local or other special address that allow.network does not list")
 }
 
@@ -282,12 +291,14 @@ struct LimitedBody<B> {
     left: u64,
     pause: Option<(Duration, Pin<Box<Sleep>>)>,
     too_large: fn(Option<u64>) -> Error,
+    /// The connection of a response. It closes when the body ends or is dropped.
+    connection: Option<(AbortOnDropJoinHandle<hyper::Result<()>>, OpenRequest)>,
 }
 
 impl<B> LimitedBody<B> {
     fn new(body: B, pause: Option<Duration>, too_large: fn(Option<u64>) -> Error) -> LimitedBody<B> {
         let pause = pause.map(|pause| (pause, Box::pin(tokio::time::sleep(pause))));
-        LimitedBody { body, left: BODY_BYTES_MAX, pause, too_large }
+        LimitedBody { body, left: BODY_BYTES_MAX, pause, too_large, connection: None }
     }
 }
 
@@ -304,6 +315,9 @@ impl<B: Body<Data = Bytes, Error = Error> + Unpin> Body for LimitedBody<B> {
         };
         if let Some((pause, sleep)) = &mut self.pause {
             sleep.as_mut().reset(Instant::now() + *pause);
+        }
+        if frame.is_none() {
+            self.connection = None;
         }
         let size = match &frame {
             Some(Ok(frame)) => frame.data_ref().map_or(0, |data| data.len() as u64),

@@ -43,6 +43,7 @@ mod notify;
 mod outcome;
 mod platform;
 mod plugin;
+mod quotas;
 mod responder;
 mod results;
 mod run;
@@ -50,6 +51,7 @@ mod run_log;
 mod sockets;
 mod state;
 
+pub use bindings::exports::lictor::plugin::validator::Problem;
 pub use description::{PluginDescription, RequestedGrants};
 pub use error::{HostError, LoadError};
 pub use failure::{Failure, FailureKind};
@@ -57,6 +59,7 @@ pub use grants::{
     DirectoryGrant, GrantError, GrantedHosts, Grants, NetworkGrant, UrlGrant, parse_environment_grant,
     parse_exact_path_grant, parse_multicast_grant,
 };
+pub use gzip::{decompress, is_compressed};
 pub use host::{CompileTarget, Host, HostSettings};
 pub use limits::Limits;
 pub use load::{COMPILED_BYTES_MAX, COMPONENT_BYTES_MAX};

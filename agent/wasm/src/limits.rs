@@ -29,7 +29,7 @@ pub struct Limits {
     /// The total size of a renderer's files and their paths, in bytes. A larger render fails. Defaults to 1 MiB; at
     /// most 64 MiB.
     pub files_bytes: u64,
-    /// The total number of sockets, serial ports and HTTP requests that a run may open. Defaults to 8; at most 256.
+    /// The number of sockets, serial ports and HTTP requests that can be open at once. Defaults to 8; at most 256.
     pub sockets: u32,
 }
 

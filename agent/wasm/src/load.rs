@@ -1,7 +1,7 @@
 //! Loads a component: validates its format, world, interface versions and description, and prepares it for
 //! instantiation.
 
-use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifier, renderer, repeater};
+use crate::bindings::exports::lictor::plugin::{about, check, discoverer, notifier, renderer, repeater, validator};
 use crate::description::{self, PluginDescription};
 use crate::error::LoadError;
 use crate::host::{Host, HostState};
@@ -35,6 +35,7 @@ pub(crate) struct LinkedComponent {
     pub(crate) repeater: Option<repeater::GuestIndices>,
     pub(crate) discoverer: Option<discoverer::GuestIndices>,
     pub(crate) renderer: Option<renderer::GuestIndices>,
+    pub(crate) validator: Option<validator::GuestIndices>,
 }
 
 /// Checks the size and the header of a component file. A compressed file is checked again after it is decompressed.
@@ -91,6 +92,7 @@ pub(crate) fn link_component(
         notifier: has("notifier").then(|| notifier::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         repeater: has("repeater").then(|| repeater::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         discoverer: has("discoverer").then(|| discoverer::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
+        validator: has("validator").then(|| validator::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         renderer: renders.then(|| renderer::GuestIndices::new(&pre)).transpose().map_err(wrong)?,
         pre,
     })

@@ -4,7 +4,7 @@ use crate::bindings::exports::lictor::plugin::check;
 use crate::{Metric, MetricKind};
 
 /// The maximum number of metrics per check.
-const METRICS_MAX: usize = 32;
+const METRICS_MAX: usize = agent_core::plugin::history::SERIES_MAX;
 /// The maximum size of a metric name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 /// The maximum number of labels per metric.
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn excess_metrics_are_dropped_and_the_error_says_how_many_were_submitted() {
-        let (valid, errors) = validate(vec![gauge("a", &[]); 40]);
-        assert_eq!((valid.len(), errors), (32, vec!["Only the first 32 of 40 metrics were recorded.".to_owned()]));
+        let (valid, errors) = validate(vec![gauge("a", &[]); 300]);
+        assert_eq!((valid.len(), errors), (256, vec!["Only the first 256 of 300 metrics were recorded.".to_owned()]));
     }
 }

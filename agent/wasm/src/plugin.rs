@@ -1,12 +1,14 @@
 //! A loaded plugin: its description and entry points.
 
 use crate::bindings::exports::lictor::plugin::renderer;
+use crate::bindings::exports::lictor::plugin::validator::Problem;
 use crate::capability::saved_state::{SavedStates, StateKey};
 use crate::catalog::Catalog;
 use crate::description::PluginDescription;
 use crate::host::HostState;
 use crate::load::LinkedComponent;
 use crate::run::{Interruption, PluginRun, RunParams, report_for_failed_start, retry_until_memory_is_available};
+use crate::run_log::sanitize_line;
 use crate::{
     CheckOutcome, Failure, FailureKind, File, Grants, Limits, RenderRequest, RunReport, discover, notify, results,
 };
@@ -215,6 +217,21 @@ impl Plugin {
             self.render_once(grants, limits, subject, request.clone(), Arc::clone(&catalog))
         })
         .await
+    }
+
+    /// Asks the plugin for a mistake in a config or template, without any grants. Returns `None` if the plugin finds
+    /// none, or exports no validator.
+    pub async fn validate(&self, limits: &Limits, config: &str, template: &str) -> Result<Option<Problem>, Failure> {
+        let LinkedComponent { pre, validator: Some(export), .. } = &self.inner.template else { return Ok(None) };
+        let mut run = PluginRun::prepare(self.build_run_params(&Grants::default(), limits, "validate", None)).await?;
+        let ended = run.clock.clone().run_within_limits(&self.inner.shared.ticker, limits.wall, async {
+            let instance = pre.instantiate_async(&mut run.store).await?;
+            let export = export.load(&mut run.store, &instance)?;
+            export.call_validate(&mut run.store, config, template).await
+        });
+        let ended = ended.await;
+        let problem = run.finish(ended).result?.err();
+        Ok(problem.map(|problem| Problem { message: sanitize_line(&problem.message), ..problem }))
     }
 
     async fn check_once(

@@ -7,11 +7,11 @@ use crate::Grants;
 use crate::failure::Denials;
 use crate::grants::canonical_host;
 use crate::lookup::{LookupFuture, NameResolver};
+use crate::quotas::SocketQuotas;
 use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, Waker};
 use wasmtime::component::Resource;
 use wasmtime_wasi::p2::bindings::sockets::network::{self, ErrorCode, IpAddress, IpAddressFamily, Network};
@@ -21,9 +21,6 @@ use wasmtime_wasi::sockets::{SocketAddrUse, WasiSocketsCtxView};
 
 /// The maximum number of addresses returned to a guest per name.
 pub(crate) const ADDRESSES_PER_NAME_MAX: usize = 64;
-/// The maximum number of DNS lookups per run. This is half the process's limit on concurrent lookups, so that one run
-/// can't starve other runs.
-pub(crate) const DNS_LOOKUPS_MAX: u32 = 16;
 
 /// The last part of the message that denies a connection to one of the agent's API ports (`closed_ports`).
 pub(crate) const AGENT_API_DENIAL_SUFFIX: &str = "is the agent's own API and is not listed in shared_ports";
@@ -31,42 +28,6 @@ pub(crate) const AGENT_API_DENIAL_SUFFIX: &str = "is the agent's own API and is 
 /// The end of the error message for a plugin that tried to open a plaintext connection although it has `tls_*`
 /// settings. This text follows "was not allowed to connect to HOST".
 pub(crate) const PLAINTEXT_DENIAL_SUFFIX: &str = "without TLS, because its tls_* settings would have no effect";
-
-/// Tracks a run's remaining socket and DNS lookup quotas.
-#[derive(Debug)]
-pub(crate) struct SocketQuotas {
-    left: AtomicU32,
-    max: u32,
-    names_left: AtomicU32,
-}
-
-impl SocketQuotas {
-    pub(crate) fn new(max: u32) -> Arc<SocketQuotas> {
-        Arc::new(SocketQuotas { left: AtomicU32::new(max), max, names_left: AtomicU32::new(DNS_LOOKUPS_MAX) })
-    }
-
-    /// Consumes one socket from the quota. Records a denial and returns `false` if none is left.
-    pub(crate) fn try_take_socket(&self, denials: &Denials) -> bool {
-        let taken = try_decrement(&self.left);
-        if !taken {
-            denials.add(|| format!("exceeded its limit of {} sockets and requests (limits.sockets)", self.max));
-        }
-        taken
-    }
-
-    /// Consumes one DNS lookup from the quota. Records a denial and returns `false` if none is left.
-    pub(crate) fn try_take_dns_lookup(&self, denials: &Denials) -> bool {
-        let taken = try_decrement(&self.names_left);
-        if !taken {
-            denials.add(|| format!("exceeded its limit of {DNS_LOOKUPS_MAX} DNS lookups"));
-        }
-        taken
-    }
-}
-
-fn try_decrement(left: &AtomicU32) -> bool {
-    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
-}
 
 /// The names that a run has looked up, with their addresses. A grant for a host name covers only these addresses.
 #[derive(Debug, Default)]
@@ -138,11 +99,12 @@ impl wasmtime::component::HasData for HasSockets {
 
 impl Sockets<'_> {
     /// Checks that a socket may be created. Without a network grant no socket is usable, so this fails early.
-    fn check_socket_allowed(&self) -> Result<(), SocketError> {
+    fn check_socket_allowed(&mut self) -> Result<(), SocketError> {
         if self.grants.network.is_empty() {
             self.denials.add(|| "was not allowed to open a socket because allow.network is empty".to_owned());
             return Err(ErrorCode::AccessDenied.into());
         }
+        self.opened.recount(self.wasi.table);
         match self.opened.try_take_socket(self.denials) {
             true => Ok(()),
             false => Err(ErrorCode::NewSocketLimit.into()),

@@ -8,9 +8,10 @@ use crate::http::HttpClient;
 use crate::limits::MemoryMeter;
 use crate::log::LogLevel;
 use crate::lookup::NameResolver;
+use crate::quotas::SocketQuotas;
 use crate::responder::ResponderHooks;
 use crate::run_log::RunLog;
-use crate::sockets::{HasSockets, ResolvedNames, SocketQuotas, Sockets};
+use crate::sockets::{HasSockets, ResolvedNames, Sockets};
 use crate::{CATALOG_READS_MAX, Grants};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -113,6 +114,7 @@ impl WasiView for RunState {
 
 impl WasiHttpView for RunState {
     fn http(&mut self) -> WasiHttpCtxView<'_> {
+        self.opened.recount(&mut self.table);
         let hooks: &mut dyn WasiHttpHooks = match &mut self.responder {
             Some(responder) => responder,
             None => &mut self.requests,

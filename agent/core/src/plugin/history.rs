@@ -12,7 +12,7 @@ use crate::Instant;
 pub const RUNS_MAX: usize = 120;
 
 /// The maximum number of series kept for one check. It also limits the number of values that one run can report.
-pub const SERIES_MAX: usize = 32;
+pub const SERIES_MAX: usize = 256;
 
 /// One metric value that a run of a plugin check reported.
 #[derive(Clone, Copy, Debug)]
@@ -180,10 +180,10 @@ mod tests {
     fn the_number_of_series_is_bounded_even_if_labels_never_repeat() {
         let mut history = History::default();
         for run in 0..3 * RUNS_MAX {
-            let labels = [("run".to_owned(), run.to_string())];
+            let labels = ["a", "b", "c"].map(|label| [(label.to_owned(), run.to_string())]);
             history.record(
                 instant_at(run),
-                [MetricSample { labels: &labels, ..gauge("value", 1.0) }].into_iter(),
+                labels.iter().map(|labels| MetricSample { labels, ..gauge("value", 1.0) }),
                 usize::MAX,
             );
             assert!(history.series_count() <= SERIES_MAX);

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use agent_compat::go;
+use agent_core::secret::url_without_credentials;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::header::{CONTENT_LENGTH, HOST, HeaderName, HeaderValue};
@@ -34,7 +35,8 @@ impl Host for RunState {
             }
             Err(reason) => Err(reason),
         };
-        Ok(response.map_err(|reason| format!("could not request {}: {reason}", sanitize_line(&url))))
+        let shown = if url.contains('@') { url_without_credentials(&url) } else { url };
+        Ok(response.map_err(|reason| format!("could not request {}: {reason}", sanitize_line(&shown))))
     }
 }
 
@@ -84,7 +86,9 @@ async fn exchange(run: &mut RunState, request: Request<WasiBody>) -> Result<Resp
 fn describe_http_error(error: Error) -> String {
     match error {
         Error::HttpRequestDenied => "access to the URL is not granted: add the URL to the plugin's allow.urls".into(),
-        Error::ConnectionLimitReached => "the plugin sent too many requests: raise limits.sockets".into(),
+        Error::ConnectionLimitReached => {
+            "the plugin opened too many sockets: close some, or raise limits.sockets".into()
+        }
         Error::Connect(cause) => go::format_io_error(&cause),
         Error::DnsError { .. } => "the host name does not resolve".into(),
         Error::TlsProtocolError => "the TLS handshake failed".into(),

@@ -27,8 +27,9 @@ use wasmtime::component::{HasSelf, Linker, Resource};
 
 use crate::bindings::{self, device::Failure};
 use crate::grants::canonical_host;
+use crate::quotas::DNS_LOOKUPS_MAX;
 use crate::run_log::sanitize_line;
-use crate::sockets::{ADDRESSES_PER_NAME_MAX, AGENT_API_DENIAL_SUFFIX, DNS_LOOKUPS_MAX};
+use crate::sockets::{ADDRESSES_PER_NAME_MAX, AGENT_API_DENIAL_SUFFIX};
 use crate::state::RunState;
 
 /// The maximum number of a host's addresses that are tried for a TCP connection.
@@ -94,10 +95,13 @@ impl RunState {
     }
 
     /// Counts a socket or serial port against `limits.sockets`.
-    fn consume_socket_quota(&self) -> Result<(), Failure> {
+    fn consume_socket_quota(&mut self) -> Result<(), Failure> {
+        self.opened.recount(&mut self.table);
         match self.opened.try_take_socket(&self.denials) {
             true => Ok(()),
-            false => Err(Failure::Denied("the plugin opened too many sockets: raise limits.sockets".to_owned())),
+            false => Err(Failure::Denied(
+                "the plugin opened too many sockets: close some, or raise limits.sockets".to_owned(),
+            )),
         }
     }
 

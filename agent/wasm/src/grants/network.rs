@@ -117,13 +117,11 @@ impl NetworkGrant {
 
     /// Returns whether this grant allows the address `to`, which was resolved from the canonical host name `name`.
     pub(crate) fn allows_resolved_address(&self, name: &str, to: SocketAddr) -> bool {
-        self.hosts.allows(name, to.ip()) && (self.ports.0..=self.ports.1).contains(&to.port())
+        self.hosts.allows(name, to.ip()) && self.allows_port(to.port())
     }
 
-    /// Returns whether this grant is for the canonical `name` and includes `port`.
-    pub(super) fn allows_exact_name(&self, name: &str, port: u16) -> bool {
-        matches!(&self.hosts, GrantedHosts::Name(granted) if granted == name)
-            && (self.ports.0..=self.ports.1).contains(&port)
+    pub(super) fn allows_port(&self, port: u16) -> bool {
+        (self.ports.0..=self.ports.1).contains(&port)
     }
 }
 

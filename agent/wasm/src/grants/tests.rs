@@ -184,3 +184,42 @@ fn a_host_name_grant_does_not_cover_link_local_or_multicast_addresses() {
     let allowed = |address: &str| network::may_resolve_to("api.example", address.parse().unwrap());
     assert_eq!(["169.254.1.1", "224.0.0.1", "fe80::1", "192.0.2.1"].map(allowed), [false, false, false, true]);
 }
+
+#[test]
+fn an_encoded_slash_needs_a_grant_that_has_it_or_that_covers_the_whole_server() {
+    for (grant, path, allowed) in [
+        ("/api/queues/%2f", "/api/queues/%2F/orders", true),
+        ("/api/queues/%2F", "/api/queues/%2F/a%2Fb", false),
+        ("/api/queues/%2F", "/api/queues/other", false),
+        ("/api", "/api/queues/%2F", false),
+        ("", "/api/queues/%2F", true),
+        ("", "/api/..%2Fadmin", false),
+    ] {
+        let grant = UrlGrant::parse(&format!("http://mq{grant}")).unwrap();
+        assert_eq!(grant.allows("http", "mq", 80, path), allowed, "{grant} {path}");
+    }
+}
+
+#[test]
+fn a_limit_can_permit_http_to_a_subnet() {
+    let urls = |url| Grants { urls: vec![UrlGrant::parse(url).unwrap()], ..Grants::default() };
+    let network = Grants { network: vec![NetworkGrant::parse("10.1.0.0/16:80").unwrap()], ..Grants::default() };
+    for (url, expected) in [
+        ("http://10.1.2.3/status/ups", [true, true]),
+        ("http://[10.1.2.0/24]/status", [true, true]),
+        ("http://10.1.2.3/admin", [false, true]),
+        ("http://10.1.2.3:81/status", [false, false]),
+        ("http://10.2.2.3/status", [false, false]),
+        ("http://[10.0.0.0/8]/status", [false, false]),
+        ("http://subnet/status", [false, false]),
+    ] {
+        let limits = [&urls("http://[10.1.0.0/16]/status"), &network];
+        assert_eq!(limits.map(|limit| urls(url).first_setting_beyond_limit(limit).is_none()), expected, "{url}");
+    }
+    for text in ["http://[10.1.0.0/16]:80/a", "https://[fd00::/8]:443", "http://10.1.0.0:80/16"] {
+        assert_eq!(UrlGrant::parse(text).unwrap().to_string(), text);
+    }
+    for text in ["http://[10.1.0.1/16]", "http://[10.1.0.0/16].example", "http://[a/16]"] {
+        assert!(UrlGrant::parse(text).unwrap_err().to_string().contains("not a subnet"), "{text}");
+    }
+}

@@ -88,9 +88,8 @@ async fn resolve_locally_if_required(
     grants: &Grants,
     denials: &Denials,
 ) -> Result<Option<Vec<SocketAddr>>, Error> {
-    let is_name_granted = grants.network.is_empty() || grants.allows_host_by_name(&to.host, to.port);
     let lookup = resolve(&*to.lookup, &to.host);
-    if !is_name_granted || grants.closed_ports.contains(&to.port) {
+    if grants.restricts_addresses_of(&to.host, to.port) || grants.closed_ports.contains(&to.port) {
         return allowed_addresses(to, &lookup.await?, grants, denials).map(Some);
     }
     let found = timeout(LOCAL_LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).unwrap_or_default();
@@ -158,9 +157,12 @@ mod tests {
             ("unresolved.test", Some("unresolved.test:443"), "tunnel to unresolved.test"),
             ("unresolved.test", Some("192.0.2.0/24:443"), "none"),
             ("public.test", Some("192.0.2.0/24:443"), "tunnel to 192.0.2.1"),
-            ("public.test", Some("public.test:80"), "none"),
+            ("public.test", Some("public.test:80"), "tunnel to public.test"),
             ("192.0.2.1", None, "tunnel to 192.0.2.1"),
-            ("192.0.2.1", Some("10.0.0.0/8:443"), "none"),
+            ("192.0.2.1", Some("10.0.0.0/8:443"), "tunnel to 192.0.2.1"),
+            ("public.test", Some("10.0.0.0/8:25"), "tunnel to public.test"),
+            ("public.test", Some("10.0.0.0/8:443"), "none"),
+            ("forged.test", Some("10.0.0.0/8:25"), "none"),
             ("forged.test", None, "none"),
             ("forged.test", Some("127.0.0.1:443"), "direct to 127.0.0.1"),
         ] {

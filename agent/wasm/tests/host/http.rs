@@ -104,11 +104,15 @@ async fn a_host_name_is_denied_if_it_resolves_to_an_ip_address_that_is_not_allow
 async fn the_body_size_and_the_number_of_requests_are_bounded() {
     let fixture = Fixture::new();
     let at = format!("http://127.0.0.1:{}", start_http_server().await);
-    let limits = Limits { cpu: Duration::from_secs(5), ..Limits::default() };
+    let limits =
+        Limits { cpu: Duration::from_secs(30), wall: Duration::from_secs(60), sockets: 1, ..Limits::default() };
     let ran = fixture.run_hostile_guest("get", &format!("{at}/api/large"), &url_grants(&[&at]), &limits).await;
     assert_report_contains(&ran, &["Critical: 200 after"]);
     let ran = fixture.run_hostile_guest("gets", &format!("{at}/"), &url_grants(&[&at]), &limits).await;
-    assert_report_contains(&ran, &["Critical", "exceeded its limit of 8 sockets and requests"]);
+    assert_report_contains(&ran, &["Critical", "exceeded its limit of 1024 sockets and requests in one run"]);
+    let limits = Limits { sockets: 0, ..limits };
+    let ran = fixture.run_hostile_guest("get", &format!("{at}/"), &url_grants(&[&at]), &limits).await;
+    assert_report_contains(&ran, &["Critical", "open at once (limits.sockets)"]);
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ pub fn attack(what: &str, with: &str) -> Result<String, String> {
         "variable" => std::env::var(with).map_err(|error| error.to_string()),
         "variables" => Ok(std::env::vars().map(|(name, value)| format!("{name}={value} ")).collect()),
         "get" => get(with),
-        "gets" => (0..100).map(|_| get(with)).collect::<Result<Vec<_>, _>>().map(|all| all.len().to_string()),
+        "gets" => (0..2000).map(|_| get(with)).collect::<Result<Vec<_>, _>>().map(|all| all.len().to_string()),
         _ => Err(format!("no such attack: {what}")),
     }
 }
