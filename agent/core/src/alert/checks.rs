@@ -10,6 +10,7 @@ use super::settings::CheckFilter;
 use super::tracker::{AlertCondition, AlertObservation};
 use super::truncate_with_marker;
 use crate::digest::Digest;
+use crate::health::text::PLUGIN_LOADING_OUTPUT;
 use crate::plugin::notification::{AffectedCheck, Severity};
 use crate::state::State;
 use crate::state::catalog::{NODE_MAINTENANCE_ID, NodeTable, SERF_HEALTH, SERVICE_MAINTENANCE_PREFIX};
@@ -84,6 +85,7 @@ impl CheckAlertSource {
             AlertCondition::Silenced
         } else if !is_unreachable(state, node) {
             match check.status {
+                Status::Critical if check.output == PLUGIN_LOADING_OUTPUT => AlertCondition::Silenced,
                 Status::Warning if self.filter.matches(check) => AlertCondition::Failing(Severity::Warning),
                 Status::Critical if self.filter.matches(check) => AlertCondition::Failing(Severity::Critical),
                 _ => AlertCondition::Clear,

@@ -509,3 +509,16 @@ proptest! {
         prop_assert_eq!(infer_check_statuses(&world.received), failing);
     }
 }
+
+#[test]
+fn a_check_raises_no_alert_until_its_plugin_has_loaded() {
+    let mut world = NotifierHarness::with_default_settings();
+    world.set_service_status("web", Critical);
+    for (output, alerts) in [(crate::health::text::PLUGIN_LOADING_OUTPUT, 0), ("refused", 1)] {
+        let check = Check { output: output.into(), ..health_check("web", "web", Critical) };
+        world.trial.register_successfully(registration(node("n1"), None, vec![check]));
+        world.run_until_idle();
+        world.wait(10 * ALERT_DELAY_S);
+        assert_eq!(world.received.len(), alerts);
+    }
+}

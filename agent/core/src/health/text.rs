@@ -10,6 +10,10 @@ pub const OUTPUT_BYTES_MAX: usize = 4096;
 /// The limit on the cause of a failure in a log line, in bytes.
 pub(crate) const LOGGED_CAUSE_BYTES_MAX: usize = 256;
 
+/// The output of a critical check that has no result yet, because its plugin is being fetched or compiled. Servers
+/// recognize such a check by this text, and raise no alert for it, so the text must not change.
+pub const PLUGIN_LOADING_OUTPUT: &str = "the check has not run yet, because its plugin is still loading";
+
 /// Returns the output of an expired TTL check. `last_output` is the text that was sent with the check's latest update.
 pub(crate) fn ttl_expired_output(last_output: &str) -> String {
     if last_output.is_empty() {

@@ -17,6 +17,9 @@ use crate::state::tables::{CheckId, Status};
 /// The interval between scans for services that have been critical for too long.
 const REAP_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The longest delay before the next probe of a check whose plugin is loading.
+const LOADING_PLUGIN_RETRY_WINDOW: Duration = Duration::from_secs(2);
+
 impl LocalState {
     pub(super) fn apply_ttl_update(
         &mut self,
@@ -52,6 +55,9 @@ impl LocalState {
             return;
         }
         self.unprobed.remove(id);
+        if outcome.status == Status::Critical && outcome.output == text::PLUGIN_LOADING_OUTPUT {
+            return self.wait_for_plugin(now, id, outcome);
+        }
         let (Some(local), Some(track)) = (self.view.checks.get(id), self.tracks.get_mut(id)) else { return };
         let status = track.streak.record(&local.spec, outcome.status);
         let failed_at_once = std::mem::take(&mut track.is_resumed) && outcome.status == Status::Critical;
@@ -78,6 +84,15 @@ impl LocalState {
         }
     }
 
+    /// Shows that a check's plugin is loading, and probes again soon. This is not a failure of the service, so it
+    /// counts toward neither a threshold nor a deregistration.
+    fn wait_for_plugin(&mut self, now: Instant, id: &str, outcome: CheckOutcome) {
+        let Some(spec) = self.view.checks.get(id).map(|local| local.spec.clone()) else { return };
+        self.set_result(now, id, outcome);
+        self.tracks.entry(id.to_owned()).or_default().critical_since = None;
+        self.schedule_probe_within(now, &spec, LOADING_PLUGIN_RETRY_WINDOW);
+    }
+
     /// Makes a check critical because the agent cannot refresh its status.
     pub(super) fn expire_status(&mut self, now: Instant, id: &str, run: RunId, output: String) {
         if !self.schedule.is_current_run(id, run) {
@@ -93,7 +108,8 @@ impl LocalState {
     /// Records a check's latest result.
     pub(super) fn set_result(&mut self, now: Instant, id: &str, outcome: CheckOutcome) {
         let CheckOutcome { status, mut output, .. } = outcome;
-        if self.settings.discard_check_output {
+        let is_loading = output == text::PLUGIN_LOADING_OUTPUT;
+        if self.settings.discard_check_output && !is_loading {
             output.clear();
         }
         self.track_critical_duration(now, id, status);
@@ -104,7 +120,8 @@ impl LocalState {
         if local.check.status == status && local.check.output == output {
             return;
         }
-        let is_new_status = local.check.status != status;
+        let is_new_status =
+            local.check.status != status || is_loading || local.check.output == text::PLUGIN_LOADING_OUTPUT;
         let check = &mut Arc::make_mut(local).check;
         check.status = status;
         check.output = output;

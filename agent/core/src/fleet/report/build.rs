@@ -11,6 +11,7 @@ use super::{
 use crate::acl::{Access, Permissions, Resource};
 use crate::fleet::desired::RevisionId;
 use crate::fleet::evidence::RevisionCoverage;
+use crate::health::text::PLUGIN_LOADING_OUTPUT;
 use crate::state::State;
 use crate::state::catalog::{NODE_MAINTENANCE_ID, SERF_HEALTH, SERVER_SERVICE, SERVICE_MAINTENANCE_PREFIX};
 use crate::state::tables::{Check, Status, fold_case};
@@ -145,7 +146,9 @@ impl HealthFindings {
         // applying the revision.
         let is_starting =
             matches!(member, Some(NodeState::Reported(status)) if !facts.has_node_finished_applying(status));
-        let has_result = |check: &Check| !is_starting || check.status != Status::Critical || !check.output.is_empty();
+        let has_result = |check: &Check| {
+            !is_starting || check.status != Status::Critical || !["", PLUGIN_LOADING_OUTPUT].contains(&&*check.output)
+        };
         let is_counted = |check: &Check| has_result(check) || check.id.starts_with(SERVICE_MAINTENANCE_PREFIX);
         let mut checks: BTreeMap<&str, Vec<&Check>> = BTreeMap::new();
         state
@@ -178,7 +181,9 @@ impl HealthFindings {
     }
 
     fn add_checks(&mut self, checks: &[&Check], are_stale: bool) {
-        for check in checks.iter().filter(|check| check.status == Status::Critical) {
+        for check in
+            checks.iter().filter(|check| check.status == Status::Critical && check.output != PLUGIN_LOADING_OUTPUT)
+        {
             self.checks_critical += 1;
             self.problems.extend((!are_stale).then(|| Problem {
                 kind: ProblemKind::Check,

@@ -441,3 +441,12 @@ fn an_informational_notice_does_not_hide_a_later_error_of_the_same_template() {
     };
     assert_eq!(delta.apply(&report(FILE_RESTORED_NOTICE)), Ok(report("failed")));
 }
+
+#[test]
+fn a_check_whose_plugin_is_loading_is_neither_a_problem_nor_passing() {
+    let (mut trial, output) = (StateHarness::new(), crate::health::text::PLUGIN_LOADING_OUTPUT.into());
+    let check = Check { output, ..health_check("ups", "ups", Critical) };
+    trial.register_successfully(registration(node("n1"), Some(service("ups", "ups")), vec![check]));
+    let report = build_report(&trial, 1, &[reported_node(1, true)], None);
+    assert_eq!((report.problem_count, report.services[0].passing), (0, 0));
+}

@@ -212,3 +212,18 @@ fn an_alias_check_for_a_remote_service_is_evaluated_when_catalog_data_is_receive
     world.step(Input::RemoveCheck { id: "a".into() });
     assert_eq!(world.watched, [""; 0]);
 }
+
+#[test]
+fn the_first_failure_after_a_plugin_has_loaded_reaches_the_catalog_at_once() {
+    let loading = crate::health::text::PLUGIN_LOADING_OUTPUT;
+    for (is_discarded, failure) in [(false, "refused"), (true, "")] {
+        let mut world = World::with_settings(|settings| settings.discard_check_output = is_discarded);
+        world.add_check(tcp_check_spec("c"));
+        world.advance_time(10 * SECOND);
+        world.finish_run(Critical, loading);
+        assert_eq!(world.catalog_check("c"), Some((Critical, loading.into())));
+        world.advance_time(3 * SECOND);
+        world.finish_run(Critical, "refused");
+        assert_eq!(world.catalog_check("c"), Some((Critical, failure.into())));
+    }
+}
