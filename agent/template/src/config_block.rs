@@ -223,6 +223,10 @@ impl ConfigBlock {
             None => Ok("{}".to_owned()),
             Some(Value::Array(items)) if items.len() == 1 && items[0].is_object() => Ok(items[0].to_string()),
             Some(value @ Value::Object(_)) => Ok(value.to_string()),
+            // `hcl::key_order` has already encoded the object.
+            Some(Value::String(json)) if serde_json::from_str::<Value>(&json).is_ok_and(|it| it.is_object()) => {
+                Ok(json)
+            }
             Some(other) => self.type_error(key, "an object", &other),
         }
     }

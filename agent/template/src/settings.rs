@@ -151,7 +151,8 @@ pub fn load(paths: &[String], flags: &Map<String, Value>) -> Result<Settings, St
             let shown = file.display();
             let bytes = fs::read(&file).map_err(|error| format!("{shown}: {}", go::format_io_error(&error)))?;
             let text = text::decode(&bytes).map_err(|error| format!("{shown}: {error}"))?;
-            let read = hcl::parse(&text).map_err(|error| format!("{shown}: {error}"))?;
+            let mut read = hcl::parse(&text).map_err(|error| format!("{shown}: {error}"))?;
+            hcl::key_order::encode_in_written_order(&mut read, &text, &["template", "config"]);
             let read = read.as_object().cloned().unwrap_or_default();
             // Validate each file on its own first, so that errors can name the file.
             decode(read.clone()).map_err(|reason| with_error_location(&shown.to_string(), &text, &reason))?;

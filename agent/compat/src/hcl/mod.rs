@@ -8,6 +8,7 @@
 //! of a repeated key are merged into an array if they are objects or arrays; otherwise the last value wins. A caller
 //! that expects one object should also accept an array that contains one object.
 
+pub mod key_order;
 mod lexer;
 pub mod outline;
 mod parser;

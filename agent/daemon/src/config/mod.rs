@@ -247,13 +247,16 @@ fn decode(source: &str, text: &str, format: Format) -> Result<ConfigDocument, Co
         Format::Hcl => hcl::parse(text),
         Format::Json => hcl::parse_json(text),
     };
-    let value = parsed.map_err(|error| {
+    let mut value = parsed.map_err(|error| {
         let reason = match (format, serde_json::from_str::<serde::de::IgnoredAny>(text)) {
             (Format::Json, Err(error)) => json_error(text, &error),
             (Format::Json, Ok(_)) | (Format::Hcl, _) => error.to_string(),
         };
         ConfigError::new(format!("failed to parse {source}: {reason}"))
     })?;
+    for key in ["template", "templates"] {
+        hcl::key_order::encode_in_written_order(&mut value, text, &[key, "config"]);
+    }
     let listed = |many: &str| value.get(many).is_some();
     let (services, checks) = (listed("services"), listed("checks"));
     let source = SourceText { name: source, text };
