@@ -41,7 +41,15 @@ impl Schema {
     /// # Errors
     /// The config violates the schema.
     pub fn check(&self, value: &Value) -> Result<(), Violations> {
-        check::check(&self.root, value)
+        check::check(&self.root, value, |_| false)
+    }
+
+    /// Like [`Schema::check`], but accepts any text in a string with a placeholder or a reference to a secret.
+    ///
+    /// # Errors
+    /// The config violates the schema, whatever those strings turn into.
+    pub fn check_unresolved(&self, value: &Value) -> Result<(), Violations> {
+        check::check(&self.root, value, |text| text.contains("${"))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Secret values: a type that cannot be printed, references to secret files, and the removal of secrets from output.
 
 mod escapes;
+pub mod free_text;
 mod redactor;
 pub mod reference;
 

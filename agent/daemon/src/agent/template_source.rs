@@ -76,11 +76,11 @@ pub struct PluginTemplateRenderer {
 
 impl PluginRenderer for PluginTemplateRenderer {
     fn version_changes(&self, plugin: &str) -> Option<watch::Receiver<()>> {
-        self.plugins.slots().get(plugin).map(|slot| slot.version_changes())
+        self.plugins.slot(plugin).map(|slot| slot.version_changes())
     }
 
     fn is_loading(&self, plugin: &str) -> bool {
-        self.plugins.slots().get(plugin).is_some_and(|slot| slot.is_loading())
+        self.plugins.slot(plugin).is_some_and(|slot| slot.is_loading())
     }
 
     fn wait_until_loading_is<'a>(&'a self, plugin: &'a str, wanted: bool) -> BoxFuture<'a, ()> {
@@ -102,7 +102,7 @@ impl PluginRenderer for PluginTemplateRenderer {
 
     fn render<'a>(&'a self, template: &'a PluginTemplate) -> BoxFuture<'a, (PluginResult, Vec<DataDependency>)> {
         Box::pin(async move {
-            let catalog = Arc::new(HttpApiCatalog::new(self.api.client()));
+            let catalog = HttpApiCatalog::new(self.api.client());
             match self.plugins.active_version(&template.plugin) {
                 Ok((slot, serving)) => {
                     let request = template.request.clone();

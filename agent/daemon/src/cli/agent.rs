@@ -80,7 +80,9 @@ fn validate(invocation: &mut Invocation) -> Result<(), Failure> {
         agent_tls::validate(&config.agent_tls, config.has_tls_port().then_some(&config.https_tls))
             .map_err(|error| invalid(error.to_string()))?,
     );
-    let mut errors = super::plugin::config_validation::plugin_config_errors(&config, &definitions, &mut warnings);
+    let templates = templates.map(|settings| settings.templates).unwrap_or_default();
+    let mut errors =
+        super::plugin::config_validation::plugin_config_errors(&config, &definitions, &templates, &mut warnings);
     errors.extend(config.shared.secret_reference_errors(&definitions));
     errors.extend(missing_wan_credential_error(&config));
     for warning in warnings {

@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use agent_core::alert::settings::NotifierSettings;
-use agent_core::health::spec::{CheckKind, CheckSpec};
+use agent_core::health::spec::CheckSpec;
 use agent_core::plugin::notification::Notification;
 use agent_core::plugin::rollout;
 use agent_endpoints::Api;
 use agent_local::discovery::Discoverer;
-use agent_local::plugin::{CheckRunParameters, LoadedPluginVersion, PluginSlot};
+use agent_local::plugin::settings::aliased_plugin;
+use agent_local::plugin::{CheckRunParameters, LoadedPluginVersion, PluginSlot, Plugins};
 use agent_wasm::WitWorld;
 
 use super::Deps;
@@ -19,6 +20,7 @@ const CHECKS_PER_TRIAL_MAX: usize = 32;
 
 /// A test of a new plugin version. The test runs this agent's checks, discoverers and notifiers that use the plugin.
 pub(super) struct VersionTrial {
+    plugins: Arc<Plugins>,
     checks: Vec<Arc<CheckSpec>>,
     discoverers: Vec<Arc<Discoverer>>,
     notifiers: Vec<(String, NotifierSettings)>,
@@ -27,7 +29,9 @@ pub(super) struct VersionTrial {
 
 impl VersionTrial {
     pub(super) fn new(Deps { api, plugins, .. }: &Deps, plugin: &str) -> VersionTrial {
-        let uses = |spec: &CheckSpec| matches!(&spec.kind, CheckKind::Plugin { plugin: name, .. } if name == plugin);
+        let uses = |spec: &CheckSpec| {
+            CheckRunParameters::from_spec(spec).is_some_and(|run| aliased_plugin(run.plugin) == plugin)
+        };
         let view = api.local.view();
         let checks = view.checks.values().filter(|check| uses(&check.spec));
         let checks =
@@ -40,7 +44,7 @@ impl VersionTrial {
             notifiers.extend(declared.as_ref().clone().into_iter().filter(|(_, settings)| settings.plugin == plugin));
         }
         let sample = Notification::sample(&api.identity.datacenter, &api.identity.node_name, api.env.clock.wall_ms());
-        VersionTrial { checks, discoverers, notifiers, sample }
+        VersionTrial { plugins: Arc::clone(plugins), checks, discoverers, notifiers, sample }
     }
 
     /// Runs each check, discoverer and notifier with the active version and then with the candidate. Returns the reason
@@ -53,6 +57,7 @@ impl VersionTrial {
     ) -> Option<String> {
         for spec in &self.checks {
             let Some(run) = CheckRunParameters::from_spec(spec) else { continue };
+            let Some(slot) = &self.plugins.slot(run.plugin) else { continue };
             let before = serving.run(slot, &run).await.0.map(|outcome| outcome.status);
             let after = candidate.run(slot, &run).await.0.map(|outcome| outcome.status);
             if let Some(fault) = rollout::reason_to_reject_check_plugin(run.check, before, after) {

@@ -1,19 +1,40 @@
 //! The catalog and KV store as renderer plugins see them, read through the HTTP API.
 
+use std::collections::BTreeSet;
+
 use agent_api::health::{CheckStatus, ServiceEntry};
 use agent_api::kv::KvEntry;
 use agent_api::{Client, Error, Request};
 use agent_wasm::catalog::{Catalog, CatalogFailure, CatalogFuture, Entry, Health, Instance, Node};
+use parking_lot::Mutex;
 
 /// Gives a plugin access to the catalog and the KV store, through an agent's HTTP API.
 pub struct HttpApiCatalog {
     client: Client,
+    /// The values of the keys that have been read, if they are remembered.
+    values: Option<Mutex<BTreeSet<String>>>,
 }
 
 impl HttpApiCatalog {
     /// A catalog that reads through `client`.
     pub fn new(client: Client) -> HttpApiCatalog {
-        HttpApiCatalog { client }
+        HttpApiCatalog { client, values: None }
+    }
+
+    /// Remembers the values of keys for [`HttpApiCatalog::take_values`], so that they can be hidden in an error.
+    pub(super) fn remembering_values(self) -> HttpApiCatalog {
+        HttpApiCatalog { values: Some(Mutex::default()), ..self }
+    }
+
+    pub(super) fn take_values(&self) -> BTreeSet<String> {
+        self.values.as_ref().map(|values| std::mem::take(&mut *values.lock())).unwrap_or_default()
+    }
+
+    fn to_plugin_entry(&self, KvEntry { key, value, flags, .. }: KvEntry) -> Entry {
+        if let Some(values) = &self.values {
+            values.lock().insert(String::from_utf8_lossy(&value).into_owned());
+        }
+        Entry { key, value, flags }
     }
 }
 
@@ -46,12 +67,18 @@ impl Catalog for HttpApiCatalog {
     }
 
     fn key<'a>(&'a self, path: &'a str, datacenter: &'a str) -> CatalogFuture<'a, Option<Entry>> {
-        Box::pin(async move { Ok(read(self.client.kv().get(path), datacenter).await?.map(to_plugin_entry)) })
+        Box::pin(async move {
+            Ok(read(self.client.kv().get(path), datacenter).await?.map(|entry| self.to_plugin_entry(entry)))
+        })
     }
 
     fn tree<'a>(&'a self, prefix: &'a str, datacenter: &'a str) -> CatalogFuture<'a, Vec<Entry>> {
         Box::pin(async move {
-            Ok(read(self.client.kv().list(prefix), datacenter).await?.into_iter().map(to_plugin_entry).collect())
+            Ok(read(self.client.kv().list(prefix), datacenter)
+                .await?
+                .into_iter()
+                .map(|entry| self.to_plugin_entry(entry))
+                .collect())
         })
     }
 }
@@ -87,8 +114,4 @@ fn to_plugin_instance(entry: ServiceEntry) -> Instance {
         weights: (service.weights.passing, service.weights.warning),
         health,
     }
-}
-
-fn to_plugin_entry(KvEntry { key, value, flags, .. }: KvEntry) -> Entry {
-    Entry { key, value, flags }
 }

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use agent_core::health::perfdata;
 use agent_core::health::spec::{CheckKind, CheckOutcome, CheckSpec};
+use agent_core::health::text::PLUGIN_LOADING_OUTPUT;
 use agent_core::local;
 use agent_core::origin::CheckRunPermissions;
 use agent_core::plugin::release::Platform;
@@ -40,6 +41,7 @@ pub use slot::{LoadedPluginVersion, PluginRolloutState, PluginSlot};
 
 use crate::discovery::Discoverers;
 use metrics::ReportedMetrics;
+use settings::aliased_plugin;
 use tracing_log::TracingPluginLog;
 
 /// The `plugin` label of the metrics that come from a script check's performance data.
@@ -87,6 +89,8 @@ pub struct Plugins {
     /// The Wasm host. It is created when the first plugin loads, so that an agent without plugins has no Wasm engine.
     host: OnceCell<Host>,
     slots: ArcSwap<BTreeMap<String, Arc<PluginSlot>>>,
+    /// The slots and their aliases.
+    runnable: ArcSwap<BTreeMap<String, Arc<PluginSlot>>>,
     changes: watch::Sender<()>,
     measured: ReportedMetrics,
     /// The recent metric values that each check has reported.
@@ -132,18 +136,18 @@ impl<'a> CheckRunParameters<'a> {
 impl Plugins {
     /// Creates the declared plugins, with no version loaded yet.
     pub fn new(options: PluginHostOptions, declared: PluginDeclarations) -> Arc<Plugins> {
-        let changes = watch::Sender::default();
-        let slot = |(name, settings): (String, _)| (name.clone(), PluginSlot::new(name, settings, changes.clone()));
-        let slots = ArcSwap::from_pointee(declared.into_iter().map(slot).collect());
-        Arc::new(Plugins {
+        let plugins = Arc::new(Plugins {
             options,
             host: OnceCell::new(),
-            slots,
-            changes,
+            slots: ArcSwap::default(),
+            runnable: ArcSwap::default(),
+            changes: watch::Sender::default(),
             measured: ReportedMetrics::default(),
             histories: MetricHistories::default(),
             discoverers: ArcSwap::default(),
-        })
+        });
+        plugins.replace_declarations(declared);
+        plugins
     }
 
     /// Replaces the set of declared plugins. Each plugin has a background task that looks for new versions, and the
@@ -160,7 +164,13 @@ impl Plugins {
             };
             (name, slot)
         };
-        self.slots.store(Arc::new(declared.into_iter().map(slot).collect()));
+        let (plugins, aliases): (Vec<_>, Vec<_>) =
+            declared.into_iter().partition(|(name, _)| aliased_plugin(name) == name);
+        let slots: BTreeMap<_, _> = plugins.into_iter().map(slot).collect();
+        let alias =
+            |(name, settings): (String, _)| slots.get(aliased_plugin(&name)).map(|slot| (name, slot.alias(settings)));
+        self.runnable.store(Arc::new(aliases.into_iter().filter_map(alias).chain(slots.clone()).collect()));
+        self.slots.store(Arc::new(slots));
         self.changes.send_replace(());
     }
 
@@ -179,17 +189,25 @@ impl Plugins {
         self.slots.load_full()
     }
 
+    /// Returns the plugin or the alias with this name.
+    pub fn slot(&self, name: &str) -> Option<Arc<PluginSlot>> {
+        self.runnable.load().get(name).cloned()
+    }
+
     /// The declared plugins and their config schemas, for validating registrations.
     pub fn config_schemas(&self) -> local::PluginSchemas {
-        let slots = self.slots.load();
+        let slots = self.runnable.load();
         slots.iter().map(|(name, slot)| (name.clone(), slot.schema())).collect()
     }
 
     /// Runs a check once. A failure is reported as a critical outcome.
     pub async fn probe(&self, run: &CheckRunParameters<'_>) -> CheckOutcome {
         let critical = |output| CheckOutcome::new(Status::Critical, output);
-        if let Some(slot) = self.slots().get(run.plugin) {
+        if let Some(slot) = self.slot(run.plugin) {
             slot.wait_for_first_load(run.timeout.unwrap_or(slot.settings.limits.wall)).await;
+        }
+        if self.slot(run.plugin).is_some_and(|slot| slot.is_loading_in_time()) {
+            return critical(PLUGIN_LOADING_OUTPUT.to_owned());
         }
         let (slot, serving) = match self.active_version(run.plugin) {
             Ok(found) => found,
@@ -197,7 +215,7 @@ impl Plugins {
         };
         let (result, metrics) = serving.run(&slot, run).await;
         self.histories.record(run, &metrics);
-        self.measured.record_run(run.plugin, run.check, metrics);
+        self.measured.record_run(&slot.name, run.check, metrics);
         match result {
             Ok(outcome) => outcome,
             Err(error) => critical(error.to_string()),
@@ -221,7 +239,7 @@ impl Plugins {
         &self,
         name: &str,
     ) -> Result<(Arc<PluginSlot>, Arc<LoadedPluginVersion>), PluginUnavailableError> {
-        let Some(slot) = self.slots.load().get(name).cloned() else {
+        let Some(slot) = self.slot(name) else {
             return Err(PluginUnavailableError::NotDeclared { name: name.to_owned() });
         };
         match slot.active_version() {

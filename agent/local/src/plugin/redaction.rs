@@ -1,9 +1,12 @@
 //! Redacts a plugin's results and log lines, to hide the secrets that the plugin has received.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use agent_core::secret::Redactor;
-use agent_wasm::Grants;
+use agent_core::secret::free_text::hide_values_in_error;
+use agent_wasm::{Grants, RenderRequest};
+use serde_json::Value;
 
 tokio::task_local! {
     /// The secrets of the plugin that is running on this task. A task-local value suffices, because a plugin writes its
@@ -49,4 +52,31 @@ impl SecretRedactor {
 /// Returns a log line with the secrets of the current run removed.
 pub(super) fn redact_log_line(message: &str) -> String {
     CURRENT_REDACTOR.try_with(|redactor| redactor.apply(message.to_owned())).unwrap_or_else(|_| message.to_owned())
+}
+
+/// Returns a renderer's error for readers who may see neither its config nor the `values` of the keys that it has read.
+pub(super) fn hide_values_in_render_error(
+    message: &str,
+    request: &RenderRequest,
+    grants: &Grants,
+    mut values: BTreeSet<String>,
+) -> String {
+    let is_line = |text: &str| text.strip_prefix("line ").is_some_and(|number| number.parse::<u32>().is_ok());
+    let located = message.split_once(": ").filter(|(line, _)| is_line(line));
+    let (line, cause) = located.map_or((String::new(), message), |(line, cause)| (format!("{line}: "), cause));
+    // The agent does not know what a renderer has read through its grants.
+    if grants.first_setting_beyond_limit(&Grants::default()).is_some() {
+        return line + "the renderer reported an error, which is hidden because it may contain a secret";
+    }
+    collect_scalars(serde_json::from_str(&request.config).unwrap_or_default(), &mut values);
+    line + &hide_values_in_error(cause, &request.template, values.iter().map(String::as_str))
+}
+
+fn collect_scalars(value: Value, scalars: &mut BTreeSet<String>) {
+    match value {
+        Value::Object(fields) => fields.into_iter().for_each(|(_, field)| collect_scalars(field, scalars)),
+        Value::Array(items) => items.into_iter().for_each(|item| collect_scalars(item, scalars)),
+        Value::String(text) => _ = scalars.insert(text),
+        other => _ = scalars.insert(other.to_string()),
+    }
 }

@@ -14,20 +14,24 @@ use agent_core::plugin::report::PluginStatus;
 use agent_core::secret::Redactor;
 use agent_core::secret::reference::resolve_config_secrets;
 use agent_core::state::tables::Status;
-use agent_wasm::catalog::{Catalog, DataDependency};
+use agent_wasm::catalog::DataDependency;
 use agent_wasm::{Failure, FailureKind, File, Limits, Metric, Plugin, RenderRequest, WitWorld};
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use super::redaction::SecretRedactor;
+use super::redaction::{SecretRedactor, hide_values_in_render_error};
 use super::settings::{PluginOrigin, PluginSettings};
-use super::{ActivationError, CheckRunParameters, RunError};
+use super::{ActivationError, CheckRunParameters, HttpApiCatalog, RunError};
 use crate::checks::secrets;
 
 /// The maximum number of config validation results cached per version. An agent with more distinct configs repeats some
 /// validations.
 const VALIDATION_CACHE_MAX: usize = 256;
+
+/// The time that a slow device gets to fetch and compile a plugin before the plugin's checks raise alerts.
+const FIRST_LOAD_TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// The rollout status of a plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,6 +56,7 @@ pub struct PluginRolloutState {
 }
 
 /// Holds one declared plugin's settings, its active version, and its rollout state.
+#[derive(Clone)]
 pub struct PluginSlot {
     /// The plugin name.
     pub name: String,
@@ -65,12 +70,22 @@ pub struct PluginSlot {
     retries: watch::Sender<bool>,
     /// Signals a change of the state of any plugin.
     changes: watch::Sender<()>,
+    declared_at: Instant,
 }
 
 impl PluginSlot {
     pub(super) fn new(name: String, settings: PluginSettings, changes: watch::Sender<()>) -> Arc<PluginSlot> {
         let (state, retries) = Default::default();
-        Arc::new(PluginSlot { name, settings, serving: Arc::default(), swaps: Arc::default(), state, retries, changes })
+        Arc::new(PluginSlot {
+            name,
+            settings,
+            serving: Arc::default(),
+            swaps: Arc::default(),
+            state,
+            retries,
+            changes,
+            declared_at: Instant::now(),
+        })
     }
 
     /// Returns a slot for the same plugin with new settings.
@@ -81,7 +96,21 @@ impl PluginSlot {
             (state.offered, state.refused, state.source_error) = (None, None, None);
         }
         let (state, retries) = (watch::Sender::new(state), watch::Sender::default());
-        Arc::new(PluginSlot { name, settings, serving, swaps, state, retries, changes: self.changes.clone() })
+        Arc::new(PluginSlot {
+            name,
+            settings,
+            serving,
+            swaps,
+            state,
+            retries,
+            changes: self.changes.clone(),
+            declared_at: Instant::now(),
+        })
+    }
+
+    /// Returns a slot that shares this slot's version and state, and runs it with other settings.
+    pub(super) fn alias(&self, settings: PluginSettings) -> Arc<PluginSlot> {
+        Arc::new(PluginSlot { settings, ..self.clone() })
     }
 
     /// The active version.
@@ -134,6 +163,11 @@ impl PluginSlot {
     pub fn is_loading(&self) -> bool {
         let state = self.state.borrow();
         self.serving.load().is_none() && state.source_error.is_none() && state.refused.is_none()
+    }
+
+    /// Whether the first version is loading, and has not yet taken so long that it counts as a failure.
+    pub(super) fn is_loading_in_time(&self) -> bool {
+        self.is_loading() && self.declared_at.elapsed() < FIRST_LOAD_TIME_MAX
     }
 
     /// Waits up to `limit` for the first version to load, so that the plugin's checks do not fail just because the
@@ -281,13 +315,13 @@ impl LoadedPluginVersion {
 
     /// Runs the renderer once with the grants of `slot`. Returns the result and the catalog reads that the run made;
     /// the reads are returned even if the run failed. `subject` names the template in log lines. If `hides_values` is
-    /// set, the error omits the plugin's own message, which may quote secret data.
+    /// set, the error omits the data that the plugin's message quotes.
     pub async fn render(
         &self,
         slot: &PluginSlot,
         subject: &str,
         request: RenderRequest,
-        catalog: Arc<dyn Catalog>,
+        catalog: HttpApiCatalog,
         hides_values: bool,
     ) -> (Result<Vec<File>, RunError>, Vec<DataDependency>) {
         if let Err(error) = self.validate_interface_and_config(slot, WitWorld::TemplateRenderer, &request.config) {
@@ -295,14 +329,17 @@ impl LoadedPluginVersion {
         }
         let (grants, limits) = (&slot.settings.grants, &slot.settings.limits);
         let secrets = SecretRedactor::new(Redactor::default(), grants, &request.config);
-        let ran = secrets.run_with_redaction(self.plugin.render(grants, limits, subject, request, catalog)).await;
+        let catalog = Arc::new(if hides_values { catalog.remembering_values() } else { catalog });
+        let ran = secrets
+            .run_with_redaction(self.plugin.render(grants, limits, subject, request.clone(), catalog.clone()))
+            .await;
         let denied = match &ran.denied[..] {
             [] => String::new(),
             denied => format!("; the plugin {}", denied.join(", and ")),
         };
         let explain = |failure: Failure| match failure.kind {
-            FailureKind::Renderer(_) if hides_values => {
-                format!("the renderer reported an error, which is hidden because it may contain a secret{denied}")
+            FailureKind::Renderer(message) if hides_values => {
+                secrets.redact(hide_values_in_render_error(&message, &request, grants, catalog.take_values()) + &denied)
             }
             _ if hides_values => format!("{}{denied}", failure.kind),
             _ => secrets.redact(format!("{failure}{denied}")),

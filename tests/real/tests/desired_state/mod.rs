@@ -1,5 +1,6 @@
 //! The desired state at a site: delivery, limits, restarts and plugins.
 
+mod bundled_plugins;
 mod check_metrics;
 mod definitions;
 mod delivery;

@@ -32,7 +32,8 @@ fn a_site_reports_check_results_from_the_active_version_of_a_delivered_plugin() 
     let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
     let apply = |component: &[u8]| {
         let file = write_file(&lab.path("fleet/files"), "trivial.wasm", component);
-        lab.apply(&hub, FLEET_ASSIGNMENT);
+        // Another site may have a version that accepts the config, so `fleet apply` only warns about a broken one.
+        lab.apply(&hub, &format!(r#"{FLEET_ASSIGNMENT} site "other" {{ plugin "trivial" {{}} }}"#));
         sha256_of_file(&file)
     };
     let active = || status_of_only_plugin(site.address)["Serving"]["Digest"].take();
@@ -87,4 +88,21 @@ fn a_signed_plugin_from_a_revision_or_from_kv_replication_runs_without_a_compile
     run_cli_ok(&hub, &["plugin", "remove", "pushed"]);
     let names = |all: &Value| all.as_array().into_iter().flatten().map(|one| one["Name"].clone()).collect::<Vec<_>>();
     wait_for_json(&server, "/v1/plugins", |all| names(all) == ["trivial--hub", "trivial--hub--release"]);
+}
+
+#[test]
+fn a_compressed_plugin_is_validated_and_runs_at_a_site() {
+    let lab = Lab::new();
+    let hub = lab.start_hub("hub", "");
+    let site = lab.start("site", unique_address(), &[], &site_config(&[&hub], 1));
+    lab.write("fleet/fleet.hcl", &FLEET_ASSIGNMENT.replace(".wasm", ".wasm.gz"));
+    for (component, expected) in
+        [(broken_component(), "/missing: is missing"), (guest_component("trivial"), "Stored revision 1")]
+    {
+        let file = write_file(&lab.path("fleet/files"), "trivial.wasm", &component);
+        assert!(std::process::Command::new("gzip").args(["-f", &file]).status().unwrap().success());
+        let (_, output) = hub.run_cli(&["fleet", "apply", &lab.path("fleet").display().to_string()]);
+        assert!(output.contains(expected), "{output}");
+    }
+    wait_for_json(&site, "/v1/agent/checks", |checks| checks["service:till"]["Status"] == "passing");
 }

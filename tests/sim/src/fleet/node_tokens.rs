@@ -106,8 +106,11 @@ impl Fleet {
     }
 
     fn assign_service_to_client_agent(&mut self, name: &str) -> Result<(), String> {
-        let definition =
-            Definition { nodes: [("name".to_owned(), CLIENT_AGENT.name())].into(), body: json!({ "name": name }) };
+        let definition = Definition {
+            nodes: [("name".to_owned(), CLIENT_AGENT.name())].into(),
+            body: json!({ "name": name }),
+            ..Definition::default()
+        };
         let content = serde_json::to_vec(&definition).expect("JSON");
         let item = Item { kind: ItemKind::Service, name: name.to_owned(), content: BlobRef::of(&content) };
         self.apply_items(vec![item], vec![content])

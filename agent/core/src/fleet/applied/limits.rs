@@ -11,6 +11,7 @@ use crate::acl::record::Record;
 use crate::acl::rules::{Rule, RuleSyntax, RulesError, validate};
 use crate::acl::{Access, DefaultPolicy, Permissions, Resource};
 use crate::fleet::blob::BlobRef;
+use crate::fleet::desired::plugin_scope::declared_plugin;
 use crate::fleet::desired::{Bundle, ItemKind, Items, PolicyItem};
 use crate::fleet::report::ReportedLimits;
 use crate::plugin::release;
@@ -75,7 +76,7 @@ impl HubPermissions {
             ItemKind::Key => self.require(Access::Write, Resource::Key(name), "write on this key"),
             ItemKind::Policy => self.require(Access::Write, Resource::Acl, "acl = \"write\""),
             ItemKind::PluginFile | ItemKind::PluginSignature | ItemKind::Plugin => {
-                let key = plugin_key(name);
+                let key = plugin_key(if kind == ItemKind::Plugin { declared_plugin(name) } else { name });
                 self.require(Access::Write, Resource::Key(&key), &format!("write on the key {key}"))
             }
             ItemKind::Service | ItemKind::Check | ItemKind::Template => Ok(()),

@@ -1,7 +1,8 @@
 //! The desired state of one site.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use agent_compat::hcl::key_order::KeyOrder;
 use serde::{Deserialize, Serialize};
 
 use super::RevisionId;
@@ -86,6 +87,12 @@ pub struct Definition {
     /// The body of the configuration block, as in a JSON configuration file. The body is self-contained: it does not
     /// refer to files on the hub.
     pub body: serde_json::Value,
+    /// The assignments whose `plugin` blocks this definition prefers. See [`super::plugin_scope`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub plugin_scopes: BTreeSet<String>,
+    /// The order of the keys in a template's `config`.
+    #[serde(default, skip_serializing_if = "KeyOrder::is_sorted")]
+    pub config_order: KeyOrder,
 }
 
 /// An ACL policy of a site.

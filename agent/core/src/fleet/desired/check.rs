@@ -6,6 +6,7 @@ use super::limits::{
     ASSIGNMENTS_MAX, BundleUsage, MANIFEST_BYTES_MAX, PARSED_CONTENT_BYTES_MAX, PLUGINS_MAX, REVISION_BYTES_MAX,
     blob_storage_bytes, check_item,
 };
+use super::plugin_scope::can_share;
 use super::{Assignment, AssignmentTier, ItemKind, Revision};
 use crate::fleet::blob::BlobRef;
 use crate::fleet::{LabelError, Labels, check_selector, is_valid_name};
@@ -145,9 +146,12 @@ fn check_assignment(position: usize, assignment: &Assignment) -> Vec<Violation> 
     if named(ItemKind::Plugin).count() > PLUGINS_MAX || named(ItemKind::PluginFile).count() > 2 * PLUGINS_MAX {
         violations.push(violation(format!("at most {PLUGINS_MAX} plugins are allowed")));
     }
-    let concealable: BTreeSet<&str> = named(ItemKind::Prefix).chain(named(ItemKind::Template)).collect();
+    let concealable: BTreeSet<&str> = [ItemKind::Prefix, ItemKind::Service, ItemKind::Check, ItemKind::Template]
+        .into_iter()
+        .flat_map(named)
+        .collect();
     if !assignment.sensitive.iter().all(|name| concealable.contains(name.as_str())) {
-        violations.push(violation("a sensitive name is not one of its prefixes or templates".to_owned()));
+        violations.push(violation("a sensitive name is not one of its prefixes or definitions".to_owned()));
     }
     if assignment.items.iter().filter(|item| assignment.has_placeholders_in(item)).count() != assignment.expanded.len()
     {
@@ -179,6 +183,11 @@ struct SiteGroup {
     site_blocks: Vec<usize>,
 }
 
+/// Returns each combination of assignments that a current or future site gets, without `site` blocks.
+pub fn distinct_selections(revision: &Revision, sites: &LabelsBySite) -> Vec<Vec<usize>> {
+    group_sites_by_assignments(revision, sites).into_keys().collect()
+}
+
 fn group_sites_by_assignments(revision: &Revision, sites: &LabelsBySite) -> BTreeMap<Vec<usize>, SiteGroup> {
     let mut groups = BTreeMap::new();
     let mut add = |selection: Vec<usize>, example: String, site_block: Option<usize>| {
@@ -207,7 +216,8 @@ fn group_sites_by_assignments(revision: &Revision, sites: &LabelsBySite) -> BTre
 }
 
 /// Returns a violation for each conflict among the assignments at the indexes in `selection`. Two assignments conflict
-/// if they have the same `AssignmentTier` and set different content for one item.
+/// if they have the same `AssignmentTier` and set different content for one item, other than a
+/// [shared plugin](super::plugin_scope).
 ///
 /// If a bundle is built despite a conflict, the later assignment wins.
 pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> Vec<Violation> {
@@ -219,7 +229,9 @@ pub fn find_conflicts(revision: &Revision, selection: &[usize], sites: &str) -> 
             else {
                 continue;
             };
-            if its_content != content {
+            let is_shared =
+                || item.0 == ItemKind::Plugin && can_share(&item.1, &revision.assignments[other], assignment);
+            if its_content != content && !is_shared() {
                 let remedy = match assignment.tier {
                     AssignmentTier::Ordinary => "narrow their selectors, or set override = true in one of them",
                     AssignmentTier::Override | AssignmentTier::Site => {

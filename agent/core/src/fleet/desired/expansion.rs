@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::limits::{EXPANDED_CONTENT_BYTES_MAX, PLACEHOLDERS_MAX, item_bytes_max};
 use super::placeholder::{PlaceholderText, PlaceholderValueError, PlaceholderValues};
+use super::plugin_scope::{ScopedPlugin, scoped_name};
 use super::{Assignment, Bundle, Item, ItemKind, Revision};
 use crate::digest::Digest;
 use crate::fleet::blob::BlobRef;
@@ -32,6 +33,9 @@ pub struct ExpandedItem {
     /// The assignments that set this item, as sorted indexes into `Revision::assignments`.
     #[serde(skip)]
     assigned_by: Arc<[usize]>,
+    /// For a `plugin` block, the same item under its [scoped](super::plugin_scope) name.
+    #[serde(skip)]
+    scoped: Option<Box<ExpandedItem>>,
 }
 
 /// Compares only the fields that are stored in the manifest.
@@ -82,7 +86,7 @@ pub struct ExpansionError {
 impl ExpandedItem {
     /// Creates an item with this type and name. The item's content is not loaded yet.
     pub fn new(kind: ItemKind, name: String) -> ExpandedItem {
-        ExpandedItem { kind, name, pattern: None, assigned_by: Arc::default() }
+        ExpandedItem { kind, name, pattern: None, assigned_by: Arc::default(), scoped: None }
     }
 
     /// Returns the item's content, with each placeholder replaced by the name or a label of `site`.
@@ -141,7 +145,9 @@ impl Revision {
             }
         }
         let mut shared = BTreeMap::<_, Arc<[usize]>>::new();
-        for Assignment { items, expanded, .. } in self.assignments.iter_mut().filter(|one| !one.expanded.is_empty()) {
+        for Assignment { name, items, expanded, .. } in
+            self.assignments.iter_mut().filter(|one| !one.expanded.is_empty())
+        {
             let contents: BTreeMap<_, _> = items.iter().map(|item| ((item.kind, &item.name), item.content)).collect();
             for item in expanded {
                 let Some(&content) = contents.get(&(item.kind, &item.name)) else { continue };
@@ -150,6 +156,11 @@ impl Revision {
                 };
                 item.pattern = patterns.get(&(item.kind, content)).cloned().flatten();
                 item.assigned_by = Arc::clone(shared.entry((item.kind, found.0)).or_insert_with(|| found.1[..].into()));
+                if item.kind == ItemKind::Plugin {
+                    let rename =
+                        |name| ExpandedItem { pattern: item.pattern.clone(), ..ExpandedItem::new(item.kind, name) };
+                    item.scoped = scoped_name(&item.name, name).map(rename).map(Box::new);
+                }
             }
         }
     }
@@ -167,6 +178,13 @@ impl Revision {
             };
             let kept = self.assignments[position].expanded.iter().filter(|item| !is_replaced(item));
             items.extend(kept.map(|item| (position, item)));
+        }
+        let scoped_items =
+            |position: usize| self.assignments[position].expanded.iter().filter_map(|item| item.scoped.as_deref());
+        if selection.iter().any(|position| scoped_items(*position).next().is_some()) {
+            for ScopedPlugin { position, name, .. } in self.scoped_plugins(selection) {
+                items.extend(scoped_items(position).find(|item| item.name == name).map(|item| (position, item)));
+            }
         }
         items
     }

@@ -13,6 +13,7 @@ mod expansion_tests;
 pub mod limits;
 pub mod placeholder;
 pub mod plan;
+pub mod plugin_scope;
 mod revision;
 pub mod store;
 #[cfg(test)]

@@ -7,6 +7,7 @@ use super::comparison::{ExpandedItems, expanded_items_by_key, has_same_expanded_
 use super::placeholder::PlaceholderValues;
 use super::revision::ItemOverrides;
 use super::{Assignment, AssignmentTier, ItemKind, Items, Revision};
+use crate::fleet::Labels;
 use crate::fleet::blob::BlobRef;
 
 type ItemKey = (ItemKind, String);
@@ -79,13 +80,10 @@ impl Plan {
     pub fn new(old: &Revision, new: &Revision, sites: &LabelsBySite) -> Plan {
         let mut groups: BTreeMap<[Vec<usize>; 2], Vec<SiteComparisonInputs>> = BTreeMap::new();
         for (name, labels) in sites {
-            let own = |revision: &Revision| {
-                find_assignment(revision, AssignmentTier::Site, name).map(Assignment::item_overrides)
-            };
             let selections = [old, new].map(|revision| revision.matching_selector_positions(name, labels));
             groups.entry(selections).or_default().push(SiteComparisonInputs {
                 site: PlaceholderValues { name, labels },
-                own: [old, new].map(|one| own(one).unwrap_or_default()),
+                own: [old, new].map(|one| site_block_overrides(one, name, labels)),
                 selections: [old, new].map(|one| (one, one.matching_assignment_positions(name, labels))),
             });
         }
@@ -152,6 +150,16 @@ impl Plan {
             }
         }
     }
+}
+
+/// Returns the effect of a site's own block. A plugin in that block also removes the scoped blocks of that plugin.
+fn site_block_overrides(revision: &Revision, site: &str, labels: &Labels) -> ItemOverrides {
+    let Some(block) = find_assignment(revision, AssignmentTier::Site, site) else { return ItemOverrides::new() };
+    let mut overrides = block.item_overrides();
+    let scoped = revision.scoped_plugins(&revision.matching_selector_positions(site, labels)).into_iter();
+    let replaced = scoped.filter(|scoped| block.content_of(ItemKind::Plugin, &scoped.item.name).is_some());
+    overrides.extend(replaced.map(|scoped| ((ItemKind::Plugin, scoped.name), None)));
+    overrides
 }
 
 fn item_key(change: &Change) -> ItemKey {

@@ -38,7 +38,7 @@ pub struct Assignment {
     /// Selects sites by name and label. Empty selects all sites.
     #[serde(skip_serializing_if = "Labels::is_empty")]
     pub sites: Labels,
-    /// The key prefixes and templates whose content is never printed.
+    /// The key prefixes and definitions whose content is never printed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sensitive: Vec<String>,
     /// The items.
@@ -71,6 +71,11 @@ impl Assignment {
         if self.tier == AssignmentTier::Site { self.name == site } else { matches_selector(&self.sites, site, labels) }
     }
 
+    /// Returns the content of an item, if this assignment has the item.
+    pub fn content_of(&self, kind: ItemKind, name: &str) -> Option<BlobRef> {
+        self.items.iter().find(|item| item.kind == kind && item.name == name).map(|item| item.content)
+    }
+
     /// Returns the items that this assignment sets or removes.
     ///
     /// Items are removed in only one case: when this assignment declares a plugin and provides the plugin's file. That
@@ -78,7 +83,7 @@ impl Assignment {
     /// match the new file, so they are removed.
     pub(super) fn item_overrides(&self) -> ItemOverrides {
         let mut effects = ItemOverrides::new();
-        let has_plugin = |name: &str| self.items.iter().any(|item| item.kind == ItemKind::Plugin && item.name == name);
+        let has_plugin = |name: &str| self.content_of(ItemKind::Plugin, name).is_some();
         for item in self.items.iter().filter(|item| item.kind == ItemKind::PluginFile && has_plugin(&item.name)) {
             effects.insert((ItemKind::PluginSignature, item.name.clone()), None);
             effects.insert((ItemKind::PluginFile, storage_name_for_releases(&item.name)), None);
@@ -180,6 +185,8 @@ impl Revision {
                 None => items.remove(&key),
             };
         }
+        let scoped = self.scoped_plugins(selection).into_iter();
+        items.extend(scoped.map(|block| ((ItemKind::Plugin, block.name), block.item.content)));
         items
     }
 

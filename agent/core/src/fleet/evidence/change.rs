@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::template_key_reads::TemplateKeyReads;
+use crate::fleet::desired::plugin_scope::scoped_name;
 use crate::fleet::desired::{Bundle, Definition, ItemKind, RevisionId};
 use crate::fleet::{Labels, release};
 use crate::plugin::release::storage_name_for_releases;
@@ -150,7 +151,8 @@ fn decode_definitions<'a>(
 fn uses_changed_plugin((kind, name): &ItemName, definition: &Definition, changed: &BTreeSet<&ItemName>) -> bool {
     let is_changed = |plugin: &str| {
         let kinds = [ItemKind::Plugin, ItemKind::PluginFile, ItemKind::PluginSignature];
-        let names = [plugin.to_owned(), storage_name_for_releases(plugin)];
+        let mut names = vec![plugin.to_owned(), storage_name_for_releases(plugin)];
+        names.extend(definition.plugin_scopes.iter().filter_map(|assignment| scoped_name(plugin, assignment)));
         kinds.iter().any(|kind| names.iter().any(|name| changed.contains(&(*kind, name.clone()))))
     };
     if *kind == ItemKind::Plugin { is_changed(name) } else { references_plugin(&definition.body, &is_changed) }

@@ -7,9 +7,12 @@ use std::cmp::Ordering;
 /// The maximum length, in characters, of a value or a list of choices that is quoted in an error message.
 const QUOTED_VALUE_CHARS_MAX: usize = 120;
 
-pub(super) fn check(root: &Rule, value: &Value) -> Result<(), Violations> {
+/// Returns whether the final text of a string is not known yet.
+type IsUnresolved = fn(&str) -> bool;
+
+pub(super) fn check(root: &Rule, value: &Value, is_unresolved: IsUnresolved) -> Result<(), Violations> {
     let mut messages = Vec::new();
-    check_rule(root, "", value, &mut messages);
+    check_rule(root, "", value, is_unresolved, &mut messages);
     if messages.is_empty() { Ok(()) } else { Err(Violations { messages }) }
 }
 
@@ -20,7 +23,7 @@ fn push_violation(messages: &mut Vec<String>, at: &str, what: String) {
     }
 }
 
-fn check_rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
+fn check_rule(rule: &Rule, at: &str, value: &Value, is_unresolved: IsUnresolved, messages: &mut Vec<String>) {
     if messages.len() >= VIOLATION_MESSAGES_MAX {
         return;
     }
@@ -39,6 +42,9 @@ fn check_rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) 
             );
         }
     }
+    if value.as_str().is_some_and(is_unresolved) {
+        return;
+    }
     if let Some(values) = &rule.one_of_values
         && !values.iter().any(|v| json_values_equal(v, value))
     {
@@ -52,11 +58,11 @@ fn check_rule(rule: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) 
     match value {
         Value::Number(n) => check_number(rule, at, n, messages),
         Value::String(s) => check_string(rule, at, s, messages),
-        Value::Array(items) => check_list(rule, at, items, messages),
-        Value::Object(fields) => check_object(rule, at, fields, messages),
+        Value::Array(items) => check_list(rule, at, items, is_unresolved, messages),
+        Value::Object(fields) => check_object(rule, at, fields, is_unresolved, messages),
         Value::Null | Value::Bool(_) => {}
     }
-    check_any_of(rule, at, value, messages);
+    check_any_of(rule, at, value, is_unresolved, messages);
 }
 
 fn check_number(rule: &Rule, at: &str, n: &Number, messages: &mut Vec<String>) {
@@ -94,7 +100,7 @@ fn check_string(rule: &Rule, at: &str, s: &str, messages: &mut Vec<String>) {
     }
 }
 
-fn check_list(rule_: &Rule, at: &str, items: &[Value], messages: &mut Vec<String>) {
+fn check_list(rule_: &Rule, at: &str, items: &[Value], is_unresolved: IsUnresolved, messages: &mut Vec<String>) {
     let count = items.len() as u64;
     if let Some(min) = rule_.min_items
         && count < min
@@ -108,12 +114,18 @@ fn check_list(rule_: &Rule, at: &str, items: &[Value], messages: &mut Vec<String
     }
     if let Some(item) = &rule_.items {
         for (i, value) in items.iter().enumerate() {
-            check_rule(item, &child_pointer(at, &i.to_string()), value, messages);
+            check_rule(item, &child_pointer(at, &i.to_string()), value, is_unresolved, messages);
         }
     }
 }
 
-fn check_object(rule_: &Rule, at: &str, fields: &Map<String, Value>, messages: &mut Vec<String>) {
+fn check_object(
+    rule_: &Rule,
+    at: &str,
+    fields: &Map<String, Value>,
+    is_unresolved: IsUnresolved,
+    messages: &mut Vec<String>,
+) {
     for name in &rule_.required {
         if !fields.contains_key(name) {
             push_violation(messages, &child_pointer(at, name), "is missing".to_owned());
@@ -122,24 +134,24 @@ fn check_object(rule_: &Rule, at: &str, fields: &Map<String, Value>, messages: &
     for (name, value) in fields {
         let at = child_pointer(at, name);
         match (rule_.properties.get(name), &rule_.additional) {
-            (Some(property), _) => check_rule(property, &at, value, messages),
+            (Some(property), _) => check_rule(property, &at, value, is_unresolved, messages),
             (None, Some(additional)) if additional.never => {
                 let known: Vec<&str> = rule_.properties.keys().map(String::as_str).collect();
                 let known =
                     if known.is_empty() { "nothing".to_owned() } else { truncate_for_message(&known.join(", ")) };
                 push_violation(messages, &at, format!("is an unknown field; allowed fields: {known}"));
             }
-            (None, Some(additional)) => check_rule(additional, &at, value, messages),
+            (None, Some(additional)) => check_rule(additional, &at, value, is_unresolved, messages),
             (None, None) => {}
         }
     }
 }
 
-fn check_any_of(rule_: &Rule, at: &str, value: &Value, messages: &mut Vec<String>) {
+fn check_any_of(rule_: &Rule, at: &str, value: &Value, is_unresolved: IsUnresolved, messages: &mut Vec<String>) {
     let mut why = Vec::new();
     for alternative in &rule_.any_of {
         let mut wrong = Vec::new();
-        check_rule(alternative, at, value, &mut wrong);
+        check_rule(alternative, at, value, is_unresolved, &mut wrong);
         match wrong.into_iter().next() {
             None => return,
             Some(first) => why.push(first),

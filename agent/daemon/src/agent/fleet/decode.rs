@@ -68,8 +68,12 @@ pub(super) fn decode(
                 .map_err(|error| error.to_string())?;
             hub.require_wildcard_access(Access::Read, |name| Resource::Service(name), "read on all services")
                 .map_err(|error| error.to_string())?;
+            let mut body = body.clone();
+            if let Some(config) = body.get_mut("config") {
+                named.definition.config_order.encode_object(config);
+            }
             let decoded =
-                decode_agent_templates([("template".to_owned(), body.clone())].into_iter().collect())?.templates.pop();
+                decode_agent_templates([("template".to_owned(), body)].into_iter().collect())?.templates.pop();
             restrict_template(decoded.ok_or("the definition is empty")?, limits)
                 .map(Box::new)
                 .map(DecodedDefinition::Template)

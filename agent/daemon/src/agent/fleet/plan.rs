@@ -7,13 +7,16 @@ use std::sync::Arc;
 use agent_cluster::acl::{AccessControl, Secret};
 use agent_core::fleet::applied::limits::HubPermissions;
 use agent_core::fleet::applied::{NamedDefinition, NodeDefinitions};
+use agent_core::fleet::desired::plugin_scope::{
+    DIFFERENT_PLUGIN_SOURCES_MESSAGE, declared_plugin, scoped_name, split_scoped_name,
+};
 use agent_core::fleet::desired::{ItemKind, RevisionId};
 use agent_core::fleet::matches_selector;
 use agent_core::health::spec::{CheckKind, CheckSpec};
 use agent_core::local::Definitions;
 use agent_core::origin::{self, DefinitionAuthor, OriginPolicy, PrivilegedAction};
 use agent_local::plugin::PluginDeclarations;
-use agent_local::plugin::settings::{PluginOrigin, PluginSettings};
+use agent_local::plugin::settings::{Grants, PluginOrigin, PluginSettings, alias_name};
 use agent_template::CleanupContext;
 use agent_template::settings::TemplateSettings;
 
@@ -118,26 +121,34 @@ impl NodePlan {
         received: &NodeDefinitions,
         named: &NamedDefinition,
     ) -> Result<(), String> {
+        let plugin_for = |plugin: &str| {
+            let is_in_bundle =
+                |item: &String| received.definitions.iter().any(|it| it.kind == ItemKind::Plugin && it.name == *item);
+            let mut scoped = named.definition.plugin_scopes.iter().filter_map(|scope| scoped_name(plugin, scope));
+            // The node's own block takes precedence over all blocks of the hub.
+            let item = scoped.find(is_in_bundle).filter(|_| !config.plugins.contains_key(plugin));
+            name_on_node(item.as_deref().unwrap_or(plugin))
+        };
         // Pass the default `HubPermissions` instead of those from `wan.hub_policy`. Only the servers know that setting,
         // and the leader has already enforced it.
         match decode(named, &config.limits, &HubPermissions::default())? {
             DecodedDefinition::Plugin(settings) => self.add_plugin(config, received, &named.name, settings)?,
-            DecodedDefinition::Services(services) => {
-                services
-                    .iter()
-                    .flat_map(|spec| &spec.checks)
-                    .try_for_each(|check| self.authorize_health_check(check))?;
+            DecodedDefinition::Services(mut services) => {
+                for check in services.iter_mut().flat_map(|spec| &mut spec.checks) {
+                    self.prepare_health_check(check, &plugin_for)?;
+                }
                 Arc::make_mut(&mut self.definitions).services.extend(services);
             }
-            DecodedDefinition::Check(check) => {
-                self.authorize_health_check(&check)?;
+            DecodedDefinition::Check(mut check) => {
+                self.prepare_health_check(&mut check, &plugin_for)?;
                 Arc::make_mut(&mut self.definitions).checks.push(check);
             }
-            DecodedDefinition::Template(template) => {
+            DecodedDefinition::Template(mut template) => {
                 if config.template_destinations.iter().any(|own| own == Path::new(&template.destination)) {
                     return Err("this node has its own template with this destination, which takes precedence".into());
                 }
                 if !template.renderer.is_empty() {
+                    template.renderer = plugin_for(&template.renderer);
                     self.authorize_plugin_use(&template.renderer)?;
                 }
                 self.template_assignment.destinations.insert(template.destination.clone());
@@ -151,9 +162,10 @@ impl NodePlan {
         &mut self,
         config: &NodeConfig,
         received: &NodeDefinitions,
-        name: &str,
+        item: &str,
         mut settings: PluginSettings,
     ) -> Result<(), String> {
+        let name = declared_plugin(item);
         if let Some(file) = received.plugin_files.get(name) {
             settings.origin = PluginOrigin::Hub { digest: file.digest, is_undo: received.is_undo };
         }
@@ -169,8 +181,24 @@ impl NodePlan {
         // because it chooses the plugin's code. So block those ports for the plugin too, whichever check uses it.
         let is_closed = |port: &u16| !self.policy.allows(HUB_AUTHOR, PrivilegedAction::ConnectToApi(*port));
         settings.grants.closed_ports = self.policy.api_ports.iter().copied().filter(is_closed).collect();
+        if item != name && !config.plugins.contains_key(name) {
+            return self.add_scoped_plugin(config, item, settings);
+        }
         self.declare_plugin(config, name, settings);
         self.hub_plugins.insert(name.to_owned());
+        Ok(())
+    }
+
+    /// Declares a scoped block as an alias. The plugin's ordinary block sorts first, but may select other nodes.
+    fn add_scoped_plugin(&mut self, config: &NodeConfig, item: &str, settings: PluginSettings) -> Result<(), String> {
+        let (name, alias) = (declared_plugin(item), name_on_node(item));
+        match self.plugins.get(name) {
+            None => self.declare_plugin(config, name, PluginSettings { grants: Grants::default(), ..settings.clone() }),
+            Some(loaded) if loaded.origin == settings.origin => {}
+            Some(_) => return Err(DIFFERENT_PLUGIN_SOURCES_MESSAGE.to_owned()),
+        }
+        self.declare_plugin(config, &alias, settings);
+        self.hub_plugins.extend([name.to_owned(), alias]);
         Ok(())
     }
 
@@ -182,9 +210,11 @@ impl NodePlan {
         self.plugins.insert(name.to_owned(), settings);
     }
 
-    fn authorize_health_check(&self, check: &CheckSpec) -> Result<(), String> {
-        match &check.kind {
+    /// Gives a check the plugin block of its assignment, and authorizes its use.
+    fn prepare_health_check(&self, check: &mut CheckSpec, plugin_for: &dyn Fn(&str) -> String) -> Result<(), String> {
+        match &mut check.kind {
             CheckKind::Plugin { plugin, .. } => {
+                *plugin = plugin_for(plugin);
                 self.authorize_plugin_use(plugin)?;
                 let files = self.policy.authorize_tls_files(HUB_AUTHOR, plugin, check.plugin_tls.as_deref());
                 files.map_err(|denial| denial.to_string())
@@ -205,4 +235,9 @@ impl NodePlan {
             )
         })
     }
+}
+
+/// Returns the name of the plugin or alias that a `plugin` item declares.
+fn name_on_node(item: &str) -> String {
+    split_scoped_name(item).map_or_else(|| item.to_owned(), |(plugin, scope)| alias_name(plugin, scope))
 }

@@ -73,9 +73,9 @@ struct NodePlanAttempt<'a> {
 impl<'a> NodePlanAttempt<'a> {
     fn new(hub: &'a HubDefinitions, plan: &'a NodePlan) -> NodePlanAttempt<'a> {
         let (api, ledger) = (&hub.api, &hub.ledger);
-        let slots = api.plugins.as_ref().map(|plugins| plugins.slots()).unwrap_or_default();
         let renderers = plan.templates.iter().map(|template| &template.renderer);
-        let slots = plan.hub_plugins.iter().chain(renderers).filter_map(|name| slots.get(name).cloned()).collect();
+        let slots =
+            plan.hub_plugins.iter().chain(renderers).filter_map(|name| api.plugins.as_ref()?.slot(name)).collect();
         NodePlanAttempt { api, plan, hub, ledger, slots }
     }
 

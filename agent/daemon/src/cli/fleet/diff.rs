@@ -2,14 +2,15 @@
 //! hold secrets are hidden.
 
 use agent_core::fleet::desired::{Definition, ItemKind, PolicyItem};
+use agent_core::secret::free_text::{has_random_word, map_quoted_parts, mentions_credential};
+use agent_core::secret::has_credentials;
 use serde_json::Value;
 
 /// The placeholder for a value that is not shown.
 pub const SECRET_PLACEHOLDER: &str = "(sensitive)";
 
 /// The substrings that mark a field name as secret. Such a field is concealed, with everything inside it.
-const SECRET_NAME_PARTS: [&str; 9] =
-    ["token", "secret", "passw", "credential", "key", "auth", "header", "body", "config"];
+const SECRET_NAME_PARTS: [&str; 8] = ["token", "secret", "passw", "credential", "key", "auth", "header", "body"];
 
 /// The maximum number of lines to compare. The time and memory of a comparison grow with the square of the line count.
 const COMPARED_LINES_MAX: usize = 2000;
@@ -53,9 +54,18 @@ fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<DiffLine>> {
             );
         }
         _ => {
-            let Definition { nodes, body } = serde_json::from_str(text).ok()?;
+            let Definition { nodes, body, plugin_scopes, config_order } = serde_json::from_str(text).ok()?;
             lines.extend(nodes.iter().map(|(key, pattern)| plain_line(&format!("nodes.{key} = {pattern:?}"))));
             body.as_object()?.iter().for_each(|(name, value)| flatten(name, value, &mut lines));
+            lines.extend(
+                plugin_scopes
+                    .iter()
+                    .map(|name| plain_line(&format!("# uses the plugin blocks of assignment {name:?}"))),
+            );
+            let order = |(at, keys): (&String, &Vec<String>)| {
+                format!("# order of config{}: {}", at.replace('/', "."), keys.join(", "))
+            };
+            lines.extend(config_order.unsorted_objects().map(|object| plain_line(&order(object))));
         }
     }
     Some(lines)
@@ -63,7 +73,10 @@ fn item_lines(kind: ItemKind, content: &[u8]) -> Option<Vec<DiffLine>> {
 
 /// Adds a line such as `check.interval = "10s"` for each value.
 fn flatten(path: &str, value: &Value, lines: &mut Vec<DiffLine>) {
-    let is_secret = || SECRET_NAME_PARTS.iter().any(|name| path.to_ascii_lowercase().contains(name));
+    let lowercase = path.to_ascii_lowercase();
+    let in_config = lowercase.split_once("config").map(|(_, field)| field);
+    let is_secret =
+        || SECRET_NAME_PARTS.iter().any(|name| lowercase.contains(name)) || in_config.is_some_and(mentions_credential);
     let line = |shown: &str| DiffLine { shown: format!("{path} = {shown}"), concealed: value.to_string() };
     match value {
         Value::Object(fields) => {
@@ -77,9 +90,40 @@ fn flatten(path: &str, value: &Value, lines: &mut Vec<DiffLine>) {
             lines.push(plain_line("contents:"));
             lines.extend(text.split_terminator('\n').map(|line| plain_line(&format!("  {line}"))));
         }
+        Value::String(text) if matches!(in_config, Some(".source" | "[0].source")) => {
+            lines.push(plain_line(&format!("{path}:")));
+            lines.extend(script_lines(text));
+        }
+        Value::String(text) if in_config.is_some() => lines.push(line(&format!("{:?}", conceal_if_credential(text)))),
         Value::String(text) => lines.push(line(&format!("{:?}", conceal_url_credentials(text)))),
         _ => lines.push(line(&value.to_string())),
     }
+}
+
+/// Returns the lines of a script. Conceals the strings in each statement that mentions a credential, and any other text
+/// that looks like one.
+fn script_lines(script: &str) -> impl Iterator<Item = DiffLine> {
+    let mut continues_credential = false;
+    script.split_terminator('\n').map(move |line| {
+        let has_credential = continues_credential || mentions_credential(line);
+        continues_credential = has_credential && line.trim_end().ends_with(['=', ':', '(', '[', '+']);
+        let shown = map_quoted_parts(line, |part, is_quoted| match (is_quoted, part.split_once("//")) {
+            (true, _) if has_credential => SECRET_PLACEHOLDER.to_owned(),
+            (true, _) => conceal_if_credential(part),
+            (false, Some((code, _))) if has_credential => format!("{code}// {SECRET_PLACEHOLDER}"),
+            (false, _) if has_random_word(part) && !part.contains(['(', '=', '.']) => SECRET_PLACEHOLDER.to_owned(),
+            (false, _) => part.to_owned(),
+        });
+        DiffLine { shown: format!("  {shown}"), concealed: line.to_owned() }
+    })
+}
+
+/// Conceals text whose name says nothing about it, if it looks like a credential or contains one.
+fn conceal_if_credential(text: &str) -> String {
+    let shown = conceal_url_credentials(text);
+    let is_credential =
+        has_random_word(&shown) || mentions_credential(&shown) || shown == text && has_credentials(text);
+    if is_credential { SECRET_PLACEHOLDER.to_owned() } else { shown }
 }
 
 /// Conceals the user information and the query of a URL.
@@ -158,5 +202,24 @@ mod tests {
         assert!(!diff.contains("hunter"), "{diff}");
         assert!(diff.contains("+ checks[0].Header.X-Code[0] = (sensitive)"), "{diff}");
         assert!(diff.contains("+ checks[0].HTTP = \"https://(sensitive)@host/health?(sensitive)\""), "{diff}");
+    }
+
+    #[test]
+    fn a_diff_shows_a_script_and_its_config_without_their_secrets() {
+        let check = |limit: u32| {
+            let source = format!(
+                "const password =\n  'sesame';\nlogin('admin', \"sesame\"); // was sesame\n\
+                 http.get('http://u:sesame@ups/');\nmeasure('volts', {limit});\n"
+            );
+            let config = json!({
+                "source": source, "limit": limit, "community": "sesame", "id": "sesame1234", "db": "u:sesame@db",
+            });
+            json!({"Body": {"config": config}}).to_string().into_bytes()
+        };
+        let added = diff_item(ItemKind::Check, None, &check(1)).unwrap().join("\n");
+        assert!(!added.contains("sesame") && added.contains("http://(sensitive)@ups/"), "{added}");
+        let changed = diff_item(ItemKind::Check, Some(&check(1)), &check(2)).unwrap();
+        let new_lines: Vec<_> = changed.iter().filter(|line| line.starts_with('+')).collect();
+        assert_eq!(new_lines, ["+ config.limit = 2", "+   measure('volts', 2);"]);
     }
 }

@@ -13,7 +13,6 @@ mod releases;
 mod show;
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use agent_cli::command::{
     COMMAND_DEFAULTS, COMMAND_GROUP_DEFAULTS, Command, FORMAT, Failure, Invocation, too_many_arguments_error,
@@ -23,8 +22,6 @@ use agent_cli::options::RequestScope;
 use agent_cli::terminal::escape_list_item as printable;
 use agent_compat::goflag::FlagSpec;
 
-use super::plugin::script_syntax;
-use crate::plugin_updates::bundled;
 use directory::{Diagnostic, Directory};
 
 /// The maximum number of sites or items that one message names.
@@ -43,7 +40,7 @@ const DIFF: FlagSpec = FlagSpec::bool("diff", "Show the changed lines of small t
 const PLUGIN_DIRECTORY: FlagSpec = FlagSpec::value(
     "plugin-dir",
     "directory",
-    "Where to find the bundled plugin that checks the syntax of scripts. (default \"/usr/lib/lictor/plugins\")",
+    "Where to find the bundled plugins, which validate checks and templates. (default \"/usr/lib/lictor/plugins\")",
 );
 
 const DIRECTORY_COMMAND_DEFAULTS: Command = Command { arguments: "[options] DIRECTORY", ..COMMAND_DEFAULTS };
@@ -174,7 +171,11 @@ fn load_directory(run: &mut Invocation) -> Result<Directory, Failure> {
     let path = single_positional_argument(run, "DIRECTORY")?;
     let directory = Directory::load(path.as_ref()).map_err(|errors| invalid_directory_failure(&errors))?;
     directory.warnings.iter().for_each(|warning| warn(run, warning));
-    check_script_syntax(run, &directory)?;
+    let findings = directory.validate_with_plugins(&super::plugin::plugin_directory(run));
+    findings.warnings.iter().for_each(|warning| warn(run, warning));
+    if !findings.errors.is_empty() {
+        return Err(invalid_directory_failure(&findings.errors));
+    }
     if directory.revision.items().next().is_none() && !run.flags.bool("allow-empty") {
         return Err(Failure::new(format!(
             "The directory {path} assigns nothing. Check the path, or pass -allow-empty to remove every item from \
@@ -182,28 +183,6 @@ fn load_directory(run: &mut Invocation) -> Result<Directory, Failure> {
         )));
     }
     Ok(directory)
-}
-
-/// Fails if a script has a syntax error. If this machine lacks the script plugin, prints a warning instead of failing,
-/// because only the sites need the plugin.
-fn check_script_syntax(run: &mut Invocation, directory: &Directory) -> Result<(), Failure> {
-    if directory.scripts.is_empty() {
-        return Ok(());
-    }
-    let plugins = Path::new(run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_PLUGIN_DIRECTORY));
-    let texts: Vec<&str> = directory.scripts.iter().map(|script| script.text.as_str()).collect();
-    let results = script_syntax::check(plugins, &texts).unwrap_or_else(|reason| {
-        warn(run, format!("the syntax of the scripts was not checked: {reason}"));
-        Vec::new()
-    });
-    let errors = directory
-        .scripts
-        .iter()
-        .zip(results)
-        .filter_map(|(script, error)| Some(script.syntax_error_diagnostic(error?)));
-    let mut errors: Vec<Diagnostic> = errors.collect();
-    errors.sort();
-    if errors.is_empty() { Ok(()) } else { Err(invalid_directory_failure(&errors)) }
 }
 
 fn validate(run: &mut Invocation) -> Result<(), Failure> {

@@ -36,7 +36,7 @@ pub struct PlanPrinter<'a> {
     old: &'a Revision,
     directory: &'a Directory,
     sites: &'a LabelsBySite,
-    /// The key prefixes and templates that are marked as sensitive for any site. Covers both the old and the new
+    /// The key prefixes and definitions that are marked as sensitive for any site. Covers both the old and the new
     /// revision.
     sensitive: BTreeSet<&'a str>,
 }
@@ -117,7 +117,7 @@ impl<'a> PlanPrinter<'a> {
     fn is_sensitive(&self, Change { kind, name, .. }: &Change) -> bool {
         match kind {
             ItemKind::Key => name.match_indices('/').any(|(slash, _)| self.sensitive.contains(&name[..=slash])),
-            ItemKind::Template => self.sensitive.contains(name.as_str()),
+            ItemKind::Service | ItemKind::Check | ItemKind::Template => self.sensitive.contains(name.as_str()),
             _ => false,
         }
     }

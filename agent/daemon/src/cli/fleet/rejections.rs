@@ -65,9 +65,14 @@ impl<'a> SiteLimitsValidator<'a> {
         let (directory, mut rejected) = (self.directory, Vec::new());
         let assignments = &directory.revision.assignments;
         let selection = directory.revision.matching_assignment_positions(site.name, site.labels);
+        let scoped = directory.revision.scoped_plugins(&selection);
         for (index, &position) in selection.iter().enumerate() {
             let later_items = || selection[index + 1..].iter().flat_map(|later| &assignments[*later].items);
-            let is_delivered = |name: &ItemName| later_items().all(|item| (item.kind, item.name.as_str()) != *name);
+            let is_scoped =
+                |name| scoped.iter().any(|it| it.position == position && (it.item.kind, &*it.item.name) == name);
+            let is_delivered = |name: &ItemName<'a>| {
+                is_scoped(*name) || later_items().all(|item| (item.kind, item.name.as_str()) != *name)
+            };
             let validate = || validate_items_without_placeholders(directory, &self.limits, &assignments[position]);
             for (reason, items) in &*self.rejection_cache.entry(position).or_insert_with(validate) {
                 rejected.extend(items.iter().copied().find(is_delivered).map(|item| (reason.clone(), item)));

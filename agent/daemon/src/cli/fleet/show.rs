@@ -88,6 +88,9 @@ pub fn show_site(run: &mut Invocation) -> Result<(), Failure> {
     for assignment in selection.iter().map(|position| &revision.assignments[*position]) {
         sources.extend(assignment.items.iter().map(|item| ((item.kind, item.name.clone()), assignment.title())));
     }
+    for scoped in revision.scoped_plugins(&selection) {
+        sources.insert((scoped.item.kind, scoped.name), revision.assignments[scoped.position].title());
+    }
     let mut rows = vec![["Type", "Name", "Bytes", "From"].map(String::from).to_vec()];
     let mut items = Vec::new();
     for (item, content) in bundle.items {

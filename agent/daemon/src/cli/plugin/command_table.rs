@@ -157,9 +157,12 @@ const RETRY: Command = Command {
 const RUN: Command = Command {
     name: "plugin run",
     synopsis: "Run a plugin once, without an agent",
-    arguments: "[options] FILE|NAME",
+    arguments: "[options] FILE|NAME|SCRIPT.js",
     about: "Runs a plugin once, as an agent would, with only the access that the flags grant.\nNo agent is needed, except by renderers that read the catalog. A check exits with 0\nwhen it is passing, 1 for warning and 2 for critical.",
-    examples: &["plugin run redis.wasm -config '{\"address\": \"127.0.0.1:6379\"}' -allow-network 127.0.0.1:6379"],
+    examples: &[
+        "plugin run redis.wasm -config '{\"address\": \"127.0.0.1:6379\"}' -allow-network 127.0.0.1:6379",
+        "plugin run ups.js -allow-url http://192.168.1.20",
+    ],
     http: RequestScope::Servers,
     flags: run::FLAGS,
     run: Some(run::run),
@@ -204,11 +207,11 @@ const SIGN: Command = Command {
 const TEST: Command = Command {
     name: "plugin test",
     synopsis: "Test a plugin against declared responses",
-    arguments: "[options] FILE|NAME [TESTS...]",
+    arguments: "[options] FILE|NAME|SCRIPT.js [TESTS...]",
     about: "Runs a plugin once for each test block in the files TESTS (default tests.hcl). A block declares\n\
         the plugin's config, the responses of HTTP, TCP and UDP servers, and the expected result.\n\
         The plugin reaches no network. Exits with 1 if a test fails.",
-    examples: &["plugin test doorbell.wasm", "plugin test script ups-tests.hcl -watch"],
+    examples: &["plugin test doorbell.wasm", "plugin test ups.js ups-tests.hcl -watch"],
     http: RequestScope::NoRequests,
     flags: testing::FLAGS,
     run: Some(testing::test),

@@ -13,18 +13,19 @@ mod package;
 pub mod push;
 mod retry;
 pub mod run;
-pub mod script_syntax;
+pub mod script_file;
 pub mod show;
 pub mod sign;
 mod testing;
 #[cfg(test)]
 mod tests;
 mod upload;
+pub mod validation;
 mod watch;
 
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use agent_cli::command::{Failure, Invocation};
@@ -69,19 +70,39 @@ fn reject_misnamed_file(path: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> 
 }
 
 /// Reads the file at the path `word`. If there is no such file and `word` is a valid plugin name, reads the bundled
-/// plugin of that name.
+/// plugin of that name. For a script file, reads the plugin that runs scripts.
 fn read_file_or_bundled_plugin(run: &Invocation, word: &str) -> Result<Vec<u8>, Failure> {
-    if Path::new(word).is_file() || check_name(word).is_err() {
+    let is_script = script_file::is_script(word);
+    if !is_script && (Path::new(word).is_file() || check_name(word).is_err()) {
         return reject_misnamed_file(word, read_bounded_file(word, COMPILED_BYTES_MAX)?);
     }
-    let directory = Path::new(run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_PLUGIN_DIRECTORY));
-    match bundled::find(directory, word, &PLATFORM).map_err(Failure::new)? {
+    let (directory, name) = (&plugin_directory(run), if is_script { script_file::PLUGIN_NAME } else { word });
+    match bundled::find(directory, name, &PLATFORM).map_err(Failure::new)? {
         Some(mut offer) => Ok(offer.files.swap_remove(0).into()),
+        None if is_script => Err(Failure::new(missing_bundled_plugin_message(directory, name))),
         None => Err(Failure::new(format!(
             "{word} is neither a file nor a bundled plugin in {}: specify a file, or another directory with -plugin-dir",
             directory.display()
         ))),
     }
+}
+
+/// Returns the directory of the bundled plugins.
+pub(super) fn plugin_directory(run: &Invocation) -> PathBuf {
+    run.flags.last("plugin-dir").unwrap_or(bundled::DEFAULT_PLUGIN_DIRECTORY).into()
+}
+
+pub(super) fn missing_bundled_plugin_message(directory: &Path, name: &str) -> String {
+    format!(
+        "there is no bundled plugin {name:?} in {}: install the plugin there, or pass -plugin-dir",
+        directory.display()
+    )
+}
+
+/// Reads a config, script or template in UTF-8 or UTF-16.
+fn read_text_file(path: &str) -> Result<String, Failure> {
+    let bytes = read_bounded_file(path, run::INPUT_FILE_BYTES_MAX)?;
+    Ok(agent_compat::text::decode(&bytes).map_err(|error| Failure::new(format!("{path}: {error}")))?.into_owned())
 }
 
 /// Runs a future in a command that has no API client.

@@ -21,18 +21,26 @@ use agent_local::plugin::settings::{self, PluginSettings};
 use agent_wasm::{Limits, MetricKind, Plugin, RenderRequest, ResourceUsage, RunReport, WitWorld};
 use serde_json::{Map, Value, json};
 
-use super::single_argument;
 use super::watch::{self, WatchedInputs};
+use super::{script_file, single_argument};
 
 pub(super) const MEMORY_FLAG: FlagSpec =
     FlagSpec::value("memory", "size", "Memory limit, such as 32MiB. (default \"16MiB\")");
 pub(super) const CPU_FLAG: FlagSpec =
     FlagSpec::value("cpu", "duration", "CPU time limit. (default \"100ms\", or \"2s\" for portable code)");
 pub(super) const WALL_TIME_FLAG: FlagSpec = FlagSpec::value("wall", "duration", "Time limit. (default \"10s\")");
+pub(super) const SOCKETS_FLAG: FlagSpec = FlagSpec::uint(
+    "sockets",
+    "Limit on the sockets, HTTP requests and serial ports that are open at once. (default 8)",
+);
+pub(super) const OUTPUT_FLAG: FlagSpec =
+    FlagSpec::value("output", "size", "Size limit of a check's output. (default \"4KiB\")");
+pub(super) const FILES_FLAG: FlagSpec =
+    FlagSpec::value("files", "size", "Size limit of a renderer's files. (default \"1MiB\")");
 pub(super) const PLUGIN_DIR_FLAG: FlagSpec = FlagSpec::value(
     "plugin-dir",
     "directory",
-    "Where to find a bundled plugin, if the argument is a name. (default \"/usr/lib/lictor/plugins\")",
+    "Where to find a bundled plugin, for a name or a script. (default \"/usr/lib/lictor/plugins\")",
 );
 
 /// The flags of `plugin run`.
@@ -70,6 +78,9 @@ pub const FLAGS: &[FlagSpec] = &[
     MEMORY_FLAG,
     CPU_FLAG,
     WALL_TIME_FLAG,
+    SOCKETS_FLAG,
+    OUTPUT_FLAG,
+    FILES_FLAG,
     PLUGIN_DIR_FLAG,
     FlagSpec::value("template", "file", "Template to pass to a renderer plugin."),
     FlagSpec::value("out", "directory", "Output directory for a renderer plugin. By default, the files are printed."),
@@ -91,7 +102,7 @@ fn run_once(call: &mut Invocation, inputs: &mut WatchedInputs) -> Result<(), Fai
     for file in [Some(path.as_str()), config_file, call.flags.last("template")].into_iter().flatten() {
         inputs.watch(file);
     }
-    let config = read_config_flag(call)?;
+    let config = script_file::add_to_config(&path, read_config_flag(call)?)?;
     inputs.watch_script(&serde_json::from_str(&config).unwrap_or_default(), &settings.grants.directories);
     let component = super::read_file_or_bundled_plugin(call, &path)?;
     let client = call.client()?;
@@ -211,8 +222,7 @@ fn run_renderer_plugin(
     config: String,
 ) -> Result<(), Failure> {
     let template = match call.flags.last("template") {
-        Some(path) => String::from_utf8(super::read_bounded_file(path, INPUT_FILE_BYTES_MAX)?)
-            .map_err(|_| Failure::new(format!("{path} is not UTF-8")))?,
+        Some(path) => super::read_text_file(path)?,
         None => String::new(),
     };
     let ran = client.block_on(async {
@@ -283,10 +293,13 @@ fn print_run_report<T>(call: &mut Invocation, ran: &RunReport<T>) {
     }
 }
 
-/// Parses the flags `-memory`, `-cpu` and `-wall`.
+/// Parses the flags that have the names of the keys in a `limits` block.
 pub(super) fn limits_from_flags(call: &Invocation) -> Result<Limits, Failure> {
-    let limit = |flag: &str| Some((flag.to_owned(), Value::from(call.flags.last(flag)?)));
-    let limits: Map<_, _> = ["memory", "cpu", "wall"].into_iter().filter_map(limit).collect();
+    let limit = |flag: &&str| {
+        let text = call.flags.last(flag)?;
+        Some(((*flag).to_owned(), text.parse::<u64>().map_or_else(|_| text.into(), Value::from)))
+    };
+    let limits: Map<_, _> = settings::LIMIT_KEYS.iter().filter_map(limit).collect();
     Ok(settings::parse_plugin_settings(&json!({"limits": limits})).map_err(Failure::new)?.limits)
 }
 
@@ -336,8 +349,7 @@ fn read_config_flag(call: &Invocation) -> Result<String, Failure> {
         None => Ok("{}".to_owned()),
         Some(text) => match text.strip_prefix('@') {
             None => Ok(text.to_owned()),
-            Some(path) => String::from_utf8(super::read_bounded_file(path, INPUT_FILE_BYTES_MAX)?)
-                .map_err(|_| Failure::new(format!("{path} is not UTF-8"))),
+            Some(path) => super::read_text_file(path),
         },
     }
 }

@@ -95,7 +95,8 @@ impl Blobs {
     }
 
     fn add_definition(&mut self, kind: ItemKind, name: &str, role: &str, body: Value) -> Item {
-        let definition = Definition { nodes: [("role".to_owned(), role.to_owned())].into(), body };
+        let definition =
+            Definition { nodes: [("role".to_owned(), role.to_owned())].into(), body, ..Definition::default() };
         self.add_item(kind, name, serde_json::to_vec(&definition).expect("JSON"))
     }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use agent_compat::hcl::key_order::KeyOrder;
 use agent_compat::hcl::outline::Node;
 use agent_core::acl::rules::unknown_resource_warning;
 use agent_core::fleet::blob::BlobRef;
@@ -18,14 +19,17 @@ use agent_wasm::Host;
 use serde::Serialize;
 
 use super::SourceLocation;
+use super::plugin_uses::PluginUseReader;
 use super::releases::{Release, Releases, decode_release_paths, is_release_file};
-use super::scripts::ScriptReader;
 use super::syntax::{Block, LineError, error, labeled_blocks, list_elements, unknown_field_error};
 use super::tree::Tree;
 use super::values::decode_values_block;
 
 /// A blob and its optional signature. The blob is a plugin file or a release.
 type SignedBlob = (BlobRef, Option<BlobRef>);
+
+/// The names of plugins, by the kind and name of the definition that uses them.
+pub(super) type UsedPlugins = BTreeMap<(ItemKind, String), Vec<String>>;
 
 /// The content of all items in the fleet directory.
 #[derive(Default)]
@@ -45,7 +49,7 @@ impl ContentStore {
 
     /// Stores an item's content and returns its reference. Once the stored content exceeds the size limit of a
     /// revision, further content is dropped, because the directory will be rejected anyway.
-    fn add(&mut self, content: Vec<u8>) -> BlobRef {
+    pub(super) fn add(&mut self, content: Vec<u8>) -> BlobRef {
         let blob = BlobRef::of(&content);
         if self.bytes <= REVISION_BYTES_MAX && self.blobs.insert(blob, content).is_none() {
             self.bytes += blob.size;
@@ -54,7 +58,7 @@ impl ContentStore {
     }
 }
 
-fn to_json(value: &impl Serialize) -> Vec<u8> {
+pub(super) fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("JSON values can be serialized")
 }
 
@@ -89,15 +93,16 @@ pub(super) struct AssignmentDraft<'a> {
     pub(super) expanded: BTreeSet<(ItemKind, String)>,
     pub(super) errors: Vec<LineError>,
     pub(super) warnings: Vec<LineError>,
-    pub(super) plugin_uses: Vec<(usize, String)>,
+    /// The names of the plugins that each definition uses.
+    pub(super) used_plugins: UsedPlugins,
     pub(super) policy_uses: Vec<(usize, String)>,
-    pub(super) script_reader: ScriptReader<'a>,
+    pub(super) use_reader: PluginUseReader<'a>,
 }
 
 impl<'a> AssignmentDraft<'a> {
     pub(super) fn new(tree: &'a Tree, file: &'a SourceLocation, contents: &'a mut ContentStore, expands: bool) -> Self {
-        let (items, sensitive, expanded, errors, warnings, plugin_uses, policy_uses) = Default::default();
-        let script_reader = ScriptReader::new(tree, file, expands);
+        let (items, sensitive, expanded, errors, warnings, used_plugins, policy_uses) = Default::default();
+        let use_reader = PluginUseReader::new(tree, file, expands);
         AssignmentDraft {
             tree,
             contents,
@@ -107,9 +112,9 @@ impl<'a> AssignmentDraft<'a> {
             expanded,
             errors,
             warnings,
-            plugin_uses,
+            used_plugins,
             policy_uses,
-            script_reader,
+            use_reader,
         }
     }
 
@@ -308,11 +313,14 @@ impl<'a> AssignmentDraft<'a> {
 
     fn read_definition_block(&mut self, kind: ItemKind, mut block: Block) -> Result<(), LineError> {
         block.reject_repeated_attributes()?;
-        self.script_reader.read_definition(kind, &mut block.fields)?;
+        self.use_reader.read_definition(kind, &mut block.fields)?;
         let (nodes, is_template) = (block.take_label_selector("nodes")?, kind == ItemKind::Template);
-        let (source, is_sensitive) =
-            if is_template { (block.take_string("source")?, block.take_bool("sensitive")?) } else { (None, false) };
-        let mut definition = Definition { nodes, body: block.remaining_fields_as_value() };
+        let source = if is_template { block.take_string("source")? } else { None };
+        let is_sensitive = block.take_bool("sensitive")?;
+        let mut definition = Definition { nodes, body: block.remaining_fields_as_value(), ..Definition::default() };
+        if let Some((_, config)) = block.fields.iter().find(|(name, _)| is_template && name == "config") {
+            definition.config_order = KeyOrder::of(config, &definition.body["config"]);
+        }
         if let Some((line, path)) = &source {
             if definition.body.get("contents").is_some() {
                 return Err(error(*line, "source and contents are mutually exclusive: set only one of them"));
@@ -331,9 +339,14 @@ impl<'a> AssignmentDraft<'a> {
                     _ => block.to_line_error(&reason),
                 }
             })?;
+        if is_template {
+            let sample = parsed.validate(|sample| Ok(sample.body["contents"].as_str().unwrap_or_default().to_owned()));
+            let source = source.as_ref().map(|(_, path)| path.as_str());
+            self.use_reader.read_template(&mut block.fields, sample.unwrap_or_default(), source);
+        }
         self.insert_content(kind, &summary.name, parsed, block.line)?;
         self.warnings.extend(summary.warnings.iter().map(|warning| block.to_line_error(warning)));
-        self.plugin_uses.extend(summary.plugins.into_iter().map(|plugin| (block.line, plugin)));
+        self.used_plugins.insert((kind, summary.name.clone()), summary.plugins);
         // Collect the policies that the template uses, to check later that they are defined.
         //
         // A name with a placeholder, such as `${label.role}`, cannot be checked. Validation has replaced the
@@ -349,7 +362,7 @@ impl<'a> AssignmentDraft<'a> {
     fn read_plugin_block(&mut self, name: &str, mut block: Block) -> Result<(), LineError> {
         block.reject_repeated_attributes()?;
         let (nodes, source) = (block.take_label_selector("nodes")?, block.take_string("source")?);
-        let definition = Definition { nodes, body: block.remaining_fields_as_value() };
+        let definition = Definition { nodes, body: block.remaining_fields_as_value(), ..Definition::default() };
         let parsed = self.parse_definition(ItemKind::Plugin, &definition, block.line)?;
         let checked = parsed.validate(|definition| content::check_plugin(name, definition, source.is_some()));
         checked.map_err(|reason| block.to_line_error(&reason))?;
@@ -390,7 +403,8 @@ impl<'a> AssignmentDraft<'a> {
         // Parse the component's sections instead of compiling it, which would take seconds. Parsing is enough to detect
         // a truncated file.
         if component.is_none() && !Host::is_compiled(&file) {
-            let damage = wasmparser::Parser::new(0).parse_all(&file).find_map(Result::err);
+            let unpacked = agent_wasm::decompress(&file).map_err(|error| format!("{path}: {error}"))?;
+            let damage = wasmparser::Parser::new(0).parse_all(&unpacked).find_map(Result::err);
             damage.map_or(Ok(()), |error| Err(format!("{path}: the component is damaged: {error}")))?;
         }
         Ok((self.contents.add(file), signature.map(|text| self.contents.add(text))))

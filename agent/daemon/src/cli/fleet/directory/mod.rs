@@ -4,8 +4,10 @@
 //! after an error, so that one run reports an error for every invalid block.
 
 mod items;
+mod plugin_scopes;
+mod plugin_uses;
+mod plugin_validation;
 mod releases;
-mod scripts;
 mod syntax;
 #[cfg(test)]
 mod tests;
@@ -21,11 +23,11 @@ use agent_compat::hcl::{ParseError, SIZE_BYTES_MAX};
 use agent_core::fleet::blob::BlobRef;
 use agent_core::fleet::desired::check::{LabelsBySite, Violation, check, check_name_and_selector};
 use agent_core::fleet::desired::placeholder::PlaceholderValues;
-use agent_core::fleet::desired::{Assignment, AssignmentTier, ExpandedItem, Item, ItemKind, Revision};
+use agent_core::fleet::desired::{Assignment, AssignmentTier, Definition, ExpandedItem, Item, ItemKind, Revision};
 
 use super::format_site_list;
-use items::{AssignmentDraft, ContentStore};
-use scripts::Script;
+use items::{AssignmentDraft, ContentStore, UsedPlugins};
+use plugin_uses::PluginUse;
 use syntax::{Block, LineError, error, labeled_blocks, unknown_field_error};
 use tree::Tree;
 
@@ -68,6 +70,7 @@ pub struct Diagnostic {
 struct AssignmentLocations {
     location: SourceLocation,
     lines: BTreeMap<(ItemKind, String), usize>,
+    used_plugins: UsedPlugins,
 }
 
 /// A valid fleet directory.
@@ -76,8 +79,7 @@ pub struct Directory {
     pub revision: Revision,
     /// The warnings, sorted by file and line.
     pub warnings: Vec<Diagnostic>,
-    /// The scripts of the checks. Their syntax has not been checked.
-    pub scripts: BTreeSet<Script>,
+    plugin_uses: Vec<PluginUse>,
     root: SourceLocation,
     /// The source location of each assignment, in the order of the assignments.
     origins: Vec<AssignmentLocations>,
@@ -95,24 +97,28 @@ impl Directory {
         let files = tree.list("", Some(CONTENT_DIRECTORY)).map_err(|message| vec![root.diagnostic(message)])?;
         let mut reader = DirectoryReader::default();
         files.iter().for_each(|file| reader.read_file(&tree, file));
-        let DirectoryReader { blocks, mut errors, mut warnings, plugin_uses, policy_uses, scripts, contents } = reader;
+        let DirectoryReader { blocks, mut errors, mut warnings, plugin_uses, policy_uses, contents } = reader;
         let (assignments, origins) = blocks.into_values().unzip();
-        let mut revision = Revision { assignments, ..Revision::default() };
-        revision.load_patterns(|blob| contents.get(blob).map(<[u8]>::to_vec));
+        let revision = Revision { assignments, ..Revision::default() };
         let plugins = revision.items().filter(|item| item.kind == ItemKind::Plugin);
         let plugins: BTreeSet<&String> = plugins.map(|item| &item.name).collect();
-        warnings.extend(plugin_uses.iter().filter(|(_, name)| !plugins.contains(name)).map(|(location, name)| {
-            location.diagnostic(format!(
-                "the directory assigns no plugin {name:?}: each site must declare it and allow its use"
-            ))
-        }));
-        warnings.sort();
+        warnings.extend(plugin_uses.iter().filter(|one| !plugins.contains(&one.plugin)).map(
+            |PluginUse { location, plugin: name, .. }| {
+                location.diagnostic(format!(
+                    "the directory assigns no plugin {name:?}: each site must declare it and allow its use"
+                ))
+            },
+        ));
         // Look for unknown policies only if there are no other errors, because an invalid policy block has already been
         // reported.
         if errors.is_empty() {
             errors.extend(unknown_policy_errors(&revision, &policy_uses));
         }
-        let directory = Directory { revision, warnings, scripts, root, origins, contents };
+        let mut directory = Directory { revision, warnings, plugin_uses, root, origins, contents };
+        directory.warnings.extend(directory.replaced_grant_warnings());
+        directory.warnings.sort();
+        directory.assign_plugin_scopes();
+        directory.revision.load_patterns(|blob| directory.contents.get(blob).map(<[u8]>::to_vec));
         errors.extend(directory.check(&LabelsBySite::new()));
         errors.sort();
         if errors.is_empty() { Ok(directory) } else { Err(errors) }
@@ -121,6 +127,10 @@ impl Directory {
     /// The content of an item.
     pub fn content(&self, blob: &BlobRef) -> Option<&[u8]> {
         self.contents.get(blob)
+    }
+
+    fn definition(&self, blob: &BlobRef) -> Option<Definition> {
+        serde_json::from_slice(self.content(blob)?).ok()
     }
 
     /// The downloadable files of the assigned releases, each with its local path.
@@ -132,13 +142,15 @@ impl Directory {
     pub fn check(&self, sites: &LabelsBySite) -> Vec<Diagnostic> {
         let diagnose = |Violation { assignment, item, other, message }| {
             let locate = |position: usize| {
-                let AssignmentLocations { location, lines } = &self.origins[position];
+                let AssignmentLocations { location, lines, .. } = &self.origins[position];
                 location.at(item.as_ref().and_then(|item| lines.get(item)).copied().unwrap_or(location.line))
             };
             let other = other.map(|other| format!(" (see {})", locate(other))).unwrap_or_default();
             assignment.map_or_else(|| self.root.clone(), locate).diagnostic(format!("{message}{other}"))
         };
-        check(&self.revision, sites).into_iter().chain(self.check_placeholder_expansion(sites)).map(diagnose).collect()
+        let violations =
+            [check(&self.revision, sites), self.check_placeholder_expansion(sites), self.check_plugin_scopes(sites)];
+        violations.into_iter().flatten().map(diagnose).collect()
     }
 
     /// Checks that the items' placeholders can be expanded for each of `sites`. Returns one violation for each distinct
@@ -188,11 +200,9 @@ struct DirectoryReader {
     blocks: BTreeMap<(AssignmentTier, String), (Assignment, AssignmentLocations)>,
     errors: Vec<Diagnostic>,
     warnings: Vec<Diagnostic>,
-    /// The plugin names that appear in checks and templates, each with its location.
-    plugin_uses: Vec<(SourceLocation, String)>,
+    plugin_uses: Vec<PluginUse>,
     /// The policy names that templates pass to `policyToken`, each with its location.
     policy_uses: Vec<(SourceLocation, String)>,
-    scripts: BTreeSet<Script>,
     contents: ContentStore,
 }
 
@@ -213,6 +223,8 @@ impl DirectoryReader {
         for (name, node) in document.into_iter().flat_map(|document| document.fields) {
             let blocks = match name.as_str() {
                 "assignment" | "site" => labeled_blocks(node, &name),
+                // Only `plugin test` reads these blocks.
+                "test" => labeled_blocks(node, &name).map(|_| Vec::new()),
                 _ => Err(misplaced_field_error(&name, &node)),
             };
             for (label, block) in self.record_if_error(&file, blocks).unwrap_or_default() {
@@ -236,16 +248,15 @@ impl DirectoryReader {
             expanded,
             errors,
             warnings,
-            plugin_uses,
+            used_plugins,
             policy_uses,
-            script_reader,
+            use_reader,
             ..
         } = draft;
         let diagnose = |LineError { line, message }| location.at(line).diagnostic(message);
         self.errors.extend(errors.into_iter().map(diagnose));
-        self.warnings.extend(warnings.into_iter().chain(script_reader.warnings).map(diagnose));
-        self.scripts.extend(script_reader.scripts);
-        self.plugin_uses.extend(plugin_uses.into_iter().map(|(line, name)| (location.at(line), name)));
+        self.warnings.extend(warnings.into_iter().chain(use_reader.warnings).map(diagnose));
+        self.plugin_uses.extend(use_reader.uses);
         self.policy_uses.extend(policy_uses.into_iter().map(|(line, name)| (location.at(line), name)));
         let Some(heading) = heading else { return };
         let tiers =
@@ -261,8 +272,10 @@ impl DirectoryReader {
         let items = items.into_iter().map(|((kind, name), (content, _))| Item { kind, name, content }).collect();
         sensitive.sort();
         let expanded = expanded.into_iter().map(|(kind, name)| ExpandedItem::new(kind, name)).collect();
-        let (key, origin) =
-            ((heading.tier, heading.name.clone()), AssignmentLocations { location: location.clone(), lines });
+        let (key, origin) = (
+            (heading.tier, heading.name.clone()),
+            AssignmentLocations { location: location.clone(), lines, used_plugins },
+        );
         self.blocks.insert(key, (Assignment { items, sensitive, expanded, ..heading }, origin));
     }
 }

@@ -236,7 +236,7 @@ fn the_text_of_a_script_file_is_stored_in_the_source_field_of_the_check_config()
     assert_eq!(check["config"], json!({"limit": 5, "source": "passing()\n"}));
     let service = site_definition(&directory, ItemKind::Service, "b");
     assert_eq!(service["checks"][0]["config"], json!({"source": "passing()\n"}));
-    assert_eq!(directory.scripts.len(), 1);
+    assert_eq!(directory.plugin_uses.iter().filter(|one| one.has_script_file()).count(), 2);
 }
 
 #[test]
@@ -352,4 +352,70 @@ fn an_unsigned_altered_or_incomplete_release_is_an_error() {
         let errors = collect_load_errors(&root);
         assert!(errors.len() == 1 && errors[0].contains(expected), "{field}: {errors:?}");
     }
+}
+
+/// Two assignments with their own grants for one plugin, followed by `more`.
+fn two_devices(more: &str) -> TempDir {
+    let device = r#"assignment "KIND" { expand = true sites = { KIND = "*" }
+        plugin "script" { bundled = true allow { urls = ["http://${label.KIND}"] } }
+        check { name = "KIND" plugin = "script" interval = "1s" } }"#;
+    let devices = ["camera", "ups"].map(|kind| device.replace("KIND", kind)).join("\n");
+    temp_dir_with_files(&[("a.hcl", devices.as_bytes()), ("b.hcl", more.as_bytes()), ("c.wasm", EMPTY_WASM_COMPONENT)])
+}
+
+fn shop_with(devices: &[&str]) -> LabelsBySite {
+    [("shop".to_owned(), devices.iter().map(|kind| (kind.to_string(), format!("{kind}.lan"))).collect())].into()
+}
+
+#[test]
+fn a_site_gets_a_scoped_block_only_while_it_has_two_blocks_that_no_override_replaces() {
+    let replaced = r#"site "shop" { expand = true plugin "script" { allow { urls = ["http://${site}"] } } }"#;
+    for (more, devices, expected) in [
+        ("", &["camera"][..], json!({"script": "http://camera.lan"})),
+        ("", &["camera", "ups"], json!({"script": "http://ups.lan", "script--of-camera": "http://camera.lan"})),
+        (replaced, &["camera", "ups"], json!({"script": "http://shop"})),
+    ] {
+        let (directory, sites) = (load(&two_devices(more)), shop_with(devices));
+        assert_eq!(directory.check(&sites), []);
+        let (bundle, contents) =
+            directory.revision.expanded_bundle(PlaceholderValues { name: "shop", labels: &sites["shop"] }).unwrap();
+        let url = |blob: &BlobRef| {
+            serde_json::from_slice::<Value>(&contents[&blob.digest]).unwrap()["Body"]["allow"]["urls"][0].take()
+        };
+        let blocks = bundle.items.iter().filter(|((kind, _), _)| *kind == ItemKind::Plugin);
+        assert_eq!(Value::from_iter(blocks.map(|((_, name), blob)| (name, url(blob)))), expected);
+        let plan = agent_core::fleet::desired::plan::Plan::new(&Revision::default(), &directory.revision, &sites);
+        assert_eq!(plan.changes.values().filter(|sites| sites.count > 0).count(), bundle.items.len());
+    }
+}
+
+#[test]
+fn an_override_of_a_check_keeps_the_plugin_block_of_that_check() {
+    let directory =
+        load(&two_devices(r#"site "shop" { check { name = "camera" plugin = "script" interval = "9s" } }"#));
+    assert_eq!(directory.check(&shop_with(&["camera", "ups"])), []);
+    let check: Definition =
+        serde_json::from_slice(&site_item_content(&directory, "shop", ItemKind::Check, "camera")).unwrap();
+    assert_eq!(Vec::from_iter(check.plugin_scopes), ["camera"]);
+}
+
+#[test]
+fn grants_never_go_to_another_plugin_or_to_a_check_that_could_mean_other_grants() {
+    for (items, expected) in [
+        (r#"check { name = "door" plugin = "script" interval = "1s" }"#, "none belongs to this definition"),
+        (r#"plugin "script" {}"#, "from another source"),
+        (r#"plugin "script" { source = "c.wasm" }"#, "different content for plugin"),
+    ] {
+        let root = two_devices(&format!(r#"assignment "door" {{ sites = {{ door = "*" }} {items} }}"#));
+        let errors = format_diagnostics(&root, &load(&root).check(&shop_with(&["camera", "door", "ups"])));
+        assert!(errors.iter().any(|error| error.starts_with("b.hcl:1") && error.contains(expected)), "{errors:?}");
+    }
+}
+
+#[test]
+fn an_override_that_adds_a_check_with_its_own_plugin_block_gets_a_warning() {
+    let root =
+        two_devices(r#"site "shop" { plugin "script" {} check { name = "door" plugin = "script" interval = "1s" } }"#);
+    let warnings = format_diagnostics(&root, &load(&root).warnings);
+    assert!(warnings[0].contains(r#"also replaces the grants of assignment "camera""#), "{warnings:?}");
 }

@@ -5,8 +5,9 @@ use std::error::Error;
 use std::path::Path;
 
 use agent_api::definition::{DecodeError, Fields, Source};
+use agent_compat::hcl;
 use agent_wasm::{CheckOutcome, DirectoryGrant};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::catalog::MockCatalog;
 use super::http::MockResponse;
@@ -30,7 +31,8 @@ pub(super) struct Case {
     pub(super) name: String,
     /// The kind of plugin to test. If empty, the test uses the first kind that the plugin implements.
     pub(super) kind: String,
-    pub(super) config: Value,
+    /// A JSON object.
+    pub(super) config: String,
     /// How many times the plugin runs. Only the last run is compared with `expect`.
     pub(super) runs: u32,
     pub(super) http: Vec<MockResponse>,
@@ -50,10 +52,12 @@ pub(super) struct Expectation {
     metrics: BTreeMap<String, f64>,
 }
 
-/// Parses a file of tests. Relative paths start at `directory`, which must be absolute.
+/// Parses a file of tests. Relative paths start at `directory`, which must be absolute. The blocks of a fleet
+/// directory are ignored.
 pub(super) fn parse_file(text: &str, directory: &Path) -> ParseResult<Vec<Case>> {
-    let document = Value::Object(agent_compat::hcl::parse_keeping_repeated_keys(text)?);
-    let blocks = parse_block_fields(&document, &["test"])?.list("test", "block")?;
+    let mut document = Value::Object(hcl::parse_keeping_repeated_keys(text)?);
+    hcl::key_order::encode_in_written_order(&mut document, text, &["test", "*", "config"]);
+    let blocks = parse_block_fields(&document, &["test", "assignment", "site"])?.list("test", "block")?;
     let mut cases = Vec::new();
     for (name, block) in blocks.iter().filter_map(Value::as_object).flatten() {
         cases.push(Case::parse(name, block, directory).map_err(|error| format!("test {name:?}: {error}"))?);
@@ -88,20 +92,26 @@ pub(super) fn required_string(fields: &Fields<'_>, key: &str) -> ParseResult<Str
 }
 
 impl Case {
+    pub(super) fn config_value(&self) -> Value {
+        serde_json::from_str(&self.config).unwrap_or_default()
+    }
+
     fn parse(name: &str, block: &Value, directory: &Path) -> ParseResult<Case> {
         let fields = parse_block_fields(block, TEST_BLOCK_KEYS)?;
         let runs = if fields.get("runs").is_some() { fields.count("runs")? } else { 1 };
         if !(1..=RUNS_MAX).contains(&runs) {
             return Err(format!("runs must be 1 to {RUNS_MAX}").into());
         }
-        let config: Map<_, _> =
-            fields.map("config", "object")?.map(|(key, value)| (key.clone(), value.clone())).collect();
+        let config = match fields.get("config") {
+            Some(Value::String(json)) => json.clone(),
+            _ => Value::from_iter(fields.map("config", "object")?.map(|(key, value)| (key, value.clone()))).to_string(),
+        };
         let mount = |(guest, host): (String, String)| DirectoryGrant { host: directory.join(host), guest };
         let expect = Expectation::parse(fields.get("expect").unwrap_or(&Value::Null));
         Ok(Case {
             name: name.to_owned(),
             kind: fields.string("kind")?,
-            config: config.into(),
+            config,
             runs,
             http: parse_blocks(&fields, "http", MockResponse::parse)?,
             tcp: parse_blocks(&fields, "tcp", MockExchange::parse)?,

@@ -24,14 +24,18 @@ use agent_wasm::{
 };
 use tokio::task::LocalSet;
 
-use super::run::{self, CPU_FLAG, INPUT_FILE_BYTES_MAX, MEMORY_FLAG, PLUGIN_DIR_FLAG, WALL_TIME_FLAG};
+use super::run::{
+    self, CPU_FLAG, FILES_FLAG, INPUT_FILE_BYTES_MAX, MEMORY_FLAG, OUTPUT_FLAG, PLUGIN_DIR_FLAG, SOCKETS_FLAG,
+    WALL_TIME_FLAG,
+};
 use super::watch::{self, WatchedInputs};
 use case::Case;
 use http::HttpServers;
 use sockets::MockPeers;
 
 /// The flags of `plugin test`.
-pub const FLAGS: &[FlagSpec] = &[MEMORY_FLAG, CPU_FLAG, WALL_TIME_FLAG, PLUGIN_DIR_FLAG, watch::FLAG];
+pub const FLAGS: &[FlagSpec] =
+    &[MEMORY_FLAG, CPU_FLAG, WALL_TIME_FLAG, SOCKETS_FLAG, OUTPUT_FLAG, FILES_FLAG, PLUGIN_DIR_FLAG, watch::FLAG];
 
 /// The test file that is used if the command line names no file.
 const DEFAULT_FILE: &str = "tests.hcl";
@@ -79,7 +83,10 @@ impl Runner {
             inputs.watch(file);
             cases.extend(read_cases(file)?);
         }
-        cases.iter().for_each(|case| inputs.watch_script(&case.config, &case.directories));
+        for case in &mut cases {
+            inputs.watch_script(&case.config_value(), &case.directories);
+            case.config = super::script_file::add_to_config(path, std::mem::take(&mut case.config))?;
+        }
         let plugin =
             inputs.load_plugin(super::read_file_or_bundled_plugin(call, path)?, |component| self.load(component));
         let plugin = plugin.map_err(|reason| Failure::new(format!("{path}: {reason}")))?;
@@ -106,7 +113,7 @@ impl Runner {
     /// Runs one test, and returns what went wrong. An error means that the test could not start.
     async fn run_case(&mut self, plugin: &Plugin, case: &Case) -> Result<Vec<String>, String> {
         let world = if case.kind.is_empty() { plugin.world() } else { run::parse_plugin_kind("kind", &case.kind)? };
-        let schema = plugin.description().schema.check(&case.config);
+        let schema = plugin.description().schema.check(&case.config_value());
         schema.map_err(|violations| format!("config: {}", violations.messages.join("\n        ")))?;
         let peers = MockPeers::start(&case.tcp, &case.udp).await;
         let peers = peers.map_err(|error| format!("could not listen on loopback: {}", go::format_io_error(&error)))?;
@@ -119,7 +126,7 @@ impl Runner {
             grants: Grants { network, directories, state: true, ..Grants::default() },
             limits: &self.limits,
             subject: self.tests_started.to_string(),
-            config: peers.substitute_loopback_addresses(&case.config.to_string()),
+            config: peers.substitute_loopback_addresses(&case.config),
         };
         for _ in 1..case.runs {
             attempt.run(world).await?;

@@ -1,4 +1,5 @@
-//! Finds the scripts of the checks in a definition, and moves script files into the checks' `config`.
+//! Finds what the checks and templates of a definition pass to plugins, and moves script files
+//! into the checks' `config`.
 //!
 //! Placeholders are never replaced in a script, because JavaScript has its own meaning for `${`, and because a
 //! substituted label value would run as code.
@@ -7,53 +8,69 @@ use agent_compat::hcl::outline::{Node, NodeContent};
 use agent_core::fleet::desired::ItemKind;
 use agent_core::fleet::desired::limits::item_bytes_max;
 use agent_core::fleet::desired::placeholder::mentions_placeholder;
+use agent_wasm::{Problem, WitWorld};
 use serde_json::Value;
 
-use super::syntax::{LineError, error};
+use super::syntax::{Block, LineError, error};
 use super::tree::Tree;
 use super::{Diagnostic, SourceLocation};
-use crate::cli::plugin::script_syntax::{PLUGIN_NAME, SyntaxError};
+use crate::cli::plugin::script_file::PLUGIN_NAME;
+use crate::cli::plugin::validation::{Mistake, PluginInput};
 
 type Fields = Vec<(String, Node)>;
 
-/// A check's script.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Script {
-    /// The text, as the plugin receives it.
-    pub text: String,
-    /// The location of the script: either a separate script file, or the line of the attribute that contains the
-    /// script.
-    location: SourceLocation,
+/// A check or template that uses a plugin.
+pub(super) struct PluginUse {
+    pub(super) plugin: String,
+    pub(super) input: PluginInput,
+    /// The line that names the plugin.
+    pub(super) location: SourceLocation,
+    config: Block,
+    /// The file of the script or template, or the line of the attribute that contains it.
+    text_location: Option<SourceLocation>,
 }
 
-impl Script {
-    /// Converts a syntax error in this script to a diagnostic with a location in the fleet directory.
-    pub fn syntax_error_diagnostic(&self, SyntaxError { line, message }: SyntaxError) -> Diagnostic {
-        match line {
-            Some(line) if self.location.line == 0 => self.location.at(line).diagnostic(message),
-            Some(line) => self.location.diagnostic(format!("line {line} of the script: {message}")),
-            None => self.location.diagnostic(message),
+impl PluginUse {
+    /// Whether this is a check whose `source` names a script file.
+    pub(super) fn has_script_file(&self) -> bool {
+        self.input.world == WitWorld::HealthCheck && self.text_location.as_ref().is_some_and(|text| text.line == 0)
+    }
+
+    /// Locates a mistake in the fleet directory.
+    pub(super) fn diagnose(&self, mistake: &Mistake) -> Diagnostic {
+        match (mistake, &self.text_location) {
+            (Mistake::Content(Problem { line: Some(line), message }), Some(text)) => {
+                match (text.line, self.input.world) {
+                    (0, _) => text.at(*line as usize).diagnostic(message),
+                    (_, WitWorld::HealthCheck) => text.diagnostic(format!("line {line} of the script: {message}")),
+                    _ => text.diagnostic(format!("line {line} of the template: {message}")),
+                }
+            }
+            _ => {
+                let LineError { line, message } = self.config.to_line_error(&mistake.to_string());
+                self.location.at(line).diagnostic(format!("plugin {:?}: {message}", self.plugin))
+            }
         }
     }
 }
 
-/// Collects the check scripts of one `assignment` or `site` block.
-pub(super) struct ScriptReader<'a> {
+/// Collects the uses of plugins in one `assignment` or `site` block.
+pub(super) struct PluginUseReader<'a> {
     tree: &'a Tree,
     /// The file that contains the `assignment` or `site` block.
     file: &'a SourceLocation,
     /// Whether the assignment has `expand = true`.
     expands: bool,
-    pub(super) scripts: Vec<Script>,
+    pub(super) uses: Vec<PluginUse>,
     pub(super) warnings: Vec<LineError>,
 }
 
-impl<'a> ScriptReader<'a> {
+impl<'a> PluginUseReader<'a> {
     pub(super) fn new(tree: &'a Tree, file: &'a SourceLocation, expands: bool) -> Self {
-        ScriptReader { tree, file, expands, scripts: Vec::new(), warnings: Vec::new() }
+        PluginUseReader { tree, file, expands, uses: Vec::new(), warnings: Vec::new() }
     }
 
-    /// Reads the scripts in the fields of a definition.
+    /// Reads the checks in the fields of a definition.
     pub(super) fn read_definition(&mut self, kind: ItemKind, fields: &mut Fields) -> Result<(), LineError> {
         match kind {
             ItemKind::Check => self.read_check(fields),
@@ -77,15 +94,13 @@ impl<'a> ScriptReader<'a> {
     fn read_check(&mut self, check: &mut Fields) -> Result<(), LineError> {
         let file = check.iter().position(|(name, _)| name.eq_ignore_ascii_case("source"));
         let file = file.map(|position| self.inline_script_file(check.remove(position).1, check)).transpose()?;
-        let uses_script_plugin = field(check, "plugin").and_then(as_string_mut).is_some_and(|name| name == PLUGIN_NAME);
-        let Some(source) = config_block_of_check(check).and_then(|config| field(config, "source")) else {
-            return Ok(());
-        };
-        let line = source.line;
-        let location = file.or_else(|| uses_script_plugin.then(|| self.file.at(line)));
-        let (Some(location), Some(text)) = (location, as_string_mut(source)) else { return Ok(()) };
-        self.scripts.push(Script { text: text.clone(), location });
-        if self.expands {
+        let is_script =
+            file.is_some() || field(check, "plugin").and_then(as_string_mut).is_some_and(|name| name == PLUGIN_NAME);
+        let line = script_of_check(check).map(|source| source.line);
+        self.add_use(check, WitWorld::HealthCheck, String::new(), file.or(line.map(|line| self.file.at(line))));
+        if let (true, Some(line), Some(text)) =
+            (is_script && self.expands, line, script_of_check(check).and_then(as_string_mut))
+        {
             if mentions_placeholder(text.as_bytes()) {
                 let advice = "placeholders are not replaced in a script: put the placeholder in a field of config";
                 self.warnings.push(error(line, advice));
@@ -93,6 +108,34 @@ impl<'a> ScriptReader<'a> {
             *text = escape_placeholders(text);
         }
         Ok(())
+    }
+
+    /// Reads a template. `text` has sample values for its placeholders, and is from the file `source`, if there is one.
+    pub(super) fn read_template(&mut self, template: &mut Fields, text: String, source: Option<&str>) {
+        let file = source.map(|path| SourceLocation { file: self.tree.display(path), line: 0 });
+        let location = file.or(field(template, "contents").map(|contents| self.file.at(contents.line)));
+        self.add_use(template, WitWorld::TemplateRenderer, text, location);
+    }
+
+    fn add_use(
+        &mut self,
+        fields: &mut Fields,
+        world: WitWorld,
+        template: String,
+        text_location: Option<SourceLocation>,
+    ) {
+        let Some(name) = field(fields, if world == WitWorld::HealthCheck { "plugin" } else { "renderer" }) else {
+            return;
+        };
+        let line = name.line;
+        let Some(plugin) = as_string_mut(name).filter(|name| !name.is_empty()).cloned() else { return };
+        let blocks = fields
+            .iter_mut()
+            .filter(|(key, _)| key.eq_ignore_ascii_case("config"))
+            .flat_map(|(_, node)| blocks_in(node));
+        let config = Block { line, fields: blocks.flat_map(|fields| fields.clone()).collect() };
+        let input = PluginInput { world, config: config.remaining_fields_as_value(), template };
+        self.uses.push(PluginUse { plugin, input, location: self.file.at(line), config, text_location });
     }
 
     /// Sets a check's `config.source` to the text of the file that `path` names. Returns the location of that file.
@@ -141,6 +184,10 @@ fn blocks_in(node: &mut Node) -> Vec<&mut Fields> {
 
 fn config_block_of_check(check: &mut Fields) -> Option<&mut Fields> {
     blocks_in(field(check, "config")?).pop()
+}
+
+fn script_of_check(check: &mut Fields) -> Option<&mut Node> {
+    field(config_block_of_check(check)?, "source")
 }
 
 /// Doubles the dollar signs before each opening brace, so that placeholder expansion yields the original text.

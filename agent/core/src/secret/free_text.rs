@@ -1,0 +1,91 @@
+//! Hides the parts of a renderer's error or of a script that may be secret, and keeps the rest readable.
+
+use std::collections::BTreeSet;
+
+use super::{HIDDEN, is_credential_name};
+
+/// Shorter words are ordinary text, unless they are numbers.
+const SECRET_WORD_BYTES_MIN: usize = 4;
+
+/// Words that indicate a credential in addition to those of [`is_credential_name`].
+const CREDENTIAL_WORDS: [&str; 10] =
+    ["basic", "bearer", "btoa", "digest", "dsn", "hmac", "login", "pin", "psk", "webhook"];
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|character: char| !character.is_alphanumeric()).filter(|word| !word.is_empty())
+}
+
+/// Whether a name or a line of code has a word that indicates a credential.
+pub fn mentions_credential(text: &str) -> bool {
+    words(text).any(|word| is_credential_name(word) || CREDENTIAL_WORDS.contains(&&*word.to_ascii_lowercase()))
+}
+
+/// Whether the text has a word that looks like a generated key.
+pub fn has_random_word(text: &str) -> bool {
+    let is_mixed = |word: &str| word.contains(char::is_numeric) && word.contains(char::is_alphabetic);
+    words(text).any(|word| word.len() >= 20 || word.len() >= 8 && is_mixed(word))
+}
+
+/// Splits text at its quotation marks, and joins the results of `convert`. The second argument of `convert` says
+/// whether the part is quoted. A quotation that is not closed lasts to the end.
+pub fn map_quoted_parts(text: &str, mut convert: impl FnMut(&str, bool) -> String) -> String {
+    let (mut result, mut start, mut open, mut previous) = (String::new(), 0, None, ' ');
+    for (at, character) in text.char_indices() {
+        let is_mark = match open {
+            Some(mark) => character == mark && previous != '\\',
+            None => matches!(character, '"' | '`') || character == '\'' && !previous.is_alphanumeric(),
+        };
+        if is_mark {
+            result += &convert(&text[start..at], open.is_some());
+            result.push(character);
+            (start, open) = (at + 1, open.xor(Some(character)));
+        }
+        previous = if previous == '\\' { ' ' } else { character };
+    }
+    result + &convert(&text[start..], open.is_some())
+}
+
+/// Hides data in the error of a renderer that has read `values`: words from those values, words that look like keys,
+/// and quotations. A quoted name stays if it is from the code of `template`.
+pub fn hide_values_in_error<'a>(message: &str, template: &str, values: impl Iterator<Item = &'a str>) -> String {
+    let may_be_secret = |word: &&str| word.len() >= SECRET_WORD_BYTES_MIN || word.contains(char::is_numeric);
+    let mentioned: BTreeSet<String> = words(message).filter(may_be_secret).map(str::to_lowercase).collect();
+    let secret: BTreeSet<String> =
+        values.flat_map(words).map(str::to_lowercase).filter(|word| mentioned.contains(word)).collect();
+    let actions = template.split('{').filter_map(|rest| Some(rest.split_once('}')?.0));
+    let code: String = actions
+        .map(|action| map_quoted_parts(action, |part, is_quoted| if is_quoted { "" } else { part }.into()))
+        .collect();
+    map_quoted_parts(message, |part, is_quoted| {
+        if is_quoted && !code.contains(part) {
+            return HIDDEN.to_owned();
+        }
+        let hide = |piece: &str| match words(piece).next() {
+            Some(word) if secret.contains(&word.to_lowercase()) || has_random_word(word) && !code.contains(word) => {
+                piece.replacen(word, HIDDEN, 1)
+            }
+            _ => piece.to_owned(),
+        };
+        part.split_inclusive(|character: char| !character.is_alphanumeric()).map(hide).collect()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_keeps_its_cause_and_the_names_of_the_template_but_no_value() {
+        let template = r#"{{ db.port | ipv4addr }} {{ "literal" | int }}"#;
+        for (message, shown) in [
+            ("`db.port` isn't defined", "`db.port` isn't defined"),
+            ("unknown filter ipv4addr", "unknown filter ipv4addr"),
+            ("SESAME is not 12 or 13", "<hidden> is not <hidden> or 13"),
+            ("c2VzYW1l is not a number", "<hidden> is not a number"),
+            (r#"cannot use "ema\"ses" or 'literal' or "cut"#, r#"cannot use "<hidden>" or '<hidden>' or "<hidden>"#),
+        ] {
+            let values = [r#"{"password": "sesame"}"#, "12"];
+            assert_eq!(hide_values_in_error(message, template, values.into_iter()), shown);
+        }
+    }
+}
