@@ -32,7 +32,7 @@ impl Findings {
         }
     }
 
-    /// Adds a gauge. The agent keeps the first 32 gauges of a run.
+    /// Adds a gauge. The agent keeps the first 256 gauges of a run.
     pub fn add_gauge(&mut self, name: &str, value: f64, labels: &[(&str, &str)]) {
         self.outcome = std::mem::replace(&mut self.outcome, Outcome::passing("")).gauge_with(name, value, labels);
     }
