@@ -3,19 +3,26 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lictor_plugin::{Context, Outcome, Result, Thresholds, bail, http};
+use lictor_plugin::text::Charset;
+use lictor_plugin::{Context, Outcome, Password, Result, Thresholds, bail, ensure, http};
 use serde::Deserialize;
 use serde_json::Value;
 
 #[derive(Deserialize)]
 struct Config {
     url: String,
-    #[serde(default = "default_method")]
-    method: String,
+    method: Option<String>,
     #[serde(default)]
     headers: BTreeMap<String, String>,
     #[serde(default)]
     body: String,
+    form: Option<BTreeMap<String, String>>,
+    username: Option<String>,
+    #[serde(flatten)]
+    password: Password,
+    #[serde(default)]
+    auth: http::AuthScheme,
+    charset: Option<String>,
     #[serde(default = "default_expected_status")]
     status: u16,
     #[serde(default)]
@@ -27,10 +34,6 @@ struct Config {
     thresholds: Thresholds,
     #[serde(default = "default_timeout_seconds")]
     timeout_seconds: u64,
-}
-
-fn default_method() -> String {
-    "GET".into()
 }
 
 fn default_expected_status() -> u16 {
@@ -49,30 +52,40 @@ lictor_plugin::check! {
 }
 
 fn run(config: Config) -> Result<Outcome> {
-    let mut request =
-        http::Request::new(&config.method, &config.url).timeout(Duration::from_secs(config.timeout_seconds));
-    for (name, value) in &config.headers {
-        request = request.header(name, value);
-    }
-    let request = request.body(config.body.clone());
+    let (request, url) = (build_request(&config)?, http::display_url(&config.url));
+    let charset = config.charset.as_deref().map(Charset::from_label).transpose()?;
     let evaluates_redirect = config.disable_redirects || (300..400).contains(&config.status);
     let answer = if evaluates_redirect { request.send()? } else { request.send_following_redirects()? };
     if answer.status != config.status {
-        bail!(
-            "{} answered {}, not {}: {}",
-            config.url,
-            answer.status,
-            config.status,
-            truncate_for_display(&answer.text())
-        );
+        // An error page can echo the `Authorization` header, whose encoded password the agent cannot redact.
+        let has_credentials = config.username.is_some() || url != config.url;
+        ensure!(!has_credentials, "{url} answered {}, not {}", answer.status, config.status);
+        bail!("{url} answered {}, not {}: {}", answer.status, config.status, truncate_for_display(&answer.text()));
     }
     let Some(pointer) = &config.pointer else {
-        return Ok(Outcome::passing(format!("{} answered {}", config.url, answer.status)));
+        return Ok(Outcome::passing(format!("{url} answered {}", answer.status)));
     };
     // Strip trailing NUL bytes, because some devices send the terminator of a C string.
-    let document: Value = serde_json::from_str(answer.text().trim_end_matches('\0'))
-        .with_context(|| format!("the response from {} is not valid JSON", config.url))?;
+    let document: Value = serde_json::from_str(answer.decode(charset)?.trim_end_matches('\0'))
+        .with_context(|| format!("the response from {url} is not valid JSON"))?;
     check_json_value(&config, pointer, &document)
+}
+
+fn build_request(config: &Config) -> Result<http::Request> {
+    let method = config.method.as_deref().unwrap_or(if config.form.is_some() { "POST" } else { "GET" });
+    let timeout = Duration::from_secs(config.timeout_seconds);
+    let mut request = http::Request::new(method, &config.url).timeout(timeout).auth_scheme(config.auth);
+    for (name, value) in &config.headers {
+        request = request.header(name, value);
+    }
+    match (&config.username, config.password.get()?) {
+        (Some(username), Some(password)) => request = request.credentials(username, &password),
+        (None, None) => {}
+        _ => bail!("config: set username together with password or password_env"),
+    }
+    let Some(fields) = &config.form else { return Ok(request.body(config.body.clone())) };
+    ensure!(config.body.is_empty(), "config: set either body or form, but not both");
+    Ok(request.form(fields))
 }
 
 /// Checks the value at `pointer` (RFC 6901) against the configured conditions.

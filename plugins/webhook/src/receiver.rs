@@ -23,7 +23,7 @@ impl fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the receiver responded with status {}", self.0.status)?;
         match self.0.body.len() {
-            1..=QUOTED_RESPONSE_BYTES_MAX => write!(f, ": {}", self.0.text().trim()),
+            1..=QUOTED_RESPONSE_BYTES_MAX => write!(f, ": {}", lossy_text(&self.0).trim()),
             _ => Ok(()),
         }
     }
@@ -37,7 +37,7 @@ pub fn send_json(request: Request, body: &Value) -> Result<Response> {
 
 /// Sends a request with this body. Some receivers reject chunked requests, so `Content-Length` is set.
 pub fn send_body(request: Request, body: String) -> Result<Response> {
-    let request = request.header("content-length", &body.len().to_string()).body(body);
+    let request = request.header("content-length", &body.len().to_string()).body(body).status_only();
     let response = request.send().map_err(|error| anyhow!("the request failed: {}", error.root_cause()))?;
     if (200..300).contains(&response.status) { Ok(response) } else { Err(ErrorResponse(response).into()) }
 }
@@ -46,7 +46,7 @@ pub fn send_body(request: Request, body: String) -> Result<Response> {
 /// count, because they affect every message and an operator can fix their cause.
 pub fn is_content_rejected(error: &Error) -> bool {
     error.downcast_ref().is_some_and(|ErrorResponse(response)| {
-        let text = response.text();
+        let text = lossy_text(response);
         matches!(response.status, 400 | 413 | 422)
             && retry_after_delay(response).is_none()
             && !WRONG_SCHEME_PHRASES.iter().any(|phrase| text.contains(phrase))
@@ -76,6 +76,11 @@ fn retry_after_delay(response: &Response) -> Option<Duration> {
 /// The time on the receiver's clock.
 pub fn date_header(response: &Response) -> Option<SystemTime> {
     httpdate::parse_http_date(header(response, "date")?).ok()
+}
+
+/// Reads an error page as UTF-8. `Response::text` would add the tables of all charsets to this plugin.
+fn lossy_text(response: &Response) -> String {
+    String::from_utf8_lossy(&response.body).into_owned()
 }
 
 fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> {

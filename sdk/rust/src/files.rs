@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
+use std::time::SystemTime;
 
 use crate::explain::without_error_number;
 
@@ -39,6 +40,15 @@ pub fn list(path: impl AsRef<Path>) -> io::Result<Vec<String>> {
         .map_err(|error| explain(path, &error))?;
     names.sort();
     Ok(names)
+}
+
+/// The time at which a file or directory was last modified.
+///
+/// # Errors
+/// The path is not granted or does not exist.
+pub fn modified(path: impl AsRef<Path>) -> io::Result<SystemTime> {
+    let path = path.as_ref();
+    fs::metadata(path).and_then(|metadata| metadata.modified()).map_err(|error| explain(path, &error))
 }
 
 fn explain(path: &Path, error: &io::Error) -> io::Error {

@@ -1,20 +1,32 @@
 //! HTTP requests over `wasi:http`. The agent opens the connection, handles TLS, and rejects URLs that `allow.urls` does
 //! not grant.
+//!
+//! Responses are decompressed, and their text is decoded in its own charset. A server's cookies are sent back to that
+//! server until the run ends. Credentials are sent with Digest or Basic authentication, as the server asks.
 
+mod auth;
+mod charset;
+mod compression;
+mod cookies;
+mod redirect;
+mod session;
+mod transport;
+mod userinfo;
+
+use std::borrow::Cow;
 use std::time::Duration;
 
-use wasip2::http::outgoing_handler;
-use wasip2::http::types::{
-    ErrorCode, Fields, IncomingResponse, Method, OutgoingBody, OutgoingRequest, RequestOptions, Scheme,
-};
-use wasip2::io::streams::StreamError;
+pub use auth::AuthScheme;
+use auth::Credentials;
+pub use userinfo::{display_url, redact_url};
 
-use crate::{Context, Result, anyhow, bail, redirect};
+use crate::text::Charset;
+use crate::{Context, Result, bail};
 
-/// The maximum number of request body bytes per stream write.
-const WRITE_BYTES_MAX: usize = 4096;
-/// The maximum number of redirects per request. Each one counts against `limits.sockets`, which is 8 by default.
+/// The maximum number of redirects per request.
 const REDIRECTS_MAX: usize = 5;
+/// The headers that a request has unless it sets them itself. Some servers reject requests without them.
+const DEFAULT_HEADERS: [(&str, &str); 2] = [("accept", "*/*"), ("user-agent", "lictor")];
 
 /// An HTTP response.
 #[derive(Clone, Debug)]
@@ -23,14 +35,33 @@ pub struct Response {
     pub status: u16,
     /// The headers, with lowercase names.
     pub headers: Vec<(String, Vec<u8>)>,
-    /// The body.
+    /// The body, after decompression.
     pub body: Vec<u8>,
 }
 
 impl Response {
-    /// Returns the body as text, without a byte order mark, and with invalid UTF-8 replaced.
+    /// Returns the body as text. Without a `charset`, the byte order mark, `Content-Type`, or an XML declaration or
+    /// HTML `meta` tag selects the encoding. [`text::decode`](crate::text::decode) reads a body that declares none.
+    ///
+    /// # Errors
+    /// The encoding is unknown, or the body is not valid in it.
+    pub fn decode(&self, charset: Option<Charset>) -> Result<String> {
+        let text = match charset {
+            Some(charset) => charset.decode(&self.body),
+            None => charset::decode(&self.header_values("content-type").last().unwrap_or_default(), &self.body),
+        };
+        text.context("could not decode the response")
+    }
+
+    /// Like [`Response::decode`], but replaces the bytes that cannot be decoded. Use it to quote a response, and not to
+    /// decide a check's status.
     pub fn text(&self) -> String {
-        String::from_utf8_lossy(self.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.body)).into_owned()
+        let body = self.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.body);
+        self.decode(None).unwrap_or_else(|_| String::from_utf8_lossy(body).into_owned())
+    }
+
+    fn header_values(&self, name: &str) -> impl Iterator<Item = Cow<'_, str>> {
+        self.headers.iter().filter(move |(found, _)| found == name).map(|(_, value)| String::from_utf8_lossy(value))
     }
 
     /// Returns the `Location` of a redirect.
@@ -44,11 +75,17 @@ impl Response {
 #[derive(Clone, Debug)]
 pub struct Request {
     method: String,
+    /// The URL without its credentials.
     url: String,
+    /// The first URL, as errors show it.
+    shown_url: String,
     headers: Vec<(String, Vec<u8>)>,
     body: Vec<u8>,
     timeout: Duration,
     body_max: usize,
+    needs_body: bool,
+    credentials: Option<Credentials>,
+    auth_scheme: AuthScheme,
 }
 
 /// Sends a GET request with a 10 s timeout and a 1 MiB limit on the response body.
@@ -60,16 +97,21 @@ pub fn get(url: &str) -> Result<Response> {
 }
 
 impl Request {
-    /// Creates a request for an `http` or `https` URL.
+    /// Creates a request for an `http` or `https` URL. The URL can contain percent-encoded credentials.
     pub fn new(method: &str, url: &str) -> Request {
-        let (method, url) = (method.to_ascii_uppercase(), url.to_owned());
+        let (method, shown_url) = (method.to_ascii_uppercase(), display_url(url));
+        let (url, credentials) = userinfo::extract(url);
         Request {
             method,
             url,
+            shown_url,
             headers: Vec::new(),
             body: Vec::new(),
             timeout: Duration::from_secs(10),
             body_max: 1 << 20,
+            needs_body: true,
+            credentials,
+            auth_scheme: AuthScheme::Auto,
         }
     }
 
@@ -87,6 +129,39 @@ impl Request {
         self
     }
 
+    /// Sets the body to these fields, encoded as a browser submits a form.
+    #[must_use]
+    pub fn form(self, fields: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Request {
+        let request = self.body(form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish());
+        match request.has_header("content-type") {
+            true => request,
+            false => request.header("content-type", "application/x-www-form-urlencoded"),
+        }
+    }
+
+    /// Sets the credentials for Basic or Digest authentication, in place of those in the URL. An `Authorization` header
+    /// takes precedence over both.
+    #[must_use]
+    pub fn credentials(mut self, username: &str, password: &str) -> Request {
+        self.credentials = Some(Credentials { username: username.to_owned(), password: password.to_owned() });
+        self
+    }
+
+    /// Sets how the credentials are sent.
+    #[must_use]
+    pub fn auth_scheme(mut self, scheme: AuthScheme) -> Request {
+        self.auth_scheme = scheme;
+        self
+    }
+
+    /// Never fails over the response body, so that a notifier does not repeat a message that was accepted. The body is
+    /// empty if the status is 2xx, or if the body cannot be read.
+    #[must_use]
+    pub fn status_only(mut self) -> Request {
+        self.needs_body = false;
+        self
+    }
+
     /// Sets the connect, first-byte and between-bytes timeouts.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Request {
@@ -94,7 +169,7 @@ impl Request {
         self
     }
 
-    /// Sets the maximum size of the response body, in bytes. A larger body is an error.
+    /// Sets the maximum size of the response body, in bytes, before and after decompression. A larger body is an error.
     #[must_use]
     pub fn body_max(mut self, bytes: usize) -> Request {
         self.body_max = bytes;
@@ -104,35 +179,60 @@ impl Request {
     /// Sends the request and waits for the complete response. An HTTP error status is returned as a normal response.
     ///
     /// # Errors
-    /// The URL is malformed or not granted, the request times out, or the response is too large.
+    /// The URL is malformed or not granted, the request times out, or the response is too large or cannot be
+    /// decompressed.
     pub fn send(self) -> Result<Response> {
-        let url = self.url.clone();
-        self.exchange().with_context(|| format!("could not request {url}"))
+        let response = session::send(&self).and_then(|response| self.decompress(response));
+        response.with_context(|| format!("could not request {}", self.shown_url))
     }
 
     /// Like [`Request::send`], but follows up to 5 redirects. `allow.urls` must grant each target. After a redirect to
-    /// another server, the request keeps only its `Content-Type` and `Accept` headers, because other headers may
-    /// contain credentials.
+    /// another server, the request loses its credentials. It keeps only its `Content-Type` and `Accept` headers,
+    /// because other headers may contain credentials too.
     ///
     /// # Errors
     /// Fails in the same cases as [`Request::send`], and also if there are too many redirects.
-    pub fn send_following_redirects(mut self) -> Result<Response> {
-        let first = self.url.clone();
+    pub fn send_following_redirects(self) -> Result<Response> {
+        self.send_tracking_redirects().map(|(response, _)| response)
+    }
+
+    /// Like [`Request::send_following_redirects`], but also returns the target of the last redirect, if there was one.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`Request::send_following_redirects`].
+    pub fn send_tracking_redirects(mut self) -> Result<(Response, Option<String>)> {
         for redirects in 0..=REDIRECTS_MAX {
-            let response = self.exchange().with_context(|| match redirects {
-                0 => format!("could not request {first}"),
+            let operation = || match redirects {
+                0 => format!("could not request {}", self.shown_url),
                 // Omit the URL's query from the error, because it may contain a session token.
-                _ => format!("could not follow the redirect from {first} to {}", redirect::without_query(&self.url)),
-            })?;
-            let Some(location) = response.redirect_location() else { return Ok(response) };
-            self.redirect(response.status, redirect::resolve(&self.url, location));
+                _ => format!("could not follow the redirect from {} to {}", self.shown_url, redact_url(&self.url)),
+            };
+            let response = session::send(&self).with_context(operation)?;
+            let Some(location) = response.redirect_location() else {
+                return Ok((self.decompress(response).with_context(operation)?, (redirects > 0).then_some(self.url)));
+            };
+            let (target, _) = userinfo::extract(&redirect::resolve(&self.url, location));
+            self.redirect(response.status, target);
         }
-        bail!("{first} redirects more than {REDIRECTS_MAX} times")
+        bail!("{} redirects more than {REDIRECTS_MAX} times", self.shown_url)
+    }
+
+    fn decompress(&self, mut response: Response) -> Result<Response> {
+        match compression::decompress(&mut response, self.body_max) {
+            Ok(()) => Ok(response),
+            Err(error) if self.needs_body => Err(error),
+            Err(_) => Ok(Response { body: Vec::new(), ..response }),
+        }
+    }
+
+    fn has_header(&self, name: &str) -> bool {
+        self.headers.iter().any(|(found, _)| found == name)
     }
 
     /// Modifies this request so that it can be sent to the target of a redirect.
     fn redirect(&mut self, status: u16, target: String) {
         if !redirect::is_same_server(&self.url, &target) {
+            self.credentials = None;
             self.headers.retain(|(name, _)| name == "content-type" || name == "accept");
         }
         if status == 303 && self.method != "HEAD" || status < 303 && self.method == "POST" {
@@ -142,158 +242,30 @@ impl Request {
         self.url = target;
     }
 
-    /// Returns the headers to send, adding `Content-Length` if necessary. Without that header, the body would use
-    /// chunked encoding, which many devices reject.
-    fn headers_with_length(&self) -> Vec<(String, Vec<u8>)> {
+    /// Returns the headers to send. Without `Content-Length`, the body would use chunked encoding, which many devices
+    /// reject.
+    fn headers_with_defaults(&self) -> Vec<(String, Vec<u8>)> {
         let mut headers = self.headers.clone();
         let has_body = !self.body.is_empty() || !matches!(self.method.as_str(), "GET" | "HEAD");
-        if has_body && !headers.iter().any(|(name, _)| name == "content-length") {
+        if has_body && !self.has_header("content-length") {
             headers.push(("content-length".to_owned(), self.body.len().to_string().into_bytes()));
         }
+        let missing = DEFAULT_HEADERS.into_iter().filter(|(name, _)| !self.has_header(name));
+        headers.extend(missing.map(|(name, value)| (name.to_owned(), value.into())));
         headers
-    }
-
-    fn exchange(&self) -> Result<Response> {
-        let request = self.prepare()?;
-        let body = request.body().map_err(|()| anyhow!("could not open the request body"))?;
-        let answer = outgoing_handler::handle(request, Some(options(self.timeout)?)).map_err(explain_error_code)?;
-        // Check `sent` only after the response has arrived. If the connection fails, writing the body fails too, but
-        // only the response's error explains the cause.
-        let sent = send_body(body, &self.body);
-        answer.subscribe().block();
-        let response =
-            answer.get().and_then(Result::ok).ok_or_else(|| anyhow!("no answer"))?.map_err(explain_error_code)?;
-        if response.status() < 300 {
-            sent?;
-        }
-        receive(&response, self.body_max)
-    }
-
-    fn prepare(&self) -> Result<OutgoingRequest> {
-        let (scheme, authority, path) = split(&self.url)?;
-        let fields = Fields::from_list(&self.headers_with_length())
-            .map_err(|error| anyhow!("a header is not allowed: {error:?}"))?;
-        let request = OutgoingRequest::new(fields);
-        let refused = |what: &'static str| move |()| anyhow!("the request's {what} is malformed");
-        request.set_method(&method(&self.method)).map_err(refused("method"))?;
-        request.set_scheme(Some(&scheme)).map_err(refused("scheme"))?;
-        request.set_authority(Some(authority)).map_err(refused("host"))?;
-        request.set_path_with_query(Some(&path)).map_err(refused("path"))?;
-        Ok(request)
-    }
-}
-
-fn split(url: &str) -> Result<(Scheme, &str, String)> {
-    let (scheme, rest) = match url.split_once("://") {
-        Some(("http", rest)) => (Scheme::Http, rest),
-        Some(("https", rest)) => (Scheme::Https, rest),
-        _ => bail!("the URL must start with http:// or https://"),
-    };
-    let rest = rest.split('#').next().unwrap_or_default();
-    let end = rest.find(['/', '?']).unwrap_or(rest.len());
-    let (authority, path) = rest.split_at(end);
-    let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
-    Ok((scheme, authority, path))
-}
-
-fn method(name: &str) -> Method {
-    match name {
-        "GET" => Method::Get,
-        "HEAD" => Method::Head,
-        "POST" => Method::Post,
-        "PUT" => Method::Put,
-        "DELETE" => Method::Delete,
-        "OPTIONS" => Method::Options,
-        "PATCH" => Method::Patch,
-        other => Method::Other(other.to_owned()),
-    }
-}
-
-fn options(timeout: Duration) -> Result<RequestOptions> {
-    let options = RequestOptions::new();
-    let nanoseconds = u64::try_from(timeout.as_nanos()).ok();
-    let set = options.set_connect_timeout(nanoseconds).and(options.set_first_byte_timeout(nanoseconds));
-    set.and(options.set_between_bytes_timeout(nanoseconds))
-        .map_err(|()| anyhow!("the plugin host does not support request timeouts"))?;
-    Ok(options)
-}
-
-fn send_body(body: OutgoingBody, bytes: &[u8]) -> Result<()> {
-    if !bytes.is_empty() {
-        let stream = body.write().map_err(|()| anyhow!("could not write the request body"))?;
-        for part in bytes.chunks(WRITE_BYTES_MAX) {
-            stream
-                .blocking_write_and_flush(part)
-                .map_err(|error| anyhow!("could not send the request body: {error}"))?;
-        }
-    }
-    OutgoingBody::finish(body, None).map_err(explain_error_code)
-}
-
-fn receive(response: &IncomingResponse, body_max: usize) -> Result<Response> {
-    let status = response.status();
-    let headers = response.headers().entries();
-    let incoming = response.consume().map_err(|()| anyhow!("could not open the response body"))?;
-    let stream = incoming.stream().map_err(|()| anyhow!("could not read the response body"))?;
-    let mut body = Vec::new();
-    loop {
-        match stream.blocking_read(64 << 10) {
-            Ok(part) if body.len() + part.len() > body_max => bail!("the response is longer than {body_max} bytes"),
-            Ok(part) => body.extend(part),
-            Err(StreamError::Closed) => break,
-            Err(StreamError::LastOperationFailed(error)) => return Err(explain_body_error(&error.to_debug_string())),
-        }
-    }
-    Ok(Response { status, headers, body })
-}
-
-/// Converts the agent's `description` of a failed read of the response body into a readable error. The agent provides
-/// no error code for such a failure.
-fn explain_body_error(description: &str) -> crate::Error {
-    match description.lines().next().unwrap_or_default() {
-        "incomplete HTTP response" => anyhow!("the server closed the connection before its response was complete"),
-        "HTTP protocol error" => explain_error_code(ErrorCode::HttpProtocolError),
-        "connection read timeout" => explain_error_code(ErrorCode::ConnectionReadTimeout),
-        other => anyhow!("the response was interrupted: {other}"),
-    }
-}
-
-fn explain_error_code(error: ErrorCode) -> crate::Error {
-    match error {
-        ErrorCode::HttpRequestDenied => {
-            anyhow!("access to the URL is not granted: add the URL to the plugin's allow.urls")
-        }
-        ErrorCode::ConnectionRefused => anyhow!("the connection was refused"),
-        ErrorCode::ConnectionTimeout | ErrorCode::HttpResponseTimeout | ErrorCode::ConnectionReadTimeout => {
-            anyhow!("timed out waiting for the response")
-        }
-        ErrorCode::DnsError(_) | ErrorCode::DnsTimeout => anyhow!("the host name does not resolve"),
-        // The following messages can be brief, because the agent adds the details to the run's result.
-        ErrorCode::TlsProtocolError | ErrorCode::TlsCertificateError | ErrorCode::TlsAlertReceived(_) => {
-            anyhow!("the TLS handshake failed")
-        }
-        ErrorCode::DestinationUnavailable => anyhow!("the server is unreachable"),
-        ErrorCode::DestinationIpProhibited => anyhow!("access to the server's address is not granted"),
-        ErrorCode::ConnectionLimitReached => anyhow!("the plugin sent too many requests: raise limits.sockets"),
-        ErrorCode::DestinationNotFound => anyhow!("the host name has no addresses"),
-        ErrorCode::HttpProtocolError => anyhow!("the server closed the connection, or its response is not valid HTTP"),
-        ErrorCode::HttpRequestUriInvalid => anyhow!("the URL is malformed"),
-        ErrorCode::HttpRequestMethodInvalid => anyhow!("the request's method is not allowed"),
-        ErrorCode::HttpRequestBodySize(_) => anyhow!("the request body is too large, or differs from Content-Length"),
-        ErrorCode::InternalError(Some(message)) => anyhow!(message),
-        other => anyhow!("the request failed with {other:?}"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Request, split};
+    use super::Request;
 
     #[test]
     fn content_length_is_sent_if_the_method_can_have_a_body() {
         for (method, body, length) in [("POST", "abc", Some("3")), ("DELETE", "", Some("0")), ("GET", "", None)] {
-            let headers = Request::new(method, "http://a/").body(body).headers_with_length();
-            assert_eq!(headers.first().map(|(_, value)| &value[..]), length.map(str::as_bytes), "{method}");
+            let headers = Request::new(method, "http://a/").body(body).headers_with_defaults();
+            let found = headers.iter().find(|(name, _)| name == "content-length");
+            assert_eq!(found.map(|(_, value)| &value[..]), length.map(str::as_bytes), "{method}");
         }
     }
 
@@ -313,16 +285,5 @@ mod tests {
             request.redirect(302, target.to_owned());
             assert_eq!(request.headers.len(), headers, "{target}");
         }
-    }
-
-    #[test]
-    fn urls_are_split_into_authority_and_path() {
-        let cases =
-            [("http://a", "a", "/"), ("https://a:1/b?c#d", "a:1", "/b?c"), ("http://[::1]:80?x", "[::1]:80", "/?x")];
-        for (url, authority, path) in cases {
-            let (_, found, rest) = split(url).expect("a URL");
-            assert_eq!((found, rest.as_str()), (authority, path), "{url}");
-        }
-        assert!(split("ftp://a").is_err());
     }
 }

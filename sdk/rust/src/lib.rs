@@ -37,11 +37,11 @@ pub mod notify;
 mod outcome;
 mod password;
 pub mod plugin;
-mod redirect;
 pub mod serial;
 pub mod state;
 pub mod system;
 pub mod tcp;
+pub mod text;
 mod threshold;
 pub mod tls;
 pub mod udp;
@@ -205,7 +205,7 @@ macro_rules! validator {
                     $crate::plugin::run_validator(&config, |config| $validate(config, &template))
                 }
             }
-            $crate::bindings::validator::export_validator!(Plugin with_types_in $crate::bindings::validator);
+    $crate::bindings::validator::export_validator!(Plugin with_types_in $crate::bindings::validator);
         };
     };
 }

@@ -62,6 +62,12 @@ impl Outcome {
         self.metric(name, wit::Kind::Counter, value, &[])
     }
 
+    /// Adds a counter with up to 8 labels.
+    #[must_use]
+    pub fn counter_with(self, name: &str, value: f64, labels: &[(&str, &str)]) -> Outcome {
+        self.metric(name, wit::Kind::Counter, value, labels)
+    }
+
     fn metric(mut self, name: &str, kind: wit::Kind, value: f64, labels: &[(&str, &str)]) -> Outcome {
         let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         self.metrics.push(wit::Metric { name: name.into(), kind, value, labels });

@@ -18,7 +18,8 @@ lictor_plugin::check! {
 fn run(config: Config) -> Result<Outcome> {
     // An error makes the check critical, with the error message as its output.
     let response = http::get(&config.url)?;
-    let text = format!("{} answered with status {}", config.url, response.status);
+    let url = http::display_url(&config.url);
+    let text = format!("{url} answered with status {}", response.status);
     let outcome = match response.status {
         200 => Outcome::passing(text),
         _ => Outcome::critical(text),

@@ -32,8 +32,8 @@ fn discover(config: Config) -> Result<Vec<Service>> {
         "the gateway answered with status {}",
         response.status
     );
-    let devices: Vec<Device> =
-        serde_json::from_str(&response.text()).context("could not parse the list of devices")?;
+    let devices: Vec<Device> = serde_json::from_str(&response.decode(None)?)
+        .context("could not parse the list of devices")?;
     let services = devices.into_iter().map(|device| Service {
         // The ID must be the same in every run.
         id: device.id,

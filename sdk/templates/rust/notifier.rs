@@ -32,6 +32,7 @@ fn notify(config: Config, notification: Notification) -> Result<()> {
         // A notification can be delivered twice. The ID lets the receiver drop the duplicate.
         .header("idempotency-key", &notification.id)
         .body(text)
+        .status_only()
         .send()?;
     // After an error, the agent tries again later.
     ensure!(

@@ -43,7 +43,7 @@ pub(crate) fn without_query(url: &str) -> &str {
 }
 
 /// Splits a URL without a query into its scheme, authority and path.
-fn split(url: &str) -> (&str, &str, &str) {
+pub(crate) fn split(url: &str) -> (&str, &str, &str) {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     (scheme, authority, path)
@@ -79,6 +79,7 @@ mod tests {
     fn a_location_is_resolved_against_the_requested_url() {
         for (location, expected) in [
             ("HTTPS://b:1", "https://b:1/"),
+            ("/queues/%2F/a", "http://a/queues/%2F/a"),
             ("//b/c", "http://b/c"),
             ("/g?next=http://a/../b#top", "http://a/g?next=http://a/../b"),
             ("g", "http://a/b/c/g"),

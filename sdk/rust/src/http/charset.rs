@@ -1,0 +1,95 @@
+//! Finds the encoding of a response body: in its byte order mark, in `Content-Type`, or in the document itself.
+
+use crate::Result;
+use crate::text::{self, Charset};
+
+/// The length of the prefix of a document that is searched for a declaration.
+const PRESCAN_BYTES: usize = 4096;
+
+pub(super) fn decode(content_type: &str, body: &[u8]) -> Result<String> {
+    if let Some(charset) = text::detect_unicode(body) {
+        return charset.decode(body);
+    }
+    match (declared(content_type, body), str::from_utf8(body)) {
+        (None, _) => text::decode(body),
+        // Servers often label UTF-8 with their default, ISO-8859-1. Text with accents in a single-byte encoding is
+        // almost never valid UTF-8.
+        (Some(Ok(charset)), Ok(text)) if charset.0.is_single_byte() => Ok(text.to_owned()),
+        // Labels such as `utf8mb4` and `none` are harmless. Zero bytes and escapes indicate UTF-32 and ISO 2022.
+        (Some(Err(_)), Ok(text)) if !text.contains(['\0', '\x1b', '\x0e']) => Ok(text.to_owned()),
+        (Some(charset), _) => charset?.decode(body),
+    }
+}
+
+fn declared(content_type: &str, body: &[u8]) -> Option<Result<Charset>> {
+    if let Some(label) = attribute(&content_type.to_ascii_lowercase(), "charset") {
+        return Some(Charset::from_label(label));
+    }
+    let markup = body.trim_ascii_start().strip_prefix(b"<")?;
+    let markup = String::from_utf8_lossy(&markup[..markup.len().min(PRESCAN_BYTES)]).to_ascii_lowercase();
+    let charset = Charset::from_label(label_in_markup(&markup)?);
+    // A declaration that is readable as ASCII is not in UTF-16, whatever it says.
+    Some(charset.map(|charset| Charset(charset.0.output_encoding())))
+}
+
+/// Returns the label in an XML declaration or HTML `meta` tag. `markup` starts after the first `<`.
+fn label_in_markup(mut markup: &str) -> Option<&str> {
+    loop {
+        let (tag, rest) = markup.split_once(if markup.starts_with("!--") { "-->" } else { ">" })?;
+        let label = match tag.split_ascii_whitespace().next() {
+            Some("?xml") => attribute(tag, "encoding"),
+            Some("meta") => attribute(tag, "charset"),
+            _ => None,
+        };
+        if label.is_some() {
+            return label;
+        }
+        (_, markup) = rest.split_once('<')?;
+    }
+}
+
+fn attribute<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let value = text.split_once(name)?.1.trim_start().strip_prefix('=')?;
+    value.split([' ', '"', '\'', ';', ',', '/']).find(|part| !part.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::decode;
+
+    #[test]
+    fn a_body_is_decoded_in_its_own_encoding() {
+        let cases: [(&str, &[u8], &str); 12] = [
+            ("text/plain; Charset=\"ISO-8859-1\"", b"St\xf6rung", "Störung"),
+            ("text/plain; charset=iso-8859-1", "Störung".as_bytes(), "Störung"),
+            ("text/plain; charset=utf8mb4", "Störung".as_bytes(), "Störung"),
+            ("text/plain; charset=gb2312", b"\xb9\xca\xd5\xcf", "故障"),
+            ("text/plain; charset=utf-8", b"\xff\xfe\xf6\0", "ö"),
+            ("", b"O\0K\0", "OK"),
+            ("", b"Gr\xf6\xdfe\0", "Größe\0"),
+            ("", b"St\xc3\xb6rung 90\xb0C", "Störung 90°C"),
+            ("", b"<?xml version='1.0' encoding='iso-8859-15'?>\xa4", "€"),
+            ("", b"<?xml version='1.0' encoding='utf-16'?>ok", "ok"),
+            ("", b"<!-- <a><meta charset=utf-8> --><META charset=windows-1251>\xe4\xe0", "да"),
+            ("", b"<html><meta http-equiv=Content-Type content='text/html; charset=latin2'/>\xb3", "ł"),
+        ];
+        for (content_type, body, end) in cases {
+            let text = decode(content_type, body).expect(end);
+            assert!(text.ends_with(end), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_body_that_cannot_be_decoded_is_an_error() {
+        let cases: [(&str, &[u8]); 5] = [
+            ("text/plain; charset=utf-8", b"St\xf6rung"),
+            ("text/plain; charset=cp437", b"St\x94rung"),
+            ("text/plain; charset=utf-32", b"A\0\0\0"),
+            ("", b"\xe0\xe2\xe0\xf0\xe8\xff"),
+            ("", b"\x1f\x8b\x08"),
+        ];
+        for (content_type, body) in cases {
+            assert!(decode(content_type, body).is_err(), "{body:?}");
+        }
+    }
+}

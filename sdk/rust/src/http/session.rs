@@ -1,0 +1,71 @@
+//! The state that the requests of one run share: cookies and authentication challenges. The agent creates a new
+//! instance of a plugin for each run, so no other run or check sees this state.
+
+use std::cell::RefCell;
+
+use super::auth::{AuthScheme, Challenge, ChallengeCache, Credentials};
+use super::cookies::CookieJar;
+use super::{Request, Response, transport};
+use crate::Result;
+
+const UNAUTHORIZED: u16 = 401;
+
+thread_local! {
+    static SESSION: RefCell<Session> = RefCell::default();
+}
+
+#[derive(Default)]
+struct Session {
+    cookies: CookieJar,
+    challenges: ChallengeCache,
+}
+
+/// Sends a request with the run's cookies, and authenticates it. Follows no redirect.
+pub(super) fn send(request: &Request) -> Result<Response> {
+    SESSION.with_borrow_mut(|session| match &request.credentials {
+        Some(credentials) if !request.has_header("authorization") => session.authenticate(request, credentials),
+        _ => session.exchange(request, None),
+    })
+}
+
+impl Session {
+    fn authenticate(&mut self, request: &Request, credentials: &Credentials) -> Result<Response> {
+        let (_, _, uri) = transport::split(&request.url)?;
+        let respond = |challenge: &mut Challenge| challenge.respond(credentials, &request.method, &uri);
+        let mut challenge = match (request.auth_scheme, self.challenges.take(&request.url, credentials)) {
+            (AuthScheme::Basic, _) => return self.exchange(request, Some(respond(&mut Challenge::Basic)?)),
+            (AuthScheme::Digest, Some(Challenge::Basic)) => None,
+            (AuthScheme::Auto | AuthScheme::Digest, cached) => cached,
+        };
+        let mut retries = 0;
+        loop {
+            let response = self.exchange(request, challenge.as_mut().map(respond).transpose()?)?;
+            if response.status != UNAUTHORIZED {
+                if let Some(challenge) = challenge {
+                    self.challenges.insert(&request.url, credentials, challenge);
+                }
+                return Ok(response);
+            }
+            // Devices lock an account after a few failures, so a rejected password is not tried again.
+            challenge = Challenge::select(&response, request.auth_scheme)?
+                .filter(|next| retries == 0 || retries == 1 && next.is_stale());
+            if challenge.is_none() {
+                return Ok(response);
+            }
+            retries += 1;
+        }
+    }
+
+    fn exchange(&mut self, request: &Request, authorization: Option<String>) -> Result<Response> {
+        let mut headers = request.headers_with_defaults();
+        let own: Vec<_> = headers.extract_if(.., |(name, _)| name == "cookie").map(|(_, value)| value).collect();
+        let cookies = self.cookies.header(&request.url, &String::from_utf8_lossy(&own.join(&b"; "[..])));
+        if !cookies.is_empty() {
+            headers.push(("cookie".to_owned(), cookies.into_bytes()));
+        }
+        headers.extend(authorization.map(|value| ("authorization".to_owned(), value.into_bytes())));
+        let response = transport::exchange(request, &headers)?;
+        self.cookies.update(&request.url, &response);
+        Ok(response)
+    }
+}

@@ -1,0 +1,61 @@
+//! The credentials in a URL: separates them from the URL, and keeps them out of messages.
+
+use percent_encoding::percent_decode_str;
+
+use super::auth::Credentials;
+use super::redirect::without_query;
+
+/// Returns a URL without its credentials, query and fragment.
+pub fn redact_url(url: &str) -> String {
+    let (scheme, _, address, path) = split(without_query(url));
+    // Hide everything after the scheme if the port is invalid, because the text that looks like a port may be the start
+    // of a password that contains `/`, `?` or `#`.
+    if has_invalid_port(address) { format!("{scheme}...") } else { format!("{scheme}{address}{path}") }
+}
+
+/// Returns a configured URL for a check's output. A URL that may contain credentials is [redacted](redact_url).
+pub fn display_url(url: &str) -> String {
+    if url.contains('@') { redact_url(url) } else { url.to_owned() }
+}
+
+/// Returns the URL without its credentials, and the decoded credentials.
+pub(super) fn extract(url: &str) -> (String, Option<Credentials>) {
+    let (scheme, userinfo, address, rest) = split(url);
+    let (username, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
+    let decode = |text: &str| percent_decode_str(text).decode_utf8().unwrap_or(text.into()).into_owned();
+    let credentials = Credentials { username: decode(username), password: decode(password) };
+    (format!("{scheme}{address}{rest}"), (!userinfo.is_empty()).then_some(credentials))
+}
+
+pub(super) fn has_invalid_port(address: &str) -> bool {
+    let port = address.rsplit(']').next().and_then(|end| end.split_once(':'));
+    port.is_some_and(|(_, port)| port.parse::<u16>().is_err())
+}
+
+/// Splits a URL into its scheme with `://`, its credentials, its host and port, and the rest.
+fn split(url: &str) -> (&str, &str, &str, &str) {
+    let (scheme, rest) = url.split_at(url.find("://").map_or(0, |position| position + "://".len()));
+    let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let (userinfo, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+    (scheme, userinfo, address, rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_decoded_and_the_path_is_not() {
+        let credentials = Credentials { username: "a@b".into(), password: "c/:d".into() };
+        assert_eq!(extract("http://a@b:c%2F:d@h:1/%2F/q"), ("http://h:1/%2F/q".into(), Some(credentials)));
+        assert_eq!(extract("http://h?to=a@b"), ("http://h?to=a@b".into(), None));
+    }
+
+    #[test]
+    fn a_displayed_url_has_no_password() {
+        for url in ["http://a:secret@h/", "http://a:secret/@h/", "http://a:#secret@h/", "a:secret@h", "http://secret@h"]
+        {
+            assert!(!display_url(url).contains("secret"), "{url}");
+        }
+    }
+}
